@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/stats"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 // The engine has its own copies of some public structs. These tests fail if a field is added to only one side, or if
@@ -76,7 +77,7 @@ func TestEveryAnswerFieldReachesTheUser(t *testing.T) {
 }
 
 func TestTheEngineNumbersTheClocksAlike(t *testing.T) {
-	require.Equal(t, []Clock{WallClock, StreamClock, WatermarkClock}, []Clock{Clock(call.WallClock), Clock(call.StreamClock), Clock(call.WatermarkClock)})
+	require.Equal(t, []Clock{WallClock, StreamClock, WatermarkClock}, []Clock{Clock(timing.WallClock), Clock(timing.StreamClock), Clock(timing.WatermarkClock)})
 }
 
 func TestKeysComeInSlabsUnlessAStateCouldKeepOneAlive(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/collection"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -240,19 +241,16 @@ func (s Spec[S]) internal() call.Spec {
 		Folds:          make(map[string]func(context.Context, *call.Key, *kgo.Record) error, len(s.Folds)),
 		Timer:          withPublicKey(s.Timer),
 		Links:          slices.Clone(s.Links),
-		LinkDelay:      s.LinkDelay,
 		TickEvery:      s.TickEvery,
 		Key:            s.Key,
 		Persist:        call.Persist(s.Persist),
 		Poison:         s.Poison.policy,
 		TimerPoison:    s.TimerPoison.policy,
 		DeadLettered:   withFoldError(s.DeadLettered),
-		Clock:          call.Clock(s.Clock),
+		Time:           timing.Flow(timing.Clock(s.Clock), s.InOrder, s.Grace, s.LinkDelay),
 		Timestamp:      withoutDecoding(s.Timestamp),
 		MaxClockSkew:   s.MaxClockSkew,
 		SkewFromRecord: s.SkewFromRecord,
-		InOrder:        s.InOrder,
-		Grace:          s.Grace,
 		TieOrder:       slices.Clone(s.TieOrder),
 		Bounded:        s.Bounded,
 		LinkInputs:     slices.Clone(s.LinkInputs),

@@ -50,7 +50,9 @@ type TestConfig struct {
 // for these inputs, or if config is invalid.
 func NewTestDriver[S any](spec Spec[S], config TestConfig) (*TestDriver[S], error) {
 	deadLetters := new(deadLetterLog)
-	driver, err := testdriver.New(deadLetters.observe(spec.internal), testdriver.Config(config))
+	driver, err := testdriver.New(deadLetters.observe(spec.internal), testdriver.Config{
+		Inputs: config.Inputs, Start: config.Start, DefaultProduceTopic: config.DefaultProduceTopic, ProducerBatchMaxBytes: config.ProducerBatchMaxBytes,
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -82,17 +82,18 @@ func (a *asOfStep) build(layout definition.Step, _ definition.Format) (call.Spec
 	}
 	table.KeepsDeletions = a.deleted != nil && len(a.timedTables) > 0
 
-	spec := specOf(op)
-	spec.KeepsClosed = table.KeepsDeletions && len(a.sortedTables) == 0 // release 0.5 keeps only the deletions of those
+	p := windowProgram(op)
+	p.time.keepsClosed = table.KeepsDeletions && len(a.sortedTables) == 0 // release 0.5 keeps only the deletions of those
 	inputs := a.step.InputTopics()
-	spec.TieOrder = slices.Concat(inputs[len(a.left):], inputs[:len(a.left)]) // rows come before events
-	spec.NewestWins = call.Versions{Inputs: a.sortedTables, Collection: windowing.RowCollection}
-	return a.step.complete(spec, layout, func(ctx context.Context, k *call.Key, record *kgo.Record, arrived arrival) error {
+	p.spec.TieOrder = slices.Concat(inputs[len(a.left):], inputs[:len(a.left)]) // rows come before events
+	p.spec.NewestWins = call.Versions{Inputs: a.sortedTables, Collection: windowing.RowCollection}
+	p.fold = func(ctx context.Context, k *call.Key, record *kgo.Record, arrived arrival) error {
 		if a.left[record.Topic] != nil {
 			return a.foldEvent(table, k, record, arrived)
 		}
 		return a.foldRow(ctx, table, k, record, arrived)
-	}), nil
+	}
+	return a.step.complete(p, layout)
 }
 
 func (a *asOfStep) foldEvent(table *windowing.Table, k *call.Key, record *kgo.Record, arrived arrival) error {

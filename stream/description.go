@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -122,8 +121,7 @@ func (s *step) waitsForTime() bool {
 	case kindSource, kindUpdatingCount, kindUpdatingAggregate:
 		return false
 	case kindJoin:
-		isInner := strings.HasPrefix(s.Windows, "inner")
-		return s.InOrder || !isInner
+		return s.InOrder || !s.isInnerJoin()
 	case kindFold:
 		// In one log, an event advances the time itself, and the default wait ends on the wall clock.
 		readsOneLog := s.source != nil && len(s.Inputs) == 1

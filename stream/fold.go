@@ -169,15 +169,16 @@ func (s *step) setFold(readers map[string]reader, f erasedFold) {
 			shared.timerDelay = layout.TimerOffset()
 		}
 
-		spec := call.Spec{Codec: f.codec, Collections: f.collections, LinkDelay: shared.timerDelay}
+		p := program{spec: call.Spec{Codec: f.codec, Collections: f.collections}, time: timeNeeds{linkDelay: shared.timerDelay}}
 		if f.timer != nil {
-			spec.Timer = func(_ context.Context, k *call.Key, name string) error {
+			p.spec.Timer = func(_ context.Context, k *call.Key, name string) error {
 				due := k.EventTime().Add(-shared.timerDelay).UnixMilli()
 				return f.timer(shared, k, arrival{own: due, place: due}, name)
 			}
 		}
-		return s.complete(spec, layout, s.readEvents(readers, func(k *call.Key, _ *kgo.Record, e event, a arrival) error {
+		p.fold = s.readEvents(readers, func(k *call.Key, _ *kgo.Record, e event, a arrival) error {
 			return f.fold(shared, k, a, e)
-		})), nil
+		})
+		return s.complete(p, layout)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"reflect"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -63,7 +64,7 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 	stream := results(s, u, coding.Composite(types.result, left.codec, right.codec))
 	sides := joinSides{left.link(s, leftSide, true), right.link(s, rightSide, true), s, types.pair}
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		var spec call.Spec
+		var linkDelay time.Duration // known once the operation exists
 		joinSpec := windowing.JoinSpec{Kind: joinKind, Left: leftSide, Right: rightSide, Before: within.Before, After: within.After, Exact: true}
 		if s.expectsDelays() {
 			joinSpec.Linger = within.linger()
@@ -73,32 +74,33 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 			if err != nil {
 				return err
 			}
-			linkTime := k.Now().Add(-spec.LinkDelay).UnixMilli() // only the pair of a delayed event can be behind it
+			linkTime := k.Now().Add(-linkDelay).UnixMilli() // only the pair of a delayed event can be behind it
 			return s.publish(k, pair, arrival{own: at, linkPlace: linkTime}, utc(at))
 		}
 		op, folds, err := windowing.Join(joinSpec)
 		if err != nil {
 			return call.Spec{}, err
 		}
+		linkDelay = op.LinkDelay
 
-		spec = specOf(op)
-		spec.DelayCoversAdmitted = true
-		spec.KeepsClosed = joinSpec.Linger > 0
+		p := windowProgram(op)
+		p.spec.DelayCoversAdmitted = true
+		p.time.keepsClosed = joinSpec.Linger > 0
 		// An inner join finds the same pairs in any order, but the event that comes second decides whether they are late for later steps.
-		orderMatters := joinKind != windowing.InnerJoin || len(s.Links) > 0
-		spec.HoldsAdmitted = orderMatters && s.holdsDelayed(layout)
-		completed := s.complete(spec, layout, func(_ context.Context, k *call.Key, record *kgo.Record, a arrival) error {
+		p.time.dependsOnOrder = joinKind != windowing.InnerJoin || len(s.Links) > 0
+		p.fold = func(_ context.Context, k *call.Key, record *kgo.Record, a arrival) error {
 			e := windowing.Event{Record: record, Time: a.own, Now: a.place}
 			if sides.left[record.Topic] != nil {
 				return folds.Left(k, e)
 			}
 			return folds.Right(k, e)
-		})
-		completed.Wording.OnlyCleansUp = joinKind == windowing.InnerJoin && !layout.InOrder && !spec.HoldsAdmitted
-		return completed, nil
+		}
+		return s.complete(p, layout)
 	}
 	return stream
 }
+
+func (s *step) isInnerJoin() bool { return s.Kind == kindJoin && strings.HasPrefix(s.Windows, "inner") }
 
 // linger returns how much longer a join keeps its events for delayed partners. That at most doubles a large state.
 func (w Within) linger() time.Duration { return min(max(w.Before+w.After, time.Minute), time.Hour) }

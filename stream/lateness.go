@@ -19,6 +19,17 @@ import (
 // An event that is behind its partition by more than the wait has a place besides its own time. That is the earliest time which
 // the steps have not passed, and there they take it. Both times travel in the links, so a sender knows what its receivers have
 // closed. Times are Unix milliseconds.
+//
+// An event can be found late in these places, in this order. They cannot be one, because the later ones need a key's state, which
+// only that key's call may read.
+//
+//  1. Its sender asks intake.isLate of each receiver, in lateLinks, and reports the event instead of writing it to that link.
+//  2. The receiver's dispatcher finds it behind the cutoff, and asks the same function through step.admits. call.Spec.tooLateToWait only
+//     acts on that verdict, and only in a flow.
+//  3. Before an admitted row of an AsOf is stored, call.Call.isSuperseded looks for a newer one of its key. Such a row is both behind and late.
+//  4. When its turn has come, foldRecord asks windowHasClosed again, because an earlier release or setting may have admitted a stored event.
+//  5. The operation's fold returns errLate: for a closed session, a join's partner that is gone, or a replaced row of an AsOf or Latest.
+//     Updating windows judge by their expiry clock, and return windowing.ErrPartlyClosed if only some have been dropped.
 
 // arrival describes an event as it reaches a step. The zero value is punctual.
 type arrival struct {

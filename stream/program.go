@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/windowing"
@@ -22,135 +23,147 @@ import (
 
 // This file turns a step into a spec for the engine.
 
-// specOf begins the spec of a step that runs a window operation.
-func specOf(op windowing.Operation) call.Spec {
-	return call.Spec{Codec: op.UntypedCodec(), Collections: declareAll(op.Collections), Timer: op.Timer, LinkDelay: op.LinkDelay}
+// program is what an operation contributes to its step.
+type program struct {
+	spec call.Spec // has the codec, the collections, the timer and the operation's own settings
+	time timeNeeds
+	fold recordFold
 }
 
-// complete adds the fold, the settings of the job and the step's place in it to the spec of its operation.
-func (s *step) complete(spec call.Spec, layout definition.Step, fold recordFold) call.Spec {
-	address := s.address(nil, []string{s.Group})
-	if s.Kind == kindSource {
-		address = s.address(s.results.consumers, nil)
+// windowProgram begins the program of a window operation.
+func windowProgram(op windowing.Operation) program {
+	return program{
+		spec: call.Spec{Codec: op.UntypedCodec(), Collections: declareAll(op.Collections), Timer: op.Timer},
+		time: timeNeeds{linkDelay: op.LinkDelay},
 	}
-	s.job.configure(&spec, func(*kgo.Record) []kgo.RecordHeader { return address })
-	if s.source == nil && s.ReadsOnlyRows() { // each failure stops the job, so no call needs to be undone
-		spec.Poison = failure.Policy{}
-		spec.TimerPoison = failure.Policy{}
+}
+
+// complete returns the spec of a program, with the settings of the job and the step's place in it.
+func (s *step) complete(p program, layout definition.Step) (_ call.Spec, err error) {
+	spec := p.spec
+	spec.Time, err = s.policy(p.time, layout)
+	if err != nil {
+		return call.Spec{}, err
 	}
+	if spec.Time.InOrder() && spec.TieOrder == nil {
+		spec.TieOrder = s.InputTopics()
+	}
+
+	spec.IsJob = true
+	spec.Wording = s.wording(&spec.Time)
+	spec.AsError = asFoldError
+	spec.Fold = s.engineFold(p.fold)
+	spec.Bounded = s.job.config.Bounded
+	spec.Persist = cmp.Or(call.Persist(s.job.config.Persist), spec.Persist)
+
+	s.configureFailures(&spec)
+	s.configureInputs(&spec)
+	s.configureOutputs(&spec)
+	return spec, nil
+}
+
+func asFoldError(f *failure.Failure) error { return (*flow.FoldError)(f) }
+
+// engineFold adds the checks of keys and of lateness to an operation's fold.
+func (s *step) engineFold(fold recordFold) func(context.Context, *call.Key, *kgo.Record) error {
 	var schemaIDs *splitkeys.SchemaIDs
 	readsTableTopic := s.source != nil && s.ReadsOnlyRows() // its keys are not decoded yet
-	if s.Key == "string" && !readsTableTopic {
+	if s.Key == "string" && !readsTableTopic {              // only a string can hold a record's key with its frame
 		schemaIDs = splitkeys.NewSchemaIDs(s.InputTopics())
 	}
 	fold = s.watchSplitKeys(fold)
-	spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {
+
+	return func(ctx context.Context, k *call.Key, record *kgo.Record) error {
 		if schemaIDs != nil {
 			schemaIDs.Observe(ctx, record)
 		}
 		return s.foldRecord(ctx, k, record, fold)
 	}
-	spec.Wording.Origins = s.originsByInput()
-	spec.Bounded = s.job.config.Bounded
-	spec.Persist = cmp.Or(call.Persist(s.job.config.Persist), spec.Persist)
-
-	computesTable := s.Kind != kindSource && len(s.TableOutputs)+len(s.tableLinks) > 0
-	if computesTable {
-		spec.IsRowUpdate = s.isRowUpdate
-	}
-
-	spec.Links = s.Links
-	if len(s.Links) == 0 {
-		spec.LinkDelay = 0
-	}
-
-	s.configureTime(&spec, layout)
-	if s.source != nil {
-		s.configureSources(&spec)
-	} else {
-		spec.LinkInputs = s.InputTopics()
-		spec.LiveAge = s.liveAge()
-		// The source has checked the times, so this member's clock must not hold them back.
-		spec.MaxClockSkew = 250 * 365 * 24 * time.Hour
-	}
-	s.configureUntimed(&spec)
-	return spec
 }
 
-// configure sets what all specs of a job share. address returns the headers that say who has missed an event whose call has failed.
-func (j *Job) configure(spec *call.Spec, address func(event *kgo.Record) []kgo.RecordHeader) {
-	spec.Wording = &wording.Job{Name: j.name, Bounded: j.config.Bounded, DeadLetters: j.config.DeadLetters}
-	spec.AsError = func(f *failure.Failure) error { return (*flow.FoldError)(f) }
-	spec.ManagedLinks = true
-	spec.EmitsNewRecords = true
-	spec.FailsWithUpdate = true
-	spec.AcceptsUnstamped = true
-	spec.GrowsInBacklog = true
+// wording returns the facts that all messages about a job need.
+func (j *Job) wording() *wording.Job {
+	return &wording.Job{Name: j.name, Bounded: j.config.Bounded, DeadLetters: j.config.DeadLetters}
+}
 
-	if j.config.DeadLetters {
-		spec.Poison = failure.DeadLetters(j.deadLetterTopic()).WithAddress(address)
+// wording returns the facts that messages about the step need.
+func (s *step) wording(policy *timing.Policy) *wording.Job {
+	w := s.job.wording()
+	w.Origins = s.originsByInput()
+	w.DropsWindows = s.hasUpdatingWindows()
+
+	if s.Kind == kindJoin { // its order is not the user's choice, so no message may advise another
+		w.OnlyCleansUp = s.isInnerJoin() && !policy.InOrder() && !policy.HoldsAdmitted()
+	} else {
+		w.AnyOrder = !s.InOrder
+		w.DelaysEvents = s.InOrder
+	}
+
+	if s.source != nil {
+		w.Sources = s.InputTopics()
+		w.HasSourceTime = !slices.ContainsFunc(s.direct, func(in direct) bool { return in.source.timeOf == nil })
+	}
+	return w
+}
+
+// poison returns the job's policy for a failed call. address returns the headers that say who has missed its event.
+func (j *Job) poison(address func(event *kgo.Record) []kgo.RecordHeader) failure.Policy {
+	if !j.config.DeadLetters {
+		return failure.Policy{}
+	}
+	return failure.DeadLetters(j.deadLetterTopic()).WithAddress(address)
+}
+
+// configureFailures says which failed calls become dead letters. Any other failure stops the job.
+func (s *step) configureFailures(spec *call.Spec) {
+	spec.LateTopic = s.job.lateTopic()
+	if s.source == nil && s.ReadsOnlyRows() { // a skipped change of a row would leave the result wrong for good
+		return
+	}
+
+	// A source's step is nobody's reader, so it is its consumers that miss an event.
+	address := s.address(nil, []string{s.Group})
+	if s.Kind == kindSource {
+		address = s.address(s.results.consumers, nil)
+	}
+	spec.Poison = s.job.poison(func(*kgo.Record) []kgo.RecordHeader { return address })
+
+	dropsState := spec.Time.Expiry() > 0 // without such a timer, later steps would keep a window's row for ever
+	if !dropsState {
 		spec.TimerPoison = spec.Poison
 	}
 }
 
-// configureTime sets the order of the step's events, and which of them are late.
-func (s *step) configureTime(spec *call.Spec, layout definition.Step) {
-	spec.Clock = call.WatermarkClock
-	spec.InOrder = layout.InOrder
-	if spec.InOrder && spec.TieOrder == nil {
-		spec.TieOrder = s.InputTopics()
-	}
-	if s.Kind != kindJoin { // a join keeps its order, because that is not the user's choice
-		spec.StopsStoring = !s.InOrder
-		spec.Wording.AnyOrder = !s.InOrder
-		spec.Wording.DelaysEvents = s.InOrder
+// configureInputs sets how a step reads the user's topics, or else its links.
+func (s *step) configureInputs(spec *call.Spec) {
+	for _, in := range s.Inputs {
+		if in.IsTable {
+			spec.UntimedInputs = append(spec.UntimedInputs, in.Topic)
+		}
 	}
 
-	spec.Grace = s.grace()
-	spec.GraceInTimers = layout.TimerOffset().Milliseconds()
-	if s.Kind == kindSource { // its LinkDelay holds the time back
-		spec.GraceInTimers = spec.Grace.Milliseconds()
+	if s.source == nil {
+		spec.LinkInputs = s.InputTopics()
+		spec.LiveAge = s.liveAge()
+		spec.MaxClockSkew = call.UncheckedSkew // the source has checked the times, so this member's clock must not hold them back
+		return
 	}
 
-	spec.LateTopic = s.job.lateTopic()
-	spec.Admits = func(record *kgo.Record, own, place int64) bool {
-		a := arrival{own: own, place: place, redriven: redriveHeader(record) != nil}
-		return !s.isForOthers(record) && !s.intakes[record.Topic].isLate(a)
-	}
-}
-
-// configureSources sets how a step reads the user's topics.
-func (s *step) configureSources(spec *call.Spec) {
-	if spec.Key == nil {
+	if spec.Key == nil { // otherwise the operation computes its keys
 		spec.Key = s.keyOf
 	}
 	spec.Timestamp = s.timeOf
 	spec.SkewFromRecord = !s.source.checksWallClock()
 	spec.MaxClockSkew = s.source.maxClockSkew
 	spec.IdleTimeout = s.source.idleTimeout
-	spec.ReadsOneLog = len(s.Inputs) == 1
-	spec.Wait = s.wait()
-	if s.hidesPartitionsFromUpdatingWindows() {
-		spec.Wait.IgnoresFuture = true
-	}
 	if s.partitioner != nil {
 		spec.CheckEvent = s.checkPlacement
 	}
-
-	spec.Wording.Sources = s.InputTopics()
-	spec.Wording.HasSourceTime = !slices.ContainsFunc(s.direct, func(in direct) bool { return in.source.timeOf == nil })
 }
 
-// configureUntimed names the inputs and links that carry rows. If the step reads nothing else, it removes the settings about time.
-func (s *step) configureUntimed(spec *call.Spec) {
-	for _, in := range s.Inputs {
-		if in.IsTable {
-			spec.UntimedInputs = append(spec.UntimedInputs, in.Topic)
-		}
-		if in.AwaitsTable {
-			spec.AwaitingInputs = append(spec.AwaitingInputs, in.Topic)
-		}
-	}
+// configureOutputs names the links, and says which outputs are the rows of tables.
+func (s *step) configureOutputs(spec *call.Spec) {
+	spec.Links = s.Links
 	for _, link := range s.Links {
 		carriesRows := func(in definition.Input) bool { return in.Topic == link && in.IsTable }
 		if slices.ContainsFunc(s.receivers[link].step.Inputs, carriesRows) {
@@ -158,11 +171,10 @@ func (s *step) configureUntimed(spec *call.Spec) {
 		}
 	}
 
-	spec.Untimed = len(spec.UntimedInputs) == len(s.Inputs)
-	if spec.Untimed {
-		spec.InOrder = false
-		spec.TieOrder = nil
-		spec.Wait = call.Wait{}
+	// A source's step keeps no rows, so it cannot promise that an update differs from the previous one.
+	computesTable := s.Kind != kindSource && len(s.TableOutputs)+len(s.tableLinks) > 0
+	if computesTable {
+		spec.IsRowUpdate = s.isRowUpdate
 	}
 }
 

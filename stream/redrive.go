@@ -24,17 +24,21 @@ import (
 // redriveSpec returns the flow's spec. Its only snapshot keeps its position if the group's offset expires.
 func (j *Job) redriveSpec(log *slog.Logger) call.Spec {
 	spec := call.Spec{
-		Codec: codecs.Erase(flow.Bytes()),
-		Key:   func(*kgo.Record) []byte { return placeholderKey },
+		IsJob:   true,
+		Wording: j.wording(),
+		AsError: asFoldError,
+		Codec:   codecs.Erase(flow.Bytes()),
+		Key:     func(*kgo.Record) []byte { return placeholderKey },
 		Fold: func(_ context.Context, k *call.Key, record *kgo.Record) error {
 			deliveries, err := j.redrive(record, log)
 			k.Deliver(deliveries...)
 			return err
 		},
 	}
-	j.configure(&spec, func(record *kgo.Record) []kgo.RecordHeader {
+	spec.Poison = j.poison(func(record *kgo.Record) []kgo.RecordHeader {
 		return slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool { return !format.IsJobHeader(h.Key) })
 	})
+	spec.TimerPoison = spec.Poison
 	return spec
 }
 

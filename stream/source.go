@@ -114,10 +114,12 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 	s.results.sourceCodec = source.codec
 	j.knownCodecs = append(j.knownCodecs, source.codec)
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		spec := call.Spec{Codec: codecs.Erase(noState), LinkDelay: source.grace}
+		spec := call.Spec{Codec: codecs.Erase(noState)}
 		spec.KeepsEvent = true
 		spec.FoldsInRuns = true // see keyOf
-		return s.complete(spec, layout, s.forward), nil
+
+		// It forwards each event at once, so the events in its links are as far out of order as the grace period allows.
+		return s.complete(program{spec, timeNeeds{linkDelay: source.grace}, s.forward}, layout)
 	}
 	return untyped{usage: j.newUsage("From"), branches: []*branch{s.results}, codec: source.codec, direct: s.direct}
 }

@@ -50,7 +50,8 @@ func (j *Job) newPart(operation, suffix, kind string, keys *keyType) *step {
 func (s *step) setRowFold(spec call.Spec, fold func(*call.Key, *kgo.Record) error) {
 	spec.KeepsEvent = true
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		return s.complete(spec, layout, func(_ context.Context, k *call.Key, record *kgo.Record, _ arrival) error { return fold(k, record) }), nil
+		foldRow := func(_ context.Context, k *call.Key, record *kgo.Record, _ arrival) error { return fold(k, record) }
+		return s.complete(program{spec: spec, fold: foldRow}, layout)
 	}
 }
 
@@ -116,11 +117,11 @@ func latest(name string, in keyed, keys *keyType, valueType reflect.Type, isDele
 
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		l := &latestStep{result: result, isDeleted: isDeleted, keepsDeletions: isDeleted != nil && !s.ReadsOnlyRows()}
-		spec := s.complete(call.Spec{Codec: latestState}, layout, l.warnOfRevivals(s.readEvents(readers, l.fold)))
+		p := program{spec: call.Spec{Codec: latestState}, fold: l.warnOfRevivals(s.readEvents(readers, l.fold))}
 		if l.keepsDeletions {
-			expireAfter(&spec, deletionMemory)
+			p.time.keep = deletionMemory
 		}
-		return spec, nil
+		return s.complete(p, layout)
 	}
 	return result
 }
@@ -250,12 +251,13 @@ func lookup(name string, events keyed, t table, types joinTypes) untyped {
 		if len(s.Links) == 0 { // otherwise an unwritten row would hold back the time of the later steps
 			spec.Persist = call.Every(lookupPersistInterval)
 		}
-		return s.complete(spec, layout, func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {
+		foldEither := func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {
 			if record.Topic == tableLink {
 				return storeRow(k, record)
 			}
 			return foldEvent(ctx, k, record, a)
-		}), nil
+		}
+		return s.complete(program{spec: spec, fold: foldEither}, layout)
 	}
 	return results(s, j.newUsage("Lookup"), coding.Composite(types.result, events.codec, t.values.Codec))
 }

@@ -89,14 +89,15 @@ func (t *tableTopic) setReader(s *step) {
 		spec.KeepsEvent = true
 		spec.FoldsInRuns = true // see keyOf
 
-		return s.complete(spec, layout, func(_ context.Context, k *call.Key, record *kgo.Record, _ arrival) error {
+		emit := func(_ context.Context, k *call.Key, record *kgo.Record, _ arrival) error {
 			k.Unchanged()
 			r, err := t.take(s, k, record)
 			if err != nil || r.key == nil {
 				return err
 			}
 			return s.emitRow(k, r)
-		}), nil
+		}
+		return s.complete(program{spec: spec, fold: emit}, layout)
 	}
 }
 

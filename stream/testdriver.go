@@ -67,17 +67,17 @@ const advanceKey = "\x00advance\x00"
 
 func isAdvance(record *kgo.Record) bool { return string(record.Key) == advanceKey }
 
-func forTestDriver(s *step, spec call.Spec) call.Spec {
+// forTestDriver removes what depends on a cluster. The test decides when time advances and when the input ends.
+func forTestDriver(spec call.Spec) call.Spec {
+	spec.Time = spec.Time.ForTestDriver()
 	spec.IdleTimeout = 0
-	spec.Wait.DoubtsJumps = false
 	spec.Bounded = false
-	spec.Wait.EndsOnWallClock = spec.Wait.Period > 0 && s.source.wait == 0 // also in a bounded job
 	return spec
 }
 
 func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver, error) {
 	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
-	spec = forTestDriver(s, spec)
+	spec = forTestDriver(spec)
 	if s.source != nil {
 		fold := spec.Fold
 		spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {
@@ -97,7 +97,13 @@ func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver,
 	s.sampleSources(&spec, d.misreads)
 
 	// At the end of the input, outputs get no timestamp after the wall clock, so that must be later than any event.
-	return testdriver.New(func() call.Spec { return spec }, testdriver.Config{Inputs: s.InputTopics(), Start: time.Date(2200, time.January, 1, 0, 0, 0, 0, time.UTC)})
+	config := testdriver.Config{Inputs: s.InputTopics(), Start: time.Date(2200, time.January, 1, 0, 0, 0, 0, time.UTC)}
+	for _, in := range s.Inputs {
+		if in.AwaitsTable {
+			config.AwaitingInputs = append(config.AwaitingInputs, in.Topic)
+		}
+	}
+	return testdriver.New(func() call.Spec { return spec }, config)
 }
 
 // Send is short for [SendEvents] with events that have only a value.

@@ -206,7 +206,7 @@ func (p timingPlan) describe(t *testing.T) (lines []string) {
 			require.NoError(t, err, p)
 			lines = append(lines, describeTime(t, s, spec))
 			if earlier == p {
-				lines = append(lines, describeTime(t, s, forTestDriver(s, spec)))
+				lines = append(lines, describeTime(t, s, forTestDriver(spec)))
 			}
 		}
 	}
@@ -222,27 +222,27 @@ func describeTime(t *testing.T, s *step, spec call.Spec) string {
 		}
 	}
 
-	add(spec.Untimed, "rows")
-	add(spec.ReadsOneLog, "one-log")
-	add(!spec.JudgesLateness(), "never-late")
-	add(spec.InOrder, "in-order")
-	add(spec.InOrder && spec.StopsStoring, "draining")
+	add(spec.Time.HasOnlyRows(), "rows")
+	add(spec.Time.ReadsOneLog(), "one-log")
+	add(!spec.Time.JudgesLateness(), "never-late")
+	add(spec.Time.InOrder(), "in-order")
+	add(spec.Time.InOrder() && !spec.Time.SortsNewEvents(), "draining")
 	add(spec.TieOrder != nil, "ties")
-	add(spec.HoldsAdmitted, "holds")
-	add(spec.KeepsClosed, "keeps-closed")
-	add(spec.Expiry.Period > 0, "expiry=%v", spec.Expiry.Period)
-	add(spec.Expiry.DropsWindows, "drops-windows")
+	add(spec.Time.HoldsAdmitted(), "holds")
+	add(spec.Time.KeepsClosed(), "keeps-closed")
+	add(spec.Time.Expiry() > 0, "expiry=%v", spec.Time.Expiry())
+	add(spec.Wording.DropsWindows, "drops-windows")
 	add(spec.TimerPoison.Topic == "", "timers-must-succeed")
 
-	add(spec.Grace > 0, "grace=%v", spec.Grace)
-	add(spec.Wait.Period > 0, "wait=%v", spec.Wait.Period)
-	add(spec.Wait.EndsOnWallClock, "ends-on-wall-clock")
-	add(spec.Wait.OnlyLinks != nil, "only-links=%d", len(spec.Wait.OnlyLinks))
-	add(spec.Wait.IgnoresFuture, "ignores-future")
-	add(spec.Wait.DoubtsJumps, "doubts-jumps")
+	add(spec.Time.Grace() > 0, "grace=%v", spec.Time.Grace())
+	add(spec.Time.Wait() > 0, "wait=%v", spec.Time.Wait())
+	add(spec.Time.EndsOnWallClock(), "ends-on-wall-clock")
+	add(spec.Time.OnlyDelayedLinks() != nil, "only-links=%d", len(spec.Time.OnlyDelayedLinks()))
+	add(spec.Time.IgnoresFuture(), "ignores-future")
+	add(spec.Time.DoubtsJumps(), "doubts-jumps")
 
-	add(spec.TimerDelay() != 0, "timer-delay=%d", spec.TimerDelay())
-	add(spec.StoredDelay() != nil, "stored-delay=%s", spec.StoredDelay())
+	add(spec.Time.TimerDelay() != 0, "timer-delay=%d", spec.Time.TimerDelay())
+	add(spec.Time.StoredDelay() != nil, "stored-delay=%s", spec.Time.StoredDelay())
 	for _, target := range spec.LinkTargets([]persistence.Input{{Topic: s.Inputs[0].Topic}}) {
 		add(true, "link(lag=%d delay=%d untimed=%v)", target.Lag, target.Delay, target.Untimed)
 	}

@@ -7,7 +7,6 @@ import (
 
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/keys"
 	"github.com/kafkafence/persistence/internal/windowing"
@@ -157,18 +156,10 @@ func (u updatingStep) complete(in keyed, withValues bool, newWindows func() (win
 		if err != nil {
 			return call.Spec{}, err
 		}
-		spec := s.complete(specOf(op), layout, s.readEvents(readers, foldIntoWindows(fold)))
-		expireAfter(&spec, grace)
-		spec.Expiry.DropsWindows = true
-		return spec, nil
-	}
-}
 
-// expireAfter makes the timers of a complete spec fire once event time has safely passed them by a period.
-func expireAfter(spec *call.Spec, period time.Duration) {
-	// The time of a link includes the wait of its source, so a step that reads the source itself adds that.
-	spec.Expiry.Period = sumOfDelays(period, spec.Grace, spec.Wait.Period)
-	spec.GraceInTimers = spec.Grace.Milliseconds()
-	spec.LinkDelay = 0
-	spec.TimerPoison = failure.Policy{} // later steps would keep a window's row for ever
+		p := windowProgram(op)
+		p.time = timeNeeds{keep: grace} // the rows of a table have no time, and so no link delay
+		p.fold = s.readEvents(readers, foldIntoWindows(fold))
+		return s.complete(p, layout)
+	}
 }

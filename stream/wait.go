@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 )
 
@@ -57,32 +57,44 @@ func (s *step) waitingLinks() []string {
 	return slices.DeleteFunc(slices.Clone(s.Links), func(link string) bool { return s.EmitsRows || !waits[s.receivers[link].step] })
 }
 
-// wait returns the wait of a step that reads sources.
-func (s *step) wait() call.Wait {
-	switch {
-	case s.source.grace > 0:
-		return call.Wait{}
-	case s.source.wait > 0:
-		return call.Wait{Period: s.source.wait, IgnoresFuture: true, DoubtsJumps: s.source.idleTimeout > 0}
+// timeInput returns where the step's events come from, and how long it waits for them.
+func (s *step) timeInput() timing.Input {
+	if s.source == nil {
+		return timing.Links()
 	}
 
-	wait := call.Wait{Period: defaultWait, EndsOnWallClock: !s.job.config.Bounded}
-	links := s.waitingLinks()
-	// A later step in time order must get a fold's results in the order of their emission, so that fold has to sort its events.
+	ignoresFuture := s.hidesPartitionsFromUpdatingWindows()
+	waitingFor := func(delay timing.Delay) timing.Input { return timing.Sources(len(s.Inputs), delay, ignoresFuture) }
+	switch {
+	case s.source.grace > 0:
+		return waitingFor(timing.Grace(s.source.grace))
+	case s.source.wait > 0:
+		// Doubting jumps makes results depend on the wall clock, which only an IdleTimeout has already accepted.
+		return waitingFor(timing.Wait{Period: s.source.wait, DoubtsJumps: s.source.idleTimeout > 0})
+	}
+
+	// The results of a bounded run must not depend on the wall clock, and its end ends the wait.
+	wait := timing.DefaultWait{Period: defaultWait, EndsOnWallClock: !s.job.config.Bounded}
+	if s.dependsOnTime() {
+		return waitingFor(wait)
+	}
+
+	// From here on, the step waits only for the sake of later steps. One in time order must get a fold's results in the order of
+	// their emission, so that fold has to sort its events.
 	mustSort := s.InOrder && s.tiesFixed
 	keepsLogOrder := !mustSort && len(s.Inputs) == 1
+	links := s.waitingLinks()
 	if keepsLogOrder && s.Kind == kindFold { // a table would sort its results, and so keep an earlier state
 		links = slices.DeleteFunc(links, func(link string) bool { return s.receivers[link].isTable })
 	}
 
 	switch {
-	case s.dependsOnTime():
 	case len(links) == 0:
-		return call.Wait{}
+		return waitingFor(nil)
 	case keepsLogOrder:
-		wait.OnlyLinks = links
+		return timing.OneLogDelaying(links, wait, ignoresFuture)
 	}
-	return wait
+	return waitingFor(wait)
 }
 
 // hidesPartitionsFromUpdatingWindows reports whether the time of s reaches updating windows through a step that announces only the
@@ -111,7 +123,7 @@ func (s *step) liveAge() (age time.Duration) {
 
 		var inputDelay time.Duration
 		if each.source != nil {
-			inputDelay = sumOfDelays(each.wait().Period, each.source.grace, each.source.idleTimeout)
+			inputDelay = sumOfDelays(each.timeInput().Delay(), each.source.idleTimeout)
 		}
 		for _, sender := range each.senders {
 			inputDelay = max(inputDelay, delays[sender])

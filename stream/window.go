@@ -164,10 +164,12 @@ func (s *step) aggregateWindows(readers map[string]reader, windows windowing.Win
 			return call.Spec{}, s.windowGraceError(windows)
 		}
 
-		spec := specOf(op)
-		spec.KeepsClosed = windows.AreSessions() && s.expectsDelays()
-		spec.HoldsAdmitted = windows.AreSessions() && s.holdsDelayed(layout)
-		return s.complete(spec, layout, s.readEvents(readers, foldIntoWindows(fold))), nil
+		// Whether a delayed event is late for a session depends on the sessions that its key has closed.
+		p := windowProgram(op)
+		p.time.keepsClosed = windows.AreSessions() && s.expectsDelays()
+		p.time.dependsOnOrder = windows.AreSessions()
+		p.fold = s.readEvents(readers, foldIntoWindows(fold))
+		return s.complete(p, layout)
 	}
 }
 

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/timer"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/bounded"
 )
@@ -41,7 +41,7 @@ func (d *driver) resumeBounded() {
 	}
 
 	d.bounded.allProcessed = true
-	if d.f.spec.Clock == call.WallClock {
+	if d.f.spec.Time.Clock() == timing.WallClock {
 		d.core.Stop() // or the stored timers would fire; see endInputs
 	}
 }
@@ -124,7 +124,7 @@ func (d *driver) drainInputs() (ends []int64) {
 // logRemainingTimers logs that a partition finishes with timers of the wall clock, if it has any.
 func (d *driver) logRemainingTimers() {
 	at := d.earliestUncollectedTimer()
-	if at != timer.Never && d.f.spec.Clock == call.WallClock {
+	if at != timer.Never && d.f.spec.Time.Clock() == timing.WallClock {
 		d.p.Logger().Info("timers of the wall clock stay stored, and fire in a later run that is not Bounded",
 			"not_before", time.UnixMilli(max(at, 0)))
 	}
@@ -133,7 +133,7 @@ func (d *driver) logRemainingTimers() {
 // endInputs ends the event time of each input whose item in ends is not format.Unknown. The wall clock has no end, so
 // with that clock it stops all calls once every input has ended.
 func (d *driver) endInputs(ends []int64) {
-	if d.f.spec.Clock.FollowsEvents() {
+	if d.f.spec.Time.Clock().FollowsEvents() {
 		d.dispatcher.EndInputs(ends)
 	} else if !slices.Contains(ends, format.Unknown) {
 		d.runner.Do(d.core.Stop) // timers of the wall clock never run out

@@ -83,7 +83,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 	endDue, stop := limits.NewTicker(d.bounded.interval())
 	defer stop()
 	var watermarkDue <-chan time.Time
-	if spec.Clock == call.WatermarkClock {
+	if spec.Time.HasWatermark() {
 		watermarkDue, stop = limits.NewTicker(dispatch.WatermarkInterval)
 		defer stop()
 	}

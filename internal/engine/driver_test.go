@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/memlog"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/testing/allocations"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
@@ -92,7 +93,7 @@ func (leaderlessPartition) FindRecord(context.Context, string, int32, func(*kgo.
 }
 
 func TestAFailedLookupDoesNotShowThatEventsWouldBeRekeyedTwice(t *testing.T) {
-	f := newFlow(t, call.Spec{Clock: call.WatermarkClock,
+	f := newFlow(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0),
 		Rekey: []call.Rekey{{From: "in", To: "rekeyed", Key: func(e *kgo.Record) ([]byte, error) { return e.Value, nil }}}})
 	_, err := f.takeOver(t.Context(), leaderlessPartition{newPartition(t, "in", "rekeyed")})
 	require.ErrorIs(t, err, kerr.NotLeaderForPartition)

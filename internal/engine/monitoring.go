@@ -28,8 +28,8 @@ func (d *driver) addStats(s *stats.Stats) {
 	s.Unsaved += unsaved
 	s.TimersDue += timersDue
 	d.storage.addStats(s, status.Clock(wall))
-	if d.f.spec.Clock == call.WatermarkClock && !d.f.spec.Untimed {
-		s.Watermark = stats.LowerWatermark(s.Watermark, time.UnixMilli(d.f.spec.WatermarkAt(status.Clock(wall))))
+	if d.f.spec.Time.HasWatermark() && !d.f.spec.Time.HasOnlyRows() {
+		s.Watermark = stats.LowerWatermark(s.Watermark, time.UnixMilli(d.f.spec.Time.WatermarkAt(status.Clock(wall))))
 	}
 }
 
@@ -74,7 +74,7 @@ func (d *driver) reportWaits() {
 		events, timers, working := d.runner.Progress()
 		folding := events != eventsBefore
 		draining := working && !folding && timers != timersBefore
-		paging := d.f.spec.Untimed && timers != timersBefore
+		paging := d.f.spec.Time.HasOnlyRows() && timers != timersBefore
 		eventsBefore = events
 		timersBefore = timers
 
@@ -118,7 +118,7 @@ func (d *driver) logLostOrder(cause string) {
 }
 
 func newRetentionMonitor(spec *call.Spec) *retention.Monitor {
-	if spec.ManagedLinks {
+	if spec.ManagedLinks() {
 		return retention.NewMonitor(spec.Links) // those have no retention limit
 	}
 	return retention.NewMonitor(nil)
@@ -126,7 +126,7 @@ func newRetentionMonitor(spec *call.Spec) *retention.Monitor {
 
 // warnOfRetention logs the outputs that Kafka would soon delete because of their event time.
 func (d *driver) warnOfRetention(ctx context.Context, outputs []*kgo.Record) {
-	if !d.f.spec.Clock.FollowsEvents() {
+	if !d.f.spec.Time.Clock().FollowsEvents() {
 		return
 	}
 	d.f.retention.Check(ctx, d.p.Client(), outputs, func(f retention.Finding) {

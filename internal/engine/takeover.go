@@ -42,7 +42,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 		}
 	}()
 
-	d.store = keystate.NewStore(&keystate.Inputs{All: p.Inputs(), HasLedger: spec.HasLedger}, keystate.NewCodec(spec.Codec, spec.StoredDelay()))
+	d.store = keystate.NewStore(&keystate.Inputs{All: p.Inputs(), HasLedger: spec.HasLedger}, keystate.NewCodec(spec.Codec, spec.Time.StoredDelay()))
 	d.env = &call.Env{
 		Spec: spec, Partition: p.ID(), Inputs: d.store.Inputs, Codec: &d.store.Codec, Clock: &f.clock,
 		Waits: &d.waits, End: new(call.EndOfTime), Failing: p.Failing(),
@@ -130,7 +130,7 @@ func (d *driver) serve(ctx context.Context) (err error) {
 	} else {
 		d.placement.Observe(p.ID(), d.storage.sampleKeys())
 	}
-	if f.spec.Clock == call.WatermarkClock {
+	if f.spec.Time.HasWatermark() {
 		d.alignment = f.aligned.Join(p, chain.AlignmentOf(&f.spec), d.dispatcher.InputTime)
 	}
 

@@ -9,6 +9,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/collection"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 // A key has one close timer, however many entries it has. Each call closes at most one entry and sets
@@ -132,7 +133,7 @@ type anyQueue interface {
 // in the order of the queues. The key is deleted when all queues are empty.
 func closeEntries(queues ...anyQueue) func(context.Context, *call.Key, string) error {
 	return func(_ context.Context, k *call.Key, timer string) error {
-		if k.Clock() != call.WatermarkClock {
+		if k.Clock() != timing.WatermarkClock {
 			return ErrClock
 		}
 		for _, q := range queues {

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/timer"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 // runWithPolicy runs user code with the retries of a policy. An error ends the flow. Otherwise the call has been interrupted,
@@ -171,7 +172,7 @@ func (c *Call) newKey() {
 	k.key = c.Key
 	k.exists = c.Entry.Exists()
 	k.partition = env.Partition
-	k.clock = uint8(env.Spec.Clock)
+	k.clock = uint8(env.Spec.Time.Clock())
 	k.now = c.now()
 	if c.Entry.State != nil {
 		env.Spec.Codec.Copy(k.State, c.Entry.State)
@@ -193,11 +194,11 @@ func (c *Call) newKey() {
 func (c *Call) now() int64 {
 	spec := c.env.Spec
 	switch {
-	case spec.Clock == WatermarkClock && c.Task != nil && !spec.InOrder:
-		return spec.TimerClock(c.Clock)
-	case spec.Clock == WatermarkClock:
+	case spec.Time.HasWatermark() && c.Task != nil && !spec.Time.InOrder():
+		return spec.Time.TimerClock(c.Clock)
+	case spec.Time.HasWatermark():
 		return c.Clock
-	case spec.Clock == StreamClock:
+	case spec.Time.Clock() == timing.StreamClock:
 		return max(c.Clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
 	case c.env.Clock.Simulated != nil:
 		return c.env.Clock.Simulated.UnixMilli()

@@ -210,7 +210,7 @@ func (c *Call) fold(ctx context.Context) error {
 	if c.scope.late {
 		c.env.OnLate(t)
 	}
-	if t.Rekeyed || c.env.Spec.Wait.DelaysCalls() {
+	if t.Rekeyed || c.env.Spec.Time.DelaysCalls() {
 		c.checkOvertakenTimers()
 	}
 	return c.apply()
@@ -371,7 +371,7 @@ func (c *Call) NeedsNoSnapshot() bool {
 	if !c.ReadOnly() {
 		return false
 	}
-	return !spec.InOrder || (spec.HasLedger && c.Entry.Sequence == nil)
+	return !spec.Time.InOrder() || (spec.HasLedger && c.Entry.Sequence == nil)
 }
 
 // LeftUnchecked reports whether the call has used Scope.LeaveUnchecked.

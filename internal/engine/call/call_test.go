@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/testdriver"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -141,13 +142,16 @@ func TestWaitingEventsKeepTheirTimes(t *testing.T) {
 		t.Run(fmt.Sprint("restarts=", restarts), func(t *testing.T) {
 			times := map[string]int64{"newest": 5000, "older": 4500, "behind": 1000}
 			decodings := counts{}
-			spec := call.Spec{Clock: call.WatermarkClock, InOrder: true, Grace: time.Second}
+			admitsAll := func(*kgo.Record, int64, int64) bool { return true }
+			policy, err := timing.Step(timing.Sources(1, timing.Grace(time.Second), false), timing.Sorted{}, 0, admitsAll)
+			require.NoError(t, err)
+
+			spec := call.Spec{Time: policy}
 			spec.Timestamp = func(r *kgo.Record) (time.Time, any, error) {
 				value := string(r.Value)
 				decodings[value]++
 				return time.UnixMilli(times[value]), value, nil
 			}
-			spec.Admits = func(*kgo.Record, int64, int64) bool { return true }
 
 			var folded []call.Times
 			var decoded []any

@@ -6,18 +6,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 )
 
-// Clock is the engine's copy of flow.Clock, which has the documentation.
-type Clock int
-
-const (
-	WallClock Clock = iota
-	StreamClock
-	WatermarkClock
-)
-
-// FollowsEvents reports whether the events' timestamps drive the clock.
-func (c Clock) FollowsEvents() bool { return c != WallClock }
-
 // MachineClock is a flow's source of time. Durations are differences of Now. Timers and timestamps use Wall,
 // which can step.
 type MachineClock struct {

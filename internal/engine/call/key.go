@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/timer"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -166,7 +167,7 @@ func (k *Key) EventID() string {
 }
 
 func (k *Key) Now() time.Time {
-	if k.now > 0 || k.Clock() == WatermarkClock {
+	if k.now > 0 || k.Clock() == timing.WatermarkClock {
 		return time.UnixMilli(k.now)
 	}
 	return time.Now()
@@ -237,7 +238,7 @@ func (k *Key) EventTime() time.Time {
 	return time.UnixMilli(k.eventTime)
 }
 
-func (k *Key) Clock() Clock { return Clock(k.clock) }
+func (k *Key) Clock() timing.Clock { return timing.Clock(k.clock) }
 
 func (k *Key) SingleSource() bool { return k.singleSource }
 

@@ -85,19 +85,12 @@ func (k *Key) timerDue(at time.Time) int64 {
 	return dueMillis(at)
 }
 
-// foldsAtOnce reports whether the flow can get more events of a time after it has fired that
-// time's timers. Its events have rising orders, and its timers get orders below them, so that no sequence has to be
-// kept for an event that may come. A timer that an event makes due at once continues that event's sequence.
-func (s *Spec) foldsAtOnce() bool {
-	return s.ReadsOneLog && s.Grace == 0 && s.LinkDelay == 0
-}
-
 // continueSequence corrects the orders of an applied call's outputs, and updates the key's sequence. It leaves out the
 // calls whose order can differ between replays.
 //
 // A key keeps its sequence only while a timer or a waiting event is due at the same time. It then has a snapshot, even
 // after Key.Delete, and the common call stores nothing. That suffices, because with Spec.InOrder all events of a time
-// wait in their key before the first is folded, unless their offsets order them. The exception is Spec.foldsAtOnce.
+// wait in their key before the first is folded, unless their offsets order them. The exception is timing.Policy.FoldsAtOnce.
 func (c *Call) continueSequence() {
 	e := c.Entry
 	clock := max(c.Clock, 1) // events of time 0 are due at 1
@@ -108,7 +101,7 @@ func (c *Call) continueSequence() {
 
 	isEvent := c.Task != nil
 	succeeded := c.k != nil && c.err == nil
-	sameInReplays := c.Timer != "" || (isEvent && c.env.Spec.InOrder)
+	sameInReplays := c.Timer != "" || (isEvent && c.env.Spec.Time.InOrder())
 	needsOrder := sameInReplays && len(c.Outputs) > 0
 	// A timer that this event has made due would sort before it, so the event starts a sequence even without outputs.
 	leadsTimer := isEvent && c.env.foldsAtOnce
@@ -124,7 +117,7 @@ func (c *Call) continueSequence() {
 // checkOvertakenTimers reports a timer that would have fired before the event if its link were a plain input, and that
 // the successful fold postpones or cancels.
 func (c *Call) checkOvertakenTimers() {
-	if c.env.Spec.Clock != WatermarkClock || c.env.Spec.InOrder || c.env.Spec.Expiry.Period > 0 {
+	if !c.env.Spec.Time.HasWatermark() || c.env.Spec.Time.InOrder() || c.env.Spec.Time.Expiry() > 0 {
 		return
 	}
 	for _, t := range c.Entry.Timers() {

@@ -45,7 +45,7 @@ func (s *Scope) Edit(m Map) *entries.Editor {
 // that makes a value invalid or too large must be the one that fails. A value that is modified in place also needs its bytes
 // unless FoldPromises.FailsWithUpdate holds, because a program can wrap the fold and ignore its error.
 func (s *Scope) MayDeferEncoding(valueIsPlain bool) bool {
-	return !s.env.RollbackEnabled && s.journal != nil && (valueIsPlain || s.env.Spec.FailsWithUpdate)
+	return !s.env.RollbackEnabled && s.journal != nil && (valueIsPlain || s.env.Spec.FailsWithUpdate())
 }
 
 // MayLeaveUnchecked reports whether an entry may be left without a valid encoding in spite of rollback, if the caller can undo its

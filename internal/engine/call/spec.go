@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -24,7 +25,6 @@ type Spec struct {
 	Folds          map[string]func(ctx context.Context, k *Key, event *kgo.Record) error
 	Rekey          []Rekey
 	Links          []string
-	LinkDelay      time.Duration
 	Collections    []Collection
 	Timer          func(ctx context.Context, k *Key, name string) error
 	Tick           func(ctx context.Context, t Tick) error
@@ -34,12 +34,10 @@ type Spec struct {
 	Poison         failure.Policy
 	TimerPoison    failure.Policy
 	DeadLettered   func(cause *failure.Failure)
-	Clock          Clock
+	Time           timing.Policy                                                  // has the Clock, InOrder, Grace and LinkDelay of a flow.Spec
 	Timestamp      func(event *kgo.Record) (at time.Time, decoded any, err error) // see Task.Decoded
 	MaxClockSkew   time.Duration
 	SkewFromRecord bool
-	InOrder        bool
-	Grace          time.Duration
 	TieOrder       []string
 	IdleTimeout    time.Duration
 	LateTopic      string
@@ -47,6 +45,9 @@ type Spec struct {
 	LinkInputs     []string
 	Workers        int
 	MaxInFlight    int
+
+	// IsJob says that the spec belongs to a job. The methods in spec_internal.go say what follows from that.
+	IsJob bool
 
 	EventSettings
 	LinkSettings

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
@@ -18,13 +17,13 @@ import (
 
 // checkInOrder validates InOrder, Grace and TieOrder.
 func (s *Spec) checkInOrder(invalid func(string, ...any)) {
-	if s.Grace < 0 {
-		invalid("Grace %v: must not be negative", s.Grace)
+	if s.Time.Grace() < 0 {
+		invalid("Grace %v: must not be negative", s.Time.Grace())
 	}
-	if s.InOrder && s.Clock != WatermarkClock {
+	if s.Time.InOrder() && !s.Time.HasWatermark() {
 		invalid("InOrder: requires WatermarkClock")
 	}
-	if len(s.TieOrder) > 0 && !s.InOrder {
+	if len(s.TieOrder) > 0 && !s.Time.InOrder() {
 		invalid("TieOrder %q: has no effect without InOrder; see also persistence.MergeTieOrder", s.TieOrder)
 	}
 	for i, topic := range s.TieOrder {
@@ -34,50 +33,17 @@ func (s *Spec) checkInOrder(invalid func(string, ...any)) {
 	}
 }
 
-// TimerDelay returns the milliseconds by which the watermark must pass a timer or a waiting event.
-func (s *Spec) TimerDelay() int64 {
-	switch {
-	case !s.InOrder && s.Admits == nil:
-		return 0
-	case !s.InOrder:
-		return s.Grace.Milliseconds() - s.GraceInTimers
-	case s.foldsAtOnce():
-		return 0 // the only input is one log, whose later events of the same time also come later
-	}
-	return s.Grace.Milliseconds() + 1
-}
-
-// TimerClock returns the time up to which timers and waiting events are due at a stream time or watermark. With
-// InOrder, every event that is yet to come and is not late is to be folded after those.
-func (s *Spec) TimerClock(watermark int64) int64 {
-	if watermark <= 0 || watermark >= format.EndOfTime {
-		return watermark
-	}
-	return max(watermark-s.TimerDelay(), 0)
-}
-
-// WatermarkAt is the inverse of TimerClock. It returns 0 until the watermark has exceeded the delay.
-func (s *Spec) WatermarkAt(clock int64) int64 {
-	if clock == 0 || clock >= format.EndOfTime {
-		return clock
-	}
-	return clock + s.TimerDelay()
-}
-
 // IsOrdered reports whether a task's event is to be folded in time order.
 func (s *Spec) IsOrdered(t *Task) bool {
-	return s.InOrder && t.Forwarded == nil && t.Err == nil && len(t.Key) > 0 && !t.Late && !t.Untimed
+	return s.Time.InOrder() && t.Forwarded == nil && t.Err == nil && len(t.Key) > 0 && !t.Late && !t.Untimed
 }
 
 // mustWait reports whether an event that has just arrived is to be stored with its key.
 func (s *Spec) mustWait(t *Task, e *keystate.Entry) bool {
-	if s.HoldsAdmitted && t.Behind > 0 {
+	if s.Time.HoldsAdmitted() && t.Behind > 0 {
 		return true
 	}
-	if s.StopsStoring {
-		return false
-	}
-	if !s.IsOrdered(t) {
+	if !s.Time.SortsNewEvents() || !s.IsOrdered(t) {
 		return false
 	}
 
@@ -100,7 +66,7 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 		time  int64 // the lowest time; 0 if there is no task
 		input int32 // the input of all tasks with that time, if their offsets order them, and otherwise -1
 	}
-	if !s.InOrder {
+	if !s.Time.InOrder() {
 		return
 	}
 
@@ -132,11 +98,8 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 	}
 }
 
-// JudgesLateness reports whether the engine applies Spec.Grace. Otherwise the fold decides which events are late.
-func (s *Spec) JudgesLateness() bool { return s.InOrder || s.Admits != nil }
-
 // tooLateToWait reports whether the engine reports an event as late instead of calling the fold.
-func (s *Spec) tooLateToWait(t *Task) bool { return t.Late && s.Admits == nil }
+func (s *Spec) tooLateToWait(t *Task) bool { return t.Late && !s.Time.FoldReportsLate() }
 
 // tieRanks returns each input's place among events of the same time: first those in Spec.TieOrder, then those in
 // mergeOrder, and then the others.
@@ -168,24 +131,13 @@ func (s *Spec) checkWaitingTag(tag string) error {
 	switch {
 	case tag != format.WaitingTag:
 		return fmt.Errorf("flow: waiting events: %w: found %.100q; upgrade the library", codecs.ErrNewerSnapshot, tag)
-	case !s.JudgesLateness(): // with Admits, an earlier owner may have had HoldsAdmitted
+	case !s.Time.JudgesLateness(): // in a job, an earlier owner may have had timing.Holding
 		return errWaitingEvents
 	}
 	return nil
 }
 
 // UsesCollections reports whether the flow needs snapshot format 2.
-func (s *Spec) UsesCollections() bool { return len(s.Collections) > 0 || s.InOrder || s.HasLedger }
-
-// StoredDelay returns the value of format.FlowTimerDelay, or nil if snapshots have none.
-func (s *Spec) StoredDelay() []byte {
-	var wait int64
-	if s.Wait.DelaysCalls() {
-		wait = s.Wait.Lasting()
-	}
-
-	if !s.InOrder && wait == 0 {
-		return nil
-	}
-	return strconv.AppendInt(nil, max(s.TimerDelay()+wait, 0), 10)
+func (s *Spec) UsesCollections() bool {
+	return len(s.Collections) > 0 || s.Time.InOrder() || s.HasLedger
 }

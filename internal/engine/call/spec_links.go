@@ -4,19 +4,19 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 // checkLinks validates Spec.Links and Spec.LinkDelay.
 func (s *Spec) checkLinks(invalid func(string, ...any)) {
-	if len(s.Links) > 0 && s.Clock != WatermarkClock {
+	if len(s.Links) > 0 && !s.Time.HasWatermark() {
 		invalid("Links: requires WatermarkClock")
 	}
-	if s.LinkDelay < 0 {
-		invalid("LinkDelay %v: must not be negative", s.LinkDelay)
+	if s.Time.LinkDelay() < 0 {
+		invalid("LinkDelay %v: must not be negative", s.Time.LinkDelay())
 	}
 	CheckLinkNames(invalid, s.Links, s.Poison.Topic, s.TimerPoison.Topic, s.LateTopic)
 }
@@ -54,20 +54,12 @@ func LinkTopics(links []string) (all []OutputTopic) {
 	return all
 }
 
-// ceilMillis rounds up to whole milliseconds.
-func ceilMillis(d time.Duration) int64 {
-	if d%time.Millisecond > 0 {
-		return d.Milliseconds() + 1
-	}
-	return d.Milliseconds()
-}
-
 // linkOutputs returns nil if Spec.Links is empty.
 func (s *Spec) linkOutputs() *link.Outputs {
 	if len(s.Links) == 0 {
 		return nil
 	}
-	outputs := &link.Outputs{Delay: ceilMillis(s.LinkDelay), InPlace: s.EmitsNewRecords, AllowsOlder: s.ManagedLinks, Waiting: s.Wait.OnlyLinks}
+	outputs := &link.Outputs{Delay: timing.CeilMillis(s.Time.LinkDelay()), InPlace: s.EmitsNewRecords(), AllowsOlder: s.ManagedLinks(), Waiting: s.Time.OnlyDelayedLinks()}
 	for _, topic := range s.Links {
 		if s.rekeysTo(topic) {
 			outputs.Reserved = append(outputs.Reserved, topic)
@@ -90,13 +82,9 @@ func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
 		slices.Sort(all[i].Inputs)
 		all[i].Source = strings.Join(all[i].Inputs, "+")
 	}
-	lag := s.TimerDelay()
-	if s.InOrder && s.Grace > 0 {
-		lag = ceilMillis(s.Grace) + 1 // TimerDelay rounds a fraction of a millisecond down
-	}
-	for _, t := range TargetsOf(s.linkOutputs(), inputs, lag) {
+	for _, t := range TargetsOf(s.linkOutputs(), inputs, s.Time.LinkLag()) {
 		t.Untimed = slices.Contains(s.UntimedLinks, t.Topic)
-		if !s.Untimed {
+		if !s.Time.HasOnlyRows() {
 			t.UntimedInputs = s.UntimedInputs
 		}
 		all = append(all, t)
@@ -129,5 +117,5 @@ func (s *Spec) AllLinkInputs() []string {
 	return topics
 }
 
-// ReadsManagedLinks reports whether the inputs are links that only flows with LinkSettings.ManagedLinks write.
-func (s *Spec) ReadsManagedLinks() bool { return s.ManagedLinks && len(s.LinkInputs) > 0 }
+// ReadsManagedLinks reports whether the inputs are links that only the steps of a job write.
+func (s *Spec) ReadsManagedLinks() bool { return s.ManagedLinks() && len(s.LinkInputs) > 0 }

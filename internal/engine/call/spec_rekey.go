@@ -24,7 +24,7 @@ type Rekey struct {
 
 // checkRekey validates Spec.Rekey.
 func (s *Spec) checkRekey(invalid func(string, ...any)) {
-	if len(s.Rekey) > 0 && s.Clock != WatermarkClock {
+	if len(s.Rekey) > 0 && !s.Time.HasWatermark() {
 		invalid("Rekey: requires WatermarkClock")
 	}
 	for i, r := range s.Rekey {
@@ -106,7 +106,7 @@ func (s *Spec) Forward(r *Rekey, t *Task) (forwarded *kgo.Record, stateKey []byt
 	}
 	var order link.Order
 	switch {
-	case !s.InOrder && !slices.Contains(s.Links, r.To):
+	case !s.Time.InOrder() && !slices.Contains(s.Links, r.To):
 	case t.Rekeyed:
 		order = link.OrderOf(event).Output(0)
 	default:

@@ -13,19 +13,25 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/lateness"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/pack"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
 // ErrTimestamp is flow.ErrTimestamp.
 var ErrTimestamp = errors.New("the event has no usable timestamp")
 
+// DefaultMaxClockSkew applies if Spec.MaxClockSkew is 0.
 const DefaultMaxClockSkew = time.Minute
+
+// UncheckedSkew is a Spec.MaxClockSkew that accepts every time which a source can have accepted. It is not the longest duration,
+// so that adding it to the present does not overflow.
+const UncheckedSkew = 250 * 365 * 24 * time.Hour
 
 // checkEventTime validates the fields about event time, and applies their defaults.
 func (s *Spec) checkEventTime(invalid func(string, ...any)) {
 	switch {
-	case s.Clock != WallClock && s.Clock != StreamClock && s.Clock != WatermarkClock:
-		invalid("Clock %d: must be WallClock, StreamClock or WatermarkClock", s.Clock)
+	case s.Time.Clock() < timing.WallClock || s.Time.Clock() > timing.WatermarkClock:
+		invalid("Clock %d: must be WallClock, StreamClock or WatermarkClock", s.Time.Clock())
 	case s.MaxClockSkew < 0:
 		invalid("MaxClockSkew %v: must be positive, or 0 for the default", s.MaxClockSkew)
 	case s.MaxClockSkew > 0 && !s.ChecksTimestamps():
@@ -40,7 +46,7 @@ func (s *Spec) checkEventTime(invalid func(string, ...any)) {
 	if s.IdleTimeout != 0 && s.IdleTimeout < time.Second {
 		invalid("IdleTimeout %v: must be at least 1s, or 0 to wait for quiet inputs", s.IdleTimeout)
 	}
-	if s.IdleTimeout != 0 && s.Clock != WatermarkClock {
+	if s.IdleTimeout != 0 && !s.Time.HasWatermark() {
 		invalid("IdleTimeout %v: requires WatermarkClock", s.IdleTimeout)
 	}
 }
@@ -48,8 +54,8 @@ func (s *Spec) checkEventTime(invalid func(string, ...any)) {
 // ReportSkewAboveGrace logs that an accepted event can make punctual ones late. That holds for most windows with the
 // default settings, so it is a warning only if the user has chosen the limit. A Grace of 0 may just be unset, and in a job it always is.
 func (s *Spec) ReportSkewAboveGrace(log *slog.Logger) {
-	graceMayBeUnset := s.Grace == 0 && (!s.InOrder || s.Wording != nil)
-	if s.MaxClockSkew <= s.Grace || graceMayBeUnset {
+	graceMayBeUnset := s.Time.Grace() == 0 && (!s.Time.InOrder() || s.Wording != nil)
+	if s.MaxClockSkew <= s.Time.Grace() || graceMayBeUnset {
 		return
 	}
 	level := slog.LevelInfo
@@ -59,11 +65,11 @@ func (s *Spec) ReportSkewAboveGrace(log *slog.Logger) {
 	log.Log(context.Background(), level, s.Wording.Say("Spec.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+
 		"to reject its events instead, lower MaxClockSkew to the grace period and set Spec.Poison",
 		"Source.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+s.LatenessSettings().SkewAdvice()),
-		"max_clock_skew", s.MaxClockSkew, "grace", s.Grace)
+		"max_clock_skew", s.MaxClockSkew, "grace", s.Time.Grace())
 }
 
 // ChecksTimestamps reports whether event times are extracted and validated.
-func (s *Spec) ChecksTimestamps() bool { return s.Timestamp != nil || s.Clock == WatermarkClock }
+func (s *Spec) ChecksTimestamps() bool { return s.Timestamp != nil || s.Time.HasWatermark() }
 
 // EventTimes is what a record says about time, in Unix milliseconds.
 type EventTimes struct {
@@ -86,7 +92,7 @@ func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err 
 	}
 	at := event.Timestamp
 	fromRecord := s.SkewFromRecord || event.Attrs.TimestampType() == 1 // 1 is LogAppendTime
-	if s.AcceptsUnstamped && at.Unix() < 0 {
+	if s.AcceptsUnstamped() && at.Unix() < 0 {
 		fromRecord = false
 	}
 	if fromRecord { // the same in every replay
@@ -141,8 +147,8 @@ func (s *Spec) MergeTime(record *kgo.Record) int64 {
 
 // LatenessSettings returns the settings by which a late event is explained.
 func (s *Spec) LatenessSettings() lateness.Settings {
-	return lateness.Settings{Grace: s.Grace, MaxClockSkew: s.MaxClockSkew, IdleTimeout: s.IdleTimeout,
-		InOrder: s.InOrder, LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord, Wording: s.Wording}
+	return lateness.Settings{Grace: s.Time.Grace(), MaxClockSkew: s.MaxClockSkew, IdleTimeout: s.IdleTimeout,
+		InOrder: s.Time.InOrder(), LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord, Wording: s.Wording}
 }
 
 // timestampField and skewField return the names under which the user knows Timestamp and MaxClockSkew.

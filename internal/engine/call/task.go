@@ -24,7 +24,7 @@ type Task struct {
 	EventTime    int64
 	Behind       int64            // how far EventTime is after the own time of an admitted event
 	Decoded      any              // what Spec.Timestamp or CheckEvent has decoded, for the fold; may be nil
-	Waited       int64            // how far Spec.Wait or Expiry has kept the closed time behind the input's; 0 for an event that was stored
+	Waited       int64            // how far a wait or an expiry has kept the closed time behind the input's; 0 for an event that was stored
 	MovedBy      *lateness.Record // the event that has moved its input to InputTime, if this one may be late
 	Bytes        int              // size of the event when it was polled
 	Err          error            // why the event cannot be folded: its key or its time is invalid
@@ -35,7 +35,7 @@ type Task struct {
 	lacksOwnTime bool             // the event has waited, and Behind is not known yet
 	Late         bool             // it is behind the grace period
 	Untimed      bool             // it is from one of Spec.UntimedInputs
-	AnyOrder     bool             // its outputs need no order with those of other keys; see Spec.Untimed
+	AnyOrder     bool             // its outputs need no order with those of other keys; see timing.Rows
 }
 
 // OwnTime returns the time that the event came with.

@@ -36,7 +36,7 @@ type AlignmentSpec struct {
 // AlignmentOf describes a flow.
 func AlignmentOf(s *call.Spec) AlignmentSpec {
 	return AlignmentSpec{
-		rekeys: s.Rekey, hasLinks: s.HasTimedLinks(), inOrder: s.InOrder,
+		rekeys: s.Rekey, hasLinks: s.HasTimedLinks(), inOrder: s.Time.InOrder(),
 		maxInFlight: s.MaxInFlight, persist: s.Persist, untimed: s.UntimedInputs,
 	}
 }

@@ -23,7 +23,7 @@ import (
 func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sender, error) {
 	targets := spec.LinkTargets(p.Inputs())
 	var err error
-	if spec.ManagedLinks {
+	if spec.ManagedLinks() {
 		err = inheritLinkTime(ctx, p, spec)
 	} else {
 		err = CheckTargets(ctx, p, targets)
@@ -38,9 +38,9 @@ func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sen
 	}
 	for i := range targets {
 		targets[i].ReadableSince = spec.LinkReadableSince
-		if spec.Wait.DelaysLink(targets[i].Topic) {
+		if spec.Time.DelaysLink(targets[i].Topic) {
 			targets[i].Wait = wait
-			targets[i].LastingWait = spec.Wait.Lasting()
+			targets[i].LastingWait = spec.Time.LastingWait()
 		}
 	}
 	return NewSender(targets, p.ID()), nil
@@ -50,7 +50,7 @@ func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sen
 // Its first events are then treated like any others that are behind their partition. With a grace period, the links are
 // behind by as much as the events may be.
 func inheritLinkTime(ctx context.Context, p owned.Partition, spec *call.Spec) error {
-	if !spec.ReadsOneLog || spec.Grace > 0 || hasTime(p, p.Topic()) {
+	if !spec.Time.ReadsOneLog() || spec.Time.Grace() > 0 || hasTime(p, p.Topic()) {
 		return nil
 	}
 	for _, topic := range spec.Links {

@@ -248,7 +248,7 @@ func (c *Core) addOffset(t *Transaction) {
 // also after a takeover. No event begins until a transaction has the last page, or a series of such records could hold the
 // offset for ever.
 func (c *Core) holdForPages(t *Transaction) {
-	mayPage := c.spec.IsAwaited && c.spec.Untimed && c.spec.Timer != nil
+	mayPage := c.spec.IsAwaited && c.spec.Time.HasOnlyRows() && c.spec.Timer != nil
 	c.paging = mayPage && c.EarliestUncollectedTimer() <= call.NoTime
 	if !c.paging {
 		return

@@ -68,7 +68,7 @@ func New(config Config) *Core {
 	c := &Core{
 		Config:     config,
 		spec:       config.Env.Spec,
-		eventTime:  config.Env.Spec.Clock.FollowsEvents(),
+		eventTime:  config.Env.Spec.Time.Clock().FollowsEvents(),
 		inbox:      newInbox(len(inputs), config.Recycle),
 		running:    runningCalls{detached: make(map[*keystate.Entry]*ScheduledCall)},
 		overdue:    overdueKeys{timers: &config.Store.Timers},

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 // A released partition abandons its queued events.
@@ -110,7 +111,7 @@ func TestKeyIsInTheTimerIndexOnce(t *testing.T) {
 
 func TestRepeatingTimerFiresAtMostOncePerMillisecond(t *testing.T) {
 	calls := 0
-	c := newFixture(t, call.Spec{Clock: call.StreamClock,
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0),
 		Fold: func(_ context.Context, k *call.Key, _ *kgo.Record) error {
 			k.SetTimer("t", k.Now())
 			return nil

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/ledger"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 func TestSkippedEventsAreSettledBesideAStuckKey(t *testing.T) {
@@ -31,7 +32,7 @@ func TestSkippedEventsAreSettledBesideAStuckKey(t *testing.T) {
 func TestWithALedgerARejectedTimerFailsAlthoughEachReplayMovesIt(t *testing.T) {
 	due := int64(100)
 	c := newFixture(t, call.Spec{
-		Clock: call.StreamClock, TimerPoison: failure.DeadLetters("dead"), Poison: failure.DeadLetters("dead"),
+		Time: timing.Flow(timing.StreamClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"), Poison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, _ *kgo.Record) error {
 			due++
 			k.SetTimer("jittered", time.UnixMilli(due))

@@ -184,7 +184,7 @@ func (d *dueTimers) count(s *ScheduledCall) {
 // noteFiredTimer follows the call of a timer or of a waiting event.
 func (c *Core) noteFiredTimer(s *ScheduledCall) {
 	c.dueTimers.count(s)
-	if c.spec.Untimed { // a page is progress, although it sets its timer again
+	if c.spec.Time.HasOnlyRows() { // a page is progress, although it sets its timer again
 		c.dueTimers.lows++
 	}
 

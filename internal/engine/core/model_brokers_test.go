@@ -11,8 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/ledger"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -63,7 +63,7 @@ func newBrokers(w *world) *brokers {
 }
 
 func (b *brokers) timeOf(e *inputEvent) int64 {
-	if b.clock == call.WatermarkClock {
+	if b.clock == timing.WatermarkClock {
 		return e.time
 	}
 	return e.streamTime
@@ -125,7 +125,7 @@ func (b *brokers) commit(batch persistence.Batch, offset int) {
 		violated("the offset goes back from %d to %d", b.offset, offset)
 	}
 	b.offset = offset
-	if b.clock != call.WatermarkClock { // with InOrder, an event's offset can commit before its fold
+	if b.clock != timing.WatermarkClock { // with InOrder, an event's offset can commit before its fold
 		b.checkOffset()
 	}
 }

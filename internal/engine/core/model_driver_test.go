@@ -38,7 +38,7 @@ func newSimDriver(w *world) *simDriver {
 	d := &simDriver{agenda: agenda{world: w}, spec: w.newSpec(), feed: newSimFeed(w), polled: w.brokers.offset}
 	w.log("take over at %d", d.polled)
 	inputs := &keystate.Inputs{All: []persistence.Input{{Topic: "in", Resume: int64(d.polled)}}, HasLedger: w.hasLedger}
-	d.store = keystate.NewStore(inputs, keystate.NewCodec(d.spec.Codec, d.spec.StoredDelay()))
+	d.store = keystate.NewStore(inputs, keystate.NewCodec(d.spec.Codec, d.spec.Time.StoredDelay()))
 	d.store.Codec.ShallowCopySafe = w.oneIn(2) // otherwise the state is treated like a map, which only the codec can copy
 	restorer := keystate.NewRestorer(d.store)
 	for _, s := range w.brokers.snapshots {
@@ -63,7 +63,7 @@ func newSimDriver(w *world) *simDriver {
 	return d
 }
 
-func (d *simDriver) timerClock() int64 { return d.spec.TimerClock(d.streamTimeAt(d.polled - 1)) }
+func (d *simDriver) timerClock() int64 { return d.spec.Time.TimerClock(d.streamTimeAt(d.polled - 1)) }
 
 // run returns when the ownership has ended, or all of the input is committed.
 func (d *simDriver) run() {
@@ -105,7 +105,7 @@ func (d *simDriver) checkProgress() {
 		}
 	}
 	for _, e := range d.input[:min(d.polled, len(d.input))] {
-		waits := d.spec.InOrder && e.time > d.timerClock()
+		waits := d.spec.Time.InOrder() && e.time > d.timerClock()
 		silent := e.does == skips || e.does == lacksKey || d.persist != call.EveryEvent() && (e.does == updates || e.does == largeState)
 		if !d.brokers.done[e.offset] && !waits && !silent && !stuck(e.key) {
 			violated("idle although event %d of %s is not committed", e.offset, e.key)
@@ -130,7 +130,7 @@ func (d *simDriver) poll() {
 		}
 		tasks = append(tasks, call.Task{
 			Event: r, Key: r.Key, Bytes: limits.SizeOf(r), Position: keystate.Position{Offset: d.positionOf(e.offset)}, Source: keystate.InputOffset{Offset: r.Offset},
-			EventTime: e.time, InputTime: e.streamTime, StreamTime: d.spec.TimerClock(e.streamTime),
+			EventTime: e.time, InputTime: e.streamTime, StreamTime: d.spec.Time.TimerClock(e.streamTime),
 		})
 	}
 	tasks = d.feed.offer(tasks)
@@ -274,7 +274,7 @@ func (d *simDriver) commit(t *core.Transaction, firedUntil int64, then func()) {
 		}
 		d.feed.commit(t, batch)
 		if d.links {
-			d.brokers.announced = max(d.brokers.announced, min(firedUntil, d.spec.TimerClock(d.streamTimeAt(int(done[0])))))
+			d.brokers.announced = max(d.brokers.announced, min(firedUntil, d.spec.Time.TimerClock(d.streamTimeAt(int(done[0])))))
 		}
 		d.core.Committed(t, done)
 		then()

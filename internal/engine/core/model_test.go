@@ -27,6 +27,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
@@ -69,7 +70,7 @@ func TestASeedReproducesItsSchedule(t *testing.T) {
 
 // settings are the features and faults of a scenario.
 type settings struct {
-	clock                            call.Clock // WatermarkClock implies Spec.InOrder
+	clock                            timing.Clock // WatermarkClock implies Spec.InOrder
 	workers, keys                    int
 	persist                          call.Persist
 	links, ticks, cache, heavy       bool
@@ -150,11 +151,11 @@ func (w *world) upTo(d time.Duration) time.Duration { return time.Duration(w.ran
 
 func newWorld(seed uint64, trace *strings.Builder) *world {
 	w := &world{rand: rand.New(rand.NewPCG(seed, 0)), trace: trace, now: time.Unix(3600, 0), effects: make([]effect, 1)}
-	clock := oneOf(w, call.WallClock, call.StreamClock, call.WatermarkClock)
+	clock := oneOf(w, timing.WallClock, timing.StreamClock, timing.WatermarkClock)
 	w.settings = settings{
 		clock: clock, workers: oneOf(w, 1, 2, 3, 4, 16), keys: oneOf(w, 1, 2, 3, 5, 20),
 		persist: oneOf(w, call.EveryEvent(), call.EveryN(3), call.Every(30*time.Millisecond), call.Every(5*time.Second)),
-		links:   clock.FollowsEvents() && w.oneIn(2), ticks: w.oneIn(4), cache: clock != call.WatermarkClock && w.oneIn(4), heavy: w.oneIn(5),
+		links:   clock.FollowsEvents() && w.oneIn(2), ticks: w.oneIn(4), cache: clock != timing.WatermarkClock && w.oneIn(4), heavy: w.oneIn(5),
 		failures: !w.oneIn(3), knownLimit: w.oneIn(2), slowCalls: w.oneIn(5), stuckCalls: w.oneIn(4), takeovers: w.oneIn(2),
 	}
 	w.hasLedger = clock.FollowsEvents() && seed%2 == 0
@@ -243,7 +244,7 @@ func (w *world) newSpec() *call.Spec {
 	decode := func(b []byte) (string, error) { return string(b), nil }
 	spec := &call.Spec{
 		Codec: codecs.Erase(codecs.New("text", 1, encode, decode)), Fold: w.fold, Timer: w.fire,
-		Clock: w.clock, Workers: w.workers, Persist: w.persist,
+		Time: timing.Flow(w.clock, false, 0, 0), Workers: w.workers, Persist: w.persist,
 		AsError: func(f *failure.Failure) error { return f.Err },
 		NewKey: func(a *call.Attempt) *call.Key {
 			a.State = new(string)
@@ -251,9 +252,8 @@ func (w *world) newSpec() *call.Spec {
 		},
 	}
 	spec.HasLedger = w.hasLedger
-	if w.clock == call.WatermarkClock {
-		spec.InOrder = true
-		spec.Grace = maxJitter * time.Millisecond
+	if w.clock == timing.WatermarkClock {
+		spec.Time = timing.Flow(w.clock, true, maxJitter*time.Millisecond, 0)
 	}
 	if w.links {
 		spec.Links = []string{"link"}

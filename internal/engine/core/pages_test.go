@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 func TestAnAwaitedOffsetPassesARecordOnlyWithItsLastPage(t *testing.T) {
@@ -22,8 +23,8 @@ func TestAnAwaitedOffsetPassesARecordOnlyWithItsLastPage(t *testing.T) {
 		return nil
 	}
 	c := newFixture(t, call.Spec{
-		Clock: call.WatermarkClock, Links: []string{"link"},
-		TableSettings: call.TableSettings{UntimedInputs: []string{"in"}, Untimed: true, IsAwaited: true},
+		Time: timing.Rows(false), Links: []string{"link"},
+		TableSettings: call.TableSettings{UntimedInputs: []string{"in"}, IsAwaited: true},
 		Fold:          func(_ context.Context, k *call.Key, _ *kgo.Record) error { return page(k) },
 		Timer:         func(_ context.Context, k *call.Key, _ string) error { return page(k) },
 	})

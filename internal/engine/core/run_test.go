@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 )
 
 // foldInRun does what the event's value says.
@@ -43,7 +44,7 @@ func TestRandomRunsCommitEachEventOnceAndInOrder(t *testing.T) {
 	longest := 0
 	for seed := range uint64(300) {
 		random := rand.New(rand.NewPCG(seed, 0))
-		spec := call.Spec{Fold: foldInRun, Poison: failure.DeadLetters("dead"), Clock: call.StreamClock, Workers: 2}
+		spec := call.Spec{Fold: foldInRun, Poison: failure.DeadLetters("dead"), Time: timing.Flow(timing.StreamClock, false, 0, 0), Workers: 2}
 		spec.FoldsInRuns = true
 		c := newFixture(t, spec)
 

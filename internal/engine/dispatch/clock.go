@@ -7,9 +7,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
@@ -42,11 +42,11 @@ type IdleInputs struct {
 func (d *Dispatcher) startClock() {
 	spec := d.Spec
 	// Rows have no time to compare, so a flow with any merges its links in the order of writing, which starves none.
-	hasTimes := spec.ChecksTimestamps() || spec.Clock == call.StreamClock
+	hasTimes := spec.ChecksTimestamps() || spec.Time.Clock() == timing.StreamClock
 	if hasTimes && len(spec.UntimedInputs) == 0 {
 		d.Partition.MergeBy(spec.MergeTime)
 	}
-	if !spec.Clock.FollowsEvents() {
+	if !spec.Time.Clock().FollowsEvents() {
 		return
 	}
 	var inputs []watermark.Input
@@ -62,7 +62,7 @@ func (d *Dispatcher) startClock() {
 		d.Partition.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and "+
 			spec.Wording.Say("see docs/operate/operations.md for how to reset it", "then "+wording.ResetAdvice), "stream_time", at)
 	}
-	if spec.Clock == call.StreamClock {
+	if spec.Time.Clock() == timing.StreamClock {
 		d.streamTime = highest
 		return
 	}
@@ -153,7 +153,7 @@ func (d *Dispatcher) AdvanceIdle(idle IdleInputs) {
 		}
 	}
 
-	if d.Spec.Wait.EndsOnWallClock && raised == len(d.sequencer.All) { // the timeout has been the wait
+	if d.Spec.Time.EndsOnWallClock() && raised == len(d.sequencer.All) { // the timeout has been the wait
 		d.closeUpTo(idle.time)
 	}
 	d.finishJumpChecks()
@@ -177,7 +177,7 @@ const WatermarkInterval = 500 * time.Millisecond
 // MaintainWatermark updates Health and logs problems. If inputs may be idle, it returns them for Dispatcher.KeepProcessed, whose result
 // must go to Dispatcher.AdvanceIdle.
 func (d *Dispatcher) MaintainWatermark() (quiet IdleInputs, ok bool) {
-	if d.Spec.Untimed {
+	if d.Spec.Time.HasOnlyRows() {
 		return quiet, false
 	}
 

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/pack"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/bounded"
@@ -93,7 +94,7 @@ func RecycleTasks(tasks []call.Task) { taskBatches.Put(tasks) }
 // Dispatch gives each event its key, times and position, and offers them together with the clock. After an error it offers
 // nothing, and nothing more may be committed. With Spec.HasLedger, it may leave records to Feed.
 func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
-	if d.Spec.Untimed && len(records) > 0 {
+	if d.Spec.Time.HasOnlyRows() && len(records) > 0 {
 		d.written = records[len(records)-1].Timestamp
 	}
 	if d.feed != nil {
@@ -174,7 +175,7 @@ func (d *Dispatcher) place(t *call.Task, now time.Time) {
 	timestamp := t.EventTime
 	if d.clock != nil {
 		input := int(t.Source.Input)
-		isIgnored := d.Spec.Wait.IgnoresFuture && d.clock.IsAhead(input) // a fast clock must not keep its input from being idle
+		isIgnored := d.Spec.Time.IgnoresFuture() && d.clock.IsAhead(input) // a fast clock must not keep its input from being idle
 		if !isIgnored {
 			d.clock.Touch(input, now)
 		}
@@ -243,7 +244,7 @@ func (d *Dispatcher) prepare(t *call.Task, now time.Time) (isEvent bool) {
 	case t.Rekeyed:
 		d.receiver.AnnounceEvent(input, t.Event, now.Add(d.Spec.MaxClockSkew))
 		t.InputTime = d.clock.Rekeyed(input, times.Rekeyed)
-	case d.Spec.Wait.IgnoresFuture:
+	case d.Spec.Time.IgnoresFuture():
 		t.InputTime = d.clock.EventUpTo(input, d.credibleTime(input, t.EventTime, now), now.UnixMilli())
 	default:
 		t.InputTime = d.clock.Event(input, t.EventTime)
@@ -289,27 +290,28 @@ func (d *Dispatcher) prepareAgain(t call.Task, now time.Time) call.Task {
 // judgeLateness marks an event that is behind the grace period as late, unless Spec.Admits takes it at the
 // earliest time that is not.
 func (d *Dispatcher) judgeLateness(t *call.Task) {
-	if !d.Spec.JudgesLateness() || t.Err != nil {
+	if !d.Spec.Time.JudgesLateness() || t.Err != nil {
 		return
 	}
 
-	cutoff := d.grace.Cutoff(t.InputTime)
-	if d.Spec.Wait.Period > 0 {
-		d.applyWait(t)
-		cutoff = t.InputTime
+	var cutoff int64
+	cutoff, t.InputTime, t.Waited = d.Spec.Time.Place(&d.grace, t.InputTime)
+
+	// The event may be after the noted end of its log. That time could then be announced before the event has committed.
+	if d.waitEnd != nil && t.EventTime < d.waitEnd.time {
+		d.waitEnd = nil
 	}
 
-	switch {
-	case t.EventTime >= cutoff:
-	case d.Spec.Admits != nil && d.Spec.Admits(t.Event, t.EventTime, cutoff):
-		if d.Spec.HoldsAdmitted {
-			cutoff++ // events of the same place can come until the watermark has passed it
-		}
-		t.Behind = cutoff - t.EventTime
-		t.EventTime = cutoff
-	default:
-		t.Late = true
+	if t.EventTime >= cutoff {
+		return
 	}
+	place, isAdmitted := d.Spec.Time.Admit(t.Event, t.EventTime, cutoff)
+	if !isAdmitted {
+		t.Late = true
+		return
+	}
+	t.Behind = place - t.EventTime
+	t.EventTime = place
 }
 
 // keyOf calls Spec.Key. A panic is returned as an error, which fails only this event.
@@ -331,7 +333,7 @@ var ErrReservedKey = fmt.Errorf("the key starts with %q, which is reserved in a 
 func (d *Dispatcher) announce(input int, record *kgo.Record, now time.Time) error {
 	if d.clock == nil {
 		w, err := link.WatermarkOf(record)
-		if err == nil && w.Partitions > 1 && d.Spec.Clock == call.StreamClock {
+		if err == nil && w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
 			d.reportUnorderedLink(record.Topic)
 		}
 		return err

@@ -3,8 +3,8 @@ package dispatch
 import (
 	"slices"
 
-	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -53,7 +53,7 @@ func (d *Dispatcher) raiseNewest(eventTime int64) {
 // EndInputs ends the event time of the inputs that are processed. ends has the end offset of each such input, and
 // format.Unknown for the others. The time is declared before any timer can fire.
 func (d *Dispatcher) EndInputs(ends []int64) {
-	if d.Spec.Clock == call.StreamClock {
+	if d.Spec.Time.Clock() == timing.StreamClock {
 		d.raiseNewest(d.streamTime)
 		if slices.Contains(ends, format.Unknown) {
 			return // any input's time is that of the partition

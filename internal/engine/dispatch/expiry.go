@@ -20,7 +20,7 @@ type expiry struct {
 
 // startExpiry must follow startGrace.
 func (d *Dispatcher) startExpiry() {
-	if period := d.Spec.Expiry.Period; period > 0 {
+	if period := d.Spec.Time.Expiry(); period > 0 {
 		d.expiry = &expiry{Expiry: watermark.NewExpiry(d.grace.Expiry, period)}
 		d.expiry.committed.Store(-1)
 	}
@@ -91,7 +91,7 @@ func (d *Dispatcher) checkOverdue(now time.Time) *waitEnd {
 // noteEndsAfterSenders is noteLogEnds once the senders have caught up. A link's end alone proves nothing, because a sender that is down
 // or in a backlog looks like a quiet one.
 func (d *Dispatcher) noteEndsAfterSenders(ctx context.Context, end *waitEnd) {
-	if await := d.Spec.Expiry.AwaitSenders; await != nil {
+	if await := d.Spec.AwaitSenders; await != nil {
 		if err := await(ctx); err != nil {
 			return // the state stays, and the next check asks again
 		}

@@ -66,7 +66,7 @@ func (d *Dispatcher) startFeed() error {
 
 	d.feed = &feed{
 		ledger: ledger.New(stored, topics, d.Inputs.ResumedAfter()),
-		sorts:  d.Spec.InOrder && !d.Spec.StopsStoring,
+		sorts:  d.Spec.Time.SortsNewEvents(),
 		memory: d.Partition.OpenLoan(),
 	}
 	d.feed.backlog = newBacklog(d.feed.ledger, topics)
@@ -114,7 +114,7 @@ func (d *Dispatcher) CanFeed() bool {
 }
 
 func (d *Dispatcher) advanceQueue(now time.Time) {
-	d.feed.queue.Advance(d.Spec.TimerClock(d.clock.Watermark()), now)
+	d.feed.queue.Advance(d.Spec.Time.TimerClock(d.clock.Watermark()), now)
 }
 
 // Feed offers the next events of the records that Dispatch has taken, and the clock. It fails like Dispatch.
@@ -207,7 +207,7 @@ func (d *Dispatcher) read(record *kgo.Record, now, latest time.Time) error {
 			d.markUntimed(d.offerNext(&e, &from, watermark, events))
 		case !f.sorts:
 			t := d.offerNext(&e, &from, watermark, events)
-			t.StreamTime = d.Spec.TimerClock(d.clock.Watermark())
+			t.StreamTime = d.Spec.Time.TimerClock(d.clock.Watermark())
 			d.applyExpiry(t, latest)
 		case e.Task != nil && !d.Spec.IsOrdered(e.Task): // it is late or bad
 			d.offerNext(&e, &from, watermark, 1)
@@ -309,7 +309,7 @@ func (d *Dispatcher) offerNext(e *queue.Event, from *queue.Origin, watermark int
 
 	fillTask(t, e, from)
 	t.Position = d.nextPosition(watermark)
-	t.StreamTime = d.Spec.TimerClock(watermark)
+	t.StreamTime = d.Spec.Time.TimerClock(watermark)
 	f.entries = append(f.entries, f.ledger.Event(from.Entry, int(e.Index), t.Key, t.Position.Offset))
 	return t
 }

@@ -10,10 +10,10 @@ import (
 // raised then admits no event for a window that has closed. The clock must have started.
 func (d *Dispatcher) startGrace() error {
 	spec := d.Spec
-	if !spec.JudgesLateness() {
+	if !spec.Time.JudgesLateness() {
 		return nil
 	}
-	period := (spec.Grace + spec.Wait.Period).Milliseconds()
+	period := spec.Time.Delay().Milliseconds()
 	earlier, watermark := d.Partition.Grace()
 	if earlier == nil {
 		inferred, err := d.inferGrace()
@@ -26,7 +26,7 @@ func (d *Dispatcher) startGrace() error {
 	committed := d.clock.Watermark()
 	watermark = max(watermark, committed)
 	d.grace = earlier.WithPeriod(period, committed, watermark)
-	if spec.KeepsClosed {
+	if spec.Time.KeepsClosed() {
 		d.grace.KeptFrom = earlier.NextKeptFrom(watermark)
 	}
 	d.Partition.SetGrace(d.grace)
@@ -40,14 +40,14 @@ func (d *Dispatcher) KeptFrom() int64 { return d.grace.KeptFrom }
 // offsets have expired. Without evidence, it returns the present one.
 func (d *Dispatcher) inferGrace() (int64, error) {
 	spec := d.Spec
-	if !spec.InOrder && d.Partition.HasEarlierCommit() {
-		return spec.GraceInTimers, nil // older releases refuse any other grace period
+	if !spec.Time.InOrder() && d.Partition.HasEarlierCommit() {
+		return spec.Time.GraceInTimers(), nil // older releases refuse any other grace period
 	}
 	stored, err := d.StoredGrace()
 	if stored.known || err != nil {
 		return stored.period, err
 	}
-	return spec.Grace.Milliseconds(), nil // older releases have no wait, and assuming one would reopen their last windows
+	return spec.Time.Grace().Milliseconds(), nil // older releases have no wait, and assuming one would reopen their last windows
 }
 
 // StoredGrace is the grace period of the newest snapshot that has one.

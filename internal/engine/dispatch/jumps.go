@@ -33,8 +33,8 @@ type jumpCheck struct {
 // startJumps continues with the jumps that the previous owner has committed.
 func (d *Dispatcher) startJumps(now time.Time) {
 	for i := range d.sequencer.All {
-		if d.Spec.Wait.DoubtsJumps {
-			d.jumps = append(d.jumps, inputJumps{filter: watermark.NewJumpFilter(d.Spec.Wait.Period, now), highest: d.Partition.Jump(i)})
+		if d.Spec.Time.DoubtsJumps() {
+			d.jumps = append(d.jumps, inputJumps{filter: watermark.NewJumpFilter(d.Spec.Time.Wait(), now), highest: d.Partition.Jump(i)})
 		} else {
 			d.Partition.SetJump(i, 0)
 		}

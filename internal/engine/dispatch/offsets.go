@@ -32,7 +32,7 @@ func (d *Dispatcher) OffsetsAt(through keystate.Position, covered ledger.Coverag
 		o.Watermark = through.StreamTime
 	}
 
-	if d.Spec.Clock.FollowsEvents() {
+	if d.Spec.Time.Clock().FollowsEvents() {
 		for _, e := range o.Events {
 			_ = d.Partition.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
 		}

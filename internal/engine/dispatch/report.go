@@ -19,7 +19,7 @@ import (
 func (d *Dispatcher) startMonitor() {
 	spec, clock := d.Spec, d.clock
 	now := d.Machine.Now()
-	if !spec.ChecksTimestamps() || spec.Untimed {
+	if !spec.ChecksTimestamps() || spec.Time.HasOnlyRows() {
 		return
 	}
 	inputs := d.sequencer.All
@@ -27,10 +27,10 @@ func (d *Dispatcher) startMonitor() {
 		d.Notices.skew.Do(func() { spec.ReportSkewAboveGrace(d.Partition.Logger()) })
 	}
 	m := &timeMonitor{log: d.Partition.Logger(), notices: d.Notices, origins: &d.Notices.origins, settings: spec.LatenessSettings(),
-		grace: (spec.Grace + spec.Wait.Period).Milliseconds(), maxSkew: spec.MaxClockSkew.Milliseconds(),
+		grace: spec.Time.Delay().Milliseconds(), maxSkew: spec.MaxClockSkew.Milliseconds(),
 		inputs: make([]monitoredInput, len(inputs)), late: make([]*lateness.Tally, len(inputs))}
-	m.ignoresFuture = spec.Wait.IgnoresFuture
-	if spec.Wait.EndsOnWallClock { // such a wait can be over for an event that is only just behind
+	m.ignoresFuture = spec.Time.IgnoresFuture()
+	if spec.Time.EndsOnWallClock() { // such a wait can be over for an event that is only just behind
 		m.grace = 0
 	}
 	d.monitor = m
@@ -71,14 +71,14 @@ func (d *Dispatcher) checkEventTime(now time.Time) {
 		SinceNewest: sinceNewest,
 		Wall:        d.Machine.Wall(now).UnixMilli(),
 		HasLinks:    d.Spec.HasTimedLinks(),
-		InOrder:     d.Spec.InOrder,
+		InOrder:     d.Spec.Time.InOrder(),
 		IdleTimeout: d.Spec.IdleTimeout,
 		Wording:     d.Spec.Wording,
 	}}
 	if nextTimer > 0 && nextTimer != timer.Never { // negative until the timers of a local store have been read
-		s.NextTimer = min(nextTimer, format.EndOfTime) + d.Spec.TimerDelay()
-		if !d.Spec.Wait.EndsOnWallClock {
-			s.NextTimer += d.Spec.Wait.Period.Milliseconds()
+		s.NextTimer = min(nextTimer, format.EndOfTime) + d.Spec.Time.TimerDelay()
+		if !d.Spec.Time.EndsOnWallClock() {
+			s.NextTimer += d.Spec.Time.Wait().Milliseconds()
 		}
 	}
 	if d.expiry != nil { // its timers do not need the watermark
@@ -127,18 +127,18 @@ func (d *Dispatcher) describeLate(t *call.Task, now time.Time) lateness.Event {
 	e := lateness.Event{Topic: d.topicOf(t), Time: t.OwnTime(), InputTime: t.InputTime, Wall: d.Machine.Wall(now).UnixMilli(), Linked: t.Rekeyed, MovedBy: t.MovedBy}
 	if d.expiry != nil {
 		e.InputTime += t.Waited
-		if d.Spec.Expiry.DropsWindows && !t.Late {
-			e.KeptFor = d.Spec.Expiry.Period
+		if d.Spec.Wording.DropsWindows && !t.Late {
+			e.KeptFor = d.Spec.Time.Expiry()
 		}
 		return e
 	}
-	if !d.Spec.Wait.DelaysCalls() {
+	if !d.Spec.Time.DelaysCalls() {
 		return e
 	}
 
 	e.Stored = t.Position == keystate.NoPosition
 	if e.Stored { // only its place was stored, which was at most a whole wait behind the input
-		e.InputTime += d.Spec.Wait.Period.Milliseconds()
+		e.InputTime += d.Spec.Time.Wait().Milliseconds()
 	} else {
 		e.InputTime += t.Waited
 	}

@@ -34,14 +34,14 @@ func (d *Dispatcher) prepareUntimed(t *call.Task, now time.Time) (isEvent bool) 
 // markUntimed gives a task the earliest time that no announcement has passed.
 func (d *Dispatcher) markUntimed(t *call.Task) {
 	t.Untimed = true
-	t.AnyOrder = d.Spec.Untimed
+	t.AnyOrder = d.Spec.Time.HasOnlyRows()
 	t.EventTime = max(d.clock.Watermark(), call.NoTime)
 	t.InputTime = t.EventTime
 }
 
 // ExpectedArrival returns when the newest record would have arrived without a backlog.
 func (d *Dispatcher) ExpectedArrival() time.Time {
-	if d.Spec.Untimed {
+	if d.Spec.Time.HasOnlyRows() {
 		return d.written
 	}
 	return time.UnixMilli(d.End.Newest.Load()).Add(d.Spec.LiveAge)

@@ -3,8 +3,6 @@ package dispatch
 import (
 	"context"
 	"time"
-
-	"github.com/kafkafence/persistence/internal/engine/call"
 )
 
 // This file applies call.Wait. An input's time stays that of its newest event, and d.grace derives the closed time from it. Both
@@ -12,24 +10,10 @@ import (
 
 // timerClock returns the time up to which timers and waiting events are due.
 func (d *Dispatcher) timerClock() int64 {
-	if d.Spec.Wait.DelaysCalls() {
-		return d.Spec.TimerClock(d.grace.ClosedTime(d.streamTime))
+	if d.Spec.Time.DelaysCalls() {
+		return d.Spec.Time.TimerClock(d.grace.ClosedTime(d.streamTime))
 	}
-	return d.Spec.TimerClock(d.streamTime)
-}
-
-// applyWait sets t.Waited, and takes the clock of the call back by as much if that waits.
-func (d *Dispatcher) applyWait(t *call.Task) {
-	closed := d.grace.ClosedTime(t.InputTime)
-	t.Waited = t.InputTime - closed
-	if d.Spec.Wait.DelaysCalls() {
-		t.InputTime = closed
-	}
-
-	// The event may be after the noted end of its log. That time could then be announced before the event has committed.
-	if d.waitEnd != nil && t.EventTime < d.waitEnd.time {
-		d.waitEnd = nil
-	}
+	return d.Spec.Time.TimerClock(d.streamTime)
 }
 
 // waitEnd is a time that the watermark reached a whole wait ago. It closes once the inputs are processed up to the ends that
@@ -61,12 +45,12 @@ const minWaitGain = 1000
 
 // beginWaitEnd returns nil unless the wall clock can close a time that the events have not closed.
 func (d *Dispatcher) beginWaitEnd(now time.Time) *waitEnd {
-	if !d.Spec.Wait.EndsOnWallClock {
+	if !d.Spec.Time.EndsOnWallClock() {
 		return nil
 	}
 	current := d.clock.Watermark()
 	d.reached.Add(now, current)
-	reached := d.reached.Before(now.Add(-d.Spec.Wait.Period))
+	reached := d.reached.Before(now.Add(-d.Spec.Time.Wait()))
 
 	gain := reached - d.grace.ClosedTime(current)
 	eventsKeepUp := reached < current && gain < minWaitGain
@@ -118,7 +102,7 @@ func (d *Dispatcher) closeUpTo(at int64) {
 
 // EndWait does at once what the wall clock would do if no further record came. All dispatched events must be committed.
 func (d *Dispatcher) EndWait() {
-	if d.Spec.Wait.EndsOnWallClock {
+	if d.Spec.Time.EndsOnWallClock() {
 		d.closeUpTo(d.clock.Watermark())
 		d.publish(nil)
 	}

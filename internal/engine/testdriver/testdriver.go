@@ -19,12 +19,16 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// Config has the fields of flow.TestConfig.
+// Config has the fields of flow.TestConfig, and one for a job's steps.
 type Config struct {
 	Inputs                []string
 	Start                 time.Time
 	DefaultProduceTopic   string
 	ProducerBatchMaxBytes int32
+
+	// AwaitingInputs have events that wait for the rows of the other inputs, so they are folded last. A module needs
+	// extension.Settings.Barrier for that.
+	AwaitingInputs []string
 }
 
 // Driver is a flow.TestDriver without its state type. It is not safe for concurrent use.
@@ -38,6 +42,7 @@ type Driver struct {
 
 	newSpec  func() call.Spec // returns a copy for each engine, which takes ownership of it
 	spec     call.Spec        // of the current engine
+	awaiting []string         // see Config.AwaitingInputs
 	now      time.Time
 	nextTick time.Time
 
@@ -75,16 +80,16 @@ func New(newSpec func() call.Spec, config Config) (*Driver, error) {
 	if err != nil {
 		return nil, fmt.Errorf("flow: invalid TestConfig: %w", err)
 	}
-	return startOn(log, newSpec, start.Local())
+	return startOn(log, newSpec, config.AwaitingInputs, start.Local())
 }
 
 // Upgrade returns a driver that runs another spec on a copy of d's topics, offsets and clock.
 func (d *Driver) Upgrade(newSpec func() call.Spec) (*Driver, error) {
-	return startOn(d.Log.Clone(), newSpec, d.now)
+	return startOn(d.Log.Clone(), newSpec, d.awaiting, d.now)
 }
 
-func startOn(log *memlog.Log, newSpec func() call.Spec, now time.Time) (*Driver, error) {
-	d := &Driver{Log: log, MaxSteps: maxFollowUpSteps, newSpec: newSpec, now: now}
+func startOn(log *memlog.Log, newSpec func() call.Spec, awaiting []string, now time.Time) (*Driver, error) {
+	d := &Driver{Log: log, MaxSteps: maxFollowUpSteps, newSpec: newSpec, awaiting: awaiting, now: now}
 	if err := d.Restart(); err != nil {
 		return nil, err
 	}
@@ -107,18 +112,18 @@ func (d *Driver) Send(events ...*kgo.Record) error {
 	}
 	d.err = d.settle()
 
-	if d.err == nil && d.spec.Wait.EndsOnWallClock { // no further event can come before the caller looks at the results
+	if d.err == nil && d.spec.Time.EndsOnWallClock() { // no further event can come before the caller looks at the results
 		d.engine.EndWait()
 		d.err = d.settle()
 	}
 	return d.err
 }
 
-// rowsFirst puts the events of call.Spec.AwaitingInputs after the others, as a barrier would.
+// rowsFirst puts the events of Config.AwaitingInputs after the others, as a barrier would.
 func (d *Driver) rowsFirst(events []*kgo.Record) []*kgo.Record {
 	var first, last []*kgo.Record
 	for _, e := range events {
-		if e != nil && slices.Contains(d.spec.AwaitingInputs, e.Topic) {
+		if e != nil && slices.Contains(d.awaiting, e.Topic) {
 			last = append(last, e)
 		} else {
 			first = append(first, e)

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -19,7 +20,7 @@ import (
 // and it has no timers, so it announces the time of its inputs at the committed offsets.
 
 // transformTimes extracts and validates a transform's event times like a flow with the default settings.
-var transformTimes = call.Spec{Clock: call.WatermarkClock, MaxClockSkew: call.DefaultMaxClockSkew}
+var transformTimes = call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), MaxClockSkew: call.DefaultMaxClockSkew}
 
 // jobTimes is the event time of a job, in Unix milliseconds.
 type jobTimes struct {

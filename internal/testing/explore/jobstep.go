@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/pack"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
@@ -167,7 +168,7 @@ func (s *jobStepService) sendLastEvents() {
 func (s *jobStepService) serve(ctx context.Context, m *persistence.Module, l *member) error {
 	step := s.JobStep
 	spec := call.Spec{
-		Codec: codecs.Erase(codecs.JSON[int](1)), Clock: call.WatermarkClock, InOrder: step.InOrder, LinkInputs: s.inputs(),
+		Codec: codecs.Erase(codecs.JSON[int](1)), Time: timing.Flow(timing.WatermarkClock, step.InOrder, 0, 0), LinkInputs: s.inputs(),
 		Workers: step.Workers, MaxInFlight: step.MaxInFlight, Persist: call.Every(step.Persist), Poison: failure.DeadLetters(s.topic("dead")),
 		AsError: func(f *failure.Failure) error { return f.Err },
 		Fold: func(ctx context.Context, k *call.Key, e *kgo.Record) error {

@@ -178,8 +178,8 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	if err != nil {
 		return err
 	}
-	if spec.Expiry.Period > 0 {
-		spec.Expiry.AwaitSenders = m.awaitSendersOf(layout)
+	if spec.Time.Expiry() > 0 {
+		spec.AwaitSenders = m.awaitSendersOf(layout)
 	}
 	spec.IsAwaited = m.awaited[layout.Name]
 	if !spec.Bounded { // a bounded run does not watch its links

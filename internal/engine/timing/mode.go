@@ -1,0 +1,77 @@
+package timing
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"time"
+)
+
+// Mode is the order in which a step folds its events: Arrival, Holding, Sorted or Expiring.
+type Mode interface{ applyTo(*Policy) error }
+
+// Arrival folds each event at once.
+type Arrival struct {
+	// InTimers is the grace period that the fold adds to its timers itself. The engine delays them by the rest, so a Grace can change
+	// without touching stored timers. It comes from the stored layout, and may exceed today's Grace.
+	InTimers time.Duration
+
+	// KeepsClosed says that the fold keeps state beyond its closing, to judge admitted events; see call.Key.KeptFrom.
+	KeepsClosed bool
+}
+
+// Holding is Arrival with KeepsClosed, but stores an admitted event until the watermark has passed its place. Its fold then finds the
+// effects of all earlier events, however the inputs were merged.
+type Holding struct{}
+
+// Sorted stores each event until no earlier one can come.
+type Sorted struct {
+	// Draining folds new events at once. Those that an earlier version of the step has stored still wait for their time.
+	Draining bool
+
+	KeepsClosed bool // as in Arrival
+}
+
+// Expiring folds each event at once, and has only timers that drop state. The clock of the calls is then the time up to which
+// state counts as dropped; see watermark.Expiry. No stored timer depends on Keep. The step's links must carry rows.
+type Expiring struct {
+	Keep time.Duration // how long state stays after the input's delay
+}
+
+func (m Arrival) applyTo(p *Policy) error {
+	p.graceInTimers = m.InTimers.Milliseconds()
+	p.timerDelay = p.grace.Milliseconds() - p.graceInTimers
+	p.keepsClosed = m.KeepsClosed
+	return nil
+}
+
+func (Holding) applyTo(p *Policy) error {
+	if p.isOneLog {
+		return errors.New("one log needs no holding, because its offsets order its events")
+	}
+	p.holdsAdmitted = true
+	return Arrival{KeepsClosed: true}.applyTo(p)
+}
+
+func (m Sorted) applyTo(p *Policy) error {
+	p.inOrder = true
+	p.isDraining = m.Draining
+	p.keepsClosed = m.KeepsClosed
+
+	// More events of a time can come until the watermark has passed it by the grace period. In one log without a delay they need
+	// no waiting, because they also come in their order.
+	if !p.FoldsAtOnce() {
+		p.timerDelay = p.grace.Milliseconds() + 1
+	}
+	return nil
+}
+
+func (m Expiring) applyTo(p *Policy) error {
+	if m.Keep <= 0 || p.linkDelay != 0 {
+		return fmt.Errorf("expiry after %v with a link delay of %v: must be positive, and have no such delay", m.Keep, p.linkDelay)
+	}
+
+	// The time of a link includes the delay of its source, so a step that reads the source itself adds that.
+	p.expiry = m.Keep + min(p.Delay(), math.MaxInt64-m.Keep)
+	return Arrival{InTimers: p.grace}.applyTo(p) // the expiry clock already waits, so the timers do not
+}

@@ -1,0 +1,149 @@
+// Package timing says how a flow or a job's step treats time: how long it waits for events, in which order it folds them, which of them
+// are behind, and when its timers are due. A Policy is built once and never changed. The package does no I/O and keeps no clock; see
+// package dispatch for that. Times and results of type int64 are milliseconds.
+package timing
+
+import (
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Clock is the engine's copy of flow.Clock, which has the documentation.
+type Clock int
+
+const (
+	WallClock Clock = iota
+	StreamClock
+	WatermarkClock
+)
+
+// FollowsEvents reports whether the events' timestamps drive the clock.
+func (c Clock) FollowsEvents() bool { return c != WallClock }
+
+// Admits is asked about each event that is behind its input by more than the delay. place is the earliest time that is not. If it returns
+// true, the event is folded at that place. Otherwise it is folded at once, with call.Times.Late, and the fold must report it.
+type Admits func(event *kgo.Record, own, place int64) bool
+
+// Policy is the treatment of time in one flow or step. The zero value is that of a flow with WallClock. It is safe for concurrent use.
+//
+// It is flat, because the engine reads it for each event.
+type Policy struct {
+	input
+	clock     Clock
+	linkDelay time.Duration
+	admits    Admits // nil in a flow
+
+	inOrder       bool
+	isDraining    bool
+	holdsAdmitted bool
+	keepsClosed   bool
+	hasOnlyRows   bool
+	expiry        time.Duration
+
+	graceInTimers int64
+	timerDelay    int64
+}
+
+// input embeds an Input without exporting the field.
+type input = Input
+
+// Step returns the policy of a job's step that has events. linkDelay is how far its outputs can be behind its clock.
+func Step(in Input, mode Mode, linkDelay time.Duration, admits Admits) (Policy, error) {
+	p := Policy{input: in, clock: WatermarkClock, linkDelay: linkDelay, admits: admits}
+	err := mode.applyTo(&p)
+	return p, err
+}
+
+// Rows returns the policy of a job's step whose inputs all carry the rows of tables, which have no event time. Its clock stays at
+// watermark.NoTime until they end, and its outputs keep their order only within a key. A timer that is set to NoTime fires before its key's
+// next event, so a fold can do a large piece of work in pages, with commits in between.
+func Rows(isOneLog bool) Policy {
+	// No row is behind. The step still judges lateness, or its commits would have no format.Grace.
+	admitsAll := func(*kgo.Record, int64, int64) bool { return true }
+	return Policy{input: Input{isOneLog: isOneLog}, clock: WatermarkClock, admits: admitsAll, hasOnlyRows: true}
+}
+
+// Flow returns the policy for the fields of a flow.Spec. It accepts any values, because call.Spec.Prepare reports the user's mistakes together.
+func Flow(clock Clock, inOrder bool, grace, linkDelay time.Duration) Policy {
+	p := Policy{input: Input{grace: grace}, clock: clock, linkDelay: linkDelay}
+	if inOrder {
+		_ = Sorted{}.applyTo(&p) // it suits every input
+	}
+	return p
+}
+
+// ForTestDriver returns the policy for a driver that has no backlog, and that ends a default wait with each call, even in a bounded job.
+func (p Policy) ForTestDriver() Policy {
+	p.doubtsJumps = false
+	p.endsOnWallClock = p.isDefaultWait
+	return p
+}
+
+// Clock returns the clock of the timers.
+func (p *Policy) Clock() Clock { return p.clock }
+
+// HasWatermark reports whether the clock is WatermarkClock.
+func (p *Policy) HasWatermark() bool { return p.clock == WatermarkClock }
+
+// HasOnlyRows reports whether the policy is from Rows.
+func (p *Policy) HasOnlyRows() bool { return p.hasOnlyRows }
+
+// InOrder reports whether stored events wait for their time, as in Sorted.
+func (p *Policy) InOrder() bool { return p.inOrder }
+
+// SortsNewEvents is InOrder, unless the step is draining.
+func (p *Policy) SortsNewEvents() bool { return p.inOrder && !p.isDraining }
+
+// HoldsAdmitted reports whether the mode is Holding.
+func (p *Policy) HoldsAdmitted() bool { return p.holdsAdmitted }
+
+// KeepsClosed is documented in Arrival.
+func (p *Policy) KeepsClosed() bool { return p.keepsClosed }
+
+// Expiry returns how far the clock of Expiring stays behind the inputs, and 0 in other modes.
+func (p *Policy) Expiry() time.Duration { return p.expiry }
+
+// LinkDelay returns how far the outputs for links can be behind the clock.
+func (p *Policy) LinkDelay() time.Duration { return p.linkDelay }
+
+// ReadsOneLog reports whether there is only one input, which is not a link. Its offsets then order events of the same time.
+func (p *Policy) ReadsOneLog() bool { return p.isOneLog }
+
+// Grace returns the period of a Grace, or 0. Only that of a flow can have fractions of a millisecond.
+func (p *Policy) Grace() time.Duration { return p.grace }
+
+// GraceInTimers returns Arrival.InTimers.
+func (p *Policy) GraceInTimers() int64 { return p.graceInTimers }
+
+// Wait returns the period of a Wait or DefaultWait, or 0.
+func (p *Policy) Wait() time.Duration { return p.wait }
+
+// EndsOnWallClock is documented in DefaultWait.
+func (p *Policy) EndsOnWallClock() bool { return p.endsOnWallClock }
+
+// IgnoresFuture is documented in Sources.
+func (p *Policy) IgnoresFuture() bool { return p.ignoresFuture }
+
+// DoubtsJumps is documented in Wait.
+func (p *Policy) DoubtsJumps() bool { return p.doubtsJumps }
+
+// OnlyDelayedLinks returns the links of OneLogDelaying, and nil for any other input. The caller must not change them.
+func (p *Policy) OnlyDelayedLinks() []string { return p.onlyLinks }
+
+// DelaysCalls reports whether a wait applies to the clock of the calls.
+func (p *Policy) DelaysCalls() bool { return p.wait > 0 && p.onlyLinks == nil }
+
+// DelaysLink reports whether a wait applies to a link.
+func (p *Policy) DelaysLink(topic string) bool {
+	return p.DelaysCalls() || slices.Contains(p.onlyLinks, topic)
+}
+
+// LastingWait returns the part of the wait that only further events can end.
+func (p *Policy) LastingWait() int64 {
+	if p.endsOnWallClock {
+		return 0
+	}
+	return p.wait.Milliseconds()
+}
