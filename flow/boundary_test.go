@@ -1,6 +1,7 @@
 package flow
 
 import (
+	"cmp"
 	"context"
 	"reflect"
 	"slices"
@@ -21,7 +22,8 @@ import (
 
 func TestEverySpecFieldReachesTheEngine(t *testing.T) {
 	fold := func(context.Context, *Key[int], *kgo.Record) error { return nil }
-	requireEveryFieldIsCopied(t, Spec[int].internal, []string{"NewKey", "AsError"}, Spec[int]{
+	inTime := map[string]string{"Clock": "Time", "InOrder": "Time", "Grace": "Time", "LinkDelay": "Time"}
+	requireEveryFieldIsCopied(t, Spec[int].internal, []string{"NewKey", "AsError"}, inTime, Spec[int]{
 		Codec:          JSON[int](1),
 		Fold:           fold,
 		Folds:          map[string]func(context.Context, *Key[int], *kgo.Record) error{"in": fold},
@@ -53,8 +55,16 @@ func TestEverySpecFieldReachesTheEngine(t *testing.T) {
 	})
 }
 
+func TestTheSettingsAboutTimeKeepTheirValues(t *testing.T) {
+	policy := Spec[int]{Clock: WatermarkClock, InOrder: true, Grace: time.Second, LinkDelay: time.Minute}.internal().Time
+	require.Equal(t, timing.WatermarkClock, policy.Clock())
+	require.True(t, policy.InOrder())
+	require.Equal(t, time.Second, policy.Grace())
+	require.Equal(t, time.Minute, policy.LinkDelay())
+}
+
 func TestEveryTransformFieldReachesTheEngine(t *testing.T) {
-	requireEveryFieldIsCopied(t, Transform.internal, []string{"AsError"}, Transform{
+	requireEveryFieldIsCopied(t, Transform.internal, []string{"AsError"}, nil, Transform{
 		Each:         func(context.Context, *kgo.Record) ([]*kgo.Record, error) { return nil, nil },
 		Poison:       DeadLetters("events"),
 		DeadLettered: func(*FoldError) {},
@@ -67,7 +77,7 @@ func TestEveryTransformFieldReachesTheEngine(t *testing.T) {
 }
 
 func TestEveryStatsFieldReachesTheUser(t *testing.T) {
-	requireEveryFieldIsCopied(t, publicStats, nil, stats.Stats{Calls: stats.Durations{Total: time.Second}, DeadLetters: map[string]uint64{"error": 1},
+	requireEveryFieldIsCopied(t, publicStats, nil, nil, stats.Stats{Calls: stats.Durations{Total: time.Second}, DeadLetters: map[string]uint64{"error": 1},
 		InFlight: 2, Keys: 3, Unsaved: 4, TimersDue: 5, LateEvents: 6, Watermark: time.UnixMilli(7), Queued: 8})
 }
 
@@ -109,16 +119,26 @@ func allocationsOf80Keys[S any]() float64 {
 }
 
 // requireEveryFieldIsCopied converts one field of full at a time, and requires that this sets the result's field of the
-// same name and no other. added names the fields that only the result has, which must always be set.
-func requireEveryFieldIsCopied[From, To any](t *testing.T, convert func(From) To, added []string, full From) {
+// same name and no other. added names the fields that only the result has, which must always be set. merged has the
+// result's name for the fields that share one there.
+func requireEveryFieldIsCopied[From, To any](t *testing.T, convert func(From) To, added []string, merged map[string]string, full From) {
 	isSet := func(v reflect.Value) bool { return !v.IsZero() && (v.Kind() != reflect.Map || v.Len() > 0) }
-	offered := 0
+	var offered []string
 	for field := range reflect.TypeFor[To]().Fields() {
-		if !field.Anonymous && field.Name != "Wording" { // package flow leaves the engine's further settings zero
-			offered++
+		isForJobs := field.Anonymous || field.Name == "Wording" || field.Name == "IsJob" // package flow leaves these zero
+		if !isForJobs {
+			offered = append(offered, field.Name)
 		}
 	}
-	require.Equal(t, reflect.TypeFor[From]().NumField()+len(added), offered, "the numbers of fields")
+
+	expected := slices.Clone(added)
+	for field := range reflect.TypeFor[From]().Fields() {
+		if name := cmp.Or(merged[field.Name], field.Name); !slices.Contains(expected, name) {
+			expected = append(expected, name)
+		}
+	}
+	require.ElementsMatch(t, expected, offered)
+
 	for field, value := range reflect.ValueOf(full).Fields() {
 		require.True(t, isSet(value), "set %s in this test", field.Name)
 		var from From
@@ -132,6 +152,6 @@ func requireEveryFieldIsCopied[From, To any](t *testing.T, convert func(From) To
 				require.Equal(t, value.Interface(), got.Convert(field.Type).Interface(), field.Name)
 			}
 		}
-		require.ElementsMatch(t, append(slices.Clone(added), field.Name), set, "the fields that %s sets", field.Name)
+		require.ElementsMatch(t, append(slices.Clone(added), cmp.Or(merged[field.Name], field.Name)), set, "the fields that %s sets", field.Name)
 	}
 }

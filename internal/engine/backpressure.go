@@ -21,7 +21,7 @@ func (d *driver) pollLimit() *stall.Wait {
 	if d.core.Status().DueKeys() >= 2*limits.MaxKeysPerCommit {
 		return limits.WaitChangedKeys
 	}
-	if d.dispatcher.LedgerIsFull() {
+	if d.dispatcher.Commits.LedgerIsFull() {
 		return limits.WaitLedger
 	}
 	return d.storage.pollLimit()
@@ -52,5 +52,5 @@ func (d *driver) flushIfPollWaits() {
 
 func (d *driver) pollWaitsForCommit() bool {
 	onlyCommitMakesRoom := d.core.Status().IsIdle() && d.inFlightLimit() != nil
-	return onlyCommitMakesRoom || d.storage.pollLimit() != nil || d.dispatcher.LedgerNeedsFlush()
+	return onlyCommitMakesRoom || d.storage.pollLimit() != nil || d.dispatcher.Commits.LedgerNeedsFlush()
 }

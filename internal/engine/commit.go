@@ -32,7 +32,7 @@ func (d *driver) newCommit(t *core.Transaction) *commit {
 }
 
 func (c *commit) chooseOffsets() {
-	c.offsets = c.d.dispatcher.OffsetsAt(c.Through, c.Covered)
+	c.offsets = c.d.dispatcher.Commits.OffsetsAt(c.Through, c.Covered)
 	if c.HoldsOffsets {
 		c.offsets.Events = nil
 	}
@@ -120,7 +120,7 @@ func (c *commit) send(ctx context.Context) error {
 	switch {
 	case !c.Empty():
 		b := c.Batch(c.offsets.Done)
-		b.Snapshots = c.d.dispatcher.AppendLedger(b.Snapshots)
+		b.Snapshots = c.d.dispatcher.Commits.AppendLedger(b.Snapshots)
 		b.FurtherThrough = c.offsets.Events
 		c.d.warnOfRetention(ctx, b.Outputs)
 
@@ -139,7 +139,7 @@ func (c *commit) send(ctx context.Context) error {
 func (c *commit) finish() error {
 	d := c.d
 	d.runner.Do(func() { d.core.Committed(c.Transaction, c.offsets.Done) })
-	d.dispatcher.MarkCommitted(c.Through)
+	d.dispatcher.Commits.MarkCommitted(c.Through)
 	d.cleaner.Add(c.Garbage())
 	err := c.CountWrites()
 

@@ -24,7 +24,7 @@ func (d *driver) addStats(s *stats.Stats) {
 	status := d.core.Status()
 	inFlight, unsaved, timersDue := status.Counts(wall)
 	s.InFlight += inFlight
-	s.Queued += d.dispatcher.Queued()
+	s.Queued += d.dispatcher.Commits.Queued()
 	s.Unsaved += unsaved
 	s.TimersDue += timersDue
 	d.storage.addStats(s, status.Clock(wall))
@@ -93,7 +93,7 @@ func (d *driver) reportWaits() {
 			waits = append(waits, *persist)
 		}
 
-		progress := d.dispatcher.TakeProgress()
+		progress := d.dispatcher.Commits.TakeProgress()
 		if paging {
 			progress = stall.Advanced
 		}

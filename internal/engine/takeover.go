@@ -87,8 +87,8 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 		return nil, err
 	}
 	d.env.KeptFrom = d.dispatcher.KeptFrom()
-	d.env.OnLate = d.dispatcher.ReportLate
-	d.env.OnOvertakenTimer = d.dispatcher.ReportOvertakenTimer
+	d.env.OnLate = d.dispatcher.Reporter.Late
+	d.env.OnOvertakenTimer = d.dispatcher.Reporter.OvertakenTimer
 	d.resumeBounded()
 	return d, nil
 }

@@ -102,10 +102,10 @@ type readRecords struct {
 const recentOffsets = 256
 
 func (r *readRecords) add(offset int64, events int) {
-	if r.next == 0 {
+	if r.next == 0 { // the offsets before the first record were not read
 		r.next = offset
 	}
-	if r.offsets >= recentOffsets {
+	if r.offsets >= recentOffsets { // halving keeps the ratio, and lets newer records weigh more
 		r.offsets /= 2
 		r.packed /= 2
 	}
@@ -121,18 +121,18 @@ func (r *readRecords) estimateUnread(from, to int64) int64 {
 	return unread + int64(math.Round(float64(unread)*r.packed/max(r.offsets, 1)))
 }
 
-// Queued returns the number of events that wait in the queue. It is safe for concurrent use.
-func (d *Dispatcher) Queued() int {
-	if d.feed == nil {
+// Queued returns the number of events that wait in the queue.
+func (c *Commits) Queued() int {
+	if c.feed == nil {
 		return 0
 	}
-	return d.feed.backlog.Queued()
+	return c.feed.backlog.Queued()
 }
 
-// TakeProgress returns what has happened since its previous call. It is safe for concurrent use.
-func (d *Dispatcher) TakeProgress() stall.Progress {
-	if d.feed == nil {
+// TakeProgress returns what has happened since its previous call.
+func (c *Commits) TakeProgress() stall.Progress {
+	if c.feed == nil {
 		return stall.ByOffsets
 	}
-	return d.feed.backlog.takeProgress()
+	return c.feed.backlog.takeProgress()
 }

@@ -1,24 +1,18 @@
 package dispatch
 
 import (
-	"fmt"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
-	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/limits"
-	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/pack"
-	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/bounded"
 )
 
@@ -28,22 +22,27 @@ type Dispatcher struct {
 	Config
 	Retry func(attempt func() error) // repeats an attempt while its error is transient; may be nil
 
-	sequencer  *sequencer
-	feed       *feed            // replaces the sequencer with Spec.HasLedger; otherwise nil
-	clock      *watermark.Clock // nil without WatermarkClock
-	receiver   *chain.Receiver  // nil without WatermarkClock
-	monitor    *timeMonitor     // nil unless timestamps are checked
-	grace      format.Grace
-	idle       idleState
-	reached    watermark.History // see Wait.EndsOnWallClock
-	waitEnd    *waitEnd          // nil unless a time is about to close
-	expiry     *expiry           // nil without Spec.Expiry
-	jumps      []inputJumps      // by input; nil without Wait.DoubtsJumps
+	// These are safe for concurrent use.
+	Commits  *Commits
+	Reporter *Reporter
+
+	sequencer *sequencer
+	feed      *feed // replaces the sequencer with Spec.HasLedger; otherwise nil
+
+	clock         *inputTimes     // nil without WatermarkClock
+	receiver      *chain.Receiver // nil without WatermarkClock
+	grace         grace
+	idle          *idleTimeouts
+	wallClockWait *wallClockWait
+	jumps         jumps
+	expiry        *expiry
+	ending        ending
+	isChecking    bool // a result of MaintainWatermark has not reached AdvanceIdle yet
+
 	partitions int               // of the inputs at the takeover; 0 without a module
-	ended      []bool            // whether each input's time is known to have ended
 	streamTime int64             // the highest event time so far, or the watermark, in Unix milliseconds
 	last       keystate.Position // the last dispatched record; its offset is -1 before the first
-	written    time.Time         // the timestamp of the last polled record; only with Spec.Untimed
+	written    time.Time         // the timestamp of the last polled record; only with timing.Rows
 }
 
 // Config connects a dispatcher to its partition.
@@ -71,18 +70,70 @@ func New(config Config) (*Dispatcher, error) {
 	if placement := d.Partition.Placement(); placement != nil {
 		d.partitions = placement.Partitions()
 	}
-	if err := d.startFeed(); err != nil {
+
+	var err error
+	d.feed, err = resumeFeed(&d.Config)
+	if err != nil {
 		return nil, err
 	}
-	d.startEnd()
-	d.startClock()
-	if err := d.startGrace(); err != nil {
+
+	d.ending = newEnding(&d.Config)
+	chooseMergeOrder(&d.Config)
+	if err := d.resumeTime(); err != nil {
 		return nil, err
 	}
-	d.startExpiry()
+	d.Commits = &Commits{config: &d.Config, sequencer: d.sequencer, feed: d.feed, expiry: d.expiry}
+
 	d.publish(nil)
-	d.startMonitor()
+	d.Reporter = newReporter(&d.Config, d.clock, d.feed)
 	return d, nil
+}
+
+// resumeTime continues the event time of the previous owner.
+func (d *Dispatcher) resumeTime() (err error) {
+	policy := &d.Spec.Time
+	if !policy.Clock().FollowsEvents() {
+		return nil
+	}
+	inputs, highest := committedTimes(&d.Config)
+	if !policy.HasWatermark() {
+		d.streamTime = highest
+		return nil
+	}
+
+	now := d.Machine.Now()
+	d.clock = &inputTimes{watermark.New(inputs, now), d.Partition, d.Inputs.All}
+	d.receiver = chain.NewReceiver(d.clock.Clock, d.Partition, d.Inputs.All)
+	d.jumps = resumeJumps(policy, d.clock, now)
+	d.idle = resumeIdleTimeouts(d.Spec.IdleTimeout, d.clock, d.Machine, now)
+	d.idle.declare(now)
+	if !policy.JudgesLateness() {
+		return nil
+	}
+
+	d.grace, err = resumeGrace(&d.Config, d.clock.Watermark())
+	if err != nil {
+		return err
+	}
+	if policy.EndsOnWallClock() {
+		d.wallClockWait = &wallClockWait{period: policy.Wait(), clock: d.clock, grace: &d.grace}
+	}
+	d.expiry = resumeExpiry(&d.Config, d.clock, &d.grace)
+	return nil
+}
+
+// KeptFrom returns the value for call.Env.KeptFrom.
+func (d *Dispatcher) KeptFrom() int64 { return d.grace.KeptFrom }
+
+// InputTime returns the time of an input after the dispatched records. It requires WatermarkClock.
+func (d *Dispatcher) InputTime(input int) int64 { return d.clock.Time(input) }
+
+// ExpectedArrival returns when the newest record would have arrived without a backlog.
+func (d *Dispatcher) ExpectedArrival() time.Time {
+	if d.Spec.Time.HasOnlyRows() { // a row has no event time, so the time of its writing must do
+		return d.written
+	}
+	return time.UnixMilli(d.End.Newest.Load()).Add(d.Spec.LiveAge)
 }
 
 // taskBatches holds the memory in which events are queued.
@@ -105,7 +156,7 @@ func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
 	tasks := taskBatches.Get(len(records))
 	now, latest := d.wallClock()
 	for _, record := range records {
-		if d.Spec.ReadsManagedLinks() && pack.Is(record) {
+		if d.Spec.ReadsManagedLinks() && pack.Is(record) { // its sender runs with a newer job format
 			return errNeedsLedger
 		}
 		d.Count(record, 1)
@@ -115,15 +166,17 @@ func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
 		if err != nil {
 			return err
 		}
+
+		// A watermark record gets a position too, so that the committed offset can pass it.
 		d.place(&t, now)
 		if isEvent {
-			d.applyExpiry(&t, latest)
+			d.expiry.apply(&t, latest)
 			tasks = append(tasks, t)
 		}
 	}
 
-	d.declareQuietTimes(now)
-	d.declareJumps()
+	d.idle.declare(now)
+	d.jumps.declare()
 	d.publish(tasks)
 	return nil
 }
@@ -136,37 +189,6 @@ func (d *Dispatcher) wallClock() (now, latest time.Time) {
 		latest = wait.Later(latest, time.Now())
 	}
 	return now, latest
-}
-
-// examine fills an empty task with a record's key and times, moves the clock, and judges whether the event is late. An error
-// ends the ownership.
-func (d *Dispatcher) examine(t *call.Task, record *kgo.Record, now, latest time.Time) (isEvent bool, _ error) {
-	t.Event = record
-	t.Source = d.Inputs.SourceOf(record)
-	t.Bytes = limits.SizeOf(record)
-
-	isEvent = d.prepare(t, latest)
-	if t.Err != nil && failure.IsTransient(t.Err) && d.Retry != nil {
-		*t = d.prepareAgain(*t, latest)
-	}
-	if t.Err != nil && failure.IsTransient(t.Err) {
-		return false, d.Spec.AsError(failure.OfEvent(record, t.Key, 1, t.Err))
-	}
-	if t.Err != nil && failure.IsFatal(t.Err) {
-		return false, t.Err
-	}
-
-	if d.clock == nil {
-		t.InputTime = max(d.streamTime, t.EventTime)
-	}
-	if !isEvent || t.Untimed {
-		return isEvent, nil
-	}
-	if d.monitor != nil {
-		d.monitor.observe(t, now, latest)
-	}
-	d.judgeLateness(t)
-	return true, nil
 }
 
 // place gives an examined record its position, which holds the stream time before it. The task and d.last hold the time after it.
@@ -184,159 +206,39 @@ func (d *Dispatcher) place(t *call.Task, now time.Time) {
 	} else {
 		d.streamTime = t.InputTime
 	}
+
 	t.Position = d.sequencer.add(t.Source, timestamp)
 	t.Position.StreamTime = before
 	t.StreamTime = d.timerClock()
+
 	d.last = t.Position
 	d.last.StreamTime = d.streamTime
+}
+
+// timerClock returns the time up to which timers and waiting events are due.
+func (d *Dispatcher) timerClock() int64 {
+	policy := &d.Spec.Time
+	if policy.DelaysCalls() {
+		return policy.TimerClock(d.grace.ClosedTime(d.streamTime))
+	}
+	return policy.TimerClock(d.streamTime)
 }
 
 // publish offers tasks, if any, and the clock. A watermark is declared before any timer can fire by it.
 func (d *Dispatcher) publish(tasks []call.Task) {
 	if d.clock != nil {
 		d.streamTime = d.offeredWatermark()
-		d.observeInputTimes()
+		d.ending.observe(d.clock)
 		d.Partition.RaiseWatermark(d.streamTime)
 	}
+
 	clock := d.timerClock()
 	if d.expiry != nil {
-		clock = d.declareExpiry()
+		clock = d.expiry.declare(d.last)
 	}
-	if d.feed == nil || d.feed.needsLookAhead {
+
+	if d.feed == nil || d.feed.needsLookAhead { // otherwise the feed's queue has already sorted them
 		d.Spec.LookAhead(tasks, clock)
 	}
 	d.Offer(tasks, clock, d.last)
-}
-
-// prepare determines the key and the times of a record, and moves the watermark clock. It returns false for
-// a watermark record, which needs no fold. Timestamps are validated against now.
-func (d *Dispatcher) prepare(t *call.Task, now time.Time) (isEvent bool) {
-	input := int(t.Source.Input)
-	if d.clock != nil && d.clock.IsUntimed(input) {
-		return d.prepareUntimed(t, now)
-	}
-	if format.IsWatermarkRecord(t.Event) {
-		t.Err = d.announce(input, t.Event, now)
-		return t.Err != nil
-	}
-	rekey := d.Spec.RekeyOf(t.Event.Topic)
-	if rekey == nil {
-		t.Key, t.Err = d.keyOf(t.Event)
-	}
-	if !d.Spec.ChecksTimestamps() && !link.IsOrdered(t.Event) {
-		t.EventTime = t.Event.Timestamp.UnixMilli()
-		return true
-	}
-	if rekey == nil && len(t.Key) == 0 {
-		return true
-	}
-	times, err := d.Spec.TimesOf(t.Event, now)
-	t.EventTime = times.EventTime
-	t.Rekeyed = times.IsRekeyed
-	t.Decoded = times.Decoded
-	t.Err = err
-	_, isEstimated := times.Decoded.(call.Estimated)
-	switch {
-	case err != nil || d.clock == nil:
-		return true
-	case isEstimated:
-		t.InputTime = d.clock.Time(input)
-	case t.Rekeyed:
-		d.receiver.AnnounceEvent(input, t.Event, now.Add(d.Spec.MaxClockSkew))
-		t.InputTime = d.clock.Rekeyed(input, times.Rekeyed)
-	case d.Spec.Time.IgnoresFuture():
-		t.InputTime = d.clock.EventUpTo(input, d.credibleTime(input, t.EventTime, now), now.UnixMilli())
-	default:
-		t.InputTime = d.clock.Event(input, t.EventTime)
-	}
-	if t.InputTime >= format.EndOfTime {
-		t.Err = call.ErrAfterEnd
-	} else if rekey != nil {
-		t.Forwarded, t.Key, t.Err = d.Spec.Forward(rekey, t)
-	} else {
-		t.Err = d.checkEvent(t)
-	}
-	return true
-}
-
-// checkEvent applies Spec.CheckEvent.
-func (d *Dispatcher) checkEvent(t *call.Task) error {
-	if d.Spec.CheckEvent == nil {
-		return nil
-	}
-
-	var err error
-	t.Decoded, err = d.Spec.CheckEvent(t.Event, t.EventTime, t.Decoded, d.partitions)
-	if err != nil {
-		return failure.Fatal(err) // Dispatch looks for a transient cause first
-	}
-	return nil
-}
-
-// prepareAgain repeats prepare while user code fails with a transient error.
-func (d *Dispatcher) prepareAgain(t call.Task, now time.Time) call.Task {
-	calls := 1
-	d.Retry(func() error {
-		calls++
-		d.prepare(&t, now)
-		if t.Err == nil {
-			return nil
-		}
-		return d.Spec.AsError(failure.OfEvent(t.Event, call.ReportedKey(t.Key, t.Event), calls, t.Err))
-	})
-	return t
-}
-
-// judgeLateness marks an event that is behind the grace period as late, unless Spec.Admits takes it at the
-// earliest time that is not.
-func (d *Dispatcher) judgeLateness(t *call.Task) {
-	if !d.Spec.Time.JudgesLateness() || t.Err != nil {
-		return
-	}
-
-	var cutoff int64
-	cutoff, t.InputTime, t.Waited = d.Spec.Time.Place(&d.grace, t.InputTime)
-
-	// The event may be after the noted end of its log. That time could then be announced before the event has committed.
-	if d.waitEnd != nil && t.EventTime < d.waitEnd.time {
-		d.waitEnd = nil
-	}
-
-	if t.EventTime >= cutoff {
-		return
-	}
-	place, isAdmitted := d.Spec.Time.Admit(t.Event, t.EventTime, cutoff)
-	if !isAdmitted {
-		t.Late = true
-		return
-	}
-	t.Behind = place - t.EventTime
-	t.EventTime = place
-}
-
-// keyOf calls Spec.Key. A panic is returned as an error, which fails only this event.
-func (d *Dispatcher) keyOf(event *kgo.Record) (key []byte, err error) {
-	err = usercode.Guard(func() error {
-		key = d.Spec.Key(event)
-		return nil
-	})
-	if d.ReservesKeys && format.HasKeyPrefix(key) {
-		return nil, ErrReservedKey
-	}
-	return key, err
-}
-
-// ErrReservedKey fails an event whose key could collide with the records of collections.
-var ErrReservedKey = fmt.Errorf("the key starts with %q, which is reserved in a service with collections", format.KeyPrefix)
-
-// announce applies a watermark record. A time in the future counts only up to Spec.MaxClockSkew.
-func (d *Dispatcher) announce(input int, record *kgo.Record, now time.Time) error {
-	if d.clock == nil {
-		w, err := link.WatermarkOf(record)
-		if err == nil && w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
-			d.reportUnorderedLink(record.Topic)
-		}
-		return err
-	}
-	return d.receiver.Announce(input, record, now.Add(d.Spec.MaxClockSkew))
 }

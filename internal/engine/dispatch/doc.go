@@ -1,3 +1,16 @@
 // Package dispatch gives each polled event its key, its times and its position in the partition's sequence. It keeps the
 // partition's event time, and reports late events and a watermark that is held back.
+//
+// A Dispatcher applies a timing.Policy. Each part of that which needs memory has its own type:
+//
+//	inputTimes     the time of each input, and so the watermark
+//	grace          the time up to which events are behind
+//	idleTimeouts   raises the time of a quiet input
+//	wallClockWait  ends a default wait that no event ends
+//	jumps          keeps a sudden jump in event time from closing windows early
+//	expiry         the clock of a step whose timers only drop state
+//	ending         the end of event time
+//
+// All follow one rule: a time is declared to the partition before it is offered to the core. Each transaction with an effect of that
+// time then also commits it, so the next owner never goes back.
 package dispatch

@@ -10,28 +10,48 @@ import (
 
 // This file ends the time of inputs, at the end of a bounded run or when a link's sender has ended.
 
-func (d *Dispatcher) startEnd() {
-	d.ended = make([]bool, len(d.Inputs.All))
-	if d.Run != nil {
-		d.End.Newest.Store(d.Run.Newest())
+// ending keeps the newest time before the end, which the outputs of the last timers get, and tells the calls when the end has come.
+type ending struct {
+	config *Config
+	warned []bool // by input, whether its end has been seen
+}
+
+func newEnding(c *Config) ending {
+	if c.Run != nil { // an earlier owner may have seen newer events
+		c.End.Newest.Store(c.Run.Newest())
+	}
+	return ending{config: c, warned: make([]bool, len(c.Inputs.All))}
+}
+
+// observe notes which inputs have ended, before any timer fires by their times.
+func (e *ending) observe(clock *inputTimes) {
+	e.raiseNewest(clock.Highest())
+	for i, in := range clock.inputs {
+		if at := clock.Time(i); at < format.EndOfTime {
+			e.raiseNewest(at)
+			continue
+		}
+
+		if !e.warned[i] && !e.config.Spec.Bounded { // a service that keeps running expects no end
+			chain.WarnOfEndedInput(clock.partition.Logger(), in.Topic)
+		}
+		e.warned[i] = true
+	}
+
+	if clock.Watermark() >= format.EndOfTime {
+		e.config.End.Reached.Store(true)
 	}
 }
 
-// observeInputTimes notes which inputs have ended under WatermarkClock, before any timer fires by their times.
-func (d *Dispatcher) observeInputTimes() {
-	d.raiseNewest(d.clock.Highest())
-	for i, in := range d.Inputs.All {
-		if at := d.clock.Time(i); at < format.EndOfTime {
-			d.raiseNewest(at)
-			continue
-		}
-		if !d.ended[i] && !d.Spec.Bounded {
-			chain.WarnOfEndedInput(d.Partition.Logger(), in.Topic)
-		}
-		d.ended[i] = true
+func (e *ending) raiseNewest(eventTime int64) {
+	end, run := e.config.End, e.config.Run
+	if eventTime <= end.Newest.Load() || eventTime >= format.EndOfTime {
+		return
 	}
-	if d.WatermarkHasEnded() {
-		d.End.Reached.Store(true)
+
+	end.Newest.Store(eventTime)
+	if run != nil {
+		run.RaiseNewest(eventTime)
 	}
 }
 
@@ -40,27 +60,20 @@ func (d *Dispatcher) WatermarkHasEnded() bool {
 	return d.clock != nil && d.clock.Watermark() >= format.EndOfTime
 }
 
-func (d *Dispatcher) raiseNewest(eventTime int64) {
-	if eventTime <= d.End.Newest.Load() || eventTime >= format.EndOfTime {
-		return
-	}
-	d.End.Newest.Store(eventTime)
-	if d.Run != nil {
-		d.Run.RaiseNewest(eventTime)
-	}
-}
-
 // EndInputs ends the event time of the inputs that are processed. ends has the end offset of each such input, and
-// format.Unknown for the others. The time is declared before any timer can fire.
+// format.Unknown for the others.
 func (d *Dispatcher) EndInputs(ends []int64) {
 	if d.Spec.Time.Clock() == timing.StreamClock {
-		d.raiseNewest(d.streamTime)
+		d.ending.raiseNewest(d.streamTime)
+
+		// The highest time of any input is that of the partition, so one that ended early would end the others too.
 		if slices.Contains(ends, format.Unknown) {
-			return // any input's time is that of the partition
+			return
 		}
 		d.End.Reached.Store(true)
 		d.streamTime = max(d.streamTime, format.EndOfTime)
 	}
+
 	for i, end := range ends {
 		if end == format.Unknown {
 			continue

@@ -6,70 +6,75 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file applies call.Expiry. watermark.Expiry makes the decisions.
-
+// expiry is the clock of timing.Expiring. watermark.Expiry makes the decisions. A nil value stands for a step in another mode.
 type expiry struct {
 	*watermark.Expiry
+	clock        *inputTimes
+	grace        *grace // its commits carry the expiry
+	machine      *call.MachineClock
+	awaitSenders func(context.Context) error // may be nil
+
 	committed atomic.Int64 // the last position that has committed
 	overdue   *waitEnd     // nil unless a time waits only for the inputs to be processed
 }
 
-// startExpiry must follow startGrace.
-func (d *Dispatcher) startExpiry() {
-	if period := d.Spec.Time.Expiry(); period > 0 {
-		d.expiry = &expiry{Expiry: watermark.NewExpiry(d.grace.Expiry, period)}
-		d.expiry.committed.Store(-1)
+func resumeExpiry(c *Config, clock *inputTimes, g *grace) *expiry {
+	period := c.Spec.Time.Expiry()
+	if period == 0 {
+		return nil
 	}
+
+	e := &expiry{Expiry: watermark.NewExpiry(g.Expiry, period), clock: clock, grace: g, machine: c.Machine, awaitSenders: c.Spec.AwaitSenders}
+	e.committed.Store(-1)
+	return e
 }
 
-// applyExpiry replaces the clocks of a task that is otherwise complete.
-func (d *Dispatcher) applyExpiry(t *call.Task, wall time.Time) {
-	if d.expiry == nil {
+// apply replaces the clocks of a task that is otherwise complete. The fold judges its event by the newest cutoff, whereas timers
+// fire only up to the time that has been declared.
+func (e *expiry) apply(t *call.Task, wall time.Time) {
+	if e == nil {
 		return
 	}
-	d.advanceExpiry(t.OwnTime(), wall.UnixMilli())
-	t.InputTime = d.expiry.Cutoff()
-	t.Waited = d.expiry.Lag()
-	t.StreamTime = d.grace.Expiry.Closed
+
+	e.follow(t.OwnTime(), wall.UnixMilli())
+	t.InputTime = e.Cutoff()
+	t.Waited = e.Lag()
+	t.StreamTime = e.grace.Expiry.Closed
 }
 
-// advanceExpiry takes a time that some input has reached, and follows the watermark.
-func (d *Dispatcher) advanceExpiry(reached, wall int64) {
-	d.expiry.Observe(reached, wall)
-	d.expiry.Advance(d.clock.CredibleWatermark(wall))
+// follow takes a time that some input has reached, and advances with the watermark.
+func (e *expiry) follow(reached, wall int64) {
+	e.Observe(reached, wall)
+	e.Advance(e.clock.CredibleWatermark(wall))
 }
 
-// declareExpiry returns the time up to which timers are due, and stores it in all later commits.
-func (d *Dispatcher) declareExpiry() int64 {
-	wall, _ := d.Machine.Bounds(d.Machine.Now())
-	d.advanceExpiry(d.clock.Furthest(), wall.UnixMilli())
-	d.expiry.Close(d.last.Offset, d.expiry.committed.Load())
-	d.grace.Expiry = d.expiry.Stored()
-	d.Partition.SetGrace(d.grace)
+// declare returns the time up to which timers are due, and stores it in all later commits. last is the newest position.
+func (e *expiry) declare(last keystate.Position) int64 {
+	wall, _ := e.machine.Bounds(e.machine.Now())
+	e.follow(e.clock.Furthest(), wall.UnixMilli())
+	e.Close(last.Offset, e.committed.Load())
 
-	if d.WatermarkHasEnded() {
+	e.grace.Expiry = e.Stored()
+	e.grace.declare()
+
+	if e.clock.Watermark() >= format.EndOfTime { // no event can come that still needs the state
 		return format.EndOfTime
 	}
-	return d.grace.Expiry.Closed
-}
-
-// Expire makes the timers due that have waited for a commit under call.Expiry.
-func (d *Dispatcher) Expire() {
-	if d.expiry != nil {
-		d.publish(nil)
-	}
+	return e.grace.Expiry.Closed
 }
 
 // checkOverdue advances to an overdue time once the inputs are processed. It returns one for which their ends must be noted, or nil.
-func (d *Dispatcher) checkOverdue(now time.Time) *waitEnd {
-	e := d.expiry
+func (e *expiry) checkOverdue(now time.Time) *waitEnd {
 	if e == nil {
 		return nil
 	}
+
+	// An end that could not be noted is dropped, and looked up again below.
 	if end := e.overdue; end != nil && end.isNoted() {
 		if !end.isReached() {
 			return nil
@@ -78,23 +83,23 @@ func (d *Dispatcher) checkOverdue(now time.Time) *waitEnd {
 	}
 	e.overdue = nil
 
-	wall, _ := d.Machine.Bounds(now)
+	wall, _ := e.machine.Bounds(now)
 	if overdue := e.Overdue(wall.UnixMilli()); overdue > 0 {
 		e.overdue = &waitEnd{time: overdue}
-		for _, in := range d.sequencer.All {
+		for _, in := range e.clock.inputs {
 			e.overdue.inputs = append(e.overdue.inputs, in.Topic)
 		}
 	}
 	return e.overdue
 }
 
-// noteEndsAfterSenders is noteLogEnds once the senders have caught up. A link's end alone proves nothing, because a sender that is down
-// or in a backlog looks like a quiet one.
-func (d *Dispatcher) noteEndsAfterSenders(ctx context.Context, end *waitEnd) {
-	if await := d.Spec.AwaitSenders; await != nil {
-		if err := await(ctx); err != nil {
+// noteEndsAfterSenders is waitEnd.noteLogEnds once the senders have caught up. A link's end alone proves nothing, because a sender that
+// is down or in a backlog looks like a quiet one.
+func (e *expiry) noteEndsAfterSenders(ctx context.Context, end *waitEnd) {
+	if e.awaitSenders != nil {
+		if err := e.awaitSenders(ctx); err != nil {
 			return // the state stays, and the next check asks again
 		}
 	}
-	d.noteLogEnds(ctx, end)
+	end.noteLogEnds(ctx, e.clock.partition)
 }

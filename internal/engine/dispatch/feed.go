@@ -45,33 +45,33 @@ type feed struct {
 // feedEvents is the number of events at which an offer is complete.
 const feedEvents = 1024
 
-// startFeed continues the stored ledger, if the flow has one.
-func (d *Dispatcher) startFeed() error {
-	if !d.Spec.HasLedger {
-		if d.StoredLedger != nil {
-			return errNeedsLedger
+// resumeFeed continues the stored ledger. It returns nil for a flow without one.
+func resumeFeed(c *Config) (*feed, error) {
+	if !c.Spec.HasLedger {
+		if c.StoredLedger != nil { // only the ledger says which events of the uncommitted records are already folded
+			return nil, errNeedsLedger
 		}
-		return nil
+		return nil, nil
 	}
 
-	stored, err := ledger.Parse(d.StoredLedger)
+	stored, err := ledger.Parse(c.StoredLedger)
 	if err != nil {
-		return fmt.Errorf("flow: the ledger of partition %d cannot be read, so it is unknown which events of %s are processed: %w; %s",
-			d.Partition.ID(), d.Partition.Topic(), err, damageRemedy)
+		return nil, fmt.Errorf("flow: the ledger of partition %d cannot be read, so it is unknown which events of %s are processed: %w; %s",
+			c.Partition.ID(), c.Partition.Topic(), err, damageRemedy)
 	}
 	var topics []string
-	for _, in := range d.Inputs.All {
+	for _, in := range c.Inputs.All {
 		topics = append(topics, in.Topic)
 	}
 
-	d.feed = &feed{
-		ledger: ledger.New(stored, topics, d.Inputs.ResumedAfter()),
-		sorts:  d.Spec.Time.SortsNewEvents(),
-		memory: d.Partition.OpenLoan(),
+	f := &feed{
+		ledger: ledger.New(stored, topics, c.Inputs.ResumedAfter()),
+		sorts:  c.Spec.Time.SortsNewEvents(),
+		memory: c.Partition.OpenLoan(),
 	}
-	d.feed.backlog = newBacklog(d.feed.ledger, topics)
-	d.Partition.ReportBacklog(d.feed.backlog)
-	return nil
+	f.backlog = newBacklog(f.ledger, topics)
+	c.Partition.ReportBacklog(f.backlog)
+	return f, nil
 }
 
 const damageRemedy = `if a newer release wrote it, upgrade the library; otherwise give the step a new name, which abandons its state ` +
@@ -90,7 +90,7 @@ func (f *feed) add(records []*kgo.Record) {
 func (f *feed) takeUnread() *kgo.Record {
 	record := f.unread[0]
 	f.unreadBytes -= limits.Footprint(f.unread[:1])
-	f.unread[0] = nil
+	f.unread[0] = nil // the slice must not keep the record alive
 	f.unread = f.unread[1:]
 	return record
 }
@@ -124,6 +124,7 @@ func (d *Dispatcher) Feed() error {
 	d.advanceQueue(now)
 	f.needsLookAhead = !f.sorts
 
+	// Due events come before new records, which would only make the queue longer.
 	for len(f.tasks) < min(feedEvents, d.Spec.MaxInFlight) {
 		if f.queue.HasNext() {
 			d.releaseNext()
@@ -202,13 +203,13 @@ func (d *Dispatcher) read(record *kgo.Record, now, latest time.Time) error {
 	var waiting []queue.Event
 	take := func(e queue.Event) {
 		switch {
-		case entry.IsSettled(int(e.Index)): // it has only moved the clock
-		case d.clock.IsUntimed(input):
+		case entry.IsSettled(int(e.Index)): // an earlier owner has committed its fold, so it only moves the clock
+		case d.clock.IsUntimed(input): // a row has no time to wait for
 			d.markUntimed(d.offerNext(&e, &from, watermark, events))
 		case !f.sorts:
 			t := d.offerNext(&e, &from, watermark, events)
 			t.StreamTime = d.Spec.Time.TimerClock(d.clock.Watermark())
-			d.applyExpiry(t, latest)
+			d.expiry.apply(t, latest)
 		case e.Task != nil && !d.Spec.IsOrdered(e.Task): // it is late or bad
 			d.offerNext(&e, &from, watermark, 1)
 		default:
@@ -245,7 +246,7 @@ func (d *Dispatcher) examinePack(frames pack.Pack, from *queue.Origin, now, late
 		e := queue.Event{Time: times.EventTime, Index: int32(index), Start: start}
 		start += int32(len(frame))
 		isBehind := isTimed && d.clock.Rekeyed(input, times) > times.EventTime
-		if isBehind || format.HasKeyPrefix(key) {
+		if isBehind || format.HasKeyPrefix(key) { // it may be late, or fail with ErrReservedKey
 			t := new(call.Task)
 			if _, err := d.examine(t, frame.Record(from.Record), now, latest); err != nil {
 				return err
@@ -261,14 +262,14 @@ func (d *Dispatcher) examinePack(frames pack.Pack, from *queue.Origin, now, late
 	if isTimed && newest.Time >= 0 { // of the punctual events, the monitor remembers only this one
 		var t call.Task
 		fillTask(&t, &newest, from)
-		d.monitor.observe(&t, now, latest)
+		d.Reporter.observe(&t, now, latest)
 	}
 	return nil
 }
 
 // fillTask sets all that an empty task has from its event.
 func fillTask(t *call.Task, e *queue.Event, from *queue.Origin) {
-	if e.Task != nil {
+	if e.Task != nil { // it has been examined in full
 		*t = *e.Task
 		return
 	}
@@ -292,6 +293,8 @@ func (d *Dispatcher) releaseNext() {
 
 	t := d.offerNext(&e, &from, watermark, expected)
 	t.InputTime = t.EventTime
+
+	// An event that is not due has been spilled from the queue. It must then wait in its key, and needs no mark.
 	if isDue && !d.Spec.MarkSorted(t) {
 		f.needsLookAhead = true
 	}
@@ -301,7 +304,7 @@ func (d *Dispatcher) releaseNext() {
 // events may follow.
 func (d *Dispatcher) offerNext(e *queue.Event, from *queue.Origin, watermark int64, expected int) *call.Task {
 	f := d.feed
-	if f.tasks == nil {
+	if f.tasks == nil { // the previous offer has taken the slice
 		f.tasks = taskBatches.Get(min(expected*(1+len(f.unread)), 2*feedEvents))
 	}
 	f.tasks = append(f.tasks, call.Task{})

@@ -3,51 +3,61 @@ package dispatch
 import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// startGrace decides which events are late, and stores that with all later commits. A grace period that was
-// raised then admits no event for a window that has closed. The clock must have started.
-func (d *Dispatcher) startGrace() error {
-	spec := d.Spec
-	if !spec.Time.JudgesLateness() {
-		return nil
-	}
-	period := spec.Time.Delay().Milliseconds()
-	earlier, watermark := d.Partition.Grace()
+// grace says which events of a partition are behind, and stores each change of that with all later commits. It is zero if the engine
+// does not judge lateness.
+type grace struct {
+	format.Grace
+	partition owned.Partition
+}
+
+// resumeGrace continues from the previous owner, so that a delay that was raised admits no event for a window that has closed.
+// committed is the watermark of the committed times.
+func resumeGrace(c *Config, committed int64) (grace, error) {
+	earlier, watermark := c.Partition.Grace()
 	if earlier == nil {
-		inferred, err := d.inferGrace()
+		inferred, err := inferGrace(c)
 		if err != nil {
-			return err
+			return grace{}, err
 		}
 		earlier = &format.Grace{Period: inferred}
 	}
 
-	committed := d.clock.Watermark()
+	// The previous owner may have fired timers by a watermark that was ahead of its committed offsets.
 	watermark = max(watermark, committed)
-	d.grace = earlier.WithPeriod(period, committed, watermark)
-	if spec.Time.KeepsClosed() {
-		d.grace.KeptFrom = earlier.NextKeptFrom(watermark)
+	g := grace{earlier.WithPeriod(c.Spec.Time.Delay().Milliseconds(), committed, watermark), c.Partition}
+	if c.Spec.Time.KeepsClosed() {
+		g.KeptFrom = earlier.NextKeptFrom(watermark)
 	}
-	d.Partition.SetGrace(d.grace)
-	return nil
-}
 
-// KeptFrom returns the value for call.Env.KeptFrom.
-func (d *Dispatcher) KeptFrom() int64 { return d.grace.KeptFrom }
+	g.declare()
+	return g, nil
+}
 
 // inferGrace returns the grace period of an earlier owner that has committed none, because it ran an older release or its
 // offsets have expired. Without evidence, it returns the present one.
-func (d *Dispatcher) inferGrace() (int64, error) {
-	spec := d.Spec
-	if !spec.Time.InOrder() && d.Partition.HasEarlierCommit() {
-		return spec.Time.GraceInTimers(), nil // older releases refuse any other grace period
+func inferGrace(c *Config) (int64, error) {
+	policy := &c.Spec.Time
+	if !policy.InOrder() && c.Partition.HasEarlierCommit() {
+		return policy.GraceInTimers(), nil // older releases refuse any other grace period
 	}
-	stored, err := d.StoredGrace()
+
+	stored, err := c.StoredGrace()
 	if stored.known || err != nil {
 		return stored.period, err
 	}
-	return spec.Time.Grace().Milliseconds(), nil // older releases have no wait, and assuming one would reopen their last windows
+	return policy.Grace().Milliseconds(), nil // older releases have no wait, and assuming one would reopen their last windows
+}
+
+func (g *grace) declare() { g.partition.SetGrace(g.Grace) }
+
+// closeUpTo ends the wait for the events before a time.
+func (g *grace) closeUpTo(at int64) {
+	g.Grace = g.ClosedUpTo(at)
+	g.declare()
 }
 
 // StoredGrace is the grace period of the newest snapshot that has one.
@@ -59,6 +69,7 @@ type StoredGrace struct {
 // Observe examines the snapshot at an offset of its topic.
 func (g *StoredGrace) Observe(offset int64, headers []kgo.RecordHeader) {
 	if offset >= g.offset && format.LastHeader(headers, format.FlowTimerDelay) != nil {
+		// The delay of a sorting flow is one more than its grace period; see timing.Sorted.
 		*g = StoredGrace{known: true, offset: offset, period: max(format.TimerDelay(headers)-1, 0)}
 	}
 }

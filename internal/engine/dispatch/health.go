@@ -29,7 +29,7 @@ func (s *timeStatus) health() *persistence.EventTimeHealth {
 		h.Remedy = s.Remedy()
 	}
 	for i, in := range s.Inputs {
-		if in.Untimed {
+		if in.Untimed { // rows have no time to show
 			continue
 		}
 		input := persistence.InputTimeHealth{Topic: in.Topic, Time: timeOrZero(in.Time), Ended: in.Time >= format.EndOfTime}

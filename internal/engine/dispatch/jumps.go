@@ -3,13 +3,18 @@ package dispatch
 import (
 	"time"
 
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 )
 
-// This file applies call.Wait.DoubtsJumps.
+// jumps applies timing.Wait.DoubtsJumps. Without that setting it has no inputs.
 //
 // The doubt ends with the backlog. The wall clock had passed a jump when it was read, so the punctual events before its time are in
 // the log. Once the input is processed up to the end that it had then, the jump counts, as it would have in live traffic.
+type jumps struct {
+	clock  *inputTimes
+	inputs []inputJumps
+}
 
 // inputJumps is the state of one input. Times are Unix milliseconds.
 type inputJumps struct {
@@ -26,59 +31,62 @@ type jumpCheck struct {
 	highest, events int64 // those of the input before that end was looked up
 
 	// isProcessed is the result of owned.Partition.NoteEnd, or nil after an error. Another goroutine sets it while
-	// idleState.checking is true.
+	// Dispatcher.isChecking is true.
 	isProcessed func() bool
 }
 
-// startJumps continues with the jumps that the previous owner has committed.
-func (d *Dispatcher) startJumps(now time.Time) {
-	for i := range d.sequencer.All {
-		if d.Spec.Time.DoubtsJumps() {
-			d.jumps = append(d.jumps, inputJumps{filter: watermark.NewJumpFilter(d.Spec.Time.Wait(), now), highest: d.Partition.Jump(i)})
-		} else {
-			d.Partition.SetJump(i, 0)
+// resumeJumps continues with the jumps that the previous owner has committed.
+func resumeJumps(policy *timing.Policy, clock *inputTimes, now time.Time) jumps {
+	j := jumps{clock: clock}
+	for i := range clock.inputs {
+		if policy.DoubtsJumps() {
+			j.inputs = append(j.inputs, inputJumps{filter: watermark.NewJumpFilter(policy.Wait(), now), highest: clock.partition.Jump(i)})
+		} else { // otherwise each commit would repeat a jump from before the setting was removed
+			clock.partition.SetJump(i, 0)
 		}
 	}
-	d.declareJumps()
+
+	j.declare()
+	return j
 }
 
-// declareJumps stores the jumps in later commits. It must precede the offer of new records.
-func (d *Dispatcher) declareJumps() {
-	for i := range d.jumps {
-		d.Partition.SetJump(i, d.jumps[i].highest)
+// declare stores the jumps in later commits. It must precede the offer of new records.
+func (j *jumps) declare() {
+	for i := range j.inputs {
+		j.clock.partition.SetJump(i, j.inputs[i].highest)
 	}
 }
 
 // credibleTime returns the time up to which an event may move its input. It leaves one from the future to watermark.Clock.
-func (d *Dispatcher) credibleTime(input int, eventTime int64, wall time.Time) int64 {
-	if d.jumps == nil || watermark.IsFuture(eventTime, wall.UnixMilli()) {
+func (j *jumps) credibleTime(input int, eventTime int64, wall time.Time) int64 {
+	if j.inputs == nil || watermark.IsFuture(eventTime, wall.UnixMilli()) {
 		return eventTime
 	}
 
-	d.clock.Observe(eventTime)
-	in := &d.jumps[input]
+	j.clock.Observe(eventTime)
+	in := &j.inputs[input]
 	in.highest = max(in.highest, eventTime)
 	in.events++
-	return in.filter.Next(max(d.clock.Time(input), in.trusted), eventTime, wall)
+	return in.filter.Next(max(j.clock.Time(input), in.trusted), eventTime, wall)
 }
 
-// beginJumpChecks returns a check for each input whose jump needs one.
-func (d *Dispatcher) beginJumpChecks() (checks []*jumpCheck) {
-	for i := range d.jumps {
-		if in := &d.jumps[i]; in.check == nil && in.highest > d.clock.Time(i) {
-			in.check = &jumpCheck{topic: d.sequencer.All[i].Topic, highest: in.highest, events: in.events}
+// beginChecks returns a check for each input whose jump needs one.
+func (j *jumps) beginChecks() (checks []*jumpCheck) {
+	for i := range j.inputs {
+		if in := &j.inputs[i]; in.check == nil && in.highest > j.clock.Time(i) {
+			in.check = &jumpCheck{topic: j.clock.inputs[i].Topic, highest: in.highest, events: in.events}
 			checks = append(checks, in.check)
 		}
 	}
 	return checks
 }
 
-// finishJumpChecks trusts the jumps whose inputs are processed, and reports whether that has advanced one.
-func (d *Dispatcher) finishJumpChecks() (advanced bool) {
-	for i := range d.jumps {
-		in := &d.jumps[i]
+// finishChecks trusts the jumps whose inputs are processed, and reports whether that has advanced one.
+func (j *jumps) finishChecks() (advanced bool) {
+	for i := range j.inputs {
+		in := &j.inputs[i]
 		check := in.check
-		if check == nil || check.isProcessed == nil {
+		if check == nil || check.isProcessed == nil { // after a failed look-up, beginChecks starts another
 			in.check = nil
 			continue
 		}
@@ -91,7 +99,7 @@ func (d *Dispatcher) finishJumpChecks() (advanced bool) {
 		// An event that has arrived meanwhile may not have committed, and the time must not be announced ahead of it. The
 		// next event or check then applies that time.
 		if in.events == check.events {
-			d.raiseProcessedInput(i, in.trusted)
+			j.clock.raiseProcessed(i, in.trusted)
 			advanced = true
 		}
 	}

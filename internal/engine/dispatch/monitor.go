@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/lateness"
@@ -25,7 +27,7 @@ type timeMonitor struct {
 	maxSkew  int64 // in milliseconds
 	inputs   []monitoredInput
 
-	ignoresFuture bool // see call.Wait
+	ignoresFuture bool // see timing.Sources
 
 	status    atomic.Pointer[timeStatus] // the last check; nil without WatermarkClock
 	watermark lastChange[int64]
@@ -46,6 +48,46 @@ type monitoredInput struct {
 	folded   int64            // the number of events that had had their turn at the last check
 	history  lateness.History
 	manyLate alarm
+}
+
+func newTimeMonitor(c *Config) *timeMonitor {
+	policy := &c.Spec.Time
+	m := &timeMonitor{
+		log:           c.Partition.Logger(),
+		notices:       c.Notices,
+		origins:       &c.Notices.origins,
+		settings:      c.Spec.LatenessSettings(),
+		grace:         policy.Delay().Milliseconds(),
+		maxSkew:       c.Spec.MaxClockSkew.Milliseconds(),
+		ignoresFuture: policy.IgnoresFuture(),
+		inputs:        make([]monitoredInput, len(c.Inputs.All)),
+		late:          make([]*lateness.Tally, len(c.Inputs.All)),
+	}
+	if policy.EndsOnWallClock() { // such a wait can be over for an event that is only just behind
+		m.grace = 0
+	}
+	return m
+}
+
+// start notes the times at the takeover, because an event that is behind one of those has no cause among this owner's records.
+func (m *timeMonitor) start(spec *call.Spec, clock *inputTimes, now time.Time) {
+	targets := spec.LinkTargets(clock.inputs)
+	for i, input := range clock.inputs {
+		start := clock.Time(i)
+
+		// No commit says that an input was added. It then has the watermark as its time, as does one that was idle.
+		mayHaveIdled := spec.IdleTimeout > 0 && input.Resume > 0
+		maybeAdded := i > 0 && start > 0 && start == clock.Watermark() && !mayHaveIdled
+		m.inputs[i].Input = lateness.Input{Settings: m.settings, Start: start, MaybeAdded: maybeAdded}
+		m.inputs[i].newest.Time = start
+
+		for _, target := range targets {
+			if target.Rekeyed && target.Topic == input.Topic {
+				m.inputs[i].RekeyedFrom = target.Source
+			}
+		}
+	}
+	m.watermark = lastChange[int64]{clock.Watermark(), now}
 }
 
 // lastChange remembers when a value last changed.
@@ -70,39 +112,66 @@ func (m *timeMonitor) observe(t *call.Task, now, wall time.Time) {
 		return
 	}
 	in := &m.inputs[t.Source.Input]
+
 	age := wall.UnixMilli() - t.EventTime
 	afterStamp := int64(0)
 	if stamped := t.Event.Timestamp.UnixMilli(); stamped > 0 {
 		afterStamp = t.EventTime - stamped
 	}
-	if t.Rekeyed {
+
+	// The timestamp was checked against either the record's or the member's clock. It may be too far ahead of the other.
+	isAhead := max(afterStamp, -age) > m.maxSkew
+	if t.Rekeyed { // its sender has warned
 		in.linked = true
-	} else if max(afterStamp, -age) > m.maxSkew && m.notices.ahead.Due(now) {
+	} else if isAhead && m.notices.ahead.Due(now) {
 		m.warnOfTimeAhead(t, wall)
 	}
-	if previous := in.newest.Time; t.EventTime > previous {
-		in.newest = lateness.Record{Offset: t.Source.Offset, Time: t.EventTime, Age: age, AfterStamp: afterStamp,
-			BrokerStamped: t.Event.Attrs.TimestampType() == 1 && !t.Rekeyed, Transactional: t.Event.Attrs.IsTransactional()}
-		in.shared = nil
-		if previous > 0 {
-			in.newest.Step = t.EventTime - previous
-		}
-	} else if t.InputTime-t.EventTime > m.grace && t.InputTime == previous && previous > in.Start {
-		if in.shared == nil {
-			in.shared = new(in.newest)
-			in.shared.Topic, in.shared.Partition = t.Event.Topic, t.Event.Partition
-		}
-		t.MovedBy = in.shared
+
+	mayBeLate := t.InputTime-t.EventTime > m.grace
+	// Otherwise the input has its time from an earlier owner, an idle timeout or an announcement, and no record here is to blame.
+	newestSetTime := t.InputTime == in.newest.Time && in.newest.Time > in.Start
+	switch {
+	case t.EventTime > in.newest.Time:
+		in.setNewest(t, age, afterStamp)
+	case mayBeLate && newestSetTime:
+		t.MovedBy = in.shareNewest(t.Event)
 	}
-	if t.Forwarded != nil && t.InputTime-t.EventTime > m.grace {
+
+	if t.Forwarded != nil && mayBeLate {
 		m.rememberOrigin(t)
 	}
+}
+
+// logAppendTime is the timestamp type of a record that the broker has stamped.
+const logAppendTime = 1
+
+func (in *monitoredInput) setNewest(t *call.Task, age, afterStamp int64) {
+	previous := in.newest.Time
+	in.newest = lateness.Record{
+		Offset: t.Source.Offset, Time: t.EventTime, Age: age, AfterStamp: afterStamp,
+		BrokerStamped: t.Event.Attrs.TimestampType() == logAppendTime && !t.Rekeyed, // an event from a link has its time in a header
+		Transactional: t.Event.Attrs.IsTransactional(),
+	}
+	if previous > 0 {
+		in.newest.Step = t.EventTime - previous
+	}
+	in.shared = nil
+}
+
+// shareNewest returns a copy of the newest record that never changes. It is made on demand, because most events need none.
+func (in *monitoredInput) shareNewest(sameInput *kgo.Record) *lateness.Record {
+	if in.shared == nil {
+		in.shared = new(in.newest)
+		in.shared.Topic = sameInput.Topic
+		in.shared.Partition = sameInput.Partition
+	}
+	return in.shared
 }
 
 // rememberOrigin notes what has moved the time of an event that is being forwarded, and may then be late.
 func (m *timeMonitor) rememberOrigin(t *call.Task) {
 	origin, known := lateness.Origin{Input: m.inputs[t.Source.Input].Input, MovedBy: t.MovedBy}, true
-	if t.Rekeyed {
+	if t.Rekeyed { // it is forwarded a second time, and keeps the origin from the first
 		origin, known = m.origins.Find(t.Event.Topic, t.InputTime)
 	}
 	if known {
@@ -133,11 +202,15 @@ func (m *timeMonitor) explain(input int32, topic string, e *lateness.Event) late
 	if !e.Linked {
 		return in.CauseOf(*e)
 	}
+
+	// This member has forwarded the event itself, so it can be explained as in its first input.
 	if origin, known := m.origins.Find(topic, e.InputTime); known {
 		e.Linked = false
 		e.MovedBy = origin.MovedBy
 		return origin.CauseOf(*e)
 	}
+
+	// The record to blame was read by another member or service, so only its topic can be named.
 	e.Source = in.RekeyedFrom
 	if e.Source == "" {
 		if s := m.status.Load(); s != nil {
@@ -164,6 +237,7 @@ func (m *timeMonitor) checkLateness(input int, folded int64, now time.Time) *lat
 	late := m.late[input]
 	m.late[input] = nil
 	m.mu.Unlock()
+
 	in := &m.inputs[input]
 	in.history.Add(now, folded-in.folded, late)
 	in.folded = folded

@@ -11,11 +11,18 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file maps what a transaction covers to the offsets that it commits. Its methods may run concurrently with the dispatcher's others.
+// Commits maps what a transaction covers to the offsets that it commits, and reports the progress that those do not show. Its methods
+// may run concurrently with those of its Dispatcher.
+type Commits struct {
+	config    *Config
+	sequencer *sequencer
+	feed      *feed   // may be nil; only its ledger and backlog are used
+	expiry    *expiry // may be nil
+}
 
 // Offsets is how far the inputs are processed once a transaction has committed.
 type Offsets struct {
-	Events []*kgo.Record // the last record that each offset passes, with the input's time as its timestamp; may lack inputs that stand still
+	Events []*kgo.Record // the last record that each offset passes, with the input's time as its timestamp; may lack inputs that have not advanced
 	Done   []int64       // the last offset of every input
 
 	// Watermark is one that no uncommitted event is behind, or 0. It is ahead of Events while the offsets wait for the queue.
@@ -24,28 +31,28 @@ type Offsets struct {
 
 // OffsetsAt returns the offsets for a transaction; see core.Transaction for the arguments. It also declares their stream times,
 // which are valid whether or not they commit. A further call before MarkCommitted replaces this one.
-func (d *Dispatcher) OffsetsAt(through keystate.Position, covered ledger.Coverage) (o Offsets) {
-	if d.feed == nil {
-		o.Events, o.Done = d.sequencer.upTo(d.Partition.ID(), through)
+func (c *Commits) OffsetsAt(through keystate.Position, covered ledger.Coverage) (o Offsets) {
+	if c.feed == nil {
+		o.Events, o.Done = c.sequencer.upTo(c.config.Partition.ID(), through)
 	} else {
-		o = d.offsetsOf(d.feed.ledger.Settle(covered))
+		o = c.offsetsOf(c.feed.ledger.Settle(covered))
 		o.Watermark = through.StreamTime
 	}
 
-	if d.Spec.Time.Clock().FollowsEvents() {
+	if c.config.Spec.Time.Clock().FollowsEvents() {
 		for _, e := range o.Events {
-			_ = d.Partition.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
+			_ = c.config.Partition.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
 		}
 	}
 	return o
 }
 
-func (d *Dispatcher) offsetsOf(marks []ledger.Mark) (o Offsets) {
+func (c *Commits) offsetsOf(marks []ledger.Mark) (o Offsets) {
 	for i, mark := range marks {
 		o.Done = append(o.Done, mark.Offset)
-		if in := &d.Inputs.All[i]; mark.Offset >= in.Resume {
+		if in := &c.config.Inputs.All[i]; mark.Offset >= in.Resume { // otherwise nothing of it is settled since the takeover
 			o.Events = append(o.Events, &kgo.Record{
-				Topic: in.Topic, Partition: d.Partition.ID(), Offset: mark.Offset, LeaderEpoch: mark.Epoch, Timestamp: time.UnixMilli(mark.Time),
+				Topic: in.Topic, Partition: c.config.Partition.ID(), Offset: mark.Offset, LeaderEpoch: mark.Epoch, Timestamp: time.UnixMilli(mark.Time),
 			})
 		}
 	}
@@ -53,20 +60,20 @@ func (d *Dispatcher) offsetsOf(marks []ledger.Mark) (o Offsets) {
 }
 
 // AppendLedger appends the ledger for the last result of OffsetsAt, if it has changed.
-func (d *Dispatcher) AppendLedger(snapshots []persistence.Snapshot) []persistence.Snapshot {
-	if d.feed == nil {
+func (c *Commits) AppendLedger(snapshots []persistence.Snapshot) []persistence.Snapshot {
+	if c.feed == nil {
 		return snapshots
 	}
-	value := d.feed.ledger.Encode()
+	value := c.feed.ledger.Encode()
 	if value == nil {
 		return snapshots
 	}
 
 	// By these source offsets a takeover notices a link that has lost its end, whose next events would count as settled.
-	s := persistence.Snapshot{Key: []byte(format.LedgerKey), Value: value, SourceOffset: d.feed.ledger.LastListed(0), Headers: format.LedgerHeaders()}
+	s := persistence.Snapshot{Key: []byte(format.LedgerKey), Value: value, SourceOffset: c.feed.ledger.LastListed(0), Headers: format.LedgerHeaders()}
 	var secondary []byte
-	for i := 1; i < len(d.Inputs.All); i++ {
-		secondary = format.AppendSource(secondary, d.Inputs.All[i].Topic, d.feed.ledger.LastListed(i))
+	for i := 1; i < len(c.config.Inputs.All); i++ {
+		secondary = format.AppendSource(secondary, c.config.Inputs.All[i].Topic, c.feed.ledger.LastListed(i))
 	}
 	if secondary != nil {
 		s.Headers = append(s.Headers, kgo.RecordHeader{Key: format.FlowSources, Value: secondary})
@@ -82,32 +89,32 @@ const (
 )
 
 // LedgerNeedsFlush reports whether changes should commit now, whatever Spec.Persist says.
-func (d *Dispatcher) LedgerNeedsFlush() bool {
-	if d.feed == nil {
+func (c *Commits) LedgerNeedsFlush() bool {
+	if c.feed == nil {
 		return false
 	}
-	events, bytes := d.feed.ledger.Offered()
+	events, bytes := c.feed.ledger.Offered()
 	return events >= maxLedgerEvents || bytes >= maxLedgerBytes/2
 }
 
 // LedgerIsFull reports whether no further events may be offered until some have committed.
-func (d *Dispatcher) LedgerIsFull() bool {
-	if d.feed == nil {
+func (c *Commits) LedgerIsFull() bool {
+	if c.feed == nil {
 		return false
 	}
-	_, bytes := d.feed.ledger.Offered()
+	_, bytes := c.feed.ledger.Offered()
 	return bytes >= maxLedgerBytes
 }
 
 // MarkCommitted forgets the events of the last call of OffsetsAt, which had the given position.
-func (d *Dispatcher) MarkCommitted(through keystate.Position) {
-	if d.expiry != nil {
-		d.expiry.committed.Store(through.Offset)
+func (c *Commits) MarkCommitted(through keystate.Position) {
+	if c.expiry != nil {
+		c.expiry.committed.Store(through.Offset)
 	}
-	if d.feed == nil {
-		d.sequencer.markCommitted(through)
+	if c.feed == nil {
+		c.sequencer.markCommitted(through)
 	} else {
-		d.feed.ledger.Committed()
-		d.feed.backlog.noteCommit(through.Offset)
+		c.feed.ledger.Committed()
+		c.feed.backlog.noteCommit(through.Offset)
 	}
 }

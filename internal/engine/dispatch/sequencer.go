@@ -49,13 +49,15 @@ func (s *sequencer) add(source keystate.InputOffset, timestamp int64) keystate.P
 // the last offset of every input at that position.
 func (s *sequencer) upTo(partition int32, through keystate.Position) (events []*kgo.Record, done []int64) {
 	if !s.MultiInput() {
-		if through.Offset < 0 {
+		if through.Offset < 0 { // no event has been covered since the takeover
 			return nil, s.done
 		}
 		return []*kgo.Record{{Topic: s.All[0].Topic, Partition: partition, Offset: through.Offset, LeaderEpoch: through.Epoch, Timestamp: time.UnixMilli(through.StreamTime)}}, []int64{through.Offset}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	done = slices.Clone(s.done)
 	last := make(map[int32]pendingEvent)
 	for _, event := range s.pending[:s.count(through)] {
@@ -63,6 +65,7 @@ func (s *sequencer) upTo(partition int32, through keystate.Position) (events []*
 		last[event.Input] = event
 		done[event.Input] = event.Offset
 	}
+
 	for _, i := range slices.Sorted(maps.Keys(last)) {
 		events = append(events, &kgo.Record{Topic: s.All[i].Topic, Partition: partition, Offset: last[i].Offset, LeaderEpoch: last[i].Epoch, Timestamp: time.UnixMilli(last[i].timestamp)})
 	}
@@ -87,7 +90,7 @@ func (s *sequencer) markCommitted(through keystate.Position) {
 		s.done[event.Input] = event.Offset
 	}
 	s.pending = s.pending[n:]
-	if len(s.pending) == 0 {
+	if len(s.pending) == 0 { // an idle partition must not keep the array of its last backlog
 		s.pending = nil
 	}
 }

@@ -3,17 +3,79 @@ package dispatch
 import (
 	"context"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/engine/watermark"
 )
 
-// This file applies call.Wait. An input's time stays that of its newest event, and d.grace derives the closed time from it. Both
-// are in each commit, so the next owner neither reopens a time nor forgets to close one.
+// wallClockWait ends a wait when no further event does; see timing.DefaultWait. A nil value stands for a flow whose wait, if any,
+// ends only by events.
+//
+// An input's time stays that of its newest event, and the grace derives the closed time from it. Both are in each commit, so the
+// next owner neither reopens a time nor forgets to close one.
+type wallClockWait struct {
+	period time.Duration
+	clock  *inputTimes
+	grace  *grace
 
-// timerClock returns the time up to which timers and waiting events are due.
-func (d *Dispatcher) timerClock() int64 {
-	if d.Spec.Time.DelaysCalls() {
-		return d.Spec.Time.TimerClock(d.grace.ClosedTime(d.streamTime))
+	reached watermark.History // when the watermark had which time
+	pending *waitEnd          // nil unless a time is about to close
+}
+
+// minWaitGain is the number of milliseconds for which it pays to ask the brokers while the events still advance the time.
+const minWaitGain = 1000
+
+// begin returns nil unless the wall clock can close a time that the events have not closed. The caller must note the ends of its logs.
+func (w *wallClockWait) begin(now time.Time) *waitEnd {
+	if w == nil {
+		return nil
 	}
-	return d.Spec.Time.TimerClock(d.streamTime)
+	current := w.clock.Watermark()
+	w.reached.Add(now, current)
+	reached := w.reached.Before(now.Add(-w.period))
+
+	gain := reached - w.grace.ClosedTime(current)
+	eventsKeepUp := reached < current && gain < minWaitGain
+	if w.pending != nil || gain <= 0 || eventsKeepUp {
+		return nil
+	}
+
+	// An input whose committed events have already closed that time needs no look at its log.
+	w.pending = &waitEnd{time: reached}
+	for _, in := range w.clock.inputs {
+		if committed := w.clock.partition.StreamTime(in.Topic); w.grace.Cutoff(committed.UnixMilli()) < reached {
+			w.pending.inputs = append(w.pending.inputs, in.Topic)
+		}
+	}
+	return w.pending
+}
+
+// observe gives up the pending end for an event before its time. The event may be after the noted end of its log, so that time could
+// be announced before the event has committed.
+func (w *wallClockWait) observe(eventTime int64) {
+	if w != nil && w.pending != nil && eventTime < w.pending.time {
+		w.pending = nil
+	}
+}
+
+// finish closes the pending time if its inputs are processed.
+func (w *wallClockWait) finish() (closed bool) {
+	if w == nil || w.pending == nil {
+		return false
+	}
+
+	end := w.pending
+	if !end.isNoted() { // a look-up has failed, so begin must start over
+		w.pending = nil
+		return false
+	}
+	if !end.isReached() {
+		return false
+	}
+
+	w.pending = nil
+	w.grace.closeUpTo(end.time)
+	return true
 }
 
 // waitEnd is a time that the watermark reached a whole wait ago. It closes once the inputs are processed up to the ends that
@@ -23,8 +85,19 @@ type waitEnd struct {
 	inputs []string // those that could have an earlier event
 
 	// isProcessed has a result of owned.Partition.NoteEnd for each of the inputs, or fewer after an error. Another goroutine
-	// sets it while idleState.checking is true.
+	// sets it while Dispatcher.isChecking is true.
 	isProcessed []func() bool
+}
+
+// noteLogEnds asks the brokers where the inputs end. It may run concurrently with Dispatch.
+func (end *waitEnd) noteLogEnds(ctx context.Context, partition owned.Partition) {
+	for _, topic := range end.inputs {
+		isProcessed, err := partition.NoteEnd(ctx, topic)
+		if err != nil {
+			return // the wait goes on, and the next check asks again
+		}
+		end.isProcessed = append(end.isProcessed, isProcessed)
+	}
 }
 
 // isNoted reports whether the ends of all inputs are known.
@@ -38,72 +111,4 @@ func (end *waitEnd) isReached() bool {
 		}
 	}
 	return true
-}
-
-// minWaitGain is the number of milliseconds for which it pays to ask the brokers while the events still advance the time.
-const minWaitGain = 1000
-
-// beginWaitEnd returns nil unless the wall clock can close a time that the events have not closed.
-func (d *Dispatcher) beginWaitEnd(now time.Time) *waitEnd {
-	if !d.Spec.Time.EndsOnWallClock() {
-		return nil
-	}
-	current := d.clock.Watermark()
-	d.reached.Add(now, current)
-	reached := d.reached.Before(now.Add(-d.Spec.Time.Wait()))
-
-	gain := reached - d.grace.ClosedTime(current)
-	eventsKeepUp := reached < current && gain < minWaitGain
-	if d.waitEnd != nil || gain <= 0 || eventsKeepUp {
-		return nil
-	}
-
-	d.waitEnd = &waitEnd{time: reached}
-	for _, in := range d.sequencer.All {
-		if committed := d.Partition.StreamTime(in.Topic); d.grace.Cutoff(committed.UnixMilli()) < reached {
-			d.waitEnd.inputs = append(d.waitEnd.inputs, in.Topic)
-		}
-	}
-	return d.waitEnd
-}
-
-// noteLogEnds asks the brokers where the inputs of a waitEnd end. It may run concurrently with Dispatch.
-func (d *Dispatcher) noteLogEnds(ctx context.Context, end *waitEnd) {
-	for _, topic := range end.inputs {
-		isProcessed, err := d.Partition.NoteEnd(ctx, topic)
-		if err != nil {
-			return // the wait goes on, and the next check asks again
-		}
-		end.isProcessed = append(end.isProcessed, isProcessed)
-	}
-}
-
-// finishWaitEnd closes the time of d.waitEnd if its inputs are processed.
-func (d *Dispatcher) finishWaitEnd() (closed bool) {
-	end := d.waitEnd
-	if end == nil || !end.isNoted() {
-		d.waitEnd = nil
-		return false
-	}
-	if !end.isReached() {
-		return false
-	}
-
-	d.waitEnd = nil
-	d.closeUpTo(end.time)
-	return true
-}
-
-// closeUpTo ends the wait for the events before a time. That is declared before any timer can fire by it.
-func (d *Dispatcher) closeUpTo(at int64) {
-	d.grace = d.grace.ClosedUpTo(at)
-	d.Partition.SetGrace(d.grace)
-}
-
-// EndWait does at once what the wall clock would do if no further record came. All dispatched events must be committed.
-func (d *Dispatcher) EndWait() {
-	if d.Spec.Time.EndsOnWallClock() {
-		d.closeUpTo(d.clock.Watermark())
-		d.publish(nil)
-	}
 }

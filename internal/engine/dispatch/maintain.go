@@ -1,0 +1,113 @@
+package dispatch
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kafkafence/persistence/internal/engine/owned"
+)
+
+// This file advances event time without a new record.
+
+// WatermarkInterval is how often Dispatcher.MaintainWatermark must be called under WatermarkClock.
+const WatermarkInterval = 500 * time.Millisecond
+
+// IdleInputs carries one check of whether event time may advance without a new record. That is safe only for inputs that are
+// processed up to the ends of their logs, and looking those up blocks. So the check has three steps: Dispatcher.MaintainWatermark
+// chooses the candidates, Dispatcher.KeepProcessed asks the brokers on another goroutine, and Dispatcher.AdvanceIdle applies
+// the result.
+type IdleInputs struct {
+	quiet quietInputs
+
+	// These also depend on the ends of the logs, so they share the check. Each may be nil.
+	waitEnd *waitEnd
+	overdue *waitEnd // of an expiry
+	jumps   []*jumpCheck
+}
+
+// MaintainWatermark updates Health and logs problems. If inputs may be idle, it returns them for Dispatcher.KeepProcessed, whose result
+// must go to Dispatcher.AdvanceIdle.
+func (d *Dispatcher) MaintainWatermark() (check IdleInputs, ok bool) {
+	if d.Spec.Time.HasOnlyRows() { // its clock never advances
+		return check, false
+	}
+
+	now := d.Machine.Now()
+	d.Reporter.checkEventTime(now)
+	d.Expire()
+	if d.isChecking { // another goroutine is still writing to the previous check
+		return check, false
+	}
+	check.quiet = d.idle.findQuietIfDue(now)
+
+	// An earlier check has noted the ends of the logs, and the inputs may have reached them since.
+	closed := d.wallClockWait.finish()
+	jumped := d.jumps.finishChecks()
+	if closed || jumped {
+		d.publish(nil)
+	}
+
+	check.waitEnd = d.wallClockWait.begin(now)
+	check.overdue = d.expiry.checkOverdue(now)
+	check.jumps = d.jumps.beginChecks()
+
+	d.isChecking = len(check.quiet.inputs) > 0 || len(check.jumps) > 0 || check.waitEnd != nil || check.overdue != nil
+	return check, d.isChecking
+}
+
+// QuietInputs returns the inputs that have delivered nothing for Spec.IdleTimeout, which must be set. It is for a caller that knows
+// that all inputs are processed, and so needs no KeepProcessed.
+func (d *Dispatcher) QuietInputs(now time.Time) IdleInputs {
+	return IdleInputs{quiet: d.idle.findQuiet(now)}
+}
+
+// KeepProcessed removes the inputs that have unprocessed records or whose leader does not answer. Silence alone
+// proves nothing: a slow network or an outage looks the same. It also removes links, whose senders decide on idleness.
+// It blocks, and may run concurrently with the other methods.
+func (d *Dispatcher) KeepProcessed(ctx context.Context, check IdleInputs) IdleInputs {
+	check.quiet.inputs = slices.DeleteFunc(check.quiet.inputs, func(i int) bool {
+		processed, _ := owned.IsProcessed(ctx, d.Partition, d.Inputs.All[i].Topic)
+		return !processed || d.receiver.MayBeLink(ctx, i)
+	})
+
+	for _, jump := range check.jumps {
+		jump.isProcessed, _ = d.Partition.NoteEnd(ctx, jump.topic) // after an error, the next check asks again
+	}
+	if check.waitEnd != nil {
+		check.waitEnd.noteLogEnds(ctx, d.Partition)
+	}
+	if check.overdue != nil {
+		d.expiry.noteEndsAfterSenders(ctx, check.overdue)
+	}
+	return check
+}
+
+// AdvanceIdle raises the inputs that are still idle, and ends the waits whose inputs are processed.
+func (d *Dispatcher) AdvanceIdle(check IdleInputs) {
+	d.isChecking = false
+
+	raised := check.quiet.raise(d.clock)
+	if d.wallClockWait != nil && raised == len(d.Inputs.All) { // the timeout has been the wait
+		d.grace.closeUpTo(check.quiet.time)
+	}
+
+	d.jumps.finishChecks()
+	d.wallClockWait.finish()
+	d.publish(nil)
+}
+
+// EndWait does at once what the wall clock would do if no further record came. All dispatched events must be committed.
+func (d *Dispatcher) EndWait() {
+	if d.wallClockWait != nil {
+		d.grace.closeUpTo(d.clock.Watermark())
+		d.publish(nil)
+	}
+}
+
+// Expire makes the timers due that have waited for a commit under timing.Expiring.
+func (d *Dispatcher) Expire() {
+	if d.expiry != nil {
+		d.publish(nil)
+	}
+}

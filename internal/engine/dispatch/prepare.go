@@ -1,0 +1,227 @@
+package dispatch
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/usercode"
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/engine/timing"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file finds the key and the times of a record. Throughout, latest is the latest time that it can be on the wall clock, against
+// which timestamps are validated.
+
+// examine fills an empty task with a record's key and times, moves the clock, and judges whether the event is late. It returns false for
+// a watermark record, which needs no fold. An error ends the ownership; one that fails only this event is in t.Err.
+func (d *Dispatcher) examine(t *call.Task, record *kgo.Record, now, latest time.Time) (isEvent bool, _ error) {
+	t.Event = record
+	t.Source = d.Inputs.SourceOf(record)
+	t.Bytes = limits.SizeOf(record)
+
+	t.Err = d.prepare(t, latest)
+	isEvent = t.Err != nil || !format.IsWatermarkRecord(record) // a malformed watermark record goes the way of a bad event
+	if t.Err != nil {
+		if err := d.settleError(t, latest); err != nil {
+			return false, err
+		}
+	}
+
+	if d.clock == nil { // the partition has one time, that of its newest event
+		t.InputTime = max(d.streamTime, t.EventTime)
+	}
+	if !isEvent || t.Untimed {
+		return isEvent, nil
+	}
+
+	// The monitor needs the event's own time, which judging may replace with its place.
+	d.Reporter.observe(t, now, latest)
+	if d.Spec.Time.JudgesLateness() && t.Err == nil {
+		d.judgeLateness(t)
+	}
+	return true, nil
+}
+
+// settleError retries a transient t.Err. It returns the error unless that is the event's own fault.
+func (d *Dispatcher) settleError(t *call.Task, latest time.Time) error {
+	if failure.IsTransient(t.Err) && d.Retry != nil {
+		*t = d.prepareAgain(*t, latest)
+	}
+
+	switch {
+	case t.Err == nil:
+		return nil
+	case failure.IsTransient(t.Err): // the retries have been given up, and the next owner must see the event again
+		return d.Spec.AsError(failure.OfEvent(t.Event, t.Key, 1, t.Err))
+	case failure.IsFatal(t.Err):
+		return t.Err
+	}
+	return nil
+}
+
+// prepareAgain repeats prepare while user code fails with a transient error. It takes a copy, because a pointer in its closure would
+// move every task to the heap.
+func (d *Dispatcher) prepareAgain(t call.Task, latest time.Time) call.Task {
+	calls := 1
+	d.Retry(func() error {
+		calls++
+		t.Err = d.prepare(&t, latest)
+		if t.Err == nil {
+			return nil
+		}
+		return d.Spec.AsError(failure.OfEvent(t.Event, call.ReportedKey(t.Key, t.Event), calls, t.Err))
+	})
+	return t
+}
+
+// prepare sets the key and the times of a task, and moves the watermark clock. It returns why the record cannot be folded.
+func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
+	switch {
+	case format.IsWatermarkRecord(t.Event):
+		return d.announce(t, latest)
+	case d.clock != nil && d.clock.IsUntimed(int(t.Source.Input)):
+		return d.prepareRow(t)
+	}
+
+	// Spec.Forward computes the key of an event that it forwards. It comes last, because its record carries the times.
+	rekey := d.Spec.RekeyOf(t.Event.Topic)
+	if rekey == nil {
+		t.Key, err = d.keyOf(t.Event)
+	}
+
+	// A flow that checks no times takes any timestamp. An event from a link has its time in a header instead.
+	if !d.Spec.ChecksTimestamps() && !link.IsOrdered(t.Event) {
+		t.EventTime = t.Event.Timestamp.UnixMilli()
+		return err
+	}
+	if rekey == nil && len(t.Key) == 0 { // no fold will see it, so it must not move the time
+		return err
+	}
+
+	times, err := d.Spec.TimesOf(t.Event, latest)
+	t.EventTime = times.EventTime
+	t.Rekeyed = times.IsRekeyed
+	t.Decoded = times.Decoded
+	if err != nil || d.clock == nil {
+		return err
+	}
+
+	t.InputTime = d.moveInput(t, times.Rekeyed, latest)
+	switch {
+	case t.InputTime >= format.EndOfTime:
+		return call.ErrAfterEnd
+	case rekey != nil:
+		t.Forwarded, t.Key, err = d.Spec.Forward(rekey, t)
+		return err
+	}
+	return d.checkEvent(t)
+}
+
+// moveInput shows an event to the watermark clock, and returns the time of its input. linked has the times of an event from a link.
+func (d *Dispatcher) moveInput(t *call.Task, linked format.Rekeyed, latest time.Time) int64 {
+	input := int(t.Source.Input)
+	_, isEstimated := t.Decoded.(call.Estimated)
+
+	switch {
+	case isEstimated: // a guess must not close anything
+		return d.clock.Time(input)
+	case t.Rekeyed: // a link's time is what its senders announce, and an event can carry such an announcement
+		d.receiver.AnnounceEvent(input, t.Event, latest.Add(d.Spec.MaxClockSkew))
+		return d.clock.Rekeyed(input, linked)
+	case d.Spec.Time.IgnoresFuture():
+		return d.clock.EventUpTo(input, d.jumps.credibleTime(input, t.EventTime, latest), latest.UnixMilli())
+	}
+	return d.clock.Event(input, t.EventTime)
+}
+
+// prepareRow is prepare for a record of an untimed input.
+func (d *Dispatcher) prepareRow(t *call.Task) (err error) {
+	d.markUntimed(t)
+	t.Rekeyed = link.IsEvent(t.Event)
+	t.Key, err = d.keyOf(t.Event)
+
+	if d.clock.Time(int(t.Source.Input)) >= format.EndOfTime {
+		return call.ErrAfterEnd
+	}
+	return err
+}
+
+// markUntimed gives a task the earliest time that no announcement has passed.
+func (d *Dispatcher) markUntimed(t *call.Task) {
+	t.Untimed = true
+	t.AnyOrder = d.Spec.Time.HasOnlyRows()
+	t.EventTime = max(d.clock.Watermark(), call.NoTime)
+	t.InputTime = t.EventTime
+}
+
+// announce applies a watermark record. A time in the future counts only up to Spec.MaxClockSkew.
+func (d *Dispatcher) announce(t *call.Task, latest time.Time) error {
+	input := int(t.Source.Input)
+
+	switch {
+	case d.clock == nil: // the other clocks have no use for it
+		w, err := link.WatermarkOf(t.Event)
+		if err == nil && w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
+			d.Reporter.unorderedLink(t.Event.Topic)
+		}
+		return err
+	case d.clock.IsUntimed(input):
+		// Only the end matters, and any other announcement would make the receiver search the link for earlier ones.
+		if w, err := link.WatermarkOf(t.Event); err == nil && w.Time < format.EndOfTime {
+			return nil
+		}
+	}
+	return d.receiver.Announce(input, t.Event, latest.Add(d.Spec.MaxClockSkew))
+}
+
+// checkEvent applies Spec.CheckEvent.
+func (d *Dispatcher) checkEvent(t *call.Task) (err error) {
+	if d.Spec.CheckEvent == nil {
+		return nil
+	}
+
+	t.Decoded, err = d.Spec.CheckEvent(t.Event, t.EventTime, t.Decoded, d.partitions)
+	if err != nil {
+		return failure.Fatal(err) // settleError looks for a transient cause first
+	}
+	return nil
+}
+
+// judgeLateness marks an event that is behind by more than the delay as late, unless the policy admits it at a later place.
+func (d *Dispatcher) judgeLateness(t *call.Task) {
+	var cutoff int64
+	cutoff, t.InputTime, t.Waited = d.Spec.Time.Place(&d.grace.Grace, t.InputTime)
+	d.wallClockWait.observe(t.EventTime)
+	if t.EventTime >= cutoff {
+		return
+	}
+
+	place, isAdmitted := d.Spec.Time.Admit(t.Event, t.EventTime, cutoff)
+	if !isAdmitted {
+		t.Late = true
+		return
+	}
+	t.Behind = place - t.EventTime
+	t.EventTime = place
+}
+
+// ErrReservedKey fails an event whose key could collide with the records of collections.
+var ErrReservedKey = fmt.Errorf("the key starts with %q, which is reserved in a service with collections", format.KeyPrefix)
+
+// keyOf calls Spec.Key. A panic is returned as an error, which fails only this event. The key is empty after any error.
+func (d *Dispatcher) keyOf(event *kgo.Record) (key []byte, err error) {
+	err = usercode.Guard(func() error {
+		key = d.Spec.Key(event)
+		return nil
+	})
+	if d.ReservesKeys && format.HasKeyPrefix(key) {
+		return nil, ErrReservedKey
+	}
+	return key, err
+}
