@@ -65,14 +65,19 @@ type Aggregation[A any] struct {
 
 func (a *Aggregation[A]) isTable() bool { return a.Dropped != nil }
 
+// reportsClosing reports whether a function gets each window that closes. With other Updates, the last one is the result.
+func (a *Aggregation[A]) reportsClosing() bool { return a.Emit == Final || a.isTable() }
+
 // errUnchanged says that an event was added to a table's window, and needs no update.
 var errUnchanged = errors.New("the aggregate is unchanged")
 
 // store ends an update, and reports whether that may have changed the window. For shared, see collection.Update.Store. Like addTo, it
 // is not a method.
 func store[A any](a *Aggregation[A], update *collection.Update[A], subkey string, shared bool) (changed bool) {
-	shared = shared || (a.Emit == Updates && !a.OutputOnlyReads)
-	if a.isTable() {
+	outputMayKeepValue := a.Emit == Updates && !a.OutputOnlyReads
+	shared = shared || outputMayKeepValue
+
+	if a.isTable() { // only a table leaves out updates, which is worth an encoding for each event
 		return update.StoreAndCompare(subkey, shared)
 	}
 	update.Store(subkey, shared)
@@ -83,6 +88,7 @@ func store[A any](a *Aggregation[A], update *collection.Update[A], subkey string
 //
 // It is not a method, because users' programs would then compile package collection again.
 func addTo[A any](a *Aggregation[A], update *collection.Update[A], k *call.Key, event Event) (err error) {
+	// If a later call fails, Redo rebuilds the aggregate from its last encoding, so this call needs none.
 	if a.Reread != nil && update.WantsRedo() {
 		record, at := k.KeepEvent(), event.Time
 		update.Redo = func(aggregate A) (A, error) {
@@ -202,8 +208,9 @@ func (o openWindows[A]) operation(windows Windows, emit Emit, content string, t 
 	name := strings.ReplaceAll(windows.String(), "/", ".") // a zone's name has slashes, but a codec ID must not
 	codec := stateCodec(name + ":" + mode + ":" + content)
 	definition := definitionHash(codec.ID())
+
 	fold := func(k *call.Key, event Event) error {
-		stateOf(k).definition = definition
+		stateOf(k).definition = definition // a new state has not passed the codec, which sets it otherwise
 		return o.fold(k, event)
 	}
 	read := func(ctx context.Context, source flow.Source, key string, s State) (results []Result[codecs.Pointer], _ error) {
@@ -213,6 +220,7 @@ func (o openWindows[A]) operation(windows Windows, emit Emit, content string, t 
 		}
 		return results, err
 	}
+
 	return Operation{
 		Codec:       queryableCodec{codec, t.public, read},
 		Timer:       closeEntries(o.queues...),
@@ -224,8 +232,9 @@ func (o openWindows[A]) operation(windows Windows, emit Emit, content string, t 
 
 // result completes r with its key and bounds.
 func (a *aggregator[A]) result(key []byte, w span, r Result[A]) Result[A] {
-	r.Key, r.Start, r.End = key, utc(w.start), utc(w.end)
-	if zone := a.Windows.zone; zone != nil {
+	r.Key = key
+	r.Start, r.End = utc(w.start), utc(w.end)
+	if zone := a.Windows.zone; zone != nil { // so that the bounds of a calendar window show its dates
 		r.Start, r.End = r.Start.In(zone), r.End.In(zone)
 	}
 	return r
@@ -248,109 +257,6 @@ func (a *aggregator[A]) output(k *call.Key, w span, at int64, r Result[A]) (err 
 // drop reports that a table's window has closed.
 func (a *aggregator[A]) drop(k *call.Key, w span, value A) error {
 	return a.Dropped(k, a.result(k.Key(), w, Result[A]{Value: value}), w.end)
-}
-
-// timeWindows stores the open windows of a grid by their IDs.
-type timeWindows[A any] struct {
-	add    func(k *call.Key, id int64, event Event) (A, error) // may return errUnchanged
-	read   func(ctx context.Context, source flow.Source, key string, s State) ([]flow.Entry[int64, A], error)
-	queues []anyQueue
-}
-
-// windowStorage returns the timeWindows of an aggregation, given the queue that it may use.
-type windowStorage[A any] func(a *Aggregation[A], open *queue[int64, A]) timeWindows[A]
-
-// inMap stores all windows in the given queue.
-func inMap[A any](a *Aggregation[A], open *queue[int64, A]) timeWindows[A] {
-	// Overlapping windows can each keep a part of the same event.
-	g := a.Windows.grid()
-	shared := g.step < g.width && !a.ImmutableEvents
-	return timeWindows[A]{
-		add: func(k *call.Key, id int64, event Event) (_ A, err error) {
-			windows := collection.Of(k, open.Map)
-			subkey := collection.IntSubkey(id)
-			update := collection.BeginUpdate[A](windows, a.Codec, subkey)
-			if err := addTo(a, &update, k, event); err != nil {
-				return update.Value, err
-			}
-
-			changed := store(a, &update, subkey, shared)
-			if !changed {
-				return update.Value, errUnchanged
-			}
-			return update.Value, nil
-		},
-		read: func(ctx context.Context, source flow.Source, key string, _ State) ([]flow.Entry[int64, A], error) {
-			return readAll(ctx, open.Map, source, key)
-		},
-		queues: []anyQueue{open},
-	}
-}
-
-// openTimeWindows implements tumbling, hopping and calendar windows.
-func (a *aggregator[A]) openTimeWindows() openWindows[A] {
-	g, grace := a.Windows.grid(), a.Windows.grace.Milliseconds()
-	spanOf := func(id int64) span {
-		start, end := g.bounds(id)
-		return span{start, end, id, id + g.width}
-	}
-	open := &queue[int64, A]{Map: flow.NewMap[int64]("windows", a.Codec), due: func(id int64) int64 { _, end := g.bounds(id); return end + grace }}
-	if a.Emit == Final {
-		open.output = func(k *call.Key, id int64, value A) error {
-			// The timer is later than end+grace only if it was set under other time zone rules. Links have then
-			// announced the later time.
-			w := spanOf(id)
-			return a.output(k, w, max(w.end, stateOf(k).due-grace)-1, Result[A]{Value: value})
-		}
-	}
-	if a.isTable() {
-		open.output = func(k *call.Key, id int64, value A) error { return a.drop(k, spanOf(id), value) }
-	}
-	windows := a.storage(&a.Aggregation, open)
-	fold := func(k *call.Key, event Event) (err error) {
-		first, firstOpen, position := g.assign(event.Time, event.Now)
-		if firstOpen > position && a.isTable() {
-			return ErrClosed
-		}
-		if firstOpen > position {
-			dropLate(k, event.Record)
-			return nil
-		}
-		var value A
-		for id := firstOpen; id <= position; id += g.step {
-			value, err = windows.add(k, id, event)
-			if errors.Is(err, errUnchanged) {
-				continue
-			}
-			if err != nil {
-				return err
-			}
-			if a.Emit == Updates {
-				if err := a.output(k, spanOf(id), event.Time, Result[A]{Value: value}); err != nil {
-					return err
-				}
-			}
-		}
-		if a.added != nil {
-			a.added(k, event, position, firstOpen, value)
-		}
-		schedule(k, open.due(firstOpen))
-		if firstOpen > first && a.isTable() {
-			return ErrPartlyClosed
-		}
-		if firstOpen > first {
-			k.ReportLate(event.Record)
-		}
-		return nil
-	}
-	return openWindows[A]{
-		fold: fold, queues: windows.queues, collections: []flow.Collection{open.Map},
-		firstPosition: func(k *call.Key) int64 { id, _ := open.firstKey(k); return id },
-		read: func(ctx context.Context, source flow.Source, key string, s State) ([]Result[A], error) {
-			entries, err := windows.read(ctx, source, key, s)
-			return openResults(a, key, entries, spanOf), err
-		},
-	}
 }
 
 // openResults converts the stored windows of a key.

@@ -19,10 +19,11 @@ func Collect(windows Windows, output Output[iter.Seq[*kgo.Record]], clientProble
 		return Operation{}, nil, err
 	}
 
+	// The windows are those of a count, and share one copy of each event.
 	events := &collector{Map: flow.NewMap[string]("events", collectedCodec)}
 	a := &aggregator[int64]{Aggregation: counting(Aggregation[int64]{Windows: windows}), storage: inMap[int64], added: events.add}
 	a.outputSpan = func(k *call.Key, w span, r Result[int64], at int64) error {
-		returned := false
+		returned := false // the iterator reads the key's collection, which only this call may use
 		defer func() { returned = true }()
 		each := func(yield func(*kgo.Record) bool) {
 			if returned {
@@ -35,7 +36,7 @@ func Collect(windows Windows, output Output[iter.Seq[*kgo.Record]], clientProble
 
 	open := a.openWindows()
 	events.firstNeeded = open.firstPosition
-	open.queues = append(open.queues, events)
+	open.queues = append(open.queues, events) // last, so that events are deleted only when no window is due
 	open.collections = append(open.collections, events.Map)
 	op, fold := open.operation(windows, Final, collectedCodec.ID(), countType)
 	return op, fold, nil
@@ -78,20 +79,27 @@ func (c *collector) add(k *call.Key, event Event, position, firstWindow, count i
 	if !k.SingleSource() {
 		// The count depends on the merge order. Identical events are numbered downwards instead, so that the first
 		// of them has the last number used.
-		prefix, number = prefix+digest(value.encode()), math.MaxInt64
+		prefix += digest(value.encode())
+		number = math.MaxInt64
 		for key := range c.Of(k).Range(prefix, prefix+"\xff") {
 			number = leadingNumber(key[len(prefix):]) - 1
 			break
 		}
 	}
+
 	c.Of(k).Put(prefix+sortable(number), value)
 }
 
 // each yields the events of a window.
 func (c *collector) each(k *call.Key, w span, yield func(*kgo.Record) bool) {
 	for key, stored := range c.Of(k).Range(sortable(w.from), sortable(w.to)) {
-		stored.event.Timestamp = utc(leadingNumber(key[8:]))
-		if stored.firstWindow <= w.from && !yield(stored.event) {
+		wasLateForWindow := stored.firstWindow > w.from
+		if wasLateForWindow {
+			continue
+		}
+
+		stored.event.Timestamp = utc(leadingNumber(key[sortableSize:]))
+		if !yield(stored.event) {
 			return
 		}
 	}
@@ -110,11 +118,15 @@ const (
 	deletionBytes = 256
 )
 
+// closeFirst deletes as many unused events as one call may, and reports whether there were any.
 func (c *collector) closeFirst(k *call.Key, _ string) (closed bool, _ error) {
 	budget, size := maxDeletedBytes, deletionBytes+len(k.Key())
 	for key := range c.unused(k) {
 		c.Of(k).Delete(key)
-		if closed, budget = true, budget-size; budget <= 0 {
+		closed = true
+
+		budget -= size
+		if budget <= 0 {
 			break
 		}
 	}

@@ -21,6 +21,7 @@ func Open(ctx context.Context, source flow.Source, readState ReadState, specCode
 	if source == nil {
 		return nil, fmt.Errorf("window: Open[%v]: the source is nil; pass a flow, a view or a TestDriver", t)
 	}
+
 	state, exists, err := readState(ctx, source, key)
 	if err != nil || !exists {
 		return nil, err
@@ -43,15 +44,18 @@ const queryPageSize = 1024
 
 // readAll returns all committed entries of a key's map.
 func readAll[K flow.MapKey, V any](ctx context.Context, m *flow.Map[K, V], source flow.Source, key string) (all []flow.Entry[K, V], _ error) {
-	for after := (*K)(nil); ; after = &all[len(all)-1].Key {
+	var after *K
+	for {
 		page, err := m.Page(ctx, source, key, after, queryPageSize)
 		if err != nil {
 			return nil, err
 		}
+
 		all = append(all, page...)
 		if len(page) < queryPageSize {
 			return all, nil
 		}
+		after = &all[len(all)-1].Key
 	}
 }
 

@@ -8,130 +8,154 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/collection"
 )
 
-// openSessions stores sessions by end and start. Open sessions do not overlap, so that is their order
-// both in time and of closing.
+// sessionWindows keeps the aggregates of a key's open sessions. An event extends the session that is at most a gap away, merges
+// two such sessions, or starts a new one. The bounds are part of a session's ID, so new bounds mean a new entry.
+type sessionWindows[A any] struct {
+	*aggregator[A]
+	rules sessionRules
+	open  *queue[string, A] // by sessionID
+}
+
+// openSessions implements session windows.
 func (a *aggregator[A]) openSessions() openWindows[A] {
-	gap, grace := a.Windows.gap.Milliseconds(), a.Windows.grace.Milliseconds()
-	bounds := func(key string) (start, end int64) { return leadingNumber(key[8:]), leadingNumber(key) }
-	spanOf := func(key string) span {
-		start, end := bounds(key)
-		return span{start, end, start, end + 1}
-	}
-	open := &queue[string, A]{Map: flow.NewMap[string]("sessions", a.Codec), due: func(key string) int64 { return leadingNumber(key) + gap + grace + 1 }}
-	if a.Emit == Final {
-		open.output = func(k *call.Key, key string, value A) error {
-			w := spanOf(key)
-			return a.output(k, w, w.end, Result[A]{Value: value})
-		}
-	}
-	if a.isTable() {
-		open.output = func(k *call.Key, key string, value A) error { return a.drop(k, spanOf(key), value) }
+	rules := sessionRules{gap: a.Windows.gap.Milliseconds(), grace: a.Windows.grace.Milliseconds()}
+	open := &queue[string, A]{Map: flow.NewMap[string]("sessions", a.Codec), due: rules.due}
+	s := &sessionWindows[A]{aggregator: a, rules: rules, open: open}
+	if a.reportsClosing() {
+		open.output = s.close
 	}
 
 	queues := []anyQueue{open}
-	closed := closedSession{gap, grace}
-	if a.Exact {
-		open.removed = func(k *call.Key, key string) { closed.remember(k, leadingNumber(key)) }
+	if a.Exact { // a delayed event must find out whether it belongs to a session that has closed
+		closed := closedSession(rules)
+		open.removed = closed.remember
 		queues = append(queues, closed)
 	}
 
-	// hasClosed takes the stored sessions that an event would join.
-	hasClosed := func(k *call.Key, joined []string, at, now int64) bool {
-		if len(joined) == 0 {
-			return closed.mayInclude(k, at, now)
-		}
-		if open.due(joined[0]) <= now { // only a slower input has kept its timer from firing
-			return true
-		}
-		start, _ := bounds(joined[0])
-		return at < start && closed.mayInclude(k, at, now)
-	}
-
-	fold := func(k *call.Key, event Event) error {
-		at, now := event.Time, event.Now
-		isDelayed := at+grace < now
-		if isDelayed && !a.Exact && !k.SingleSource() {
-			dropLate(k, event.Record)
-			return nil
-		}
-		stored := collection.Of(k, open.Map)
-		start, end := at, at
-		merged := make([]string, 0, 2)
-		for key := range stored.Subkeys(sortable(at - gap)) {
-			from, to := bounds(key)
-			if from > at+gap {
-				break
-			}
-			start, end = min(start, from), max(end, to)
-			merged = append(merged, key)
-		}
-		if isDelayed && a.Exact && hasClosed(k, merged, at, now) {
-			return ErrClosed
-		}
-
-		key := sortable(end) + sortable(start)
-		if open.due(key) <= now {
-			dropLate(k, event.Record)
-			return nil
-		}
-		update := a.mergeSessions(stored, merged, key)
-		if err := addTo(&a.Aggregation, &update, k, event); err != nil {
-			return err
-		}
-		if len(merged) > 1 {
-			update.Redo = nil // it would not repeat the merge
-		}
-		value := update.Value
-		wasFirst := false
-		for _, old := range merged {
-			if old == key {
-				continue
-			}
-			stored.Delete(old)
-			wasFirst = wasFirst || open.due(old) == stateOf(k).due
-			if a.Emit == Updates {
-				if err := a.output(k, spanOf(old), at, Result[A]{Retracted: true}); err != nil {
-					return err
-				}
-			}
-		}
-		changed := store(&a.Aggregation, &update, key, false)
-		schedule(k, open.due(key))
-		if a.added != nil {
-			a.added(k, event, at, 0, value)
-		}
-		if wasFirst {
-			stateOf(k).due = 0
-			open.scheduleFirst(k)
-		}
-		if a.Emit == Updates && changed {
-			return a.output(k, spanOf(key), at, Result[A]{Value: value})
-		}
-		return nil
-	}
 	return openWindows[A]{
-		fold: fold, queues: queues, collections: []flow.Collection{open.Map},
-		firstPosition: func(k *call.Key) (start int64) {
-			if key, ok := open.firstKey(k); ok {
-				start, _ = bounds(key)
-			}
-			return start
-		},
-		read: func(ctx context.Context, source flow.Source, key string, _ State) ([]Result[A], error) {
-			entries, err := readAll(ctx, open.Map, source, key)
-			return openResults(a, key, entries, spanOf), err
-		},
+		fold:          s.fold,
+		queues:        queues,
+		collections:   []flow.Collection{open.Map},
+		firstPosition: s.firstStart,
+		read:          s.read,
 	}
 }
 
-// mergeSessions begins the update of the session with the given key, which replaces the merged ones.
-func (a *aggregator[A]) mergeSessions(stored collection.Access, merged []string, key string) collection.Update[A] {
-	if len(merged) == 0 {
-		return collection.BeginUpdate[A](stored, a.Codec, key)
+// fold adds an event to its session, unless it is late.
+func (s *sessionWindows[A]) fold(k *call.Key, event Event) error {
+	at, now := event.Time, event.Now
+	isDelayed := at+s.rules.grace < now
+
+	// With several sources, the merge order decides which sessions a delayed event finds. It must not decide what is late.
+	if isDelayed && !s.Exact && !k.SingleSource() {
+		dropLate(k, event.Record)
+		return nil
 	}
-	update := collection.BeginUpdate[A](stored, a.Codec, merged[0])
-	for _, later := range merged[1:] {
-		update.Value = a.Merge(update.Value, collection.BeginUpdate[A](stored, a.Codec, later).Value)
+
+	stored := collection.Of(k, s.open.Map)
+	joined := s.rules.appendJoined(make([]string, 0, 2), stored, at)
+	if isDelayed && s.Exact && s.rules.hasClosed(k, joined, at, now) {
+		return ErrClosed
+	}
+
+	// As in Kafka Streams, even an old event is in time if the session that it joins is still open.
+	id := mergedSessionID(joined, at)
+	if s.rules.due(id) <= now {
+		dropLate(k, event.Record)
+		return nil
+	}
+	return s.add(k, stored, event, joined, id)
+}
+
+// add replaces the joined sessions by the one with the given ID, which has their events and the new one.
+func (s *sessionWindows[A]) add(k *call.Key, stored collection.Access, event Event, joined []string, id string) error {
+	update := s.merge(stored, joined, id)
+	if err := addTo(&s.Aggregation, &update, k, event); err != nil {
+		return err
+	}
+	if len(joined) > 1 {
+		update.Redo = nil // it would add the event to the first session again, but not repeat the merge
+	}
+
+	timerIsStale, err := s.removeReplaced(k, stored, joined, id, event.Time)
+	if err != nil {
+		return err
+	}
+
+	const shared = false // an event is in only one session
+	changed := store(&s.Aggregation, &update, id, shared)
+	schedule(k, s.rules.due(id))
+	if s.added != nil {
+		s.added(k, event, event.Time, 0, update.Value)
+	}
+
+	if timerIsStale { // schedule never postpones a timer, so it must start from none
+		stateOf(k).due = 0
+		s.open.scheduleFirst(k)
+	}
+
+	if s.Emit == Updates && changed {
+		return s.output(k, sessionSpan(id), event.Time, Result[A]{Value: update.Value})
+	}
+	return nil
+}
+
+// merge begins the update of the session with the given ID. Its value is that of the joined sessions, merged in time order.
+func (s *sessionWindows[A]) merge(stored collection.Access, joined []string, id string) collection.Update[A] {
+	if len(joined) == 0 {
+		return collection.BeginUpdate[A](stored, s.Codec, id)
+	}
+
+	update := collection.BeginUpdate[A](stored, s.Codec, joined[0])
+	for _, laterID := range joined[1:] {
+		later := collection.BeginUpdate[A](stored, s.Codec, laterID)
+		update.Value = s.Merge(update.Value, later.Value)
 	}
 	return update
+}
+
+// removeReplaced deletes the joined sessions that the one with the given ID replaces. It reports whether the key's timer was
+// set for one of them.
+func (s *sessionWindows[A]) removeReplaced(k *call.Key, stored collection.Access, joined []string, id string, at int64) (timerIsStale bool, _ error) {
+	for _, old := range joined {
+		if old == id {
+			continue // the event is within this session, which keeps its bounds
+		}
+
+		stored.Delete(old)
+		if s.rules.due(old) == stateOf(k).due {
+			timerIsStale = true
+		}
+
+		if s.Emit == Updates { // readers know a session by its bounds, and would count its events twice
+			if err := s.output(k, sessionSpan(old), at, Result[A]{Retracted: true}); err != nil {
+				return false, err
+			}
+		}
+	}
+	return timerIsStale, nil
+}
+
+// close reports a session that closes.
+func (s *sessionWindows[A]) close(k *call.Key, id string, value A) error {
+	w := sessionSpan(id)
+	if s.isTable() {
+		return s.drop(k, w, value)
+	}
+	return s.output(k, w, w.end, Result[A]{Value: value})
+}
+
+// firstStart is openWindows.firstPosition.
+func (s *sessionWindows[A]) firstStart(k *call.Key) int64 {
+	id, ok := s.open.firstKey(k)
+	if !ok {
+		return 0
+	}
+	return sessionSpan(id).start
+}
+
+// read is openWindows.read.
+func (s *sessionWindows[A]) read(ctx context.Context, source flow.Source, key string, _ State) ([]Result[A], error) {
+	entries, err := readAll(ctx, s.open.Map, source, key)
+	return openResults(s.aggregator, key, entries, sessionSpan), err
 }

@@ -46,7 +46,7 @@ func AsOf(name string, grace time.Duration, clientProblems ...error) (Operation,
 
 // Put replaces the key's row.
 func (t *Table) Put(k *call.Key, row *kgo.Record, at int64) {
-	if t.KeepsDeletions {
+	if t.KeepsDeletions { // LastChange now finds the row instead
 		t.rows.Of(k).Delete(deletionSubkey)
 	}
 	t.rows.Of(k).Put(rowSubkey, append(binary.AppendVarint(nil, at), encodeEvent(row)...))
@@ -55,9 +55,10 @@ func (t *Table) Put(k *call.Key, row *kgo.Record, at int64) {
 // Delete removes the key's row.
 func (t *Table) Delete(k *call.Key, at int64) {
 	if !t.KeepsDeletions {
-		k.Delete()
+		k.Delete() // the row is all that the key has
 		return
 	}
+
 	t.rows.Of(k).Delete(rowSubkey)
 	t.rows.Of(k).Put(deletionSubkey, binary.AppendVarint(nil, at))
 }
@@ -86,6 +87,7 @@ func (t *Table) Join(k *call.Key, at int64, output func(row *kgo.Record) error) 
 	return nil
 }
 
+// row returns the key's row, or nil if it has none.
 func (t *Table) row(k *call.Key) (*kgo.Record, error) {
 	data, ok := collection.Of(k, t.rows).GetBytes(rowSubkey)
 	if !ok {

@@ -26,27 +26,44 @@ func (w Windows) HaveClosed(at, now int64) bool {
 	return firstOpen > first
 }
 
+// hasClosed reports whether a delayed event may belong to a closed session. joined has the stored sessions that it would join.
+func (r sessionRules) hasClosed(k *call.Key, joined []string, at, now int64) bool {
+	closed := closedSession(r)
+	if len(joined) == 0 {
+		return closed.mayInclude(k, at, now)
+	}
+	if r.due(joined[0]) <= now {
+		return true // only a slower input has kept its timer from firing
+	}
+
+	// A closed session is more than a gap before the open ones, so only an event before their start can reach it.
+	movesStart := at < sessionSpan(joined[0]).start
+	return movesStart && closed.mayInclude(k, at, now)
+}
+
 // closedSession is a queue that keeps a key for one more gap after its last session has closed, with that session's end. A
 // delayed event could otherwise start a session that it should have extended.
 //
 // It uses the fields of State that hold a count's newest window, which older releases ignore in sessions.
-type closedSession struct{ gap, grace int64 }
+type closedSession sessionRules
 
-func (closedSession) remember(k *call.Key, end int64) {
+// remember notes the end of a session that has closed. Sessions close in order, so it replaces an earlier one.
+func (closedSession) remember(k *call.Key, id string) {
 	s := stateOf(k)
-	s.newestStart = end
-	s.newestCount = 1
+	s.newestStart = sessionSpan(id).end
+	s.newestCount = 1 // without a count, encodeState omits newestStart
 }
 
 // mayInclude reports whether a time outside all open sessions may belong to a closed one.
 func (c closedSession) mayInclude(k *call.Key, at, now int64) bool {
 	s := stateOf(k)
-	mayBeForgotten := at+c.gap+c.grace < now
+	mayBeForgotten := at+c.gap+c.grace < now        // a session that ended a gap before it is no longer remembered
 	mayPrecedeMemory := at+c.grace+1 < k.KeptFrom() // a session that includes it closes no earlier
 	isRemembered := s.newestCount > 0 && at <= s.newestStart+c.gap
 	return mayBeForgotten || mayPrecedeMemory || isRemembered
 }
 
+// due returns when the session is forgotten, which is a gap after it has closed.
 func (c closedSession) due(s *State) int64 { return s.newestStart + 2*c.gap + c.grace + 1 }
 
 func (c closedSession) closeFirst(k *call.Key, _ string) (bool, error) {
@@ -68,8 +85,9 @@ func (c closedSession) scheduleFirst(k *call.Key) {
 // hasClosed reports whether an event of a side comes too late to have all of its pairs, or contradicts an unmatched result.
 func (j *joiner) hasClosed(k *call.Key, side *joinSide, at, now int64) bool {
 	if at >= now {
-		return false
+		return false // it is not delayed
 	}
+
 	other := j.opposite(side)
 	earliestPartner, latestPartner := at-other.reach, at+side.reach
 	if earliestPartner+other.keep < now {

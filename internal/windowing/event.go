@@ -16,9 +16,13 @@ var eventCodec = flow.NewCodec("event", 1, func(data []byte) ([]byte, error) { r
 
 var errMalformedEvent = errors.New("window: a buffered event is malformed")
 
+// nilLength is the encoded length of a nil field, which Kafka distinguishes from an empty one.
+const nilLength = -1
+
 // encodeEvent serializes an event's topic, key and value, and the key and value of each header. Each
-// field is preceded by its length as a varint, which is -1 for nil.
+// field is preceded by its length as a varint.
 func encodeEvent(event *kgo.Record) []byte {
+	// The size is an estimate, with room for typical lengths.
 	size := len(event.Topic) + len(event.Key) + len(event.Value) + 8
 	for _, h := range event.Headers {
 		size += len(h.Key) + len(h.Value) + 3
@@ -28,7 +32,7 @@ func encodeEvent(event *kgo.Record) []byte {
 	add := func(field []byte) {
 		length := int64(len(field))
 		if field == nil {
-			length = -1
+			length = nilLength
 		}
 		data = append(binary.AppendVarint(data, length), field...)
 	}
@@ -49,16 +53,19 @@ func decodeEvent(data []byte, at int64) (*kgo.Record, error) {
 	next := func() (field []byte) {
 		length, n := binary.Varint(data)
 		switch {
-		case n <= 0 || length < -1 || length > int64(len(data)-n):
-			malformed, data = true, nil
-		case length == -1:
+		case n <= 0 || length < nilLength || length > int64(len(data)-n):
+			malformed = true
+			data = nil // ends the loop over the headers
+		case length == nilLength:
 			data = data[n:]
 		default:
 			end := n + int(length)
-			field, data = data[n:end:end], data[end:]
+			field = data[n:end:end] // an append to it must not overwrite the next field
+			data = data[end:]
 		}
 		return field
 	}
+
 	event := &kgo.Record{Topic: string(next()), Key: next(), Value: next(), Timestamp: utc(at)}
 	for len(data) > 0 {
 		event.Headers = append(event.Headers, kgo.RecordHeader{Key: string(next()), Value: next()})

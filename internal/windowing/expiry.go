@@ -34,11 +34,15 @@ func delayOf(millis int64) time.Duration {
 
 // schedule makes sure that the close timer fires no later than due.
 func schedule(k *call.Key, due int64) {
-	if stateOf(k).due == 0 || due < stateOf(k).due {
-		stateOf(k).due = due
-		k.SetTimer(closeTimer, utc(due))
-		k.SetTimer(discardTimer, utc(due+1))
+	s := stateOf(k)
+	firesInTime := s.due != 0 && s.due <= due
+	if firesInTime {
+		return
 	}
+
+	s.due = due
+	k.SetTimer(closeTimer, utc(due))
+	k.SetTimer(discardTimer, utc(due+1))
 }
 
 // queue is a map whose entries close in the order of their keys.
@@ -60,14 +64,18 @@ func (q *queue[K, V]) add(k *call.Key, key K, value V) {
 	schedule(k, q.due(key))
 }
 
+// first returns the entry that closes next, if there is one.
 func (q *queue[K, V]) first(k *call.Key) (key K, value V, ok bool) {
-	if entries := q.Of(k); entries.Len() > 0 {
-		if q.head != nil {
-			return q.head(k)
-		}
-		for key, value := range entries.All() {
-			return key, value, true
-		}
+	entries := q.Of(k)
+	if entries.Len() == 0 {
+		return key, value, false
+	}
+	if q.head != nil {
+		return q.head(k)
+	}
+
+	for key, value := range entries.All() {
+		return key, value, true
 	}
 	return key, value, false
 }
@@ -78,6 +86,7 @@ func (q *queue[K, V]) firstKey(k *call.Key) (key K, ok bool) {
 		key, _, ok = q.first(k)
 		return key, ok
 	}
+
 	stored := collection.Of(k, q.Map)
 	if stored.Len() == 0 {
 		return key, false
@@ -105,11 +114,13 @@ func (q *queue[K, V]) closeFirst(k *call.Key, timer string) (bool, error) {
 	if !ok || q.due(key) > stateOf(k).due {
 		return false, nil
 	}
-	if q.output != nil && timer == closeTimer {
+
+	if q.output != nil && timer == closeTimer { // the discard timer follows an output that has failed
 		if err := q.output(k, key, value); err != nil {
 			return false, err
 		}
 	}
+
 	q.Of(k).Delete(key)
 	if q.removed != nil {
 		q.removed(k, key)
@@ -117,6 +128,7 @@ func (q *queue[K, V]) closeFirst(k *call.Key, timer string) (bool, error) {
 	return true, nil
 }
 
+// scheduleFirst makes sure that the close timer fires for the first entry.
 func (q *queue[K, V]) scheduleFirst(k *call.Key) {
 	if key, ok := q.firstKey(k); ok {
 		schedule(k, q.due(key))
@@ -136,15 +148,18 @@ func closeEntries(queues ...anyQueue) func(context.Context, *call.Key, string) e
 		if k.Clock() != timing.WatermarkClock {
 			return ErrClock
 		}
+
 		for _, q := range queues {
 			closed, err := q.closeFirst(k, timer)
 			if err != nil {
 				return err
 			}
 			if closed {
-				break
+				break // any other entry that is due gets its own call
 			}
 		}
+
+		// schedule never postpones a timer, so it must start from none. If none is set afterwards, nothing is stored.
 		stateOf(k).due = 0
 		for _, q := range queues {
 			q.scheduleFirst(k)

@@ -63,7 +63,9 @@ type joinEvent struct {
 
 // joinKeySize is the size of the key of an event that came within the grace period: its time, a hash,
 // and a number. The key of any other event also has the time of its input.
-const joinKeySize = 8 + digestSize + 8
+const joinKeySize = sortableSize + digestSize + sortableSize
+
+func (e joinEvent) isMissing() bool { return e.key == "" }
 
 func (e joinEvent) time() int64 { return leadingNumber(e.key) }
 
@@ -104,7 +106,7 @@ func Join(s JoinSpec, clientProblems ...error) (Operation, JoinFolds, error) {
 
 	queues := j.declare(&op, j.left, "left", "unmatched", kind != InnerJoin)
 	folds := JoinFolds{Left: j.fold(j.left)}
-	if s.Left == s.Right {
+	if s.Left == s.Right { // each event is on both sides, and is stored once
 		j.right.queue = j.left.queue
 		folds.Right = folds.Left
 	} else {
@@ -133,6 +135,7 @@ func (j *joiner) declare(op *Operation, side *joinSide, name, unmatchedName stri
 		due: func(key string) int64 { return leadingNumber(key) + side.reach + j.grace + 1 },
 	}
 	op.Collections = append(op.Collections, side.unmatched.Map)
+
 	if j.Linger == 0 { // one call can emit an event and delete it
 		side.output = func(k *call.Key, key string, data []byte) error {
 			return j.emitUnmatched(k, side, joinEvent{key, data})
@@ -141,6 +144,7 @@ func (j *joiner) declare(op *Operation, side *joinSide, name, unmatchedName stri
 		return []anyQueue{side}
 	}
 
+	// The event stays longer than its result may wait, so each has its own queue.
 	side.unmatched.output = func(k *call.Key, key string, _ int64) error {
 		data, _ := side.Of(k).Get(key)
 		return j.emitUnmatched(k, side, joinEvent{key, data})
@@ -174,16 +178,19 @@ func (j *joiner) fold(side *joinSide) Fold {
 		if j.Exact && j.hasClosed(k, side, at, now) {
 			return ErrClosed
 		}
-		if !j.Exact && now > at+j.left.reach+j.right.reach+j.grace {
+		lastWindowEnd := at + j.left.reach + j.right.reach // that of the latest partner that it could have
+		if !j.Exact && now > lastWindowEnd+j.grace {
 			dropLate(k, event)
 			return nil
 		}
-		e := j.store(k, side, encodeEvent(event), at, now)
+
+		e := j.store(k, side, encodeEvent(event), at, now) // first, because in a self-join it pairs with itself
 		matched, err := j.emitPairs(k, side, e)
-		if err == nil && j.Left == j.Right {
+		if err == nil && j.Left == j.Right { // it is also a right event
 			_, err = j.emitPairs(k, j.right, e)
 		}
-		if !matched && side.unmatched != nil {
+
+		if !matched && side.unmatched != nil { // a partner that arrives in time removes it again
 			side.unmatched.add(k, e.key, 0)
 		}
 		return err
@@ -198,11 +205,13 @@ func (j *joiner) store(k *call.Key, side *joinSide, data []byte, at, now int64) 
 		arrival = sortable(now)
 		hash = digest([]byte(hash + arrival))
 	}
+
 	// Identical events are numbered downwards, so that the first of them has the last number used.
 	prefix, number := sortable(at)+hash, int64(math.MaxInt64)
 	if key, ok := collection.Of(k, side.Map).FirstSubkey(prefix, prefix+"\xff"); ok {
 		number = leadingNumber(key[len(prefix):]) - 1
 	}
+
 	e := joinEvent{prefix + sortable(number) + arrival, data}
 	side.add(k, e.key, e.data)
 	return e
@@ -221,13 +230,17 @@ func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent) (matched bo
 		if side == j.right {
 			left, right = right, left
 		}
+
 		// In a self-join, an event has met itself as a left event already.
 		alreadyPaired := side == j.right && j.isOneEvent(left, right)
 		if alreadyPaired || !j.inTime(left, right) {
 			continue
 		}
+
 		// A pair that becomes a dead letter is still a pair, so neither event is unmatched.
-		if err := k.Try(func() error { return j.emit(k, left, right) }, func() *kgo.Record { return failedPair(left, right) }); err != nil {
+		emit := func() error { return j.emit(k, left, right) }
+		deadLetter := func() *kgo.Record { return failedPair(left, right) }
+		if err := k.Try(emit, deadLetter); err != nil {
 			return false, err
 		}
 		other.markMatched(k, key)
@@ -243,20 +256,23 @@ func (j *joiner) inTime(left, right joinEvent) bool {
 	switch {
 	case j.Exact: // hasClosed has decided for all pairs of the event
 		return true
-	case j.left.unmatched != nil && right.arrival() > leftOpenUntil:
+	case j.left.unmatched != nil && right.arrival() > leftOpenUntil: // the left event may have been emitted as unmatched
 		return false
-	case j.right.unmatched != nil && left.arrival() > rightOpenUntil:
+	case j.right.unmatched != nil && left.arrival() > rightOpenUntil: // and so may the right one
 		return false
 	}
+
+	// Otherwise it is enough that one of the two windows was open.
 	return max(left.arrival(), right.arrival()) <= max(leftOpenUntil, rightOpenUntil)
 }
 
+// isOneEvent reports whether a pair is that of an event with itself.
 func (j *joiner) isOneEvent(left, right joinEvent) bool {
 	return j.Left == j.Right && left.key == right.key
 }
 
-// markMatched is not subject to flow.ErrTooManyChanges: an event's pairs must commit together anyway, and each adds
-// at most one deletion.
+// markMatched keeps an event from being emitted as unmatched. It is not subject to flow.ErrTooManyChanges: an event's pairs
+// must commit together anyway, and each adds at most one deletion.
 func (s *joinSide) markMatched(k *call.Key, key string) {
 	if s.unmatched != nil {
 		s.unmatched.Of(k).Delete(key)
@@ -293,27 +309,33 @@ func (j *joiner) emit(k *call.Key, left, right joinEvent) (err error) {
 	var events [2]*kgo.Record
 	var at int64
 	for i, e := range [...]joinEvent{left, right} {
-		if e.key == "" {
+		if e.isMissing() {
 			continue
 		}
-		if events[i], err = decodeEvent(e.data, e.time()); err != nil {
+		events[i], err = decodeEvent(e.data, e.time())
+		if err != nil {
 			return err
 		}
 		at = max(at, e.time())
 	}
 	if j.isOneEvent(left, right) {
-		events[1] = events[0]
+		events[1] = events[0] // Output can recognize this pair by comparing the pointers
 	}
 
 	if err := j.Output(k, events[0], events[1], at); err != nil {
-		var names []string
-		if left.key != "" {
-			names = append(names, "the left event at "+utc(left.time()).Format(time.RFC3339Nano))
-		}
-		if right.key != "" {
-			names = append(names, "the right event at "+utc(right.time()).Format(time.RFC3339Nano))
-		}
-		return fmt.Errorf("window: output for %s: %w", strings.Join(names, " paired with "), err)
+		return fmt.Errorf("window: output for %s: %w", describePair(left, right), err)
 	}
 	return nil
+}
+
+// describePair names the events of a result for an error.
+func describePair(left, right joinEvent) string {
+	var names []string
+	if !left.isMissing() {
+		names = append(names, "the left event at "+utc(left.time()).Format(time.RFC3339Nano))
+	}
+	if !right.isMissing() {
+		names = append(names, "the right event at "+utc(right.time()).Format(time.RFC3339Nano))
+	}
+	return strings.Join(names, " paired with ")
 }

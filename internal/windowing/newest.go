@@ -30,11 +30,12 @@ type newestWindow[A any] struct {
 	addToOlder func(k *call.Key, id int64, event Event) (A, error)
 }
 
+// add is timeWindows.add.
 func (n *newestWindow[A]) add(k *call.Key, id int64, event Event) (A, error) {
 	if n.belongsToOlder(k, id) {
 		return n.addToOlder(k, id, event)
 	}
-	if s := stateOf(k); id != s.newestStart {
+	if s := stateOf(k); id != s.newestStart { // a newer window takes the slot
 		n.moveToOlder(k)
 		s.newestStart = id
 	}
@@ -61,7 +62,7 @@ func (n *newestWindow[A]) belongsToOlder(k *call.Key, id int64) bool {
 	if older.Has(subkey) { // unlike a range, this reads no local store for an entry that has changed
 		return true
 	}
-	_, hasLater := older.FirstSubkey(subkey, "")
+	_, hasLater := older.FirstSubkey(subkey, "") // the slot is only for a window after all others
 	return hasLater
 }
 
@@ -76,6 +77,7 @@ func (n *newestWindow[A]) moveToOlder(k *call.Key) {
 	n.slot.clear(k)
 }
 
+// closeFirst is like queue.closeFirst, for the window in the slot.
 func (n *newestWindow[A]) closeFirst(k *call.Key, timer string) (bool, error) {
 	s := stateOf(k)
 	if !n.slot.isUsed(k) || n.older.due(s.newestStart) > s.due {
@@ -112,7 +114,9 @@ func counts(a *Aggregation[int64], older *queue[int64, int64]) timeWindows[int64
 			if err != nil {
 				return nil, err
 			}
-			if s.newestCount > 0 && (len(all) == 0 || all[len(all)-1].Key < s.newestStart) {
+
+			hasMoved := len(all) > 0 && all[len(all)-1].Key >= s.newestStart
+			if s.newestCount > 0 && !hasMoved {
 				all = append(all, flow.Entry[int64, int64]{Key: s.newestStart, Value: s.newestCount})
 			}
 			return all, nil

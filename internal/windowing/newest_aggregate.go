@@ -16,7 +16,7 @@ import (
 // AggregateInState is like Aggregate with Final, but keeps a key's newest window in its state if the aggregate is small and has no
 // references. It continues from the state of Aggregate, which in turn refuses a state with a window. Open does not support it.
 func AggregateInState(a Aggregation[codecs.Pointer]) (Operation, Fold, error) {
-	if a.Windows.AreSessions() {
+	if a.Windows.AreSessions() { // the slot holds only a window of a grid
 		return Aggregate(a)
 	}
 
@@ -52,7 +52,10 @@ func (a *aggregateSlot) storage(aggregation *Aggregation[codecs.Pointer], older 
 	newest := &newestWindow[codecs.Pointer]{a, older, inMap(aggregation, older).add}
 	windows := timeWindows[codecs.Pointer]{add: newest.add, queues: []anyQueue{older, newest}}
 
-	if t := a.values.Type(); !codecs.IsShallowCopySafe(t) || codecs.MayChangeInEncoding(t) {
+	// The slot is copied by assignment, and its value does not pass the codec between events.
+	t := a.values.Type()
+	suitsSlot := codecs.IsShallowCopySafe(t) && !codecs.MayChangeInEncoding(t)
+	if !suitsSlot {
 		windows.add = func(k *call.Key, id int64, event Event) (codecs.Pointer, error) {
 			newest.moveToOlder(k) // an earlier version of the type may have used the slot
 			return newest.addToOlder(k, id, event)
@@ -88,7 +91,8 @@ func (a *aggregateSlot) add(k *call.Key, event Event) (_ codecs.Pointer, fits bo
 	}
 
 	v := reflect.ValueOf(value).Elem()
-	return value, int(v.Type().Size())+stringBytes(v) <= maxSlotBytes, nil
+	size := int(v.Type().Size()) + stringBytes(v)
+	return value, size <= maxSlotBytes, nil
 }
 
 // stringBytes returns the total length of the strings in a value without references.
@@ -161,26 +165,28 @@ func (a *aggregateSlot) encodeState(s aggregateState) ([]byte, error) {
 	return append(data, value...), nil
 }
 
+// decodeState reverses aggregateSlot.encodeState.
 func (a *aggregateSlot) decodeState(data []byte) (s aggregateState, err error) {
 	var negatedVersion int64
 	rest := data
 	for i, field := range [...]*int64{&s.due, &s.newestStart, &negatedVersion} {
 		n, size := binary.Varint(rest)
 		if size <= 0 {
-			break
+			break // the version stays 0, which is refused below
 		}
 		*field = n
 		rest = rest[size:]
 		if i == 0 && len(rest) == 0 {
-			return s, nil
+			return s, nil // a state without a window
 		}
 	}
+
 	s.storedVersion = int(-negatedVersion)
 	if s.storedVersion < 1 {
 		return aggregateState{}, fmt.Errorf("window: malformed state %x", data)
 	}
 
-	if s.storedVersion > a.values.Version() {
+	if s.storedVersion > a.values.Version() { // a codec may read a version that it does not write yet
 		_, err = codecs.VersionOf(a.values, string(codecs.Tag(a.values, s.storedVersion)))
 	}
 	if err == nil {

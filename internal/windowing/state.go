@@ -13,7 +13,7 @@ import (
 // State is the per-key state of all operations. It is opaque: windows and buffered events
 // are stored in the key's collections. Like the results, neither depends on the merge order.
 type State struct {
-	due int64 // when the first entry closes, in Unix milliseconds
+	due int64 // when the first entry closes, in Unix milliseconds; 0 if no timer is set
 
 	newestStart, newestCount int64 // see newestWindow, and closedSession for their other use
 
@@ -45,11 +45,13 @@ func definitionHash(codecID string) uint64 { return uint64(leadingNumber(digest(
 func encodeState(s State) ([]byte, error) {
 	data := binary.AppendVarint(make([]byte, 0, 16), s.due)
 	if s.newestCount > 0 {
-		data = binary.AppendVarint(binary.AppendVarint(data, s.newestStart), s.newestCount)
+		data = binary.AppendVarint(data, s.newestStart)
+		data = binary.AppendVarint(data, s.newestCount)
 	}
 	return data, nil
 }
 
+// decodeState reverses encodeState. It refuses a count that is not positive, and so the window of an aggregateState.
 func decodeState(data []byte) (s State, err error) {
 	rest := data
 	for i, field := range [...]*int64{&s.due, &s.newestStart, &s.newestCount} {
@@ -57,7 +59,11 @@ func decodeState(data []byte) (s State, err error) {
 		if size <= 0 {
 			break
 		}
-		if *field, rest = n, rest[size:]; len(rest) == 0 && (i == 0 || s.newestCount > 0) {
+		*field = n
+		rest = rest[size:]
+
+		mayEndHere := i == 0 || s.newestCount > 0
+		if mayEndHere && len(rest) == 0 {
 			return s, nil
 		}
 	}
@@ -78,16 +84,21 @@ var int64Codec = flow.NewCodec("varint", 1, func(n int64) ([]byte, error) {
 	return n, nil
 })
 
+// sortableSize is the length of a result of sortable.
+const sortableSize = 8
+
 // sortable encodes a number for use in a map key. Negative numbers, which occur only as the lower
 // bound of a range, count as 0.
 func sortable(n int64) string {
-	var b [8]byte
+	var b [sortableSize]byte
 	binary.BigEndian.PutUint64(b[:], uint64(max(n, 0)))
 	return string(b[:])
 }
 
 // leadingNumber decodes the result of sortable at the start of a map key.
-func leadingNumber(key string) int64 { return int64(binary.BigEndian.Uint64([]byte(key[:8]))) }
+func leadingNumber(key string) int64 {
+	return int64(binary.BigEndian.Uint64([]byte(key[:sortableSize])))
+}
 
 const digestSize = 16
 

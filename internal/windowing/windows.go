@@ -65,20 +65,11 @@ func (w Windows) String() string {
 }
 
 func (w Windows) check(p *problems) {
-	before := len(*p)
 	switch w.kind {
 	case tumbling:
 		p.millis("size", w.size, time.Millisecond)
 	case hopping:
-		size, advance := p.millis("size", w.size, time.Millisecond), p.millis("advance", w.advance, time.Millisecond)
-		switch {
-		case len(*p) > before:
-		case advance > size:
-			p.add("advance %v: must be at most the size, %v, or events between two windows would be lost; the order of the arguments is size, advance, grace", w.advance, w.size)
-		case divideUp(size, advance) > maxWindowsPerEvent:
-			p.add("size %v and advance %v put an event into %d windows, but the limit is %d; use an advance of at least %v",
-				w.size, w.advance, divideUp(size, advance), maxWindowsPerEvent, time.Duration(divideUp(size, maxWindowsPerEvent))*time.Millisecond)
-		}
+		w.checkHopping(p)
 	case sessions:
 		p.millis("gap", w.gap, time.Millisecond)
 	case days, weeks, months:
@@ -92,15 +83,32 @@ func (w Windows) check(p *problems) {
 	p.millis("grace", w.grace, 0)
 }
 
+func (w Windows) checkHopping(p *problems) {
+	before := len(*p)
+	size := p.millis("size", w.size, time.Millisecond)
+	advance := p.millis("advance", w.advance, time.Millisecond)
+	if len(*p) > before {
+		return // the checks below need valid durations, and divide by advance
+	}
+
+	switch {
+	case advance > size:
+		p.add("advance %v: must be at most the size, %v, or events between two windows would be lost; the order of the arguments is size, advance, grace", w.advance, w.size)
+	case divideUp(size, advance) > maxWindowsPerEvent:
+		p.add("size %v and advance %v put an event into %d windows, but the limit is %d; use an advance of at least %v",
+			w.size, w.advance, divideUp(size, advance), maxWindowsPerEvent, time.Duration(divideUp(size, maxWindowsPerEvent))*time.Millisecond)
+	}
+}
+
 // linkDelay returns how far a result's default timestamp can be behind the clock of the call that emits it.
 func (w Windows) linkDelay(emit Emit) time.Duration {
 	switch {
-	case w.kind == sessions:
+	case w.kind == sessions: // a result has the time of the last event; see sessionRules.due
 		return w.gap + w.grace + time.Millisecond
 	case emit == Updates: // an event from the window's first millisecond is used until the window closes
 		return w.maxSize() + w.grace - time.Millisecond
 	}
-	return w.grace + time.Millisecond
+	return w.grace + time.Millisecond // a final result has the time of the window's last millisecond
 }
 
 // maxSize returns the length of the longest window. It does not apply to sessions.
@@ -137,10 +145,11 @@ func (w Windows) grid() grid {
 		step: advance, width: size,
 		bounds: func(start int64) (_, end int64) { return start, start + size },
 		assign: func(at, now int64) (first, firstOpen, position int64) {
-			// startAfter returns the first window start that is greater than t.
+			// startAfter returns the first window start that is greater than t. No window starts before the Unix epoch.
 			startAfter := func(t int64) int64 { return max(t+advance, 0) / advance * advance }
 			first = startAfter(at - size)
-			return first, max(first, startAfter(now-size-grace)), at
+			firstOpen = max(first, startAfter(now-size-grace))
+			return first, firstOpen, at
 		},
 	}
 }

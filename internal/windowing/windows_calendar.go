@@ -51,10 +51,12 @@ func isCustomOffset(zone *time.Location) bool {
 		_, seconds = t.Zone()
 		return seconds, from.IsZero() && to.IsZero()
 	}
+
 	offset, isConstant := constantOffset(zone)
 	if !isConstant {
-		return false
+		return false // time.FixedZone has not made it
 	}
+
 	named, err := time.LoadLocation(zone.String())
 	if err != nil {
 		return true
@@ -77,7 +79,7 @@ func (w Windows) calendarGrid() grid {
 			year, month, dayOfMonth := date.Date()
 			id := int64(year*10000 + int(month)*100 + dayOfMonth)
 			if end+grace <= now {
-				return id, id + 1, id
+				return id, id + 1, id // its only window is closed, so firstOpen need only exceed the position
 			}
 			return id, id, id
 		},
@@ -94,11 +96,15 @@ func (w Windows) periodOf(at int64) (first time.Time, end int64) {
 	case months:
 		dayOfMonth = 1
 	}
-	// If clocks were set back across midnight, they show the date of a window that has already ended.
-	for first = time.Date(year, month, dayOfMonth, 0, 0, 0, 0, time.UTC); ; first = w.nextPeriod(first) {
-		if end = startOfDay(w.nextPeriod(first), w.zone); at < end {
+	first = time.Date(year, month, dayOfMonth, 0, 0, 0, 0, time.UTC)
+
+	for {
+		next := w.nextPeriod(first)
+		end = startOfDay(next, w.zone)
+		if at < end {
 			return first, end
 		}
+		first = next // the clocks were set back across midnight, and show the date of a window that has ended
 	}
 }
 
@@ -122,15 +128,22 @@ func startOfDay(date time.Time, zone *time.Location) int64 {
 		_, offset := time.Unix(second, 0).In(zone).Zone()
 		return int64(offset)
 	}
+
 	const margin = int64(day / time.Second)
 	midnight := date.Unix()
-	before, after := offsetAt(midnight-margin), offsetAt(midnight+margin)
+	from := midnight - margin
+	before, after := offsetAt(from), offsetAt(midnight+margin)
 	start := midnight - before
-	if before != after {
-		change := midnight - margin + int64(sort.Search(int(2*margin), func(i int) bool { return offsetAt(midnight-margin+int64(i)) != before }))
-		if start >= change {
-			start = max(change, midnight-after)
-		}
+	if before == after {
+		return start * 1000
+	}
+
+	secondsToChange := sort.Search(int(2*margin), func(i int) bool { return offsetAt(from+int64(i)) != before })
+	change := from + int64(secondsToChange)
+	if start >= change {
+		// The clocks change before they show midnight, so the new offset applies. If they skip midnight, the day starts
+		// with the change.
+		start = max(change, midnight-after)
 	}
 	return start * 1000
 }
