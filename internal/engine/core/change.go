@@ -55,6 +55,17 @@ func (ch *change) firstReplayed() keystate.Position {
 	return first
 }
 
+// dropResults forgets what the logged calls have added to a change whose key is rolled back. No output remains, because the undo
+// log starts no later than the first. If the change is still written, its snapshot comes from the restored entry.
+func (ch *change) dropResults() {
+	ch.outputs = nil
+	ch.emissions = nil
+	ch.traceContexts = nil
+	ch.encoded = keystate.Encoded{}
+	ch.undoLog = undoLog{}
+	ch.readOnly = false
+}
+
 // asError returns the flow.FoldError for a change that cannot be written, attributed to its last event.
 func (ch *change) asError(env *call.Env, cause error) error {
 	f := failure.OfEvent(env.PlaceholderEvent(), []byte(ch.key), 1, cause)

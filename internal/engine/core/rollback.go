@@ -92,66 +92,30 @@ func (c *Core) revert(ch *change) {
 	c.overdue.forget(e) // Restore puts the key back in the timer index
 	c.Store.Restore(ch.key, e, ch.base)
 
+	// The replay emits the outputs again, so no cut waits for these and they hold no memory.
 	c.order.unlist(ch)
 	c.buffer.releaseBytes(ch)
-	ch.outputs = nil
-	ch.emissions = nil
-	ch.traceContexts = nil
-	ch.encoded = keystate.Encoded{}
-	ch.undoLog = undoLog{}
-	ch.readOnly = false
+	ch.dropResults()
 
 	if !ch.basePersisted {
 		// The calls before the undo log are not replayed, so their result still has to be written.
 		c.buffer.requestFlush(ch)
 		return
 	}
+
+	// The whole change is undone. If it had created the key, no write follows that would free the entry.
 	c.buffer.remove(ch)
-	switch {
-	case !c.Store.IsBlank(e):
-	case c.spec.HasLedger: // without source offsets, even a key whose tombstone has yet to commit is blank
-		c.Store.AddTombstoneInOrder(ch.key, c.inbox.lastPosition())
-	default:
-		c.Store.Delete(ch.key)
+	if c.Store.IsBlank(e) {
+		c.dropBlank(ch.key)
 	}
 }
 
-// awaitsCommit reports whether a key is isolated and its previous call is not committed yet. e may be nil.
-func (c *Core) awaitsCommit(e *keystate.Entry) bool {
-	if !c.rejections.hasIsolatedKeys() {
-		return false
+// dropBlank frees the entry of a key that has no state, timers or source offsets.
+func (c *Core) dropBlank(key string) {
+	if c.spec.HasLedger {
+		// Without source offsets, even a key whose tombstone has yet to commit is blank. The entry must outlast that commit.
+		c.Store.AddTombstoneInOrder(key, c.inbox.lastPosition())
+		return
 	}
-	ch := cmp.Or(c.buffer.get(e), c.buffer.inFlight[e])
-	return ch != nil && c.rejections.isIsolated(ch.key)
-}
-
-// isolationBlocks reports whether the call of a key must wait under event time. No call passes that of an isolated key before
-// it has committed, because their outputs might then have to commit together with the isolated key's next call. awaited says
-// that uncommitted outputs wait for the call.
-func (c *Core) isolationBlocks(e *keystate.Entry, awaited bool) bool {
-	if !c.rejections.hasIsolatedKeys() {
-		return false
-	}
-
-	// An awaited call waits only for the commit of its own key, and only if that commit cannot in turn wait for the call.
-	if awaited {
-		ch := c.buffer.get(e)
-		commitNeedsCut := c.order.isCutting() || (ch != nil && ch.ordered)
-		return !commitNeedsCut && c.awaitsCommit(e)
-	}
-
-	for key := range c.rejections.isolated {
-		if c.isolatedKeyBlocks(c.Store.Get(key)) {
-			return true
-		}
-	}
-	return false
-}
-
-// isolatedKeyBlocks reports whether other keys wait for a running or uncommitted call of an isolated key. e may be nil.
-func (c *Core) isolatedKeyBlocks(e *keystate.Entry) bool {
-	if s := c.running.of(e); s != nil {
-		return !s.behind // a slow or stuck call must not block them forever
-	}
-	return c.awaitsCommit(e)
+	c.Store.Delete(key)
 }

@@ -123,19 +123,24 @@ func (p Pause) Visit(s *ScheduledCall, visitor func(*call.Key) error) (changed b
 }
 
 // EndVisit stores the result of a visit if it has changed the key. An error ends the flow.
+//
+// A visitor may itself visit all keys, including its own. So what BeginVisit has noted about the key can be out of date.
 func (p Pause) EndVisit(s *ScheduledCall, changed bool) error {
 	c := p.c
+
+	// BeginVisit has kept the committed state for queries. This comes last, because it keeps that only for a pending change.
 	defer c.Queries.afterCall(s.Key, s.Entry)
 	if !changed {
-		return nil
+		return nil // a visit that has only read or has failed must not cause a snapshot
 	}
 
-	s.change = c.buffer.get(s.Entry) // a nested visit may have changed the key
+	s.change = c.buffer.get(s.Entry) // a nested visit may have begun the key's change
 	if s.FatalErr != nil {
 		c.Fail(s.FatalErr) // returning it is not enough, because the user's tick may ignore the error
 		return s.FatalErr
 	}
 
+	// storeResult sets the collections only if they differ from those before the visit, which a nested one may have replaced.
 	c.Store.SetCollections(s.Entry, s.Collections)
 	c.storeResult(s)
 	return nil
