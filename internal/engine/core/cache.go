@@ -75,31 +75,47 @@ func (c *Core) cacheNeedsSize(e *keystate.Entry, ch *change) bool {
 	return c.Cache.NeedsSize(e, calls, due || c.spec.Persist.ShouldFlush(calls, 0))
 }
 
+// loader reads the keys that calls need from the local store, one load at a time. Its methods need the core's lock, which is
+// released for Load.Read.
+type loader struct {
+	cache Cache
+	store *keystate.Store
+	wait  *stall.Wait // not nil from begin until end
+}
+
+func (l *loader) isLoading() bool { return l.wait != nil }
+
 // isMissing reports whether a call needs a load first.
-func (c *Core) isMissing(next *choice) bool {
-	if next.entry != nil || !c.Store.Partial {
+func (l *loader) isMissing(next *choice) bool {
+	if next.entry != nil || !l.store.Partial {
 		return false
 	}
 	return next.kind == storedTimerCall || len(next.event.Key) > 0 // an event without a key has no state to load
 }
 
-// beginLoad plans the read that the chosen call needs. It returns nil if the cache finds that there is nothing to read.
-func (c *Core) beginLoad(next *choice) (l Load) {
+// begin plans the read that the chosen call needs, which may include the keys of later events in the inbox. It returns nil if
+// the cache finds that there is nothing to read.
+func (l *loader) begin(next *choice, in *inbox) (load Load) {
 	if next.kind == storedTimerCall {
-		l = c.Cache.LoadTimers(next.now)
+		load = l.cache.LoadTimers(next.now)
 	} else {
-		l = c.Cache.LoadKey(next.event, c.inbox.upcoming)
+		load = l.cache.LoadKey(next.event, in.upcoming)
 	}
-	if l != nil {
-		c.loading = l.Wait()
+	if load != nil {
+		l.wait = load.Wait()
 	}
-	return l
+	return load
+}
+
+// end installs a load that has been read, or returns its error.
+func (l *loader) end(load Load) error {
+	l.wait = nil
+	return load.Install()
 }
 
 // Loaded ends a load that has been read. An error ends the flow.
 func (c *Core) Loaded(l Load) error {
-	c.loading = nil
-	err := l.Install()
+	err := c.loader.end(l)
 	if err != nil {
 		c.Fail(err)
 	}

@@ -205,7 +205,7 @@ func (c *Core) takeWrite(ch *change) pendingWrite {
 	if e.Encoded != nil && ch.encoded.Data == nil { // only timers or source offsets have changed, so no codec is needed
 		ch.encoded = *e.Encoded.Clone()
 	}
-	encoding := c.encodingForWrite(ch, changes)
+	encoding := c.encodings.forWrite(ch, changes)
 	stateIsEncoded := encoding == nil || encoding.State == nil
 	if e.Exists() && stateIsEncoded {
 		c.Store.Codec.SetState(&snapshot, ch.encoded)

@@ -10,7 +10,8 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/limits"
 )
 
-// Core holds the work of one ownership between its poll and its commit. It is not safe for concurrent use.
+// Core holds the work of one ownership between its poll and its commit. It is not safe for concurrent use: its caller holds one
+// lock for it and for all of its parts. Each part has one job, and the core's own methods are the steps that span several.
 type Core struct {
 	Config
 	spec      *call.Spec
@@ -20,16 +21,17 @@ type Core struct {
 	running    runningCalls
 	overdue    overdueKeys
 	buffer     writeBuffer
-	encodings  pendingEncodings
+	encodings  encodings
+	loader     loader
 	offset     inputOffset
 	order      outputOrder
 	rejections rejections
+	isolation  isolation
 	Queries    Queries
 	tick       tickState
 	dueTimers  dueTimers
 
 	lastWasTimer bool        // the latest call was a timer's, so under the wall clock an event goes next
-	loading      *stall.Wait // not nil from the start of a load until Loaded
 	obstacle     *stall.Wait // why the last call that was chosen could not begin
 	releaseBy    time.Time   // zero until the partition is being released
 	stopped      bool        // no call begins any more, and the queued events are left to the next owner
@@ -73,12 +75,14 @@ func New(config Config) *Core {
 		running:    runningCalls{detached: make(map[*keystate.Entry]*ScheduledCall)},
 		overdue:    overdueKeys{timers: &config.Store.Timers},
 		buffer:     newWriteBuffer(config.Charge),
-		encodings:  make(pendingEncodings),
+		encodings:  newEncodings(config.Env.Spec, config.Store),
+		loader:     loader{cache: config.Cache, store: config.Store},
 		rejections: newRejections(),
 		flushUntil: -1,
 		offset:     inputOffset{first: config.Store.Inputs.FirstPosition(), committed: -1, through: keystate.Position{Offset: -1}},
 	}
 	c.order = newOutputOrder(&c.running)
+	c.isolation = isolation{rejections: &c.rejections, buffer: &c.buffer, running: &c.running, order: &c.order, store: config.Store}
 	c.Queries = Queries{core: c, committedOffset: inputs[0].Resume}
 	c.updateMaxKeys()
 	return c

@@ -11,63 +11,38 @@ import (
 // The core never calls a codec, because its caller holds a lock that all keys need. It hands out a call.Encoding instead, with
 // a transaction or the result of a query.
 
-// pendingEncodings holds the encodings that read memory which their key's next call may modify. That call runs the encoding
-// first, so a slow codec delays the calls of no other key.
-type pendingEncodings map[*keystate.Entry]pendingEncoding
+// encodings hands out the encodings of a core's keys. Its methods need the core's lock, and an encoding runs without it.
+type encodings struct {
+	spec  *call.Spec
+	store *keystate.Store
+
+	// pending holds the encodings that read memory which their key's next call may modify. That call runs the encoding first, so
+	// a slow codec delays the calls of no other key.
+	pending map[*keystate.Entry]pendingEncoding
+}
 
 type pendingEncoding struct {
 	encoding *call.Encoding
 	readers  int // the transactions and queries that have not released it
 }
 
-// retain adds a reader of a key's encoding.
-func (p pendingEncodings) retain(e *keystate.Entry, encoding *call.Encoding) {
-	p[e] = pendingEncoding{encoding, p[e].readers + 1}
+func newEncodings(spec *call.Spec, store *keystate.Store) encodings {
+	return encodings{spec: spec, store: store, pending: make(map[*keystate.Entry]pendingEncoding)}
 }
 
-// release reverses retain. It does nothing if a call has taken the encoding.
-func (p pendingEncodings) release(e *keystate.Entry, encoding *call.Encoding) {
-	pending := p[e]
-	if pending.encoding != encoding {
-		return
-	}
-
-	if pending.readers > 1 {
-		p[e] = pendingEncoding{encoding, pending.readers - 1}
-	} else {
-		delete(p, e)
-	}
-}
-
-// take removes and returns the encoding that a key's call must run first, or nil.
-func (p pendingEncodings) take(e *keystate.Entry) *call.Encoding {
-	if len(p) == 0 {
-		return nil
-	}
-	pending, ok := p[e]
-	if ok {
-		delete(p, e)
-	}
-	return pending.encoding
-}
-
-func (c *Core) newEncoding(key string, e *keystate.Entry) *call.Encoding {
-	return &call.Encoding{Codec: &c.Store.Codec, Key: key, State: e.State, NewerVersion: c.Store.NewerVersion(e)}
-}
-
-// encodingForQuery returns the encoding of a free key's decoded state. Concurrent queries share one, so that a codec never
-// gets one state in two goroutines.
-func (c *Core) encodingForQuery(key string, e *keystate.Entry) *call.Encoding {
-	encoding := c.encodings[e].encoding
+// forQuery returns the encoding of a free key's decoded state. Concurrent queries share one, so that a codec never gets one state
+// in two goroutines.
+func (es *encodings) forQuery(key string, e *keystate.Entry) *call.Encoding {
+	encoding := es.pending[e].encoding
 	if encoding == nil {
-		encoding = c.newEncoding(key, e)
+		encoding = es.ofState(key, e)
 	}
-	c.encodings.retain(e, encoding)
+	es.retain(e, encoding)
 	return encoding
 }
 
-// encodingForWrite returns what the codecs must do for a change that is being collected, or nil if it is fully encoded.
-func (c *Core) encodingForWrite(ch *change, changedEntries *entries.Write) *call.Encoding {
+// forWrite returns what the codecs must do for a change that is being collected, or nil if it is fully encoded.
+func (es *encodings) forWrite(ch *change, changedEntries *entries.Write) *call.Encoding {
 	e := ch.entry
 	needsState := e.State != nil && ch.encoded.Data == nil
 	needsEntries := changedEntries.NeedsEncoding()
@@ -75,22 +50,57 @@ func (c *Core) encodingForWrite(ch *change, changedEntries *entries.Write) *call
 		return nil
 	}
 
-	encoding := c.newEncoding(ch.key, e)
+	encoding := es.ofState(ch.key, e)
 	encoding.Entries = changedEntries
 	sharesMemory := needsEntries
 	switch {
 	case !needsState:
 		encoding.State = nil
-	case c.Store.Codec.ShallowCopySafe:
-		encoding.State = c.spec.Codec.Clone(e.State)
+	case es.store.Codec.ShallowCopySafe: // with a copy, the key's next call need not wait for the state's encoding
+		encoding.State = es.spec.Codec.Clone(e.State)
 	default:
 		sharesMemory = true
 	}
 
 	if sharesMemory {
-		c.encodings.retain(e, encoding)
+		es.retain(e, encoding)
 	}
 	return encoding
+}
+
+func (es *encodings) ofState(key string, e *keystate.Entry) *call.Encoding {
+	return &call.Encoding{Codec: &es.store.Codec, Key: key, State: e.State, NewerVersion: es.store.NewerVersion(e)}
+}
+
+// retain adds a reader of a key's encoding.
+func (es *encodings) retain(e *keystate.Entry, encoding *call.Encoding) {
+	es.pending[e] = pendingEncoding{encoding, es.pending[e].readers + 1}
+}
+
+// release reverses retain. It does nothing if a call has taken the encoding.
+func (es *encodings) release(e *keystate.Entry, encoding *call.Encoding) {
+	pending := es.pending[e]
+	if pending.encoding != encoding {
+		return
+	}
+
+	if pending.readers > 1 {
+		es.pending[e] = pendingEncoding{encoding, pending.readers - 1}
+	} else {
+		delete(es.pending, e)
+	}
+}
+
+// take removes and returns the encoding that a key's call must run first, or nil.
+func (es *encodings) take(e *keystate.Entry) *call.Encoding {
+	if len(es.pending) == 0 {
+		return nil
+	}
+	pending, ok := es.pending[e]
+	if ok {
+		delete(es.pending, e)
+	}
+	return pending.encoding
 }
 
 // Encodings returns what the codecs must do before the transaction can be sent. If there is anything, the caller runs it and

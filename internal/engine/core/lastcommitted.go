@@ -102,7 +102,7 @@ func (qs *Queries) currentState(key string, e *keystate.Entry) committedState {
 	case c.Store.Codec.ShallowCopySafe:
 		s.state = c.spec.Codec.Clone(e.State)
 	default:
-		s.encoding = c.encodingForQuery(key, e)
+		s.encoding = c.encodings.forQuery(key, e)
 		s.entry = e
 	}
 	return s

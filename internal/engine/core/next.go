@@ -40,8 +40,8 @@ func (c *Core) Ready(wall int64) bool {
 func (c *Core) Next(wall int64) (*ScheduledCall, Load) {
 	var next choice
 	for c.plan(wall, &next) {
-		if c.isMissing(&next) {
-			load := c.beginLoad(&next)
+		if c.loader.isMissing(&next) {
+			load := c.loader.begin(&next, &c.inbox)
 			if load != nil {
 				return nil, load
 			}
@@ -128,7 +128,7 @@ func (c *Core) choose(wall int64, next *choice) {
 // passesOverIsolated reports whether other keys go first, because this one is isolated and waits for a commit. Under event time
 // they do not: its call keeps its place, and obstacleTo holds the sequence back.
 func (c *Core) passesOverIsolated(e *keystate.Entry) bool {
-	return !c.eventTime && c.awaitsCommit(e)
+	return !c.eventTime && c.isolation.awaitsCommit(e)
 }
 
 // obstacleTo returns why a call must not begin, or nil. A call that uncommitted outputs wait for passes most obstacles,
@@ -136,8 +136,8 @@ func (c *Core) passesOverIsolated(e *keystate.Entry) bool {
 func (c *Core) obstacleTo(next *choice) *stall.Wait {
 	awaited := c.order.awaits(next.at)
 	switch {
-	case c.loading != nil && c.isMissing(next): // only one load runs at a time
-		return c.loading
+	case c.loader.isLoading() && c.loader.isMissing(next): // only one load runs at a time
+		return c.loader.wait
 	case c.paging && next.kind == eventCall:
 		return limits.WaitDueTimers
 	case c.order.holdsBack(next.at):
@@ -146,7 +146,7 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 		return limits.WaitEarlierCalls
 	case !awaited && c.tick.holdsCalls(c.running.stuck):
 		return limits.WaitTick
-	case c.eventTime && c.isolationBlocks(next.entry, awaited):
+	case c.eventTime && c.isolation.blocks(next.entry, awaited):
 		return limits.WaitIsolatedKey
 	}
 

@@ -1,7 +1,6 @@
 package core
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 
@@ -47,7 +46,7 @@ func (c *Core) withdraw(t *Transaction, rejects func(i int) bool) {
 		}
 
 		if !isRejected {
-			c.rejections.keepCauses(ch.key, c.loggedSince(ch))
+			c.rejections.keepCauses(ch.key, c.buffer.loggedSince(ch))
 		}
 		firstReplayed := c.rollBack(ch)
 		t.firstUncollected.Lower(firstReplayed)
@@ -60,14 +59,6 @@ func (c *Core) withdraw(t *Transaction, rejects func(i int) bool) {
 
 	c.offset.setThrough(t)
 	reopenDeadLetters(&t.Covered, c.offset.postponed)
-}
-
-// loggedSince returns the logged calls of a collected change, followed by those of the key's pending change.
-func (c *Core) loggedSince(ch *change) []loggedCall {
-	if pending := c.buffer.get(ch.entry); pending != nil {
-		return slices.Concat(ch.calls, pending.calls)
-	}
-	return ch.calls
 }
 
 // rollBack undoes a collected change and the key's later calls, and returns the first replayed event.

@@ -25,7 +25,7 @@ func (c *Core) applyOutcomes(s *ScheduledCall) error {
 		return c.applyOutcome(s)
 	}
 
-	whole := c.takeRun(s)
+	whole := c.inbox.takeRun(s, c.Env.RollbackEnabled)
 	if err := c.applyOutcome(whole); err != nil {
 		return err
 	}
@@ -53,8 +53,8 @@ func (c *Core) applyOutcomes(s *ScheduledCall) error {
 }
 
 // takeRun removes the joined events from the inbox, and returns one call for them. Its event has the position of the first, the
-// source offset of the last with outputs, and the size of all.
-func (c *Core) takeRun(s *ScheduledCall) *ScheduledCall {
+// source offset of the last with outputs, and the size of all. With mayRollBack, it also keeps the events for a replay.
+func (in *inbox) takeRun(s *ScheduledCall, mayRollBack bool) *ScheduledCall {
 	run := s.InRun
 	whole := &ScheduledCall{schedule: s.schedule}
 	s.EndRun(&whole.Call)
@@ -63,14 +63,14 @@ func (c *Core) takeRun(s *ScheduledCall) *ScheduledCall {
 		whole.event.Source = run.LastEmitter
 	}
 
-	others := c.inbox.firstBatch()[:run.Joined-1]
-	if c.Env.RollbackEnabled {
+	others := in.firstBatch()[:run.Joined-1]
+	if mayRollBack {
 		whole.joined = append([]call.Task{s.event}, others...)
 	}
 	for range len(others) {
-		whole.event.Bytes += c.inbox.peek().Bytes
-		c.inbox.finish(0) // applyOutcome subtracts the size
-		c.inbox.pop()
+		whole.event.Bytes += in.peek().Bytes
+		in.finish(0) // Core.applyOutcome subtracts the size
+		in.pop()
 	}
 	return whole
 }

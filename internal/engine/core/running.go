@@ -14,7 +14,7 @@ type ScheduledCall struct {
 // schedule is what the core remembers about a running call. Package call does not use it.
 type schedule struct {
 	event     call.Task   // what ScheduledCall.Task points to; zero for a timer or tick
-	joined    []call.Task // with rollback, the events of the run that event stands for; see Core.takeRun
+	joined    []call.Task // with rollback, the events of the run that event stands for; see inbox.takeRun
 	at        stamp
 	change    *change // the key's pending change, or nil
 	rejected  *change // an earlier change that was rejected during the call; it is rolled back afterwards

@@ -19,8 +19,8 @@ func (c *Core) Status() Status { return Status{c} }
 func (s Status) WaitReason() *stall.Wait {
 	c := s.c
 	switch {
-	case c.loading != nil:
-		return c.loading
+	case c.loader.isLoading():
+		return c.loader.wait
 	case c.obstacle != nil:
 		return c.obstacle
 	case c.inbox.queued == 0 || c.stopped:

@@ -53,7 +53,7 @@ func (p Pause) Request(now time.Time) bool {
 	if len(c.running.all) == 0 {
 		t.deadline = time.Time{}
 		// A tick must not add keys during a load. It commits all outputs, so the calls before them must have run.
-		return c.loading == nil && !c.order.awaits(c.floor())
+		return !c.loader.isLoading() && !c.order.awaits(c.floor())
 	}
 
 	switch {

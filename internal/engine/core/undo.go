@@ -210,6 +210,14 @@ func (b *writeBuffer) logUnbufferedCall(s *ScheduledCall) {
 	}
 }
 
+// loggedSince returns the logged calls of a collected change, followed by those of the key's pending change.
+func (b *writeBuffer) loggedSince(ch *change) []loggedCall {
+	if pending := b.get(ch.entry); pending != nil {
+		return slices.Concat(ch.calls, pending.calls)
+	}
+	return ch.calls
+}
+
 // logCall appends a call to a change's undo log, and accounts for the event that it retains.
 func (b *writeBuffer) logCall(ch *change, s *ScheduledCall, size int) {
 	item := s.logged()
