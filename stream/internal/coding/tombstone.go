@@ -20,26 +20,37 @@ func (c *Codec) isNil(value any) bool {
 	return value == nil || (c.ValueType.Kind() == reflect.Pointer && reflect.ValueOf(value).IsNil())
 }
 
-// carries reports whether a value survives the codec. It then needs no mark, which releases up to 0.5 could not read.
-func (c *Codec) carries(value any) (survives bool) {
+// carries reports whether a value is known to survive the codec. It then needs no mark, which releases up to 0.5 could not read.
+func (c *Codec) carries(value any) bool {
 	if c.HasSchema() {
-		return false
+		return false // those releases have no such codec, so a mark is always safe
 	}
-	err := usercode.Guard(func() error {
-		data, err := c.Encode(value)
-		if err != nil {
-			return err
-		}
-		decoded, err := c.Decode(bytes.Clone(data), c.Version())
-		if err != nil {
-			return err
-		}
 
-		_, err = c.Encode(decoded) // a Protobuf message remembers that it was encoded
-		survives = reflect.DeepEqual(value, decoded)
+	// A codec need not expect a nil pointer or a tombstone's value. If it fails or panics, the mark takes the value past it.
+	var survives bool
+	err := usercode.Guard(func() (err error) {
+		survives, err = c.decodesToEqual(value)
 		return err
 	})
-	return survives && err == nil
+	return err == nil && survives
+}
+
+// decodesToEqual reports whether a value equals the result of encoding and decoding it.
+func (c *Codec) decodesToEqual(value any) (bool, error) {
+	data, err := c.Encode(value)
+	if err != nil {
+		return false, err
+	}
+	decoded, err := c.Decode(bytes.Clone(data), c.Version()) // the bytes may be part of the value, and Decode may modify them
+	if err != nil {
+		return false, err
+	}
+
+	// A Protobuf message remembers that it was encoded, so the two can be equal only if both were.
+	if _, err := c.Encode(decoded); err != nil {
+		return false, err
+	}
+	return reflect.DeepEqual(value, decoded), nil
 }
 
 // EncodeTombstone is like Encode, for the value that Source.Tombstone has returned for a key.

@@ -32,36 +32,11 @@ func (e evidence) addValue(n *node, value any) {
 	}
 }
 
+// addStruct adds the evidence of an object that is decoded into a struct. A member that no field reads is no mistake by itself,
+// because a type may need only a part of its documents. It counts only if it explains why a field stays empty.
 func (e evidence) addStruct(n *node, members object) {
-	read := make(map[string]any) // by the field's label
-	var unread []string
-	for name, value := range members {
-		if f := n.fieldFor(name); f != nil {
-			read[f.label] = value
-			e.add(f.label, sign{verdict: fits})
-			e.addValue(f.node, value)
-		} else if value != nil { // null counts as omitted
-			unread = append(unread, name)
-		}
-	}
-	slices.Sort(unread)
-
-	isExplained := false
-	for _, name := range unread {
-		f := n.spelledLike(name)
-		if f == nil {
-			continue
-		}
-		isExplained = true
-
-		// Equal values prove nothing, because a producer writes both names while it renames a field.
-		value, isRead := read[f.label]
-		if !isRead {
-			e.add(f.label, sign{wrong, f.misspelling(name)})
-		} else if !reflect.DeepEqual(value, members[name]) {
-			e.add(f.label, sign{verdict: intended})
-		}
-	}
+	read, unread := e.addFields(n, members)
+	hasMisspelling := e.addMisspellings(n, members, unread, read)
 
 	// These signs belong to one field, so that the other kinds of events in a topic, which never have it, cannot outweigh them.
 	if f, problem := n.fieldInCloudEvent(members, unread, read); f != nil {
@@ -73,15 +48,58 @@ func (e evidence) addStruct(n *node, members object) {
 		return
 	}
 
+	// What remains is whether the struct as a whole is meant for the object.
 	allFields := n.name + ".*"
 	switch envelope := n.envelope(members, unread, read); {
-	case envelope.problem != "":
+	case envelope.problem != "": // first, because a field such as an ID may have been read from the envelope
 		e.add(allFields, envelope)
 	case len(read) > 0:
 		e.add(allFields, sign{verdict: fits})
-	case len(unread) > 0 && !isExplained:
+	case len(unread) > 0 && !hasMisspelling: // a misspelling has its own sign, with a more exact remedy
 		e.add(allFields, n.mismatch(unread))
 	}
+}
+
+// addFields adds the evidence of the members that a field reads. It returns their values by the field's label, and the names of
+// the other members.
+func (e evidence) addFields(n *node, members object) (read map[string]any, unread []string) {
+	read = make(map[string]any)
+	for name, value := range members {
+		if f := n.fieldFor(name); f != nil {
+			read[f.label] = value
+			e.add(f.label, sign{verdict: fits})
+			e.addValue(f.node, value)
+		} else if value != nil { // null counts as omitted
+			unread = append(unread, name)
+		}
+	}
+
+	slices.Sort(unread) // so that a problem's text does not depend on the order of the map
+	return read, unread
+}
+
+// addMisspellings adds the evidence of the unread members that are spelled like a field, and reports whether there are any.
+func (e evidence) addMisspellings(n *node, members object, unread []string, read map[string]any) (found bool) {
+	for _, name := range unread {
+		f := n.spelledLike(name)
+		if f == nil {
+			continue
+		}
+		found = true
+
+		value, isRead := read[f.label]
+		if !isRead {
+			e.add(f.label, sign{wrong, f.misspelling(name)})
+			continue
+		}
+
+		// Two names with different values mean different things, so the field is also right in a document that has only the
+		// other name. Equal values prove nothing, because a producer writes both names while it renames a field.
+		if !reflect.DeepEqual(value, members[name]) {
+			e.add(f.label, sign{verdict: intended})
+		}
+	}
+	return found
 }
 
 // spelledLike returns the field whose name differs from a member's at most in spelling, or nil.
