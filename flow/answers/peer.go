@@ -138,6 +138,7 @@ func (r response) validate(q peerRequest, group string) error {
 	case http.StatusInternalServerError, http.StatusTooManyRequests:
 		return &statusError{r.status, r.header, r.asError()}
 	case http.StatusOK, http.StatusNotFound:
+		// These are answers, if the headers below show that they come from the handler.
 	default:
 		return fmt.Errorf("unexpected status %d; check persistence.Address, Handler.Forward and any proxy between members", r.status)
 	}

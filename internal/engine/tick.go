@@ -20,21 +20,28 @@ import (
 
 // planTick pauses the calls if a tick is due, and reports whether it has begun. The caller holds the lock.
 func (d *driver) planTick(state *loopState, now time.Time) bool {
-	pause := d.core.PauseForTick()
-	switch {
-	case !state.tickDue || state.ticking:
-	case state.releaseErr != nil || d.ticksHaveStopped():
-		state.tickDue = false
-		pause.End()
-	case !d.runner.IsBurstPromised():
-		paused := pause.Request(now)
-		if paused && state.busy == nil {
-			state.ticking = true
-			pause.Begin()
-			return true
-		}
+	if !state.tickDue || state.ticking {
+		return false
 	}
-	return false
+
+	pause := d.core.PauseForTick()
+	if state.releaseErr != nil || d.ticksHaveStopped() {
+		state.tickDue = false
+		pause.End() // an earlier request may be holding calls back
+		return false
+	}
+	if d.runner.IsBurstPromised() {
+		return false // the calls get a turn after each tick, or frequent ticks would starve them
+	}
+
+	paused := pause.Request(now)
+	if !paused || state.busy != nil { // Pause.Begin allows no transaction in flight
+		return false
+	}
+
+	state.ticking = true
+	pause.Begin()
+	return true
 }
 
 // endTick lets the calls continue.

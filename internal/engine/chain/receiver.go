@@ -115,6 +115,7 @@ func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (fo
 	_ = r.readBack(context.Background(), input, r.inputs[input].Resume, func(record *kgo.Record) bool { // after a failure, the input's time only waits
 		switch w, err := link.WatermarkOf(record); {
 		case err != nil:
+			// It is an event or is malformed, and so says nothing about a partition's time.
 		case w.Source != first.Source && fromLinks:
 			if found == nil {
 				found = append(found, record)

@@ -129,6 +129,7 @@ func (d *Definition) ParseSubkey(subkey string, key reflect.Value) error {
 		key.SetString(subkey)
 		return nil
 	case len(subkey) != 8:
+		// It is not a number. The check below refuses it, because every number's subkey has 8 bytes.
 	case d.keyType == "int":
 		key.SetInt(int64(binary.BigEndian.Uint64([]byte(subkey)) ^ 1<<63))
 	default:

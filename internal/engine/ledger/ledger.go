@@ -281,6 +281,7 @@ func (in *input) describe(inherited Link) Link {
 
 		switch {
 		case r.open == 0:
+			// All its events are settled, as those of any record outside the spans.
 		case r.open < r.events:
 			link.Open = append(link.Open, Span{From: r.offset, To: r.offset + 1, Settled: r.settled})
 		case lastUntouched != nil && lastUntouched.number == r.number-1:

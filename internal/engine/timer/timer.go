@@ -84,15 +84,20 @@ func DueAt(timers []Timer, name string) int64 {
 	return 0
 }
 
+// compareTimers orders timers by due time, and then by name. Waiting is the last of its time, because a timer that is due goes
+// before an event.
 func compareTimers(a, b Timer) int {
 	switch {
-	case a.At != b.At || a.Name == b.Name:
+	case a.At != b.At:
+		return cmp.Compare(a.At, b.At)
+	case a.Name == b.Name:
+		return 0
 	case a.Name == Waiting:
 		return 1
 	case b.Name == Waiting:
 		return -1
 	}
-	return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Name, b.Name))
+	return cmp.Compare(a.Name, b.Name)
 }
 
 // Format writes "name=milliseconds&..." in the order of the names, which are escaped as in a URL.

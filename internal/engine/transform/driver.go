@@ -240,8 +240,11 @@ func (d *driver) firstUnfinished() *job {
 
 // countOutcome returns an error if a job's dead letter would exceed persistence.DeadLetterLimit.
 func (d *driver) countOutcome(j *job) error {
+	if d.failing == nil {
+		return nil // there are no dead letters to limit
+	}
+
 	switch {
-	case d.failing == nil:
 	case j.cause != nil:
 		if err := d.failing.Count(failing.Events(j.topic), failing.Origin{}, j.cause.Err); err != nil {
 			return d.t.spec.AsError(d.jobFailure(j, &failure.Cause{Err: err, Attempts: j.cause.Attempts}))

@@ -157,8 +157,11 @@ func (d *driver) transform(ctx context.Context, l *lane, j *job, now time.Time) 
 		})
 	})
 
+	if err == nil {
+		return
+	}
+
 	switch {
-	case err == nil:
 	case ctx.Err() != nil:
 		j.err = context.Cause(ctx)
 	case attempts <= poison.Retries:

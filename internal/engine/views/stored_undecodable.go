@@ -166,7 +166,8 @@ func (u *undecodableRows) check(r *replica.Reader, key string) error {
 	skip := skippedRow{true, latest.Partition, latest.Offset}
 	switch f := u.partitions[latest.Partition]; {
 	case u.watched[key] == skip:
-	case f == nil || latest.Offset >= f.final:
+		// This row was skipped already, and Config.Undecodable must not get it again.
+	case f == nil || latest.Offset >= f.final: // the row is not final yet
 		u.watch(key, skippedRow{})
 	case u.view.maySkip(key, latest.Partition, latest.Offset, decodeErr):
 		u.watch(key, skip)

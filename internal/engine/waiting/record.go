@@ -62,6 +62,7 @@ func decodeRecord(data []byte, key string) *kgo.Record {
 	field := func() (field []byte) {
 		switch n := number(); {
 		case n == null:
+			field = nil
 		case n == stateKey:
 			field = []byte(key)
 		case n < 0 || n > int64(len(data)):

@@ -68,6 +68,7 @@ func (r *References) appendRegions(all []region, v reflect.Value, depth int) (_ 
 			all, ok = r.fields[i].appendRegions(all, v.Field(i), depth+1)
 		}
 	case r.elem == nil:
+		// Its elements have no references, or it is of a kind that References does not look into.
 	case kind == reflect.Slice, kind == reflect.Array:
 		for i := 0; ok && i < v.Len(); i++ {
 			all, ok = r.elem.appendRegions(all, v.Index(i), depth+1)

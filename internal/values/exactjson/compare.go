@@ -164,6 +164,7 @@ func (c comparison) compareFields(before, after reflect.Value, n *node) *change 
 		var changed *change
 		switch {
 		case isOmitted(f):
+			// Its tag excludes it or its type is from package sync, so it is not meant to be stored.
 		case jsontype.IsVisible(f):
 			changed = c.compare(a, b)
 		case countsUnexported && !c.onlyNumbers && !isEmpty(a):

@@ -150,6 +150,7 @@ func Resolve(fields []Field) (written, ambiguous []Field) {
 
 		switch {
 		case loses:
+			// Another field hides it, so it is neither written nor the cause of an ambiguity.
 		case ties:
 			ambiguous = append(ambiguous, f)
 		default:

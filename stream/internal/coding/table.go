@@ -153,6 +153,7 @@ func CheckNaturalKey(t reflect.Type) error {
 	case embedsAmongOthers(t):
 		return fmt.Errorf("key type %v would be written as only its embedded field", t)
 	case reflect.PointerTo(t).Implements(reflect.TypeFor[textual]()):
+		return nil // its own MarshalText writes it, so the tags of its fields do not apply
 	case t.Kind() == reflect.Array:
 		return CheckNaturalKey(t.Elem())
 	case t.Kind() == reflect.Struct:

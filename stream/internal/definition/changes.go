@@ -58,6 +58,7 @@ func (d Definition) admit(s Step, now Description) (_ Step, errs []error) {
 		becomesTable := slices.Contains(s.TableOutputs, topic) && !slices.Contains(old.TableOutputs, topic)
 		switch {
 		case slices.Contains(written, topic) && !becomesTable:
+			// The step has written this topic before, so the topic has missed nothing.
 		case now.Bounded && d.Description.Bounded:
 			errs = append(errs, fmt.Errorf("topic %s was added after the bounded run began, and would miss what step %q has processed; run the "+
 				"job under a new name", topic, s.Name))

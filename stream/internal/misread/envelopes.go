@@ -60,11 +60,15 @@ func wrapperOf(typeName string, path []string) string {
 func (n *node) countMissingIn(inner object, read map[string]any) (found int, lacksRequired bool) {
 	spellings := spellingsIn(inner)
 	for _, f := range n.fields {
-		switch _, isRead := read[f.label]; {
-		case isRead, f.isOptional && len(read) > 0:
-		case spellings[f.spelling]:
+		_, isRead := read[f.label]
+		mayBeOmitted := f.isOptional && len(read) > 0
+		if isRead || mayBeOmitted {
+			continue
+		}
+
+		if spellings[f.spelling] {
 			found++
-		case !f.isOptional:
+		} else if !f.isOptional {
 			lacksRequired = true
 		}
 	}
@@ -151,6 +155,7 @@ func (n *node) fieldOnlyIn(data object, read map[string]any) (optional *field) {
 		case isRead:
 			hasAllRead = hasAllRead && spellings[f.spelling]
 		case !spellings[f.spelling], slices.Contains(cloudEventAttributes, f.spelling):
+			// The data lacks it too, or the field may be meant for an attribute that this event omits.
 		case !f.isOptional:
 			return f
 		case optional == nil:
@@ -222,6 +227,7 @@ func (n *node) describes(members object, outer *node) bool {
 	for _, f := range n.fields {
 		switch {
 		case f.isOptional:
+			// A value of the struct may lack it.
 		case spellings[f.spelling]:
 			present++
 		default:
