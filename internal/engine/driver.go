@@ -134,7 +134,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 			if state.ticking && err == nil {
 				d.endTick(&state)
 			}
-		case <-d.progress:
+		case <-d.progress: // these three only wake the loop, whose next round finds what is due
 		case <-reviewDue.C:
 		case <-d.links.Due():
 		case <-persistDue:

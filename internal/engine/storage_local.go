@@ -114,7 +114,7 @@ func (l *localStorage) checkStoredStates(ctx context.Context) error {
 		case <-l.d.p.Revoked():
 			_, err := l.d.p.Poll(ctx) // returns the reason without blocking
 			return err
-		default:
+		default: // the partition is still owned
 		}
 	}
 }

@@ -189,7 +189,7 @@ func (d *driver) spawn(do func(), callback blame) {
 func (d *driver) fail(err error) {
 	select {
 	case d.failed <- err:
-	default:
+	default: // an earlier error is about to end the ownership
 	}
 }
 

@@ -128,7 +128,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 			if releaseErr == nil {
 				_, releaseErr = d.p.Poll(ctx) // returns the reason without blocking
 			}
-		case <-d.progress:
+		case <-d.progress: // these two only wake the loop, whose next round finds what is due
 		case <-d.links.Due():
 		case <-endDue:
 			if d.advanceBounded() {

@@ -78,11 +78,13 @@ func (v *core) markReady() {
 
 // Ready blocks until the first load has ended. It fails if Run has failed or the view is stale.
 func (v *core) Ready(ctx context.Context) error {
+	// Several of these may hold at once, so the switch below decides which one counts.
 	select {
 	case <-v.ready:
 	case <-v.done:
 	case <-ctx.Done():
 	}
+
 	stopped := wait.IsClosed(v.done)
 	switch {
 	case stopped && v.err != nil:

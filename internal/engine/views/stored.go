@@ -213,8 +213,8 @@ func (v *Stored) read(ctx context.Context, attempt func(*replica.Reader) error) 
 			}
 		}
 		select {
-		case <-advanced:
-		case <-v.done:
+		case <-advanced: // the read may succeed now
+		case <-v.done: // the next round finds that the view has stopped
 		case <-ctx.Done():
 			return fmt.Errorf("flow: the view of %s %s: %w", v.topic, waitsFor, context.Cause(ctx))
 		}

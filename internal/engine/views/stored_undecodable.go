@@ -189,6 +189,7 @@ func (u *undecodableRows) watch(key string, v skippedRow) {
 // confirmSkipped returns nil if a key whose row a read could not decode is to be reported as absent. It checks
 // the key itself, because a row that an earlier run stored with another codec is not in the index.
 func (u *undecodableRows) confirmSkipped(ctx context.Context, r *replica.Reader, key string, row *replica.Located) error {
+	// A free lock is taken even if ctx has ended. A single select would choose between the two at random.
 	select {
 	case u.lock <- struct{}{}:
 	default:
