@@ -184,9 +184,9 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 
 	t.own.Commit = t.newGroupCommit(cfg)
 	if !plan.Rebuild { // a rebuild starts event time again
-		t.own.Commit.RaiseWatermark(previous.Watermark)
+		t.own.Commit.Metadata.RaiseWatermark(previous.Watermark)
 		if previous.Grace != nil {
-			t.own.Commit.SetGrace(*previous.Grace)
+			t.own.Commit.Metadata.SetGrace(*previous.Grace)
 		}
 	}
 

@@ -234,9 +234,9 @@ func (p flowPartition) OpenAccount() *budget.Account           { return p.openAc
 func (p flowPartition) TransactionSize() *txnsize.Limit        { return p.own.Size }
 func (p flowPartition) HasStore() bool                         { return p.m.cfg.store != nil }
 func (p flowPartition) HasEarlierCommit() bool                 { return p.hasEarlierCommit }
-func (p flowPartition) RaiseWatermark(millis int64)            { p.own.Commit.RaiseWatermark(millis) }
-func (p flowPartition) Grace() (*format.Grace, int64)          { return p.own.Commit.Grace() }
-func (p flowPartition) SetGrace(grace format.Grace)            { p.own.Commit.SetGrace(grace) }
+func (p flowPartition) RaiseWatermark(millis int64)            { p.own.Commit.Metadata.RaiseWatermark(millis) }
+func (p flowPartition) Grace() (*format.Grace, int64)          { return p.own.Commit.Metadata.Grace() }
+func (p flowPartition) SetGrace(grace format.Grace)            { p.own.Commit.Metadata.SetGrace(grace) }
 func (p flowPartition) Client() *kgo.Client                    { return p.m.Client() }
 func (p flowPartition) Assigned() int                          { return len(p.m.assigned.Handles()) }
 func (p flowPartition) ReportWaits(waits func() stall.Flow)    { p.watched.ReportWaits(waits) }

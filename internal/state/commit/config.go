@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/format"
@@ -47,6 +48,17 @@ type Broker struct {
 	Interrupt func(cause error) error
 	// RefreshAtEnd reports whether an ownership that ends now should commit an unchanged offset.
 	RefreshAtEnd func() bool
+}
+
+// stopReason returns why the group commit can no longer write. It never returns nil.
+func (b *Broker) stopReason(ctx context.Context) error {
+	if err := b.CheckOwned(); err != nil {
+		return err
+	}
+	if err := context.Cause(ctx); err != nil {
+		return err
+	}
+	return errdefs.ErrClosed
 }
 
 // Txn runs a partition's transactions one at a time, either on its own producer or as a participant

@@ -8,11 +8,12 @@
 // partitions are busy, a [SharedCommitter] combines their transactions.
 //
 //	take the queued writes, up to the limits                   groupcommit.go
-//	until the batch commits, fails permanently or times out    retry.go
+//	until the batch commits, fails permanently or times out    retry.go, deadlines.go
 //	  replace the producer if it has failed                    replace.go
+//	  use the partition's producer or a shared transaction     chooser.go
 //	  read the generation, then check the ownership            fence.go
 //	  with a new producer or generation, check the last committer
-//	  TxnOffsetCommit, which stops a stale owner               transaction.go
+//	  TxnOffsetCommit, which stops a stale owner               transaction.go, metadata.go
 //	    if the generation is rejected, resend with the next one
 //	  Produce the snapshots and outputs                        records.go
 //	  check that the snapshot log has lost nothing             logend.go

@@ -18,16 +18,31 @@ import (
 // also get a current generation or a new producer epoch, so it reads the last commit before it uses either. The root
 // package's fence.go explains why that is sufficient.
 
+// fence decides as which member an ownership commits, and finds out whether another owner has superseded it. Only the
+// goroutine that commits uses it.
+type fence struct {
+	cfg *Config
+
+	// running is set when GroupCommit.Run starts, that is, after the takeover.
+	running bool
+	// verifiedMember is the member ID and generation at the last check that no other owner had committed.
+	verifiedMember wire.Member
+}
+
+// onNewProducer makes the next offset commit check the last committer again, because another owner may have committed
+// before the new epoch.
+func (f *fence) onNewProducer() { f.verifiedMember = wire.Member{} }
+
 // liveMember returns the member ID and generation to send with a request. If nothing may be sent, it
 // stores the reason in a and returns false.
 //
 // The generation is read before the ownership is checked. In the opposite order, a rebalance between
 // the two steps could pair a released partition with a valid new generation.
-func (g *GroupCommit) liveMember(a *attemptResult) (wire.Member, bool) {
-	member := g.Broker.Member()
+func (f *fence) liveMember(a *attemptResult) (wire.Member, bool) {
+	member := f.cfg.Broker.Member()
 	a.generation = member.Generation
 
-	if err := g.Broker.CheckOwned(); err != nil {
+	if err := f.cfg.Broker.CheckOwned(); err != nil {
 		a.outcome = notCommitted
 		a.err = err
 		return member, false
@@ -47,30 +62,30 @@ func sameMembership(a, b wire.Member) bool { return a.ID == b.ID && a.Generation
 // the coordinator accepts it whenever the group is empty.
 func Joined(m wire.Member) bool { return m.ID != "" && m.Generation > 0 }
 
-// reportFenceSurvived logs and traces a commit that succeeded after its first generation was
-// rejected. It does nothing if f is nil.
-func (g *GroupCommit) reportFenceSurvived(f *FenceInfo) {
-	if f == nil {
+// reportSurvived logs and traces a commit that succeeded after its first generation was
+// rejected. It does nothing if info is nil.
+func (f *fence) reportSurvived(info *FenceInfo) {
+	if info == nil {
 		return
 	}
-	g.Log.Info("write was rejected during a rebalance and committed in the next generation; the partition is still owned",
-		"refused", f.Refused, "generation", f.Current, "waited", f.Waited)
-	g.Hooks.FenceSurvived(*f)
+	f.cfg.Log.Info("write was rejected during a rebalance and committed in the next generation; the partition is still owned",
+		"refused", info.Refused, "generation", info.Current, "waited", info.Waited)
+	f.cfg.Hooks.FenceSurvived(*info)
 }
 
 // sendWithGeneration calls send, which commits offsets as the given member. If the coordinator
 // rejects the generation, it waits up to FenceWait for the next one and sends again, because a
 // rebalance may leave the partition with this member. Before the first send with a new generation or
 // producer, it verifies that no other owner has committed. It calls onRejected before each wait.
-func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, member wire.Member,
+func (f *fence) sendWithGeneration(ctx context.Context, a *attemptResult, member wire.Member,
 	send func(wire.Member) error, onRejected func(context.Context, int32) error,
 ) (outcome, error) {
 	for {
-		if !sameMembership(member, g.verifiedMember) {
-			if result, err := g.verifyLastCommitter(ctx, member.Generation); err != nil {
+		if !sameMembership(member, f.verifiedMember) {
+			if result, err := f.verifyLastCommitter(ctx, member.Generation); err != nil {
 				return result, err
 			}
-			g.verifiedMember = member
+			f.verifiedMember = member
 		}
 
 		err := send(member)
@@ -84,12 +99,12 @@ func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, 
 		if err := onRejected(ctx, rejected); err != nil {
 			return classify(stageOffsets, err), err
 		}
-		waited := g.awaitGenerationAfter(ctx, rejected, g.FenceWait)
+		waited := f.awaitGenerationAfter(ctx, rejected, f.cfg.FenceWait)
 
-		member = g.Broker.Member() // before the ownership is checked; see liveMember
+		member = f.cfg.Broker.Member() // before the ownership is checked; see liveMember
 		info := FenceInfo{
-			Topic:     g.Topic,
-			Partition: g.Partition,
+			Topic:     f.cfg.Topic,
+			Partition: f.cfg.Partition,
 			Refused:   rejected,
 			Current:   member.Generation,
 			Waited:    time.Since(rejectedAt),
@@ -97,12 +112,12 @@ func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, 
 		}
 		rejoined := waited == generationChanged && Joined(member)
 		switch {
-		case g.Broker.CheckOwned() != nil || waited == ownershipEnded:
-			return notCommitted, errdefs.WithCause(g.stopReason(ctx), err)
+		case f.cfg.Broker.CheckOwned() != nil || waited == ownershipEnded:
+			return notCommitted, errdefs.WithCause(f.cfg.Broker.stopReason(ctx), err)
 		case !rejoined:
 			info.Err = fmt.Errorf("%w: generation %d was rejected and the member did not rejoin within %v (%w)",
 				errdefs.ErrFenced, rejected, info.Waited.Round(time.Millisecond), errdefs.CodeOnly(err))
-			return generationRejected, g.reportFenced(info)
+			return generationRejected, f.reportFenced(info)
 		}
 
 		a.generation = member.Generation
@@ -111,15 +126,15 @@ func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, 
 }
 
 // awaitGenerationAfter calls awaitNextGeneration for this ownership.
-func (g *GroupCommit) awaitGenerationAfter(ctx context.Context, rejected int32, timeout time.Duration) waitResult {
-	currentGeneration := func() int32 { return g.Broker.Member().Generation }
-	return awaitNextGeneration(ctx, timeout, rejected, currentGeneration, g.Broker.CheckOwned)
+func (f *fence) awaitGenerationAfter(ctx context.Context, rejected int32, timeout time.Duration) waitResult {
+	currentGeneration := func() int32 { return f.cfg.Broker.Member().Generation }
+	return awaitNextGeneration(ctx, timeout, rejected, currentGeneration, f.cfg.Broker.CheckOwned)
 }
 
 // reportFenced calls the Fenced hook, except during the takeover, and returns info.Err.
-func (g *GroupCommit) reportFenced(info FenceInfo) error {
-	if g.running {
-		g.Hooks.Fenced(info)
+func (f *fence) reportFenced(info FenceInfo) error {
+	if f.running {
+		f.cfg.Hooks.Fenced(info)
 	}
 	return info.Err
 }
@@ -128,15 +143,15 @@ func (g *GroupCommit) reportFenced(info FenceInfo) error {
 // epoch shortly before its first commit, and replacing the producer in between would fence that
 // owner. So a running ownership repeats the check, for up to FenceWait, until the member knows its
 // assignment for the current generation.
-func (g *GroupCommit) checkForNewOwner(ctx context.Context, generation int32) (outcome, error) {
-	deadline := time.Now().Add(g.FenceWait)
+func (f *fence) checkForNewOwner(ctx context.Context, generation int32) (outcome, error) {
+	deadline := time.Now().Add(f.cfg.FenceWait)
 	for {
-		result, err := g.verifyLastCommitter(ctx, generation)
+		result, err := f.verifyLastCommitter(ctx, generation)
 		if result == generationRejected {
 			return result, err
 		}
 
-		mayBeMoving := g.running && !g.Broker.KnowsAssignment() && g.Broker.CheckOwned() == nil
+		mayBeMoving := f.running && !f.cfg.Broker.KnowsAssignment() && f.cfg.Broker.CheckOwned() == nil
 		if !mayBeMoving || !time.Now().Before(deadline) {
 			return result, err
 		}
@@ -148,22 +163,22 @@ func (g *GroupCommit) checkForNewOwner(ctx context.Context, generation int32) (o
 
 // verifyLastCommitter fetches the group's commit. It returns generationRejected and ErrFenced if
 // another owner has committed since the takeover.
-func (g *GroupCommit) verifyLastCommitter(ctx context.Context, generation int32) (outcome, error) {
-	last, err := g.fetchLastCommit(ctx)
+func (f *fence) verifyLastCommitter(ctx context.Context, generation int32) (outcome, error) {
+	last, err := f.fetchLastCommit(ctx)
 	if err != nil {
 		return classify(stageBegin, err), fmt.Errorf("fetching the committed offset to check for a newer owner: %w", err)
 	}
-	if g.IsLastCommitter(last) {
+	if f.cfg.IsLastCommitter(last) {
 		return committed, nil
 	}
-	return generationRejected, g.reportNewOwner(generation, last)
+	return generationRejected, f.reportNewOwner(generation, last)
 }
 
 // reportNewOwner calls reportFenced for the commit of another owner.
-func (g *GroupCommit) reportNewOwner(generation int32, last wire.Commit) error {
-	return g.reportFenced(FenceInfo{
-		Topic:     g.Topic,
-		Partition: g.Partition,
+func (f *fence) reportNewOwner(generation int32, last wire.Commit) error {
+	return f.reportFenced(FenceInfo{
+		Topic:     f.cfg.Topic,
+		Partition: f.cfg.Partition,
 		Refused:   generation,
 		Current:   generation,
 		Err:       fmt.Errorf("%w: another owner has committed offset %d", errdefs.ErrFenced, last.Offset),
@@ -173,11 +188,11 @@ func (g *GroupCommit) reportNewOwner(generation int32, last wire.Commit) error {
 // fetchLastCommit fetches the group's commit. With a new producer it first waits up to FenceWait for
 // a stable offset: InitProducerID has ended any pending transaction, but group coordinators up to
 // Kafka 3.9 show the result with a delay, which is long under load.
-func (g *GroupCommit) fetchLastCommit(ctx context.Context) (wire.Commit, error) {
-	hasNewProducer := g.verifiedMember.ID == "" // replaceProducer clears it
-	deadline := time.Now().Add(g.FenceWait)
+func (f *fence) fetchLastCommit(ctx context.Context) (wire.Commit, error) {
+	hasNewProducer := f.verifiedMember.ID == "" // see onNewProducer
+	deadline := time.Now().Add(f.cfg.FenceWait)
 	for hasNewProducer && time.Now().Before(deadline) {
-		last, err := g.Broker.StableCommit(ctx)
+		last, err := f.cfg.Broker.StableCommit(ctx)
 		if !errors.Is(err, kerr.UnstableOffsetCommit) {
 			return last, err
 		}
@@ -186,43 +201,14 @@ func (g *GroupCommit) fetchLastCommit(ctx context.Context) (wire.Commit, error) 
 		}
 	}
 
-	return g.Broker.LatestCommit(ctx)
+	return f.cfg.Broker.LatestCommit(ctx)
 }
 
 // IsLastCommitter reports whether last is a commit of this ownership or the one that it inherited,
 // which means that no other owner has committed since the takeover.
-func (g *GroupCommit) IsLastCommitter(last wire.Commit) bool {
+func (c *Config) IsLastCommitter(last wire.Commit) bool {
 	m, _ := format.ParseMetadata(last.Metadata)
-	return m.Owner == g.Owner || last == g.Inherited
-}
-
-// probeOwnership attempts an offset-only commit after a batch has timed out, and returns an error if
-// the ownership has ended. A process that was paused notices its expired deadline before it notices
-// that it was fenced. If a short probe meets a membership error, a second one allows enough time for
-// a new generation to arrive.
-func (g *GroupCommit) probeOwnership(ctx context.Context) (outcome, error) {
-	// During a rebuild, an offset-only commit would hide from the next owner that the rebuild is unfinished.
-	if g.rebuilding || g.Broker.CheckOwned() != nil {
-		return notCommitted, g.Broker.CheckOwned()
-	}
-
-	probe := func(timeout time.Duration) attemptResult {
-		deadline := time.Now().Add(timeout)
-		a := g.prepareProducer(ctx, deadline)
-		if a.err == nil {
-			a = g.attempt(ctx, nil, deadline)
-		}
-		return a
-	}
-	a := probe(g.FenceWait / 10)
-	if a.outcome != generationRejected && errdefs.IsMembershipError(a.err) {
-		a = probe(2 * g.FenceWait)
-	}
-
-	if a.outcome == generationRejected {
-		return a.outcome, a.err
-	}
-	return notCommitted, g.Broker.CheckOwned()
+	return m.Owner == c.Owner || last == c.Inherited
 }
 
 // OwnershipWait returns how long to wait for a new generation after the current one was rejected:

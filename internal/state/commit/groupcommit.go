@@ -6,97 +6,61 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/offsets"
-	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // GroupCommit commits the writes and input offsets of one ownership. Call Claim, then Run. The
 // package comment describes the protocol and its invariants.
+//
+// It has no lock. The goroutine that commits, which is that of Claim and then that of Run, owns all fields that are not atomic.
 type GroupCommit struct {
 	Config
 
-	// snapshotLog detects the loss of committed snapshots.
+	// The parts, each of which has its own state and says what other goroutines may use. None of them calls the GroupCommit.
+	Metadata    MetadataBuilder
+	fence       fence
+	producer    ownProducer
+	offsetTrust offsetTrust
+	chooser     txnChooser
+	resolver    resolver
 	snapshotLog snapshotLog
+	deadlines   deadlines
+	conflicts   conflictDetector
 
 	// These fields are shared with other goroutines.
-	inFlight       atomic.Int64 // number of writes in the current transaction
-	lastCommit     wait.AtomicTime
-	offsetDue      atomic.Bool  // set by CommitSoon: commit advanced offsets even without a write
-	replaceDue     atomic.Bool  // set by ReplaceProducerSoon
-	snapshotFormat atomic.Int64 // see SetFormat
-	watermark      atomic.Int64 // see RaiseWatermark
-	grace          atomic.Pointer[format.Grace]
+	inFlight   atomic.Int64 // number of writes in the current transaction
+	lastCommit wait.AtomicTime
+	offsetDue  atomic.Bool // set by CommitSoon: commit advanced offsets even without a write
 
-	// The remaining fields are used only by Claim and then by Run's goroutine.
-
-	// running is set when Run starts, that is, after the takeover.
-	running bool
 	// rebuilding is set until all tombstones of a rebuild have committed. It suppresses offset-only
 	// commits, which would hide from the next owner that a rebuild is needed.
 	rebuilding bool
-
-	// committedFormat is the snapshot format in the last commit.
-	committedFormat int
-	// committedGrace is the value of grace in the last commit.
-	committedGrace *format.Grace
-	// committedStage is the stage of a bounded run in the last commit.
-	committedStage format.BoundedStage
-
 	// finalCommit is set once the queue is closed and empty: the next commit is the ownership's last.
 	finalCommit bool
 	// sequence is the number of the latest transaction attempt.
 	sequence int64
-	// lastProgress is when a transaction last committed or had records rejected.
-	lastProgress time.Time
 	// firstRecordsAt is when the first transaction with records of a write began.
 	firstRecordsAt time.Time
-
-	// lastCommitSession is the shared session of the last committed transaction, or nil for the
-	// partition's own producer.
-	lastCommitSession *producerSession
-	// lastProduceSlow keeps the partition out of shared transactions until it has produced records in the usual time.
-	// A shared request does not show whose records delayed it, so all participants then try alone, and only the slow ones
-	// stay out.
-	lastProduceSlow bool
-	// offsetCommitTime is the duration of the last offset commit that did not overlap with its records.
-	offsetCommitTime time.Duration
-	// session is the shared session whose transactions the partition may join, or nil.
-	session *producerSession
-	// sharedID is the shared transactional ID that the committed metadata names or may name.
-	sharedID string
-
-	// verifiedMember is the member ID and generation at the last check that no other owner had
-	// committed. It is cleared when the producer is replaced.
-	verifiedMember wire.Member
-	// conflicts counts producer fences to detect another user of the transactional ID.
-	conflicts conflictDetector
-	// replaceReason, if not nil, is why the producer must be replaced before its next use.
-	replaceReason error
 	// unresolved is the previous transaction, if its outcome could not be determined.
 	unresolved *attemptResult
-	// unansweredAt is when a request that could still reach the broker was last detected.
-	unansweredAt time.Time
-	// recommitted holds the positions last scheduled for a second commit because the committed offset
-	// was unreliable.
-	recommitted []offsets.Position
 	// isolateRecords makes the next attempt send one record per batch, to find out which records the
 	// broker rejects.
 	isolateRecords bool
 }
 
 // NewGroupCommit returns a group commit that is ready for Claim and Run.
-func NewGroupCommit(cfg Config) *GroupCommit {
-	g := &GroupCommit{
-		Config:          cfg,
-		verifiedMember:  cfg.Member,
-		rebuilding:      cfg.Rebuild,
-		committedFormat: cfg.Format,
-	}
-	g.snapshotFormat.Store(int64(cfg.Format))
-	g.snapshotLog.init(&g.Config)
+func NewGroupCommit(config Config) *GroupCommit {
+	g := &GroupCommit{Config: config, rebuilding: config.Rebuild}
+
+	cfg := &g.Config
+	g.Metadata.init(cfg)
+	g.fence = fence{cfg: cfg, verifiedMember: cfg.Member}
+	g.producer = ownProducer{cfg: cfg, fence: &g.fence, offsetTrust: &g.offsetTrust}
+	g.offsetTrust = offsetTrust{cfg: cfg}
+	g.chooser = txnChooser{cfg: cfg, offsetTrust: &g.offsetTrust}
+	g.resolver = resolver{cfg: cfg, fence: &g.fence, producer: &g.producer}
+	g.snapshotLog.init(cfg)
+	g.deadlines = deadlines{cfg: cfg}
 	return g
 }
 
@@ -107,14 +71,14 @@ func (g *GroupCommit) Claim(ctx context.Context) error { return g.commitWithRetr
 // Run commits queued writes and advanced offsets. It returns after the final commit once the queue
 // is closed and empty, or when ctx, the ownership's context, ends.
 func (g *GroupCommit) Run(ctx context.Context) {
-	g.running = true
+	g.fence.running = true
 	g.Shared.markActive()
 	defer g.Shared.markIdle()
 	refresh := time.NewTimer(offsetRefreshInterval)
 	defer refresh.Stop()
 
 	for !g.finalCommit {
-		g.replaceProducerIfRequested(ctx)
+		g.producer.replaceIfRequested(ctx)
 		if g.Queue.Len() > 0 {
 			g.Queue.gather(ctx)
 			g.waitForMoreWrites(ctx)
@@ -129,7 +93,7 @@ func (g *GroupCommit) Run(ctx context.Context) {
 			g.inFlight.Store(int64(len(batch)))
 			g.commit(ctx, batch)
 			g.inFlight.Store(0)
-			g.abortIfIdle(ctx)
+			g.producer.abortIfIdle(ctx)
 
 		case drained:
 			g.refreshOffsetsAtEnd(ctx)
@@ -137,8 +101,8 @@ func (g *GroupCommit) Run(ctx context.Context) {
 		default:
 			g.awaitWork(ctx, refresh)
 			if ctx.Err() != nil {
-				abandoned := g.Queue.closeAndTakeAll(g.stopReason(ctx))
-				g.failWrites(abandoned, g.stopReason(ctx))
+				abandoned := g.Queue.closeAndTakeAll(g.Broker.stopReason(ctx))
+				g.failWrites(abandoned, g.Broker.stopReason(ctx))
 				return
 			}
 		}
@@ -152,12 +116,12 @@ func (g *GroupCommit) needsEmptyCommit(requested bool) bool {
 		return false // the commit would hide the unfinished rebuild from the next owner
 	}
 	if !g.finalCommit {
-		return requested && g.hasUncommittedChange()
+		return requested && g.Metadata.hasUncommittedChange()
 	}
 
 	// The last commit withdraws the shared ID and the address, so that nobody fences that ID or sends queries here.
-	mustWithdraw := g.sharedID != "" || g.Address != ""
-	return g.hasUncommittedChange() || mustWithdraw
+	mustWithdraw := g.chooser.sharedID != "" || g.Address != ""
+	return g.Metadata.hasUncommittedChange() || mustWithdraw
 }
 
 // awaitWork blocks until the queue is signaled, ctx ends or the refresh timer fires. In the last case, it commits the
@@ -191,7 +155,7 @@ const (
 func (g *GroupCommit) refreshOffsets(ctx context.Context) {
 	if !g.rebuilding {
 		g.commit(ctx, nil)
-		g.abortIfIdle(ctx)
+		g.producer.abortIfIdle(ctx)
 	}
 }
 
@@ -211,7 +175,7 @@ func (g *GroupCommit) refreshOffsetsAtEnd(ctx context.Context) {
 // for the next shared one to start; any other waits for Linger.
 func (g *GroupCommit) waitForMoreWrites(ctx context.Context) {
 	switch {
-	case g.lastCommitSession != nil && g.lastCommitSession == g.Shared.currentSession():
+	case g.chooser.isSharing():
 		g.Shared.waitAtGate(ctx)
 	case g.Linger > 0:
 		wait.Sleep(ctx, g.Linger)
@@ -225,10 +189,20 @@ func (g *GroupCommit) CommitSoon() {
 	g.Queue.signal()
 }
 
+// SetFormat sets the snapshot format in the metadata of all later transactions, and requests one if that is
+// a change. Only the last transaction of a rebuild resets it. SetFormat does not block and is safe for
+// concurrent use.
+func (g *GroupCommit) SetFormat(snapshotFormat int) {
+	previous := g.Metadata.snapshotFormat.Swap(int64(snapshotFormat))
+	if previous != int64(snapshotFormat) {
+		g.CommitSoon()
+	}
+}
+
 // ReplaceProducerSoon asks Run to replace the partition's producer between two transactions, so that
 // a hanging transaction of its epoch can be completed. It does not block and is safe for concurrent use.
 func (g *GroupCommit) ReplaceProducerSoon() {
-	g.replaceDue.Store(true)
+	g.producer.replaceDue.Store(true)
 	g.Queue.signal()
 }
 
@@ -237,17 +211,6 @@ func (g *GroupCommit) LastCommit() time.Time { return g.lastCommit.Load() }
 
 // InFlight returns the number of writes in the current transaction. It is safe for concurrent use.
 func (g *GroupCommit) InFlight() int { return int(g.inFlight.Load()) }
-
-// stopReason returns why the group commit can no longer write. It never returns nil.
-func (g *GroupCommit) stopReason(ctx context.Context) error {
-	if err := g.Broker.CheckOwned(); err != nil {
-		return err
-	}
-	if err := context.Cause(ctx); err != nil {
-		return err
-	}
-	return errdefs.ErrClosed
-}
 
 func (g *GroupCommit) failWrites(writes []*Write, err error) {
 	for _, w := range writes {
@@ -270,7 +233,7 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 	result := g.commitWithRetries(ctx, batch)
 	for result.outcome == recordsRejected {
 		g.Outage.Succeed(writingRecords) // the brokers have given a final answer
-		g.lastProgress = time.Now()
+		g.deadlines.lastProgress = time.Now()
 		batch = g.failRejected(batch, result)
 		if len(batch) == 0 {
 			return
@@ -305,7 +268,7 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 
 	g.completeAll(batch, result)
 	if result.timedOut {
-		g.failWrites(g.takeOverdue(), fmt.Errorf("timed out in the queue behind a failed transaction: %w", result.err))
+		g.failWrites(g.deadlines.takeOverdue(), fmt.Errorf("timed out in the queue behind a failed transaction: %w", result.err))
 	}
 }
 

@@ -32,7 +32,7 @@ func (s *recordSender) commitOffsets(ctx context.Context, m wire.Member, commits
 	began := time.Now()
 	defer func() {
 		if !s.sent { // otherwise the time includes the records
-			s.g.offsetCommitTime = time.Since(began)
+			s.g.chooser.offsetCommitTime = time.Since(began)
 		}
 	}()
 
@@ -77,7 +77,7 @@ func (s *recordSender) abortIfStale(ctx context.Context, rejected int32) error {
 		return nil
 	}
 
-	waited := s.g.awaitGenerationAfter(ctx, rejected, maxRejectedWait)
+	waited := s.g.fence.awaitGenerationAfter(ctx, rejected, maxRejectedWait)
 	if waited != waitTimedOut {
 		return nil
 	}

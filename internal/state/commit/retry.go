@@ -34,7 +34,7 @@ type batchResult struct {
 func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (result batchResult) {
 	start := time.Now()
 	defer func() { g.traceBatch(batch, result, time.Since(start)) }()
-	deadline := g.batchDeadline(batch, start)
+	deadline := g.deadlines.forBatch(batch, start)
 
 	result.outcome = notCommitted
 	failures := outage.NewFailures()
@@ -80,7 +80,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 
 // prepareAndAttempt runs one transaction if the producer can be prepared for it, and notes in result what it has sent.
 func (g *GroupCommit) prepareAndAttempt(ctx context.Context, result *batchResult, batch []*Write, deadline time.Time) attemptResult {
-	g.checkUnansweredRequests()
+	g.producer.checkUnansweredRequests()
 	a := g.prepareProducer(ctx, deadline)
 	if a.err == nil {
 		result.attempts++
@@ -93,6 +93,47 @@ func (g *GroupCommit) prepareAndAttempt(ctx context.Context, result *batchResult
 		result.offset = a.positions[0].Offset
 	}
 	return a
+}
+
+// prepareProducer runs before each attempt. It resolves the previous transaction and replaces the
+// producer if necessary. A fenced producer is not replaced if another owner is found to have
+// committed. The result's err is nil if the attempt can proceed.
+func (g *GroupCommit) prepareProducer(ctx context.Context, deadline time.Time) attemptResult {
+	if err := g.resolvePrevious(ctx, deadline); err != nil {
+		return attemptResult{outcome: notCommitted, err: err}
+	}
+	if g.producer.replaceReason == nil && g.snapshotLog.unconfirmed == nil {
+		return attemptResult{} // the usual case, which needs no timer
+	}
+
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+
+	snapshotGone, err := g.snapshotLog.confirm(ctx)
+	switch {
+	case snapshotGone:
+		g.recommitSoon() // so that the next takeover learns of the truncation
+		return attemptResult{outcome: nonRetriable, err: err}
+	case err != nil:
+		return attemptResult{outcome: classify(stageBegin, err), err: err}
+	case g.producer.replaceReason == nil:
+		return attemptResult{}
+	}
+
+	var generation int32
+	if errdefs.IsProducerFenced(g.producer.replaceReason) {
+		// This check only spares a new owner's producer, so a failed lookup is ignored. The fence relies on the check
+		// that sendWithGeneration makes with the new epoch.
+		generation = g.Broker.Member().Generation
+		result, err := g.fence.checkForNewOwner(ctx, generation)
+		if result == generationRejected {
+			err = errdefs.WithCause(err, errdefs.CodeOnly(g.producer.replaceReason))
+			return attemptResult{outcome: generationRejected, generation: generation, err: err}
+		}
+	}
+
+	err = g.producer.replace(ctx)
+	return attemptResult{outcome: classify(stageBegin, err), generation: generation, err: err}
 }
 
 // The operations that a GroupCommit reports to its outage.Tracker. They are separate because offsets can commit while the
@@ -109,14 +150,19 @@ func operationOf(batch []*Write) string {
 	return committingOffsets
 }
 
+// noteFirstRecords sets firstRecordsAt if the batch is the ownership's first with records.
+func (g *GroupCommit) noteFirstRecords(batch []*Write) {
+	if g.firstRecordsAt.IsZero() && countRecords(batch) > 0 {
+		g.firstRecordsAt = time.Now()
+	}
+}
+
 // wouldEndOutage reports whether the commit of a batch would prove that an outage is over, whichever operation had failed. That
 // takes records, and for the topic that has failed: after each takeover, a job's step first writes to its other topics.
+// noteFirstRecords must have seen the batch.
 func (g *GroupCommit) wouldEndOutage(batch []*Write) bool {
 	if countRecords(batch) == 0 {
 		return false
-	}
-	if g.firstRecordsAt.IsZero() {
-		g.firstRecordsAt = time.Now()
 	}
 
 	failed, ok := errors.AsType[*producer.PartitionError](g.Outage.FirstError())
@@ -159,6 +205,35 @@ func (g *GroupCommit) timeOut(ctx context.Context, result *batchResult, batch []
 	result.isOutage = failures.IsOutage()
 }
 
+// probeOwnership attempts an offset-only commit after a batch has timed out, and returns an error if
+// the ownership has ended. A process that was paused notices its expired deadline before it notices
+// that it was fenced. If a short probe meets a membership error, a second one allows enough time for
+// a new generation to arrive.
+func (g *GroupCommit) probeOwnership(ctx context.Context) (outcome, error) {
+	// During a rebuild, an offset-only commit would hide from the next owner that the rebuild is unfinished.
+	if g.rebuilding || g.Broker.CheckOwned() != nil {
+		return notCommitted, g.Broker.CheckOwned()
+	}
+
+	probe := func(timeout time.Duration) attemptResult {
+		deadline := time.Now().Add(timeout)
+		a := g.prepareProducer(ctx, deadline)
+		if a.err == nil {
+			a = g.attempt(ctx, nil, deadline)
+		}
+		return a
+	}
+	a := probe(g.FenceWait / 10)
+	if a.outcome != generationRejected && errdefs.IsMembershipError(a.err) {
+		a = probe(2 * g.FenceWait)
+	}
+
+	if a.outcome == generationRejected {
+		return a.outcome, a.err
+	}
+	return notCommitted, g.Broker.CheckOwned()
+}
+
 // resolveOrPostpone finds out whether an attempt has committed although EndTxn failed. If it cannot, it keeps the attempt
 // for resolvePrevious, which runs before the next transaction. start and deadline are those of the batch.
 func (g *GroupCommit) resolveOrPostpone(ctx context.Context, result *batchResult, a attemptResult, start, deadline time.Time) attemptResult {
@@ -177,13 +252,39 @@ func (g *GroupCommit) resolveOrPostpone(ctx context.Context, result *batchResult
 	return resolved
 }
 
+// resolvePrevious tries again to resolve an earlier transaction with an unknown outcome. If that one
+// committed, the next commit must not move the offsets back. It fails if the deadline passes first.
+func (g *GroupCommit) resolvePrevious(ctx context.Context, deadline time.Time) error {
+	if g.unresolved == nil {
+		return nil
+	}
+
+	a := g.resolveOutcome(ctx, *g.unresolved, deadline)
+	if a.outcome == outcomeUnknown && !time.Now().Before(deadline) {
+		// Do not wrap ErrUnknownOutcome: the current batch has certainly not been sent.
+		return fmt.Errorf("resolving the previous transaction: %w", errdefs.Detach(a.err))
+	}
+
+	g.unresolved = nil // resolved, or impossible to resolve
+	return nil
+}
+
+// resolveOutcome is like resolver.resolve, and also applies the effects of a transaction that turns out to have committed.
+func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadline time.Time) attemptResult {
+	a = g.resolver.resolve(ctx, a, deadline)
+	if a.outcome == committed {
+		g.onCommitted(a)
+	}
+	return a
+}
+
 // conclude makes an attempt's outcome the result of its batch, or returns false if the batch is to be retried. It also
 // feeds the conflict detector.
 func (g *GroupCommit) conclude(result *batchResult, a attemptResult, batch []*Write) (isFinal bool) {
 	switch a.outcome {
 	case committed:
 		g.conflicts.recordCommit(result.attempts)
-		g.reportFenceSurvived(a.survivedFence)
+		g.fence.reportSurvived(a.survivedFence)
 
 	case notCommitted:
 		return false
@@ -215,32 +316,6 @@ func (g *GroupCommit) conclude(result *batchResult, a attemptResult, batch []*Wr
 	result.outcome = a.outcome
 	result.err = a.err
 	return true
-}
-
-// batchDeadline returns when to stop retrying a batch. Timeout counts from when its newest write was
-// queued, or from lastProgress if that is later. The batch always gets at least minBatchTime.
-func (g *GroupCommit) batchDeadline(batch []*Write, now time.Time) time.Time {
-	since := now
-	if n := len(batch); n > 0 {
-		since = wait.Later(batch[n-1].queuedAt, g.lastProgress)
-	}
-	return wait.Later(since.Add(g.Timeout), now.Add(g.minBatchTime()))
-}
-
-// minBatchTime returns the time that a batch gets however long it was queued. If Timeout allows, it
-// is enough to wait for the next generation after a rejected one.
-func (g *GroupCommit) minBatchTime() time.Duration {
-	return min(g.Timeout*4/5, max(g.Timeout/10, g.FenceWait+time.Second))
-}
-
-// takeOverdue removes and returns the queued writes that would have waited for more than twice
-// Timeout, without any progress, if the next batch failed too.
-func (g *GroupCommit) takeOverdue() []*Write {
-	cutoff := time.Now().Add(g.minBatchTime() - 2*g.Timeout)
-	if !g.lastProgress.Before(cutoff) {
-		return nil
-	}
-	return g.Queue.takeBefore(cutoff)
 }
 
 // traceBatch reports a batch's result to the Transaction hook, or to the OffsetsCommitted hook if

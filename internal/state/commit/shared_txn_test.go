@@ -190,7 +190,7 @@ func TestQueuedParticipantWithdrawsImmediately(t *testing.T) {
 		o.onProduced = func() { o.onProduced = nil; <-hold }
 		first := o.of[0].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
-		o.of[1].commit.lastCommitSession = nil // its last transaction was its own, and so it is in the queue already
+		o.of[1].commit.chooser.lastCommitSession = nil // its last transaction was its own, and so it is in the queue already
 		second := o.of[1].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
 		start := time.Now()

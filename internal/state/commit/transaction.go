@@ -41,21 +41,23 @@ type attemptResult struct {
 	rejected      map[*Write]error // writes that can never succeed; not empty if the outcome is recordsRejected
 	survivedFence *FenceInfo       // set if a generation was rejected and the attempt continued in the next
 
-	// Evidence for GroupCommit.resolveOutcome, in case EndTxn fails.
+	// Evidence for resolver.resolve, in case EndTxn fails.
 	probeRecord      *kgo.Record // last snapshot produced, or last output if there is no snapshot
-	offsetUnreliable bool        // committedOffsetUnreliable was true when the attempt began
+	offsetUnreliable bool        // offsetTrust was suspended when the attempt began
 }
 
 // attempt runs one transaction: it commits the offsets, produces the batch's records and sends
 // EndTxn. It does not retry a failed transaction or complete the writes.
 func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time.Time) (a attemptResult) {
-	txn, session := g.chooseTxn(batch)
+	txn, session := g.chooser.choose(batch, g.isolateRecords)
 	defer txn.Leave()
+
+	g.noteFirstRecords(batch)
 	a.endsOutage = g.wouldEndOutage(batch)
 	batch, position := g.appendPosition(batch)
-	a.offsetUnreliable = g.committedOffsetUnreliable()
+	a.offsetUnreliable = g.offsetTrust.isSuspended()
 
-	member, ok := g.liveMember(&a)
+	member, ok := g.fence.liveMember(&a)
 	if !ok {
 		return a
 	}
@@ -107,29 +109,25 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 
 	a.rebuilding, a.rebuilt = rebuildStage(batch)
 	if !a.rebuilt { // a complete rebuild has deleted all records, so it resets the format to 0
-		a.format = int(g.snapshotFormat.Load())
+		a.format = int(g.Metadata.snapshotFormat.Load())
 	}
 	a.logEnd = g.snapshotLog.expect(snapshots, session)
-
-	a.sharedID, a.nextSession = g.nextSharedID()
-	if a.sharedID != "" {
-		g.sharedID = a.sharedID // set now, because the transaction may commit despite an error
-	}
+	a.sharedID, a.nextSession = g.chooser.planSharedID(g.finalCommit)
 }
 
 // sendOffsets opens the transaction with the offset commit, at which the group coordinator checks the generation. It stores
 // a failure in a. position may be nil.
 func (g *GroupCommit) sendOffsets(ctx context.Context, a *attemptResult, member wire.Member, records *recordSender, position *position) {
 	send := func(m wire.Member) error {
-		metadata := g.newMetadata(a, m.Generation)
+		metadata := g.Metadata.build(a, m.Generation, g.finalCommit)
 		a.grace = metadata.Grace
 		if position != nil {
 			position.commit = metadata
 		}
-		return records.commitOffsets(ctx, m, g.offsetCommits(a.positions, metadata))
+		return records.commitOffsets(ctx, m, g.Metadata.offsetCommits(a.positions, metadata))
 	}
 
-	result, err := g.sendWithGeneration(ctx, a, member, send, records.abortIfStale)
+	result, err := g.fence.sendWithGeneration(ctx, a, member, send, records.abortIfStale)
 	if err != nil {
 		records.checkAbandoned(ctx)
 		g.failAttempt(a, stageOffsets, err)
@@ -142,7 +140,7 @@ func (g *GroupCommit) sendOffsets(ctx context.Context, a *attemptResult, member 
 func (g *GroupCommit) sendRecords(ctx context.Context, a *attemptResult, records *recordSender, position *position) {
 	errs := records.produce(ctx)
 	if records.sent {
-		g.lastProduceSlow = isSlowProduce(records.took, g.offsetCommitTime)
+		g.chooser.onProduced(records.took)
 	}
 
 	g.isolateRecords = false
@@ -211,42 +209,7 @@ func (g *GroupCommit) failAttempt(a *attemptResult, s stage, err error) {
 
 	// The transaction may still be open. Replacing the producer ends it. For a shared one, the SharedCommitter does that.
 	if a.session == nil {
-		g.replaceReason = a.err
-	}
-}
-
-// chooseTxn decides whether the batch joins a shared transaction or uses the partition's own
-// producer. In the latter case the returned session is nil.
-func (g *GroupCommit) chooseTxn(batch []*Write) (Txn, *producerSession) {
-	current := g.Shared.currentSession()
-	if g.session != nil && g.session != current {
-		// The session has ended. The partition may join the next one only after a commit on its own producer.
-		if g.session.hasUnansweredRequest.Load() {
-			g.markOffsetUnreliable()
-		}
-		g.session = nil
-	}
-
-	// Ask even if the partition cannot join, because shouldShare also measures the load and requests a session.
-	wanted := g.Shared != nil && g.Shared.shouldShare(g.Partition, batch)
-	wouldDelayOthers := g.lastProduceSlow && countRecords(batch) > 0
-	mayJoin := g.session != nil && !g.isolateRecords && !wouldDelayOthers
-	if wanted && mayJoin && g.Broker.KnowsAssignment() {
-		return g.Shared.newTxn(current, g.Partition, countBytes(batch), g.Broker.CheckOwned), current
-	}
-	return g.Broker.Txn, nil
-}
-
-// nextSharedID returns the shared transactional ID that the next commit names in its metadata, and
-// the session that the partition may join once that commit succeeds.
-func (g *GroupCommit) nextSharedID() (sharedID string, session *producerSession) {
-	switch current := g.Shared.currentSession(); {
-	case current == nil:
-		return g.sharedID, nil // keep the ID: the previous session may have left a transaction open
-	case g.finalCommit:
-		return "", nil // or the next owner would fence the producer of this member's other partitions
-	default:
-		return current.name, current
+		g.producer.replaceReason = a.err
 	}
 }
 
@@ -254,18 +217,8 @@ func (g *GroupCommit) nextSharedID() (sharedID string, session *producerSession)
 // transaction has committed.
 func (g *GroupCommit) onCommitted(a attemptResult) {
 	g.rebuilding = a.rebuilding
-	g.committedFormat = a.format
-	g.committedGrace = a.grace
-	if a.bounded != nil {
-		g.committedStage = a.bounded.Stage
-	}
-	if a.rebuilt {
-		g.snapshotFormat.Store(0)
-	}
-
-	g.session = a.nextSession
-	g.sharedID = a.sharedID
-	g.lastCommitSession = a.session
+	g.Metadata.onCommitted(&a)
+	g.chooser.onCommitted(&a)
 
 	if a.endsOutage {
 		g.Outage.End()
@@ -273,8 +226,8 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 		g.Outage.Succeed(committingOffsets)
 	}
 
-	g.lastProgress = time.Now()
-	g.lastCommit.Store(g.lastProgress)
+	g.deadlines.lastProgress = time.Now()
+	g.lastCommit.Store(g.deadlines.lastProgress)
 	g.Offsets.markCommitted(a.positions)
 
 	if a.logEnd.recordedTooHigh {
@@ -282,11 +235,8 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 	}
 	g.snapshotLog.onCommitted(a.logEnd, a.probeRecord)
 
-	// The coordinator may have dropped these offsets, so commit them a second time, but not a third.
-	mayRepeat := !g.finalCommit && g.committedOffsetUnreliable()
-	if mayRepeat && !slices.Equal(a.positions, g.recommitted) {
-		g.recommitted = a.positions
-		g.Offsets.markDirty()
+	if !g.finalCommit { // no commit follows the last
+		g.offsetTrust.recommitIfSuspended(a.positions)
 	}
 }
 

@@ -34,7 +34,7 @@ var deliberate = []fault{
 			"Broker.Member = func(at wire.Member) func() wire.Member { return func() wire.Member { return at } }(m.group.Current())\n"},
 	}, search{seed: 1}},
 	{"the last committer is not checked", []edit{
-		{"internal/state/commit/fence.go", "\tif g.IsLastCommitter(last) {\n", "\tif g.IsLastCommitter(last) || true {\n"},
+		{"internal/state/commit/fence.go", "\tif f.cfg.IsLastCommitter(last) {\n", "\tif f.cfg.IsLastCommitter(last) || true {\n"},
 	}, search{seed: 145, match: `all its requests are held, for 1m`}},
 	{"a revoked partition is taken over again", []edit{
 		{"internal/state/group/assignments.go",
@@ -76,12 +76,12 @@ var deliberate = []fault{
 		{"internal/format/headers.go", "strconv.AppendInt(nil, committable, 10)", "strconv.AppendInt(nil, committable+1, 10)"},
 	}, search{seed: 26, match: `on the core.*deletes the group`}},
 	{"a producer is not replaced after a failure", []edit{
-		{"internal/state/commit/transaction.go", "\t\tg.replaceReason = a.err\n", "\t\t_ = a.err\n"},
+		{"internal/state/commit/transaction.go", "\t\tg.producer.replaceReason = a.err\n", "\t\t_ = a.err\n"},
 	}, search{seed: 54, match: `on the core.*Produce of member 0 (is lost|loses)`}},
 	{"unanswered requests are ignored below transaction.version 2", []edit{
 		{"internal/state/commit/replace.go",
-			"\tif g.Broker.HasUnansweredRequest() {\n",
-			"\tif g.Broker.HasUnansweredRequest() && false {\n"},
+			"\tif p.cfg.Broker.HasUnansweredRequest() {\n",
+			"\tif p.cfg.Broker.HasUnansweredRequest() && false {\n"},
 	}, search{seed: 2597, combined: true, match: `version [01], [23] brokers.*EndTxn of member \d arrives late`}},
 	{"the offset of a refused write counts", []edit{
 		{"internal/state/commit/transaction.go",
