@@ -5,11 +5,12 @@
 //   - An overtaken record, which first meets its key's state after a later record has been written to it.
 //     The state then seems to contain the record, although the record was never processed.
 //
-// A correct program may write several times from one read, fold
-// several records into one write, and finish records long after their writes. So a write that passes an
-// unfinished record is accepted, and the error arises when that record turns up. Blind writes, which have
-// no read, are always accepted. A write that belongs to no record makes no other write stale, because it may
-// be a step in the processing of any record.
+// A record meets a state when the program uses the result of a read for that record.
+//
+// A correct program may write several times from one read, fold several records into one write, and finish
+// records long after their writes. So a write that passes an unfinished record is accepted, and the error arises
+// when that record turns up. Blind writes, which have no read, are always accepted. A write that belongs to no
+// record makes no other write stale, because it may be a step in the processing of any record.
 //
 // A sequential loop may remember its write in flight, and so know more than its next read. In a pool, the same
 // calls lose an event. They are accepted only with evidence of such a loop; see Checker.isPipelined.
@@ -92,8 +93,8 @@ type Record struct {
 	Offset int64
 	Key    KeyHash
 
-	marks []mark // guarded by Checker.mu
-	first [1]mark
+	marks []mark  // guarded by Checker.mu
+	first [1]mark // backs marks, which saves an allocation
 }
 
 // mark is what a record has done with one key.
@@ -102,9 +103,9 @@ type mark struct {
 	read      *Read    // the newest read that the record has met; nil if it has only written
 	overtaker position // the later record that was in the state when this one met it, if late
 	met       bool     // the record has met the state, and no write of it has failed since
-	late      bool
-	tested    bool // the program has asked whether a state contains the record
-	skipped   bool // it is late, and the answer was yes
+	late      bool     // a later record had been written to the key when this one met it
+	tested    bool     // the program has asked whether a state contains the record
+	skipped   bool     // it is late, and the answer was yes
 }
 
 // position identifies a record that has written a key.
@@ -122,7 +123,7 @@ type Read struct {
 
 	checker *Checker
 	key     string
-	began   uint64
+	began   uint64  // the clock at BeginRead
 	reader  *Record // the first record that has met it; guarded by Checker.mu, like the fields below
 	lastMet uint64  // the clock when a record last met it
 	poll    uint32  // the steps of Polls at that time
@@ -135,17 +136,17 @@ type claim struct {
 	key    string
 	basis  *Read // nil for a blind write
 	event  *Record
-	before *claim     // the claim that counts if the write fails, or belongs to no record
-	newest []position // for each input, the newest record that has written the key from a read
-	first  [1]position
+	before *claim      // the claim that counts if the write fails, or belongs to no record
+	newest []position  // for each input, the newest record that has written the key from a read
+	first  [1]position // backs newest
 }
 
 // Write is a batch that BeginWrite has accepted.
 type Write struct {
 	checker *Checker
 	claims  []claim
-	first   [1]claim
-	ended   uint64 // 0 while the write is in progress
+	first   [1]claim // backs claims
+	ended   uint64   // the clock at End; 0 while the write is in progress
 	failed  bool
 }
 
@@ -187,40 +188,53 @@ func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if r.reader == nil {
-		r.reader = record
-	}
-	r.lastMet = c.clock.Load()
-	r.poll = cmp.Or(c.loop, &c.Polls).steps.Load()
-	isPolling := r.poll%2 == 1 // a poll takes one step at its start, and one at its end
-	c.hasWorkers = c.hasWorkers || isPolling
+	c.noteUse(r, record)
 
 	m := record.markOf(r.key)
 	if m == nil {
-		return
+		return // the record has maxMarks, so this key is not followed
 	}
 	if m.read == nil || m.read.began < r.began {
 		m.read = r
 	}
 
-	// A state that seems to contain a record at first sight is normal in a replay. The record is late only if this
-	// ownership has written a later one to the key.
+	// Only the first sight counts: later, the state may contain the record because of the record's own write.
 	if !m.met && contained {
-		if last := c.lastClaim(r.key); last != nil {
-			if i := last.indexOf(record.Input); i >= 0 && last.newest[i].offset > record.Offset {
-				m.late = true
-				m.overtaker = last.newest[i]
-			}
-		}
+		c.markIfLate(record, m)
 	}
-
 	m.met = true
 	m.tested = m.tested || tested
+
 	if m.late {
-		if contained && tested {
+		if contained && tested { // the program takes the record for a replay, and will not apply it
 			m.skipped = true
 		}
 		c.noteLoss(record, m)
+	}
+}
+
+// noteUse notes for which record and when a read is used. isPipelined tells a loop from a pool by those times.
+func (c *Checker) noteUse(r *Read, record *Record) {
+	if r.reader == nil {
+		r.reader = record
+	}
+	r.lastMet = c.clock.Load()
+	r.poll = cmp.Or(c.loop, &c.Polls).steps.Load()
+
+	isPolling := r.poll%2 == 1 // a poll takes one step at its start, and one at its end
+	c.hasWorkers = c.hasWorkers || isPolling
+}
+
+// markIfLate examines a record that a state seems to contain at first sight. That is normal in a replay, so the record
+// is late only if this ownership has written a later one of the same input to the key.
+func (c *Checker) markIfLate(record *Record, m *mark) {
+	last := c.lastClaim(m.key)
+	if last == nil {
+		return
+	}
+	if i := last.indexOf(record.Input); i >= 0 && last.newest[i].offset > record.Offset {
+		m.late = true
+		m.overtaker = last.newest[i]
 	}
 }
 
@@ -230,9 +244,11 @@ func (c *Checker) noteLoss(record *Record, m *mark) {
 	if !m.isLost(ownKey) {
 		return
 	}
+
 	if c.losses == nil {
 		c.losses = make(map[int]loss)
 	}
+	// The oldest loss is enough, because a range that includes a later record of the input also includes that one.
 	if oldest, found := c.losses[record.Input]; !found || record.Offset < oldest.offset {
 		c.losses[record.Input] = loss{record.Offset, overtakenError(record, m, ownKey)}
 	}
@@ -253,8 +269,10 @@ func (c *Checker) CheckFinish(record *Record, key []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range record.marks {
-		if m := &record.marks[i]; m.isLost(m.key == string(key)) {
-			return overtakenError(record, m, m.key == string(key))
+		m := &record.marks[i]
+		ownKey := m.key == string(key)
+		if m.isLost(ownKey) {
+			return overtakenError(record, m, ownKey)
 		}
 	}
 	return nil
@@ -267,6 +285,7 @@ func (c *Checker) BeginWrite(changes []Change) (*Write, error) {
 
 	for i := range changes {
 		if err := c.check(&changes[i]); err != nil {
+			// The whole batch fails, so none of its records has been applied.
 			for _, change := range changes {
 				change.Event.unmeet(string(change.Key))
 			}
@@ -280,11 +299,13 @@ func (c *Checker) BeginWrite(changes []Change) (*Write, error) {
 	if len(changes) != 1 {
 		w.claims = make([]claim, len(changes))
 	}
+
 	for i := range changes {
 		cl, change := &w.claims[i], &changes[i]
 		cl.write = w
 		cl.before = change.last
-		// check has set change.last only if there is a basis, and before the batch's earlier changes were added.
+		// change.last saves a lookup. But check has set it only if there is a basis, and before the batch's earlier
+		// changes were added.
 		if i > 0 || change.Basis == nil {
 			cl.before = c.lastClaim(string(change.Key))
 		}
@@ -301,13 +322,19 @@ func (w *Write) End(failed bool) {
 	}
 	w.checker.mu.Lock()
 	defer w.checker.mu.Unlock()
-	w.ended, w.failed = w.checker.clock.Add(1), failed
+
+	w.ended = w.checker.clock.Add(1)
+	w.failed = failed
+
+	// Each claim keeps only the predecessor that can still count, or a busy key's chain would grow without limit.
 	for i := range w.claims {
-		if cl := &w.claims[i]; failed {
+		cl := &w.claims[i]
+		switch {
+		case failed: // lastClaim falls back to cl.before
 			cl.event.unmeet(cl.key)
-		} else if cl.isAnonymous() {
+		case cl.isAnonymous(): // lastOfRecord looks past it
 			cl.before = cl.before.lastOfRecord()
-		} else {
+		default:
 			cl.before = nil
 		}
 	}
@@ -315,54 +342,85 @@ func (w *Write) End(failed bool) {
 
 // check sets the results in a change, and returns the violation that it would commit.
 func (c *Checker) check(change *Change) error {
-	own := change.Event.find(string(change.Key))
-	r := change.Read
-	derived := r != nil && r.checker == c && r.key == string(change.Key)
-	if !derived {
-		// The snapshot names no read of its key, so presume that of its event or of the caller's record.
-		if own != nil && own.read != nil {
-			r = own.read
-		} else if callers := change.Caller.find(string(change.Key)); callers != nil && callers.read != nil {
-			r = callers.read
-		} else {
-			return nil // a blind write
-		}
+	eventMark := change.Event.find(string(change.Key))
+	read, isNamed := c.basisOf(change, eventMark)
+	if read == nil {
+		return nil // a blind write does not depend on the state, so it cannot have missed anything
 	}
-	if own != nil && own.isLost(change.OwnKey) {
-		return overtakenError(change.Event, own, change.OwnKey)
+	if eventMark != nil && eventMark.isLost(change.OwnKey) {
+		return overtakenError(change.Event, eventMark, change.OwnKey)
 	}
 
-	last := c.lastClaim(r.key)
-	change.Basis = r
-	change.Unchanged = !last.follows(r) && !r.used
-	change.last = last
+	change.Basis = read
+	change.last = c.lastClaim(read.key)
+	change.Unchanged = !change.last.follows(read) && !read.used // used still tells of a write that rotate has forgotten
 
-	// A record's context also serves as a handle of the ownership, long after its read was put to use. But an event's
-	// first value comes from its read, even if the event was completed too early.
-	finished := change.Finished && (r.used || change.Event == nil || change.Delete)
-	isEventsRead := own != nil && own.read == r
-	isSpent := r.used && !isEventsRead
-	if !derived && (finished || isSpent) {
-		change.detached = finished || change.Event == nil
+	if isNamed {
+		return c.checkStale(change, isNamed)
+	}
+
+	// The basis is only presumed. A record's context also serves as a handle of the ownership, long after its read was put
+	// to use, so a correct program would fail if the presumption held in these cases.
+	isEventsRead := eventMark != nil && eventMark.read == read
+	switch {
+	case change.outlivesRecord():
+		change.detached = true
+		return nil
+	case read.used && !isEventsRead:
+		// The caller's read has served an earlier write. The change still belongs to its event, if it has one.
+		change.detached = change.Event == nil
+		return nil
+	}
+	return c.checkStale(change, isNamed)
+}
+
+// basisOf returns the read that a change builds on, or nil. isNamed means that the snapshot was derived from its result.
+// A snapshot that the program has built itself names no read, although its value may come from one. The read of its event
+// is then presumed, or else that of the caller's record. eventMark may be nil.
+func (c *Checker) basisOf(change *Change, eventMark *mark) (read *Read, isNamed bool) {
+	// The read of another ownership or key says nothing about this key's claims.
+	if r := change.Read; r != nil && r.checker == c && r.key == string(change.Key) {
+		return r, true
+	}
+	if eventMark != nil && eventMark.read != nil {
+		return eventMark.read, false
+	}
+	if callerMark := change.Caller.find(string(change.Key)); callerMark != nil {
+		return callerMark.read, false
+	}
+	return nil, false
+}
+
+// outlivesRecord reports whether a change with a presumed basis comes after its record's processing, like a later delete.
+func (change *Change) outlivesRecord() bool {
+	// A pool may finish an event before it writes, and the event's first value still comes from its read.
+	isEventsFirstValue := change.Event != nil && !change.Delete && !change.Basis.used
+	return change.Finished && !isEventsFirstValue
+}
+
+// checkStale returns an error if a change would overwrite a write for another record that its basis has missed.
+func (c *Checker) checkStale(change *Change, isNamed bool) error {
+	read := change.Basis
+	last := change.last.lastOfRecord() // a write that belongs to no record may be a step of this one
+	isStale := last.follows(read) && last.conflicts(read, change.Event, isNamed)
+	if !isStale || c.isPipelined(last, change) {
 		return nil
 	}
 
-	last = last.lastOfRecord()
-	isStale := last.follows(r) && last.conflicts(r, change.Event, derived)
-	if isStale && !c.isPipelined(last, change) {
-		c.hadStaleWrite = true
-		return fmt.Errorf("the snapshot of key %.64q for %v is based on a state that a write for %v has changed since; %w",
-			r.key, change.Event, last.event, ErrRule)
-	}
-	return nil
+	c.hadStaleWrite = true // so that a retry cannot pass for a loop
+	return fmt.Errorf("the snapshot of key %.64q for %v is based on a state that a write for %v has changed since; %w",
+		read.key, change.Event, last.event, ErrRule)
 }
 
 // isPipelined reports whether a change, whose read may have missed a claim, comes from a sequential loop that writes
 // in the background. Such a loop overlaps neither the folds nor the writes of a key. It also declares its order with
 // Through, or it folds only between polls and has polled since the claim's fold.
 func (c *Checker) isPipelined(missed *claim, change *Change) bool {
-	if c.hadStaleWrite || change.Submitted {
-		return false
+	if c.hadStaleWrite {
+		return false // the program has shown itself to be a pool
+	}
+	if change.Submitted {
+		return false // reads return submitted batches, so a loop would not have missed the claim
 	}
 
 	earlier, r := missed.basis, change.Basis
@@ -375,12 +433,15 @@ func (c *Checker) isPipelined(missed *claim, change *Change) bool {
 	first, second := missed.event, change.Event
 	haveSameInput := first != nil && second != nil && first.Input == second.Input
 	if haveSameInput && first.Offset > second.Offset {
-		return false
+		return false // a loop takes an input's records in order
 	}
 
 	if change.Through {
 		return true
 	}
+
+	// A pool that is started for each poll also folds only between polls, so the two folds must have a poll between them.
+	// A read has a poll only if a record has met it.
 	bothHaveReaders := earlier != nil && earlier.reader != nil && r.reader != nil
 	return !c.hasWorkers && bothHaveReaders && earlier.poll != r.poll
 }
@@ -404,15 +465,23 @@ func (cl *claim) lastOfRecord() *claim {
 }
 
 // conflicts reports whether the claim, which has followed r, is unknown to a write for event that is based
-// on r. derived is false if that basis is only presumed, because the record has read the key.
-func (cl *claim) conflicts(r *Read, event *Record, derived bool) bool {
-	switch {
-	case cl.basis == r, cl.event != nil && (cl.event == event || cl.event == r.reader):
-		return false
-	case cl.basis == nil: // a program that keeps the state for other records also knows its own blind writes
-		return derived && event == r.reader
+// on r. isNamed is false if that basis is only presumed, because the record has read the key.
+func (cl *claim) conflicts(r *Read, event *Record, isNamed bool) bool {
+	if cl.basis == r {
+		return false // the program writes several times from one read
 	}
-	return r.reader == nil || cl.basis.reader != r.reader
+	if cl.event != nil && (cl.event == event || cl.event == r.reader) {
+		return false // a record knows its own writes
+	}
+
+	if cl.basis == nil {
+		// A program that keeps a read's state for other records also knows its own blind writes. So the claim is unknown
+		// only to a snapshot that certainly comes from the read, for the record that has made it.
+		return isNamed && event == r.reader
+	}
+
+	readForSameRecord := r.reader != nil && cl.basis.reader == r.reader
+	return !readForSameRecord
 }
 
 // add makes cl, whose write and before are set, the newest claim of a change's key.
@@ -422,11 +491,13 @@ func (c *Checker) add(cl *claim, change *Change) {
 		cl.event = change.Event
 	}
 	if cl.basis != nil {
-		cl.key = cl.basis.key
+		cl.key = cl.basis.key // saves a copy of the key
 		cl.basis.used = true
 	} else {
 		cl.key = string(change.Key)
 	}
+
+	// Copy the positions: End drops cl.before, and they must stay as they are in case this write fails.
 	cl.newest = cl.first[:0] // saves an allocation
 	if cl.before != nil {
 		cl.newest = append(cl.newest, cl.before.newest...)
@@ -438,28 +509,43 @@ func (c *Checker) add(cl *claim, change *Change) {
 	}
 	m := cl.event.markOf(cl.key)
 	if m != nil {
-		m.met = true
-	}
-	if cl.basis == nil {
-		return
+		m.met = true // the state contains the record from now on, which must not make it look late
 	}
 
-	at := position{cl.event.Offset, int32(cl.event.Input), change.OwnKey}
+	if cl.basis != nil { // blind writes may come in any order, so they overtake nothing
+		wasTested := m != nil && m.tested
+		cl.raiseNewest(cl.eventPosition(change, wasTested))
+	}
+}
+
+// eventPosition returns the position below which the claim overtakes records. The claim must have an event and a basis.
+// wasTested means that the program has asked whether the state contains the event.
+func (cl *claim) eventPosition(change *Change, wasTested bool) position {
+	at := position{offset: cl.event.Offset, input: int32(cl.event.Input), ownKey: change.OwnKey}
 	if change.Presumed {
 		at.ownKey = cl.event.marks[0].key == cl.key // a record normally reads its own key first
 	}
+
+	// A program may fold all records from the reader to the event, and name only the last. Those in between have then met
+	// no state, but were not overtaken. A program that tests each record would have shown them to the Checker.
 	reader := cl.basis.reader
-	wasTested := m != nil && m.tested
 	if !wasTested && reader != nil && reader.Input == cl.event.Input {
-		at.offset = min(at.offset, reader.Offset) // the records between the two may have been folded without a call
+		at.offset = min(at.offset, reader.Offset)
 	}
-	if i := cl.indexOf(cl.event.Input); i < 0 {
+	return at
+}
+
+// raiseNewest makes at the newest position of its input, unless a later record has written the key.
+func (cl *claim) raiseNewest(at position) {
+	i := cl.indexOf(int(at.input))
+	if i < 0 {
 		cl.newest = append(cl.newest, at)
 	} else if at.offset > cl.newest[i].offset {
 		cl.newest[i] = at
 	}
 }
 
+// indexOf returns the index of an input in newest, or -1.
 func (cl *claim) indexOf(input int) int {
 	return slices.IndexFunc(cl.newest, func(p position) bool { return int(p.input) == input })
 }
@@ -479,7 +565,7 @@ func (c *Checker) lastClaim(key string) *claim {
 // rotate forgets the claims from before the last rotation, once no record of that time is unfinished.
 func (c *Checker) rotate() {
 	n := len(c.current)
-	isFirst := c.passed == nil
+	isFirst := c.passed == nil // the first rotation creates the maps and the horizon
 	isDue := isFirst || n >= maxKeys || (n >= minKeys && c.passed())
 	if !isDue {
 		return
@@ -500,7 +586,10 @@ func (c *Checker) rotate() {
 
 // find returns the record's mark of a key. It returns nil if there is none or r is nil.
 func (r *Record) find(key string) *mark {
-	for i := 0; r != nil && i < len(r.marks); i++ {
+	if r == nil {
+		return nil
+	}
+	for i := range r.marks {
 		if r.marks[i].key == key {
 			return &r.marks[i]
 		}
@@ -510,9 +599,13 @@ func (r *Record) find(key string) *mark {
 
 // markOf is like find, but adds a missing mark unless the record has maxMarks.
 func (r *Record) markOf(key string) *mark {
-	if m := r.find(key); m != nil || len(r.marks) == maxMarks {
+	if m := r.find(key); m != nil {
 		return m
 	}
+	if len(r.marks) == maxMarks {
+		return nil // a context that serves as a handle of the ownership would collect marks without limit
+	}
+
 	if r.marks == nil {
 		r.marks = r.first[:0]
 	}
@@ -543,7 +636,7 @@ func (m *mark) isLost(ownKey bool) bool {
 
 func overtakenError(r *Record, m *mark, ownKey bool) error {
 	advice := ""
-	if !ownKey {
+	if !ownKey { // under another key, only the answer of Contains can have lost the record; see isLost
 		advice = ", and do not call Contains on a key that the record only reads"
 	}
 	return fmt.Errorf("%v %w: offset %d was written to key %.64q first, so the state lacks this record but seems to contain it; %w%s",
