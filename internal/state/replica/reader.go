@@ -33,31 +33,45 @@ func (s *Set) Reader() *Reader { return s.reader.Load() }
 // endReaderLocked must be called before rows are discarded.
 func (s *Set) endReaderLocked() { s.reader.Store(nil) }
 
-// updateReaderLocked applies a copy's new progress. It relies on the follower reporting every partition
-// before any is complete.
+// updateReaderLocked applies a copy's new progress: it adds a new partition to the Reader, or starts a Reader if the copies
+// have become complete.
 func (s *Set) updateReaderLocked(c *localCopy) {
 	c.listed = !c.progress.Removed
-	if r := s.Reader(); r != nil {
-		if c.listed && !slices.Contains(r.ids, c.id) {
-			r.ids = append(r.ids, c.id)
-		}
+
+	r := s.Reader()
+	if r == nil {
+		s.startReaderIfCompleteLocked()
 		return
 	}
 
-	// There is no Reader. Start one if all copies are complete now.
-	r := &Reader{set: s}
+	// A partition that was added to the topic joins while it loads, so that reading goes on. None ever has to leave: the
+	// rows of a removed one are discarded first, which ends the Reader.
+	if c.listed && !slices.Contains(r.ids, c.id) {
+		r.ids = append(r.ids, c.id)
+	}
+}
+
+// startReaderIfCompleteLocked starts a Reader if every listed copy is complete. That covers the whole topic, because the
+// follower reports every partition before any is complete.
+func (s *Set) startReaderIfCompleteLocked() {
+	var ids []int32
 	for id, c := range s.copies {
 		if !c.listed {
-			continue
+			continue // the topic may not have this partition, so waiting for it might never end
 		}
 		if c.progress.Loading || c.progress.Resuming {
-			return
+			return // a key could seem to have no row, or have one that the log no longer has
 		}
-		r.ids = append(r.ids, id)
+		ids = append(ids, id)
 	}
-	if s.failure() == nil && len(r.ids) > 0 {
-		s.reader.Store(r)
+
+	if len(ids) == 0 {
+		return // nothing is known of the topic, which is not the same as an empty one
 	}
+	if s.failure() != nil {
+		return // fail has ended the Reader, and progress that was under way must not bring it back
+	}
+	s.reader.Store(&Reader{set: s, ids: ids})
 }
 
 // Partitions returns the partitions, in no particular order. The caller must not modify the slice.
