@@ -91,27 +91,63 @@ const pendingOffsetWait = time.Second
 // all inputs.
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
 	defer m.watchdog.Rebalancing.Enter()()
+
 	ids := m.copartitions.Add(m.topics.Inputs(), assigned)
-	firstBytes := txnsize.First(len(m.assigned.Handles()) + len(ids))
-	// kgo calls this once for each generation, even if nothing is new.
-	added := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
-		m.handlers.Add(1)
-		return m.newPartition(id, new(outage.Tracker), firstBytes)
-	})
+	added := m.addHandles(ids)
 	if len(assigned) > 0 {
-		cl.PauseFetchPartitions(assigned)
+		cl.PauseFetchPartitions(assigned) // only the takeover knows where to start
 	}
+
 	m.shared.Expect(len(added))
 	if len(added) > 0 {
-		m.topics.Connect(ids)
-		if !m.cfg.stateless {
-			m.clients.Recovery.Prepare(min(len(added), m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
-		}
+		m.connectForTakeovers(ids)
 	}
 	for _, p := range added {
 		m.copartitions.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
 		go (&succession{m, p}).run()
 	}
+	m.logIncompletePartitions()
+
+	awaitNothingPending(added)
+	if len(added) > 0 {
+		m.stopPreconnect() // it serves only the first takeovers
+	}
+	m.group.Callbacks.Assigned(ctx, cl, assigned)
+}
+
+// addHandles creates a handle for each newly assigned partition, unless the module is shutting down. It must be called even
+// without partitions, because it also records that the current generation's assignment has arrived.
+func (m *Module) addHandles(ids []int32) []*Partition {
+	firstBytes := txnsize.First(len(m.assigned.Handles()) + len(ids))
+	return m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
+		m.handlers.Add(1) // under the lock of m.assigned, so that a shutdown waits for every handle that exists
+		return m.newPartition(id, new(outage.Tracker), firstBytes)
+	})
+}
+
+// connectForTakeovers starts the connections that the partitions' takeovers and recoveries will need. It does not block.
+func (m *Module) connectForTakeovers(ids []int32) {
+	m.topics.Connect(ids)
+	if !m.cfg.stateless {
+		m.clients.Recovery.Prepare(min(len(ids), m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
+	}
+}
+
+// awaitNothingPending blocks until the takeovers have ended the previous owners' transactions, or for pendingOffsetWait.
+func awaitNothingPending(handles []*Partition) {
+	timer := time.NewTimer(pendingOffsetWait)
+	defer timer.Stop()
+
+	for _, p := range handles {
+		select {
+		case <-p.nothingPending:
+		case <-timer.C:
+			return // the limit is for all partitions together
+		}
+	}
+}
+
+func (m *Module) logIncompletePartitions() {
 	waiting, lacking := m.incompletePartitions()
 	if len(waiting) > 0 {
 		m.cfg.logger.Warn("partitions are waiting because their inputs are assigned to different members; this resolves once all members consume the same inputs", "partitions", waiting)
@@ -119,19 +155,6 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	if len(lacking) > 0 {
 		m.cfg.logger.Error("partitions are not served because they do not exist in all inputs; give all inputs the same partition count", "partitions", lacking)
 	}
-	timer := time.NewTimer(pendingOffsetWait)
-	defer timer.Stop()
-	for _, p := range added {
-		select {
-		case <-p.nothingPending:
-		case <-timer.C:
-			timer.Reset(0)
-		}
-	}
-	if len(added) > 0 {
-		m.stopPreconnect()
-	}
-	m.group.Callbacks.Assigned(ctx, cl, assigned)
 }
 
 // incompletePartitions returns the partitions that are assigned to this member in only some inputs.
@@ -161,10 +184,16 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 				missing = append(missing, in.Name)
 			}
 		}
-		if leaving, _ := m.assigned.Find(id); leaving == nil && len(missing) > 0 && missing[0] != primary {
-			split = append(split, PartitionHealth{Topic: primary, Partition: id, Stage: StageTakeover,
-				Err: fmt.Errorf("persistence: partition %d of %s is not served: the group has not assigned partition %d of %q to the same member; if this outlasts the rebalance, stop the members that consume a different set of inputs", id, primary, id, missing)})
+
+		lacksOnlySecondary := len(missing) > 0 && missing[0] != primary // the primary input would be the first
+		leaving, _ := m.assigned.Find(id)
+		if !lacksOnlySecondary || leaving != nil { // a handle that is being released is reported as such
+			continue
 		}
+
+		err := fmt.Errorf("persistence: partition %d of %s is not served: the group has not assigned partition %d of %q to the same member; "+
+			"if this outlasts the rebalance, stop the members that consume a different set of inputs", id, primary, id, missing)
+		split = append(split, PartitionHealth{Topic: primary, Partition: id, Stage: StageTakeover, Err: err})
 	}
 	return split
 }
@@ -182,8 +211,11 @@ func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int3
 // onRevoked releases the revoked partitions gracefully, within RevokeTimeout.
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {
 	defer m.watchdog.Rebalancing.Enter()()
-	flushCtx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
+
+	expired := fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout)
+	flushCtx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, expired)
 	defer cancel()
+
 	m.release(flushCtx, m.unassign(cl, revoked), ErrRevoked)
 	m.group.Callbacks.Revoked(ctx, cl, revoked)
 }
@@ -191,6 +223,8 @@ func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[stri
 // onLost ends the ownerships of the lost partitions without flushing.
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
 	defer m.watchdog.Rebalancing.Enter()()
+
+	// End all ownerships before waiting for any, so that none goes on writing meanwhile.
 	handles := m.unassign(cl, lost)
 	for _, p := range handles {
 		p.own.Terminate(ErrLost)
@@ -220,7 +254,7 @@ func (m *Module) unassign(cl *kgo.Client, removed map[string][]int32) []*Partiti
 // removeHandle unregisters the handle of an ended ownership, and logs and traces the release once.
 func (m *Module) removeHandle(p *Partition, reason error, took time.Duration) {
 	if !m.assigned.Forget(p) {
-		return
+		return // a shutdown and a rebalance can both release the handle
 	}
 	p.log.Info("partition released", "reason", reason, "took", took)
 	m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: reason, Took: took})
@@ -233,6 +267,8 @@ func (m *Module) release(ctx context.Context, handles []*Partition, reason error
 	if len(handles) == 0 {
 		return nil
 	}
+
+	// Each phase covers all partitions, so that they flush concurrently.
 	began := time.Now()
 	for _, p := range handles {
 		p.own.BeginRelease(reason)
@@ -240,21 +276,25 @@ func (m *Module) release(ctx context.Context, handles []*Partition, reason error
 	for _, p := range handles {
 		select {
 		case <-p.own.HandlerDone:
-		case <-ctx.Done():
+		case <-ctx.Done(): // the handler is reported as unflushed below
 		}
 	}
 	drainGroupCommits(ctx, handles, reason)
+
 	for _, p := range handles {
-		// An ownership that was interrupted earlier has told its callers so, and has had nothing to flush.
 		u, hasWork := p.unflushed()
-		wasInterrupted := p.own.WasInterrupted() && !errors.Is(p.own.ReleaseReason(), ownership.ErrOutage)
-		if wasInterrupted || (hasWork && ctx.Err() != nil) {
+		// An outage that came before the release has left ErrOutage as the reason. That ownership has told its callers so,
+		// and has had nothing to flush.
+		flushInterrupted := p.own.WasInterrupted() && !errors.Is(p.own.ReleaseReason(), ownership.ErrOutage)
+		flushTimedOut := hasWork && ctx.Err() != nil
+		if flushInterrupted || flushTimedOut {
 			p.log.Error("flush timed out; the next owner will reprocess the uncommitted events", "reason", cmp.Or(context.Cause(ctx), errFlushInterrupted),
 				"writes", u.Writes, "handler_running", u.HandlerRunning, "offset_not_committed", u.Committable)
 			unflushed = append(unflushed, u)
 		}
 		p.own.Terminate(reason)
 	}
+
 	for _, p := range handles {
 		<-p.own.Released
 		m.removeHandle(p, reason, time.Since(began))
@@ -265,14 +305,13 @@ func (m *Module) release(ctx context.Context, handles []*Partition, reason error
 // unflushed returns the partition's uncommitted work, and whether there is any.
 func (p *Partition) unflushed() (u Unflushed, ok bool) {
 	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.tracker.PendingWrites(), Committable: offsets.NoPosition}
-	select {
-	case <-p.own.HandlerDone:
-	default:
-		u.HandlerRunning = true
-	}
+	u.HandlerRunning = !wait.IsClosed(p.own.HandlerDone)
+
+	// Unflushed has room for one input, so it names the first with an uncommitted offset.
 	for _, in := range p.inputs.All {
 		if in.Offsets.Dirty() && u.Committable == offsets.NoPosition {
-			u.Topic, u.Committable = in.Topic.Name, in.Offsets.Committable().Offset
+			u.Topic = in.Topic.Name
+			u.Committable = in.Offsets.Committable().Offset
 		}
 	}
 	return u, u.HandlerRunning || u.Writes > 0 || u.Committable != offsets.NoPosition
@@ -292,37 +331,75 @@ func (s *succession) isAssigned() bool { return s.m.assigned.IsCurrent(s.p) }
 func (s *succession) run() {
 	defer s.m.handlers.Done()
 	for s.p != nil {
-		err := s.p.takeOver()
-		s.p.markNothingPending()
-		if err != nil || !s.p.startGroupCommit() {
-			s.p.own.CloseProducer()
-			close(s.p.own.HandlerDone)
-			s.p = s.takeoverFailed(err)
-			continue
-		}
-		wait.OnGoexit(func() { err = s.runHandler() }, func() { s.handlerReturned(wait.ErrExited) })
-		if errors.Is(err, errRetake) && s.p.own.ReleaseReason() == nil {
-			s.p.own.Terminate(err)
-			s.p.watched.Retake(err)
-			wait.Sleep(s.m.shutdownCtx, retakePause)
-		}
-		if errors.Is(err, ErrNotJoined) { // the member is rejoining, which is no fault of the handler
-			err = s.p.own.Interrupt(err)
-		}
-		var refusal error
-		if reason := s.p.own.ReleaseReason(); errors.Is(reason, ErrSnapshotFormat) {
-			refusal = reason // the recovery has ended the ownership, whatever the handler made of that
-		} else if _, refused := errors.AsType[*handlerRefusal](err); !refused {
-			s.handlerReturned(err)
-		} else if reason == nil {
-			refusal = err
-		}
-		if refusal != nil && s.refuse(refusal) {
-			s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: refusal})
-			return
-		}
-		s.p = s.reacquire()
+		s.p = s.ownOnce()
 	}
+}
+
+// ownOnce runs one ownership, from its takeover to its end. It returns the handle of the next one, or nil.
+func (s *succession) ownOnce() *Partition {
+	err := s.p.takeOver()
+	s.p.markNothingPending() // onAssigned must not wait for a takeover that has failed early
+	if err != nil || !s.p.startGroupCommit() {
+		// Neither the group commit nor the handler will run, so do the cleanup that follows them.
+		s.p.own.CloseProducer()
+		close(s.p.own.HandlerDone)
+		return s.takeoverFailed(err)
+	}
+
+	// runtime.Goexit in the handler ends this goroutine too. Run must then fail, or nothing would serve the partition.
+	wait.OnGoexit(func() { err = s.runHandler() }, func() { s.handlerReturned(wait.ErrExited) })
+	err = s.endIfRetryable(err)
+	return s.afterHandler(err)
+}
+
+// endIfRetryable ends the ownership if the handler's error calls for a new takeover, so that it does not end Run. It returns
+// the error by which to judge the handler.
+func (s *succession) endIfRetryable(err error) error {
+	// A release that has begun keeps its reason, which decides whether a takeover follows.
+	if errors.Is(err, errRetake) && s.p.own.ReleaseReason() == nil {
+		s.p.own.Terminate(err)
+		s.p.watched.Retake(err)
+		wait.Sleep(s.m.shutdownCtx, retakePause)
+	}
+
+	if errors.Is(err, ErrNotJoined) { // the member is rejoining, which is no fault of the handler
+		return s.p.own.Interrupt(err)
+	}
+	return err
+}
+
+// afterHandler acts on the handler's result. It returns the partition's next handle, or nil.
+func (s *succession) afterHandler(err error) *Partition {
+	reason := s.p.own.ReleaseReason()
+	_, handlerRefuses := errors.AsType[*handlerRefusal](err)
+
+	switch {
+	case errors.Is(reason, ErrSnapshotFormat):
+		// The recovery has ended the ownership, whatever the handler made of that.
+		s.giveUp(reason)
+		return nil
+	case handlerRefuses && reason == nil:
+		s.giveUp(err)
+		return nil
+	case handlerRefuses:
+		// The release came first, so its reason decides. A refusal is no failure of the handler.
+		return s.reacquire()
+	default:
+		s.handlerReturned(err)
+		return s.reacquire()
+	}
+}
+
+// giveUp refuses a partition that has been taken over. It is not tried again until the group assigns it anew.
+func (s *succession) giveUp(reason error) {
+	// No release will trace a refused handle. If the partition is no longer assigned, the one under way does.
+	if stillAssigned := s.refuse(reason); stillAssigned {
+		s.traceGivenUp(reason)
+	}
+}
+
+func (s *succession) traceGivenUp(reason error) {
+	s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: reason})
 }
 
 // runHandler deletes the snapshots if a rebuild was chosen, and then calls the handler.
@@ -330,9 +407,11 @@ func (s *succession) runHandler() error {
 	s.m.mu.Lock()
 	handler := s.m.mu.handler
 	s.m.mu.Unlock()
+
 	s.m.runningHandlers.Store(s.p, nil)
 	defer close(s.p.own.HandlerDone)
 	defer s.m.runningHandlers.Delete(s.p)
+
 	if err := s.p.deleteSnapshots(); err != nil {
 		return err
 	}
@@ -354,43 +433,53 @@ func (s *succession) handlerReturned(err error) {
 	case reason == nil && err == nil:
 		s.m.fail(fmt.Errorf("persistence: the handler of %v returned nil although the partition is still owned; "+
 			"a handler must run until Poll returns an error", s.p))
-	case reason == nil || failed:
+	case reason == nil || failed: // while the partition is owned, even an error like ErrLost leaves it without a handler
 		s.m.fail(fmt.Errorf("persistence: the handler of %v failed: %w", s.p, err))
 	}
 }
 
-// reacquire returns a new handle for a partition that is still assigned after its ownership was
-// fenced or lost in an outage. The new ownership starts from the committed state and offset.
-// reacquire returns nil if the partition must not be taken over again, and ends Run if the fencing
-// persists within one generation.
+// reacquire returns a new handle for a partition that is still assigned after its ownership has ended without a rebalance.
+// The new ownership starts from the committed state and offset. reacquire returns nil if the partition must not be taken
+// over again.
 func (s *succession) reacquire() *Partition {
 	reason := s.p.own.ReleaseReason()
-	if errors.Is(reason, ownership.ErrOutage) {
+	switch {
+	case errors.Is(reason, ownership.ErrOutage):
 		return s.reacquireAfterOutage()
-	}
-	if errors.Is(reason, replica.ErrDiscarded) || errors.Is(reason, commit.ErrPurged) || errors.Is(reason, errRetake) {
+	case errors.Is(reason, replica.ErrDiscarded), errors.Is(reason, commit.ErrPurged), errors.Is(reason, errRetake):
 		return s.reacquireAfterDiscard(reason)
+	case errors.Is(reason, ErrFenced):
+		return s.reacquireAfterFence(reason)
+	default:
+		return nil // the group has taken the partition away, or Run is ending
 	}
-	if !errors.Is(reason, ErrFenced) {
-		return nil
-	}
+}
+
+// reacquireAfterFence returns the next handle of a fenced partition, or nil if it is no longer assigned. It ends Run if the
+// fencing persists within one generation.
+func (s *succession) reacquireAfterFence(reason error) *Partition {
 	<-s.p.own.Released
-	count := s.m.assigned.CountFence(s.p, s.m.group.Current().Generation, s.p.own.WasTakenOver(), time.Now(), s.m.cfg.user.SessionTimeout)
-	// The coordinator may keep rejecting commits until an unresponsive member's session has expired.
-	timeout := commit.OwnershipWait(s.m.cfg.user.HeartbeatInterval, s.m.group.ServerSide()) + s.m.cfg.user.SessionTimeout
-	if count.Times >= group.MaxFences || time.Since(count.Last) > timeout {
-		if s.isAssigned() {
+	sessionTimeout := s.m.cfg.user.SessionTimeout
+	count := s.m.assigned.CountFence(s.p, s.m.group.Current().Generation, s.p.own.WasTakenOver(), time.Now(), sessionTimeout)
+
+	// Repeated fences during the takeover are not counted, because the coordinator may keep rejecting commits until an
+	// unresponsive member's session has expired. They are limited in time instead.
+	timeout := commit.OwnershipWait(s.m.cfg.user.HeartbeatInterval, s.m.group.ServerSide()) + sessionTimeout
+	persists := count.Times >= group.MaxFences || time.Since(count.Last) > timeout
+	if persists {
+		if s.isAssigned() { // otherwise the partition has moved, which explains the fence
 			s.m.fail(fmt.Errorf("persistence: %v was fenced %d times in generation %d although it is still assigned to this member: %w",
 				s.p, count.Times, count.Generation, reason))
 		}
 		return nil
 	}
+
 	if !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, count.Generation, time.Now()) {
 		return nil
 	}
 	return s.replaceHandle(func() {
 		s.p.log.Warn("the fenced partition is still assigned to this member; taking it over again", "generation", count.Generation)
-		s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: reason})
+		s.traceGivenUp(reason)
 	})
 }
 
@@ -398,24 +487,40 @@ func (s *succession) reacquire() *Partition {
 // nil if the partition is no longer assigned. If the outage goes on, that handle's takeover waits for it.
 func (s *succession) reacquireAfterOutage() *Partition {
 	<-s.p.own.Released
-	generation, began := s.m.group.Current().Generation, time.Now()
+	generation := s.m.group.Current().Generation
+	began := time.Now()
+
 	// The first response may say that the member was removed. kgo has acted on that by the second.
 	for range 2 {
-		for since := time.Now(); !s.m.group.RespondedSince(since); {
-			if !s.isAssigned() || !wait.Sleep(s.m.shutdownCtx, 100*time.Millisecond) {
-				return nil
-			}
+		if !s.awaitCoordinatorResponse() {
+			return nil
 		}
 	}
-	if s.p.own.Commit != nil && !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, generation, began) {
+
+	// The confirmation compares the group's last commit with this ownership's. A takeover that has ended before its claim
+	// has nothing to compare.
+	hasClaimed := s.p.own.Commit != nil
+	if hasClaimed && !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, generation, began) {
 		return nil
 	}
 
 	s.m.assigned.ResetFences(s.p) // they were not consecutive if an outage lies between them
 	return s.replaceHandle(func() {
 		s.p.log.Info("the partition is still assigned after its release in an outage; taking it over again")
-		s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: s.p.own.ReleaseReason()})
+		s.traceGivenUp(s.p.own.ReleaseReason())
 	})
+}
+
+// awaitCoordinatorResponse blocks until the group coordinator next responds. It returns false if the partition is unassigned
+// or the module shuts down first.
+func (s *succession) awaitCoordinatorResponse() bool {
+	since := time.Now()
+	for !s.m.group.RespondedSince(since) {
+		if !s.isAssigned() || !wait.Sleep(s.m.shutdownCtx, 100*time.Millisecond) {
+			return false
+		}
+	}
+	return true
 }
 
 // reacquireAfterDiscard returns the next handle of a partition whose state in memory or on disk was discarded, or nil
@@ -427,7 +532,7 @@ func (s *succession) reacquireAfterDiscard(reason error) *Partition {
 	}
 	return s.replaceHandle(func() {
 		s.p.log.Info("partition released; taking it over again", "reason", reason)
-		s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: reason})
+		s.traceGivenUp(reason)
 	})
 }
 
@@ -435,10 +540,11 @@ func (s *succession) reacquireAfterDiscard(reason error) *Partition {
 // or lost, or the module is shutting down. beforeReplace runs before other goroutines can see the
 // new handle.
 func (s *succession) replaceHandle(beforeReplace func()) *Partition {
+	// Keep a limit that slow transactions have lowered, or the next ownership could time out in the same way.
 	firstBytes := min(txnsize.First(len(s.m.assigned.Handles())), s.p.own.Size.Bytes())
 	next := s.m.assigned.Replace(s.p, func(id int32) *Partition {
 		beforeReplace()
-		next := s.m.newPartition(id, s.p.own.Outage, firstBytes)
+		next := s.m.newPartition(id, s.p.own.Outage, firstBytes) // an outage lasts across ownerships
 		for i, in := range next.inputs.All {
 			if s.p.inputs.All[i].HasFetchedOffset() {
 				in.SetFetchedOffset(offsets.NoPosition) // force a seek: kgo will not fetch the offset again, and has consumed past it
@@ -456,35 +562,34 @@ func (s *succession) replaceHandle(beforeReplace func()) *Partition {
 // takeoverFailed handles a takeover that failed or was interrupted. It blocks until the takeover can
 // be retried and returns the handle for that, or returns nil if there is to be no retry.
 func (s *succession) takeoverFailed(err error) *Partition {
-	var mismatch *mismatchRefusal
-	s.p.own.LoseIfOutage(time.Now())
+	s.p.own.LoseIfOutage(time.Now()) // if the coordinator is unreachable, wait for it whatever err says
+	mismatch, isMismatch := errors.AsType[*mismatchRefusal](err)
+
 	switch {
 	case errors.Is(s.p.own.ReleaseReason(), ownership.ErrOutage):
 		return s.reacquireAfterOutage()
-	case s.p.own.ReleaseReason() != nil || err == nil:
+	case s.p.own.ReleaseReason() != nil || err == nil: // without an error, a release has kept the group commit from starting
 		return nil // the goroutine that began the release completes it
 	case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 		s.p.own.OnFenced(err)
 		return s.reacquire()
-	case errors.Is(err, ErrSnapshotFormat): // only another release can serve the partition
+
+	// These problems affect only this partition, so keep serving the others.
+	case errors.Is(err, ErrSnapshotFormat): // only another version of the program can serve it, so do not retry
 		s.refuse(err)
 		return nil
-	case !errors.Is(err, ErrPartitionMismatch) && !errors.As(err, &mismatch):
+	case errors.Is(err, ErrPartitionMismatch):
+		return s.refuseUntil(err, func(ctx context.Context) error { return s.m.topics.CheckPartition(ctx, tryOnce, s.p.id) })
+	case isMismatch:
+		return s.refuseUntil(err, func(ctx context.Context) error { return s.recheckMismatch(ctx, mismatch.facts) })
+
+	default:
 		s.m.fail(errors.Join(err, s.p.blockingTransaction()))
 		return nil
 	}
-	// The problem affects only this partition, so keep serving the others.
-	if !s.refuse(err) {
-		return nil
-	}
-	return s.awaitRefusalResolved(func(ctx context.Context) error {
-		if mismatch != nil {
-			return s.recheckMismatch(ctx, mismatch.facts)
-		}
-		return s.m.topics.CheckPartition(ctx, tryOnce, s.p.id)
-	})
 }
 
+// tryOnce does not retry, because refuseUntil repeats the whole check.
 func tryOnce(_ context.Context, try func() error) error { return try() }
 
 // refuse ends the ownership and marks the partition as refused. It reports whether the partition is
@@ -499,10 +604,13 @@ func (s *succession) refuse(reason error) (stillAssigned bool) {
 // refusedInterval is how often a refused takeover is checked again.
 const refusedInterval = 5 * time.Second
 
-// awaitRefusalResolved calls check every refusedInterval until it returns nil, and then returns the
-// partition's next handle. It returns nil if the partition is unassigned or the module shuts down
-// first.
-func (s *succession) awaitRefusalResolved(check func(context.Context) error) *Partition {
+// refuseUntil refuses the partition, calls check every refusedInterval until it returns nil, and then returns the
+// partition's next handle. It returns nil if the partition is unassigned or the module shuts down first.
+func (s *succession) refuseUntil(reason error, check func(context.Context) error) *Partition {
+	if stillAssigned := s.refuse(reason); !stillAssigned {
+		return nil
+	}
+
 	t := time.NewTicker(refusedInterval)
 	defer t.Stop()
 	for s.isAssigned() {
@@ -511,6 +619,7 @@ func (s *succession) awaitRefusalResolved(check func(context.Context) error) *Pa
 		case <-s.m.shutdownCtx.Done():
 			return nil
 		}
+
 		ctx, cancel := context.WithTimeout(s.m.shutdownCtx, refusedInterval)
 		err := check(ctx)
 		cancel()
@@ -533,8 +642,10 @@ func (s *succession) recheckMismatch(ctx context.Context, previous reconcile.Fac
 	if err != nil {
 		return err
 	}
+
 	if current.Snapshots == previous.Snapshots {
-		current.Scanned, current.Tail = previous.Scanned, previous.Tail
+		current.Scanned = previous.Scanned
+		current.Tail = previous.Tail
 	}
 	return planError(current, decide(current, s.m.cfg.choice))
 }
