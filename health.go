@@ -146,7 +146,7 @@ func (h Health) Ready() error {
 	}
 	for _, p := range h.Partitions {
 		switch r := p.Recovery; {
-		case p.Stage == StageServing:
+		case p.Stage == StageServing: // it is ready, so nothing is missing
 		case p.Err != nil:
 			missing = append(missing, fmt.Errorf("partition %d: %v: %w", p.Partition, p.Stage, p.Err))
 		case (p.Stage == StageTakeover || p.Stage == StageRecovery) && r != nil && r.Target >= 0:

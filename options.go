@@ -606,7 +606,7 @@ func applyOptions(opts []Option) config {
 	c := defaults()
 	for _, o := range opts {
 		switch o := o.(type) {
-		case nil:
+		case nil: // a nil Option stands for one that the caller leaves out
 		case sealed.Holder[extension.Settings]: // from owned.Option
 			c.extension = sealed.Open(o)
 		case sealed.Holder[*budget.Budget]: // from owned.BudgetOption
@@ -648,7 +648,7 @@ func newConfig(opts []Option) (config, error) {
 		invalid("SnapshotTopic %q: not allowed together with Stateless, which has no snapshots", c.snapshotTopic)
 	case c.stateless && c.createTopic:
 		invalid("CreateSnapshotTopic: not allowed together with Stateless, which has no snapshots")
-	case c.stateless:
+	case c.stateless: // it has no snapshot topic whose name could be wrong
 	case c.snapshotTopic == "":
 		invalid(`SnapshotTopic "": a topic name is required, or Stateless for a service without state`)
 	case !topics.IsName(c.snapshotTopic):

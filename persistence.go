@@ -434,7 +434,7 @@ func (r *moduleRun) shutDown(failure error) error {
 	select {
 	case lateErr := <-m.failure:
 		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", lateErr)
-	default:
+	default: // nothing has failed during the shutdown
 	}
 	submitErr := m.submitFailure.Load()
 	if submitErr != nil && !errors.Is(failure, submitErr) {
@@ -484,7 +484,7 @@ func (r *moduleRun) awaitHandlers() error {
 	select {
 	case <-done:
 		return nil
-	case <-t.C:
+	case <-t.C: // report the handlers that are stuck
 	}
 	var stuck []int32
 	r.m.runningHandlers.Range(func(p, _ any) bool {

@@ -281,10 +281,10 @@ func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
 		switch kind, _ := kinds.Add(r); {
 		case s.ctx.Err() != nil:
 			return s.ctx.Err()
-		case r.Key == nil:
+		case r.Key == nil: // a record without a key belongs to no row
 		case kinds.Unknown != nil:
 			return fmt.Errorf("offset %d of partition %d: %w: %w", r.Offset, partition, ErrSnapshotFormat, kinds.Unknown)
-		case kind != format.KindSnapshot:
+		case kind != format.KindSnapshot: // a table has only the keys' snapshots, not the records of their collections
 		case r.Value == nil && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
 			s.table.Remove(partition, r.Key)
 		default:

@@ -128,7 +128,7 @@ func (e *engine) fail(err error) {
 func (e *engine) notify() {
 	select {
 	case e.changed <- struct{}{}:
-	default:
+	default: // a signal is pending, which serves for this one too
 	}
 }
 
@@ -267,7 +267,7 @@ func (e *engine) close() error {
 	select {
 	case e.stop <- struct{}{}:
 		<-e.stopped
-	case <-e.stopped:
+	case <-e.stopped: // a failure has already stopped supervise
 	}
 	return e.failure.err()
 }

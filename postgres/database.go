@@ -152,7 +152,7 @@ func (db *database) untilReleased(ctx context.Context) (context.Context, context
 		select {
 		case <-db.p.Revoked():
 			time.AfterFunc(500*time.Millisecond, cancel)
-		case <-ctx.Done():
+		case <-ctx.Done(): // the work has ended first, so there is nothing to cancel
 		}
 	}()
 	return ctx, cancel

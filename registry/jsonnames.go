@@ -61,7 +61,7 @@ func (n *jsonNames) newPlace(t reflect.Type, containers ...reflect.Type) *jsonPl
 	n.places = append(n.places, p)
 
 	switch kind := jsonKind(t); {
-	case kind != "object" && kind != "array":
+	case kind != "object" && kind != "array": // a scalar has no names within it, and those that a marshaler writes are unknown
 	case t.Kind() == reflect.Struct:
 		p.fields = n.fieldsOf(t)
 	case !slices.Contains(containers, t): // a slice or map can contain itself

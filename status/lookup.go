@@ -60,7 +60,7 @@ func awaitAll(ctx context.Context, lookups ...*lookup) []fetched {
 	for i, l := range lookups {
 		select {
 		case <-waits[i]:
-		case <-ctx.Done():
+		case <-ctx.Done(): // show the previous result instead of waiting for a slow lookup
 		}
 		results[i] = l.result()
 	}

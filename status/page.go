@@ -92,7 +92,7 @@ func newPage(s snapshot) page {
 		f := s.fetched[i]
 		view := newStepView(step, h, f, s.at)
 		switch {
-		case h.Err != nil || h.Joined:
+		case h.Err != nil || h.Joined: // the view already shows the step's own error or its partitions
 		case s.health.Steps[i].Finished:
 			view = stepView{Name: step.Name, Group: step.Group, State: "finished", Reasons: reasons{{healthy, "Finished."}}}
 		case s.health.Stopped || s.health.Err != nil:

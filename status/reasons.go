@@ -140,7 +140,7 @@ func partitionReasons(p persistence.PartitionHealth, lags []persistence.Lag, now
 		if kind := kindOf(p.Err); p.Stall == nil || kind != kindOf(nil) { // a stall explains itself below
 			r.addf(failing, "Blocked: %s.", kind)
 		}
-	case p.Stage == persistence.StageServing:
+	case p.Stage == persistence.StageServing: // the normal stage needs no explanation
 	case recovery != nil && recovery.Target >= 0:
 		r.addf(waiting, "Reading its state: at offset %s of %s.", formatCount(recovery.Position), formatCount(recovery.Target))
 	case p.Stage == persistence.StageTakeover:
@@ -260,7 +260,7 @@ func eventTimeReasons(h *persistence.EventTimeHealth, isHeldUp bool) (r reasons)
 	switch {
 	case h.HeldBack:
 		r.addf(waiting, "The watermark has stood still for %s: %s.", formatDuration(h.Unchanged), h.Remedy)
-	case h.Ended:
+	case h.Ended: // the watermark is zero then, which must not read as "no event time yet"
 	case h.Watermark.IsZero():
 		r.addf(healthy, "No event time from %s yet.", h.Slowest)
 	case !isHeldUp && !h.NextTimer.IsZero() && h.NextTimer.After(h.Watermark):

@@ -149,7 +149,7 @@ func hasUnknown(m protoreflect.Message) bool {
 
 	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
-		case field.Message() == nil:
+		case field.Message() == nil: // a scalar has no fields
 		case field.IsMap():
 			v.Map().Range(func(_ protoreflect.MapKey, v protoreflect.Value) bool { return visit(v) })
 		case field.IsList():

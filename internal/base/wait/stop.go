@@ -57,7 +57,7 @@ func (s *StopRequest) derive(parent context.Context, await func(context.Context)
 		select {
 		case <-s.made:
 			cancel(await(ctx))
-		case <-ctx.Done():
+		case <-ctx.Done(): // the child has ended without a request, so there is nothing to cancel
 		}
 	}()
 	return ctx, func() { cancel(nil) }

@@ -94,7 +94,7 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 func Notify(wake chan<- struct{}) {
 	select {
 	case wake <- struct{}{}:
-	default:
+	default: // a signal is pending, which serves for this one too
 	}
 }
 

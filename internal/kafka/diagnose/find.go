@@ -99,7 +99,7 @@ func (f Finder) confirm(ctx context.Context, open []Part, ids map[int64]string) 
 		switch {
 		case !answered:
 			return nil, fmt.Errorf("describing transaction %s: the response omits it", t.ID)
-		case errors.Is(d.Err, kerr.TransactionalIDNotFound): // expired
+		case errors.Is(d.Err, kerr.TransactionalIDNotFound): // the ID has expired, so it has no current epoch
 		case d.Err != nil:
 			return nil, fmt.Errorf("describing transaction %s: %w", t.ID, d.Err)
 		case d.ProducerID == producer:

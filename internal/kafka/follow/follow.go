@@ -344,7 +344,7 @@ func (f *follower) awaitLayout(ctx context.Context) layout {
 		case <-time.After(interval):
 			pause = 0
 			backoff.Reset()
-		case <-ctx.Done():
+		case <-ctx.Done(): // the check of ctx below returns
 		}
 		interval = metadataInterval
 

@@ -240,7 +240,7 @@ func (l *fetchLoop) fetch(ctx context.Context) *poll {
 	if l.requested != nil && !l.requested.takeover {
 		select {
 		case <-l.requested.granted:
-		case <-time.After(loanWait):
+		case <-time.After(loanWait): // fetch without the loan, so that the leader's other partitions go on
 		case <-ctx.Done():
 		}
 	}

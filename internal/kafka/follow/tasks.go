@@ -44,7 +44,7 @@ func (l *fetchLoop) each(ctx context.Context, partitions []*partition, slots cha
 		for range running {
 			select {
 			case <-ended:
-			case <-l.f.ctx.Done():
+			case <-l.f.ctx.Done(): // a task that calls runtime.Goexit never reports its end
 			}
 		}
 		whenDone()

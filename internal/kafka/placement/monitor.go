@@ -183,7 +183,7 @@ func (m *Monitor) evaluate(s *source, n int) {
 	now := describe(m.sources, n)
 	m.report.Store(&now)
 	switch {
-	case now == nil:
+	case now == nil: // there is no finding to log
 	case before != nil && before.Error() == now.Error():
 		// It has already been logged.
 	case errors.Is(now, ErrNotCopartitioned):

@@ -87,7 +87,7 @@ func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, 
 
 		for _, r := range b.Records {
 			switch {
-			case r.Attrs.IsControl() || format.HasKeyPrefix(r.Key):
+			case r.Attrs.IsControl() || format.HasKeyPrefix(r.Key): // markers and the records of collections do not have the user's keys
 			case t.Tombstones && r.Value == nil:
 				delete(keys, string(r.Key))
 			default:

@@ -227,7 +227,7 @@ func batchesToResend(batches []*batch) (resend []*batch) {
 	for _, b := range batches {
 		tp := b.topicPartition()
 		switch {
-		case b.err == nil:
+		case b.err == nil: // it was appended, so resending would duplicate it
 		case errors.Is(b.err, kerr.ConcurrentTransactions), gaps[tp] && errors.Is(b.err, kerr.OutOfOrderSequenceNumber):
 			gaps[tp] = true
 			b.err = kerr.ConcurrentTransactions // report the cause rather than the sequence gap

@@ -191,7 +191,7 @@ func (c *client) send(ctx context.Context, to kmsg.Requestor, req kmsg.Request) 
 		t := time.NewTimer(cancelGracePeriod)
 		defer t.Stop()
 		select {
-		case <-answered:
+		case <-answered: // the response has come in time, so the client stays open
 		case <-t.C:
 			c.close()
 		}

@@ -112,7 +112,7 @@ func (p *Producer) CommitOffsetsWhile(ctx context.Context, m wire.Member, offset
 	timer := time.NewTimer(delay)
 	defer timer.Stop()
 	select {
-	case <-c.done:
+	case <-c.done: // the response has come first, so the caller produces afterwards
 	case <-timer.C:
 		p.offsetInFlight = c
 		produce()

@@ -69,7 +69,7 @@ func (b *batcher[Q, A]) run() {
 		timer := time.NewTimer(maxBatchWait)
 		select {
 		case <-done:
-		case <-timer.C:
+		case <-timer.C: // the request goes on, but no longer holds up the next batch
 		}
 		timer.Stop()
 	}

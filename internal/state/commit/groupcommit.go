@@ -132,7 +132,7 @@ func (g *GroupCommit) awaitWork(ctx context.Context, refresh *time.Timer) {
 
 	select {
 	case <-g.Queue.wake:
-	case <-ctx.Done():
+	case <-ctx.Done(): // Run fails the queued writes
 	case <-refresh.C:
 		if time.Since(g.LastCommit()) >= offsetRefreshInterval {
 			g.refreshOffsets(ctx)

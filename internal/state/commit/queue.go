@@ -39,7 +39,7 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 	select {
 	case err := <-w.done:
 		return err
-	case <-ctx.Done():
+	case <-ctx.Done(): // what follows depends on whether a transaction has taken the write
 	}
 
 	withdrawn := q.withdraw(w)

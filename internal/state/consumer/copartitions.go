@@ -126,7 +126,7 @@ func (c *Copartitions) ApplyFetchedOffsets(ins *Inputs) {
 	defer c.mu.Unlock()
 	for _, in := range ins.All {
 		switch offset, ok := c.assigned[ins.id][in.Topic.Name]; {
-		case !ok || offset == offsets.NoPosition:
+		case !ok || offset == offsets.NoPosition: // the input is no longer assigned, or kgo has not fetched its offset yet
 		case offset == positionMoved:
 			in.SetFetchedOffset(offsets.NoPosition) // forces a seek to the resume position
 		default:

@@ -60,7 +60,7 @@ func (in *InputPartition) cutLocked(records []*kgo.Record) (before []*kgo.Record
 		switch {
 		case end.Offset != format.Unknown && r.Offset >= end.Offset:
 			return records[:i], true
-		case len(r.Headers) == 0:
+		case len(r.Headers) == 0: // the remaining cases need a header, so a plain event skips their lookups
 		case end.Link:
 			if end.Offset == format.Unknown && format.IsWatermarkRecord(r) && end.announce(r) {
 				end.Offset = r.Offset + 1

@@ -67,7 +67,7 @@ func (h *Handoff) Take(ctx context.Context, stop <-chan struct{}) (records []*kg
 	select {
 	case <-h.draining:
 		return nil
-	default:
+	default: // draining is tested alone first, because a select chooses at random among ready cases
 	}
 	select {
 	case first := <-h.offers:

@@ -219,7 +219,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 		return
 	}
 	switch {
-	case len(records) == 0:
+	case len(records) == 0: // there is nothing to buffer, but there may be an error to handle below
 	case !in.mu.active:
 		in.mu.clientOffset = offsets.NoPosition // fetching was resumed early: drop the records and seek back later
 	default:

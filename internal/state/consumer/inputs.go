@@ -99,8 +99,8 @@ func (ins *Inputs) Poll(ctx context.Context) ([]*kgo.Record, error) {
 		}
 		select {
 		case <-ins.wake:
-		case <-recheck:
-		case <-ins.ctx.Done():
+		case <-recheck: // the end of a hold sends no signal
+		case <-ins.ctx.Done(): // the next iteration returns the reason for the release
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}

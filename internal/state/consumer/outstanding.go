@@ -79,7 +79,7 @@ func (o *Outstanding) Bound() { o.bounded.Store(true) }
 // is on, it also blocks while the limit is reached.
 func (o *Outstanding) Poll(ctx context.Context, max int) ([]*kgo.Record, error) {
 	select {
-	case o.polling <- struct{}{}:
+	case o.polling <- struct{}{}: // tried alone first, so that a free turn wins over a ctx that has ended
 	default:
 		select {
 		case o.polling <- struct{}{}:

@@ -37,7 +37,7 @@ func (p *pacer) apply(m *mergeState, now time.Time) (held *stall.Wait) {
 		hold := p.hold(in.Topic.Name, now)
 		mode := interleave.Free
 		switch {
-		case hold.Wait == nil:
+		case hold.Wait == nil: // the input is not held, so it stays free
 		case hold.Overtake:
 			mode = interleave.Stopped
 		default:

@@ -224,7 +224,8 @@ func (p *Poller) dispatch(f kgo.FetchTopicPartition) {
 func (p *Poller) handleGeneralError(f kgo.FetchTopicPartition) bool {
 	_, isSessionErr := errors.AsType[*kgo.ErrGroupSession](f.Err)
 	switch {
-	case errors.Is(f.Err, context.Canceled) || errors.Is(f.Err, kgo.ErrClientClosed) || errors.Is(f.Err, errDecodingLimit):
+	case errors.Is(f.Err, context.Canceled) || errors.Is(f.Err, kgo.ErrClientClosed): // the module itself has ended the poll
+	case errors.Is(f.Err, errDecodingLimit): // kgo fetches the batch again
 	case isSessionErr:
 		p.handleGroupError(f.Err)
 	case f.Topic == "": // a whole request or response exceeded a size limit

@@ -147,7 +147,7 @@ func (in *InputPartition) fetchProgress(due time.Time) (position int64, unfetche
 	defer in.mu.Unlock()
 	position, check := in.mu.nextOffset, in.mu.leaderCheck
 	switch {
-	case check.position != position || in.mu.records > 0:
+	case check.position != position || in.mu.records > 0: // records have arrived since the check or are waiting, so fetching works
 	case check.readable > 0 && !check.found.After(due):
 		unfetched = fmt.Sprintf("offset %d of %s to be fetched (its leader has records up to offset %d)", position, in.Topic.Name, check.readable)
 		if err := in.mu.allErrors.err; err != nil {

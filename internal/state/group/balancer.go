@@ -110,7 +110,7 @@ func Plan(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(stri
 			for _, m := range f.members {
 				for _, n := range assigned[m.MemberID] {
 					switch {
-					case n >= count:
+					case n >= count: // this topic has fewer partitions than another of its family
 					case slices.Contains(m.Meta.Topics, topic):
 						plan.AddPartition(m.JoinGroupResponseMember, topic, n)
 					default:

@@ -251,7 +251,7 @@ func (m *Member) stopConsumer(ctx context.Context) error {
 		select {
 		case err := <-left:
 			return err
-		case <-t.C:
+		case <-t.C: // stop waiting, unless a callback is running
 		}
 	}
 	var err error
@@ -285,7 +285,7 @@ func (m *Member) Close(ctx context.Context, closeOthers func()) {
 	select {
 	case <-m.closed:
 		return
-	case <-bounded.Done():
+	case <-bounded.Done(): // force the close below
 	}
 	m.cfg.Logger.Warn("closing the consumer timed out waiting for the group coordinator; closing its connections (no partitions are owned)", "group", m.cfg.User.Group)
 	m.cancelClient()

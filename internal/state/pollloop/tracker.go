@@ -95,7 +95,7 @@ func (t *Tracker) end(reason error) {
 	case t.cfg.HandlerRunning():
 		go func() {
 			select {
-			case <-t.own.HandlerDone:
+			case <-t.own.HandlerDone: // the handler has returned, so it waits for no record's context
 			case <-time.After(t.cfg.RevokeTimeout / 2):
 				t.cancelRecords(reason)
 			}

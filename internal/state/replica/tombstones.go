@@ -246,7 +246,7 @@ func (w *writer) sweepOne(key []byte, offset int64, decide func(*Row) fate) (pos
 			w.noteDropped(&row)
 			w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: key})
 		case pin:
-			// The tombstone stays, without its index entry.
+			// The tombstone stays. Its index entry is deleted below, so that no sweep visits it again.
 		}
 	}
 

@@ -85,7 +85,7 @@ func LimitToTruncation(ctx context.Context, cl *kgo.Client, detail kadm.Partitio
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	switch end, err := wire.EpochEnd(ctx, cl, detail.Leader, detail.Topic, detail.Partition, committed.Epoch); {
-	case wire.IsUnsupported(err):
+	case wire.IsUnsupported(err): // the brokers cannot tell, which must not prevent a takeover
 	case err != nil:
 		return log, fmt.Errorf("looking up where leader epoch %d of %s ended: %w", committed.Epoch, detail.Topic, err)
 	case end >= 0 && end < committed.Offset:

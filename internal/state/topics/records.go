@@ -18,10 +18,10 @@ const NameRule = `Kafka allows at most 249 ASCII letters, digits, '.', '_' and '
 // IsName reports whether name is a valid Kafka topic name.
 func IsName(name string) bool {
 	for i := range len(name) {
-		switch c := name[i]; {
-		case c >= 'a' && c <= 'z', c >= 'A' && c <= 'Z', c >= '0' && c <= '9':
-		case c == '.', c == '_', c == '-':
-		default:
+		c := name[i]
+		isAlphanumeric := (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9')
+		isPunctuation := c == '.' || c == '_' || c == '-'
+		if !isAlphanumeric && !isPunctuation {
 			return false
 		}
 	}

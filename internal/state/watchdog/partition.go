@@ -157,7 +157,7 @@ func (p *Partition) checkStall(handler progressSample, now time.Time) {
 		s = new(p.stallFacts(handler, now).Sample(now))
 	}
 	switch r, notify := p.history.Observe(&p.observed, s, now, p.w.ProgressTimeout); {
-	case !notify:
+	case !notify: // there is no news, and logging at each check would flood the log
 	case r == nil:
 		p.own.Log.Info("the partition is no longer stalled")
 	case r.Consuming:

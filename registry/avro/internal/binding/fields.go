@@ -35,7 +35,7 @@ func fieldsOf(t reflect.Type, outer ...reflect.Type) map[string]reflect.StructFi
 		isInlined := (f.Anonymous && name == "") || hasOption(f, "inline")
 
 		switch {
-		case name == "-":
+		case name == "-": // the tag excludes the field
 		case isInlined && inner.Kind() == reflect.Struct:
 			maps.Copy(all, fieldsOf(inner, append(outer, t)...))
 		case f.IsExported():
