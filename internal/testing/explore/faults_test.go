@@ -77,7 +77,7 @@ var deliberate = []fault{
 	}, search{seed: 26, match: `on the core.*deletes the group`}},
 	{"a producer is not replaced after a failure", []edit{
 		{"internal/state/commit/transaction.go", "\t\tg.producer.replaceReason = a.err\n", "\t\t_ = a.err\n"},
-	}, search{seed: 54, match: `on the core.*Produce of member 0 (is lost|loses)`}},
+	}, search{seed: 293, match: `on the core.*Produce of member 0 (is lost|loses)`}},
 	{"unanswered requests are ignored below transaction.version 2", []edit{
 		{"internal/state/commit/replace.go",
 			"\tif p.cfg.Broker.HasUnansweredRequest() {\n",
