@@ -100,7 +100,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 
 	m.shared.Expect(len(added))
 	if len(added) > 0 {
-		m.connectForTakeovers(ids)
+		m.connectForTakeovers(ids, len(added))
 	}
 	for _, p := range added {
 		m.copartitions.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
@@ -126,10 +126,10 @@ func (m *Module) addHandles(ids []int32) []*Partition {
 }
 
 // connectForTakeovers starts the connections that the partitions' takeovers and recoveries will need. It does not block.
-func (m *Module) connectForTakeovers(ids []int32) {
+func (m *Module) connectForTakeovers(ids []int32, takeovers int) {
 	m.topics.Connect(ids)
 	if !m.cfg.stateless {
-		m.clients.Recovery.Prepare(min(len(ids), m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
+		m.clients.Recovery.Prepare(min(takeovers, m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
 	}
 }
 
@@ -390,9 +390,9 @@ func (s *succession) afterHandler(err error) *Partition {
 	}
 }
 
-// giveUp refuses a partition that has been taken over. It is not tried again until the group assigns it anew.
+// giveUp refuses a partition that has been taken over. It is not tried again until the group assigns it again.
 func (s *succession) giveUp(reason error) {
-	// No release will trace a refused handle. If the partition is no longer assigned, the one under way does.
+	// No release will trace a refused handle. If the partition is no longer assigned, the release that has begun does.
 	if stillAssigned := s.refuse(reason); stillAssigned {
 		s.traceGivenUp(reason)
 	}
@@ -578,10 +578,10 @@ func (s *succession) takeoverFailed(err error) *Partition {
 	case errors.Is(err, ErrSnapshotFormat): // only another version of the program can serve it, so do not retry
 		s.refuse(err)
 		return nil
-	case errors.Is(err, ErrPartitionMismatch):
-		return s.refuseUntil(err, func(ctx context.Context) error { return s.m.topics.CheckPartition(ctx, tryOnce, s.p.id) })
 	case isMismatch:
 		return s.refuseUntil(err, func(ctx context.Context) error { return s.recheckMismatch(ctx, mismatch.facts) })
+	case errors.Is(err, ErrPartitionMismatch):
+		return s.refuseUntil(err, func(ctx context.Context) error { return s.m.topics.CheckPartition(ctx, tryOnce, s.p.id) })
 
 	default:
 		s.m.fail(errors.Join(err, s.p.blockingTransaction()))
