@@ -69,7 +69,7 @@ func (s *Set) startReaderIfCompleteLocked() {
 		return // nothing is known of the topic, which is not the same as an empty one
 	}
 	if s.failure() != nil {
-		return // fail has ended the Reader, and progress that was under way must not bring it back
+		return // fail has ended the Reader, and progress that had already begun must not bring it back
 	}
 	s.reader.Store(&Reader{set: s, ids: ids})
 }
