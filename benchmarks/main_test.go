@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -78,6 +79,7 @@ func TestResultsNameTheirNetwork(t *testing.T) {
 // Runs every Java topology on a real Kafka. The cases check their own outputs. Each package's own test runs its cases
 // without Java.
 func TestCasesRunWithTheirJavaPeers(t *testing.T) {
+	tier.Nightly(t)
 	if err := peer.Missing(); err != nil && os.Getenv("REQUIRE_KAFKA") != "1" {
 		t.Skipf("%v (set REQUIRE_KAFKA=1 to fail instead)", err)
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -172,6 +173,8 @@ func liveCollectionRecords(c *persistencetest.Cluster) int {
 // Random scripts run through failed folds, rejected records, crashes and rebalances. Even seeds use a store whose
 // cache holds hardly any key.
 func TestRandomProgramsWithCollections(t *testing.T) {
+	tier.Race(t)
+	tier.Explore(t)
 	for seed := *modelSeed; seed < *modelSeed+faketest.Seeds(*modelPrograms); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			storeTest(t, 2, func(c *persistencetest.Cluster) { runMapScripts(t, c, seed) })

@@ -25,6 +25,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -415,10 +416,16 @@ func TestSmallPrograms(t *testing.T) {
 	}
 }
 
-func TestRandomPrograms(t *testing.T) { runRandomPrograms(t, model.Random) }
+func TestRandomPrograms(t *testing.T) {
+	tier.Race(t)
+	tier.Explore(t)
+	runRandomPrograms(t, model.Random)
+}
 
 // The cache holds at most a few keys and one timer per partition, so nearly every step loads or evicts.
 func TestRandomProgramsOverAStore(t *testing.T) {
+	tier.Race(t)
+	tier.Explore(t)
 	runRandomPrograms(t, func(seed uint64) model.Program {
 		p := model.Random(seed)
 		p.Store, p.CacheBytes = true, []int{0, 0, 1200, 4000}[seed%4]

@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -34,6 +35,7 @@ func slowCounter(t *testing.T, spec flow.Spec[int], takes time.Duration) *flow.F
 
 // The result is committed, and is no older than the state that was committed when Get was called.
 func TestGetReturnsTheLatestCommittedState(t *testing.T) {
+	tier.Long(t)
 	for name, spec := range map[string]flow.Spec[int]{
 		"each event": {}, "every 3 s": {Persist: flow.Every(3 * time.Second)}, "with rollbacks": {Poison: flow.DeadLetters("dead")},
 		"with ticks": {TickEvery: 700 * time.Millisecond, Tick: func(_ context.Context, t *flow.Tick[int]) error {

@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -59,6 +60,7 @@ func (db multiGetDB) GetMany(keys [][]byte, each func([]byte, bool) bool) error 
 // Events, timers and ticks change keys that may have been read ahead, and some events are rolled back. Each step
 // outputs the state that it has found and the one that it leaves, so a stale state breaks its key's chain.
 func TestKeysThatAreReadAheadAreNeverStale(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	for seed := range uint64(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

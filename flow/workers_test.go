@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -104,6 +105,7 @@ func (db slowReadDB) Get(key []byte) ([]byte, bool, error) {
 }
 
 func TestSlowReadsOfOnePartitionOverlapUpToWorkers(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const keys = 2000
 	for _, test := range []struct {

@@ -21,12 +21,14 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // Two services, one for each group protocol, run the README's loop with default options. For each role, a broker that has
 // only that role is killed, restarted and given the role back. The test logs the longest pause between two commits, and
 // fails if work does not resume within kit.Timeout.
 func TestTheWriteLoopSurvivesTheLossOfEachRole(t *testing.T) {
+	tier.Nightly(t)
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl(),
 		// The leader of an internal topic's only partition is the coordinator of both services.
 		kafkatest.BrokerConfig("offsets.topic.num.partitions", "1"),

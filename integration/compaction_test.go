@@ -18,9 +18,11 @@ import (
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestCompactedLogsOnARealBroker(t *testing.T) {
+	tier.Nightly(t)
 	cluster := kafkatest.Start(t, kafkatest.NodeControl(), kafkatest.BrokerConfig("log.cleaner.backoff.ms", "200"))
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	var views sync.WaitGroup

@@ -11,11 +11,13 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // A broker checks a batch's size as it arrives, and again in the topic's compression.type. The in-process cluster does
 // only the first.
 func TestSubmitAgreesWithABrokerThatRecompresses(t *testing.T) {
+	tier.Long(t)
 	cluster := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 
 	// With 16 letters in random order, gzip nearly halves the size. Snappy saves little, because it only finds repetitions.

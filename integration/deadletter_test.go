@@ -15,11 +15,13 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // Four events fail: with a state of 2 MiB, a state that cannot be encoded, an output timestamp hours ahead
 // of the broker's clock, and a panic. Each becomes a dead letter, and all other events are processed.
 func TestFourBadEventsAreFourDeadLetters(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, policy := range map[string]flow.Persist{"each event": flow.EveryEvent(), "at intervals": flow.Every(time.Second)} {
 		t.Run(name, func(t *testing.T) {

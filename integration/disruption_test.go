@@ -16,11 +16,13 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // The cluster is disrupted during a recovery. Every snapshot must be delivered once and in order, without
 // a stall.
 func TestARecoverySurvivesClusterDisruptions(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl())
 	leader := func(w *kit.Env) *kafkatest.Node {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs some scenarios in containers, or with PACKAGE=./kafkatest or ./pgtest, the tests of their containers.
+# Runs the tests that call tier.Docker in containers: some scenarios, or with PACKAGE=./kafkatest or ./pgtest, their own.
 # The last line says whether that happened, and if not, why; the lack of a Docker daemon is not a
 # failure.
 #
@@ -11,11 +11,6 @@
 set -euo pipefail
 cd "$(dirname "$0")"
 package=${PACKAGE:-.}
-
-tests='TestScenarios/TransactionVersion2/^ATakeover'
-tests+='|TestAClusterSurvivesAKilledNodeThatRejoins|TestANodeIsControlled'
-tests+='|TestAClusterWhosePortIsTakenStartsOnOthers/docker|TestAFailedStartIncludesTheBrokersLog'
-tests+='|TestAKilledTestBinarysContainerIsRemovedByTheNext'
 
 namespaces=(setpriv --pdeathsig KILL unshare --net --mount --pid --fork --kill-child --mount-proc)
 
@@ -59,9 +54,10 @@ with_daemon() {
 }
 
 exercise() {
-	local image
+	local image tests
+	tests=$(../tools/marked.sh Docker "$package")
 	if [ "$package" = ./pgtest ]; then use_postgres; else use_kafka; fi
-	export TESTCONTAINERS_RYUK_DISABLED=true
+	export TESTCONTAINERS_RYUK_DISABLED=true NIGHTLY_TESTS=1
 	if ! go test -vet=off -count=1 -parallel "${PARALLEL:-6}" -run "$tests" "$package"; then
 		echo "Docker was exercised, and tests FAILED on $image"
 		exit 1
@@ -70,7 +66,7 @@ exercise() {
 }
 
 use_postgres() {
-	image=postgres:17-alpine tests=Container
+	image=postgres:17-alpine
 	if ! docker pull --quiet "$image" >/dev/null 2>&1; then
 		image=pgtest:local
 		make_postgres_image || without "the image can neither be pulled nor made of this machine's PostgreSQL"

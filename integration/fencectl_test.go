@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // fencectlDir holds the binary of buildFencectl. TestMain removes it.
@@ -58,6 +59,7 @@ func fencectl(w *kit.Env) func(status int, args ...string) (stdout, stderr strin
 
 // The service and doctor print the same command, and that command fixes the snapshot topic.
 func TestDoctorsCommandFixesTheSnapshotTopic(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	run, call := shell(w), fencectl(w)
@@ -78,6 +80,7 @@ func TestDoctorsCommandFixesTheSnapshotTopic(t *testing.T) {
 }
 
 func TestOwnersUnderEachProtocol(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, protocol := range map[string]kgo.Opt{"classic": kgo.Balancers(kgo.CooperativeStickyBalancer()), "KIP-848": kgo.ServerSideBalancer()} {
 		t.Run(name, func(t *testing.T) {
@@ -95,6 +98,7 @@ func TestOwnersUnderEachProtocol(t *testing.T) {
 
 // Runs the fencectl binary against a real cluster.
 func TestFencectl(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	call := fencectl(w)

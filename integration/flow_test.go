@@ -15,11 +15,13 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // Members of a flow join and leave while events arrive. Each event must have one committed output, each
 // key's outputs must be in order, and each state must equal the key's event count.
 func TestAFlowIsExactlyOnceWhileMembersJoinAndLeave(t *testing.T) {
+	tier.Long(t)
 	const partitions, keys, events = 4, 10, 1600
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, policy := range map[string]flow.Persist{"each event": flow.EveryEvent(), "at intervals": flow.Every(30 * time.Millisecond)} {

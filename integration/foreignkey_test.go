@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -26,6 +27,7 @@ var foreignKeyRows = flag.Int("foreign-key-rows", 1_000_000, "how many rows shar
 
 // One record of the right table changes a million results. The limits do not depend on that number.
 func TestAMillionRowsOfOneForeignKeyKeepTransactionsAndBuffersBounded(t *testing.T) {
+	tier.Nightly(t)
 	const (
 		memoryBudget = 16 << 20
 		maxBuffered  = 2 * memoryBudget // each buffer may take one more item when it is nearly full

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // A transaction is hanging if it is open on a partition's leader and unknown to its coordinator. That
@@ -28,6 +29,7 @@ import (
 // For every log ending, the recovery reports the hanging transaction, and the command in its diagnosis
 // unblocks the next recovery.
 func TestRecoveryNamesATransactionThatHangs(t *testing.T) {
+	tier.Nightly(t)
 	for _, version := range []int{2, 1, 0} {
 		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {
 			t.Parallel()
@@ -87,6 +89,7 @@ func encodeBatch(attributes int16, producer int64, epoch int16, key, value strin
 // A paused leader first stops responding, and then loses its leadership. The partition has no other
 // replica.
 func TestDiagnoseReportsThatTheOnlyReplicaIsDown(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl())
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)

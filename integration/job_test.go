@@ -17,10 +17,12 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	const events, readBack = 17_000, 1 << 14
@@ -77,6 +79,7 @@ func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
 }
 
 func TestALargeEventPassesALinkAndWaitsInAStateTopic(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	in, out, large := w.Input+"-large", w.Input+"-out", kgo.ProducerBatchMaxBytes(4_000_000)

@@ -19,11 +19,13 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // Plain kgo producers end their transactions while the outputs have no leader. Kafka skips those
 // markers; fencectl or the service's next write adds them.
 func TestMarkersSkippedForLeaderlessPartitionsAreRestored(t *testing.T) {
+	tier.Nightly(t)
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl(), kafkatest.BrokerConfig("broker.session.timeout.ms", "9000"))
 	type service struct {
 		*kit.Env
@@ -94,6 +96,7 @@ func TestMarkersSkippedForLeaderlessPartitionsAreRestored(t *testing.T) {
 // The proof of an outcome assumes that the coordinator's log has a record at every offset, and that an open or
 // committed transaction has version 2 only if its epoch has no other.
 func TestTheCoordinatorsLogShowsTheClientsVersion(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	w := kit.NewEnv(t, kit.Backend{Brokers: kafkatest.Shared(t, kafkatest.TransactionVersion(2)).Brokers(), TransactionVersion: 2}, 1)
 	const log = "__transaction_state"

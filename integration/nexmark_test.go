@@ -15,11 +15,13 @@ import (
 	"github.com/kafkafence/persistence/examples/nexmark/queries"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 // Each way of running the job must give the results of the sequential computation, and so the same as the others.
 func TestNexmarkGivesTheSameResultsLiveFromABacklogAndWithTwoMembers(t *testing.T) {
+	tier.Nightly(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	midnight := time.Now().Add(-time.Hour).Truncate(24 * time.Hour)
 	events := queries.Generate(queries.Config{Seed: 2, Events: 6000, Start: midnight.Add(-time.Minute), Rate: 25})

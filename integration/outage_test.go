@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/integration/pgtest"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 var outageLength = flag.Duration("outage", 3*time.Minute, "the length of each outage in TestServicesOutliveAPartialOutage")
@@ -47,6 +48,7 @@ type partialOutage struct {
 // Five services with default options count events while a broker is down that one partition of each depends on. None may
 // exit, their other partitions must go on, and their results must be exact. The test logs how soon work resumes.
 func TestServicesOutliveAPartialOutage(t *testing.T) {
+	tier.Nightly(t)
 	database, err := pgtest.Start(t.Context(), pgtest.Options{})
 	pgtest.Check(t, err)
 	t.Cleanup(func() { assert.NoError(t, database.Close()) })

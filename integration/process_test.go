@@ -23,6 +23,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests kill and pause real processes. Each child is the test binary, running as a group member that
@@ -195,6 +196,7 @@ func requireAll(t *testing.T, values map[string]string, wrote map[string]bool) {
 
 // A process is killed while it writes. The next owner must recover every acknowledged write.
 func TestAKilledProcessLosesNoAcknowledgedWrite(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	first := startProcess(t, w, "first")
@@ -218,6 +220,7 @@ func TestAKilledProcessLosesNoAcknowledgedWrite(t *testing.T) {
 // A process is paused beyond its session timeout, and resumes with writes in flight. They are fenced, and
 // the new owner is not affected.
 func TestAPausedProcessIsFencedWhenItResumes(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	paused := startProcess(t, w, "paused")
@@ -254,6 +257,7 @@ func TestAPausedProcessIsFencedWhenItResumes(t *testing.T) {
 // Processes are repeatedly killed and paused at random. Every acknowledged write must be stored, and no
 // refused one.
 func TestProcessesKilledAndPausedAtRandomLoseNothing(t *testing.T) {
+	tier.Long(t)
 	const members, disturbances = 3, 12
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)

@@ -15,11 +15,13 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // If a broker permanently rejects records, the caller gets one error that lists all of them. The other
 // batches of the transaction commit.
 func TestRecordsThatABrokerRejectsAreListed(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	out, compacted := w.Input+"-out", w.Input+"-compacted"
@@ -78,6 +80,7 @@ func refusedOutputs(t *testing.T, err error) (outputs []int) {
 
 // The Write ACL for a topic may be created after the service has started.
 func TestAWriteWaitsForTheTopicsACL(t *testing.T) {
+	tier.Nightly(t)
 	c := kafkatest.Start(t, kafkatest.TransactionVersion(2),
 		kafkatest.BrokerConfig("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
 		kafkatest.BrokerConfig("allow.everyone.if.no.acl.found", "true"))

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // Under transaction.version 2, the library sends AddPartitionsToTxn for a transaction with several
@@ -21,6 +22,7 @@ import (
 // version 2. kfake does not record a transaction's version, so it cannot show that.
 
 func TestRegisteringPartitionsKeepsTransactionVersion2(t *testing.T) {
+	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, ending := range map[string]struct {
 		timeout time.Duration
@@ -46,6 +48,7 @@ func TestRegisteringPartitionsKeepsTransactionVersion2(t *testing.T) {
 
 // A restarted coordinator loads open transactions from its log, as a new one does after a failover.
 func TestRegisteringPartitionsKeepsTransactionVersion2AfterACoordinatorRestart(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.TransactionVersion(2), kafkatest.NodeControl())
 	begin := func() registeredTxn {

@@ -20,11 +20,13 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // An input grows while a service and its producer run, following the manual's procedure, and fencectl
 // repartition is killed several times. Each event must be folded once, in order, and have one output.
 func TestAServiceContinuesAfterARepartition(t *testing.T) {
+	tier.Nightly(t)
 	for _, version := range []int{2, 0} {
 		t.Run(fmt.Sprint("transaction.version ", version), func(t *testing.T) {
 			const from, to, keys = 3, 6, 50

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 var (
@@ -25,6 +26,7 @@ var (
 
 // The only broker stops while transactions are in flight, and restarts on its data.
 func TestCountsAreExactAfterBrokerRestarts(t *testing.T) {
+	tier.Nightly(t)
 	c := kafkatest.Start(t, kafkatest.NodeControl())
 	var services []*countingService
 	for _, protocol := range [][]kgo.Opt{nil, {kgo.ServerSideBalancer()}} {

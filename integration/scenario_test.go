@@ -2,15 +2,17 @@
 package integration
 
 import (
-	"fmt"
 	"os"
+	"slices"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -21,15 +23,32 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// Runs the scenarios on real clusters. Below transaction.version 2 it runs one half, and package blackbox
-// runs the other.
 func TestScenarios(t *testing.T) {
-	for version, scenarios := range map[int][]scenario.Scenario{0: scenario.Half(1), 2: scenario.All()} {
-		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {
-			t.Parallel()
-			c := kafkatest.Shared(t, kafkatest.TransactionVersion(version))
-			scenario.Run(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version, Cleaner: c.Backend() != "brokers",
-				BothProtocols: version > 0}, scenarios) // KIP-848 and transaction.version both need Kafka 4.0
-		})
+	tier.Long(t)
+	runScenarios(t, 2, scenario.All())
+}
+
+// Package blackbox runs the other half.
+func TestScenariosWithTransactionVersion0(t *testing.T) {
+	tier.Nightly(t)
+	runScenarios(t, 0, scenario.Half(1))
+}
+
+func TestScenariosInContainers(t *testing.T) {
+	tier.Long(t)
+	tier.Docker(t)
+	if os.Getenv("KAFKATEST_BACKEND") != "docker" {
+		t.Skip("needs KAFKATEST_BACKEND=docker; make docker sets it")
 	}
+
+	scenarios := slices.DeleteFunc(scenario.All(), func(s scenario.Scenario) bool { return !s.Docker })
+	require.NotEmpty(t, scenarios)
+	runScenarios(t, 2, scenarios)
+}
+
+// runScenarios runs scenarios on the shared cluster of a transaction.version.
+func runScenarios(t *testing.T, version int, scenarios []scenario.Scenario) {
+	c := kafkatest.Shared(t, kafkatest.TransactionVersion(version))
+	scenario.Run(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version, Cleaner: c.Backend() != "brokers",
+		BothProtocols: version > 0}, scenarios) // KIP-848 and transaction.version both need Kafka 4.0
 }

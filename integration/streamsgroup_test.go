@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // streamsApplication consumes three records under the Streams rebalance protocol, commits, and leaves its group.
@@ -40,6 +41,7 @@ public class Old {
 
 // The commands are read from docs/migrate/overview.md and run with Kafka's own tools.
 func TestMovingFromAStreamsGroupAsDocumented(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Version(kafkatest.DefaultVersion))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests run the commands of a diagnosis exactly as printed, with Apache Kafka's own tools.
@@ -66,6 +67,7 @@ func diagnose(w *kit.Env) []persistence.Diagnosis {
 // A client must assume that a transaction hidden by ACLs is alive. Once it may describe all transactions,
 // Diagnose identifies the live one and reports the other as hanging.
 func TestATransactionHiddenByACLsIsNotReportedAsHanging(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.BrokerConfig("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
 		kafkatest.BrokerConfig("allow.everyone.if.no.acl.found", "true"), kafkatest.BrokerConfig("transaction.partition.verification.enable", "false"))

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests cause real truncations. One of the snapshot partition's two replicas is down while the other
@@ -95,6 +96,7 @@ func (u *uncleanEnv) electFollower() {
 }
 
 func TestAnUncleanLeaderElectionIsDetected(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl())
 

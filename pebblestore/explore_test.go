@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/kafkafence/persistence/internal/testing/explore"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -18,6 +19,7 @@ var (
 
 // TestExploreOnPebble runs combined histories whose members keep their local copies in Pebble.
 func TestExploreOnPebble(t *testing.T) {
+	tier.Explore(t)
 	for seed, left := *firstSeed, *histories; left > 0; seed++ {
 		h := explore.NewCombined(seed)
 		if len(h.Stores.Disks) == 0 {

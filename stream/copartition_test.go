@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -47,6 +48,7 @@ func (s *site) sendPair(partitioner kgo.PartitionerHasher, minute int) {
 }
 
 func TestSourcesThatAreNotCoPartitionedStopTheJob(t *testing.T) {
+	tier.Long(t)
 	const partitions = 2
 	keyOnlyFor := func(other kgo.PartitionerHasher) (string, int32) {
 		for i := 0; ; i++ {

@@ -11,10 +11,12 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestAJobStoresItsDescriptionOnce(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		_, err := stream.ReadDescription(s.Ctx, s.Admin, "j")
 		require.ErrorIs(s, err, stream.ErrNoDescription)
@@ -39,6 +41,7 @@ func TestAJobStoresItsDescriptionOnce(t *testing.T) {
 }
 
 func TestAddingAndRemovingAStep(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		one, two := siteJob(stream.Config{}, "sum"), siteJob(stream.Config{}, "sum", "minutes")
 		s.send("visits", 0, 0, "a")
@@ -71,6 +74,7 @@ func TestAddingAndRemovingAStep(t *testing.T) {
 }
 
 func TestAChangeOfTheGraphGivesUpOnRunningMembers(t *testing.T) {
+	tier.Race(t)
 	for _, protocol := range [][]kgo.Opt{nil, {kgo.ServerSideBalancer()}} {
 		atSite(t, 1, func(s *site) {
 			old := s.start(siteJob(stream.Config{}, "sum"), persistence.Kafka(protocol...)).ready()
@@ -86,6 +90,7 @@ func TestAChangeOfTheGraphGivesUpOnRunningMembers(t *testing.T) {
 }
 
 func TestAStepWithoutALinkRollsOutAndReadsItsSourceFromTheStart(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		s.send("visits", 0, 0, "a")
 		s.send("visits", 0, 1, "a")
@@ -98,6 +103,7 @@ func TestAStepWithoutALinkRollsOutAndReadsItsSourceFromTheStart(t *testing.T) {
 }
 
 func TestOfTwoDefinitionsThatAreWrittenAtOnceTheFirstWins(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		network := s.NewNetwork()
 		held := network.Next(kmsg.Produce, kit.Hold)
@@ -114,6 +120,7 @@ func TestOfTwoDefinitionsThatAreWrittenAtOnceTheFirstWins(t *testing.T) {
 }
 
 func TestAnOldMemberThatJoinsAfterAChangeProcessesNothing(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		network := s.NewNetwork()
 		held := network.All(kmsg.JoinGroup, kit.Hold)
@@ -133,6 +140,7 @@ func TestAnOldMemberThatJoinsAfterAChangeProcessesNothing(t *testing.T) {
 }
 
 func TestAnOldMemberThatJoinsDuringAChangeStops(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		one := siteJob(stream.Config{}, "sum")
 		s.start(one).ready().stop()
@@ -148,6 +156,7 @@ func TestAnOldMemberThatJoinsDuringAChangeStops(t *testing.T) {
 }
 
 func TestALostDefinitionIsRestoredOnlyOnRequest(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		s.send("visits", 0, 0, "a")
 		j := siteJob(stream.Config{}, "sum")

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -94,6 +95,7 @@ func (s *site) newestRecords(topic, prefix string) []string {
 // The file has what release 0.5 stored when it was built with Go 1.26. Each version of Go writes these bytes and restarts from
 // them, so it continues the work of any other.
 func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
+	tier.NewestGo(t)
 	keys := []string{"k\x80", "k\x81", "k\ufffd", "k<😀\x7f"}
 	atSite(t, 3, func(s *site) {
 		producer := s.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()))
@@ -142,6 +144,7 @@ func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
 }
 
 func TestATypeWhoseJSONDependsOnTheGoVersionIsReported(t *testing.T) {
+	tier.NewestGo(t)
 	type inLink struct{ json.Number }
 	type inState struct{ json.Number }
 	type inMap struct{ json.Number }

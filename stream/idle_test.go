@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -46,6 +47,7 @@ func TestAnIdleLinkGrowsNoFasterThanItsPartitions(t *testing.T) {
 
 // Only partition 0 holds the window open. The receiver then loses the times of the others, which stay idle.
 func TestAReceiverThatRestartsLearnsTheTimesOfIdlePartitions(t *testing.T) {
+	tier.Long(t)
 	for _, deleted := range []bool{false, true} {
 		atSite(t, 24, func(s *site) {
 			s.send("visits", 0, 0, "a")

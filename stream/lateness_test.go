@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -229,6 +230,7 @@ func (s *site) dropCommittedGrace(d stream.Description) {
 }
 
 func TestChangingTheGracePeriodReopensNoWindow(t *testing.T) {
+	tier.Long(t)
 	for _, name := range []string{"count", "count upgraded", "aggregate", "aggregate upgraded", "aggregate upgraded stored", "fold", "fold unordered"} {
 		t.Run(name, func(t *testing.T) {
 			directAndLinked(t, func(t *testing.T, keyed keyFunc) {

@@ -19,11 +19,13 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestRunNamesAllMissingTopicsAndCreatesNothing(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		_, err := s.admin.DeleteTopics(s.Ctx, "clicks", "out")
 		require.NoError(s, err)
@@ -39,6 +41,7 @@ func TestRunNamesAllMissingTopicsAndCreatesNothing(t *testing.T) {
 }
 
 func TestRunFailsWithoutBrokers(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		refuse := kgo.Dialer(func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no route") })
 		require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum"), persistence.Kafka(refuse)).wait(), "connecting to the brokers")
@@ -46,6 +49,7 @@ func TestRunFailsWithoutBrokers(t *testing.T) {
 }
 
 func TestTheStartRetriesTransientErrors(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		var healed atomic.Bool
 		s.brokers.ControlKey(kmsg.CreateTopics.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -65,6 +69,7 @@ func TestTheStartRetriesTransientErrors(t *testing.T) {
 
 // Each start gets further than the one before, and continues what that one has left.
 func TestAMemberCanStopAtAnyMoment(t *testing.T) {
+	tier.Race(t)
 	for _, bounded := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			s.send("visits", 0, 0, "a", "a")
@@ -98,6 +103,7 @@ func TestAMemberCanStopAtAnyMoment(t *testing.T) {
 }
 
 func TestRunReportsOnlyTheStepThatFailed(t *testing.T) {
+	tier.Race(t)
 	for _, bounded := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			s.send("visits", 0, 0, "bad")
@@ -111,6 +117,7 @@ func TestRunReportsOnlyTheStepThatFailed(t *testing.T) {
 }
 
 func TestABoundedRunEndsInAllMembersAndStaysEnded(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 2, func(s *site) {
 		s.send("visits", 0, 0, "a", "b")
 		s.send("clicks", 1, 0, "a")
@@ -127,6 +134,7 @@ func TestABoundedRunEndsInAllMembersAndStaysEnded(t *testing.T) {
 }
 
 func TestOptionsForSourcesAndOutputsDoNotApplyToLinks(t *testing.T) {
+	tier.Race(t)
 	last := kgo.BasicConsistentPartitioner(func(string) func(*kgo.Record, int) int { return func(_ *kgo.Record, n int) int { return n - 1 } })
 	for name, partitioner := range map[string]kgo.Partitioner{"manual": kgo.ManualPartitioner(), "round robin": kgo.RoundRobinPartitioner(), "last": last} {
 		atSite(t, 2, func(s *site) {
@@ -151,6 +159,7 @@ func TestOptionsForSourcesAndOutputsDoNotApplyToLinks(t *testing.T) {
 }
 
 func TestEachStepNeedsItsOwnStore(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		_, err := siteJob(stream.Config{}, "sum").NewMember(s.options(persistence.LocalStore(store.Memory(1 << 20)))...)
 		require.ErrorContains(s, err, "Config.StepOptions")
@@ -170,6 +179,7 @@ func TestEachStepNeedsItsOwnStore(t *testing.T) {
 }
 
 func TestAnInterruptedStartKeepsThePartitionCountOfAStep(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 2, func(s *site) {
 		network := s.NewNetwork()
 		held := network.NextThat(kmsg.CreateTopics, kit.Hold, func(r kmsg.Request) bool {
@@ -188,6 +198,7 @@ func TestAnInterruptedStartKeepsThePartitionCountOfAStep(t *testing.T) {
 }
 
 func TestMembersThatStartAtOnceAgreeOnThePartitionCount(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		first, second := s.start(siteJob(stream.Config{Partitions: 1}, "both")), s.start(siteJob(stream.Config{Partitions: 2}, "both"))
 		first.ready()
@@ -198,6 +209,7 @@ func TestMembersThatStartAtOnceAgreeOnThePartitionCount(t *testing.T) {
 }
 
 func TestASourceCanGrowUnlessAStepKeepsItsKeys(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		j := siteJob(stream.Config{}, "minutes")
 		s.send("visits", 0, 0, "a")
@@ -225,6 +237,7 @@ func TestASourceCanGrowUnlessAStepKeepsItsKeys(t *testing.T) {
 }
 
 func TestASourceCanGrowDuringARollingRestart(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		j := siteJob(stream.Config{}, "sum")
 		old := s.start(j).ready()
@@ -239,6 +252,7 @@ func TestASourceCanGrowDuringARollingRestart(t *testing.T) {
 }
 
 func TestExistingTopicsAreChecked(t *testing.T) {
+	tier.Race(t)
 	const link = "j.both.in.source-visits"
 	for want, topic := range map[string]struct {
 		name       string

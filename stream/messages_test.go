@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -50,6 +51,7 @@ func TestAdviceForDisorder(t *testing.T) {
 }
 
 func TestAdviceForAQuietPartition(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		start := func(idle time.Duration) *siteMember {
 			return s.start(twoCounts(stream.Config{Partitions: 1}, stream.Source[string]{Grace: time.Second, IdleTimeout: idle})).ready()

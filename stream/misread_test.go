@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -33,6 +34,7 @@ func documentIn(topic, document string) *kgo.Record {
 }
 
 func TestAMemberReportsAProducerThatChanges(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		m := s.start(remittanceJob(stream.Config{}, stream.Source[remittance]{})).ready()
 		produce := func(document string) {
@@ -62,6 +64,7 @@ func TestAMemberReportsAProducerThatChanges(t *testing.T) {
 }
 
 func TestAShortRunReportsAMisread(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		s.produceAll(documentIn("visits", `{"total":5}`))
 		m := s.start(remittanceJob(stream.Config{Bounded: true}, stream.Source[remittance]{}))
@@ -71,6 +74,7 @@ func TestAShortRunReportsAMisread(t *testing.T) {
 }
 
 func TestTheDriverReportsMisreadsOfJSONOnly(t *testing.T) {
+	tier.NewestGo(t)
 	const envelope = `{"schema":{},"payload":{"amountCents":5}}`
 	misreadsWith := func(t *testing.T, codec flow.Codec[remittance]) []stream.Misread {
 		d := driverOf(t, remittanceJob(stream.Config{}, stream.Source[remittance]{Codec: codec}))
@@ -88,6 +92,7 @@ func TestTheDriverReportsMisreadsOfJSONOnly(t *testing.T) {
 }
 
 func TestAMisreadUnitIsReportedButNotSmallTimes(t *testing.T) {
+	tier.NewestGo(t)
 	misreadsOf := func(times ...int64) []stream.Misread {
 		j := stream.NewJob("j", stream.Config{})
 		millis := func(e stream.Event[int64]) (time.Time, error) { return time.UnixMilli(e.Value), nil }
@@ -105,6 +110,7 @@ func TestAMisreadUnitIsReportedButNotSmallTimes(t *testing.T) {
 }
 
 func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
+	tier.NewestGo(t)
 	refusal := func(source stream.Source[remittance], record *kgo.Record) error {
 		return driverOf(t, remittanceJob(stream.Config{}, source)).SendRecords(record)
 	}
@@ -121,6 +127,7 @@ func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
 }
 
 func TestAMemberReportsOnePlaceholderLateInATopic(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		var records []*kgo.Record
 		for _, topic := range []string{"visits", "clicks"} {

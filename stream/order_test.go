@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -50,6 +51,7 @@ func scriptedFold(in stream.Keyed[string, scriptStep], options ...stream.StepOpt
 }
 
 func TestLaterStepsSeeAKeysResultsInTheOrderOfEmission(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		topics    []string
 		grace     time.Duration
@@ -126,6 +128,7 @@ func TestLaterStepsSeeAKeysResultsInTheOrderOfEmission(t *testing.T) {
 }
 
 func TestTheOrderOfEmissionSurvivesRestartsOfADeletedKey(t *testing.T) {
+	tier.Long(t)
 	for _, local := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			called := make(chan struct{}, 100)

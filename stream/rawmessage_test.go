@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -23,6 +24,7 @@ type webhook struct {
 var webhookDocuments = []string{`{}`, `{"Body":null}`, `{"Body":{"q": "a&b<\u0063\/",` + "\n" + `"n": 1.0}}`}
 
 func TestARawMessageKeepsItsBytesEverywhere(t *testing.T) {
+	tier.NewestGo(t)
 	type hooks = stream.Stream[webhook]
 	type key = stream.Key[string, webhook, webhook]
 	all := func(webhook) string { return "a" }
@@ -76,6 +78,7 @@ func TestARawMessageKeepsItsBytesEverywhere(t *testing.T) {
 }
 
 func TestARawMessageInAStateSurvivesARestart(t *testing.T) {
+	tier.NewestGo(t)
 	type state struct{ Bodies []json.RawMessage }
 	job := func() *stream.Job {
 		j := stream.NewJob("j", stream.Config{})
@@ -107,6 +110,7 @@ func TestARawMessageInAStateSurvivesARestart(t *testing.T) {
 }
 
 func TestARawMessageKeepsItsBytesInAnOutputButIsCompactInAKey(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{Bounded: true})
 		key := stream.EncodeKey(flow.JSON[webhook](1), func(w webhook) webhook { return w })
@@ -129,6 +133,7 @@ func TestARawMessageKeepsItsBytesInAnOutputButIsCompactInAKey(t *testing.T) {
 }
 
 func TestTheJSONCodecOfAFlowKeepsARawMessageInAState(t *testing.T) {
+	tier.NewestGo(t)
 	type call struct{ Body json.RawMessage }
 	public := flow.JSON[[]call](1)
 	codec := codecs.ForFlowState(public)
@@ -145,6 +150,7 @@ func TestTheJSONCodecOfAFlowKeepsARawMessageInAState(t *testing.T) {
 }
 
 func TestAnAbsentRawMessageCrossesALinkAndIsNullInAnOutput(t *testing.T) {
+	tier.NewestGo(t)
 	type call struct {
 		Body     json.RawMessage
 		IsAbsent bool

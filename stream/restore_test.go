@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -372,6 +373,7 @@ func TestARestoreOfAllStepsIsAccepted(t *testing.T) {
 }
 
 func TestARandomRestoreIsExactOrRefused(t *testing.T) {
+	tier.Race(t)
 	forRandomSeeds(t, 10, func(t *testing.T, seed uint64) {
 		random := rand.New(rand.NewPCG(seed, 1))
 		withRelay(t, faketest.Pick(random, senderKinds...), 1+random.IntN(2), func(r *relay) {

@@ -12,12 +12,14 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 // These tests have unusual values and clusters that must not stop a job.
 
 func TestInvalidTextReachesAStepUnchanged(t *testing.T) {
+	tier.NewestGo(t)
 	type post struct{ User, Text string }
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[post]) {
 		j := stream.NewJob("j", stream.Config{})
@@ -36,6 +38,7 @@ func TestInvalidTextReachesAStepUnchanged(t *testing.T) {
 
 // Release 0.4 wrote null for a tombstone.
 func TestNullCanStandForATombstone(t *testing.T) {
+	tier.NewestGo(t)
 	type row struct{ Deleted bool }
 	j := stream.NewJob("j", stream.Config{})
 	printBehindLink(stream.From(j, "in", stream.Source[row]{Tombstone: func([]byte) (row, error) { return row{true}, nil }}))
@@ -54,6 +57,7 @@ type redacted string
 func (redacted) MarshalText() ([]byte, error) { return []byte("***"), nil }
 
 func TestFixedDecimalsSurviveAndAnOutputMayRoundOrRedact(t *testing.T) {
+	tier.NewestGo(t)
 	j := stream.NewJob("j", stream.Config{})
 	amounts := stream.Map(stream.From(j, "in", stream.Source[twoDecimals]{}), func(d twoDecimals) twoDecimals { return d + 0.2 })
 	stream.Fold("f", stream.By(amounts, func(twoDecimals) int { return 0 }), func(k *stream.Key[int, twoDecimals, []any], e stream.Event[twoDecimals]) error {
@@ -67,6 +71,7 @@ func TestFixedDecimalsSurviveAndAnOutputMayRoundOrRedact(t *testing.T) {
 }
 
 func TestASourceWithOnlyOutputsCanBeRewound(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
 		stream.From(j, "visits", stream.Source[string]{Grace: time.Second}).To("out", nil, nil)
@@ -95,6 +100,7 @@ func (s *site) onSourceLookup(answer func(*kmsg.MetadataRequest) kmsg.Response) 
 }
 
 func TestAFailedLookupOfASourceDoesNotStopAJob(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		m := s.start(copyJob()).ready()
 		var lookups atomic.Int32
@@ -114,6 +120,7 @@ func TestAFailedLookupOfASourceDoesNotStopAJob(t *testing.T) {
 }
 
 func TestSlowLookupsOfASourceAreNotAbandonedEachTime(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		s.start(copyJob()).ready()
 		var lookups atomic.Int32
@@ -129,6 +136,7 @@ func TestSlowLookupsOfASourceAreNotAbandonedEachTime(t *testing.T) {
 }
 
 func TestAJobStartsWithoutTheConfigurationOfItsSource(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		s.brokers.ControlKey(kmsg.DescribeConfigs.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
 			s.brokers.KeepControl()
@@ -145,6 +153,7 @@ func TestAJobStartsWithoutTheConfigurationOfItsSource(t *testing.T) {
 }
 
 func TestALookupOfASourceThatHangsIsAStall(t *testing.T) {
+	tier.NewestGo(t)
 	atSite(t, 1, func(s *site) {
 		m := s.start(copyJob()).ready()
 		s.send("visits", 0, 0, "a") // the producer needs the lookup too

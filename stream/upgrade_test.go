@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -35,6 +36,7 @@ func firstJob() *stream.Job {
 }
 
 func TestAStateNeverReturnsToAMemberThatWouldEraseOrRefuseIt(t *testing.T) {
+	tier.Race(t)
 	for version, refusal := range map[int]string{1: "field $.M would be erased", 2: "the codec's version fell from 2 to 1"} {
 		atSite(t, 1, func(s *site) {
 			old := s.start(firstJob()).ready()
@@ -51,6 +53,7 @@ func TestAStateNeverReturnsToAMemberThatWouldEraseOrRefuseIt(t *testing.T) {
 }
 
 func TestARenamedFieldNeedsAnUpgrade(t *testing.T) {
+	tier.Race(t)
 	job := func(codec flow.Codec[renamedState]) *stream.Job {
 		return countingJob(codec, func(s *renamedState) *int { return &s.C })
 	}
@@ -87,6 +90,7 @@ func TestARenamedFieldNeedsAnUpgrade(t *testing.T) {
 }
 
 func TestABoundedJobRefusesAStepThatWouldMissItsEvents(t *testing.T) {
+	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		bounded := stream.Config{Bounded: true}
 		s.send("visits", 0, 0, "a")

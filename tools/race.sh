@@ -1,8 +1,12 @@
 #!/usr/bin/env bash
 # Usage: tools/race.sh "GO TEST COMMAND" PACKAGE...
 #
-# Runs the command on the packages. The race detector itself sometimes crashes in testing/synctest bubbles
-# (https://go.dev/issue/78156). If that accounts for every failed package, their tests run again.
+# Runs the command on the packages. If crashes of the race detector itself account for every failed package, their tests run
+# again.
+#
+# The crash is a bug in Go (https://go.dev/issue/78156). The standard library alone reproduces it, with timers that are already
+# due in a testing/synctest bubble: 5 of 6 runs crashed on two processors, and 0 of 6 on one. One processor would interleave
+# goroutines less, and so find fewer races, which is why this script retries instead.
 #
 # The longer a process runs, the likelier is a crash, so a large package could crash in every attempt. Its tests are therefore
 # repeated in small groups, each of which has three attempts.

@@ -32,7 +32,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - targets: test
+          - targets: test # test-long includes these tests, but this job reports sooner
           - targets: test-long
             prometheus: true
           - targets: newest-go-values # the go command downloads that toolchain

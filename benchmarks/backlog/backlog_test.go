@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -23,6 +24,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	for _, c := range Cases() {
 		t.Run(c.Name, func(t *testing.T) {

@@ -19,10 +19,12 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestAJobWithDefaultOptionsLosesNoPayment(t *testing.T) {
+	tier.Long(t)
 	cluster := kafkatest.Start(t)
 
 	t.Run("beside Kafka Streams", func(t *testing.T) {

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 const (
@@ -108,8 +109,9 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// requireJava skips the test if Java or Maven is missing.
+// requireJava skips the test with -short, or if Java or Maven is missing.
 func requireJava(t *testing.T) {
+	tier.Long(t)
 	if err := peer.Missing(); err != nil && os.Getenv("REQUIRE_KAFKA") != "1" {
 		t.Skipf("the results were NOT compared with Kafka Streams: %v (set REQUIRE_KAFKA=1 to fail instead)", err)
 	}

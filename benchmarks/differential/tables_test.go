@@ -22,10 +22,12 @@ import (
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestTablesEqualThoseOfKafkaStreamsAfterAMemberIsKilled(t *testing.T) {
+	tier.Long(t)
 	requireJava(t)
 	require.NoError(t, peer.Build(t.Context(), t.Logf))
 	t.Setenv("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1")

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 var scale = flag.Float64("scale", 0.001, "the fraction of the full size; 1 is a million keys")
@@ -23,6 +24,7 @@ func TestMain(m *testing.M) {
 // With -v -scale 1, this test gives a quick measurement without Kafka. The fake brokers run in the test process, so
 // they do not affect the heap of the children.
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	t.Setenv("GORACE", "atexit_sleep_ms=0") // otherwise each child sleeps a second at exit under -race
 	metrics := []string{"plain map", "more when folded", "more when recovered", "peak while folding", "peak while recovering"}
 	for _, c := range Cases() {

@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -21,6 +22,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	for _, c := range Cases() {
 		want := map[string][]string{c.Name + "-p50": {ours}, c.Name + "-p99": {ours}}
 		if strings.Contains(c.Name, "lookup") {

@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -20,6 +21,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	recovery := []string{"restore on an empty disk", "peak resident memory, with the restore", "resident memory under load",
 		"recovery after a graceful stop", "recovery after SIGKILL"}

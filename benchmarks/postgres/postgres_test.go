@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -20,6 +21,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	url := pgtest.Database(t)
 	var cases []bench.Case
 	for _, s := range scenarios {
@@ -33,6 +35,7 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 }
 
 func TestWrongResultsFail(t *testing.T) {
+	tier.Long(t)
 	s := sequence{records: 3, keys: 2}
 	check := func(numbers ...int) error {
 		return s.checkPublished(func(each func(*kgo.Record)) error {

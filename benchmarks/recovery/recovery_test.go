@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -35,6 +36,7 @@ func decodeStrict(t *testing.T, line string, result any) {
 
 // Runs every case with few records. The cases compare the readers' results themselves, and times are not checked.
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	t.Setenv("GORACE", "atexit_sleep_ms=0") // otherwise each child sleeps a second at exit under -race
 	var stdout bytes.Buffer
 	brokers := benchtest.Fake(t)

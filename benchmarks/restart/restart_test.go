@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -21,6 +22,7 @@ func TestMain(m *testing.M) {
 
 // Runs every case at a small scale. Times are not checked.
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	t.Setenv("GORACE", "atexit_sleep_ms=0") // otherwise each child sleeps a second at exit under -race
 	gap := []string{"a partition was not served"}
 	require.Equal(t, map[string][]string{

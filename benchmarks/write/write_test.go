@@ -8,12 +8,14 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // Runs every case with few writes. The cases check the written records themselves.
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	tier.Long(t)
 	found := benchtest.Run(t, Cases(), 2, 0.005)
 	plain := []string{"plain"}
 	want := map[string][]string{"write-one-writer-500x50B": {"plain", "offset last"}, "write-burst-500x50B": plain,

@@ -8,9 +8,12 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestRecordedClassesAreUsed(t *testing.T) {
+	tier.Nightly(t)
 	if err := probeJava(t.Context(), wanted{version: DefaultVersion}); err != nil {
 		skipOrFail(t, unavailable("java: %w", err))
 	}

@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // startExisting starts a cluster and sets KAFKA_BROKERS to its addresses.
@@ -21,6 +23,7 @@ func startExisting(t *testing.T) *Cluster {
 }
 
 func TestAnExistingClusterIsUsedIfItSatisfiesTheOptions(t *testing.T) {
+	tier.Nightly(t)
 	own := startExisting(t)
 	existing := Start(t, TransactionVersion(1))
 	require.Equal(t, backendBrokers, existing.Backend())
@@ -141,6 +144,7 @@ func TestAnInvalidOptionFailsTheTest(t *testing.T) {
 }
 
 func TestAFailedTestLogsTheNodesLogs(t *testing.T) {
+	tier.Long(t)
 	c := Shared(t)
 	require.Contains(t, c.Node(0).Log(), "Kafka Server started")
 

@@ -11,6 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"go.uber.org/goleak"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -60,6 +62,7 @@ func requireTransaction(t *testing.T, c *Cluster) {
 }
 
 func TestARecordIsProducedInATransactionAndConsumed(t *testing.T) {
+	tier.Nightly(t)
 	c := Start(t)
 	require.Len(t, c.Brokers(), 1)
 	require.Contains(t, []string{backendDocker, backendJava, backendBrokers}, c.Backend())
@@ -68,6 +71,7 @@ func TestARecordIsProducedInATransactionAndConsumed(t *testing.T) {
 }
 
 func TestTheRequestedTransactionVersionIsFinalized(t *testing.T) {
+	tier.Nightly(t)
 	for level := range 3 {
 		t.Run(fmt.Sprint(level), func(t *testing.T) {
 			c := Start(t, TransactionVersion(level))
@@ -81,6 +85,7 @@ func TestTheRequestedTransactionVersionIsFinalized(t *testing.T) {
 
 // Each older release costs a download the first time.
 func TestOlderReleasesStart(t *testing.T) {
+	tier.Nightly(t)
 	for _, version := range []string{"3.9.1", "3.3.2"} {
 		t.Run(version, func(t *testing.T) {
 			c := Start(t, Version(version), TransactionVersion(0))
@@ -94,6 +99,7 @@ func TestOlderReleasesStart(t *testing.T) {
 }
 
 func TestBrokerConfigOverridesTheDefaults(t *testing.T) {
+	tier.Long(t)
 	c := Start(t, BrokerConfig("group.min.session.timeout.ms", "1234"), BrokerConfig("message.max.bytes", "4321"))
 	ctx := within(t, 10*time.Second)
 	configs, err := kadm.NewClient(newClient(t, c)).DescribeBrokerConfigs(ctx, 0)
@@ -116,6 +122,7 @@ func TestBrokerConfigOverridesTheDefaults(t *testing.T) {
 }
 
 func TestClosingTwiceIsHarmless(t *testing.T) {
+	tier.Nightly(t)
 	c := Start(t)
 	require.NoError(t, c.Close())
 	require.NoError(t, c.Close())

@@ -14,6 +14,8 @@ import (
 
 	"github.com/moby/moby/client"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // leftoverChild names the variable that has the test binary start a cluster
@@ -66,6 +68,7 @@ func killedCluster(t *testing.T, backend, doing string, running func(printed str
 }
 
 func TestAKilledTestBinaryLeavesNoJVM(t *testing.T) {
+	tier.Nightly(t)
 	if err := probeJava(t.Context(), wanted{version: DefaultVersion}); err != nil {
 		skipOrFail(t, unavailable("java: %w", err))
 	}
@@ -104,6 +107,8 @@ func requireNoJVMLeft(t *testing.T, doing string) {
 }
 
 func TestAKilledTestBinarysContainerIsRemovedByTheNext(t *testing.T) {
+	tier.Nightly(t)
+	tier.Docker(t)
 	env := readEnvironment(os.Getenv)
 	want := wanted{image: env.imageFor(&config{}), logf: t.Logf}
 	if err := probeDocker(t.Context(), want); err != nil {

@@ -10,9 +10,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestAClusterSurvivesAKilledNodeThatRejoins(t *testing.T) {
+	tier.Nightly(t)
+	tier.Docker(t)
 	c := Start(t, Nodes(3), NodeControl())
 	ctx := within(t, 90*time.Second)
 	topic := c.Topic(t, 3)
@@ -66,6 +70,8 @@ func requireTopic(t *testing.T, ctx context.Context, admin *kadm.Client, topic s
 }
 
 func TestANodeIsControlled(t *testing.T) {
+	tier.Nightly(t)
+	tier.Docker(t)
 	t.Parallel()
 	// A killed node can register again once its session has expired.
 	c := Start(t, NodeControl(), BrokerConfig("broker.session.timeout.ms", "1000"), BrokerConfig("broker.heartbeat.interval.ms", "200"))
@@ -141,6 +147,7 @@ func TestANodeIsControlled(t *testing.T) {
 }
 
 func TestNodeMethodsRequireNodeControl(t *testing.T) {
+	tier.Long(t)
 	c := Shared(t)
 	err := c.Node(0).Kill(t.Context())
 	require.ErrorIs(t, err, ErrNoNodeControl)

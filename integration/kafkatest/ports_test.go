@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestPortsAreFreeAndHandedOutOnce(t *testing.T) {
@@ -47,6 +49,8 @@ func TestRunningOutOfPortsIsAnError(t *testing.T) {
 
 // Only a real broker or Docker daemon shows how a port conflict is reported.
 func TestAClusterWhosePortIsTakenStartsOnOthers(t *testing.T) {
+	tier.Nightly(t)
+	tier.Docker(t)
 	start := func(t *testing.T, backend string, nports, taken int, prepare func(*Cluster, []int) error) {
 		cfg, err := newConfig(nil)
 		require.NoError(t, err)
@@ -100,6 +104,8 @@ func TestAClusterWhosePortIsTakenStartsOnOthers(t *testing.T) {
 }
 
 func TestAFailedStartIncludesTheBrokersLog(t *testing.T) {
+	tier.Nightly(t)
+	tier.Docker(t)
 	for name, test := range map[string]struct{ key, value string }{
 		"format": {"log.cleaner.threads", "nonsense"},
 		"start":  {"authorizer.class.name", "no.such.Nonsense"},

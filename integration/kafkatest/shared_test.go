@@ -5,9 +5,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestSharedClusters(t *testing.T) {
+	tier.Nightly(t)
 	first := Shared(t)
 	require.Same(t, first, Shared(t))
 	requireTransaction(t, first)
@@ -25,6 +28,7 @@ type runner func() int
 func (r runner) Run() int { return r() }
 
 func TestMainStopsSharedClustersAfterTheTests(t *testing.T) {
+	tier.Nightly(t)
 	var c *Cluster
 	code := Main(runner(func() int {
 		c = Shared(t)

@@ -8,9 +8,12 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestATopicHasTheRequestedPartitionsAndConfigs(t *testing.T) {
+	tier.Long(t)
 	c := Shared(t)
 	ctx := within(t, 30*time.Second)
 	topic := c.Topic(t, 5, "cleanup.policy=compact", "segment.ms=1000")
@@ -34,6 +37,7 @@ func TestATopicHasTheRequestedPartitionsAndConfigs(t *testing.T) {
 }
 
 func TestAnInvalidTopicConfigIsRejected(t *testing.T) {
+	tier.Long(t)
 	c := Shared(t)
 	ctx := within(t, 30*time.Second)
 	_, err := c.CreateTopic(ctx, "x", 1, "compact")

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // firstRelease is 0.1, the oldest release whose members may share a group with current ones. The Makefile
@@ -42,6 +43,7 @@ func buildFirstRelease(t *testing.T) string {
 // During an upgrade, members of both releases share a group. Each must take over from the other, including
 // after a kill.
 func TestMembersOfTheFirstRelease(t *testing.T) {
+	tier.Nightly(t)
 	first := buildFirstRelease(t)
 	all := scenariosNamed("a member leaves", "SIGKILL", "rolling restart")
 	for i := range all {

@@ -27,6 +27,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // maxParallel is how many cells run concurrently on one broker. With more, or with three brokers, a machine
@@ -129,6 +130,7 @@ func scenariosNamed(names ...string) []scenario {
 }
 
 func TestMatrix(t *testing.T) {
+	tier.Nightly(t)
 	if *page == "" {
 		t.Run("OneNode", quick)
 		return

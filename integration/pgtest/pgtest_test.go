@@ -18,6 +18,8 @@ import (
 	"github.com/moby/moby/api/types/container"
 	"github.com/moby/moby/client"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -69,6 +71,7 @@ func killChild(t *testing.T, backend string) (dir string) {
 }
 
 func TestAKilledProcessLeavesNoServer(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	_, err := findBin()
 	Check(t, err)
@@ -80,6 +83,7 @@ func TestAKilledProcessLeavesNoServer(t *testing.T) {
 }
 
 func TestContainer(t *testing.T) {
+	tier.Docker(t)
 	if os.Getenv("POSTGRES_IMAGE") == "" {
 		t.Skip("needs POSTGRES_IMAGE; make harness sets it")
 	}
@@ -113,6 +117,7 @@ func TestContainer(t *testing.T) {
 }
 
 func TestOnlyItsOwnDatabasesAreDroppedFromAnExistingServer(t *testing.T) {
+	tier.Long(t)
 	existing := Database(t)
 	t.Setenv("POSTGRES_URL", existing)
 	s, err := Start(t.Context(), Options{})
@@ -143,6 +148,7 @@ func run(t *testing.T, dbURL, addr, sql string) (rows int64, err error) {
 }
 
 func TestControlledServer(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	ctx := t.Context()
 	s := Controlled(t)

@@ -9,9 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestTheExampleRuns(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	cmd := exec.CommandContext(t.Context(), "go", "run", ".", "-v")
 	var log bytes.Buffer

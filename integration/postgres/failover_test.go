@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence/integration/pgtest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // failover is a pipeline in virtual time, on servers that the test controls.
@@ -32,6 +33,7 @@ type failover struct {
 
 // The cases run one after another on one server and database, because creating those takes most of the time.
 func TestFailover(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	primary := pgtest.Controlled(t)
 	url, err := primary.NewDatabase(t.Context())

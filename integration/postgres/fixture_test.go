@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/pgtest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/postgres"
 )
 
@@ -45,6 +46,7 @@ var unusedDatabases = make(chan string, 64)
 // change nothing outside the database's schemas.
 func emptyDatabase(t *testing.T) (url string) {
 	t.Helper()
+	tier.Long(t)
 	select {
 	case url = <-unusedDatabases:
 	default:

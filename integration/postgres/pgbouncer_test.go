@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/postgres"
 )
 
@@ -18,6 +19,7 @@ import (
 const pgBouncerAdvice = "default_query_exec_mode=exec"
 
 func TestPgBouncer(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	server := pgtest.Controlled(t)
 	addr, err := server.PgBouncer(t.Context())

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/pgtest"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/postgres"
 )
@@ -52,6 +53,7 @@ func TestSinkResolvesLostConnections(t *testing.T) {
 }
 
 func TestSinkPassesCheck(t *testing.T) {
+	tier.Long(t)
 	for _, inputs := range [][]string{{"orders"}, {"orders", "refunds"}} {
 		t.Run(strings.Join(inputs, " and "), func(t *testing.T) {
 			t.Parallel()

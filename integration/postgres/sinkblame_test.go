@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/postgres"
 )
 
@@ -172,6 +173,7 @@ func TestSinkRetriesOutagesThatLeaveItsConnectionOpen(t *testing.T) {
 
 // Close to the wraparound of multixact IDs, a server refuses to share the lock on a row, but it would store a dead letter.
 func TestSinkWaitsAtTheWraparoundGuard(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	url, err := pgtest.Controlled(t).NewDatabase(t.Context())
 	require.NoError(t, err)

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(kafkatest.Main(m)) }
@@ -47,6 +48,7 @@ func (p *process) hasMetric(metric string) bool {
 }
 
 func TestTheServiceRunsWithTheDocumentedACLs(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	s := start(t)
 	s.createTopics("orders")
@@ -92,6 +94,7 @@ func TestTheServiceRunsWithTheDocumentedACLs(t *testing.T) {
 // The service names each missing ACL. So does doctor, except for the transactional ID's, which it cannot
 // test without fencing an owner.
 func TestAMissingACLIsNamed(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	s := start(t)
 	for i, missing := range permissions {

@@ -10,11 +10,13 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // This file runs testdata/member with a release and with the current code, in turns and side by side.
 
 func TestReleaseFb028ac(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	old, current := buildMember(t, "fb028ac", "pebblestore", "main.go"), currentMember(t)
 	testModules(t, old, current, "collections", "windows", "poll")
@@ -24,6 +26,7 @@ func TestReleaseFb028ac(t *testing.T) {
 }
 
 func TestRelease8b36b3f(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	old, current := buildMember(t, "8b36b3f", "integration", "main.go", "submit.go", "job.go", "disorder.go", "postgres.go"), currentMember(t)
 	testModulesJobsAndSinks(t, old, current)
@@ -35,6 +38,7 @@ func TestRelease8b36b3f(t *testing.T) {
 }
 
 func TestRelease44f733c(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	old := buildMember(t, "44f733c", "integration", "main.go", "submit.go", "job.go", "disorder.go", "postgres.go", "shop.go", "visits.go")
 	current := currentMember(t)
@@ -46,6 +50,7 @@ func TestRelease44f733c(t *testing.T) {
 }
 
 func TestRelease352364b(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	old := buildMember(t, "352364b", "integration",
 		"main.go", "submit.go", "job.go", "disorder.go", "postgres.go", "shop.go", "visits.go", "billing.go")

@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // service is a one-partition flow that keeps each event of the key "k" in a collection.
@@ -141,6 +142,7 @@ func testLostOffset(t *testing.T, binaries, flowOutcome string) {
 }
 
 func TestReleaseEb5b0df(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	binaries := buildRelease(t, "eb5b0df", []string{"service.go", "view.go"}, "./cmd/fencectl")
 	// The release looks at the inputs' commits in the order of their names.
@@ -169,6 +171,7 @@ func TestReleaseEb5b0df(t *testing.T) {
 }
 
 func TestRelease1b02e0b(t *testing.T) {
+	tier.Nightly(t)
 	t.Parallel()
 	binaries := buildRelease(t, "1b02e0b", []string{"service.go"})
 	for name, secondary := range map[string][]string{"one input": nil, "two inputs": {"a"}} {

@@ -20,6 +20,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // A member without heartbeat responses may have been evicted.
@@ -310,6 +311,7 @@ func TestHealthWithAnyErrorIsReadableAsJSON(t *testing.T) {
 
 // The operator is warned before the process runs out of memory.
 func TestHighMemoryUseIsLoggedOnce(t *testing.T) {
+	tier.Long(t)
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 20))
 	runtime.GC()
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // startBudgetStep runs a transform or a flow, which passes each event to each and emits its results.
@@ -59,6 +60,7 @@ func (h *heldBytes) OnFetchRecordBuffered(r *kgo.Record) {
 
 // No event finishes, so every record that was fetched is still in memory, or was discarded.
 func TestBuffersDoNotGrowWithTheBacklogThePartitionsOrTheSteps(t *testing.T) {
+	tier.Long(t)
 	const limit, recordBytes = 4 << 20, 4 << 10
 	none := kgo.NoCompression()
 	for _, c := range []struct {
@@ -96,6 +98,7 @@ func TestBuffersDoNotGrowWithTheBacklogThePartitionsOrTheSteps(t *testing.T) {
 // A chain of steps shares a budget that is smaller than some records. One partition of one step is stuck until all others
 // have finished.
 func TestRandomChainsProgressWithAnyBudget(t *testing.T) {
+	tier.Race(t)
 	for seed := range faketest.Seeds(12) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			faketest.Bubble(t, func(t *testing.T) { runBudgetChain(t, rand.New(rand.NewPCG(seed, 0))) })

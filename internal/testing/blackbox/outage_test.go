@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // virtualEnv returns an Env with one partition and the output topic "out". It must be called in a synctest
@@ -57,6 +58,8 @@ func (c outageConn) Write(b []byte) (int, error) {
 
 // Each outage begins at a random request of a takeover or a commit.
 func TestFlowSurvivesRandomOutages(t *testing.T) {
+	tier.Long(t)
+	tier.Race(t)
 	triggers := []kmsg.Key{kmsg.InitProducerID, kmsg.TxnOffsetCommit, kmsg.Produce, kmsg.EndTxn}
 	for seed := range uint64(16) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -106,6 +109,7 @@ func TestFlowSurvivesRandomOutages(t *testing.T) {
 }
 
 func TestIdleOffsetsOfEveryInputAreRefreshed(t *testing.T) {
+	tier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		w, cluster := virtualEnv(t)
 		w.Secondary = []string{"second"}

@@ -28,6 +28,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/answers"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // queryService is a group of counting members whose HTTP requests to each other stay in memory.
@@ -161,6 +162,8 @@ func partitionByLastByte(key []byte, n int) int { return int(key[len(key)-1]) % 
 
 // The model: every key that was sent is found, and no other, whatever placed it.
 func TestQueriesUnderRandomPartitioners(t *testing.T) {
+	tier.Long(t)
+	tier.Race(t)
 	partitioners := []kgo.PartitionerHasher{persistence.Murmur2, persistence.CRC32, persistence.FNV1a, partitionByLastByte}
 	for seed := range 12 {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {

@@ -23,6 +23,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These recovery tests need injected faults or virtual time.
@@ -794,6 +795,7 @@ func seeded(t *testing.T, flag string, seed uint64) *rand.Rand {
 // prefix is deleted, and the last transactions end during the recovery. The recovered state must equal the
 // model's.
 func TestRecoveryOfARandomHistoryAgreesWithAModel(t *testing.T) {
+	tier.Race(t)
 	rng := seeded(t, "model.seed", *modelSeed)
 	w, c := realTimeEnv(t, 1)
 	for range 8 {

@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -19,6 +20,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // Runs the scenarios on in-process clusters. Below transaction.version 2 it runs one half, and package
 // integration runs the other on real Kafka.
 func TestScenariosInProcess(t *testing.T) {
+	tier.Race(t)
 	for version, scenarios := range map[int][]scenario.Scenario{0: scenario.Half(0), 2: scenario.All()} {
 		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {
 			if version < 2 && testing.Short() {

@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -394,6 +395,7 @@ func TestReconciliationWithCollections(t *testing.T) {
 
 // The model: a partition is in format 2, and only a flow can own it, from its first entry until the next rebuild.
 func TestSnapshotFormatInRandomHistories(t *testing.T) {
+	tier.Race(t)
 	for seed := range faketest.Seeds(5) {
 		runWithEachStore(t, fmt.Sprint("seed ", seed), func(s *tally, opts ...persistence.Option) {
 			random, hasCollections := rand.New(rand.NewPCG(seed, 0)), false

@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -262,6 +263,7 @@ func (m *standbyMember) generation() int32 {
 const plannedDowntime = 500 * time.Millisecond
 
 func TestPartitionsMoveToWarmMembers(t *testing.T) {
+	tier.Long(t)
 	for _, variant := range []string{"plain", "static", "two inputs"} {
 		t.Run(variant, func(t *testing.T) {
 			standbyTest(t, 6, func(t *testing.T, g *standbyGroup) {

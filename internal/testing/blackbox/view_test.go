@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -192,6 +193,7 @@ func viewBrokers() map[string][]kfake.Opt {
 }
 
 func TestViewEqualsItsTopicAfterRandomEvents(t *testing.T) {
+	tier.Race(t)
 	for name, opts := range viewBrokers() {
 		for seed := range faketest.Seeds(6) {
 			t.Run(fmt.Sprint(name, "/", seed), func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -23,6 +24,7 @@ import (
 // events arrive. The model is a count of the backlog. Whenever a member of the last step returns nil, the results must
 // be complete.
 func TestRandomBoundedRunsCountExactlyTheirBacklog(t *testing.T) {
+	tier.Race(t)
 	for seed := range faketest.Seeds(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 47))

@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -175,6 +176,7 @@ func (b orderBacklog) spec(r *rand.Rand) flow.Spec[orderState] {
 }
 
 func TestTheOutputsOfARandomBacklogAreInTimeOrder(t *testing.T) {
+	tier.Race(t)
 	for seed := range faketest.Seeds(30) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {

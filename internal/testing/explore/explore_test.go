@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 var (
@@ -25,13 +27,23 @@ var (
 )
 
 // Runs the history of each seed, which must violate no guarantee.
-func TestExplore(t *testing.T) { exploreSeeds(t, New) }
+func TestExplore(t *testing.T) {
+	tier.Explore(t)
+	exploreSeeds(t, New)
+}
 
-func TestExploreCombined(t *testing.T) { exploreSeeds(t, NewCombined) }
+func TestExploreCombined(t *testing.T) {
+	tier.Explore(t)
+	exploreSeeds(t, NewCombined)
+}
 
-func TestExploreOutages(t *testing.T) { exploreSeeds(t, NewOutages) }
+func TestExploreOutages(t *testing.T) {
+	tier.Explore(t)
+	exploreSeeds(t, NewOutages)
+}
 
 func TestExploreJobSteps(t *testing.T) {
+	tier.Explore(t)
 	reached := exploreSeeds(t, NewJobStep)
 	ranEnough := *seeds >= 50 && *match == "" && *during == 0 && !t.Failed()
 	for _, situation := range []string{crashInPack, copyInPack, expiryInPack, partlySpilled, rejectedInPack, rejectedInSpill} {

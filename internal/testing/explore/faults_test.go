@@ -10,6 +10,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 var (
@@ -226,6 +228,7 @@ func TestInjectedBugsApplyToTheCurrentCode(t *testing.T) {
 
 // This test compiles the library again and runs many histories, so only -faults runs it.
 func TestInjectedBugsAreFound(t *testing.T) {
+	tier.Explore(t)
 	if *faults == "" {
 		t.Skip("only with -faults: make explore EXPLORE=\"-faults .\"")
 	}

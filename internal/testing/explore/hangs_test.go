@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -133,6 +134,7 @@ func (h *hanger) trace() persistence.Trace {
 
 // Each hang must make the member unready for as long as it lasts, and no longer.
 func TestExploreHangs(t *testing.T) {
+	tier.Explore(t)
 	if !virtual || *faults != "" {
 		t.Skip("needs -tags synctests and no -faults; use make explore")
 	}

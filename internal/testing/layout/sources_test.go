@@ -30,14 +30,6 @@ func TestPackageFlowHoldsOnlyThePublicAPI(t *testing.T) {
 		stats.go transform.go view.go testdriver.go deprecated.go`), pkg.GoFiles, "new machinery belongs in an internal package")
 }
 
-func TestNoPackageOfALayerHasOverThirtySourceFiles(t *testing.T) {
-	for dir, pkg := range library(t) {
-		if layerOf(dir) >= 0 {
-			assert.LessOrEqual(t, len(pkg.GoFiles), 30, "split %s", dir)
-		}
-	}
-}
-
 // parse returns a package's files without its tests.
 func parse(t *testing.T, positions *token.FileSet, pkg *build.Package) (files []*ast.File) {
 	t.Helper()

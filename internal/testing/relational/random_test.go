@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -31,6 +32,7 @@ var (
 
 // A seed fixes the job, its input and the faults, but not how the goroutines interleave.
 func TestRandomTableJobsEqualRelationalQueries(t *testing.T) {
+	tier.Explore(t)
 	for i := range faketest.Seeds(*seeds) {
 		seed := *firstSeed + i
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

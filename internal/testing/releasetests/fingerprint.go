@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// This file decides whether a test has changed since a release, other than in its names and messages.
+// This file decides whether a test has changed since a release, other than in its names, messages and tier.
 
 // assertionOperands is the number of arguments before the message of each common testify assertion.
 var assertionOperands = map[string]int{
@@ -26,9 +26,9 @@ var assertionOperands = map[string]int{
 var describedCalls = []string{"Eventually", "Fatal", "Fatalf", "Log", "Logf", "Run", "Skip"}
 
 // fingerprint returns a text that two tests share if they differ only in their own name, comments, layout, failure
-// messages, the names of subtests, or a consistent renaming of unexported names. Exported names, packages and all
-// other literals count, so any change in the use of the library or in an expected value gives another fingerprint.
-// An example also keeps its comments, which hold the expected output.
+// messages, the names of subtests, calls of package tier, or a consistent renaming of unexported names. Exported names,
+// packages and all other literals count, so any change in the use of the library or in an expected value gives another
+// fingerprint. An example also keeps its comments, which hold the expected output.
 func (f *testFile) fingerprint(fn *ast.FuncDecl) string {
 	body := f.text(fn.Body)
 	if strings.HasPrefix(fn.Name.Name, "Example") {
@@ -63,7 +63,7 @@ func (f *testFile) fingerprint(fn *ast.FuncDecl) string {
 	}
 }
 
-// descriptions returns the expressions in body that only name a subtest or describe a failure.
+// descriptions returns the expressions in body that only name a subtest, describe a failure, or say when the test runs.
 func descriptions(body ast.Node) (found []ast.Expr) {
 	for n := range ast.Preorder(body) {
 		switch n := n.(type) {
@@ -73,7 +73,9 @@ func descriptions(body ast.Node) (found []ast.Expr) {
 				continue
 			}
 			operands := assertionOperands[method.Sel.Name]
-			if isName(method.X, "require", "assert") && operands > 0 && len(n.Args) > operands {
+			if isName(method.X, "tier") {
+				found = append(found, n)
+			} else if isName(method.X, "require", "assert") && operands > 0 && len(n.Args) > operands {
 				found = append(found, n.Args[operands:]...)
 			} else if slices.Contains(describedCalls, method.Sel.Name) && isString(n.Args[0]) {
 				found = append(found, n.Args[0])

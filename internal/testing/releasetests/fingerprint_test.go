@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestOnlyNamesAndMessagesAreLeftOutOfAFingerprint(t *testing.T) {
+func TestOnlyNamesMessagesAndTiersAreLeftOutOfAFingerprint(t *testing.T) {
 	const original = `package p
 import ("flow"; "window"; "require")
 func TestA(t *testing.T) {
@@ -34,6 +34,7 @@ func TestA(t *testing.T) {
 		{"small", "tiny", true},
 		{"it is done", "it has ended", true},
 		{`, "a message"`, "", true},
+		{"\tfor name", "\ttier.Long(t)\n\tfor name", true},
 		{"true}", "true,\n}", true},
 		{"refused", "rejected", false},
 		{`"k"`, `"other"`, false},

@@ -149,7 +149,8 @@ func runTests(work string, selected []testID) (results, error) {
 	goCommand := func(args ...string) *exec.Cmd {
 		cmd := exec.Command("go", args...)
 		cmd.Dir, cmd.Stderr = work, os.Stderr
-		cmd.Env = append(os.Environ(), "GOWORK="+filepath.Join(work, "go.work"))
+		// -short is only meant to reduce the seeds, so a release's tests that call tier.Long run too.
+		cmd.Env = append(os.Environ(), "GOWORK="+filepath.Join(work, "go.work"), "LONG_TESTS=1")
 		return cmd
 	}
 	for name, content := range map[string]string{"go.mod": "module " + extractedModule + "\n\ngo 1.26.0\n", "wording/wording.go": wordingPackage} {

@@ -47,7 +47,7 @@ func directMoveScenarios() (all []Scenario) {
 		all = append(all,
 			Scenario{Name: "AStaleFlushIsRefusedAfter" + g.Name, Run: g.staleFlush, Partitions: 2},
 			Scenario{Name: "AStaleFlushWithAnotherPrefixIsRefusedAfter" + g.Name, Run: g.staleFlushWithAnotherPrefix, Partitions: 2},
-			Scenario{Name: "ATakeoverSurvivesAWriteByTheOldOwnerAfter" + g.Name, Run: g.writeDuringTakeover, Partitions: 2},
+			Scenario{Name: "ATakeoverSurvivesAWriteByTheOldOwnerAfter" + g.Name, Run: g.writeDuringTakeover, Partitions: 2, Docker: true},
 			Scenario{Name: "AnOwnerThatMissedAnAssignmentIsFencedAfter" + g.Name, Run: g.missedAssignment, Partitions: 2},
 			Scenario{Name: "AFencedOwnersReacquireCommitsNothingAfter" + g.Name, Run: g.reacquire, Partitions: 2},
 		)

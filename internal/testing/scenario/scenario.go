@@ -31,6 +31,8 @@ type Scenario struct {
 	// finalizer of kgo's zstd decoder crashes the process when the decoder was created in a synctest
 	// bubble.
 	RealTime bool
+	// Docker adds the scenario to the few that make docker runs in containers.
+	Docker bool
 }
 
 // Run runs scenarios in parallel on one cluster. It omits those that the cluster cannot support.

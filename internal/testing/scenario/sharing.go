@@ -15,8 +15,8 @@ import (
 // A member's partitions can commit together under a shared transactional ID. A takeover must fence such an
 // ID if an earlier owner may still use it for the partition, and only then.
 var sharingScenarios = []Scenario{
-	{Name: "ATakeoverFencesAStaleOwnersSharedProducer", Run: sharedByAStaleOwner, Partitions: 4},
-	{Name: "ATakeoverFencesTheSharedProducerOfAnIntermediateOwner", Run: sharedByIntermediateOwner, Partitions: 2},
+	{Name: "ATakeoverFencesAStaleOwnersSharedProducer", Run: sharedByAStaleOwner, Partitions: 4, Docker: true},
+	{Name: "ATakeoverFencesTheSharedProducerOfAnIntermediateOwner", Run: sharedByIntermediateOwner, Partitions: 2, Docker: true},
 	{Name: "AMemberKeepsItsSharedProducerAfterReleasingPartitions", Run: sharedAfterRelease, Partitions: 4},
 }
 
