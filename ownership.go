@@ -497,10 +497,10 @@ func (s *succession) reacquireAfterOutage() *Partition {
 		}
 	}
 
-	// The confirmation compares the group's last commit with this ownership's. A takeover that has ended before its claim
-	// has nothing to compare.
-	hasClaimed := s.p.own.Commit != nil
-	if hasClaimed && !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, generation, began) {
+	// The confirmation compares the group's last commit with this ownership's. A takeover that has ended before it had a
+	// group commit has nothing to compare.
+	hasGroupCommit := s.p.own.Commit != nil
+	if hasGroupCommit && !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, generation, began) {
 		return nil
 	}
 

@@ -28,8 +28,8 @@ import (
 //     acts on that verdict, and only in a flow.
 //  3. Before an admitted row of an AsOf is stored, call.Call.isSuperseded looks for a newer one of its key. Such a row is both behind and late.
 //  4. When its turn has come, foldRecord asks windowHasClosed again, because an earlier release or setting may have admitted a stored event.
-//  5. The operation's fold returns errLate: for a closed session, a join's partner that is gone, or a replaced row of an AsOf or Latest.
-//     Updating windows judge by their expiry clock, and return windowing.ErrPartlyClosed if only some have been dropped.
+//  5. The operation's fold returns errLate: for a closed session, a join's partner that is gone, a replaced row of an AsOf, or a replayed
+//     event that a Latest cannot order. Updating windows judge by their expiry clock, and return windowing.ErrPartlyClosed if only some have been dropped.
 
 // arrival describes an event as it reaches a step. The zero value is punctual.
 type arrival struct {

@@ -23,8 +23,7 @@ var ErrTimestamp = errors.New("the event has no usable timestamp")
 // DefaultMaxClockSkew applies if Spec.MaxClockSkew is 0.
 const DefaultMaxClockSkew = time.Minute
 
-// UncheckedSkew is a Spec.MaxClockSkew that accepts every time which a source can have accepted. It is not the longest duration,
-// so that adding it to the present does not overflow.
+// UncheckedSkew is a Spec.MaxClockSkew that accepts every time which a source can have accepted.
 const UncheckedSkew = 250 * 365 * 24 * time.Hour
 
 // checkEventTime validates the fields about event time, and applies their defaults.

@@ -55,7 +55,7 @@ func (r *Reporter) observe(t *call.Task, now, wall time.Time) {
 func (r *Reporter) checkEventTime(now time.Time) {
 	m, clock := r.monitor, r.clock
 	folded, nextTimer := r.config.Progress()
-	if r.feed != nil { // a queued event waits for the watermark as a timer does; 0 would mean that none is set
+	if r.feed != nil { // a queued event waits for the watermark as a timer does; 0 would count as unknown
 		nextTimer = min(nextTimer, max(r.feed.queue.Earliest(), 1))
 	}
 

@@ -9,7 +9,7 @@ import (
 )
 
 // MetadataBuilder builds the metadata that each transaction commits with its offsets. Later owners and other members read it.
-// Any goroutine may use its exported methods and its atomic fields. Only the goroutine that commits uses the rest.
+// Any goroutine may use its exported methods, within the limits that they state and its atomic fields. Only the goroutine that commits uses the rest.
 type MetadataBuilder struct {
 	cfg *Config
 
