@@ -12,8 +12,12 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/timer"
 )
 
-// A part is a piece of a call that runs in Key.Try, and becomes a dead letter by itself. Parts are numbered in the
-// order in which they run.
+// A part is a piece of a call that can become a dead letter by itself, such as one pair of a join. It is the function of a
+// Key.Try, or the records of a Delivery. A part fails in one of two ways:
+//
+//   - While it runs, by an error or a panic. It is then retried, and a dead letter replaces its outputs.
+//   - At the commit, if the brokers reject one of its outputs. The core then rolls the key back and repeats the call, with the
+//     numbers of the rejected parts. Parts are numbered in the order in which they run, so that order must be the same again.
 
 // partPolicy is what the parts of a call need to apply its policy. It is zero unless that has a dead-letter topic.
 type partPolicy struct {
@@ -39,28 +43,36 @@ type PartResult struct {
 	Rejected bool           // the cause is a rejection by the brokers, which running the part again would not reveal
 }
 
+// Try runs part, and applies the call's policy to it alone. If the part finally fails, a dead letter of the record that event
+// returns replaces its outputs, and Try returns nil. Its other changes remain. Try blocks during the pauses between retries.
+//
+// An error means that the whole call has failed. Without a dead-letter topic, and in a tick, Try only returns the result of part.
+// Calls must not be nested. flow.Key.Try has the rules for users.
 func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 	if k.expired() || k.call.partPolicy.policy == nil {
 		return part()
 	}
 
+	deadLetter := func(policy failure.Policy, cause *failure.Cause) *kgo.Record {
+		return policy.PartDeadLetter(event(), k.partition, k.key, cause)
+	}
+
 	p := &k.call.partPolicy
 	p.inPart = true
 	p.deferred = nil
-	err := k.try(part, func(policy failure.Policy, cause *failure.Cause) *kgo.Record {
-		return policy.PartDeadLetter(event(), k.partition, k.key, cause)
-	})
+	err := k.try(part, deadLetter)
 	p.inPart = false
 	if err != nil {
 		return err
 	}
-
 	p.addOutcome(k.call.Parts[len(k.call.Parts)-1])
+
+	// Deliveries are parts too, so those of this part had to wait for its end.
 	if len(p.deferred) == 0 {
 		return nil
 	}
 	k.Deliver(p.deferred...)
-	return k.scope.err
+	return k.scope.err // Deliver leaves its failure there
 }
 
 // addOutcome notes the result of Key.Try for Call.countOutcome.
@@ -76,36 +88,47 @@ func (p *partPolicy) addOutcome(part PartResult) {
 	p.outcomes = append(p.outcomes, o)
 }
 
-// try runs a part, and emits the result of deadLetter if it fails.
+// try runs a part, emits the result of deadLetter if it fails, and appends it to Call.Parts. An error is a failure of the
+// whole call.
 func (k *Key) try(part func() error, deadLetter func(failure.Policy, *failure.Cause) *kgo.Record) error {
 	c := k.call
-	if c.partPolicy.policy == nil {
-		return part()
+	p := &c.partPolicy
+	if p.policy == nil {
+		return part() // without a dead-letter topic, a part can only fail together with its call
 	}
 
-	first := len(k.outputs)
-	cause := c.partPolicy.rejected[len(c.Parts)]
-	rejected := cause != nil
-	if !rejected {
-		var err error
-		if cause, err = k.attemptPart(part); err != nil {
-			return err
+	number := len(c.Parts)
+	result := PartResult{From: len(k.outputs)}
+	if rejection := p.rejected[number]; rejection != nil {
+		// The call is being repeated. If the part ran, it would succeed again, and the brokers would reject it again.
+		result.Cause = rejection
+		result.Rejected = true
+	} else {
+		cause, callErr := k.attemptPart(part)
+		if callErr != nil {
+			return callErr
 		}
+		result.Cause = cause
 	}
 
-	if cause != nil {
+	if result.Cause != nil {
+		// The dead letter names the timer that has run the part. An event that has waited has a timer too, but not one of the user's.
 		if c.Task == nil {
-			cause.Timer = timer.UserName(c.Timer)
+			result.Cause.Timer = timer.UserName(c.Timer)
 		}
-		k.outputs = append(k.outputs, deadLetter(*c.partPolicy.policy, cause))
+		k.outputs = append(k.outputs, deadLetter(*p.policy, result.Cause))
 	}
-	c.Parts = appendPart(c.Parts, PartResult{From: first, To: len(k.outputs), Cause: cause, Rejected: rejected})
+
+	// A successful part is listed too, because the core finds the part of a rejected output by these ranges.
+	result.To = len(k.outputs)
+	c.Parts = appendPart(c.Parts, result)
 	return nil
 }
 
 // usualParts is shared by all calls whose only part has emitted one record. It has no spare capacity, and is never modified.
 var usualParts = []PartResult{{From: 0, To: 1}}
 
+// appendPart is append, without an allocation for usualParts.
 func appendPart(parts []PartResult, part PartResult) []PartResult {
 	if len(parts) == 0 && part == usualParts[0] {
 		return usualParts
@@ -117,43 +140,49 @@ func appendPart(parts []PartResult, part PartResult) []PartResult {
 // error if the whole call must fail.
 func (k *Key) attemptPart(part func() error) (cause *failure.Cause, callErr error) {
 	c := k.call
-	first := len(k.outputs)
 	p := &c.partPolicy
 	if k.scope.err != nil {
-		return nil, k.scope.err
+		return nil, k.scope.err // the attempt has failed before this part, which must not take the blame
 	}
 
 	pause := func(d time.Duration) bool {
 		p.revoked = !c.host.Pause(d)
 		return !p.revoked
 	}
-	attempts, err := p.policy.Attempt(c.env.Waits, pause, nil, func() error {
+
+	first := len(k.outputs)
+	runOnce := func() error {
 		err := usercode.Guard(part)
-		if k.scope.err != nil {
+		if k.scope.err != nil { // an abort counts even if the part has recovered from it
 			err = k.scope.err
 		}
 		if err == nil {
 			return nil
 		}
 
+		// Neither a retry nor the dead letter may follow what the failed run has emitted.
 		k.outputs = k.outputs[:first]
 		p.deferred = nil
+
+		// An abort ends the call's attempt, and the other two failures need not be the fault of this part.
 		failsCall := k.scope.err != nil || !p.policy.DeadLetters(err) || p.ctx.Err() != nil
 		if failsCall {
 			callErr = err
-			return nil // the call is retried as a whole
+			return nil // ends the retries of the part; the call is retried as a whole
 		}
 		return err
-	})
+	}
+	attempts, partErr := p.policy.Attempt(c.env.Waits, pause, nil, runOnce)
 
 	if p.revoked {
-		callErr = err
+		callErr = partErr // the part has retries left, so the next owner repeats the call
 	}
 	if callErr != nil {
 		k.scope.err = callErr // the attempt fails even if user code ignores the error
-	}
-	if callErr != nil || err == nil {
 		return nil, callErr
 	}
-	return &failure.Cause{Err: err, Attempts: attempts}, nil
+	if partErr != nil {
+		return &failure.Cause{Err: partErr, Attempts: attempts}, nil
+	}
+	return nil, nil
 }
