@@ -65,8 +65,13 @@ func (s *step) awaitTable() {
 // checkRows returns the mistake of a step that cannot take the changes of a table, but gets them.
 func (s *step) checkRows() error {
 	i := slices.IndexFunc(s.Inputs, func(in definition.Input) bool { return in.IsTable })
+	if i < 0 {
+		return nil
+	}
+
 	switch {
-	case i < 0, s.Kind == kindSource, definition.IsTableKind(s.Kind):
+	case s.Kind == kindSource, definition.IsTableKind(s.Kind):
+		// These steps are made for rows.
 	case s.Kind != kindFold || s.hasTimer:
 		return fmt.Errorf("step %q needs event time, which the rows from step %q lack; use Regroup, JoinTables, Lookup or a Fold "+
 			"without timers, or read the events with From", s.Name, s.Inputs[i].From)

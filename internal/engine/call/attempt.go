@@ -22,33 +22,39 @@ func (c *Call) runWithPolicy(ctx context.Context, policy *failure.Policy, code f
 	}
 
 	failureIsCertain := c.Cause != nil && !c.Cause.Provisional
-	if failureIsCertain {
-		c.Attempts, c.err = c.Cause.Attempts, c.Cause.Err
+	if failureIsCertain { // the event is invalid, or the call has failed before a rollback
+		c.Attempts = c.Cause.Attempts
+		c.err = c.Cause.Err
 	} else if err := c.runAttempts(ctx, policy, code); err != nil {
 		return err
 	}
 
+	isNewFailure := c.Cause == nil
 	switch {
 	case c.err == nil:
-	case c.Cause == nil && ctx.Err() != nil:
+		// A success only has to be counted.
+	case isNewFailure && ctx.Err() != nil: // the end of the context may have caused the failure
 		return context.Cause(ctx)
-	case c.Cause == nil && c.Attempts <= policy.Retries: // only a revocation leaves retries unused
+	case isNewFailure && c.Attempts <= policy.Retries: // only a revocation leaves retries unused
 		c.Outcome = Interrupted
 		return nil
-	case !policy.DeadLetters(c.err), c.Task != nil && c.Task.Untimed: // a table must not miss a change
+	case !policy.DeadLetters(c.err):
 		return c.AsError(c.Attempts, c.err)
-	case c.Cause == nil:
+	case c.Task != nil && c.Task.Untimed: // a table must not miss a change
+		return c.AsError(c.Attempts, c.err)
+	case isNewFailure:
 		c.Cause = &failure.Cause{Err: c.err, Attempts: c.Attempts}
 	}
 
 	if policy.Topic == "" {
-		return nil
+		return nil // there are no dead letters to limit
 	}
 	return c.countOutcome()
 }
 
 // runAttempts sets c.Attempts and c.err. It returns a failure for which the event or timer is not at fault.
 func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code func(k *Key) error) (fatalErr error) {
+	// A provisional cause comes from a rejection by the brokers. The call gets another chance, because it may have another result now.
 	provisional := c.Cause
 	c.Cause = nil
 	if policy.Topic != "" {
@@ -58,6 +64,7 @@ func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code fun
 		}
 	}
 
+	// If a revocation has ended the retries of a part, it ends those of the call too.
 	pause := func(d time.Duration) bool { return !c.partPolicy.revoked && c.host.Pause(d) }
 	var onTransient func(int, error)
 	if c.env.OnTransient != nil {
@@ -95,7 +102,8 @@ func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code fun
 		c.undoAttempt()
 		c.Cause = new(*provisional)
 		c.Cause.Provisional = false
-		c.Attempts, c.err = c.Cause.Attempts, c.Cause.Err
+		c.Attempts = c.Cause.Attempts
+		c.err = c.Cause.Err
 	}
 
 	if c.Attempts <= policy.Retries {
@@ -127,6 +135,7 @@ func (c *Call) encodeResult(undoable bool) (err error) {
 	if !undoable && !c.Measures {
 		return nil
 	}
+
 	if !c.k.deleted && c.k.writesSnapshot() {
 		c.Encoded, err = c.env.Codec.Encode(c.k.State, c.Version)
 	}
@@ -147,15 +156,17 @@ func (c *Call) undoAttempt() {
 
 	// The attempt's copy of the state shares memory with the entry's, so that is decoded again from the saved bytes.
 	if c.env.RollbackEnabled && !c.env.Codec.ShallowCopySafe {
-		c.Entry.State, c.Entry.Encoded = nil, c.Before.Encoded
+		c.Entry.State = nil
+		c.Entry.Encoded = c.Before.Encoded
 	}
 }
 
 // newKey sets c.k to the Key that the next attempt passes to user code.
 func (c *Call) newKey() {
 	env := c.env
-	c.scope.task = c.Task
 	c.expireKey()
+
+	c.scope.task = c.Task
 	c.scope.editor = nil
 	c.scope.journalLen = c.journal.Len()
 	c.scope.late = false
@@ -195,6 +206,7 @@ func (c *Call) now() int64 {
 	spec := c.env.Spec
 	switch {
 	case spec.Time.HasWatermark() && c.Task != nil && !spec.Time.InOrder():
+		// Here c.Clock is a time of the input, which timers may follow with a delay. The fold gets the clock of its timers.
 		return spec.Time.TimerClock(c.Clock)
 	case spec.Time.HasWatermark():
 		return c.Clock
@@ -203,7 +215,7 @@ func (c *Call) now() int64 {
 	case c.env.Clock.Simulated != nil:
 		return c.env.Clock.Simulated.UnixMilli()
 	}
-	return 0
+	return 0 // Key.Now reads the wall clock only if it is called
 }
 
 // expireKey separates the last attempt's Key from the call, whose memory may then serve another attempt or key.
@@ -232,12 +244,13 @@ func (c *Call) countOutcome() error {
 		subject = failing.Events(c.Task.Event.Topic)
 	}
 	at := c.env.Spec.OriginOf(c.Key, c.Task)
+
 	err := c.scope.stages.count(c.env.Failing, subject, at, c.err)
 	for _, o := range c.partPolicy.outcomes {
 		err = cmp.Or(err, c.env.Failing.Count(o.subject, at, o.err))
 	}
 	if err != nil {
-		c.undoAttempt()
+		c.undoAttempt() // the attempt may have succeeded, with only its parts failing
 		return c.AsError(c.Attempts, err)
 	}
 	return nil

@@ -22,7 +22,7 @@ type Times struct {
 // Times returns the times of the call's event.
 func (k *Key) Times() Times {
 	t := k.scope.task
-	if t.lacksOwnTime {
+	if t.lacksOwnTime { // it is read only on demand, because that may call Spec.Timestamp
 		t.Behind = max(t.EventTime-k.scope.readOwnTime(), 0)
 		t.lacksOwnTime = false
 	}
@@ -33,6 +33,7 @@ func (k *Key) Times() Times {
 // closed before it may be gone.
 func (k *Key) KeptFrom() int64 { return k.scope.env.KeptFrom }
 
+// linkPlace returns Times.LinkPlace.
 func (s *Spec) linkPlace(t *Task) int64 {
 	if s.Time.OnlyDelayedLinks() == nil {
 		return t.EventTime
@@ -55,7 +56,7 @@ func (s *Scope) readOwnTime() int64 {
 	if err != nil {
 		s.Abort(err)
 	}
-	t.Decoded = decoded
+	t.Decoded = decoded // saves the fold from decoding the event again
 	return at.UnixMilli()
 }
 
@@ -71,6 +72,8 @@ func (c *Call) isSuperseded() (bool, error) {
 	}
 
 	editor := entries.Edit(c.Key, c.scope.collections, c.env.Stored)
+
+	// The newer event may have been folded already.
 	folded := editor.Range(versions.Collection, "", "")
 	for {
 		row, ok, err := folded.Next()
@@ -85,6 +88,7 @@ func (c *Call) isSuperseded() (bool, error) {
 		}
 	}
 
+	// Or it may still be waiting, to be folded before this one.
 	event := waiting.Event{Record: t.Event, Time: t.EventTime}
 	foldedSooner, err := waiting.Before(editor, c.Key, event, c.env.TieRanks[t.Source.Input], t.OwnTime(), maxSearchedEvents)
 	for _, r := range foldedSooner {

@@ -100,6 +100,7 @@ func (c *Call) Reset() {
 	c.expireKey()
 	c.journal.Reset()
 
+	// These two keep their memory for the next call.
 	attempt := c.attempt
 	journal := c.journal
 	*c = Call{}
@@ -122,6 +123,7 @@ func (c *Call) Run(ctx context.Context, host Host) {
 	c.scope.timer = c.Timer
 	c.scope.journal = &c.journal
 	c.scope.mustCheck = c.MustCheck
+
 	switch {
 	case c.Key == "":
 		c.FatalErr = c.rejectKeyless()
@@ -129,7 +131,7 @@ func (c *Call) Run(ctx context.Context, host Host) {
 		c.FatalErr = c.takeEvent(ctx)
 	case c.Timer == timer.Waiting:
 		c.FatalErr = c.foldWaiting(ctx)
-	case c.Timer == timer.Expiry:
+	case c.Timer == timer.Expiry: // set by Key.ExpireAt, and runs no user code
 		c.FatalErr = c.saveState()
 		c.removeState()
 	default:
@@ -159,7 +161,7 @@ func (c *Call) rejectKeyless() error {
 	t := c.Task
 	spec := c.env.Spec
 	keyErr := cmp.Or(t.Err, failure.ErrNoKey)
-	if spec.Poison.Topic == "" || t.Untimed {
+	if spec.Poison.Topic == "" || t.Untimed { // a table must not miss a change
 		return spec.AsError(failure.OfEvent(t.Event, nil, 1, keyErr))
 	}
 	if err := c.env.Failing.Count(failing.Events(t.Event.Topic), spec.OriginOf("", t), keyErr); err != nil {
@@ -174,6 +176,8 @@ func (c *Call) rejectKeyless() error {
 // takeEvent folds an event that has just arrived, or stores it until its time has come.
 func (c *Call) takeEvent(ctx context.Context) error {
 	t := c.Task
+
+	// An invalid event fails without a fold. After a rollback it may have a cause already, which says how to shorten its dead letter.
 	if t.Err != nil && c.Cause == nil {
 		c.Cause = &failure.Cause{Err: t.Err, Attempts: 1}
 	}
@@ -184,14 +188,18 @@ func (c *Call) takeEvent(ctx context.Context) error {
 	}
 
 	err = c.fold(ctx)
+	if err != nil || c.Outcome == Interrupted {
+		return err
+	}
+
+	// In these two cases the event needs no snapshot, or cannot have one.
 	switch {
-	case err != nil || c.Outcome == Interrupted:
 	case c.err == nil && !c.k.hasEffect():
 		c.Outcome = Skipped
 	case c.err != nil && c.Cause.Standalone:
 		c.Outcome = Standalone
 	}
-	return err
+	return nil
 }
 
 // fold runs the user's fold, and applies Spec.Poison if that fails.
@@ -202,7 +210,7 @@ func (c *Call) fold(ctx context.Context) error {
 	if err != nil || c.Outcome == Interrupted {
 		return err
 	}
-	if c.err != nil {
+	if c.err != nil { // the attempts are undone, so the dead letter is the call's only effect
 		c.Outputs = []*kgo.Record{poison.DeadLetterRecord(t.Record(), t.Key, c.Cause)}
 		return nil
 	}
@@ -258,7 +266,7 @@ func (c *Call) userEvent() *kgo.Record {
 	// Outputs for links take their order from the event's record, so the fold gets a copy that it may assign to.
 	event := t.userEvent(c.env.links != nil && !c.env.Spec.KeepsEvent)
 	switch {
-	case !c.env.RollbackEnabled:
+	case !c.env.RollbackEnabled: // a failure ends the flow, so the event is not folded again
 		return event
 	case c.InRun != nil:
 		return c.InRun.cloneEvent(event)
@@ -271,12 +279,13 @@ func (c *Call) fireTimer(ctx context.Context) error {
 	spec := c.env.Spec
 	name := timer.UserName(c.Timer)
 	err := c.runWithPolicy(ctx, &spec.TimerPoison, func(k *Key) error {
-		if spec.Timer == nil {
+		if spec.Timer == nil { // it is not required, but timers are stored and outlive the code that has set them
 			return fmt.Errorf("timer %q is due, but Spec.Timer is nil; set it", name)
 		}
 		if err := spec.Timer(ctx, k, name); err != nil {
 			return err
 		}
+
 		k.capTimestamps(c.env.End, c.env.Clock)
 		return k.checkTimerChain(c.env.End)
 	})
@@ -302,18 +311,19 @@ func (c *Call) apply() error {
 		c.takeEntries(c.scope.editor, c.scope.editor.ExemptBytes)
 	}
 
+	keepsState := !k.hasEffect() || k.readOnly()
 	switch {
-	case !k.hasEffect(), k.readOnly():
+	case keepsState && c.Timer == "":
 		// The snapshot may not be written for this call, so updateTimers must not move a long list of timers to records.
-		if c.Timer == "" {
-			return nil
-		}
-		return c.updateTimers(nil)
+		return nil
+	case keepsState:
+		return c.updateTimers(nil) // the timer that has fired must still be removed
 	case k.deleted:
 		c.removeState()
 		return nil
 	}
 
+	// The next attempt may reuse the memory of k.State, so the entry needs its own.
 	if e.State == nil {
 		e.State = c.env.Spec.Codec.Clone(k.State)
 	} else {
@@ -335,10 +345,12 @@ func (c *Call) takeEntries(editor *entries.Editor, extraBytes int) {
 
 // removeState deletes the key's state, timers and collections. Its entry, source offsets and waiting events remain.
 func (c *Call) removeState() {
-	c.Entry.State, c.Entry.Encoded = nil, nil
+	c.Entry.State = nil
+	c.Entry.Encoded = nil
 	c.Encoded = keystate.Encoded{}
 	c.Version = 0
 
+	// The waiting events still need the timer that folds them.
 	var timers []timer.Timer
 	if due := timer.DueAt(c.currentTimers(), timer.Waiting); due != 0 {
 		timers = timer.With(nil, timer.Waiting, due)
@@ -350,7 +362,7 @@ func (c *Call) removeState() {
 // ReadOnly reports whether the call succeeded and Key.Unchanged applies to it. The fold of a waiting event always
 // changes the snapshot, which lists that event.
 func (c *Call) ReadOnly() bool {
-	if c.isWholeRun {
+	if c.isWholeRun { // it has no Key, and its events have left only outputs
 		return true
 	}
 	return c.err == nil && c.k != nil && c.k.readOnly() && c.Timer != timer.Waiting

@@ -50,6 +50,7 @@ func (k *Key) Deliver(deliveries ...Delivery) {
 
 		switch {
 		case d.Operation != nil && d.Err == nil:
+			// The delivery only reports a success, and has nothing to emit.
 		case d.Late:
 			k.deliverLate(d)
 		default:
@@ -64,6 +65,7 @@ func (k *Key) Deliver(deliveries ...Delivery) {
 // DefersDeliveries reports whether Deliver would still use the slices and functions of its arguments after it has returned.
 func (k *Key) DefersDeliveries() bool { return !k.expired() && k.call.partPolicy.inPart }
 
+// deliverRecords emits a delivery's records as a part, or its dead letter. An error is a failure of the whole call.
 func (k *Key) deliverRecords(d Delivery) error {
 	emit := func() error {
 		k.addOutputs(d.Records)
@@ -77,8 +79,9 @@ func (k *Key) deliverRecords(d Delivery) error {
 	return k.try(emit, deadLetter)
 }
 
+// deliverLate emits a delivery's record for Spec.LateTopic.
 func (k *Key) deliverLate(d Delivery) {
-	k.scope.late = k.scope.task != nil
+	k.scope.late = k.scope.task != nil // a timer has no event that could be counted as late
 	event, address := k.missed(d)
 	k.outputs = append(k.outputs, failure.MissedRecord(k.scope.env.Spec.LateTopic, event, address))
 }
@@ -92,6 +95,8 @@ func (k *Key) missed(d Delivery) (*kgo.Record, []kgo.RecordHeader) {
 	if m.Result == nil {
 		return k.scope.task.Record(), m.Address
 	}
-	m.Result.Partition, m.Result.Offset = k.partition, -1
+
+	m.Result.Partition = k.partition
+	m.Result.Offset = -1 // a result was never in a topic
 	return m.Result, m.Address
 }

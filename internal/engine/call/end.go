@@ -37,14 +37,19 @@ type EndOfTime struct {
 // from a collection, as closing a window does, cannot be repeated for ever and does not count.
 func (k *Key) checkTimerChain(end *EndOfTime) error {
 	if !end.Reached.Load() || k.now <= end.Newest.Load() {
-		return nil
+		return nil // up to the newest event, the timers would also have fired without the end
 	}
+
+	// Every call uses up the allowance, also one that sets no timer.
 	allowed := end.takeFollowUp(k)
-	if allowed || k.deleted || !k.setsReachableTimer() || k.scope.removedEntries() {
+	continuesChain := !k.deleted && k.setsReachableTimer() && !k.scope.removedEntries()
+	if allowed || !continuesChain {
 		return nil
 	}
+
 	end.mu.Lock()
 	defer end.mu.Unlock()
+
 	if end.chains == nil {
 		end.chains = make(map[string]int)
 	}
@@ -63,6 +68,7 @@ func (k *Key) capTimestamps(end *EndOfTime, clock *MachineClock) {
 	if !end.Reached.Load() {
 		return
 	}
+
 	now := wait.Later(clock.Now(), time.Now()).Truncate(time.Millisecond) // a simulated clock may be on either side of the real one
 	for i, r := range k.outputs {
 		if r != nil && r.Timestamp.After(now) && r.Timestamp.UnixMilli() <= k.now {
@@ -95,12 +101,16 @@ func (end *EndOfTime) takeFollowUp(k *Key) bool {
 	if !timer.Overflows(k.scope.collections) {
 		return false
 	}
+
 	end.mu.Lock()
 	defer end.mu.Unlock()
+
 	left, known := end.followUps[k.key]
 	if !known {
-		left = maxFollowUps * timer.OverflowOf(entries.Edit(k.key, k.scope.collections, nil), false).Len()
+		editor := entries.Edit(k.key, k.scope.collections, nil)
+		left = maxFollowUps * timer.OverflowOf(editor, false).Len()
 	}
+
 	if end.followUps == nil {
 		end.followUps = make(map[string]int)
 	}

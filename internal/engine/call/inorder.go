@@ -34,7 +34,8 @@ func (c *Call) holdIfEarly() (held bool, err error) {
 		c.Cause.Provisional = false // storing the event would be rejected again
 		return false, nil
 	}
-	c.Cause = nil
+
+	c.Cause = nil // rejected parts belong to a fold, and none runs now
 	return true, c.hold()
 }
 
@@ -51,10 +52,13 @@ func (c *Call) hold() error {
 	}
 	c.takeEntries(editor, editor.ExemptBytes)
 
+	// The call sets no timer of the user, but it writes the snapshot, for which a recovered list of timers may be too long.
 	if err := c.updateTimers(nil); err != nil {
 		return err
 	}
-	if due := timer.DueAt(c.currentTimers(), timer.Waiting); due == 0 || t.EventTime < due {
+	due := timer.DueAt(c.currentTimers(), timer.Waiting)
+	isFirstInKey := due == 0 || t.EventTime < due
+	if isFirstInKey {
 		c.scheduleWaiting(t.EventTime)
 	}
 
@@ -66,7 +70,7 @@ func (c *Call) hold() error {
 // scheduleWaiting records the time of a key's first waiting event, which is -1 if there is none.
 func (c *Call) scheduleWaiting(at int64) {
 	switch {
-	case at < 0:
+	case at < 0: // cancels the timer
 		at = 0
 	case at == 0: // would cancel the timer
 		at = 1
@@ -97,6 +101,7 @@ func (c *Call) foldWaiting(ctx context.Context) error {
 		return err
 	}
 
+	// The snapshot lists the waiting events, so it is written even if no fold has changed the state.
 	keepsState := c.err != nil || c.Task == nil || !c.k.writesSnapshot()
 	if keepsState {
 		c.keepEncoding()
@@ -133,6 +138,7 @@ func (c *Call) keepEncoding() {
 	case c.Known.Data != nil:
 		c.Encoded = c.Known
 	case !c.env.RollbackEnabled:
+		// No undo log needs the size, so the encoding can wait for the commit.
 	case c.Before.Encoded != nil:
 		c.Encoded = *c.Before.Encoded
 	case c.Entry.State != nil:
@@ -158,8 +164,9 @@ const maxUnstoredParts = 1 << 15
 
 func (u *unstoredParts) put(t *Task) {
 	if t.Event.Context == nil && t.Decoded == nil {
-		return
+		return // Behind alone needs no entry, because Key.Times can compute it again
 	}
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
 

@@ -60,13 +60,17 @@ const maxReusedItems = 8
 
 // reset discards the effects of the previous attempt.
 func (a *Attempt) reset() {
-	a.deleted, a.skipped, a.unchanged = false, false, false
+	a.deleted = false
+	a.skipped = false
+	a.unchanged = false
+
 	if cap(a.outputs) > maxReusedItems {
 		a.outputs = nil
 	} else if len(a.outputs) > 0 {
 		clear(a.outputs)
 		a.outputs = a.outputs[:0]
 	}
+
 	if len(a.timers) > maxReusedItems {
 		a.timers = nil
 	} else if len(a.timers) > 0 {
@@ -99,7 +103,7 @@ func (k *Key) TakeDecoded() any {
 // KeepEvent returns a function that makes copies of the record as the fold got it, until the call has committed. It requires
 // rollback, which keeps the original from the fold.
 func (k *Key) KeepEvent() func() *kgo.Record {
-	t := *k.scope.task
+	t := *k.scope.task // a copy, because the function outlives the call
 	return func() *kgo.Record {
 		if t.Frame == nil {
 			return CloneRecord(t.userEvent(false))
@@ -150,6 +154,7 @@ func (k *Key) addOutputs(records []*kgo.Record) (first int) {
 			r.Value = bytes.Clone(r.Value)
 		}
 	}
+
 	first = len(k.outputs)
 	k.outputs = append(k.outputs, records...)
 	if k.scope.env.links != nil {
@@ -167,7 +172,7 @@ func (k *Key) EventID() string {
 }
 
 func (k *Key) Now() time.Time {
-	if k.now > 0 || k.Clock() == timing.WatermarkClock {
+	if k.now > 0 || k.Clock() == timing.WatermarkClock { // a watermark of 0 is a time too
 		return time.UnixMilli(k.now)
 	}
 	return time.Now()
@@ -183,7 +188,7 @@ func eventID(topic string, partition int32, offset int64, index int) string {
 }
 
 func (k *Key) SetTimer(name string, at time.Time) {
-	if !k.expired() {
+	if !k.expired() { // timerDue needs the Attempt
 		k.setTimer(timer.StoredName(name), k.timerDue(at))
 	}
 }
@@ -226,7 +231,8 @@ func (k *Key) hasEffect() bool {
 // writesSnapshot reports whether the call replaces or deletes the key's snapshot.
 func (k *Key) writesSnapshot() bool { return k.hasEffect() && !k.readOnly() }
 
-// readOnly reports whether Unchanged was called and applies.
+// readOnly reports whether Unchanged was called and applies. It applies only to an event, and not if the call has changed
+// something else that the snapshot holds.
 func (k *Key) readOnly() bool {
 	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0 && !k.scope.changedEntries()
 }
@@ -244,8 +250,9 @@ func (k *Key) SingleSource() bool { return k.singleSource }
 
 func (k *Key) ReportLate(event *kgo.Record) {
 	if k.expired() || k.scope.task == nil || k.scope.late {
-		return
+		return // only an event can be late, and it is reported once
 	}
+
 	k.scope.late = true
 	if topic := k.scope.env.Spec.LateTopic; topic != "" {
 		k.Emit(failure.LateRecord(topic, CloneRecord(event), k.scope.task.EventTime))

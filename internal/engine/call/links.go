@@ -23,7 +23,8 @@ func StampOutputs(links *link.Outputs, outputs []*kgo.Record, from int, describe
 		if !isLink {
 			continue
 		}
-		if c.Order == nil {
+
+		if c.Order == nil { // an order costs an allocation, so only the first record for a link asks for it
 			c = describe()
 		}
 		stamped, err := links.Stamp(outputs[i], c, i)
@@ -37,7 +38,7 @@ func StampOutputs(links *link.Outputs, outputs []*kgo.Record, from int, describe
 
 // stampFrom applies StampOutputs to the call's outputs. An error fails the attempt when user code returns.
 func (k *Key) stampFrom(first int) {
-	if k.scope.err == nil {
+	if k.scope.err == nil { // an earlier failure must not be overwritten
 		k.scope.err = StampOutputs(k.scope.env.links, k.outputs, first, k.linkCall)
 	}
 }
@@ -45,17 +46,22 @@ func (k *Key) stampFrom(first int) {
 // linkTimes is the part of linkCall that all kinds of calls share.
 func (k *Key) linkTimes() link.Call {
 	c := link.Call{Time: k.EventTime().UnixMilli(), Now: k.now}
-	if t := k.scope.task; t != nil && t.Behind > 0 && !k.scope.env.Spec.DelayCoversAdmitted {
+	t := k.scope.task
+	if t == nil {
+		return c
+	}
+
+	c.Waited = t.Waited
+	if t.Behind > 0 && !k.scope.env.Spec.DelayCoversAdmitted {
 		// Outputs may keep the event's own time, and get its place as their source time.
 		c.Time = t.OwnTime()
 		c.Now = max(k.now, t.EventTime+k.scope.env.links.Delay)
 	}
-	if t := k.scope.task; t != nil {
-		c.Waited = t.Waited
-	}
 	return c
 }
 
+// linkCall returns the times and the order that the call's outputs get in links. The order derives from what has caused the
+// call, so that a replay gives the same one.
 func (k *Key) linkCall() link.Call {
 	c := k.linkTimes()
 	switch t := k.scope.task; {
@@ -79,7 +85,7 @@ func (k *Key) linkCall() link.Call {
 // timerDue returns when a timer that is set to the given time is due. With links that is never before the call's
 // clock, because an earlier time may have been announced.
 func (k *Key) timerDue(at time.Time) int64 {
-	if links := k.scope.env.links; links != nil && len(links.Links) > 0 {
+	if links := k.scope.env.links; links != nil && len(links.Links) > 0 { // the topic of a Rekey ignores timers
 		return max(dueMillis(at), k.now)
 	}
 	return dueMillis(at)
@@ -117,12 +123,15 @@ func (c *Call) continueSequence() {
 // checkOvertakenTimers reports a timer that would have fired before the event if its link were a plain input, and that
 // the successful fold postpones or cancels.
 func (c *Call) checkOvertakenTimers() {
-	if !c.env.Spec.Time.HasWatermark() || c.env.Spec.Time.InOrder() || c.env.Spec.Time.Expiry() > 0 {
+	// With InOrder, an event waits for the earlier timers of its key. Those of timing.Expiring are meant to stay behind.
+	policy := &c.env.Spec.Time
+	if !policy.HasWatermark() || policy.InOrder() || policy.Expiry() > 0 {
 		return
 	}
+
 	for _, t := range c.Entry.Timers() {
 		if t.At > c.Task.EventTime {
-			return
+			return // the list is sorted, so the others are later too
 		}
 
 		at, set := c.k.timers[t.Name]

@@ -100,7 +100,7 @@ func (k *Key) try(part func() error, deadLetter func(failure.Policy, *failure.Ca
 	number := len(c.Parts)
 	result := PartResult{From: len(k.outputs)}
 	if rejection := p.rejected[number]; rejection != nil {
-		// The call is being repeated. If the part ran, it would succeed again, and the brokers would reject it again.
+		// The call is being repeated. Running the part would not reveal the rejection, and would only lead to another.
 		result.Cause = rejection
 		result.Rejected = true
 	} else {

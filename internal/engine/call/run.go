@@ -51,6 +51,7 @@ func (c *Call) BeginRun(following []Task) {
 
 // count takes the result of an event.
 func (r *Run) count(result *Result) {
+	// EmitInRun keeps its records out of the Key, so an event that has done nothing else looks skipped.
 	if result.FatalErr == nil && result.Outcome == Skipped {
 		r.Joined++
 	} else {
@@ -65,8 +66,8 @@ func (c *Call) PrepareNext() bool {
 		return false
 	}
 
-	next := &r.following[r.Joined-1]
-	if len(next.Key) == 0 { // a malformed watermark record
+	next := &r.following[r.Joined-1] // Joined also counts the first event, which is not in following
+	if len(next.Key) == 0 {          // a malformed watermark record
 		return false
 	}
 	r.offset.Store(next.Source.Offset)
@@ -102,20 +103,25 @@ func (c *Call) EndRun(whole *Call) {
 // must then succeed without another effect. If it returns false, it has emitted nothing.
 func (k *Key) EmitInRun(records []*kgo.Record) bool {
 	r, t := k.call.InRun, k.scope.task
-	if r == nil || k.hasEffect() || t.Rekeyed || t.Event.Context != nil {
+	if r == nil || k.hasEffect() { // an event with another effect does not join the run
+		return false
+	}
+	if t.Rekeyed || t.Event.Context != nil { // a run orders its outputs by their events' offsets, and passes no Context on
 		return false
 	}
 	if len(records) == 0 {
 		return true
 	}
 
+	// All records are checked before the first is added, because adding cannot be undone.
 	fits := r.encodeFrames(k, records)
 	if !fits {
 		return false
 	}
 
 	for i, record := range records {
-		r.add(record, slices.Index(k.scope.env.Spec.Links, record.Topic), r.frames[i])
+		linkIndex := slices.Index(k.scope.env.Spec.Links, record.Topic)
+		r.add(record, linkIndex, r.frames[i])
 	}
 	r.Emitters++
 	r.LastEmitter = t.Source
@@ -183,13 +189,13 @@ func (r *Run) cloneEvent(event *kgo.Record) *kgo.Record {
 func (r *Run) cloneBytes(b []byte) []byte {
 	const blockBytes = 2 << 10
 	if len(b) == 0 || len(b) > blockBytes/4 {
-		return slices.Clone(b)
+		return slices.Clone(b) // keeps nil apart from empty, and a large value from wasting the rest of a block
 	}
 
 	if len(b) > len(r.unused) {
 		r.unused = make([]byte, blockBytes)
 	}
-	clone := append(r.unused[:0:len(b)], b...)
+	clone := append(r.unused[:0:len(b)], b...) // without spare capacity, the fold cannot append into the next clone
 	r.unused = r.unused[len(b):]
 	return clone
 }

@@ -32,9 +32,10 @@ type Scope struct {
 // Edit returns the attempt's editor. It aborts the call if m is not declared.
 func (s *Scope) Edit(m Map) *entries.Editor {
 	if !slices.ContainsFunc(s.env.Spec.Collections, func(c Collection) bool { return c.Map == m }) {
-		s.Abort(failure.Fatal(fmt.Errorf("flow: collection %q is used but not declared; add that Map to %s", m.Name(),
-			s.env.Spec.Wording.Say("Spec.Collections", "the option stream.Collections"))))
+		setting := s.env.Spec.Wording.Say("Spec.Collections", "the option stream.Collections")
+		s.Abort(failure.Fatal(fmt.Errorf("flow: collection %q is used but not declared; add that Map to %s", m.Name(), setting)))
 	}
+
 	if s.editor == nil {
 		s.editor = s.journal.Edit(s.key, s.collections, s.env.Stored)
 	}
@@ -87,17 +88,22 @@ func (s *Scope) CheckStored(m Map, err error) {
 	if err == nil {
 		return
 	}
-	if errors.Is(err, ErrNotEncodable) || errors.Is(err, ErrUnchecked) { // the read has run a deferred encoding, so the store is not at fault
+
+	// With these errors, the read has run a deferred encoding, so the store is not at fault.
+	if errors.Is(err, ErrNotEncodable) || errors.Is(err, ErrUnchecked) {
 		s.Abort(err)
 	}
+
+	// A failure of the store is fatal, so that it makes no dead letter of a valid event.
 	s.Abort(failure.Fatal(fmt.Errorf("flow: key %q: collection %q: %w", s.key, m.Name(), err)))
 }
 
 // run calls code, and returns the error of an abort instead of panicking.
 func (s *Scope) run(code func() error) (err error) {
 	defer func() {
-		if s.err != nil {
-			_, err = recover(), s.err
+		if s.err != nil { // without an abort, a panic continues
+			_ = recover()
+			err = s.err
 		}
 	}()
 	return code()

@@ -120,13 +120,18 @@ func (s *Spec) checkCollections(invalid func(string, ...any)) {
 	for i, c := range s.Collections {
 		if c.Map == nil {
 			invalid("Collections[%d]: is nil; use NewMap", i)
-		} else if err := c.Check(); err != nil {
-			invalid("Collections[%d]: %w", i, err)
-		} else if names[c.Map.Name()] {
-			invalid("Collections[%d]: the name %q is used twice; give each its own", i, c.Map.Name())
-		} else {
-			names[c.Map.Name()] = true
+			continue
 		}
+		if err := c.Check(); err != nil {
+			invalid("Collections[%d]: %w", i, err)
+			continue
+		}
+
+		name := c.Map.Name()
+		if names[name] {
+			invalid("Collections[%d]: the name %q is used twice; give each its own", i, name)
+		}
+		names[name] = true
 	}
 }
 
@@ -157,6 +162,7 @@ func (s *Spec) CheckEntryTag(tag string) error {
 	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag {
 		return s.checkWaitingTag(tag)
 	}
+
 	for _, c := range s.Collections {
 		if c.Map.Name() == parsed.Collection {
 			if _, err := c.VersionOf(tag); err != nil {
@@ -171,6 +177,7 @@ func (s *Spec) CheckEntryTag(tag string) error {
 func (s *Spec) Prepare() error {
 	errs := []error{codecs.Check(s.Codec)}
 	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+
 	if loss := codecs.CheckLossless(s.Codec); loss != nil && codecs.JSONStoresNothing(s.Codec.Type()) {
 		errs = append(errs, loss)
 	}
@@ -180,6 +187,7 @@ func (s *Spec) Prepare() error {
 	if s.Key == nil {
 		s.Key = func(e *kgo.Record) []byte { return e.Key }
 	}
+
 	errs = append(errs, s.Persist.check(), s.checkTick(), s.Poison.Check("Poison"), s.TimerPoison.Check("TimerPoison"))
 	s.checkCollections(invalid)
 	s.checkEventTime(invalid)
@@ -191,10 +199,12 @@ func (s *Spec) Prepare() error {
 	if s.Bounded {
 		s.IdleTimeout = 0 // an input that is fully processed ends instead
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("%s: %w", s.Wording.Say("flow: invalid Spec", "invalid settings"), err)
 	}
-	if s.NewKey == nil {
+
+	if s.NewKey == nil { // this comes last, because it needs a valid codec
 		s.NewKey = defaultNewKey(s.Codec)
 	}
 	return nil
@@ -207,7 +217,10 @@ func ClassifyRecoveryError(err error) error {
 	if errors.Is(err, persistence.ErrStateless) {
 		return fmt.Errorf("flow: %w: a flow needs persistence.SnapshotTopic; without state, use Transform", err)
 	}
-	if errors.Is(err, codecs.ErrNewerSnapshot) || errors.Is(err, codecs.ErrOtherCodec) || errors.Is(err, format.ErrUnknownKind) || errors.Is(err, errWaitingEvents) {
+
+	needsNewerCode := errors.Is(err, codecs.ErrNewerSnapshot) || errors.Is(err, format.ErrUnknownKind)
+	needsOtherSpec := errors.Is(err, codecs.ErrOtherCodec) || errors.Is(err, errWaitingEvents)
+	if needsNewerCode || needsOtherSpec {
 		return persistence.RefusePartition(err)
 	}
 	return err

@@ -40,7 +40,7 @@ func (s *Spec) IsOrdered(t *Task) bool {
 
 // mustWait reports whether an event that has just arrived is to be stored with its key.
 func (s *Spec) mustWait(t *Task, e *keystate.Entry) bool {
-	if s.Time.HoldsAdmitted() && t.Behind > 0 {
+	if s.Time.HoldsAdmitted() && t.Behind > 0 { // see timing.Holding
 		return true
 	}
 	if !s.Time.SortsNewEvents() || !s.IsOrdered(t) {
@@ -54,7 +54,7 @@ func (s *Spec) mustWait(t *Task, e *keystate.Entry) bool {
 // MarkSorted replaces LookAhead for a due event that no later one is to be folded before. It returns false if LookAhead is
 // still needed: the outputs of a key's ties may then need a link.Sequence, for which those ties must meet in the key.
 func (s *Spec) MarkSorted(t *Task) bool {
-	t.inTurn = t.EventTime > 0
+	t.inTurn = t.EventTime > 0 // an event of time 0 is due only at 1; see Call.scheduleWaiting
 	return len(s.Links) == 0 || (len(s.LinkInputs) == 1 && t.LinkOrder().SortsItsOutputs())
 }
 
@@ -71,10 +71,13 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 	}
 
 	// The loop runs backward, so followers and earliest describe the tasks after the current one.
+	// Keys that share a slot only make each other wait needlessly.
 	followers := make([]follower, 2*len(tasks)+1)
 	earliest := int64(timer.Never)
 	for i := len(tasks) - 1; i >= 0; i-- {
-		if t := &tasks[i]; s.IsOrdered(t) {
+		t := &tasks[i]
+		if s.IsOrdered(t) {
+			// Offsets do not order the ties in a link. An event of time 0 counts as one of time 1, so its offset cannot decide either.
 			own := follower{time: max(t.EventTime, 1), input: t.Source.Input}
 			if t.Rekeyed || t.EventTime == 0 {
 				own.input = -1
@@ -82,19 +85,21 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 
 			next := &followers[limits.Shard(t.Key, len(followers))]
 			winsTieByOffset := own == *next && own.input >= 0
-			first := next.time == 0 || own.time < next.time || winsTieByOffset
-			if first {
+			isFirstOfKey := next.time == 0 || own.time < next.time || winsTieByOffset
+			if isFirstOfKey {
 				*next = own
 			} else if own.time == next.time {
-				next.input = -1
+				next.input = -1 // offsets do not decide this tie, so an earlier task of that time cannot win it either
 			}
 
 			// Earlier events of other keys count too, so that the partition's outputs are in time order.
-			t.inTurn = first && t.EventTime > 0 && t.EventTime <= min(clock, earliest)
+			t.inTurn = isFirstOfKey && t.EventTime > 0 && t.EventTime <= min(clock, earliest)
 			t.InputTime = t.EventTime
 			earliest = min(earliest, own.time)
 		}
-		tasks[i].StreamTime = min(clock, earliest-1)
+
+		// No timer may become due before the poll's events up to its time have been taken.
+		t.StreamTime = min(clock, earliest-1)
 	}
 }
 
@@ -115,6 +120,7 @@ func (s *Spec) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int,
 		}
 	}
 
+	// A topic's first occurrence is its rank. Those that neither list names begin with the primary input, and continue by name.
 	order := slices.Concat(s.TieOrder, mergeOrder, topics[:1], slices.Sorted(slices.Values(topics)))
 	ranks := make([]int, len(topics))
 	for i, topic := range topics {

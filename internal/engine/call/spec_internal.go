@@ -141,6 +141,7 @@ func (s *Spec) OriginOf(key string, t *Task) failing.Origin {
 	at := failing.Origin{Unordered: !s.FoldsInRuns, Key: key, Offset: -1}
 	switch {
 	case t == nil:
+		// A timer has no offset.
 	case !s.HasLedger:
 		at.Offset = t.Source.Offset
 	case t.Position != keystate.NoPosition: // the events of a pack share their offset, so one bad key would seem to fill it

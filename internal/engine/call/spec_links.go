@@ -59,7 +59,13 @@ func (s *Spec) linkOutputs() *link.Outputs {
 	if len(s.Links) == 0 {
 		return nil
 	}
-	outputs := &link.Outputs{Delay: timing.CeilMillis(s.Time.LinkDelay()), InPlace: s.EmitsNewRecords(), AllowsOlder: s.ManagedLinks(), Waiting: s.Time.OnlyDelayedLinks()}
+
+	outputs := &link.Outputs{
+		Delay:       timing.CeilMillis(s.Time.LinkDelay()),
+		InPlace:     s.EmitsNewRecords(),
+		AllowsOlder: s.ManagedLinks(),
+		Waiting:     s.Time.OnlyDelayedLinks(),
+	}
 	for _, topic := range s.Links {
 		if s.rekeysTo(topic) {
 			outputs.Reserved = append(outputs.Reserved, topic)
@@ -72,6 +78,7 @@ func (s *Spec) linkOutputs() *link.Outputs {
 
 // LinkTargets returns all topics to which a partition with the given inputs announces its time.
 func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
+	// Several inputs can be rekeyed to one topic, and then share a target.
 	for _, r := range s.Rekey {
 		i := slices.IndexFunc(all, func(t link.Target) bool { return t.Topic == r.To })
 		if i < 0 {
@@ -82,6 +89,7 @@ func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
 		slices.Sort(all[i].Inputs)
 		all[i].Source = strings.Join(all[i].Inputs, "+")
 	}
+
 	for _, t := range TargetsOf(s.linkOutputs(), inputs, s.Time.LinkLag()) {
 		t.Untimed = slices.Contains(s.UntimedLinks, t.Topic)
 		if !s.Time.HasOnlyRows() {

@@ -28,21 +28,27 @@ func (s *Spec) checkRekey(invalid func(string, ...any)) {
 		invalid("Rekey: requires WatermarkClock")
 	}
 	for i, r := range s.Rekey {
-		next, steps := &r, 0
-		for ; next != nil && steps <= len(s.Rekey); steps++ {
-			next = s.RekeyOf(next.To)
-		}
 		switch {
 		case r.From == "" || r.To == "" || r.Key == nil:
 			invalid("Rekey[%d]: From, To and Key are required", i)
 		case s.RekeyOf(r.From) != &s.Rekey[i] || s.Folds[r.From] != nil:
 			invalid("Rekey[%d]: input %q already has a fold or another Rekey; an input can have only one", i, r.From)
-		case next != nil:
+		case s.leadsToCycle(r):
 			invalid("Rekey[%d]: events from %q would be forwarded in a cycle; use a new topic for To", i, r.From)
 		case slices.Contains([]string{s.Poison.Topic, s.TimerPoison.Topic, s.LateTopic}, r.To):
 			invalid("Rekey[%d]: %q also receives dead letters or late events; use a new topic for To", i, r.To)
 		}
 	}
+}
+
+// leadsToCycle reports whether the events of a Rekey would be forwarded for ever.
+func (s *Spec) leadsToCycle(r Rekey) bool {
+	// A path that is longer than the list has used some Rekey twice.
+	next := &r
+	for steps := 0; next != nil && steps <= len(s.Rekey); steps++ {
+		next = s.RekeyOf(next.To)
+	}
+	return next != nil
 }
 
 // RekeyOf returns the Rekey of an input, or nil.
@@ -104,15 +110,23 @@ func (s *Spec) Forward(r *Rekey, t *Task) (forwarded *kgo.Record, stateKey []byt
 	if err != nil {
 		return nil, nil, fmt.Errorf("rekeying to %s: %w", r.To, err)
 	}
-	var order link.Order
-	switch {
-	case !s.Time.InOrder() && !slices.Contains(s.Links, r.To):
-	case t.Rekeyed:
-		order = link.OrderOf(event).Output(0)
-	default:
-		order = link.EventOrder(event.Topic, event.Partition, event.Offset).Output(0)
-	}
-	forwarded = link.Record(&kgo.Record{Topic: r.To, Key: key, Value: event.Value, Headers: event.Headers, Context: event.Context},
-		format.Rekeyed{EventTime: t.EventTime, SourceTime: t.InputTime}, order)
+
+	output := &kgo.Record{Topic: r.To, Key: key, Value: event.Value, Headers: event.Headers, Context: event.Context}
+	times := format.Rekeyed{EventTime: t.EventTime, SourceTime: t.InputTime}
+	forwarded = link.Record(output, times, s.forwardedOrder(r, t))
 	return forwarded, rekeyLanes[limits.Shard(key, len(rekeyLanes))], nil
+}
+
+// forwardedOrder returns what orders a forwarded event among those of its time. It is nil unless the spec asks for an order,
+// with InOrder or by listing the topic in Links.
+func (s *Spec) forwardedOrder(r *Rekey, t *Task) link.Order {
+	if !s.Time.InOrder() && !slices.Contains(s.Links, r.To) {
+		return nil
+	}
+
+	event := t.Event
+	if t.Rekeyed { // its offset depends on how the senders' writes have interleaved
+		return link.OrderOf(event).Output(0)
+	}
+	return link.EventOrder(event.Topic, event.Partition, event.Offset).Output(0)
 }

@@ -83,12 +83,15 @@ type Estimated struct{ Decoded any }
 // TimesOf extracts and validates an event's time. now is the member's clock. The error matches ErrTimestamp.
 func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err error) {
 	if header := format.RekeyedHeader(event); header != nil { // the sender has validated the time
-		if times.Rekeyed, err = format.ParseRekeyed(header); err != nil {
+		times.Rekeyed, err = format.ParseRekeyed(header)
+		if err != nil {
 			return EventTimes{}, fmt.Errorf("%w: %w", ErrTimestamp, err)
 		}
 		times.IsRekeyed = true
 		return times, nil
 	}
+
+	// The skew is measured from the record's timestamp if the user or a broker vouches for that, and otherwise from now.
 	at := event.Timestamp
 	fromRecord := s.SkewFromRecord || event.Attrs.TimestampType() == 1 // 1 is LogAppendTime
 	if s.AcceptsUnstamped() && at.Unix() < 0 {
@@ -97,11 +100,14 @@ func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err 
 	if fromRecord { // the same in every replay
 		now = at
 	}
+
 	if s.Timestamp != nil {
-		if at, times.Decoded, err = s.extractTime(event); err != nil {
+		at, times.Decoded, err = s.extractTime(event)
+		if err != nil {
 			return times, fmt.Errorf("%w: %s failed: %w", ErrTimestamp, s.timestampField(), err)
 		}
 	}
+
 	switch {
 	case at.Unix() < 0:
 		return times, fmt.Errorf("%w: it is missing or before 1970; set it in the producer, or set %s", ErrTimestamp, s.timestampField())
@@ -146,8 +152,15 @@ func (s *Spec) MergeTime(record *kgo.Record) int64 {
 
 // LatenessSettings returns the settings by which a late event is explained.
 func (s *Spec) LatenessSettings() lateness.Settings {
-	return lateness.Settings{Grace: s.Time.Grace(), MaxClockSkew: s.MaxClockSkew, IdleTimeout: s.IdleTimeout,
-		InOrder: s.Time.InOrder(), LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord, Wording: s.Wording}
+	return lateness.Settings{
+		Grace:         s.Time.Grace(),
+		MaxClockSkew:  s.MaxClockSkew,
+		IdleTimeout:   s.IdleTimeout,
+		InOrder:       s.Time.InOrder(),
+		LateTopic:     s.LateTopic != "",
+		SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord,
+		Wording:       s.Wording,
+	}
 }
 
 // timestampField and skewField return the names under which the user knows Timestamp and MaxClockSkew.

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 )
@@ -39,26 +40,41 @@ func CheckOutputTopics(ctx context.Context, client *kgo.Client, outputs ...Outpu
 		if output.name == "" {
 			continue
 		}
-		for start := time.Now(); ; {
-			topics, err := kadm.NewClient(client).ListTopics(ctx, output.name)
-			if err == nil {
-				err = topics[output.name].Err
-			}
-			unknown := errors.Is(err, kerr.UnknownTopicOrPartition)
-			if !unknown || time.Since(start) > topicPropagationTimeout {
-				if unknown || errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.InvalidTopicException) {
-					return fmt.Errorf("flow: checking %s %q: %w; create it, and grant this client Describe and Write ACLs on it", output.role, output.name, err)
-				}
-				break // the topic exists, or the cluster has a problem that module.Run will report
-			}
-			select {
-			case <-time.After(time.Second):
-			case <-ctx.Done():
-				return nil
-			}
+
+		ended, err := awaitTopic(ctx, client, output.name)
+		if ended {
+			return nil // the check is incomplete, and has found no mistake
+		}
+
+		// Any other error is a problem of the cluster, which module.Run will report.
+		isMistake := errors.Is(err, kerr.UnknownTopicOrPartition) ||
+			errors.Is(err, kerr.TopicAuthorizationFailed) ||
+			errors.Is(err, kerr.InvalidTopicException)
+		if isMistake {
+			return fmt.Errorf("flow: checking %s %q: %w; create it, and grant this client Describe and Write ACLs on it", output.role, output.name, err)
 		}
 	}
 	return nil
+}
+
+// awaitTopic returns the error of a topic's metadata. While the topic is unknown, it asks again for up to topicPropagationTimeout.
+// ended reports that ctx has cut that wait short.
+func awaitTopic(ctx context.Context, client *kgo.Client, topic string) (ended bool, err error) {
+	start := time.Now()
+	for {
+		topics, err := kadm.NewClient(client).ListTopics(ctx, topic)
+		if err == nil {
+			err = topics[topic].Err
+		}
+
+		mayStillAppear := errors.Is(err, kerr.UnknownTopicOrPartition) && time.Since(start) <= topicPropagationTimeout
+		if !mayStillAppear {
+			return false, err
+		}
+		if !wait.Sleep(ctx, time.Second) {
+			return true, nil
+		}
+	}
 }
 
 // CheckSnapshotTopic fails if the snapshot topic is also one of the OutputTopics.
@@ -102,7 +118,11 @@ func DeadLetterTopic(p failure.Policy) OutputTopic { return OutputTopic{"dead-le
 
 // CheckInputs checks the spec against the inputs of a partition.
 func (s *Spec) CheckInputs(p owned.Partition) error {
-	err := cmp.Or(failure.CheckDeadLettersNotConsumed(p, s.Poison, s.TimerPoison), s.checkFolds(p), CheckLinksNotConsumed(s.LinkTargets(p.Inputs())))
+	err := cmp.Or(
+		failure.CheckDeadLettersNotConsumed(p, s.Poison, s.TimerPoison),
+		s.checkFolds(p),
+		CheckLinksNotConsumed(s.LinkTargets(p.Inputs())),
+	)
 	if err == nil {
 		s.warnOfUnusedFold(p)
 	}

@@ -30,6 +30,7 @@ func (s stages) count(tracker *failing.Tracker, subject failing.Subject, at fail
 	}
 
 	for stage := 0; stage <= last; stage++ {
+		// A failure belongs to the stage that was running, and to the whole call. The stages in between have succeeded.
 		var cause error
 		if stage == 0 || stage == s.current {
 			cause = callErr

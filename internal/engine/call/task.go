@@ -75,7 +75,8 @@ func (t *Task) userEvent(keepOriginal bool) *kgo.Record {
 // CloneRecord returns a deep copy of an event, which user code may modify.
 func CloneRecord(event *kgo.Record) *kgo.Record {
 	clone := *event
-	clone.Key, clone.Value = slices.Clone(event.Key), slices.Clone(event.Value)
+	clone.Key = slices.Clone(event.Key)
+	clone.Value = slices.Clone(event.Value)
 	clone.Headers = slices.Clone(event.Headers)
 	for i := range clone.Headers {
 		clone.Headers[i].Value = slices.Clone(clone.Headers[i].Value)

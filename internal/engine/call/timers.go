@@ -31,6 +31,7 @@ func (c *Call) updateTimers(set map[string]int64) (err error) {
 		changes = append(changes, timer.Timer{Name: name, At: at})
 	}
 
+	// Once a key has timers outside its snapshot, any change may concern one of those, however short the list is.
 	fitsInSnapshot := len(list)+len(set) <= timer.MaxListed && !timer.Overflows(c.scope.collections)
 	if fitsInSnapshot {
 		for _, t := range changes {

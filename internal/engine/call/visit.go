@@ -17,13 +17,16 @@ func (c *Call) Visit(visitor func(k *Key) error, undoable bool) (changed bool, e
 		return false, err
 	}
 
+	// The entry gets its saved bytes back in two cases. The second keeps a tick from leaving every state decoded in memory.
+	// It is deferred, because the visitor may panic.
 	succeeded := false
 	wasEncoded := e.Encoded != nil
 	defer func() {
 		mayBeDamaged := !succeeded && !codec.ShallowCopySafe // by changes in place
 		decodedOnlyToRead := wasEncoded && !changed
 		if mayBeDamaged || decodedOnlyToRead {
-			e.State, e.Encoded = nil, c.Before.Encoded
+			e.State = nil
+			e.Encoded = c.Before.Encoded
 		}
 	}()
 
