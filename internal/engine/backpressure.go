@@ -19,10 +19,10 @@ func (d *driver) pollLimit() *stall.Wait {
 		return limit
 	}
 	if d.core.Status().DueKeys() >= 2*limits.MaxKeysPerCommit {
-		return limits.WaitChangedKeys
+		return stall.WaitChangedKeys
 	}
 	if d.dispatcher.Commits.LedgerIsFull() {
-		return limits.WaitLedger
+		return stall.WaitLedger
 	}
 	return d.storage.pollLimit()
 }
@@ -33,11 +33,11 @@ func (d *driver) inFlightLimit() *stall.Wait {
 	memberFull := d.load.Full(bytes + events*limits.EventOverhead)
 	switch {
 	case events >= d.f.spec.MaxInFlight:
-		return limits.WaitMaxInFlight
+		return stall.WaitMaxInFlight
 	case bytes >= limits.MaxBytesInFlight:
-		return limits.WaitEventBytes
+		return stall.WaitEventBytes
 	case memberFull:
-		return limits.WaitMemberLoad
+		return stall.WaitMemberLoad
 	}
 	return nil
 }

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/failure"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 )
 
@@ -42,7 +42,7 @@ func (c *commit) chooseOffsets() {
 func (d *driver) prepareCommit(t *core.Transaction, cleansUp bool) (*commit, error) {
 	c := d.newCommit(t)
 	if cleansUp && d.cleaner.Len() > 0 {
-		d.waits.Loop.Store(limits.WaitStoredGarbage)
+		d.waits.Loop.Store(stall.WaitStoredGarbage)
 		defer d.waits.Loop.Store(nil)
 
 		_, written := t.Size() // deleting at least as many lets the cleanup keep up
@@ -148,7 +148,7 @@ func (c *commit) finish() error {
 		failures = slices.Insert(failures, 0, c.tickFailure)
 	}
 	if len(failures) > 0 {
-		defer d.waits.Begin(limits.WaitDeadLettered)()
+		defer d.waits.Begin(stall.WaitDeadLettered)()
 	}
 	for _, f := range failures {
 		d.f.stats.ReportDeadLetter(d.p.Logger(), d.f.spec.DeadLettered, f)

@@ -16,9 +16,9 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/runner"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 )
 
 // driver does the I/O for one ownership of a partition. Its loop offers polled events to the core, commits the transactions that
@@ -32,7 +32,7 @@ type driver struct {
 	p         owned.Partition
 	placement *persistence.Placement // nil until the partition is served
 	env       *call.Env
-	slots     *limits.Slots
+	slots     *slots.Slots
 
 	runner *runner.Runner // its lock guards core and store
 	core   *core.Core
@@ -53,7 +53,7 @@ type driver struct {
 	failed   chan error     // holds the error that ends the ownership
 	progress chan struct{}  // wakes the loop
 
-	waits           limits.Waits
+	waits           stall.Waits
 	persistWait     *stall.Wait      // the current Persist interval
 	tickStart       wait.AtomicTime  // when the running Spec.Tick began; zero if none is running
 	orderLogged     time.Time        // see logLostOrder
@@ -73,18 +73,18 @@ type loopState struct {
 // run is the driver's loop. It returns the error that ends the ownership.
 func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error {
 	spec := &d.f.spec
-	persistDue, stop := limits.NewTicker(spec.Persist.Interval())
+	persistDue, stop := wait.NewTicker(spec.Persist.Interval())
 	defer stop()
-	d.persistWait = limits.PersistWait(spec.Persist.Interval())
-	tickDue, stop := limits.NewTicker(spec.TickEvery)
+	d.persistWait = stall.PersistWait(spec.Persist.Interval())
+	tickDue, stop := wait.NewTicker(spec.TickEvery)
 	defer stop()
-	shrinkDue, stop := limits.NewTicker(d.storage.shrinkInterval())
+	shrinkDue, stop := wait.NewTicker(d.storage.shrinkInterval())
 	defer stop()
-	endDue, stop := limits.NewTicker(d.bounded.interval())
+	endDue, stop := wait.NewTicker(d.bounded.interval())
 	defer stop()
 	var watermarkDue <-chan time.Time
 	if spec.Time.HasWatermark() {
-		watermarkDue, stop = limits.NewTicker(dispatch.WatermarkInterval)
+		watermarkDue, stop = wait.NewTicker(dispatch.WatermarkInterval)
 		defer stop()
 	}
 
@@ -139,7 +139,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 		case <-d.links.Due():
 		case <-persistDue:
 			d.runner.Do(d.core.Flush)
-			d.persistWait = limits.PersistWait(spec.Persist.Interval())
+			d.persistWait = stall.PersistWait(spec.Persist.Interval())
 		case <-shrinkDue:
 			d.runner.Do(d.storage.shrink)
 		case <-watermarkDue:
@@ -179,9 +179,9 @@ func (d *driver) receive(state *loopState, got owned.PollResult) error {
 	}
 
 	if d.f.spec.Wording != nil {
-		d.waits.Loop.Store(limits.WaitStepDispatch)
+		d.waits.Loop.Store(stall.WaitStepDispatch)
 	} else {
-		d.waits.Loop.Store(limits.WaitDispatch)
+		d.waits.Loop.Store(stall.WaitDispatch)
 	}
 	return d.dispatcher.Dispatch(got.Events)
 }
@@ -234,7 +234,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 
 	next.pollLimit = d.pollLimit()
 	reviewsSoon := next.reviewAfter > 0 && next.reviewAfter <= budgetInterval
-	if next.pollLimit == limits.WaitMemberLoad && !reviewsSoon {
+	if next.pollLimit == stall.WaitMemberLoad && !reviewsSoon {
 		next.reviewAfter = budgetInterval
 	}
 	d.publishWaits(next)
@@ -250,7 +250,7 @@ func (d *driver) carryOut(ctx context.Context, state *loopState, next action) er
 		d.spawn(func() { result <- do() }, callback)
 	}
 	if next.tick {
-		backOff := func(delay time.Duration) bool { return limits.SleepUnlessRevoked(ctx, d.p.Revoked(), delay) }
+		backOff := func(delay time.Duration) bool { return wait.SleepUnlessRevoked(ctx, d.p.Revoked(), delay) }
 		start(func() error { return d.tick(ctx, backOff) }, blame("Tick"))
 	}
 	if next.commit == nil {

@@ -12,9 +12,9 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/failure"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/retention"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -23,7 +23,7 @@ import (
 // Flow implements flow.Flow. It holds what the partitions of one member share.
 type Flow struct {
 	spec        call.Spec
-	slots       *limits.SlotPool // limits concurrent folds to Spec.Workers
+	slots       *slots.Pool // limits concurrent folds to Spec.Workers
 	stats       stats.Registry
 	notices     dispatch.Notices
 	serving     queryRegistry
@@ -45,7 +45,7 @@ func New(spec call.Spec) (*Flow, error) {
 	if err := spec.Prepare(); err != nil {
 		return nil, err
 	}
-	f := &Flow{spec: spec, slots: limits.NewSlotPool(spec.Workers), customKey: customKey, codecLoss: codecs.CheckLossless(spec.Codec)}
+	f := &Flow{spec: spec, slots: slots.NewPool(spec.Workers), customKey: customKey, codecLoss: codecs.CheckLossless(spec.Codec)}
 	f.notPortable = spec.CheckPortable()
 	f.retention = newRetentionMonitor(&spec)
 	f.stats.Logger.AsError = spec.AsError

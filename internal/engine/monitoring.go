@@ -8,7 +8,6 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/retention"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 )
@@ -59,10 +58,10 @@ func (d *driver) publishWaits(next action) {
 		return nil
 	}
 	d.waits.Polling.Store(next.pollLimit)
-	d.waits.Order.Store(waitIf(d.core.Status().HoldsOutputs(), limits.WaitEarlierCalls))
+	d.waits.Order.Store(waitIf(d.core.Status().HoldsOutputs(), stall.WaitEarlierCalls))
 	if next.commit != nil {
 		cleaning := d.cleaner.Len() >= maxCleanupBacklog
-		d.waits.Cleanup.Store(waitIf(cleaning, limits.WaitCleanup))
+		d.waits.Cleanup.Store(waitIf(cleaning, stall.WaitCleanup))
 		d.waits.Persist.Store(waitIf(!cleaning && next.commit.AwaitsPersist, d.persistWait))
 	}
 }
@@ -85,7 +84,8 @@ func (d *driver) reportWaits() {
 			d.waits.TimersAdvancedAt.Store(time.Time{})
 		}
 
-		waits := d.waits.List(d.p.HandlerAllowance(), d.slots)
+		allowance := d.p.HandlerAllowance()
+		waits := d.waits.List(allowance, d.slots.Wait(&d.waits, allowance))
 		// A long Persist interval must not hide that folding has stopped for another reason.
 		calling, _ := d.oldestCall()
 		noOtherReason := len(waits) == 0 && calling.IsZero()

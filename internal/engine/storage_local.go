@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/keycache"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/replica"
@@ -191,7 +190,7 @@ func (l *localStorage) shrink()                       { l.keys.Shrink() }
 
 func (l *localStorage) pollLimit() *stall.Wait {
 	if l.keys.HoldsTooManyOffsets() {
-		return limits.WaitSourceOffsets
+		return stall.WaitSourceOffsets
 	}
 	return nil
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/runner"
 	"github.com/kafkafence/persistence/internal/values/jsoncompat"
@@ -201,7 +200,7 @@ func (d *driver) retryTransientErrors(ctx context.Context) {
 	d.env.OnTransient = failures.Reporter(log, d.env.RollbackEnabled)
 	d.onTransientTick = failures.Reporter(log, d.f.spec.TimerPoison.NeedsRollback())
 
-	pause := func(backoff time.Duration) bool { return limits.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff) }
+	pause := func(backoff time.Duration) bool { return wait.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff) }
 	d.dispatcher.Retry = func(attempt func() error) {
 		_, _ = failure.Policy{}.Attempt(&d.waits, pause, failures.Reporter(log, true), attempt)
 	}

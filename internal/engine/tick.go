@@ -10,12 +10,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 )
 
 // planTick pauses the calls if a tick is due, and reports whether it has begun. The caller holds the lock.
@@ -89,7 +89,7 @@ func (d *driver) commitAll(ctx context.Context, onlyDue bool) error {
 // tick runs Spec.Tick while the calls are paused, and commits its changes atomically. Earlier changes that the brokers might reject
 // are committed first, so that a later rejection can be attributed to the tick.
 func (d *driver) tick(ctx context.Context, backOff func(time.Duration) bool) error {
-	defer d.waits.Begin(limits.WaitTick)()
+	defer d.waits.Begin(stall.WaitTick)()
 	poison := d.f.spec.TimerPoison
 	if err := d.commitAll(ctx, !poison.NeedsRollback()); err != nil {
 		return err

@@ -78,6 +78,15 @@ func Every(ctx context.Context, interval time.Duration, do func()) {
 	}
 }
 
+// NewTicker returns a channel that ticks every d, or a nil channel if d is 0.
+func NewTicker(d time.Duration) (ticks <-chan time.Time, stop func()) {
+	if d == 0 {
+		return nil, func() {}
+	}
+	t := time.NewTicker(d)
+	return t.C, t.Stop
+}
+
 // Sleep waits for d. It returns false if ctx ends first.
 func Sleep(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)
@@ -88,6 +97,22 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	case <-ctx.Done():
 		return false
 	}
+}
+
+// SleepUnlessRevoked waits for the backoff d. It returns false if ctx ends or the partition is revoked first.
+func SleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
+	if d == 0 {
+		return ctx.Err() == nil && !IsClosed(revoked)
+	}
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+		return true
+	case <-ctx.Done():
+	case <-revoked:
+	}
+	return false
 }
 
 // Notify signals a channel of capacity one without blocking. Pending signals are coalesced.

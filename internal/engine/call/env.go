@@ -7,10 +7,10 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/failing"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/entries"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 )
@@ -22,7 +22,7 @@ type Env struct {
 	Inputs    *keystate.Inputs
 	Codec     *keystate.Codec
 	Clock     *MachineClock
-	Waits     *limits.Waits
+	Waits     *stall.Waits
 	End       *EndOfTime
 	Failing   *failing.Tracker // may be nil
 	Stored    entries.Store    // nil without a local store

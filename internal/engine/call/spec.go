@@ -11,7 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/failure"
-	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
@@ -101,7 +101,7 @@ func (s *Spec) checkTick() error {
 // CheckBounds validates Workers and MaxInFlight of a flow or transform, and applies their defaults.
 func CheckBounds(invalid func(string, ...any), workers, inFlight *int, defaultInFlight int) {
 	if *workers == 0 {
-		*workers = limits.DefaultSlots(runtime.GOMAXPROCS(0))
+		*workers = slots.DefaultSize(runtime.GOMAXPROCS(0))
 	}
 	if *workers < 1 {
 		invalid("Workers %d: must be at least 1, or 0 for the default", *workers)

@@ -7,7 +7,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -83,7 +82,7 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 				own.input = -1
 			}
 
-			next := &followers[limits.Shard(t.Key, len(followers))]
+			next := &followers[format.Shard(t.Key, len(followers))]
 			winsTieByOffset := own == *next && own.input >= 0
 			isFirstOfKey := next.time == 0 || own.time < next.time || winsTieByOffset
 			if isFirstOfKey {

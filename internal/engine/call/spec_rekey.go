@@ -10,7 +10,6 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/failure"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/format"
@@ -114,7 +113,7 @@ func (s *Spec) Forward(r *Rekey, t *Task) (forwarded *kgo.Record, stateKey []byt
 	output := &kgo.Record{Topic: r.To, Key: key, Value: event.Value, Headers: event.Headers, Context: event.Context}
 	times := format.Rekeyed{EventTime: t.EventTime, SourceTime: t.InputTime}
 	forwarded = link.Record(output, times, s.forwardedOrder(r, t))
-	return forwarded, rekeyLanes[limits.Shard(key, len(rekeyLanes))], nil
+	return forwarded, rekeyLanes[format.Shard(key, len(rekeyLanes))], nil
 }
 
 // forwardedOrder returns what orders a forwarded event among those of its time. It is nil unless the spec asks for an order,

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/align"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/limits"
@@ -137,7 +138,7 @@ func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func
 		}
 		// Other folds can see the order of the merge, so it must not change.
 		anyMergeOrder := spec.inOrder || spec.rekeyedTo(topic) != "" || len(spec.untimed) > 0
-		return ownerctx.Hold{Wait: limits.AlignmentWait(topic, now), Overtake: anyMergeOrder}
+		return ownerctx.Hold{Wait: alignmentWait(topic, now), Overtake: anyMergeOrder}
 	})
 	return &Alignment{partition: partition, inputs: inputs, timeOf: timeOf, members: a, module: module,
 		delivered: make([]align.Size, len(inputs)), times: make([]int64, len(inputs))}
@@ -179,4 +180,10 @@ func (a *Alignment) Report() {
 		a.partition.Report(a.delivered, a.times)
 		clear(a.delivered)
 	}
+}
+
+// alignmentWait returns the intended wait of an input that is held now. Unlike those of stall.Waits, it depends on the
+// polls of other inputs, so it ends by itself when they stop making progress.
+func alignmentWait(input string, now time.Time) *stall.Wait {
+	return &stall.Wait{Reason: stall.Backpressure, For: "other inputs or partitions to catch up with the event time of " + input, Allowed: align.Patience, Since: now}
 }

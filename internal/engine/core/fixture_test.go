@@ -11,10 +11,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -37,7 +37,7 @@ func newFixture(t *testing.T, spec call.Spec) fixture {
 	require.NoError(t, spec.Prepare())
 	store := keystate.NewStore(&keystate.Inputs{All: []persistence.Input{{Topic: "in"}}}, keystate.NewCodec(spec.Codec, nil))
 	env := &call.Env{
-		Spec: &spec, Inputs: store.Inputs, Codec: &store.Codec, Clock: new(call.MachineClock), Waits: new(limits.Waits), End: new(call.EndOfTime),
+		Spec: &spec, Inputs: store.Inputs, Codec: &store.Codec, Clock: new(call.MachineClock), Waits: new(stall.Waits), End: new(call.EndOfTime),
 		RollbackEnabled: spec.Poison.NeedsRollback() || spec.TimerPoison.NeedsRollback(),
 	}
 	require.NoError(t, env.Complete(nil))

@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
@@ -47,7 +48,7 @@ func newSimDriver(w *world) *simDriver {
 	mustSucceed(restorer.Finish(0, d.spec.CheckEntryTag))
 	env := &call.Env{
 		Spec: d.spec, Inputs: inputs, Codec: &d.store.Codec, Clock: &call.MachineClock{Simulated: &w.now},
-		Waits: new(limits.Waits), End: new(call.EndOfTime), RollbackEnabled: w.failures,
+		Waits: new(stall.Waits), End: new(call.EndOfTime), RollbackEnabled: w.failures,
 	}
 	mustSucceed(env.Complete(nil))
 	config := core.Config{Env: env, Store: d.store, Recycle: func([]call.Task) {}, OnFlush: d.wake, KeepsCommitted: func() bool { return d.keepsCommitted }}

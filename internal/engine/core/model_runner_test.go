@@ -11,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 )
 
@@ -45,7 +44,7 @@ func (d *simDriver) unlock() {
 		d.cancel(d.wakeup)
 		d.wakeup = d.after(time.UnixMilli(due).Sub(d.now), d.unlock)
 	}
-	if d.core.Status().WaitReason() == limits.WaitTick && slices.ContainsFunc(d.calling, func(w *simWorker) bool { return w.stuck }) {
+	if d.core.Status().WaitReason() == stall.WaitTick && slices.ContainsFunc(d.calling, func(w *simWorker) bool { return w.stuck }) {
 		violated("calls wait for a tick that waits for a stuck call")
 	}
 }
@@ -187,7 +186,7 @@ type simLoad struct {
 	key   string
 }
 
-func (simLoad) Wait() *stall.Wait    { return limits.WaitStoredKey }
+func (simLoad) Wait() *stall.Wait    { return stall.WaitStoredKey }
 func (simLoad) Read(context.Context) {}
 
 func (l simLoad) Install() error {

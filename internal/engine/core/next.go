@@ -6,7 +6,6 @@ import (
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 )
 
@@ -139,15 +138,15 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 	case c.loader.isLoading() && c.loader.isMissing(next): // only one load runs at a time
 		return c.loader.wait
 	case c.paging && next.kind == eventCall:
-		return limits.WaitDueTimers
+		return stall.WaitDueTimers
 	case c.order.holdsBack(next.at):
-		return limits.WaitEarlierCalls
+		return stall.WaitEarlierCalls
 	case !awaited && c.isReleasing():
-		return limits.WaitEarlierCalls
+		return stall.WaitEarlierCalls
 	case !awaited && c.tick.holdsCalls(c.running.stuck):
-		return limits.WaitTick
+		return stall.WaitTick
 	case c.eventTime && c.isolation.blocks(next.entry, awaited):
-		return limits.WaitIsolatedKey
+		return stall.WaitIsolatedKey
 	}
 
 	limit := c.limit()
@@ -167,11 +166,11 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 func (c *Core) limit() *stall.Wait {
 	switch {
 	case c.buffer.bufferedBytes >= c.buffer.limit:
-		return limits.WaitOutputs
+		return stall.WaitOutputs
 	case len(c.order.listed()) >= c.maxKeys:
-		return limits.WaitOutputKeys
+		return stall.WaitOutputKeys
 	case c.Cache.Full():
-		return limits.WaitEvictedKeys
+		return stall.WaitEvictedKeys
 	}
 	return nil
 }

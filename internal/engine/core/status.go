@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence/internal/base/stall"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -26,9 +25,9 @@ func (s Status) WaitReason() *stall.Wait {
 	case c.inbox.queued == 0 || c.stopped:
 		return nil
 	case c.eventTime && c.lastWasTimer && c.inbox.peek() != nil:
-		return limits.WaitDueTimers
+		return stall.WaitDueTimers
 	case len(c.running.all) == 0 && c.inbox.peek() == nil: // all events are parked, although no key is busy
-		return limits.WaitIsolatedKey
+		return stall.WaitIsolatedKey
 	}
 	return nil
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/pack"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
@@ -137,7 +136,7 @@ func (d *Dispatcher) ExpectedArrival() time.Time {
 }
 
 // taskBatches holds the memory in which events are queued.
-var taskBatches limits.SlicePool[call.Task]
+var taskBatches owned.SlicePool[call.Task]
 
 // RecycleTasks takes back a slice that was offered, whose items must be zero.
 func RecycleTasks(tasks []call.Task) { taskBatches.Put(tasks) }

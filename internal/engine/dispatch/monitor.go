@@ -11,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/lateness"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 )
@@ -280,8 +279,8 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 type Notices struct {
 	skew, overtakenTimer, unorderedLink sync.Once
 
-	ahead limits.Reminder
-	idle  limits.Reminder
+	ahead wait.Reminder
+	idle  wait.Reminder
 
 	LateEvents atomic.Uint64
 	lateLogged wait.AtomicTime  // when a late event was last logged
@@ -290,7 +289,7 @@ type Notices struct {
 
 // alarm decides when to log a problem, and its end.
 type alarm struct {
-	limits.Reminder
+	wait.Reminder
 	logged bool
 }
 

@@ -9,9 +9,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 )
 
@@ -65,7 +65,7 @@ func SparesRecord(err error) bool { return IsTransient(err) || IsFatal(err) }
 //
 // If onTransient is not nil, transient errors are passed to it with the number of calls so far. They are retried without a
 // limit, and do not count as attempts.
-func (p Policy) Attempt(waits *limits.Waits, pause func(time.Duration) bool, onTransient func(calls int, err error), try func() error) (attempts int, err error) {
+func (p Policy) Attempt(waits *stall.Waits, pause func(time.Duration) bool, onTransient func(calls int, err error), try func() error) (attempts int, err error) {
 	backoff := p.backoff
 	transientBackoff := wait.Backoff{First: minTransientBackoff, Max: maxTransientBackoff}
 	var firstFailure time.Time

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 )
 
@@ -26,7 +26,7 @@ func IsTransient(err error) bool { return errors.Is(err, persistence.ErrTransien
 // anyway, the first transient failure therefore ends its ownership, and the later ownerships make the copies.
 type Transient struct {
 	Seen     atomic.Bool // a transient error has ended an ownership
-	reminder limits.Reminder
+	reminder wait.Reminder
 }
 
 func (f *Transient) report(log *slog.Logger, err error) {
@@ -50,6 +50,6 @@ func (f *Transient) Retake(ctx context.Context, p owned.Partition, err error) er
 	}
 	f.Seen.Store(true)
 	f.report(p.Logger(), err)
-	limits.SleepUnlessRevoked(ctx, p.Revoked(), time.Second)
+	wait.SleepUnlessRevoked(ctx, p.Revoked(), time.Second)
 	return persistence.RetakePartition(err)
 }

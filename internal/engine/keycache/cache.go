@@ -4,7 +4,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/cachepool"
 	"github.com/kafkafence/persistence/internal/engine/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/state/replica"
 )
@@ -49,7 +49,7 @@ type Cache struct {
 type Config struct {
 	Lease *replica.Lease
 	Store *keystate.Store // must be empty
-	Slots *limits.Slots   // limits the concurrent reads
+	Slots *slots.Slots    // limits the concurrent reads
 	Owner Owner
 }
 

@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/state/replica"
 )
@@ -184,7 +184,7 @@ func TestEvictedKeysReturnWhenTheirTimersAreDue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newMember(t).partition(0)
 		refill := p.LoadTimers(0)
-		require.Same(t, limits.WaitStoredTimer, refill.Wait())
+		require.Same(t, stall.WaitStoredTimer, refill.Wait())
 		require.NoError(t, p.run(refill))
 
 		for key, due := range map[string]int64{"a": 10, "b": 20, "c": 30} {

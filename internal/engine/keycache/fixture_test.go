@@ -15,7 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/replica"
@@ -76,7 +76,7 @@ type partition struct {
 }
 
 func (m *member) partition(id int32) *partition {
-	slots := limits.NewSlotPool(slotCount).Join(1)
+	slots := slots.NewPool(slotCount).Join(1)
 	require.True(m.t, slots.TryTake()) // that of the worker which runs the loads
 
 	inputs := &keystate.Inputs{All: []persistence.Input{{Topic: "in"}}}

@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/state/replica"
 )
@@ -107,7 +106,7 @@ type keyLoad struct {
 	err  error
 }
 
-func (l *keyLoad) Wait() *stall.Wait { return limits.WaitStoredKey }
+func (l *keyLoad) Wait() *stall.Wait { return stall.WaitStoredKey }
 
 // Read reads the rows. It runs without the partition's lock, so it changes nothing in the cache.
 func (l *keyLoad) Read(ctx context.Context) {
@@ -220,7 +219,7 @@ type timerLoad struct {
 	err    error
 }
 
-func (l *timerLoad) Wait() *stall.Wait { return limits.WaitStoredTimer }
+func (l *timerLoad) Wait() *stall.Wait { return stall.WaitStoredTimer }
 
 func (l *timerLoad) Read(ctx context.Context) {
 	if l.catchUp {

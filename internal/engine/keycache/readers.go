@@ -9,7 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/base/stall"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/state/replica"
 )
 
@@ -77,7 +78,7 @@ func (l *keyLoad) readMany(ctx context.Context) (err error) {
 
 // inSlots calls do for each number below n, and returns when all calls have. The caller holds a slot and makes calls
 // itself. Each slot that is or becomes free meanwhile adds a goroutine, and only one goroutine waits for a slot.
-func inSlots(ctx context.Context, slots *limits.Slots, n int, do func(i int)) {
+func inSlots(ctx context.Context, slots *slots.Slots, n int, do func(i int)) {
 	var begun atomic.Int64
 	work := func() {
 		for {
@@ -101,7 +102,7 @@ func inSlots(ctx context.Context, slots *limits.Slots, n int, do func(i int)) {
 			return
 		}
 		helpers.Go(func() {
-			unreported := new(limits.Waits) // the partition does not depend on this wait
+			unreported := new(stall.Waits) // the partition does not depend on this wait
 			taken := slots.Take(ctx, allBegun, unreported)
 			if !taken {
 				return

@@ -13,11 +13,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -45,7 +46,7 @@ type options struct {
 	clock  *call.MachineClock
 }
 
-func start(t *testing.T, pool *limits.SlotPool, opts options) *partition {
+func start(t *testing.T, pool *slots.Pool, opts options) *partition {
 	unblocked := make(chan struct{})
 	p := &partition{t: t, revoked: make(chan struct{})}
 	p.unblock = sync.OnceFunc(func() { close(unblocked) })
@@ -133,7 +134,7 @@ func newCore(t *testing.T, spec *call.Spec, clock *call.MachineClock) *core.Core
 		Inputs:          inputs,
 		Codec:           &store.Codec,
 		Clock:           clock,
-		Waits:           new(limits.Waits),
+		Waits:           new(stall.Waits),
 		End:             new(call.EndOfTime),
 		RollbackEnabled: spec.Poison.NeedsRollback(),
 	}

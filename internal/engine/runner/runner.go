@@ -5,9 +5,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 )
@@ -44,8 +46,8 @@ type Runner struct {
 type Config struct {
 	Core    *core.Core
 	Clock   *call.MachineClock
-	Slots   *limits.Slots // Runner.Stop leaves their pool
-	Waits   *limits.Waits
+	Slots   *slots.Slots // Runner.Stop leaves their pool
+	Waits   *stall.Waits
 	Revoked <-chan struct{}
 
 	AfterBurst func()      // is called with the lock held

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 )
 
 var errFold = errors.New("the fold has failed")
@@ -37,7 +38,7 @@ func sleepingFold(d time.Duration) func(*call.Key) error {
 
 func TestFastCallsRunOneAfterTheOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(4), options{fold: sleepingFold(slowCall)})
+		p := start(t, slots.NewPool(4), options{fold: sleepingFold(slowCall)})
 		keys := []string{"a", "b", "c", "d"}
 		p.offer(keys...)
 		for i := range keys {
@@ -53,7 +54,7 @@ func TestFastCallsRunOneAfterTheOther(t *testing.T) {
 
 func TestSlowCallsOverlapUpToTheNumberOfWorkers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(3), options{fold: sleepingFold(2 * slowCall)})
+		p := start(t, slots.NewPool(3), options{fold: sleepingFold(2 * slowCall)})
 		p.offer("a", "b", "c", "d", "e")
 		require.Equal(t, []string{"a"}, p.calls(), "no call is known to be slow yet")
 
@@ -64,7 +65,7 @@ func TestSlowCallsOverlapUpToTheNumberOfWorkers(t *testing.T) {
 
 func TestOnlyOtherKeysPassAHungCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(4), options{})
+		p := start(t, slots.NewPool(4), options{})
 		p.offer("hung", "hung", "b")
 		pass(maxBurstTime)
 		require.Equal(t, []string{"hung", "b"}, p.calls())
@@ -77,7 +78,7 @@ func TestOnlyOtherKeysPassAHungCall(t *testing.T) {
 
 func TestAWaitingPartitionGetsTheSlotAfterOneBurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		pool := limits.NewSlotPool(1)
+		pool := slots.NewPool(1)
 		busy := start(t, pool, options{fold: sleepingFold(limits.BurstTime / 4)})
 		other := start(t, pool, options{})
 		busy.offer(slices.Repeat([]string{"a"}, 100)...)
@@ -99,7 +100,7 @@ func TestAWaitingPartitionGetsTheSlotAfterOneBurst(t *testing.T) {
 
 func TestGivingUpOnACallFreesItsSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(1), options{})
+		p := start(t, slots.NewPool(1), options{})
 		began := time.Now()
 		p.offer("hung", "b")
 		pass(time.Minute)
@@ -120,7 +121,7 @@ func TestGivingUpOnACallFreesItsSlot(t *testing.T) {
 
 func TestAStuckCallIsReportedUntilAnotherHasHungForAsLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(1), options{})
+		p := start(t, slots.NewPool(1), options{})
 		requireOldest := func(want string, age time.Duration) {
 			t.Helper()
 			p.Lock() // the watchdog must not need the lock
@@ -151,7 +152,7 @@ func TestAStuckCallIsReportedUntilAnotherHasHungForAsLong(t *testing.T) {
 
 func TestStopFreesTheSlotOfARunningCallAndBeginsNoOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		pool := limits.NewSlotPool(1)
+		pool := slots.NewPool(1)
 		p := start(t, pool, options{})
 		other := start(t, pool, options{})
 		p.offer("hung", "a")
@@ -176,7 +177,7 @@ func TestStopFreesTheSlotOfARunningCallAndBeginsNoOther(t *testing.T) {
 
 func TestABackoffLendsTheSlotOnlyToOtherPartitions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		pool := limits.NewSlotPool(1)
+		pool := slots.NewPool(1)
 		p := start(t, pool, options{fold: failingFold, poison: failure.Retry(5, time.Minute, failure.Policy{})})
 		other := start(t, pool, options{})
 		p.offer("a", "b")
@@ -196,7 +197,7 @@ func TestABackoffLendsTheSlotOnlyToOtherPartitions(t *testing.T) {
 
 func TestARevocationLeavesARetriedEventToTheNextOwner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(1), options{fold: failingFold, poison: failure.Retry(5, time.Minute, failure.Policy{})})
+		p := start(t, slots.NewPool(1), options{fold: failingFold, poison: failure.Retry(5, time.Minute, failure.Policy{})})
 		p.offer("a", "b")
 		close(p.revoked)
 		pass(time.Hour)
@@ -209,7 +210,7 @@ func TestARevocationLeavesARetriedEventToTheNextOwner(t *testing.T) {
 func TestAnIdlePartitionWakesUpForItsTimers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var jump atomic.Int64
-		p := start(t, limits.NewSlotPool(1), options{
+		p := start(t, slots.NewPool(1), options{
 			clock: &call.MachineClock{WallError: func() time.Duration { return time.Duration(jump.Load()) }},
 			fold: func(k *call.Key) error {
 				k.SetTimer("soon", time.Now().Add(time.Second))
@@ -236,7 +237,7 @@ func TestAFoldThatFailsOrExitsEndsTheFlow(t *testing.T) {
 			return nil
 		}
 		for want, fold := range map[error]func(*call.Key) error{errFold: failingFold, wait.ErrExited: exitingFold} {
-			p := start(t, limits.NewSlotPool(2), options{fold: fold})
+			p := start(t, slots.NewPool(2), options{fold: fold})
 			p.offer("a", "b")
 			pass(time.Second)
 
@@ -248,7 +249,7 @@ func TestAFoldThatFailsOrExitsEndsTheFlow(t *testing.T) {
 
 func TestSlowEncodingsOverlapAndNeedNoSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(2), options{encode: slowEncoding(time.Second)})
+		p := start(t, slots.NewPool(2), options{encode: slowEncoding(time.Second)})
 		p.offer("a", "b", "c", "d", "hung first", "hung second")
 		pass(maxBurstTime)
 		require.False(t, p.Slots.TryTake())
@@ -261,7 +262,7 @@ func TestSlowEncodingsOverlapAndNeedNoSlot(t *testing.T) {
 
 func TestACanceledEncodeWaitsOnlyForTheRunningCodec(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := start(t, limits.NewSlotPool(1), options{encode: slowEncoding(time.Minute)})
+		p := start(t, slots.NewPool(1), options{encode: slowEncoding(time.Minute)})
 		p.offer("a", "b")
 		reported := make(chan string, 1)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -280,7 +281,7 @@ func TestACanceledEncodeWaitsOnlyForTheRunningCodec(t *testing.T) {
 
 func TestACallThatWaitsForASlowEncodingGivesItsSlotAway(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		pool := limits.NewSlotPool(1)
+		pool := slots.NewPool(1)
 		p := start(t, pool, options{encode: slowEncoding(time.Minute)})
 		other := start(t, pool, options{})
 		p.offer("a")

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/core"
@@ -247,7 +248,7 @@ func (w *worker) runPendingEncoding() (proceed bool) {
 // load reads from the local store without the lock, and passes the result to the core. An error ends the flow.
 func (w *worker) load(l core.Load) error {
 	r := w.r
-	if l.Wait() == limits.WaitStoredTimer {
+	if l.Wait() == stall.WaitStoredTimer {
 		w.releaseSlot() // reading timers may have to wait until the store has caught up with the log
 	}
 	w.unlocked(func() { l.Read(r.ctx) })
@@ -285,14 +286,14 @@ func (w *worker) Pause(d time.Duration) (proceed bool) {
 	w.startedAt.Store(time.Time{})
 	defer func() { w.startedAt.Store(time.Now()) }()
 	if d == 0 { // the worker keeps its slot, and only checks whether the ownership is ending
-		return limits.SleepUnlessRevoked(r.ctx, r.Revoked, d)
+		return wait.SleepUnlessRevoked(r.ctx, r.Revoked, d)
 	}
 
 	r.Lock()
 	defer r.Unlock()
 	w.releaseSlot()
 	w.resign()
-	w.unlocked(func() { proceed = limits.SleepUnlessRevoked(r.ctx, r.Revoked, d) })
+	w.unlocked(func() { proceed = wait.SleepUnlessRevoked(r.ctx, r.Revoked, d) })
 	if !proceed {
 		return false
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 	"github.com/kafkafence/persistence/internal/format"
@@ -42,7 +43,7 @@ type driver struct {
 	p         owned.Partition
 	inputs    *keystate.Inputs
 	lanes     []*lane
-	slots     *limits.Slots
+	slots     *slots.Slots
 	scheduler scheduler
 	nextLane  int             // the lane of the next event without a key
 	jobs      []*job          // dispatched and uncommitted jobs, in order
@@ -54,7 +55,7 @@ type driver struct {
 	ready     int             // length of the prefix of jobs that can be committed
 	idle      atomic.Bool     // no transaction is in flight, so a finished job must wake the loop
 	progress  chan struct{}   // signals that a job finished while idle was set
-	waits     limits.Waits
+	waits     stall.Waits
 	failed    chan error         // receives an error when Each calls runtime.Goexit, or the links cannot be ended
 	bounded   *bounded.Partition // nil without Transform.Bounded
 
@@ -74,7 +75,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 	)
 	var endDue <-chan time.Time
 	if d.bounded != nil {
-		ticks, stop := limits.NewTicker(chain.EndInterval)
+		ticks, stop := wait.NewTicker(chain.EndInterval)
 		defer stop()
 		endDue = ticks
 	}
@@ -149,7 +150,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 }
 
 // jobSlabs holds the memory of jobs.
-var jobSlabs limits.SlicePool[job]
+var jobSlabs owned.SlicePool[job]
 
 // dispatch queues each event in the lane of its key. Events without a key are spread round-robin. A valid
 // watermark record is finished at once. An error ends the transform.
@@ -179,7 +180,7 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 		}
 		n := d.nextLane
 		if len(e.Key) > 0 {
-			n = limits.Shard(e.Key, len(d.lanes))
+			n = format.Shard(e.Key, len(d.lanes))
 		} else {
 			d.nextLane = (d.nextLane + 1) % len(d.lanes)
 		}
@@ -200,11 +201,11 @@ func (d *driver) pauseReason() *stall.Wait {
 	memberFull := d.load.Full(d.eventMemory())
 	switch {
 	case len(d.jobs) >= d.t.spec.MaxInFlight:
-		return limits.WaitMaxInFlight
+		return stall.WaitMaxInFlight
 	case d.bytes >= 2*limits.MaxBytesInFlight:
-		return limits.WaitEventBytes
+		return stall.WaitEventBytes
 	case memberFull:
-		return limits.WaitMemberLoad
+		return stall.WaitMemberLoad
 	}
 	return nil
 }
@@ -295,7 +296,7 @@ func (d *driver) commit(ctx context.Context, jobs []*job, watermarks []*kgo.Reco
 				writes.Accepted(j.outputs)
 				writes.Rejected(failing.Origin{}, j.cause)
 				if j.cause != nil {
-					end := d.waits.Begin(limits.WaitDeadLettered)
+					end := d.waits.Begin(stall.WaitDeadLettered)
 					d.t.stats.ReportDeadLetter(d.p.Logger(), d.t.spec.DeadLettered, d.jobFailure(j, j.cause))
 					end()
 				}

@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/testing/allocations"
 )
@@ -59,11 +60,11 @@ func TestTransformPausesPollingByCountAndBySize(t *testing.T) {
 	require.NoError(t, d.dispatch([]*kgo.Record{{}, {}, {}}))
 	require.Nil(t, d.pauseReason())
 	require.NoError(t, d.dispatch([]*kgo.Record{{}}))
-	require.Same(t, limits.WaitMaxInFlight, d.pauseReason())
+	require.Same(t, stall.WaitMaxInFlight, d.pauseReason())
 	d.drop(3)
 	require.Nil(t, d.pauseReason())
 	require.NoError(t, d.dispatch([]*kgo.Record{{Value: make([]byte, 2*limits.MaxBytesInFlight)}}))
-	require.Same(t, limits.WaitEventBytes, d.pauseReason())
+	require.Same(t, stall.WaitEventBytes, d.pauseReason())
 	d.drop(2)
 	require.Nil(t, d.pauseReason())
 	require.Zero(t, d.bytes)

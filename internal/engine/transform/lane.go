@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/stats"
@@ -34,7 +35,7 @@ const maxReservedBytes = limits.MaxBufferedBytes / 3
 type scheduler struct {
 	startWorker func() // runs driver.work in another goroutine
 	revoked     <-chan struct{}
-	waits       *limits.Waits
+	waits       *stall.Waits
 	outputBytes atomic.Int64    // size of the uncommitted outputs
 	outputs     *budget.Account // limits outputBytes
 	// reserved is the part of outputs that is charged in advance: as much as the events take. So the budget stops polling before
@@ -133,6 +134,6 @@ func (s *scheduler) nextTurn() int {
 		s.waits.NextCall.Store(nil)
 		return 0
 	}
-	s.waits.NextCall.Store(limits.WaitOutputs)
+	s.waits.NextCall.Store(stall.WaitOutputs)
 	return slices.IndexFunc(s.waiting, func(l *lane) bool { return l.front[0] == s.firstUnfinished })
 }

@@ -14,9 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/engine/slots"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 )
@@ -38,7 +38,7 @@ type Spec struct {
 // Transformer implements flow.Transformer. It holds what the partitions of one member share.
 type Transformer struct {
 	spec      Spec
-	slots     *limits.SlotPool
+	slots     *slots.Pool
 	pool      pool
 	stats     stats.Registry
 	links     *link.Outputs // nil without Transform.Links
@@ -62,7 +62,7 @@ func New(spec Spec) (*Transformer, error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(errs...))
 	}
-	t := &Transformer{spec: spec, slots: limits.NewSlotPool(spec.Workers), pool: pool{maxIdle: spec.Workers}}
+	t := &Transformer{spec: spec, slots: slots.NewPool(spec.Workers), pool: pool{maxIdle: spec.Workers}}
 	t.stats.Logger.AsError = spec.AsError
 	if len(spec.Links) > 0 {
 		t.links = &link.Outputs{Links: spec.Links}
@@ -127,7 +127,10 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	}}
 	polls := make(chan owned.PollResult)
 	p.Watch(d.oldestCall, nil)
-	p.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.List(p.HandlerAllowance(), d.slots)} })
+	p.ReportWaits(func() stall.Flow {
+		allowance := p.HandlerAllowance()
+		return stall.Flow{Waits: d.waits.List(allowance, d.slots.Wait(&d.waits, allowance))}
+	})
 	running.Go(func() { owned.Poll(work, p, polls) })
 	if d.bounded != nil {
 		running.Go(func() {

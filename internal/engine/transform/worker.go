@@ -121,7 +121,7 @@ func (d *driver) transform(ctx context.Context, l *lane, j *job, now time.Time) 
 	l.startedAt.Store(now)
 	pause := func(backoff time.Duration) (proceed bool) {
 		if !l.hasSlot {
-			return limits.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff)
+			return wait.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff)
 		}
 		proceed, l.hasSlot = d.slots.Sleep(ctx, d.p.Revoked(), backoff, &d.waits)
 		return proceed

@@ -11,7 +11,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -32,7 +31,7 @@ type core struct {
 	done       chan struct{}           // closed when Run returns
 	failureCtx context.Context         // canceled, with the cause, when a Config callback or an undecodable row fails the view
 	setFailure context.CancelCauseFunc // cancels failureCtx, which makes Run return
-	transient  limits.Reminder         // of the codec's transient errors
+	transient  wait.Reminder           // of the codec's transient errors
 	err        error                   // Run's result; read only after done is closed
 
 	mu         sync.RWMutex

@@ -54,9 +54,9 @@ var layers = []layer{
 	{dir: "."}, // the root package alone
 	{dir: "internal/values", only: []string{"internal/base", "internal/format"}},
 	{dir: "internal/engine", levels: [][]string{
-		{"wording"},
+		{"limits", "slots", "wording"},
 		{"align", "entries", "lateness", "ledger", "link", "owned", "retention", "rows", "timing", "watermark"},
-		{"limits", "pack", "timer", "waiting"},
+		{"pack", "timer", "waiting"},
 		{"failure", "keystate"},
 		{"call", "stats"},
 		{"chain", "core", "queue"},

@@ -1,4 +1,5 @@
-package limits
+// Package slots limits the concurrent calls of user code across a member's partitions. A goroutine holds a slot while it calls.
+package slots
 
 import (
 	"context"
@@ -6,14 +7,15 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
-// SlotPool limits concurrent calls of user code across a member's partitions. It is safe for concurrent use.
+// Pool limits concurrent calls of user code across a member's partitions. It is safe for concurrent use.
 //
 // Any call may hang, and its slot cannot be taken back without exceeding the limit. So the pool keeps some slots for the
 // partitions that have none (see reservedSlots), and gives a free slot to the waiting partition that has the fewest.
-type SlotPool struct {
+type Pool struct {
 	size    int
 	takenAt wait.AtomicTime // when a slot was last taken
 
@@ -37,8 +39,8 @@ func reservedSlots(size, partitionsWithout int) int {
 	return min(partitionsWithout, max(size/4, 1))
 }
 
-// DefaultSlots returns the size of a pool in which one partition can use all processors, in spite of the reserve.
-func DefaultSlots(processors int) int {
+// DefaultSize returns the size of a pool in which one partition can use all processors, in spite of the reserve.
+func DefaultSize(processors int) int {
 	if processors == 1 {
 		return 1 // the program may rely on calls that never overlap
 	}
@@ -49,12 +51,12 @@ func DefaultSlots(processors int) int {
 	return size
 }
 
-// NewSlotPool returns n free slots.
-func NewSlotPool(n int) *SlotPool { return &SlotPool{size: n, free: n} }
+// NewPool returns n free slots.
+func NewPool(n int) *Pool { return &Pool{size: n, free: n} }
 
 // Join adds a partition until Slots.Leave. assigned is the number of the member's partitions, so that the first one to finish
 // its takeover leaves slots to the others.
-func (p *SlotPool) Join(assigned int) *Slots {
+func (p *Pool) Join(assigned int) *Slots {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
@@ -65,7 +67,7 @@ func (p *SlotPool) Join(assigned int) *Slots {
 }
 
 // serveWaiters gives out the slots that waiting partitions may take. The caller holds mu.
-func (p *SlotPool) serveWaiters() {
+func (p *Pool) serveWaiters() {
 	for len(p.waiters) > 0 {
 		next := 0
 		for i, w := range p.waiters {
@@ -83,9 +85,9 @@ func (p *SlotPool) serveWaiters() {
 	}
 }
 
-// Slots is one partition's access to a SlotPool. It is safe for concurrent use.
+// Slots is one partition's access to a Pool. It is safe for concurrent use.
 type Slots struct {
-	pool *SlotPool
+	pool *Pool
 
 	// pool.mu guards these fields.
 	held    int
@@ -122,7 +124,7 @@ func (s *Slots) takeLocked() bool {
 }
 
 // Take waits for a slot. It returns false if ctx ends or revoked, which may be nil, is closed first.
-func (s *Slots) Take(ctx context.Context, revoked <-chan struct{}, waits *Waits) bool {
+func (s *Slots) Take(ctx context.Context, revoked <-chan struct{}, waits *stall.Waits) bool {
 	if ctx.Err() != nil {
 		return false
 	}
@@ -131,8 +133,8 @@ func (s *Slots) Take(ctx context.Context, revoked <-chan struct{}, waits *Waits)
 		return true
 	}
 
-	waits.forSlot.Add(1)
-	defer waits.forSlot.Add(-1)
+	waits.ForSlot.Add(1)
+	defer waits.ForSlot.Add(-1)
 	select {
 	case <-w.granted:
 		return true
@@ -196,6 +198,17 @@ func (s *Slots) Leave() {
 	s.releaseLocked(s.held)
 }
 
+// Wait describes the partition's wait for a slot, and returns nil if it has none to report. waits is the argument of Take.
+//
+// The wait is intended as long as the calls that hold the slots keep returning. A partition that has a slot waits for its own
+// calls, and the progress of others must not hide that those are stuck.
+func (s *Slots) Wait(waits *stall.Waits, allowance time.Duration) *stall.Wait {
+	if waits.ForSlot.Load() <= 0 || !s.holdsNone() {
+		return nil
+	}
+	return &stall.Wait{Reason: stall.Handler, For: "one of the Workers, which other partitions are using", Allowed: allowance, Since: s.pool.takenAt.Load()}
+}
+
 // holdsNone reports whether the partition has no slot.
 func (s *Slots) holdsNone() bool {
 	s.pool.mu.Lock()
@@ -203,29 +216,13 @@ func (s *Slots) holdsNone() bool {
 	return s.held == 0
 }
 
-// Sleep is SleepUnlessRevoked for a caller that holds a slot, which is released during the sleep.
+// Sleep is wait.SleepUnlessRevoked for a caller that holds a slot, which is released during the sleep.
 // held reports whether the caller holds a slot afterwards.
-func (s *Slots) Sleep(ctx context.Context, revoked <-chan struct{}, d time.Duration, waits *Waits) (proceed, held bool) {
+func (s *Slots) Sleep(ctx context.Context, revoked <-chan struct{}, d time.Duration, waits *stall.Waits) (proceed, held bool) {
 	if d == 0 {
-		return SleepUnlessRevoked(ctx, revoked, d), true
+		return wait.SleepUnlessRevoked(ctx, revoked, d), true
 	}
 	s.Release()
-	held = SleepUnlessRevoked(ctx, revoked, d) && s.Take(ctx, revoked, waits)
+	held = wait.SleepUnlessRevoked(ctx, revoked, d) && s.Take(ctx, revoked, waits)
 	return held, held
-}
-
-// SleepUnlessRevoked waits for the backoff d. It returns false if ctx ends or the partition is revoked first.
-func SleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
-	if d == 0 {
-		return ctx.Err() == nil && !wait.IsClosed(revoked)
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-	case <-revoked:
-	}
-	return false
 }

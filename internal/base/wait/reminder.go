@@ -1,13 +1,11 @@
-package limits
+package wait
 
 import (
 	"sync"
 	"time"
-
-	"github.com/kafkafence/persistence/internal/engine/watermark"
 )
 
-// Reminder spaces the log lines about a lasting or recurring condition: the pause doubles from a minute to
+// Reminder spaces the log lines about a lasting or recurring condition: the pause doubles from firstPause to
 // longestPause, and starts again after twice that without a line. It is safe for concurrent use.
 type Reminder struct {
 	mu    sync.Mutex
@@ -15,7 +13,10 @@ type Reminder struct {
 	pause time.Duration
 }
 
-const longestPause = time.Hour
+const (
+	firstPause   = time.Minute
+	longestPause = time.Hour
+)
 
 // Due reports whether to log now.
 func (r *Reminder) Due(now time.Time) bool {
@@ -28,6 +29,6 @@ func (r *Reminder) Due(now time.Time) bool {
 		r.pause = 0
 	}
 	r.last = now
-	r.pause = min(max(2*r.pause, watermark.Patience), longestPause)
+	r.pause = min(max(2*r.pause, firstPause), longestPause)
 	return true
 }

@@ -1,3 +1,4 @@
+// Package limits has the limits on what a partition of a flow or transform buffers and does at once, and measures records for them.
 package limits
 
 import (

@@ -1,4 +1,4 @@
-package limits
+package slots
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -31,7 +32,7 @@ func TestAPartitionLeavesSlotsToThoseThatHaveNone(t *testing.T) {
 		{8, []int{6, 1, 1, 0}},
 		{64, []int{61, 1, 1, 1}},
 	} {
-		pool := NewSlotPool(test.size)
+		pool := NewPool(test.size)
 		var got []int
 		for range test.want {
 			got = append(got, takeAll(pool.Join(len(test.want))))
@@ -50,7 +51,7 @@ func TestRandomUseOfASlotPool(t *testing.T) {
 	for seed := range faketest.Seeds(100) {
 		synctest.Test(t, func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
-			pool := NewSlotPool(1 + random.IntN(9))
+			pool := NewPool(1 + random.IntN(9))
 			partitions := make([]*partition, 1+random.IntN(5))
 			for i := range partitions {
 				partitions[i] = &partition{Slots: pool.Join(len(partitions))}
@@ -76,7 +77,7 @@ func TestRandomUseOfASlotPool(t *testing.T) {
 					p.waiting.Add(1)
 					go func() {
 						defer p.waiting.Add(-1)
-						if p.Take(ctx, nil, new(Waits)) {
+						if p.Take(ctx, nil, new(stall.Waits)) {
 							p.taken.Add(1)
 						}
 					}()

@@ -1,4 +1,4 @@
-package limits
+package stall
 
 import (
 	"fmt"
@@ -7,9 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/engine/align"
 )
 
 // This file has the reasons for which a flow or transform waits. The module reports them if the partition stalls.
@@ -17,7 +15,7 @@ import (
 // A function that decides to pause polling or to hold a call back returns one of them, or nil. Each such wait must
 // end without another poll: by a commit of events that are dispatched already, or by the return of user code.
 
-func backpressure(what string) *stall.Wait { return &stall.Wait{Reason: stall.Backpressure, For: what} }
+func backpressure(what string) *Wait { return &Wait{Reason: Backpressure, For: what} }
 
 // Reasons to pause polling.
 var (
@@ -33,26 +31,26 @@ var (
 var (
 	WaitOutputs      = backpressure("buffered outputs to commit, because processing is paused at the limit on their size")
 	WaitOutputKeys   = backpressure("keys with outputs to commit, because a worker is paused at the limit on their number")
-	WaitEarlierCalls = &stall.Wait{Reason: stall.Handler, For: "the earlier events and timers of other keys, so that outputs are written in time order"}
+	WaitEarlierCalls = &Wait{Reason: Handler, For: "the earlier events and timers of other keys, so that outputs are written in time order"}
 	WaitEvictedKeys  = backpressure("evicted keys to commit, because a worker is paused while they fill the cache")
-	WaitIsolatedKey  = &stall.Wait{Reason: stall.Commit, For: "the previous step of a key to commit, because the brokers have rejected one of its records"}
-	WaitStoredKey    = &stall.Wait{Reason: stall.Store, For: "the local store to return a key"}
-	WaitStoredTimer  = &stall.Wait{Reason: stall.Store, For: "the local store to return the next timers"}
-	WaitTick         = &stall.Wait{Reason: stall.Handler, For: "a tick to end and commit, because it pauses the workers"}
-	WaitDueTimers    = &stall.Wait{Reason: stall.Handler, For: "due timers, which fire before later events"}
+	WaitIsolatedKey  = &Wait{Reason: Commit, For: "the previous step of a key to commit, because the brokers have rejected one of its records"}
+	WaitStoredKey    = &Wait{Reason: Store, For: "the local store to return a key"}
+	WaitStoredTimer  = &Wait{Reason: Store, For: "the local store to return the next timers"}
+	WaitTick         = &Wait{Reason: Handler, For: "a tick to end and commit, because it pauses the workers"}
+	WaitDueTimers    = &Wait{Reason: Handler, For: "due timers, which fire before later events"}
 )
 
 // Reasons for which the driver commits no events.
 var (
-	WaitDispatch      = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Spec.Key and Spec.Timestamp"}
-	WaitStepDispatch  = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Source.Codec and Source.Time"}
-	WaitStoredGarbage = &stall.Wait{Reason: stall.Store, For: "the local store to return the entries of a dropped collection"}
-	WaitDeadLettered  = &stall.Wait{Reason: stall.Handler, For: "DeadLettered to return"}
+	WaitDispatch      = &Wait{Reason: Handler, For: "polled events to be dispatched, which calls Spec.Key and Spec.Timestamp"}
+	WaitStepDispatch  = &Wait{Reason: Handler, For: "polled events to be dispatched, which calls Source.Codec and Source.Time"}
+	WaitStoredGarbage = &Wait{Reason: Store, For: "the local store to return the entries of a dropped collection"}
+	WaitDeadLettered  = &Wait{Reason: Handler, For: "DeadLettered to return"}
 	WaitCleanup       = backpressure("dropped collections to be deleted, because other writes are paused at the limit on their number")
 )
 
 // CurrentWait holds what one goroutine is waiting for, or nil.
-type CurrentWait = atomic.Pointer[stall.Wait]
+type CurrentWait = atomic.Pointer[Wait]
 
 // Waits holds the current waits of one partition. It is safe for concurrent use.
 type Waits struct {
@@ -65,14 +63,14 @@ type Waits struct {
 
 	TimersAdvancedAt wait.AtomicTime // when a run of due timers was last seen to near its end
 
-	forSlot atomic.Int32 // number of goroutines that wait for a slot
+	ForSlot atomic.Int32 // number of goroutines that wait for a slot; see package slots
 
 	mu   sync.Mutex
-	rare []*stall.Wait // see Begin
+	rare []*Wait // see Begin
 }
 
 // Begin adds a wait until end is called. It takes a lock, so it is not for waits that are common.
-func (s *Waits) Begin(w *stall.Wait) (end func()) {
+func (s *Waits) Begin(w *Wait) (end func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.rare = append(s.rare, w)
@@ -87,31 +85,22 @@ func (s *Waits) Begin(w *stall.Wait) (end func()) {
 // BeginRetry is Begin for the pause before a retry. All retries of a call count as one call of user code, but
 // the first backoff is always intended.
 func (s *Waits) BeginRetry(err error, firstFailure time.Time, firstBackoff time.Duration) (end func()) {
-	return s.Begin(&stall.Wait{Reason: stall.Handler, For: fmt.Sprintf("the retry of a failed call (%.200v)", err), Allowed: firstBackoff, Since: firstFailure})
+	return s.Begin(&Wait{Reason: Handler, For: fmt.Sprintf("the retry of a failed call (%.200v)", err), Allowed: firstBackoff, Since: firstFailure})
 }
 
 // PersistWait returns the intended wait for the end of a Persist interval that begins now.
-func PersistWait(interval time.Duration) *stall.Wait {
-	return &stall.Wait{Reason: stall.Commit, For: fmt.Sprintf("the Persist interval of %v", interval), Allowed: interval, Since: time.Now()}
+func PersistWait(interval time.Duration) *Wait {
+	return &Wait{Reason: Commit, For: fmt.Sprintf("the Persist interval of %v", interval), Allowed: interval, Since: time.Now()}
 }
 
-// AlignmentWait returns the intended wait of an input that is held now. Unlike the other waits it depends on the
-// polls of other inputs, so it ends by itself when they stop making progress.
-func AlignmentWait(input string, now time.Time) *stall.Wait {
-	return &stall.Wait{Reason: stall.Backpressure, For: "other inputs or partitions to catch up with the event time of " + input, Allowed: align.Patience, Since: now}
-}
-
-// List returns the current waits except Persist. allowance is owned.Partition.HandlerAllowance.
-func (s *Waits) List(allowance time.Duration, slots *Slots) (waits []stall.Wait) {
-	all := []*stall.Wait{s.NextCall.Load(), s.Polling.Load(), s.Loop.Load(), s.Order.Load(), s.Cleanup.Load()}
-	// The wait for a slot is intended as long as the calls that hold the slots keep returning. A partition that has one waits
-	// for its own calls, and the progress of others must not hide that those are stuck.
-	if s.forSlot.Load() > 0 && slots.holdsNone() {
-		all = append(all, &stall.Wait{Reason: stall.Handler, For: "one of the Workers, which other partitions are using", Allowed: allowance, Since: slots.pool.takenAt.Load()})
-	}
+// List returns the current waits except Persist. allowance is owned.Partition.HandlerAllowance, and forSlot is the
+// result of slots.Slots.Wait.
+func (s *Waits) List(allowance time.Duration, forSlot *Wait) (waits []Wait) {
+	all := []*Wait{s.NextCall.Load(), s.Polling.Load(), s.Loop.Load(), s.Order.Load(), s.Cleanup.Load(), forSlot}
 	s.mu.Lock()
 	all = append(all, s.rare...)
 	s.mu.Unlock()
+
 	for _, w := range all {
 		if w == nil {
 			continue
@@ -121,7 +110,7 @@ func (s *Waits) List(allowance time.Duration, slots *Slots) (waits []stall.Wait)
 		case w == WaitDueTimers:
 			current.Allowed = allowance
 			current.Since = s.TimersAdvancedAt.Load()
-		case w.Reason == stall.Handler && !w.Since.IsZero():
+		case w.Reason == Handler && !w.Since.IsZero():
 			current.Allowed = max(w.Allowed, allowance)
 		}
 		waits = mergeWait(waits, current)
@@ -130,8 +119,8 @@ func (s *Waits) List(allowance time.Duration, slots *Slots) (waits []stall.Wait)
 }
 
 // mergeWait adds w to waits. Of two waits for the same thing, it keeps the one that is allowed until later.
-func mergeWait(waits []stall.Wait, w stall.Wait) []stall.Wait {
-	i := slices.IndexFunc(waits, func(other stall.Wait) bool { return other.For == w.For })
+func mergeWait(waits []Wait, w Wait) []Wait {
+	i := slices.IndexFunc(waits, func(other Wait) bool { return other.For == w.For })
 	if i < 0 {
 		return append(waits, w)
 	}
@@ -139,13 +128,4 @@ func mergeWait(waits []stall.Wait, w stall.Wait) []stall.Wait {
 		waits[i] = w
 	}
 	return waits
-}
-
-// NewTicker returns a channel that ticks every d, or a nil channel if d is 0.
-func NewTicker(d time.Duration) (ticks <-chan time.Time, stop func()) {
-	if d == 0 {
-		return nil, func() {}
-	}
-	t := time.NewTicker(d)
-	return t.C, t.Stop
 }
