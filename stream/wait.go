@@ -35,7 +35,7 @@ func (s *step) countEventInputs() int {
 	n := len(s.direct)
 	for _, sender := range s.senders {
 		switch {
-		case sender.EmitsRows:
+		case sender.EmitsRows: // rows have no event time
 		case sender.Kind == kindLookup:
 			n += sender.countEventInputs()
 		default:

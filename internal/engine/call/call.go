@@ -218,6 +218,8 @@ func (c *Call) fold(ctx context.Context) error {
 	if c.scope.late {
 		c.env.OnLate(t)
 	}
+
+	// Only then can an event be ahead of the clock that fires the timers, although its own input has passed them.
 	if t.Rekeyed || c.env.Spec.Time.DelaysCalls() {
 		c.checkOvertakenTimers()
 	}

@@ -159,7 +159,7 @@ func (s *Spec) CheckPortable() error {
 // of other collections are kept until their key is deleted.
 func (s *Spec) CheckEntryTag(tag string) error {
 	parsed, _ := format.ParseEntryTag(tag)
-	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag {
+	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag { // that tag only borrows the name, so that 0.4 refuses it
 		return s.checkWaitingTag(tag)
 	}
 

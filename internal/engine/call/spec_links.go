@@ -92,7 +92,7 @@ func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
 
 	for _, t := range TargetsOf(s.linkOutputs(), inputs, s.Time.LinkLag()) {
 		t.Untimed = slices.Contains(s.UntimedLinks, t.Topic)
-		if !s.Time.HasOnlyRows() {
+		if !s.Time.HasOnlyRows() { // a link needs at least one input that gives it a time
 			t.UntimedInputs = s.UntimedInputs
 		}
 		all = append(all, t)
