@@ -1,14 +1,12 @@
 package integration
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"os/signal"
 	"strconv"
 	"strings"
@@ -23,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
@@ -95,8 +94,8 @@ func child(spec string) error {
 
 // process is a running child.
 type process struct {
+	*subprocess.Process
 	t     *testing.T
-	cmd   *exec.Cmd
 	lines chan string
 	wrote map[string]bool
 	// refused holds the keys of writes that certainly did not happen.
@@ -124,36 +123,16 @@ func (p *process) drain() {
 
 func startProcess(t *testing.T, w *kit.Env, name string) *process {
 	t.Helper()
-	p := &process{t: t, cmd: exec.Command(os.Args[0], "-test.run=^$"), lines: make(chan string, 1_000_000), wrote: make(map[string]bool), refused: make(map[string]bool)}
-	p.cmd.Env = append(os.Environ(), childEnv+"="+strings.Join([]string{strings.Join(w.Brokers, ","), w.Input, w.State, w.Group, name}, " "))
-	p.cmd.Stderr = testWriter{t, name}
-	out, err := p.cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, p.cmd.Start())
+	p := &process{t: t, lines: make(chan string, 1_000_000), wrote: make(map[string]bool), refused: make(map[string]bool)}
+	cmd := subprocess.WithoutTests(os.Args[0], childEnv+"="+strings.Join([]string{strings.Join(w.Brokers, ","), w.Input, w.State, w.Group, name}, " "))
+	cmd.Stdout = subprocess.Lines(func(line string) { p.lines <- line })
+	cmd.Stderr = subprocess.Lines(func(line string) { t.Log(name + ": " + line) })
+	p.Process = subprocess.StartInTest(t, cmd)
 	go func() {
-		defer close(p.lines)
-		for s := bufio.NewScanner(out); s.Scan(); {
-			p.lines <- s.Text()
-		}
+		<-p.Ended()
+		close(p.lines)
 	}()
-	t.Cleanup(func() {
-		_ = p.cmd.Process.Signal(syscall.SIGCONT)
-		_ = p.cmd.Process.Kill()
-		for range p.lines {
-		}
-		_ = p.cmd.Wait()
-	})
 	return p
-}
-
-type testWriter struct {
-	t    *testing.T
-	name string
-}
-
-func (w testWriter) Write(b []byte) (int, error) {
-	w.t.Log(w.name + ": " + strings.TrimSpace(string(b)))
-	return len(b), nil
 }
 
 // until reads lines until one begins with word, and returns that line.
@@ -178,7 +157,7 @@ func (p *process) until(word string) string {
 
 func (p *process) signal(s syscall.Signal) {
 	p.t.Helper()
-	require.NoError(p.t, p.cmd.Process.Signal(s))
+	require.NoError(p.t, p.Signal(s))
 }
 
 // has replaces require.Contains, which copies all keys of a map for each lookup.

@@ -16,6 +16,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // A real Prometheus answers each query of the dashboard, and raises each alert when what it warns of has
@@ -111,18 +113,11 @@ func start(t *testing.T, h *history) server {
 	config := filepath.Join(dir, "config")
 	require.NoError(t, os.WriteFile(config, nil, 0o600))
 	cmd := exec.Command("prometheus", "--config.file="+config, "--web.listen-address="+at, "--storage.tsdb.path="+data, "--storage.tsdb.retention.time=100y")
-	log, err := os.Create(filepath.Join(dir, "log"))
-	require.NoError(t, err)
-	defer log.Close()
-	cmd.Stderr = log
-	require.NoError(t, cmd.Start())
+	prometheus := subprocess.StartInTest(t, cmd)
 	t.Cleanup(func() {
-		cmd.Process.Kill()
-		cmd.Wait()
 		http.DefaultClient.CloseIdleConnections()
 		if t.Failed() {
-			said, _ := os.ReadFile(log.Name())
-			t.Log(string(said))
+			t.Log(prometheus.Stderr())
 		}
 	})
 	s := server{t, "http://" + at}

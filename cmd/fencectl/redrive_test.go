@@ -26,6 +26,7 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive/redrivetest"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // newDeadLetterFixture returns a fixture with the dead-letter topic "orders-dead".
@@ -353,18 +354,6 @@ func (b *fixture) command(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// process starts the command as a child process.
-func (b *fixture) process(args ...string) *exec.Cmd {
-	b.Helper()
-	cmd := b.command(args...)
-	require.NoError(b, cmd.Start())
-	b.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-	})
-	return cmd
-}
-
 // blockRequest blocks the nth request of a kind and closes held when it arrives. The argument of release
 // decides whether the request is then handled or dropped.
 func (b *fixture) blockRequest(kind kmsg.Key, nth int) (held <-chan struct{}, release func(handle bool)) {
@@ -424,9 +413,9 @@ func TestKilledRedriveReplaysEachDeadLetterOnce(t *testing.T) {
 			b := newDeadLetterFixture(t, 1)
 			want := b.produceDeadLetters(letters)
 			held, release := b.blockRequest(tc.kind, 3) // the takeover sends the first
-			first := b.process("redrive", "--topic", "orders-dead")
+			first := subprocess.StartInTest(t, b.command("redrive", "--topic", "orders-dead"))
 			b.await(held)
-			require.NoError(t, first.Process.Kill())
+			require.NoError(t, first.Signal(os.Kill))
 			require.Error(t, first.Wait())
 			if !tc.late {
 				release(false)

@@ -1,22 +1,20 @@
 package matrix
 
 import (
-	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
 	"os"
-	"os/exec"
 	"os/signal"
-	"strings"
 	"sync"
 	"syscall"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // memberEnv makes this test binary run as a member. It holds the memberSpec as JSON, and the member prints its
@@ -51,9 +49,8 @@ func memberMain() {
 }
 
 type osProcess struct {
-	cmd  *exec.Cmd
-	done chan struct{}
-	err  error
+	child   *subprocess.Process
+	lastLog string // valid when the child has ended
 }
 
 func startProcess(w *kit.Env, spec memberSpec, onReport func(report)) process {
@@ -65,43 +62,31 @@ func startBinary(w *kit.Env, binary string, spec memberSpec, onReport func(repor
 	w.Helper()
 	text, err := json.Marshal(spec)
 	require.NoError(w, err)
-	p := &osProcess{cmd: exec.Command(binary, "-test.run=^$"), done: make(chan struct{})}
-	p.cmd.Env = append(os.Environ(), memberEnv+"="+string(text))
-	log := &processLog{w: w, name: spec.Name}
-	p.cmd.Stderr = log
-	out, err := p.cmd.StdoutPipe()
-	require.NoError(w, err)
-	require.NoError(w, p.cmd.Start())
-	go func() {
-		defer close(p.done)
-		for s := bufio.NewScanner(out); s.Scan(); {
-			var r report
-			if json.Unmarshal(s.Bytes(), &r) == nil { // a killed member's last line may be incomplete
-				onReport(r)
-			}
+
+	p := new(osProcess)
+	cmd := subprocess.WithoutTests(binary, memberEnv+"="+string(text))
+	cmd.Stdout = subprocess.Lines(func(line string) {
+		var r report
+		if json.Unmarshal([]byte(line), &r) == nil {
+			onReport(r)
 		}
-		if err := p.cmd.Wait(); err != nil {
-			p.err = errors.Join(err, errors.New(log.last))
-		}
-	}()
+	})
+	cmd.Stderr = subprocess.Lines(func(line string) {
+		p.lastLog = line
+		w.Log(spec.Name + ": " + line)
+	})
+	p.child = subprocess.StartInTest(w, cmd)
 	return p
 }
 
-func (p *osProcess) Stop()       { _ = p.cmd.Process.Signal(syscall.SIGTERM) } // fails if it has already exited
-func (p *osProcess) Kill()       { _ = p.cmd.Process.Kill(); <-p.done }
-func (p *osProcess) Pause()      { _ = p.cmd.Process.Signal(syscall.SIGSTOP) }
-func (p *osProcess) Resume()     { _ = p.cmd.Process.Signal(syscall.SIGCONT) }
-func (p *osProcess) Wait() error { <-p.done; return p.err }
+func (p *osProcess) Stop()   { _ = p.child.Signal(syscall.SIGTERM) } // fails if it has already exited
+func (p *osProcess) Kill()   { p.child.Kill() }
+func (p *osProcess) Pause()  { _ = p.child.Signal(syscall.SIGSTOP) }
+func (p *osProcess) Resume() { _ = p.child.Signal(syscall.SIGCONT) }
 
-// processLog copies a process's log to the test log, and keeps the last line.
-type processLog struct {
-	w    *kit.Env
-	name string
-	last string
-}
-
-func (l *processLog) Write(b []byte) (int, error) {
-	l.last = strings.TrimSpace(string(b))
-	l.w.Log(l.name + ": " + l.last)
-	return len(b), nil
+func (p *osProcess) Wait() error {
+	if err := p.child.Wait(); err != nil {
+		return errors.Join(err, errors.New(p.lastLog))
+	}
+	return nil
 }

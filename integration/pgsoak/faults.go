@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
 	"github.com/kafkafence/persistence/integration/pgtest"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // faultCounts counts the injected faults.
@@ -40,7 +41,7 @@ type injector struct {
 	rng    *rand.Rand
 	logf   func(string, ...any)
 
-	members [memberCount]*soaktest.Process
+	members [memberCount]*subprocess.Process
 	counts  faultCounts
 }
 
@@ -118,7 +119,7 @@ func (in *injector) round(ctx context.Context, size int, crash bool) error {
 func (in *injector) start(i int) error {
 	text, err := json.Marshal(in.env.spec)
 	if err == nil {
-		in.members[i], err = soaktest.StartSelf(nil, memberEnv+"="+string(text))
+		in.members[i], err = subprocess.StartSelf(nil, memberEnv+"="+string(text))
 	}
 	return err
 }

@@ -8,12 +8,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // idleInjector returns an injector whose members never exit.
 func idleInjector(t *testing.T) *injector {
-	return &injector{logf: t.Logf, members: [memberCount]*soaktest.Process{{}, {}, {}}}
+	return &injector{logf: t.Logf, members: [memberCount]*subprocess.Process{{}, {}, {}}}
 }
 
 func TestAwaitFailsWithoutProgress(t *testing.T) {
@@ -26,7 +26,7 @@ func TestAwaitFailsWithoutProgress(t *testing.T) {
 func TestAwaitFailsIfMemberExits(t *testing.T) {
 	in := idleInjector(t)
 	var err error
-	in.members[1], err = soaktest.StartSelf(nil) // runs no tests, and exits
+	in.members[1], err = subprocess.StartSelf(nil) // runs no tests, and exits
 	require.NoError(t, err)
 	require.NoError(t, in.members[1].Wait())
 	require.ErrorContains(t, in.await(t.Context(), func(context.Context) error { return nil }), "member 1 exited unexpectedly")

@@ -23,6 +23,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // secured is a Kafka cluster with TLS, SCRAM and ACLs, and the programs that use it.
@@ -146,40 +148,23 @@ func (s *secured) order(name string, orders ...string) {
 
 // process is a running service.
 type process struct {
-	s      *secured
-	cmd    *exec.Cmd
-	at     string // HTTP address
-	log    string // file path
-	exited chan struct{}
-}
-
-func (p *process) logText() string {
-	text, err := os.ReadFile(p.log)
-	require.NoError(p.s, err)
-	return string(text)
+	*subprocess.Process
+	s   *secured
+	at  string // HTTP address
+	log faketest.Log
 }
 
 func (s *secured) run(name string) *process {
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(s, err)
-	p := &process{s: s, cmd: exec.Command(s.service), at: free.Addr().String(), exited: make(chan struct{})}
+	p := &process{s: s, at: free.Addr().String()}
 	free.Close()
-	p.cmd.Env = append(os.Environ(), "NAME="+name, "LISTEN="+p.at, "KAFKA_BROKERS="+strings.Join(s.Secure(), ","), "KAFKA_CA="+s.ca,
+
+	cmd := exec.Command(s.service)
+	cmd.Env = append(os.Environ(), "NAME="+name, "LISTEN="+p.at, "KAFKA_BROKERS="+strings.Join(s.Secure(), ","), "KAFKA_CA="+s.ca,
 		"KAFKA_USER="+name, "KAFKA_PASSWORD_FILE="+filepath.Join(s.dir, name+".password"))
-	p.log = s.file(name+".log", "")
-	log, err := os.OpenFile(p.log, os.O_WRONLY, 0)
-	require.NoError(s, err)
-	defer log.Close()
-	p.cmd.Stderr = log
-	require.NoError(s, p.cmd.Start())
-	go func() {
-		p.cmd.Wait()
-		close(p.exited)
-	}()
-	s.Cleanup(func() {
-		p.cmd.Process.Kill()
-		<-p.exited
-	})
+	cmd.Stderr = &p.log
+	p.Process = subprocess.StartInTest(s, cmd)
 	return p
 }
 

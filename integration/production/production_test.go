@@ -35,9 +35,9 @@ func (p *process) get(path string) (status int, body string) {
 func (p *process) eventually(what string, condition func() bool) {
 	for deadline := time.Now().Add(time.Minute); !condition(); time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			p.cmd.Process.Signal(syscall.SIGQUIT)
-			<-p.exited
-			require.Fail(p.s, "not within a minute: "+what, p.logText())
+			p.Signal(syscall.SIGQUIT)
+			<-p.Ended()
+			require.Fail(p.s, "not within a minute: "+what, p.log.String())
 		}
 	}
 }
@@ -84,10 +84,9 @@ func TestTheServiceRunsWithTheDocumentedACLs(t *testing.T) {
 	s.order("orders", "neither")
 	p.eventually("the service processes another order", func() bool { return p.hasMetric(`persistence_flow_dead_letters_total{cause="error",group="orders"} 2`) })
 
-	require.NoError(t, p.cmd.Process.Signal(syscall.SIGTERM))
+	require.NoError(t, p.Signal(syscall.SIGTERM))
 	began := time.Now()
-	<-p.exited
-	require.True(t, p.cmd.ProcessState.Success(), p.logText())
+	require.NoError(t, p.Wait(), "%v", &p.log)
 	t.Logf("the service exited within %v", time.Since(began))
 }
 
@@ -112,7 +111,7 @@ func TestAMissingACLIsNamed(t *testing.T) {
 			p := s.run(name)
 			words := strings.ReplaceAll(missing.to.String(), "_", "")
 			p.eventually("the log names the missing ACL", func() bool {
-				return regexp.MustCompile("(?i)" + name + missing.name + ".*(allow|grant) [^:]*" + words + "|(allow|grant) [^:]*" + words + ".*" + name + missing.name).MatchString(p.logText())
+				return regexp.MustCompile("(?i)" + name + missing.name + ".*(allow|grant) [^:]*" + words + "|(allow|grant) [^:]*" + words + ".*" + name + missing.name).MatchString(p.log.String())
 			})
 			if missing.on != "transactional id" {
 				require.Regexp(t, "FAIL  ACLs of "+missing.on+" "+name+missing.name+":.*"+missing.to.String(), s.doctor(name))

@@ -135,10 +135,8 @@ func (d *deployment) await(what string, condition func() bool) {
 	d.Helper()
 	d.Eventually(what, func() bool {
 		for _, m := range d.members {
-			select {
-			case <-m.exited:
-				d.Fatalf("%s: a member has exited: %v", what, m.err)
-			default:
+			if m.HasEnded() {
+				d.Fatalf("%s: a member has exited: %v", what, m.Wait())
 			}
 		}
 		if condition() {

@@ -1,12 +1,14 @@
 package releases
 
 import (
-	"bufio"
 	"fmt"
 	"strings"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // testFormatSwitch switches a release's job that has waiting events and unread links. The release must then refuse it by each of
@@ -33,21 +35,17 @@ func testFormatSwitch(d *deployment, old, current, errorWithoutOffsets string) {
 func (d *deployment) requireRefusal(text, binary string, flags ...string) {
 	d.Helper()
 	cmd := d.command(binary, d.program, flags...)
-	cmd.Stderr = nil
-	stderr, err := cmd.StderrPipe()
-	require.NoError(d, err)
 	stdin, err := cmd.StdinPipe()
 	require.NoError(d, err)
-	require.NoError(d, cmd.Start())
 
 	refused := false
-	for lines := bufio.NewScanner(stderr); lines.Scan(); {
-		fmt.Fprintln(d.Output(), lines.Text())
-		if !refused && strings.Contains(lines.Text(), text) {
+	cmd.Stderr = subprocess.Lines(func(line string) {
+		fmt.Fprintln(d.Output(), line)
+		if !refused && strings.Contains(line, text) {
 			refused = true
-			require.NoError(d, stdin.Close())
+			assert.NoError(d, stdin.Close())
 		}
-	}
-	_ = cmd.Wait() // a member that refuses only its partitions stops without an error
+	})
+	_ = subprocess.StartInTest(d, cmd).Wait() // a member that refuses only its partitions stops without an error
 	require.True(d, refused, "the member has not logged %q", text)
 }

@@ -45,8 +45,7 @@ func testExpiredJobOffsets(d *deployment, old, current string) {
 	d.finishJob(d.start(old, "-disk", d.TempDir()))
 	d.expireJobOffsets()
 	refused := d.start(current)
-	<-refused.exited
-	require.Error(d, refused.err)
+	require.Error(d, refused.Wait())
 	d.members = nil
 	ends, err := admin.ListEndOffsets(d.Ctx, d.Input)
 	require.NoError(d, err)

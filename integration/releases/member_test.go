@@ -1,7 +1,6 @@
 package releases
 
 import (
-	"bufio"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -11,6 +10,8 @@ import (
 	"sync/atomic"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // This file starts, observes and stops the processes of a deployment.
@@ -55,12 +56,10 @@ type copyHealth struct {
 }
 
 type member struct {
+	*subprocess.Process
 	d      *deployment
-	cmd    *exec.Cmd
 	stdin  io.Closer
 	health atomic.Pointer[health]
-	exited chan struct{}
-	err    error // valid after exited is closed
 }
 
 func (d *deployment) start(binary string, flags ...string) *member {
@@ -70,23 +69,20 @@ func (d *deployment) start(binary string, flags ...string) *member {
 
 func (d *deployment) startProgram(binary, program string, flags ...string) *member {
 	d.Helper()
-	m := &member{d: d, cmd: d.command(binary, program, flags...), exited: make(chan struct{})}
-	stdout, err := m.cmd.StdoutPipe()
-	require.NoError(d, err)
-	m.stdin, err = m.cmd.StdinPipe()
-	require.NoError(d, err)
-	require.NoError(d, m.cmd.Start())
-	go func() {
-		defer close(m.exited)
-		for lines := bufio.NewScanner(stdout); lines.Scan(); {
-			if h := new(health); json.Unmarshal(lines.Bytes(), h) == nil {
-				m.health.Store(h)
-			}
+	m := &member{d: d}
+	cmd := d.command(binary, program, flags...)
+	cmd.Stdout = subprocess.Lines(func(line string) {
+		if h := new(health); json.Unmarshal([]byte(line), h) == nil {
+			m.health.Store(h)
 		}
-		m.err = m.cmd.Wait()
-	}()
+	})
+	var err error
+	m.stdin, err = cmd.StdinPipe()
+	require.NoError(d, err)
+
+	m.Process = subprocess.StartInTest(d, cmd)
 	d.members = append(d.members, m)
-	d.Cleanup(m.kill)
+	d.Cleanup(m.forget)
 	return m
 }
 
@@ -117,17 +113,16 @@ func (m *member) awaitCopies() {
 func (m *member) stop() {
 	m.d.Helper()
 	require.NoError(m.d, m.stdin.Close())
-	m.wait()
-	require.NoError(m.d, m.err)
+	m.forget()
+	require.NoError(m.d, m.Wait())
 }
 
 func (m *member) kill() {
-	_ = m.cmd.Process.Kill() // fails if the process has exited
-	m.wait()
+	m.forget()
+	m.Kill()
 }
 
-// wait waits for an exit that the test has caused.
-func (m *member) wait() {
-	<-m.exited
+// forget tells the deployment that the member's exit is intended.
+func (m *member) forget() {
 	m.d.members = slices.DeleteFunc(m.d.members, func(other *member) bool { return other == m })
 }

@@ -104,7 +104,7 @@ func (w *env) deleteProcessed(ctx context.Context, r *reader) error {
 
 // leave stops a member gracefully and starts a replacement.
 func (ms *members) leave(m *member) error {
-	if m.hasExited() {
+	if m.HasEnded() {
 		return ms.checkRunning()
 	}
 

@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 const memberEnv = "PERSISTENCE_SOAK_MEMBER"
@@ -174,7 +175,7 @@ type members struct {
 }
 
 type member struct {
-	*soaktest.Process
+	*subprocess.Process
 	name   string
 	store  string // its directory; empty without -store
 	events *events
@@ -192,7 +193,7 @@ func (ms *members) start(store string) (*member, error) {
 	ms.started++
 	m := &member{name: fmt.Sprintf("member %d", ms.started), store: store, events: newEvents()}
 	var err error
-	if m.Process, err = soaktest.StartSelf(m.events, fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)), storeEnv+"="+store); err != nil {
+	if m.Process, err = subprocess.StartSelf(m.events, fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)), storeEnv+"="+store); err != nil {
 		return nil, err
 	}
 	ms.running = append(ms.running, m)
@@ -208,7 +209,7 @@ func (ms *members) all() []*member {
 // checkRunning fails if a member has exited by itself.
 func (ms *members) checkRunning() error {
 	for _, m := range ms.all() {
-		if !m.hasExited() {
+		if !m.HasEnded() {
 			continue
 		}
 		if err := ms.kill(m); err != nil { // it replaces a member without fencing
@@ -257,7 +258,7 @@ func (ms *members) kill(m *member) error {
 
 // remove kills a member and waits for it to exit. It fails if the member has exited by itself first.
 func (ms *members) remove(m *member) error {
-	exitedBefore := m.hasExited() // the system may have killed it
+	exitedBefore := m.HasEnded() // the system may have killed it
 	m.Kill()
 	ms.forget(m)
 
@@ -322,15 +323,6 @@ func (ms *members) killAll() {
 		m.Kill()
 	}
 	ms.running = nil
-}
-
-func (m *member) hasExited() bool {
-	select {
-	case <-m.Ended():
-		return true
-	default:
-		return false
-	}
 }
 
 // diedOf waits for the member to exit, and reports whether the signal has ended it.

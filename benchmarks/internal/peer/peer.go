@@ -4,7 +4,6 @@
 package peer
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"errors"
@@ -20,6 +19,8 @@ import (
 	"time"
 
 	"github.com/gofrs/flock"
+
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // Pool holds the running peers. It reuses them across cases, because a JVM is slow to warm up.
@@ -41,7 +42,7 @@ func (p *Pool) Get(ctx context.Context, class, name string) (*Process, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	key := class + " " + name
-	if running := p.running[key]; running != nil && !running.hasEnded() {
+	if running := p.running[key]; running != nil && !running.child.HasEnded() {
 		return running, nil
 	}
 	started, err := p.Start(ctx, class, Options{})
@@ -63,12 +64,10 @@ func (p *Pool) Close() {
 
 // Process is a running peer.
 type Process struct {
-	cmd    *exec.Cmd
+	child  *subprocess.Process
 	stdin  io.WriteCloser
-	output chan string   // lines of standard output; closed when the process exits
-	ended  chan struct{} // closed when the process exits
-	wait   func() error
-	stderr bytes.Buffer // safe to read only after wait has returned
+	output chan string  // lines of standard output; closed when the process has ended
+	stderr bytes.Buffer // safe to read only when the process has ended
 }
 
 // dir returns the directory of the Java project, within the Go module of the working directory.
@@ -140,39 +139,26 @@ func (p *Pool) Start(ctx context.Context, class string, o Options) (*Process, er
 // soon as it arrives, and ReadLine returns only those for which it returns false.
 // The caller must close or kill the process.
 func StartCommand(cmd *exec.Cmd, onLine func(line string) bool) (*Process, error) {
-	p := &Process{cmd: cmd, output: make(chan string, 100), ended: make(chan struct{})}
-	p.cmd.Stderr = &p.stderr
-	p.wait = sync.OnceValue(p.cmd.Wait)
-	var err error
-	if p.stdin, err = p.cmd.StdinPipe(); err != nil {
-		return nil, err
-	}
-	out, err := p.cmd.StdoutPipe()
+	stdin, err := cmd.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
-	if err := p.cmd.Start(); err != nil {
-		return nil, fmt.Errorf("starting the peer: %w", err)
+	p := &Process{stdin: stdin, output: make(chan string, 100)}
+	cmd.Stderr = &p.stderr
+	cmd.Stdout = subprocess.Lines(func(line string) {
+		if onLine == nil || !onLine(line) {
+			p.output <- line
+		}
+	})
+
+	if p.child, err = subprocess.Start(cmd); err != nil {
+		return nil, err
 	}
 	go func() {
-		defer close(p.ended)
-		defer close(p.output)
-		for lines := bufio.NewScanner(out); lines.Scan(); {
-			if onLine == nil || !onLine(lines.Text()) {
-				p.output <- lines.Text()
-			}
-		}
+		<-p.Ended()
+		close(p.output)
 	}()
 	return p, nil
-}
-
-func (p *Process) hasEnded() bool {
-	select {
-	case <-p.ended:
-		return true
-	default:
-		return false
-	}
 }
 
 // Send sends a command.
@@ -184,12 +170,12 @@ func (p *Process) Send(format string, args ...any) error {
 }
 
 // Ended returns a channel that is closed when the process exits.
-func (p *Process) Ended() <-chan struct{} { return p.ended }
+func (p *Process) Ended() <-chan struct{} { return p.child.Ended() }
 
 // Failure waits for the process to exit, and returns an error with its exit status and standard error.
 func (p *Process) Failure() error {
-	<-p.ended
-	return fmt.Errorf("the peer ended: %v\n%s", p.wait(), p.stderr.String())
+	status := p.child.Wait()
+	return fmt.Errorf("the peer ended: %v\n%s", status, p.stderr.String())
 }
 
 // ReadLine waits for the next output line.
@@ -225,19 +211,19 @@ func (p *Process) Request(ctx context.Context, want, format string, args ...any)
 const exitTimeout = 10 * time.Second
 
 // Pid returns the process ID.
-func (p *Process) Pid() int { return p.cmd.Process.Pid }
+func (p *Process) Pid() int { return p.child.Pid() }
 
 // Signal sends a signal and waits until the process has ended. It returns an error unless the exit status is 0.
 func (p *Process) Signal(ctx context.Context, signal os.Signal) error {
-	if err := p.cmd.Process.Signal(signal); err != nil {
+	if err := p.child.Signal(signal); err != nil {
 		return err
 	}
 	select {
-	case <-p.ended:
+	case <-p.Ended():
 	case <-ctx.Done():
 		return fmt.Errorf("waiting for the peer to end: %w", context.Cause(ctx))
 	}
-	if p.wait() != nil {
+	if p.child.Wait() != nil {
 		return p.Failure()
 	}
 	return nil
@@ -245,18 +231,17 @@ func (p *Process) Signal(ctx context.Context, signal os.Signal) error {
 
 // Kill ends the process with SIGKILL and waits for that. It does nothing if the process has ended.
 func (p *Process) Kill() {
-	_ = p.cmd.Process.Kill()
-	p.Close()
+	_ = p.child.Signal(os.Kill)
+	p.Close() // reads the remaining output, without which the process does not count as ended
 }
 
 // Close ends the process by closing its input, and kills it if that takes too long.
 func (p *Process) Close() {
 	_ = p.stdin.Close() // a peer exits on EOF
-	kill := time.AfterFunc(exitTimeout, func() { _ = p.cmd.Process.Kill() })
+	kill := time.AfterFunc(exitTimeout, p.child.Kill)
 	defer kill.Stop()
 	for range p.output {
 	}
-	_ = p.wait()
 }
 
 // stale reports whether the project is not built, or has changed since.

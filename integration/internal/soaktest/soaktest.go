@@ -1,4 +1,4 @@
-// Package soaktest holds what the soak tests share: child processes, a read_committed reader and random pauses.
+// Package soaktest holds what the soak tests share: a read_committed reader and random pauses.
 package soaktest
 
 import (

@@ -1,7 +1,6 @@
 package manual
 
 import (
-	"bytes"
 	"context"
 	"go/format"
 	"os"
@@ -20,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
+	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
 // The getting-started program and the example of Module.Run must run unchanged,
@@ -124,23 +124,17 @@ func buildProgram(t *testing.T, text string) (program string) {
 // session timeout.
 func runUpTo(t *testing.T, cluster *kfake.Cluster, program string, offset int64) {
 	t.Helper()
-	var log bytes.Buffer
-	cmd := exec.Command(program)
-	cmd.Stderr = &log
-	require.NoError(t, cmd.Start())
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }()
-	defer cmd.Process.Kill()
+	p := subprocess.StartInTest(t, exec.Command(program))
 	for committed(t, cluster) < offset {
 		select {
-		case err := <-ended:
-			require.FailNow(t, "the program ended by itself", "%v\n%s", err, &log)
+		case <-p.Ended():
+			require.FailNow(t, "the program ended by itself", "%v\n%s", p.Wait(), p.Stderr())
 		case <-time.After(10 * time.Millisecond):
 		}
 	}
 	began := time.Now()
-	require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
-	require.NoError(t, <-ended, "%s", &log)
+	require.NoError(t, p.Signal(syscall.SIGTERM))
+	require.NoError(t, p.Wait(), p.Stderr())
 	t.Logf("it ended %v after SIGTERM", time.Since(began))
 	cl := connect(t, cluster)
 	defer cl.Close()
