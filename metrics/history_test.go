@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"net"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/metrics"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -32,26 +32,21 @@ type history struct {
 const scrapeEvery = 30 * time.Second
 
 type scenario struct {
-	dial func(ctx context.Context, network, host string) (net.Conn, error)
 	*testing.T
 	*persistencetest.Cluster
-	h            *history
-	snapshots    atomic.Pointer[string] // the snapshot topic
-	registries   sync.Map               // each member's registry by its name
-	disconnected atomic.Bool            // member b and the job cannot connect
-	dialTimeout  time.Duration          // how long a connection takes to fail
-	conns        chan net.Conn
-	event        int
+	h           *history
+	snapshots   atomic.Pointer[string] // the snapshot topic
+	registries  sync.Map               // each member's registry by its name
+	network     *faketest.Breaker      // of member b and the job
+	dialTimeout time.Duration          // how long a connection takes to fail
+	event       int
 }
 
 func newScenario(t *testing.T, c *persistencetest.Cluster) *scenario {
 	for _, topic := range []string{"dead", "visits", "per-page"} {
 		c.CreateTopic(topic)
 	}
-	cl, err := kgo.NewClient(c.Kafka()...)
-	require.NoError(t, err)
-	defer cl.Close()
-	return &scenario{T: t, Cluster: c, conns: make(chan net.Conn, 10_000), dial: cl.OptValue(kgo.Dialer).(func(context.Context, string, string) (net.Conn, error))}
+	return &scenario{T: t, Cluster: c, network: faketest.NewBreaker(t, c.Kafka())}
 }
 
 func recordHistory(t *testing.T) *history {
@@ -180,7 +175,7 @@ func (s *scenario) member(name string, more ...persistence.Option) *persistencet
 		opts = append(opts, persistence.HandlerTimeout(time.Minute, persistence.Report), persistence.RecoveryStallTimeout(time.Hour),
 			persistence.WithTrace(persistence.Trace{RecoveryStarted: func(i persistence.RecoveryInfo) { s.snapshots.Store(&i.Topic) }}))
 		if name == "b" {
-			opts = append(opts, persistence.Kafka(kgo.Dialer(s.cut)))
+			opts = append(opts, persistence.Kafka(kgo.Dialer(s.network.Dial)))
 		}
 		m, err := persistence.New(append(opts, more...)...)
 		if err != nil {
@@ -197,26 +192,8 @@ func (s *scenario) member(name string, more ...persistence.Option) *persistencet
 
 // disconnect cuts member b and the job off from the brokers.
 func (s *scenario) disconnect() (reconnect func()) {
-	s.disconnected.Store(true)
-	for len(s.conns) > 0 {
-		(<-s.conns).Close()
-	}
-	return func() { s.disconnected.Store(false) }
-}
-
-func (s *scenario) cut(ctx context.Context, network, host string) (net.Conn, error) {
-	if s.disconnected.Load() {
-		select {
-		case <-ctx.Done():
-		case <-time.After(s.dialTimeout):
-		}
-		return nil, errors.New("the network is down")
-	}
-	c, err := s.dial(ctx, network, host)
-	if err == nil {
-		s.conns <- c
-	}
-	return c, err
+	s.network.Break(s.dialTimeout, errors.New("the network is down"))
+	return s.network.Repair
 }
 
 // openTransaction opens a transaction on a partition, which end commits.

@@ -25,7 +25,7 @@ func (s *scenario) startJob() (registry *prometheus.Registry, member *stream.Mem
 	visits := stream.By(stream.From(job, "visits", stream.Source[int]{}), func(page int) int { return page })
 	stream.Count("count", visits, window.Tumbling(time.Minute, 0)).To("per-page", nil, nil)
 	member, err := job.NewMember(persistence.Logger(slog.New(slog.DiscardHandler)), persistence.Kafka(s.Kafka()...),
-		persistence.Kafka(kgo.Dialer(s.cut), kgo.ProducerBatchCompression(kgo.NoCompression())))
+		persistence.Kafka(kgo.Dialer(s.network.Dial), kgo.ProducerBatchCompression(kgo.NoCompression())))
 	require.NoError(s, err)
 	registry = prometheus.NewPedanticRegistry()
 	prometheus.WrapRegistererWith(prometheus.Labels{"instance": "job"}, registry).MustRegister(metrics.NewJob(member))

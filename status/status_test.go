@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -42,48 +43,6 @@ func textOf(h http.Handler) string {
 }
 
 func fixed(s snapshot) http.Handler { return handler(func(context.Context) snapshot { return s }) }
-
-// network is a dialer whose connections can be cut.
-type network struct {
-	dial  func(context.Context, string, string) (net.Conn, error)
-	down  atomic.Bool
-	mu    sync.Mutex
-	conns []net.Conn
-}
-
-func newNetwork(t *testing.T, c *persistencetest.Cluster) *network {
-	cl, err := kgo.NewClient(c.Kafka()...)
-	require.NoError(t, err)
-	defer cl.Close()
-	return &network{dial: cl.OptValue(kgo.Dialer).(func(context.Context, string, string) (net.Conn, error))}
-}
-
-func (n *network) connect(ctx context.Context, kind, host string) (net.Conn, error) {
-	if n.down.Load() {
-		select {
-		case <-ctx.Done():
-		case <-time.After(5 * time.Second):
-		}
-		return nil, &net.OpError{Op: "dial", Err: errors.New("proxy user:SECRET@gateway does not respond")}
-	}
-	conn, err := n.dial(ctx, kind, host)
-	if err == nil {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		n.conns = append(n.conns, conn)
-	}
-	return conn, err
-}
-
-func (n *network) setDown(down bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.down.Store(down)
-	for _, conn := range n.conns {
-		conn.Close()
-	}
-	n.conns = nil
-}
 
 var quiet = persistence.Logger(slog.New(slog.DiscardHandler))
 
@@ -120,8 +79,8 @@ func TestPageOfARunningJobAlsoWhileTheBrokersAreDown(t *testing.T) {
 		job := stream.NewJob("site", stream.Config{})
 		pages := stream.By(stream.From(job, "visits", stream.Source[string]{}), func(page string) string { return page })
 		stream.Count("count", pages, window.Tumbling(time.Minute, 0)).To("per-page", nil, nil)
-		network := newNetwork(t, c)
-		member, err := job.NewMember(quiet, persistence.Kafka(append(c.Kafka(), kgo.Dialer(network.connect), kgo.ProducerBatchCompression(kgo.NoCompression()))...))
+		network := faketest.NewBreaker(t, c.Kafka())
+		member, err := job.NewMember(quiet, persistence.Kafka(append(c.Kafka(), kgo.Dialer(network.Dial), kgo.ProducerBatchCompression(kgo.NoCompression()))...))
 		require.NoError(t, err)
 		page := Job(member)
 		require.Contains(t, textOf(page), "site Not ready")
@@ -130,7 +89,7 @@ func TestPageOfARunningJobAlsoWhileTheBrokersAreDown(t *testing.T) {
 		done := make(chan error)
 		go func() { done <- member.Run(ctx) }()
 		defer func() {
-			network.setDown(false)
+			network.Repair()
 			stop()
 			<-done
 			require.Contains(t, textOf(page), "site Stopped")
@@ -148,7 +107,7 @@ func TestPageOfARunningJobAlsoWhileTheBrokersAreDown(t *testing.T) {
 		require.NotContains(t, text, "SECRET")
 
 		synctest.Wait()
-		network.setDown(true)
+		network.Break(5*time.Second, &net.OpError{Op: "dial", Err: errors.New("proxy user:SECRET@gateway does not respond")})
 		longest := time.Duration(0)
 		for range 12 {
 			time.Sleep(5 * time.Second)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"net"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -232,15 +231,8 @@ func forwarded(event *kgo.Record) *kgo.Record {
 
 // options returns those of any member.
 func (env *isolationEnv) options() []persistence.Option {
-	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
-		conn, err := env.Dial(ctx, network, address)
-		if err != nil {
-			return nil, err
-		}
-		return kit.Distant(conn, 50*time.Millisecond), nil
-	}
 	return []persistence.Option{
-		persistence.Kafka(kgo.SeedBrokers(env.Brokers...), kgo.Dialer(dial)),
+		persistence.Kafka(kgo.SeedBrokers(env.Brokers...), env.Distant(50*time.Millisecond)),
 		persistence.Logger(slog.New(slog.DiscardHandler)),
 		persistence.TransactionLinger(time.Millisecond), // otherwise the goroutines' order can split a round into two transactions
 		persistence.MemoryBudget(2 << 20),

@@ -11,7 +11,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
-	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -38,18 +37,14 @@ var fakeCluster = &testCluster{
 
 func newFake(t testing.TB, transactionVersion int) *testCluster {
 	t.Helper()
-	var network kfake.VirtualNetwork
-	ports := []int{9092, 9093, 9094}
-	k, err := fakekafka.New(kfake.Ports(ports...), fakekafka.On(&network), kfake.BrokerConfigs(map[string]string{
+	b, k := kit.Virtual(t, kfake.BrokerConfigs(map[string]string{
 		"group.consumer.heartbeat.interval.ms": "300",
 		"group.consumer.session.timeout.ms":    "6000",
 		"transactional.id.expiration.ms":       "10000",
 	}))
-	require.NoError(t, err)
-	t.Cleanup(k.Close)
 	c := *fakeCluster
-	dial := refusing(&network)
-	c.Backend = kit.Backend{Brokers: k.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(dial)}, Dial: dial, TransactionVersion: transactionVersion}
+	c.Backend = b.WithDial(refusing(b.Dial))
+	c.TransactionVersion = transactionVersion
 	if transactionVersion < 2 {
 		c.LowerTransactionVersion(t, transactionVersion)
 	}
@@ -64,16 +59,16 @@ func newFake(t testing.TB, transactionVersion int) *testCluster {
 	c.RestartBroker = func(w *kit.Env, whileDown func()) {
 		require.NoError(w, k.RemoveNode(1))
 		whileDown()
-		_, _, err := k.AddNode(1, ports[1])
+		_, _, err := k.AddNode(1, fakekafka.FirstPort+1)
 		require.NoError(w, err)
 	}
 	return &c
 }
 
 // refusing returns a dialer that reports each failure as a refused connection, which clients retry.
-func refusing(network *kfake.VirtualNetwork) func(ctx context.Context, kind, address string) (net.Conn, error) {
+func refusing(dial fakekafka.DialFunc) fakekafka.DialFunc {
 	return func(ctx context.Context, kind, address string) (net.Conn, error) {
-		c, err := network.DialContext(ctx, kind, address)
+		c, err := dial(ctx, kind, address)
 		if err != nil {
 			return nil, &net.OpError{Op: "dial", Net: kind, Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}
 		}

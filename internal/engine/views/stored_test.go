@@ -10,10 +10,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/store"
@@ -21,11 +19,9 @@ import (
 
 func TestSlowReadsOfASkippedKeyDelayNoUpdate(t *testing.T) {
 	faketest.Bubble(t, func(t *testing.T) {
-		var network kfake.VirtualNetwork
-		b := faketest.New(t, kfake.Ports(9092), fakekafka.On(&network))
-		dial := kgo.Dialer(network.DialContext)
+		b := faketest.Virtual(t, 1)
 		require.NoError(t, b.CreateTopic("t", 1, map[string]string{"cleanup.policy": "compact"}))
-		producer := b.Client(dial)
+		producer := b.Client()
 		produce := func(key string) {
 			require.NoError(t, producer.ProduceSync(t.Context(), &kgo.Record{Topic: "t", Key: []byte(key), Value: []byte(key)}).FirstErr())
 		}
@@ -46,7 +42,9 @@ func TestSlowReadsOfASkippedKeyDelayNoUpdate(t *testing.T) {
 		require.NoError(t, err)
 		var running sync.WaitGroup
 		t.Cleanup(running.Wait)
-		running.Go(func() { assert.NoError(t, v.Run(t.Context(), []kgo.Opt{dial, kgo.SeedBrokers(b.ListenAddrs()...)})) })
+		running.Go(func() {
+			assert.NoError(t, v.Run(t.Context(), []kgo.Opt{kgo.Dialer(b.Dial), kgo.SeedBrokers(b.ListenAddrs()...)}))
+		})
 		require.NoError(t, v.Ready(t.Context()))
 
 		slow.Store(true)

@@ -14,11 +14,9 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -26,7 +24,6 @@ import (
 type spreadTopic struct {
 	*faketest.Fixture
 	recorder
-	dial     kgo.Opt
 	producer *kgo.Client
 	produced []int64
 	applied  []atomic.Int64
@@ -36,18 +33,12 @@ type spreadTopic struct {
 }
 
 func newSpreadTopic(t *testing.T, brokers, partitions int) *spreadTopic {
-	var network kfake.VirtualNetwork
-	var ports []int
-	for i := range brokers {
-		ports = append(ports, 9092+i)
-	}
-	s := &spreadTopic{Fixture: faketest.New(t, kfake.Ports(ports...), fakekafka.On(&network)), dial: kgo.Dialer(network.DialContext),
-		produced: make([]int64, partitions), applied: make([]atomic.Int64, partitions)}
+	s := &spreadTopic{Fixture: faketest.Virtual(t, brokers), produced: make([]int64, partitions), applied: make([]atomic.Int64, partitions)}
 	require.NoError(t, s.CreateTopic("t", int32(partitions), map[string]string{"cleanup.policy": "compact"}))
 	for id := range partitions {
 		require.NoError(t, s.MoveTopicPartition("t", int32(id), int32(id%brokers)))
 	}
-	s.producer = s.Client(s.dial, kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))
+	s.producer = s.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))
 	return s
 }
 
@@ -61,7 +52,7 @@ func (s *spreadTopic) produce(partition, batches, bytes int) {
 
 // follow runs a follower until the test ends.
 func (s *spreadTopic) follow(cfg Config) {
-	cfg.Client, cfg.Topic, cfg.Sink, cfg.Logger, cfg.StallTimeout = s.Client(s.dial, kgo.WithHooks(s)), "t", s, slog.New(slog.DiscardHandler), time.Minute
+	cfg.Client, cfg.Topic, cfg.Sink, cfg.Logger, cfg.StallTimeout = s.Client(kgo.WithHooks(s)), "t", s, slog.New(slog.DiscardHandler), time.Minute
 	var running sync.WaitGroup
 	running.Go(func() { assert.ErrorIs(s, Run(s.Context(), cfg), context.Canceled) })
 	s.Cleanup(running.Wait)

@@ -10,10 +10,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -44,11 +42,9 @@ func (h *hangingStore) Flush() error {
 
 func TestAHungReadOfOneCopyStopsNoOther(t *testing.T) {
 	faketest.Bubble(t, func(t *testing.T) {
-		var network kfake.VirtualNetwork
-		b := faketest.New(t, kfake.Ports(9092), fakekafka.On(&network))
-		dial := kgo.Dialer(network.DialContext)
+		b := faketest.Virtual(t, 1)
 		require.NoError(t, b.CreateTopic("t", 2, map[string]string{"cleanup.policy": "compact"}))
-		producer := b.Client(dial, kgo.RecordPartitioner(kgo.ManualPartitioner()))
+		producer := b.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()))
 		produce := func(partition int32, key string) {
 			require.NoError(t, producer.ProduceSync(t.Context(), &kgo.Record{Topic: "t", Partition: partition, Key: []byte(key), Value: []byte("v")}).FirstErr())
 		}
@@ -56,7 +52,7 @@ func TestAHungReadOfOneCopyStopsNoOther(t *testing.T) {
 		released, release := context.WithCancel(t.Context())
 		defer release()
 		db := &hangingStore{released: released}
-		s := openSet(t, Config{Store: db, Client: b.Client(dial), Topic: "t", KeepUnused: time.Second})
+		s := openSet(t, Config{Store: db, Client: b.Client(), Topic: "t", KeepUnused: time.Second})
 		var running sync.WaitGroup
 		running.Go(func() { assert.NoError(t, s.Run(t.Context())) })
 		t.Cleanup(running.Wait)

@@ -7,13 +7,11 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -24,12 +22,8 @@ func TestIdlePartitionsCostNoConnectionsOrRequestsOfTheirOwn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const partitions = 3 * producer.Slots
 		const clients = producer.Slots + 2 + 8 // the one for all partitions, the member's, and RecoveryConcurrency readers
-		var network kfake.VirtualNetwork
-		c, err := fakekafka.New(kfake.Ports(9092), fakekafka.On(&network))
-		require.NoError(t, err)
-		defer c.Close()
-		w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)},
-			Dial: network.DialContext, TransactionVersion: 2}, partitions)
+		b, _ := kit.VirtualBrokers(t, 1)
+		w := kit.NewEnv(t, b, partitions)
 		net := w.NewNetwork()
 		m, err := persistence.New(w.Options([]kgo.Opt{net.Opt(), kgo.DisableClientMetrics(), kgo.HeartbeatInterval(3 * time.Second), kgo.FetchMaxWait(5 * time.Second)},
 			persistence.CommitInterval(time.Second))...)

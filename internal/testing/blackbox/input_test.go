@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"strconv"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -20,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -73,15 +73,20 @@ func TestAnInputThatCannotBeReadForLongIsNotServed(t *testing.T) {
 // A stopped broker sends no responses. Either its partitions have no leader, or only this member cannot
 // reach it.
 func TestAnInputWhoseLeaderIsGoneIsNotServed(t *testing.T) {
-	for name, broker := range map[string]*stoppableBroker{"ForAll": {}, "ForThisMember": {}, "DialTimesOut": {dialDelay: 10*time.Second + time.Millisecond}, "DialTimesOutSlowly": {dialDelay: 21 * time.Second}} {
+	for name, dialDelay := range map[string]time.Duration{"ForAll": 0, "ForThisMember": 0, "DialTimesOut": 10*time.Second + time.Millisecond, "DialTimesOutSlowly": 21 * time.Second} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {
 				coordinator := c.CoordinatorFor(w.Group)
 				gone := (coordinator + 1) % 3
 				require.NoError(w, c.MoveTopicPartition(w.Input, 0, coordinator))
 				require.NoError(w, c.MoveTopicPartition(w.Input, 1, gone))
-				broker.address, broker.dial = c.ListenAddrs()[gone], w.Dial
-				m := w.StartKafka(false, []kgo.Opt{kgo.Dialer(broker.connect)})
+				goneAddress, toGone := c.ListenAddrs()[gone], faketest.NewBreaker(w, w.Opts)
+				m := w.StartKafka(false, []kgo.Opt{kgo.Dialer(func(ctx context.Context, network, address string) (net.Conn, error) {
+					if address == goneAddress {
+						return toGone.Dial(ctx, network, address)
+					}
+					return w.Dial(ctx, network, address)
+				})})
 				m.OwnAll(2)
 				w.Eventually("both handlers have polled", func() bool { return m.Module.Health().Ready() == nil })
 				interrupted := func() bool {
@@ -92,8 +97,8 @@ func TestAnInputWhoseLeaderIsGoneIsNotServed(t *testing.T) {
 				if name == "ForAll" {
 					c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Metadata}, Topic: w.Input, Partitions: []int32{1}, Err: kerr.LeaderNotAvailable, Count: -1})
 				}
-				broker.stop()
-				time.Sleep(3 * broker.dialDelay) // virtual
+				toGone.Break(dialDelay, syscall.ECONNREFUSED)
+				time.Sleep(3 * dialDelay) // virtual
 				w.Eventually("the stopped broker's partition is interrupted", interrupted)
 				for range 60 {
 					time.Sleep(time.Second) // virtual
@@ -103,43 +108,6 @@ func TestAnInputWhoseLeaderIsGoneIsNotServed(t *testing.T) {
 				require.NoError(w, m.Stop())
 			})
 		})
-	}
-}
-
-// stoppableBroker is a dialer that can make one broker unreachable.
-type stoppableBroker struct {
-	address   string
-	dial      func(ctx context.Context, network, host string) (net.Conn, error)
-	dialDelay time.Duration // how long a dial blocks before it fails
-	mu        sync.Mutex
-	stopped   bool
-	open      []net.Conn
-}
-
-func (b *stoppableBroker) connect(ctx context.Context, network, host string) (net.Conn, error) {
-	b.mu.Lock()
-	if host != b.address || !b.stopped {
-		defer b.mu.Unlock()
-		conn, err := b.dial(ctx, network, host)
-		if err == nil && host == b.address {
-			b.open = append(b.open, conn)
-		}
-		return conn, err
-	}
-	b.mu.Unlock()
-	select {
-	case <-time.After(b.dialDelay):
-	case <-ctx.Done():
-	}
-	return nil, syscall.ECONNREFUSED
-}
-
-func (b *stoppableBroker) stop() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.stopped = true
-	for _, conn := range b.open {
-		conn.Close()
 	}
 }
 

@@ -16,7 +16,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kgosamples"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -61,18 +60,15 @@ func TestOutputsWithoutATopicGoToTheDefaultOne(t *testing.T) {
 func TestMinVersionsIsCheckedAgainstTheBrokers(t *testing.T) {
 	for _, transactionVersion := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
-			var network kfake.VirtualNetwork
-			c, err := fakekafka.New(kfake.Ports(9092), fakekafka.On(&network), kfake.MaxVersions(kversion.V4_0_0()))
-			require.NoError(t, err)
-			t.Cleanup(c.Close)
-			b := kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)}, TransactionVersion: transactionVersion}
+			b, _ := kit.VirtualBrokers(t, 1, kfake.MaxVersions(kversion.V4_0_0()))
+			b.TransactionVersion = transactionVersion
 			b.LowerTransactionVersion(t, transactionVersion)
 			w := kit.NewEnv(t, b, 1)
 			m := w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_0_0())})
 			require.NoError(t, m.Own().Write(w.Ctx, value("1")))
 			require.NoError(t, m.Stop())
 
-			err = w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_1_0())}).Wait()
+			err := w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_1_0())}).Wait()
 			require.ErrorContains(t, err, "persistence: broker 0 supports ")
 			require.ErrorContains(t, err, "kgo.MinVersions requires ")
 		})

@@ -1,10 +1,8 @@
 package blackbox
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
-	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,7 +15,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -35,15 +32,8 @@ type wideCluster struct {
 }
 
 func newWideCluster(t *testing.T, brokers, transactionVersion int, partitions int32) wideCluster {
-	var network kfake.VirtualNetwork
-	var ports []int
-	for i := range brokers {
-		ports = append(ports, 9092+i)
-	}
-	c, err := fakekafka.New(kfake.Ports(ports...), fakekafka.On(&network))
-	require.NoError(t, err)
-	t.Cleanup(c.Close)
-	b := kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)}, Dial: network.DialContext, TransactionVersion: transactionVersion}
+	b, c := kit.VirtualBrokers(t, brokers)
+	b.TransactionVersion = transactionVersion
 	if transactionVersion < 2 {
 		b.LowerTransactionVersion(t, transactionVersion)
 	}
@@ -59,15 +49,7 @@ func (w wideCluster) spread(topic string, partitions int32) {
 }
 
 // distant returns the option that puts a client one wideRoundTrip away from the brokers.
-func (w wideCluster) distant() kgo.Opt {
-	return kgo.Dialer(func(ctx context.Context, network, address string) (net.Conn, error) {
-		conn, err := w.Dial(ctx, network, address)
-		if err != nil {
-			return nil, err
-		}
-		return kit.Distant(conn, wideRoundTrip), nil
-	})
-}
+func (w wideCluster) distant() kgo.Opt { return w.Distant(wideRoundTrip) }
 
 func TestRoundTripsDoNotGrowWithBrokers(t *testing.T) {
 	sizes := []int{1, 2, 6, 24}

@@ -16,7 +16,6 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -24,14 +23,11 @@ import (
 // does to a wrong password; kfake itself would close the connection.
 func withPasswords(t *testing.T, test func(w *kit.Env, refusing *atomic.Bool)) {
 	synctest.Test(t, func(t *testing.T) {
-		var network kfake.VirtualNetwork
-		c, err := fakekafka.New(kfake.Ports(9092, 9093, 9094), fakekafka.On(&network), kfake.EnableSASL(),
+		b, c := kit.Virtual(t, kfake.EnableSASL(),
 			kfake.Superuser("SCRAM-SHA-256", "operator", "secret"), kfake.Superuser("SCRAM-SHA-256", "service", "old"))
-		require.NoError(t, err)
-		t.Cleanup(c.Close)
-		dial, operator := kgo.Dialer(network.DialContext), kgo.SASL(scram.Auth{User: "operator", Pass: "secret"}.AsSha256Mechanism())
-		w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Dial: network.DialContext, TransactionVersion: 2, Opts: []kgo.Opt{dial, operator}}, 1)
-		w.Opts = []kgo.Opt{dial} // members have a password of their own
+		b.Opts = append(b.Opts, kgo.SASL(scram.Auth{User: "operator", Pass: "secret"}.AsSha256Mechanism()))
+		w := kit.NewEnv(t, b, 1)
+		w.Opts = []kgo.Opt{kgo.Dialer(b.Dial)} // members have a password of their own
 		var refusing atomic.Bool
 		c.ControlKey(kmsg.SASLAuthenticate.Int16(), func(req kmsg.Request) (kmsg.Response, error, bool) {
 			c.KeepControl()

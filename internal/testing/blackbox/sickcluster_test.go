@@ -12,7 +12,6 @@ import (
 	"net/http/httptest"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -24,6 +23,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/status"
 	"github.com/kafkafence/persistence/store"
@@ -483,31 +483,17 @@ func TestAJobsStartNamesAnUnreachableBroker(t *testing.T) {
 
 func TestACertificateThatBecomesInvalidIsNamed(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
-		var hasExpired atomic.Bool
-		untilExpiry, closeConnections := context.WithCancel(c.Ctx)
-		dialer := kgo.Dialer(func(ctx context.Context, network, host string) (net.Conn, error) {
-			if hasExpired.Load() {
-				time.Sleep(time.Millisecond)
-				return nil, &tls.CertificateVerificationError{Err: errors.New("the certificate has expired")}
-			}
-
-			conn, err := c.Dial(ctx, network, host)
-			if err == nil && untilExpiry.Err() == nil {
-				context.AfterFunc(untilExpiry, func() { conn.Close() })
-			}
-			return conn, err
-		})
-		s := c.start(copyingServices["flow"], persistence.Kafka(dialer))
+		network := faketest.NewBreaker(c, c.Opts)
+		s := c.start(copyingServices["flow"], persistence.Kafka(kgo.Dialer(network.Dial)))
 		time.Sleep(10 * time.Second)
 
-		hasExpired.Store(true)
-		closeConnections()
+		network.Break(time.Millisecond, &tls.CertificateVerificationError{Err: errors.New("the certificate has expired")})
 		time.Sleep(2 * time.Minute)
 		h := s.module.Health()
 		require.ErrorContains(c, h.Ready(), "the certificate has expired")
 		require.Empty(c, h.Outage.Brokers)
 
-		hasExpired.Store(false)
+		network.Repair()
 		c.feed(10 * time.Second)
 		c.requireCaughtUp(s, 30*time.Second)
 	})

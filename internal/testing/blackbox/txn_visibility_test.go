@@ -16,7 +16,6 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -27,15 +26,10 @@ import (
 func withAuthorizer(t *testing.T, test func(w *kit.Env, c *kfake.Cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		var network kfake.VirtualNetwork
-		c, err := fakekafka.New(kfake.Ports(9092, 9093, 9094), fakekafka.On(&network), kfake.EnableSASL(), kfake.EnableACLs(),
+		b, c := kit.Virtual(t, kfake.EnableSASL(), kfake.EnableACLs(),
 			kfake.Superuser("PLAIN", "admin", "admin"), kfake.User("PLAIN", "service", "service"))
-		require.NoError(t, err)
-		t.Cleanup(c.Close)
-		as := func(user string) []kgo.Opt {
-			return []kgo.Opt{kgo.Dialer(network.DialContext), kgo.SASL(plain.Auth{User: user, Pass: user}.AsMechanism())}
-		}
-		w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: as("admin"), Dial: network.DialContext, TransactionVersion: 2}, 1)
+		b.Opts = append(b.Opts, kgo.SASL(plain.Auth{User: "admin", Pass: "admin"}.AsMechanism()))
+		w := kit.NewEnv(t, b, 1)
 		allow(w, kadm.NewACLs().Topics(w.Input), kadm.ACLPatternLiteral, kadm.OpRead, kadm.OpDescribe)
 		allow(w, kadm.NewACLs().Topics(w.State), kadm.ACLPatternLiteral, kadm.OpRead, kadm.OpWrite, kadm.OpDescribe, kadm.OpDescribeConfigs)
 		allow(w, kadm.NewACLs().Groups(w.Group), kadm.ACLPatternLiteral, kadm.OpRead)

@@ -53,7 +53,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -63,7 +62,6 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -161,9 +159,8 @@ func (h History) Run(t *testing.T, verbose bool) Result {
 func (s *runner) prepare(t *testing.T) {
 	// Virtual time stops when the test ends, so the last cleanup lets requests that timers have sent finish.
 	t.Cleanup(func() { time.Sleep(2 * requestDelay) })
-	var network kfake.VirtualNetwork
 	ms := func(d time.Duration) string { return strconv.FormatInt(d.Milliseconds(), 10) }
-	opts := []kfake.Opt{kfake.Ports([]int{9092, 9093, 9094}[:s.Brokers]...), fakekafka.On(&network), kfake.BrokerConfigs(map[string]string{
+	opts := []kfake.Opt{kfake.BrokerConfigs(map[string]string{
 		"group.min.session.timeout.ms":         "1000",
 		"group.consumer.heartbeat.interval.ms": ms(s.Heartbeat),
 		"group.consumer.session.timeout.ms":    ms(s.Session),
@@ -172,14 +169,12 @@ func (s *runner) prepare(t *testing.T) {
 	if s.NoTopicIDs {
 		opts = append(opts, kfake.MaxVersions(kversion.V2_7_0()))
 	}
-	c, err := fakekafka.New(opts...)
-	require.NoError(t, err)
-	t.Cleanup(c.Close)
-	dial := func(ctx context.Context, kind, address string) (net.Conn, error) {
-		c, err := network.DialContext(ctx, kind, address)
-		return delayedConn{c}, err
-	}
-	b := kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(dial)}, Dial: dial, TransactionVersion: s.TransactionVersion}
+	direct, c := kit.VirtualBrokers(t, s.Brokers, opts...)
+	b := direct.WithDial(func(ctx context.Context, kind, address string) (net.Conn, error) {
+		conn, err := direct.Dial(ctx, kind, address)
+		return delayedConn{conn}, err
+	})
+	b.TransactionVersion = s.TransactionVersion
 	if s.TransactionVersion < 2 && !s.NoTopicIDs {
 		b.LowerTransactionVersion(t, s.TransactionVersion)
 	}

@@ -16,12 +16,13 @@ package fakekafka
 import (
 	"context"
 	"net"
+	"slices"
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kfake"
 )
 
-// New starts a cluster, which listens on loopback unless opts include [On]. The caller must close it.
+// New starts a cluster that listens on loopback. The caller must close it.
 // opts must not include kfake.ListenFn, which would remove the corrections.
 func New(opts ...kfake.Opt) (*kfake.Cluster, error) {
 	loopback := listenWith(net.Listen, new(net.Dialer).DialContext)
@@ -37,15 +38,27 @@ func Must(opts ...kfake.Opt) *kfake.Cluster {
 	return cluster
 }
 
-// On returns the option that puts one cluster on an in-memory network, as virtual time requires.
-// The cluster also needs kfake.Ports.
-func On(network *kfake.VirtualNetwork) kfake.Opt {
-	return listenWith(network.Listen, network.DialContext)
+// FirstPort is the port of broker 0 of a cluster from [NewVirtual]. The other brokers have the following ports.
+const FirstPort = 9092
+
+// NewVirtual is like [New], but puts the cluster on an in-memory network of its own, as virtual time requires.
+// Clients reach it only through the returned function.
+func NewVirtual(brokers int, opts ...kfake.Opt) (*kfake.Cluster, DialFunc, error) {
+	var ports []int
+	for id := range brokers {
+		ports = append(ports, FirstPort+id)
+	}
+
+	network := new(kfake.VirtualNetwork)
+	own := []kfake.Opt{kfake.Ports(ports...), listenWith(network.Listen, network.DialContext)}
+	cluster, err := kfake.NewCluster(slices.Concat(opts, own)...)
+	return cluster, network.DialContext, err
 }
 
-type dialFunc func(ctx context.Context, network, address string) (net.Conn, error)
+// DialFunc opens a connection, like the argument of kgo.Dialer.
+type DialFunc = func(ctx context.Context, network, address string) (net.Conn, error)
 
-func listenWith(listen func(network, address string) (net.Listener, error), dial dialFunc) kfake.Opt {
+func listenWith(listen func(network, address string) (net.Listener, error), dial DialFunc) kfake.Opt {
 	groups := newGroups(dial)
 	return kfake.ListenFn(func(network, address string) (net.Listener, error) {
 		inner, err := listen(network, address)

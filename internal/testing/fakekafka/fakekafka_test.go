@@ -13,7 +13,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
@@ -25,27 +24,18 @@ const (
 // fixture is a cluster in virtual time, with a topic "t" of two partitions.
 type fixture struct {
 	*faketest.Fixture
-	network *kfake.VirtualNetwork
 }
 
-func inVirtualTime(t *testing.T, ports []int, test func(f fixture)) {
+func inVirtualTime(t *testing.T, brokers int, test func(f fixture)) {
 	t.Helper()
 	faketest.Bubble(t, func(t *testing.T) {
-		network := new(kfake.VirtualNetwork)
-		f := faketest.New(t, kfake.Ports(ports...), fakekafka.On(network), kfake.SeedTopics(2, "t"),
+		f := faketest.Virtual(t, brokers, kfake.SeedTopics(2, "t"),
 			kfake.BrokerConfigs(map[string]string{"group.consumer.session.timeout.ms": fmt.Sprint(session.Milliseconds())}))
-		test(fixture{f, network})
+		test(fixture{f})
 	})
 }
 
-var (
-	oneBroker    = []int{9092}
-	threeBrokers = []int{9092, 9093, 9094}
-)
-
-func (f fixture) client(opts ...kgo.Opt) *kgo.Client {
-	return f.Client(append(opts, kgo.Dialer(f.network.DialContext))...)
-}
+const oneBroker, threeBrokers = 1, 3
 
 // classicMember sends the requests of the classic protocol one by one, and no heartbeats of its own accord.
 type classicMember struct {
@@ -57,7 +47,7 @@ type classicMember struct {
 }
 
 func (f fixture) classicMember(group string) *classicMember {
-	return &classicMember{fixture: f, client: f.client(kgo.RequestRetries(0), kgo.RequestTimeoutOverhead(rebalanceTimeout)), group: group}
+	return &classicMember{fixture: f, client: f.Client(kgo.RequestRetries(0), kgo.RequestTimeoutOverhead(rebalanceTimeout)), group: group}
 }
 
 func (m *classicMember) join() error {
@@ -168,7 +158,7 @@ func TestAMemberThatHasRepeatedItsRequestStillExpires(t *testing.T) {
 		leader, follower := f.twoMembers()
 		begin(follower.sync)
 		follower.client.Close()
-		follower.client = f.client()
+		follower.client = f.Client()
 		synced := begin(follower.sync)
 		require.NoError(f, leader.sync())
 		require.NoError(f, <-synced)
@@ -188,7 +178,7 @@ func TestARepeatedJoinGroupDoesNotProlongTheRebalance(t *testing.T) {
 		leader.client.Close()
 		require.Error(f, <-first)
 
-		leader.client = f.client(kgo.RequestTimeoutOverhead(rebalanceTimeout))
+		leader.client = f.Client(kgo.RequestTimeoutOverhead(rebalanceTimeout))
 		repeated := begin(leader.join)
 		follower.stayAlive(rebalanceTimeout + time.Second - time.Since(began)) // it never joins
 		require.Len(f, f.GroupInfo("g").Members, 1)
@@ -199,7 +189,7 @@ func TestARepeatedJoinGroupDoesNotProlongTheRebalance(t *testing.T) {
 func TestAStaticMemberThatHasLeftUnderKIP848ExpiresUnlessItReturns(t *testing.T) {
 	inVirtualTime(t, threeBrokers, func(f fixture) {
 		start := func() *kgo.Client {
-			cl := f.client(kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"), kgo.InstanceID("instance"), kgo.ServerSideBalancer())
+			cl := f.Client(kgo.ConsumerGroup("g"), kgo.ConsumeTopics("t"), kgo.InstanceID("instance"), kgo.ServerSideBalancer())
 			time.Sleep(time.Second)
 			return cl
 		}
@@ -222,7 +212,7 @@ func TestAFullFetchResponseHidesAbortedRecords(t *testing.T) {
 	inVirtualTime(t, oneBroker, func(f fixture) {
 		const transactions, maxBytes = 10, 2500
 		padding := []byte(strings.Repeat("x", 1000))
-		producer := f.client(kgo.TransactionalID("p"), kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()))
+		producer := f.Client(kgo.TransactionalID("p"), kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()))
 		for range transactions {
 			for _, key := range []string{"aborted", "committed"} {
 				require.NoError(f, producer.BeginTransaction())
@@ -234,7 +224,7 @@ func TestAFullFetchResponseHidesAbortedRecords(t *testing.T) {
 			}
 		}
 
-		consumer := f.client(kgo.ConsumeTopics("t"), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.FetchMaxBytes(maxBytes))
+		consumer := f.Client(kgo.ConsumeTopics("t"), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.FetchMaxBytes(maxBytes))
 		for count := 0; count < 2*transactions; {
 			fetches := consumer.PollFetches(f.Ctx)
 			require.NoError(f, fetches.Err())
@@ -249,7 +239,7 @@ func TestAFullFetchResponseHidesAbortedRecords(t *testing.T) {
 
 func TestARemovedBrokerClosesItsConnections(t *testing.T) {
 	inVirtualTime(t, threeBrokers, func(f fixture) {
-		conn, err := f.network.DialContext(context.Background(), "tcp", f.ListenAddrs()[1])
+		conn, err := f.Dial(context.Background(), "tcp", f.ListenAddrs()[1])
 		require.NoError(f, err)
 		defer conn.Close()
 		require.NoError(f, conn.SetReadDeadline(time.Now().Add(time.Second)))

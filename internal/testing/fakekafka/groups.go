@@ -14,7 +14,7 @@ import (
 // groups corrects the session timeouts of one cluster by sending requests in the name of its members.
 // It is safe for concurrent use.
 type groups struct {
-	dial dialFunc
+	dial DialFunc
 
 	mu          sync.Mutex
 	brokers     []string                 // the addresses that are listening
@@ -25,7 +25,7 @@ type groups struct {
 
 type member struct{ group, id string }
 
-func newGroups(dial dialFunc) *groups {
+func newGroups(dial DialFunc) *groups {
 	return &groups{
 		dial:        dial,
 		generations: make(map[string]int32),

@@ -1,5 +1,6 @@
-// Package faketest provides unit test helpers: a kfake cluster, virtual time, a log recorder, and seed counts, choices
-// and injected bugs for randomized tests. Unlike kit, it does not import the root package, so any package's tests can use it.
+// Package faketest provides unit test helpers: a kfake cluster, virtual time, a dialer that breaks, a log recorder, and seed
+// counts, choices and injected bugs for randomized tests. Unlike kit, it does not import the root package, so any
+// package's tests can use it.
 package faketest
 
 import (
@@ -42,6 +43,8 @@ type Fixture struct {
 	*testing.T
 	*kfake.Cluster
 	Ctx context.Context
+	// Dial connects to the brokers. It is nil if they listen on loopback.
+	Dial fakekafka.DialFunc
 }
 
 // New starts a cluster that is closed when the test ends.
@@ -49,16 +52,32 @@ func New(t *testing.T, opts ...kfake.Opt) *Fixture {
 	t.Helper()
 	c, err := fakekafka.New(opts...)
 	require.NoError(t, err)
+	return newFixture(t, c, nil)
+}
+
+// Virtual is like [New], but the cluster's network is in memory, so it can run in a [Bubble].
+func Virtual(t *testing.T, brokers int, opts ...kfake.Opt) *Fixture {
+	t.Helper()
+	c, dial, err := fakekafka.NewVirtual(brokers, opts...)
+	require.NoError(t, err)
+	return newFixture(t, c, dial)
+}
+
+func newFixture(t *testing.T, c *kfake.Cluster, dial fakekafka.DialFunc) *Fixture {
 	t.Cleanup(c.Close)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	t.Cleanup(cancel)
-	return &Fixture{T: t, Cluster: c, Ctx: ctx}
+	return &Fixture{T: t, Cluster: c, Ctx: ctx, Dial: dial}
 }
 
 // Client returns a new client that is closed when the test ends.
 func (f *Fixture) Client(opts ...kgo.Opt) *kgo.Client {
 	f.Helper()
-	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(f.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond)}, opts...)...)
+	defaults := []kgo.Opt{kgo.SeedBrokers(f.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond)}
+	if f.Dial != nil {
+		defaults = append(defaults, kgo.Dialer(f.Dial))
+	}
+	cl, err := kgo.NewClient(append(defaults, opts...)...)
 	require.NoError(f, err)
 	f.Cleanup(cl.Close)
 	return cl

@@ -2,13 +2,27 @@ package kit
 
 import (
 	"bytes"
+	"context"
 	"net"
 	"sync"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Distant adds a round trip to a connection. Requests take all of that time, and responses none.
-func Distant(conn net.Conn, roundTrip time.Duration) net.Conn {
+// Distant returns the option that puts a client one round trip away from the brokers. The backend must have a Dial.
+func (b Backend) Distant(roundTrip time.Duration) kgo.Opt {
+	return kgo.Dialer(func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := b.Dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return withRoundTrip(conn, roundTrip), nil
+	})
+}
+
+// withRoundTrip delays a connection. Requests take all of the time, and responses none.
+func withRoundTrip(conn net.Conn, roundTrip time.Duration) net.Conn {
 	if roundTrip == 0 {
 		return conn
 	}
@@ -17,7 +31,7 @@ func Distant(conn net.Conn, roundTrip time.Duration) net.Conn {
 	return c
 }
 
-// SetRoundTrip applies Distant to later connections. Faults and the log see a request after its delay, so a request
+// SetRoundTrip adds a round trip to later connections. Faults and the log see a request after its delay, so a request
 // that is held does not block the client's other connections to that broker.
 func (n *Network) SetRoundTrip(roundTrip time.Duration) {
 	n.mu.Lock()

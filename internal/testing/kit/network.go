@@ -130,7 +130,7 @@ func (n *Network) Opt() kgo.Opt {
 			time.Sleep(time.Millisecond) // otherwise a client that redials immediately would stall virtual time
 			return nil, connResetError("dial")
 		}
-		return Distant(wrapped, roundTrip), nil
+		return withRoundTrip(wrapped, roundTrip), nil
 	})
 }
 

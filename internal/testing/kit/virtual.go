@@ -14,9 +14,21 @@ import (
 // memory, so it can run in a synctest bubble.
 func Virtual(t testing.TB, opts ...kfake.Opt) (Backend, *kfake.Cluster) {
 	t.Helper()
-	var network kfake.VirtualNetwork
-	c, err := fakekafka.New(append(opts, kfake.Ports(9092, 9093, 9094), fakekafka.On(&network))...)
+	return VirtualBrokers(t, 3, opts...)
+}
+
+// VirtualBrokers is like [Virtual] with any number of brokers.
+func VirtualBrokers(t testing.TB, brokers int, opts ...kfake.Opt) (Backend, *kfake.Cluster) {
+	t.Helper()
+	c, dial, err := fakekafka.NewVirtual(brokers, opts...)
 	require.NoError(t, err)
 	t.Cleanup(c.Close)
-	return Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)}, Dial: network.DialContext, TransactionVersion: 2}, c
+	return Backend{Brokers: c.ListenAddrs(), TransactionVersion: 2}.WithDial(dial), c
+}
+
+// WithDial returns a copy whose clients and networks connect with dial. It has no other client options.
+func (b Backend) WithDial(dial fakekafka.DialFunc) Backend {
+	b.Dial = dial
+	b.Opts = []kgo.Opt{kgo.Dialer(dial)}
+	return b
 }

@@ -12,7 +12,8 @@ import (
 )
 
 // uncorrectedCluster matches the calls that start a cluster without the corrections of package fakekafka, or remove them.
-var uncorrectedCluster = regexp.MustCompile(`\bkfake\.(NewCluster|MustCluster|ListenFn)\b`)
+// It also matches an in-memory network, which only that package can put a cluster on.
+var uncorrectedCluster = regexp.MustCompile(`\bkfake\.(NewCluster|MustCluster|ListenFn|VirtualNetwork)\b`)
 
 func TestEveryInProcessClusterComesFromFakekafka(t *testing.T) {
 	files := os.DirFS(root)
@@ -31,7 +32,7 @@ func TestEveryInProcessClusterComesFromFakekafka(t *testing.T) {
 
 		source, err := fs.ReadFile(files, name)
 		if call := uncorrectedCluster.Find(source); call != nil {
-			t.Errorf("%s uses %s; use New, Must or On of internal/testing/fakekafka", name, call)
+			t.Errorf("%s uses %s; use New, Must or NewVirtual of internal/testing/fakekafka", name, call)
 		}
 		return err
 	}))
