@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
@@ -193,20 +194,19 @@ func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 	}
 	f, err := flow.New(spec)
 	require.NoError(t, err)
-	var members []*persistencetest.Member
-	start := func() {
+	group := randomrun.NewGroup(random, func() *persistencetest.Member {
 		opts := []persistence.Option{persistence.Kafka(kgo.ProducerBatchMaxBytes(1 << 14))}
 		if seed%2 == 0 {
 			opts = append(opts, persistence.LocalStore(store.Memory(int64(random.IntN(2)*20_000))))
 		}
-		members = append(members, c.Start(runOnModule(f.Run, opts...)))
-	}
+		return c.Start(runOnModule(f.Run, opts...))
+	})
 	model := map[string]*modelKey{}
 	keys := []string{"k", "k\x01a", "ka", "\xff"}
 	for _, key := range keys {
 		model[key] = &modelKey{maps: [2]modelMap{{}, {}}}
 	}
-	start()
+	group.Join()
 	for range 8 {
 		var burst []*kgo.Record
 		for range random.IntN(25) {
@@ -216,23 +216,22 @@ func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 			burst = append(burst, keyed(key, string(value)))
 		}
 		if random.IntN(2) == 0 {
-			c.Settle(members...)
+			c.Settle(group.Members...)
 		}
 		produceAll(t, c, burst)
 		time.Sleep(time.Duration(random.IntN(150)) * time.Millisecond)
 		switch random.IntN(5) {
 		case 0:
-			members[0].Crash()
-			members = members[1:]
-			start()
+			group.CrashOldest()
+			group.Join()
 		case 1:
-			if start(); len(members) > 2 {
-				require.NoError(t, members[0].Stop())
-				members = members[1:]
+			group.Join()
+			if len(group.Members) > 2 {
+				require.NoError(t, group.StopOldest())
 			}
 		}
 	}
-	c.Settle(members...)
+	c.Settle(group.Members...)
 	outputs, dead, entries := map[string][]string{}, map[string]int{}, 0
 	for _, r := range c.Read("out") {
 		outputs[string(r.Key)] = append(outputs[string(r.Key)], string(r.Value))
@@ -240,9 +239,8 @@ func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 	for _, r := range c.Read("dead") {
 		dead[string(r.Key)]++
 	}
-	for len(members) > 1 {
-		require.NoError(t, members[0].Stop())
-		members = members[1:]
+	for len(group.Members) > 1 {
+		require.NoError(t, group.StopOldest())
 	}
 	time.Sleep(15 * time.Second) // a crashed member's session expires
 	for key, want := range model {

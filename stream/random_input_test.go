@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -219,18 +220,11 @@ func (j *randomJob) lastRecords() (records []*kgo.Record) {
 }
 
 // batches splits records into batches of one source each, and keeps the order of each source.
-func (j *randomJob) batches(records []*kgo.Record) (all [][]*kgo.Record) {
-	for records = slices.Clone(records); len(records) > 0; {
-		var batch []*kgo.Record
-		topic, size := faketest.Pick(j.random, records...).Topic, 1+j.random.IntN(8)
-		records = slices.DeleteFunc(records, func(r *kgo.Record) bool {
-			if r.Topic != topic || len(batch) == size {
-				return false
-			}
-			batch = append(batch, r)
-			return true
-		})
-		all = append(all, batch)
+func (j *randomJob) batches(records []*kgo.Record) [][]*kgo.Record {
+	logs := make([][]*kgo.Record, len(j.sources))
+	for _, r := range records {
+		i := slices.IndexFunc(j.sources, func(s *modelSource) bool { return s.topic == r.Topic })
+		logs[i] = append(logs[i], r)
 	}
-	return all
+	return randomrun.Interleave(j.random, logs, len(logs), 8)
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -311,26 +312,18 @@ func service[S any](spec flow.Spec[S], own ...persistence.Option) persistencetes
 }
 
 // batches splits the logs into batches, each of one partition. Some partitions run far ahead of others.
-func (p *program) batches(rng *rand.Rand) (batches [][]*kgo.Record) {
-	var remaining [][]*kgo.Record
+func (p *program) batches(rng *rand.Rand) [][]*kgo.Record {
+	var logs [][]*kgo.Record
 	for _, log := range p.logs {
 		var records []*kgo.Record
 		for _, e := range log.events {
 			records = append(records, p.record(log, e))
 		}
 		last := logged{name: lastKey, key: log.recordKey, id: "-", at: time.Date(1999, time.December, 31, 23, 30, 0, 0, time.UTC).UnixMilli()}
-		remaining = append(remaining, append(records, p.record(log, last)))
+		logs = append(logs, append(records, p.record(log, last)))
 	}
-	rng.Shuffle(len(remaining), func(i, j int) { remaining[i], remaining[j] = remaining[j], remaining[i] })
-	for spread := 1 + rng.IntN(len(remaining)); len(remaining) > 0; {
-		i := rng.IntN(min(spread, len(remaining)))
-		n := min(1+rng.IntN(12), len(remaining[i]))
-		batches, remaining[i] = append(batches, remaining[i][:n]), remaining[i][n:]
-		if len(remaining[i]) == 0 {
-			remaining = slices.Delete(remaining, i, i+1)
-		}
-	}
-	return batches
+	rng.Shuffle(len(logs), func(i, j int) { logs[i], logs[j] = logs[j], logs[i] })
+	return randomrun.Interleave(rng, logs, 1+rng.IntN(len(logs)), 12)
 }
 
 func (p *program) check(t *testing.T, c *persistencetest.Cluster, rng *rand.Rand) {
@@ -345,41 +338,18 @@ func (p *program) check(t *testing.T, c *persistencetest.Cluster, rng *rand.Rand
 	}
 	run, batches := p.service(t), p.batches(rng)
 	if p.Backlog {
-		c.Produce(slices.Concat(batches...)...)
-		batches = make([][]*kgo.Record, 3)
+		batches = randomrun.Backlog(c, batches)
 	}
-	members := []*persistencetest.Member{c.Start(run)}
-	for _, batch := range batches {
-		if len(batch) > 0 {
-			c.Produce(batch...)
-		}
-		time.Sleep(time.Duration(rng.Int64N(int64(faketest.Pick(rng, 5*ms, 50*ms, time.Second)))))
-		if rng.IntN(len(batches)) >= 4 {
-			continue
-		}
-		recovery := time.Second
-		switch fault := faketest.Pick(rng, "crash", "crash", "stop", "join"); {
-		case fault == "crash":
-			members[0].Crash()
-			members, recovery = members[1:], 7*time.Second
-		case fault == "stop" || len(members) > 1:
-			require.NoError(t, members[0].Stop())
-			members = members[1:]
-		}
-		members = append(members, c.Start(run))
-		time.Sleep(faketest.Pick(rng, 0, recovery, recovery))
-	}
-	c.Settle(members...)
+	group := randomrun.Feed(t, rng, c, run, batches)
+	c.Settle(group.Members...)
 
 	want := p.model()
 	// After a restart, the watermark of a rekeyed input can take 30 s to arrive.
 	for wait := 500 * ms; wait < time.Minute && (len(leftovers(c)) > 0 || len(p.observe(t, c).Results) < len(want.Results)); wait *= 2 {
 		time.Sleep(wait)
 	}
-	c.Settle(members...)
-	for _, m := range members {
-		require.NoError(t, m.Stop())
-	}
+	c.Settle(group.Members...)
+	require.NoError(t, group.StopAll())
 	require.Empty(t, values(c.Read("dead")))
 	require.Equal(t, want, p.observe(t, c))
 	require.Empty(t, leftovers(c), "snapshot records that remain after all windows have closed")

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -63,22 +64,21 @@ func TestAlignedInputsAlwaysMakeProgress(t *testing.T) {
 					}
 					return c.Start(alignService(alignFlow(t, spec)))
 				}
-				members := []*persistencetest.Member{start()}
+				group := randomrun.NewGroup(random, start)
+				group.Join()
 				for range seed % 4 {
 					time.Sleep(time.Duration(random.IntN(2000)) * time.Millisecond)
-					members = append(members, start())
+					group.Join()
 					switch random.IntN(3) {
 					case 0:
-						members[0].Crash()
-						members = members[1:]
+						group.CrashOldest()
 					case 1:
-						require.NoError(t, members[0].Stop())
-						members = members[1:]
+						require.NoError(t, group.StopOldest())
 					}
 				}
-				c.Settle(members...)
+				c.Settle(group.Members...)
 				alignProduce(t, c, ends...)
-				c.Settle(members...)
+				c.Settle(group.Members...)
 				counted := 0
 				for _, r := range c.Read("counts") {
 					var n int

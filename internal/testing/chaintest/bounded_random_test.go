@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
@@ -110,15 +111,17 @@ func boundedSlow[K, A any](pause time.Duration, call func(context.Context, K, A)
 
 // boundedDisturb runs the steps to their end under random faults, and checks the results.
 func boundedDisturb(w *boundedWorld, rng *rand.Rand, partitions int32, steps []persistencetest.Run, want []string) {
-	members := make([][]*persistencetest.Member, len(steps))
 	complete := make(chan struct{}, 100)
-	start := func(step int) {
-		members[step] = append(members[step], w.Start(func(ctx context.Context, opts ...persistence.Option) error {
-			err := steps[step](ctx, opts...)
-			if err == nil && step == len(steps)-1 {
-				complete <- struct{}{}
-			}
-			return err
+	var groups []*randomrun.Group
+	for step, run := range steps {
+		groups = append(groups, randomrun.NewGroup(rng, func() *persistencetest.Member {
+			return w.Start(func(ctx context.Context, opts ...persistence.Option) error {
+				err := run(ctx, opts...)
+				if err == nil && step == len(steps)-1 {
+					complete <- struct{}{}
+				}
+				return err
+			})
 		}))
 	}
 	captured := func() bool { // every partition of the first step has committed its end
@@ -131,7 +134,7 @@ func boundedDisturb(w *boundedWorld, rng *rand.Rand, partitions int32, steps []p
 		return true
 	}
 	for _, step := range rng.Perm(len(steps)) {
-		start(step)
+		groups[step].Join()
 	}
 	for range 10 {
 		select {
@@ -142,24 +145,21 @@ func boundedDisturb(w *boundedWorld, rng *rand.Rand, partitions int32, steps []p
 		if captured() {
 			w.put(boundedEvents(rng.Int32N(partitions), 1+rng.Int64N(1000))...)
 		}
-		step := rng.IntN(len(steps))
-		if len(members[step]) == 0 || len(members[step]) < 3 && rng.IntN(2) == 0 {
-			start(step)
-			continue
-		}
-		victim := members[step][0]
-		if members[step] = members[step][1:]; rng.IntN(3) > 0 {
-			victim.Crash()
-		} else if err := victim.Stop(); err != nil {
+		group := faketest.Pick(rng, groups...)
+		if len(group.Members) == 0 || (len(group.Members) < 3 && rng.IntN(2) == 0) {
+			group.Join()
+		} else if rng.IntN(3) > 0 {
+			group.CrashOldest()
+		} else if err := group.StopOldest(); err != nil {
 			require.ErrorIs(w, err, context.Canceled)
 		}
 	}
-	for step := range steps { // each step runs to its end before the next one is started again
-		if len(members[step]) == 0 {
-			start(step)
+	for step, group := range groups { // each step runs to its end before the next one is started again
+		if len(group.Members) == 0 {
+			group.Join()
 		}
 		time.Sleep(10 * time.Second)
-		for _, m := range members[step] {
+		for _, m := range group.Members {
 			require.NoError(w, m.Wait())
 			if step == len(steps)-1 {
 				require.Equal(w, want, w.results())

@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -287,48 +288,20 @@ func (p *inOrderProgram) check(t *testing.T, c *persistencetest.Cluster, rng *ra
 	for _, topic := range []string{"calls", "late", "dead"} {
 		c.CreateTopic(topic)
 	}
-	var batches [][]*kgo.Record
-	for logs := slices.Clone(p.logs); len(logs) > 0; {
-		i := rng.IntN(len(logs))
-		n := min(1+rng.IntN(20), len(logs[i]))
-		var batch []*kgo.Record
-		for _, e := range logs[i][:n] {
-			batch = append(batch, e.record())
-		}
-		if batches, logs[i] = append(batches, batch), logs[i][n:]; len(logs[i]) == 0 {
-			logs = slices.Delete(logs, i, i+1)
+
+	logs := make([][]*kgo.Record, len(p.logs))
+	for i, log := range p.logs {
+		for _, e := range log {
+			logs[i] = append(logs[i], e.record())
 		}
 	}
+	batches := randomrun.Interleave(rng, logs, len(logs), 20)
 	if p.backlog {
-		c.Produce(slices.Concat(batches...)...)
-		batches = make([][]*kgo.Record, 3)
+		batches = randomrun.Backlog(c, batches)
 	}
-	run := inOrderService(spec, p.localStore, nil, opts...)
-	members := []*persistencetest.Member{c.Start(run)}
-	for _, batch := range batches {
-		if len(batch) > 0 {
-			c.Produce(batch...)
-		}
-		time.Sleep(time.Duration(rng.Int64N(int64(faketest.Pick(rng, 5*time.Millisecond, 50*time.Millisecond, time.Second)))))
-		if rng.IntN(len(batches)) >= 4 {
-			continue
-		}
-		recovery := time.Second
-		switch fault := faketest.Pick(rng, "crash", "crash", "stop", "join"); {
-		case fault == "crash":
-			members[0].Crash()
-			members, recovery = members[1:], 7*time.Second
-		case fault == "stop" || len(members) > 1:
-			require.NoError(t, members[0].Stop())
-			members = members[1:]
-		}
-		members = append(members, c.Start(run))
-		time.Sleep(faketest.Pick(rng, 0, recovery, recovery))
-	}
-	c.Settle(members...)
-	for _, m := range members {
-		require.NoError(t, m.Stop())
-	}
+	group := randomrun.Feed(t, rng, c, inOrderService(spec, p.localStore, nil, opts...), batches)
+	c.Settle(group.Members...)
+	require.NoError(t, group.StopAll())
 
 	got := newInOrderOutcome()
 	for _, r := range c.Read("calls") {

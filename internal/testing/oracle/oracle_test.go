@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -132,13 +133,13 @@ func TestRandomJobsEqualBatchQueriesOnACluster(t *testing.T) {
 			produced := make(chan error, 1)
 			options := c.Kafka()
 			go func() { produced <- produce(options, p, events) }()
-			member, err := runWithFaults(r, p, c, events)
+			group, err := runWithFaults(r, p, c, events)
 			errs = append(errs, err, <-produced)
 
 			time.Sleep(resultTimeout) // waiting only for the expected results would miss surplus ones
 			errs = append(errs, readCluster(p, c, o))
 			errs = append(errs, checkFormat(p, c, seen))
-			errs = append(errs, member.Stop())
+			errs = append(errs, group.StopAll())
 		})
 
 		require.NoError(t, errors.Join(errs...))
@@ -170,26 +171,24 @@ func produce(options []kgo.Opt, p plan, events []event) error {
 	return nil
 }
 
-// runWithFaults starts a member when none, half or all of the events have arrived. It then replaces the member twice, shortly
-// after an event, and returns the last one.
-func runWithFaults(r *rand.Rand, p plan, c *persistencetest.Cluster, events []event) (*persistencetest.Member, error) {
+// runWithFaults starts a member when none, half or all of the events have arrived. It then injects two faults, each shortly
+// after an event.
+func runWithFaults(r *rand.Rand, p plan, c *persistencetest.Cluster, events []event) (*randomrun.Group, error) {
 	next := faketest.Pick(r, 0, len(events)/2, len(events)/2, len(events)-1)
 	sleepUntil(events[next].arrival)
-	member := c.Start(p.run)
+	group := randomrun.NewGroup(r, func() *persistencetest.Member { return c.Start(p.run) })
+	group.Join()
 
 	for range 2 {
 		next += r.IntN(len(events) - next)
 		sleepUntil(events[next].arrival)
 		time.Sleep(millis(r.Int64N(4000))) // varies how far the member gets with the event
 
-		if r.IntN(2) == 0 {
-			member.Crash()
-		} else if err := member.Stop(); err != nil {
-			return member, err
+		if err := group.InjectFault(); err != nil {
+			return group, err
 		}
-		member = c.Start(p.run)
 	}
-	return member, nil
+	return group, nil
 }
 
 func readCluster(p plan, c *persistencetest.Cluster, o *outcome) error {

@@ -3,6 +3,7 @@ package relational
 import (
 	"cmp"
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"hash/crc32"
@@ -21,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -46,6 +48,7 @@ func TestRandomTableJobsEqualRelationalQueries(t *testing.T) {
 
 			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 				r.cluster = c
+				r.group = randomrun.NewGroup(random, r.startMember)
 				r.producer = newProducer(c)
 				defer r.producer.Close()
 
@@ -67,13 +70,12 @@ type run struct {
 	random   *rand.Rand
 	cluster  *persistencetest.Cluster
 	producer *producer
-	members  []*persistencetest.Member
+	group    *randomrun.Group
 	log      faketest.Log
 
-	history     history
-	checked     int       // the length of the history at the last check
-	badRecords  []string  // their values
-	takeoverDue time.Time // when the last crashed member loses its partitions
+	history    history
+	checked    int      // the length of the history at the last check
+	badRecords []string // their values
 }
 
 func (r *run) runLive() {
@@ -81,7 +83,7 @@ func (r *run) runLive() {
 		r.writeRandomly(40)
 	}
 	r.probeAllKeys()
-	r.startMember()
+	r.group.Join()
 	r.settleAndCheck()
 
 	r.writeRandomly(20)
@@ -103,9 +105,7 @@ func (r *run) runLive() {
 	r.checkEnd()
 	time.Sleep(5 * time.Second) // Settle does not wait for windows and deletions to expire
 	r.checkNoStateRemains()
-	for _, m := range r.members {
-		assert.NoError(r.t, m.Stop())
-	}
+	assert.NoError(r.t, r.group.StopAll())
 }
 
 func (r *run) runBounded() {
@@ -116,12 +116,12 @@ func (r *run) runBounded() {
 	}
 	r.probeAllKeys()
 
-	r.startMember()
+	r.group.Join()
 	for range 2 {
-		time.Sleep(time.Until(r.takeoverDue) + r.upTo(3*time.Second)) // the next fault follows the takeover
+		time.Sleep(r.group.UntilTakeover() + r.upTo(3*time.Second)) // the next fault follows the takeover
 		r.injectFault()
 	}
-	for _, m := range r.members {
+	for _, m := range r.group.Members {
 		assert.NoError(r.t, m.Wait())
 	}
 
@@ -138,8 +138,8 @@ func (r *run) settleAndCheck() {
 		return
 	}
 
-	time.Sleep(max(time.Until(r.takeoverDue), 0) + 5*time.Second) // cheaper than polling through the default wait
-	r.cluster.Settle(r.members...)
+	time.Sleep(r.group.UntilTakeover() + 5*time.Second) // cheaper than polling through the default wait
+	r.cluster.Settle(r.group.Members...)
 	r.check()
 }
 
@@ -162,35 +162,24 @@ func (r *run) createTopics() {
 	}
 }
 
-func (r *run) startMember() {
+func (r *run) startMember() *persistencetest.Member {
 	delays := &slowRequests{random: rand.New(rand.NewPCG(r.random.Uint64(), 0))}
-	r.members = append(r.members, r.cluster.Start(func(ctx context.Context, opts ...persistence.Option) error {
+	return r.cluster.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		return r.job().Run(ctx, append(opts, persistence.Logger(r.log.Logger()), persistence.Kafka(kgo.WithHooks(delays)))...)
-	}))
+	})
 }
 
-// injectFault adds a second member, or crashes or stops the oldest one. At least one runs afterwards.
 func (r *run) injectFault() {
-	const sessionTimeout = 6 * time.Second
-
 	time.Sleep(r.upTo(100 * time.Millisecond)) // varies what the fault interrupts
-	if len(r.members) == 1 && r.random.IntN(3) == 0 {
-		r.startMember()
-		time.Sleep(r.upTo(2 * time.Second)) // the first member learns of it with its next heartbeat
-		return
+	before := len(r.group.Members)
+	err := r.group.InjectFault()
+	stoppedEarly := r.bounded && errors.Is(err, context.Canceled)
+	if !stoppedEarly {
+		assert.NoError(r.t, err)
 	}
 
-	if r.bounded || r.random.IntN(3) > 0 {
-		r.members[0].Crash()
-		go r.members[0].Stop() // its retries would only cost CPU time
-		r.takeoverDue = time.Now().Add(sessionTimeout)
-	} else {
-		assert.NoError(r.t, r.members[0].Stop())
-	}
-
-	r.members = r.members[1:]
-	if len(r.members) == 0 {
-		r.startMember()
+	if len(r.group.Members) > before {
+		time.Sleep(r.upTo(2 * time.Second)) // the first member learns of the second with its next heartbeat
 	}
 }
 
