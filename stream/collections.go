@@ -18,17 +18,23 @@ func (s *step) addCollections(collections []flow.Collection) []call.Collection {
 	s.Collections = make(map[string]*definition.Encoding)
 	for i, c := range collections {
 		d := collection.DefinitionOf(c)
-		if d.Check() != nil {
+		if d.Check() != nil { // it may have no name or codec to describe
 			continue
 		}
+
 		codec := codecs.ForStorage(d.Codec()) // a new one, because a flow or another step may share the map
 		e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codecs.MaxReadableVersion(codec), Key: d.KeyType()}
 		s.Collections[d.Name()] = e
+
+		// The job teaches this instance the earlier schemas in its stored definition, so the engine must decode with it, and
+		// not with the map's own codec.
 		e.SetSchema(codec)
 		if e.Schema != "" {
 			declared[i].Codec = codec
 		}
 
+		// JSON has no schema, so the definition lists its fields instead. As for a state, the engine gets a codec that refuses
+		// a value that decoding would not restore.
 		_, stored := exactjson.For(d.ValueType())
 		if exact, isJSON := codecs.WithJSON(codec, stored); isJSON {
 			e.Upgrades = codecs.HasUpgrades(codec)

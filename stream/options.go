@@ -44,16 +44,21 @@ func Collections(maps ...flow.Collection) StepOption {
 	return func(o *stepOptions) { o.collections = append(o.collections, maps...) }
 }
 
-// applyOptions configures a step whose state has the type S.
+// applyOptions configures a step whose state has the type S. It returns the state's codec and the collections for the step's spec.
 func applyOptions[S any](s *step, options []StepOption) (codecs.Untyped, []call.Collection) {
 	o := s.readOptions(options)
-	codec, ok := o.codec.(flow.Codec[S])
-	if !ok {
+	codec, isOption := o.codec.(flow.Codec[S])
+	if !isOption { // there is no StateCodec, or it is for another type, which setState reports
 		codec = flow.JSON[S](1)
 	}
+
+	// Only the job reads a state back. A registry's codec therefore takes its form for storage, and JSON refuses a value that
+	// decoding would not restore. Any other codec stays as it is.
 	_, stored := exactjson.For(reflect.TypeFor[S]())
 	codec, _ = codecs.WithJSON(codecs.ForStorage(codec), stored)
-	s.setState(o, coding.EraseUnchanged(codec), ok)
+
+	// The job's checks and the engine each have their own untyped form of the codec.
+	s.setState(o, coding.EraseUnchanged(codec), isOption)
 	return codecs.Erase[S](codec), s.addCollections(o.collections)
 }
 
@@ -64,7 +69,7 @@ func (s *step) readOptions(options []StepOption) stepOptions {
 func (j *Job) readOptions(step string, options []StepOption) (o stepOptions) {
 	for _, apply := range options {
 		j.require(apply != nil, "step "+step, "an option")
-		if apply != nil {
+		if apply != nil { // require only records the mistake
 			apply(&o)
 		}
 	}
@@ -76,9 +81,12 @@ func (s *step) setState(o stepOptions, codec *coding.Codec, isOption bool) {
 	if !isOption && o.codec != nil {
 		s.job.failf("step %q: StateCodec: got a codec for %v, but the state is a %v", s.Name, o.codecType, codec.ValueType)
 	}
+
+	// applyOptions has passed only the form for storage. A registry's codec gets its form for the user's topics back.
 	codec = codec.Behind(o.codec)
 	s.job.knownCodecs = append(s.job.knownCodecs, codec)
 	s.stateCodec = codec
+
 	s.InOrder = !o.anyOrder
 	s.State = encodingOf(s, codec, "see StateCodec")
 }

@@ -115,8 +115,8 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 	j.knownCodecs = append(j.knownCodecs, source.codec)
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		spec := call.Spec{Codec: codecs.Erase(noState)}
-		spec.KeepsEvent = true
-		spec.FoldsInRuns = true // see keyOf
+		spec.KeepsEvent = true  // the fold assigns to no field of its record, so it needs no copy
+		spec.FoldsInRuns = true // there is no state, and step.keyOf gives all records one key, so they can share a call
 
 		// It forwards each event at once, so the events in its links are as far out of order as the grace period allows.
 		return s.complete(program{spec, timeNeeds{linkDelay: source.grace}, s.forward}, layout)

@@ -86,14 +86,18 @@ func (t *tableTopic) setReader(s *step) {
 	t.connect(s)
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		spec := call.Spec{Codec: codecs.Erase(noState)}
-		spec.KeepsEvent = true
-		spec.FoldsInRuns = true // see keyOf
+		spec.KeepsEvent = true  // emit only reads its record, so it needs no copy
+		spec.FoldsInRuns = true // there is no state, and step.keyOf gives all records one key, so they can share a call
 
 		emit := func(_ context.Context, k *call.Key, record *kgo.Record, _ arrival) error {
-			k.Unchanged()
+			k.Unchanged() // there is no state to write
+
 			r, err := t.take(s, k, record)
-			if err != nil || r.key == nil {
+			if err != nil {
 				return err
+			}
+			if r.key == nil { // the record has become a dead letter, and changes no row; see read
+				return nil
 			}
 			return s.emitRow(k, r)
 		}
@@ -141,12 +145,13 @@ func (t *tableTopic) take(s *step, k *call.Key, record *kgo.Record) (row, error)
 	}
 	if err != nil && !s.job.config.DeadLetters {
 		effect := "delete"
-		if errors.Is(err, errdefs.ErrUnknownSchema) {
+		if errors.Is(err, errdefs.ErrUnknownSchema) { // the row may be valid; see read
 			effect = "keep"
 		}
 		return r, fmt.Errorf("%w; to set the record aside and %s its row, set Config.DeadLetters", err, effect)
 	}
 
+	// Deliveries count toward persistence.DeadLetterLimit. Successes matter only after a failure, so the first one starts the count.
 	if err != nil {
 		s.results.operation.CompareAndSwap(nil, new("table "+t.name))
 	}
@@ -185,7 +190,7 @@ func (t *tableTopic) read(record *kgo.Record) (row, error) {
 		return err
 	})
 	switch {
-	case errors.Is(err, exactjson.ErrNull):
+	case errors.Is(err, exactjson.ErrNull): // null deletes the row, like a tombstone, if the type cannot hold it
 		return r, nil
 	case failure.SparesRecord(err):
 		return r, err
@@ -194,7 +199,7 @@ func (t *tableTopic) read(record *kgo.Record) (row, error) {
 	case err != nil:
 		return r, fmt.Errorf("stream: decoding a %v: %w%s; to accept such rows, change the type or set TableTopic.Codec",
 			codec.ValueType, err, codec.ExplainRefusal(record.Value))
-	case encoded != "":
+	case encoded != "": // the topic's bytes can be passed on, which saves encoding the value again
 		r.encoded = encoded
 		r.encodedBy = t.values
 	}
@@ -255,7 +260,7 @@ func (t table) to(name string, keyCodec, codec *coding.Codec) {
 	}
 	s.results.subscribe(name, func(c *fanOut, e event, _ *branch) error {
 		r := e.Value.(*row)
-		if r.kind == rows.Final {
+		if r.kind == rows.Final { // the row keeps its value, which the topic already has
 			return nil
 		}
 		record, err := topic.record(r)
@@ -275,6 +280,8 @@ func (t *tableTopic) record(r *row) (*kgo.Record, error) {
 	if err != nil {
 		return nil, fmt.Errorf("stream: encoding the key %v for topic %s: %w", r.typedKey, t.name, err)
 	}
+
+	// The record outlives this call, so it gets copies of the bytes that a user's codec may still refer to.
 	if key == nil || !t.hasNaturalKeys {
 		key = append([]byte{}, key...)
 	}

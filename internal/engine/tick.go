@@ -25,7 +25,8 @@ func (d *driver) planTick(state *loopState, now time.Time) bool {
 	}
 
 	pause := d.core.PauseForTick()
-	if state.releaseErr != nil || d.ticksHaveStopped() {
+	isReleasing := state.releaseErr != nil // a tick would delay the handover, and the next owner runs its own
+	if isReleasing || d.ticksHaveStopped() {
 		state.tickDue = false
 		pause.End() // an earlier request may be holding calls back
 		return false
@@ -76,6 +77,7 @@ func (d *driver) commitAll(ctx context.Context, onlyDue bool) error {
 		if err := c.run(ctx); err != nil {
 			return err
 		}
+
 		d.runner.Do(func() {
 			more = c.More
 			if !more && !onlyDue {
@@ -105,7 +107,7 @@ func (d *driver) tick(ctx context.Context, backOff func(time.Duration) bool) err
 	switch {
 	case err == nil || fatalErr != nil:
 		return fatalErr
-	case ctx.Err() != nil:
+	case ctx.Err() != nil: // the cancellation may be why the tick has failed
 		return context.Cause(ctx)
 	case attempts <= poison.Retries:
 		return nil // revoked during the retries; the next owner runs its own tick
@@ -143,7 +145,7 @@ func (d *driver) tickOnce(ctx context.Context) (tickErr, fatalErr error) {
 		defer d.tickStart.Store(time.Time{})
 		return d.f.spec.Tick(ctx, tick)
 	})
-	if tick.storeErr != nil {
+	if tick.storeErr != nil { // before tickErr, because Spec.Tick may have ignored or replaced it
 		return nil, tick.storeErr
 	}
 	if tickErr == nil {

@@ -39,7 +39,7 @@ type feed struct {
 	// These are the next offer.
 	tasks          []call.Task
 	entries        []ledger.Event
-	needsLookAhead bool
+	needsLookAhead bool // the queue's order does not suffice for the tasks; see call.Spec.LookAhead
 }
 
 // feedEvents is the number of events at which an offer is complete.
@@ -122,6 +122,8 @@ func (d *Dispatcher) Feed() error {
 	f := d.feed
 	now, latest := d.wallClock()
 	d.advanceQueue(now)
+
+	// Events that bypass the queue are not sorted. For the others, releaseNext decides.
 	f.needsLookAhead = !f.sorts
 
 	// Due events come before new records, which would only make the queue longer.
@@ -137,16 +139,18 @@ func (d *Dispatcher) Feed() error {
 		if err := d.read(f.takeUnread(), now, latest); err != nil {
 			return err
 		}
+
+		// The record may have made events due, or the queue too large. HasNext must know both before another is read.
 		d.advanceQueue(now)
 		f.charge()
 	}
-	f.charge()
+	f.charge() // returns the memory of the events that have left the queue
 
 	// The offer ends with a position of its own, so that the offsets and the links' time advance even without an event.
 	d.nextPosition(d.offeredWatermark())
 	f.backlog.noteOffer(d.last.Offset, f.queue.Len())
 	f.ledger.Offer(f.entries)
-	clear(f.entries)
+	clear(f.entries) // the ledger has copied them, and the slice must not keep their records alive
 	f.entries = f.entries[:0]
 
 	d.publish(f.tasks)
@@ -189,6 +193,7 @@ func (d *Dispatcher) read(record *kgo.Record, now, latest time.Time) error {
 			events = 1
 		}
 	}
+
 	d.Count(record, max(events, 1))
 	f.backlog.noteRead(input, source.Offset, events)
 

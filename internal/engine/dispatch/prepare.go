@@ -143,9 +143,11 @@ func (d *Dispatcher) moveInput(t *call.Task, linked format.Rekeyed, latest time.
 // prepareRow is prepare for a record of an untimed input.
 func (d *Dispatcher) prepareRow(t *call.Task) (err error) {
 	d.markUntimed(t)
-	t.Rekeyed = link.IsEvent(t.Event)
+	t.Rekeyed = link.IsEvent(t.Event) // prepare learns this from the times, which a row does not have
 	t.Key, err = d.keyOf(t.Event)
 
+	// An untimed input has no lateness, but a bounded run still ends it. The row keeps its key even then, because a row
+	// without one cannot become a dead letter.
 	if d.clock.Time(int(t.Source.Input)) >= format.EndOfTime {
 		return call.ErrAfterEnd
 	}

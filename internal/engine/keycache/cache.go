@@ -97,11 +97,16 @@ func (c *Cache) touch(it *cacheItem) {
 // Use makes a key the most recently used one before its call. event is the position of the call's event, or -1.
 func (c *Cache) Use(e *keystate.Entry, event int64) {
 	it := c.item(e)
+
+	// The cache is trimmed at each load and after each burst. Keys that were read ahead need no further load, so their calls
+	// could grow their states past the budget. Trimming cannot evict this key until touch has moved it.
 	if it.list == &c.ahead {
-		c.Trim() // the calls since the read may have made their states larger
+		c.Trim()
 	}
 
+	// If the key is evicted, its source offsets are kept until its last event has committed. A call without an event leaves that as it is.
 	it.lastEvent = max(it.lastEvent, event)
+
 	if !it.unused { // the first use was counted as a miss when the key was loaded
 		c.hits++
 	}

@@ -107,11 +107,15 @@ func (q *Queue) Add(from Origin, events []Event) {
 	if len(events) == 0 {
 		return
 	}
+
+	// The events of a pack need not be in time order, and Next takes them from the front.
 	if !slices.IsSortedFunc(events, from.compare) {
 		slices.SortFunc(events, from.compare)
 	}
 
 	b := &batch{Origin: from, events: events, time: events[0].Time, addedAt: q.now, bytesBefore: q.addedBytes}
+
+	// The overhead of a polled event counts once for the record, and again for each event that needs more than its frame.
 	b.bytes = limits.SizeOf(from.Record) + limits.EventOverhead + cap(events)*eventBytes
 	for i := range events {
 		if events[i].Task != nil {

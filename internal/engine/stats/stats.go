@@ -61,7 +61,12 @@ type Histogram struct {
 // Observe counts a call that took d.
 func (h *Histogram) Observe(d time.Duration) {
 	h.total.Add(int64(d))
-	h.buckets[min(max(bits.Len64(uint64(max(d-1, 0)/time.Microsecond))-1, 0)/2, len(h.buckets)-1)].Add(1)
+
+	// The bounds are 4 µs, 16 µs and so on, so a bucket spans two powers of two. The last one has no bound.
+	micros := uint64(max(d-1, 0) / time.Microsecond) // one nanosecond less, because a bound belongs to its bucket
+	log2 := max(bits.Len64(micros)-1, 0)
+	bucket := min(log2/2, len(h.buckets)-1)
+	h.buckets[bucket].Add(1)
 }
 
 // AddTo adds the calls counted so far to a total.
@@ -87,6 +92,7 @@ type Registry struct {
 // afterwards. A concurrent Stats may still call add after remove has returned.
 func (r *Registry) AddPartition(add func(*Stats)) (remove func()) {
 	removeFromLogger := r.Logger.addPartition()
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.live == nil {
@@ -95,10 +101,11 @@ func (r *Registry) AddPartition(add func(*Stats)) (remove func()) {
 	id := r.nextID
 	r.nextID++
 	r.live[id] = add
+
 	return func() {
 		defer removeFromLogger()
 		var last Stats
-		add(&last)
+		add(&last) // before mu is taken, because it may wait for the partition's lock
 
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -116,25 +123,33 @@ func (r *Registry) ReportDeadLetter(log *slog.Logger, callback func(*failure.Fai
 }
 
 func (r *Registry) count(e *failure.Failure) {
-	cause := "error"
-	_, panics := errors.AsType[*usercode.PanicError](e.Err)
-	_, refused := errors.AsType[failure.UnwritableError](e.Err)
-	switch {
-	case errors.Is(e.Err, failure.ErrNoKey):
-		cause = "no key"
-	case refused:
-		cause = "refused"
-	case e.Timer != "":
-		cause = "timer"
-	case panics:
-		cause = "panic"
-	}
+	cause := causeOf(e)
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.deadLetters == nil {
 		r.deadLetters = make(map[string]uint64)
 	}
 	r.deadLetters[cause]++
+}
+
+// causeOf returns the one of deadLetterCauses under which a failure counts. Several can apply, so the order matters. The first two
+// are not failures of a call. The others are: "timer" has all those of timers, even panics, and the rest are those of events.
+func causeOf(e *failure.Failure) string {
+	_, panics := errors.AsType[*usercode.PanicError](e.Err)
+	_, refused := errors.AsType[failure.UnwritableError](e.Err)
+
+	switch {
+	case errors.Is(e.Err, failure.ErrNoKey):
+		return "no key"
+	case refused:
+		return "refused"
+	case e.Timer != "":
+		return "timer"
+	case panics:
+		return "panic"
+	}
+	return "error"
 }
 
 // Stats returns the current totals.

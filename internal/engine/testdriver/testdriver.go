@@ -69,6 +69,7 @@ func New(newSpec func() call.Spec, config Config) (*Driver, error) {
 	if len(inputs) == 0 {
 		inputs = []string{"input"}
 	}
+
 	start := config.Start
 	if start.IsZero() {
 		start = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
@@ -76,6 +77,7 @@ func New(newSpec func() call.Spec, config Config) (*Driver, error) {
 	if start.UnixMilli() <= 0 {
 		return nil, fmt.Errorf("flow: invalid TestConfig: Start %v: must be after the Unix epoch", start)
 	}
+
 	log, err := memlog.New(inputs, config.DefaultProduceTopic, config.ProducerBatchMaxBytes)
 	if err != nil {
 		return nil, fmt.Errorf("flow: invalid TestConfig: %w", err)
@@ -137,14 +139,17 @@ func (d *Driver) Advance(by time.Duration) error {
 	if by < 0 {
 		return fmt.Errorf("flow: TestDriver.Advance(%v): the duration must not be negative", by)
 	}
-	if d.ended && d.err == nil {
+	if d.ended && d.err == nil { // a stopped driver keeps returning its own error
 		return fmt.Errorf("flow: TestDriver.Advance: %w", errInputEnded)
 	}
+
+	// The clock stops at each timer and tick, so that they run at their own times.
 	for end := d.now.Add(by); d.err == nil && d.now.Before(end); {
 		wait := min(end.Sub(d.now), d.engine.IdleTime())
 		if d.spec.Tick != nil {
 			wait = min(wait, d.nextTick.Sub(d.now))
 		}
+
 		d.now = d.now.Add(wait)
 		d.err = d.settle()
 		if d.err == nil && d.spec.Tick != nil && d.now.Equal(d.nextTick) {
@@ -183,6 +188,7 @@ func (d *Driver) restart() (err error) {
 	if err != nil {
 		return err
 	}
+
 	d.Keys = make(map[string]engine.DecodedSnapshot)
 	d.stored = make(map[string]struct{})
 	if err := d.load(d.Log.Snapshots()); err != nil {
@@ -216,26 +222,31 @@ func (b *stepBudget) spend(before, after int) bool {
 
 // settle folds the undelivered events and fires the due timers, until none is left.
 func (d *Driver) settle() error {
-	sent, budget := d.partition.Undelivered(), stepBudget{remaining: d.MaxSteps + len(d.stored)}
+	sent := d.partition.Undelivered() // the events after these are outputs to an input topic
+	budget := stepBudget{remaining: d.MaxSteps + len(d.stored)}
 	for {
+		// CatchUp requires that all events are folded. It can make timers due, so IdleTime is read again after it.
 		if d.partition.Undelivered() == 0 && d.engine.IdleTime() > 0 {
 			if err := d.engine.CatchUp(); err != nil {
 				return err
 			}
 		}
+
 		if d.engine.IdleTime() > 0 {
 			event := d.partition.Next()
 			if event == nil {
 				return nil
 			}
+
 			sent--
-			if sent >= 0 {
+			if sent >= 0 { // a fed-back output gets no new budget, or a cycle would never use it up
 				budget = stepBudget{remaining: d.MaxSteps + len(d.stored)}
 			}
 			if err := d.engine.Dispatch(event); err != nil {
 				return err
 			}
 		}
+
 		before := len(d.stored)
 		if err := cmp.Or(d.engine.Step(), d.load(d.partition.TakeWritten())); err != nil {
 			return err
@@ -259,18 +270,23 @@ func (d *Driver) tick() error {
 }
 
 // load makes committed snapshots, at most one per key, the source of both the engine's states and
-// those that the test reads.
+// those that the test reads. Data that a codec drops is then lost at once, and not only after a restart.
 func (d *Driver) load(snapshots []persistence.Snapshot) error {
 	for _, s := range snapshots {
-		delete(d.Keys, string(s.Key))
+		delete(d.Keys, string(s.Key)) // it is added again below if it still has a state
 		if s.Value == nil {
 			delete(d.stored, string(s.Key))
 		} else {
 			d.stored[string(s.Key)] = struct{}{}
 		}
-		if !format.HasState(s.Value, s.Headers) || format.KindOf(s.Headers) != format.KindSnapshot {
+
+		// Tombstones, keys that have only waiting events, and the records of collections have no state to decode.
+		isState := format.HasState(s.Value, s.Headers) && format.KindOf(s.Headers) == format.KindSnapshot
+		if !isState {
 			continue
 		}
+
+		// The test and the engine each decode their own copy, so that neither sees the other's changes.
 		decoded, err := d.engine.Decode(s)
 		if err != nil {
 			return err

@@ -17,13 +17,19 @@ func (p *Policy) JudgesLateness() bool { return p.inOrder || p.admits != nil }
 // FoldReportsLate reports whether a late event reaches the fold. In a flow, the engine reports it instead.
 func (p *Policy) FoldReportsLate() bool { return p.admits != nil }
 
-// Place takes the time of an event's input, and returns the earliest time that is not behind, the clock for the event's call, and by how
-// much a wait keeps the closed time behind the input. g is the partition's, whose period is that of the input's delay.
+// Place applies the input's delay to an event that arrives when its input has the time inputTime. g is the partition's, whose period
+// is that of the delay, whether it is a Grace or a wait. The results are:
+//
+//   - cutoff, the earliest event time that is not behind;
+//   - clock, the time that the event's call sees as that of its input;
+//   - waited, by how much a wait keeps the closed time behind inputTime.
 func (p *Policy) Place(g *format.Grace, inputTime int64) (cutoff, clock, waited int64) {
+	// A Grace moves only the cutoff. The clock follows the input, because the timers are delayed instead; see TimerDelay.
 	if p.wait == 0 {
 		return g.Cutoff(inputTime), inputTime, 0
 	}
 
+	// A wait holds the clock itself back, so that no stored timer depends on it. What is before that clock is behind.
 	closed := g.ClosedTime(inputTime)
 	if p.DelaysCalls() {
 		return closed, closed, inputTime - closed
@@ -64,7 +70,7 @@ func (p *Policy) TimerClock(watermark int64) int64 {
 
 // WatermarkAt is the inverse of TimerClock. It returns 0 until the watermark has exceeded the delay.
 func (p *Policy) WatermarkAt(clock int64) int64 {
-	if clock == 0 || clock >= format.EndOfTime {
+	if clock == 0 || clock >= format.EndOfTime { // as in TimerClock, "no time yet" and "the end" are not shifted
 		return clock
 	}
 	return clock + p.timerDelay
@@ -81,7 +87,7 @@ func (p *Policy) StoredDelay() []byte {
 	if !p.inOrder && wait == 0 {
 		return nil
 	}
-	return strconv.AppendInt(nil, max(p.timerDelay+wait, 0), 10)
+	return strconv.AppendInt(nil, max(p.timerDelay+wait, 0), 10) // timerDelay can be negative; see TimerDelay
 }
 
 // LinkLag returns how far the time that the step announces is behind its watermark, apart from a wait and LinkDelay.

@@ -56,8 +56,10 @@ func (v *Memory) follow(ctx context.Context, kafka []kgo.Opt) error {
 		}
 		return v.diagnose(ctx, cl, err)
 	}
-	followErr := make(chan error, 1)
+
+	followErr := make(chan error, 1) // buffered, because nobody receives once the view has failed
 	go wait.OnGoexit(func() { followErr <- v.withClient(ctx, kafka, read) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.topic, wait.ErrExited) })
+
 	select {
 	case err := <-followErr:
 		return err
@@ -87,6 +89,7 @@ func (v *Memory) Range(each func(key string, state codecs.Pointer) bool) {
 	v.mu.RLock()
 	keys := v.rows.Keys()
 	v.mu.RUnlock()
+
 	for _, key := range keys {
 		if state, ok := v.Get(key); ok && !each(key, state) {
 			return
@@ -103,6 +106,7 @@ func (v *Memory) update(change func()) {
 	changes := v.pendingChanges
 	v.pendingChanges = nil
 	v.mu.Unlock()
+
 	for _, c := range changes {
 		v.notify(c)
 	}
@@ -111,8 +115,11 @@ func (v *Memory) update(change func()) {
 // applyUndecodablePolicy passes the undecodable rows that no later record corrects to
 // Config.Undecodable. It returns false if the view has failed.
 func (v *Memory) applyUndecodablePolicy() bool {
+	// Partitions report their progress concurrently, but the calls of maySkip must be sequential. The lock also covers the choice
+	// of the rows, or two partitions could pass the same row to Config.Undecodable.
 	v.policyLock <- struct{}{}
 	defer func() { <-v.policyLock }()
+
 	var final map[string]rows.Record[codecs.Pointer]
 	v.mu.RLock()
 	if _, loading := v.oldestAsOf(); !loading && v.failureCtx.Err() == nil { // a loading partition may have the correction
@@ -121,13 +128,16 @@ func (v *Memory) applyUndecodablePolicy() bool {
 	key, err := checkUnknownSchemas(v.rows, final)
 	v.mu.RUnlock()
 
+	// Many unknown schemas and no readable row may mean a missing permission. Skipping them would leave the view empty.
 	if err != nil {
 		v.fail("Decode", key, err)
 		return false
 	}
+
+	// Config.Undecodable is user code, so it runs without mu. Skip ignores a row that has been replaced meanwhile.
 	for key, r := range final {
 		if !v.maySkip(key, r.Partition, r.Offset, r.Err) {
-			break
+			break // maySkip has failed the view
 		}
 		v.update(func() { v.rows.Skip(key, r) })
 	}
@@ -149,6 +159,7 @@ func (v *Memory) recordProgress(partition int32, p persistence.TableProgress) {
 	}
 	undecided, _ := v.rows.Undecodable()
 	v.mu.Unlock()
+
 	if undecided > 0 && !v.applyUndecodablePolicy() {
 		return
 	}

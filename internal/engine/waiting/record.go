@@ -24,9 +24,11 @@ func encodeRecord(r *kgo.Record, key string) []byte {
 		size += 4 + len(h.Key) + len(h.Value)
 	}
 	b := make([]byte, 0, size)
+
 	for _, n := range [...]int64{int64(r.Partition), r.Offset, r.Timestamp.UnixMilli(), int64(len(r.Headers))} {
 		b = binary.AppendVarint(b, n)
 	}
+
 	b = appendText(b, r.Topic)
 	if string(r.Key) == key {
 		b = binary.AppendVarint(b, stateKey)
@@ -34,6 +36,7 @@ func encodeRecord(r *kgo.Record, key string) []byte {
 		b = appendField(b, r.Key)
 	}
 	b = appendField(b, r.Value)
+
 	for _, h := range r.Headers {
 		b = appendField(appendText(b, h.Key), h.Value)
 	}
@@ -53,10 +56,12 @@ func appendField(b, field []byte) []byte {
 
 // decodeRecord reverses encodeRecord, and takes ownership of data. It returns nil if data is malformed.
 func decodeRecord(data []byte, key string) *kgo.Record {
+	// Both readers consume data, and only note a fault, which is checked once at the end.
 	malformed := false
 	number := func() int64 {
 		n, size := binary.Varint(data)
-		data, malformed = data[max(size, 0):], malformed || size <= 0
+		data = data[max(size, 0):] // size is negative after an overflow
+		malformed = malformed || size <= 0
 		return n
 	}
 	field := func() (field []byte) {
@@ -72,13 +77,17 @@ func decodeRecord(data []byte, key string) *kgo.Record {
 		}
 		return field
 	}
+
 	r := &kgo.Record{Partition: int32(number()), Offset: number(), Timestamp: time.UnixMilli(number())}
 	headers := number()
 	r.Topic, r.Key, r.Value = string(field()), field(), field()
+
+	// A damaged count must not cause a huge allocation. There cannot be more headers than bytes.
 	r.Headers = slices.Grow(r.Headers, int(min(max(headers, 0), int64(len(data)))))
 	for ; headers > 0 && !malformed; headers-- {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: headerKey(field()), Value: field()})
 	}
+
 	if malformed || len(data) > 0 {
 		return nil
 	}

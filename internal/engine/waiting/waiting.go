@@ -31,13 +31,16 @@ const maxPartBytes = 8 << 10
 func Add(editor *entries.Editor, key string, event Event, rank int) error {
 	first := string(appendSubkey(make([]byte, 0, 128), event, rank))
 	for { // the subkey is taken only if ranks or partitions have changed
-		if _, taken, err := editor.Get(format.WaitingCollection, first); err != nil {
+		_, taken, err := editor.Get(format.WaitingCollection, first)
+		if err != nil {
 			return err
-		} else if !taken {
+		}
+		if !taken {
 			break
 		}
-		first += "\x01"
+		first += "\x01" // sorts after the parts of the other event, which continue with a zero byte
 	}
+
 	data := encodeRecord(event.Record, key)
 	for part := 0; len(data) > 0; part++ {
 		n := min(len(data), maxPartBytes)
@@ -57,18 +60,23 @@ func Take(editor *entries.Editor, key string) (event Event, next int64, err erro
 	if !ok {
 		return Event{}, -1, err
 	}
+
+	// Join the event's parts and delete them. Afterward, row is the first part of the following event, if ok is set.
 	var data []byte
 	first := row.Subkey
-	for part := 0; ok && strings.HasPrefix(row.Subkey, first) && row.Subkey == partSubkey(first, part); part++ {
+	for part := 0; ok && isPart(row.Subkey, first, part); part++ {
 		data = append(data, row.Value...)
-		if err = editor.Put(format.WaitingCollection, entries.Row{Subkey: row.Subkey}); err == nil {
-			row, ok, err = cursor.Next()
+
+		deletion := entries.Row{Subkey: row.Subkey}
+		if err := editor.Put(format.WaitingCollection, deletion); err != nil {
+			return Event{}, -1, err
 		}
-		if err != nil {
+		if row, ok, err = cursor.Next(); err != nil {
 			return Event{}, -1, err
 		}
 	}
 
+	// The entries come from the snapshot topic, so both subkeys are checked before timeOf slices them.
 	event.Record = decodeRecord(data, key)
 	nextIsMalformed := ok && len(row.Subkey) < timeBytes
 	if event.Record == nil || len(first) < timeBytes || nextIsMalformed {
@@ -87,22 +95,31 @@ func Take(editor *entries.Editor, key string) (event Event, next int64, err erro
 // reads at most limit entries, and leaves out events that are split.
 func Before(editor *entries.Editor, key string, event Event, rank int, after int64, limit int) (found []*kgo.Record, _ error) {
 	to := string(appendSubkey(nil, event, rank))
-	cursor := editor.Range(format.WaitingCollection, string(binary.BigEndian.AppendUint64(nil, uint64(after+1))), to)
+	from := string(binary.BigEndian.AppendUint64(nil, uint64(after+1)))
+	cursor := editor.Range(format.WaitingCollection, from, to)
+
 	for range limit {
 		row, ok, err := cursor.Next()
 		if !ok {
 			return found, err
 		}
-		if len(row.Subkey) > timeBytes && strings.HasPrefix(row.Subkey[timeBytes:], to[timeBytes:timeBytes+2]) {
-			if r := decodeRecord(bytes.Clone(row.Value), key); r != nil {
-				found = append(found, r)
-			}
+
+		hasRank := len(row.Subkey) > timeBytes && strings.HasPrefix(row.Subkey[timeBytes:], to[timeBytes:timeBytes+rankBytes])
+		if !hasRank {
+			continue
+		}
+		if r := decodeRecord(bytes.Clone(row.Value), key); r != nil { // nil for a part of a split event
+			found = append(found, r)
 		}
 	}
 	return found, nil
 }
 
-const timeBytes = 8
+// A subkey begins with the event's time and rank.
+const (
+	timeBytes = 8
+	rankBytes = 2
+)
 
 func timeOf(subkey string) int64 { return int64(binary.BigEndian.Uint64([]byte(subkey[:timeBytes]))) }
 
@@ -115,11 +132,19 @@ func partSubkey(first string, part int) string {
 	return first + "\x00" + string(binary.BigEndian.AppendUint32(nil, uint32(part)))
 }
 
+// isPart reports whether subkey is the given part of the event that begins at first. The test of the prefix only saves building a
+// subkey for the following event.
+func isPart(subkey, first string, part int) bool {
+	return strings.HasPrefix(subkey, first) && subkey == partSubkey(first, part)
+}
+
 // appendSubkey appends the event's time, its rank, its order within the input, and its offset. The offset comes last,
 // because those of a link differ between runs.
 func appendSubkey(b []byte, event Event, rank int) []byte {
 	r := event.Record
-	b = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint64(b, uint64(event.Time)), uint16(rank))
+	b = binary.BigEndian.AppendUint64(b, uint64(event.Time))
+	b = binary.BigEndian.AppendUint16(b, uint16(rank))
+
 	var order link.Order
 	if format.RekeyedHeader(r) != nil {
 		order = link.OrderOf(r)

@@ -36,7 +36,9 @@ func nodeOf(t reflect.Type) *node { return graph{}.add(t, "value") }
 // graph ends the recursion of a type that contains itself.
 type graph map[reflect.Type]*node
 
+// add returns the node of a type, and adds those of the types within it. name is used if the type has none of its own.
 func (g graph) add(t reflect.Type, name string) *node {
+	// JSON is decoded through pointers. A named one is not followed, because it can point to itself.
 	if t.Kind() == reflect.Pointer && t.Name() == "" {
 		return g.add(t.Elem(), name)
 	}
@@ -45,10 +47,12 @@ func (g graph) add(t reflect.Type, name string) *node {
 	}
 
 	n := &node{typ: t, name: name}
-	g[t] = n
+	g[t] = n // before its elements and fields, which may lead back to it
 	if t.Name() != "" {
 		n.name = t.String()
 	}
+
+	// A type that decodes itself can read any members, so its fields say nothing about a document.
 	if jsontype.CallsUnmarshaler(reflect.PointerTo(t)) {
 		return n
 	}
@@ -104,7 +108,8 @@ func spellingOf(name string) string {
 
 func (n *node) isStruct() bool { return len(n.fields)+len(n.unexported) > 0 }
 
-// fieldFor returns the field into which a member is decoded, or nil.
+// fieldFor returns the field into which a member is decoded, or nil. Like encoding/json, it prefers the exact name to the first
+// that differs only in case.
 func (n *node) fieldFor(member string) (found *field) {
 	for i := range n.fields {
 		f := &n.fields[i]
