@@ -61,8 +61,12 @@ func TestOrdinaryRunsAreNeverTakenForATruncation(t *testing.T) {
 				f.End(kgo.TryAbort)
 				continue
 			case 6:
-				w.Settle()
-				c.Compact()
+				// Unlike Kafka's cleaner, that of kfake moves the start of the log to the first batch that it keeps. Without any
+				// committed snapshot, that is the same as a deletion of the whole log.
+				if len(want) > 0 {
+					w.Settle()
+					c.Compact()
+				}
 				continue
 			}
 			require.NoError(w, o.Apply(w.Ctx, batch))
