@@ -48,12 +48,14 @@ type asOfStep struct {
 	advisedRise time.Duration // of Source.Wait or Source.Grace, in the last warning
 }
 
+// asOf is AsOf without its types.
 func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
 	j := events.usage.consume("AsOf")
 	j.consumeAlso(table.usage, "AsOf")
 	s := newKeyedStep(j, name, kindAsOf, types.key)
 	s.InOrder = true
 	stream := results(s, j.newUsage("AsOf"), coding.Composite(types.result, events.codec, table.codec))
+
 	a := &asOfStep{joinSides: joinSides{events.link(s, leftSide, true), table.link(s, rightSide, true), s, types.pair}, deleted: deleted}
 	for i, in := range s.Inputs {
 		sender := s.senders[i]
@@ -80,13 +82,16 @@ func (a *asOfStep) build(layout definition.Step, _ definition.Format) (call.Spec
 	if err != nil {
 		return call.Spec{}, err
 	}
-	table.KeepsDeletions = a.deleted != nil && len(a.timedTables) > 0
+	table.KeepsDeletions = a.deleted != nil && len(a.timedTables) > 0 // so that a delayed row cannot undo a newer deletion
 
 	p := windowProgram(op)
-	p.time.keepsClosed = table.KeepsDeletions && len(a.sortedTables) == 0 // release 0.5 keeps only the deletions of those
+	p.time.keepsClosed = table.KeepsDeletions && len(a.sortedTables) == 0 // release 0.5 keeps only the deletions of sortedTables
 	inputs := a.step.InputTopics()
 	p.spec.TieOrder = slices.Concat(inputs[len(a.left):], inputs[:len(a.left)]) // rows come before events
+
+	// The engine makes a delayed row of these inputs late before it stores it, if its key has a newer one.
 	p.spec.NewestWins = call.Versions{Inputs: a.sortedTables, Collection: windowing.RowCollection}
+
 	p.fold = func(ctx context.Context, k *call.Key, record *kgo.Record, arrived arrival) error {
 		if a.left[record.Topic] != nil {
 			return a.foldEvent(table, k, record, arrived)
@@ -96,6 +101,7 @@ func (a *asOfStep) build(layout definition.Step, _ definition.Format) (call.Spec
 	return a.step.complete(p, layout)
 }
 
+// foldEvent pairs an event with its key's row. Only the newest row is stored, so a delayed event is late if that may not be its own.
 func (a *asOfStep) foldEvent(table *windowing.Table, k *call.Key, record *kgo.Record, arrived arrival) error {
 	if arrived.isBehind() && a.mayHaveChangedAfter(table, k, arrived.own) {
 		return errLate
@@ -111,7 +117,9 @@ func (a *asOfStep) foldEvent(table *windowing.Table, k *call.Key, record *kgo.Re
 	})
 }
 
+// foldRow stores a row or its deletion, unless the key has had a newer one.
 func (a *asOfStep) foldRow(ctx context.Context, table *windowing.Table, k *call.Key, record *kgo.Record, arrived arrival) error {
+	// A delayed row that keeps its own time can lose to the stored one. At its place, which is the step's present, it replaces that.
 	isReplay := arrived.redriven
 	keepsOwnTime := arrived.isBehind() && (isReplay || slices.Contains(a.timedTables, record.Topic))
 	at := arrived.place
@@ -145,6 +153,8 @@ func (a *asOfStep) foldRow(ctx context.Context, table *windowing.Table, k *call.
 // mayHaveChangedAfter reports whether the key's row may have been replaced or deleted after a time.
 func (a *asOfStep) mayHaveChangedAfter(table *windowing.Table, k *call.Key, at int64) bool {
 	changed := table.LastChange(k)
+
+	// A key without a row may have had one. Its deletion is sure to be stored only from KeptFrom on, since when all owners have kept those.
 	knowsLaterDeletions := table.KeepsDeletions && at+1 >= k.KeptFrom()
 	mayBeDeleted := changed < 0 && a.deleted != nil && !knowsLaterDeletions
 	return changed > at || mayBeDeleted

@@ -39,6 +39,7 @@ func CoPartitioned[K comparable, T any](in Keyed[K, T], partitioner kgo.Partitio
 	return Keyed[K, T]{keyed: in.keyed.coPartitioned(partitioner)}
 }
 
+// coPartitioned is CoPartitioned without its types. A step that can read the sources itself never calls the result's link.
 func (in keyed) coPartitioned(partitioner kgo.PartitionerHasher) keyed {
 	j := in.usage.consume("CoPartitioned")
 	u := j.newUsage("CoPartitioned")
@@ -46,6 +47,7 @@ func (in keyed) coPartitioned(partitioner kgo.PartitionerHasher) keyed {
 		j.failf("%s: %v, or remove CoPartitioned", u.origin, err)
 		return keyed{usage: u, codec: in.codec, link: in.link}
 	}
+
 	if partitioner == nil {
 		partitioner = placement.Murmur2
 	}
@@ -87,6 +89,7 @@ func partitionerName(partitioner placement.Func) string {
 		}
 		return hash.Sum32()
 	}
+
 	own := fingerprint(partitioner)
 	for _, known := range placement.Known {
 		if fingerprint(known.Place) == own {
@@ -96,7 +99,8 @@ func partitionerName(partitioner placement.Func) string {
 	return fmt.Sprintf("custom-%08x", own)
 }
 
-// checkPlacement implements call.Spec.CheckEvent.
+// checkPlacement implements call.Spec.CheckEvent: it fails for an arriving record that contradicts CoPartitioned, and otherwise returns
+// its value if that was decoded. The engine retries a transient error, and ends the flow on any other, even with dead letters.
 func (s *step) checkPlacement(record *kgo.Record, at int64, decoded any, partitions int) (any, error) {
 	in := input{Record: record, at: utc(at), decoded: decoded}
 	problem, err := s.misplacement(&in, partitions)
@@ -118,17 +122,21 @@ func (s *step) misplacement(in *input, partitions int) (problem string, err erro
 	if partitions > 1 && len(record.Key) > 0 {
 		expected = s.partitioner(record.Key, partitions)
 	}
+
+	// Only a key from By needs the event to be checked. The step folds neither a replay for other steps nor a test driver's AdvanceTo.
 	complies := expected == int(record.Partition) && !stream.computesKey
 	if complies || s.isForOthers(record) || isAdvance(record) {
 		return "", nil
 	}
+
+	// A filter may drop the event, and By may return another key, so the user's functions must run.
 	key, keep := record.Key, false
 	err = usercode.Guard(func() error {
 		original, _, err := stream.source.read(*in)
 		if err != nil {
 			return err
 		}
-		in.decoded = original.Value
+		in.decoded = original.Value // so that the fold need not decode it again
 
 		e, kept, err := stream.read(*in)
 		key, keep = e.Key, kept

@@ -94,6 +94,7 @@ func (j *Job) Describe() (Description, error) {
 	return mirror[Description](d), nil
 }
 
+// describe is Describe with the internal type. The result shares no memory with the job.
 func (j *Job) describe() (definition.Description, error) {
 	steps, _, err := j.build()
 	if err != nil {
@@ -115,13 +116,13 @@ func (j *Job) describe() (definition.Description, error) {
 	return d.Clone(), nil
 }
 
-// waitsForTime returns Step.WaitsForTime.
+// waitsForTime returns Step.WaitsForTime: whether some results come only when the time of all inputs advances.
 func (s *step) waitsForTime() bool {
 	switch s.Kind {
 	case kindSource, kindUpdatingCount, kindUpdatingAggregate:
 		return false
 	case kindJoin:
-		return s.InOrder || !s.isInnerJoin()
+		return s.InOrder || !s.isInnerJoin() // only time shows that an event has no partner
 	case kindFold:
 		// In one log, an event advances the time itself, and the default wait ends on the wall clock.
 		readsOneLog := s.source != nil && len(s.Inputs) == 1
@@ -163,6 +164,8 @@ func encodingOf(s *step, codec *coding.Codec, remedy string) *definition.Encodin
 
 	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
 	e.SetSchema(codec.Info)
+
+	// JSON has no schema, so the definition lists its fields instead, by which a deploy can check a changed type.
 	if e.Codec == coding.PlainJSON.ID() {
 		s.jsonTypes = append(s.jsonTypes, codec.ValueType)
 		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)

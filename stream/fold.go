@@ -76,6 +76,7 @@ func (k *Key[K, S, U]) SetTimer(name string, at time.Time) {
 	k.key.SetTimer(name, k.storedTime(at))
 }
 
+// storedTime returns the time that the engine gets for a timer or expiry.
 func (k *Key[K, S, U]) storedTime(at time.Time) time.Time {
 	if at.Before(k.Time()) {
 		at = k.Time()
@@ -120,6 +121,7 @@ func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *K
 	s := newKeyedStep(j, name, kindFold, reflect.TypeFor[K]())
 	codec, collections := applyOptions[S](s, options)
 
+	// run calls f with a typed Key. The engine holds the state as a *S.
 	run := func(step *foldStep, inner *call.Key, a arrival, f func(*Key[K, S, U]) error) error {
 		key, err := keys.Decode[K](inner.KeyString())
 		if err != nil {
@@ -133,6 +135,7 @@ func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *K
 		*state = k.State
 		return k.err
 	}
+
 	erased := erasedFold{codec: codec, collections: collections}
 	erased.fold = func(step *foldStep, inner *call.Key, a arrival, e event) error {
 		return run(step, inner, a, func(k *Key[K, S, U]) error { return fold(k, typedEvent[T](e)) })
@@ -158,9 +161,12 @@ type erasedFold struct {
 // setFold completes the step of a Fold.
 func (s *step) setFold(readers map[string]reader, f erasedFold) {
 	s.hasTimer = f.timer != nil
-	s.InOrder = s.InOrder && !s.ReadsOnlyRows()
+	s.InOrder = s.InOrder && !s.ReadsOnlyRows() // rows have no event time to sort by
+
+	// The events do not wait for the grace period, so the timers must. The definition keeps that period in Windows, and TimerOffset
+	// reads it from there, so that stored timers keep their meaning when Source.Grace changes.
 	if !s.InOrder && s.grace() > 0 {
-		s.Windows = fmt.Sprintf("grace(%v)", s.grace()) // see Step.TimerOffset
+		s.Windows = fmt.Sprintf("grace(%v)", s.grace())
 	}
 
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {

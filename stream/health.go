@@ -62,6 +62,8 @@ type StepHealth struct {
 func (m *Member) Health() Health {
 	own := m.running.Health()
 	h := Health{Starting: own.Starting, Stopped: own.Stopped, Misreads: misreadsOf(m.running.Misreads(), m.missedFields)}
+
+	// encoding/json would write most errors as {}.
 	if own.Err != nil {
 		h.Err = textError{own.Err}
 	}

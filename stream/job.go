@@ -103,6 +103,7 @@ var (
 	validTopic = regexp.MustCompile(`^[A-Za-z0-9._-]{1,249}$`)
 )
 
+// failf records a mistake in the definition, once for each text.
 func (j *Job) failf(format string, args ...any) {
 	err := fmt.Errorf(format, args...)
 	if !slices.ContainsFunc(j.mistakes, func(known error) bool { return known.Error() == err.Error() }) {
@@ -158,12 +159,14 @@ type usage struct {
 
 // newUsage registers the result of an operation, and the place where the user has called it.
 func (j *Job) newUsage(operation string) *usage {
+	// The user's call is the first frame outside this package.
 	var callers [8]uintptr
 	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers[:])])
 	caller, more := frames.Next()
 	for more && strings.HasPrefix(caller.Function, reflect.TypeFor[Job]().PkgPath()+".") {
 		caller, more = frames.Next()
 	}
+
 	u := &usage{job: j, origin: fmt.Sprintf("%s at %s:%d", operation, caller.File, caller.Line)}
 	j.streams = append(j.streams, u)
 	return u
@@ -206,6 +209,7 @@ func (j *Job) build() (steps []*step, specs []call.Spec, err error) {
 			specs = append(specs, spec)
 		}
 	}
+
 	if len(mistakes) > 0 {
 		return nil, nil, fmt.Errorf("stream: job %q: %w", j.name, errors.Join(mistakes...))
 	}
@@ -244,6 +248,8 @@ func (j *Job) checkGraph() (mistakes []error) {
 			failf("nothing consumes the result of %s; write it with To, pass it to another operation, or remove it", u.origin)
 		}
 	}
+
+	// A second From of a topic also repeats the name of its step, but gets only the more exact message.
 	names, sources := make(map[string]bool), make(map[string]bool)
 	for _, s := range j.steps {
 		isFrom := s.Kind == kindSource && !s.EmitsRows
@@ -256,6 +262,7 @@ func (j *Job) checkGraph() (mistakes []error) {
 		if isFrom {
 			sources[s.Inputs[0].Topic] = true
 		}
+
 		if err := s.checkRows(); err != nil {
 			mistakes = append(mistakes, err)
 		}
@@ -263,6 +270,7 @@ func (j *Job) checkGraph() (mistakes []error) {
 			failf("step %q receives events from %d steps and sources; the limit is %d, so merge some of them in an earlier step", s.Name, len(s.Inputs), maxInputs)
 		}
 	}
+
 	for _, s := range j.activeSteps() {
 		if slices.Contains(j.config.Removed, s.Name) {
 			failf("step %q is in Config.Removed, but the job still has it", s.Name)
@@ -278,6 +286,7 @@ func (j *Job) checkGraph() (mistakes []error) {
 			}
 		}
 	}
+
 	for _, t := range j.tableTopics {
 		switch writers := len(j.codecs[t.name]); {
 		case t.isOutput && writers > 1:

@@ -55,20 +55,24 @@ func joinTypesOf[K comparable, L, R any]() joinTypes {
 	return joinTypes{reflect.TypeFor[K](), reflect.TypeFor[Pair[L, R]](), newPair[L, R]}
 }
 
+// join is Join, LeftJoin or OuterJoin without its types. kind is the word for joinKind in the stored definition.
 func join(name, operation string, left, right keyed, types joinTypes, within Within, kind string, joinKind windowing.JoinKind) untyped {
 	u := left.usage.consume(operation).newUsage(operation)
 	u.job.consumeAlso(right.usage, "Join")
 	s := newKeyedStep(u.job, name, kindJoin, types.key)
 	s.Windows = fmt.Sprintf("%s(%v,%v)", kind, within.Before, within.After)
 	s.resultDelay = within.unmatchedWait(joinKind)
+
 	stream := results(s, u, coding.Composite(types.result, left.codec, right.codec))
 	sides := joinSides{left.link(s, leftSide, true), right.link(s, rightSide, true), s, types.pair}
+
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		var linkDelay time.Duration // known once the operation exists
 		joinSpec := windowing.JoinSpec{Kind: joinKind, Left: leftSide, Right: rightSide, Before: within.Before, After: within.After, Exact: true}
-		if s.expectsDelays() {
+		if s.expectsDelays() { // a source without Grace lets delayed events in, which need their partners for longer
 			joinSpec.Linger = within.linger()
 		}
+
 		joinSpec.Output = func(k *call.Key, left, right *kgo.Record, at int64) error {
 			pair, err := sides.pairOf(left, right)
 			if err != nil {
@@ -77,6 +81,7 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 			linkTime := k.Now().Add(-linkDelay).UnixMilli() // only the pair of a delayed event can be behind it
 			return s.publish(k, pair, arrival{own: at, linkPlace: linkTime}, utc(at))
 		}
+
 		op, folds, err := windowing.Join(joinSpec)
 		if err != nil {
 			return call.Spec{}, err
@@ -84,10 +89,12 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 		linkDelay = op.LinkDelay
 
 		p := windowProgram(op)
-		p.spec.DelayCoversAdmitted = true
+		p.spec.DelayCoversAdmitted = true // in the links, a delayed event's pairs get linkTime, and not that event's place
 		p.time.keepsClosed = joinSpec.Linger > 0
+
 		// An inner join finds the same pairs in any order, but the event that comes second decides whether they are late for later steps.
 		p.time.dependsOnOrder = joinKind != windowing.InnerJoin || len(s.Links) > 0
+
 		p.fold = func(_ context.Context, k *call.Key, record *kgo.Record, a arrival) error {
 			e := windowing.Event{Record: record, Time: a.own, Now: a.place}
 			if sides.left[record.Topic] != nil {
@@ -123,7 +130,7 @@ type joinSides struct {
 	pair        pairFunc
 }
 
-// pairOf returns the result for two records, of which one may be nil.
+// pairOf returns the result for two records, of which one may be nil. It has the later time, and the left one's headers if any.
 func (j joinSides) pairOf(left, right *kgo.Record) (pair event, err error) {
 	var l, r pairSide
 	if right != nil {
@@ -146,6 +153,7 @@ func (j joinSides) pairOf(left, right *kgo.Record) (pair event, err error) {
 	return withValue(pair, j.pair(l, r)), nil
 }
 
+// readStored returns the event in a record that a step has stored, possibly under an earlier version of the job.
 func readStored(readers map[string]reader, record *kgo.Record) (e event, err error) {
 	read := readers[record.Topic]
 	if read == nil {

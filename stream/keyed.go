@@ -59,6 +59,7 @@ func (s untyped) bySource(operation string, hasFunction bool, keyFuncFor func(*s
 	j := s.usage.consume(operation)
 	j.require(hasFunction, operation, "the function")
 
+	// A step reads the sources itself only after CoPartitioned, which must then check the computed keys.
 	inputs := slices.Clone(s.direct)
 	for i, in := range inputs {
 		keyOf := keyFuncFor(in.source)
@@ -90,11 +91,13 @@ func recordKey(e event) ([]byte, error) {
 	return e.Key, nil
 }
 
+// byRecordKey is ByRecordKey without its type. Merged sources need a link, because each may have a key in another partition.
 func (s untyped) byRecordKey() keyed {
 	j := s.usage.consume("ByRecordKey")
 	link := linker(s, func(*source) keyFunc { return recordKey })
 	grouped := keyed{usage: j.newUsage("ByRecordKey"), codec: s.codec, direct: s.direct, skipsLink: s.direct != nil && !s.isMerged, link: link}
 
+	// The keys stay as they are, so outputs can still write them with the codec that has read them.
 	var keyCodec *coding.Codec
 	for _, b := range s.branches {
 		if b.keyType == reflect.TypeFor[string]() { // any other key becomes a string, which its codec cannot write
@@ -120,7 +123,7 @@ func (s untyped) byDecodedKey(t *keyType, codec *coding.Codec) keyed {
 		codec = j.naturalKey(t.goType, "ByDecodedKey", "pass a codec")
 	}
 	j.checkCodec("ByDecodedKey", codec)
-	codec = codec.ForTopic("", true)
+	codec = codec.ForTopic("", true) // its form for keys; each source or output adds its topic
 
 	grouped := s.bySource("ByDecodedKey", true, func(from *source) keyFunc {
 		if from == nil {
@@ -131,11 +134,14 @@ func (s untyped) byDecodedKey(t *keyType, codec *coding.Codec) keyed {
 	return grouped.withKeyCodec(codec)
 }
 
+// decodedKey returns a function that decodes a record's key with codec, and encodes it as the key of a step.
 func decodedKey(t *keyType, codec *coding.Codec) keyFunc {
 	return func(e event) ([]byte, error) {
 		if e.Key == nil {
 			return nil, flow.ErrNoKey
 		}
+
+		// Only the last error advises a change: a transient or fatal error, or an unknown schema ID, does not show that the type is wrong.
 		key, err := codec.Decode(e.Key, codec.Newest)
 		if failure.SparesRecord(err) {
 			return nil, err
@@ -204,6 +210,7 @@ func newPair[L, R any](left, right pairSide) any {
 	return pair
 }
 
+// both is Both without its types. It prepares both ways to read the sides: from their sources, and through links.
 func both(left, right keyed, t reflect.Type, pair pairFunc) keyed {
 	j := left.usage.consume("Both")
 	j.consumeAlso(right.usage, "Both")
@@ -212,6 +219,7 @@ func both(left, right keyed, t reflect.Type, pair pairFunc) keyed {
 	inputs := concatDirect(
 		thenAll(left.direct, func(e event) (event, bool, error) { return withValue(e, asLeft(e)), true, nil }),
 		thenAll(right.direct, func(e event) (event, bool, error) { return withValue(e, asRight(e)), true, nil }))
+
 	combined := keyed{usage: j.newUsage("Both"), codec: coding.Composite(t, left.codec, right.codec), direct: inputs, link: func(to *step, side string, withValues bool) map[string]reader {
 		readers := mapReaders(left.link(to, side+"-left", withValues), asLeft)
 		maps.Copy(readers, mapReaders(right.link(to, side+"-right", withValues), asRight))
@@ -220,6 +228,7 @@ func both(left, right keyed, t reflect.Type, pair pairFunc) keyed {
 	return combined.withKeyCodec(cmp.Or(left.keyCodec, right.keyCodec))
 }
 
+// mapReaders returns readers that replace the value of each event with the result of f.
 func mapReaders(readers map[string]reader, f func(event) any) map[string]reader {
 	mapped := make(map[string]reader)
 	for topic, read := range readers {
@@ -231,7 +240,7 @@ func mapReaders(readers map[string]reader, f func(event) any) map[string]reader 
 	return mapped
 }
 
-// linker returns the function keyed.link.
+// linker returns the function keyed.link. It gives each branch of s a link to the step, and writes the branch's events there.
 func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, bool) map[string]reader {
 	return func(to *step, side string, withValues bool) map[string]reader {
 		whole := coding.NewLink(s.codec)
@@ -240,20 +249,24 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 		if withValues {
 			values, encoding = whole, linkEncoding(to, s.codec, "see Stream.WithCodec")
 		}
+
 		readers := make(map[string]reader)
 		for _, b := range s.branches {
 			keyOf := keyFuncFor(b.step.source)
 			topic := to.addLink(b.step, side, encoding)
 			readers[topic] = linkReader(values.WithTombstones(b.step.tombstoneFunc(s.codec.ValueType)))
+
 			b.subscribe(topic, func(c *fanOut, e event, _ *branch) (err error) {
+				// The link can reuse the source's bytes only if no operation has replaced the value, and its codec reads them alike.
 				var original []byte
 				if s.codec.DecodesLike(b.sourceCodec) {
 					original = c.original
 				}
+
 				record := c.newLinkRecord()
 				*record = kgo.Record{Topic: topic, Timestamp: c.timestamp, Headers: e.Headers}
 				record.Key, err = keyOf(e)
-				if err == nil && b.forwardsTombstone(c) {
+				if err == nil && b.forwardsTombstone(c) { // the codec may be unable to carry a result of Source.Tombstone
 					record.Value, err = values.EncodeTombstone(e.Value, e.Key)
 				} else if err == nil {
 					record.Value, err = values.Forward(e.Value, original, c.isCanonical)
@@ -264,12 +277,15 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 				if err != nil {
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
 				}
+
+				// By these headers, a Latest keeps the order of one key's results of a fold, and the receiver knows a replay.
 				if to.takesSequences() {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamSequence, Value: c.sequenceOf(e)})
 				}
 				if c.redriven {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamRedrive, Value: []byte(to.Group)})
 				}
+
 				// Updating windows can pass a quiet partition, so a sender cannot tell which events they still take.
 				mayBeLate := c.isBehind || to.hasUpdatingWindows()
 				if mayBeLate && !withValues { // only a late record would show the value
@@ -310,17 +326,18 @@ func (s *step) setKey(t reflect.Type) {
 	}
 }
 
-// connect makes in the only input of a step.
+// connect makes in the only input of a step: through links, or else by letting the step read the sources itself.
 func (in keyed) connect(to *step, withValues bool) map[string]reader {
 	if !in.skipsLink {
 		return in.link(to, "in", withValues)
 	}
 
-	to.results.keyCodec = in.keyCodec
+	to.results.keyCodec = in.keyCodec // in.link would have passed it on
 	if in.partitioner != nil {
 		to.partitioner = in.partitioner
 		to.Partitioner = partitionerName(in.partitioner)
 	}
+
 	readers := make(map[string]reader)
 	for _, d := range in.direct {
 		to.readSource(d)

@@ -56,9 +56,9 @@ const timerTolerance = time.Minute
 // does so for updating windows, because only their step knows which it has dropped.
 func (in *intake) isLate(a arrival) bool {
 	switch s := in.step; {
-	case !a.isBehind(), s.Kind == kindSource, in.isTable:
+	case !a.isBehind(), s.Kind == kindSource, in.isTable: // a source's step closes nothing, and an AsOf judges a row by its key's state
 		return false
-	case in.cutsOff && !a.redriven:
+	case in.cutsOff && !a.redriven: // Grace would make the replay of a late event late again
 		return true
 	case s.hasTimer:
 		return a.place-a.own > timerTolerance.Milliseconds() && !a.redriven
@@ -94,7 +94,7 @@ func (s *step) holdsDelayed(layout definition.Step) bool {
 
 // lateLinks returns the links of s for whose steps an event or result is late.
 func (s *step) lateLinks(a arrival) (links []string) {
-	a.place = a.linkPlace
+	a.place = a.linkPlace // the receivers see only its place in the link
 	if !a.isBehind() {
 		return nil
 	}

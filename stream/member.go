@@ -88,6 +88,7 @@ func (j *Job) forMember(description definition.Description) member.Job {
 			Removed:           j.config.Removed,
 			RestoreDefinition: j.config.RestoreDefinition,
 		},
+		// The member builds each spec only when it knows the stored layout and format.
 		Spec: func(layout definition.Step, format definition.Format) (call.Spec, error) {
 			s := steps[layout.Name]
 			spec, err := s.build(layout, format)

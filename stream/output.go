@@ -102,6 +102,7 @@ func (s Stream[T]) ToWith(topic string, config Output[T]) {
 	s.untyped.to(o)
 }
 
+// to is ToWith without its type. The step of each branch writes its own part of the topic.
 func (s untyped) to(o *output) {
 	j := s.usage.consume("To")
 	j.checkTopic("To", o.topic)
@@ -110,11 +111,13 @@ func (s untyped) to(o *output) {
 	o.forwards = o.codec == nil && s.forwardsByDefault()
 	o.codec = j.bind(cmp.Or(o.codec, s.codec), o.topic, false)
 	j.checkMessages(o.topic, o.codec)
-	if !o.verbatim && !o.forwards {
+	if !o.verbatim && !o.forwards { // otherwise the output has the source's bytes, and the codec encodes nothing
 		j.watchOutput(o.topic, o.codec)
 	}
+
 	j.codecs[o.topic] = append(j.codecs[o.topic], o.codec)
 	j.knownCodecs = append(j.knownCodecs, o.codec)
+
 	for _, b := range s.branches {
 		if !slices.Contains(b.step.Outputs, o.topic) {
 			b.step.Outputs = append(b.step.Outputs, o.topic)
@@ -192,6 +195,7 @@ func (o *output) keyFunc(j *Job, b *branch) func(event) ([]byte, error) {
 		return nil
 	}
 
+	// Event.Key has the step's own encoding of the key, whereas the codec needs the typed key.
 	stored := coding.StoredKey(stepKey)
 	return func(e event) ([]byte, error) {
 		typed, err := stored.Decode(e.Key, 1)
@@ -215,6 +219,7 @@ func (o *output) recordKey(keyOf func(event) ([]byte, error), e event) ([]byte, 
 	return keyOf(e)
 }
 
+// write adds the record for an event of the branch b to c.records. keyOf is a result of keyFunc.
 func (o *output) write(c *fanOut, b *branch, keyOf func(event) ([]byte, error), e event) error {
 	value, err := o.encode(c, b, e.Value)
 	if err != nil {
@@ -226,7 +231,7 @@ func (o *output) write(c *fanOut, b *branch, keyOf func(event) ([]byte, error), 
 	}
 
 	r := &kgo.Record{Topic: o.topic, Key: key, Value: value, Timestamp: c.timestamp, Headers: slices.Clone(e.Headers)}
-	if c.step.EmitsRows {
+	if c.step.EmitsRows { // rows have no event time
 		r.Timestamp = time.Time{} // the time of writing
 	}
 	if o.time != nil {
@@ -254,6 +259,7 @@ func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 		return slices.Clone(c.original), b.sourceCodec.CheckForwarding(c.original)
 	}
 
+	// Behind a Source.Tombstone, a zero value from that function and a nil pointer from a later operation are written as tombstones.
 	isForwarded := b.sourceCodec != nil
 	v := reflect.ValueOf(value)
 	mayBeTombstone := len(c.step.tombstoneTypes) > 0 && (!v.IsValid() || v.IsZero())
@@ -263,7 +269,7 @@ func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 	}
 
 	data, err := o.codec.Encode(value)
-	if err != nil && isForwarded {
+	if err != nil && isForwarded { // the source's JSON may have half a surrogate pair, as in a truncated emoji, which an output keeps
 		data, err = o.codec.EncodeHalves(value, err)
 	}
 	switch {
@@ -281,10 +287,12 @@ func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 func (o *output) nullIsTombstone(c *fanOut, isForwarded bool, encoded []byte) bool {
 	isNull := string(encoded) == "null"
 	switch {
-	case isForwarded:
+	case isForwarded: // the source has read null as a tombstone; if the type holds null, that stays
 		return string(c.original) == "null" && !isNull
-	case c.step.Kind == kindSource:
+	case c.step.Kind == kindSource: // an operation has computed the value from a tombstone
 		return isNull && c.original == nil
 	}
+
+	// A later step does not have the source's record, so only the type can show that the value stems from a tombstone.
 	return isNull && c.step.tombstoneTypes[o.codec.ValueType]
 }

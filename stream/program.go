@@ -45,7 +45,7 @@ func (s *step) complete(p program, layout definition.Step) (_ call.Spec, err err
 	if err != nil {
 		return call.Spec{}, err
 	}
-	if spec.Time.InOrder() && spec.TieOrder == nil {
+	if spec.Time.InOrder() && spec.TieOrder == nil { // unless the operation has its own order for events of the same time
 		spec.TieOrder = s.InputTopics()
 	}
 
@@ -54,7 +54,7 @@ func (s *step) complete(p program, layout definition.Step) (_ call.Spec, err err
 	spec.AsError = asFoldError
 	spec.Fold = s.engineFold(p.fold)
 	spec.Bounded = s.job.config.Bounded
-	spec.Persist = cmp.Or(call.Persist(s.job.config.Persist), spec.Persist)
+	spec.Persist = cmp.Or(call.Persist(s.job.config.Persist), spec.Persist) // the user's setting overrides the operation's
 
 	s.configureFailures(&spec)
 	s.configureInputs(&spec)
@@ -193,7 +193,7 @@ func (s *step) keyOf(record *kgo.Record) []byte {
 // timeOf returns the time of a source's record, and its value if that had to be decoded.
 func (s *step) timeOf(record *kgo.Record) (at time.Time, decoded any, err error) {
 	if s.isForOthers(record) {
-		return time.UnixMilli(0), nil, nil
+		return time.UnixMilli(0), nil, nil // the step skips the record, so it must not move the time
 	}
 	return s.directOf(record.Topic).source.timestamp(record)
 }
@@ -204,12 +204,13 @@ type recordFold func(ctx context.Context, k *call.Key, record *kgo.Record, a arr
 // foldRecord passes a record to fold, unless it is late or meant for other steps.
 func (s *step) foldRecord(ctx context.Context, k *call.Key, record *kgo.Record, fold recordFold) error {
 	if s.isForOthers(record) {
-		k.DeclineStage()
+		k.DeclineStage() // a skipped record is no success for persistence.DeadLetterLimit
 		k.Skip()
 		return nil
 	}
+
 	times := k.Times()
-	shift := s.shiftOf(record)
+	shift := s.shiftOf(record) // release 0.5 has moved the times of some events in links
 	a := arrival{own: times.Own - shift, place: times.Place, linkPlace: times.LinkPlace, redriven: redriveHeader(record) != nil}
 	if s.takesSequences() {
 		a.sequence = string(format.LastHeader(record.Headers, format.StreamSequence))
@@ -217,12 +218,12 @@ func (s *step) foldRecord(ctx context.Context, k *call.Key, record *kgo.Record, 
 
 	// A stored event may have been admitted by other rules: those of release 0.5, or those before its source got a Grace.
 	if !times.Late && !s.windowHasClosed(a) {
-		if a.redriven || shift != 0 || s.takesSequences() {
+		if a.redriven || shift != 0 || s.takesSequences() { // it has headers of the job, which the user's functions must not see
 			record = new(*record)
 			record.Headers = userHeaders(record.Headers)
 		}
 
-		k.NextStage()
+		k.NextStage() // each stage counts toward persistence.DeadLetterLimit by itself
 		err := fold(ctx, k, record, a)
 		if errors.Is(err, windowing.ErrPartlyClosed) {
 			k.Deliver(s.partlyLateEvent(a))
@@ -233,6 +234,8 @@ func (s *step) foldRecord(ctx context.Context, k *call.Key, record *kgo.Record, 
 		}
 		k.DeclineStage()
 	}
+
+	// The event is late.
 	k.Unchanged()
 	k.Deliver(s.lateEvent(a, nil))
 	return nil
@@ -255,8 +258,9 @@ func (s *step) readEvents(readers map[string]reader, fold func(*call.Key, *kgo.R
 			return err
 		}
 
-		k.NextStage()
-		if len(record.Key) == 0 {
+		k.NextStage() // so that the events which filters drop cannot hide that fold fails for all others
+
+		if len(record.Key) == 0 { // keyOf has let it in under the placeholder, because a filter might have dropped it
 			return flow.ErrNoKey
 		}
 		if splits != nil && !a.redriven {

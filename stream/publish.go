@@ -90,7 +90,7 @@ func (s *step) isolatesConsumers() bool { return s.job.config.DeadLetters && !s.
 // push passes an event to the operations that follow b. With dead letters, it records their errors instead of returning them.
 func (b *branch) push(c *fanOut, e event) error {
 	for _, next := range b.next {
-		if len(c.excluded) > 0 && len(without(next.consumers, c.excluded)) == 0 {
+		if len(c.excluded) > 0 && len(without(next.consumers, c.excluded)) == 0 { // none of its consumers is left
 			continue
 		}
 		if !c.step.isolatesConsumers() {
@@ -109,7 +109,7 @@ func (b *branch) push(c *fanOut, e event) error {
 func (c *fanOut) record(b *branch, err error) {
 	o := outcome{err: err}
 	if err != nil {
-		b.operation.CompareAndSwap(nil, new(strings.Join(b.consumers, ", ")))
+		b.operation.CompareAndSwap(nil, new(strings.Join(b.consumers, ", "))) // the first failure starts the count; see branch.operation
 		o.consumers = without(b.consumers, c.excluded)
 		c.excluded = slices.Concat(c.excluded, o.consumers)
 	}
@@ -169,7 +169,7 @@ func (c *fanOut) describeMissed(consumers []string) call.Missed {
 func (s *step) publish(k *call.Key, result event, cause arrival, timestamp time.Time) error {
 	cause.redriven = cause.redriven && s.Kind == kindLookup && !s.EmitsRows // only a lookup passes the event itself on
 	c := s.newFanOut(cause, timestamp)
-	if !k.DefersDeliveries() {
+	if !k.DefersDeliveries() { // otherwise the engine still uses c after this returns
 		defer recycleFanOut(c)
 	}
 	c.result = result
@@ -178,7 +178,7 @@ func (s *step) publish(k *call.Key, result event, cause arrival, timestamp time.
 	if err := s.results.push(c, result); err != nil {
 		return err
 	}
-	if late == nil && !s.isolatesConsumers() {
+	if late == nil && !s.isolatesConsumers() { // no consumer can miss the result, so its records need no grouping
 		k.Emit(c.records...)
 		return nil
 	}
@@ -201,6 +201,7 @@ func (s *step) missedResult(result event, consumers []string) call.Missed {
 	if err != nil {
 		value, codec = describeResult(result.Value), ""
 	}
+
 	address := append(s.address(consumers, nil), kgo.RecordHeader{Key: format.StreamResult, Value: []byte(codec)}, eventTimeHeader(result.Time.UnixMilli()))
 	record := &kgo.Record{Topic: s.Inputs[0].Topic, Key: result.Key, Value: value, Headers: result.Headers}
 	return call.Missed{Address: address, Result: record, EncodeErr: err}

@@ -35,6 +35,8 @@ func (j *Job) redriveSpec(log *slog.Logger) call.Spec {
 			return err
 		},
 	}
+
+	// A replay that fails again keeps the headers that say who has missed it.
 	spec.Poison = j.poison(func(record *kgo.Record) []kgo.RecordHeader {
 		return slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool { return !format.IsJobHeader(h.Key) })
 	})
@@ -44,9 +46,10 @@ func (j *Job) redriveSpec(log *slog.Logger) call.Spec {
 
 // redrive passes a record of the topic JOB.redrive to the consumers that it names.
 func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, error) {
-	if !member.HasConsumers(record) {
+	if !member.HasConsumers(record) { // it is only the receipt for a replay to another topic
 		return nil, nil
 	}
+
 	group := string(format.LastHeader(record.Headers, format.StreamStep))
 	named := strings.Split(string(format.LastHeader(record.Headers, format.StreamConsumers)), ",")
 	i := slices.IndexFunc(j.steps, func(s *step) bool { return s.Group == group })
@@ -56,11 +59,13 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, er
 	if i < 0 {
 		return nil, nil
 	}
+
 	s := j.steps[i]
 	if s.EmitsRows {
 		return nil, fmt.Errorf("stream: a row of a table cannot be replayed, because it could replace a newer one; write the current row to topic %s",
 			s.Inputs[0].Topic)
 	}
+
 	e, err := s.readRedriven(record)
 	if err != nil {
 		return nil, err
@@ -69,11 +74,14 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, er
 	if err := s.results.push(&c, e); err != nil {
 		return nil, err
 	}
+
 	for n, r := range c.records {
-		if j.isInternal(r.Topic) {
+		if j.isInternal(r.Topic) { // a link, which the engine does not know as one of this flow
 			stampRedriven(r, record.Offset, n)
 		}
 	}
+
+	// A new dead letter keeps the headers that readRedriven needs, so that it can be replayed again.
 	return c.deliveries(func(consumers []string) call.Missed {
 		kept := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool {
 			return h.Key != format.StreamResult && h.Key != format.FlowEventTime && h.Key != format.StreamTimestamp
@@ -84,6 +92,7 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, er
 
 // readRedriven returns the source's event or the step's result in a replayed record.
 func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
+	// A result has its event time. A source's record has its original timestamp, from which the source finds the time again.
 	timeHeader := format.FlowEventTime
 	if s.Kind == kindSource {
 		timeHeader = format.StreamTimestamp
@@ -92,10 +101,12 @@ func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
 	if err != nil {
 		return e, fmt.Errorf("stream: header %s: %w; only fencectl redrive may write topic %s", timeHeader, err, record.Topic)
 	}
+
 	headers := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool { return format.IsJobHeader(h.Key) })
 	if s.Kind == kindSource {
 		return s.source.readChecked(&kgo.Record{Key: record.Key, Value: record.Value, Timestamp: time.UnixMilli(millis), Headers: headers})
 	}
+
 	if was, now := string(format.LastHeader(record.Headers, format.StreamResult)), s.job.resultCodecID(s.resultType); was != now {
 		return e, fmt.Errorf("stream: the result was written with codec %q, but step %q now uses %q; run the version of the job that wrote it", was, s.Name, now)
 	}
@@ -107,7 +118,7 @@ func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
 func stampRedriven(r *kgo.Record, offset int64, index int) {
 	at := r.Timestamp.UnixMilli()
 	order := format.RedrivenOrder(offset, index)
-	r.Timestamp = time.Time{}
+	r.Timestamp = time.Time{} // the time of writing; the header has the event's
 	r.Headers = append(slices.Clip(r.Headers),
 		kgo.RecordHeader{Key: format.FlowRekeyed, Value: format.Rekeyed{EventTime: at, SourceTime: at}.Bytes()},
 		kgo.RecordHeader{Key: format.FlowOrder, Value: order})

@@ -30,14 +30,17 @@ func (j *Job) codecFor(t reflect.Type) *coding.Codec {
 func (j *Job) encodeResult(t reflect.Type, value any) (data []byte, id string, err error) {
 	if codec := j.codecFor(t); codec != nil {
 		values := coding.NewLink(codec)
-		if data, err = values.Encode(value, nil); err != nil {
+		if data, err = values.Encode(value, nil); err != nil { // invalid UTF-8 may be why the result has failed, so its record must keep that
 			data, err = values.EncodeVerbatim(value, err)
 		}
 		return data, codec.ID(), err
 	}
+
 	if !coding.IsComposite(t) {
 		return nil, "", fmt.Errorf("stream: the job has no codec for a %v", t)
 	}
+
+	// Each part finds its own codec. An absent side or row is left out.
 	fields := make(map[string][]byte)
 	for field, part := range reflect.ValueOf(value).Fields() {
 		if coding.IsOptional(t, field) {
@@ -67,10 +70,12 @@ func (j *Job) decodeResult(t reflect.Type, data []byte) (any, error) {
 	if codec := j.codecFor(t); codec != nil {
 		return coding.NewLink(codec).Decode(format.RedriveTopic(j.name), data)
 	}
+
 	var fields map[string][]byte
 	if err := json.Unmarshal(data, &fields); err != nil || !coding.IsComposite(t) {
 		return nil, fmt.Errorf("stream: the record does not hold a %v", t)
 	}
+
 	value := reflect.New(t).Elem()
 	for field, part := range value.Fields() {
 		if fields[field.Name] == nil {
@@ -93,7 +98,7 @@ func (j *Job) decodeResult(t reflect.Type, data []byte) (any, error) {
 
 // describeResult returns a result as text for an operator.
 func describeResult(value any) []byte {
-	if v := reflect.ValueOf(value); v.IsValid() && coding.IsPair(v.Type()) {
+	if v := reflect.ValueOf(value); v.IsValid() && coding.IsPair(v.Type()) { // %+v would print the addresses of its sides
 		return fmt.Appendf(nil, "{Left:%+v Right:%+v}", v.Field(0).Elem(), v.Field(1).Elem())
 	}
 	return fmt.Appendf(nil, "%+v", value)

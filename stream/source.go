@@ -93,6 +93,7 @@ func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 	return Stream[T]{untyped: j.from(s, reflect.TypeFor[T]())}
 }
 
+// from is From without its type. The source's step runs only if it gets a link or an output.
 func (j *Job) from(source *source, t reflect.Type) untyped {
 	topic := source.topic
 	j.checkTopic("From", topic)
@@ -105,14 +106,17 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 	if source.wait > 0 && source.grace > 0 {
 		j.failf("From %s: Wait %v and Grace %v: set only one; both wait, and Grace also makes all older events late", topic, source.wait, source.grace)
 	}
+
 	if source.codec == nil {
 		source.codec = coding.Default(t)
 	}
 	source.codec = j.bind(source.codec, topic, false)
+
 	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), kindSource)
 	s.readSource(direct{source: source, read: source.read})
 	s.results.sourceCodec = source.codec
 	j.knownCodecs = append(j.knownCodecs, source.codec)
+
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		spec := call.Spec{Codec: codecs.Erase(noState)}
 		spec.KeepsEvent = true  // the fold assigns to no field of its record, so it needs no copy
@@ -133,6 +137,8 @@ func (s *step) forward(_ context.Context, k *call.Key, record *kgo.Record, a arr
 	c := s.newFanOut(a, utc(a.own))
 	defer recycleFanOut(c)
 	c.original = record.Value
+
+	// The links for which the event is late share one late record. If no other consumer remains, the value is not even decoded.
 	if c.excluded != nil {
 		k.Deliver(s.lateEvent(a, c.excluded))
 		if len(c.excluded) == len(s.results.consumers) {
@@ -148,6 +154,8 @@ func (s *step) forward(_ context.Context, k *call.Key, record *kgo.Record, a arr
 	if err == nil && c.excluded == nil {
 		c.emitInRun(k)
 	}
+
+	// emitInRun may have taken the records. With dead letters, an error here is one of decoding, so all consumers miss the event.
 	if !s.job.config.DeadLetters {
 		k.Emit(c.records...)
 		return err
@@ -207,7 +215,7 @@ func (s *source) timestamp(record *kgo.Record) (at time.Time, decoded any, err e
 	}
 
 	at, err = s.timeOf(e)
-	if err == nil && at.Unix() < 0 {
+	if err == nil && at.Unix() < 0 { // as for the zero time of a field that has stayed empty
 		err = fmt.Errorf("stream: Source.Time returned %s; it must be in 1970 or later%s", at.UTC().Format(time.RFC3339),
 			misread.EmptyFields(s.codec.ValueType, s.codec.Document(record.Value)))
 	}
@@ -262,6 +270,8 @@ func (s *source) readChecked(record *kgo.Record) (event, error) {
 	if err != nil {
 		return event{}, err
 	}
+
+	// Source.MaxClockSkew counts from the record's timestamp, unless it has none or the source checks the wall clock.
 	reference := record.Timestamp
 	if s.checksWallClock() || reference.Unix() < 0 {
 		reference = time.Now()
@@ -282,6 +292,7 @@ func (s *source) read(in input) (e event, keep bool, err error) {
 // readCanonical returns the event in a record, and reports whether the record's value is canonical JSON.
 func (s *source) readCanonical(in input) (e event, isCanonical bool, err error) {
 	e = event{Value: in.decoded, Key: in.Key, Time: in.at.UTC(), Headers: in.Headers}
+	// timestamp may have decoded the value already, and wrapped it.
 	switch decoded := in.decoded.(type) {
 	case canonicalValue:
 		e.Value, isCanonical = decoded.value, true
@@ -296,6 +307,7 @@ func (s *source) readCanonical(in input) (e event, isCanonical bool, err error) 
 	return e, isCanonical, nil
 }
 
+// decode returns the value of a record or tombstone, and reports whether it is canonical JSON.
 func (s *source) decode(record *kgo.Record) (value any, isCanonical bool, err error) {
 	if record.Value == nil && s.tombstone != nil {
 		value, err = s.tombstone(record.Key)
@@ -316,7 +328,7 @@ func (s *source) undecodable(record *kgo.Record, err error) (any, error) {
 		return nil, fmt.Errorf("the record has no value; to accept it, set Source.Tombstone: %w", err)
 	case s.tombstone != nil && errors.Is(err, exactjson.ErrNull): // release 0.4 wrote null for a tombstone
 		return s.tombstone(record.Key)
-	case errors.Is(err, exactjson.ErrNull), failure.SparesRecord(err), errors.Is(err, errdefs.ErrUnknownSchema):
+	case errors.Is(err, exactjson.ErrNull), failure.SparesRecord(err), errors.Is(err, errdefs.ErrUnknownSchema): // no advice fits
 		return nil, err
 	}
 	return nil, fmt.Errorf("%w%s; to accept such records, change the type or set Source.Codec", err, s.codec.ExplainRefusal(record.Value))

@@ -143,7 +143,7 @@ func (s *step) readSource(in direct) {
 // addLink returns the topic that carries a sender's events to one side of s.
 func (s *step) addLink(sender *step, side string, values *definition.Encoding) (topic string) {
 	topic = s.job.qualify(s.Name, side, sender.Name)
-	if !slices.Contains(sender.Links, topic) {
+	if !slices.Contains(sender.Links, topic) { // several branches of one sender share a link
 		sender.Links = append(sender.Links, topic)
 		s.Inputs = append(s.Inputs, definition.Input{Topic: topic, From: sender.Name, Values: values, IsTable: sender.EmitsRows})
 		s.intakes[topic] = &intake{
@@ -153,6 +153,7 @@ func (s *step) addLink(sender *step, side string, values *definition.Encoding) (
 		}
 		sender.receivers[topic] = s.intakes[topic]
 		s.senders = append(s.senders, sender)
+
 		if sender.EmitsRows { // nothing about time or order passes through a table
 			s.EmitsRows = true
 			return topic
@@ -161,7 +162,7 @@ func (s *step) addLink(sender *step, side string, values *definition.Encoding) (
 		s.origins.add(sender.origins)
 		s.followsFold = s.followsFold || sender.followsFold
 		maps.Copy(s.tombstoneTypes, sender.tombstoneTypes)
-		if s.InOrder {
+		if s.InOrder { // a replay must give it the events of one time in the same order
 			sender.fixTieOrder()
 		}
 	}

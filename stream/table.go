@@ -245,6 +245,7 @@ func (r *row) message(values *coding.Rows) (_ rows.Message, err error) {
 	return rows.Message{Kind: r.kind, Origin: r.origin, Value: r.encoded}, err
 }
 
+// resultTable is newTable without its types.
 func (s *step) resultTable(operation string, keys *keyType, t reflect.Type, codec *coding.Codec) table {
 	if codec == nil {
 		codec = coding.Default(t)
@@ -263,7 +264,7 @@ func (s *step) emitRow(k *call.Key, r row) error {
 		return err
 	}
 
-	if s.Kind == kindSource {
+	if s.Kind == kindSource { // only a step without state shares a call among its records
 		c.emitInRun(k)
 	}
 	k.Emit(c.records...)
@@ -281,12 +282,13 @@ func (t table) withCodec(codec *coding.Codec) table {
 	return t
 }
 
+// changes is Rows without its types. typed makes a Row of a change.
 func (t table) changes(rowType reflect.Type, typed func(*row) any) untyped {
 	j := t.usage.consume("Rows")
 	s := t.sharedSender()
 	changes := &branch{step: s, previous: s.results, keyType: t.keys.goType, keyCodec: t.keyCodec, apply: func(c *fanOut, e event, next *branch) error {
 		r := e.Value.(*row)
-		if r.kind == rows.Final {
+		if r.kind == rows.Final { // the row keeps its value, so this is no change
 			return nil
 		}
 		if err := cmp.Or(r.encodeKey(t.keys), r.decodeKey(t.keys)); err != nil {
@@ -305,7 +307,7 @@ func (t table) addLink(sender, to *step, side string) (topic string) {
 // addRowLink is addLink for the table's own changes, under their keys.
 func (t table) addRowLink(sender, to *step, side string) (topic string) {
 	topic = t.addLink(sender, to, side)
-	if t.topic != nil {
+	if t.topic != nil { // the receiver checks such rows for a key in two partitions of the topic
 		to.topicRows = topic
 	}
 	return topic
@@ -336,7 +338,8 @@ func (t table) link(sender, to *step, side string, withFinal bool) (topic string
 	return topic
 }
 
-// isRowUpdate implements call.Spec.IsRowUpdate. The mark of a final row does not replace its last value.
+// isRowUpdate implements call.Spec.IsRowUpdate: a transaction keeps only the first and the last such output of each row.
+// The mark of a final row does not replace its last value.
 func (s *step) isRowUpdate(output *kgo.Record) bool {
 	if slices.Contains(s.tableLinks, output.Topic) {
 		return !format.IsWatermarkRecord(output) && !rows.IsFinal(output.Value)

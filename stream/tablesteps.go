@@ -48,7 +48,7 @@ func (j *Job) newPart(operation, suffix, kind string, keys *keyType) *step {
 
 // setRowFold completes a step whose inputs all carry rows.
 func (s *step) setRowFold(spec call.Spec, fold func(*call.Key, *kgo.Record) error) {
-	spec.KeepsEvent = true
+	spec.KeepsEvent = true // these folds assign to no field of their records, so they need no copies
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		foldRow := func(_ context.Context, k *call.Key, record *kgo.Record, _ arrival) error { return fold(k, record) }
 		return s.complete(program{spec: spec, fold: foldRow}, layout)
@@ -113,6 +113,7 @@ func (t table) update(k *call.Key, last string, value any, present bool) (string
 	return m.Value, t.step.emitRow(k, r)
 }
 
+// latest is Latest without its types.
 func latest(name string, in keyed, keys *keyType, valueType reflect.Type, isDeleted func(any) bool) table {
 	s := newKeyedStep(in.usage.consume("Latest"), name, kindLatest, keys.goType)
 	readers := in.connect(s, true)
@@ -141,6 +142,7 @@ type latestStep struct {
 	keepsDeletions bool           // an older event can follow a deletion; Key.Now is then the time up to which those are forgotten
 }
 
+// fold lets an event replace or delete its key's row, unless the key has had a newer one.
 func (l *latestStep) fold(k *call.Key, record *kgo.Record, e event, a arrival) error {
 	stored := k.State.(*rows.Latest)
 	version, replaces := stored.Next(a.own, a.sequence, time.Now().UnixMilli())
@@ -178,9 +180,9 @@ func (l *latestStep) keep(k *call.Key, next rows.Latest) {
 		// A deletion that is itself delayed gets the whole period too, because it shows that such old events are still coming.
 		stepTime := k.Now().Add(deletionMemory).UnixMilli()
 		k.ExpireAt(utc(max(next.CredibleTime(), stepTime)))
-	case next.Value == "":
+	case next.Value == "": // no older event can follow, so the deletion need not be remembered
 		k.Delete()
-	case stored.Value == "" && k.Exists():
+	case stored.Value == "" && k.Exists(): // the row is back, and must not expire with its deletion
 		k.ExpireAt(time.Time{})
 	}
 	*stored = next
@@ -229,11 +231,13 @@ func (c *fanOut) sequenceOf(result event) []byte {
 // for each change of a busy table would slow down the transactions that results do wait for.
 const lookupPersistInterval = 500 * time.Millisecond
 
+// lookup is Lookup without its types. The step's state is its copy of each key's row.
 func lookup(name string, events keyed, t table, types joinTypes) untyped {
 	j := events.usage.consume("Lookup")
 	j.consumeAlso(t.usage, "Lookup")
 	sender := t.senderFor(name, "-table")
 	s := newKeyedStep(j, name, kindLookup, types.key)
+
 	readers := events.link(s, leftSide, true)
 	s.awaitTable()
 	eventsAreRows := s.EmitsRows
@@ -249,13 +253,16 @@ func lookup(name string, events keyed, t table, types joinTypes) untyped {
 		}
 		return s.publish(k, withValue(e, types.pair(pairSide{e.Value, true}, pairSide{right, stored != ""})), a, e.Time)
 	}
+
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		foldEvent := s.readEvents(readers, pair)
 		spec := call.Spec{Codec: rowState}
-		spec.RanksInputs = len(readers) > 1
+		spec.RanksInputs = len(readers) > 1 // later steps order the results of one time as they would the merged events
+
 		if len(s.Links) == 0 { // otherwise an unwritten row would hold back the time of the later steps
 			spec.Persist = call.Every(lookupPersistInterval)
 		}
+
 		foldEither := func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {
 			if record.Topic == tableLink {
 				return storeRow(k, record)
@@ -267,6 +274,7 @@ func lookup(name string, events keyed, t table, types joinTypes) untyped {
 	return results(s, j.newUsage("Lookup"), coding.Composite(types.result, events.codec, t.values.Codec))
 }
 
+// storeRow applies a change of the table to a lookup's copy of the row.
 func storeRow(k *call.Key, record *kgo.Record) error {
 	m, err := rows.ParseMessage(record.Value)
 	if err != nil {
@@ -291,6 +299,7 @@ type tableOperation struct {
 	codec     *coding.Codec
 }
 
+// begin starts a Regroup or JoinTables of t, and records the mistakes in its arguments.
 func (t table) begin(function, name string, hasFunctions bool, options []StepOption) *tableOperation {
 	j := t.usage.consume(function)
 	j.require(hasFunctions, function+" "+name, "a function")
@@ -301,6 +310,7 @@ func (t table) begin(function, name string, hasFunctions bool, options []StepOpt
 	return op
 }
 
+// setTypes completes the operation. codec is nil if there is no StateCodec, or if that is for another type.
 func (op *tableOperation) setTypes(keys *keyType, ref refFunc, valueType reflect.Type, codec *coding.Codec) {
 	op.keys = keys
 	op.ref = ref
@@ -347,6 +357,7 @@ func (op *tableOperation) placeLinked(record *kgo.Record) (rows.Message, error) 
 	return op.place(&row{kind: m.Kind, origin: m.Origin, key: record.Key, value: value, encoded: m.Value, encodedBy: op.in.values})
 }
 
+// regroup adds the steps of a Regroup: one that remembers each row and its group, and one that sums up each group.
 func (op *tableOperation) regroup(add rows.AddFunc) table {
 	// If the first step read a topic itself, no step would see that a key is in two partitions, and it would count twice.
 	sender := op.in.senderFor(op.name, "-table")
@@ -368,6 +379,7 @@ type regrouping struct {
 	deltas string // the link between them
 }
 
+// foldRow replaces the remembered row, and sends the difference to its old and its new group.
 func (g *regrouping) foldRow(k *call.Key, record *kgo.Record) error {
 	change, err := g.placeLinked(record)
 	if err != nil {
@@ -380,7 +392,7 @@ func (g *regrouping) foldRow(k *call.Key, record *kgo.Record) error {
 	old := *k.State.(*rows.Message)
 	now, err := old.After(change)
 	keepRow(k, now)
-	if err != nil || change.Kind == rows.Final {
+	if err != nil || change.Kind == rows.Final { // a final row is forgotten, but stays in its sum
 		return err
 	}
 
@@ -394,6 +406,7 @@ func (g *regrouping) foldRow(k *call.Key, record *kgo.Record) error {
 	return nil
 }
 
+// foldDelta updates a group's sum and emits it. A group without rows is deleted.
 func (g *regrouping) foldDelta(k *call.Key, record *kgo.Record) error {
 	delta, err := rows.ParseDelta(record.Value)
 	if err != nil {
@@ -426,6 +439,7 @@ func (g *regrouping) sum(others rows.Group, delta rows.Delta) (any, error) {
 		return nil, err
 	}
 
+	// If the old row was the only one, the sum has already started over, and has nothing to take out.
 	tried := now // so a mistake shows before the first row leaves
 	if delta.Old != "" && others.Rows > 0 {
 		sum = g.add(sum, old, -1)
@@ -434,12 +448,16 @@ func (g *regrouping) sum(others rows.Group, delta rows.Delta) (any, error) {
 	if delta.New != "" {
 		sum = g.add(sum, now, +1)
 	}
+
+	// The check that add is reversible needs another row of the group.
 	if others.Samples[0] == "" {
 		return sum, nil
 	}
 	return sum, rows.CheckReversible(g.add, sample, tried)
 }
 
+// join adds the three steps of a JoinTables. The first subscribes each left row to its foreign key, the second answers with the
+// right row, and the last joins the two.
 func (op *tableOperation) join(right table, join func(left any, right pairSide) (any, bool)) table {
 	j := op.job
 	j.consumeAlso(right.usage, op.function)
@@ -487,9 +505,10 @@ func (t *tableJoin) addFirst() {
 	t.first.setRowFold(call.Spec{Codec: rowState}, t.foldLinkedRow)
 }
 
+// foldTopicRow is the fold of a first step that reads the left table's topic itself.
 func (t *tableJoin) foldTopicRow(k *call.Key, record *kgo.Record) error {
 	r, err := t.in.topic.take(t.first, k, record)
-	if err != nil || r.key == nil {
+	if err != nil || r.key == nil { // without a key, the record has become a dead letter, and changes no row
 		k.Unchanged()
 		return err
 	}
@@ -512,6 +531,7 @@ func (t *tableJoin) foldLinkedRow(k *call.Key, record *kgo.Record) error {
 	return err
 }
 
+// sendLeft moves a left row's subscription to its foreign key m.Ref, and sends the row to the last step. The ID 0 means no subscription.
 func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	old := *k.State.(*rows.Message)
 	now := rows.Resubscribe(old, m.Ref, 1+rand.Uint64N(1<<56-1)) // a counter would restart after a deletion
@@ -526,6 +546,7 @@ func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	send(k, t.leftRows, k.KeyString(), rows.Message{Kind: m.Kind, Origin: m.Origin, ID: now.ID, Value: m.Value}.Encode())
 }
 
+// foldMatch is the fold of the second step, whose keys are the foreign keys. It takes a subscription or a change of the right row.
 func (t *tableJoin) foldMatch(k *call.Key, record *kgo.Record) error {
 	m, err := rows.ParseMessage(record.Value)
 	if err != nil {
@@ -590,6 +611,7 @@ func (t *tableJoin) answerPage(k *call.Key) error {
 	return nil
 }
 
+// foldJoined is the fold of the last step. It takes a left row or an answer, in either order, and emits the result if that changes.
 func (t *tableJoin) foldJoined(k *call.Key, record *kgo.Record) error {
 	m, err := rows.ParseMessage(record.Value)
 	if err != nil {
@@ -604,7 +626,7 @@ func (t *tableJoin) foldJoined(k *call.Key, record *kgo.Record) error {
 	} else {
 		pair, changed, err = joined.SetLeft(m)
 	}
-	if joined.IsEmpty() {
+	if joined.IsEmpty() { // Delete takes effect when the call returns, so the result's deletion is still emitted
 		k.Delete()
 	}
 	if !changed {
@@ -619,6 +641,7 @@ func (t *tableJoin) foldJoined(k *call.Key, record *kgo.Record) error {
 	return err
 }
 
+// joinEncoded calls the user's join. "" stands for no row, and without a left row there is no result.
 func (t *tableJoin) joinEncoded(left, right string) (value any, present bool, err error) {
 	l, leftErr := t.in.values.Decode(left)
 	r, rightErr := t.right.values.Decode(right)

@@ -38,11 +38,12 @@ type tableTopic struct {
 	hasNaturalKeys bool // keyCodec is the default
 }
 
+// newTableTopic registers a topic that a table is read from or written to. keyCodec may be nil.
 func (j *Job) newTableTopic(operation, name string, keys *keyType, keyCodec, codec *coding.Codec) *tableTopic {
 	j.checkTopic(operation, name)
 	codec = j.bind(codec, name, false)
 	t := &tableTopic{name: name, keys: keys, keyCodec: j.bind(keyCodec, name, true), values: coding.NewTopicRows(codec)}
-	if keyCodec == nil || keyCodec.IsNaturalKey {
+	if keyCodec == nil || keyCodec.IsNaturalKey { // a table can also inherit the default, from ByDecodedKey
 		t.keyCodec = j.naturalKey(keys.goType, operation+" "+name, "set TableTopic.KeyCodec")
 		t.hasNaturalKeys = true
 	}
@@ -174,6 +175,8 @@ func (t *tableTopic) read(record *kgo.Record) (row, error) {
 
 	codec := t.values.Codec
 	version := codec.Newest
+
+	// Table.To and a flow's snapshots can name the codec's version in a header.
 	if tag := codecs.TagIn(record.Headers); tag != "" && strings.HasPrefix(tag, codec.ID()+"/") {
 		codec = codec.ForStorage() // a framed record has no tag, so a flow has stored this one
 		if version, err = codecs.VersionOf(codec.Info, tag); err != nil {
@@ -218,6 +221,8 @@ func (t *tableTopic) readKey(record *kgo.Record) (row, error) {
 		r.typedKey, err = t.keyCodec.Decode(record.Key, t.keyCodec.Newest)
 		return err
 	})
+
+	// Only the last error advises a change: a transient or fatal error, or an unknown schema ID, does not show that the type is wrong.
 	if failure.SparesRecord(err) {
 		return r, err
 	}
@@ -228,6 +233,7 @@ func (t *tableTopic) readKey(record *kgo.Record) (row, error) {
 		return r, fmt.Errorf("stream: decoding the key %.100q as a %v: %w%s; change the type or set TableTopic.KeyCodec",
 			record.Key, t.keys.goType, err, t.keyCodec.ExplainRefusal(record.Key))
 	}
+
 	err = r.encodeKey(t.keys)
 	r.typedKey = nil // equal keys must also be written alike, but a time has kept its zone
 	return r, err
@@ -242,6 +248,7 @@ func (t *tableTopic) stateKey(record *kgo.Record) []byte {
 	return r.key
 }
 
+// to is ToWith without its types. Both codecs may be nil.
 func (t table) to(name string, keyCodec, codec *coding.Codec) {
 	j := t.usage.consume("To")
 	codec = cmp.Or(codec, t.values.Codec)
@@ -255,9 +262,10 @@ func (t table) to(name string, keyCodec, codec *coding.Codec) {
 	s := t.sharedSender()
 	s.Outputs = append(s.Outputs, name)
 	s.TableOutputs = append(s.TableOutputs, name)
-	if !topic.hasNaturalKeys {
+	if !topic.hasNaturalKeys { // a deploy must not change the codec, because new keys would not replace the topic's rows
 		s.SetTableKey(name, codecs.Identity(topic.keyCodec.Info))
 	}
+
 	s.results.subscribe(name, func(c *fanOut, e event, _ *branch) error {
 		r := e.Value.(*row)
 		if r.kind == rows.Final { // the row keeps its value, which the topic already has

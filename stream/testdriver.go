@@ -75,9 +75,12 @@ func forTestDriver(spec call.Spec) call.Spec {
 	return spec
 }
 
+// newStepDriver returns the driver of one step.
 func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver, error) {
 	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
 	spec = forTestDriver(spec)
+
+	// A record from AdvanceTo only moves the time. It has no value, so neither the codec nor the user's functions may get it.
 	if s.source != nil {
 		fold := spec.Fold
 		spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {
@@ -125,6 +128,7 @@ func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 	if s.codec.ValueType != reflect.TypeFor[T]() {
 		return fmt.Errorf("stream: sending a %v to topic %s, which is read with a *stream.Source[%v]", reflect.TypeFor[T](), topic, s.codec.ValueType)
 	}
+
 	records := make([]*kgo.Record, len(events))
 	for i, e := range events {
 		value, err := s.codec.Encode(e.Value)
@@ -208,7 +212,7 @@ func (d *TestDriver) EndInput() error {
 // Results returns the events that the job has written to a topic since the last call, oldest first. It decodes them with
 // the codec of the first [Stream.To] for that topic and type, and fails if there is none. A tombstone has the zero value.
 func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) {
-	d.misreads.Conclude()
+	d.misreads.Conclude() // logs the misreads, which may explain unexpected results
 	i := slices.IndexFunc(d.job.codecs[topic], func(c *coding.Codec) bool { return c.ValueType == reflect.TypeFor[T]() })
 	if i < 0 {
 		return nil, fmt.Errorf("stream: the job writes no %v to topic %s; its outputs are %q", reflect.TypeFor[T](), topic, slices.Sorted(maps.Keys(d.job.codecs)))
@@ -238,7 +242,7 @@ func decodeOutput(codec *coding.Codec, data []byte) (any, error) {
 
 // ResultRows returns the changes that [Table.To] has written to a topic since the last call, oldest first.
 func ResultRows[K comparable, V any](d *TestDriver, topic string) (changes []Row[K, V], err error) {
-	d.misreads.Conclude()
+	d.misreads.Conclude() // as in Results
 	t, err := d.tableTopic(topic, true, reflect.TypeFor[K](), reflect.TypeFor[V]())
 	if err != nil {
 		return nil, err
@@ -257,6 +261,7 @@ func ResultRows[K comparable, V any](d *TestDriver, topic string) (changes []Row
 	return changes, nil
 }
 
+// tableTopic returns the table of these types that the job reads from a topic or writes to it. The error lists the job's others.
 func (d *TestDriver) tableTopic(name string, isOutput bool, key, value reflect.Type) (*tableTopic, error) {
 	var others []string
 	for _, t := range d.job.tableTopics {
@@ -273,7 +278,7 @@ func (d *TestDriver) tableTopic(name string, isOutput bool, key, value reflect.T
 
 // Late returns the records that the job has written to JOB.late since the last call, oldest first.
 func (d *TestDriver) Late() []*kgo.Record {
-	return slices.DeleteFunc(d.take(d.job.lateTopic()), isAdvance)
+	return slices.DeleteFunc(d.take(d.job.lateTopic()), isAdvance) // a record from AdvanceTo can be late too, but is no event
 }
 
 // DeadLetters returns the causes of the dead letters since the last call, oldest first.
@@ -294,6 +299,7 @@ func (d *TestDriver) take(topic string) []*kgo.Record {
 	return d.unread[topic]
 }
 
+// sources returns the user's topics that the job reads, by name.
 func (d *TestDriver) sources() map[string]*source {
 	sources := make(map[string]*source)
 	for _, s := range d.steps {
@@ -326,6 +332,8 @@ func (d *TestDriver) run(sent map[string][]*kgo.Record, end bool) error {
 		if err == nil && end {
 			err = driver.EndInput()
 		}
+
+		// Later steps take the records of their links from d.unread, as the test takes the outputs.
 		for _, r := range driver.Log.TakeOutputs() {
 			r.Context = nil // as in Kafka
 			d.unread[r.Topic] = append(d.unread[r.Topic], r)

@@ -37,6 +37,7 @@ func (s *step) policy(needs timeNeeds, layout definition.Step) (timing.Policy, e
 	return timing.Step(s.timeInput(), s.mode(needs, layout), linkDelay, s.admits)
 }
 
+// mode chooses when the step folds an event: at once, or when its time has come. layout can differ from the step after a deploy.
 func (s *step) mode(needs timeNeeds, layout definition.Step) timing.Mode {
 	switch {
 	case needs.keep > 0:
@@ -44,7 +45,7 @@ func (s *step) mode(needs timeNeeds, layout definition.Step) timing.Mode {
 	case layout.InOrder:
 		// The layout stays in order after the user has added AnyOrder. A join goes on sorting, because its order is not the user's choice.
 		return timing.Sorted{Draining: !s.InOrder && s.Kind != kindJoin, KeepsClosed: needs.keepsClosed}
-	case needs.dependsOnOrder && s.holdsDelayed(layout):
+	case needs.dependsOnOrder && s.holdsDelayed(layout): // only delayed events wait, so that replays agree on them
 		return timing.Holding{}
 	case s.Kind == kindSource: // it has no timers, and its link delay already holds the time back by the grace period
 		return timing.Arrival{InTimers: s.grace()}

@@ -51,7 +51,7 @@ func thenAll(inputs []direct, f func(event) (_ event, keep bool, _ error)) []dir
 			}
 
 			if in.call != nil {
-				in.call.NextStage()
+				in.call.NextStage() // each operation counts toward persistence.DeadLetterLimit by itself
 			}
 			return f(e)
 		}
@@ -99,7 +99,7 @@ type branch struct {
 // subscribe passes the events of b to an operation that writes them to a topic.
 func (b *branch) subscribe(topic string, write applyFunc) {
 	for b := (&branch{previous: b, apply: write}); b != nil; b = b.previous {
-		if b.consumers == nil && b.previous != nil {
+		if b.consumers == nil && b.previous != nil { // a branch is computed only from its first consumer on
 			b.previous.next = append(b.previous.next, b)
 		}
 		if !slices.Contains(b.consumers, topic) {
@@ -124,7 +124,7 @@ func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, appl
 	}
 	for _, b := range s.branches {
 		next := &branch{step: b.step, previous: b, apply: apply, keyType: b.keyType, keyCodec: b.keyCodec}
-		if operation == "Filter" {
+		if operation == "Filter" { // only it leaves the values as the source has decoded them
 			next.sourceCodec = b.sourceCodec
 		}
 		derived.branches = append(derived.branches, next)

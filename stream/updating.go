@@ -116,7 +116,7 @@ func (u updatingStep) aggregate(in keyed, partial windowing.Aggregation[codecs.P
 	})
 }
 
-// asTable makes an aggregation emit the step's rows.
+// asTable makes an aggregation emit the step's rows. A dropped window's row is marked as final, so that a Regroup can forget it.
 func asTable[A any](u updatingStep, a windowing.Aggregation[A], valueOf func(A) any) windowing.Aggregation[A] {
 	emit := func(k *call.Key, r windowing.Result[A], kind rows.Kind, value any) error {
 		key, err := u.rowKey(k.KeyString(), r.Start, r.End)
@@ -142,7 +142,7 @@ func asTable[A any](u updatingStep, a windowing.Aggregation[A], valueOf func(A) 
 // complete connects the step, and gives it its spec.
 func (u updatingStep) complete(in keyed, withValues bool, newWindows func() (windowing.Operation, windowing.Fold, error)) {
 	s := u.step
-	s.InOrder = false
+	s.InOrder = false // an event updates its rows at once, although applyOptions has chosen time order
 	s.Windows = u.windows.WithGrace(0).String()
 	readers := in.connect(s, withValues)
 

@@ -48,6 +48,7 @@ func (s *step) countEventInputs() int {
 // waitingLinks returns the links of s that lead to a step which dependsOnTime, directly or not.
 func (s *step) waitingLinks() []string {
 	waits := make(map[*step]bool)
+	// Receivers come after their senders, so one pass backward is enough. No time passes through a table.
 	for _, later := range slices.Backward(s.job.steps) {
 		waits[later] = waits[later] || later.dependsOnTime()
 		for _, sender := range later.senders {
@@ -102,6 +103,7 @@ func (s *step) timeInput() timing.Input {
 func (s *step) hidesPartitionsFromUpdatingWindows() bool {
 	leadsToWindows := make(map[*step]bool)
 	isHidden := make(map[*step]bool)
+	// Receivers come after their senders, so one pass backward is enough. A sender is hidden if a step lies between it and the windows.
 	for _, later := range slices.Backward(s.job.steps) {
 		for _, sender := range later.senders {
 			if !sender.EmitsRows {
@@ -110,14 +112,14 @@ func (s *step) hidesPartitionsFromUpdatingWindows() bool {
 			}
 		}
 	}
-	return isHidden[s] || (leadsToWindows[s] && len(s.Inputs) > 1)
+	return isHidden[s] || (leadsToWindows[s] && len(s.Inputs) > 1) // with several sources, s itself announces only their lowest time
 }
 
 // liveAge returns how old the step's newest event can be without a backlog, because earlier steps hold their results back.
 func (s *step) liveAge() (age time.Duration) {
 	delays := make(map[*step]time.Duration) // how far the time of a step's links can be behind the present
 	for _, each := range s.job.steps {
-		if each.EmitsRows {
+		if each.EmitsRows { // rows have no event time
 			continue
 		}
 

@@ -35,6 +35,7 @@ func (j *Job) logWarnings(log *slog.Logger) {
 			}
 		}
 
+		// An AsOf sorts its rows by time, so it can keep an earlier state of a fold that emits out of time order.
 		keepsLogOrder := len(s.direct) == 1 && s.source.grace == 0 && s.source.wait == 0
 		if s.Kind != kindFold || s.InOrder || keepsLogOrder {
 			continue
@@ -70,7 +71,7 @@ func (s *step) sampleSources(spec *call.Spec, monitor *misread.Monitor) {
 			HasTimeFunction: in.source.timeOf != nil,
 		})
 
-		if isTable {
+		if isTable { // a row has no event time, and is folded on arrival
 			fold := spec.Fold
 			spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {
 				if sampler.Wants(record) {

@@ -86,6 +86,7 @@ func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows wind
 	return Stream[Windowed[K, A]]{untyped: results(s, j.newUsage("Aggregate"), coding.Composite(reflect.TypeFor[Windowed[K, A]](), s.stateCodec))}
 }
 
+// eraseAdd converts the user's add for package windowing, which holds each aggregate behind a pointer.
 func eraseAdd[T, A any](add func(A, Event[T]) (A, error)) func(codecs.Pointer, windowing.Event) (codecs.Pointer, error) {
 	return func(p codecs.Pointer, e windowing.Event) (codecs.Pointer, error) {
 		sum, err := add(codecs.Value[A](p), Event[T]{coding.As[T](e.Value), e.Record.Key, utc(e.Time), e.Record.Headers})
@@ -104,6 +105,8 @@ type newWindowsFunc func(windowing.Windows, definition.Format) (windowing.Operat
 //go:noinline
 func (s *step) newAggregate(partial windowing.Aggregation[codecs.Pointer], readers map[string]reader, eventType reflect.Type) newWindowsFunc {
 	partial.ImmutableEvents = codecs.ReferencesOf(eventType) == nil
+
+	// To undo a failed add, the step reads the aggregate's earlier events again.
 	partial.Reread = func(record *kgo.Record, at int64) (windowing.Event, error) {
 		if redriveHeader(record) != nil || s.shiftOf(record) != 0 { // as in foldRecord
 			record.Headers = userHeaders(record.Headers)
@@ -119,10 +122,11 @@ func (s *step) newAggregate(partial windowing.Aggregation[codecs.Pointer], reade
 		a := partial
 		a.Windows = windows
 		a.Exact = s.expectsDelays()
+		// Aggregate refuses AnyOrder for sessions, and in time order an event can only extend the newest one.
 		a.Merge = func(_, _ codecs.Pointer) codecs.Pointer {
 			panic("stream: an event in time order has connected two sessions")
 		}
-		if format == definition.Format1 {
+		if format == definition.Format1 { // releases up to 0.5 can run such a job, and cannot read a window in a key's state
 			return windowing.Aggregate(a)
 		}
 		return windowing.AggregateInState(a)

@@ -35,7 +35,8 @@ type Codec struct {
 	contents []*Codec // of the parts of its values, even if it does not use them
 }
 
-// Erase returns nil for nil.
+// Erase returns a codec of the user's without its type, or nil for nil. One from flow.JSON gets three forms, which differ in what
+// they check and rewrite: for the values of the user's topics, for what the job reads back, and for the keys of records.
 //
 //go:noinline
 func Erase[T any](c flow.Codec[T]) *Codec {
@@ -55,7 +56,7 @@ func Erase[T any](c flow.Codec[T]) *Codec {
 	return erased.Behind(original)
 }
 
-// Inlining EraseUnchanged would compile its closures again for each caller.
+// EraseUnchanged only removes a codec's type, and adds no other forms. Inlining it would compile its closures again for each caller.
 //
 //go:noinline
 func EraseUnchanged[T any](c flow.Codec[T]) *Codec {
@@ -96,6 +97,7 @@ func (c *Codec) DecodesLike(other *Codec) bool {
 	if c == other {
 		return true
 	}
+	// Only the default and flow.JSON have a stored form, and for one type they all decode a source's records alike.
 	return other != nil && c.stored != nil && other.stored != nil && c.ValueType == other.ValueType
 }
 

@@ -23,7 +23,7 @@ func (c *Codec) ForStorage() *Codec { return cmp.Or(c.storage, c) }
 
 // ForTopic returns the codec for the keys or values of one of the user's topics.
 func (c *Codec) ForTopic(topic string, isKey bool) *Codec {
-	if isKey && c.forKeys != nil {
+	if isKey && c.forKeys != nil { // JSON must keep writing a key as encoding/json does, because other bytes would be another key
 		bound := *c
 		bound.Encode = c.forKeys.Encode
 		return &bound

@@ -25,10 +25,11 @@ type Link struct {
 	tombstone  func(key []byte) (any, error)
 }
 
+// NewLink returns the encoding for the values of a codec, in the codec's form for what the job reads back.
 func NewLink(codec *Codec) Link {
 	codec = codec.InLinks()
 	l := Link{codec: cmp.Or(codec.stored, codec)}
-	if codec.stored == nil {
+	if codec.stored == nil { // it is not the job's own JSON, so it may fail on a nil pointer
 		l.carriesNil = sync.OnceValue(func() bool { return codec.carries(reflect.Zero(codec.ValueType).Interface()) })
 	}
 
@@ -37,9 +38,11 @@ func NewLink(codec *Codec) Link {
 	case codec.OwnsEncoded():
 		l.encodeDecoded = stored.MarshalDecoded
 		l.ownsEncoded = true
-	case codec.ID() == PlainJSON.ID():
+	case codec.ID() == PlainJSON.ID(): // a function of the user's writes the JSON, as with flow.WriteOlder
 		l.codec = l.codec.checkingUTF8()
 	}
+
+	// If the older encoding would change a value, the source's document can take its place.
 	if codec.stored != nil && codec.Version() < codec.Newest && !HasUpgrades(codec) { // both versions are read alike
 		older := l.codec.Encode
 		l.encodeDecoded = func(value any, original []byte) ([]byte, error) {
@@ -66,12 +69,13 @@ func (l Link) Encode(value any, original []byte) (data []byte, err error) {
 	default:
 		data, err = l.codec.Encode(value)
 	}
+
 	prefix := make([]byte, 0, 1+binary.MaxVarintLen64)
 	if data == nil {
 		prefix = append(prefix, 0)
 	}
 	prefix = binary.AppendUvarint(prefix, uint64(l.codec.Version()))
-	if l.ownsEncoded && len(prefix) <= cap(data)-len(data) {
+	if l.ownsEncoded && len(prefix) <= cap(data)-len(data) { // that saves an allocation
 		return slices.Insert(data, 0, prefix...), err
 	}
 	return slices.Concat(prefix, data), err

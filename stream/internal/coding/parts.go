@@ -63,6 +63,7 @@ func Composite(t reflect.Type, last ...*Codec) *Codec {
 
 // Derive returns the codec for the results of an operation, which have the type t. inputs has the codecs of what it reads.
 func Derive(t reflect.Type, inputs ...*Codec) *Codec {
+	// Only a registry's codec passes on whole. Running jobs have written any other derived values as JSON, if that can store them.
 	own := ownCodec(t, inputs)
 	if own.HasSchema() {
 		return own
@@ -103,6 +104,7 @@ func find(codecs []*Codec, matches func(*Codec) bool) *Codec {
 	return nil
 }
 
+// partsOf returns the fields of a Pair, Windowed or Row, with codecs from inputs. A key has the encoding of a step's keys.
 func partsOf(t reflect.Type, inputs []*Codec) (parts []Part) {
 	for f := range t.Fields() {
 		p := Part{Name: f.Name, index: f.Index, isOptional: IsOptional(t, f)}
@@ -120,6 +122,7 @@ func partsOf(t reflect.Type, inputs []*Codec) (parts []Part) {
 	return parts
 }
 
+// compose returns the codec of a type with these parts. It is JSON, but its links encode each part by itself if JSON does not suit them.
 func compose(t reflect.Type, parts []Part) *Codec {
 	c := &Codec{Info: fixedID("parts"), ValueType: t, Newest: 1, Parts: parts}
 	c.Encode = c.encodeParts
@@ -172,6 +175,7 @@ func (c *Codec) encodeParts(value any) (data []byte, _ error) {
 	return data, nil
 }
 
+// decodeParts reverses encodeParts.
 func (c *Codec) decodeParts(data []byte, _ int) (any, error) {
 	whole := reflect.New(c.ValueType).Elem()
 	for _, p := range c.Parts {
@@ -192,6 +196,7 @@ func (c *Codec) decodeParts(data []byte, _ int) (any, error) {
 	return whole.Interface(), nil
 }
 
+// decode sets target to the part in data. An absent part leaves its pointer nil.
 func (p Part) decode(data []byte, target reflect.Value) error {
 	if p.isOptional && len(data) == 0 {
 		return nil
@@ -210,7 +215,7 @@ func (p Part) decode(data []byte, target reflect.Value) error {
 
 // MessageAsJSON returns the codec of a Protobuf message that c writes to an output with encoding/json instead, or nil.
 func (c *Codec) MessageAsJSON() *Codec {
-	if c.inLinks == nil {
+	if c.inLinks == nil { // only then does JSON stand in for other codecs
 		return nil
 	}
 	return find([]*Codec{c.inLinks}, func(part *Codec) bool {

@@ -12,7 +12,7 @@ func (c *Codec) Document(data []byte) []byte {
 	if framed, ok := c.Info.(interface{ JSONDocument(data []byte) []byte }); ok {
 		return framed.JSONDocument(data)
 	}
-	if c.stored == nil {
+	if c.stored == nil { // only the default codec and flow.JSON have that form
 		return nil
 	}
 	return data

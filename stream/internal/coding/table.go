@@ -56,7 +56,7 @@ func (r *Rows) Decode(encoded string) (any, error) {
 
 // Same reports whether two results of Encode are known to stand for the same value. A codec may write a map in any order.
 func (r *Rows) Same(a, b string) bool {
-	if a == b || len(a) != len(b) || r.link.ownsEncoded {
+	if a == b || len(a) != len(b) || r.link.ownsEncoded { // another order has the same length, and the job's own JSON sorts its maps
 		return a == b
 	}
 	x, errA := r.Decode(a)
@@ -107,6 +107,7 @@ func isBinaryInteger(data []byte, key reflect.Value) bool {
 	return isBinary && (len(data) == 4 || len(data) == 8) && (key.CanInt() || key.CanUint())
 }
 
+// binaryIntegerError gives the source code of a codec for Java's integer keys of that size.
 func binaryIntegerError(t reflect.Type, size int) error {
 	serializer := "LongSerializer"
 	if size == 4 {
@@ -203,7 +204,7 @@ func jsonKey(t reflect.Type) *Codec {
 		if err != nil {
 			return nil, err
 		}
-		if again, _ := plain.Encode(key); bytes.Equal(again, data) {
+		if again, _ := plain.Encode(key); bytes.Equal(again, data) { // then it has no unknown fields, and need not be decoded again
 			return key, nil
 		}
 

@@ -26,6 +26,8 @@ func (n *node) envelope(members object, unread []string, read map[string]any) si
 			path, most = names, found
 		}
 	}
+
+	// The fields can be one level down, or two, as in payload.after. The object that has most of them wins.
 	for _, name := range unread {
 		inner, _ := members[name].(object)
 		consider(inner, name)
@@ -41,6 +43,7 @@ func (n *node) envelope(members object, unread []string, read map[string]any) si
 	problem := fmt.Sprintf("fields of %s stay empty, because documents have them in an envelope, under %.80q; read a %s instead",
 		n.name, strings.Join(path, "."), wrapperOf(n.name, path))
 
+	// Only Kafka Connect's envelope is certain. Any other may just be another kind of event.
 	if _, hasSchema := members["schema"]; hasSchema && path[0] == "payload" {
 		return sign{wrong, problem + "; Kafka Connect adds \"payload\" unless schemas.enable is false"}
 	}
@@ -94,7 +97,7 @@ func isCloudEvent(members object) bool {
 // fieldInCloudEvent returns a field that stays empty because it is in the data of a CloudEvent, or nil.
 func (n *node) fieldInCloudEvent(members object, unread []string, read map[string]any) (_ *field, problem string) {
 	knowsFormat := n.fieldFor("specversion") != nil
-	if !isCloudEvent(members) || knowsFormat {
+	if !isCloudEvent(members) || knowsFormat { // a type with that attribute is meant for the event, and not for its data
 		return nil, ""
 	}
 
@@ -175,11 +178,13 @@ func (n *node) missingEnvelope(members object, read map[string]any) (_ *field, p
 		return nil, ""
 	}
 
+	// An object with a payload has its envelope.
 	for _, f := range n.payloadFields() {
 		if _, isRead := read[f.label]; isRead {
 			return nil, ""
 		}
 	}
+
 	for _, f := range n.payloadFields() {
 		candidates := append([]*field{f}, f.node.payloadFields()...) // as in payload.after
 		for _, candidate := range candidates {

@@ -26,7 +26,7 @@ func (e evidence) addValue(n *node, value any) {
 				e.addValue(n.elem, elem)
 			}
 		}
-		if n.isStruct() && len(value) > 0 {
+		if n.isStruct() && len(value) > 0 { // an empty object says nothing about names
 			e.addStruct(n, value)
 		}
 	}
@@ -115,6 +115,7 @@ func (n *node) spelledLike(member string) *field {
 	return nil
 }
 
+// misspelling returns the problem of a field that does not read the member. The advised tag keeps the field's options.
 func (f *field) misspelling(member string) string {
 	tag := strings.Join(append([]string{member}, jsontype.TagOf(f.StructField).Options...), ",")
 	if f.Role == jsontype.Dropped {
@@ -135,13 +136,14 @@ func (n *node) mismatch(unread []string) sign {
 			required = append(required, f.JSONName)
 		}
 	}
-	if required == nil {
+	if required == nil { // all fields are optional, so an object may have none
 		return sign{verdict: fits}
 	}
 	return sign{suspect, fmt.Sprintf("%s stays empty, because documents have none of its fields %s, but %s; "+
 		"give each field a tag with its name there, as in `json:%.40q`, or make it a pointer if it is optional", n.name, list(required), list(unread), unread[0])}
 }
 
+// list quotes names for a problem, and limits its length.
 func list(names []string) string {
 	const limit = 12
 	if len(names) > limit {

@@ -48,6 +48,7 @@ type history struct {
 	tolerated int // the longest run that a mix of events explains
 }
 
+// add takes the sign of one record.
 func (h *history) add(s sign, now time.Time) {
 	switch s.verdict {
 	case intended:
@@ -56,7 +57,7 @@ func (h *history) add(s sign, now time.Time) {
 		h.problem = s.problem
 		h.lastWrong = now
 	case suspect:
-		if h.lastWrong.IsZero() {
+		if h.lastWrong.IsZero() { // a certain problem is not replaced by a suspicion
 			h.problem = s.problem
 		}
 		if h.run == 0 {
@@ -64,6 +65,7 @@ func (h *history) add(s sign, now time.Time) {
 		}
 		h.run++
 	case fits:
+		// A record that fits shows that the suspects before it were another kind of event.
 		h.tolerated = max(h.tolerated, runFactor*(h.run+1))
 		h.run = 0
 		if now.Sub(h.lastWrong) >= memory {

@@ -103,6 +103,8 @@ func (m *Monitor) onTick() {
 	}
 
 	now := time.Now()
+
+	// A suspicion can become a finding without another record, so it needs more ticks. Otherwise Examine starts the timer again.
 	hasOpenSuspicion := len(m.findingsAt(now.Add(patience))) > len(m.findingsAt(now))
 	if hasOpenSuspicion {
 		m.timer.Reset(tick)
@@ -215,7 +217,7 @@ func (s *Sampler) Examine(record *kgo.Record, at time.Time) {
 			s.allowance.Add(searchSamples)
 		}
 	}
-	if m.isForTest {
+	if m.isForTest { // it spends no allowance, and so takes every record
 		return
 	}
 

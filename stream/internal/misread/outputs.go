@@ -24,6 +24,7 @@ func (o *Outputs) Watch(topic string, codec codecs.Info) {
 	}
 }
 
+// add records a finding, and logs it without the lock if it is new.
 func (o *Outputs) add(f Finding) {
 	o.mu.Lock()
 	isNew := !slices.Contains(o.findings, f)

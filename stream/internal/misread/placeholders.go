@@ -46,10 +46,11 @@ func (e evidence) addPlaceholders(v reflect.Value, n *node, label string, depth 
 		return
 	}
 
+	// The earlier row of a change or deletion is skipped, because its consumers expect no more than the key there.
 	switch kind := v.Kind(); {
 	case kind == reflect.Pointer:
 		e.addPlaceholders(v.Elem(), n, label, depth+1)
-	case kind == reflect.Interface && !v.IsNil():
+	case kind == reflect.Interface && !v.IsNil(): // n does not describe what it holds
 		e.addPlaceholders(v.Elem(), graph{}.add(v.Elem().Type(), label), label, depth+1)
 	case isPlaceholder(v):
 		e.add(label, sign{wrong, fmt.Sprintf("%s holds Debezium's placeholder %s instead of a large value that an UPDATE has not changed; "+
@@ -63,7 +64,7 @@ func (e evidence) addPlaceholders(v reflect.Value, n *node, label string, depth 
 		}
 	case kind == reflect.Struct && !n.isDeletedRow(v):
 		for _, f := range n.fields {
-			if !f.isCalled(rowBeforeChange) { // its consumers expect no more than the key there
+			if !f.isCalled(rowBeforeChange) {
 				part, _ := v.FieldByIndexErr(f.Index) // not valid behind a nil pointer
 				e.addPlaceholders(part, f.node, f.label, depth+1)
 			}
@@ -87,6 +88,7 @@ func isPlaceholder(v reflect.Value) bool {
 		return false
 	}
 
+	// In an array of numbers, the placeholder has one for each of its bytes. Their texts compare for any type of number.
 	for i := range v.Len() {
 		if fmt.Sprint(reflect.Indirect(v.Index(i))) != fmt.Sprint(placeholder[i]) {
 			return false

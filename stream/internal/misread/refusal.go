@@ -20,7 +20,7 @@ import (
 
 // Framing explains data that starts like a well-known format around a payload.
 func Framing(data []byte) string {
-	if len(data) >= 5 && data[0] == 0 {
+	if len(data) >= 5 && data[0] == 0 { // a registry's frame is a zero byte and a schema ID of four
 		if id := int32(binary.BigEndian.Uint32(data[1:])); id > 0 { // a small binary integer starts with more zeros
 			return fmt.Sprintf("; it seems to have the framing of a schema registry, with the schema ID %d, "+
 				"which needs %s from the module github.com/kafkafence/persistence/registry", id, registryCodecFor(data[5:]))
@@ -115,6 +115,8 @@ func (n *node) refusal(value any, path string, isQuoted bool) (explanation strin
 	return explanation
 }
 
+// leafRefusal explains why a value cannot be decoded into n, if so. It decodes it as a struct's field, because only a tag can have
+// the option "string".
 func (n *node) leafRefusal(value any, path string, isQuoted bool) string {
 	holder := reflect.StructField{Name: "V", Type: n.typ}
 	if isQuoted {

@@ -66,6 +66,7 @@ func (g graph) add(t reflect.Type, name string) *node {
 	return n
 }
 
+// addFields adds the fields that JSON reads, and apart from them the unexported ones, which can explain a member that is not read.
 func (g graph) addFields(n *node) {
 	describe := func(f jsontype.Field) field {
 		return field{Field: f, label: n.name + "." + f.Name, spelling: spellingOf(f.JSONName), isOptional: isOptional(f)}

@@ -27,6 +27,7 @@ func NewDeletions() *Deletions {
 
 // Observe takes an encoded Message, and fails if its key was deleted in another partition.
 func (d *Deletions) Observe(key, message []byte) error {
+	// Only the first two fields are needed, so the value is not copied.
 	p := parser{rest: message}
 	kind, origin := Kind(p.number()), Origin(p.number())
 	if p.failed {

@@ -44,11 +44,13 @@ func (g Group) Without(row string) Group {
 	if row == "" {
 		return g
 	}
-	if g.Rows <= 1 {
+	if g.Rows <= 1 { // the sum starts over from the zero value
 		return Group{}
 	}
 
 	g.Rows--
+
+	// A sample must be a row that is still in the group.
 	switch row {
 	case g.Samples[0]:
 		g.Samples = [2]string{g.Samples[1]}

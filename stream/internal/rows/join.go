@@ -61,7 +61,7 @@ func ParseParent(data []byte) (Parent, error) {
 func SubscriberEntry(subscription Message) (key string, value []byte) {
 	var suffix [entrySuffixBytes]byte
 	binary.BigEndian.PutUint64(suffix[1:], subscription.ID)
-	n := min(len(subscription.Ref), 512)
+	n := min(len(subscription.Ref), 512) // a collection limits the length of its keys
 	return subscription.Ref[:n] + string(suffix[:]), []byte(subscription.Ref[n:])
 }
 
@@ -119,6 +119,7 @@ func (j *Joined) SetLeft(m Message) (_ Pair, changed bool, err error) {
 		return Pair{}, false, err
 	}
 
+	// The row has left a subscription. Its last value there is kept, in case that answer arrives before the new one.
 	if old.ID != 0 && old.ID != m.ID {
 		j.Unsettled ^= old.ID
 		if earlier := append(j.Earlier, old); !exceedsLimits(earlier, Present) {
@@ -132,11 +133,12 @@ func (j *Joined) SetLeft(m Message) (_ Pair, changed bool, err error) {
 // SetAnswer is like SetLeft for an answer, which can come before its left row.
 func (j *Joined) SetAnswer(m Message) (_ Pair, changed bool) {
 	switch i := j.indexOfAnswer(m.ID); {
-	case i < 0:
+	case i < 0: // the answer to its opening
 		j.Answers = append(j.Answers, m)
 	case m.Kind == Present:
 		j.Answers[i] = m
 	default:
+		// The subscription has closed. The answer keeps its value, because its left row may still be on the way.
 		j.Answers[i].Kind = Deleted
 		j.Unsettled ^= m.ID
 	}
@@ -146,7 +148,7 @@ func (j *Joined) SetAnswer(m Message) (_ Pair, changed bool) {
 		j.Answers = slices.Delete(j.Answers, oldest, oldest+1)
 	}
 	pair, changed := j.advance(m.ID)
-	return pair, changed && m.Kind == Present
+	return pair, changed && m.Kind == Present // closing changes no value
 }
 
 func isClosed(answer Message) bool { return answer.Kind == Deleted }
@@ -174,6 +176,7 @@ func (j *Joined) advance(id uint64) (Pair, bool) {
 	return Pair{}, false
 }
 
+// pairOf returns a left row with its answer. A row without a subscription, which is deleted or has no foreign key, needs none.
 func (j *Joined) pairOf(left Message) (_ Pair, complete bool) {
 	if i := j.indexOfAnswer(left.ID); i >= 0 {
 		return Pair{left.Value, j.Answers[i].Value}, true

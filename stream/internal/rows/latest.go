@@ -30,6 +30,7 @@ func (v Version) Next(at int64, sequence string, wall int64) (next Version, repl
 		next.ReadAt = wall
 	}
 
+	// An event from the future yields to a credible one that has happened since it was read, so a wrong clock does not freeze a row.
 	correctsFuture := v.ReadAt != 0 && next.ReadAt == 0 && at >= v.ReadAt
 	if next.Time >= v.Time || correctsFuture {
 		return next, true

@@ -15,6 +15,8 @@ type AddFunc func(sum, row any, sign int) any
 func CheckReversible(add AddFunc, stays, leaves any) error {
 	want := add(nil, stays, +1)
 	both := add(add(nil, stays, +1), leaves, +1)
+
+	// The floats of the sum of both rows set the scale for rounding errors. They are read first, because add may modify that sum.
 	var c comparison
 	eachNumber(reflect.ValueOf(both), 0, func(n reflect.Value) {
 		if n.CanFloat() {
@@ -39,6 +41,7 @@ type comparison struct {
 	scale float64 // the largest float that was involved, which bounds the rounding errors
 }
 
+// alike compares two parts of sums. An invalid value is a missing entry or a nil pointer.
 func (c comparison) alike(a, b reflect.Value, depth int) bool {
 	switch {
 	case depth > maxDepth:
@@ -82,6 +85,7 @@ func (c comparison) alikeFields(a, b reflect.Value, depth int) bool {
 			continue
 		}
 		isOpaque = false
+		// A field that JSON omits is not stored, so it may differ.
 		if !c.alike(a.Field(i), b.Field(i), depth) && a.Type().Field(i).Tag.Get("json") != "-" {
 			return false
 		}
@@ -95,6 +99,7 @@ func (c comparison) alikeFields(a, b reflect.Value, depth int) bool {
 	return !equal.IsValid() || equal.Type() != signature || equal.Call([]reflect.Value{b})[0].Bool()
 }
 
+// hasEntriesOf reports whether a has an alike value for each entry of b that is not vacant.
 func (c comparison) hasEntriesOf(a, b reflect.Value, depth int) bool {
 	for entry := b.MapRange(); entry.Next(); {
 		if !c.alike(a.MapIndex(entry.Key()), entry.Value(), depth) {
@@ -140,6 +145,8 @@ func isVacant(v reflect.Value) bool {
 		hasNumber = true
 		hasZero = hasZero || n.IsZero() || (n.CanFloat() && math.Abs(n.Float()) < 1e-6)
 	})
+
+	// The struct{} of a set has no count, so its presence is the trace.
 	isSetMember := v.Kind() == reflect.Struct && v.NumField() == 0
 	return !isSetMember && (hasZero || !hasNumber)
 }

@@ -39,6 +39,7 @@ func (d *SchemaIDs) Observe(ctx context.Context, record *kgo.Record) {
 	if input < 0 || len(record.Key) == 0 {
 		return
 	}
+
 	switch first := d.first[input].Load(); {
 	case first == nil:
 		d.first[input].Store(new(bytes.Clone(record.Key)))

@@ -42,6 +42,7 @@ func New(warning string) *Detector { return &Detector{warning: warning, seed: ma
 func (d *Detector) Observe(ctx context.Context, record *kgo.Record) {
 	hash := maphash.Bytes(d.seed, record.Key)
 	slot := &d.slots[hash%uint64(len(d.slots))]
+	// After a swap, the loop looks again, because another partition may have written the slot first.
 	for !d.warned.Load() {
 		seen := slot.Load()
 		if seen != nil && (seen.hash < hash || *seen == sampledKey{hash, record.Partition}) {
