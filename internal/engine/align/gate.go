@@ -51,16 +51,21 @@ type Gate struct {
 //
 // The result can change with time alone, so the caller must ask again regularly.
 func (g *Gate) Holds(input Position, laggard Laggard, now time.Time) bool {
-	if input.Needs == 0 {
+	if input.Needs == 0 { // it has delivered less than its limit
 		return false
 	}
+
 	g.laggard.observe(laggard, now)
+
+	// The laggard is far off if, at its recent speed, it will not soon be within one lead of the time that the input needs.
 	distance := input.Needs - laggard.Time
 	farOff := float64(distance-(input.Time-input.Needs)) > g.laggard.speed*float64(maxApproach.Milliseconds())
 	if distance <= 0 || farOff || now.Sub(g.laggard.progressed) >= Patience {
 		g.began = sample{}
 		return false
 	}
+
+	// Only an input in a backlog is held, so that live traffic is not delayed.
 	current := sample{input.Time, now}
 	if g.began.at.IsZero() {
 		g.began = current
@@ -79,6 +84,7 @@ type trend struct {
 	speed    float64 // event time per wall-clock time
 }
 
+// observe updates whether the laggard gains on the wall clock, when it last made progress, and its speed.
 func (t *trend) observe(l Laggard, now time.Time) {
 	s := sample{l.Time, now}
 	switch {
@@ -86,12 +92,13 @@ func (t *trend) observe(l Laggard, now time.Time) {
 		*t = trend{judged: s, gaining: true, progressed: now, measured: s, speed: math.Inf(1)}
 	case s.gainsOn(t.judged):
 		t.judged, t.gaining, t.progressed = s, true, now
-	case s.time > t.judged.time && now.Sub(t.judged.at) >= Patience:
+	case s.time > t.judged.time && now.Sub(t.judged.at) >= Patience: // it advances, but no faster than live traffic
 		t.judged, t.gaining = s, false
-	case t.gaining && l.Committed > t.committed:
+	case t.gaining && l.Committed > t.committed: // its folds are slow, so only its commits show progress
 		t.progressed = now
 	}
 	t.committed = l.Committed
+
 	if elapsed := now.Sub(t.measured.at); elapsed >= Patience && s.time > t.measured.time {
 		t.measured, t.speed = s, float64(s.time-t.measured.time)/float64(elapsed.Milliseconds())
 	}

@@ -57,6 +57,7 @@ type Partition struct {
 func (m *Member) Join(source Source) *Partition {
 	p := &Partition{member: m, source: source, gates: make([]Gate, len(m.rules)), held: make([]bool, m.inputs)}
 	p.leads = slices.Repeat([]Lead{{Limit: m.limit}}, m.inputs)
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.partitions, m.incomplete = append(m.partitions, p), true
@@ -84,6 +85,8 @@ func (p *Partition) Report(delivered []Size, times []int64) {
 	for i := range p.leads {
 		p.leads[i].Add(delivered[i], times[i])
 	}
+
+	// Other partitions wait only for the slowest. If that has advanced, another may be the slowest now, and any hold may have ended.
 	if !slices.Contains(m.slowest, p) {
 		p.wakeIfHeld()
 		return
@@ -109,11 +112,14 @@ func (p *Partition) Holds(input int, now time.Time) (held bool) {
 	m := p.member
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	position := p.leads[input].Position()
 	for i, r := range m.rules {
 		if r.Input != input || position.Needs == 0 || p.left {
 			continue
 		}
+
+		// Each gate is asked even if the input is already held, because it follows its laggard through these calls.
 		laggard := p.laggard(i)
 		if p.gates[i].Holds(position, laggard, now) && (!r.Feeds || laggard.Time < p.source.Committed(input)) {
 			held = true

@@ -62,6 +62,7 @@ func (b *backlog) noteIdle() {
 	}
 }
 
+// takeProgress tells the stall detector whether offered events have committed since the last call. If none are open, the offsets decide.
 func (b *backlog) takeProgress() stall.Progress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -82,6 +83,7 @@ func (b *backlog) Queued() int {
 	return b.queued
 }
 
+// Lag estimates the events that are left in a range of an input: the uncommitted ones in the core, and those of the unread records.
 func (b *backlog) Lag(topic string, from, to int64) int64 {
 	input := slices.Index(b.topics, topic)
 	uncommitted := b.ledger.OfferedFrom(input)

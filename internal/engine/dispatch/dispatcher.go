@@ -94,8 +94,9 @@ func (d *Dispatcher) resumeTime() (err error) {
 	if !policy.Clock().FollowsEvents() {
 		return nil
 	}
+
 	inputs, highest := committedTimes(&d.Config)
-	if !policy.HasWatermark() {
+	if !policy.HasWatermark() { // StreamClock has one time for all inputs
 		d.streamTime = highest
 		return nil
 	}
@@ -106,6 +107,8 @@ func (d *Dispatcher) resumeTime() (err error) {
 	d.jumps = resumeJumps(policy, d.clock, now)
 	d.idle = resumeIdleTimeouts(d.Spec.IdleTimeout, d.clock, d.Machine, now)
 	d.idle.declare(now)
+
+	// The remaining parts all depend on the grace, which exists only if the engine decides which events are behind.
 	if !policy.JudgesLateness() {
 		return nil
 	}
@@ -192,6 +195,7 @@ func (d *Dispatcher) wallClock() (now, latest time.Time) {
 
 // place gives an examined record its position, which holds the stream time before it. The task and d.last hold the time after it.
 func (d *Dispatcher) place(t *call.Task, now time.Time) {
+	// With a watermark, an offset commits with the time of its own input, which can be ahead of the partition's.
 	before := d.streamTime
 	timestamp := t.EventTime
 	if d.clock != nil {
@@ -217,7 +221,7 @@ func (d *Dispatcher) place(t *call.Task, now time.Time) {
 // timerClock returns the time up to which timers and waiting events are due.
 func (d *Dispatcher) timerClock() int64 {
 	policy := &d.Spec.Time
-	if policy.DelaysCalls() {
+	if policy.DelaysCalls() { // a wait holds the timers back to the time that it has closed
 		return policy.TimerClock(d.grace.ClosedTime(d.streamTime))
 	}
 	return policy.TimerClock(d.streamTime)
@@ -232,7 +236,7 @@ func (d *Dispatcher) publish(tasks []call.Task) {
 	}
 
 	clock := d.timerClock()
-	if d.expiry != nil {
+	if d.expiry != nil { // its timers only drop state, and have their own clock
 		clock = d.expiry.declare(d.last)
 	}
 

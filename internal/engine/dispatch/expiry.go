@@ -23,6 +23,7 @@ type expiry struct {
 	overdue   *waitEnd     // nil unless a time waits only for the inputs to be processed
 }
 
+// resumeExpiry continues from the expiry that the previous owner has committed. It returns nil for a step in another mode.
 func resumeExpiry(c *Config, clock *inputTimes, g *grace) *expiry {
 	period := c.Spec.Time.Expiry()
 	if period == 0 {
@@ -55,6 +56,7 @@ func (e *expiry) follow(reached, wall int64) {
 
 // declare returns the time up to which timers are due, and stores it in all later commits. last is the newest position.
 func (e *expiry) declare(last keystate.Position) int64 {
+	// This takes the earliest possible wall clock, because dropping state too early would lose events.
 	wall, _ := e.machine.Bounds(e.machine.Now())
 	e.follow(e.clock.Furthest(), wall.UnixMilli())
 	e.Close(last.Offset, e.committed.Load())

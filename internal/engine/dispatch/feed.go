@@ -59,6 +59,7 @@ func resumeFeed(c *Config) (*feed, error) {
 		return nil, fmt.Errorf("flow: the ledger of partition %d cannot be read, so it is unknown which events of %s are processed: %w; %s",
 			c.Partition.ID(), c.Partition.Topic(), err, damageRemedy)
 	}
+
 	var topics []string
 	for _, in := range c.Inputs.All {
 		topics = append(topics, in.Topic)
@@ -104,6 +105,7 @@ func (d *Dispatcher) CanFeed() bool {
 	if f == nil {
 		return false
 	}
+
 	d.advanceQueue(d.Machine.Now())
 	if len(f.unread) > 0 || f.queue.HasNext() {
 		return true
@@ -211,7 +213,7 @@ func (d *Dispatcher) read(record *kgo.Record, now, latest time.Time) error {
 		case entry.IsSettled(int(e.Index)): // an earlier owner has committed its fold, so it only moves the clock
 		case d.clock.IsUntimed(input): // a row has no time to wait for
 			d.markUntimed(d.offerNext(&e, &from, watermark, events))
-		case !f.sorts:
+		case !f.sorts: // it is folded on arrival, so its call sees the clock after its record
 			t := d.offerNext(&e, &from, watermark, events)
 			t.StreamTime = d.Spec.Time.TimerClock(d.clock.Watermark())
 			d.expiry.apply(t, latest)
@@ -297,6 +299,8 @@ func (d *Dispatcher) releaseNext() {
 	e, from, isDue := f.queue.Next()
 
 	t := d.offerNext(&e, &from, watermark, expected)
+
+	// The event has waited for its turn, so its call sees its own time as the present.
 	t.InputTime = t.EventTime
 
 	// An event that is not due has been spilled from the queue. It must then wait in its key, and needs no mark.

@@ -28,10 +28,12 @@ func (s *timeStatus) health() *persistence.EventTimeHealth {
 	if h.HeldBack {
 		h.Remedy = s.Remedy()
 	}
+
 	for i, in := range s.Inputs {
 		if in.Untimed { // rows have no time to show
 			continue
 		}
+
 		input := persistence.InputTimeHealth{Topic: in.Topic, Time: timeOrZero(in.Time), Ended: in.Time >= format.EndOfTime}
 		if in.Source != "" && !input.Ended {
 			input.SlowestSource = &persistence.SourcePartition{Source: in.Source, Partition: int32(in.SourcePartition)}

@@ -26,7 +26,7 @@ type timeMonitor struct {
 	maxSkew  int64 // in milliseconds
 	inputs   []monitoredInput
 
-	ignoresFuture bool // see timing.Sources
+	ignoresFuture bool // an event that is ahead of the member's clock does not move its input's time
 
 	status    atomic.Pointer[timeStatus] // the last check; nil without WatermarkClock
 	watermark lastChange[int64]
@@ -80,6 +80,7 @@ func (m *timeMonitor) start(spec *call.Spec, clock *inputTimes, now time.Time) {
 		m.inputs[i].Input = lateness.Input{Settings: m.settings, Start: start, MaybeAdded: maybeAdded}
 		m.inputs[i].newest.Time = start
 
+		// If the flow's own Rekey writes this input, a remedy can name the topics that its events come from.
 		for _, target := range targets {
 			if target.Rekeyed && target.Topic == input.Topic {
 				m.inputs[i].RekeyedFrom = target.Source
@@ -243,6 +244,7 @@ func (m *timeMonitor) checkLateness(input int, folded int64, now time.Time) *lat
 	return in.history.Report(now)
 }
 
+// logLateness warns of each input with too many late events, and logs when that is over.
 func (m *timeMonitor) logLateness(s *timeStatus, now time.Time) {
 	for i, r := range s.late {
 		problem, end := m.inputs[i].manyLate.update(r != nil, now)
@@ -255,12 +257,14 @@ func (m *timeMonitor) logLateness(s *timeStatus, now time.Time) {
 	}
 }
 
+// logWatermark warns of a watermark that is held back, and logs when that is over. Idle inputs are normal, and get only a hint.
 func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 	verdict := s.Verdict()
 	detailed := func() *slog.Logger {
 		return m.log.With("held_back_by", s.Slowest().String(), "watermark", loggedTime(s.Slowest().Time), "newest_event", loggedTime(s.NewestEvent),
 			"next_timer", loggedTime(s.NextTimer), "unchanged_for", s.Unchanged.Round(time.Second))
 	}
+
 	problem, end := m.heldBack.update(verdict == watermark.HeldBack, now)
 	switch {
 	case problem && s.DelaysEvents():

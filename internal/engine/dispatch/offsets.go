@@ -29,8 +29,8 @@ type Offsets struct {
 	Watermark int64
 }
 
-// OffsetsAt returns the offsets for a transaction; see core.Transaction for the arguments. It also declares their stream times,
-// which are valid whether or not they commit. A further call before MarkCommitted replaces this one.
+// OffsetsAt returns the offsets for a transaction that covers the events up to through, or with a ledger, those in covered. It also
+// declares their stream times, which are valid whether or not they commit. A further call before MarkCommitted replaces this one.
 func (c *Commits) OffsetsAt(through keystate.Position, covered ledger.Coverage) (o Offsets) {
 	if c.feed == nil {
 		o.Events, o.Done = c.sequencer.upTo(c.config.Partition.ID(), through)
@@ -47,6 +47,7 @@ func (c *Commits) OffsetsAt(through keystate.Position, covered ledger.Coverage) 
 	return o
 }
 
+// offsetsOf converts the ledger's last passable record of each input.
 func (c *Commits) offsetsOf(marks []ledger.Mark) (o Offsets) {
 	for i, mark := range marks {
 		o.Done = append(o.Done, mark.Offset)
@@ -108,7 +109,7 @@ func (c *Commits) LedgerIsFull() bool {
 
 // MarkCommitted forgets the events of the last call of OffsetsAt, which had the given position.
 func (c *Commits) MarkCommitted(through keystate.Position) {
-	if c.expiry != nil {
+	if c.expiry != nil { // it may drop state only after the events that it has judged have committed
 		c.expiry.committed.Store(through.Offset)
 	}
 	if c.feed == nil {

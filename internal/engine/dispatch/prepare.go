@@ -108,7 +108,7 @@ func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
 	t.EventTime = times.EventTime
 	t.Rekeyed = times.IsRekeyed
 	t.Decoded = times.Decoded
-	if err != nil || d.clock == nil {
+	if err != nil || d.clock == nil { // without a watermark, examine sets the input's time
 		return err
 	}
 
@@ -209,6 +209,8 @@ func (d *Dispatcher) judgeLateness(t *call.Task) {
 		t.Late = true
 		return
 	}
+
+	// From here on, the place orders the event. Behind keeps its own time available.
 	t.Behind = place - t.EventTime
 	t.EventTime = place
 }

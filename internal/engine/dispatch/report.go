@@ -26,7 +26,7 @@ func newReporter(c *Config, clock *inputTimes, feed *feed) *Reporter {
 	r := &Reporter{config: c, clock: clock, feed: feed}
 	spec := c.Spec
 	now := c.Machine.Now()
-	if !spec.ChecksTimestamps() || spec.Time.HasOnlyRows() {
+	if !spec.ChecksTimestamps() || spec.Time.HasOnlyRows() { // there are no event times to monitor
 		return r
 	}
 
@@ -75,6 +75,7 @@ func (r *Reporter) checkEventTime(now time.Time) {
 	s.NextTimer = watermarkFor(nextTimer, &r.config.Spec.Time)
 
 	for i := range m.inputs {
+		// The clock may learn of a link only from its first announcement, but an event can show it sooner.
 		s.Inputs[i].Link = s.Inputs[i].Link || m.inputs[i].linked
 		s.late = append(s.late, m.checkLateness(i, folded[i], now))
 	}
@@ -96,6 +97,8 @@ func watermarkFor(nextTimer int64, policy *timing.Policy) int64 {
 	if !isKnown || policy.Expiry() > 0 {                 // an expiry also advances without the watermark
 		return 0
 	}
+
+	// The watermark must pass a timer by the timers' delay, and by any wait that the wall clock does not end.
 	return min(nextTimer, format.EndOfTime) + policy.TimerDelay() + policy.LastingWait()
 }
 
@@ -104,7 +107,7 @@ const lateLogInterval = time.Minute
 
 // Late counts a late event, and logs it unless another one was logged recently.
 func (r *Reporter) Late(t *call.Task) {
-	if t.ReportedLate {
+	if t.ReportedLate { // a replay after a rollback must not count it again
 		return
 	}
 	t.ReportedLate = true

@@ -37,6 +37,7 @@ func (s *sequencer) add(source keystate.InputOffset, timestamp int64) keystate.P
 	if !s.MultiInput() {
 		return keystate.Position{Offset: source.Offset, Epoch: source.Epoch}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.pending = append(s.pending, pendingEvent{source, timestamp})
@@ -83,6 +84,7 @@ func (s *sequencer) markCommitted(through keystate.Position) {
 	if !s.MultiInput() {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	n := s.count(through)

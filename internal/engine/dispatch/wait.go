@@ -30,10 +30,12 @@ func (w *wallClockWait) begin(now time.Time) *waitEnd {
 	if w == nil {
 		return nil
 	}
+
 	current := w.clock.Watermark()
 	w.reached.Add(now, current)
 	reached := w.reached.Before(now.Add(-w.period))
 
+	// The time that was reached a whole wait ago may close. That takes a request, which does not pay if events are about to close it.
 	gain := reached - w.grace.ClosedTime(current)
 	eventsKeepUp := reached < current && gain < minWaitGain
 	if w.pending != nil || gain <= 0 || eventsKeepUp {

@@ -96,15 +96,17 @@ func (in Input) CauseOf(e Event) Cause {
 		return ClockAhead
 	case r != nil && r.Transactional && !e.Linked: // flows write in transactions, and few other producers do
 		return EarlierStep
-	case r != nil && r.Age > liveAge && !r.BrokerStamped:
+	case r != nil && r.Age > liveAge && !r.BrokerStamped: // it may have been in the future when it was written
 		return DisorderOrClockAhead
 	case r != nil, e.Stored:
 		return Disorder
 	case in.MaybeAdded && e.InputTime == in.Start:
+		// From here on, no record of this ownership has set the input's time.
 		return AddedInput
 	case in.IdleTimeout > 0 && !e.Linked:
 		return IdleTimeout
 	case in.IdleTimeout > 0 && in.RekeyedFrom != "" && in.looksIdle(e):
+		// A link is never idle itself, but the source of this flow's own Rekey can be.
 		return IdleTimeout
 	}
 	return Disorder

@@ -79,10 +79,12 @@ func (h *History) Report(now time.Time) *Report {
 			}
 		}
 	}
+
 	if late < minLate || 100*late < minPercent*events {
 		return nil
 	}
 	cause := Cause(slices.Index(sum.count[:], slices.Max(sum.count[:])))
+
 	// An event is counted when its fold begins, and so can be in an earlier period than its lateness.
 	return &Report{Events: max(events, late), Late: late, Cause: cause, Worst: sum.worst[cause]}
 }

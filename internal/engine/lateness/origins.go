@@ -27,6 +27,8 @@ type originKey struct {
 func (o *Origins) Add(to string, sourceTime int64, origin Origin) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
+	// Two generations limit the memory without tracking the age of each origin.
 	if o.recent == nil || len(o.recent) == maxOrigins {
 		o.recent, o.older = make(map[originKey]Origin), o.recent
 	}

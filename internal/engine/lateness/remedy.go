@@ -10,6 +10,7 @@ func (s Settings) Remedy(c Cause, e Event) string {
 	if s.Wording != nil {
 		return s.Wording.Say("", s.jobRemedy(c, e))
 	}
+
 	remedy := s.prevention(c, e)
 	if ahead := duration(e.InputTime - e.Wall); c == ClockAhead && ahead > s.Grace {
 		remedy += fmt.Sprintf("; the input's time is %v in the future, so current events stay late until the clock catches up; "+
@@ -21,6 +22,7 @@ func (s Settings) Remedy(c Cause, e Event) string {
 	return remedy
 }
 
+// prevention says how a flow can avoid further late events with the given cause.
 func (s Settings) prevention(c Cause, e Event) string {
 	grace := s.raiseGrace(e)
 	switch {
@@ -50,6 +52,7 @@ func (s Settings) prevention(c Cause, e Event) string {
 	return "the events are out of order; " + grace
 }
 
+// raiseGrace names the grace period that would have admitted e. With InOrder it is a setting, and otherwise part of the operation.
 func (s Settings) raiseGrace(e Event) string {
 	remedy := fmt.Sprintf("raise the grace period to %v (a window, join or deduplication needs a new service for that, because its definition changes)", e.Behind())
 	if s.InOrder {
@@ -68,7 +71,7 @@ func (s Settings) tightenCheck(e Event) string {
 		return ", and check the limit on clock skew in the step that reads it first"
 	case duration(r.ahead()) <= s.MaxClockSkew && s.MaxClockSkew > s.Grace:
 		return ", and lower Spec.MaxClockSkew to the grace period"
-	case duration(r.ahead()) <= s.MaxClockSkew:
+	case duration(r.ahead()) <= s.MaxClockSkew: // the limit is already within the grace period
 		return ""
 	case r.BrokerStamped:
 		return ", and check the broker's clock"

@@ -22,7 +22,7 @@ func (s Settings) jobRemedy(c Cause, e Event) string {
 	case ahead > max(wait, wording.ResetTolerance):
 		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s; %s",
 			ahead, wording.ResetAdvice, s.SkewAdvice())
-	case len(s.Wording.Sources) == 0:
+	case len(s.Wording.Sources) == 0: // the step reads links, so the setting to change is that of an earlier step's source
 		origins := s.Wording.Origins[e.Topic]
 		return "the event was delayed beyond the wait of its source, or replayed, and what it would change had closed; to wait for such events, " +
 			origins.AdviseRise(origins.RiseFor(e.Behind()))
@@ -34,7 +34,7 @@ func (s Settings) jobRemedy(c Cause, e Event) string {
 	case c == IdleTimeout:
 		return "the time of {source} follows the wall clock while it is quiet, and no setting takes it back, so such events stay late; " +
 			"to count them in their windows, run the job under a new name; for later events, raise Source.IdleTimeout above the producers' longest delay"
-	case e.Behind() <= source.DefaultWait:
+	case e.Behind() <= source.DefaultWait: // in event time, the wait would have covered it
 		return "the default wait had ended on the wall clock; " + source.AdviseWait(source.DefaultWait) + " or more, which ends only in event time"
 	case c == DisorderOrClockAhead, e.MovedBy != nil && e.explainedBy(e.MovedBy.Step):
 		return "if the record that moved the time of {source} was ahead, correct its producer's clock; otherwise " + s.waitAdvice(e)
@@ -68,7 +68,7 @@ func (s Settings) SkewAdvice() string {
 	}
 
 	switch source := s.Wording.OwnSource(); {
-	case source.DefaultWait > 0:
+	case source.DefaultWait > 0: // under the default wait, an event from the future moves the time
 		return correctClocks + ", and set Source.Wait of {source}, with which an event from the future closes nothing"
 	case s.Wording.HasSourceTime:
 		return s.rejectionAdvice(source) + "; Source.Time is compared with the record's timestamp, " +

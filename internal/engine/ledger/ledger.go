@@ -122,6 +122,7 @@ func (l *Ledger) Read(index int, at Mark, events int) (*Record, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	previous := in.last
 	in.last = at
 	in.written = max(in.written, at.Written)
@@ -131,6 +132,8 @@ func (l *Ledger) Read(index int, at Mark, events int) (*Record, error) {
 
 	in.count++
 	r := &Record{input: in, offset: at.Offset, number: in.count, previous: previous, settled: settled, events: events, open: events}
+
+	// An earlier owner may have settled some or all of its events.
 	for _, b := range settled {
 		r.open -= bits.OnesCount8(b)
 	}
@@ -152,7 +155,7 @@ func (l *Ledger) Offer(events []Event) {
 
 	l.offered = append(l.offered, events...)
 	for _, e := range events {
-		if e.record.offered == 0 {
+		if e.record.offered == 0 { // a record's flags are stored once for all its events
 			l.offeredBytes += e.record.storedBytes()
 		}
 		e.record.offered++
@@ -209,6 +212,7 @@ func (l *Ledger) Settle(c Coverage) []Mark {
 	l.marked = l.marked[:0]
 	l.encoded = false
 
+	// The offered events have only the hashes of their keys.
 	openFrom := make(map[uint64]int64, len(c.OpenFrom))
 	for key, from := range c.OpenFrom {
 		openFrom[maphash.String(l.seed, key)] = from
@@ -285,6 +289,7 @@ func (in *input) describe(inherited Link) Link {
 		case r.open < r.events:
 			link.Open = append(link.Open, Span{From: r.offset, To: r.offset + 1, Settled: r.settled})
 		case lastUntouched != nil && lastUntouched.number == r.number-1:
+			// Consecutive records whose events are all open share a span, which keeps the ledger small.
 			link.Open[len(link.Open)-1].To = r.offset + 1
 			lastUntouched = r
 		default:
@@ -306,6 +311,7 @@ func (l *Ledger) Committed() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
+	// A transaction without records commits no ledger, so the next one that has any must list these events.
 	l.changed = !l.encoded && (l.changed || len(l.marked) > 0)
 	if len(l.marked) == 0 {
 		return

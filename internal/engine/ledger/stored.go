@@ -47,7 +47,7 @@ func (l Link) SettledIn(offset int64, events int) (settled []byte, err error) {
 	}
 
 	spans := l.openFrom(offset)
-	if len(spans) == 0 || spans[0].From > offset {
+	if len(spans) == 0 || spans[0].From > offset { // no span has the record, so all its events are settled
 		for i := range events {
 			settled[i/8] |= 1 << (i % 8)
 		}
@@ -78,6 +78,8 @@ func fits(settled []byte, events int) bool {
 	if len(settled) != (events+7)/8 {
 		return false
 	}
+
+	// The unused bits of the last byte must be zero.
 	return events%8 == 0 || settled[len(settled)-1]>>(events%8) == 0
 }
 
@@ -178,6 +180,7 @@ func (p *parser) field() []byte {
 	return field
 }
 
+// link reads one link after its name. Each span is stored as its distance from the previous one and its length, and must end by End.
 func (p *parser) link() Link {
 	link := Link{End: p.number(math.MaxInt64)}
 	link.Written = p.number(math.MaxInt64)
@@ -186,7 +189,7 @@ func (p *parser) link() Link {
 		from := previous + p.number(link.End-previous)
 		length := p.number(link.End - from)
 		settled := p.field()
-		if length == 0 || (settled != nil && length > 1) {
+		if length == 0 || (settled != nil && length > 1) { // flags belong to a single pack
 			p.failed = true
 		}
 

@@ -64,6 +64,7 @@ func Unbundle(outputs []*kgo.Record) (records []*kgo.Record, origins []int) {
 	return records, origins
 }
 
+// appendEvents appends a record of the link for each event of a bundle.
 func appendEvents(records []*kgo.Record, bundle *kgo.Record) []*kgo.Record {
 	blank := kgo.Record{Topic: bundle.Topic}
 	var event kgo.Record

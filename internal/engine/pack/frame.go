@@ -54,6 +54,7 @@ func (e *Event) fitsFrame() bool {
 		size += len(h.Key) + len(h.Value) + 2*lengthBytes
 	}
 
+	// A frame has one byte for the length of the order, and six for the time. The key chooses the pack's partition.
 	hasOrder := len(e.Order) > 0 && len(e.Order) <= math.MaxUint8
 	hasValidTimes := e.EventTime >= 0 && max(e.EventTime, e.SourceTime) < format.EndOfTime
 	return size <= MaxEventBytes && len(e.Key) > 0 && hasOrder && hasValidTimes
@@ -67,6 +68,7 @@ func (e *Event) AppendFrame(b []byte) ([]byte, bool) {
 	return e.appendFrame(b), true
 }
 
+// appendFrame encodes an event that has passed fitsFrame.
 func (e *Event) appendFrame(b []byte) []byte {
 	start := len(b)
 	b = binary.BigEndian.AppendUint64(b, uint64(e.EventTime)) // the size replaces the first two bytes
@@ -77,7 +79,7 @@ func (e *Event) appendFrame(b []byte) []byte {
 	b = appendField(b, e.Key)
 	b = appendField(b, e.Value)
 	for _, h := range e.Headers {
-		b = binary.AppendUvarint(b, uint64(len(h.Key)+1))
+		b = binary.AppendUvarint(b, uint64(len(h.Key)+1)) // as in appendField, but for a string
 		b = append(b, h.Key...)
 		b = appendField(b, h.Value)
 	}
@@ -125,6 +127,7 @@ func checkFrame(b []byte) (size int, ok bool) {
 		return 0, false
 	}
 
+	// The key and the value are a pair of fields, as is each header, so their number must be even.
 	key, rest, ok := cutField(rest[n:])
 	fields := 1
 	for ; len(rest) > 0; fields++ {
@@ -184,7 +187,8 @@ func (f Frame) Announced() (announced []byte) {
 	return announced
 }
 
-// Restore is like link.Restore for an event of the given pack. It overwrites to.
+// Restore overwrites to with the event as user code sees it: with its own time, and without the link's headers. The other fields,
+// such as the offset, are those of the given pack.
 func (f Frame) Restore(pack, to *kgo.Record) {
 	key, value, headers := f.cutContent()
 	*to = *pack

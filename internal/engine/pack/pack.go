@@ -140,6 +140,7 @@ func (b *Builder) AddFrame(f Frame) {
 	b.value = append(b.value, f...)
 }
 
+// countEvent must precede each frame. Before the first, it reserves the head, which is filled in when the pack is complete.
 func (b *Builder) countEvent() {
 	if b.events == 0 {
 		b.value = append(b.value[:0], make([]byte, headBytes)...)

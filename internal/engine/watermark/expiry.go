@@ -98,6 +98,7 @@ func (e *Expiry) Overdue(wall int64) int64 {
 
 	switch {
 	case isClosed && movesCutoff(e.newest):
+		// A new time is noted only once the previous one has closed. Otherwise each event would restart the patience.
 		s.Reached, s.ReachedAt = e.newest, wall
 	case s.ReachedAt > wall+maxLead: // the clock that has noted it was wrong, and may have believed a wrong time
 		s.Reached, s.ReachedAt = 0, 0
@@ -109,6 +110,7 @@ func (e *Expiry) Overdue(wall int64) int64 {
 
 // Close moves the closed time, given the positions of the last dispatched record and of the last committed one.
 func (e *Expiry) Close(dispatched, committed int64) {
+	// While events keep coming, the commits may never catch up. So a cutoff is noted, and closes once the records before it have committed.
 	switch {
 	case committed >= dispatched:
 		e.stored.Closed = e.cutoff

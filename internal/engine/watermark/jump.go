@@ -36,11 +36,12 @@ func (f *JumpFilter) Next(inputTime, eventTime int64, now time.Time) int64 {
 	switch {
 	case eventTime <= inputTime:
 		return inputTime
-	case eventTime-inputTime <= allowed:
+	case eventTime-inputTime <= allowed: // the input goes on from its own time, so the pending jump was from a fast clock
 		f.pending = jump{}
 		return eventTime
 	}
 
+	// The event is ahead, so it only joins the pending series.
 	if f.pending.last == 0 || eventTime < f.pending.earliest {
 		f.pending.earliest = eventTime
 	}

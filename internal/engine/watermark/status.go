@@ -122,15 +122,15 @@ func (s Status) Blocked() bool {
 	switch {
 	case slowest.Time >= format.EndOfTime:
 		return false
-	case s.Traffic && s.HasLinks:
+	case s.Traffic && s.HasLinks: // a later step may have a timer that is due
 		return true
 	case s.NextTimer == 0:
 		return false
-	case s.Traffic && s.NewestEvent >= s.NextTimer:
+	case s.Traffic && s.NewestEvent >= s.NextTimer: // events have passed the timer, but the watermark has not
 		return true
 	case s.SinceNewest >= trafficPause && s.Wall >= s.NextTimer && (slowest.Time == 0 || isSilentLink):
 		return true // the input seems to be broken, not idle
-	default:
+	default: // an input or a source partition has passed the timer, and waits for the slowest
 		return slices.ContainsFunc(s.Inputs, func(in InputStatus) bool { return in.Furthest > slowest.Time && in.Furthest >= s.NextTimer })
 	}
 }
@@ -138,7 +138,7 @@ func (s Status) Blocked() bool {
 // Verdict judges the status.
 func (s Status) Verdict() Verdict {
 	slowest, patience := s.Slowest(), Patience
-	if !slowest.Link {
+	if !slowest.Link { // the idle timeout may still advance it; a link's sender has its own
 		patience += s.IdleTimeout
 	}
 	resultsWait := s.NextTimer > 0 && (s.Wording == nil || !s.Wording.OnlyCleansUp)
@@ -169,6 +169,7 @@ func (s Status) IdleRemedy() string {
 
 	switch {
 	case isBoundedJob, s.hasIdleTimeout(s.Slowest()):
+		// One of the two settings is there already, so the slowest input must have another problem.
 		return s.Remedy()
 	case s.Wording == nil:
 		return advice + "Spec.IdleTimeout or Spec.Bounded where the events are read first"
@@ -226,6 +227,7 @@ func (s Status) jobLinkRemedy(in InputStatus) string {
 	case in.Source == "" || in.Quiet >= linkSilence:
 		return fmt.Sprintf("step %s sends no event time; check its health in all members", sender)
 	case strings.HasPrefix(in.Source, s.Wording.Name+"."):
+		// The sender itself reads a link, so the user's topic that holds it back is not known here.
 		return fmt.Sprintf("step %s does not advance; fencectl watermarks --job {job} names the source partition that it waits for; if that is idle, %s", sender, ifIdle)
 	}
 	return fmt.Sprintf("partition %d of %s does not advance; check its producers and its lag, and if it is idle, %s", in.SourcePartition, in.Source, ifIdle)

@@ -87,6 +87,7 @@ func (c *Clock) Raise(i int, t int64) {
 	}
 }
 
+// update recomputes the watermark. An untimed input counts only if there is no other, or to keep the watermark from ending before it does.
 func (c *Clock) update() {
 	const none = math.MaxInt64
 	var timed, untimed int64 = none, none
@@ -184,6 +185,8 @@ func (c *Clock) Announce(i int, w format.Watermark) error {
 	}
 
 	c.noteTime(w.Time)
+
+	// Only a partition that was not ahead of the input can move it, so the others skip the search.
 	wasSlowest := times[w.Partition] <= in.Time
 	times[w.Partition] = max(times[w.Partition], w.Time)
 	if wasSlowest {
@@ -226,6 +229,7 @@ func (c *Clock) Announced(i int, w format.Watermark) int64 {
 	return 0
 }
 
+// slowestSource returns the source partition with the lowest announced time. Before any announcement, source is empty.
 func (in *input) slowestSource() (source string, partition int, t int64) {
 	t = math.MaxInt64
 	for name, times := range in.sources {
@@ -290,16 +294,20 @@ func (c *SteadyClock) Bounds(now, wall time.Time) (earliest, latest time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r := reading{now, wall.Round(0)} // without its monotonic reading, wall is compared by the wall clock
+
 	if c.believed.at.IsZero() || c.believed.agreesWith(r) {
 		c.believed, c.step = r, reading{}
 		return r.wall, r.wall
 	}
+
+	// The wall clock has stepped. It is believed once it has kept to its new course for StepConfirmation.
 	if c.step.at.IsZero() || !c.step.agreesWith(r) {
 		c.step = r
 	}
 	if now.Sub(c.step.at) >= StepConfirmation {
 		c.believed, c.step = r, reading{}
 	}
+
 	if steady := c.believed.wallAt(now); steady.Before(r.wall) {
 		return steady, r.wall
 	}

@@ -28,12 +28,14 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
+// describe returns fresh metadata for those of the topics that exist.
 func describe(ctx context.Context, cl *kgo.Client, topics ...string) (map[string]kmsg.MetadataResponseTopic, error) {
 	// kadm would use a cache, and not name a topic that is denied.
 	response, err := wire.MetadataRequest(topics...).RequestWith(ctx, cl)
 	if err != nil {
 		return nil, fmt.Errorf("looking up topics: %w", err)
 	}
+
 	found := make(map[string]kmsg.MetadataResponseTopic)
 	for _, t := range response.Topics {
 		if err := kerr.ErrorForCode(t.ErrorCode); err == nil {
@@ -65,6 +67,8 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, topic string,
 	for name, value := range configs {
 		all[name] = &value
 	}
+
+	// The preview shows the replication factor and the settings that the topic would inherit.
 	adm := kadm.NewClient(cl)
 	preview, err := adm.ValidateCreateTopics(ctx, partitions, replication, all, topic)
 	var created kadm.CreateTopicResponse
@@ -84,6 +88,8 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, topic string,
 				log.Warn("the brokers rejected recommended settings, so the topic was created without them; run fencectl doctor to see the risks",
 					"topic", topic, "rejected", strings.Join(rejected, ","))
 			}
+
+			// Only these errors can mean that a setting was rejected, so only they call for another attempt.
 			if !slices.Contains([]error{kerr.PolicyViolation, kerr.InvalidConfig, kerr.InvalidRequest, kerr.UnknownServerError}, created.Err) {
 				break
 			}
@@ -194,6 +200,7 @@ func Committed(ctx context.Context, cl *kgo.Client, group string) (partitions []
 	return partitions, nil
 }
 
+// fetchOffsets returns a group's offsets. A group that does not exist yet has none.
 func fetchOffsets(ctx context.Context, cl *kgo.Client, group string) (kadm.OffsetResponses, error) {
 	committed, err := kadm.NewClient(cl).FetchOffsets(ctx, group)
 	if err = cmp.Or(err, committed.Error()); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
@@ -231,6 +238,7 @@ func HasMembers(ctx context.Context, cl *kgo.Client, group string) (bool, error)
 	if len(classic[group].Members) > 0 {
 		return true, nil
 	}
+
 	// The group may use KIP-848, if the brokers have that.
 	supported, err := supports(ctx, cl, kmsg.ConsumerGroupDescribe)
 	if err != nil || !supported {
@@ -278,6 +286,8 @@ func scan(ctx context.Context, cl *kgo.Client, topic string, offset int64, follo
 
 	for {
 		batch, err := c.Fetch(ctx, offset)
+
+		// The records at the offset may have been deleted, even during the scan.
 		if errors.Is(err, kerr.OffsetOutOfRange) {
 			start, listErr := wire.ListOffset(ctx, cl, topic, 0, wire.LogStart, false)
 			if listErr == nil && start > offset {

@@ -49,7 +49,7 @@ func (c *barrierCluster) Ends(ctx context.Context, topics []string) (barrier.Off
 			return err
 		},
 	)
-	if err == nil && hasGrown {
+	if err == nil && hasGrown { // the new partitions have not been listed
 		return c.Ends(ctx, topics)
 	}
 	return ends, err
@@ -72,6 +72,7 @@ func (c *barrierCluster) recount(ctx context.Context, topics []string) (hasGrown
 	return hasGrown, err
 }
 
+// Commits returns a group's offsets, without waiting for its open transactions.
 func (c *barrierCluster) Commits(ctx context.Context, group string) (map[barrier.Partition]barrier.Commit, error) {
 	fetched, err := kadm.NewClient(c.client).FetchOffsets(ctx, group)
 	err = cmp.Or(err, fetched.Error())
@@ -86,11 +87,14 @@ func (c *barrierCluster) Commits(ctx context.Context, group string) (map[barrier
 	return commits, nil
 }
 
+// SkipEmpty returns an offset up to which a partition will never have a committed record, starting at from.
 func (c *barrierCluster) SkipEmpty(ctx context.Context, p barrier.Partition, from, to int64) (int64, error) {
 	log, err := c.logOf(ctx, p)
 	if err != nil {
 		return from, err
 	}
+
+	// A record from the stable offset on may still commit, so the scan ends there.
 	stable, err := log.StableOffset(ctx)
 	if err != nil || stable <= from {
 		return from, err
@@ -100,6 +104,7 @@ func (c *barrierCluster) SkipEmpty(ctx context.Context, p barrier.Partition, fro
 	return answer.Next, answer.Err
 }
 
+// logOf returns the reader of a partition, which it creates at the first use.
 func (c *barrierCluster) logOf(ctx context.Context, p barrier.Partition) (*interleave.Log, error) {
 	if c.logs[p] == nil {
 		described, _, err := wire.Describe(ctx, c.client, p.Topic, 0)

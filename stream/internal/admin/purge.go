@@ -58,6 +58,8 @@ func (g gauge) add(first, end int64, bytes int) gauge {
 // cutOf returns the first offset to keep.
 func (p *Purger) cutOf(ctx context.Context, cl *kgo.Client, at linkPartition, link Link, committed int64) (int64, error) {
 	byOffsets := committed - format.RecallOffsets
+
+	// With packs, that many offsets could hold 1 GiB, so their size limits them too.
 	if !link.HasPacks {
 		return byOffsets, nil
 	}
@@ -112,6 +114,8 @@ func (p *Purger) Purge(ctx context.Context, cl *kgo.Client, topic string, link L
 
 		cut, err := p.cutOf(ctx, cl, linkPartition{topic, id}, link, committed[topic][id].At)
 		due := err == nil && cut > start.Offset
+
+		// Senders look for their earlier times only in partition 0, so that must keep one of each.
 		if due && id == 0 && !link.Untimed {
 			due, err = awaitWatermarks(ctx, cl, topic, cut)
 		}
@@ -132,12 +136,15 @@ func (p *Purger) Purge(ctx context.Context, cl *kgo.Client, topic string, link L
 func awaitWatermarks(ctx context.Context, cl *kgo.Client, link string, offset int64) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, watermarkTimeout)
 	defer cancel()
+
 	seen, partitions := make(map[string]bool), 1
 	err := scan(ctx, cl, link, offset, true, func(r *kgo.Record) bool {
 		for _, h := range r.Headers {
 			if r.Key != nil { // an event
 				break
 			}
+
+			// A bounded run has ended the link, so no further watermark will come.
 			if h.Key == "flow.end" {
 				return false
 			}

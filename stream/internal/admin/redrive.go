@@ -18,10 +18,12 @@ func HasPending(ctx context.Context, cl *kgo.Client, group, topic string, matche
 	if partitions, _, err := Topics(ctx, cl, topic); err != nil || partitions[topic] == 0 {
 		return false, err
 	}
+
 	committed, err := kadm.NewClient(cl).FetchOffsets(ctx, group)
 	if err = cmp.Or(err, committed.Error()); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		return false, err
 	}
+
 	from := max(committed[topic][0].At, 0)
 	err = cursor.ReadBack(ctx, cl, topic, 0, from, math.MaxInt64, func(r *kgo.Record) bool {
 		pending = r.Offset >= from && matches(r)

@@ -58,11 +58,14 @@ func Await(ctx context.Context, try func() error, report func(reason string)) er
 
 		reason := o.Error()
 		total, isRepeated := waited[reason]
+
+		// A reason's patience begins when it is first seen. An earlier attempt may have waited for something else.
 		if isRepeated {
 			total += min(time.Since(previous), maxCountedAttempt)
 		}
 		waited[reason] = total
 		previous = time.Now()
+
 		if total >= o.patience {
 			return err
 		}

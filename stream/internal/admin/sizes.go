@@ -24,6 +24,8 @@ func MaxMessageBytes(ctx context.Context, cl *kgo.Client, topics ...string) (map
 			err = t.Err
 		}
 	}
+
+	// A denial is no failure, because a job may run without the right to describe its sources.
 	if err != nil && !IsFinal(err) {
 		return nil, fmt.Errorf("reading the configuration of the topics %q: %w", topics, err)
 	}

@@ -72,28 +72,33 @@ func (t *Tails) Check(ctx context.Context, cl *kgo.Client, byTopic map[string]Li
 	if len(links) == 0 { // kadm would list all topics
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, tailTimeout)
 	defer cancel()
 	commits := kadm.NewClient(cl).FetchManyOffsets(ctx, groups...)
 	ends, endsErr := kadm.NewClient(cl).ListEndOffsets(ctx, links...)
-	now := time.Now()
+	now := time.Now() // after the ends, so that no record from then on is before them
 	starts, startsErr := kadm.NewClient(cl).ListStartOffsets(ctx, links...)
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	next := make(map[string]tail)
 	for topic, link := range byTopic {
 		group, found := commits[link.Group]
-		if errors.Is(group.Err, kerr.GroupIDNotFound) {
+		if errors.Is(group.Err, kerr.GroupIDNotFound) { // no receiver has joined yet
 			group.Err = nil
 		}
 		if !found || cmp.Or(group.Err, group.Fetched.Error(), endsErr, startsErr) != nil {
 			continue
 		}
+
 		owners := make(map[int32]string)
 		for p, commit := range group.Fetched[topic] {
 			metadata, _ := format.ParseMetadata(commit.Metadata)
 			owners[p] = metadata.Owner
 		}
+
+		// The previous tail stays if it still qualifies. Otherwise an empty one begins at the present ends.
 		for _, candidate := range []tail{t.byTopic[topic], {since: now, starts: ends[topic]}} {
 			if candidate.fits(starts[topic], ends[topic], link.tailLength()) && candidate.keepsOwners(owners) {
 				next[topic] = tail{candidate.since, candidate.starts, owners}
@@ -117,6 +122,7 @@ func (t tail) keepsOwners(owners map[int32]string) bool {
 // fits reports whether the tail is known to be complete, and at most length offsets long, in each partition of a link.
 func (t tail) fits(logStarts, logEnds map[int32]kadm.ListedOffset, length int64) bool {
 	for p, end := range logEnds {
+		// A tail has lost records if it begins before the log's start, or after its end.
 		first, start := t.starts[p].Offset, logStarts[p]
 		if end.Err != nil || start.Err != nil || first < start.Offset || first > end.Offset || end.Offset-first > length {
 			return false

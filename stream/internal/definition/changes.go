@@ -16,7 +16,7 @@ import (
 func (d Definition) Evolve(now Description, removed []string) (Definition, error) {
 	next := Definition{Format: d.Format, Revision: d.Revision, Description: now, Removed: slices.Clone(d.Removed)}
 	next.Description.Steps = nil
-	next.Description.Bounded = now.Bounded || d.Description.Bounded
+	next.Description.Bounded = now.Bounded || d.Description.Bounded // a bounded run that has begun stays on record
 
 	var errs []error
 	for _, s := range now.Steps {
@@ -53,6 +53,7 @@ func (d Definition) admit(s Step, now Description) (_ Step, errs []error) {
 		return s, nil
 	}
 
+	// A topic that a known step begins to write lacks its earlier results. That matters for a bounded run and for a table.
 	written := slices.Concat(old.Links, old.Outputs)
 	for _, topic := range slices.Concat(s.Links, s.Outputs) {
 		becomesTable := slices.Contains(s.TableOutputs, topic) && !slices.Contains(old.TableOutputs, topic)
@@ -109,6 +110,7 @@ func (c *comparison) requireSame(what string, old, now any) {
 	}
 }
 
+// step compares two versions of a step. After a change of the kind, it reports no other difference.
 func (c *comparison) step(old, now Step) Step {
 	c.requireSame("kind", old.Kind, now.Kind)
 	if old.Kind != now.Kind {
@@ -150,6 +152,7 @@ func (c *comparison) encoding(what string, old, now *Encoding) *Encoding {
 	return merged
 }
 
+// collections compares the collections of a step by their names.
 func (c *comparison) collections(old, now map[string]*Encoding) map[string]*Encoding {
 	if len(old) == 0 {
 		return now
@@ -178,6 +181,7 @@ func (d Description) OutdatedBy(other Description) (outdated []Step) {
 	return outdated
 }
 
+// canRunBeside is the test of OutdatedBy for one step. Events need only be readable, whereas states are also written back.
 func (s Step) canRunBeside(other Step) bool {
 	sameLinks := slices.Equal(sorted(s.Links), sorted(other.Links))
 	sameOutputs := slices.Equal(sorted(s.Outputs), sorted(other.Outputs))

@@ -85,6 +85,7 @@ func (d Definition) InferOrigin(s Step, committed []int32, hasSent bool, partiti
 
 	switch {
 	case len(committed) > 0:
+		// Partitions are only ever added, so the step also had all those below the highest with an offset.
 		return ReaderOrigin{Inherited: slices.Max(committed) + 1}
 	case mayHaveRead:
 		return ReaderOrigin{Inherited: cmp.Or(partitions[s.StateTopic], partitions[s.SourceTopic()])}

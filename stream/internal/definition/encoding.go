@@ -24,6 +24,7 @@ func evolveEncoding(old, now *Encoding) (_ *Encoding, problem string) {
 		return now, problem
 	}
 
+	// The stored values can be of any earlier version. Each must fit the present fields, unless an upgrade converts it.
 	merged := *now
 	merged.Schemas = schemas
 	merged.Version = max(old.Version, now.Version)
@@ -72,7 +73,7 @@ func evolveParts(old, now map[string]*Encoding) (_ map[string]*Encoding, problem
 
 // erasedFields returns the JSON fields that a value of old loses when now writes it back. Either may be nil.
 func erasedFields(old, now *Encoding) []string {
-	if old == nil || now == nil || old.Codec != now.Codec {
+	if old == nil || now == nil || old.Codec != now.Codec { // evolveEncoding refuses another codec
 		return nil
 	}
 

@@ -43,6 +43,7 @@ func (d Description) RenameRemedy(name string) string {
 		return newJob
 	}
 
+	// Every step that reads a renamed one needs a new name too. Senders come first, so one pass finds them all.
 	renamed := []string{operationOf(name)}
 	isFromRenamed := func(in Input) bool { return slices.Contains(renamed, operationOf(in.From)) }
 	keepsName := func(s Step) bool { return !slices.Contains(renamed, s.Operation()) }
@@ -52,6 +53,7 @@ func (d Description) RenameRemedy(name string) string {
 		}
 	}
 
+	// A renamed step would lack its table's earlier rows if a step that sends them keeps its name, and so does not start over.
 	missesRows := func(in Input) bool { return in.IsTable && in.From != "" && !isFromRenamed(in) }
 	for _, s := range d.Steps {
 		lacksRows := slices.ContainsFunc(d.TableSteps(s), keepsName) || slices.ContainsFunc(s.Inputs, missesRows)

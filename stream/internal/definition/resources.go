@@ -104,7 +104,7 @@ func (d Description) NeededSizes(event int32) map[string]int32 {
 
 	for _, s := range d.Steps {
 		switch s.Kind {
-		case KindSource:
+		case KindSource: // its state topic only repeats its offsets
 			delete(sizes, s.StateTopic)
 		case KindFold, KindCount, KindUpdatingCount: // they store events only in small pieces
 			sizes[s.StateTopic] = event

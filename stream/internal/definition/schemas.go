@@ -21,6 +21,7 @@ func (e *Encoding) SetSchema(codec codecs.Info) {
 
 // evolveSchemas returns the Schemas to store, or why now would misread values of old.
 func evolveSchemas(old, now *Encoding) (_ []string, problem string) {
+	// Only a codec can compare schemas, so without one they must be equal.
 	if now.evolving == nil {
 		if old.Schema != now.Schema {
 			return nil, "the codec no longer has a schema"
@@ -66,6 +67,7 @@ func (c *comparison) rollback(old, now Step) {
 func (s Step) readsSchemasOf(other Step) bool {
 	reads := true
 	s.pairEncodings(other, func(ours, theirs *Encoding, _ bool) {
+		// A stored description has no codec, so the other side's does the comparison.
 		if codec := cmp.Or(ours.evolving, theirs.evolving); codec != nil && theirs.Schema != "" {
 			_, err := codec.Compare(theirs.Schema, ours.Schema)
 			reads = reads && err == nil
@@ -97,6 +99,7 @@ func (d Description) pairEncodings(other Description, visit pairFunc) {
 	}
 }
 
+// pairEncodings visits the encodings that both versions of a step have, with their parts. A collection counts as state.
 func (s Step) pairEncodings(other Step, visit pairFunc) {
 	s.State.pair(other.State, true, visit)
 	for name, e := range s.Collections {

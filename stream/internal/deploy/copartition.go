@@ -26,7 +26,7 @@ func (d *Deployment) checkCoPartitioned(ctx context.Context, found findings) err
 		}
 	}
 
-	d.hasSampled = true
+	d.hasSampled = true // Prepare is repeated, and need not read the sources again
 	return nil
 }
 
@@ -38,7 +38,7 @@ func (d *Deployment) checkSource(ctx context.Context, found findings, s definiti
 	stateCount := found.partitions[s.StateTopic]
 
 	switch {
-	case hasRun && stateCount > 0 && count != stateCount:
+	case hasRun && stateCount > 0 && count != stateCount: // the state topic has the count with which the step first ran
 		return errResized(topic, count, stateCount)
 	case count != found.partitions[first]:
 		return admin.Refusef("%w: the topics %s and %s have %d and %d partitions; use topics with the same count, or remove CoPartitioned",
@@ -57,6 +57,7 @@ func errResized(topic string, now, before int32) error {
 // sampledRecords is how many records of each partition are checked before a step first runs.
 const sampledRecords = 64
 
+// sampleSource fails if one of a source's newest records contradicts the step's CoPartitioned.
 func (d *Deployment) sampleSource(ctx context.Context, s definition.Step, topic string, partitions int32) error {
 	for p := range partitions {
 		records, err := admin.Newest(ctx, d.client, topic, p, sampledRecords)

@@ -54,6 +54,7 @@ func (d *Deployment) checkChange(ctx context.Context, stored, next definition.De
 		return d.checkSwitch(ctx, slices.Concat(stored.Description.Steps, next.Description.Steps))
 	}
 
+	// A rolling deploy may change the definition, unless a running step could not work beside the new version.
 	for _, s := range stored.Description.OutdatedBy(d.description) {
 		running, err := admin.HasMembers(ctx, d.client, s.Group)
 		if err != nil {
@@ -95,6 +96,7 @@ func (d *Deployment) CheckCurrent(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	if d.lastPassed > earlier { // concurrent takeovers share a check that began after them
 		return nil
 	}
@@ -104,6 +106,8 @@ func (d *Deployment) CheckCurrent(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// A definition that is lost shows no other version. It is for the next start to deal with that loss.
 	if stored.Revision > 0 && stored.Format != d.format {
 		return admin.Refusef("%w its format from %d to %d; restart this member", ErrOutdated, d.format, stored.Format)
 	}

@@ -146,6 +146,7 @@ func (d *Deployment) Prepare(ctx context.Context, rebuild Rebuild) error {
 		}
 	}
 
+	// All checks have passed, so the topics may be created.
 	largest, err := d.largestEvent(ctx)
 	if err != nil {
 		return err
@@ -207,6 +208,8 @@ func (d *Deployment) inspect(ctx context.Context) (findings, error) {
 // useLayout adapts the description, the format and the steps to what is stored.
 func (d *Deployment) useLayout(found findings, rebuild Rebuild) error {
 	stored := found.stored.Description
+
+	// Without a stored definition, only this version can say whether the earlier run was bounded.
 	wasBounded := stored.Bounded || (found.stored.Revision == 0 && d.description.Bounded)
 	format, err := definition.ChooseFormat(found.format, d.job.Format, wasBounded)
 	if err != nil {
@@ -237,7 +240,10 @@ func (d *Deployment) nextDefinition(ctx context.Context, found findings) (defini
 		return next, admin.Refusef("%w", err)
 	}
 	next.Format = d.format
+
+	// The first revision of a switch has this mark. The next attempt finds the new format stored, and clears it.
 	next.Switching = found.format != 0 && found.format != d.format
+
 	next.TopicIDs = make(map[string]string)
 	for _, topic := range d.description.StatefulTopics() {
 		next.TopicIDs[topic] = cmp.Or(found.ids[topic], found.stored.TopicIDs[topic])

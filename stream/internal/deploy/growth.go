@@ -47,9 +47,10 @@ func (d *Deployment) Follow(s definition.Step, onGrowth func()) *Follower {
 	return &Follower{deployment: d, step: s, onGrowth: onGrowth}
 }
 
-// Count implements extension.Settings.CountPartitions.
+// Count returns the source's partition count once the step is ready for it. It retries until ctx ends or the step cannot follow.
+// It implements extension.Settings.CountPartitions.
 func (f *Follower) Count(ctx context.Context) (int, error) {
-	timeout := max(firstCountTimeout, 3*time.Duration(f.latency.Load()))
+	timeout := max(firstCountTimeout, 3*time.Duration(f.latency.Load())) // a slow network needs longer
 	started := time.Now()
 	for range wait.Attempts(ctx, 5*time.Millisecond, time.Second) {
 		began := time.Now()
@@ -80,6 +81,7 @@ func (f *Follower) tryCount(ctx context.Context) (int32, error) {
 		return 0, fmt.Errorf("%w: %w", errLookup, err)
 	}
 
+	// The keys of a co-partitioned step must not move, so none of its sources may grow.
 	known := f.raise(f.deployment.Prepared().Partitions[source])
 	for _, in := range f.step.Inputs {
 		if f.step.Partitioner != "" && partitions[in.Topic] > known {
@@ -94,6 +96,8 @@ func (f *Follower) tryCount(ctx context.Context) (int32, error) {
 	if partitions, _, err = admin.Topics(ctx, f.deployment.client, f.step.StateTopic); err != nil {
 		return 0, fmt.Errorf("%w: %w", errLookup, err)
 	}
+
+	// Only a step without state can follow. growStep refuses any other, even if its state topic has grown.
 	if partitions[f.step.StateTopic] < count || f.step.Kind != definition.KindSource {
 		return 0, f.deployment.growStep(ctx, f.step, count)
 	}

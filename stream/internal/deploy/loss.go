@@ -38,7 +38,7 @@ func (d *Deployment) checkLosses(ctx context.Context, found findings) error {
 			was, recorded := found.stored.TopicIDs[topic]
 			id, exists := found.ids[topic]
 			isDeleted := !exists && (recorded || hasRun)
-			isReplaced := id != was && id != "" && was != ""
+			isReplaced := id != was && id != "" && was != "" // an ID is empty if the brokers have none
 
 			switch {
 			case isDeleted:
@@ -101,11 +101,12 @@ func (d *Deployment) inferFormat(ctx context.Context, found findings) (definitio
 func (d *Deployment) checkTables(ctx context.Context, found findings, readers map[string]definition.ReaderOrigin) error {
 	stored := found.stored
 	for _, s := range d.description.Steps {
-		if stored.Revision == 0 || stored.Description.Has(s.Name) {
+		if stored.Revision == 0 || stored.Description.Has(s.Name) { // only a step that is added to an existing job can have missed rows
 			continue
 		}
 
 		for _, sender := range d.description.TableSteps(s) {
+			// A source's step that was removed and returns, or whose group has offsets, does not read its topic from the start either.
 			_, returning := stored.OriginOf(sender, found.ids)
 			hasRun := stored.Description.Has(sender.Name) || returning || readers[sender.Name].Inherited != 0
 			if sender.SourceTopic() == "" || !hasRun {

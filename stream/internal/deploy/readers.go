@@ -70,6 +70,8 @@ func (d *Deployment) checkPositions(ctx context.Context, s definition.Step, orig
 				return err
 			}
 		}
+
+		// Without a position, the partition is new only if it has no record and the step had not read it before.
 		if position == "" {
 			unknown = append(unknown, strconv.Itoa(int(p)))
 			lost = lost || written || p < origin.Inherited

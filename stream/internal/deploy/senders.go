@@ -30,6 +30,7 @@ func (d *Deployment) checkSenders(ctx context.Context, found findings) error {
 			return !byLibrary || format.TopicIDsDiffer(commit.Snapshots, topicID)
 		}
 
+		// The definition has no ID for the state topic of a source's step.
 		isReplaced := s.Kind != definition.KindSource && topicID != found.stored.TopicIDs[s.StateTopic]
 		check := senderCheck{d: d, step: s, partitions: found.partitions, isReplaced: isReplaced}
 		if err := check.run(ctx, lacksCommit); err != nil {
@@ -67,10 +68,13 @@ type senderCheck struct {
 func (c senderCheck) run(ctx context.Context, isSuspect func(partition int32, metadata string) bool) error {
 	count := c.partitions[c.step.StateTopic]
 	links := slices.DeleteFunc(slices.Clone(c.step.Links), func(link string) bool { return c.partitions[link] == 0 })
+
+	// Before its topics exist, the step has sent nothing.
 	if count == 0 || len(links) == 0 {
 		return nil
 	}
 
+	// The primary input's commit has the library's metadata. That input is the first by name, because a step's inputs never change.
 	primary := slices.Min(c.step.InputTopics())
 	commits, err := admin.Commits(ctx, c.d.client, c.step.Group, primary)
 	if err != nil {
@@ -209,6 +213,7 @@ func (c senderCheck) readLink(ctx context.Context, sent *reconcile.Sent, link st
 		return err
 	}
 
+	// The partition had too few records to decide. If it was purged, the deleted ones count as evidence too.
 	log, err := admin.Bounds(ctx, c.d.client, link, partition)
 	if err != nil {
 		return err

@@ -50,7 +50,7 @@ func (d *Deployment) raiseSizes(ctx context.Context, needed map[string]int32) (m
 				d.log.Warn("an internal topic does not take the largest records that the sources take; "+
 					"raise its max.message.bytes or allow AlterConfigs on it, and restart",
 					"topic", topic, "max_message_bytes", size, "needed", needed[topic], "error", err)
-				continue
+				continue // the result keeps the topic's real limit
 			}
 		}
 		sizes[topic] = max(sizes[topic], needed[topic])

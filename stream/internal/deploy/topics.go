@@ -36,6 +36,7 @@ func (d *Deployment) prepareTopics(ctx context.Context, partitions map[string]in
 		return err
 	}
 
+	// One attempt creates all topics that it can, and only then asks for the next.
 	count := d.defaultCount(partitions)
 	var pending error
 	for _, topic := range []string{d.description.LateTopic, d.description.DeadLetterTopic} {
@@ -99,7 +100,7 @@ func (d *Deployment) prepareStep(ctx context.Context, s definition.Step, partiti
 	}
 
 	links := slices.Sorted(slices.Values(s.InputLinks()))
-	if len(links) == 0 {
+	if len(links) == 0 { // it reads sources, and needs a state partition for each of theirs
 		return d.prepareState(ctx, s, partitions, partitions[s.Inputs[0].Topic])
 	}
 
@@ -134,6 +135,7 @@ func (d *Deployment) prepareStep(ctx context.Context, s definition.Step, partiti
 	return d.prepareState(ctx, s, partitions, count)
 }
 
+// prepareState creates a step's state topic and returns errCreating, or else checks the existing one.
 func (d *Deployment) prepareState(ctx context.Context, s definition.Step, partitions map[string]int32, count int32) error {
 	if partitions[s.StateTopic] == 0 {
 		return cmp.Or(d.create(ctx, s.StateTopic, count, compactedConfigs), errCreating)

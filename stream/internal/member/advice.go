@@ -24,7 +24,7 @@ func (j *Job) explain(s definition.Step, err error) error {
 	}
 
 	failed, ok := errors.AsType[*flow.FoldError](err)
-	isRecord := ok && failed.Offset >= 0
+	isRecord := ok && failed.Offset >= 0 // the failure of a timer or a tick has no offset
 	unwritable, isUnwritable := errors.AsType[failure.UnwritableError](err)
 	switch {
 	case isUnwritable && unwritable.IsState(): // dead letters would take valid events out of the result
@@ -49,6 +49,7 @@ func explainMismatch(s definition.Step, err error) error {
 		return err
 	}
 
+	// The module's error has one line for each choice that the operator has.
 	advisesRebuild := func(line string) bool { return strings.Contains(line, ", Rebuild) ") }
 	lines := slices.DeleteFunc(strings.Split(err.Error(), "\n"), advisesRebuild)
 	inputHasChanged := mismatch.Mismatch == persistence.InputRecreated || mismatch.Mismatch == persistence.OffsetAboveInput

@@ -65,6 +65,8 @@ func (m *Member) watchLinks(ctx context.Context) {
 	// The first checks are more frequent, because owners change most at the start.
 	for pause := time.Duration(0); wait.Sleep(ctx, pause); pause = min(pause+time.Second, admin.TailInterval) {
 		links := m.links()
+
+		// No tail is needed where the senders repeat no time, or are so few that they all repeat it in each turn.
 		maps.DeleteFunc(links, func(_ string, l admin.Link) bool { return l.Untimed || l.Senders <= link.TurnSize })
 		m.tails.Check(ctx, m.deployment.Client(), links)
 	}
@@ -75,9 +77,11 @@ func (m *Member) links() map[string]admin.Link {
 	prepared := m.deployment.Prepared()
 	senders := make(map[string]int) // how many partitions write each link
 	links := make(map[string]admin.Link)
+
+	// Senders come before their receivers, so one pass suffices.
 	for _, s := range m.steps {
 		for _, topic := range s.Links {
-			senders[topic] = max(int(prepared.Partitions[s.StateTopic]), s.Module.Placement().Partitions())
+			senders[topic] = max(int(prepared.Partitions[s.StateTopic]), s.Module.Placement().Partitions()) // a source can grow
 		}
 		for _, in := range s.Inputs {
 			if in.From != "" {

@@ -139,10 +139,12 @@ func (m *Member) addStep(s definition.Step) error {
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
 	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
+
+	// Steps can share their clients only if their Kafka options are the same.
 	if len(m.job.Description.Steps) > 1 && len(ownKafkaOptions) == 0 {
 		settings.Clients = &m.shared
 	}
-	if s.SourceTopic() != "" && !m.job.isBounded() {
+	if s.SourceTopic() != "" && !m.job.isBounded() { // a bounded run reads no partition that was added later
 		follower := m.deployment.Follow(s, func() { step.Module.Client().ForceMetadataRefresh() })
 		m.followers = append(m.followers, follower)
 		settings.CountPartitions = follower.Count
@@ -160,6 +162,7 @@ func (m *Member) addStep(s definition.Step) error {
 	step.Module = module
 	m.steps = append(m.steps, step) // from here on, Close frees the module
 
+	// The stored layout and format are not known yet. The start builds the flow again if they differ.
 	if err := m.buildFlow(len(m.steps)-1, s, m.job.Format.OrNewest()); err != nil {
 		return err
 	}
@@ -178,6 +181,8 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	if err != nil {
 		return err
 	}
+
+	// Before such a step drops state without a watermark, it must know that its senders are quiet, and not just behind.
 	if spec.Time.Expiry() > 0 {
 		spec.AwaitSenders = m.awaitSendersOf(layout)
 	}
@@ -185,6 +190,8 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	if !spec.Bounded { // a bounded run does not watch its links
 		spec.LinkReadableSince = m.tails.ReadableSince
 	}
+
+	// Format 2 sends events in packs. Those of a pack share an offset, so their receiver needs a ledger.
 	if format >= definition.Format2 {
 		spec.HasLedger = len(spec.LinkInputs) > 0
 		spec.PackedPartitions = func(link string) int { return int(m.deployment.Prepared().Partitions[link]) }
@@ -218,6 +225,7 @@ func (m *Member) Health() Health {
 	h := m.health
 	h.Stopped = wait.IsClosed(m.done)
 
+	// The tracker covers only the requests of the start. Afterward, each step's module reports its own outages.
 	report, isRetrying := m.outage.Current()
 	if isRetrying {
 		h.Starting = "retrying a failed request"
@@ -247,6 +255,7 @@ func (m *Member) Close() error {
 	return m.closeErr
 }
 
+// free closes the modules, and then the clients that they may use. It must be called only once.
 func (m *Member) free() {
 	m.each(func(s *Step) {
 		if err := s.Module.Close(context.Background()); err != nil {

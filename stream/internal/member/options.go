@@ -43,7 +43,7 @@ func (j *Job) optionsOf(s definition.Step, given []persistence.Option) []persist
 	opts = append(opts, persistence.Kafka(kgo.ConsumerGroup(s.Group), kgo.ConsumeTopics(s.InputTopics()...)),
 		persistence.TransactionalIDPrefix(s.Group), persistence.SnapshotTopic(s.StateTopic))
 
-	if len(s.InputLinks()) > 0 {
+	if len(s.InputLinks()) > 0 { // senders place the records of a link with kgo's default partitioner
 		opts = append(opts, persistence.InputPartitioner(persistence.Murmur2))
 	}
 	if len(s.InputLinks()) > 0 || s.ReadsOnlyRows() { // a table needs all of its rows

@@ -31,7 +31,8 @@ func (j *Job) redriveStep() definition.Step {
 		Name:       name,
 		Group:      job + "." + name,
 		StateTopic: job + ".redrive-state",
-		Inputs:     []definition.Input{{Topic: format.RedriveTopic(job), From: "fencectl"}},
+		// With a sender in From, the topic is read like a link: from its start, whatever the user's options say.
+		Inputs: []definition.Input{{Topic: format.RedriveTopic(job), From: "fencectl"}},
 	}
 }
 
@@ -94,7 +95,7 @@ func (m *Member) awaitRedrives(ctx context.Context) {
 	}
 }
 
-// HasConsumers reports whether a record of JOB.redrive is to be replayed, unlike a receipt; see format.StreamLetter.
+// HasConsumers reports whether a record of JOB.redrive is to be replayed. The others are receipts for replays to other topics.
 func HasConsumers(record *kgo.Record) bool {
 	return format.LastHeader(record.Headers, format.StreamConsumers) != nil
 }

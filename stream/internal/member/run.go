@@ -40,6 +40,8 @@ func (m *Member) Run(ctx context.Context) error {
 	if err := m.Health().Err; err != nil {
 		return err
 	}
+
+	// A stop is the normal end of other jobs, but for a bounded one, nil must mean that its results are complete.
 	if m.job.isBounded() && r.interrupted.Load() {
 		cause := cmp.Or(ctx.Err(), persistence.ErrClosed)
 		return m.job.wrap(fmt.Errorf("the bounded run was stopped before it was complete, and continues at the next start: %w", cause))
@@ -147,6 +149,8 @@ func (m *Member) newStart() *outage.Start {
 		SuspectTimeout: admin.Patience,
 		Unreachable:    brokers.Unreachable,
 	}
+
+	// By default, a start fails if no broker has ever answered, because the addresses may be wrong. OutageTimeout asks it to wait.
 	if m.outageTimeout == 0 {
 		start.HasReachedCluster = func(ctx context.Context) bool { return brokers.HasReachedCluster(ctx, m.deployment.Client()) }
 	}
