@@ -33,7 +33,7 @@ func (d *driver) newCommit(t *core.Transaction) *commit {
 
 func (c *commit) chooseOffsets() {
 	c.offsets = c.d.dispatcher.Commits.OffsetsAt(c.Through, c.Covered)
-	if c.HoldsOffsets {
+	if c.HoldsOffsets { // a record's outputs are incomplete, and a barrier would take its committed offset as proof that they are written
 		c.offsets.Events = nil
 	}
 }
@@ -71,7 +71,7 @@ func (c *commit) run(ctx context.Context) error {
 	if err := c.encode(ctx); err != nil {
 		return err
 	}
-	if c.Shortened {
+	if c.Shortened { // keys with an invalid entry were rolled back
 		c.revise()
 	}
 

@@ -39,7 +39,7 @@ type driver struct {
 	store  *keystate.Store
 
 	storage      storage
-	storedLedger []byte // storage.open sets it; see dispatch.Config
+	storedLedger []byte // the ledger that storage.open has recovered for the dispatcher, or nil
 	dispatcher   *dispatch.Dispatcher
 	links        *chain.Sender // nil without links and rekeyed topics
 	packer       *chain.Packer // nil unless the links carry packs
@@ -56,8 +56,8 @@ type driver struct {
 	waits           stall.Waits
 	persistWait     *stall.Wait      // the current Persist interval
 	tickStart       wait.AtomicTime  // when the running Spec.Tick began; zero if none is running
-	orderLogged     time.Time        // see logLostOrder
-	onTransientTick func(int, error) // see failure.Policy.Attempt
+	orderLogged     time.Time        // when the log last said that outputs have left their order
+	onTransientTick func(int, error) // reports a tick's transient error before its retry; nil if ticks cannot be undone
 }
 
 // loopState tracks the asynchronous operations of the driver's loop.
@@ -111,6 +111,8 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 		if next.reviewAfter > 0 {
 			reviewDue.Reset(next.reviewAfter)
 		}
+
+		// The dispatcher may still hold polled events. Those go first, in portions, so that the other cases get their turns.
 		in := polled
 		var feedDue <-chan struct{}
 		if next.pollLimit != nil || state.releaseErr != nil {
@@ -127,7 +129,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 			err = d.dispatcher.Feed()
 		case <-revoked:
 			revoked = nil              // the channel stays closed
-			_, reason := d.p.Poll(ctx) // does not block
+			_, reason := d.p.Poll(ctx) // returns the reason without blocking
 			d.release(&state, reason)
 		case err = <-state.busy:
 			state.busy = nil
@@ -144,6 +146,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 			d.runner.Do(d.storage.shrink)
 		case <-watermarkDue:
 			if quiet, ok := d.dispatcher.MaintainWatermark(); ok {
+				// Silence does not prove that an input is idle. The check asks the brokers, which must not block the loop.
 				d.running.Go(func() { idle <- d.dispatcher.KeepProcessed(ctx, quiet) })
 			}
 		case inputs := <-idle:
@@ -178,7 +181,7 @@ func (d *driver) receive(state *loopState, got owned.PollResult) error {
 		return got.Err
 	}
 
-	if d.f.spec.Wording != nil {
+	if d.f.spec.Wording != nil { // a job's step, whose callbacks have other names
 		d.waits.Loop.Store(stall.WaitStepDispatch)
 	} else {
 		d.waits.Loop.Store(stall.WaitDispatch)
@@ -203,8 +206,8 @@ type action struct {
 	commit      *core.Transaction // nil while a commit or tick is running
 	tick        bool
 	pollLimit   *stall.Wait   // why polling must pause, or nil
-	reviewAfter time.Duration // see core.Core.Review
-	lostOrder   string        // see core.Core.Review
+	reviewAfter time.Duration // the longest time until the next plan, or 0 for no limit
+	lostOrder   string        // why outputs have left their time order since the last plan, or ""
 }
 
 // plan asks the core what to do. Once a released partition is fully committed, it returns the reason for the release.
@@ -227,11 +230,14 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	default:
 		d.flushIfPollWaits()
 		next.commit, err = d.core.Collect(now)
+
+		// The next transaction may wait to grow, unless this one has left changes for it.
 		if err == nil && !next.commit.Empty() && !next.commit.More {
 			state.growth.collected(next.commit.Through.Offset, d.dispatcher.ExpectedArrival(), now)
 		}
 	}
 
+	// Nothing wakes the loop when its share of the member's memory grows, so it has to look again.
 	next.pollLimit = d.pollLimit()
 	reviewsSoon := next.reviewAfter > 0 && next.reviewAfter <= budgetInterval
 	if next.pollLimit == stall.WaitMemberLoad && !reviewsSoon {
@@ -258,7 +264,7 @@ func (d *driver) carryOut(ctx context.Context, state *loopState, next action) er
 	}
 
 	state.drained = next.commit.Final
-	c, err := d.prepareCommit(next.commit, state.releaseErr == nil)
+	c, err := d.prepareCommit(next.commit, state.releaseErr == nil) // a release leaves the cleanup to the next owner
 	switch {
 	case err != nil:
 		return err

@@ -68,7 +68,7 @@ func applyUnbundled(b persistence.Batch, apply func(persistence.Batch) error) er
 
 	if refused, ok := errors.AsType[*persistence.RefusedError](err); ok && origins != nil {
 		for i, reason := range refused.Records {
-			if reason.Output >= 0 {
+			if reason.Output >= 0 { // otherwise it is a snapshot
 				refused.Records[i].Output = origins[reason.Output]
 			}
 		}
@@ -90,14 +90,15 @@ func (d *driver) applyPacked(ctx context.Context, b persistence.Batch) error {
 		return err
 	}
 
+	// Translate the indexes in the packed batch to those in the given one.
 	refusesPack := false
 	for i, reason := range refused.Records {
-		if reason.Output < 0 {
+		if reason.Output < 0 { // a snapshot
 			continue
 		}
 		r := packed.Outputs[reason.Output]
 		refused.Records[i].Output = slices.Index(b.Outputs, r)
-		if refused.Records[i].Output < 0 {
+		if refused.Records[i].Output < 0 { // it is a pack, so the link's later ones may have to be smaller
 			d.packer.Refused(r, reason)
 			refusesPack = true
 		}

@@ -18,6 +18,7 @@ import (
 func (d *driver) addStats(s *stats.Stats) {
 	d.runner.Durations.AddTo(&s.Calls)
 	wall := d.f.clock.Wall(d.f.clock.Now()).UnixMilli()
+
 	d.runner.Lock()
 	defer d.runner.Unlock()
 	status := d.core.Status()
@@ -27,7 +28,7 @@ func (d *driver) addStats(s *stats.Stats) {
 	s.Unsaved += unsaved
 	s.TimersDue += timersDue
 	d.storage.addStats(s, status.Clock(wall))
-	if d.f.spec.Time.HasWatermark() && !d.f.spec.Time.HasOnlyRows() {
+	if d.f.spec.Time.HasWatermark() && !d.f.spec.Time.HasOnlyRows() { // the rows of tables have no event time
 		s.Watermark = stats.LowerWatermark(s.Watermark, time.UnixMilli(d.f.spec.Time.WatermarkAt(status.Clock(wall))))
 	}
 }
@@ -59,6 +60,8 @@ func (d *driver) publishWaits(next action) {
 	}
 	d.waits.Polling.Store(next.pollLimit)
 	d.waits.Order.Store(waitIf(d.core.Status().HoldsOutputs(), stall.WaitEarlierCalls))
+
+	// Only a new transaction shows what holds the offset back. Until then, the previous reasons stand.
 	if next.commit != nil {
 		cleaning := d.cleaner.Len() >= maxCleanupBacklog
 		d.waits.Cleanup.Store(waitIf(cleaning, stall.WaitCleanup))
@@ -71,9 +74,12 @@ func (d *driver) reportWaits() {
 	var eventsBefore, timersBefore int64
 	d.p.ReportWaits(func() stall.Flow {
 		events, timers, working := d.runner.Progress()
+
+		// Timers move no offset, but can be progress: a run of due ones that nears its end, or the pages of a row's work.
 		folding := events != eventsBefore
 		draining := working && !folding && timers != timersBefore
 		paging := d.f.spec.Time.HasOnlyRows() && timers != timersBefore
+
 		eventsBefore = events
 		timersBefore = timers
 
@@ -117,6 +123,7 @@ func (d *driver) logLostOrder(cause string) {
 		"cause", cause, "oldest_call", oldest)
 }
 
+// newRetentionMonitor returns a monitor for the flow's output topics, which ignores managed links.
 func newRetentionMonitor(spec *call.Spec) *retention.Monitor {
 	if spec.ManagedLinks() {
 		return retention.NewMonitor(spec.Links) // those have no retention limit

@@ -101,7 +101,7 @@ func (f *Flow) get(ctx context.Context, key string, read partitionReader) (Answe
 		}
 	}
 
-	if ruledOut == 0 || ruledOut < groups {
+	if ruledOut == 0 || ruledOut < groups { // groups is 0 if the program calls Handle without Run
 		return Answer{Key: key}, fmt.Errorf("flow: key %q: %w", key, cause)
 	}
 	return absent, nil
@@ -134,7 +134,7 @@ func (f *Flow) getInModule(
 
 	// No partition of this member has the key. Decide whether that proves it absent.
 	switch {
-	case f.customKey:
+	case f.customKey: // the key may be in any partition
 		return absent, core.ErrElsewhere
 	case len(searched) == placement.Partitions(): // no other member has a partition
 		return absent, nil

@@ -35,11 +35,14 @@ func (f *Flow) After(ctx context.Context, key string, n int) (states iter.Seq2[A
 		partitions = append(partitions, d.p.ID())
 	}
 	slices.Sort(partitions)
+
 	return func(yield func(Answer, error) bool) {
 		last := ""
 		after := key
 		remaining := n
 		scanSize := n
+
+		// A page may list deleted keys, which yield nothing, so one page may not be enough.
 		for remaining > 0 {
 			next := keystate.PageBuilder{After: after, Size: scanSize}
 			if err := fillPage(ctx, &next, serving); err != nil {

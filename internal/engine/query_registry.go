@@ -24,6 +24,7 @@ func (s *queryRegistry) addGroup(name string) (remove func()) {
 	}
 	s.running[name]++
 	s.peak = max(s.peak, len(s.running))
+
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -81,6 +82,6 @@ func (s *queryRegistry) serve(d *driver) (remove func()) {
 		delete(s.live, d)
 		s.modules = nil
 		s.mu.Unlock()
-		d.runner.Do(d.core.Queries.Close)
+		d.runner.Do(d.core.Queries.Close) // for the callers that have found the driver already
 	}
 }

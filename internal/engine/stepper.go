@@ -35,11 +35,12 @@ func NewStepper(spec call.Spec, p owned.Partition, now *time.Time) (*Stepper, er
 		return nil, err
 	}
 	f.clock.Simulated = now
+
 	d, err := f.takeOver(context.Background(), p)
 	if err != nil {
 		return nil, err
 	}
-	d.links.StopPacing()
+	d.links.StopPacing() // no loop would send the announcements that were put off
 	return &Stepper{d: d, restorer: keystate.NewRestorer(d.store)}, nil
 }
 
@@ -90,6 +91,7 @@ func (s *Stepper) CatchUp() error {
 	if d.f.spec.IdleTimeout > 0 {
 		d.dispatcher.AdvanceIdle(d.dispatcher.QuietInputs(d.f.clock.Now()))
 	}
+
 	for more := true; more; more = d.cleaner.Len() > 0 {
 		t, err := d.core.Collect(d.f.clock.Now())
 		if err != nil {
@@ -103,6 +105,8 @@ func (s *Stepper) CatchUp() error {
 			return err
 		}
 	}
+
+	// Under timing.Expiring, timers become due only after a commit.
 	d.dispatcher.Expire()
 	return nil
 }
@@ -123,8 +127,10 @@ func (s *Stepper) Tick() error {
 // next call decodes the state. The snapshot must not be a tombstone.
 func (s *Stepper) Reload(snapshot persistence.Snapshot) error {
 	snapshot.Value = bytes.Clone(snapshot.Value) // the decoded state may alias its input
+
+	// Apply drops the key's entries, so they are put back. They need no reload, because written entries are always encoded.
 	e := s.d.store.GetBytes(snapshot.Key)
-	defer s.d.store.SetCollections(e, s.d.store.CollectionsOf(e)) // written entries are always encoded
+	defer s.d.store.SetCollections(e, s.d.store.CollectionsOf(e))
 	return s.restorer.Apply(snapshot)
 }
 
@@ -146,6 +152,7 @@ func (s *Stepper) Decode(snapshot persistence.Snapshot) (decoded DecodedSnapshot
 	}
 	decoded.State = e.State
 
+	// A key with many timers can keep some in a collection, and not in the snapshot's header.
 	if set := s.d.store.CollectionsOf(s.d.store.GetBytes(snapshot.Key)); set.Len(format.TimerCollection) > 0 {
 		if timers, err = timer.OverflowOf(entries.Edit("", set, nil), true).All(timers); err != nil {
 			return decoded, err
@@ -153,7 +160,7 @@ func (s *Stepper) Decode(snapshot persistence.Snapshot) (decoded DecodedSnapshot
 	}
 
 	for _, t := range timers {
-		if t.Name == timer.Waiting {
+		if t.Name == timer.Waiting { // the engine's own timer for a key's waiting events
 			continue
 		}
 		if t.Name == timer.Expiry {
@@ -178,6 +185,7 @@ func (s *Stepper) EndInputs() error {
 			ends[i] = format.Unknown
 		}
 	}
+
 	d.endInputs(ends)
 	for _, in := range d.p.Inputs() { // commits the declared times
 		if err := d.p.Advance(&kgo.Record{Topic: in.Topic, Partition: d.p.ID(), Offset: -1}); err != nil {

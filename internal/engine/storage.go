@@ -80,6 +80,7 @@ func (m *memoryStorage) open(ctx context.Context) (hasCollections bool, err erro
 	spec := &m.d.f.spec
 	r := keystate.NewRestorer(m.d.store)
 	apply := func(s persistence.Snapshot) error {
+		// The ledger is stored like an entry of a collection, but belongs to the dispatcher and not to a key.
 		if format.IsLedger(s.Key) && format.KindOf(s.Headers) == format.KindEntry {
 			m.d.storedLedger = bytes.Clone(s.Value)
 			return nil

@@ -57,7 +57,7 @@ func (l *localStorage) open(ctx context.Context) (hasCollections bool, err error
 		}
 	}
 
-	if summary.HasCollections {
+	if summary.HasCollections { // the ledger is stored as an entry of a collection
 		row, _, err := l.lease.Entry([]byte(format.LedgerKey))
 		if err != nil {
 			return false, err

@@ -45,6 +45,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 	d.env = &call.Env{
 		Spec: spec, Partition: p.ID(), Inputs: d.store.Inputs, Codec: &d.store.Codec, Clock: &f.clock,
 		Waits: &d.waits, End: new(call.EndOfTime), Failing: p.Failing(),
+		// Retrying a call after a transient error needs rollback too. That costs copies, so it begins only once one was seen.
 		RollbackEnabled: spec.Poison.NeedsRollback() || spec.TimerPoison.NeedsRollback() || f.transient.Seen.Load(),
 	}
 	if err := d.env.Complete(p.TieOrder()); err != nil {
@@ -68,6 +69,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 	results := p.OpenAccount()
 	d.core = core.New(core.Config{
 		Env: d.env, Store: d.store, Cache: d.storage.cache(),
+		// Results must fit both the member's memory budget and one transaction.
 		Charge:  func(bytes int) int { return min(results.Set(bytes), d.size.limit.Bytes()) },
 		MaxKeys: d.size.maxKeys,
 		Recycle: dispatch.RecycleTasks, OnFlush: d.wake, KeepsCommitted: f.keepCommitted.Load,
@@ -107,6 +109,7 @@ func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err err
 		return false, nil
 	}
 
+	// The records of collections have keys with a reserved prefix, which must not collide with a key of the user's.
 	key, err := d.storage.findReservedKey(ctx)
 	if err != nil {
 		return false, err
@@ -115,6 +118,7 @@ func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err err
 		reason := fmt.Errorf("flow: enabling collections: key %.80q has a state, but %w; delete that key first", key, dispatch.ErrReservedKey)
 		return false, persistence.RefusePartition(reason)
 	}
+
 	d.p.EnableCollections()
 	return true, d.storage.resumeCleanup()
 }
@@ -123,12 +127,15 @@ func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err err
 func (d *driver) serve(ctx context.Context) (err error) {
 	f := d.f
 	p := d.p
+
+	// Keys are evidence about the input's partitioner, unless they come from Spec.Key.
 	d.placement = p.Placement()
 	if f.customKey {
 		d.placement.IgnoreRecordKeys()
 	} else {
 		d.placement.Observe(p.ID(), d.storage.sampleKeys())
 	}
+
 	if f.spec.Time.HasWatermark() {
 		d.alignment = f.aligned.Join(p, chain.AlignmentOf(&f.spec), d.dispatcher.InputTime)
 	}
@@ -200,6 +207,7 @@ func (d *driver) retryTransientErrors(ctx context.Context) {
 	d.env.OnTransient = failures.Reporter(log, d.env.RollbackEnabled)
 	d.onTransientTick = failures.Reporter(log, d.f.spec.TimerPoison.NeedsRollback())
 
+	// Preparing an event changes no key, so it needs no rollback. The zero policy retries only transient errors.
 	pause := func(backoff time.Duration) bool { return wait.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff) }
 	d.dispatcher.Retry = func(attempt func() error) {
 		_, _ = failure.Policy{}.Attempt(&d.waits, pause, failures.Reporter(log, true), attempt)

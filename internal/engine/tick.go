@@ -80,7 +80,7 @@ func (d *driver) commitAll(ctx context.Context, onlyDue bool) error {
 
 		d.runner.Do(func() {
 			more = c.More
-			if !more && !onlyDue {
+			if !more && !onlyDue { // a rollback during the commit may have left a change behind
 				more = d.core.Status().HasChanges()
 			}
 		})
@@ -92,6 +92,8 @@ func (d *driver) commitAll(ctx context.Context, onlyDue bool) error {
 // are committed first, so that a later rejection can be attributed to the tick.
 func (d *driver) tick(ctx context.Context, backOff func(time.Duration) bool) error {
 	defer d.waits.Begin(stall.WaitTick)()
+
+	// Undoing a tick reverts all pending changes, so a tick that can be undone must begin without any.
 	poison := d.f.spec.TimerPoison
 	if err := d.commitAll(ctx, !poison.NeedsRollback()); err != nil {
 		return err
@@ -206,6 +208,7 @@ func (t *tickCall) fail(err error) error {
 	return t.storeErr
 }
 
+// Each implements call.Tick. A fatal error ends the ownership, even if Spec.Tick ignores it.
 func (t *tickCall) Each(visitor func(k *call.Key) error) error {
 	err := t.d.storage.visitAll(t, visitor)
 	if failure.IsFatal(err) {

@@ -87,7 +87,7 @@ func (l *loader) isLoading() bool { return l.wait != nil }
 
 // isMissing reports whether a call needs a load first.
 func (l *loader) isMissing(next *choice) bool {
-	if next.entry != nil || !l.store.Partial {
+	if next.entry != nil || !l.store.Partial { // without a local store, a key that is not in memory does not exist
 		return false
 	}
 	return next.kind == storedTimerCall || len(next.event.Key) > 0 // an event without a key has no state to load

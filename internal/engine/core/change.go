@@ -74,7 +74,7 @@ func (ch *change) asError(env *call.Env, cause error) error {
 	if ch.hasEvents() {
 		f.Topic = env.Inputs.All[ch.latestSource.Input].Topic
 		f.Offset = ch.latestSource.Offset
-		if !env.Inputs.CountsPositions() {
+		if !env.Inputs.CountsPositions() { // only then is the first event's position also its offset
 			startingAt = fmt.Sprintf(", starting at offset %d", ch.first.Offset)
 		}
 	}

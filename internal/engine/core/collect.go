@@ -151,6 +151,7 @@ func (c *Core) takeChanges(t *Transaction, outputs []*change, until int64, limit
 		c.takeIfFree(t, ch, written)
 	}
 
+	// Flush and CollectAll do not queue changes in b.ready, so these are found by their age.
 	for _, ch := range []*change{b.withEvents.head, b.withoutEvents.head} {
 		for ch != nil && ch.createdAt <= until {
 			if isFull() {
@@ -187,12 +188,14 @@ func (c *Core) takeWrite(ch *change) pendingWrite {
 	c.buffer.markInFlight(ch)
 
 	snapshot := c.Store.Snapshot(ch.key, e)
+
+	// The key has another call due at the time of its last outputs. A later owner needs the sequence to continue their order.
 	if e.Sequence != nil && len(c.spec.Links) > 0 {
 		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
 	}
 
 	collections := c.Store.CollectionsOf(e)
-	ch.manyTimers = collections.Len(entries.Unwritten) > 0
+	ch.manyTimers = collections.Len(entries.Unwritten) > 0 // for the advice in the error, if the snapshot is rejected
 	changes := collections.Take(ch.key, c.Store.Partial)
 	if changes != nil {
 		c.Store.SetCollections(e, changes.Next)
@@ -327,7 +330,7 @@ func (c *Core) Committed(t *Transaction, done []int64) {
 	}
 
 	if t.collected {
-		c.Queries.resolve(t.writes, done[0]+1)
+		c.Queries.resolve(t.writes, done[0]+1) // answers have the offset of the primary input
 	}
 }
 
@@ -346,7 +349,7 @@ func (c *Core) endWrite(write *pendingWrite, last int64) {
 	// A deleted key stays in memory until its events cannot be replayed.
 	if write.snapshot.Value == nil {
 		until := write.snapshot.SourceOffset
-		if c.Store.Inputs.CountsPositions() {
+		if c.Store.Inputs.CountsPositions() { // a source offset is no position then, but none of the key's events is after last
 			until = last
 		}
 		c.Store.AddTombstoneInOrder(ch.key, until)

@@ -106,7 +106,7 @@ func (c *Core) Offer(events []call.Task, clock int64, last keystate.Position) {
 func (c *Core) Adopt(s *ScheduledCall, t *call.Task) {
 	s.Task = t
 	s.Clock = t.EventTime
-	s.sourceSum = 0
+	s.sourceSum = 0 // unlike a timer, the event is identified by its callID alone
 	s.Cause = c.rejections.takeCause(waitingCallID(s.Key, t), s.Clock, 0)
 }
 
@@ -142,7 +142,7 @@ func (c *Core) Finish(s *ScheduledCall) error {
 	c.lastWasTimer = !s.isEvent()
 
 	// The key's timers and events can be chosen again.
-	if s.detached || s.wasOverdue {
+	if s.detached || s.wasOverdue { // both have taken the key out of the timer index
 		c.Store.Timers.Add(&s.Entry.Scheduled)
 	}
 	c.inbox.unpark(s.Key)
@@ -183,7 +183,7 @@ func (c *Core) applyOutcome(s *ScheduledCall) error {
 		if s.isEvent() {
 			c.inbox.replay(s.Key, []call.Task{s.event})
 		}
-	case s.Outcome == call.Standalone:
+	case s.Outcome == call.Standalone: // the event's key is missing or cannot be written, so no change can hold its dead letter
 		c.buffer.addDeadLetter(newDeadLetter(s))
 	case s.Outcome == call.Skipped:
 		c.skip(s)
@@ -233,7 +233,7 @@ func (c *Core) advanceSource(s *ScheduledCall) {
 	if s.isNew && !s.detached { // otherwise the store has the entry already
 		c.Store.Put(s.Key, s.Entry)
 	}
-	if !c.spec.HasLedger {
+	if !c.spec.HasLedger { // a ledger records the settled events in place of source offsets
 		c.Store.AdvanceSource(s.Entry, s.event.Source)
 		c.Cache.Advanced(s.Entry)
 	}

@@ -10,12 +10,13 @@ func (c *Core) addCoverage(t *Transaction) {
 	}
 	covered := &t.Covered
 
-	// Such a transaction has no effect of an event beyond its offset, and a later collection settles the events that have none.
+	// A transaction from CollectOffset has no effect of an event beyond its offset, and a later collection settles the events that have none.
 	if !t.collected && (c.buffer.hasChanges() || c.buffer.hasDue()) {
 		covered.End = t.Through.Offset + 1
 		return
 	}
 
+	// New events are queued in order, so the first one ends the coverage for all keys.
 	covered.End = t.last.Offset + 1
 	if in := &c.inbox; len(in.batches) > 0 {
 		covered.End = in.batches[0][in.head].Position.Offset

@@ -130,7 +130,7 @@ func (c *Core) Encoded(t *Transaction) error {
 		c.encodings.release(ch.entry, encoding)
 
 		encoded, err := encoding.Result()
-		if errors.Is(err, call.ErrUnchecked) {
+		if errors.Is(err, call.ErrUnchecked) { // the replayed calls will each encode the entries that they change
 			invalid[i] = true
 			c.rejections.checked[ch.key] = len(ch.calls)
 			continue

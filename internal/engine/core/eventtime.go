@@ -88,6 +88,7 @@ const reviewInterval = 100 * time.Millisecond
 // calls. It returns the longest time until the next review, or 0, and a cause if outputs have left their order since the last.
 func (c *Core) Review(now time.Time) (again time.Duration, lostOrder string) {
 	if c.eventTime && !c.tick.running {
+		// No call passes that of an isolated key, so it holds others back even if no output waits for it.
 		isolated := func(s *ScheduledCall) bool { return c.rejections.isIsolated(s.Key) }
 		for _, s := range c.order.review(now, c.floor(), isolated) {
 			c.detach()

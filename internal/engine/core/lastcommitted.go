@@ -48,7 +48,7 @@ func (qs *Queries) LastCommitted(key string) (result QueryResult, known bool) {
 	if qs.closed {
 		return elsewhere(key), true
 	}
-	if qs.core.Store.Partial {
+	if qs.core.Store.Partial { // the local store has only committed states, so the receiver reads the key there
 		return QueryResult{Stored: true, Offset: qs.committedOffset}, true
 	}
 	if !qs.ensureTracking() {
@@ -68,6 +68,8 @@ func (qs *Queries) ensureTracking() bool {
 	if qs.committed != nil {
 		return true
 	}
+
+	// A local store has the committed states itself. During a commit or tick, it is unknown which of those in memory are committed.
 	if !c.KeepsCommitted() || c.Store.Partial || qs.blocked() {
 		return false
 	}

@@ -67,7 +67,7 @@ func (c *Core) plan(wall int64, next *choice) bool {
 	}
 
 	c.detach()
-	if c.waitsForOnlyKey() {
+	if c.waitsForOnlyKey() { // all events have the busy key, and choose would park them, which prevents runs
 		return false
 	}
 	c.choose(wall, next)
@@ -137,11 +137,11 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 	switch {
 	case c.loader.isLoading() && c.loader.isMissing(next): // only one load runs at a time
 		return c.loader.wait
-	case c.paging && next.kind == eventCall:
+	case c.paging && next.kind == eventCall: // timers still have to send the pages of an earlier record
 		return stall.WaitDueTimers
 	case c.order.holdsBack(next.at):
 		return stall.WaitEarlierCalls
-	case !awaited && c.isReleasing():
+	case !awaited && c.isReleasing(): // the call is left to the next owner
 		return stall.WaitEarlierCalls
 	case !awaited && c.tick.holdsCalls(c.running.stuck):
 		return stall.WaitTick
@@ -203,6 +203,8 @@ func (c *Core) beginEvent(next *choice) *ScheduledCall {
 	s.event = *t
 	s.Task = &s.event
 	s.Clock = t.InputTime
+
+	// If this is a replay after a rollback, the call may have to fail for a cause that is known already.
 	s.Cause = c.rejections.takeCause(callID{offset: t.Position.Offset}, 0, 0)
 
 	beginsRun := c.mayBeginRun(s)

@@ -45,7 +45,7 @@ func (c *Core) withdraw(t *Transaction, rejects func(i int) bool) {
 			continue
 		}
 
-		if !isRejected {
+		if !isRejected { // the key is not at fault, so its failed calls must fail in the same way again
 			c.rejections.keepCauses(ch.key, c.buffer.loggedSince(ch))
 		}
 		firstReplayed := c.rollBack(ch)
@@ -57,6 +57,7 @@ func (c *Core) withdraw(t *Transaction, rejects func(i int) bool) {
 		c.rollBackOutputs()
 	}
 
+	// The offset must stop before the replayed events, which may postpone dead letters.
 	c.offset.setThrough(t)
 	reopenDeadLetters(&t.Covered, c.offset.postponed)
 }

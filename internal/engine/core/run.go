@@ -34,6 +34,7 @@ func (c *Core) applyOutcomes(s *ScheduledCall) error {
 		return nil // an event that has not joined is still in the inbox, and follows the replay
 	}
 
+	// applyOutcome has stored the run as one call at its first position, but each event with outputs counts.
 	if run.Emitters > 0 {
 		s.change.callCount += run.Emitters - 1
 		s.change.latest = run.LastEmitter.Offset // with one input, positions are offsets

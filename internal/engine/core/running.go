@@ -40,6 +40,8 @@ func (s *ScheduledCall) init(c *Core, key string, e *keystate.Entry, ch *change,
 	}
 	s.Pending = c.encodings.take(e)
 	s.MustCheck = c.rejections.mustCheck(key)
+
+	// Only the cache of a local store needs sizes, and it has no item for an event without a key.
 	s.Measures = c.Store.Partial && key != "" && c.cacheNeedsSize(e, ch)
 }
 

@@ -24,7 +24,7 @@ func (s Status) WaitReason() *stall.Wait {
 		return c.obstacle
 	case c.inbox.queued == 0 || c.stopped:
 		return nil
-	case c.eventTime && c.lastWasTimer && c.inbox.peek() != nil:
+	case c.eventTime && c.lastWasTimer && c.inbox.peek() != nil: // under event time, all due timers go before the next event
 		return stall.WaitDueTimers
 	case len(c.running.all) == 0 && c.inbox.peek() == nil: // all events are parked, although no key is busy
 		return stall.WaitIsolatedKey

@@ -97,7 +97,7 @@ func (p Pause) BeginAttempt(undoable bool) (now int64) {
 	if at.time < 0 { // the stored timers have not been read yet, so the floor is unknown
 		return c.inbox.clock
 	}
-	c.tick.at = later(c.tick.at, at)
+	c.tick.at = later(c.tick.at, at) // the stamps of ticks never go back
 	return c.tick.at.time
 }
 
@@ -153,7 +153,7 @@ func (p Pause) IsChanged(e *keystate.Entry) bool { return p.c.buffer.get(e) != n
 func (p Pause) Undo(t *Transaction) {
 	c := p.c
 	if t != nil {
-		c.offset.postpone(t.deadLetters...)
+		c.offset.postpone(t.deadLetters...) // they are not the tick's, so a later transaction writes them
 		for _, write := range t.writes {
 			c.rollBack(write.change)
 		}
@@ -169,6 +169,6 @@ func (p Pause) Undo(t *Transaction) {
 // End lets the calls continue, after the tick or instead of it.
 func (p Pause) End() {
 	t := &p.c.tick
-	*t = tickState{at: t.at, slowCalls: t.slowCalls}
+	*t = tickState{at: t.at, slowCalls: t.slowCalls} // slow calls may still run, and callEnded subtracts them
 	p.c.Queries.retry()
 }

@@ -153,6 +153,8 @@ func (t *Transaction) appendSnapshots(all []persistence.Snapshot, done []int64) 
 		if s.Value == nil || !write.change.hasEvents() || inputs.MultiInput() {
 			s.SourceOffset = max(s.SourceOffset, done[0])
 		}
+
+		// The header for the secondary inputs is the shared one, unless the key is ahead of their committed offsets.
 		switch {
 		case !write.secondary.CoveredBy(committed):
 			s.Headers = append(slices.Clip(s.Headers), write.secondary.RaisedTo(inputs, done).Header())
@@ -170,9 +172,11 @@ func (t *Transaction) appendSnapshots(all []persistence.Snapshot, done []int64) 
 func (t *Transaction) needsSnapshot(write *pendingWrite) bool {
 	ch := write.change
 	if !t.env.Inputs.HasLedger {
+		// An event beyond the offset can be replayed, and only the snapshot says that it was folded.
 		return !ch.readOnly || ch.latest > t.Through.Offset
 	}
 
+	// The ledger prevents replays, so a key that was created and deleted within the change needs no tombstone.
 	hasEntries := write.entries != nil && len(write.entries.Records) > 0
 	leavesNothing := ch.createsKey && write.snapshot.Value == nil && !hasEntries
 	return !ch.readOnly && !leavesNothing

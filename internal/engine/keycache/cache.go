@@ -122,6 +122,8 @@ func (c *Cache) Advanced(e *keystate.Entry) { c.item(e).advanced = true }
 func (c *Cache) NeedsSize(e *keystate.Entry, calls int, due bool) bool {
 	isNew := calls == 1 && c.item(e).stateBytes == 0
 	callsHaveDoubled := calls&(calls-1) == 0 // a power of two
+
+	// A due change needs no extra encoding, because its write measures the state.
 	return isNew || (!due && callsHaveDoubled)
 }
 

@@ -165,7 +165,7 @@ func (l *keyLoad) Install() error {
 		}
 	}
 
-	if len(l.keys) > 1 {
+	if len(l.keys) > 1 { // otherwise nothing was read ahead, so there is nothing to learn
 		c.readAhead.adapt(len(l.keys), used)
 		if used < len(l.keys) && l.room > 0 { // keys are missing although there was room
 			c.readAhead.ranOutOfTime(c.Slots.Size())

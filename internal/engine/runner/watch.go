@@ -115,7 +115,7 @@ func (x *watch) oldestLocked() (slow, stuck activity) {
 
 	for _, w := range x.workers {
 		description := w.description.Load()
-		if description == nil {
+		if description == nil { // the worker is not in a slow call
 			continue
 		}
 		if w.stuck.Load() {
@@ -137,7 +137,7 @@ func (r *Runner) GiveUpOn(since time.Time) {
 	defer x.mu.Unlock()
 
 	x.timeout = time.Since(since)
-	if x.encoder.activity().since.Equal(since) {
+	if x.encoder.activity().since.Equal(since) { // a transaction's encoding has no slot to free, so it is only marked
 		x.stuckEncoding = since
 	}
 

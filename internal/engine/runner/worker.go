@@ -134,7 +134,7 @@ func (w *worker) burst() {
 		var err error
 		if s != nil {
 			elapsed = w.runCall(s, began)
-			if s.InRun != nil {
+			if s.InRun != nil { // each event of a run counts toward the burst's limit
 				n += s.InRun.Joined
 			}
 			err = r.Core.Finish(s)
@@ -199,7 +199,7 @@ func (w *worker) runCall(s *core.ScheduledCall, began time.Time) (end time.Durat
 		w.startedAt.Store(time.Time{})
 	})
 	w.current = nil
-	if w.overran {
+	if w.overran { // overrun may have shown the call to the watchdog
 		w.description.Store(nil)
 	}
 

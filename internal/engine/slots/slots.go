@@ -69,6 +69,7 @@ func (p *Pool) Join(assigned int) *Slots {
 // serveWaiters gives out the slots that waiting partitions may take. The caller holds mu.
 func (p *Pool) serveWaiters() {
 	for len(p.waiters) > 0 {
+		// The earliest of the waiters with the fewest slots goes first. If it may not take one, no other may.
 		next := 0
 		for i, w := range p.waiters {
 			if w.slots.held < p.waiters[next].slots.held {
@@ -104,10 +105,11 @@ func (s *Slots) TryTake() bool {
 	return s.takeLocked()
 }
 
+// takeLocked is TryTake for a caller that holds the pool's lock.
 func (s *Slots) takeLocked() bool {
 	p := s.pool
 	available := p.free
-	if s.held > 0 {
+	if s.held > 0 { // the reserve is only for the partitions that have no slot
 		available -= reservedSlots(p.size, p.partitions-p.holders)
 	}
 	if available <= 0 || s.hasLeft {
@@ -159,7 +161,7 @@ func (s *Slots) takeOrQueue() *slotWaiter {
 		return nil
 	}
 	w := &slotWaiter{slots: s, granted: make(chan struct{})}
-	if !s.hasLeft {
+	if !s.hasLeft { // otherwise it never gets a slot, and would block the waiters after it
 		p.waiters = append(p.waiters, w)
 	}
 	return w
