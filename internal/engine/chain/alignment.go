@@ -59,15 +59,18 @@ func (s AlignmentSpec) rules(inputs []string) (rules []align.Rule) {
 	for _, i := range all {
 		to := s.rekeyedTo(inputs[i])
 		if to == "" {
+			// A link's time is that of its slowest source partition, so a sender also waits for the member's other partitions.
 			if len(all) > 1 || s.hasLinks {
 				rules = append(rules, align.Rule{Input: i, With: all, AllPartitions: s.hasLinks})
 			}
 			continue
 		}
+
 		// A rekeyed input leaves no state in this partition, and the other inputs may depend on it through later steps.
 		// So it waits only for the other sources of its topic, and for that topic itself.
 		sources := slices.DeleteFunc(slices.Clone(all), func(other int) bool { return s.rekeyedTo(inputs[other]) != to })
 		rules = append(rules, align.Rule{Input: i, With: sources, AllPartitions: true})
+
 		// If commits are delayed, the topic's time does not advance although it has no work.
 		if own := slices.Index(inputs, to); own >= 0 && s.persist == call.EveryEvent() {
 			rules = append(rules, align.Rule{Input: i, With: []int{own}, Feeds: true})
@@ -110,6 +113,7 @@ func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)
 	}
+
 	rules := spec.rules(inputs)
 	limit := leadLimit(spec.maxInFlight)
 	if len(rules) == 0 {
@@ -119,6 +123,7 @@ func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func
 		}
 		return nil
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	module := p.Placement()
@@ -132,6 +137,7 @@ func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func
 		Committed: func(input int) int64 { return max(p.StreamTime(inputs[input]).UnixMilli(), 0) },
 		Wake:      p.WakePoll,
 	})
+
 	p.Pace(align.Step(limit).Records, func(topic string, now time.Time) ownerctx.Hold {
 		if !partition.Holds(slices.Index(inputs, topic), now) {
 			return ownerctx.Hold{}
@@ -140,6 +146,7 @@ func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func
 		anyMergeOrder := spec.inOrder || spec.rekeyedTo(topic) != "" || len(spec.untimed) > 0
 		return ownerctx.Hold{Wait: alignmentWait(topic, now), Overtake: anyMergeOrder}
 	})
+
 	return &Alignment{partition: partition, inputs: inputs, timeOf: timeOf, members: a, module: module,
 		delivered: make([]align.Size, len(inputs)), times: make([]int64, len(inputs))}
 }
@@ -171,6 +178,7 @@ func (a *Alignment) Report() {
 	if a == nil {
 		return
 	}
+
 	changed := false
 	for i, before := range a.times {
 		a.times[i] = a.timeOf(i)

@@ -31,6 +31,7 @@ func RunModule(ctx context.Context, module *persistence.Module, handler persiste
 	if !isBounded {
 		return module.Run(ctx, handler)
 	}
+
 	run := bounded.NewRun(linkInputs)
 	if err := module.Run(ownerctx.With(ctx, run), handler); err != nil || run.IsComplete() {
 		return err
@@ -46,6 +47,7 @@ func BoundedPartition(p owned.Partition, isBounded bool, linkInputs []string) (*
 			return nil, fmt.Errorf("flow: LinkInputs has %q, which is not an input; remove it, or add the topic to kgo.ConsumeTopics", topic)
 		}
 	}
+
 	b, endless := p.Bounded()
 	if isBounded && endless {
 		return nil, errors.New("flow: Bounded is set, but Module.Run was called with Handle; call the Run method of the flow or transform instead")

@@ -64,7 +64,7 @@ func (p *Packer) Pack(outputs []*kgo.Record) (records []*kgo.Record) {
 		switch {
 		case l == nil:
 			records = append(records, r)
-		case pack.IsBundle(r):
+		case pack.IsBundle(r): // it has several events, whose keys may belong to different partitions
 			for _, f := range pack.Pack(r.Value).Frames() {
 				records = l.add(records, f)
 			}

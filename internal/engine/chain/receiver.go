@@ -51,6 +51,8 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 	if err != nil {
 		return err
 	}
+
+	// The earlier announcements apply first. A record that ends several source partitions at once has no use for them.
 	topic := r.inputs[input].Topic
 	first := !r.recalled[input]
 	if first && len(format.Announcements(w, record)) == 1 {
@@ -61,11 +63,14 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 			}
 		}
 	}
+
+	// Several services may rekey to one topic, but a link can have only one sender.
 	other := r.clock.Admit(input, w.Source, link.IsFromLinks(record))
 	if other != "" {
 		return failure.Fatal(fmt.Errorf("flow: %s has watermarks from two services, which read %s and %s; %s", topic, other, w.Source, oneSenderAdvice))
 	}
 
+	// A sender marks its first announcement if it has no committed time. That is right only for a new one.
 	senderRanBefore := func() bool {
 		return r.clock.Announced(input, w) > 0 || (first && r.followsDeletedRecords(input, record))
 	}
@@ -73,6 +78,7 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 		return failure.Fatal(fmt.Errorf("flow: the time of link %s has gone back: the sender of partition %d of %s has started over, as in a rebuild, "+
 			"so its events would count twice or be late; rebuild this step and the later ones too (see docs/operate/operations.md)", topic, w.Partition, w.Source))
 	}
+
 	for _, w := range format.Announcements(w, record) {
 		if w.Time != format.EndOfTime {
 			w.Time = min(w.Time, latest.UnixMilli())
@@ -103,8 +109,9 @@ const oneSenderAdvice = "a link can have only one sender, so give each service i
 	"to replace a sender or change its primary input, delete the link's records and rebuild the later steps (see docs/build/chains.md)"
 
 // recall returns the last watermark record before the resume offset of each partition of first's source. For a link,
-// whose sender is checked, it stops at a record of another source, and returns only that.
+// whose sender is checked, it stops at a record of another source. If that is the newest, it is returned, so that Announce fails.
 func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (found []*kgo.Record) {
+	// first has the time of its own partition. In a link, that partition's earlier record is needed to notice a sender that starts over.
 	known := map[int]bool{}
 	if !fromLinks {
 		known[first.Partition] = true
@@ -112,6 +119,7 @@ func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (fo
 			return nil
 		}
 	}
+
 	_ = r.readBack(context.Background(), input, r.inputs[input].Resume, func(record *kgo.Record) bool { // after a failure, the input's time only waits
 		switch w, err := link.WatermarkOf(record); {
 		case err != nil:
@@ -127,6 +135,7 @@ func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (fo
 		}
 		return len(known) < first.Partitions
 	})
+
 	slices.Reverse(found)
 	return found
 }
@@ -145,6 +154,7 @@ func (r *Receiver) followsDeletedRecords(input int, record *kgo.Record) bool {
 	if !r.p.HasEarlierCommit() || r.committed[input] == 0 || r.inputs[input].Resume <= 0 {
 		return false
 	}
+
 	gone := true
 	err := r.readBack(context.Background(), input, record.Offset, func(*kgo.Record) bool {
 		gone = false
@@ -159,7 +169,7 @@ func (r *Receiver) MayBeLink(ctx context.Context, input int) bool {
 	if !r.searched[input] {
 		err := r.readBack(ctx, input, r.inputs[input].Resume, func(record *kgo.Record) bool {
 			r.isLink[input] = format.IsWatermarkRecord(record)
-			return link.IsEvent(record)
+			return link.IsEvent(record) // only an event from a link leaves the question open
 		})
 		r.searched[input] = err == nil
 	}

@@ -57,6 +57,7 @@ func (s *Sender) Next(progress *Progress, outputs int, placement *persistence.Pl
 	if s.unpaced || s.outputs >= outputsPerAnnouncement*partitions {
 		interval = 0
 	}
+
 	records, wait := s.Announcer.Next(progress, partitions, now, interval)
 	s.wakeup.Reset(max(wait, time.Millisecond))
 	for _, r := range records {

@@ -23,7 +23,7 @@ import (
 func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sender, error) {
 	targets := spec.LinkTargets(p.Inputs())
 	var err error
-	if spec.ManagedLinks() {
+	if spec.ManagedLinks() { // they have no other sender and never get an event twice, so they need no check
 		err = inheritLinkTime(ctx, p, spec)
 	} else {
 		err = CheckTargets(ctx, p, targets)
@@ -77,6 +77,8 @@ func CheckTargets(ctx context.Context, p owned.Partition, targets []link.Target)
 		if err := checkTarget(ctx, p, *t); err != nil {
 			return err
 		}
+
+		// Starts makes a receiver fail if it has had a time from this partition before.
 		if !t.Rekeyed && !hasTime(p, t.Source) {
 			t.Starts, _ = startsWithoutTime(ctx, p, t.Inputs) // a failed lookup must not stop the receivers
 		}
@@ -94,11 +96,14 @@ func checkTarget(ctx context.Context, p owned.Partition, t link.Target) error {
 		role, action = "rekeyed topic", "rekeying"
 		inputs = t.Inputs
 	}
+
+	// If no event can be sent twice, only a link's sender without a committed time has more to check: the link may be another's.
 	starts, lookupErr := startsWithoutTime(ctx, p, inputs)
 	mayRepeat := starts || lookupErr != nil
 	if !mayRepeat && (t.Rekeyed || hasTime(p, t.Source)) {
 		return nil
 	}
+
 	var other string
 	found, err := p.FindRecord(ctx, t.Topic, 0, func(r *kgo.Record) bool {
 		w, err := link.WatermarkOf(r)
@@ -107,12 +112,13 @@ func checkTarget(ctx context.Context, p owned.Partition, t link.Target) error {
 			return false
 		case w.Source == t.Source:
 			isOwnProgress := w.Partition == int(p.ID()) && w.Time > 0
-			return !mayRepeat || isOwnProgress
+			return !mayRepeat || isOwnProgress // if nothing can repeat, it is enough that the link is this service's
 		case !t.Rekeyed || link.IsFromLinks(r): // several services may rekey to one topic
 			other = w.Source
 		}
 		return other != ""
 	})
+
 	switch {
 	case errors.Is(err, kerr.TopicAuthorizationFailed):
 		p.Logger().Warn("cannot check that the "+role+" has no earlier copies of this partition's events; grant Read on it", "rekeyed_topic", t.Topic)
@@ -121,9 +127,10 @@ func checkTarget(ctx context.Context, p owned.Partition, t link.Target) error {
 		return fmt.Errorf("flow: %s has watermarks from a service that reads %s, and this one reads %s; %s", t.Topic, other, t.Source, oneSenderAdvice)
 	case err != nil || !found || !mayRepeat:
 		return err
-	case !starts:
+	case !starts: // only the failed lookup has set mayRepeat
 		return fmt.Errorf("flow: checking whether partition %d of %s has events for %s: %w", p.ID(), t.Source, t.Topic, lookupErr)
 	}
+
 	resume := p.Inputs()[slices.IndexFunc(p.Inputs(), func(in persistence.Input) bool { return slices.Contains(inputs, in.Topic) })].Resume
 	return fmt.Errorf("flow: %s partition %d of %s from offset %d, without a committed event time: %s still has events that were forwarded from it earlier, which would count twice; "+
 		"if the group's offset was moved or deleted by mistake, restore the earlier offset with its metadata, which holds the time; "+

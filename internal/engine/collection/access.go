@@ -133,6 +133,7 @@ func (a Access) Put(subkey string, encode func(storedVersion int) (data []byte, 
 	if len(subkey) > maxSubkeyBytes {
 		a.scope.Abort(fmt.Errorf("collection %q: the key %.32q has %d bytes, but at most %d are allowed; use a hash of it", d.name, subkey, len(subkey), maxSubkeyBytes))
 	}
+
 	row, err := d.encode(subkey, func() ([]byte, int, error) { return encode(a.storedVersion(subkey)) })
 	if err != nil {
 		a.scope.Abort(err)
@@ -140,7 +141,8 @@ func (a Access) Put(subkey string, encode func(storedVersion int) (data []byte, 
 	a.put(row)
 }
 
-// storedVersion returns the codec version that an entry must keep, or 0; see flow.WriteOlder.
+// storedVersion returns the codec version that an entry must keep, or 0. With flow.WriteOlder, an entry that already has the
+// newer version is written back in it.
 func (a Access) storedVersion(subkey string) (version int) {
 	if codecs.WritesOlder(a.definition.codec) {
 		a.Get(subkey, func(row entries.Row) (err error) {

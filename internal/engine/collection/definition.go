@@ -34,15 +34,19 @@ type Definition struct {
 func Define(name string, codec codecs.Info, key, value reflect.Type) Definition {
 	d := Definition{name: name, codec: codec, valueType: value, keyType: "uint", valueIsPlain: codecs.IsShallowCopySafe(codecs.StateType(codec, value))}
 	d.staysDecoded = !codecs.MayChangeInEncoding(codecs.StateType(codec, value))
+
 	if stateType := codecs.StateType(codec, value); stateType != value { // the values are pointers to that type
 		value = reflect.PointerTo(stateType)
 	}
 	d.references = codecs.ReferencesOf(value)
+
 	if key.Kind() == reflect.String {
 		d.keyType = "string"
 	} else if reflect.Zero(key).CanInt() {
 		d.keyType = "int"
 	}
+
+	// An invalid codec, which may be nil, has no tag.
 	if codecs.Check(codec) == nil {
 		d.tag = d.tagOf(codec.Version())
 	}
@@ -89,6 +93,7 @@ func (d *Definition) VersionOf(tag string) (int, error) {
 	if tag == d.tag {
 		return d.codec.Version(), nil
 	}
+
 	parsed, ok := format.ParseEntryTag(tag)
 	if !ok || parsed.KeyType != d.keyType {
 		return 0, fmt.Errorf("%w: found %.100q, but this program writes %q; use a new name for a map with another key type", codecs.ErrOtherCodec, tag, d.tag)
@@ -135,6 +140,7 @@ func (d *Definition) ParseSubkey(subkey string, key reflect.Value) error {
 	default:
 		key.SetUint(binary.BigEndian.Uint64([]byte(subkey)))
 	}
+
 	if d.Subkey(key) != subkey {
 		return fmt.Errorf("the stored key %x does not fit into %v", subkey, key.Type())
 	}
@@ -147,6 +153,8 @@ func (d *Definition) Decode(row entries.Row, decode func(data []byte, version in
 	if err != nil {
 		return err
 	}
+
+	// The decoded value may refer to its input, and the row's bytes must not be modified.
 	if !d.valueIsPlain {
 		row.Value = bytes.Clone(row.Value)
 	}
@@ -162,11 +170,12 @@ func (d *Definition) encode(subkey string, encode func() (data []byte, version i
 	if err != nil {
 		return entries.Row{}, fmt.Errorf("collection %q: entry %s %w: %w", d.name, failure.FormatSubkey(d.keyType, subkey), call.ErrNotEncodable, err)
 	}
+
 	row := entries.Row{Subkey: subkey, Value: data, Tag: d.tag}
 	if data == nil {
 		row.Value = []byte{} // nil would delete the entry
 	}
-	if version != d.codec.Version() {
+	if version != d.codec.Version() { // flow.WriteOlder has written the previous version
 		row.Tag = d.tagOf(version)
 	}
 	return row, nil

@@ -60,7 +60,7 @@ func (k *keptValue[V]) decode(row entries.Row) error {
 func BeginUpdate[V any](a Access, codec codecs.Codec[V], subkey string) Update[V] {
 	row, decoded, err := a.editor.Borrow(a.definition.name, subkey)
 	a.scope.CheckStored(a.definition, err)
-	if decoded == nil {
+	if decoded == nil { // no earlier update has kept the value
 		k := &keptValue[V]{definition: a.definition, codec: codec}
 		k.decoded.Encoder = k
 		if row.Value != nil {
@@ -79,7 +79,7 @@ func BeginUpdate[V any](a Access, codec codecs.Codec[V], subkey string) Update[V
 		u.unchecked = v
 	}
 	u.kept.updates++
-	u.kept.equals = nil
+	u.kept.equals = nil // the caller may modify the value in place
 	u.Value = u.kept.value
 	return u
 }
@@ -99,6 +99,7 @@ func (u *Update[V]) Store(subkey string, shared bool) {
 	a, k, d := u.access, u.kept, u.access.definition
 	decoded := u.keep(subkey, shared)
 
+	// A deferred encoding uses the entry's last bytes as its size, and a new entry has none.
 	n := k.updates
 	isPowerOfTwo := n&(n-1) == 0
 	measure := u.isNew() || (n >= minMeasuredUpdates && isPowerOfTwo)
@@ -107,7 +108,7 @@ func (u *Update[V]) Store(subkey string, shared bool) {
 		u.storeEncoded(decoded)
 	case a.scope.MayDeferEncoding(d.valueIsPlain):
 		a.checkChange(a.editor.Defer(d.name, u.row, decoded))
-	case u.Redo != nil:
+	case u.Redo != nil: // a failed call can be undone without the bytes
 		u.storeUnchecked()
 	default:
 		u.storeEncoded(decoded)
@@ -146,12 +147,12 @@ func (u *Update[V]) keep(subkey string, shared bool) *entries.Decoded {
 	u.row.Subkey = subkey
 
 	switch d := u.access.definition; {
-	case !d.staysDecoded:
+	case !d.staysDecoded: // the codec may drop or convert parts, so the next update must get a decoded copy
 		return nil
 	case d.valueIsPlain: // it cannot share memory
 	case u.isNew(): // its value may be a template that all new entries start from
 		return nil
-	case shared || d.references.Overlap(reflect.ValueOf(u.Value)):
+	case shared || d.references.Overlap(reflect.ValueOf(u.Value)): // a decoded copy would share no memory, not even among its parts
 		return nil
 	}
 	return &u.kept.decoded

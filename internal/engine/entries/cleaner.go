@@ -58,8 +58,11 @@ const maxCleanupBytes = 4 << 20
 func (c *Cleaner) Next(limit int) (tombstones []persistence.Snapshot, err error) {
 	bytes := 0
 	full := func() bool { return len(tombstones) >= limit || bytes >= maxCleanupBytes }
+
 	for len(c.queue) > 0 && !full() {
 		g := &c.queue[0]
+
+		// A cursor needs a set. The real length is unknown, but 0 would end the scan at once. With written, it reads the Store.
 		remaining := &Set{collections: []collection{{Collection: format.Collection{Name: g.id.Name, Generation: g.id.Generation, Len: 1}, written: true, base: g.entries}}}
 		for cursor := Edit(g.id.Key, remaining, c.Store).Range(g.id.Name, g.from, ""); !full(); {
 			row, ok, err := cursor.Next()
@@ -67,14 +70,15 @@ func (c *Cleaner) Next(limit int) (tombstones []persistence.Snapshot, err error)
 				return nil, err
 			}
 			if !ok {
-				tombstones = append(tombstones, record(g.id.CleanupKey(), nil, cleanupHeaders[:1]))
+				tombstones = append(tombstones, record(g.id.CleanupKey(), nil, cleanupHeaders[:1])) // a tombstone has no codec header
 				c.queue[0], c.queue = Garbage{}, c.queue[1:]
 				break
 			}
+
 			key := g.id.EntryKey(row.Subkey)
 			tombstones = append(tombstones, record(key, nil, entryTombstone))
 			bytes += len(key)
-			g.from = row.Subkey + "\x00"
+			g.from = row.Subkey + "\x00" // the next possible subkey
 		}
 	}
 	return tombstones, nil

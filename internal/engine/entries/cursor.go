@@ -100,7 +100,7 @@ func (r *Cursor) seek(c *collection) (subkey string, v change, ok bool, err erro
 // seekStored is seek for the Store alone. It reads in chunks that double in size.
 func (r *Cursor) seekStored(c *collection) (subkey string, v value, ok bool, err error) {
 	id := c.id(r.editor.key)
-	if r.generation != c.Generation {
+	if r.generation != c.Generation { // this is the first read, or the collection was replaced since the last
 		r.generation = c.Generation
 		r.stored = nil
 		r.nextStored = id.EntryKey(r.from.Key)

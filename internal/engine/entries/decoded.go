@@ -22,6 +22,8 @@ func (e *Editor) Borrow(name, subkey string) (Row, *Decoded, error) {
 	if c == nil {
 		return Row{}, nil, nil
 	}
+
+	// After an update that failed or was undone, the revisions differ, and only the bytes are valid. A deferred value has no valid bytes.
 	v, _, err := e.lookUp(c, subkey)
 	d := v.decoded
 	if d != nil && (d.deferred || d.revision == v.revision) {
@@ -45,7 +47,7 @@ func (e *Editor) Keep(name string, r Row, d *Decoded) error {
 func (e *Editor) Defer(name string, r Row, d *Decoded) error {
 	d.deferred = true
 	if c := e.set.find(name); c != nil {
-		if v, _ := c.changed.Get(r.Subkey); v.decoded == d {
+		if v, _ := c.changed.Get(r.Subkey); v.decoded == d { // d was modified in place, so the entry has it already
 			e.Changes++
 			return nil
 		}

@@ -65,6 +65,8 @@ func (e *Editor) writable(name string) *collection {
 	if c := e.set.find(name); c != nil {
 		return c
 	}
+
+	// The generation is random, so that a recreated collection does not see the entries of a dropped one. 0 means no collection.
 	e.set.collections = append(e.set.collections, collection{Collection: format.Collection{Name: name, Generation: max(rand.Uint64(), 1)}})
 	return e.set.find(name)
 }
@@ -106,15 +108,17 @@ func (e *Editor) lookUp(c *collection, subkey string) (v change, changed bool, e
 	if v, ok := c.changed.Get(subkey); ok || c.Len == 0 || subkey < c.Low {
 		return v, ok, nil
 	}
+
 	for i := len(c.inFlight) - 1; i >= 0; i-- {
 		if v, ok := c.inFlight[i].entries.Get(subkey); ok {
 			return change{value: v}, false, nil
 		}
 	}
-	if e.store == nil || !c.written {
+	if e.store == nil || !c.written { // the Store has nothing of a generation that was never written
 		v.value, _ = c.base.Get(subkey)
 		return v, false, nil
 	}
+
 	if key := c.id(e.key).EntryKey(subkey); string(key) != e.storedKey {
 		row, _, err := e.store.Entry(key)
 		if err != nil {
@@ -206,7 +210,7 @@ func (e *Editor) put(name string, r Row, d *Decoded) error {
 func (e *Editor) Clear(name string) {
 	if e.Len(name) > 0 {
 		e.Added -= e.Len(name)
-		e.own()
+		e.own() // a journal can undo only changes of single entries
 		e.set.drop(e.key, func(c *collection) bool { return c.Name == name })
 		e.Changes++
 	}

@@ -57,16 +57,19 @@ func (j *Journal) Original(s *Set) *Set {
 	if !s.isMutable() {
 		return s
 	}
+
 	original := s.clone()
 	for _, r := range slices.Backward(j.replaced) {
 		if r.set == s {
 			r.restore(original)
 		}
 	}
+
 	s.batch = ordered.NewBatch() // its nodes are shared now
 	return original
 }
 
+// restore undoes the change in s, which is r.set or a copy of it.
 func (r *replaced) restore(s *Set) {
 	c := s.find(r.name)
 	c.Len, c.changedBytes, c.Low = r.len, r.changedBytes, r.low

@@ -35,12 +35,12 @@ func (l *Loader) Add(kind format.Kind, s persistence.Snapshot) error {
 	}
 
 	switch m := l.entries[id]; {
-	case kind == format.KindCleanup && s.Value == nil:
+	case kind == format.KindCleanup && s.Value == nil: // the cleanup has finished
 		delete(l.dropped, id)
 	case kind == format.KindCleanup:
 		l.dropped[id] = struct{}{}
 	case s.Value != nil:
-		tag := unique.Make(string(format.LastHeader(s.Headers, format.FlowCodec))).Value()
+		tag := unique.Make(string(format.LastHeader(s.Headers, format.FlowCodec))).Value() // the entries share one copy
 		l.entries[id] = m.With(l.batch, subkey, value{data: s.Value, tag: tag})
 	default:
 		l.entries[id] = m.Without(l.batch, subkey)
@@ -58,6 +58,8 @@ func (l *Loader) Attach(key string, s *Set, checkTag func(string) error) error {
 		c := &s.collections[i]
 		c.base = l.entries[c.id(key)]
 		c.Len = c.base.Len()
+
+		// Most entries have the tag of the one before. The first value is not "", because a missing tag must be checked too.
 		checked := "\x00"
 		for _, v := range c.base.From("") {
 			if v.tag == checked {

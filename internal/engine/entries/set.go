@@ -133,10 +133,10 @@ func (s *Set) clone() *Set {
 // drop removes the non-empty collections that match, without visiting their entries. It modifies s.
 func (s *Set) drop(key string, match func(*collection) bool) {
 	s.collections = slices.DeleteFunc(s.collections, func(c collection) bool {
-		if c.Len == 0 || !match(&c) {
+		if c.Len == 0 || !match(&c) { // an empty one stays until Take has returned its tombstones
 			return false
 		}
-		if c.written {
+		if c.written { // otherwise the topic has no entries to clean up
 			s.dropped = append(s.dropped, Garbage{id: c.id(key), entries: c.base})
 		}
 		return true
@@ -220,6 +220,7 @@ func (s *Set) Take(key string, stored bool) *Write {
 	if s == nil {
 		return nil
 	}
+
 	w := &Write{Garbage: s.dropped}
 	next := make([]collection, 0, len(s.collections))
 	for _, c := range s.collections {
@@ -227,6 +228,7 @@ func (s *Set) Take(key string, stored bool) *Write {
 			next = append(next, c)
 			continue
 		}
+
 		if c.changed.Len() > 0 {
 			w.addChanges(key, &c, stored)
 		}
@@ -237,6 +239,7 @@ func (s *Set) Take(key string, stored bool) *Write {
 			next = append(next, c)
 		}
 	}
+
 	for _, g := range s.dropped {
 		w.Records = append(w.Records, record(g.id.CleanupKey(), []byte{}, cleanupHeaders))
 	}
@@ -269,8 +272,9 @@ func (w *Write) addChanges(key string, c *collection, stored bool) {
 		c.inFlight = append(uncommitted(c.inFlight), l)
 		w.layers = append(w.layers, l)
 	}
+
 	w.Records = slices.Grow(w.Records, c.changed.Len())
-	var tagged []kgo.RecordHeader
+	var tagged []kgo.RecordHeader // shared by consecutive records with the same tag
 	for subkey, change := range c.changed.From("") {
 		v := change.value
 		headers := entryTombstone
@@ -281,6 +285,8 @@ func (w *Write) addChanges(key string, c *collection, stored bool) {
 			headers = tagged
 		}
 		w.Records = append(w.Records, record(id.EntryKey(subkey), v.data, headers))
+
+		// A layer keeps a deletion, to hide the entry that the Store still has.
 		if v.data == nil && !stored {
 			*below = below.Without(batch, subkey)
 		} else {
@@ -290,6 +296,7 @@ func (w *Write) addChanges(key string, c *collection, stored bool) {
 			w.unencoded = append(w.unencoded, unencodedEntry{change.decoded, len(w.Records) - 1, ordered.Find(*below, subkey)})
 		}
 	}
+
 	c.written = true
 	c.changed, c.changedBytes = ordered.Map[change]{}, 0
 }
@@ -312,9 +319,11 @@ func (w *Write) Committed(current *Set) *Set {
 	if len(w.layers) == 0 {
 		return current
 	}
+
 	for _, l := range w.layers {
 		l.committed = true
 	}
+
 	if current != nil {
 		current = current.clone()
 		for i := range current.collections {

@@ -53,6 +53,7 @@ func (c *Cause) text() string {
 	if n >= len(text) {
 		return text
 	}
+
 	for n > 0 && !utf8.RuneStart(text[n]) {
 		n--
 	}
@@ -70,7 +71,7 @@ func (c *Cause) Smaller(r persistence.RefusedRecord) *Cause {
 	case c.omitted == 0 && r.Limit > 0 && over > 0 && over <= len(c.text()):
 		next.truncateBy += over
 	case c.omitted == 0:
-		next.omitted = 2
+		next.omitted = 2 // the headers and the value
 	default:
 		next.omitted++
 	}

@@ -69,6 +69,7 @@ func (p Policy) Attempt(waits *stall.Waits, pause func(time.Duration) bool, onTr
 	backoff := p.backoff
 	transientBackoff := wait.Backoff{First: minTransientBackoff, Max: maxTransientBackoff}
 	var firstFailure time.Time
+
 	for calls := 1; ; calls++ {
 		delay := backoff
 		err = try()
@@ -82,6 +83,7 @@ func (p Policy) Attempt(waits *stall.Waits, pause func(time.Duration) bool, onTr
 			attempts++
 			backoff *= 2
 		}
+
 		if firstFailure.IsZero() {
 			firstFailure = time.Now()
 		}

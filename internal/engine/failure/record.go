@@ -38,10 +38,13 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 	if key != nil {
 		persistence.PlaceBy(r, key)
 	}
+
+	// A replayed event may still have the address of its earlier dead letter, which the new one replaces.
 	r.Headers = ownHeaders(event)
 	if p.addresser != nil {
 		r.Headers = withoutJobHeaders(r.Headers)
 	}
+
 	if cause.omitted > 0 {
 		r.Headers = p.identityInPack(event)
 		r.Value = nil
@@ -49,6 +52,7 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 	if cause.omitted == len(omittableParts) {
 		r.Key, key = nil, nil
 	}
+
 	add := func(name string, value []byte) {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: value})
 	}
@@ -59,7 +63,7 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 	add(exceptionMessage, []byte(cause.text()))
 	add(flowKey, key)
 	add(flowAttempts, strconv.AppendInt(nil, int64(cause.Attempts), 10))
-	if event.Offset < 0 && key != nil {
+	if event.Offset < 0 && key != nil { // a timer; a tick has no key
 		add(flowTimer, []byte(cause.Timer))
 	}
 	if cause.omitted > 0 {
@@ -70,6 +74,7 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 
 // identityInPack returns the headers by which a replay finds a job's event among the others at its offset.
 func (p Policy) identityInPack(event *kgo.Record) []kgo.RecordHeader {
+	// Only an event whose order has 1 to 255 bytes can be in a pack. Any other has its offset to itself.
 	order := format.LastHeader(event.Headers, format.FlowOrder)
 	mayBePacked := p.addresser != nil && len(order) > 0 && len(order) <= math.MaxUint8
 	if !mayBePacked {
@@ -91,7 +96,8 @@ func appendOrigin(headers []kgo.RecordHeader, event *kgo.Record) []kgo.RecordHea
 		kgo.RecordHeader{Key: originalTimestamp, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli()))})
 }
 
-// PartDeadLetter builds the dead letter of a part. Its event has no offset, and its timestamp is an event time.
+// PartDeadLetter builds the dead letter of a part: a piece of a call that can fail by itself, such as one pair of a join. Its
+// event has no offset, and its timestamp is an event time.
 func (p Policy) PartDeadLetter(event *kgo.Record, partition int32, key string, cause *Cause) *kgo.Record {
 	headers := slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool { return h.Key == eventTimeHeader })
 	r := p.DeadLetterRecord(&kgo.Record{Topic: event.Topic, Partition: partition, Offset: -1, Key: event.Key, Value: event.Value, Headers: headers}, []byte(key), cause)

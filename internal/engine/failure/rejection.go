@@ -31,6 +31,7 @@ func (r RejectedRecord) Reason() error {
 	if r.Size > 0 && r.Limit == 0 { // if the limit is known, Err already includes the size
 		size = fmt.Sprintf(" of %d bytes", r.Size)
 	}
+
 	if r.Output == RejectedEntry {
 		id, subkey, _ := format.ParseKey(format.KindEntry, r.Key)
 		return UnwritableError{fmt.Errorf("collection %q: entry %s%s cannot be written: %w", id.Name, FormatSubkey(r.KeyType, string(subkey)), size, r.Err), ""}
@@ -69,7 +70,7 @@ func WritesTo(topic string) failing.Subject {
 // Accepted counts committed outputs.
 func (c *WriteCounter) Accepted(outputs []*kgo.Record) {
 	for _, r := range outputs {
-		for range pack.UnbundledLen(r) {
+		for range pack.UnbundledLen(r) { // a bundle counts as the events in it
 			_ = c.Tracker.Count(WritesTo(r.Topic), failing.Origin{}, nil)
 		}
 	}

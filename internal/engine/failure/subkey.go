@@ -15,11 +15,13 @@ func FormatSubkey(keyType, subkey string) string {
 	if decimal, ok := (format.Entry{Subkey: subkey, Tag: format.EntryTag{KeyType: keyType}}).IntegerSubkey(); ok {
 		return decimal
 	}
+
 	var parts []string
 	for len(parts) < 3 && len(subkey) >= 8 && subkey[0] == 0 { // the subkeys of sessions and joins start with big-endian times
 		parts = append(parts, strconv.FormatUint(binary.BigEndian.Uint64([]byte(subkey[:8])), 10))
 		subkey = subkey[8:]
 	}
+
 	if !utf8.ValidString(subkey) {
 		parts = append(parts, fmt.Sprintf("%#.32x", subkey))
 	} else if subkey != "" || parts == nil {

@@ -35,7 +35,7 @@ func (f *Transient) report(log *slog.Logger, err error) {
 	}
 }
 
-// Reporter returns the argument onTransient of Policy.Attempt.
+// Reporter returns the argument onTransient of Policy.Attempt. It is nil unless canUndo is set, so that Attempt returns the error.
 func (f *Transient) Reporter(log *slog.Logger, canUndo bool) func(int, error) {
 	if !canUndo {
 		return nil
@@ -48,6 +48,7 @@ func (f *Transient) Retake(ctx context.Context, p owned.Partition, err error) er
 	if !IsTransient(err) {
 		return err
 	}
+
 	f.Seen.Store(true)
 	f.report(p.Logger(), err)
 	wait.SleepUnlessRevoked(ctx, p.Revoked(), time.Second)

@@ -75,6 +75,7 @@ func NewAnnouncer(targets []Target, partition int32) *Announcer {
 func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval time.Duration) (records []*kgo.Record, wait time.Duration) {
 	copy(a.previous, a.sent)
 	wait = RepeatInterval
+
 	for i := range a.targets {
 		target, sent := &a.targets[i], &a.sent[i]
 		age := now.Sub(sent.at)
@@ -82,10 +83,12 @@ func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval tim
 			wait = min(wait, interval-age)
 			continue
 		}
+
 		at, heldByTimer := target.time(p, sent.time)
 		if heldByTimer { // a timer can go without a step that would wake the caller
 			wait = min(wait, interval)
 		}
+
 		if at == sent.time && age < RepeatInterval {
 			wait = min(wait, RepeatInterval-age)
 			continue
@@ -94,6 +97,8 @@ func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval tim
 			wait = min(wait, recheckInterval)
 			continue
 		}
+
+		// The caller's count is out of date if this partition has just been added.
 		r := target.record(format.Watermark{Source: target.Source, Partition: a.partition, Partitions: max(partitions, a.partition+1), Time: at})
 		if target.Starts && sent.at.IsZero() {
 			r.Headers = append(r.Headers, kgo.RecordHeader{Key: format.FlowStart, Value: []byte("1")})
@@ -117,9 +122,11 @@ func (t *Target) time(p Progress, announced int64) (at int64, heldByTimer bool) 
 	}
 
 	ended, clock := inputs >= format.EndOfTime, inputs-t.Lag
-	if !ended && (t.Untimed || clock-t.Delay <= announced) {
+	if !ended && (t.Untimed || clock-t.Delay <= announced) { // the time cannot advance, whatever the timers are
 		return announced, false
 	}
+
+	// A timer can still emit at its due time. So the link's time does not pass it, and the link ends only after the last one that can fire.
 	timer := max(p.EarliestTimer(), 0)
 	if ended && timer > format.EndOfTime {
 		return format.EndOfTime, false
@@ -142,6 +149,7 @@ func (t *Target) inputTime(p Progress) int64 {
 		}
 	}
 
+	// The link must not end before the untimed inputs. With 0 it stays at the announced time.
 	if lowest >= format.EndOfTime && !allEnded {
 		return 0
 	}
@@ -166,6 +174,7 @@ func IsStart(r *kgo.Record) bool { return format.LastHeader(r.Headers, format.Fl
 
 var errNotWatermark = errors.New("not a watermark record")
 
+// record returns a watermark record. IsFromLinks relies on a rekeyed topic's having no format.FlowLinkDelay.
 func (t *Target) record(w format.Watermark) *kgo.Record {
 	r := &kgo.Record{Topic: t.Topic, Headers: []kgo.RecordHeader{{Key: format.FlowWatermark, Value: w.Bytes()}}}
 	if !t.Rekeyed {

@@ -18,20 +18,25 @@ func (a *Announcer) AnnounceInEvents(p Progress, outputs []*kgo.Record) {
 	if a.partition > 0 { // partitions were added, and the caller's count is out of date
 		return
 	}
+
 	for i := range a.targets {
 		target, lowest := &a.targets[i], int64(-1)
 		if target.Untimed {
 			continue
 		}
+
+		// An event may announce only what all later events reach, so the minimum is taken from the end.
 		for j, r := range slices.Backward(outputs) {
 			if r == nil || r.Topic != target.Topic || !IsOrdered(r) {
 				continue
 			}
+
 			if lowest < 0 {
 				lowest, _ = target.time(p, 0) // holds for all later transactions
 			}
 			times, _ := format.ParseRekeyed(format.RekeyedHeader(r))
 			lowest = min(lowest, times.SourceTime)
+
 			marked, w := *r, format.Watermark{Source: target.Source, Partitions: 1, Time: lowest}
 			marked.Headers = slices.DeleteFunc(append(make([]kgo.RecordHeader, 0, len(r.Headers)+1), r.Headers...),
 				func(h kgo.RecordHeader) bool { return h.Key == format.FlowAnnounced })

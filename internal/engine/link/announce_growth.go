@@ -19,10 +19,10 @@ func (g *Growth) Add(r *kgo.Record) (done bool) {
 	switch {
 	case err != nil:
 		return false
-	case w.Partitions <= g.Partition:
+	case w.Partitions <= g.Partition: // its sender did not know of the added partition yet
 		g.times = append(g.times, make([]int64, max(w.Partitions-len(g.times), 0))...)
 		g.times[w.Partition] = w.Time
-	case w.Partition < len(g.times):
+	case w.Partition < len(g.times): // an older partition has learned of it, so its time is final
 		if g.informed == nil {
 			g.informed = make(map[int]bool)
 		}

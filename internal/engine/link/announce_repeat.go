@@ -25,13 +25,13 @@ const (
 func (a *Announcer) mustRepeat(t *Target, sent announcement, partitions int, now time.Time) bool {
 	turns := int64((partitions + TurnSize - 1) / TurnSize)
 	switch {
-	case t.Untimed && sent.time < format.EndOfTime:
+	case t.Untimed && sent.time < format.EndOfTime: // each owner announces once, so that a quiet table commits nothing
 		return sent.at.IsZero()
 	case t.ReadableSince == nil, a.partition == 0, sent.partitions != partitions:
 		return true
 	case sent.time > sent.at.UnixMilli(): // a receiver may have applied it only up to its own clock
 		return true
-	case now.UnixMilli()/RepeatInterval.Milliseconds()%turns == int64(a.partition)%turns:
+	case now.UnixMilli()/RepeatInterval.Milliseconds()%turns == int64(a.partition)%turns: // it is this partition's turn
 		return true
 	}
 	return sent.at.Before(t.ReadableSince(t.Topic))

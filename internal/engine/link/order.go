@@ -94,6 +94,7 @@ func (o Order) bounded() Order {
 	return o.appendBounded(make(Order, 0, min(len(o), maxCauseBytes)+3))
 }
 
+// appendBounded appends o to out. If o exceeds maxCauseBytes, a hash of all of it replaces its end.
 func (o Order) appendBounded(out Order) Order {
 	if len(o) > maxCauseBytes {
 		return appendHash(append(out, o[:maxCauseBytes-8]...), o)

@@ -22,7 +22,8 @@ type Sequence struct {
 }
 
 // Continue makes the stamped outputs of a call sort after those of previous, which may be nil, and returns the new
-// sequence. A call without outputs for links leaves previous as it is, unless always is set.
+// sequence. A call without outputs for links leaves previous as it is, unless always is set. That is for an event, which must sort
+// before a timer that it has made due.
 func (o *Outputs) Continue(previous *Sequence, clock int64, cause Order, outputs []*kgo.Record, always bool) *Sequence {
 	from, to := int64(math.MaxInt64), int64(-1)
 	for _, r := range outputs {
@@ -31,16 +32,20 @@ func (o *Outputs) Continue(previous *Sequence, clock int64, cause Order, outputs
 			from, to = min(from, times.SourceTime), max(to, times.SourceTime)
 		}
 	}
+
 	if to < 0 {
 		if !always {
 			return previous
 		}
 		from, to = clock, clock
 	}
+
 	own := &Sequence{Clock: clock, time: to, next: len(outputs), cause: cause.bounded()}
 	if previous == nil || previous.Clock != clock || previous.precedes(own.cause, from) {
 		return own
 	}
+
+	// The outputs would sort too early, so they become further outputs of the previous call.
 	for i, r := range outputs {
 		if o.isStamped(r) {
 			header := slices.IndexFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == format.FlowOrder })

@@ -72,6 +72,8 @@ func (o *Outputs) Times(r *kgo.Record, c Call) (times format.Rekeyed, _ error) {
 		}
 		at = r.Timestamp.UnixMilli()
 	}
+
+	// The link's time stays only Delay behind the calls, so an older output could be late for the receiver.
 	if c.Time-at > o.Delay && !o.AllowsOlder {
 		return times, fmt.Errorf("an output for link %s has the timestamp %s, which is %v before the time of the call that emits it; "+
 			"at most %v is allowed, so use a later timestamp or none, or raise a flow's Spec.LinkDelay",
@@ -106,7 +108,7 @@ type headerMemory struct {
 
 // stamp replaces the headers of r, and removes its timestamp.
 func (h *headerMemory) stamp(r *kgo.Record, times format.Rekeyed, order Order) {
-	times.SourceTime = max(times.SourceTime, times.EventTime)
+	times.SourceTime = max(times.SourceTime, times.EventTime) // a source's time includes the event
 	headers := appendUserHeaders(slices.Grow(h.headers[:0], len(r.Headers)+2), r.Headers)
 	headers = append(headers, kgo.RecordHeader{Key: format.FlowRekeyed, Value: times.Append(h.times[:0])})
 	if order != nil {
@@ -130,6 +132,7 @@ func Plain(r *kgo.Record, inherited int64) *kgo.Record {
 	if r == nil || !IsEvent(r) {
 		return r
 	}
+
 	timestamp := r.Timestamp
 	if times, err := format.ParseRekeyed(format.RekeyedHeader(r)); err == nil && (timestamp.IsZero() || timestamp.UnixMilli() == inherited) {
 		timestamp = time.UnixMilli(times.EventTime)

@@ -49,6 +49,7 @@ func New(inputs []string, defaultTopic string, batchMaxBytes int32) (*Log, error
 	if l.rules.batchMaxBytes < minBatchMaxBytes {
 		return nil, fmt.Errorf("ProducerBatchMaxBytes %d: must be at least %d", batchMaxBytes, minBatchMaxBytes)
 	}
+
 	for _, topic := range inputs {
 		if err := checkTopicName(topic); err != nil {
 			return nil, fmt.Errorf("Inputs: %w", err)
@@ -97,12 +98,14 @@ func (l *Log) Produce(now time.Time, events []*kgo.Record) error {
 			return fmt.Errorf("event %d has the topic %q, which is not among the inputs %q; change its Topic, or TestConfig.Inputs", i, e.Topic, topics)
 		}
 	}
+
 	for i, e := range events {
 		l.appendEvent(targets[i], e, now)
 	}
 	return nil
 }
 
+// appendEvent appends a copy of r to an input. As in Kafka, its timestamp has only milliseconds.
 func (l *Log) appendEvent(in *input, r *kgo.Record, now time.Time) {
 	e := cloneRecord(r)
 	if e.Timestamp.IsZero() {
@@ -151,6 +154,7 @@ func (l *Log) Entries(key string, q entries.Query) ([]entries.Row, error) {
 	if set == nil {
 		return nil, err
 	}
+
 	var loader entries.Loader
 	prefix := format.CollectionID{Key: key, Name: q.Name, Generation: set.Generation(q.Name)}.EntryKey("")
 	for _, s := range l.snapshots {
@@ -158,6 +162,7 @@ func (l *Log) Entries(key string, q entries.Query) ([]entries.Row, error) {
 			err = errors.Join(err, loader.Add(format.KindOf(s.Headers), s))
 		}
 	}
+
 	if err = errors.Join(err, loader.Attach(key, set, func(string) error { return nil })); err != nil {
 		return nil, err
 	}

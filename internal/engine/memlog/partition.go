@@ -38,6 +38,7 @@ func (l *Log) Open(now *time.Time) *Partition {
 	for _, in := range l.inputs {
 		p.inputs = append(p.inputs, persistence.Input{Topic: in.topic, Resume: in.committed})
 	}
+
 	// Events commit in the order of their delivery, so the committed ones are a prefix.
 	for _, in := range l.inputs {
 		p.next += int(in.committed)
@@ -96,12 +97,14 @@ func (p *Partition) Apply(_ context.Context, b persistence.Batch) error {
 	if err := l.rules.check(b); err != nil {
 		return &persistence.WriteError{Topic: p.Topic(), Err: err}
 	}
+
 	for _, s := range b.Snapshots {
 		s = cloneSnapshot(s)
 		s.LogOffset = l.nextSnapshot
 		l.nextSnapshot++
 		l.snapshots[string(s.Key)], p.written = s, append(p.written, s)
 	}
+
 	for _, r := range b.Outputs {
 		r = cloneRecord(r)
 		r.Topic = l.rules.topicOf(r)
@@ -110,12 +113,15 @@ func (p *Partition) Apply(_ context.Context, b persistence.Batch) error {
 			l.appendEvent(in, r, *p.now)
 		}
 	}
+
 	for _, r := range b.FurtherThrough {
 		p.commitOffset(r)
 	}
 	if b.Through != nil {
 		p.commitOffset(b.Through)
 	}
+
+	// In Kafka, snapshots hold the stream time too, so it survives Rewind.
 	if len(b.Snapshots) > 0 {
 		for i := range l.inputs {
 			l.inputs[i].snapshotTime = l.inputs[i].streamTime

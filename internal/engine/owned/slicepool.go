@@ -14,6 +14,8 @@ func (p *SlicePool[T]) Get(n int) []T {
 	if n < minPooledItems {
 		return make([]T, 0, n)
 	}
+
+	// A slice that is much too large is dropped, so that a small poll does not hold the memory of a large one.
 	if s, _ := p.pool.Get().(*[]T); s != nil && n <= cap(*s) && cap(*s) <= 4*n {
 		return *s
 	}

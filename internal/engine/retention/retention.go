@@ -55,10 +55,12 @@ func (m *Monitor) Check(ctx context.Context, client *kgo.Client, records []*kgo.
 	if len(oldest) == 0 {
 		return
 	}
+
 	m.lock <- struct{}{}
 	defer func() { <-m.lock }()
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	for name, at := range oldest {
 		t := m.topics[name]
 		if t == nil || now.Sub(t.readAt) >= interval {
@@ -66,6 +68,7 @@ func (m *Monitor) Check(ctx context.Context, client *kgo.Client, records []*kgo.
 			t = &topic{millis: retentionOf(configs), err: err, readAt: now}
 			m.topics[name] = t
 		}
+
 		if !t.reported && t.millis >= 0 && now.Sub(at).Milliseconds() >= t.millis/10*9 {
 			t.reported = true
 			report(Finding{name, at, t.millis, t.err})
@@ -76,6 +79,7 @@ func (m *Monitor) Check(ctx context.Context, client *kgo.Client, records []*kgo.
 // oldestBefore returns the oldest timestamp of each topic, if it is before limit.
 func (m *Monitor) oldestBefore(limit time.Time, records []*kgo.Record) (oldest map[string]time.Time) {
 	for _, r := range records {
+		// A record without a timestamp gets the time of producing.
 		if r == nil || !r.Timestamp.Before(limit) || r.Timestamp.IsZero() || slices.Contains(m.ignored, r.Topic) {
 			continue
 		}
@@ -107,7 +111,7 @@ func retentionOf(configs map[string]string) (millis int64) {
 
 	millis, err := strconv.ParseInt(configs["retention.ms"], 10, 64)
 	if err != nil {
-		return defaultMillis
+		return defaultMillis // the settings could not be read
 	}
 	return millis
 }

@@ -150,6 +150,7 @@ func (c *Collections) Trim(partition int32, offset int64) {
 	if p == nil {
 		return
 	}
+
 	maps.DeleteFunc(p.headers, func(_ string, h header) bool { return h.offset < offset })
 	for id, entries := range p.entries {
 		var trimmed []string
@@ -175,6 +176,7 @@ func (c *Collections) EndReload(partition int32) {
 	if p == nil {
 		return
 	}
+
 	delete(c.staged, partition)
 	delete(c.visible, partition)
 	if len(p.headers)+len(p.entries) > 0 {

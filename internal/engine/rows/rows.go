@@ -122,7 +122,8 @@ func (t *Table[S]) Reached(partition int32, position, end int64) {
 		if Winner(t.candidates[key]).Partition != partition {
 			continue
 		}
-		if final == noPosition {
+
+		if final == noPosition { // this is the first report since the record arrived
 			final = end
 		}
 		if position >= final {
@@ -144,7 +145,7 @@ func (t *Table[S]) FinalErrors() map[string]Record[S] {
 }
 
 // Skip hides a key that FinalErrors returned, unless its record was replaced since. After an unknown schema ID, the key keeps
-// its visible row.
+// its visible row, because a registry can hide a schema that exists, and a valid row must not look deleted.
 func (t *Table[S]) Skip(key string, r Record[S]) {
 	if current := Winner(t.candidates[key]); current.Err != nil && current.Partition == r.Partition && current.Offset == r.Offset {
 		delete(t.undecided, key)
@@ -180,17 +181,21 @@ func (t *Table[S]) ExpireTombstones(before time.Time) {
 			delete(t.candidates, key)
 		}
 	}
+
 	if len(t.deleted) < countBefore/4 { // maps do not shrink
 		t.deleted, t.candidates = maps.Collect(maps.All(t.deleted)), maps.Collect(maps.All(t.candidates))
 	}
 }
 
+// removeIf drops a partition's records that match.
 func (t *Table[S]) removeIf(partition int32, match func(string, Record[S]) bool) {
 	for key, records := range t.candidates {
 		if slices.ContainsFunc(records, func(r Record[S]) bool { return r.Partition == partition && match(key, r) }) {
 			t.replace(key, partition)
 		}
 	}
+
+	// A key with a single record has no candidates.
 	for key, r := range t.visible {
 		if r.Partition == partition && t.candidates[key] == nil && match(key, r) {
 			t.replace(key, partition)
@@ -221,7 +226,7 @@ func (t *Table[S]) replace(key string, partition int32, replacement ...Record[S]
 		}
 	}
 
-	if previousWinner == partition || best.Partition == partition {
+	if previousWinner == partition || best.Partition == partition { // otherwise the winner is the same record as before
 		t.applyWinner(key, best)
 	}
 }

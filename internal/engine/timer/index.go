@@ -44,7 +44,7 @@ func (x *Index) Update(key string, s *Set, timers []Timer) {
 		heap.Push(&x.heap, s.scheduled)
 	case len(timers) > 0:
 		scheduled.timers, scheduled.cachedSize = timers, 0
-		if scheduled.index < 0 {
+		if scheduled.index < 0 { // Remove has taken it out
 			heap.Push(&x.heap, scheduled)
 		} else {
 			heap.Fix(&x.heap, int(scheduled.index))

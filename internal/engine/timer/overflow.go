@@ -35,7 +35,7 @@ func Overflows(s *entries.Set) bool {
 
 // OverflowOf returns the timers in a key's collections. records says whether a new overflow is written as entries.
 func OverflowOf(editor *entries.Editor, records bool) *Overflow {
-	if records || editor.Len(format.TimerCollection) > 0 {
+	if records || editor.Len(format.TimerCollection) > 0 { // an overflow that has entries keeps them
 		return &Overflow{editor: editor, name: format.TimerCollection}
 	}
 	return &Overflow{editor: editor, name: entries.Unwritten}
@@ -47,9 +47,10 @@ func unnamed(list []Timer) []Timer { return slices.DeleteFunc(slices.Clone(list)
 
 // Update applies changes as With does, and returns the key's new list.
 func (o *Overflow) Update(list, changes []Timer) ([]Timer, error) {
-	if o.editor.Len(o.name) == 0 {
+	if o.editor.Len(o.name) == 0 { // the overflow is new, and takes over the listed timers
 		changes = slices.Concat(list, changes)
 	}
+
 	list = unnamed(list)
 	size := o.get(totalSize)
 	for _, t := range changes {
@@ -57,6 +58,7 @@ func (o *Overflow) Update(list, changes []Timer) ([]Timer, error) {
 			list = With(list, t.Name, t.At)
 			continue
 		}
+
 		if old := (Timer{t.Name, o.get(byName + t.Name)}); old.At != 0 {
 			o.put(old.dueSubkey(), 0)
 			size -= old.size()
@@ -68,6 +70,8 @@ func (o *Overflow) Update(list, changes []Timer) ([]Timer, error) {
 		o.put(byName+t.Name, t.At)
 	}
 	o.put(totalSize, size)
+
+	// The list gets the earliest named timer, by which the key is scheduled. Its name follows the 8 bytes of the due time.
 	cursor := o.editor.Range(o.name, "", byName)
 	first, ok, err := cursor.Next()
 	if ok {
@@ -88,7 +92,7 @@ func (o *Overflow) All(list []Timer) ([]Timer, error) {
 	}
 }
 
-// Len returns the number of named timers.
+// Len returns the number of named timers. Each has two entries, and the division drops that of totalSize.
 func (o *Overflow) Len() int { return o.editor.Len(o.name) / 2 }
 
 // InHeader returns the timers for the snapshot's header of a key with the given list and collections.
@@ -104,11 +108,12 @@ func (s Set) HeaderSize(collections *entries.Set) int {
 	if collections.Len(entries.Unwritten) == 0 {
 		return s.Size()
 	}
+
 	size := OverflowOf(entries.Edit("", collections, nil), false).get(totalSize)
 	for _, t := range unnamed(s.All()) {
 		size += t.size()
 	}
-	return int(size) - len("&")
+	return int(size) - len("&") // the last timer has no separator
 }
 
 // size returns the timer's bytes in a header, with a separator.

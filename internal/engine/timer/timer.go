@@ -56,6 +56,7 @@ func With(timers []Timer, name string, at int64) []Timer {
 	if old == at && at != 0 {
 		return timers
 	}
+
 	size := len(timers)
 	if old == 0 {
 		size++
@@ -66,6 +67,7 @@ func With(timers []Timer, name string, at int64) []Timer {
 			all = append(all, t)
 		}
 	}
+
 	if at != 0 {
 		t := Timer{name, at}
 		i, _ := slices.BinarySearchFunc(all, t, compareTimers)
@@ -106,6 +108,7 @@ func Format(timers []Timer) []byte {
 	if !slices.IsSortedFunc(timers, byName) {
 		timers = slices.SortedFunc(slices.Values(timers), byName)
 	}
+
 	text := make([]byte, 0, 24*len(timers))
 	for i, t := range timers {
 		if i > 0 {
@@ -131,6 +134,7 @@ func Parse(text string) ([]Timer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	timers := make([]Timer, 0, len(values))
 	for name, at := range values {
 		timers = append(timers, Timer{unique.Make(name).Value(), at}) // interned, so that the name does not retain the whole header
@@ -146,6 +150,7 @@ func ParseNumbers(text string) (map[string]int64, error) {
 		if pair == "" {
 			continue
 		}
+
 		name, number, _ := strings.Cut(pair, "=")
 		name, err := url.QueryUnescape(name)
 		if err == nil {

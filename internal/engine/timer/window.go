@@ -81,7 +81,7 @@ func (x *Window) Pop() { heap.Pop(&x.timers) }
 
 // Add records the earliest timer of an evicted key, whose snapshot is committed.
 func (x *Window) Add(t Stored) {
-	if !x.refilling && t.compare(x.cursor) > 0 {
+	if !x.refilling && t.compare(x.cursor) > 0 { // a later refill finds it in the index
 		x.unindexed = min(x.unindexed, t.At)
 		return
 	}

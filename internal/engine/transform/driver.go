@@ -73,12 +73,14 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 		applying   int        // number of jobs in the transaction in flight
 		releaseErr error      // why the partition is being released; nil until then
 	)
+
 	var endDue <-chan time.Time
 	if d.bounded != nil {
 		ticks, stop := wait.NewTicker(chain.EndInterval)
 		defer stop()
 		endDue = ticks
 	}
+
 	revoked := d.p.Revoked()
 	for {
 		d.alignment.Report()
@@ -86,10 +88,12 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 		if err := d.countReady(); err != nil {
 			return err
 		}
+
 		d.scheduler.reserved.Store(int64(min(d.eventMemory(), maxReservedBytes)))
 		d.scheduler.resume(d.firstUnfinished())
+
 		if applied == nil {
-			if releaseErr != nil {
+			if releaseErr != nil { // no later transaction may follow to announce the time
 				d.links.StopPacing()
 			}
 			jobs := d.jobs[:d.batchSize()]
@@ -100,15 +104,18 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 				go wait.OnGoexit(func() { applied <- d.commit(ctx, jobs, watermarks) }, func() { applied <- fmt.Errorf("DeadLettered: %w", wait.ErrExited) })
 			}
 		}
+
 		if releaseErr != nil && applied == nil && d.allFinished() {
 			return releaseErr
 		}
+
 		in := polls
 		paused := d.pauseReason()
 		d.waits.Polling.Store(paused)
 		if paused != nil || releaseErr != nil {
 			in = nil
 		}
+
 		select {
 		case got := <-in:
 			switch {
@@ -124,7 +131,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 			default:
 				return got.Err
 			}
-		case <-revoked:
+		case <-revoked: // while polling is paused, no result of a poll would report it
 			revoked = nil
 			if releaseErr == nil {
 				_, releaseErr = d.p.Poll(ctx) // returns the reason without blocking
@@ -159,12 +166,15 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 	if err := d.assignTimes(jobs, events); err != nil {
 		return err
 	}
+
 	d.slabs = append(d.slabs, jobs)
 	d.jobs = slices.Grow(d.jobs, len(jobs))
+
 	batches := make([][]*job, len(d.lanes))
 	for i := range batches {
 		batches[i] = make([]*job, 0, len(events)/len(batches)*5/4) // capacity 0, and so no allocation, for small polls
 	}
+
 	for i, e := range events {
 		j := &jobs[i]
 		j.event = e
@@ -174,10 +184,13 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 		j.bytes = len(e.Key) + len(e.Value)
 		d.bytes += j.bytes
 		d.jobs = append(d.jobs, j)
+
+		// An invalid watermark record goes to a lane, which applies Poison to it.
 		if format.IsWatermarkRecord(e) && (j.times == nil || j.times.err == nil) {
 			j.finished.Store(true)
 			continue
 		}
+
 		n := d.nextLane
 		if len(e.Key) > 0 {
 			n = format.Shard(e.Key, len(d.lanes))
@@ -186,6 +199,7 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 		}
 		batches[n] = append(batches[n], j)
 	}
+
 	d.inFlight.Store(int64(len(d.jobs)))
 	for i, l := range d.lanes {
 		if len(batches[i]) > 0 {
@@ -223,6 +237,7 @@ func (d *driver) countReady() error {
 		case err != nil:
 			return err
 		}
+
 		if err := d.countOutcome(d.jobs[d.ready]); err != nil {
 			return err
 		}
@@ -250,7 +265,7 @@ func (d *driver) countOutcome(j *job) error {
 		if err := d.failing.Count(failing.Events(j.topic), failing.Origin{}, j.cause.Err); err != nil {
 			return d.t.spec.AsError(d.jobFailure(j, &failure.Cause{Err: err, Attempts: j.cause.Attempts}))
 		}
-	case !format.IsWatermarkRecord(j.event):
+	case !format.IsWatermarkRecord(j.event): // as a success, a watermark record could hide a run of failing events
 		return d.failing.Count(failing.Events(j.topic), failing.Origin{}, nil)
 	}
 	return nil
@@ -261,6 +276,8 @@ func (d *driver) batchSize() int {
 	if d.ready == 0 {
 		return 0
 	}
+
+	// The transaction takes at most half of the buffer, so that lanes can run while it is in flight.
 	limit := min(limits.MaxBufferedBytes/2, d.p.TransactionSize().Bytes())
 	outputBytes := d.jobs[0].outputBytes
 	for i, j := range d.jobs[1:d.ready] {
@@ -285,6 +302,7 @@ func (d *driver) commit(ctx context.Context, jobs []*job, watermarks []*kgo.Reco
 		if len(b.Outputs) == 0 {
 			return owned.AdvanceInputs(d.p, b.FurtherThrough) // does not wait for a commit
 		}
+
 		began := time.Now()
 		err := d.p.Apply(ctx, b)
 		var refused *persistence.RefusedError
@@ -305,6 +323,7 @@ func (d *driver) commit(ctx context.Context, jobs []*job, watermarks []*kgo.Reco
 		case !errors.As(err, &refused):
 			return err
 		}
+
 		if err := d.onRejected(jobs, refused); err != nil {
 			return err
 		}
@@ -335,18 +354,20 @@ func (d *driver) onRejected(jobs []*job, e *persistence.RefusedError) error {
 			jobOfOutput = append(jobOfOutput, j)
 		}
 	}
+
 	var last *job
 	for _, r := range e.Records {
 		if r.Output >= len(jobOfOutput) {
 			return e // a watermark record, for which no event is at fault
 		}
 		j := jobOfOutput[r.Output]
-		if j == last {
+		if j == last { // its first rejected output has decided already
 			continue
 		}
 		last = j
+
 		cause := &failure.Cause{Err: failure.RejectedRecord{RefusedRecord: r, Output: r.Output}.Reason(), Attempts: 1}
-		if j.cause != nil {
+		if j.cause != nil { // the rejected output is its dead letter
 			cause = j.cause.Smaller(r)
 			if cause == nil {
 				return d.t.spec.AsError(d.jobFailure(j, failure.DeadLetterRejected(r)))
@@ -368,6 +389,8 @@ func (d *driver) drop(n int) {
 		d.jobs[i] = nil
 		*j = job{}
 	}
+
+	// A slab returns to the pool once all of its jobs are committed.
 	d.dropped += n
 	for len(d.slabs) > 0 && d.dropped >= len(d.slabs[0]) {
 		jobSlabs.Put(d.slabs[0])
@@ -375,6 +398,7 @@ func (d *driver) drop(n int) {
 		d.slabs[0] = nil
 		d.slabs = d.slabs[1:]
 	}
+
 	d.scheduler.outputBytes.Add(-int64(outputBytes))
 	d.jobs = d.jobs[n:]
 	d.ready -= n

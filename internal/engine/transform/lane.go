@@ -53,7 +53,7 @@ func (s *scheduler) put(l *lane, jobs []*job) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case len(l.front) == 0:
+	case len(l.front) == 0: // the lane is idle; otherwise a worker may be reading front without mu
 		l.front = jobs
 		s.waiting = append(s.waiting, l)
 	case len(l.back) == 0:
@@ -82,6 +82,7 @@ func (s *scheduler) claim() *lane {
 	if i < 0 {
 		return nil
 	}
+
 	l := s.waiting[i]
 	s.waiting = slices.Delete(s.waiting, i, i+1)
 	if s.reserveStart() {

@@ -41,6 +41,7 @@ func (d *driver) startLinks(ctx context.Context) error {
 	if err := chain.CheckTargets(ctx, d.p, targets); err != nil {
 		return err
 	}
+
 	var inputs []watermark.Input
 	for _, in := range d.inputs.All {
 		inputs = append(inputs, watermark.Input{Topic: in.Topic, Time: max(d.p.StreamTime(in.Topic).UnixMilli(), 0), Rekeyed: slices.Contains(d.t.spec.LinkInputs, in.Topic)})
@@ -57,6 +58,7 @@ func (d *driver) assignTimes(jobs []job, records []*kgo.Record) error {
 	if d.clock == nil {
 		return nil
 	}
+
 	all := make([]jobTimes, len(jobs))
 	now := d.t.machine.Now()
 	_, latest := d.t.machine.Bounds(now)
@@ -75,6 +77,7 @@ func (d *driver) assignTimes(jobs []job, records []*kgo.Record) error {
 		} else {
 			t.call, t.err = d.callFor(input, r, latest)
 		}
+
 		d.clock.Touch(input, now)
 		t.inputTime = d.clock.Time(input)
 		jobs[i].times = t
@@ -88,9 +91,9 @@ func (d *driver) callFor(input int, event *kgo.Record, now time.Time) (link.Call
 	switch {
 	case err != nil:
 		return link.Call{}, err
-	case d.clock.Time(input) >= format.EndOfTime:
+	case d.clock.Time(input) >= format.EndOfTime: // a bounded run has ended the input
 		return link.Call{}, call.ErrAfterEnd
-	case times.IsRekeyed:
+	case times.IsRekeyed: // it is from a link, so its sender's announcements move the clock
 		d.receiver.AnnounceEvent(input, event, now.Add(transformTimes.MaxClockSkew))
 		return link.Call{Time: times.EventTime, Now: d.clock.Rekeyed(input, times.Rekeyed), Order: link.OrderOf(event).FromInput(input)}, nil
 	}
@@ -103,14 +106,18 @@ func (d *driver) announcements(jobs []*job) []*kgo.Record {
 	if d.links == nil {
 		return nil
 	}
+
 	through := d.lastEvents(jobs)
 	for _, r := range through {
 		_ = d.p.SetStreamTime(r, r.Timestamp) // fails only for a record of another partition
 	}
+
 	outputs := 0
 	for _, j := range jobs {
 		outputs += len(j.outputs)
 	}
+
+	// The events of a sender with one partition announce their own time. They are replaced by copies, which go back to their jobs.
 	progress := &chain.Progress{Partition: d.p, Through: through}
 	if chain.PartitionCount(d.p.Placement()) == 1 {
 		all := make([]*kgo.Record, 0, outputs)
@@ -122,6 +129,7 @@ func (d *driver) announcements(jobs []*job) []*kgo.Record {
 			all = all[copy(j.outputs, all):]
 		}
 	}
+
 	return d.links.Next(progress, outputs, d.p.Placement(), d.t.machine.Now())
 }
 
@@ -147,6 +155,7 @@ func (j *job) stampOutputs(links *link.Outputs, inherited time.Time) error {
 	if links == nil && !slices.ContainsFunc(j.outputs, func(r *kgo.Record) bool { return r != nil && link.IsEvent(r) }) {
 		return nil
 	}
+
 	j.outputs = append([]*kgo.Record(nil), j.outputs...) // Each may return the same slice again
 	if links == nil {
 		for i, r := range j.outputs {

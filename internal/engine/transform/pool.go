@@ -36,6 +36,7 @@ func (p *pool) start(t task) {
 	p.idle = p.idle[:last]
 }
 
+// serve runs t, and then the tasks that start hands to this goroutine while it is idle.
 func (p *pool) serve(t task) {
 	inbox := make(chan task, 1)
 	for {

@@ -62,6 +62,7 @@ func New(spec Spec) (*Transformer, error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(errs...))
 	}
+
 	t := &Transformer{spec: spec, slots: slots.NewPool(spec.Workers), pool: pool{maxIdle: spec.Workers}}
 	t.stats.Logger.AsError = spec.AsError
 	if len(spec.Links) > 0 {
@@ -89,11 +90,16 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	if err := failure.CheckDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
 	}
+
+	// failed has room for each worker and for ServeBounded, so that none of them blocks.
 	d := &driver{t: t, p: p, inputs: &keystate.Inputs{All: p.Inputs()}, progress: make(chan struct{}, 1), failed: make(chan error, t.spec.Workers+1)}
+
+	// A retry needs a copy of each event. Unless the policy needs that anyway, copying begins after the first transient error.
 	d.onTransient = t.transient.Reporter(p.Logger(), t.spec.Poison.NeedsRollback() || t.transient.Seen.Load())
 	if t.spec.Poison.Topic != "" {
 		d.failing = p.Failing()
 	}
+
 	if err := d.startLinks(ctx); err != nil {
 		return err
 	}
@@ -105,10 +111,12 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	if err != nil {
 		return err
 	}
+
 	for range t.spec.Workers {
 		d.lanes = append(d.lanes, new(lane))
 	}
 	d.load = p.OpenAccount()
+
 	work, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer t.stats.AddPartition(d.addStats)()
@@ -117,6 +125,7 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	d.slots = t.slots.Join(p.Assigned())
 	defer d.slots.Leave() // before the wait for the calls, which may never return
 	defer cancel()
+
 	worker := task{done: work.Done(), run: func() {
 		defer running.Done()
 		d.work(work)
@@ -125,12 +134,14 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 		running.Add(1)
 		t.pool.start(worker)
 	}}
+
 	polls := make(chan owned.PollResult)
 	p.Watch(d.oldestCall, nil)
 	p.ReportWaits(func() stall.Flow {
 		allowance := p.HandlerAllowance()
 		return stall.Flow{Waits: d.waits.List(allowance, d.slots.Wait(&d.waits, allowance))}
 	})
+
 	running.Go(func() { owned.Poll(work, p, polls) })
 	if d.bounded != nil {
 		running.Go(func() {

@@ -44,6 +44,7 @@ func (d *driver) work(ctx context.Context) {
 			}
 			return
 		}
+
 		l.hasSlot = hasSlot
 		if ctx.Err() != nil {
 			d.returnSlot(l)
@@ -64,20 +65,23 @@ func (d *driver) burst(ctx context.Context, l *lane, jobs []*job) int {
 	began := time.Now()
 	outputBytes := 0
 	defer func() { d.scheduler.outputBytes.Add(int64(outputBytes)) }()
+
 	for i, now := 0, began; i < len(jobs); i++ {
 		j := jobs[i]
 		l.current = j
 		l.offset.Store(j.position.Offset)
 		d.transform(ctx, l, j, now)
-		if d.t.spec.Poison.Topic == "" {
+		if d.t.spec.Poison.Topic == "" { // no dead letter can need the event, so its memory is freed before the commit
 			j.event = nil
 		}
+
 		j.outputBytes = limits.Footprint(j.outputs)
 		outputBytes += j.outputBytes
 		j.finished.Store(true)
 		if d.idle.Load() {
 			wait.Notify(d.progress)
 		}
+
 		before := now
 		now = d.t.machine.After(began)
 		l.durations.Observe(now.Sub(before))
@@ -112,13 +116,15 @@ func (d *driver) transform(ctx context.Context, l *lane, j *job, now time.Time) 
 		j.err = errAbandoned
 		return
 	}
-	if j.times != nil && j.times.err != nil {
+	if j.times != nil && j.times.err != nil { // the record has no valid time, which no retry would change
 		j.err = d.deadLetter(j, &failure.Cause{Err: j.times.err, Attempts: 1})
 		return
 	}
 
 	poison := d.t.spec.Poison
 	l.startedAt.Store(now)
+
+	// A worker gives up its slot during a pause, so that other lanes can run.
 	pause := func(backoff time.Duration) (proceed bool) {
 		if !l.hasSlot {
 			return wait.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff)

@@ -33,6 +33,7 @@ func decodeRow(ctx context.Context, v *core, cfg *Config, key string, value []by
 	return state, err
 }
 
+// decodeOnce is one attempt of decodeRow. A record with a codec tag is a flow's state, for which a codec may have another form.
 func decodeOnce(v *core, cfg *Config, key string, value []byte, headers []kgo.RecordHeader) (state codecs.Pointer, err error) {
 	tag := codecs.TagIn(headers)
 	codec := cfg.Codec

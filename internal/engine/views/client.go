@@ -26,6 +26,7 @@ func (v *core) withClient(ctx context.Context, kafka []kgo.Opt, read func(contex
 		defer context.AfterFunc(v.failureCtx, stop)()
 		err = read(ctx, cl)
 	}
+
 	if errors.Is(err, format.ErrUnknownKind) {
 		err = fmt.Errorf("%w: %w", persistence.ErrSnapshotFormat, err)
 	}
@@ -74,7 +75,7 @@ func (v *core) diagnose(ctx context.Context, cl *kgo.Client, err error) error {
 	}
 
 	e.Diagnosis = found[0]
-	if e.Diagnosis.Condition == persistence.Readable {
+	if e.Diagnosis.Condition == persistence.Readable { // that it is readable now does not explain the stall
 		e.Diagnosis.Condition = persistence.ConditionUnknown
 		e.Diagnosis.Finding += " now; the cause of the stall is unknown"
 	}

@@ -62,6 +62,7 @@ func (v *core) run(follow func() error) error {
 	if alreadyRun {
 		return errors.New("flow: View.Run was already called; create a new View")
 	}
+
 	defer close(v.done)
 	err := follow()
 	v.err = cmp.Or(context.Cause(v.failureCtx), err)

@@ -39,6 +39,7 @@ func (v *Memory) Entries(key string, q entries.Query) (found []entries.Row, _ er
 	if !ok {
 		return nil, nil
 	}
+
 	id, low, ok, err := collectionNamed([]kgo.RecordHeader{{Key: format.FlowCollections, Value: []byte(v.collections.Header(key, partition))}}, key, q.Name)
 	if err != nil {
 		return nil, fmt.Errorf("flow: reading the view of %s: %w", v.topic, err)
@@ -61,16 +62,18 @@ func (v *Stored) Entries(ctx context.Context, key string, q entries.Query) (foun
 				found = nil
 				return err
 			}
+
 			id, low, ok, err := collectionNamed(row.Headers, key, q.Name)
 			switch {
 			case !ok:
 				found = nil
 				return err
-			case id == scanned:
+			case id == scanned: // the collection has outlasted the scan
 				return nil
-			case scanned.Name != "" && ctx.Err() != nil:
+			case scanned.Name != "" && ctx.Err() != nil: // only a repeated scan depends on ctx
 				return context.Cause(ctx)
 			}
+
 			if found, err = scanEntries(r, id, max(q.From, low), q.To, q.Limit); err != nil {
 				return err
 			}
@@ -90,11 +93,14 @@ func scanEntries(r *replica.Reader, id format.CollectionID, from, to string, lim
 	if to != "" {
 		end = id.EntryKey(to)
 	}
+
 	for next := id.EntryKey(from); next != nil && len(found) < limit; {
 		var page [][]replica.Located
 		if page, next, err = r.Entries(next, end, limit-len(found)); err != nil {
 			return nil, err
 		}
+
+		// The limit of r.Entries applies to each partition, so the page may be longer.
 		for _, candidates := range page[:min(len(page), limit-len(found))] {
 			row, _ := latestRow(candidates)
 			found = append(found, entries.Row{Subkey: string(row.Key[len(prefix):]), Value: row.Value, Tag: codecs.TagIn(row.Headers)})

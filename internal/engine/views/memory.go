@@ -48,10 +48,11 @@ func (v *Memory) Run(ctx context.Context, kafka []kgo.Opt) error {
 	return v.run(func() error { return v.follow(ctx, kafka) })
 }
 
+// follow reads the topic in another goroutine, so that it can return as soon as the view fails.
 func (v *Memory) follow(ctx context.Context, kafka []kgo.Opt) error {
 	read := func(ctx context.Context, cl *kgo.Client) error {
 		err := follow.Run(ctx, follow.Config{Client: cl, Topic: v.topic, Sink: memorySink{v, ctx}, Logger: v.log(), StallTimeout: cmp.Or(v.cfg.StallTimeout, defaultStallTimeout)})
-		if ctx.Err() != nil {
+		if ctx.Err() != nil { // Run was canceled, or the view has failed and core.run returns that error
 			return nil
 		}
 		return v.diagnose(ctx, cl, err)

@@ -18,6 +18,7 @@ func (v *Memory) queueChange(key string, state codecs.Pointer, exists bool) {
 	if v.cfg.Changed == nil {
 		return
 	}
+
 	c := rowChange{key, state, exists}
 	if waiting, busy := v.notifying[key]; busy {
 		v.notifying[key] = append(waiting, c)

@@ -26,10 +26,13 @@ func (v memorySink) Apply(partition int32, records []*kgo.Record) error {
 	if err := replica.CheckKinds(partition, records); err != nil {
 		return err
 	}
+
 	for _, r := range records {
 		if err := v.ctx.Err(); err != nil {
 			return err
 		}
+
+		// A ledger is a flow's own record, although it has the key of an entry.
 		if r.Key == nil || format.IsLedger(r.Key) {
 			continue
 		}
@@ -43,10 +46,12 @@ func (v memorySink) Apply(partition int32, records []*kgo.Record) error {
 	return v.ctx.Err() // the last row may have been left out
 }
 
+// applySnapshot decodes a key's record and updates its row.
 func (v memorySink) applySnapshot(partition int32, r *kgo.Record) {
 	if v.failureCtx.Err() != nil {
 		return
 	}
+
 	key := string(r.Key)
 	row := rows.Record[codecs.Pointer]{Partition: partition, Offset: r.Offset, Timestamp: r.Timestamp.UnixMilli(), Tombstone: !format.HasState(r.Value, r.Headers)}
 	var collections []byte
@@ -58,8 +63,11 @@ func (v memorySink) applySnapshot(partition int32, r *kgo.Record) {
 		row.Err = keepForRetry(row.Err, r)
 		collections = format.LastHeader(r.Headers, format.FlowCollections)
 	}
+
 	v.update(func() {
 		v.collections.PutHeader(key, partition, r.Offset, collections)
+
+		// A tombstone with this library's headers applies only to its own partition.
 		if row.Tombstone && slices.ContainsFunc(r.Headers, func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) }) {
 			v.rows.Remove(key, partition) // after a repartition, the key may be live in another partition
 		} else {
@@ -68,6 +76,7 @@ func (v memorySink) applySnapshot(partition int32, r *kgo.Record) {
 	})
 }
 
+// applyEntry stores an entry of a user's collection. Waiting events and timers are the engine's own, so a view leaves them out.
 func (v memorySink) applyEntry(partition int32, r *kgo.Record) {
 	if id, subkey, err := format.ParseKey(format.KindEntry, r.Key); err == nil && id.Name != format.WaitingCollection && id.Name != format.TimerCollection { // CheckKinds has reported any error that matters
 		e := rows.Entry{Subkey: subkey, Value: r.Value, Tag: codecs.TagIn(r.Headers), Offset: r.Offset, Timestamp: r.Timestamp.UnixMilli()}

@@ -36,7 +36,7 @@ func (v *core) Status() Status {
 	asOf, loading := v.oldestAsOf()
 	undecided, skipped := v.countUndecodable()
 	s.Undecodable = skipped
-	if wait.IsClosed(v.ready) {
+	if wait.IsClosed(v.ready) { // a view is not current as of any time until its first load has ended
 		s.AsOf = asOf
 		hasReadAll := !loading && s.Lag == 0
 		s.CaughtUp = hasReadAll && s.Err == nil && undecided == 0

@@ -44,10 +44,12 @@ func NewStored(cfg Config, s store.Store) (*Stored, error) {
 	if cfg.Changed != nil {
 		errs = append(errs, errors.New("a StoredView does not support Changed, because a restart does not deliver the stored rows again; use NewView or persistence.Table"))
 	}
+
 	c, err := newCore(cfg, errs...)
 	if err != nil {
 		return nil, err
 	}
+
 	v := &Stored{core: c, cfg: cfg, store: s}
 	v.undecodableRows = newUndecodableRows(c, func(row *replica.Row) error { _, err := v.decode(v.following, row); return err })
 	v.advanced.Store(new(make(chan struct{})))
@@ -59,6 +61,7 @@ func (v *Stored) Run(ctx context.Context, kafka []kgo.Opt) error {
 	return v.run(func() error { return v.withClient(ctx, kafka, v.follow) })
 }
 
+// follow opens the store and keeps it current. If ctx ends, that is not an error.
 func (v *Stored) follow(ctx context.Context, cl *kgo.Client) error {
 	v.following = ctx
 	copies, err := replica.Open(ctx, replica.Config{Store: v.store, Client: cl, Topic: v.topic, Logger: v.log(), StallTimeout: cmp.Or(v.cfg.StallTimeout, defaultStallTimeout),
@@ -69,6 +72,7 @@ func (v *Stored) follow(ctx context.Context, cl *kgo.Client) error {
 		}
 		return err
 	}
+
 	v.copies.Store(copies)
 	return errors.Join(v.diagnose(ctx, cl, copies.Run(ctx)), copies.Close())
 }
@@ -80,6 +84,7 @@ func (v *Stored) recordProgress(partition int32, p follow.Progress) {
 	v.mu.Lock()
 	v.announceProgress(partition, &progress)
 	v.mu.Unlock()
+
 	if v.undecodableRows.advance(v.copies.Load(), partition, p) {
 		v.mu.Lock()
 		v.publishProgress(partition, progress)
@@ -129,11 +134,13 @@ func (v *Stored) visibleRow(ctx context.Context, r *replica.Reader, key string) 
 	if err != nil || !exists {
 		return nil, nil, err
 	}
+
 	state, err := v.decode(ctx, &latest.Row)
-	if failure.SparesRecord(err) {
+	if failure.SparesRecord(err) { // a transient or fatal error is not the row's fault
 		return nil, nil, err
 	}
 	if err != nil {
+		// A skipped row counts as absent, unless a registry may be hiding its schema.
 		return nil, nil, cmp.Or(v.undecodableRows.confirmSkipped(ctx, r, key, latest), hiddenRowError(&latest.Row, err))
 	}
 	return state, latest, nil
@@ -152,15 +159,17 @@ func (v *Stored) Range(ctx context.Context, each func(key string, state codecs.P
 		if err != nil || len(page) == 0 {
 			return cmp.Or(err, hidden)
 		}
+
 		for _, candidates := range page {
 			after = candidates[0].Key
 			latest, exists := latestRow(candidates)
 			if !exists {
 				continue
 			}
+
 			state, err := v.decode(ctx, &latest.Row)
 			if err != nil {
-				state, exists, err = v.Get(ctx, string(after))
+				state, exists, err = v.Get(ctx, string(after)) // it waits until the row is skipped or corrected
 			}
 			if hasUnknownSchema(err) {
 				hidden = cmp.Or(hidden, err)
@@ -190,11 +199,13 @@ func (v *Stored) read(ctx context.Context, attempt func(*replica.Reader) error) 
 			err = unavailableError{err}
 		}
 	}()
+
 	for {
-		advanced := *v.advanced.Load()
+		advanced := *v.advanced.Load() // before the attempt, so that no later advance is missed
 		if wait.IsClosed(v.done) {
 			return cmp.Or(v.err, fmt.Errorf("flow: reading the view of %s: Run has returned", v.topic))
 		}
+
 		waitsFor := "is still loading"
 		if wait.IsClosed(v.ready) && v.failureCtx.Err() == nil {
 			err := replica.ErrDiscarded
@@ -212,6 +223,7 @@ func (v *Stored) read(ctx context.Context, attempt func(*replica.Reader) error) 
 				return fmt.Errorf("flow: reading the view of %s: %w", v.topic, err)
 			}
 		}
+
 		select {
 		case <-advanced: // the read may succeed now
 		case <-v.done: // the next round finds that the view has stopped

@@ -39,6 +39,8 @@ type finality struct {
 	logStart       int64
 }
 
+// advance takes a partition's read position and present end offset. Rows become final once the position reaches an end that was seen
+// after they were read.
 func (f *finality) advance(position, end int64) {
 	switch {
 	case position >= end:
@@ -68,6 +70,7 @@ func newUndecodableRows(view *core, decode func(*replica.Row) error) *undecodabl
 // inspect implements replica.Config.Inspect.
 func (u *undecodableRows) inspect(partition int32, row *replica.Row) {
 	row.Unreadable = row.Value != nil && u.decode(row) != nil
+
 	u.writtenMu.Lock()
 	defer u.writtenMu.Unlock()
 	u.written[partition] = append(u.written[partition], string(row.Key))
@@ -79,6 +82,7 @@ func (u *undecodableRows) advance(copies *replica.Set, partition int32, p follow
 	u.lock <- struct{}{}
 	defer func() { <-u.lock }()
 	u.recordProgress(partition, p)
+
 	r := copies.Reader()
 	u.view.mu.RLock()
 	_, loading := u.view.oldestAsOf()
@@ -86,12 +90,15 @@ func (u *undecodableRows) advance(copies *replica.Set, partition int32, p follow
 	if r == nil || loading { // a loading partition may have the correction
 		return true
 	}
+
 	for key := range u.changed {
 		if u.check(r, key) != nil {
 			return false
 		}
 		delete(u.changed, key)
 	}
+
+	// The store's index has the undecodable rows that have become final.
 	for id, f := range u.partitions {
 		for f.checked < f.final {
 			keys, next, err := r.Unreadable(id, f.checked, f.final)
@@ -148,21 +155,26 @@ func (u *undecodableRows) check(r *replica.Reader, key string) error {
 	if err != nil {
 		return err
 	}
+
 	var decodeErr error
 	latest, exists := latestRow(candidates)
 	if exists {
 		decodeErr = u.decode(&latest.Row)
 	}
-	if failure.SparesRecord(decodeErr) {
+	if failure.SparesRecord(decodeErr) { // a transient or fatal error is not the row's fault
 		return decodeErr
 	}
+
 	if decodeErr == nil {
 		u.watch(key, skippedRow{})
+
+		// The key stays watched while it hides an undecodable row in another partition, which may become the latest.
 		if !slices.ContainsFunc(candidates, func(c replica.Located) bool { return c.Unreadable && (!exists || c.Partition != latest.Partition) }) {
 			delete(u.watched, key)
 		}
 		return nil
 	}
+
 	skip := skippedRow{true, latest.Partition, latest.Offset}
 	switch f := u.partitions[latest.Partition]; {
 	case u.watched[key] == skip:
@@ -177,6 +189,7 @@ func (u *undecodableRows) check(r *replica.Reader, key string) error {
 	return nil
 }
 
+// watch records whether a key is skipped, and keeps the count of skipped keys.
 func (u *undecodableRows) watch(key string, v skippedRow) {
 	if was := u.watched[key].skipped; v.skipped && !was {
 		u.skipped.Add(1)

@@ -91,6 +91,7 @@ func (v memorySink) retryUnknownSchemas(partition int32) {
 		}
 	}
 
+	// One record shows whether the registry has the schema of all with its ID.
 	stillUnknown := 0
 	for _, records := range byID {
 		first := records[0]
