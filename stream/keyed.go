@@ -270,7 +270,10 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 					record.Value, err = values.EncodeTombstone(e.Value, e.Key)
 				} else if err == nil {
 					record.Value, err = values.Forward(e.Value, original, c.isCanonical)
-					if err != nil && exactjson.HasInvalidText(c.original) { // the next step may not use that text
+
+					// Invalid UTF-8 from the producer must not fail an event whose next step might never look at it. EncodeVerbatim
+					// keeps that text, and returns any other error unchanged.
+					if err != nil && exactjson.HasInvalidText(c.original) {
 						record.Value, err = values.EncodeVerbatim(e.Value, err)
 					}
 				}
@@ -288,7 +291,7 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 
 				// Updating windows can pass a quiet partition, so a sender cannot tell which events they still take.
 				mayBeLate := c.isBehind || to.hasUpdatingWindows()
-				if mayBeLate && !withValues { // only a late record would show the value
+				if mayBeLate && !withValues { // only a late record would show the value, so a failure to encode it must not fail the event
 					record.Value, _ = whole.Forward(e.Value, original, c.isCanonical)
 				}
 				c.records = append(c.records, record)

@@ -111,6 +111,7 @@ func (t *tableTopic) setReader(s *step) {
 func (s *step) watchSplitKeys(fold recordFold) recordFold {
 	switch {
 	case s.source != nil && s.ReadsOnlyRows():
+		// A sample is only evidence, so it is logged.
 		splits := splitkeys.New("a key has records in two partitions of a table's topic, so its changes have no order; " + rows.SplitKeyRemedy)
 		return func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {
 			if record.Key != nil {
@@ -120,6 +121,8 @@ func (s *step) watchSplitKeys(fold recordFold) recordFold {
 		}
 
 	case s.topicRows != "":
+		// Each message names the partition that it is from. The fold compares that with a stored row, but a deleted row leaves none.
+		// A deletion is remembered only once the fold has applied it, and a conflict fails the call because a row would be wrong.
 		deletions := rows.NewDeletions()
 		return func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {
 			if err := fold(ctx, k, record, a); err != nil || record.Topic != s.topicRows {

@@ -100,7 +100,8 @@ func eraseAdd[T, A any](add func(A, Event[T]) (A, error)) func(codecs.Pointer, w
 // newWindowsFunc returns an aggregation for windows that have their grace period.
 type newWindowsFunc func(windowing.Windows, definition.Format) (windowing.Operation, windowing.Fold, error)
 
-// newAggregate completes an aggregation that has a codec, Add and Output.
+// newAggregate completes an aggregation that has a codec, Add and Output. Inlined into its generic caller, its closures would be
+// compiled again for each of a user's types.
 //
 //go:noinline
 func (s *step) newAggregate(partial windowing.Aggregation[codecs.Pointer], readers map[string]reader, eventType reflect.Type) newWindowsFunc {
@@ -108,7 +109,8 @@ func (s *step) newAggregate(partial windowing.Aggregation[codecs.Pointer], reade
 
 	// To undo a failed add, the step reads the aggregate's earlier events again.
 	partial.Reread = func(record *kgo.Record, at int64) (windowing.Event, error) {
-		if redriveHeader(record) != nil || s.shiftOf(record) != 0 { // as in foldRecord
+		// The first add did not see the library's own headers either: those of a replay, and of a time that release 0.5 has moved.
+		if redriveHeader(record) != nil || s.shiftOf(record) != 0 {
 			record.Headers = userHeaders(record.Headers)
 		}
 		e, keep, err := readers[record.Topic](input{Record: record, at: utc(at)})

@@ -190,6 +190,7 @@ func (c *Core) takeWrite(ch *change) pendingWrite {
 	snapshot := c.Store.Snapshot(ch.key, e)
 
 	// The key has another call due at the time of its last outputs. A later owner needs the sequence to continue their order.
+	// Only links carry that order, so a sequence that was restored is dropped once the flow has none.
 	if e.Sequence != nil && len(c.spec.Links) > 0 {
 		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
 	}

@@ -21,6 +21,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -103,7 +104,9 @@ func (r *run) runLive() {
 	r.passTime()
 	r.settleAndCheck()
 	r.checkEnd()
-	time.Sleep(5 * time.Second) // Settle does not wait for windows and deletions to expire
+
+	// Settle does not wait for windows and deletions to expire. After a takeover, that needs each link to repeat its time.
+	time.Sleep(link.RepeatInterval + 10*time.Second)
 	r.checkNoStateRemains()
 	assert.NoError(r.t, r.group.StopAll())
 }

@@ -115,7 +115,8 @@ func evolveCollection(old, now *Encoding) (_ *Encoding, problem string) {
 	return merged, ""
 }
 
-// preserves reports whether e can read the values that other writes, and write them back with all fields. Either may be nil.
+// preserves reports whether e can read the values that other writes, and write them back with all fields. Nil stands for a
+// state or part that one version lacks, so that there is nothing to write back.
 func (e *Encoding) preserves(other *Encoding) bool {
 	if e == nil || other == nil {
 		return true
@@ -127,6 +128,7 @@ func (e *Encoding) preserves(other *Encoding) bool {
 		}
 	}
 
+	// other.Fields describes its Go type, which is that of the newest version that it reads. With WriteOlder, it writes an earlier one.
 	known := e.fieldsOf(other.Reads)
 	erasesField := len(known) > 0 && len(missing(other.Fields, known)) > 0
 	return e.Reads >= other.Version && !erasesField
