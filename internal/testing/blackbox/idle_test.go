@@ -38,8 +38,11 @@ func TestIdlePartitionsCostNoConnectionsOrRequestsOfTheirOwn(t *testing.T) {
 		for range partitions {
 			require.NoError(t, <-written)
 		}
+		require.Less(t, net.Count(0, kmsg.ApiVersions), net.Open()+partitions/2, "one for each connection, because the takeovers' lookups are batched")
+
+		// Partitions of one slot that produce at the same moment open spare clients, which close after ten seconds.
+		time.Sleep(11 * time.Second)
 		require.LessOrEqual(t, net.Open(), 3*clients)
-		require.Less(t, net.Count(0, kmsg.ApiVersions), 3*clients+partitions/2, "one for each connection, because the takeovers' lookups are batched")
 
 		time.Sleep(2 * time.Minute)
 		require.LessOrEqual(t, net.Open(), 3, "one each for fetches, heartbeats and the lookup")
