@@ -194,10 +194,21 @@ func OutageTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.outageTimeout = &d })
 }
 
-// TransactionLinger makes each transaction wait d for more writes before it begins. This adds d to
-// the write latency and reduces the load on the brokers, especially with many partitions that write
-// infrequently. The maximum is 100 ms. By default only shared transactions wait, for a few
-// milliseconds. It corresponds to linger.ms.
+// TransactionInterval sets the pace of steady traffic: the partitions of a member then commit together, once in each d. That adds
+// about half of d to the latency, and saves most of the brokers' work. An event after a pause, a full transaction, a query and the
+// release of a partition do not wait. It corresponds to commit.interval.ms in Kafka Streams.
+//
+// It applies to the steps of a job, to flows and transforms, and to [Module.Submit]. A call that waits for its commit, such as
+// [Module.Write], is not paced. The default is 50 ms for a job and otherwise 0, which commits as fast as the brokers answer.
+// The maximum is 1 s.
+func TransactionInterval(d time.Duration) Option {
+	return option(func(c *config) { c.txnInterval = d })
+}
+
+// TransactionLinger makes each transaction wait d for more writes before it begins, even after a pause. This adds d to the latency
+// of every write, and reduces the load on the brokers. Use it for concurrent calls of [Module.Write], and otherwise prefer
+// [TransactionInterval]. The maximum is 100 ms. By default only shared transactions wait, for a few milliseconds. It corresponds
+// to linger.ms.
 func TransactionLinger(d time.Duration) Option { return option(func(c *config) { c.linger = d }) }
 
 // SharedTransactions sets when several partitions of a member commit in one transaction. Most of a
@@ -212,8 +223,8 @@ func SharedTransactions(s Sharing) Option { return option(func(c *config) { c.sh
 type Sharing int
 
 const (
-	// ShareWhenBusy shares transactions while many partitions commit at the same time. It is
-	// the default.
+	// ShareWhenBusy shares transactions while many partitions commit at the same time, and among those that
+	// [TransactionInterval] makes commit together. It is the default.
 	ShareWhenBusy Sharing = iota
 	// ShareAlways uses shared transactions even if only one partition is committing.
 	ShareAlways
@@ -554,6 +565,7 @@ type config struct {
 	outageTimeout       *time.Duration // nil unless set
 	sharing             Sharing
 	linger              time.Duration
+	txnInterval         time.Duration
 	mergeWait           time.Duration
 	tieOrder            []string
 	createTopic         bool
@@ -619,6 +631,8 @@ func applyOptions(opts []Option) config {
 }
 
 const maxLinger = 100 * time.Millisecond
+
+const maxTransactionInterval = time.Second
 
 const maxMergeWait = time.Minute
 
@@ -729,6 +743,9 @@ func newConfig(opts []Option) (config, error) {
 	}
 	if c.linger < 0 || c.linger > maxLinger {
 		invalid("TransactionLinger %v: must be at least 0s and at most %v", c.linger, maxLinger)
+	}
+	if c.txnInterval < 0 || c.txnInterval > maxTransactionInterval {
+		invalid("TransactionInterval %v: must be at least 0s and at most %v", c.txnInterval, maxTransactionInterval)
 	}
 	if c.mergeWait < 0 || c.mergeWait > maxMergeWait {
 		invalid("MergeWait %v: must be at least 0s and at most %v", c.mergeWait, maxMergeWait)

@@ -243,6 +243,9 @@ func (p flowPartition) ReportWaits(waits func() stall.Flow)    { p.watched.Repor
 func (p flowPartition) HandlerAllowance() time.Duration        { return p.m.watchdog.HandlerAllowance() }
 func (p flowPartition) Failing() *failing.Tracker              { return &p.failing }
 
+func (p flowPartition) JoinRound(now time.Time) time.Time { return p.m.shared.JoinRound(p.id, now) }
+func (p flowPartition) SetTimeNeed(need format.TimeNeed)  { p.own.Commit.SetTimeNeed(need) }
+
 func (p flowPartition) OpenLoan() *budget.Loan {
 	loan := p.m.cfg.budget.OpenLoan()
 	context.AfterFunc(p.own.Ctx, loan.Close)

@@ -95,6 +95,7 @@ func (j *Job) forMember(description definition.Description) member.Job {
 			s.sampleSources(&spec, misreads)
 			return spec, err
 		},
+		Demands:     j.demands(),
 		RedriveSpec: j.redriveSpec,
 		Partitioner: func(name string) placement.Func { return steps[name].partitioner },
 		Misreads:    misreads,

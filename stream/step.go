@@ -50,6 +50,7 @@ type step struct {
 	stateCodec  *coding.Codec      // of a fold or aggregate
 	jsonTypes   []reflect.Type     // of the state and the incoming links, where those are JSON
 	windows     *windowing.Windows // of a count or aggregate
+	dropPeriod  int64              // of updating windows; see demand.Step.Period
 	hasTimer    bool               // it is a fold with a timer function
 	resultDelay time.Duration      // how long after its own time a result can come: an unmatched event, or a session
 	tiesFixed   bool               // see fixTieOrder

@@ -151,6 +151,10 @@ func (u updatingStep) complete(in keyed, withValues bool, newWindows func() (win
 		s.job.failf("step %q: grace period %v: must be whole milliseconds, and not negative; pass 0 for a day", s.Name, grace)
 	}
 
+	if grace < longKeep {
+		s.dropPeriod = u.windows.EndPeriod(grace)
+	}
+
 	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
 		op, fold, err := newWindows()
 		if err != nil {

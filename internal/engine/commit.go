@@ -120,7 +120,10 @@ func (c *commit) send(ctx context.Context) error {
 	switch {
 	case !c.Empty():
 		b := c.Batch(c.offsets.Done)
-		b.Snapshots = c.d.dispatcher.Commits.AppendLedger(b.Snapshots)
+		if ledger, changed := c.d.dispatcher.Commits.Ledger(); changed {
+			b.Snapshots = append(b.Snapshots, ledger)
+			c.d.ledgerBudget.spend(len(ledger.Value), time.Now())
+		}
 		b.FurtherThrough = c.offsets.Events
 		c.d.warnOfRetention(ctx, b.Outputs)
 

@@ -47,6 +47,7 @@ type driver struct {
 	bounded      boundedState
 	cleaner      entries.Cleaner // used by the loop, or by the commit or tick that is running
 	size         transactionSize
+	ledgerBudget ledgerBudget    // used like cleaner
 	load         *budget.Account // the memory of the unfinished events
 
 	running  sync.WaitGroup // the driver's goroutines
@@ -66,6 +67,8 @@ type loopState struct {
 	tickDue    bool       // a tick waits or is running
 	ticking    bool
 	growth     growth
+	round      owned.Round
+	need       timeNeed
 	releaseErr error // why the partition is being released; nil until then
 	drained    bool  // the last transaction before the release has begun
 }
@@ -205,6 +208,7 @@ func (d *driver) release(state *loopState, reason error) {
 type action struct {
 	commit      *core.Transaction // nil while a commit or tick is running
 	tick        bool
+	isPaced     bool          // the next transaction waits; see driver.untilCommit
 	pollLimit   *stall.Wait   // why polling must pause, or nil
 	reviewAfter time.Duration // the longest time until the next plan, or 0 for no limit
 	lostOrder   string        // why outputs have left their time order since the last plan, or ""
@@ -218,6 +222,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	now := d.f.clock.Now()
 	next.tick = d.planTick(state, now)
 	next.reviewAfter, next.lostOrder = d.core.Review(now)
+	d.declareTimeNeed(&state.need, now)
 
 	switch {
 	case state.busy != nil || next.tick: // only one commit or tick runs at a time
@@ -228,6 +233,12 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	case d.letsGrow(state, now):
 		next.reviewAfter = min(cmp.Or(next.reviewAfter, growthTime), state.growth.until.Sub(now))
 	default:
+		if rest := d.untilCommit(state, time.Now()); rest > 0 {
+			next.reviewAfter = min(cmp.Or(next.reviewAfter, rest), rest)
+			next.isPaced = true
+			break
+		}
+
 		d.flushIfPollWaits()
 		next.commit, err = d.core.Collect(now)
 
@@ -265,9 +276,12 @@ func (d *driver) carryOut(ctx context.Context, state *loopState, next action) er
 
 	state.drained = next.commit.Final
 	c, err := d.prepareCommit(next.commit, state.releaseErr == nil) // a release leaves the cleanup to the next owner
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+
+	d.pace(state, c)
+	switch {
 	case !c.Empty():
 		start(func() error { return c.run(ctx) }, blame("DeadLettered"))
 		return nil

@@ -34,6 +34,7 @@ type Flow struct {
 	notPortable error // names a type whose JSON depends on the version of Go; nil if there is none
 
 	keepCommitted atomic.Bool // LastCommitted has been called
+	hadTimer      atomic.Bool // a key has had a timer; set only with call.NeedSettings
 
 	clock     call.MachineClock
 	transient failure.Transient
@@ -77,6 +78,9 @@ func (f *Flow) handle(ctx context.Context, p owned.Partition) error {
 	}
 	return d.serve(ctx)
 }
+
+// DeclaresTimeNeed reports whether the flow's commits can have a format.TimeNeed.
+func (f *Flow) DeclaresTimeNeed() bool { return f.spec.NeedSettings != call.NeedSettings{} }
 
 // Stats implements flow.Flow.Stats.
 func (f *Flow) Stats() stats.Stats {

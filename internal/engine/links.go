@@ -34,7 +34,12 @@ func (c *commit) reviseAnnouncements() {
 
 // linkProgress reads the timers after the offsets were chosen, so they include all that the events up to there have set.
 func (c *commit) linkProgress() *chain.Progress {
-	return &chain.Progress{Partition: c.d.p, Through: c.offsets.Events, Watermark: c.offsets.Watermark, Timers: c.d.earliestUncollectedTimer}
+	d := c.d
+	progress := &chain.Progress{Partition: d.p, Through: c.offsets.Events, Watermark: c.offsets.Watermark, Timers: d.earliestUncollectedTimer}
+	if d.dispatcher.IsIdle() {
+		progress.Idle = d.f.spec.IdleTimeout
+	}
+	return progress
 }
 
 func (d *driver) earliestUncollectedTimer() int64 {

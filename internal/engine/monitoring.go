@@ -59,6 +59,7 @@ func (d *driver) publishWaits(next action) {
 		return nil
 	}
 	d.waits.Polling.Store(next.pollLimit)
+	d.waits.Pace.Store(waitIf(next.isPaced, stall.WaitPace))
 	d.waits.Order.Store(waitIf(d.core.Status().HoldsOutputs(), stall.WaitEarlierCalls))
 
 	// Only a new transaction shows what holds the offset back. Until then, the previous reasons stand.
@@ -97,6 +98,9 @@ func (d *driver) reportWaits() {
 		noOtherReason := len(waits) == 0 && calling.IsZero()
 		if persist := d.waits.Persist.Load(); persist != nil && (folding || noOtherReason) {
 			waits = append(waits, *persist)
+		}
+		if pace := d.waits.Pace.Load(); pace != nil {
+			waits = append(waits, *pace)
 		}
 
 		progress := d.dispatcher.Commits.TakeProgress()

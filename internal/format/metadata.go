@@ -55,6 +55,8 @@ type Metadata struct {
 	Watermark int64
 	// Grace is how the owner decides which events are late, or nil if it leaves that to the application.
 	Grace *Grace
+	// Needs says which times of its links the owner is waiting for. It is set only in the commit of the primary input.
+	Needs TimeNeed
 	// Rebuilding is set while a rebuild has deleted only some of the snapshots. End is then written as
 	// the largest offset, so that releases which do not know this field refuse the partition.
 	Rebuilding bool
@@ -280,6 +282,10 @@ func (m Metadata) String() string {
 		b = append(b, ";expiry="...)
 		b = append(b, m.Grace.Expiry.String()...)
 	}
+	if m.Needs.Kind != NeedsAll {
+		b = append(b, ";needs="...)
+		b = append(b, m.Needs.String()...)
+	}
 	if m.History != "" {
 		b = append(b, ";history="...)
 		b = append(b, m.History...)
@@ -354,6 +360,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			keptFrom = max(parseOffset([]byte(value)), 0)
 		case "expiry":
 			expiry = parseExpiry(value)
+		case "needs":
+			m.Needs = parseTimeNeed(value)
 		case "rebuilding":
 			m.Rebuilding = true
 		case "recover":

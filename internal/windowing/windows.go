@@ -154,6 +154,27 @@ func (w Windows) grid() grid {
 	}
 }
 
+// EndPeriod returns a number of milliseconds that divides each time that is the given delay after the end of a window.
+func (w Windows) EndPeriod(delay time.Duration) int64 {
+	var period int64
+	switch w.kind {
+	case tumbling, hopping:
+		period = greatestCommonDivisor(w.size.Milliseconds(), w.advance.Milliseconds())
+	case days, weeks, months:
+		period = (15 * time.Minute).Milliseconds() // the offsets of all present time zones are multiples of that
+	default: // a session ends with its last event
+		return 1
+	}
+	return greatestCommonDivisor(period, delay.Milliseconds())
+}
+
+func greatestCommonDivisor(a, b int64) int64 {
+	for b != 0 {
+		a, b = b, a%b
+	}
+	return a
+}
+
 // Grace returns the grace period.
 func (w Windows) Grace() time.Duration { return w.grace }
 

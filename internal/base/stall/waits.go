@@ -49,6 +49,9 @@ var (
 	WaitCleanup       = backpressure("dropped collections to be deleted, because other writes are paused at the limit on their number")
 )
 
+// WaitPace is the intended wait of a transaction in steady traffic. It allows the longest TransactionInterval, and as much for a ledger.
+var WaitPace = &Wait{Reason: Commit, For: "the next transaction's turn; see TransactionInterval", Allowed: 2 * time.Second}
+
 // CurrentWait holds what one goroutine is waiting for, or nil.
 type CurrentWait = atomic.Pointer[Wait]
 
@@ -60,6 +63,7 @@ type Waits struct {
 	Order    CurrentWait // WaitEarlierCalls, if outputs wait for them
 	Cleanup  CurrentWait // WaitCleanup, if it applies
 	Persist  CurrentWait // the Persist interval, if it alone holds the offset back
+	Pace     CurrentWait // WaitPace, if it applies
 
 	TimersAdvancedAt wait.AtomicTime // when a run of due timers was last seen to near its end
 
@@ -93,7 +97,7 @@ func PersistWait(interval time.Duration) *Wait {
 	return &Wait{Reason: Commit, For: fmt.Sprintf("the Persist interval of %v", interval), Allowed: interval, Since: time.Now()}
 }
 
-// List returns the current waits except Persist. allowance is owned.Partition.HandlerAllowance, and forSlot is the
+// List returns the current waits except Persist and Pace. allowance is owned.Partition.HandlerAllowance, and forSlot is the
 // result of slots.Slots.Wait.
 func (s *Waits) List(allowance time.Duration, forSlot *Wait) (waits []Wait) {
 	all := []*Wait{s.NextCall.Load(), s.Polling.Load(), s.Loop.Load(), s.Order.Load(), s.Cleanup.Load(), forSlot}

@@ -51,6 +51,7 @@ type Spec struct {
 
 	EventSettings
 	LinkSettings
+	NeedSettings
 	TableSettings
 	FoldPromises
 

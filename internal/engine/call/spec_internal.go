@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/failing"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/watermark"
 )
 
@@ -67,12 +68,23 @@ type LinkSettings struct {
 	// LinkReadableSince saves announcements; see link.Target.ReadableSince.
 	LinkReadableSince func(link string) time.Time
 
+	// LinkAwaits saves announcements too; see link.Target.IsAwaited.
+	LinkAwaits func(topic string, a link.Advance) bool
+
 	// DelayCoversAdmitted lets the link delay apply to the outputs of an admitted event too. Otherwise they get that event's
 	// place in the link, which keeps them in the order of their calls.
 	DelayCoversAdmitted bool
 
 	// RanksInputs orders the outputs of one time by Spec.LinkInputs first, as a receiver would that read those inputs itself.
 	RanksInputs bool
+}
+
+// NeedSettings make a flow that reads links say in its commits which times it waits for; see format.TimeNeed.
+type NeedSettings struct {
+	// DeclaresNoNeed says that only the expiry of a key can wait for the time.
+	DeclaresNoNeed bool
+	// DeclaresQuiet says that the time of the links can advance without events.
+	DeclaresQuiet bool
 }
 
 // TableSettings describe the inputs and links that carry the rows of tables, which have no event time. They require WatermarkClock.

@@ -67,6 +67,18 @@ func (s *Sender) Next(progress *Progress, outputs int, placement *persistence.Pl
 	return records
 }
 
+// MayAnnounce reports whether Next would return a record after a transaction without outputs. It accepts a nil receiver.
+func (s *Sender) MayAnnounce(progress *Progress, placement *persistence.Placement, now time.Time) bool {
+	if s == nil {
+		return false
+	}
+
+	partitions := PartitionCount(placement)
+	records, _ := s.Announcer.Next(progress, partitions, now, link.MinInterval(partitions))
+	s.Announcer.Withdraw()
+	return len(records) > 0
+}
+
 // PartitionCount returns the number of the sender's partitions. placement may be nil.
 func PartitionCount(placement *persistence.Placement) int {
 	if placement == nil {
@@ -81,7 +93,11 @@ type Progress struct {
 	Through   []*kgo.Record // the last record of each input that the transaction moves, with the input's time as its timestamp
 	Watermark int64         // a time that all inputs have reached then, although their offsets may not have; or 0
 	Timers    func() int64  // nil for a transform
+	Idle      time.Duration // the result of IdleTimeout
 }
+
+// IdleTimeout implements link.Progress.
+func (s *Progress) IdleTimeout() time.Duration { return s.Idle }
 
 // InputTime returns the time that an input has once the transaction commits.
 func (s *Progress) InputTime(topic string) int64 {

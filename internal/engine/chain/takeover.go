@@ -38,6 +38,7 @@ func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sen
 	}
 	for i := range targets {
 		targets[i].ReadableSince = spec.LinkReadableSince
+		targets[i].IsAwaited = spec.LinkAwaits
 		if spec.Time.DelaysLink(targets[i].Topic) {
 			targets[i].Wait = wait
 			targets[i].LastingWait = spec.Time.LastingWait()

@@ -53,6 +53,12 @@ func (s Status) NeedsCommit() bool {
 // IsIdle reports whether no event is queued or being folded, except behind a stuck call.
 func (s Status) IsIdle() bool { return s.c.running.active() == 0 && s.c.inbox.peek() == nil }
 
+// HasDueChanges reports whether Core.Collect may return changes.
+func (s Status) HasDueChanges() bool { return s.c.hasDueChanges() }
+
+// HasOutputs reports whether outputs wait to be collected. It requires an event-time clock.
+func (s Status) HasOutputs() bool { return len(s.c.order.listed()) > 0 }
+
 // HasChanges reports whether any change waits to be collected.
 func (s Status) HasChanges() bool { return s.c.buffer.hasChanges() }
 

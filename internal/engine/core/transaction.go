@@ -65,6 +65,11 @@ func (t *Transaction) Empty() bool {
 	return len(t.writes)+len(t.deadLetters)+len(t.Outputs)+len(t.Cleanup) == 0
 }
 
+// HasOnlyAnnouncements reports whether the driver's Outputs are the only records.
+func (t *Transaction) HasOnlyAnnouncements() bool {
+	return len(t.Outputs) > 0 && len(t.writes)+len(t.deadLetters)+len(t.Cleanup) == 0
+}
+
 // Size returns the numbers of the keys' outputs and of their collections' records.
 func (t *Transaction) Size() (outputs, entries int) {
 	for _, write := range t.writes {

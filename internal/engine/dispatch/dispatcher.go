@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -36,6 +37,7 @@ type Dispatcher struct {
 	jumps         jumps
 	expiry        *expiry
 	ending        ending
+	isIdle        atomic.Bool
 	isChecking    bool // a result of MaintainWatermark has not reached AdvanceIdle yet
 
 	partitions int               // of the inputs at the takeover; 0 without a module
@@ -130,6 +132,12 @@ func (d *Dispatcher) KeptFrom() int64 { return d.grace.KeptFrom }
 // InputTime returns the time of an input after the dispatched records. It requires WatermarkClock.
 func (d *Dispatcher) InputTime(input int) int64 { return d.clock.Time(input) }
 
+// Watermark returns the watermark that was last offered. It requires WatermarkClock.
+func (d *Dispatcher) Watermark() int64 { return d.streamTime }
+
+// IsIdle reports whether Spec.IdleTimeout has advanced all inputs since their last record. It is safe for concurrent use.
+func (d *Dispatcher) IsIdle() bool { return d.isIdle.Load() }
+
 // ExpectedArrival returns when the newest record would have arrived without a backlog.
 func (d *Dispatcher) ExpectedArrival() time.Time {
 	if d.Spec.Time.HasOnlyRows() { // a row has no event time, so the time of its writing must do
@@ -150,6 +158,7 @@ func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
 	if d.Spec.Time.HasOnlyRows() && len(records) > 0 {
 		d.written = records[len(records)-1].Timestamp
 	}
+	d.isIdle.Store(false)
 	if d.feed != nil {
 		d.feed.add(records)
 		return d.Feed()

@@ -87,8 +87,11 @@ func (d *Dispatcher) KeepProcessed(ctx context.Context, check IdleInputs) IdleIn
 func (d *Dispatcher) AdvanceIdle(check IdleInputs) {
 	d.isChecking = false
 
-	raised := check.quiet.raise(d.clock)
-	if d.wallClockWait != nil && raised == len(d.Inputs.All) { // the timeout has been the wait
+	allRaised := check.quiet.raise(d.clock) == len(d.Inputs.All)
+	if allRaised {
+		d.isIdle.Store(true)
+	}
+	if d.wallClockWait != nil && allRaised { // the timeout has been the wait
 		d.grace.closeUpTo(check.quiet.time)
 	}
 

@@ -60,14 +60,14 @@ func (c *Commits) offsetsOf(marks []ledger.Mark) (o Offsets) {
 	return o
 }
 
-// AppendLedger appends the ledger for the last result of OffsetsAt, if it has changed.
-func (c *Commits) AppendLedger(snapshots []persistence.Snapshot) []persistence.Snapshot {
+// Ledger returns the record of the ledger for the last result of OffsetsAt, if it has changed.
+func (c *Commits) Ledger() (_ persistence.Snapshot, changed bool) {
 	if c.feed == nil {
-		return snapshots
+		return persistence.Snapshot{}, false
 	}
 	value := c.feed.ledger.Encode()
 	if value == nil {
-		return snapshots
+		return persistence.Snapshot{}, false
 	}
 
 	// By these source offsets a takeover notices a link that has lost its end, whose next events would count as settled.
@@ -79,7 +79,7 @@ func (c *Commits) AppendLedger(snapshots []persistence.Snapshot) []persistence.S
 	if secondary != nil {
 		s.Headers = append(s.Headers, kgo.RecordHeader{Key: format.FlowSources, Value: secondary})
 	}
-	return append(snapshots, s)
+	return s, true
 }
 
 // These limit the uncommitted events in the core. A stuck key can keep one event of each pack open, and the ledger has a bit for all

@@ -34,6 +34,9 @@ type Target struct {
 	// that the next ones can read them back. It must not block, and must be safe for concurrent use.
 	// If it is nil, an unchanged time is repeated every RepeatInterval.
 	ReadableSince func(topic string) time.Time
+	// IsAwaited reports whether a result can wait for an advance. Others are withheld for a while. It must not block, and must be
+	// safe for concurrent use. If it is nil, all are awaited.
+	IsAwaited func(topic string, a Advance) bool
 }
 
 // Progress is the state of a sender once the transaction that carries the announcements has committed.
@@ -42,6 +45,8 @@ type Progress interface {
 	InputTime(topic string) int64
 	// EarliestTimer returns the earliest due time of a timer whose effect has not committed, or math.MaxInt64.
 	EarliestTimer() int64
+	// IdleTimeout returns the timeout by which the time of all inputs follows the wall clock, or 0 unless they are idle.
+	IdleTimeout() time.Duration
 }
 
 // MinInterval returns the least time between two announcements of one source partition. Each goes to all partitions of
@@ -70,8 +75,8 @@ func NewAnnouncer(targets []Target, partition int32) *Announcer {
 }
 
 // Next returns the watermark records that are due, for all partitions of their topics, and the longest time until
-// Next must be called again. A time that has advanced is due once interval has passed since the last announcement.
-// partitions is the source's partition count.
+// Next must be called again. A time that has advanced is due once interval has passed since the last announcement, if it is
+// awaited. With an interval of 0, every advance is due. partitions is the source's partition count.
 func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval time.Duration) (records []*kgo.Record, wait time.Duration) {
 	copy(a.previous, a.sent)
 	wait = RepeatInterval
@@ -95,6 +100,13 @@ func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval tim
 		}
 		if at == sent.time && !a.mustRepeat(target, *sent, partitions, now) {
 			wait = min(wait, recheckInterval)
+			continue
+		}
+
+		advance := Advance{From: sent.time, To: at, IdleTimeout: p.IdleTimeout()}
+		isPaced := interval > 0 && sent.partitions == partitions // receivers must learn of added partitions
+		if isPaced && target.withholds(advance, age) {
+			wait = min(wait, withheldInterval)
 			continue
 		}
 

@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -13,8 +14,9 @@ import (
 
 type fixedProgress struct{ input, timer int64 }
 
-func (p fixedProgress) InputTime(string) int64 { return p.input }
-func (p fixedProgress) EarliestTimer() int64   { return p.timer }
+func (p fixedProgress) InputTime(string) int64   { return p.input }
+func (fixedProgress) IdleTimeout() time.Duration { return 0 }
+func (p fixedProgress) EarliestTimer() int64     { return p.timer }
 
 func TestAnEventAnnouncesTheLowestTimeThatCanStillFollow(t *testing.T) {
 	for seed := range uint64(200) {

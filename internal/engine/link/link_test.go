@@ -17,8 +17,9 @@ import (
 
 type progress struct{ input, timer int64 }
 
-func (p progress) InputTime(string) int64 { return p.input }
-func (p progress) EarliestTimer() int64   { return p.timer }
+func (p progress) InputTime(string) int64   { return p.input }
+func (progress) IdleTimeout() time.Duration { return 0 }
+func (p progress) EarliestTimer() int64     { return p.timer }
 
 func announced(t *testing.T, records []*kgo.Record) int64 {
 	require.Len(t, records, 1)

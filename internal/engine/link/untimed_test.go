@@ -13,6 +13,7 @@ import (
 type timesByInput map[string]int64
 
 func (p timesByInput) InputTime(topic string) int64 { return p[topic] }
+func (timesByInput) IdleTimeout() time.Duration     { return 0 }
 func (timesByInput) EarliestTimer() int64           { return math.MaxInt64 }
 
 func TestAnnouncementsWithUntimedInputsAndLinks(t *testing.T) {

@@ -50,11 +50,12 @@ func (noModule) FindRecord(context.Context, string, int32, func(*kgo.Record) boo
 
 // Commits have no metadata. Without a watermark no window has closed, so only the present grace period applies.
 
-func (noModule) HasEarlierCommit() bool { return false }
-func (noModule) EnableCollections()     {}
-func (noModule) Jump(int) int64         { return 0 }
-func (noModule) SetJump(int, int64)     {}
-func (noModule) RaiseWatermark(int64)   {}
+func (noModule) HasEarlierCommit() bool      { return false }
+func (noModule) EnableCollections()          {}
+func (noModule) Jump(int) int64              { return 0 }
+func (noModule) SetJump(int, int64)          {}
+func (noModule) RaiseWatermark(int64)        {}
+func (noModule) SetTimeNeed(format.TimeNeed) {}
 
 func (p *Partition) Grace() (*format.Grace, int64) { return new(p.grace), 0 }
 func (p *Partition) SetGrace(grace format.Grace)   { p.grace = grace }
@@ -68,6 +69,7 @@ func (noModule) Client() *kgo.Client                                 { return ni
 func (noModule) OpenAccount() *budget.Account                        { return nil }
 func (noModule) TransactionSize() *txnsize.Limit                     { return nil }
 func (noModule) OpenLoan() *budget.Loan                              { return nil }
+func (noModule) JoinRound(now time.Time) time.Time                   { return now }
 func (noModule) Assigned() int                                       { return 1 }
 func (noModule) Watch(func() (time.Time, string), func(time.Time))   {}
 func (noModule) ReportWaits(func() stall.Flow)                       {}

@@ -101,6 +101,8 @@ type eventTime interface {
 	// Jump and SetJump are like QuietSince and SetQuietSince, for format.Metadata.Jump.
 	Jump(input int) (millis int64)
 	SetJump(input int, millis int64)
+	// SetTimeNeed stores format.Metadata.Needs in all later commits, and causes one. A takeover does not inherit it.
+	SetTimeNeed(format.TimeNeed)
 }
 
 type member interface {
@@ -112,6 +114,8 @@ type member interface {
 	OpenAccount() *budget.Account
 	// OpenLoan is like OpenAccount, for a buffer that can shrink on demand.
 	OpenLoan() *budget.Loan
+	// JoinRound returns when to commit changes that nobody waits for; see Round. It does not block.
+	JoinRound(now time.Time) time.Time
 	// Assigned returns the number of partitions that the member owns or is taking over.
 	Assigned() int
 	// Retry repeats try, which sends requests before the first Poll, as a takeover does. It fails at once for a permanent error (see

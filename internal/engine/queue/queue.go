@@ -72,8 +72,8 @@ type Queue struct {
 	limit         int
 	addedBytes    int64
 
-	clock                      int64 // events up to this time are due
-	now, clockMoved, lastAdded time.Time
+	clock                      int64     // events up to this time are due
+	now, clockMoved, lastAdded time.Time // the last two are moved forward by the time in which the partition could not read
 }
 
 // Len returns the number of events.
@@ -93,8 +93,15 @@ func (q *Queue) Earliest() int64 {
 	return q.byTime[0].time
 }
 
-// Advance makes the events up to clock due, and lets time pass.
+// Advance makes the events up to clock due, and lets time pass. A partition that waits for records must call it at least
+// once in each maxCallGap.
 func (q *Queue) Advance(clock int64, now time.Time) {
+	// A long gap between calls means that polling was paused, or that the member got no CPU. That says nothing about the links.
+	if absent := now.Sub(q.now) - maxCallGap; absent > 0 && !q.now.IsZero() {
+		q.clockMoved = q.clockMoved.Add(absent)
+		q.lastAdded = q.lastAdded.Add(absent)
+	}
+
 	q.now = now
 	if clock > q.clock {
 		q.clock = clock
@@ -184,11 +191,13 @@ const (
 	maxWait = 3 * time.Minute
 	// maxReplayBytes limits what the next owner reads again because of the oldest event.
 	maxReplayBytes = 64 << 20
-	// maxStandstill is how long events wait while the clock does not move, or no further ones arrive.
+	// maxStandstill is how long events wait while no further ones arrive, or few events while the clock does not move.
 	maxStandstill = 10 * time.Second
 	// Storing up to fewEvents costs little, so the offsets of links that have been quiet for quietTime reach their ends.
 	fewEvents = 1000
 	quietTime = time.Second
+	// maxCallGap is the most time between two calls of Advance that counts as a standstill.
+	maxCallGap = time.Second
 )
 
 // isOldestOverdue reports whether the events of the oldest record may wait no longer.
@@ -202,10 +211,18 @@ func (q *Queue) isOldestOverdue() bool {
 	}
 
 	waited := q.now.Sub(oldest.addedAt)
-	clockStands := min(waited, q.now.Sub(q.clockMoved)) >= maxStandstill
 	quietFor := q.now.Sub(q.lastAdded)
-	isQuiet := quietFor >= maxStandstill || (q.events <= fewEvents && quietFor >= quietTime)
-	return waited >= maxWait || clockStands || isQuiet
+	if waited >= maxWait || quietFor >= maxStandstill {
+		return true
+	}
+
+	// In a backlog, the clock stands still until the senders have read a whole wait of events. How long that takes depends on the CPU,
+	// and spilling them all would only add to its load.
+	if q.events > fewEvents {
+		return false
+	}
+	clockStands := min(waited, q.now.Sub(q.clockMoved)) >= maxStandstill
+	return clockStands || quietFor >= quietTime
 }
 
 // compare orders the events of the record.

@@ -5,9 +5,13 @@ import "container/heap"
 // Index orders a partition's keys by their earliest timer. With a local store, the heap has only the cached keys, and
 // so do all methods but Earliest. The zero value is an empty index.
 type Index struct {
-	heap   timerHeap
-	Window *Window // the timers of the other keys; nil without a local store
+	heap    timerHeap
+	Window  *Window // the timers of the other keys; nil without a local store
+	wasUsed bool
 }
+
+// WasUsed reports whether Update has ever set a timer.
+func (x *Index) WasUsed() bool { return x.wasUsed }
 
 // Earliest returns a time before which no timer is due, or Never if there is no timer.
 func (x *Index) Earliest() int64 {
@@ -38,6 +42,8 @@ func (x *Index) CountDue(now int64) int { return x.heap.countDue(0, now) }
 
 // Update replaces a key's timers, which must be sorted, and indexes the key if it has any.
 func (x *Index) Update(key string, s *Set, timers []Timer) {
+	x.wasUsed = x.wasUsed || len(timers) > 0
+
 	switch scheduled := s.scheduled; {
 	case len(timers) > 0 && scheduled == nil:
 		s.scheduled = &keyTimers{key: key, timers: timers}

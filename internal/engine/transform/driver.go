@@ -55,6 +55,8 @@ type driver struct {
 	ready     int             // length of the prefix of jobs that can be committed
 	idle      atomic.Bool     // no transaction is in flight, so a finished job must wake the loop
 	progress  chan struct{}   // signals that a job finished while idle was set
+	round     owned.Round
+	roundDue  *time.Timer
 	waits     stall.Waits
 	failed    chan error         // receives an error when Each calls runtime.Goexit, or the links cannot be ended
 	bounded   *bounded.Partition // nil without Transform.Bounded
@@ -81,6 +83,9 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 		endDue = ticks
 	}
 
+	d.roundDue = time.NewTimer(time.Hour) // reset whenever a transaction waits for its round
+	defer d.roundDue.Stop()
+
 	revoked := d.p.Revoked()
 	for {
 		d.alignment.Report()
@@ -96,8 +101,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 			if releaseErr != nil { // no later transaction may follow to announce the time
 				d.links.StopPacing()
 			}
-			jobs := d.jobs[:d.batchSize()]
-			watermarks := d.announcements(jobs)
+			jobs, watermarks := d.nextTransaction(releaseErr != nil)
 			if len(jobs)+len(watermarks) > 0 {
 				applied = make(chan error, 1)
 				applying = len(jobs)
@@ -136,7 +140,8 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 			if releaseErr == nil {
 				_, releaseErr = d.p.Poll(ctx) // returns the reason without blocking
 			}
-		case <-d.progress: // these two only wake the loop, whose next round finds what is due
+		case <-d.progress: // these three only wake the loop, whose next pass finds what is due
+		case <-d.roundDue.C:
 		case <-d.links.Due():
 		case <-endDue:
 			if d.advanceBounded() {
@@ -271,14 +276,56 @@ func (d *driver) countOutcome(j *job) error {
 	return nil
 }
 
+// nextTransaction returns what to commit now. That is nothing while records wait for the member's next round.
+func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*kgo.Record) {
+	now := time.Now()
+	isAwaited := isReleasing || d.pauseReason() != nil || d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
+	mustWait := func() bool {
+		rest := d.round.Until(now)
+		if isAwaited || rest <= 0 {
+			return false
+		}
+		d.roundDue.Reset(rest)
+		return true
+	}
+	if mustWait() {
+		return nil, nil
+	}
+
+	jobs = d.jobs[:d.batchSize()]
+	if slices.ContainsFunc(jobs, func(j *job) bool { return len(j.outputs) > 0 }) {
+		d.round.Join(d.p, now)
+		if mustWait() {
+			return nil, nil
+		}
+	}
+
+	watermarks = d.announcements(jobs)
+	if len(watermarks) > 0 {
+		d.round.Join(d.p, now)
+		if mustWait() {
+			d.links.Announcer.Withdraw()
+			return nil, nil
+		}
+	}
+
+	d.round.Leave()
+	return jobs, watermarks
+}
+
+// maxBatchBytes returns the size of the outputs that fill a transaction. That takes at most half of the buffer, so that lanes can run
+// while it is in flight.
+func (d *driver) maxBatchBytes() int {
+	return min(limits.MaxBufferedBytes/2, d.p.TransactionSize().Bytes())
+}
+
 // batchSize returns how many ready jobs fit into one transaction, at least one if there is any.
 func (d *driver) batchSize() int {
 	if d.ready == 0 {
 		return 0
 	}
 
-	// The transaction takes at most half of the buffer, so that lanes can run while it is in flight.
-	limit := min(limits.MaxBufferedBytes/2, d.p.TransactionSize().Bytes())
+	limit := d.maxBatchBytes()
 	outputBytes := d.jobs[0].outputBytes
 	for i, j := range d.jobs[1:d.ready] {
 		outputBytes += j.outputBytes

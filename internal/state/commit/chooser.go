@@ -44,6 +44,8 @@ func (c *txnChooser) choose(batch []*Write, isolateRecords bool) (Txn, *producer
 	if wanted && mayJoin && c.cfg.Broker.KnowsAssignment() {
 		return c.cfg.Shared.newTxn(current, c.cfg.Partition, countBytes(batch), c.cfg.Broker.CheckOwned), current
 	}
+
+	c.cfg.Shared.leaveRound(c.cfg.Partition)
 	return c.cfg.Broker.Txn, nil
 }
 

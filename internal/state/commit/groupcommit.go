@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // GroupCommit commits the writes and input offsets of one ownership. Call Claim, then Run. The
@@ -81,6 +82,7 @@ func (g *GroupCommit) Run(ctx context.Context) {
 		g.producer.replaceIfRequested(ctx)
 		if g.Queue.Len() > 0 {
 			g.Queue.gather(ctx)
+			g.awaitRound(ctx)
 			g.waitForMoreWrites(ctx)
 		}
 
@@ -171,6 +173,26 @@ func (g *GroupCommit) refreshOffsetsAtEnd(ctx context.Context) {
 	g.refreshOffsets(ctx)
 }
 
+// awaitRound holds submitted batches back until the member's next round, unless a caller waits for them or they fill a transaction.
+func (g *GroupCommit) awaitRound(ctx context.Context) {
+	mayWait := func() bool {
+		m := g.Queue.unawaited()
+		return m != nil && !m.submitter.Backlogged() // in a backlog, Queue.gather decides
+	}
+	if g.Shared == nil || !mayWait() {
+		return
+	}
+
+	start := g.Shared.JoinRound(g.Partition, time.Now())
+	for time.Now().Before(start) && mayWait() && ctx.Err() == nil {
+		select {
+		case <-time.After(time.Until(start)):
+		case <-g.Queue.wake:
+		case <-ctx.Done():
+		}
+	}
+}
+
 // waitForMoreWrites lets the next batch grow. A partition whose last transaction was shared waits
 // for the next shared one to start; any other waits for Linger.
 func (g *GroupCommit) waitForMoreWrites(ctx context.Context) {
@@ -197,6 +219,12 @@ func (g *GroupCommit) SetFormat(snapshotFormat int) {
 	if previous != int64(snapshotFormat) {
 		g.CommitSoon()
 	}
+}
+
+// SetTimeNeed sets format.Metadata.Needs in all later transactions, and requests one. It does not block and is safe for concurrent use.
+func (g *GroupCommit) SetTimeNeed(need format.TimeNeed) {
+	g.Metadata.need.Store(&need)
+	g.CommitSoon()
 }
 
 // ReplaceProducerSoon asks Run to replace the partition's producer between two transactions, so that

@@ -17,10 +17,12 @@ type MetadataBuilder struct {
 	snapshotFormat atomic.Int64 // see GroupCommit.SetFormat
 	watermark      atomic.Int64
 	grace          atomic.Pointer[format.Grace]
+	need           atomic.Pointer[format.TimeNeed] // see GroupCommit.SetTimeNeed
 
 	// The values in the last commit.
 	committedFormat int
 	committedGrace  *format.Grace
+	committedNeed   *format.TimeNeed
 	committedStage  format.BoundedStage
 }
 
@@ -48,11 +50,12 @@ func (b *MetadataBuilder) SetGrace(grace format.Grace) {
 }
 
 // hasUncommittedChange reports whether a transaction without writes would commit new offsets, a new format, a new
-// grace period or a new stage of a bounded run.
+// grace period, a new need or a new stage of a bounded run.
 func (b *MetadataBuilder) hasUncommittedChange() bool {
 	formatChanged := int(b.snapshotFormat.Load()) != b.committedFormat
 	graceChanged := b.grace.Load() != b.committedGrace // SetGrace keeps the pointer unless the value changes
-	if b.cfg.Offsets.dirty() || formatChanged || graceChanged {
+	needChanged := b.need.Load() != b.committedNeed
+	if b.cfg.Offsets.dirty() || formatChanged || graceChanged || needChanged {
 		return true
 	}
 	return b.cfg.Bounded != nil && b.cfg.Bounded().Stage != b.committedStage
@@ -62,6 +65,7 @@ func (b *MetadataBuilder) hasUncommittedChange() bool {
 func (b *MetadataBuilder) onCommitted(a *attemptResult) {
 	b.committedFormat = a.format
 	b.committedGrace = a.grace
+	b.committedNeed = a.need
 	if a.bounded != nil {
 		b.committedStage = a.bounded.Stage
 	}
@@ -99,6 +103,9 @@ func (b *MetadataBuilder) build(a *attemptResult, generation int32, isFinalCommi
 		RecoversKeys: b.cfg.RecoversKeys != nil && b.cfg.RecoversKeys(),
 	}
 	metadata.Secondary, metadata.SecondaryIDs = b.secondaryInputs()
+	if a.need != nil {
+		metadata.Needs = *a.need
+	}
 	if isFinalCommit {
 		metadata.Address = "" // another process may get this address, and must not be sent queries
 	}

@@ -44,8 +44,14 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	defer s.mu.Unlock()
 
 	s.mu.avgActivePartitions += (float64(s.mu.activePartitions) - s.mu.avgActivePartitions) / 32
-	wanted := s.policy.applies(s.mu.avgActivePartitions, countBytes(batch))
+	active := s.mu.avgActivePartitions
+	if s.mu.rounds.hasCompany(partition) { // the others commit now too, so sharing delays nobody
+		active = max(active, minActivePartitions)
+	}
+
+	wanted := s.policy.applies(active, countBytes(batch))
 	if wanted && s.mu.session == nil {
+		s.mu.wasWanted = true
 		wait.Notify(s.wake)
 	}
 
@@ -56,6 +62,29 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 		delete(s.mu.excludedUntil, partition)
 	}
 	return wanted
+}
+
+// JoinRound returns when a partition should commit changes that nobody waits for. It does not block.
+func (s *SharedCommitter) JoinRound(partition int32, now time.Time) time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.rounds.join(partition, now)
+}
+
+// leaveRound notes that a partition commits on its own producer. It accepts a nil receiver.
+func (s *SharedCommitter) leaveRound(partition int32) {
+	if s != nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.mu.rounds.leave(partition, time.Now())
+	}
+}
+
+// countDueInRound returns the number of partitions that are about to commit because their round has begun.
+func (s *SharedCommitter) countDueInRound() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.rounds.countDue(time.Now())
 }
 
 // waitAtGate blocks until the next transaction accepts participants. A partition whose last
@@ -104,9 +133,12 @@ func (s *SharedCommitter) openGateLocked() (released int) {
 // gather returns the participants of the next transaction. It waits briefly for partitions to reach
 // the gate, opens it, and waits again for them to submit their offsets.
 func (s *SharedCommitter) gather(ctx context.Context) []*participant {
-	if s.Linger > 0 {
+	switch due := s.countDueInRound(); {
+	case s.Linger > 0:
 		wait.Sleep(ctx, s.Linger)
-	} else {
+	case due > 0:
+		s.awaitPartitions(ctx, due, roundGather)
+	default:
 		// First wait for the last transaction's partitions and those that missed it, or the two sets would take turns.
 		// Then settle for as many as it had.
 		merge := s.stats.mergeTimeout()
@@ -135,6 +167,10 @@ func (s *SharedCommitter) takeWaiting() []*participant {
 	n := countFitting(s.mu.waiting, maxSharedOffsets/len(s.Inputs()))
 	taken := s.mu.waiting[:n:n]
 	s.mu.waiting = s.mu.waiting[n:]
+	now := time.Now()
+	for _, p := range taken {
+		s.mu.rounds.leave(p.partition, now)
+	}
 
 	if len(s.mu.waiting)+s.mu.atGate > 0 {
 		wait.Notify(s.wake) // the others need another transaction

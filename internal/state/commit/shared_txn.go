@@ -67,15 +67,18 @@ type SharedCommitter struct {
 		activePartitions    int                 // partitions that have something to commit
 		avgActivePartitions float64             // exponential moving average of activePartitions
 		excludedUntil       map[int32]time.Time // when each slow partition may share again
+		wasWanted           bool                // a partition has wanted to share
+		rounds              rounds
 	}
 }
 
 // NewSharedCommitter returns a committer without a session. Set its exported fields before calling
-// Run.
-func NewSharedCommitter(policy Sharing, log *slog.Logger) *SharedCommitter {
+// Run. roundInterval is the time between the rounds of steady traffic, or 0.
+func NewSharedCommitter(policy Sharing, roundInterval time.Duration, log *slog.Logger) *SharedCommitter {
 	s := &SharedCommitter{policy: policy, log: log, wake: make(chan struct{}, 1)}
 	s.mu.gate = make(chan struct{})
 	s.mu.excludedUntil = make(map[int32]time.Time)
+	s.mu.rounds.interval = roundInterval
 	return s
 }
 
@@ -137,7 +140,7 @@ func (s *SharedCommitter) Run(ctx context.Context) {
 		if session == nil {
 			// Even if no partition wants to share, only a new session ends the previous one's transaction.
 			s.mu.Lock()
-			wanted := s.mu.txnMayBeOpen || s.policy.applies(s.mu.avgActivePartitions, 0)
+			wanted := s.mu.txnMayBeOpen || s.mu.wasWanted || s.policy.applies(s.mu.avgActivePartitions, 0)
 			s.mu.Unlock()
 			if wanted {
 				s.beginSession(ctx)

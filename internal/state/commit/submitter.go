@@ -341,8 +341,8 @@ func gatherLimit(batches int) time.Duration {
 // transaction's cost is fixed, and a longer one replaces more snapshots before they are sent.
 func (q *Queue) gather(ctx context.Context) {
 	for ctx.Err() == nil {
-		m := q.growing()
-		if m == nil || !m.submitter.Backlogged() {
+		m := q.unawaited()
+		if m == nil || !q.mayGrow(m) || !m.submitter.Backlogged() {
 			return
 		}
 
@@ -353,8 +353,8 @@ func (q *Queue) gather(ctx context.Context) {
 	}
 }
 
-// growing returns the only queued write if it is a merged one that may be held back, and otherwise nil.
-func (q *Queue) growing() *merged {
+// unawaited returns the only queued write if it is a merged one that no caller waits for, and otherwise nil.
+func (q *Queue) unawaited() *merged {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if len(q.mu.pending) != 1 || q.mu.closedErr != nil {
@@ -362,10 +362,17 @@ func (q *Queue) growing() *merged {
 	}
 
 	m := q.mu.pending[0].merged
-	if m == nil || m.awaited || time.Since(m.queuedAt) >= gatherLimit(m.batches) {
+	if m == nil || m.awaited {
 		return nil
 	}
 	return m
+}
+
+// mayGrow reports whether a merged write has been held back for less than its gatherLimit.
+func (q *Queue) mayGrow(m *merged) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return time.Since(m.queuedAt) < gatherLimit(m.batches)
 }
 
 // complete ends a merged write. Those that commit do so in order, after Hooks.Committed.

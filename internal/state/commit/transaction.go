@@ -30,6 +30,7 @@ type attemptResult struct {
 	rebuilt     bool               // the transaction completes a rebuild
 	format      int                // snapshot format in the commit metadata
 	grace       *format.Grace      // grace period in the commit metadata
+	need        *format.TimeNeed   // in the commit metadata; nil until one is set
 	bounded     *format.BoundedRun // state of a bounded run in the commit metadata
 
 	endsOutage bool // see GroupCommit.wouldEndOutage
@@ -111,6 +112,7 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 	if !a.rebuilt { // a complete rebuild has deleted all records, so it resets the format to 0
 		a.format = int(g.Metadata.snapshotFormat.Load())
 	}
+	a.need = g.Metadata.need.Load()
 	a.logEnd = g.snapshotLog.expect(snapshots, session)
 	a.sharedID, a.nextSession = g.chooser.planSharedID(g.finalCommit)
 }

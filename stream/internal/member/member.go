@@ -27,6 +27,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/demand"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/misread"
 )
@@ -37,6 +38,8 @@ type Job struct {
 
 	// Spec returns a new spec for the step that layout names.
 	Spec func(layout definition.Step, format definition.Format) (call.Spec, error)
+	// Demands has the steps that get their time from links, by name.
+	Demands map[string]*demand.Step
 	// RedriveSpec returns the spec of the flow that reads the topic JOB.redrive.
 	RedriveSpec func(*slog.Logger) call.Spec
 	// Partitioner returns the argument of stream.CoPartitioned for a step that has one.
@@ -65,6 +68,7 @@ type Member struct {
 	followers  []*deploy.Follower
 	shared     clientset.Shared
 	tails      admin.Tails
+	needs      *demand.Watcher
 	purger     admin.Purger
 
 	outage        outage.Tracker // of the start
@@ -112,6 +116,7 @@ func New(job Job, opts []persistence.Option) (*Member, error) {
 		outageTimeout: common.OutageTimeout,
 		deployment:    deploy.New(job.Job, log),
 		awaited:       awaitedSteps(job.Description),
+		needs:         demand.NewWatcher(),
 		done:          make(chan struct{}),
 		health:        Health{Starting: "Run has not been called"},
 	}
@@ -189,6 +194,7 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	spec.IsAwaited = m.awaited[layout.Name]
 	if !spec.Bounded { // a bounded run does not watch its links
 		spec.LinkReadableSince = m.tails.ReadableSince
+		m.configureDemand(&spec, layout)
 	}
 
 	// Format 2 sends events in packs. Those of a pack share an offset, so their receiver needs a ledger.

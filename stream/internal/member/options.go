@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -36,10 +37,15 @@ func (m *Member) checkSent(ctx context.Context, s definition.Step, partition int
 	return admin.Await(ctx, check, func(string) {}) // the takeover reports the last finding
 }
 
+// defaultTransactionInterval is half of the interval at which Kafka Streams commits with exactly-once processing. A job's steps commit
+// one after another, so their delays add up.
+const defaultTransactionInterval = 50 * time.Millisecond
+
 // optionsOf returns the user's options together with those that the job sets for a step.
 func (j *Job) optionsOf(s definition.Step, given []persistence.Option) []persistence.Option {
 	// No result depends on the order in which a step's inputs are merged, so it need not wait for any.
-	opts := slices.Concat([]persistence.Option{persistence.MergeWait(0)}, given)
+	defaults := []persistence.Option{persistence.MergeWait(0), persistence.TransactionInterval(defaultTransactionInterval)}
+	opts := slices.Concat(defaults, given)
 	opts = append(opts, persistence.Kafka(kgo.ConsumerGroup(s.Group), kgo.ConsumeTopics(s.InputTopics()...)),
 		persistence.TransactionalIDPrefix(s.Group), persistence.SnapshotTopic(s.StateTopic))
 

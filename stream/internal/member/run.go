@@ -87,6 +87,7 @@ func (r *run) serve() {
 	if !m.job.isBounded() {
 		background.Go(func() { r.report(m.runRedrives(r.ctx)) })
 		background.Go(func() { m.watchLinks(r.ctx) })
+		background.Go(func() { m.needs.Run(r.ctx, m.fetchNeeds) })
 		m.awaitRedrives(r.ctx)
 	}
 	for _, b := range m.barriers {

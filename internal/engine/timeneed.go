@@ -1,0 +1,75 @@
+package engine
+
+import (
+	"time"
+
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/timer"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file tells the earlier steps of a job which times a partition waits for, through its commit metadata.
+
+// needQuietTime is how long a partition must be unchanged before it says that it is quiet. Each change of its need costs a transaction.
+const needQuietTime = 5 * time.Second
+
+// waitingState is what a partition's need follows from.
+type waitingState struct {
+	finished  int64 // the number of events that have had their call
+	isBusy    bool  // events wait in memory, or are being folded
+	nextTimer int64 // the watermark that the earliest timer waits for; timer.Never without one, and not positive if it is unknown
+	hadTimer  bool  // a key of this step has had a timer in this member
+}
+
+// timeNeed follows the state of one partition.
+type timeNeed struct {
+	last     waitingState
+	changed  time.Time
+	declared format.TimeNeed
+}
+
+// update returns the partition's need in a new state.
+func (n *timeNeed) update(declares call.NeedSettings, state waitingState, now time.Time) format.TimeNeed {
+	if state != n.last {
+		n.last = state
+		n.changed = now
+	}
+
+	isTimeless := declares.DeclaresNoNeed && !state.hadTimer && state.nextTimer == timer.Never
+	isQuiet := declares.DeclaresQuiet && !state.isBusy && now.Sub(n.changed) >= needQuietTime
+	switch {
+	case isTimeless && state.finished > 0:
+		return format.TimeNeed{Kind: format.NeedsNone}
+	case isTimeless:
+		return format.TimeNeed{Kind: format.NeedsNoneYet}
+	case isQuiet && state.nextTimer > 0:
+		return format.TimeNeed{Kind: format.NeedsFrom, From: state.nextTimer}
+	}
+	return format.TimeNeed{}
+}
+
+// declareTimeNeed commits the partition's need if it has changed. The caller holds the lock.
+func (d *driver) declareTimeNeed(need *timeNeed, now time.Time) {
+	spec := &d.f.spec
+	if !d.f.DeclaresTimeNeed() {
+		return
+	}
+
+	// All partitions run the same function, so a timer in one of them predicts timers in the others.
+	if d.store.Timers.WasUsed() && !d.f.hadTimer.Load() {
+		d.f.hadTimer.Store(true)
+	}
+
+	status := d.core.Status()
+	state := waitingState{
+		isBusy:    !status.IsIdle() || d.dispatcher.Commits.Queued() > 0,
+		nextTimer: spec.Time.WatermarkAt(d.store.Timers.Earliest()),
+		hadTimer:  d.f.hadTimer.Load(),
+	}
+	state.finished, _ = status.Progress()
+
+	if current := need.update(spec.NeedSettings, state, now); current != need.declared {
+		need.declared = current
+		d.p.SetTimeNeed(current)
+	}
+}

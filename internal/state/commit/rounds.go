@@ -1,0 +1,95 @@
+package commit
+
+import "time"
+
+// This file paces steady traffic. A member's partitions then commit in rounds, and those of one round share a transaction.
+// It does no I/O.
+
+const (
+	// roundBurst is the number of rounds that can follow a pause without a gap, so that sparse events never wait.
+	roundBurst = 4
+	// roundOpen is how long a round that has begun still takes partitions.
+	roundOpen = 2 * time.Millisecond
+	// roundGather is how long a shared transaction waits for the partitions of its round.
+	roundGather = 10 * time.Millisecond
+)
+
+// round is a time at which some partitions commit.
+type round struct {
+	start time.Time
+	size  int // the number of partitions that have joined
+}
+
+// rounds is a token bucket that gains one round in each interval. The zero value paces nothing. It is not safe for concurrent use.
+type rounds struct {
+	interval  time.Duration
+	latest    *round           // nil before the first; it may not have begun
+	paidUntil time.Time        // when the bucket is full again
+	expected  map[int32]*round // the partitions that have joined a round, and not yet begun its transaction
+}
+
+// join adds a partition to the next round, and returns the start of that round.
+func (r *rounds) join(partition int32, now time.Time) time.Time {
+	if r.interval == 0 {
+		return now
+	}
+
+	isOpen := r.latest != nil && now.Before(r.latest.start.Add(roundOpen))
+	if !isOpen {
+		r.latest = &round{start: r.takeToken(now)}
+	}
+
+	if r.expected == nil {
+		r.expected = make(map[int32]*round)
+	}
+	if r.expected[partition] != r.latest { // it joins twice if it has had to commit before the round
+		r.expected[partition] = r.latest
+		r.latest.size++
+	}
+	return r.latest.start
+}
+
+// takeToken returns the start of a new round.
+func (r *rounds) takeToken(now time.Time) time.Time {
+	if r.paidUntil.Before(now) {
+		r.paidUntil = now
+	}
+	hasToken := r.paidUntil.Add(-(roundBurst - 1) * r.interval)
+	r.paidUntil = r.paidUntil.Add(r.interval)
+
+	// One transaction of an earlier step reaches many partitions at almost the same time. The first of them must not commit alone.
+	start := now
+	followsSharedRound := r.latest != nil && r.latest.size > 1 && now.Sub(r.latest.start) < roundBurst*r.interval
+	if followsSharedRound {
+		start = now.Add(roundOpen)
+	}
+
+	if start.Before(hasToken) {
+		return hasToken
+	}
+	return start
+}
+
+// hasCompany reports whether a partition's next transaction belongs to a round with other partitions.
+func (r *rounds) hasCompany(partition int32) bool {
+	joined := r.expected[partition]
+	return joined != nil && joined.size > 1
+}
+
+// countDue returns the number of partitions whose round has just begun, and whose transaction has not. One that is much later has
+// probably found nothing to commit.
+func (r *rounds) countDue(now time.Time) (due int) {
+	for _, joined := range r.expected {
+		if age := now.Sub(joined.start); age >= 0 && age < 2*roundGather {
+			due++
+		}
+	}
+	return due
+}
+
+// leave notes that a partition has begun a transaction. One that comes before its round, such as for an offset alone, does not count.
+func (r *rounds) leave(partition int32, now time.Time) {
+	if joined := r.expected[partition]; joined != nil && !now.Before(joined.start) {
+		delete(r.expected, partition)
+	}
+}

@@ -1,0 +1,128 @@
+// Package demand decides which advances of a link's time are announced at once, because a result can wait for them. An announcement
+// goes to every partition of the link, so the others are announced only now and then.
+//
+// The graph shows most of what a [Step] waits for. The rest is in the commits of its partitions, which a [Watcher] reads. A wrong
+// decision can delay a result until the next announcement, but never closes a time too early. Times are Unix milliseconds.
+package demand
+
+import (
+	"slices"
+	"time"
+
+	"github.com/kafkafence/persistence/internal/engine/link"
+)
+
+// Step is what the graph says about a step's use of its links' time.
+type Step struct {
+	Name string
+	// Period divides all times at which the step has something to do. It is 1 if that can be any time, and 0 if no result waits.
+	Period int64
+	// MayExpire says that the step needs the time only if its function sets an expiry, which the graph cannot show. Period is then 1.
+	MayExpire bool
+	// Sorts says that its events wait in memory for the time.
+	Sorts bool
+	// Receivers are the steps that get their time from this one, by link.
+	Receivers map[string]*Step
+}
+
+const (
+	// rarePeriod is how often the time is announced if nothing waits for it. Later steps drop old state by it, and show it in their health.
+	rarePeriod = 10_000
+	// sortingPeriod keeps waiting events in memory. They would be stored after ten seconds in which their step's time stands still.
+	sortingPeriod = 5_000
+	// stepMargin covers what a step with a Period adds to the time that a result needs: a millisecond each for sorting and for its links.
+	stepMargin = 2
+)
+
+// Link has the steps that get their time from one link, directly or not.
+type Link struct{ waiters []waiter }
+
+// waiter is a step as a link before it sees it.
+type waiter struct {
+	step   *Step
+	period int64 // replaces step.Period
+	margin int64 // how long after a multiple of period the step can still be waiting for it
+}
+
+// NewLink describes the link to a receiver.
+func NewLink(receiver *Step) Link {
+	var l Link
+	l.add(receiver, stepMargin, false)
+	return l
+}
+
+// add adds a step and those after it. isShifted says that a step on the way can hold the time back by any amount.
+func (l *Link) add(s *Step, margin int64, isShifted bool) {
+	w := waiter{step: s, period: s.Period, margin: margin}
+	if isShifted {
+		w.period = min(w.period, 1)
+	}
+
+	// Several paths can lead to a step. Following each could take exponential time.
+	if slices.Contains(l.waiters, w) {
+		return
+	}
+	l.waiters = append(l.waiters, w)
+
+	shifts := isShifted || (s.Period == 1 && !s.MayExpire)
+	for _, next := range s.Receivers {
+		l.add(next, margin+stepMargin, shifts)
+	}
+}
+
+// Needs returns what a step's partitions have declared. A result that is older than maxAge is due for renewal. It must not block.
+type Needs func(step string, maxAge time.Duration) Need
+
+// IsAwaited implements link.Target.IsAwaited.
+func (l Link) IsAwaited(a link.Advance, needs Needs) bool {
+	isIdle := a.IdleTimeout >= minIdleTimeout
+	if !isIdle && crosses(a, rarePeriod, 0) {
+		return true
+	}
+
+	return slices.ContainsFunc(l.waiters, func(w waiter) bool {
+		switch {
+		case !w.mayAwait(a):
+			return false
+		case isIdle:
+			return !isQuietUntil(a, needs(w.step.Name, idleRenewal(a.IdleTimeout)))
+		case w.step.MayExpire:
+			return !needs(w.step.Name, renewal).IsTimeless
+		}
+		return true
+	})
+}
+
+// mayAwait reports whether the graph allows that the step waits for an advance.
+func (w waiter) mayAwait(a link.Advance) bool {
+	if w.step.Sorts && crosses(a, sortingPeriod, 0) {
+		return true
+	}
+	return w.period > 0 && crosses(a, w.period, w.margin)
+}
+
+// crosses reports whether an advance reaches a multiple of period, or begins less than margin after one.
+func crosses(a link.Advance, period, margin int64) bool {
+	return a.From < margin || (a.From-margin)/period != a.To/period
+}
+
+const (
+	// renewal is how often needs are read while events advance the time.
+	renewal = time.Second
+	// minIdleTimeout is the shortest timeout that leaves a sender time to learn of a new need.
+	minIdleTimeout = 3 * time.Second
+)
+
+// idleRenewal returns how often needs are read for an idle sender. That is as often as its time advances.
+func idleRenewal(idleTimeout time.Duration) time.Duration {
+	return min(max(idleTimeout/4, renewal), 10*time.Second)
+}
+
+// isQuietUntil reports whether a step is known to need nothing of an idle sender's advance.
+//
+// Such a sender is a whole IdleTimeout behind the present. So a step that gets an event from another partition declares its need long
+// before this one's time reaches that event, and a need that is much younger than the timeout is up to date.
+func isQuietUntil(a link.Advance, need Need) bool {
+	isRecent := need.Age <= idleRenewal(a.IdleTimeout)+renewal
+	return isRecent && a.To < need.From
+}

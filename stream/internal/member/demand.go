@@ -1,0 +1,76 @@
+package member
+
+import (
+	"context"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/engine/wording"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/demand"
+)
+
+// This file connects the steps to package demand.
+
+// configureDemand lets a step announce only the times that later steps wait for, and declare what it waits for itself.
+func (m *Member) configureDemand(spec *call.Spec, layout definition.Step) {
+	links := make(map[string]demand.Link)
+	for _, receiver := range m.job.Description.Steps {
+		for _, in := range receiver.Inputs {
+			if in.From == layout.Name && !in.IsTable {
+				links[in.Topic] = demand.NewLink(m.job.Demands[receiver.Name])
+			}
+		}
+	}
+	spec.LinkAwaits = func(topic string, a link.Advance) bool {
+		// The timers of an idle step can emit events, which later steps then wait for at once.
+		if layout.Kind != definition.KindSource {
+			a.IdleTimeout = 0
+		}
+		return links[topic].IsAwaited(a, m.needs.Need)
+	}
+
+	own := m.job.Demands[layout.Name]
+	if own == nil { // it gets no time from links
+		return
+	}
+	spec.DeclaresNoNeed = own.MayExpire
+	for _, origins := range spec.Wording.Origins {
+		hasIdleTimeout := slices.ContainsFunc(origins, func(o wording.Origin) bool { return o.IdleTimeout > 0 })
+		spec.DeclaresQuiet = spec.DeclaresQuiet || hasIdleTimeout
+	}
+}
+
+// fetchNeeds is the argument of demand.Watcher.Run.
+func (m *Member) fetchNeeds(ctx context.Context) map[string][]format.TimeNeed {
+	var steps []*Step
+	var groups []string
+	for _, s := range m.steps {
+		if s.Flow().DeclaresTimeNeed() {
+			steps = append(steps, s)
+			groups = append(groups, s.Group)
+		}
+	}
+	commits := kadm.NewClient(m.deployment.Client()).FetchManyOffsets(ctx, groups...)
+
+	needs := make(map[string][]format.TimeNeed)
+	for _, s := range steps {
+		// A partition whose commit is missing or cannot be read keeps the zero value, which needs every time.
+		partitions := make([]format.TimeNeed, m.deployment.Prepared().Partitions[s.StateTopic])
+		for _, topic := range s.InputTopics() {
+			for p, commit := range commits[s.Group].Fetched[topic] {
+				metadata, _ := format.ParseMetadata(commit.Metadata)
+				isPrimaryInput := metadata.Primary == ""
+				if commit.Err == nil && isPrimaryInput && int(p) < len(partitions) {
+					partitions[p] = metadata.Needs
+				}
+			}
+		}
+		needs[s.Name] = partitions
+	}
+	return needs
+}
