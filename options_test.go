@@ -134,6 +134,7 @@ func invalidOptions() []invalidOption {
 		{"an unknown StuckChoice", []Option{HandlerTimeout(time.Second, 7)}, []string{"HandlerTimeout StuckChoice(7)", "EndRun"}},
 		{"no prefix", []Option{TransactionalIDPrefix("")}, []string{`TransactionalIDPrefix ""`, "required"}},
 		{"commit interval", []Option{CommitInterval(9 * time.Millisecond)}, []string{"CommitInterval 9ms", "at least 10ms"}},
+		{"transaction interval", []Option{TransactionInterval(2 * time.Second)}, []string{"TransactionInterval 2s", "at most 1s"}},
 		{"writes", []Option{MaxWritesPerTransaction(0)}, []string{"MaxWritesPerTransaction 0", "at least 1"}},
 		{"bytes", []Option{MaxBytesPerTransaction(-1)}, []string{"MaxBytesPerTransaction -1", "at least 1"}},
 		{"nothing to recover", []Option{SnapshotTopic(""), Stateless(), RecoverAtTakeover()}, []string{"RecoverAtTakeover", "together with Stateless"}},

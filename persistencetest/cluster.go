@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -22,6 +23,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/pack"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/replica"
@@ -61,6 +63,7 @@ type Cluster struct {
 	first       firstInput
 	machines    machinePool
 	jobs        jobFinder
+	settling    atomic.Int32 // the number of calls of settle
 }
 
 type topicPartition struct {
@@ -250,7 +253,14 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 // ten with over 1,000 in a partition. All tables are then up to date, but steps may drop their expired state later.
 func (c *Cluster) Settle(members ...*Member) {
 	c.env.Helper()
-	c.Eventually(settleDescription, c.settledCondition(members))
+	c.settle(settleDescription, members)
+}
+
+func (c *Cluster) settle(description string, members []*Member) {
+	c.env.Helper()
+	c.settling.Add(1)
+	defer c.settling.Add(-1)
+	c.Eventually(description, c.settledCondition(members))
 }
 
 const settleDescription = "all events, and any timers that they make due, to be committed"
@@ -445,6 +455,8 @@ func (c *Cluster) Start(run Run) *Member {
 	// Each member needs its own option, because kgo reorders the codecs in place.
 	opts = append(opts, persistence.Kafka(kgo.ProducerBatchCompression(kgo.SnappyCompression())))
 	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt)) // large enough for any RecoveryConcurrency that the service sets
+	// Settle waits for the time of every link, which a job otherwise passes on late if no result waits for it.
+	opts = append(opts, owned.AwaitsAllTimesOption(func() bool { return c.settling.Load() > 0 }))
 	if c.stateless {
 		opts = append(opts, persistence.SnapshotTopic(""), persistence.Stateless())
 	}

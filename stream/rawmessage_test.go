@@ -85,7 +85,12 @@ func TestARawMessageInAStateSurvivesARestart(t *testing.T) {
 		hooks := stream.ByRecordKey(stream.From(j, "visits", stream.Source[webhook]{}))
 		stream.Fold("f", hooks, func(k *stream.Key[string, state, string], e stream.Event[webhook]) error {
 			k.State.Bodies = append(k.State.Bodies, e.Value.Body)
-			k.Emit(fmt.Sprintf("%x", k.State.Bodies))
+
+			var bodies []string // from Go 1.27 on, fmt prints a nil RawMessage as null
+			for _, body := range k.State.Bodies {
+				bodies = append(bodies, string(body))
+			}
+			k.Emit(fmt.Sprintf("%x", bodies))
 			return nil
 		}, nil, stream.AnyOrder()).To("out", nil, nil)
 		return j

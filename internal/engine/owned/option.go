@@ -22,3 +22,21 @@ func Option(settings extension.Settings) persistence.Option {
 func BudgetOption(b *budget.Budget) persistence.Option {
 	return option[*budget.Budget]{persistence.Kafka(), sealed.New(b)}
 }
+
+// AwaitsAllTimes reports whether a test waits for every advance of a job's time. It must not block, and must be safe for concurrent use.
+type AwaitsAllTimes func() bool
+
+// AwaitsAllTimesOption makes a job withhold no announcement while awaits returns true. A module ignores it.
+func AwaitsAllTimesOption(awaits AwaitsAllTimes) persistence.Option {
+	return option[AwaitsAllTimes]{persistence.Kafka(), sealed.New(awaits)}
+}
+
+// FindAwaitsAllTimes returns the argument of AwaitsAllTimesOption, or else a function that returns false.
+func FindAwaitsAllTimes(opts []persistence.Option) AwaitsAllTimes {
+	for _, o := range opts {
+		if holder, ok := o.(sealed.Holder[AwaitsAllTimes]); ok {
+			return sealed.Open(holder)
+		}
+	}
+	return func() bool { return false }
+}

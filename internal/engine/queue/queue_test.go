@@ -108,11 +108,13 @@ func TestWhenAnEventIsSpilled(t *testing.T) {
 		traffic    []byte // the value of a record that passes through every half second
 		want       time.Duration
 	}{
-		"a quiet link":          {events: fewEvents, clockMoves: true, want: quietTime},
-		"many on a quiet link":  {events: fewEvents + 1, clockMoves: true, want: maxStandstill},
-		"a clock that stands":   {events: fewEvents + 1, want: maxStandstill},
-		"live traffic":          {events: 1, clockMoves: true, traffic: []byte{0}, want: maxWait},
-		"much to be read again": {events: 1, clockMoves: true, traffic: make([]byte, maxReplayBytes/64), want: 32 * time.Second},
+		"a quiet link":                                {events: fewEvents, clockMoves: true, want: quietTime},
+		"many on a quiet link":                        {events: fewEvents + 1, clockMoves: true, want: maxStandstill},
+		"a clock that stands":                         {events: fewEvents + 1, want: maxStandstill},
+		"a clock that stands while a few events come": {events: 1, traffic: []byte{0}, want: maxStandstill},
+		"a clock that stands in a backlog":            {events: fewEvents + 1, traffic: []byte{0}, want: maxWait},
+		"live traffic":                                {events: 1, clockMoves: true, traffic: []byte{0}, want: maxWait},
+		"much to be read again":                       {events: 1, clockMoves: true, traffic: make([]byte, maxReplayBytes/64), want: 32 * time.Second},
 	} {
 		var q Queue
 		q.SetLimit(math.MaxInt)
@@ -135,6 +137,22 @@ func TestWhenAnEventIsSpilled(t *testing.T) {
 		}
 		require.Equal(t, c.want, waited, name)
 	}
+}
+
+func TestTimeWithoutCPUIsNoStandstill(t *testing.T) {
+	var q Queue
+	q.SetLimit(math.MaxInt)
+	now := time.Unix(1, 0)
+	q.Advance(1, now)
+	addEvents(&q, 1_000_000, fewEvents+1, nil)
+
+	for range 3 {
+		now = now.Add(2 * maxStandstill)
+		q.Advance(1, now)
+		require.False(t, q.HasNext())
+	}
+	q.Advance(1, now.Add(maxWait))
+	require.True(t, q.HasNext(), "the offset must not stay behind for longer")
 }
 
 func TestAnEventAtTimeZeroWaitsForTheClockToStart(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream/internal/definition"
@@ -26,12 +27,14 @@ func (m *Member) configureDemand(spec *call.Spec, layout definition.Step) {
 			}
 		}
 	}
+
+	testAwaits := owned.FindAwaitsAllTimes(m.options)
 	spec.LinkAwaits = func(topic string, a link.Advance) bool {
 		// The timers of an idle step can emit events, which later steps then wait for at once.
 		if layout.Kind != definition.KindSource {
 			a.IdleTimeout = 0
 		}
-		return links[topic].IsAwaited(a, m.needs.Need)
+		return testAwaits() || links[topic].IsAwaited(a, m.needs.Need)
 	}
 
 	own := m.job.Demands[layout.Name]

@@ -1,0 +1,187 @@
+package blackbox
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// pacedService copies the events of a module to the topic out.
+type pacedService func(ctx context.Context, m *persistence.Module, out string) error
+
+func copyingFlow(out string) (*flow.Flow[int], error) {
+	return flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
+		k.State++
+		k.Emit(&kgo.Record{Topic: out, Key: e.Key})
+		return nil
+	}})
+}
+
+var pacedServices = map[string]pacedService{
+	"flow": func(ctx context.Context, m *persistence.Module, out string) error {
+		f, err := copyingFlow(out)
+		if err != nil {
+			return err
+		}
+		return f.Run(ctx, m)
+	},
+	"transform": func(ctx context.Context, m *persistence.Module, out string) error {
+		f, err := flow.NewTransform(flow.Transform{Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
+			return []*kgo.Record{{Topic: out, Key: e.Key}}, nil
+		}})
+		if err != nil {
+			return err
+		}
+		return f.Run(ctx, m)
+	},
+	"Submit": func(ctx context.Context, m *persistence.Module, out string) error {
+		for {
+			records, err := m.Poll(ctx)
+			if err != nil {
+				return m.Close(context.Background())
+			}
+			for _, r := range records {
+				if err := m.Submit(r, persistence.Batch{Outputs: []*kgo.Record{{Topic: out, Key: r.Key}}}); err != nil {
+					return err
+				}
+			}
+		}
+	},
+}
+
+// pacedMember runs a service on three partitions.
+type pacedMember struct {
+	*kit.Env
+	network *kit.Network
+	out     string
+	sent    atomic.Int64
+	stop    func()
+}
+
+func withPacedMember(t *testing.T, service pacedService, opts []persistence.Option, test func(m *pacedMember)) {
+	synctest.Test(t, func(t *testing.T) {
+		brokers, _ := kit.VirtualBrokers(t, 1)
+		w := kit.NewEnv(t, brokers, 3)
+		m := &pacedMember{Env: w, network: w.NewNetwork(), out: w.Input + "-out"}
+		w.CreateTopic(m.out, 1, nil)
+
+		module, err := persistence.New(w.Options([]kgo.Opt{m.network.Opt()}, append(opts, persistence.CommitInterval(time.Minute))...)...)
+		require.NoError(t, err)
+		ctx, cancel := context.WithCancel(context.Background())
+		done := make(chan error, 1)
+		go func() { done <- service(ctx, module, m.out) }()
+		m.stop = sync.OnceFunc(func() {
+			cancel()
+			assert.NoError(t, <-done)
+			assert.NoError(t, module.Close(context.Background()))
+		})
+		defer m.stop()
+
+		time.Sleep(5 * time.Second) // the member joins
+		m.sendSteadily(time.Second)
+		test(m)
+	})
+}
+
+// sendSteadily writes 100 events a second.
+func (m *pacedMember) sendSteadily(period time.Duration) {
+	for end := time.Now().Add(period); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+		n := m.sent.Add(1)
+		m.Produce(int32(n%3), strconv.FormatInt(n, 10))
+	}
+}
+
+func (m *pacedMember) requireAllCommitted() {
+	m.Helper()
+	require.Len(m, m.Read(m.out, 0), int(m.sent.Load()))
+}
+
+func TestTransactionIntervalPacesSteadyTrafficOnly(t *testing.T) {
+	const interval = 200 * time.Millisecond
+	for name, service := range pacedServices {
+		t.Run(name, func(t *testing.T) {
+			withPacedMember(t, service, []persistence.Option{persistence.TransactionInterval(interval)}, func(m *pacedMember) {
+				mark := m.network.Mark()
+				m.sendSteadily(2 * time.Second)
+				require.InDelta(t, 10, m.network.Count(mark, kmsg.EndTxn), 1, "one transaction for all partitions in each interval")
+
+				time.Sleep(time.Second)
+				m.sendSteadily(time.Millisecond)
+				m.requireAllCommitted()
+
+				m.sendSteadily(time.Second + interval/4)
+				began := time.Now()
+				m.stop()
+				require.Less(t, time.Since(began), interval/4, "a release waits for no round")
+				m.requireAllCommitted()
+			})
+		})
+	}
+}
+
+func TestWithoutTransactionIntervalNothingWaits(t *testing.T) {
+	for name, service := range pacedServices {
+		t.Run(name, func(t *testing.T) {
+			withPacedMember(t, service, nil, func(m *pacedMember) {
+				m.requireAllCommitted()
+			})
+		})
+	}
+}
+
+func TestAQueryWaitsForNoRound(t *testing.T) {
+	var queried *flow.Flow[int]
+	service := func(ctx context.Context, m *persistence.Module, out string) (err error) {
+		if queried, err = copyingFlow(out); err != nil {
+			return err
+		}
+		return queried.Run(ctx, m)
+	}
+	withPacedMember(t, service, []persistence.Option{persistence.TransactionInterval(time.Second)}, func(m *pacedMember) {
+		m.sendSteadily(500 * time.Millisecond)
+		began := time.Now()
+		last := m.sent.Load()
+		answer, _, err := queried.Find(m.Ctx, strconv.FormatInt(last, 10))
+		require.NoError(t, err)
+		require.Equal(t, 1, answer.State)
+		require.Less(t, time.Since(began), 20*time.Millisecond)
+	})
+}
+
+func TestAFullTransactionAndAFlushWaitForNoRound(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		w.Produce(0, slices.Repeat([]string{"k"}, 20)...)
+		s := newSubmitter(w, persistence.TransactionInterval(time.Second), persistence.MaxWritesPerTransaction(2))
+		r := s.take(20)
+		for _, r := range r[:10] { // uses up the rounds that can follow a pause
+			s.submit(r)
+			time.Sleep(5 * time.Millisecond)
+		}
+
+		began := time.Now()
+		require.NoError(t, s.Flush(r[0].Context))
+		require.Less(t, time.Since(began), 20*time.Millisecond)
+
+		before := len(s.sizes())
+		output := &kgo.Record{Topic: w.Input, Key: []byte("output")}
+		for _, r := range r[10:12] {
+			require.NoError(t, s.Submit(r, s.next(r, output)))
+		}
+		time.Sleep(20 * time.Millisecond)
+		require.Len(t, s.sizes(), before+1, "the second batch does not fit into the first one's transaction")
+	})
+}
