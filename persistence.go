@@ -115,6 +115,7 @@ func New(opts ...Option) (*Module, error) {
 		RevokeTimeout:   cfg.revokeTimeout,
 		Logger:          cfg.logger,
 		KnowsAssignment: m.assigned.Knows,
+		Spread:          cfg.extension.Spread,
 	}, m.reader)
 	m.standbys = m.newStandbys()
 	if err = m.group.Open(m.consumerOptions()); err != nil {
@@ -599,7 +600,7 @@ func (m *Module) newStandbys() *standby.Manager {
 	if m.cfg.standbys == 0 {
 		return nil
 	}
-	cfg := standby.Config{Group: m.group, Logger: m.cfg.logger.With("group", m.cfg.user.Group),
+	cfg := standby.Config{Group: m.group, Spread: m.cfg.extension.Spread, Logger: m.cfg.logger.With("group", m.cfg.user.Group),
 		Fail:   func(err error) { m.fail(fmt.Errorf("persistence: %w", err)) },
 		Limits: standby.Limits{Standbys: int32(m.cfg.standbys), Concurrency: m.cfg.recoveryConcurrency, WarmUpTimeout: *m.cfg.warmUpTimeout}}
 	if m.cfg.user.ServerSide {

@@ -7,6 +7,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // Settings are all optional. The functions must be safe for concurrent use, and are not called before Module.Run.
@@ -40,6 +41,9 @@ type Settings struct {
 
 	// HasReachedCluster makes the start wait for the brokers even if none answers, because the job has reached them before.
 	HasReachedCluster bool
+
+	// Spread balances the module's group together with the others of its job.
+	Spread spread.Step
 
 	// Clients is shared with other modules, which must have the same Kafka options.
 	Clients *clientset.Shared

@@ -7,6 +7,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // ProtocolName is the Balancer's group protocol. It must not change, because members of different
@@ -31,6 +33,9 @@ type Balancer struct {
 	// Unassigned, if set before the first rebalance, is called on the leader for each topic with
 	// partitions that stay unassigned because the members with those numbers do not subscribe to it.
 	Unassigned func(topic string, partitions []int32)
+
+	// Spread, if set before the first rebalance, balances the group together with the others of a job.
+	Spread spread.Step
 
 	mu      sync.Mutex
 	pending *kgo.ConsumerBalancer // the rebalance that this member leads, from MemberBalancer until it is balanced or synced
@@ -79,7 +84,7 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 	if len(counts) < len(c.MemberTopics()) {
 		return got, nil // the metadata of some topics is not available yet
 	}
-	want := Plan(c, counts, nil, assignSticky).AsMemberIDMap()[c.Info().LeaderID]
+	want := Plan(c, counts, nil, b.assign).AsMemberIDMap()[c.Info().LeaderID]
 	for _, ids := range want {
 		slices.Sort(ids)
 	}
@@ -93,7 +98,7 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 // members' partitions.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	b.swapPending(nil)
-	return Plan(c, topics, b.Unassigned, assignSticky)
+	return Plan(c, topics, b.Unassigned, b.assign)
 }
 
 // AssignFunc distributes the partition numbers below count, and returns them by member ID.

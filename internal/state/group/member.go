@@ -30,6 +30,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/commit"
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // Config holds the module's options that concern its group membership.
@@ -40,6 +41,7 @@ type Config struct {
 	RevokeTimeout   time.Duration
 	Logger          *slog.Logger
 	KnowsAssignment func(generation int32) bool // reports whether the generation's assignment has arrived
+	Spread          spread.Step                 // zero unless the module is a step of a job
 }
 
 // NewMember returns a member without a client. reader is a client that is not in the group.
@@ -87,6 +89,7 @@ func (m *Member) Balancers() []kgo.GroupBalancer {
 	}
 	balancer := NewBalancer(func() { go m.Rebalance() })
 	balancer.Unassigned = m.WarnUnassigned
+	balancer.Spread = m.cfg.Spread
 	return []kgo.GroupBalancer{balancer, kgo.CooperativeStickyBalancer()}
 }
 

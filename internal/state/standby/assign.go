@@ -12,6 +12,7 @@ type Member struct {
 	Rack       string
 	Generation int32   // the last generation that the member has joined
 	Owned      []int32 // the partitions that it owned then
+	GetsExtra  bool    // the plan of its job gives it one partition of the remainder; see package spread
 }
 
 // Share is one member's part of an assignment. Assign leaves Process, Layout, SecondRound, Members and
@@ -231,13 +232,16 @@ func (a *assignment) placeUrgent() {
 }
 
 // balance gives each staying member its quota, and prefers moves that need the least reading. It makes more
-// moves than necessary only to avoid a restore. The quotas depend only on the loads, so a warm-up is not in vain unless the group changes.
+// moves than necessary only to avoid a restore. The quotas depend only on the job's plan or the loads, so a warm-up is not in
+// vain unless the group changes.
 func (a *assignment) balance() {
 	byLoad := slices.Clone(a.staying)
-	slices.SortStableFunc(byLoad, func(x, y *member) int { return cmp.Compare(y.load, x.load) })
+	slices.SortStableFunc(byLoad, func(x, y *member) int {
+		return cmp.Or(prefer(x.GetsExtra, y.GetsExtra), cmp.Compare(y.load, x.load))
+	})
 	for i, m := range byLoad {
 		m.quota = len(a.partitions) / len(byLoad)
-		if i < len(a.partitions)%len(byLoad) { // the remainder goes to the members that have the most
+		if i < len(a.partitions)%len(byLoad) { // outside a job, the remainder goes to the members that have the most
 			m.quota++
 		}
 	}

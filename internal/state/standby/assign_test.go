@@ -182,7 +182,7 @@ func (s *simulation) assign() {
 		report.Abridged = s.abridged
 		report, err := ParseReport(report.Encode())
 		require.NoError(s, err)
-		members = append(members, Member{report, m.rack, m.last, m.owned})
+		members = append(members, Member{Report: report, Rack: m.rack, Generation: m.last, Owned: m.owned})
 	}
 	shares := Assign(int32(len(s.ends)), members)
 	secondRound := slices.ContainsFunc(shares, func(s Share) bool { return len(s.Promised) > 0 })

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/state/group"
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // Balancers returns the balancers of the member's client: that of ProtocolName, and then the fallbacks, which
@@ -44,7 +45,9 @@ func (b *balancer) JoinGroupMetadata(topics []string, owned map[string][]int32, 
 	b.m.mu.Lock()
 	defer b.m.mu.Unlock()
 	b.m.updateLocked()
-	meta.UserData = b.m.tracker.report().Encode()
+	report := b.m.tracker.report()
+	report.Key = b.m.cfg.Spread.Key()
+	meta.UserData = report.Encode()
 	return meta.AppendTo(nil)
 }
 
@@ -63,10 +66,7 @@ func (b *balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo
 	b.pending.Store(nil)
 	orders := make(map[string]Orders)
 	plan := group.Plan(c, topics, b.unassigned, func(count int32, subscribers []group.Subscriber) map[string][]int32 {
-		members := make([]Member, len(subscribers))
-		for i, s := range subscribers {
-			members[i] = b.parseMember(s)
-		}
+		members := b.parseMembers(count, subscribers)
 		owned := make(map[string][]int32)
 		shares := Assign(count, members)
 		abridged := count <= maxRunEnd && countStandbys(shares) > maxListedCopies
@@ -89,6 +89,24 @@ func (b *balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo
 	}
 	b.m.recordBytes.Store(recordBytes(c, assignments))
 	return syncAssignments(assignments)
+}
+
+// parseMembers returns the input of Assign for the subscribers, in their order.
+func (b *balancer) parseMembers(count int32, subscribers []group.Subscriber) []Member {
+	members := make([]Member, len(subscribers))
+	var staying []spread.Member
+	for i, s := range subscribers {
+		members[i] = b.parseMember(s)
+		if !members[i].Leaving { // the plan is then the same before and after the member has left
+			staying = append(staying, spread.Member{ID: s.MemberID, InstanceID: s.InstanceID, Key: members[i].Key})
+		}
+	}
+
+	extra := b.m.cfg.Spread.Extra(count, staying)
+	for i, s := range subscribers {
+		members[i].GetsExtra = extra[s.MemberID]
+	}
+	return members
 }
 
 // parseMember treats a member whose report is unreadable as one without copies.

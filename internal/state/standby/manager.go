@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/state/replica"
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // Copies is the part of replica.Set that a Manager uses.
@@ -30,6 +31,7 @@ type Group interface {
 type Config struct {
 	Limits
 	Group  Group
+	Spread spread.Step // zero unless the module is a step of a job
 	Logger *slog.Logger
 	// Fail is called if the coordinator cannot store the group. It must not block.
 	Fail func(error)

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kbin"
+
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // This file encodes the user data of the group protocol; docs/reference/format.md specifies it. The coordinator
@@ -34,6 +36,8 @@ type Report struct {
 	// Abridged omits the positions and lags of standbys and unused copies. A leader that predates it does not see
 	// those copies at all.
 	Abridged bool
+
+	Key spread.Key // 0 outside a job, and from a release that predates it
 }
 
 // Copy describes a member's local copy of a partition.
@@ -106,7 +110,7 @@ func (r Report) Encode() []byte {
 			}
 		}
 	}
-	b := kbin.AppendInt64([]byte{userDataVersion, packFlags(r.Leaving, r.ReadsRuns, r.Abridged)}, r.Process)
+	b := kbin.AppendInt64([]byte{userDataVersion, packFlags(r.Leaving, r.ReadsRuns, r.Abridged, r.Key != 0)}, r.Process)
 	b = kbin.AppendInt64(b, r.Time.UnixMilli())
 	b = kbin.AppendVarint(b, r.Standbys)
 	b = kbin.AppendVarint(b, int32(len(listed)))
@@ -117,13 +121,17 @@ func (r Report) Encode() []byte {
 	if r.Abridged {
 		b = appendRuns(b, runs, true)
 	}
+	if r.Key != 0 {
+		b = kbin.AppendInt64(b, int64(r.Key))
+	}
 	return b
 }
 
 // ParseReport decodes the result of Report.Encode.
 func ParseReport(data []byte) (Report, error) {
 	var r Report
-	p := newParser(data, &r.Leaving, &r.ReadsRuns, &r.Abridged)
+	var hasKey bool
+	p := newParser(data, &r.Leaving, &r.ReadsRuns, &r.Abridged, &hasKey)
 	r.Process = p.Int64()
 	r.Time = time.UnixMilli(p.Int64())
 	r.Standbys = p.Varint()
@@ -151,6 +159,10 @@ func ParseReport(data []byte) (Report, error) {
 		for i := 1; i < len(r.Copies); i++ {
 			p.require(r.Copies[i-1].Partition < r.Copies[i].Partition)
 		}
+	}
+
+	if hasKey {
+		r.Key = spread.Key(p.Int64())
 	}
 
 	if err := p.finish(); err != nil {
