@@ -107,6 +107,9 @@ func (f *Follower) tryCount(ctx context.Context) (int32, error) {
 	return f.raise(count), nil
 }
 
+// Known returns the highest count that Count has found, or 0 before that. It sends no request, and is safe for concurrent use.
+func (f *Follower) Known() int32 { return f.raise(0) }
+
 // raise returns the highest of its arguments so far.
 func (f *Follower) raise(count int32) int32 {
 	f.mu.Lock()

@@ -25,6 +25,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/state/clientset"
+	"github.com/kafkafence/persistence/internal/state/spread"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
@@ -64,6 +65,7 @@ type Member struct {
 	awaited    map[string]bool // the steps that those wait for
 	followers  []*deploy.Follower
 	shared     clientset.Shared
+	spread     spread.Job
 	tails      admin.Tails
 	purger     admin.Purger
 
@@ -85,6 +87,7 @@ type Step struct {
 	definition.Step
 	Module *persistence.Module
 
+	follower *deploy.Follower            // nil unless the step reads a source that can grow
 	program  atomic.Pointer[engine.Flow] // replaced before it runs if the stored layout or format differs
 	finished atomic.Bool
 }
@@ -123,6 +126,9 @@ func New(job Job, opts []persistence.Option) (*Member, error) {
 			return nil, errors.Join(job.wrap(fmt.Errorf("step %q: %w", s.Name, err)), closeErr)
 		}
 	}
+
+	// Only the modules know their instance IDs. They read this when they run.
+	m.spread = spread.Job{Key: spread.NewKey(m.instanceID()), Sizes: m.groupSizes}
 	return m, nil
 }
 
@@ -138,6 +144,7 @@ func (m *Member) addStep(s definition.Step) error {
 
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
+	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group}
 	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
 
 	// Steps can share their clients only if their Kafka options are the same.
@@ -145,9 +152,9 @@ func (m *Member) addStep(s definition.Step) error {
 		settings.Clients = &m.shared
 	}
 	if s.SourceTopic() != "" && !m.job.isBounded() { // a bounded run reads no partition that was added later
-		follower := m.deployment.Follow(s, func() { step.Module.Client().ForceMetadataRefresh() })
-		m.followers = append(m.followers, follower)
-		settings.CountPartitions = follower.Count
+		step.follower = m.deployment.Follow(s, func() { step.Module.Client().ForceMetadataRefresh() })
+		m.followers = append(m.followers, step.follower)
+		settings.CountPartitions = step.follower.Count
 	}
 	if plan, ok := planBarrier(m.job.Description, s); ok {
 		settings.Barrier = barrier.New(plan)

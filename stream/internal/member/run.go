@@ -84,6 +84,7 @@ func (r *run) serve() {
 	m := r.member
 	var background sync.WaitGroup
 	background.Go(func() { r.report(m.maintain(r.ctx)) })
+	background.Go(func() { m.watchShare(r.ctx) })
 	if !m.job.isBounded() {
 		background.Go(func() { r.report(m.runRedrives(r.ctx)) })
 		background.Go(func() { m.watchLinks(r.ctx) })
