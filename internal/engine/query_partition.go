@@ -25,6 +25,9 @@ func (d *driver) submitQuery(key string) pendingQuery {
 	result := make(chan core.QueryResult, 1) // buffered, because the core replies with the lock held
 	q := &core.Query{Key: key, Reply: func(r core.QueryResult) { result <- r }}
 	d.runner.Do(func() { d.core.Queries.Submit(q) })
+	if len(result) == 0 { // it waits for the next transaction, which must then wait for no round
+		d.wake()
+	}
 	return pendingQuery{Query: q, driver: d, result: result}
 }
 

@@ -16,8 +16,18 @@ const (
 
 // round is a time at which some partitions commit.
 type round struct {
-	start time.Time
-	size  int // the number of partitions that have joined
+	start    time.Time
+	size     int            // the number of partitions that have joined
+	departed map[int32]bool // those that have begun their transaction
+}
+
+// takes reports whether a partition can still join. That must cause no further transaction, except after that of a single partition:
+// the others may only have been a moment later.
+func (r *round) takes(partition int32, now time.Time) bool {
+	if r == nil || !now.Before(r.start.Add(roundOpen)) || r.departed[partition] {
+		return false
+	}
+	return r.size == 1 || len(r.departed) < r.size
 }
 
 // rounds is a token bucket that gains one round in each interval. The zero value paces nothing. It is not safe for concurrent use.
@@ -34,9 +44,8 @@ func (r *rounds) join(partition int32, now time.Time) time.Time {
 		return now
 	}
 
-	isOpen := r.latest != nil && now.Before(r.latest.start.Add(roundOpen))
-	if !isOpen {
-		r.latest = &round{start: r.takeToken(now)}
+	if !r.latest.takes(partition, now) {
+		r.latest = &round{start: r.takeToken(now), departed: make(map[int32]bool)}
 	}
 
 	if r.expected == nil {
@@ -90,6 +99,7 @@ func (r *rounds) countDue(now time.Time) (due int) {
 // leave notes that a partition has begun a transaction. One that comes before its round, such as for an offset alone, does not count.
 func (r *rounds) leave(partition int32, now time.Time) {
 	if joined := r.expected[partition]; joined != nil && !now.Before(joined.start) {
+		joined.departed[partition] = true
 		delete(r.expected, partition)
 	}
 }

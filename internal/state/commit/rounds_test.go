@@ -57,3 +57,14 @@ func TestARoundExpectsItsPartitionsOnlyBriefly(t *testing.T) {
 	require.Equal(t, 1, r.countDue(start))
 	require.Zero(t, r.countDue(start.Add(2*roundGather)))
 }
+
+func TestARoundTakesNoPartitionAfterItsTransaction(t *testing.T) {
+	r := rounds{interval: time.Second}
+	now := time.Unix(1, 0)
+	r.join(0, now)
+	r.leave(0, now)
+	require.Equal(t, now, r.join(1, now), "the first partition was alone")
+
+	r.leave(1, now)
+	require.Equal(t, now.Add(roundOpen), r.join(2, now))
+}
