@@ -251,7 +251,8 @@ type TableWaitInfo struct {
 }
 
 // EventTimeHealth describes the event time of a partition, and is refreshed twice a second. It includes events that are
-// read but not committed yet. Nothing in it affects readiness or liveness.
+// read but not committed yet. Nothing in it affects readiness or liveness. A job's later steps learn of a time that
+// no result waits for up to 15 s late for each link, and up to 30 s late from an idle source.
 type EventTimeHealth struct {
 	Watermark time.Time         `json:",omitzero"`  // the lowest time of the inputs; zero while one has no time, and if Ended
 	Ended     bool              `json:",omitempty"` // all inputs have ended, as in a bounded run

@@ -33,6 +33,7 @@ func PositionHeaders(commit Metadata, written time.Time) []kgo.RecordHeader {
 	commit.Owner, commit.Transaction, commit.Address, commit.Shared = "", "", "", ""
 	commit.Generation, commit.Since = 0, 0
 	commit.Input, commit.Snapshots = "", ""
+	commit.Needs = TimeNeed{} // no takeover inherits it
 
 	kind := KindCleanup
 	if commit.JobFormat2 {
