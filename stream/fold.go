@@ -91,8 +91,8 @@ func (k *Key[K, S, U]) CancelTimer(name string) { k.key.CancelTimer(name) }
 // timer function. Without one, a fold of one input has no default wait, so the key can expire before an earlier event that is out
 // of order has arrived; set [Source.Wait] for such events.
 //
-// With [AnyOrder], the earlier steps learn from the first call that they must pass on every time. If the fold has had other
-// events before, an expiry within two seconds of that call can come that much later.
+// With [AnyOrder], the earlier steps learn from a member's first call that they must pass on every time. If the fold has had
+// other events before, an expiry within two seconds of that call can come that much later.
 func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 	if !at.IsZero() {
 		at = k.storedTime(at)

@@ -359,3 +359,58 @@ func TestALongerWaitDoesNotMultiplyTheLedgers(t *testing.T) {
 		require.Less(t, bytes/seconds, 56_000)
 	})
 }
+
+// Polling is paused at MaxInFlight all the time, and each transaction has only announcements. A busy loop would stop virtual time.
+func TestASlowFilterThatDropsABacklogAnnouncesItsTime(t *testing.T) {
+	const events = 25_000
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		last := stream.From(j, "visits", stream.Source[int]{Wait: time.Second}).Filter(func(n int) bool {
+			time.Sleep(time.Millisecond)
+			return n == events-1000
+		})
+		stream.Fold("pass", stream.By(last, func(n int) int { return n }), func(k *stream.Key[int, bool, int], e stream.Event[int]) error {
+			k.Emit(e.Value)
+			return nil
+		}, nil).To("out", nil, nil)
+
+		var records []*kgo.Record
+		for n := range events {
+			records = append(records, &kgo.Record{Topic: "visits", Value: []byte(strconv.Itoa(n)), Timestamp: s.epoch.Add(time.Duration(n) * 10 * time.Millisecond)})
+		}
+		s.produceAll(records...)
+		s.start(j)
+		s.expect(strconv.Itoa(events - 1000))
+	})
+}
+
+func TestAnIdleJobWithWindowsCommitsRarely(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		keyed := stream.By(stream.From(j, "visits", stream.Source[int]{Wait: time.Second, IdleTimeout: 5 * time.Second}), func(n int) int { return n })
+		stream.Aggregate("sum", keyed, window.Tumbling(time.Minute, 0), func(sum int, e stream.Event[int]) (int, error) { return sum + e.Value, nil }).To("out", nil, nil)
+		m := s.startLive(j)
+		s.sendNumber(0, 1, 0)
+		time.Sleep(100 * time.Second)
+		require.Len(t, s.outputs(), 1)
+
+		before := m.sent(kmsg.EndTxn)
+		time.Sleep(2 * time.Minute)
+		require.LessOrEqual(t, m.sent(kmsg.EndTxn)-before, 10, "one for each step and 30 s")
+	})
+}
+
+func TestSparseEventsPayNothingForALongIdleTimeout(t *testing.T) {
+	transactions := func(idleTimeout time.Duration) (count int) {
+		atSite(t, 1, func(s *site) {
+			m := s.startLive(countingChain(1, stream.Source[int]{IdleTimeout: idleTimeout}))
+			for n := range 10 {
+				s.sendNumber(0, n, 0)
+				time.Sleep(8 * time.Second)
+			}
+			count = m.sent(kmsg.EndTxn)
+		})
+		return count
+	}
+	require.LessOrEqual(t, transactions(time.Hour), transactions(0)+2)
+}

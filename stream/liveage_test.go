@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -32,7 +33,7 @@ func TestBusyLiveEventsAreNoBacklogAfterAWait(t *testing.T) {
 			}, nil)
 		}
 		events.To("out", nil, nil)
-		m := s.start(j).ready()
+		m := s.start(j, persistence.TransactionInterval(0)).ready() // rounds would hide the wait of a backlog
 
 		// Single events follow the bursts, so that the wait ends for one burst after the other.
 		const bursts, burstEvents = 20, 250

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/engine/link"
 )
 
 // This file decides which partitions of a job's sources keep its results from coming. It does no I/O.
@@ -30,6 +32,11 @@ func (s sourceTime) lacksIdleTimeout() bool { return s.idleTimeout != nil && *s.
 
 // isHeldBackBy reports whether another of the step's source partitions is well ahead of the given one.
 func (t stepTimes) isHeldBackBy(source sourceTime, now time.Time) bool {
+	allowed := maxSourceDistance
+	if source.idleTimeout != nil && *source.idleTimeout > 0 { // an idle partition commits its time only with an announcement
+		allowed += link.RepeatInterval
+	}
+
 	for _, other := range t.sources {
 		// In a step that reads its sources itself, each partition has its own watermark.
 		isIndependent := source.step == t.Name && other.partition != source.partition
@@ -39,7 +46,7 @@ func (t stepTimes) isHeldBackBy(source sourceTime, now time.Time) bool {
 
 		// A source is not behind because of its own wait, nor while the step has to wait for the other one anyway.
 		distance := min(other.millis-source.millis, other.closed()-source.closed())
-		if distance > maxSourceDistance.Milliseconds() {
+		if distance > allowed.Milliseconds() {
 			return true
 		}
 	}

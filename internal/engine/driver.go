@@ -139,7 +139,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 			if state.ticking && err == nil {
 				d.endTick(&state)
 			}
-		case <-d.progress: // these three only wake the loop, whose next round finds what is due
+		case <-d.progress: // these three only wake the loop, whose next pass finds what is due
 		case <-reviewDue.C:
 		case <-d.links.Due():
 		case <-persistDue:
@@ -208,6 +208,7 @@ func (d *driver) release(state *loopState, reason error) {
 type action struct {
 	commit      *core.Transaction // nil while a commit or tick is running
 	tick        bool
+	mayWait     bool          // nothing waits for the next transaction
 	isPaced     bool          // the next transaction waits; see driver.untilCommit
 	pollLimit   *stall.Wait   // why polling must pause, or nil
 	reviewAfter time.Duration // the longest time until the next plan, or 0 for no limit
@@ -233,10 +234,13 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	case d.letsGrow(state, now):
 		next.reviewAfter = min(cmp.Or(next.reviewAfter, growthTime), state.growth.until.Sub(now))
 	default:
-		if rest := d.untilCommit(state, time.Now()); rest > 0 {
-			next.reviewAfter = min(cmp.Or(next.reviewAfter, rest), rest)
-			next.isPaced = true
-			break
+		next.mayWait = !d.isCommitAwaited(state)
+		if next.mayWait {
+			if rest := d.untilCommit(state, time.Now()); rest > 0 {
+				next.reviewAfter = min(cmp.Or(next.reviewAfter, rest), rest)
+				next.isPaced = true
+				break
+			}
 		}
 
 		d.flushIfPollWaits()
@@ -280,7 +284,7 @@ func (d *driver) carryOut(ctx context.Context, state *loopState, next action) er
 		return err
 	}
 
-	d.pace(state, c)
+	d.pace(state, c, next.mayWait)
 	switch {
 	case !c.Empty():
 		start(func() error { return c.run(ctx) }, blame("DeadLettered"))

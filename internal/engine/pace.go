@@ -9,22 +9,23 @@ import (
 // This file makes a partition's transactions wait: for the member's next round, and until their ledgers are paid for.
 // Calls continue meanwhile, so the transaction grows.
 
-// untilCommit returns how long the next transaction must wait, if the result is positive. The caller holds the lock.
+// isCommitAwaited reports whether the next transaction must not be delayed. The caller holds the lock.
+func (d *driver) isCommitAwaited(state *loopState) bool {
+	return d.core.Status().NeedsCommit() || state.tickDue || d.pollLimit() != nil || d.pollWaitsForCommit()
+}
+
+// untilCommit returns how long a transaction that is not awaited must wait, if the result is positive. The caller holds the lock.
 func (d *driver) untilCommit(state *loopState, now time.Time) time.Duration {
 	status := d.core.Status()
-	isAwaited := status.NeedsCommit() || state.tickDue || d.pollLimit() != nil || d.pollWaitsForCommit()
 	switch {
-	case isAwaited:
-		return 0
 	case state.round.IsJoined():
 		return state.round.Until(now)
 	case !status.HasDueChanges(): // joining would use up a round that a later event may need
 		return 0
 	}
 
-	if rest := d.ledgerBudget.until(now, false); rest > 0 {
-		hasResults := status.HasOutputs() || d.links.MayAnnounce(d.optimisticProgress(), d.placement, now)
-		if rest = d.ledgerBudget.until(now, hasResults); rest > 0 {
+	if d.ledgerBudget.until(now, 0) > 0 {
+		if rest := d.ledgerBudget.until(now, d.ledgerCredit(now)); rest > 0 {
 			return rest
 		}
 	}
@@ -32,14 +33,21 @@ func (d *driver) untilCommit(state *loopState, now time.Time) time.Duration {
 	return state.round.Until(now)
 }
 
-// optimisticProgress returns the most that the next transaction could announce.
-func (d *driver) optimisticProgress() *chain.Progress {
-	return &chain.Progress{Partition: d.p, Watermark: d.dispatcher.Watermark()}
+// ledgerCredit returns the number of ledgers by which the next transaction may exceed the budget. The caller holds the lock.
+func (d *driver) ledgerCredit(now time.Time) int {
+	atBest := &chain.Progress{Partition: d.p, Watermark: d.dispatcher.Watermark()}
+	switch {
+	case d.core.Status().HasOutputs():
+		return outputCredit
+	case d.links.MayAnnounce(atBest, d.placement, now):
+		return announcementCredit
+	}
+	return 0
 }
 
 // pace leaves watermark records to the next round, if a transaction has nothing else. It ends the round of one that is not empty.
-func (d *driver) pace(state *loopState, c *commit) {
-	if c.HasOnlyAnnouncements() && state.releaseErr == nil {
+func (d *driver) pace(state *loopState, c *commit, mayWait bool) {
+	if mayWait && c.HasOnlyAnnouncements() {
 		now := time.Now()
 		state.round.Join(d.p, now)
 		if state.round.Until(now) > 0 {
@@ -59,9 +67,10 @@ const (
 	ledgerByteTime = 20 * time.Microsecond
 	// maxLedgerTime is the most that one ledger costs, and the longest wait after it.
 	maxLedgerTime = time.Second
-	// ledgerCredit is the number of ledgers by which transactions with results may exceed the limit. The results of a window
-	// thus do not wait.
-	ledgerCredit = 4
+	// outputCredit is the number of ledgers by which transactions with outputs may exceed the limit, so that a closing window does not
+	// wait. That of announcements is lower, because steady ones would use it all up.
+	outputCredit       = 6
+	announcementCredit = 3
 )
 
 // ledgerBudget limits the bytes of a partition's ledgers. Each transaction writes the whole ledger, and that grows with the time for
@@ -78,15 +87,12 @@ func (b *ledgerBudget) spend(bytes int, now time.Time) {
 	b.lastCost = min(time.Duration(bytes)*ledgerByteTime, maxLedgerTime)
 
 	// Transactions that could not wait, as in a backlog, must not build up a debt beyond the credit.
-	debt := min(max(b.paidUntil.Sub(now), 0), ledgerCredit*b.lastCost)
+	debt := min(max(b.paidUntil.Sub(now), 0), outputCredit*b.lastCost)
 	b.paidUntil = now.Add(debt + b.lastCost)
 }
 
-// until returns how long the next transaction must wait, if the result is positive.
-func (b *ledgerBudget) until(now time.Time, hasResults bool) time.Duration {
-	rest := b.paidUntil.Sub(now)
-	if hasResults {
-		rest -= ledgerCredit * b.lastCost
-	}
+// until returns how long a transaction with a credit of some ledgers must wait, if the result is positive.
+func (b *ledgerBudget) until(now time.Time, credit int) time.Duration {
+	rest := b.paidUntil.Sub(now) - time.Duration(credit)*b.lastCost
 	return min(rest, maxLedgerTime-now.Sub(b.lastSpent))
 }

@@ -15,30 +15,34 @@ func TestLedgersKeepTheirBudgetButDelayNoWindow(t *testing.T) {
 	const bytes, cost = 10_000, 10_000 * ledgerByteTime
 	var b ledgerBudget
 	now := time.Unix(1, 0)
-	commit := func(hasResults bool) (waited time.Duration) {
-		waited = max(b.until(now, hasResults), 0)
+	commit := func(credit int) (waited time.Duration) {
+		waited = max(b.until(now, credit), 0)
 		now = now.Add(waited)
 		b.spend(bytes, now)
 		return waited
 	}
 
-	require.Zero(t, commit(false))
-	require.Equal(t, cost, commit(false))
-	for range ledgerCredit {
-		require.Zero(t, commit(true), "the results of a window")
+	require.Zero(t, commit(0))
+	require.Equal(t, cost, commit(0))
+	for range announcementCredit {
+		require.Zero(t, commit(announcementCredit))
 	}
-	require.Equal(t, cost, commit(true), "steady results")
+	require.Equal(t, cost, commit(announcementCredit), "steady announcements")
+	for range outputCredit - announcementCredit {
+		require.Zero(t, commit(outputCredit), "the results of a window")
+	}
+	require.Equal(t, cost, commit(outputCredit), "steady results")
 
 	for range 100 {
 		b.spend(50*bytes, now) // transactions that could not wait
 	}
-	require.Equal(t, maxLedgerTime, commit(false))
-	require.LessOrEqual(t, commit(true), cost)
+	require.Equal(t, maxLedgerTime, commit(0))
+	require.LessOrEqual(t, commit(outputCredit), cost)
 }
 
 func TestTheTimeThatAPartitionNeeds(t *testing.T) {
 	mayExpire := call.NeedSettings{DeclaresNoNeed: true}
-	mayIdle := call.NeedSettings{DeclaresQuiet: true}
+	mayIdle := call.NeedSettings{QuietAfter: time.Minute}
 	from := func(at int64) format.TimeNeed { return format.TimeNeed{Kind: format.NeedsFrom, From: at} }
 
 	for name, c := range map[string]struct {
@@ -58,6 +62,6 @@ func TestTheTimeThatAPartitionNeeds(t *testing.T) {
 		var need timeNeed
 		now := time.Unix(1000, 0)
 		require.Equal(t, c.atOnce, need.update(c.declares, c.state, now), name)
-		require.Equal(t, c.later, need.update(c.declares, c.state, now.Add(needQuietTime)), name)
+		require.Equal(t, c.later, need.update(c.declares, c.state, now.Add(time.Minute)), name)
 	}
 }

@@ -10,9 +10,6 @@ import (
 
 // This file tells the earlier steps of a job which times a partition waits for, through its commit metadata.
 
-// needQuietTime is how long a partition must be unchanged before it says that it is quiet. Each change of its need costs a transaction.
-const needQuietTime = 5 * time.Second
-
 // waitingState is what a partition's need follows from.
 type waitingState struct {
 	finished  int64 // the number of events that have had their call
@@ -36,7 +33,7 @@ func (n *timeNeed) update(declares call.NeedSettings, state waitingState, now ti
 	}
 
 	isTimeless := declares.DeclaresNoNeed && !state.hadTimer && state.nextTimer == timer.Never
-	isQuiet := declares.DeclaresQuiet && !state.isBusy && now.Sub(n.changed) >= needQuietTime
+	isQuiet := declares.QuietAfter > 0 && !state.isBusy && now.Sub(n.changed) >= declares.QuietAfter
 	switch {
 	case isTimeless && state.finished > 0:
 		return format.TimeNeed{Kind: format.NeedsNone}

@@ -83,8 +83,9 @@ type LinkSettings struct {
 type NeedSettings struct {
 	// DeclaresNoNeed says that only the expiry of a key can wait for the time.
 	DeclaresNoNeed bool
-	// DeclaresQuiet says that the time of the links can advance without events.
-	DeclaresQuiet bool
+	// QuietAfter is how long a partition must be unchanged before it declares its next timer, or 0 for never. Each such
+	// declaration costs a transaction.
+	QuietAfter time.Duration
 }
 
 // TableSettings describe the inputs and links that carry the rows of tables, which have no event time. They require WatermarkClock.

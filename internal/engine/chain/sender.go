@@ -17,8 +17,9 @@ import (
 type Sender struct {
 	Announcer *link.Announcer
 	wakeup    *time.Timer
+	targets   int
 	unpaced   bool // see StopPacing
-	outputs   int  // committed since the last announcement
+	outputs   int  // committed since the last announcement to all targets
 }
 
 // outputsPerAnnouncement is the number of outputs, for each of the source's partitions, that pay for an announcement
@@ -30,7 +31,7 @@ func NewSender(targets []link.Target, partition int32) *Sender {
 	if len(targets) == 0 {
 		return nil
 	}
-	return &Sender{Announcer: link.NewAnnouncer(targets, partition), wakeup: time.NewTimer(link.RepeatInterval)}
+	return &Sender{Announcer: link.NewAnnouncer(targets, partition), wakeup: time.NewTimer(link.RepeatInterval), targets: len(targets)}
 }
 
 // Due signals that Next may have a record although nothing else has happened.
@@ -62,6 +63,11 @@ func (s *Sender) Next(progress *Progress, outputs int, placement *persistence.Pl
 	s.wakeup.Reset(max(wait, time.Millisecond))
 	for _, r := range records {
 		producer.Broadcast(r)
+	}
+
+	// An announcement to one link must not use up the outputs that pay for another, whose time is withheld.
+	hasUsedOutputs := interval == 0 && len(records) > 0
+	if hasUsedOutputs || len(records) == s.targets {
 		s.outputs = 0
 	}
 	return records

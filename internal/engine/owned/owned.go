@@ -101,7 +101,7 @@ type eventTime interface {
 	// Jump and SetJump are like QuietSince and SetQuietSince, for format.Metadata.Jump.
 	Jump(input int) (millis int64)
 	SetJump(input int, millis int64)
-	// SetTimeNeed stores format.Metadata.Needs in all later commits, and causes one. A takeover does not inherit it.
+	// SetTimeNeed stores format.Metadata.Needs in all later commits, and causes one soon. A takeover does not inherit it.
 	SetTimeNeed(format.TimeNeed)
 }
 

@@ -221,10 +221,14 @@ func (g *GroupCommit) SetFormat(snapshotFormat int) {
 	}
 }
 
-// SetTimeNeed sets format.Metadata.Needs in all later transactions, and requests one. It does not block and is safe for concurrent use.
+// needDelay is how long a new need waits for a transaction that has other reasons. The event that has changed it usually causes one.
+const needDelay = 200 * time.Millisecond
+
+// SetTimeNeed sets format.Metadata.Needs in all later transactions, and requests one soon. It does not block and is safe for
+// concurrent use.
 func (g *GroupCommit) SetTimeNeed(need format.TimeNeed) {
 	g.Metadata.need.Store(&need)
-	g.CommitSoon()
+	time.AfterFunc(needDelay, g.CommitSoon)
 }
 
 // ReplaceProducerSoon asks Run to replace the partition's producer between two transactions, so that

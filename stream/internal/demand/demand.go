@@ -28,7 +28,7 @@ type Step struct {
 const (
 	// rarePeriod is how often the time is announced if nothing waits for it. Later steps drop old state by it, and show it in their health.
 	rarePeriod = 10_000
-	// sortingPeriod keeps waiting events in memory. They would be stored after ten seconds in which their step's time stands still.
+	// sortingPeriod keeps waiting events in memory. A few of them would be stored after ten seconds in which their step's time stands still.
 	sortingPeriod = 5_000
 	// stepMargin covers what a step with a Period adds to the time that a result needs: a millisecond each for sorting and for its links.
 	stepMargin = 2
@@ -82,10 +82,13 @@ func (l Link) IsAwaited(a link.Advance, needs Needs) bool {
 
 	return slices.ContainsFunc(l.waiters, func(w waiter) bool {
 		switch {
-		case !w.mayAwait(a):
+		case w.period == 0:
 			return false
 		case isIdle:
-			return !isQuietUntil(a, needs(w.step.Name, idleRenewal(a.IdleTimeout)))
+			// Ask first, and so at every advance. Otherwise the need would be too old at the next one that the step may await.
+			return !isQuietUntil(a, needs(w.step.Name, idleRenewal(a.IdleTimeout))) && w.mayAwait(a)
+		case !w.mayAwait(a):
+			return false
 		case w.step.MayExpire:
 			return !needs(w.step.Name, renewal).IsTimeless
 		}
@@ -98,7 +101,7 @@ func (w waiter) mayAwait(a link.Advance) bool {
 	if w.step.Sorts && crosses(a, sortingPeriod, 0) {
 		return true
 	}
-	return w.period > 0 && crosses(a, w.period, w.margin)
+	return crosses(a, w.period, w.margin)
 }
 
 // crosses reports whether an advance reaches a multiple of period, or begins less than margin after one.
@@ -112,6 +115,19 @@ const (
 	// minIdleTimeout is the shortest timeout that leaves a sender time to learn of a new need.
 	minIdleTimeout = 3 * time.Second
 )
+
+// minQuietTime keeps events with short pauses from changing a partition's need each time.
+const minQuietTime = 5 * time.Second
+
+// QuietAfter returns call.NeedSettings.QuietAfter, given the IdleTimeout of each source that leads to the step. No sender reads such a
+// need before it is idle.
+func (s *Step) QuietAfter(idleTimeouts []time.Duration) time.Duration {
+	usable := slices.DeleteFunc(slices.Clone(idleTimeouts), func(timeout time.Duration) bool { return timeout < minIdleTimeout })
+	if s.Period == 0 || len(usable) == 0 {
+		return 0
+	}
+	return max(slices.Min(usable), minQuietTime)
+}
 
 // idleRenewal returns how often needs are read for an idle sender. That is as often as its time advances.
 func idleRenewal(idleTimeout time.Duration) time.Duration {

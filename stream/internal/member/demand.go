@@ -2,14 +2,13 @@ package member
 
 import (
 	"context"
-	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/owned"
-	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/demand"
@@ -42,10 +41,14 @@ func (m *Member) configureDemand(spec *call.Spec, layout definition.Step) {
 		return
 	}
 	spec.DeclaresNoNeed = own.MayExpire
+
+	var idleTimeouts []time.Duration
 	for _, origins := range spec.Wording.Origins {
-		hasIdleTimeout := slices.ContainsFunc(origins, func(o wording.Origin) bool { return o.IdleTimeout > 0 })
-		spec.DeclaresQuiet = spec.DeclaresQuiet || hasIdleTimeout
+		for _, source := range origins {
+			idleTimeouts = append(idleTimeouts, source.IdleTimeout)
+		}
 	}
+	spec.QuietAfter = own.QuietAfter(idleTimeouts)
 }
 
 // fetchNeeds is the argument of demand.Watcher.Run.
