@@ -152,6 +152,16 @@ func (c *Cluster) Backend() string { return c.backend }
 // brokers' API versions, for instance "v4.4".
 func (c *Cluster) Version() string { return c.version }
 
+// Pids returns the process IDs of the running nodes. It returns nil for containers and for an existing cluster.
+func (c *Cluster) Pids() (pids []int) {
+	for _, n := range c.running() {
+		if m, ok := n.machine.(*jvm); ok {
+			pids = append(pids, m.current().pid())
+		}
+	}
+	return pids
+}
+
 // Node returns the node whose index, which is also its Kafka node id, is i,
 // starting from 0. It never returns nil: the methods of a node that the
 // cluster does not have, or does not control, return an error.

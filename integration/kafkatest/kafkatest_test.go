@@ -66,6 +66,7 @@ func TestARecordIsProducedInATransactionAndConsumed(t *testing.T) {
 	c := Start(t)
 	require.Len(t, c.Brokers(), 1)
 	require.Contains(t, []string{backendDocker, backendJava, backendBrokers}, c.Backend())
+	require.Equal(t, c.Backend() == backendJava, len(c.Pids()) == 1, "only a Java node has a process ID")
 	t.Logf("Kafka %s from %s", c.Version(), c.Backend())
 	requireTransaction(t, c)
 }
