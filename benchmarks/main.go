@@ -3,7 +3,7 @@
 //	go run . [flags]
 //
 // It starts a real Kafka, warms it up, and runs the cases of the packages backlog, localstate, postgres,
-// latency, write, keys, recovery and restart, each of which describes its method. It prints one JSON object per
+// latency, live, write, keys, recovery and restart, each of which describes its method. It prints one JSON object per
 // line to standard output: a description of the run, then the results. Progress goes to standard error. In a
 // comparison, a ratio above 1 means that this library is better.
 //
@@ -37,6 +37,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/revision"
 	"github.com/kafkafence/persistence/benchmarks/keys"
 	"github.com/kafkafence/persistence/benchmarks/latency"
+	"github.com/kafkafence/persistence/benchmarks/live"
 	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/benchmarks/postgres"
 	"github.com/kafkafence/persistence/benchmarks/recovery"
@@ -45,7 +46,7 @@ import (
 )
 
 func cases() []bench.Case {
-	return slices.Concat(backlog.Cases(), localstate.Cases(), postgres.Cases(), latency.Cases(), write.Cases(), keys.Cases(), recovery.Cases(), restart.Cases())
+	return slices.Concat(backlog.Cases(), localstate.Cases(), postgres.Cases(), latency.Cases(), live.Cases(), write.Cases(), keys.Cases(), recovery.Cases(), restart.Cases())
 }
 
 func main() {
@@ -160,7 +161,7 @@ func (cfg config) measure(ctx context.Context, n kafka.Network, out *result.Line
 			return err
 		}
 	}
-	env := bench.Env{Brokers: cluster.Brokers, Rounds: cfg.rounds, Scale: cfg.scale, Peers: cfg.peers, Out: out.On(n.String()), Progress: progress,
+	env := bench.Env{Brokers: cluster.Brokers, BrokerPids: cluster.Pids, Rounds: cfg.rounds, Scale: cfg.scale, Peers: cfg.peers, Out: out.On(n.String()), Progress: progress,
 		Events: cfg.events, Profile: cfg.profile, Baseline: cfg.baseline}
 	run, err := result.Begin(cluster.Version, cfg.rounds, cfg.scale)
 	if err == nil {
@@ -200,7 +201,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	fs.IntVar(&cfg.rounds, "rounds", 3, "the number of measured rounds, after the warm-up")
 	fs.Float64Var(&cfg.scale, "scale", 1, "multiplies each case's size, and the 10 s of a throughput case's round; smaller is quicker and less accurate")
 	fs.IntVar(&cfg.events, "events", 0, "the events in a round of a throughput case; by default, each contestant's rate decides")
-	fs.StringVar(&cfg.against, "against", "", "add the library of this Git `revision` as a peer to the jobs without tables, Submit and the fold in memory; with -headline, only to job-defaults")
+	fs.StringVar(&cfg.against, "against", "", "add the library of this Git `revision` as a peer to the jobs without tables, Submit, the fold in memory and the live cases; with -headline, only to job-defaults")
 	pattern := fs.String("case", "", "run only the cases whose name matches this `regexp`")
 	peers := fs.String("peers", "", "run only the peers whose name matches this `regexp`")
 	list := fs.Bool("list", false, "list the cases, or the steps of -headline, and exit")
@@ -210,7 +211,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	fs.BoolVar(&cfg.headline, "headline", false, "run the suite of docs/reference/performance.md, which chooses its own cases, peers and networks")
 	fs.StringVar(&cfg.results, "results", "../docs/reference/performance/results.jsonl", "with -headline, the `file` to replace")
 	rerun := fs.String("rerun", "", "with -headline, run only these `steps`, separated by commas, and replace or add them in the file")
-	fs.DurationVar(&cfg.limit, "limit", 37*time.Minute, "with -headline, leave out rounds to end within this time, and skip the steps that remain after it")
+	fs.DurationVar(&cfg.limit, "limit", 58*time.Minute, "with -headline, leave out rounds to end within this time, and skip the steps that remain after it")
 	if err := fs.Parse(args); err != nil {
 		return cfg, err
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
+	"github.com/kafkafence/persistence/benchmarks/live"
 	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -97,10 +98,23 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	}
 	everyFiveMillis := []string{streams + ", tuned, commits every 5 ms"}
 	lookupPeers := []string{everyFiveMillis[0], "without the lookup"}
+	liveFigures := make(map[string][]string)
+	for _, name := range []string{"live-readme-fold-6-partitions", "live-final-count-6-partitions"} {
+		for _, load := range live.Loads() {
+			figures := []string{"transactions", "offsets", "bytes", "member-cpu"}
+			if load.Rate > 0 {
+				figures = append(figures, "p50", "p99")
+			}
+			for _, figure := range figures {
+				liveFigures[name+"-"+load.Name+"-"+figure] = []string{streams + ", defaults"}
+			}
+		}
+	}
 	for cases, want := range map[string]map[string][]string{
 		"^(flow-fold|job-defaults|job-running-total$)": throughput("flow-fold-50B-4-partitions", "job-defaults", "job-running-total"),
-		"nexmark": throughput("nexmark-q3", "nexmark-q5", "nexmark-q7", "nexmark-q8", "nexmark-q9", "nexmark-q11"),
-		"^table":  throughput("table-lookup", "table-updating-count", "table-foreign-key-join"),
+		"nexmark":                           throughput("nexmark-q3", "nexmark-q5", "nexmark-q7", "nexmark-q8", "nexmark-q9", "nexmark-q11"),
+		"^table":                            throughput("table-lookup", "table-updating-count", "table-foreign-key-join"),
+		"^live-(readme-fold|final-count)-6": liveFigures,
 		"latency-lookup": {
 			"latency-lookup-quiet": nil, "latency-lookup-quiet-p50": lookupPeers, "latency-lookup-quiet-p99": lookupPeers,
 			"latency-lookup-busy": nil, "latency-lookup-busy-p50": lookupPeers, "latency-lookup-busy-p99": lookupPeers,

@@ -149,7 +149,8 @@ func (r *Runner) measure(ctx context.Context, s Step, deadline time.Time) (resul
 	ctx, cancel := context.WithTimeoutCause(ctx, s.limit(), fmt.Errorf("the step reached its limit of %v", s.limit()))
 	defer cancel()
 	s.Scale *= r.Scale
-	req := request{Step: s, Brokers: r.cluster.Brokers, Rounds: min(r.Rounds, cmp.Or(s.MaxRounds, r.Rounds)), Java: r.Java, Deadline: deadline}
+	req := request{Step: s, Brokers: r.cluster.Brokers, BrokerPids: r.cluster.Pids,
+		Rounds: min(r.Rounds, cmp.Or(s.MaxRounds, r.Rounds)), Java: r.Java, Deadline: deadline}
 	if s.Baseline {
 		req.Baseline = r.Baseline
 	}

@@ -23,12 +23,13 @@ const workerFlag = "-headline-worker"
 
 // request asks a worker to run a step. All requests to one worker have the same brokers.
 type request struct {
-	Step     Step
-	Brokers  []string
-	Rounds   int
-	Java     bool
-	Deadline time.Time
-	Baseline *bench.Baseline
+	Step       Step
+	Brokers    []string
+	BrokerPids []int
+	Rounds     int
+	Java       bool
+	Deadline   time.Time
+	Baseline   *bench.Baseline
 }
 
 // WorkerMain serves the runner's requests and exits, if this process was started as a worker. Otherwise it
@@ -66,7 +67,8 @@ func (r request) run(cases []bench.Case, env bench.Env, o *result.Outcome) (err 
 		return err
 	}
 	var output bytes.Buffer
-	env.Brokers, env.Rounds, env.Scale = r.Brokers, r.Rounds, r.Step.Scale
+	env.Brokers, env.BrokerPids = r.Brokers, r.BrokerPids
+	env.Rounds, env.Scale = r.Rounds, r.Step.Scale
 	env.Deadline, env.Baseline = r.Deadline, r.Baseline
 	env.Out = result.NewLines(&output).On(r.Step.Network)
 	if err := cases[i].Run(context.Background(), env); err != nil {

@@ -18,6 +18,13 @@ import (
 // SumWindow is the size of the windows of [SumByBidder].
 const SumWindow = 10 * time.Second
 
+// The times of [FinalCount]. They are short, so that many windows close in a run of seconds.
+const (
+	CountWindow      = time.Second
+	CountWait        = 5 * time.Second // the default of Source.Wait
+	CountIdleTimeout = 5 * time.Second
+)
+
 // storeBudget is the memory of each step's local store.
 const storeBudget = 64 << 20
 
@@ -75,6 +82,15 @@ func (s Spec) runningTotal(ctx context.Context) error {
 		k.Emit(k.State)
 		return nil
 	}, nil, stream.AnyOrder()).To(s.Output(), nil, nil)
+	return job.Run(ctx, s.Options()...)
+}
+
+// finalCount counts each account's payments in tumbling windows of the records' timestamps.
+func (s Spec) finalCount(ctx context.Context) error {
+	job := s.newJob(stream.Config{})
+	payments := stream.From(job, s.Input, stream.Source[payment]{IdleTimeout: CountIdleTimeout})
+	byAccount := stream.By(payments, func(p payment) string { return p.Account })
+	stream.Count("count", byAccount, window.Tumbling(CountWindow, 0)).To(s.Output(), nil, nil)
 	return job.Run(ctx, s.Options()...)
 }
 

@@ -1,5 +1,5 @@
-// Package programs has this library's side of the cases of package backlog, and the job of package latency. It must also
-// compile with the last release.
+// Package programs has this library's side of the cases of the packages backlog and live, and the job of package latency.
+// It must also compile with the last release.
 package programs
 
 import (
@@ -30,6 +30,7 @@ const (
 	Submit       = "submit"
 	SumByBidder  = "sum-by-bidder"
 	RunningTotal = "running-total"
+	FinalCount   = "final-count"
 )
 
 // Spec describes one run of a program.
@@ -83,6 +84,8 @@ func (s Spec) run(ctx context.Context) error {
 		return s.sumByBidder(ctx)
 	case RunningTotal:
 		return s.runningTotal(ctx)
+	case FinalCount:
+		return s.finalCount(ctx)
 	}
 	return s.query(ctx)
 }

@@ -19,12 +19,13 @@ type Case struct {
 
 // Env is the environment of a case.
 type Env struct {
-	Brokers []string
-	Rounds  int            // measured rounds, after the warm-up
-	Scale   float64        // multiplies the amount of work
-	Java    *peer.Pool     // nil: skip the Java peers
-	Peers   *regexp.Regexp // selects peers by name; nil: all
-	Out     *result.Lines
+	Brokers    []string
+	BrokerPids []int          // nil if they are unknown
+	Rounds     int            // measured rounds, after the warm-up
+	Scale      float64        // multiplies the amount of work
+	Java       *peer.Pool     // nil: skip the Java peers
+	Peers      *regexp.Regexp // selects peers by name; nil: all
+	Out        *result.Lines
 	// Progress logs a line for the user.
 	Progress func(format string, args ...any)
 

@@ -8,8 +8,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/shirou/gopsutil/v4/process"
-
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 )
 
@@ -41,7 +39,7 @@ func Quiesce(events int) {
 // Measure measures a process until wait returns. The process must still be running then. ctx is that of Contestant.Run.
 func Measure(ctx context.Context, pid, events int, wait func() error) (Sample, error) {
 	defer awaitOthers(ctx)
-	before, err := cpuTime(pid)
+	before, err := child.CPUTime(pid)
 	if err = errors.Join(err, child.ResetPeakMemory(pid)); err != nil {
 		return Sample{}, err
 	}
@@ -49,16 +47,8 @@ func Measure(ctx context.Context, pid, events int, wait func() error) (Sample, e
 	if err != nil {
 		return Sample{}, err
 	}
-	after, cpuErr := cpuTime(pid)
+	after, cpuErr := child.CPUTime(pid)
 	peak, err := child.PeakMemoryWithoutFiles(pid)
 	const tick = 10 * time.Millisecond // of the CPU clock, which a tiny run may not advance
 	return Sample{events, took, max(after-before, tick), peak}, errors.Join(cpuErr, err)
-}
-
-func cpuTime(pid int) (time.Duration, error) {
-	times, err := (&process.Process{Pid: int32(pid)}).Times()
-	if err != nil {
-		return 0, fmt.Errorf("reading the CPU time of process %d: %w", pid, err)
-	}
-	return time.Duration((times.User + times.System) * float64(time.Second)), nil
 }

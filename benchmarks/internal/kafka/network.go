@@ -52,6 +52,7 @@ func (n Network) String() string { return n.name }
 // Cluster is the Kafka cluster of a benchmark.
 type Cluster struct {
 	Brokers []string
+	Pids    []int              // of the brokers; nil unless Start ran them as processes of this machine
 	Version string             // empty for an existing cluster
 	started *kafkatest.Cluster // nil for an existing cluster
 	network Network
@@ -103,7 +104,7 @@ func Start(ctx context.Context, existing []string, n Network, progress func(stri
 		return nil, err
 	}
 	c.proxies.setRoundTrip(n.roundTrip)
-	c.Brokers, c.Version = c.started.Brokers(), c.started.Version()
+	c.Brokers, c.Pids, c.Version = c.started.Brokers(), c.started.Pids(), c.started.Version()
 	progress("Kafka %s from %s, network %s", c.Version, c.started.Backend(), n)
 	return c, nil
 }

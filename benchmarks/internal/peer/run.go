@@ -44,7 +44,8 @@ func watch(ctx context.Context, p *Process, do func(context.Context, *Process) e
 type Streams struct {
 	Application, Topology, Input, Output string
 	Partitions                           int
-	Commit                               time.Duration
+	Commit                               time.Duration // 0: the default of Kafka Streams
+	Defaults                             bool          // keep the default settings, apart from exactly_once_v2, instead of tuning them
 }
 
 // RunStreams starts an application in the pool's JVM, calls do when it begins to read its input, and then stops it. The
@@ -54,7 +55,8 @@ func (p *Pool) RunStreams(ctx context.Context, s Streams, do func(context.Contex
 	if err != nil {
 		return err
 	}
-	_, err = jvm.Request(ctx, "started", "start %s %s %s %s %d %d", s.Application, s.Topology, s.Input, s.Output, s.Partitions, s.Commit.Milliseconds())
+	_, err = jvm.Request(ctx, "started", "start %s %s %s %s %d %d %t",
+		s.Application, s.Topology, s.Input, s.Output, s.Partitions, s.Commit.Milliseconds(), s.Defaults)
 	if err == nil {
 		err = watch(ctx, jvm, do)
 	}

@@ -4,6 +4,7 @@ import com.fasterxml.jackson.databind.ObjectMapper;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.nio.ByteBuffer;
+import java.time.Duration;
 import java.util.function.BiFunction;
 import org.apache.kafka.common.serialization.Serde;
 import org.apache.kafka.common.serialization.Serdes;
@@ -12,8 +13,10 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.kstream.Consumed;
 import org.apache.kafka.streams.kstream.Grouped;
 import org.apache.kafka.streams.kstream.KStream;
+import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.kstream.Produced;
 import org.apache.kafka.streams.kstream.Repartitioned;
+import org.apache.kafka.streams.kstream.Suppressed;
 import org.apache.kafka.streams.kstream.TimeWindows;
 import org.apache.kafka.streams.processor.api.Processor;
 import org.apache.kafka.streams.processor.api.ProcessorContext;
@@ -29,12 +32,18 @@ record Programs(StreamsBuilder builder, String input, String output) {
     private static final Serde<Bid> BID = json(Bid.class);
     private static final Serde<Payment> PAYMENT = json(Payment.class);
 
+    // As in the Go package programs.
+    private static final Duration COUNT_WINDOW = Duration.ofSeconds(1);
+    private static final Duration COUNT_WAIT = Duration.ofSeconds(5);
+
     // The components are named like the JSON fields.
     record Bid(long Auction, long Bidder, long Price, String Channel, String URL, long DateTime, String Extra) {}
 
     record Payment(String Account, long Cents) {}
 
     record Sum(long Key, String Start, String End, long Value) {}
+
+    record Count(String Key, String Start, String End, long Value) {}
 
     void copy() {
         source(BYTES).to(output, Produced.with(BYTES, BYTES));
@@ -48,6 +57,24 @@ record Programs(StreamsBuilder builder, String input, String output) {
             ByteBuffer.wrap(after).putLong(before == null ? 1 : ByteBuffer.wrap(before).getLong() + 1);
             return after;
         }), STORE);
+    }
+
+    /** Counts each customer's orders, and makes every third one free. */
+    void readmeFold() {
+        addStore(BYTES, Serdes.Long());
+        source(Serdes.String()).process(Discounts::new, STORE).to(output, Produced.with(BYTES, Serdes.String()));
+    }
+
+    /** Uses suppress, because EmitStrategy.onWindowClose looks for closed windows only once a second. */
+    void finalCount() {
+        var windows = TimeWindows.ofSizeAndGrace(COUNT_WINDOW, COUNT_WAIT);
+        var store = Stores.inMemoryWindowStore(STORE, COUNT_WINDOW.plus(COUNT_WAIT), COUNT_WINDOW, false);
+        source(PAYMENT).groupBy((id, p) -> p.Account(), Grouped.with(Serdes.String(), PAYMENT)).windowedBy(windows)
+            .count(Materialized.<String, Long>as(store).withKeySerde(Serdes.String()))
+            .suppress(Suppressed.untilWindowCloses(Suppressed.BufferConfig.unbounded()))
+            .toStream().map((w, count) -> KeyValue.pair(w.key(),
+                new Count(w.key(), w.window().startTime().toString(), w.window().endTime().toString(), count)))
+            .to(output, Produced.with(Serdes.String(), json(Count.class)));
     }
 
     /** Uses a processor, because an aggregation emits every balance only without the cache. */
@@ -94,6 +121,27 @@ record Programs(StreamsBuilder builder, String input, String output) {
                 throw new UncheckedIOException(e);
             }
         });
+    }
+
+    private static final class Discounts implements Processor<byte[], String, byte[], String> {
+        private ProcessorContext<byte[], String> context;
+        private KeyValueStore<byte[], Long> counts;
+
+        @Override
+        public void init(ProcessorContext<byte[], String> context) {
+            this.context = context;
+            counts = context.getStateStore(STORE);
+        }
+
+        @Override
+        public void process(Record<byte[], String> order) {
+            Long before = counts.get(order.key());
+            long count = before == null ? 1 : before + 1;
+            counts.put(order.key(), count);
+            if (count % 3 == 0) {
+                context.forward(order.withValue("free " + order.value()));
+            }
+        }
     }
 
     private static final class Fold<K, V, S> implements Processor<K, V, K, S> {

@@ -20,20 +20,28 @@ final class StreamsApplication implements AutoCloseable {
     final KafkaStreams streams;
     private final Path dir = Files.createTempDirectory("streams-peer-");
 
-    StreamsApplication(String brokers, String id, Topology topology, int partitions, int commitMs, Properties more) throws IOException {
-        Properties p = properties(brokers, id, dir, partitions, commitMs);
+    StreamsApplication(String brokers, String id, Topology topology, int partitions, int commitMs, boolean defaults, Properties more) throws IOException {
+        Properties p = defaults ? defaults(brokers, id, dir, commitMs) : properties(brokers, id, dir, partitions, commitMs);
         p.putAll(more);
         streams = failFast(new KafkaStreams(topology, p, input));
     }
 
-    /** Returns the configuration that all peers start from. */
-    static Properties properties(String brokers, String id, Path dir, int partitions, int commitMs) {
+    /** Returns the least configuration with exactly_once_v2. A commitMs of 0 keeps the default interval. */
+    private static Properties defaults(String brokers, String id, Path dir, int commitMs) {
         Properties p = new Properties();
         p.put(StreamsConfig.BOOTSTRAP_SERVERS_CONFIG, brokers);
         p.put(StreamsConfig.APPLICATION_ID_CONFIG, id);
         p.put(StreamsConfig.STATE_DIR_CONFIG, dir.toString());
         p.put(StreamsConfig.PROCESSING_GUARANTEE_CONFIG, StreamsConfig.EXACTLY_ONCE_V2);
-        p.put(StreamsConfig.COMMIT_INTERVAL_MS_CONFIG, commitMs);
+        if (commitMs > 0) {
+            p.put(StreamsConfig.COMMIT_INTERVAL_MS_CONFIG, commitMs);
+        }
+        return p;
+    }
+
+    /** Returns the configuration that the tuned peers start from. */
+    static Properties properties(String brokers, String id, Path dir, int partitions, int commitMs) {
+        Properties p = defaults(brokers, id, dir, commitMs);
         p.put(StreamsConfig.NUM_STREAM_THREADS_CONFIG, Math.min(partitions, 2));
         p.put(StreamsConfig.REPLICATION_FACTOR_CONFIG, -1);
         p.put("enable.metrics.push", "false");

@@ -7,11 +7,12 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.Topology;
 
 /**
- * Runs one of {@link Programs}, {@link TablePrograms} or {@link NexmarkQueries} in tuned Kafka Streams. It reads one command per line from the standard input:
+ * Runs one of {@link Programs}, {@link TablePrograms} or {@link NexmarkQueries} in Kafka Streams, which is tuned unless DEFAULTS is true.
+ * It reads one command per line from the standard input:
  *
  * <pre>
- *   start APPLICATION TOPOLOGY INPUT OUTPUT PARTITIONS COMMIT_MS  answered by "started" once all tasks run and may read
- *   stop                                                          answered by "stopped"
+ *   start APPLICATION TOPOLOGY INPUT OUTPUT PARTITIONS COMMIT_MS DEFAULTS  answered by "started" once all tasks run and may read
+ *   stop                                                                   answered by "stopped"
  * </pre>
  */
 public final class StreamsPeer {
@@ -57,6 +58,8 @@ public final class StreamsPeer {
             case "copy" -> programs.copy();
             case "fold" -> programs.fold();
             case "running-total" -> programs.runningTotal();
+            case "readme-fold" -> programs.readmeFold();
+            case "final-count" -> programs.finalCount();
             case "sum-by-bidder" -> programs.sumByBidder();
             case "lookup" -> tables.lookup();
             case "updating-count" -> tables.updatingCount();
@@ -76,11 +79,13 @@ public final class StreamsPeer {
     /** Starts again if the threads joined one after the other, which can leave all tasks of the busiest step with one. */
     private static StreamsApplication start(String brokers, String[] words) throws IOException, InterruptedException {
         int partitions = Integer.parseInt(words[5]);
+        int commitMs = Integer.parseInt(words[6]);
+        boolean defaults = Boolean.parseBoolean(words[7]);
         for (int i = 0; i < MAX_STARTS; i++) {
             Properties settings = new Properties();
             Topology topology = topology(words, settings);
             int steps = topology.describe().subtopologies().size();
-            var application = new StreamsApplication(brokers, words[1], topology, partitions, Integer.parseInt(words[6]), settings);
+            var application = new StreamsApplication(brokers, words[1], topology, partitions, commitMs, defaults, settings);
             application.streams.start();
             while (!runsAll(application.streams, steps * partitions)) {
                 Thread.sleep(10);

@@ -1,0 +1,68 @@
+package live
+
+import (
+	"context"
+	"time"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/peer"
+)
+
+const (
+	ours    = "ours"
+	streams = "kafka-streams exactly_once_v2, defaults"
+
+	streamsWarmUp = 10 * time.Second // at scale 1
+)
+
+// contestant starts a member, calls do, and then stops the member.
+type contestant func(ctx context.Context, s programs.Spec, partitions int, do func(context.Context, *peer.Process) error) error
+
+// contestants returns the contestants by name, and the names of those that env selects. The first is this library.
+func contestants(env bench.Env) (map[string]contestant, []string) {
+	all := map[string]contestant{ours: inChild("")}
+	names := []string{ours}
+	if env.Java != nil {
+		all[streams] = inStreams(env.Java, 0)
+		names = append(names, streams)
+	}
+	if env.Baseline != nil {
+		name := "ours at " + env.Baseline.Revision
+		all[name] = inChild(env.Baseline.Executable)
+		names = append(names, name)
+	}
+	return all, bench.Select(env, names, func(name string) string { return name })
+}
+
+// inChild runs this library in a new process of the executable. If that is empty, it is this one.
+func inChild(executable string) contestant {
+	return func(ctx context.Context, s programs.Spec, _ int, do func(context.Context, *peer.Process) error) error {
+		cmd, err := s.Command(ctx, executable)
+		if err != nil {
+			return err
+		}
+		return peer.RunCommand(ctx, cmd, do)
+	}
+}
+
+// inStreams runs Kafka Streams with a commit interval, or with the default one if that is 0.
+func inStreams(pool *peer.Pool, commit time.Duration) contestant {
+	return func(ctx context.Context, s programs.Spec, partitions int, do func(context.Context, *peer.Process) error) error {
+		return pool.RunStreams(ctx, peer.Streams{Application: s.Name, Topology: s.Program, Input: s.Input, Output: s.Output(),
+			Partitions: partitions, Commit: commit, Defaults: true}, do)
+	}
+}
+
+// warmUpStreams runs the program under the highest load, and measures nothing. It commits every millisecond, because
+// at the default interval the JVM would need minutes to compile the commit path.
+func (w workload) warmUpStreams(ctx context.Context, env bench.Env) error {
+	serve := inStreams(env.Java, time.Millisecond)
+	return w.withRun(ctx, env, 0, func(ctx context.Context, r *run) error {
+		return serve(ctx, r.spec, w.partitions, func(ctx context.Context, _ *peer.Process) error {
+			return r.sender.during(ctx, Loads()[0].Rate, func(ctx context.Context) error {
+				return sleep(ctx, r.scaled(streamsWarmUp))
+			})
+		})
+	})
+}

@@ -1,0 +1,60 @@
+package live
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
+)
+
+func TestFiguresAreTheGrowthPerSecond(t *testing.T) {
+	old, added := partition{"out", 0}, partition{"link", 0}
+	before := reading{at: at(0), ends: map[partition]int64{old: 10}, bytes: map[partition]int64{old: 1000},
+		memberCPU: time.Second, brokerCPU: time.Second}
+	after := reading{at: at(2000), ends: map[partition]int64{old: 16, added: 4}, bytes: map[partition]int64{old: 4000, added: 1000},
+		memberCPU: 1500 * time.Millisecond, brokerCPU: 2 * time.Second}
+
+	s, err := after.since(before)
+	require.NoError(t, err)
+	s.transactions, s.millis = 6, []float64{1, 2, 9}
+	require.Equal(t, "transactions 3.0, offsets 5.0, bytes 2.0, member-cpu 25, broker-cpu 50, p50 2.0, p99 9.0", s.String())
+
+	after.bytes[old] = 999
+	_, err = after.since(before)
+	require.ErrorIs(t, err, errLogCleaned)
+}
+
+func TestTheInputAndOtherRunsDoNotCount(t *testing.T) {
+	m := meter{spec: programs.Spec{Name: "run", Input: "run-in"}}
+	for topic, want := range map[string]bool{"run-out": true, "run.link": true, offsetsTopic: true, transactionsTopic: true, "run-in": false, "other-out": false} {
+		require.Equal(t, want, m.counts(topic), topic)
+	}
+}
+
+func TestATransactionCountsOnceWhenItIsComplete(t *testing.T) {
+	ends := func(id string, state kmsg.TransactionState) bool {
+		key, value := kmsg.TxnMetadataKey{TransactionalID: id}, kmsg.TxnMetadataValue{State: state}
+		ends, err := endsTransaction(&kgo.Record{Key: key.AppendTo(nil), Value: value.AppendTo(nil)}, "run")
+		require.NoError(t, err)
+		return ends
+	}
+	require.True(t, ends("run-0", kmsg.TransactionStateCompleteCommit))
+	require.True(t, ends("run-0", kmsg.TransactionStateCompleteAbort))
+	require.False(t, ends("run-0", kmsg.TransactionStatePrepareCommit))
+	require.False(t, ends("other-0", kmsg.TransactionStateCompleteCommit))
+}
+
+func TestACostOfZeroHasAFiniteRatio(t *testing.T) {
+	zeros, some := []float64{0, 0}, []float64{1, 3}
+	require.Equal(t, result.Compared{Ratio: 1, Min: 1, Max: 1, Rounds: 2}, compareCosts("", "", zeros, "", zeros))
+	require.Equal(t, result.Compared{PeerValue: 2, Ratio: 2000, Min: 1000, Max: 3000, Rounds: 2}, compareCosts("", "", zeros, "", some))
+
+	lost := compareCosts("", "", some, "", zeros)
+	require.Zero(t, lost.PeerValue)
+	require.Less(t, lost.Max, 1.0)
+}

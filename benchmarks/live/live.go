@@ -1,0 +1,95 @@
+// Package live measures what live traffic costs, beside Kafka Streams with its default settings and exactly_once_v2. The
+// programs are the README's fold, the README's running total and a final count, each on 6 and on 24 partitions.
+//
+// A run starts one member on new topics, and gives it 2,000 events a second, then 50, and then none. Events have random
+// intervals, keys and partitions, and do not wait for results. For each load, the run waits until the member has caught up
+// and the earlier load has no more effects, and then measures an interval of eight seconds. Finally it checks every result.
+// This library runs in a new process. Kafka Streams keeps one JVM, which an additional run warms up for each case.
+//
+// All figures are measured from outside the member:
+//
+//   - Transactions are those of the member that end in __transaction_state.
+//   - Offsets and bytes are the growth of all logs that the member writes, with __consumer_offsets and __transaction_state.
+//     So nothing else may use the cluster.
+//   - CPU time is that of the processes. The brokers' includes the producer of the load and the reader of the results, and is
+//     left out unless the benchmarks started the brokers as processes.
+//   - Latency lasts from the time at which a result is due until a read_committed reader has it. A result is due when its
+//     event is sent. A final count is due when its window and the wait for delayed events have passed.
+package live
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
+)
+
+// Load is a level of traffic.
+type Load struct {
+	Name   string // in the names of results
+	Rate   int    // events per second
+	warmUp time.Duration
+}
+
+// Loads returns the loads in the order of a run. The highest comes first, because it warms the member up.
+func Loads() []Load {
+	return []Load{{"2000-a-second", 2000, 5 * time.Second}, {"50-a-second", 50, 0}, {"idle", 0, 0}}
+}
+
+// workload is the definition of a case.
+type workload struct {
+	program    program
+	partitions int
+}
+
+func (w workload) name() string {
+	return fmt.Sprintf("live-%s-%d-partitions", w.program.name, w.partitions)
+}
+
+// Cases returns the cases of this package. Each writes a comparison CASE-LOAD-FIGURE for every peer.
+func Cases() (all []bench.Case) {
+	for _, p := range []program{readmeFold, runningTotal, finalCount} {
+		for _, partitions := range []int{6, 24} {
+			w := workload{p, partitions}
+			all = append(all, bench.Case{Name: w.name(), Run: w.compare})
+		}
+	}
+	return all
+}
+
+func (w workload) compare(ctx context.Context, env bench.Env) error {
+	all, names := contestants(env)
+	if env.Java != nil && env.Includes(streams) {
+		if err := w.warmUpStreams(ctx, env); err != nil {
+			return fmt.Errorf("warming %s up: %w", streams, err)
+		}
+	}
+
+	rounds, err := result.WarmRounds(names, env.Rounds, func(name string, round int) (map[Load]sample, error) {
+		samples, err := w.measure(ctx, env, all[name], round)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", name, err)
+		}
+
+		for _, load := range Loads() {
+			env.Progress("%s: round %d: %-16.16s %4d/s: %v", w.name(), round+1, name, load.Rate, samples[load])
+		}
+		return samples, nil
+	})
+	if err != nil {
+		return err
+	}
+
+	peers := names[min(1, len(names)-1):] // without a peer, this library is compared with itself
+	for _, other := range peers {
+		for _, load := range Loads() {
+			for _, c := range comparisons(w.name(), load, rounds[ours], other, rounds[other]) {
+				err = errors.Join(err, env.Out.Write(c))
+			}
+		}
+	}
+	return err
+}

@@ -1,0 +1,71 @@
+package live
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"go.uber.org/goleak"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+func TestMain(m *testing.M) {
+	child.Main(programs.Child)
+	goleak.VerifyTestMain(m)
+}
+
+// The in-process cluster has no transaction log, so it counts no transactions.
+func TestEveryProgramWritesItsResults(t *testing.T) {
+	tier.Long(t)
+	for _, p := range []program{readmeFold, runningTotal, finalCount} {
+		t.Run(p.name, func(t *testing.T) {
+			t.Parallel()
+			w := workload{p, 6}
+			var stdout bytes.Buffer
+			env := bench.Env{Brokers: benchtest.Fake(t), Rounds: 1, Scale: 0.01, Out: result.NewLines(&stdout), Progress: t.Logf}
+			require.NoError(t, w.compare(t.Context(), env))
+
+			var o result.Outcome
+			require.NoError(t, o.Collect(stdout.Bytes()))
+			found := make(map[string]float64)
+			for _, c := range o.Compared {
+				found[strings.TrimPrefix(c.Case, w.name()+"-")] = c.Ours
+			}
+			for _, figure := range []string{"offsets", "bytes", "p50", "p99"} {
+				require.Positive(t, found["2000-a-second-"+figure], figure)
+				require.Positive(t, found["50-a-second-"+figure], figure)
+			}
+			require.Contains(t, found, "idle-offsets")
+			require.NotContains(t, found, "idle-p50")
+			require.NotContains(t, found, "idle-broker-cpu")
+		})
+	}
+}
+
+func TestTheBaselineIsAContestant(t *testing.T) {
+	_, names := contestants(bench.Env{Baseline: &bench.Baseline{Revision: "main"}})
+	require.Equal(t, []string{ours, "ours at main"}, names)
+}
+
+func TestWrongOutputsFail(t *testing.T) {
+	check := func(values ...string) error {
+		var outputs []*kgo.Record
+		for _, value := range values {
+			outputs = append(outputs, kgo.KeyStringRecord("a", value))
+		}
+		brokers, topic := benchtest.TopicWith(t, outputs...)
+		return checkOutputs(t.Context(), brokers, topic, balances([]event{{key: "a"}, {key: "a"}}))
+	}
+	require.NoError(t, check("1", "2"))
+	require.EqualError(t, check("1"), "1 results are missing, such as a 2")
+	require.EqualError(t, check("1", "2", "2"), "1 results are wrong or repeated, such as a 2")
+	require.EqualError(t, check("1", "3"), "1 results are wrong or repeated, such as a 3")
+}
