@@ -5,6 +5,7 @@
 package headline
 
 import (
+	"fmt"
 	"slices"
 	"time"
 )
@@ -17,7 +18,7 @@ type Step struct {
 	Case      string
 	Scale     float64
 	Peers     string        // a regular expression
-	Expected  time.Duration // with three rounds on two idle cores
+	Expected  time.Duration // with three rounds, or MaxRounds, on two idle cores
 	MaxRounds int           // 0: as many as the run has
 	Baseline  bool          // the run's baseline takes part, if it has one
 }
@@ -50,6 +51,10 @@ func Suite() []Step {
 	table := func(name, workload string) Step {
 		return Step{Name: name, Workload: workload, Case: name, Scale: 0.6, Expected: 95 * sec}
 	}
+	live := func(program, title string, partitions int, expected time.Duration) Step {
+		name := fmt.Sprintf("live-%s-%d", program, partitions)
+		return Step{Name: name, Workload: fmt.Sprintf("%s, %d", title, partitions), Case: name + "-partitions", Scale: 1, MaxRounds: 2, Expected: expected}
+	}
 	fold := throughput("fold", "Fold in memory", "flow-fold-50B-4-partitions", 120*sec)
 	defaults := throughput("job-defaults", "Job: windowed sum", "job-defaults", 150*sec)
 	defaults.Baseline = true
@@ -69,6 +74,9 @@ func Suite() []Step {
 			Step{Name: "recovery", Workload: "100,000 snapshots of 1 KiB", Case: "recovery-100000x1KiB", Scale: 1, Peers: "16MiB$", Expected: 5 * sec},
 			Step{Name: "memory", Workload: "300,000 keys in memory", Case: "keys-memory-bytes", Scale: 0.3, MaxRounds: 1, Expected: 11 * sec},
 			Step{Name: "disk-restart", Workload: "300,000 keys on disk", Case: "state-recovery-1M-keys", Scale: 0.3, MaxRounds: 2, Expected: 35 * sec},
+			live("readme-fold", "Fold", 6, 175*sec), live("readme-fold", "Fold", 24, 175*sec),
+			live("running-total", "Total", 6, 175*sec), live("running-total", "Total", 24, 175*sec),
+			live("final-count", "Count", 6, 275*sec), live("final-count", "Count", 24, 275*sec),
 			nexmark("q3", "local items"), nexmark("q5", "hot items"), nexmark("q7", "highest bid"),
 			nexmark("q8", "new users"), nexmark("q9", "winning bids"), nexmark("q11", "user sessions"),
 			throughput("disk-fold", "Fold on disk", "state-fold-1M-skewed-keys", 140*sec),

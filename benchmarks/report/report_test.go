@@ -61,6 +61,17 @@ func TestKnownLossesLeaveOutWinsAndTies(t *testing.T) {
 	require.Contains(t, string(files[pagePath]), "| Ratio |\n|---|---|---|\n| Loss | fold | 0.40 (0.20–0.80) |\n\n")
 }
 
+func TestTheLiveTableMarksLossesAndGivesNoRatioOfZero(t *testing.T) {
+	const name, peer = "live-readme-fold-6-partitions-", "kafka-streams"
+	idle := result.Compared{Case: name + "idle-offsets", Ours: 3, Peer: peer, Ratio: 0.04, Min: 0.04, Max: 0.04, Rounds: 2}
+	page := string(generated(t, 1, result.Outcome{Network: "local", Step: "live-readme-fold-6", Workload: "Fold, 6", Compared: []result.Compared{
+		compared(name+"50-a-second-offsets", "ours at main", 9), compared(name+"50-a-second-offsets", peer, 0.25),
+		compared(name+"50-a-second-bytes", peer, 0.8), compared(name+"50-a-second-p50", peer, 4), idle}})[pagePath])
+	require.Contains(t, page, "| Fold, 6 | 0 |  | **3.0 / 0** |  |  |  |  |  |  |  |\n"+
+		"|  | 50 |  | **100 / 400** | 320 / 400 |  |  | 1,600 / 400 |  | 0.25 (0.12–0.50) | 4.0 (2.0–8.0) |\n")
+	require.Contains(t, page, "| `local/live-readme-fold-24` | not measured |")
+}
+
 func TestFiguresOfLaterRunsAreMarked(t *testing.T) {
 	second, third := &result.Run{Began: time.Unix(3600, 0)}, &result.Run{Began: time.Unix(7200, 0), Kafka: "9.9"}
 	files := generated(t, 1,

@@ -32,6 +32,8 @@ var groups = map[string][]row{
 		"local/table-lookup", "local/table-updating-count", "local/table-foreign-key-join"), nexmarkRows...),
 	"others":  rows("", "local/submit", "local/postgres-relay", "local/postgres-sink"),
 	"latency": {{"local/latency", "-p50", "median", kafkaStreams}, {"local/latency", "-p99", "p99", kafkaStreams}},
+	"live": rows(kafkaStreams, "local/live-readme-fold-6", "local/live-readme-fold-24", "local/live-running-total-6", "local/live-running-total-24",
+		"local/live-final-count-6", "local/live-final-count-24"),
 	"restart": {
 		{"local/disk-restart", "-restore", "first restore", kafkaStreams},
 		{"local/disk-restart", "-after-stop", "after a graceful stop", kafkaStreams},
