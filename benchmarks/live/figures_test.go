@@ -15,9 +15,9 @@ import (
 func TestFiguresAreTheGrowthPerSecond(t *testing.T) {
 	old, added := partition{"out", 0}, partition{"link", 0}
 	before := reading{at: at(0), ends: map[partition]int64{old: 10}, bytes: map[partition]int64{old: 1000},
-		memberCPU: time.Second, brokerCPU: time.Second}
+		memberCPU: cpuTimes{total: time.Second}, brokerCPU: cpuTimes{total: time.Second}}
 	after := reading{at: at(2000), ends: map[partition]int64{old: 16, added: 4}, bytes: map[partition]int64{old: 4000, added: 1000},
-		memberCPU: 1500 * time.Millisecond, brokerCPU: 2 * time.Second}
+		memberCPU: cpuTimes{total: 1500 * time.Millisecond}, brokerCPU: cpuTimes{total: 2 * time.Second}}
 
 	s, err := after.since(before)
 	require.NoError(t, err)
@@ -27,6 +27,19 @@ func TestFiguresAreTheGrowthPerSecond(t *testing.T) {
 	after.bytes[old] = 999
 	_, err = after.since(before)
 	require.ErrorIs(t, err, errLogCleaned)
+}
+
+func TestCompilerThreadsDoNotCount(t *testing.T) {
+	const fields = " S 1 7 7 0 -1 4194368 900 0 0 0 120 5 0 0 20 0 40 0"
+	used, ok := compilerTime("8 (C2 CompilerThre)" + fields)
+	require.True(t, ok)
+	require.Equal(t, 1250*time.Millisecond, used)
+	_, ok = compilerTime("9 (GC Thread#0)" + fields)
+	require.False(t, ok)
+
+	before := cpuTimes{100, map[string]time.Duration{"running": 30, "ended": 20}}
+	after := cpuTimes{150, map[string]time.Duration{"running": 40, "started": 5}}
+	require.Equal(t, time.Duration(35), after.since(before))
 }
 
 func TestTheInputAndOtherRunsDoNotCount(t *testing.T) {

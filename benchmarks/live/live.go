@@ -11,8 +11,8 @@
 //   - Transactions are those of the member that end in __transaction_state.
 //   - Offsets and bytes are the growth of all logs that the member writes, with __consumer_offsets and __transaction_state.
 //     So nothing else may use the cluster.
-//   - CPU time is that of the processes. The brokers' includes the producer of the load and the reader of the results, and is
-//     left out unless the benchmarks started the brokers as processes.
+//   - CPU time is that of the processes, without the compiler threads of a JVM. The brokers' includes serving the load and
+//     the reader of the results, and is left out unless the benchmarks started the brokers as processes.
 //   - Latency lasts from the time at which a result is due until a read_committed reader has it. A result is due when its
 //     event is sent. A final count is due when its window and the wait for delayed events have passed.
 package live

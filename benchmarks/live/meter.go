@@ -12,7 +12,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
-	"github.com/kafkafence/persistence/benchmarks/internal/child"
 )
 
 const (
@@ -42,7 +41,7 @@ type reading struct {
 	at                   time.Time
 	ends                 map[partition]int64
 	bytes                map[partition]int64 // of all replicas
-	memberCPU, brokerCPU time.Duration
+	memberCPU, brokerCPU cpuTimes
 }
 
 // counts reports whether the member causes the records of a topic.
@@ -64,14 +63,12 @@ func (m meter) read(ctx context.Context) (r reading, err error) {
 	}
 
 	r.at = time.Now()
-	for _, pid := range m.brokers {
-		used, err := child.CPUTime(pid)
-		if err != nil {
-			return r, err
-		}
-		r.brokerCPU += used
+	r.brokerCPU, err = readCPUTimes(m.brokers...)
+	if err != nil {
+		return r, err
 	}
-	r.memberCPU, err = child.CPUTime(m.member)
+
+	r.memberCPU, err = readCPUTimes(m.member)
 	return r, err
 }
 
@@ -103,8 +100,8 @@ func (m meter) endOffsets(ctx context.Context, partitions []partition) (map[part
 
 // since returns the costs between two readings, apart from the transactions.
 func (r reading) since(before reading) (sample, error) {
-	s := sample{took: r.at.Sub(before.at), memberCPU: r.memberCPU - before.memberCPU,
-		brokerCPU: r.brokerCPU - before.brokerCPU, hasBrokerCPU: r.brokerCPU > 0}
+	s := sample{took: r.at.Sub(before.at), memberCPU: r.memberCPU.since(before.memberCPU),
+		brokerCPU: r.brokerCPU.since(before.brokerCPU), hasBrokerCPU: r.brokerCPU.total > 0}
 	for p, end := range r.ends {
 		s.offsets += end - before.ends[p]
 	}
