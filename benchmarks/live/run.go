@@ -19,6 +19,7 @@ import (
 // These are the times at scale 1.
 const (
 	settleTime = 2 * time.Second // for the commits of the earlier load
+	lastCommit = 5 * time.Second // the default CommitInterval, after which offsets without a write are committed
 	interval   = 8 * time.Second
 )
 
@@ -110,7 +111,7 @@ func (r *run) settle(ctx context.Context, load Load) error {
 
 	// Without events, this library closes the last windows after its timeout, and Kafka Streams never does.
 	if load.Rate == 0 {
-		return sleep(ctx, r.scaled(r.program.idleTimeout))
+		return sleep(ctx, r.scaled(max(r.program.idleTimeout, lastCommit)))
 	}
 
 	if _, err := r.reader.await(ctx, r.sender.results().between(time.Time{}, time.Now())); err != nil {
