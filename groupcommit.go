@@ -126,7 +126,12 @@ func drainGroupCommits(ctx context.Context, handles []*Partition, reason error) 
 // newSharedCommitter creates the committer for transactions that span several partitions. Its
 // transactional ID is random, so that a starting process never fences one that is still running.
 func (m *Module) newSharedCommitter() *commit.SharedCommitter {
-	s := commit.NewSharedCommitter(commit.Sharing(m.cfg.sharing), m.cfg.txnInterval, m.cfg.logger)
+	roundInterval := m.cfg.txnInterval
+	if adjust := m.cfg.extension.RoundInterval; adjust != nil {
+		roundInterval = adjust(roundInterval)
+	}
+
+	s := commit.NewSharedCommitter(commit.Sharing(m.cfg.sharing), roundInterval, m.cfg.logger)
 	s.Name = newOwnerID()
 	s.Linger = m.cfg.linger
 	s.Member = m.group.Current

@@ -357,11 +357,12 @@ func (r *scenarioRun) Eventually(what string, condition func() bool) {
 // Service.Rest.
 func (r *scenarioRun) Settle(members ...*Member) {
 	r.Helper()
-	r.settle(settleDescription+" (unless it is a flow, the service must pass each event to Done, Advance or Batch.Through)", members)
+	defer r.awaitAllTimes()()
+	r.Eventually(settleDescription+" (unless it is a flow, the service must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
 	if r.nextEvent == len(r.service.Events) {
 		time.Sleep(r.service.Rest)
 		if r.service.Rest > 0 && r.hasJob() { // an idle timeout may have set the first steps in motion
-			r.settle(settleDescription, members)
+			r.Eventually(settleDescription, r.settledCondition(members))
 		}
 	}
 }

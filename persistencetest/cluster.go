@@ -63,7 +63,7 @@ type Cluster struct {
 	first       firstInput
 	machines    machinePool
 	jobs        jobFinder
-	settling    atomic.Int32 // the number of calls of settle
+	settling    atomic.Int32 // see awaitAllTimes
 }
 
 type topicPartition struct {
@@ -253,14 +253,14 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 // ten with over 1,000 in a partition. All tables are then up to date, but steps may drop their expired state later.
 func (c *Cluster) Settle(members ...*Member) {
 	c.env.Helper()
-	c.settle(settleDescription, members)
+	defer c.awaitAllTimes()()
+	c.Eventually(settleDescription, c.settledCondition(members))
 }
 
-func (c *Cluster) settle(description string, members []*Member) {
-	c.env.Helper()
+// awaitAllTimes makes the members of a job announce every advance of their time, until end is called.
+func (c *Cluster) awaitAllTimes() (end func()) {
 	c.settling.Add(1)
-	defer c.settling.Add(-1)
-	c.Eventually(description, c.settledCondition(members))
+	return func() { c.settling.Add(-1) }
 }
 
 const settleDescription = "all events, and any timers that they make due, to be committed"

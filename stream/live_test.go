@@ -414,3 +414,32 @@ func TestSparseEventsPayNothingForALongIdleTimeout(t *testing.T) {
 	}
 	require.LessOrEqual(t, transactions(time.Hour), transactions(0)+2)
 }
+
+func TestLaterStepsFollowTheRoundsOfTheirSender(t *testing.T) {
+	const interval = 200 * time.Millisecond
+	atSite(t, 3, func(s *site) {
+		s.startLive(countingChain(3, stream.Source[int]{}, stream.AnyOrder()), persistence.TransactionInterval(interval))
+		s.sendSteadily(50, 10*time.Second)
+		delays := s.outputDelays(func() { s.sendSteadily(50, 4*time.Second) })
+		require.Less(t, delays[len(delays)/2], interval*3/4)
+	})
+}
+
+func TestALookupDoesNotWaitForTheLongIntervalOfItsTable(t *testing.T) {
+	const interval = time.Second
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		events := stream.By(stream.From(j, "visits", stream.Source[int]{}), func(n int) int { return n })
+		stream.Lookup("found", events, stream.FromTable(j, "clicks", stream.TableTopic[int, int]{})).To("out", nil, nil)
+		s.startLive(j, persistence.TransactionInterval(interval))
+
+		delays := s.outputDelays(func() {
+			for n := range 200 {
+				s.produceAll(&kgo.Record{Topic: "clicks", Key: []byte("1"), Value: []byte(strconv.Itoa(n))})
+				s.sendNumber(0, 1, 0)
+				time.Sleep(70 * time.Millisecond)
+			}
+		})
+		require.Less(t, delays[len(delays)-1], 2*interval, "a round of the source, and one of the lookup")
+	})
+}

@@ -3,6 +3,7 @@ package extension
 
 import (
 	"context"
+	"time"
 
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/state/clientset"
@@ -38,6 +39,9 @@ type Settings struct {
 
 	// IsAwaited commits each advance of an offset at once, because a barrier waits for it. It requires a flow.
 	IsAwaited bool
+
+	// RoundInterval returns the time between the module's rounds of commits, given the option TransactionInterval.
+	RoundInterval func(option time.Duration) time.Duration
 
 	// HasReachedCluster makes the start wait for the brokers even if none answers, because the job has reached them before.
 	HasReachedCluster bool

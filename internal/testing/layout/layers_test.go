@@ -69,7 +69,7 @@ var layers = []layer{
 	{dir: "flow/window"},
 	{dir: "stream", levels: [][]string{
 		{"misread"},
-		{"admin", "coding", "definition", "rows", "splitkeys"},
+		{"admin", "coding", "definition", "demand", "rows", "splitkeys"},
 		{"deploy"},
 		{"member"},
 		{"stream"},

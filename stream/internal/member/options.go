@@ -25,6 +25,7 @@ func (m *Member) settingsOf(s definition.Step) extension.Settings {
 		HasReachedCluster: true, // the modules run only after the job's start
 		CheckSent:         func(ctx context.Context, partition int32) error { return m.checkSent(ctx, s, partition) },
 		IsAwaited:         m.awaited[s.Name],
+		RoundInterval:     func(option time.Duration) time.Duration { return roundInterval(option, s, m.awaited[s.Name]) },
 		JobFormat:         func() int { return int(m.deployment.Prepared().Format) },
 		InitialPartitions: func() int32 { return m.deployment.Prepared().Readers[s.Name].Initial },
 		MaxRecordBytes:    func(topic string) int32 { return m.deployment.Prepared().Sizes[topic] },
@@ -40,6 +41,21 @@ func (m *Member) checkSent(ctx context.Context, s definition.Step, partition int
 // defaultTransactionInterval is half of the interval at which Kafka Streams commits with exactly-once processing. A job's steps commit
 // one after another, so their delays add up.
 const defaultTransactionInterval = 50 * time.Millisecond
+
+// roundInterval returns the time between a step's rounds of commits. isAwaited says that a barrier waits for them.
+func roundInterval(option time.Duration, s definition.Step, isAwaited bool) time.Duration {
+	interval := option
+	if isAwaited { // an event of a lookup can wait for two rounds of each such step
+		interval = min(option, defaultTransactionInterval)
+	}
+
+	// At the same pace as its sender, a step that has once had to wait would keep that delay. Slightly faster, it soon commits each
+	// of the sender's transactions as that arrives.
+	if len(s.InputLinks()) > 0 {
+		interval -= interval / 10
+	}
+	return interval
+}
 
 // optionsOf returns the user's options together with those that the job sets for a step.
 func (j *Job) optionsOf(s definition.Step, given []persistence.Option) []persistence.Option {
