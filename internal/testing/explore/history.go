@@ -31,6 +31,7 @@ type History struct {
 	InitialMembers     int                   // number of members that run at the start
 	Share              []persistence.Sharing // the SharedTransactions mode of each member slot
 	Linger             time.Duration         // TransactionLinger
+	Interval           time.Duration         // TransactionInterval
 	Outstanding        int                   // MaxOutstandingRecords of the members with a poll loop
 	WriteTimeout       time.Duration         // timeout of a poll loop's first attempt at a write
 	LazyPolls          int                   // number of polls per write in Lazy mode
@@ -181,8 +182,8 @@ func (h History) String() string {
 	}
 	fmt.Fprintf(&b, "seed %d, for %v: %s, %s%s, transaction.version %d, %d brokers, %d partitions, %d keys, an event every %v%s\n",
 		h.Seed, h.Length, h.Service, h.Protocol, static, h.TransactionVersion, h.Brokers, h.Partitions, h.Keys, h.Pace, allPartitions)
-	fmt.Fprintf(&b, "session timeout %v, heartbeat %v, transaction timeout %v, commit interval %v, initially %d of the members %q (lazy: %d polls), shared transactions %v, linger %v\n",
-		h.Session, h.Heartbeat, h.TransactionTimeout, h.CommitInterval, h.InitialMembers, h.Members, h.LazyPolls, h.Share, h.Linger)
+	fmt.Fprintf(&b, "session timeout %v, heartbeat %v, transaction timeout %v, commit interval %v, initially %d of the members %q (lazy: %d polls), shared transactions %v, linger %v, interval %v\n",
+		h.Session, h.Heartbeat, h.TransactionTimeout, h.CommitInterval, h.InitialMembers, h.Members, h.LazyPolls, h.Share, h.Linger, h.Interval)
 	fmt.Fprintf(&b, "%+v\n", h.Conditions)
 	if h.Stores.CacheBudget > 0 || h.Stores.Standbys > 0 {
 		fmt.Fprintf(&b, "local copies: %+v\n", h.Stores)
@@ -340,6 +341,9 @@ func (h *History) addSharing(r *rand.Rand) {
 		h.Share = append(h.Share, faketest.Pick(r, one, one, persistence.ShareNever))
 	}
 	h.Linger = faketest.Pick(r, 0, 3*time.Millisecond, 30*time.Millisecond, 100*time.Millisecond)
+	if h.Linger < 30*time.Millisecond && h.Seed%3 != 0 { // a further draw would change the histories of all seeds
+		h.Interval = 50 * time.Millisecond
+	}
 
 	h.AllPartitions = r.IntN(2) == 0
 	if h.AllPartitions {

@@ -213,6 +213,7 @@ func (s *runner) options(slot *slot, l *member) []persistence.Option {
 	return s.w.Options(kafka, append(more,
 		persistence.SharedTransactions(share),
 		persistence.TransactionLinger(s.Linger),
+		persistence.TransactionInterval(s.Interval),
 		persistence.CommitInterval(s.CommitInterval),
 		persistence.TransactionTimeout(s.TransactionTimeout),
 		persistence.RecoveryStallTimeout(time.Minute),

@@ -9,7 +9,7 @@ const progressTimeout = 5 * time.Second
 // checkNoStall checks that no member reports a stalled partition. It applies once all faults have ended.
 func (s *runner) checkNoStall() {
 	// With room for one key, each window that a partial outage has left open takes a commit, and the input does wait for them.
-	commitsEachKeySlowly := s.Stores.CacheBudget == 1 && s.Linger >= 30*time.Millisecond
+	commitsEachKeySlowly := s.Stores.CacheBudget == 1 && s.Linger+s.Interval >= 30*time.Millisecond
 	if !s.undisturbed || (commitsEachKeySlowly && s.has(partialOutages...)) {
 		return
 	}
