@@ -97,6 +97,10 @@ func (all results) problems(selected []testID, differences []difference) (proble
 func (all results) checkStillFails(d difference) string {
 	found, skipped := false, true
 	for id, r := range all {
+		isParent := id.dir == d.test.dir && strings.HasPrefix(d.test.name, id.name+"/")
+		if isParent && r.action == "skip" {
+			return ""
+		}
 		if !d.appliesTo(id) {
 			continue
 		}

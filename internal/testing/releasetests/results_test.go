@@ -40,6 +40,7 @@ func TestResultsMustMatchTheDifferences(t *testing.T) {
 		"FailNow in a bubble":         {"line1:TestA goexit:TestA fail:TestA fail:", "TestA a_test.go:1", ""},
 		"an example":                  {"pass:TestA example:Example fail:Example fail:", "Example output", ""},
 		"a listed test is skipped":    {"skip:TestA pass:", "TestA a_test.go:1", ""},
+		"its parent is skipped":       {"skip:TestA pass:", "TestA/x a_test.go:1", ""},
 		"a wildcard":                  {"line1:TestA/x/y fail:TestA/x/y fail:TestA/x pass:TestA/z fail:TestA fail:", "TestA/* a_test.go:1", ""},
 		"an unlisted failure":         {"line1:TestA fail:TestA fail:", "", "\nr/flow TestA a_test.go:1\n"},
 		"a second assertion":          {"line1:TestA line2:TestA fail:TestA fail:", "TestA a_test.go:1", "\nr/flow TestA a_test.go:2\n"},
