@@ -199,7 +199,8 @@ func OutageTimeout(d time.Duration) Option {
 // release of a partition do not wait. It corresponds to commit.interval.ms in Kafka Streams.
 //
 // It applies to the steps of a job, to flows and transforms, and to [Module.Submit]. A call that waits for its commit, such as
-// [Module.Write], is not paced. The default is 50 ms for a job and otherwise 0, which does not pace. The maximum is 1 s.
+// [Module.Write], is not paced, and neither is a bounded run. The default is 50 ms for a job and otherwise 0, which does not pace.
+// The maximum is 1 s.
 //
 // Whatever d is, a job's step commits less often while many of its events are out of order and wait for long.
 func TransactionInterval(d time.Duration) Option {

@@ -11,6 +11,9 @@ import (
 
 // isCommitAwaited reports whether the next transaction must not be delayed. The caller holds the lock.
 func (d *driver) isCommitAwaited(state *loopState) bool {
+	if d.f.spec.Bounded { // it has only a backlog, and someone waits for its end
+		return true
+	}
 	return d.core.Status().NeedsCommit() || state.tickDue || d.pollLimit() != nil || d.pollWaitsForCommit()
 }
 

@@ -279,7 +279,8 @@ func (d *driver) countOutcome(j *job) error {
 // nextTransaction returns what to commit now. That is nothing while records wait for the member's next round.
 func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*kgo.Record) {
 	now := time.Now()
-	isAwaited := isReleasing || d.pauseReason() != nil || d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
+	isFull := d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
+	isAwaited := isReleasing || isFull || d.pauseReason() != nil || d.bounded != nil
 	mustWait := func() bool {
 		rest := d.round.Until(now)
 		if isAwaited || rest <= 0 {
