@@ -3,6 +3,7 @@ package engine
 import (
 	"cmp"
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -143,7 +144,10 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 			d.release(&state, reason)
 		case err = <-state.busy:
 			state.busy = nil
-			if state.ticking && err == nil {
+			if errors.Is(err, errTickAwaitsReplay) {
+				d.yieldTick(&state)
+				err = nil
+			} else if state.ticking && err == nil {
 				d.endTick(&state)
 				d.planReturn(&state)
 			}

@@ -18,6 +18,9 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 )
 
+// errTickAwaitsReplay means that a tick has not run, because the commit before it has rolled a key back.
+var errTickAwaitsReplay = errors.New("flow: the tick must wait for the replay of a rejected key")
+
 // planTick pauses the calls if a tick is due, and reports whether it has begun. The caller holds the lock.
 func (d *driver) planTick(state *loopState, now time.Time) bool {
 	if !state.tickDue || state.ticking {
@@ -54,6 +57,12 @@ func (d *driver) endTick(state *loopState) {
 		d.storage.shrink()
 		d.runner.PromiseBurst()
 	})
+}
+
+// yieldTick lets the replay run that a tick waits for. The tick stays due.
+func (d *driver) yieldTick(state *loopState) {
+	state.ticking = false
+	d.runner.Do(d.core.PauseForTick().Yield)
 }
 
 // collectAll is core.Core.CollectAll with the lock.
@@ -97,6 +106,12 @@ func (d *driver) tick(ctx context.Context, backOff func(time.Duration) bool) err
 	poison := d.f.spec.TimerPoison
 	if err := d.commitAll(ctx, !poison.NeedsRollback()); err != nil {
 		return err
+	}
+
+	var awaitsReplay bool
+	d.runner.Do(func() { awaitsReplay = d.core.PauseForTick().AwaitsReplay() })
+	if awaitsReplay {
+		return errTickAwaitsReplay
 	}
 
 	var fatalErr error // a commit failure, to which TimerPoison does not apply

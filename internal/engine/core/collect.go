@@ -344,6 +344,7 @@ func (c *Core) endWrite(write *pendingWrite, last int64) {
 		written = nil
 	}
 	c.Cache.EndWrite(ch.entry, true, written)
+	c.order.committed(ch)
 	c.rejections.countChecked(ch)
 	c.inbox.unpark(ch.key) // the events of an isolated key have waited for this commit
 

@@ -338,6 +338,11 @@ func (d *simDriver) commitAll(onlyDue bool, then func()) {
 // tick changes some keys, and then commits or fails.
 func (d *simDriver) tick() {
 	pause := d.core.PauseForTick()
+	if pause.AwaitsReplay() {
+		d.yieldTick()
+		return
+	}
+
 	now := pause.BeginAttempt(d.failures)
 	for _, key := range slices.Sorted(slices.Values(d.store.AppendKeys(nil))) {
 		if e := d.store.Get(key); e.Exists() && d.oneIn(2) {
@@ -360,6 +365,15 @@ func (d *simDriver) tick() {
 		pause.Undo(rejected)
 	}
 	d.commitAll(false, d.endTick)
+}
+
+func (d *simDriver) yieldTick() {
+	d.log("the tick waits for a replay")
+	d.busy = false
+	d.ticking = false
+	d.core.PauseForTick().Yield()
+	d.unlock()
+	d.wake()
 }
 
 func (d *simDriver) endTick() {

@@ -40,6 +40,8 @@ type outputOrder struct {
 	latest   stamp     // the last output so far, collected or not
 	lead     lead
 
+	lastCommitted stamp // the last output that has committed, or firstStamp
+
 	stop      stamp     // no call from here on begins, because a cut waits; otherwise lastStamp
 	stoppedAt time.Time // when the current stop began
 	pausedTo  time.Time // no stop begins before this time, unless a cut is urgent
@@ -62,6 +64,8 @@ func newOutputOrder(running *runningCalls) outputOrder {
 		latest:   firstStamp,
 		stop:     lastStamp,
 		behind:   make(map[string]int),
+
+		lastCommitted: firstStamp,
 	}
 }
 
@@ -86,6 +90,13 @@ func (o *outputOrder) emitted(s *ScheduledCall) {
 	o.lead.add(at, s.detached, o.running.active())
 	if len(o.behind) > 0 { // these outputs pass a key that is left behind
 		o.lost = slowKeyCause
+	}
+}
+
+// committed records that a change has committed.
+func (o *outputOrder) committed(ch *change) {
+	if len(ch.emissions) > 0 {
+		o.lastCommitted = later(o.lastCommitted, ch.lastEmission())
 	}
 }
 

@@ -55,6 +55,7 @@ func (c *Core) withdraw(t *Transaction, rejects func(i int) bool) {
 	t.writes = kept
 	if c.eventTime {
 		c.rollBackOutputs()
+		c.tick.waitForReplay(c.order.lastCommitted)
 	}
 
 	// The offset must stop before the replayed events, which may postpone dead letters.

@@ -15,6 +15,9 @@ const firstTickPatience = 10 * time.Millisecond
 //
 // New calls are held back so that the running ones can end. If those miss a deadline, the other keys continue until the slow
 // calls have ended, and the next attempt waits twice as long.
+//
+// A change without outputs can be rejected after later outputs have committed. A tick takes its time from the next call, so it
+// waits until the replay has reached those outputs.
 type tickState struct {
 	wanted    bool          // set from the first Pause.Request until Pause.End
 	deadline  time.Time     // until when new calls wait for the running ones; zero if they do not
@@ -24,7 +27,19 @@ type tickState struct {
 	running  bool  // set from Pause.Begin until Pause.End
 	undoable bool  // the visits may have to be rolled back
 	at       stamp // the place of the running or latest tick in the sequence
+
+	rolledBack  bool  // a key was rolled back since the last tick
+	replayUntil int64 // the time of the last committed output at that rollback
 }
+
+// waitForReplay makes the next tick wait for the calls before the time of an output.
+func (t *tickState) waitForReplay(output stamp) {
+	t.rolledBack = true
+	t.replayUntil = output.time
+}
+
+// awaitsReplay reports whether a rollback makes the next tick wait for a call with the given stamp.
+func (t *tickState) awaitsReplay(at stamp) bool { return t.rolledBack && at.time < t.replayUntil }
 
 // holdsCalls reports whether new calls wait for the tick. They do not while it waits for a slow or stuck one.
 func (t *tickState) holdsCalls(stuck int) bool { return t.wanted && t.slowCalls+stuck == 0 }
@@ -36,6 +51,7 @@ func (t *tickState) callEnded(s *ScheduledCall) {
 }
 
 // Pause is the core's interface for a tick: call Request until it returns true, then Begin, and finally End.
+// If AwaitsReplay is true after the commit that follows Begin, call Yield in place of End, and start again.
 type Pause struct{ c *Core }
 
 // PauseForTick returns the interface for a tick.
@@ -53,7 +69,7 @@ func (p Pause) Request(now time.Time) bool {
 	if len(c.running.all) == 0 {
 		t.deadline = time.Time{}
 		// A tick must not add keys during a load. It commits all outputs, so the calls before them must have run.
-		return !c.loader.isLoading() && !c.order.awaits(c.floor())
+		return !c.loader.isLoading() && !c.order.awaits(c.floor()) && !p.AwaitsReplay()
 	}
 
 	switch {
@@ -82,6 +98,15 @@ func (t *tickState) postpone(slow []*ScheduledCall) {
 func (p Pause) Begin() {
 	p.c.tick.running = true
 	p.c.buffer.flushUndoable()
+}
+
+// AwaitsReplay reports whether the tick must wait for the replay of a key that was rolled back.
+func (p Pause) AwaitsReplay() bool { return p.c.tick.awaitsReplay(p.c.floor()) }
+
+// Yield reverses Begin, so that a replay can run. Later calls are still held back, or further rejections could starve the tick.
+func (p Pause) Yield() {
+	p.c.tick.running = false
+	p.c.Queries.retry()
 }
 
 // IsActive reports whether a tick is using the keys.

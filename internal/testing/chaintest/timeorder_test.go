@@ -251,6 +251,74 @@ func TestTheOutputsOfARandomBacklogAreInTimeOrder(t *testing.T) {
 	}
 }
 
+// A state without outputs can be written, and rejected, after later outputs have committed. Its replay then begins before them.
+func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
+	const tickEvery = time.Minute
+	cases := map[string]time.Duration{
+		"the commit before the tick is rejected": time.Hour,
+		"the tick is due during the replay":      tickEvery - 500*time.Millisecond,
+	}
+
+	for name, persistEvery := range cases {
+		t.Run(name, func(t *testing.T) {
+			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+				c.CreateTopic("out")
+				c.CreateTopic("dead")
+				c.Produce(
+					orderEvent("rejected", "count", 1000),
+					orderEvent("rejected", "count", 2000),
+					orderEvent("rejected", "bad state", 3000),
+					orderEvent("rejected", "count", 4000),
+					orderEvent("rejected", "count", 4100),
+					orderEvent("rejected", "count", 4200),
+					orderEvent("other", "emit", 5000),
+				)
+
+				spec := flow.Spec[orderState]{
+					Codec:     flow.JSON[orderState](1),
+					Clock:     flow.StreamClock,
+					Persist:   flow.Every(persistEvery),
+					Poison:    flow.DeadLetters("dead"),
+					TickEvery: tickEvery,
+				}
+				spec.Fold = func(_ context.Context, k *flow.Key[orderState], e *kgo.Record) error {
+					time.Sleep(time.Second)
+					k.State.Events++
+					switch string(e.Value) {
+					case "emit":
+						orderEmit(k, "event")
+					case "bad state":
+						k.State.Padding = strings.Repeat("x", 20_000)
+					}
+					return nil
+				}
+				spec.Tick = func(_ context.Context, tick *flow.Tick[orderState]) error {
+					return tick.Each(func(k *flow.Key[orderState]) error {
+						k.Skip()
+						if string(k.Key()) == "rejected" {
+							orderEmit(k, fmt.Sprint("tick after ", k.State.Events))
+						}
+						return nil
+					})
+				}
+
+				logs := new(faketest.Log)
+				_, run := orderService(t, spec, logs, persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)))
+				c.Start(run)
+				time.Sleep(tickEvery * 3 / 2) // the first tick must be delayed, and not left out
+
+				var got []string
+				for _, r := range c.Read("out") {
+					got = append(got, fmt.Sprintf("%s at %d", r.Value, r.Timestamp.UnixMilli()))
+				}
+				require.Equal(t, []string{"event at 5000", "tick after 5 at 5000"}, got)
+				require.Len(t, c.Read("dead"), 1)
+				require.False(t, logs.Has(orderWarning))
+			})
+		})
+	}
+}
+
 func TestAWindowAfterAWindowCountsAWholeBacklog(t *testing.T) {
 	for name, windows := range map[string]window.Windows{"tumbling": window.Tumbling(time.Second, 0), "sessions": window.Sessions(time.Millisecond, 0)} {
 		t.Run(name, func(t *testing.T) {
