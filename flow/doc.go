@@ -78,8 +78,9 @@
 // The next flow's grace period must still cover results that are older than their cause, such as a join's unmatched events.
 //
 // The flow gives up that order, and logs it, if a slow call has delayed other keys for about five seconds or for HandlerTimeout, or if overlapping calls
-// emit over 128 MiB. If the brokers reject a record, other keys' uncommitted events with outputs are folded again too. After a crash,
-// a tick can emit at an earlier time than the last output, until the replay has caught up.
+// emit over 128 MiB. If the brokers reject a record, other keys' uncommitted events with outputs are folded again too. Without the
+// rejected event, a key can then emit where it did not before, at a time before committed outputs; the flow logs that as well.
+// After a crash, a tick can emit at an earlier time than the last output, until the replay has caught up.
 //
 // The log warns of an output whose timestamp has used 90% of its topic's retention. Without the ACL DescribeConfigs on the topic, the flow assumes 7 days.
 //

@@ -62,7 +62,10 @@ func (d *driver) endTick(state *loopState) {
 // yieldTick lets the replay run that a tick waits for. The tick stays due.
 func (d *driver) yieldTick(state *loopState) {
 	state.ticking = false
-	d.runner.Do(d.core.PauseForTick().Yield)
+	d.runner.Do(func() {
+		d.core.PauseForTick().Yield()
+		d.storage.shrink()
+	})
 }
 
 // collectAll is core.Core.CollectAll with the lock.

@@ -56,7 +56,7 @@ type Config struct {
 	MaxKeys func() int
 
 	Recycle        func([]call.Task) // takes back a slice that Core.Offer was given, once it is cleared
-	OnFlush        func()            // is called when a query has made a change due
+	OnFlush        func()            // is called when a query begins to wait, or has made a change due
 	KeepsCommitted func() bool       // reports whether Queries.LastCommitted is in use
 }
 

@@ -256,7 +256,11 @@ func (b *brokers) checkTime(e effect, at int64) {
 
 func (b *brokers) reportLostOrder(cause string) {
 	b.log("lost order: %s", cause)
-	if !b.hadSlowCall && !b.heavy {
+
+	// A rollback forgets which call has set a timer in the past, so the timer's replay looks late.
+	setsPastTimer := func(e *inputEvent) bool { return e.timer != "" && e.delay <= 0 }
+	mayReplayPastTimer := strings.Contains(cause, "replay") && slices.ContainsFunc(b.input, setsPastTimer)
+	if !b.hadSlowCall && !b.heavy && !mayReplayPastTimer {
 		violated("the order is given up without a reason: %s", cause)
 	}
 	b.lostOrder = true

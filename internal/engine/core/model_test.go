@@ -58,6 +58,19 @@ func TestRandomSchedulesMatchTheModel(t *testing.T) {
 	}
 }
 
+// The default seeds do not reach these schedules.
+func TestRareSchedulesMatchTheModel(t *testing.T) {
+	seeds := map[string]uint64{
+		"a query finds a change that an empty transaction has made due": 35592,
+		"the first output is from a stuck call that a rollback passed":  32011,
+	}
+	for name, seed := range seeds {
+		if err := newWorld(seed, nil).run(); err != nil {
+			t.Errorf("%s: -model.seed=%d: %v", name, seed, err)
+		}
+	}
+}
+
 func TestASeedReproducesItsSchedule(t *testing.T) {
 	for seed := uint64(1); seed <= cmp.Or(*modelSeeds, faketest.Seeds(100)); seed++ {
 		var first, second strings.Builder

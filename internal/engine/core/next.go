@@ -143,7 +143,7 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 		return stall.WaitEarlierCalls
 	case !awaited && c.isReleasing(): // the call is left to the next owner
 		return stall.WaitEarlierCalls
-	case !awaited && c.tick.holdsCalls(c.running.stuck) && !c.tick.awaitsReplay(next.at):
+	case !awaited && c.tick.holdsCalls(c.running.stuck) && !c.order.isLateReplay(next.at):
 		return stall.WaitTick
 	case c.eventTime && c.isolation.blocks(next.entry, awaited):
 		return stall.WaitIsolatedKey

@@ -41,6 +41,7 @@ type outputOrder struct {
 	lead     lead
 
 	lastCommitted stamp // the last output that has committed, or firstStamp
+	replayUntil   stamp // lastCommitted at the latest rollback, until the floor has reached its time; otherwise firstStamp
 
 	stop      stamp     // no call from here on begins, because a cut waits; otherwise lastStamp
 	stoppedAt time.Time // when the current stop began
@@ -55,7 +56,10 @@ type outputOrder struct {
 	lost   string // why the order was given up since the last review, or ""
 }
 
-const slowKeyCause = "a slow or stuck call has held back the outputs of other keys for too long"
+const (
+	slowKeyCause = "a slow or stuck call has held back the outputs of other keys for too long"
+	replayCause  = "the replay of a rejected key has emitted at a time before committed outputs"
+)
 
 func newOutputOrder(running *runningCalls) outputOrder {
 	return outputOrder{
@@ -66,6 +70,7 @@ func newOutputOrder(running *runningCalls) outputOrder {
 		behind:   make(map[string]int),
 
 		lastCommitted: firstStamp,
+		replayUntil:   firstStamp,
 	}
 }
 
@@ -78,9 +83,15 @@ func (o *outputOrder) emitted(s *ScheduledCall) {
 	}
 	ch.emissions = append(ch.emissions, emission{at: at, end: len(ch.outputs)})
 
+	// The rejected call's dead letter is late, but no step reads that by time.
+	hasStamp := !s.overtaken // a rollback erases the stamps of the running calls
+	if hasStamp && o.isLateReplay(at) && !s.RepeatsFailure() {
+		o.lost = replayCause
+	}
+
 	if s.behind {
-		// The change waits for no cut. It is still in order if no other key has passed it or is left behind too.
-		if len(o.behind) > 1 || at.before(o.latest) {
+		// The change waits for no cut. It is still in order if no other key has passed it, is left behind too, or is replayed.
+		if len(o.behind) > 1 || at.before(o.latest) || s.overtaken {
 			o.lost = slowKeyCause
 		}
 		return
@@ -99,6 +110,14 @@ func (o *outputOrder) committed(ch *change) {
 		o.lastCommitted = later(o.lastCommitted, ch.lastEmission())
 	}
 }
+
+// beginReplay records a rollback. A change without outputs can be rejected after later outputs have committed, so its replay
+// may begin before them.
+func (o *outputOrder) beginReplay() { o.replayUntil = o.lastCommitted }
+
+// isLateReplay reports whether a call with the given stamp is part of a replay, and before a committed output. It compares only
+// times, because the stamp of a tick's output is after all events of its time, even those that have yet to arrive.
+func (o *outputOrder) isLateReplay(at stamp) bool { return at.time < o.replayUntil.time }
 
 // list makes a change with outputs wait for a cut.
 func (o *outputOrder) list(ch *change) {
@@ -277,6 +296,10 @@ func (o *outputOrder) resume(now time.Time) {
 // review returns the running calls that have held others back for maxHold. blocksAll reports whether a call blocks all later ones.
 func (o *outputOrder) review(now time.Time, floor stamp, blocksAll func(*ScheduledCall) bool) (slow []*ScheduledCall) {
 	o.lead.age(now, floor)
+	if !o.isLateReplay(floor) {
+		o.replayUntil = firstStamp
+	}
+
 	allCaughtUp := len(o.running.all) == 0 && !floor.before(o.latest)
 	if allCaughtUp {
 		clear(o.behind)

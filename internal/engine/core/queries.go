@@ -112,6 +112,7 @@ func (qs *Queries) Submit(q *Query) {
 	answered := qs.tryAnswer(q)
 	if !answered {
 		qs.waiting = append(qs.waiting, q)
+		qs.core.OnFlush() // also if the key's change was due already, because the driver may not know that yet
 	}
 }
 

@@ -55,7 +55,7 @@ func (c *Core) withdraw(t *Transaction, rejects func(i int) bool) {
 	t.writes = kept
 	if c.eventTime {
 		c.rollBackOutputs()
-		c.tick.waitForReplay(c.order.lastCommitted)
+		c.order.beginReplay()
 	}
 
 	// The offset must stop before the replayed events, which may postpone dead letters.

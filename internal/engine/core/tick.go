@@ -16,8 +16,7 @@ const firstTickPatience = 10 * time.Millisecond
 // New calls are held back so that the running ones can end. If those miss a deadline, the other keys continue until the slow
 // calls have ended, and the next attempt waits twice as long.
 //
-// A change without outputs can be rejected after later outputs have committed. A tick takes its time from the next call, so it
-// waits until the replay has reached those outputs.
+// A tick takes its time from the next call, so after a rollback it waits until the replay has reached the committed outputs.
 type tickState struct {
 	wanted    bool          // set from the first Pause.Request until Pause.End
 	deadline  time.Time     // until when new calls wait for the running ones; zero if they do not
@@ -27,19 +26,7 @@ type tickState struct {
 	running  bool  // set from Pause.Begin until Pause.End
 	undoable bool  // the visits may have to be rolled back
 	at       stamp // the place of the running or latest tick in the sequence
-
-	rolledBack  bool  // a key was rolled back since the last tick
-	replayUntil int64 // the time of the last committed output at that rollback
 }
-
-// waitForReplay makes the next tick wait for the calls before the time of an output.
-func (t *tickState) waitForReplay(output stamp) {
-	t.rolledBack = true
-	t.replayUntil = output.time
-}
-
-// awaitsReplay reports whether a rollback makes the next tick wait for a call with the given stamp.
-func (t *tickState) awaitsReplay(at stamp) bool { return t.rolledBack && at.time < t.replayUntil }
 
 // holdsCalls reports whether new calls wait for the tick. They do not while it waits for a slow or stuck one.
 func (t *tickState) holdsCalls(stuck int) bool { return t.wanted && t.slowCalls+stuck == 0 }
@@ -101,7 +88,7 @@ func (p Pause) Begin() {
 }
 
 // AwaitsReplay reports whether the tick must wait for the replay of a key that was rolled back.
-func (p Pause) AwaitsReplay() bool { return p.c.tick.awaitsReplay(p.c.floor()) }
+func (p Pause) AwaitsReplay() bool { return p.c.order.isLateReplay(p.c.floor()) }
 
 // Yield reverses Begin, so that a replay can run. Later calls are still held back, or further rejections could starve the tick.
 func (p Pause) Yield() {

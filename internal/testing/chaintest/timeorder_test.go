@@ -319,6 +319,45 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 	}
 }
 
+// The replay lacks the rejected event, so it can emit where the first run did not. Later outputs have committed by then.
+func TestAReplayThatEmitsBeforeCommittedOutputsIsLogged(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		c.CreateTopic("out")
+		c.CreateTopic("dead")
+		c.Produce(
+			orderEvent("rejected", "bad state", 3000),
+			orderEvent("rejected", "emit", 4000),
+			orderEvent("other", "emit", 5000),
+		)
+
+		spec := flow.Spec[orderState]{
+			Codec:   flow.JSON[orderState](1),
+			Clock:   flow.StreamClock,
+			Persist: flow.Every(time.Minute),
+			Poison:  flow.DeadLetters("dead"),
+		}
+		spec.Fold = func(_ context.Context, k *flow.Key[orderState], e *kgo.Record) error {
+			if string(e.Value) == "bad state" {
+				k.State.Padding = strings.Repeat("x", 20_000)
+			}
+			if k.State.Padding == "" {
+				orderEmit(k, "")
+			}
+			return nil
+		}
+
+		logs := new(faketest.Log)
+		_, run := orderService(t, spec, logs, persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)))
+		c.Start(run)
+		time.Sleep(2 * time.Minute)
+
+		outputs := c.Read("out")
+		require.Len(t, outputs, 2)
+		require.Equal(t, "rejected", string(outputs[1].Key))
+		require.True(t, logs.Has(orderWarning, "replay of a rejected key"))
+	})
+}
+
 func TestAWindowAfterAWindowCountsAWholeBacklog(t *testing.T) {
 	for name, windows := range map[string]window.Windows{"tumbling": window.Tumbling(time.Second, 0), "sessions": window.Sessions(time.Millisecond, 0)} {
 		t.Run(name, func(t *testing.T) {
