@@ -114,7 +114,7 @@ func (s *Stepper) CatchUp() error {
 // EndWait is dispatch.Dispatcher.EndWait.
 func (s *Stepper) EndWait() { s.d.dispatcher.EndWait() }
 
-// Tick runs Spec.Tick and commits the result. No step may be left, so the tick never has to wait for a replay.
+// Tick runs Spec.Tick and commits the result. The caller must have run all steps, because this tick cannot wait for a replay.
 func (s *Stepper) Tick() error {
 	defer s.d.f.stats.Logger.Flush()
 	pause := s.d.core.PauseForTick()

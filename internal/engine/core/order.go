@@ -41,7 +41,7 @@ type outputOrder struct {
 	lead     lead
 
 	lastCommitted stamp // the last output that has committed, or firstStamp
-	replayUntil   stamp // lastCommitted at the latest rollback, until the floor has reached its time; otherwise firstStamp
+	replayUntil   stamp // lastCommitted at the latest rollback, until endReplay; otherwise firstStamp
 
 	stop      stamp     // no call from here on begins, because a cut waits; otherwise lastStamp
 	stoppedAt time.Time // when the current stop began
@@ -83,15 +83,15 @@ func (o *outputOrder) emitted(s *ScheduledCall) {
 	}
 	ch.emissions = append(ch.emissions, emission{at: at, end: len(ch.outputs)})
 
-	// The rejected call's dead letter is late, but no step reads that by time.
-	hasStamp := !s.overtaken // a rollback erases the stamps of the running calls
-	if hasStamp && o.isLateReplay(at) && !s.RepeatsFailure() {
+	hasStamp := !s.overtaken            // a rollback erases the stamps of the running calls
+	hasDeadLetter := s.RepeatsFailure() // that is late in every such replay, and no step reads it by time
+	if hasStamp && !hasDeadLetter && o.isLateReplay(at) {
 		o.lost = replayCause
 	}
 
 	if s.behind {
-		// The change waits for no cut. It is still in order if no other key has passed it, is left behind too, or is replayed.
-		if len(o.behind) > 1 || at.before(o.latest) || s.overtaken {
+		// The change waits for no cut. It is still in order if no other key has passed it or is left behind too.
+		if len(o.behind) > 1 || !hasStamp || at.before(o.latest) {
 			o.lost = slowKeyCause
 		}
 		return
@@ -115,7 +115,10 @@ func (o *outputOrder) committed(ch *change) {
 // may begin before them.
 func (o *outputOrder) beginReplay() { o.replayUntil = o.lastCommitted }
 
-// isLateReplay reports whether a call with the given stamp is part of a replay, and before a committed output. It compares only
+// endReplay records that the replay has reached the committed outputs.
+func (o *outputOrder) endReplay() { o.replayUntil = firstStamp }
+
+// isLateReplay reports whether a replay is in progress, and the stamp is before the outputs that it has to reach. It compares only
 // times, because the stamp of a tick's output is after all events of its time, even those that have yet to arrive.
 func (o *outputOrder) isLateReplay(at stamp) bool { return at.time < o.replayUntil.time }
 
@@ -296,8 +299,8 @@ func (o *outputOrder) resume(now time.Time) {
 // review returns the running calls that have held others back for maxHold. blocksAll reports whether a call blocks all later ones.
 func (o *outputOrder) review(now time.Time, floor stamp, blocksAll func(*ScheduledCall) bool) (slow []*ScheduledCall) {
 	o.lead.age(now, floor)
-	if !o.isLateReplay(floor) {
-		o.replayUntil = firstStamp
+	if len(o.behind) == 0 && !o.isLateReplay(floor) { // the floor leaves out the replay of a key that is left behind
+		o.endReplay()
 	}
 
 	allCaughtUp := len(o.running.all) == 0 && !floor.before(o.latest)

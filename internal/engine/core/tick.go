@@ -90,7 +90,7 @@ func (p Pause) Begin() {
 // AwaitsReplay reports whether the tick must wait for the replay of a key that was rolled back.
 func (p Pause) AwaitsReplay() bool { return p.c.order.isLateReplay(p.c.floor()) }
 
-// Yield reverses Begin, so that a replay can run. Later calls are still held back, or further rejections could starve the tick.
+// Yield reverses Begin, so that a replay can run. The tick stays requested, or further rejections could starve it.
 func (p Pause) Yield() {
 	p.c.tick.running = false
 	p.c.Queries.retry()
@@ -103,6 +103,8 @@ func (p Pause) IsActive() bool { return p.c.tick.running }
 func (p Pause) BeginAttempt(undoable bool) (now int64) {
 	c := p.c
 	c.tick.undoable = undoable
+	c.order.endReplay() // Review cannot see that during a tick, and afterwards a timer that a visit has set may lower the floor
+
 	at := earlier(c.floor(), stamp{c.inbox.clock, math.MaxInt64})
 	c.overdue.reindex() // a visit may move or cancel their timers
 

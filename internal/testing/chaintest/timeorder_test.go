@@ -254,12 +254,17 @@ func TestTheOutputsOfARandomBacklogAreInTimeOrder(t *testing.T) {
 // A state without outputs can be written, and rejected, after later outputs have committed. Its replay then begins before them.
 func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 	const tickEvery = time.Minute
-	cases := map[string]time.Duration{
-		"the commit before the tick is rejected": time.Hour,
-		"the tick is due during the replay":      tickEvery - 500*time.Millisecond,
+	const justBeforeTick = tickEvery - 500*time.Millisecond
+	cases := map[string]struct {
+		persistEvery time.Duration
+		stuckReplay  bool
+	}{
+		"the commit before the tick is rejected": {persistEvery: time.Hour},
+		"the tick is due during the replay":      {persistEvery: justBeforeTick},
+		"a call of the replay is stuck":          {persistEvery: justBeforeTick, stuckReplay: true},
 	}
 
-	for name, persistEvery := range cases {
+	for name, test := range cases {
 		t.Run(name, func(t *testing.T) {
 			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 				c.CreateTopic("out")
@@ -277,12 +282,17 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 				spec := flow.Spec[orderState]{
 					Codec:     flow.JSON[orderState](1),
 					Clock:     flow.StreamClock,
-					Persist:   flow.Every(persistEvery),
+					Persist:   flow.Every(test.persistEvery),
 					Poison:    flow.DeadLetters("dead"),
 					TickEvery: tickEvery,
 				}
 				spec.Fold = func(_ context.Context, k *flow.Key[orderState], e *kgo.Record) error {
 					time.Sleep(time.Second)
+					isFirstReplayed := e.Timestamp.UnixMilli() == 4000 && k.State.Padding == ""
+					if test.stuckReplay && isFirstReplayed {
+						time.Sleep(5 * time.Second)
+					}
+
 					k.State.Events++
 					switch string(e.Value) {
 					case "emit":
@@ -294,16 +304,21 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 				}
 				spec.Tick = func(_ context.Context, tick *flow.Tick[orderState]) error {
 					return tick.Each(func(k *flow.Key[orderState]) error {
-						k.Skip()
 						if string(k.Key()) == "rejected" {
 							orderEmit(k, fmt.Sprint("tick after ", k.State.Events))
+							k.SetTimer("past", time.UnixMilli(1)) // its output must not count as part of the replay
 						}
 						return nil
 					})
 				}
+				spec.Timer = func(_ context.Context, k *flow.Key[orderState], _ string) error {
+					orderEmit(k, "timer")
+					return nil
+				}
 
 				logs := new(faketest.Log)
-				_, run := orderService(t, spec, logs, persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)))
+				_, run := orderService(t, spec, logs,
+					persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)), persistence.HandlerTimeout(2*time.Second, persistence.Report))
 				c.Start(run)
 				time.Sleep(tickEvery * 3 / 2) // the first tick must be delayed, and not left out
 
@@ -311,7 +326,7 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 				for _, r := range c.Read("out") {
 					got = append(got, fmt.Sprintf("%s at %d", r.Value, r.Timestamp.UnixMilli()))
 				}
-				require.Equal(t, []string{"event at 5000", "tick after 5 at 5000"}, got)
+				require.Equal(t, []string{"event at 5000", "tick after 5 at 5000", "timer at 1"}, got)
 				require.Len(t, c.Read("dead"), 1)
 				require.False(t, logs.Has(orderWarning))
 			})
