@@ -251,9 +251,33 @@ func TestTheOutputsOfARandomBacklogAreInTimeOrder(t *testing.T) {
 	}
 }
 
+// rejectingSpec returns a spec without callbacks that delays the writes of states, and has dead letters.
+func rejectingSpec(persistEvery time.Duration) flow.Spec[orderState] {
+	return flow.Spec[orderState]{
+		Codec:   flow.JSON[orderState](1),
+		Clock:   flow.StreamClock,
+		Persist: flow.Every(persistEvery),
+		Poison:  flow.DeadLetters("dead"),
+	}
+}
+
+// runRejecting runs a flow whose padded states are too large to write, until it has the given number of outputs. It then stops
+// the flow, and returns all outputs and the log.
+func runRejecting(t *testing.T, c *persistencetest.Cluster, spec flow.Spec[orderState], outputs int, own ...persistence.Option) ([]*kgo.Record, *faketest.Log) {
+	c.CreateTopic("out")
+	c.CreateTopic("dead")
+	logs := new(faketest.Log)
+	_, run := orderService(t, spec, logs, append(own, persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)))...)
+
+	m := c.Start(run)
+	c.Eventually("the outputs have committed", func() bool { return len(c.Read("out")) >= outputs })
+	require.NoError(t, m.Stop())
+	return c.Read("out"), logs
+}
+
 // A state without outputs can be written, and rejected, after later outputs have committed. Its replay then begins before them.
 func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
-	const tickEvery = time.Minute
+	const tickEvery = 30 * time.Second
 	const justBeforeTick = tickEvery - 500*time.Millisecond
 	cases := map[string]struct {
 		persistEvery time.Duration
@@ -267,8 +291,6 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 	for name, test := range cases {
 		t.Run(name, func(t *testing.T) {
 			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
-				c.CreateTopic("out")
-				c.CreateTopic("dead")
 				c.Produce(
 					orderEvent("rejected", "count", 1000),
 					orderEvent("rejected", "count", 2000),
@@ -279,18 +301,13 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 					orderEvent("other", "emit", 5000),
 				)
 
-				spec := flow.Spec[orderState]{
-					Codec:     flow.JSON[orderState](1),
-					Clock:     flow.StreamClock,
-					Persist:   flow.Every(test.persistEvery),
-					Poison:    flow.DeadLetters("dead"),
-					TickEvery: tickEvery,
-				}
+				spec := rejectingSpec(test.persistEvery)
+				spec.TickEvery = tickEvery
 				spec.Fold = func(_ context.Context, k *flow.Key[orderState], e *kgo.Record) error {
-					time.Sleep(time.Second)
+					time.Sleep(time.Second) // a slow fold in virtual time, so that the tick can become due during the replay
 					isFirstReplayed := e.Timestamp.UnixMilli() == 4000 && k.State.Padding == ""
 					if test.stuckReplay && isFirstReplayed {
-						time.Sleep(5 * time.Second)
+						time.Sleep(5 * time.Second) // beyond HandlerTimeout, so that the key is left behind
 					}
 
 					k.State.Events++
@@ -316,14 +333,12 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 					return nil
 				}
 
-				logs := new(faketest.Log)
-				_, run := orderService(t, spec, logs,
-					persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)), persistence.HandlerTimeout(2*time.Second, persistence.Report))
-				c.Start(run)
-				time.Sleep(tickEvery * 3 / 2) // the first tick must be delayed, and not left out
+				began := time.Now()
+				outputs, logs := runRejecting(t, c, spec, 3, persistence.HandlerTimeout(2*time.Second, persistence.Report))
+				require.Less(t, time.Since(began), tickEvery*3/2, "the first tick must be delayed, and not left out")
 
 				var got []string
-				for _, r := range c.Read("out") {
+				for _, r := range outputs {
 					got = append(got, fmt.Sprintf("%s at %d", r.Value, r.Timestamp.UnixMilli()))
 				}
 				require.Equal(t, []string{"event at 5000", "tick after 5 at 5000", "timer at 1"}, got)
@@ -337,20 +352,13 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 // The replay lacks the rejected event, so it can emit where the first run did not. Later outputs have committed by then.
 func TestAReplayThatEmitsBeforeCommittedOutputsIsLogged(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
-		c.CreateTopic("out")
-		c.CreateTopic("dead")
 		c.Produce(
 			orderEvent("rejected", "bad state", 3000),
 			orderEvent("rejected", "emit", 4000),
 			orderEvent("other", "emit", 5000),
 		)
 
-		spec := flow.Spec[orderState]{
-			Codec:   flow.JSON[orderState](1),
-			Clock:   flow.StreamClock,
-			Persist: flow.Every(time.Minute),
-			Poison:  flow.DeadLetters("dead"),
-		}
+		spec := rejectingSpec(30 * time.Second)
 		spec.Fold = func(_ context.Context, k *flow.Key[orderState], e *kgo.Record) error {
 			if string(e.Value) == "bad state" {
 				k.State.Padding = strings.Repeat("x", 20_000)
@@ -361,12 +369,7 @@ func TestAReplayThatEmitsBeforeCommittedOutputsIsLogged(t *testing.T) {
 			return nil
 		}
 
-		logs := new(faketest.Log)
-		_, run := orderService(t, spec, logs, persistence.Kafka(kgo.ProducerBatchMaxBytes(16_000)))
-		c.Start(run)
-		time.Sleep(2 * time.Minute)
-
-		outputs := c.Read("out")
+		outputs, logs := runRejecting(t, c, spec, 2)
 		require.Len(t, outputs, 2)
 		require.Equal(t, "rejected", string(outputs[1].Key))
 		require.True(t, logs.Has(orderWarning, "replay of a rejected key"))
