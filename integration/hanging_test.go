@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -94,9 +93,11 @@ func TestDiagnoseReportsThatTheOnlyReplicaIsDown(t *testing.T) {
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl())
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	topic := w.State + "-alone"
-	adm := kadm.NewClient(w.Admin)
-	_, err := adm.CreateTopic(w.Ctx, 1, 1, nil, topic)
-	require.NoError(t, err)
+
+	// kafka-topics.sh also asks the active controller, and times out if a broker forwards that request to a paused node.
+	leader := c.Node((activeController(w) + 1) % 3)
+	createOnReplicas(w, topic, nil, []int32{int32(leader.ID())})
+
 	var d persistence.Diagnosis
 	diagnosed := func(want persistence.Condition, finding string) func() bool {
 		return func() bool {
@@ -111,7 +112,6 @@ func TestDiagnoseReportsThatTheOnlyReplicaIsDown(t *testing.T) {
 	}
 	w.Eventually("the partition is readable", diagnosed(persistence.Readable, "up to 0"))
 
-	leader := c.Node(int(d.Leader))
 	require.NoError(t, leader.Pause(w.Ctx))
 	w.Eventually("the leader is reported as unreachable", diagnosed(persistence.LeaderUnreachable, ""))
 	w.Eventually("the partition is reported as leaderless", diagnosed(persistence.LeaderUnreachable,
@@ -119,4 +119,20 @@ func TestDiagnoseReportsThatTheOnlyReplicaIsDown(t *testing.T) {
 	require.Contains(t, shell(w)(d.Commands[0]), "Leader: none")
 	require.NoError(t, leader.Resume(w.Ctx))
 	w.Eventually("the partition is readable again", diagnosed(persistence.Readable, "up to 0"))
+}
+
+// activeController returns the node that leads the controller quorum. Metadata responses name a random broker instead.
+func activeController(w *kit.Env) int {
+	w.Helper()
+	request := kmsg.NewPtrDescribeQuorumRequest()
+	request.Topics = []kmsg.DescribeQuorumRequestTopic{
+		{Topic: "__cluster_metadata", Partitions: []kmsg.DescribeQuorumRequestTopicPartition{{Partition: 0}}},
+	}
+	response, err := request.RequestWith(w.Ctx, w.Admin)
+	require.NoError(w, err)
+	require.NoError(w, kerr.ErrorForCode(response.ErrorCode))
+
+	quorum := response.Topics[0].Partitions[0]
+	require.NoError(w, kerr.ErrorForCode(quorum.ErrorCode))
+	return int(quorum.LeaderID)
 }

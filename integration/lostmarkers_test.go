@@ -9,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
@@ -40,13 +39,7 @@ func TestMarkersSkippedForLeaderlessPartitionsAreRestored(t *testing.T) {
 		w.Seed()
 		s := service{w, w.Input + "-out", w.Client(kgo.TransactionalID(format.TransactionalID(w.Prefix, 0)), kgo.TransactionTimeout(5*time.Minute),
 			kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(100*time.Millisecond), kgo.UnknownTopicRetries(100)), commit}
-		create := kmsg.NewPtrCreateTopicsRequest()
-		create.Topics = []kmsg.CreateTopicsRequestTopic{{Topic: s.output, NumPartitions: -1, ReplicationFactor: -1,
-			ReplicaAssignment: []kmsg.CreateTopicsRequestTopicReplicaAssignment{{Partition: 0, Replicas: []int32{2}}, {Partition: 1, Replicas: []int32{2}}},
-			Configs:           []kmsg.CreateTopicsRequestTopicConfig{{Name: "min.insync.replicas", Value: kmsg.StringPtr("1")}}}}
-		created, err := create.RequestWith(w.Ctx, w.Admin)
-		require.NoError(t, err)
-		require.NoError(t, kerr.ErrorForCode(created.Topics[0].ErrorCode))
+		createOnReplicas(w, s.output, map[string]string{"min.insync.replicas": "1"}, []int32{2}, []int32{2})
 		require.NoError(t, s.producer.BeginTransaction())
 		require.NoError(t, s.producer.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Key: []byte("k"), Value: []byte("1")},
 			&kgo.Record{Topic: s.output}, &kgo.Record{Topic: s.output, Partition: 1}).FirstErr())

@@ -9,7 +9,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
@@ -118,4 +120,23 @@ func TestATransactionHiddenByACLsIsNotReportedAsHanging(t *testing.T) {
 		require.Equal(t, persistence.Readable, d.Condition)
 	}
 	require.Error(t, alive.EndTransaction(w.Ctx, kgo.TryCommit), "its producer was fenced, as the advice says")
+}
+
+// createOnReplicas creates a topic with one partition for each list of replicas.
+func createOnReplicas(w *kit.Env, name string, configs map[string]string, replicas ...[]int32) {
+	w.Helper()
+	topic := kmsg.CreateTopicsRequestTopic{Topic: name, NumPartitions: -1, ReplicationFactor: -1}
+	for partition, brokers := range replicas {
+		assignment := kmsg.CreateTopicsRequestTopicReplicaAssignment{Partition: int32(partition), Replicas: brokers}
+		topic.ReplicaAssignment = append(topic.ReplicaAssignment, assignment)
+	}
+	for key, value := range configs {
+		topic.Configs = append(topic.Configs, kmsg.CreateTopicsRequestTopicConfig{Name: key, Value: &value})
+	}
+
+	request := kmsg.NewPtrCreateTopicsRequest()
+	request.Topics = append(request.Topics, topic)
+	response, err := request.RequestWith(w.Ctx, w.Admin)
+	require.NoError(w, err)
+	require.NoError(w, kerr.ErrorForCode(response.Topics[0].ErrorCode))
 }

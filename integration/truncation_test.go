@@ -10,7 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -46,21 +45,8 @@ func newUncleanEnv(t *testing.T, c *kafkatest.Cluster) *uncleanEnv {
 	})
 	u := &uncleanEnv{Env: w, leader: c.Node(int(coordinator+1) % 3), follower: c.Node(int(coordinator+2) % 3)}
 	w.State += "-unclean"
-	r := kmsg.NewPtrCreateTopicsRequest()
-	topic := kmsg.NewCreateTopicsRequestTopic()
-	topic.Topic, topic.NumPartitions, topic.ReplicationFactor = w.State, -1, -1
-	a := kmsg.NewCreateTopicsRequestTopicReplicaAssignment()
-	a.Partition, a.Replicas = 0, []int32{int32(u.leader.ID()), int32(u.follower.ID())}
-	topic.ReplicaAssignment = append(topic.ReplicaAssignment, a)
-	for name, value := range map[string]string{"cleanup.policy": "compact", "min.insync.replicas": "1", "unclean.leader.election.enable": "true"} {
-		cfg := kmsg.NewCreateTopicsRequestTopicConfig()
-		cfg.Name, cfg.Value = name, kmsg.StringPtr(value)
-		topic.Configs = append(topic.Configs, cfg)
-	}
-	r.Topics = append(r.Topics, topic)
-	resp, err := r.RequestWith(w.Ctx, w.Admin)
-	require.NoError(t, err)
-	require.NoError(t, kerr.ErrorForCode(resp.Topics[0].ErrorCode))
+	configs := map[string]string{"cleanup.policy": "compact", "min.insync.replicas": "1", "unclean.leader.election.enable": "true"}
+	createOnReplicas(w, w.State, configs, []int32{int32(u.leader.ID()), int32(u.follower.ID())})
 	u.await("both replicas are in sync", func(p kadm.PartitionDetail) bool { return p.Leader == int32(u.leader.ID()) && len(p.ISR) == 2 })
 	return u
 }
