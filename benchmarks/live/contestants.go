@@ -2,6 +2,7 @@ package live
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
@@ -43,7 +44,19 @@ func inChild(executable string) contestant {
 			return err
 		}
 		return peer.RunCommand(ctx, cmd, func(ctx context.Context, p *peer.Process) error {
-			askForCount := func() error { return cmd.Process.Signal(programs.CountSignal) }
+			// A process ignores the signal until it has set its handler, which it does before it prints its first line.
+			awaitFirstFetch := sync.OnceValue(func() error {
+				ctx, cancel := context.WithTimeout(ctx, resultTimeout)
+				defer cancel()
+				_, err := p.ReadLine(ctx)
+				return err
+			})
+			askForCount := func() error {
+				if err := awaitFirstFetch(); err != nil {
+					return err
+				}
+				return cmd.Process.Signal(programs.CountSignal)
+			}
 			return do(ctx, member{p, askForCount})
 		})
 	}

@@ -23,15 +23,13 @@ func (m member) requests(ctx context.Context) (int64, error) {
 		return 0, err
 	}
 
-	for {
-		line, err := m.ReadLine(ctx)
-		if err != nil {
-			return 0, err
-		}
-		if count, ok := strings.CutPrefix(line, "requests "); ok { // this library's process also prints "started"
-			return strconv.ParseInt(count, 10, 64)
-		}
+	ctx, cancel := context.WithTimeout(ctx, resultTimeout)
+	defer cancel()
+	line, err := m.ReadLine(ctx)
+	if err != nil {
+		return 0, err
 	}
+	return strconv.ParseInt(strings.TrimPrefix(line, "requests "), 10, 64)
 }
 
 // openConnections counts the established TCP connections of a process.
