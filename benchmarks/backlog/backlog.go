@@ -32,6 +32,7 @@ package backlog
 import (
 	"context"
 	"errors"
+	"os/exec"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
@@ -90,11 +91,17 @@ func Cases() (all []bench.Case) {
 }
 
 func (w workload) ours(env bench.Env) contestant {
-	serve := inChild("", env.Profile)
-	if w.settings.tables {
-		serve = inProcess(env.Profile, tablejobs.Child.Command)
+	return contestant{name: "ours", program: w.program, serve: w.serveIn("", env.Profile)}
+}
+
+// serveIn runs the workload's program in a new process of the executable. If that is empty, it is this one.
+func (w workload) serveIn(executable, profile string) server {
+	if !w.settings.tables {
+		return w.settings.applyTo(inChild(executable, profile))
 	}
-	return contestant{name: "ours", program: w.program, serve: w.settings.applyTo(serve)}
+	return w.settings.applyTo(inProcess(profile, func(ctx context.Context, s programs.Spec) (*exec.Cmd, error) {
+		return tablejobs.Child.CommandOf(ctx, executable, s)
+	}))
 }
 
 func (w workload) contestants(env bench.Env) []contestant {
@@ -113,11 +120,18 @@ func (w workload) contestants(env bench.Env) []contestant {
 		}
 	}
 
-	runsInReleases := !w.settings.tables && w.program != programs.ProcessWrite
-	if b := env.Baseline; b != nil && runsInReleases {
-		all = append(all, contestant{name: "ours at " + b.Revision, program: w.program, serve: w.settings.applyTo(inChild(b.Executable, ""))})
+	if b := env.Baseline; b != nil && w.runsIn(*b) {
+		all = append(all, contestant{name: "ours at " + b.Revision, program: w.program, serve: w.serveIn(b.Executable, "")})
 	}
 	return all
+}
+
+// runsIn reports whether a baseline has the workload's program. No release has Process.
+func (w workload) runsIn(b bench.Baseline) bool {
+	if w.settings.tables {
+		return b.HasTables
+	}
+	return w.program != programs.ProcessWrite
 }
 
 func (w workload) run(ctx context.Context, env bench.Env) (err error) {

@@ -80,6 +80,19 @@ func TestSettingsReachTheJob(t *testing.T) {
 	require.NoDirExists(t, storeDir)
 }
 
+func TestAJobWithTablesRunsBesideABaselineThatHasThem(t *testing.T) {
+	lookup := workload{program: tablejobs.Lookup, settings: settings{tables: true}}
+	names := func(b bench.Baseline) (all []string) {
+		for _, c := range lookup.contestants(bench.Env{Baseline: &b}) {
+			all = append(all, c.name)
+		}
+		return all
+	}
+
+	require.Contains(t, names(bench.Baseline{Revision: "main", HasTables: true}), "ours at main")
+	require.NotContains(t, names(bench.Baseline{Revision: "main"}), "ours at main")
+}
+
 func TestAPurchaseHasAboutOneKBAndNoUnknownField(t *testing.T) {
 	size := 0
 	for r := range nestedPurchases("purchases", 100).records {

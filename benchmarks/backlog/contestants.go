@@ -102,7 +102,7 @@ type settings struct {
 	// These apply only to this library's job.
 	guide      bool // see programs.Spec.Guide
 	localStore bool
-	tables     bool // the program is in package tablejobs, which a baseline does not have
+	tables     bool // the program is in package tablejobs
 }
 
 // applyTo returns a server whose programs have the settings.

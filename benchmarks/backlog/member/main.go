@@ -1,14 +1,9 @@
 // Member is the contestant's process of package backlog without the harness, for builds with another revision of the library.
 package main
 
-import (
-	"log"
-
-	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
-	"github.com/kafkafence/persistence/benchmarks/internal/child"
-)
+import "log"
 
 func main() {
-	child.Main(programs.Child)
+	runChild()
 	log.Fatal("only the benchmarks start this program; run them with -against")
 }

@@ -3,7 +3,6 @@
 package programs
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -58,12 +57,7 @@ type Spec struct {
 
 // Command returns the command that runs the program in an executable with [Child]. If that is empty, it is this one.
 func (s Spec) Command(ctx context.Context, executable string) (*exec.Cmd, error) {
-	cmd, err := Child.Command(ctx, s)
-	if err != nil {
-		return nil, err
-	}
-	cmd.Path = cmp.Or(executable, cmd.Path)
-	return cmd, nil
+	return Child.CommandOf(ctx, executable, s)
 }
 
 // Output returns the output topic, which must exist.

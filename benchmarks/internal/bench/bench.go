@@ -37,7 +37,10 @@ type Env struct {
 }
 
 // Baseline is a further contestant: this library at another revision.
-type Baseline struct{ Revision, Executable string }
+type Baseline struct {
+	Revision, Executable string
+	HasTables            bool // the executable has the programs of package tablejobs
+}
 
 // Scaled returns n times the scale, but no less than atLeast.
 func (e Env) Scaled(n, atLeast int) int { return max(int(float64(n)*e.Scale), atLeast) }

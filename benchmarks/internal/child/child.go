@@ -4,6 +4,7 @@ package child
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -55,6 +56,17 @@ func (p Program[Spec, Report]) Command(ctx context.Context, spec Spec) (*exec.Cm
 		return nil, err
 	}
 	return exec.CommandContext(ctx, self, flag, p.name, string(encoded)), nil
+}
+
+// CommandOf is like Command, but runs another executable that passes the program to Main. If that is empty, it is this one.
+func (p Program[Spec, Report]) CommandOf(ctx context.Context, executable string, spec Spec) (*exec.Cmd, error) {
+	cmd, err := p.Command(ctx, spec)
+	if err != nil {
+		return nil, err
+	}
+
+	cmd.Path = cmp.Or(executable, cmd.Path)
+	return cmd, nil
 }
 
 func (p Program[Spec, Report]) start(ctx context.Context, spec Spec, stop func(*os.Process) error, env []string) (got Report, err error) {

@@ -18,11 +18,9 @@ func Build(ctx context.Context, revision, pkg, dir string) (string, error) {
 	module := filepath.Dir(string(gomod))
 	in := func(name string) string { return filepath.Join(dir, name) }
 
-	// A build tag selects the programs for a library without stream.Total. If the revision is wrong, git archive reports it.
-	findTotal := exec.CommandContext(ctx, "git", "-C", "..", "grep", "-q", "-F", "-e", "func Total[", revision, "--", "stream")
-	findTotal.Dir = module
+	// The tag selects the programs that compile with an older library. If the revision is wrong, git archive reports it.
 	var tags string
-	if err := findTotal.Run(); err != nil {
+	if !HasTotal(ctx, revision) {
 		tags = "nototal"
 	}
 
@@ -40,4 +38,9 @@ func Build(ctx context.Context, revision, pkg, dir string) (string, error) {
 		}
 	}
 	return in("program"), nil
+}
+
+// HasTotal reports whether a revision of the working directory's repository has stream.Total, and with it the other operations on tables.
+func HasTotal(ctx context.Context, revision string) bool {
+	return exec.CommandContext(ctx, "git", "grep", "-q", "-F", "-e", "func Total[", revision, "--", ":/stream").Run() == nil
 }
