@@ -40,8 +40,8 @@ var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWh
 
 // endless matches the tests that never run, because they would wait for ever instead of failing: no fold begins after a tick
 // has called runtime.Goexit, and an event within a second of the last count of a source's partitions waits for no further count.
-// The working tree has newer versions of them.
-var endless = regexp.MustCompile(`/flow TestATickThat(CalledGoexitIsNotReportedAsStuck|EndedItsGoroutineDoesNotStandStill)$` +
+// The working tree has newer versions of those. Another waits for each partition's own connection, which the shared pool has replaced.
+var endless = regexp.MustCompile(` TestAMemberConnectsBeforeItIsAssignedManyPartitions$|/flow TestATickThat(CalledGoexitIsNotReportedAsStuck|EndedItsGoroutineDoesNotStandStill)$` +
 	`|/stream TestALookupOfASourceThatHangsIsAStall$`)
 
 func main() {
