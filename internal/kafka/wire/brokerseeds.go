@@ -30,6 +30,9 @@ const (
 	searchPause = 5 * time.Second
 	// searchedBrokers is how many advertised addresses a search tries, besides the user's seeds.
 	searchedBrokers = 3
+	// lateDialWindow is how long after a client has got new seeds it may still dial one that kgo chose before. It is short,
+	// because the dialer cannot tell a seed from a broker with the same address.
+	lateDialWindow = 100 * time.Millisecond
 )
 
 // seedList is immutable.
@@ -39,6 +42,9 @@ type seedList struct {
 }
 
 func newSeedList(endpoints ...endpoint) *seedList { return &seedList{endpoints, make(chan struct{})} }
+
+// includes reports whether e is in the list, which may be nil.
+func (l *seedList) includes(e endpoint) bool { return l != nil && slices.Contains(l.endpoints, e) }
 
 // seedChoice is the state of a watch's seeds.
 type seedChoice struct {
@@ -55,7 +61,7 @@ type seedChoice struct {
 
 // listWith returns the current seeds if they include e, or else nil.
 func (s *seedChoice) listWith(e endpoint) *seedList {
-	if list := s.current.Load(); list != nil && slices.Contains(list.endpoints, e) {
+	if list := s.current.Load(); list.includes(e) {
 		return list
 	}
 	return nil
@@ -83,9 +89,24 @@ func (c *watchedClient) adoptSeeds() bool {
 		return false
 	}
 
+	c.previousSeeds, c.adoptedAt = c.seeds, time.Now()
 	c.seeds = current
 	_ = c.kafka.UpdateSeedBrokers(addressesOf(current.endpoints)...) // kgo has parsed them before
 	return true
+}
+
+// originOf returns the list from which kgo may have chosen an address, or nil if that is no seed of the client.
+func (c *watchedClient) originOf(e endpoint) *seedList {
+	c.seedsMu.Lock()
+	defer c.seedsMu.Unlock()
+
+	switch {
+	case c.seeds.includes(e):
+		return c.seeds
+	case c.previousSeeds.includes(e) && time.Since(c.adoptedAt) < lateDialWindow:
+		return c.previousSeeds
+	}
+	return nil
 }
 
 // replaceSeeds gives all clients other seeds, unless old has been replaced already.
@@ -104,7 +125,7 @@ func (w *BrokerWatch) replaceSeeds(old *seedList, endpoints ...endpoint) {
 // awaitSeed notes that the client waits for an address until it calls end. If that is a seed and the wait is long, it has the
 // seed replaced, and then calls interrupt.
 func (c *watchedClient) awaitSeed(seed endpoint, interrupt func()) (end func()) {
-	list := c.watch.seeds.listWith(seed)
+	list := c.originOf(seed)
 	if list == nil {
 		return func() {}
 	}

@@ -79,8 +79,10 @@ type watchedClient struct {
 	// waits has the func() that ends each wait for a seed: by net.Conn for a handshake, and by the seed's ID for a lookup.
 	waits sync.Map
 
-	seedsMu sync.Mutex
-	seeds   *seedList // those that kgo has
+	seedsMu       sync.Mutex
+	seeds         *seedList // those that kgo has
+	previousSeeds *seedList // those that it had until adoptedAt; nil at first
+	adoptedAt     time.Time
 
 	mu          sync.Mutex
 	unreachable map[int32]time.Time // the start of each check period, by broker ID

@@ -113,6 +113,26 @@ func TestAMemberWaitsOnceForASeedThatFallsSilent(t *testing.T) {
 	}
 }
 
+// Concurrent requests of an unused client each choose a seed, but only the first dial finds that the seeds have been replaced.
+func TestNoDialWaitsLongForAReplacedSeed(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		c.addAliases("seed:9092")
+		open := c.memberClients(kgo.SeedBrokers("seed"))
+		used, unused := open(), open()
+		c.timeLookups(used)
+		c.network.SetBroker("seed:9092", kit.Unplugged)
+		c.timeLookups(used)
+
+		ctx, cancel := context.WithTimeout(c.Ctx, 2*time.Second)
+		defer cancel()
+		dial := unused.OptValue(kgo.Dialer).(fakekafka.DialFunc)
+		for range 2 {
+			_, err := dial(ctx, "tcp", "seed:9092")
+			require.ErrorContains(c, err, "another has replaced it")
+		}
+	})
+}
+
 func TestANameThatLeadsToASilentBrokerIsAvoided(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
 		c.addAliases("silent:9092")
