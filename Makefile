@@ -20,12 +20,8 @@ PUBLIC_MODULES = . metrics tracing pebblestore postgres registry integration exa
 # These come first in a run, so that the other packages run beside them.
 SLOWEST_PACKAGES = ./internal/testing/blackbox ./stream ./flow ./internal/testing/chaintest
 
-# With -trimpath, clones in different directories share the build cache. No target needs debug information, which
-# costs compile time.
-BUILD_FLAGS = -trimpath -gcflags=all=-dwarf=false
-export GOFLAGS := $(strip $(filter-out $(BUILD_FLAGS),$(shell $(GO) env GOFLAGS)) $(BUILD_FLAGS))
-
-# The checks are limited by CPU, and much of that is garbage collection in the compiler and in the tests.
+# The checks are limited by CPU, and much of that is garbage collection in the compiler and in the tests. Unlike a build
+# flag, this setting lets them share the build cache with a plain go run or go test.
 build check test test-long newest-go newest-go-values ci nightly lint api race: export GOGC = 400
 
 # lint runs vet. Results are not cached, because some tests build programs whose sources the cache does not track.

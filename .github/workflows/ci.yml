@@ -17,6 +17,7 @@ concurrency:
 
 env:
   GOGC: "400"
+  GOFLAGS: -trimpath -gcflags=all=-dwarf=false
   # Fail instead of skipping tests when no real Kafka, PostgreSQL or schema registry can be started.
   REQUIRE_KAFKA: "1"
   REQUIRE_POSTGRES: "1"
