@@ -63,7 +63,7 @@ func newEnv(ctx context.Context, cfg config, brokers []string) (*env, error) {
 		w.checked = append(w.checked, w.tableTopics()...)
 	}
 	var err error
-	if w.client, err = kgo.NewClient(append(soaktest.ClientOptions(brokers), kgo.RecordPartitioner(kgo.ManualPartitioner()))...); err != nil {
+	if w.client, err = newProducer(brokers); err != nil {
 		return nil, err
 	}
 	w.adm = kadm.NewClient(w.client)

@@ -203,7 +203,9 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func
 	}
 
 	logf("fault injection has ended; waiting until all inputs are committed")
-	feed.stop()
+	if err := feed.stop(); err != nil {
+		return result{}, fmt.Errorf("the test's own producer failed: %w", err)
+	}
 	if w.job != nil {
 		if err := w.awaitJob(ctx, members, reader, logf); err != nil {
 			return result{}, err

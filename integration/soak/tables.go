@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"encoding/json"
 	"strconv"
 	"sync/atomic"
@@ -52,11 +51,12 @@ func (w *env) addTables(job *stream.Job, numbers stream.Keyed[int, int]) {
 
 // tableFeed produces the changes of the tables, and probes. A probe is the number of an order's change that Kafka has acknowledged.
 type tableFeed struct {
+	feed     *feed
 	w        *env
 	unprobed atomic.Pointer[int] // the last acknowledged change of an order, unless it has a probe
 }
 
-// change produces the change of an input. checkTables notices a failure.
+// change produces the change of an input.
 func (f *tableFeed) change(number int) {
 	c := changeOf(number)
 	record := &kgo.Record{Topic: f.w.tableTopic(c.table), Partition: int32(c.key % partitions), Key: []byte(strconv.Itoa(c.key))}
@@ -64,8 +64,8 @@ func (f *tableFeed) change(number int) {
 		record.Value = []byte(toJSON(c.row))
 	}
 
-	f.w.client.Produce(context.Background(), record, func(_ *kgo.Record, err error) {
-		if err == nil && c.table == ordersTable {
+	f.feed.produce(record, func() {
+		if c.table == ordersTable {
 			f.unprobed.Store(&number)
 		}
 	})
@@ -74,7 +74,7 @@ func (f *tableFeed) change(number int) {
 func (f *tableFeed) probe() {
 	if number := f.unprobed.Swap(nil); number != nil {
 		record := &kgo.Record{Topic: f.w.probeTopic(), Partition: int32(*number % partitions), Value: []byte(strconv.Itoa(*number))}
-		f.w.client.Produce(context.Background(), record, nil)
+		f.feed.produce(record, func() {})
 	}
 }
 
