@@ -59,14 +59,6 @@ type seedChoice struct {
 	hasFailed  atomic.Bool // a search that follows a failure is waiting or running
 }
 
-// listWith returns the current seeds if they include e, or else nil.
-func (s *seedChoice) listWith(e endpoint) *seedList {
-	if list := s.current.Load(); list.includes(e) {
-		return list
-	}
-	return nil
-}
-
 // candidates returns the addresses that may replace a seed. They include the user's seeds even if suspect is one of those,
 // because a name can lead to several brokers.
 func (s *seedChoice) candidates(suspect endpoint) []endpoint {
@@ -161,9 +153,9 @@ func (c *watchedClient) OnBrokerWrite(broker kgo.BrokerMetadata, key int16, _ in
 // reportFailedSeed reacts to a failed attempt to connect to an address, if that is a seed. It does not block.
 func (c *watchedClient) reportFailedSeed(seed endpoint) {
 	s := &c.watch.seeds
-	list := s.listWith(seed)
+	list := s.current.Load()
 	switch {
-	case list == nil:
+	case !list.includes(seed):
 	case !slices.Equal(list.endpoints, s.user):
 		c.watch.replaceSeeds(list, s.user...)
 	case s.hasFailed.CompareAndSwap(false, true):
