@@ -42,17 +42,17 @@ func TestAnOutageLastsUntilItsFirstOperationSucceeds(t *testing.T) {
 	})
 }
 
-func TestAContinuedOutageLeavesOutItsSuspension(t *testing.T) {
+func TestAPresumedOutageLeavesOutItsSuspension(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tracker Tracker
-		tracker.Continue()
+		tracker.Presume()
 		_, isFailing := tracker.Current()
-		require.False(t, isFailing, "there is no outage to continue")
+		require.False(t, isFailing, "there is no outage to presume")
 
 		tracker.Fail("write", time.Now().Add(-time.Minute), io.EOF)
 		tracker.Succeed("takeover")
 		time.Sleep(time.Hour)
-		tracker.Continue()
+		tracker.Presume()
 		time.Sleep(time.Second)
 		report, _ := tracker.Current()
 		require.Equal(t, 61*time.Second, report.Lasted)

@@ -25,14 +25,16 @@ type Report struct {
 	// First is the failure that began the outage, and Last the newest. Later failures are often only consequences: while a
 	// partition has too few replicas, for example, the failed transaction cannot be aborted either.
 	First, Last error
+
+	presumed time.Duration // the last part of Lasted, in which nothing has failed yet
 }
 
 // Cause returns an error that wraps First and Last.
 func (r Report) Cause() error { return combine(r.First, r.Last) }
 
-// Check returns an error if the outage has lasted for timeout. A timeout of 0 means no limit.
+// Check returns an error if the outage has lasted for timeout, without a presumed period. A timeout of 0 means no limit.
 func (r Report) Check(timeout time.Duration) error {
-	if timeout == 0 || r.Lasted < timeout {
+	if timeout == 0 || r.Lasted-r.presumed < timeout {
 		return nil
 	}
 	return fmt.Errorf("gave up after waiting for the cluster for %v (OutageTimeout): %w", r.Lasted.Round(time.Second), errdefs.Detach(r.Cause()))
@@ -59,6 +61,7 @@ type Tracker struct {
 	first, last error
 	earlier     time.Duration // the failing periods before the current one
 	since       time.Time     // the start of the current failing period; zero while the outage is suspended
+	isPresumed  bool          // Presume began the current period, and nothing has failed since
 	succeededAt time.Time
 	wasLogged   bool
 	endedAfter  time.Duration // the length of a logged outage whose end has not been logged yet
@@ -78,6 +81,7 @@ func (t *Tracker) Fail(operation string, began time.Time, err error) {
 		t.first = err
 	}
 	t.last = err
+	t.isPresumed = false
 
 	if t.since.IsZero() {
 		t.since = began
@@ -104,14 +108,17 @@ func (t *Tracker) Resume() {
 	if t.operation != "" && t.since.IsZero() {
 		t.since = t.succeededAt
 	}
+	t.isPresumed = false
 }
 
-// Continue is like Resume, but does not count the time for which the outage was suspended.
-func (t *Tracker) Continue() {
+// Presume reports a suspended outage again, while it is unknown whether an operation is slow or failing. The time from now on
+// counts toward a timeout only after Fail or Resume. Succeed discards it.
+func (t *Tracker) Presume() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.operation != "" && t.since.IsZero() {
 		t.since = time.Now()
+		t.isPresumed = true
 	}
 }
 
@@ -128,8 +135,11 @@ func (t *Tracker) suspendLocked() {
 		return
 	}
 	t.succeededAt = time.Now()
-	t.earlier += t.succeededAt.Sub(t.since)
+	if !t.isPresumed {
+		t.earlier += t.succeededAt.Sub(t.since)
+	}
 	t.since = time.Time{}
+	t.isPresumed = false
 }
 
 func (t *Tracker) endLocked() {
@@ -161,7 +171,13 @@ func (t *Tracker) currentLocked() (_ Report, ok bool) {
 	if t.since.IsZero() {
 		return Report{}, false
 	}
-	return Report{Lasted: t.earlier + time.Since(t.since), First: t.first, Last: t.last}, true
+
+	period := time.Since(t.since)
+	report := Report{Lasted: t.earlier + period, First: t.first, Last: t.last}
+	if t.isPresumed {
+		report.presumed = period
+	}
+	return report, true
 }
 
 // Log logs the outage, and its end once. log must have a repeats.Filter. unreachable are the IDs of the brokers that do not respond.

@@ -34,7 +34,7 @@ func (o *Ownership) WithStallTimeout(ctx context.Context, text string) (context.
 func (o *Ownership) Retry(ctx context.Context, operation string, try func() error) error {
 	// Each step that succeeds suspends the outage that has caused the takeover, and the next one can take 30 s to fail.
 	if state, _ := o.Status(); state == TakingOver {
-		o.Outage.Continue()
+		o.Outage.Presume()
 	}
 
 	failures := outage.NewFailures()
@@ -52,7 +52,8 @@ func (o *Ownership) Retry(ctx context.Context, operation string, try func() erro
 		case o.ReleaseReason() != nil:
 			return o.ReleaseReason()
 		case errors.Is(err, errdefs.ErrFenced) || errors.Is(err, errdefs.ErrProducerConflict):
-			return err // the caller passes it to OnFenced
+			o.Outage.Succeed(operation) // the cluster has answered, and the wait for a new assignment is no outage
+			return err                  // the caller passes it to OnFenced
 		case errors.Is(err, kerr.UnknownTopicID) && o.Topics.IsRecreated(ctx):
 			// UnknownTopicID alone could also come from a broker with stale metadata, and is retried.
 			err = fmt.Errorf("an input topic was deleted and created again while this member was running: %w", err)
