@@ -32,7 +32,6 @@ package backlog
 import (
 	"context"
 	"errors"
-	"os/exec"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
@@ -96,12 +95,11 @@ func (w workload) ours(env bench.Env) contestant {
 
 // serveIn runs the workload's program in a new process of the executable. If that is empty, it is this one.
 func (w workload) serveIn(executable, profile string) server {
-	if !w.settings.tables {
-		return w.settings.applyTo(inChild(executable, profile))
+	program := programs.Child
+	if w.settings.tables {
+		program = tablejobs.Child
 	}
-	return w.settings.applyTo(inProcess(profile, func(ctx context.Context, s programs.Spec) (*exec.Cmd, error) {
-		return tablejobs.Child.CommandOf(ctx, executable, s)
-	}))
+	return w.settings.applyTo(inChild(program, executable, profile))
 }
 
 func (w workload) contestants(env bench.Env) []contestant {

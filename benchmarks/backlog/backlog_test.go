@@ -52,10 +52,10 @@ func TestAWrongRunFails(t *testing.T) {
 		_, err := in.measure(t.Context(), contestant{program: program, serve: serve})
 		return err
 	}
-	require.ErrorContains(t, run(programs.Fold, inChild("", "")), "store-changelog: some of the 11 rows are wrong")
-	require.ErrorContains(t, run("typo", inChild("", "")), `there is no program "typo"`)
+	require.ErrorContains(t, run(programs.Fold, inChild(programs.Child, "", "")), "store-changelog: some of the 11 rows are wrong")
+	require.ErrorContains(t, run("typo", inChild(programs.Child, "", "")), `there is no program "typo"`)
 	require.ErrorContains(t, run(programs.ReadmeFold, func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
-		require.NoError(t, inChild("", "")(ctx, s, measure))
+		require.NoError(t, inChild(programs.Child, "", "")(ctx, s, measure))
 		return in.Client.ProduceSync(ctx, &kgo.Record{Topic: s.Output(), Value: []byte("after the clock has stopped")}).FirstErr()
 	}), "34 rows instead of 33")
 }
@@ -68,7 +68,7 @@ func TestSettingsReachTheJob(t *testing.T) {
 
 	var storeDir string
 	inspect := func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
-		require.NoError(t, inChild("", "")(ctx, s, measure))
+		require.NoError(t, inChild(programs.Child, "", "")(ctx, s, measure))
 		storeDir = s.StoreDir
 		require.DirExists(t, filepath.Join(storeDir, "balance"))
 		topics, err := in.Admin.ListTopics(ctx)

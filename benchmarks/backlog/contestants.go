@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
 	"github.com/kafkafence/persistence/benchmarks/backlog/tablejobs"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 )
 
@@ -32,7 +33,7 @@ type contestant struct {
 
 // ownPeers returns this library's other APIs that a program is compared with.
 func ownPeers(program string) []contestant {
-	serve := inChild("", "")
+	serve := inChild(programs.Child, "", "")
 	fold := contestant{name: readmeFold, program: programs.ReadmeFold, trialEvents: 1_500_000, serve: serve}
 
 	switch program {
@@ -72,9 +73,11 @@ func (c contestant) writesTable() bool {
 // server starts a program, calls measure when it begins to process its input, and then stops it.
 type server func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error
 
-// inChild runs this library in a new process of the executable. If that is empty, it is this one.
-func inChild(executable, profile string) server {
-	return inProcess(profile, func(ctx context.Context, s programs.Spec) (*exec.Cmd, error) { return s.Command(ctx, executable) })
+// inChild runs a program in a new process of the executable. If that is empty, it is this one.
+func inChild(program child.Program[programs.Spec, struct{}], executable, profile string) server {
+	return inProcess(profile, func(ctx context.Context, s programs.Spec) (*exec.Cmd, error) {
+		return program.CommandOf(ctx, executable, s)
+	})
 }
 
 func inProcess(profile string, command func(context.Context, programs.Spec) (*exec.Cmd, error)) server {
