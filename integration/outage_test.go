@@ -173,10 +173,13 @@ func assertTooFewReplicas(admin *kit.Env) {
 		return kerr.ErrorForCode(resp.(*kmsg.ProduceResponse).Topics[0].Partitions[0].ErrorCode)
 	}
 
-	err := produce()
-	if errors.Is(err, kerr.RequestTimedOut) { // the leader may learn of the loss later than the broker that has reported it
+	// The replica may learn of the loss later than the broker that has reported it. Until then, it follows the lost broker or waits for it.
+	var err error
+	admin.Eventually("the remaining replica knows of the loss", func() bool {
+		time.Sleep(samplePeriod)
 		err = produce()
-	}
+		return !errors.Is(err, kerr.NotLeaderForPartition) && !errors.Is(err, kerr.RequestTimedOut)
+	})
 	assert.ErrorIs(admin, err, kerr.NotEnoughReplicas)
 }
 
