@@ -106,7 +106,6 @@ func (s *site) outputDelays(run func()) (delays []time.Duration) {
 }
 
 func TestSteadyTrafficCommitsInRounds(t *testing.T) {
-	tier.Race(t)
 	const steps, seconds = 3, 3
 	for _, partitions := range []int32{3, 12} {
 		atSite(t, partitions, func(s *site) {
@@ -158,7 +157,6 @@ func TestAnEventAfterAPauseWaitsForNoRound(t *testing.T) {
 }
 
 func TestAWindowClosesAsSoonAsItsWaitEnds(t *testing.T) {
-	tier.Race(t)
 	const wait = time.Second
 	count := func(name string, events stream.Stream[int], windows window.Windows) stream.Stream[int] {
 		counts := stream.Count(name, stream.By(events, func(n int) int { return n % 5 }), windows)
