@@ -101,12 +101,13 @@ ci: test-long ## the checks that every change must pass
 nightly: ## the remaining checks, which a release must pass
 	@$(MAKE) -k -j 2 nightly-servers nightly-background
 
-# test-long runs the first 20 random programs.
+# test-long runs the first 20 random programs. The timeout is long, because nightly runs these tests at the lowest priority.
 .PHONY: explore
+explore: TEST += -timeout 24h
 explore: ## randomized fault histories in virtual time: EXPLORE="-seeds 1000", or -help
-	@cd internal/testing/explore && $(TEST) -tags synctests -timeout 24h -run '$(call marked,Explore,./internal/testing/explore)' -args $(EXPLORE)
+	@cd internal/testing/explore && $(TEST) -tags synctests -run '$(call marked,Explore,./internal/testing/explore)' -args $(EXPLORE)
 	@cd pebblestore && $(TEST) -tags synctests -run '$(call marked,Explore,.,pebblestore)'
-	@$(TEST) -timeout 24h -run '$(call marked,Explore,./flow)' ./flow -model.seed=21 -model.programs=80
+	@$(TEST) -run '$(call marked,Explore,./flow)' ./flow -model.seed=21 -model.programs=80
 	@$(TEST) ./internal/testing/oracle -args -seeds 150 -cluster-seeds 8
 	@$(TEST) ./internal/testing/relational -run '$(call marked,Explore,./internal/testing/relational)' -args -seeds 60
 
