@@ -105,7 +105,7 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	liveFigures := make(map[string][]string)
 	for _, name := range []string{"live-readme-fold-6-partitions", "live-final-count-6-partitions"} {
 		for _, load := range live.Loads() {
-			figures := []string{"transactions", "offsets", "bytes", "member-cpu"}
+			figures := []string{"transactions", "offsets", "bytes", "requests", "connections", "member-cpu"}
 			if load.Rate > 0 {
 				figures = append(figures, "p50", "p99")
 			}
