@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"os"
-	"os/exec"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
@@ -75,15 +74,9 @@ type server func(ctx context.Context, s programs.Spec, measure func(context.Cont
 
 // inChild runs a program in a new process of the executable. If that is empty, it is this one.
 func inChild(program child.Program[programs.Spec, struct{}], executable, profile string) server {
-	return inProcess(profile, func(ctx context.Context, s programs.Spec) (*exec.Cmd, error) {
-		return program.CommandOf(ctx, executable, s)
-	})
-}
-
-func inProcess(profile string, command func(context.Context, programs.Spec) (*exec.Cmd, error)) server {
 	return func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
 		s.Profile = profile
-		cmd, err := command(ctx, s)
+		cmd, err := program.CommandOf(ctx, executable, s)
 		if err != nil {
 			return err
 		}
