@@ -214,6 +214,8 @@ type PartitionHealth struct {
 // OutageInfo describes a transient fault of the cluster that has held work up for at least 5 s. The member keeps retrying, and
 // counts as alive; see [OutageTimeout].
 type OutageInfo struct {
+	// Lasted includes the running step of a takeover that the outage has made necessary. If that step succeeds, its time does not
+	// count toward OutageTimeout, and Lasted can fall.
 	Lasted time.Duration
 	// Brokers has the IDs of the brokers that currently refuse this member's connections or do not respond. It is empty if the
 	// fault is an error response, such as NOT_ENOUGH_REPLICAS.
