@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -88,12 +89,40 @@ func PinVersions(user *kversion.Versions, transactionVersion int16) *kversion.Ve
 }
 
 // NewTransactionVersion returns a function like [TransactionVersion] whose concurrent calls share
-// requests.
+// requests, and that waits only briefly for a silent broker.
 func NewTransactionVersion(cl *kgo.Client) func(context.Context) (int16, error) {
 	type nothing struct{}
 	lookups := newBatcher(func(results map[nothing]result[int16]) {
-		version, err := TransactionVersion(cl.Context(), cl)
-		results[nothing{}] = result[int16]{version, err}
+		results[nothing{}] = firstVersionResult(cl)
 	})
 	return func(ctx context.Context) (int16, error) { return lookups.get(ctx, nothing{}) }
+}
+
+const (
+	// repeatVersionAfter is how long a lookup of transaction.version waits for its requests before it sends another.
+	repeatVersionAfter = 2 * time.Second
+	// maxVersionRequests limits the requests of one lookup, because all brokers may be silent.
+	maxVersionRequests = 4
+)
+
+// firstVersionResult repeats a slow request, and returns the first result. kgo takes the brokers in turn, even one that is silent.
+// There the request can wait behind others until kgo no longer retries it, although any broker could have answered.
+func firstVersionResult(cl *kgo.Client) result[int16] {
+	ctx, cancel := context.WithCancel(cl.Context())
+	defer cancel()
+
+	results := make(chan result[int16], maxVersionRequests)
+	for range maxVersionRequests {
+		go func() {
+			version, err := TransactionVersion(ctx, cl)
+			results <- result[int16]{version, err}
+		}()
+
+		select {
+		case first := <-results:
+			return first
+		case <-time.After(repeatVersionAfter):
+		}
+	}
+	return <-results
 }

@@ -435,6 +435,30 @@ func TestApiVersionsSendsTheUsersSoftwareName(t *testing.T) {
 	}
 }
 
+func TestALookupOfTheTransactionVersionGetsPastASilentBroker(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		f := faketest.Virtual(t, 3)
+		cl := f.Client()
+		_, err := brokersRequest().RequestWith(t.Context(), cl)
+		require.NoError(t, err)
+
+		silent := int32(-1) // the first broker that is asked
+		f.ControlKey(kmsg.ApiVersions.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+			f.KeepControl()
+			if silent < 0 {
+				silent = f.CurrentNode()
+			}
+			return nil, nil, f.CurrentNode() == silent
+		})
+
+		began := time.Now()
+		version, err := NewTransactionVersion(cl)(t.Context())
+		require.NoError(t, err)
+		require.EqualValues(t, 2, version)
+		require.LessOrEqual(t, time.Since(began), LookupTimeout)
+	})
+}
+
 func TestTransactionVersionIsTheFinalizedFeature(t *testing.T) {
 	b := newFixture(t, kfake.NumBrokers(1))
 	for range 4 { // opens all connections, since each begins with an ApiVersions request
