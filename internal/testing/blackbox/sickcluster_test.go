@@ -95,7 +95,10 @@ func TestALeaderThatIsDownDelaysOnlyTheTakeoverOfItsPartition(t *testing.T) {
 		require.NoError(c, c.fake.MoveTopicPartition(c.State, 1, c.sick))
 		defer c.setBrokers(kit.Killed, c.sick)()
 
+		// No event is sent before the revocation, which would wait for its write to the broker that is down.
 		s.module.Client().ForceRebalance()
+		isReleased := func() bool { return c.log.Has("partition released", "partition=1") }
+		require.Eventually(c, isReleased, time.Second, time.Millisecond)
 		c.feed(10 * time.Second)
 
 		h := s.module.Health()
