@@ -64,14 +64,7 @@ func TestCoordinatorsAreLookedUpTogetherAndOnce(t *testing.T) {
 func TestALookupOfACoordinatorWaitsForASilentBrokerOnlyBrieflyAndOnce(t *testing.T) {
 	faketest.Bubble(t, func(t *testing.T) {
 		f := faketest.Virtual(t, 3)
-		silent := int32(-1) // the first broker that is asked
-		f.ControlKey(kmsg.FindCoordinator.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
-			f.KeepControl()
-			if silent < 0 {
-				silent = f.CurrentNode()
-			}
-			return nil, nil, f.CurrentNode() == silent
-		})
+		silenceFirstBrokerAsked(f, kmsg.FindCoordinator)
 
 		coordinators := NewCoordinators(f.Client())
 		began := time.Now()

@@ -435,21 +435,25 @@ func TestApiVersionsSendsTheUsersSoftwareName(t *testing.T) {
 	}
 }
 
+// silenceFirstBrokerAsked makes the broker that gets the next request with the key answer no such request.
+func silenceFirstBrokerAsked(f *faketest.Fixture, key kmsg.Key) {
+	silent := int32(-1)
+	f.ControlKey(key.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+		f.KeepControl()
+		if silent < 0 {
+			silent = f.CurrentNode()
+		}
+		return nil, nil, f.CurrentNode() == silent
+	})
+}
+
 func TestALookupOfTheTransactionVersionGetsPastASilentBroker(t *testing.T) {
 	faketest.Bubble(t, func(t *testing.T) {
 		f := faketest.Virtual(t, 3)
 		cl := f.Client()
 		_, err := brokersRequest().RequestWith(t.Context(), cl)
 		require.NoError(t, err)
-
-		silent := int32(-1) // the first broker that is asked
-		f.ControlKey(kmsg.ApiVersions.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
-			f.KeepControl()
-			if silent < 0 {
-				silent = f.CurrentNode()
-			}
-			return nil, nil, f.CurrentNode() == silent
-		})
+		silenceFirstBrokerAsked(f, kmsg.ApiVersions)
 
 		began := time.Now()
 		version, err := NewTransactionVersion(cl)(t.Context())
