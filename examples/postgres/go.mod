@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20261231035142-3e683a64d500
-	github.com/kafkafence/persistence/postgres v0.0.0-20261231035142-3e683a64d500
+	github.com/kafkafence/persistence v0.0.0-20261231035948-e17bb61c7465
+	github.com/kafkafence/persistence/postgres v0.0.0-20261231035948-e17bb61c7465
 	github.com/twmb/franz-go v1.22.5
 )
 
