@@ -151,7 +151,7 @@ func Committed(ctx context.Context, cl *kgo.Client, group string) (partitions []
 
 // fetchOffsets returns a group's offsets. A group that does not exist yet has none.
 func fetchOffsets(ctx context.Context, cl *kgo.Client, group string) (kadm.OffsetResponses, error) {
-	committed, err := kadm.NewClient(cl).FetchOffsets(ctx, group)
+	committed, err := wire.FetchOffsets(ctx, cl, group)
 	if err = cmp.Or(err, committed.Error()); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		return nil, fmt.Errorf("fetching the offsets of group %s: %w", group, err)
 	}

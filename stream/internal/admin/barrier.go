@@ -74,7 +74,7 @@ func (c *barrierCluster) recount(ctx context.Context, topics []string) (hasGrown
 
 // Commits returns a group's offsets, without waiting for its open transactions.
 func (c *barrierCluster) Commits(ctx context.Context, group string) (map[barrier.Partition]barrier.Commit, error) {
-	fetched, err := kadm.NewClient(c.client).FetchOffsets(ctx, group)
+	fetched, err := wire.FetchOffsets(ctx, c.client, group)
 	err = cmp.Or(err, fetched.Error())
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // no member may have joined yet
 		return nil, fmt.Errorf("fetching the offsets of group %s: %w", group, err)

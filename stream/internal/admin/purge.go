@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 const (
@@ -93,11 +94,12 @@ func (p *Purger) cutOf(ctx context.Context, cl *kgo.Client, at linkPartition, li
 
 // Purge deletes the records that its receiver has processed from some partitions of a link, apart from those that flows still read.
 func (p *Purger) Purge(ctx context.Context, cl *kgo.Client, topic string, link Link, partitions []int32) error {
-	adm := kadm.NewClient(cl)
-	committed, err := adm.FetchOffsets(ctx, link.Group)
+	committed, err := wire.FetchOffsets(ctx, cl, link.Group)
 	if err = cmp.Or(err, committed.Error()); err != nil {
 		return err
 	}
+
+	adm := kadm.NewClient(cl)
 	starts, err := adm.ListStartOffsets(ctx, topic)
 	if err != nil {
 		return err

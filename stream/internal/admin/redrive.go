@@ -6,11 +6,11 @@ import (
 	"errors"
 	"math"
 
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // HasPending reports whether partition 0 of a topic has a matching record at or after a group's offset. The topic need not exist.
@@ -19,7 +19,7 @@ func HasPending(ctx context.Context, cl *kgo.Client, group, topic string, matche
 		return false, err
 	}
 
-	committed, err := kadm.NewClient(cl).FetchOffsets(ctx, group)
+	committed, err := wire.FetchOffsets(ctx, cl, group)
 	if err = cmp.Or(err, committed.Error()); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		return false, err
 	}

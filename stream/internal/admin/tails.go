@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 const (
@@ -75,7 +76,7 @@ func (t *Tails) Check(ctx context.Context, cl *kgo.Client, byTopic map[string]Li
 
 	ctx, cancel := context.WithTimeout(ctx, tailTimeout)
 	defer cancel()
-	commits := kadm.NewClient(cl).FetchManyOffsets(ctx, groups...)
+	commits := wire.FetchManyOffsets(ctx, cl, groups...)
 	ends, endsErr := kadm.NewClient(cl).ListEndOffsets(ctx, links...)
 	now := time.Now() // after the ends, so that no record from then on is before them
 	starts, startsErr := kadm.NewClient(cl).ListStartOffsets(ctx, links...)

@@ -4,12 +4,11 @@ import (
 	"context"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kadm"
-
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/demand"
 )
@@ -72,7 +71,7 @@ func (m *Member) fetchNeeds(ctx context.Context) map[string][]format.TimeNeed {
 			groups = append(groups, s.Group)
 		}
 	}
-	commits := kadm.NewClient(m.deployment.Client()).FetchManyOffsets(ctx, groups...)
+	commits := wire.FetchManyOffsets(ctx, m.deployment.Client(), groups...)
 
 	needs := make(map[string][]format.TimeNeed)
 	for _, s := range steps {
