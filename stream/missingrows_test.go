@@ -234,3 +234,53 @@ func TestAnIntegerOfStoredRowsBecomesAFloatWithoutAnUpgrade(t *testing.T) {
 		require.ErrorContains(s, s.start(lookupAs[struct{ A int }](nil)).wait(), "changed from float to integer")
 	})
 }
+
+// slowTakeover is a hook that delays the takeovers of a member, each of which begins by fencing the previous owner.
+type slowTakeover struct{}
+
+func (slowTakeover) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
+	if kmsg.Key(key) == kmsg.InitProducerID {
+		time.Sleep(2 * time.Second)
+	}
+}
+
+func TestAfterACrashLookupsWaitForTheMissingRowsOfAnotherMember(t *testing.T) {
+	const keys = 12
+	lookupJob := func(refused string) *stream.Job {
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		events := stream.By(stream.From(j, "visits", stream.Source[string]{}), func(key string) string { return key })
+		stream.Lookup("found", events, stream.FromTable(j, "clicks", refusing(refused))).To("out", nil, nil)
+		return j
+	}
+
+	for name, protocol := range map[string][]kgo.Opt{"classic": nil, "KIP-848": {kgo.ServerSideBalancer()}} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 2, func(s *site) {
+				for i := range int32(keys) {
+					s.produceAll(rowRecords("clicks", i%2, fmt.Sprint(i, "=row?"))...)
+				}
+				for partition := range int32(2) { // these stay missing, which must not hold the lookups for ever
+					s.produceAll(rowRecords("clicks", partition, fmt.Sprint("bad", partition, "=row!"))...)
+				}
+
+				network := s.NewNetwork()
+				crashing := s.start(lookupJob("?!"), persistence.Kafka(protocol...), persistence.Kafka(network.Opt()))
+				crashing.awaitMissingRows(keys + 2)
+				s.await("the commits", func() bool { return len(s.Read("j.dead-letters", 0))+len(s.Read("j.dead-letters", 1)) == keys+2 })
+				network.Cut()
+				crashing.cancel()
+
+				// The two members get their partitions when the session of the crashed one expires.
+				s.start(lookupJob("!"), persistence.Kafka(protocol...))
+				s.start(lookupJob("!"), persistence.Kafka(protocol...), persistence.Kafka(kgo.WithHooks(slowTakeover{})))
+
+				var want []string
+				for i := range int32(keys) {
+					s.produceAll(&kgo.Record{Topic: "visits", Partition: i / 2 % 2, Value: fmt.Appendf(nil, `"%d"`, i)})
+					want = append(want, fmt.Sprintf(`{"Left":"%d","Right":"row?"}`, i))
+				}
+				s.expect(want...)
+			})
+		})
+	}
+}

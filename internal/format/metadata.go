@@ -59,6 +59,8 @@ type Metadata struct {
 	Needs TimeNeed
 	// Missing has the rows that a job's step could not decode, if its input is a table's topic.
 	Missing MissingRows
+	// Member is the MemberHash of the committing member, or empty if unknown. It is stored only with missing rows.
+	Member string
 	// Backfill is how far a job's step has applied deploys to its stored rows.
 	Backfill Backfill
 	// Tombstones locates those that a replay from the committed offsets needs. It is set only in the commit of the primary input.
@@ -302,6 +304,10 @@ func (m Metadata) String() string {
 	if m.Missing.Count > 0 && m.Missing.MayReturn {
 		b = append(b, ";returning=1"...)
 	}
+	if m.Missing.Count > 0 && m.Member != "" {
+		b = append(b, ";member="...)
+		b = append(b, m.Member...)
+	}
 	if m.Backfill != (Backfill{}) {
 		b = append(b, ";backfill="...)
 		b = append(b, m.Backfill.String()...)
@@ -388,10 +394,14 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Needs = parseTimeNeed(value)
 		case "missing":
 			m.Missing = parseMissingRows(value)
-		case "listed": // this field and the next follow "missing"
+		case "listed": // this field and the next two follow "missing"
 			m.Missing.IsListed = m.Missing.Count > 0
 		case "returning":
 			m.Missing.MayReturn = m.Missing.Count > 0
+		case "member":
+			if m.Missing.Count > 0 {
+				m.Member = value
+			}
 		case "backfill":
 			m.Backfill = parseBackfill(value)
 		case "tombstones":

@@ -3,6 +3,7 @@ package format
 import (
 	"bytes"
 	"encoding/binary"
+	"hash/fnv"
 	"strconv"
 	"strings"
 
@@ -20,6 +21,14 @@ type MissingRows struct {
 	// MayReturn says that the next or the present owner may still apply some of the records, so the committed offset does not
 	// show that the table is complete.
 	MayReturn bool
+}
+
+// MemberHash returns the value of Metadata.Member for a member ID. That begins with the user's client ID, so it can be long and
+// have any character.
+func MemberHash(memberID string) string {
+	hash := fnv.New64a()
+	hash.Write([]byte(memberID))
+	return strconv.FormatUint(hash.Sum64(), 36)
 }
 
 // MissingRowPrefix begins the keys of the empty key's collection "flow:missing", in generation 0.

@@ -66,6 +66,8 @@ type Cluster interface {
 	Ends(ctx context.Context, topics []string) (Offsets, error)
 	// Commits returns a group's offsets, without waiting for its open transactions.
 	Commits(ctx context.Context, group string) (map[Partition]Commit, error)
+	// ActiveMembers returns the IDs of the members that have taken part in a group's last rebalance.
+	ActiveMembers(ctx context.Context, group string) ([]string, error)
 	// SkipEmpty returns an offset up to which a partition will never have a committed record, starting at from.
 	SkipEmpty(ctx context.Context, p Partition, from, to int64) (int64, error)
 }

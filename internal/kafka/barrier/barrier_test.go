@@ -39,6 +39,7 @@ type fixture struct {
 	mu       sync.Mutex
 	ends     Offsets
 	commits  map[Partition]Commit
+	members  []string
 	empty    bool // the logs have no more records
 	err      error
 	requests int
@@ -49,7 +50,7 @@ func withBarrier(t *testing.T, test func(*testing.T, *fixture)) {
 		f := &fixture{ends: Offsets{}, commits: map[Partition]Commit{}}
 		backfill := func() int { return int(f.awaitedBackfill.Load()) }
 		f.barrier = New(Plan{Table: "join", Events: []string{"events"}, Rows: []string{rows.Topic}, Upstream: []Step{
-			{Name: "reader", Inputs: []string{source.Topic}, Links: []string{middle.Topic}},
+			{Name: "reader", Inputs: []string{source.Topic}, Links: []string{middle.Topic}, IsTakingOver: func() bool { return false }},
 			{Name: "join", Inputs: []string{middle.Topic}, Links: []string{rows.Topic}, Pages: true, Backfill: backfill},
 		}})
 		f.gate = f.barrier.NewGate([]string{"events", rows.Topic}, 0, func() {})
@@ -78,6 +79,13 @@ func (f *fixture) Commits(context.Context, string) (map[Partition]Commit, error)
 	defer f.mu.Unlock()
 	f.requests++
 	return maps.Clone(f.commits), f.err
+}
+
+func (f *fixture) ActiveMembers(context.Context, string) ([]string, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.requests++
+	return f.members, f.err
 }
 
 func (f *fixture) SkipEmpty(_ context.Context, _ Partition, from, to int64) (int64, error) {
@@ -254,6 +262,28 @@ func TestEventsWaitWhileMissingRowsMayReturn(t *testing.T) {
 			require.False(t, f.holdsAfter(time.Second), name)
 		})
 	}
+}
+
+func TestEventsWaitForTheSuccessorOfAMemberWithMissingRows(t *testing.T) {
+	commitBy := func(memberID string) Commit {
+		missing := format.MissingRows{Count: 1, Ranges: []format.OffsetRange{{First: 1, Last: 1}}}
+		return Commit{10, format.Metadata{Missing: missing, Member: format.MemberHash(memberID)}.String()}
+	}
+
+	withBarrier(t, func(t *testing.T, f *fixture) {
+		f.locked(func() { f.members = []string{"successor"} })
+		f.write(source, 10)
+		f.commit(source, commitBy("crashed"))
+		f.fetch(0, 1)
+		require.True(t, f.holdsAfter(time.Second))
+
+		f.commit(source, commitBy("successor"))
+		require.False(t, f.holdsAfter(time.Second))
+
+		f.locked(func() { f.members = nil })
+		f.fetch(1, 2)
+		require.False(t, f.holdsAfter(time.Second), "a member is looked up only once")
+	})
 }
 
 func TestABoundedStepIsNotAwaitedBeyondItsEnd(t *testing.T) {

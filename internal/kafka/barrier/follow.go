@@ -115,6 +115,12 @@ func (f *follower) await(ctx context.Context, p *position, ends Offsets) error {
 			return err
 		}
 
+		if !isTakingOver && p.hasUnconfirmedOwner(commits) {
+			if err := f.confirmOwners(ctx, p); err != nil {
+				return err
+			}
+		}
+
 		moved := p.observe(commits, ends, isTakingOver)
 		if moved {
 			movedAt = time.Now()
@@ -135,6 +141,15 @@ func (f *follower) await(ctx context.Context, p *position, ends Offsets) error {
 			return ctx.Err()
 		}
 	}
+}
+
+// confirmOwners looks up which members of a step's group are running. This member must have joined that group.
+func (f *follower) confirmOwners(ctx context.Context, p *position) error {
+	return f.retry(ctx, func(ctx context.Context) error {
+		memberIDs, err := f.cluster.ActiveMembers(ctx, p.Group)
+		p.observeMembers(memberIDs)
+		return err
+	})
 }
 
 // skipEmpty passes the ends of logs that compaction has emptied, which no consumer commits. It stops at the first partition

@@ -23,13 +23,20 @@ type position struct {
 	missing     map[Partition]int // in the last commit that was seen
 	awaitedRows map[Partition]int // those for which this round has yet to see that none will return
 
+	// confirmed has the format.MemberHash of each member that has run since this one joined the step's group. A member is looked up
+	// only once, because a later crash is like one during a rolling deploy: until then, lookups have seen the table of its program.
+	confirmed map[string]bool
+
 	// backfillLeft has the number of keys that a partition's backfill had yet to visit, and 0 once that was complete. It is empty
 	// unless the step has an awaited backfill.
 	backfillLeft map[Partition]int64
 }
 
 func newPosition(s Step) position {
-	return position{Step: s, processed: make(Offsets), missing: make(map[Partition]int), backfillLeft: make(map[Partition]int64)}
+	return position{
+		Step: s, processed: make(Offsets), missing: make(map[Partition]int), confirmed: make(map[string]bool),
+		backfillLeft: make(map[Partition]int64),
+	}
 }
 
 // beginRound makes the round look at the commits of the partitions that have missing rows, even if they have no new records.
@@ -132,9 +139,37 @@ func (p *position) observeRows(at Partition, commit Commit, isTakingOver bool) {
 		return
 	}
 
-	// An owner that has crashed could not say that its successor may bring the rows back.
-	if m.Missing.MayReturn || isTakingOver {
+	// An owner that has crashed could not say that its successor may bring the rows back. That can be this member or another.
+	if m.Missing.MayReturn || isTakingOver || p.isUnconfirmed(m) {
 		p.awaitedRows[at] = m.Missing.Count
+	}
+}
+
+// isUnconfirmed reports whether a commit says that its rows stay missing, but comes from a member that may have crashed. Earlier
+// releases do not name the member.
+func (p *position) isUnconfirmed(m format.Metadata) bool {
+	isInGroup := p.IsTakingOver != nil // otherwise the partition may never get another owner
+	return isInGroup && m.Member != "" && !m.Missing.MayReturn && !p.confirmed[m.Member]
+}
+
+// hasUnconfirmedOwner reports whether isUnconfirmed holds for any commit.
+func (p *position) hasUnconfirmedOwner(commits map[Partition]Commit) bool {
+	if p.IsTakingOver == nil { // saves parsing the commits of a step that cannot have missing rows
+		return false
+	}
+
+	for _, commit := range commits {
+		if m, _ := format.ParseMetadata(commit.Metadata); p.isUnconfirmed(m) {
+			return true
+		}
+	}
+	return false
+}
+
+// observeMembers takes the result of Cluster.ActiveMembers.
+func (p *position) observeMembers(memberIDs []string) {
+	for _, id := range memberIDs {
+		p.confirmed[format.MemberHash(id)] = true
 	}
 }
 

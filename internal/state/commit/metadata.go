@@ -47,12 +47,12 @@ func (b *metadataBuilder) onCommitted(a *attemptResult) {
 	}
 }
 
-// build returns the metadata for an attempt's offset commit in the given generation. offsetCommits adds each input's times.
-func (b *metadataBuilder) build(a *attemptResult, generation int32, isFinalCommit bool) format.Metadata {
+// build returns the metadata for an attempt's offset commit by the given member. offsetCommits adds each input's times.
+func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCommit bool) format.Metadata {
 	metadata := format.Metadata{
 		Owner:       b.cfg.Owner,
 		Since:       b.cfg.Since,
-		Generation:  generation,
+		Generation:  member.Generation,
 		Transaction: a.name,
 		Shared:      a.sharedID,
 		Address:     b.cfg.Address,
@@ -72,6 +72,9 @@ func (b *metadataBuilder) build(a *attemptResult, generation int32, isFinalCommi
 	}
 	metadata.Secondary, metadata.SecondaryIDs = b.secondaryInputs()
 	a.flowFields.CopyTo(&metadata)
+	if metadata.Missing.Count > 0 {
+		metadata.Member = format.MemberHash(member.ID)
+	}
 	if isFinalCommit {
 		metadata.Address = "" // another process may get this address, and must not be sent queries
 	}

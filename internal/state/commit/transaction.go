@@ -125,7 +125,7 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 // a failure in a. position may be nil.
 func (g *GroupCommit) sendOffsets(ctx context.Context, a *attemptResult, member wire.Member, records *recordSender, position *position) {
 	send := func(m wire.Member) error {
-		metadata := g.metadata.build(a, m.Generation, g.finalCommit)
+		metadata := g.metadata.build(a, m, g.finalCommit)
 		if position != nil {
 			position.commit = metadata
 		}

@@ -179,25 +179,45 @@ func Newest(ctx context.Context, cl *kgo.Client, topic string, partition int32, 
 
 // HasMembers reports whether a group has members, under either protocol.
 func HasMembers(ctx context.Context, cl *kgo.Client, group string) (bool, error) {
+	members, err := describeMembers(ctx, cl, group)
+	return len(members) > 0, err
+}
+
+// groupMember is a member of a consumer group.
+type groupMember struct {
+	id string
+	// isBehind is set under KIP-848 until the member has followed the group's last change. One that has crashed never does.
+	// The classic protocol removes such a member before a rebalance ends.
+	isBehind bool
+}
+
+// describeMembers returns the members of a group, under either protocol.
+func describeMembers(ctx context.Context, cl *kgo.Client, group string) (members []groupMember, _ error) {
 	adm := kadm.NewClient(cl)
 	classic, err := adm.DescribeGroups(ctx, group)
 	if err = cmp.Or(err, classic[group].Err); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
-		return false, fmt.Errorf("describing group %s: %w", group, err)
+		return nil, fmt.Errorf("describing group %s: %w", group, err)
 	}
-	if len(classic[group].Members) > 0 {
-		return true, nil
+	for _, m := range classic[group].Members {
+		members = append(members, groupMember{id: m.MemberID})
+	}
+	if len(members) > 0 {
+		return members, nil
 	}
 
 	// The group may use KIP-848, if the brokers have that.
 	supported, err := supports(ctx, cl, kmsg.ConsumerGroupDescribe)
 	if err != nil || !supported {
-		return false, err
+		return nil, err
 	}
 	modern, err := adm.DescribeConsumerGroups(ctx, group)
 	if err = cmp.Or(err, modern[group].Err); err != nil && !errors.Is(err, kerr.GroupIDNotFound) && !errors.Is(err, kerr.UnsupportedVersion) {
-		return false, fmt.Errorf("describing group %s: %w", group, err)
+		return nil, fmt.Errorf("describing group %s: %w", group, err)
 	}
-	return len(modern[group].Members) > 0, nil
+	for _, m := range modern[group].Members {
+		members = append(members, groupMember{id: m.MemberID, isBehind: m.MemberEpoch < modern[group].Epoch})
+	}
+	return members, nil
 }
 
 // supports reports whether the brokers know a request, and kgo.MaxVersions allows it.

@@ -87,6 +87,17 @@ func (c *barrierCluster) Commits(ctx context.Context, group string) (map[barrier
 	return commits, nil
 }
 
+// ActiveMembers returns the IDs of the members that have taken part in a group's last rebalance.
+func (c *barrierCluster) ActiveMembers(ctx context.Context, group string) (memberIDs []string, _ error) {
+	members, err := describeMembers(ctx, c.client, group)
+	for _, m := range members {
+		if !m.isBehind {
+			memberIDs = append(memberIDs, m.id)
+		}
+	}
+	return memberIDs, err
+}
+
 // SkipEmpty returns an offset up to which a partition will never have a committed record, starting at from.
 func (c *barrierCluster) SkipEmpty(ctx context.Context, p barrier.Partition, from, to int64) (int64, error) {
 	log, err := c.logOf(ctx, p)
