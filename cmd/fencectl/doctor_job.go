@@ -162,7 +162,12 @@ func (e *checker) checkEventTime(ctx context.Context, job string, step stream.St
 	if step.Kind == kindSource && len(step.Links) == 0 { // it does not use the time
 		return
 	}
-	committed, _ := e.client.Offsets(ctx, step.Group) // checkOffsetsStable reports a failure
+	committed, err := e.client.Offsets(ctx, step.Group)
+	if err != nil {
+		e.reportOffsetLookup("event time", err)
+		return
+	}
+
 	for id := range int32(partitions) {
 		for i, in := range inputTimes(committed, e.inputs(), id) {
 			if !step.Inputs[i].IsTable && in.isFuture(time.Now()) {

@@ -2,11 +2,14 @@ package main
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/stream"
 )
 
 // failing makes all requests of a kind fail for a topic, or for anything if topic is empty.
@@ -54,4 +57,16 @@ func TestCommandsReportFailedLookups(t *testing.T) {
 	for _, check := range []string{"repartition", "partitioner", "offsets"} {
 		require.Regexp(t, check+`.*cannot fetch the offsets of group g`, text)
 	}
+}
+
+func TestDoctorReportsThatItCannotCheckAJobsEventTime(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.visit(0, 0, "a")
+		stop := f.start(chainJob(stream.Source[string]{IdleTimeout: time.Second}))
+		f.expect("out", "second first a 1 1")
+		stop()
+
+		f.cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.OffsetFetch}, Count: -1})
+		require.Regexp(f, `event time.*cannot fetch the offsets of group j\.first`, f.call(exitOK, "doctor --job j"))
+	})
 }

@@ -64,7 +64,7 @@ func (c *Client) TopicConfig(ctx context.Context, name string) (map[string]strin
 
 // Offsets returns a group's committed offsets. A group that does not exist has none.
 func (c *Client) Offsets(ctx context.Context, group string) (kadm.OffsetResponses, error) {
-	committed, err := c.Admin.FetchOffsets(ctx, group)
+	committed, err := wire.FetchOffsets(ctx, c.Kafka, group)
 	if err = cmp.Or(err, committed.Error()); errors.Is(err, kerr.GroupIDNotFound) {
 		return nil, nil
 	} else if err != nil {
