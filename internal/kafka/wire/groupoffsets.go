@@ -10,8 +10,8 @@ import (
 // This file fetches the offsets of all topics of a group.
 //
 // From version 10 on, OffsetFetch returns only topic IDs, and kgo takes the names from its metadata cache. A concurrent metadata
-// response can evict a name just before that. kgo then reports the offsets under the empty name, with UNKNOWN_TOPIC_ID. One more
-// request is enough, because it loads the name again, and kgo does not evict an entry that is younger than MetadataMinAge.
+// response can evict a name just before that. kgo then reports the offsets under the empty name, with UNKNOWN_TOPIC_ID. A second
+// request loads the name again. It can lose a name too, though rarely, so callers must still check the partitions' errors.
 
 // FetchOffsets is kadm.Client.FetchOffsets, but repeats a request whose response lacks a topic's name.
 func FetchOffsets(ctx context.Context, cl *kgo.Client, group string) (kadm.OffsetResponses, error) {

@@ -105,7 +105,7 @@ const (
 	maxVersionRequests = 4
 )
 
-// firstVersionResult repeats a slow request, and returns the first result. kgo takes the brokers in turn, even one that is silent.
+// firstVersionResult repeats a slow request, and returns the first result. kgo may choose any broker, even one that is silent.
 // There the request can wait behind others until kgo no longer retries it, although any broker could have answered.
 func firstVersionResult(cl *kgo.Client) result[int16] {
 	ctx, cancel := context.WithCancel(cl.Context())
