@@ -75,8 +75,9 @@ type TableTopic[K comparable, V any] struct {
 // A record with an unknown schema ID leaves its row as it was. Each operation that reads the topic counts a missing row, and writes a dead letter.
 //
 // At each takeover, a member reads the partition from its first missing row, so delete a row that will never be readable. Each row
-// returns once, and a [Lookup] waits for that. A row that is written again to another partition stays counted until its key gets a
-// tombstone in the first one. Give that an older timestamp than the row, or it deletes the row.
+// returns once, and a [Lookup] waits for that, unless the partition's previous owner is still in the group, as in a rolling deploy.
+// A row that is written again to another partition stays counted until its key gets a tombstone in the first one. Give that an older
+// timestamp than the row, or it deletes the row.
 func FromTable[K comparable, V any](j *Job, topic string, config TableTopic[K, V]) Table[K, V] {
 	t := j.fromTable(topic, keyTypeOf[K](), reflect.TypeFor[V](), coding.Erase(config.KeyCodec), coding.Erase(config.Codec))
 	t.topic.newestWins = config.NewestWins

@@ -31,6 +31,7 @@ func IsPosition(key []byte) bool { return string(key) == PositionKey }
 // commit that only identify its owner and its topics.
 func PositionHeaders(commit Metadata, written time.Time) []kgo.RecordHeader {
 	commit.Owner, commit.Transaction, commit.Address, commit.Shared = "", "", "", ""
+	commit.Member = ""
 	commit.Generation, commit.Since = 0, 0
 	commit.Input, commit.Snapshots = "", ""
 	commit.Needs = TimeNeed{} // no takeover inherits it

@@ -23,8 +23,8 @@ type position struct {
 	missing     map[Partition]int // in the last commit that was seen
 	awaitedRows map[Partition]int // those for which this round has yet to see that none will return
 
-	// confirmed has the format.MemberHash of each member that has run since this one joined the step's group. A member is looked up
-	// only once, because a later crash is like one during a rolling deploy: until then, lookups have seen the table of its program.
+	// confirmed has the format.MemberHash of each member that was active after this one had joined the step's group. A member is looked
+	// up only once, because a later crash is like one during a rolling deploy: until then, lookups have seen the table of its program.
 	confirmed map[string]bool
 
 	// backfillLeft has the number of keys that a partition's backfill had yet to visit, and 0 once that was complete. It is empty
@@ -134,8 +134,7 @@ func (p *position) observeRows(at Partition, commit Commit, isTakingOver bool) {
 	}
 	p.missing[at] = m.Missing.Count
 
-	// A partition that has finished its bounded run emits nothing more, and its owner may leave before it has said so.
-	if m.Bounded != nil && m.Bounded.Stage != format.Running {
+	if hasFinished(m) {
 		return
 	}
 
@@ -145,11 +144,18 @@ func (p *position) observeRows(at Partition, commit Commit, isTakingOver bool) {
 	}
 }
 
+// hasFinished reports whether a partition has finished its bounded run. It emits nothing more, and its owner may leave before it
+// has said so.
+func hasFinished(m format.Metadata) bool {
+	return m.Bounded != nil && m.Bounded.Stage != format.Running
+}
+
 // isUnconfirmed reports whether a commit says that its rows stay missing, but comes from a member that may have crashed. Earlier
 // releases do not name the member.
 func (p *position) isUnconfirmed(m format.Metadata) bool {
 	isInGroup := p.IsTakingOver != nil // otherwise the partition may never get another owner
-	return isInGroup && m.Member != "" && !m.Missing.MayReturn && !p.confirmed[m.Member]
+	staysMissing := m.Member != "" && !m.Missing.MayReturn && !hasFinished(m)
+	return isInGroup && staysMissing && !p.confirmed[m.Member]
 }
 
 // hasUnconfirmedOwner reports whether isUnconfirmed holds for any commit.

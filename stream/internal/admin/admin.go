@@ -187,7 +187,7 @@ func HasMembers(ctx context.Context, cl *kgo.Client, group string) (bool, error)
 type groupMember struct {
 	id string
 	// isBehind is set under KIP-848 until the member has followed the group's last change. One that has crashed never does.
-	// The classic protocol removes such a member before a rebalance ends.
+	// The classic protocol removes such a member before a rebalance ends, unless it is static.
 	isBehind bool
 }
 
