@@ -47,6 +47,14 @@ func (m *siteMember) awaitMissingRows(want int) {
 	})
 }
 
+// holdTakeovers blocks the takeovers of a step at their first request, which fences the previous owner.
+func holdTakeovers(network *kit.Network, step string) *kit.Fault {
+	return network.AllThat(kmsg.InitProducerID, kit.Hold, func(r kmsg.Request) bool {
+		id := r.(*kmsg.InitProducerIDRequest).TransactionalID
+		return id != nil && strings.Contains(*id, step)
+	})
+}
+
 func TestMissingRowsReturnOnceAMemberCanDecodeThem(t *testing.T) {
 	onDisk := func(string) []persistence.Option {
 		return []persistence.Option{persistence.LocalStore(store.Memory(0))}
@@ -204,10 +212,7 @@ func TestALookupWaitsForTheRowsThatReturn(t *testing.T) {
 				// The table's step is slow to take over, so the lookup first sees the commit of its previous owner.
 				s.send("clicks", 0, 1, "k")
 				network = s.NewNetwork()
-				takeover := network.AllThat(kmsg.InitProducerID, kit.Hold, func(r kmsg.Request) bool {
-					id := r.(*kmsg.InitProducerIDRequest).TransactionalID
-					return id != nil && strings.Contains(*id, "lookup-table")
-				})
+				takeover := holdTakeovers(network, "lookup-table")
 				s.start(lookup(slow), persistence.Kafka(network.Opt()))
 				s.await("the takeover", func() bool { return takeover.Hits() > 0 })
 				time.AfterFunc(5*time.Second, takeover.Release)
@@ -233,15 +238,6 @@ func TestAnIntegerOfStoredRowsBecomesAFloatWithoutAnUpgrade(t *testing.T) {
 
 		require.ErrorContains(s, s.start(lookupAs[struct{ A int }](nil)).wait(), "changed from float to integer")
 	})
-}
-
-// slowTakeover is a hook that delays the takeovers of a member, each of which begins by fencing the previous owner.
-type slowTakeover struct{}
-
-func (slowTakeover) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
-	if kmsg.Key(key) == kmsg.InitProducerID {
-		time.Sleep(2 * time.Second)
-	}
 }
 
 func TestAfterACrashLookupsWaitForTheMissingRowsOfAnotherMember(t *testing.T) {
@@ -272,13 +268,18 @@ func TestAfterACrashLookupsWaitForTheMissingRowsOfAnotherMember(t *testing.T) {
 
 				// The two members get their partitions when the session of the crashed one expires.
 				s.start(lookupJob("!"), persistence.Kafka(protocol...))
-				s.start(lookupJob("!"), persistence.Kafka(protocol...), persistence.Kafka(kgo.WithHooks(slowTakeover{})))
+				slow := s.NewNetwork()
+				takeover := holdTakeovers(slow, "found-table")
+				s.start(lookupJob("!"), persistence.Kafka(protocol...), persistence.Kafka(slow.Opt()))
 
 				var want []string
 				for i := range int32(keys) {
 					s.produceAll(&kgo.Record{Topic: "visits", Partition: i / 2 % 2, Value: fmt.Appendf(nil, `"%d"`, i)})
 					want = append(want, fmt.Sprintf(`{"Left":"%d","Right":"row?"}`, i))
 				}
+
+				s.await("the second member's takeover", func() bool { return takeover.Hits() > 0 })
+				time.AfterFunc(10*time.Second, takeover.Release) // meanwhile the first member could answer without its rows
 				s.expect(want...)
 			})
 		})

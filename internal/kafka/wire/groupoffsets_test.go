@@ -29,7 +29,7 @@ func evictingClient(t *testing.T) *kgo.Client {
 	cl := f.Client(kgo.RetryBackoffFn(func(int) time.Duration { return backoff }))
 	_, err := kadm.NewClient(cl).Metadata(t.Context(), "cached")
 	require.NoError(t, err)
-	time.Sleep(2 * cl.OptValue(kgo.MetadataMinAge).(time.Duration))
+	time.Sleep(2 * cl.OptValue(kgo.MetadataMinAge).(time.Duration)) // in virtual time; kgo evicts only entries that are older
 
 	// kgo finds "cached" in its cache, and looks up the ID of "uncached". The eviction happens while it waits to retry that.
 	f.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {

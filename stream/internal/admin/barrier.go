@@ -1,15 +1,11 @@
 package admin
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"maps"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -74,10 +70,9 @@ func (c *barrierCluster) recount(ctx context.Context, topics []string) (hasGrown
 
 // Commits returns a group's offsets, without waiting for its open transactions.
 func (c *barrierCluster) Commits(ctx context.Context, group string) (map[barrier.Partition]barrier.Commit, error) {
-	fetched, err := wire.FetchOffsets(ctx, c.client, group)
-	err = cmp.Or(err, fetched.Error())
-	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // no member may have joined yet
-		return nil, fmt.Errorf("fetching the offsets of group %s: %w", group, err)
+	fetched, err := fetchOffsets(ctx, c.client, group)
+	if err != nil {
+		return nil, err
 	}
 
 	commits := make(map[barrier.Partition]barrier.Commit)
