@@ -25,10 +25,14 @@ import (
 // Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
 	member := m.group.Current()
-	partitions, ended := m.partitionsHealth()
+	partitions, membership := m.partitionsHealth()
+	ended := membership.Ended
 	h := Health{Partitions: partitions}
 
-	h.Joined = commit.Joined(member) && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
+	// kgo has a generation before the assignment arrives, and keeps it after an eviction. Without partitions or standbys to
+	// wait for, such a member would look like a spare that is ready.
+	isMember := commit.Joined(member) && membership.HasAssignment
+	h.Joined = isMember && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	h.blocked = m.watchdog.BlockedCallback()
 	if h.blocked != nil {
 		h.Joined = false
@@ -55,10 +59,10 @@ func (m *Module) Health() Health {
 	return h
 }
 
-// partitionsHealth returns Health.Partitions, and whether the member has stopped accepting assignments.
-func (m *Module) partitionsHealth() (all []PartitionHealth, ended bool) {
+// partitionsHealth returns Health.Partitions, and the membership at the same moment.
+func (m *Module) partitionsHealth() (all []PartitionHealth, membership group.Membership) {
 	all = []PartitionHealth{} // in JSON, an empty list instead of null
-	ended = m.assigned.Each(func(a *group.Assignment[*Partition]) {
+	membership = m.assigned.Each(func(a *group.Assignment[*Partition]) {
 		if a.Refused != nil {
 			all = append(all, PartitionHealth{Topic: a.Handle.Topic(), Partition: a.Handle.id, Stage: StageRefused, Err: a.Refused})
 		} else {
@@ -86,13 +90,13 @@ func (m *Module) partitionsHealth() (all []PartitionHealth, ended bool) {
 			p.Recovery = &recovery
 		}
 	}
-	return all, ended
+	return all, membership
 }
 
 // Health is the status of a member at one moment, for readiness and liveness probes. It can be
 // encoded as JSON, in which errors appear as strings.
 type Health struct {
-	Joined     bool              // the member is in the group, has heard from the coordinator within the session timeout, and is neither blocked in a callback nor shutting down
+	Joined     bool              // the member has its assignment from the group, has heard from the coordinator within the session timeout, and is neither blocked in a callback nor shutting down
 	Partitions []PartitionHealth // the assigned partitions, in ascending order
 	Err        error             // the fatal error that ended or is ending Run; nil otherwise
 	Missing    string            // text of the error from Ready; empty if the member is ready

@@ -28,9 +28,10 @@ func none[H Handle]() (zero H) { return zero }
 type Assignments[H Handle] struct {
 	mu struct {
 		sync.Mutex
-		ended      bool  // set by End: no more handles are created
-		generation int32 // latest generation whose assignment has arrived
-		partitions map[int32]*Assignment[H]
+		ended         bool  // set by End: no more handles are created
+		hasAssignment bool  // set by Assign, and cleared by LoseMembership
+		generation    int32 // latest generation whose assignment has arrived
+		partitions    map[int32]*Assignment[H]
 	}
 }
 
@@ -67,6 +68,7 @@ func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int3
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.generation = generation
+	a.mu.hasAssignment = true
 	if a.mu.ended {
 		return nil
 	}
@@ -87,6 +89,13 @@ func (a *Assignments[H]) Knows(generation int32) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.mu.generation == generation
+}
+
+// LoseMembership records that the group session has failed, so that the member has no assignment until the next Assign.
+func (a *Assignments[H]) LoseMembership() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.mu.hasAssignment = false
 }
 
 // Revoke marks partitions as no longer assigned and returns the handles that the caller must
@@ -243,9 +252,14 @@ func (a *Assignments[H]) Len() int {
 	return len(a.mu.partitions)
 }
 
-// Each calls visit, with the lock held, for every partition that has a handle. It reports whether
-// End was called.
-func (a *Assignments[H]) Each(visit func(*Assignment[H])) (ended bool) {
+// Membership is the state of Assignments as a whole.
+type Membership struct {
+	HasAssignment bool // an assignment, which may be empty, has arrived since the member started or lost its session
+	Ended         bool // End was called
+}
+
+// Each calls visit, with the lock held, for every partition that has a handle. It returns the membership at the same moment.
+func (a *Assignments[H]) Each(visit func(*Assignment[H])) Membership {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, entry := range a.mu.partitions {
@@ -253,5 +267,5 @@ func (a *Assignments[H]) Each(visit func(*Assignment[H])) (ended bool) {
 			visit(entry)
 		}
 	}
-	return a.mu.ended
+	return Membership{HasAssignment: a.mu.hasAssignment, Ended: a.mu.ended}
 }

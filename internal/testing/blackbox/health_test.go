@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -96,19 +97,84 @@ func TestHealthFollowsAPartitionFromTakeoverToServing(t *testing.T) {
 	})
 }
 
+// A member whose first SyncGroup meets another rebalance has a generation and has heard from the coordinator. It does not
+// know its partitions and standbys yet.
+func TestAMemberIsNotReadyBeforeItsFirstAssignment(t *testing.T) {
+	for name, standbys := range map[string]int{"without standbys": 0, "with standbys": 1} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 1, func(w *kit.Env, cluster *kfake.Cluster) {
+				var refused atomic.Bool
+				cluster.ControlKey(kmsg.SyncGroup.Int16(), func(req kmsg.Request) (kmsg.Response, error, bool) {
+					refused.Store(true)
+					resp := req.ResponseKind().(*kmsg.SyncGroupResponse)
+					resp.ErrorCode = kerr.RebalanceInProgress.Code
+					return resp, nil, true
+				})
+				n := w.NewNetwork()
+				syncGroup := n.NextThat(kmsg.SyncGroup, kit.Hold, func(kmsg.Request) bool { return refused.Load() })
+				m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.Standbys(standbys))
+				syncGroup.Await()
+				require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group")
+
+				syncGroup.Release()
+				m.Own()
+				w.Eventually("the member is ready", func() bool { return m.Module.Health().Ready() == nil })
+			})
+		})
+	}
+}
+
+// kgo keeps the member ID and the generation of an evicted member until it has rejoined.
+func TestAnEvictedMemberIsNotReadyBeforeItsNextAssignment(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt()})
+		m.Own()
+
+		join := n.Next(kmsg.JoinGroup, kit.Hold)
+		n.MakeZombie(m.Module.Client()).Release()
+		join.Await()
+		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group")
+
+		join.Release()
+		m.Own()
+		w.Eventually("the member is ready again", func() bool { return m.Module.Health().Ready() == nil })
+	})
+}
+
+// A rebalance would otherwise take all members out of a load balancer at once.
+func TestAMemberStaysReadyDuringARebalance(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt()})
+		m.Own()
+		w.Eventually("the member is ready", func() bool { return m.Module.Health().Ready() == nil })
+
+		syncGroup := n.Next(kmsg.SyncGroup, kit.Hold)
+		defer syncGroup.Release()
+		m.Module.Client().ForceRebalance()
+		syncGroup.Await()
+		require.NoError(w, m.Module.Health().Ready())
+	})
+}
+
 // A member without partitions is a spare, and is ready.
 func TestAMemberWithoutPartitionsIsReady(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
-		a := w.Start(false)
-		a.Own()
-		b := w.Start(false)
-		w.Eventually("both members are ready", func() bool {
-			return a.Module.Health().Ready() == nil && b.Module.Health().Ready() == nil
+	for name, protocol := range map[string][]kgo.Opt{"classic": nil, "KIP-848": {kgo.ServerSideBalancer()}} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+				a := w.StartKafka(false, protocol)
+				a.Own()
+				b := w.StartKafka(false, protocol)
+				w.Eventually("both members are ready", func() bool {
+					return a.Module.Health().Ready() == nil && b.Module.Health().Ready() == nil
+				})
+				w.Eventually("one member has the partition", func() bool {
+					return len(a.Module.Health().Partitions)+len(b.Module.Health().Partitions) == 1
+				})
+			})
 		})
-		w.Eventually("one member has the partition", func() bool {
-			return len(a.Module.Health().Partitions)+len(b.Module.Health().Partitions) == 1
-		})
-	})
+	}
 }
 
 // A member is alive while its recovery is blocked. Once the recovery has failed as stalled, it is not
