@@ -5,6 +5,7 @@ metadata:
   name: orders
 spec:
   replicas: 3                          # at most the partition count of the input
+  minReadySeconds: 20                  # a new pod can be ready for a few heartbeats before it gets its partitions
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
