@@ -25,13 +25,13 @@ import (
 // Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
 	member := m.group.Current()
-	partitions, membership := m.partitionsHealth()
-	ended := membership.Ended
+	partitions, assignment := m.partitionsHealth()
+	ended := assignment.Ended
 	h := Health{Partitions: partitions}
 
-	// kgo has a generation before the assignment arrives, and keeps it after an eviction. Without partitions or standbys to
-	// wait for, such a member would look like a spare that is ready.
-	isMember := commit.Joined(member) && membership.HasAssignment
+	// kgo has a generation before the assignment arrives, and can keep it after an eviction. Without partitions or standbys
+	// to wait for, such a member would look like a spare that is ready.
+	isMember := commit.Joined(member) && assignment.MemberID == member.ID
 	h.Joined = isMember && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	h.blocked = m.watchdog.BlockedCallback()
 	if h.blocked != nil {
@@ -59,10 +59,10 @@ func (m *Module) Health() Health {
 	return h
 }
 
-// partitionsHealth returns Health.Partitions, and the membership at the same moment.
-func (m *Module) partitionsHealth() (all []PartitionHealth, membership group.Membership) {
+// partitionsHealth returns Health.Partitions, and the status of the assignment at the same moment.
+func (m *Module) partitionsHealth() (all []PartitionHealth, assignment group.Status) {
 	all = []PartitionHealth{} // in JSON, an empty list instead of null
-	membership = m.assigned.Each(func(a *group.Assignment[*Partition]) {
+	assignment = m.assigned.Each(func(a *group.Assignment[*Partition]) {
 		if a.Refused != nil {
 			all = append(all, PartitionHealth{Topic: a.Handle.Topic(), Partition: a.Handle.id, Stage: StageRefused, Err: a.Refused})
 		} else {
@@ -90,13 +90,13 @@ func (m *Module) partitionsHealth() (all []PartitionHealth, membership group.Mem
 			p.Recovery = &recovery
 		}
 	}
-	return all, membership
+	return all, assignment
 }
 
 // Health is the status of a member at one moment, for readiness and liveness probes. It can be
 // encoded as JSON, in which errors appear as strings.
 type Health struct {
-	Joined     bool              // the member has its assignment from the group, has heard from the coordinator within the session timeout, and is neither blocked in a callback nor shutting down
+	Joined     bool              // the member has had an assignment, which may be empty, in its present group session, has heard from the coordinator within the session timeout, and is neither blocked in a callback nor shutting down
 	Partitions []PartitionHealth // the assigned partitions, in ascending order
 	Err        error             // the fatal error that ended or is ending Run; nil otherwise
 	Missing    string            // text of the error from Ready; empty if the member is ready

@@ -111,7 +111,7 @@ func stepReasons(h persistence.Health) (r reasons) {
 	case h.HandingOver:
 		r.addf(waiting, "Handing its partitions over before it stops.")
 	case !h.Joined:
-		r.addf(waiting, "Not in its group: the member is starting or stopping, or cannot reach the brokers.")
+		r.addf(waiting, "Not in its group: the member is starting, rejoining or stopping, or cannot reach the brokers.")
 	}
 	if h.Outage != nil {
 		r = append(r, outageReason(h.Outage))

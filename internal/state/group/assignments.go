@@ -5,6 +5,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // Handle identifies one ownership of a partition. Its zero value means no ownership.
@@ -28,10 +30,10 @@ func none[H Handle]() (zero H) { return zero }
 type Assignments[H Handle] struct {
 	mu struct {
 		sync.Mutex
-		ended         bool  // set by End: no more handles are created
-		hasAssignment bool  // set by Assign, and cleared by LoseMembership
-		generation    int32 // latest generation whose assignment has arrived
-		partitions    map[int32]*Assignment[H]
+		ended      bool   // set by End: no more handles are created
+		memberID   string // to which the latest assignment was made; empty if its session is lost
+		generation int32  // latest generation whose assignment has arrived
+		partitions map[int32]*Assignment[H]
 	}
 }
 
@@ -62,13 +64,13 @@ func NewAssignments[H Handle]() *Assignments[H] {
 	return a
 }
 
-// Assign records the partitions newly assigned in a generation and returns their handles. It creates
+// Assign records the partitions newly assigned in member's generation and returns their handles. It creates
 // them by calling open with the lock held. After End it creates none.
-func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int32) H) (handles []H) {
+func (a *Assignments[H]) Assign(member wire.Member, ids []int32, open func(id int32) H) (handles []H) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.mu.generation = generation
-	a.mu.hasAssignment = true
+	a.mu.memberID = member.ID
+	a.mu.generation = member.Generation
 	if a.mu.ended {
 		return nil
 	}
@@ -91,11 +93,11 @@ func (a *Assignments[H]) Knows(generation int32) bool {
 	return a.mu.generation == generation
 }
 
-// LoseMembership records that the group session has failed, so that the member has no assignment until the next Assign.
-func (a *Assignments[H]) LoseMembership() {
+// MarkSessionLost records that the group session has failed, so that the member has no assignment until the next Assign.
+func (a *Assignments[H]) MarkSessionLost() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.mu.hasAssignment = false
+	a.mu.memberID = ""
 }
 
 // Revoke marks partitions as no longer assigned and returns the handles that the caller must
@@ -252,14 +254,14 @@ func (a *Assignments[H]) Len() int {
 	return len(a.mu.partitions)
 }
 
-// Membership is the state of Assignments as a whole.
-type Membership struct {
-	HasAssignment bool // an assignment, which may be empty, has arrived since the member started or lost its session
-	Ended         bool // End was called
+// Status says who has received the latest assignment, and whether further ones are accepted.
+type Status struct {
+	MemberID string // empty before the first Assign, and from MarkSessionLost until the next one
+	Ended    bool   // End was called
 }
 
-// Each calls visit, with the lock held, for every partition that has a handle. It returns the membership at the same moment.
-func (a *Assignments[H]) Each(visit func(*Assignment[H])) Membership {
+// Each calls visit, with the lock held, for every partition that has a handle. It returns the status at the same moment.
+func (a *Assignments[H]) Each(visit func(*Assignment[H])) Status {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, entry := range a.mu.partitions {
@@ -267,5 +269,5 @@ func (a *Assignments[H]) Each(visit func(*Assignment[H])) Membership {
 			visit(entry)
 		}
 	}
-	return Membership{HasAssignment: a.mu.hasAssignment, Ended: a.mu.ended}
+	return Status{MemberID: a.mu.memberID, Ended: a.mu.ended}
 }

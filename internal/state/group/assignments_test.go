@@ -38,12 +38,12 @@ func TestHandleIsReplacedOnlyWhileItsPartitionIsAssigned(t *testing.T) {
 		}, false},
 		"reassigned": {func(a *Assignments[*testHandle], _ *testHandle) {
 			a.Revoke([]int32{0})
-			a.Assign(2, []int32{0}, handle)
+			a.Assign(wire.Member{Generation: 2}, []int32{0}, handle)
 		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := NewAssignments[*testHandle]()
-			p := a.Assign(1, []int32{0, 1}, handle)[0]
+			p := a.Assign(wire.Member{Generation: 1}, []int32{0, 1}, handle)[0]
 			c.then(a, p)
 			require.Equal(t, c.replaced, a.IsCurrent(p))
 			next := a.Replace(p, handle)
@@ -62,7 +62,7 @@ func TestHandleIsReplacedOnlyWhileItsPartitionIsAssigned(t *testing.T) {
 func TestRefusedPartitionKeepsItsErrorUntilRevoked(t *testing.T) {
 	reason := errors.New("refused")
 	a := NewAssignments[*testHandle]()
-	handles := a.Assign(1, []int32{0, 1}, handle)
+	handles := a.Assign(wire.Member{Generation: 1}, []int32{0, 1}, handle)
 	require.True(t, a.Refuse(handles[0], reason))
 	_, err := a.Find(0)
 	require.ErrorIs(t, err, reason)
@@ -76,9 +76,9 @@ func TestRefusedPartitionKeepsItsErrorUntilRevoked(t *testing.T) {
 
 func TestAnEndingMemberGetsNoHandles(t *testing.T) {
 	a := NewAssignments[*testHandle]()
-	handles := a.Assign(1, []int32{2, 0}, handle)
+	handles := a.Assign(wire.Member{Generation: 1}, []int32{2, 0}, handle)
 	require.Equal(t, []*testHandle{handles[1], handles[0]}, a.End())
-	require.Empty(t, a.Assign(2, []int32{3}, handle))
+	require.Empty(t, a.Assign(wire.Member{Generation: 2}, []int32{3}, handle))
 	require.True(t, a.Knows(2))
 	require.False(t, a.Knows(1))
 }
@@ -86,7 +86,7 @@ func TestAnEndingMemberGetsNoHandles(t *testing.T) {
 func TestConsecutiveFencesAreCounted(t *testing.T) {
 	const session = 10 * time.Second
 	a, at := NewAssignments[*testHandle](), time.Unix(0, 0)
-	p := a.Assign(1, []int32{0}, handle)[0]
+	p := a.Assign(wire.Member{Generation: 1}, []int32{0}, handle)[0]
 	count := func(after time.Duration, generation int32, served bool) int {
 		at = at.Add(after)
 		return a.CountFence(p, generation, served, at, session).Times
@@ -109,6 +109,6 @@ func TestClassicFallbackWaitsForTheAssignment(t *testing.T) {
 	require.True(t, m.KnowsAssignment(wire.Member{Generation: 1}))
 	m.conns.OnBrokerE2E(kgo.BrokerMetadata{}, kmsg.JoinGroup.Int16(), kgo.BrokerE2E{})
 	require.False(t, m.KnowsAssignment(wire.Member{Generation: 1}))
-	a.Assign(1, nil, nil)
+	a.Assign(wire.Member{Generation: 1}, nil, nil)
 	require.True(t, m.KnowsAssignment(wire.Member{Generation: 1}))
 }

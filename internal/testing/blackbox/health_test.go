@@ -142,6 +142,31 @@ func TestAnEvictedMemberIsNotReadyBeforeItsNextAssignment(t *testing.T) {
 	})
 }
 
+// If a member without partitions learns of its eviction from JoinGroup, kgo rejoins with a new ID and calls no callback.
+func TestAnEvictedSpareIsNotReadyBeforeItsNextAssignment(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		w.Start(false).Own()
+		n := w.NewNetwork()
+		spare := w.StartKafka(false, []kgo.Opt{n.Opt()})
+		ready := func() bool { return spare.Module.Health().Ready() == nil }
+		w.Eventually("the spare is ready", ready)
+
+		join := n.Next(kmsg.JoinGroup, kit.Hold)
+		spare.Module.Client().ForceRebalance()
+		join.Await()
+		id, _ := spare.Module.Client().GroupMetadata()
+		w.Evict(id)
+
+		syncGroup := n.Next(kmsg.SyncGroup, kit.Hold)
+		join.Release()
+		syncGroup.Await()
+		require.ErrorContains(w, spare.Module.Health().Ready(), "not a member of the group")
+
+		syncGroup.Release()
+		w.Eventually("the spare is ready again", ready)
+	})
+}
+
 // A rebalance would otherwise take all members out of a load balancer at once.
 func TestAMemberStaysReadyDuringARebalance(t *testing.T) {
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
