@@ -34,9 +34,10 @@ var (
 )
 
 // unreliable matches the tests that only -all runs: they take minutes, can fail on a busy machine because of a
-// real-time deadline or a race in the test, or omit their intended differences with -short. The working tree has newer
-// versions of them.
-var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWhoseLeaderIsGone|AFailingLookUpDoesNotHideAStall)|^1b02e0b\S* Test(RunEndsWhenAPartitionIsFenced|Versions)|^fb028ac/flow/window TestRandomPrograms`)
+// real-time deadline or a race in the test, omit their intended differences with -short, or show them only by chance.
+// The working tree has newer versions of them.
+var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWhoseLeaderIsGone|AFailingLookUpDoesNotHideAStall)|^1b02e0b\S* Test(RunEndsWhenAPartitionIsFenced|Versions)|^fb028ac/flow/window TestRandomPrograms` +
+	`|^352364b/stream TestBusyLiveEventsAreNoBacklogAfterAWait$`)
 
 // endless matches the tests that never run, because they would wait for ever instead of failing: no fold begins after a tick
 // has called runtime.Goexit, and an event within a second of the last count of a source's partitions waits for no further count.
