@@ -89,6 +89,10 @@ func NewTicker(d time.Duration) (ticks <-chan time.Time, stop func()) {
 
 // Sleep waits for d. It returns false if ctx ends first.
 func Sleep(ctx context.Context, d time.Duration) bool {
+	if d <= 0 { // a timer that is already due can crash the race detector; see https://go.dev/issue/78156
+		return ctx.Err() == nil
+	}
+
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {
