@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20261231082148-ebcb96dd2c94
-	github.com/kafkafence/persistence/postgres v0.0.0-20261231082148-ebcb96dd2c94
+	github.com/kafkafence/persistence v0.0.0-20261231092621-0568dc3a7869
+	github.com/kafkafence/persistence/postgres v0.0.0-20261231092621-0568dc3a7869
 	github.com/twmb/franz-go v1.22.5
 )
 
