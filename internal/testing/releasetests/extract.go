@@ -134,6 +134,9 @@ func extract(release, work string, keep func(id testID, fingerprint string) bool
 		if path.Ext(name) == ".go" {
 			content = bytes.ReplaceAll(content, []byte(`"`+module+`/internal/`), []byte(`"`+extractedModule+"/"+release+`/internal/`))
 			content = markLogs(content)
+			if strings.HasSuffix(name, "/kit/network.go") {
+				content = withCancelableDial(content)
+			}
 			if slices.Contains(format1Tests, name) {
 				content = withFormat1(content)
 			}
@@ -284,4 +287,12 @@ func namesIn(fn *ast.FuncDecl) (names []string) {
 		}
 	}
 	return names
+}
+
+// withCancelableDial makes the pause in a release's simulated dialer end with its context, as a real dial does. Closing a kgo client
+// does not wait for a dial, and a goroutine that still sleeps at the end of a synctest bubble makes the test panic. The replacement
+// is one line, because differences.txt has line numbers.
+func withCancelableDial(source []byte) []byte {
+	const cancelable = "select { case <-time.After(time.Millisecond): case <-ctx.Done(): }"
+	return bytes.ReplaceAll(source, []byte("time.Sleep(time.Millisecond)"), []byte(cancelable))
 }
