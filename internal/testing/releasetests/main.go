@@ -33,9 +33,11 @@ var (
 	verbose  = flag.Bool("v", false, "print the result and duration of each test")
 )
 
-// unreliable matches the tests that only -all runs: they take minutes, can fail on a busy machine because of a
-// real-time deadline or a race in the test, omit their intended differences with -short, or show them only by chance.
-// The working tree has newer versions of them.
+// unreliable matches the tests that only -all runs. The working tree has newer versions of them. Each has one of these problems:
+//
+//   - It takes minutes.
+//   - It can fail on a busy machine, because of a real-time deadline or a race in the test.
+//   - differences.txt expects it to fail, but it passes with -short, or passes in some runs.
 var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWhoseLeaderIsGone|AFailingLookUpDoesNotHideAStall)|^1b02e0b\S* Test(RunEndsWhenAPartitionIsFenced|Versions)|^fb028ac/flow/window TestRandomPrograms` +
 	`|^352364b/stream TestBusyLiveEventsAreNoBacklogAfterAWait$`)
 
