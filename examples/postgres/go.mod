@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20261231101509-9c4d0e218d63
-	github.com/kafkafence/persistence/postgres v0.0.0-20261231101509-9c4d0e218d63
+	github.com/kafkafence/persistence v0.0.0-20261231101538-a5958f8313ca
+	github.com/kafkafence/persistence/postgres v0.0.0-20261231101538-a5958f8313ca
 	github.com/twmb/franz-go v1.22.5
 )
 

@@ -9,9 +9,9 @@ replace (
 )
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20261231101509-9c4d0e218d63
-	github.com/kafkafence/persistence/metrics v0.0.0-20261231101509-9c4d0e218d63
-	github.com/kafkafence/persistence/tracing v0.0.0-20261231101509-9c4d0e218d63
+	github.com/kafkafence/persistence v0.0.0-20261231101538-a5958f8313ca
+	github.com/kafkafence/persistence/metrics v0.0.0-20261231101538-a5958f8313ca
+	github.com/kafkafence/persistence/tracing v0.0.0-20261231101538-a5958f8313ca
 	github.com/prometheus/client_golang v1.25.0
 	github.com/twmb/franz-go v1.22.5
 	github.com/twmb/franz-go/plugin/kotel v1.7.1
