@@ -89,25 +89,16 @@ func NewTicker(d time.Duration) (ticks <-chan time.Time, stop func()) {
 
 // Sleep waits for d. It returns false if ctx ends first.
 func Sleep(ctx context.Context, d time.Duration) bool {
-	if d <= 0 { // a timer that is already due can crash the race detector; see https://go.dev/issue/78156
-		return ctx.Err() == nil
-	}
-
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
+	return SleepUnlessRevoked(ctx, nil, d)
 }
 
 // SleepUnlessRevoked waits for the backoff d. It returns false if ctx ends or the partition is revoked first.
+// The channel may be nil.
 func SleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
-	if d == 0 {
+	if d <= 0 { // a timer that is already due can crash the race detector; see https://go.dev/issue/78156
 		return ctx.Err() == nil && !IsClosed(revoked)
 	}
+
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {

@@ -19,3 +19,16 @@ func TestASleepWithoutADurationReportsWhetherTheContextHasEnded(t *testing.T) {
 		}
 	}
 }
+
+func TestASleepWithoutADurationReportsWhetherThePartitionIsRevoked(t *testing.T) {
+	owned := make(chan struct{})
+	revoked := make(chan struct{})
+	close(revoked)
+
+	for _, d := range []time.Duration{0, -time.Second} {
+		for range 100 { // a select would choose at random between the timer and the channel
+			require.True(t, SleepUnlessRevoked(t.Context(), owned, d))
+			require.False(t, SleepUnlessRevoked(t.Context(), revoked, d))
+		}
+	}
+}
