@@ -54,6 +54,9 @@ func (m *Module) Process(ctx context.Context, process func(*kgo.Record) error) e
 	if process == nil {
 		return errors.New("persistence: Process: a function is required")
 	}
+	if wrap := m.cfg.extension.WrapProcess; wrap != nil {
+		process = wrap(process)
+	}
 
 	processor := &pollloop.Processor{
 		Func:    process,

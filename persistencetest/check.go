@@ -6,12 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
 // Service describes the service that [Check] tests.
@@ -113,6 +116,9 @@ func (s Service) validate() error {
 // committed, and state, collections and outputs must match the runs without faults, with no output lost or
 // duplicated. Output order is ignored, because it is not defined across keys.
 //
+// Two scenarios apply only to a service that uses [persistence.Module.Process]. They crash a member after each event of a key,
+// up to 100 times, and verify that the function recognizes the records that are redelivered.
+//
 // For a job of package stream, a scenario whose fault strikes one transaction or topic has a subtest for each step. Check
 // compares the state of all steps, and the late records and dead letters too. It fails if the events never reach one
 // of the steps, and if the job is bounded. Events that still wait for their time are not compared. A subtest waits until
@@ -129,7 +135,9 @@ func Check(t *testing.T, s Service) {
 		return
 	}
 	for _, scenario := range Scenarios() {
-		if s.Stateless && scenario.needsState {
+		lacksState := s.Stateless && scenario.needsState
+		lacksProcess := scenario.needsProcess && !want.usesProcess
+		if lacksState || lacksProcess {
 			continue
 		}
 		t.Run(scenario.Name, func(t *testing.T) {
@@ -146,9 +154,10 @@ type Scenario struct {
 	Name string
 	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState bool  // the scenario does not apply to stateless services
-	hints      hints // optional
-	run        func(r *scenarioRun)
+	needsState   bool  // the scenario does not apply to stateless services
+	needsProcess bool  // the scenario applies only to services that use Module.Process
+	hints        hints // optional
+	run          func(r *scenarioRun)
 	// skipStep is set if the scenario aims at one step of a job. It returns why that step is skipped, or "".
 	skipStep func(target) string
 	// reference, if not nil, replaces the usual run without faults. A scenario needs it if its events get
@@ -160,9 +169,11 @@ type Scenario struct {
 type hints struct {
 	extraOutput string // an output is duplicated or unexpected
 	lostEvent   string // a state is wrong or an output is missing
+	external    string // a value of Service.External is wrong; the default is lostEvent
 }
 
-// Check is like the function [Check], but runs only this scenario.
+// Check is like the function [Check], but runs only this scenario. A scenario for [persistence.Module.Process] passes
+// if the service does not use Process.
 func (s Scenario) Check(t *testing.T, service Service) {
 	t.Helper()
 	if s.needsState && service.Stateless {
@@ -208,6 +219,10 @@ func bubbles(t *testing.T) runner {
 
 // checkIn runs the scenario, after its reference run if it has one.
 func (s Scenario) checkIn(inBubble runner, service Service, want outcome, aim target) {
+	if s.needsProcess && !want.usesProcess {
+		return
+	}
+
 	if s.reference != nil && !inBubble(func(t testing.TB) {
 		r := newScenarioRun(t, service, want.snapshotTopic)
 		r.isJob = want.isJob
@@ -295,6 +310,7 @@ func runWithoutFaults(t testing.TB, s Service, isJob bool) outcome {
 
 	o := r.outcome()
 	o.targets = targets
+	o.usesProcess = r.usesProcess.Load()
 	var snapshots []*kgo.Record
 	if !s.Stateless {
 		for _, step := range r.steps() {
@@ -314,9 +330,10 @@ type scenarioRun struct {
 	service        Service
 	startedAt      time.Time
 	isJob          bool
-	target         target // the step at which the scenario aims
-	nextEvent      int    // index in service.Events of the next event to produce
-	skipComparison bool   // set by a scenario that expects the service to fail
+	target         target      // the step at which the scenario aims
+	nextEvent      int         // index in service.Events of the next event to produce
+	skipComparison bool        // set by a scenario that expects the service to fail
+	usesProcess    atomic.Bool // a member has called Module.Process
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
@@ -371,9 +388,22 @@ func (r *scenarioRun) Settle(members ...*Member) {
 // start starts a member. It overrides two of the service's settings: RevokeTimeout, which may exceed
 // this cluster's session timeout, and RecoveryStallTimeout, which may be shorter than the time for
 // which a scenario blocks recovery.
-func (r *scenarioRun) start() *Member {
+func (r *scenarioRun) start() *Member { return r.startWith(new(callInterceptor)) }
+
+// startWith is like start, with an interceptor for the calls of Module.Process and further options.
+func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Option) *Member {
+	wrap := func(fn func(*kgo.Record) error) func(*kgo.Record) error {
+		r.usesProcess.Store(true)
+		return func(record *kgo.Record) error { return calls.call(fn, record) }
+	}
+	overrides := []persistence.Option{
+		persistence.RevokeTimeout(0),
+		persistence.RecoveryStallTimeout(3 * time.Minute),
+		owned.Option(extension.Settings{WrapProcess: wrap}), // a job replaces these settings with its own
+	}
+
 	return r.Start(func(ctx context.Context, opts ...persistence.Option) error {
-		return r.service.Run(ctx, append(opts, persistence.RevokeTimeout(0), persistence.RecoveryStallTimeout(3*time.Minute))...)
+		return r.service.Run(ctx, slices.Concat(opts, overrides, more)...)
 	})
 }
 

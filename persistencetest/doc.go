@@ -22,6 +22,10 @@
 // and a call of Advance or Done before the event's write has committed. Check also
 // fails a service that writes nothing, or stores every state as "{}".
 //
+// Under Module.Process, Check also crashes members behind a slow record, and between a
+// committed write and the function's return. For a redelivered record, the function must
+// ask Snapshot.Contains of a state that the first delivery wrote.
+//
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a
 // fake of it and set Service.External.

@@ -23,6 +23,7 @@ type outcome struct {
 	outputs       map[string][]*kgo.Record
 	external      map[string]string // the result of Service.External
 	isJob         bool
+	usesProcess   bool
 	reports       []string // the outputs that hold a job's late records and dead letters
 	targets       []target // see scenarioRun.findTargets
 	rowSources    []string // see graph.rowSources
@@ -66,7 +67,7 @@ func (s Service) compare(want, got outcome, h hints) (differences []string) {
 	stateHint := cmp.Or(h.lostEvent, "an event was folded twice, was skipped, or saw uncommitted state")
 	differences = slices.Concat(
 		compareValues("state", want.state, got.state, stateHint),
-		compareValues("external value", want.external, got.external, cmp.Or(h.lostEvent, "a side effect was lost, or is not idempotent")))
+		compareValues("external value", want.external, got.external, cmp.Or(h.external, h.lostEvent, "a side effect was lost, or is not idempotent")))
 	entryNames := slices.AppendSeq(slices.Collect(maps.Keys(want.entries)), maps.Keys(got.entries))
 	slices.Sort(entryNames)
 	for _, name := range slices.Compact(entryNames) {
@@ -112,7 +113,7 @@ func compareValues(noun string, want, got map[string]string, hint string) (diffe
 	}
 	for _, key := range slices.Sorted(maps.Keys(got)) {
 		if _, ok := want[key]; !ok {
-			differences = append(differences, fmt.Sprintf("key %q has %s %.200q, want none", key, noun, got[key]))
+			differences = append(differences, fmt.Sprintf("key %q has %s %.200q, want none: %s", key, noun, got[key], hint))
 		}
 	}
 	return differences

@@ -5,6 +5,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/state/clientset"
@@ -60,6 +62,9 @@ type Settings struct {
 
 	// Repeats is shared with the other modules of a job's member, so that together they log a warning once.
 	Repeats *repeats.Filter
+
+	// WrapProcess replaces the function of Module.Process, so that package persistencetest can hold its calls.
+	WrapProcess func(fn func(*kgo.Record) error) func(*kgo.Record) error
 }
 
 // HasJobFormat2 returns format.Metadata.JobFormat2 for the module's commits.

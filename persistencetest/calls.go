@@ -1,0 +1,80 @@
+package persistencetest
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// This file observes the calls that Module.Process makes, and keeps some of them from returning.
+
+// callInterceptor wraps the function that one member passes to Module.Process. The zero value holds no call.
+// It is safe for concurrent use.
+type callInterceptor struct {
+	// holdsBlockers holds the calls for blockers. Otherwise those calls return nil. The service never receives a blocker.
+	holdsBlockers bool
+	// heldOnce, if not nil, holds each record's first successful call. It is a set of recordID that the members of a run share.
+	heldOnce *sync.Map
+
+	started  atomic.Int64 // calls of the service's function
+	returned atomic.Int64
+	held     atomic.Int64
+}
+
+type recordID struct {
+	topicPartition
+	offset int64
+}
+
+// call passes a record to the service's function.
+func (c *callInterceptor) call(fn func(*kgo.Record) error, record *kgo.Record) error {
+	// These are read first, because fn may change the record.
+	ctx := record.Context
+	id := recordID{topicPartition{record.Topic, record.Partition}, record.Offset}
+
+	if isBlocker(record) {
+		if c.holdsBlockers {
+			return c.hold(ctx)
+		}
+		return nil
+	}
+
+	c.started.Add(1)
+	err := fn(record)
+	c.returned.Add(1)
+	if err != nil || c.heldOnce == nil {
+		return err
+	}
+
+	if _, wasHeld := c.heldOnce.LoadOrStore(id, nil); wasHeld {
+		return nil
+	}
+	return c.hold(ctx)
+}
+
+// hold blocks until the ownership ends, and leaves the record to the next owner.
+func (c *callInterceptor) hold(ctx context.Context) error {
+	c.held.Add(1)
+	<-ctx.Done()
+	return persistence.ErrNotOwned
+}
+
+// idlePeriod exceeds the longest TransactionInterval, so that submitted batches commit within it.
+const idlePeriod = 1500 * time.Millisecond
+
+// awaitIdle waits until the service's function has not been running for idlePeriod. It gives up after a minute, because a call
+// may be waiting for a record that is queued behind a held call.
+func (c *callInterceptor) awaitIdle() {
+	for start := time.Now(); time.Since(start) < time.Minute; {
+		returned := c.returned.Load()
+		time.Sleep(idlePeriod)
+		if c.started.Load() == returned {
+			return
+		}
+	}
+}
