@@ -111,6 +111,7 @@ type mark struct {
 	overtaker position // the later record that was in the state when this one met it, if late
 	met       bool     // the record has met the state, and no write of it has failed since
 	late      bool     // a later record had been written to the key when this one met it
+	inherited bool     // the state seemed to contain the record at first sight, and an earlier owner had written it
 	tested    bool     // the program has asked whether a state contains the record
 	skipped   bool     // it is late, and the answer was yes
 }
@@ -175,6 +176,9 @@ type Change struct {
 	// the key has not been written since.
 	Basis     *Read
 	Unchanged bool
+	// BeginWrite sets Untested to Event's reads of other keys that an earlier owner wrote for Event or a later record,
+	// and that the program has not tested with Contains.
+	Untested []*Read
 
 	last     *claim // the key's newest claim before the batch, if Basis is set
 	detached bool   // the change belongs to no record, and Basis only provides its source offsets
@@ -237,6 +241,7 @@ func (c *Checker) noteUse(r *Read, record *Record) {
 func (c *Checker) markIfLate(record *Record, m *mark) {
 	last := c.lastClaim(m.key)
 	if last == nil {
+		m.inherited = true
 		return
 	}
 	if i := last.indexOf(record.Input); i >= 0 && last.newest[i].offset > record.Offset {
@@ -279,7 +284,7 @@ func (c *Checker) CheckFinish(record *Record, key []byte) error {
 		m := &record.marks[i]
 		ownKey := m.key == string(key)
 		if m.isLost(ownKey) {
-			return overtakenError(record, m, ownKey)
+			return fmt.Errorf("record key %.64q: %w", key, overtakenError(record, m, ownKey))
 		}
 	}
 	return nil
@@ -350,6 +355,8 @@ func (w *Write) End(failed bool) {
 // check sets the results in a change, and returns the violation that it would commit.
 func (c *Checker) check(change *Change) error {
 	eventMark := change.Event.find(string(change.Key))
+	change.Untested = change.Event.untestedReads(eventMark)
+
 	read, isNamed := c.basisOf(change, eventMark)
 	if read == nil {
 		return nil // a blind write does not depend on the state, so it cannot have missed anything
@@ -646,6 +653,10 @@ func overtakenError(r *Record, m *mark, ownKey bool) error {
 	if !ownKey { // under another key, only the answer of Contains can have lost the record; see isLost
 		advice = ", and do not call Contains on a key that the record only reads"
 	}
+	if mayBeShared := !ownKey || !m.overtaker.ownKey; mayBeShared {
+		advice += "; if several record keys update this state, pass all their records to the same goroutine"
+	}
+
 	return fmt.Errorf("%v %w: offset %d was written to key %.64q first, so the state lacks this record but seems to contain it; %w%s",
 		r, ErrOvertaken, m.overtaker.offset, m.key, ErrRule, advice)
 }

@@ -42,13 +42,15 @@ func (t *Tracker) Admit(ctx context.Context, through Through, submitted bool, n 
 	}
 
 	// The usual batch is one snapshot that continues from its read, and has nothing to raise.
-	if n == 1 && !last.mayNeedRestore(len(last.Headers)) && last.followsRead(&changes[0]) {
-		return admitted, nil
+	hasFinalSources := n == 1 && !last.mayNeedRestore(len(last.Headers)) && last.followsRead(&changes[0])
+	if !hasFinalSources {
+		if err := t.raiseAllSources(changes, get, set); err != nil {
+			admitted.End(true) // the write has failed
+			return nil, err
+		}
 	}
-	if err := t.raiseAllSources(changes, get, set); err != nil {
-		admitted.End(true) // the write has failed
-		return nil, err
-	}
+
+	t.watchWrite(changes, through, get)
 	return admitted, nil
 }
 

@@ -26,6 +26,7 @@ type Loop struct {
 	handoff    atomic.Pointer[consumer.Handoff] // nil until Start
 	serving    sync.Map                         // set of the *Tracker in Serve
 	ownerships atomic.Int32                     // the number of ownerships that have not ended
+	warned     hazardWarnings
 
 	calls        keyorder.Polls                  // counts the starts and ends of Poll, for the trackers' order checks
 	ctx          atomic.Pointer[context.Context] // the context of the newest Poll

@@ -50,6 +50,7 @@ type Tracker struct {
 
 	cache     snapshotCache    // serves Recover
 	order     keyorder.Checker // checks the program that uses the cache
+	hazards   hazards
 	submitter commit.Submitter
 
 	cancelRecords  context.CancelCauseFunc // nil if the records' contexts end with the handler's
@@ -177,6 +178,7 @@ func (t *Tracker) Done(record *kgo.Record) error {
 func (t *Tracker) checkFinish(record *kgo.Record) (*consumer.Polled, error) {
 	c, err := t.Outstanding.Find(record)
 	if err == nil && t.cache.Used() {
+		t.watchFinish(c.Order(), record.Key)
 		err = t.failIfOvertaken(t.order.CheckFinish(c.Order(), record.Key))
 	}
 	return c, err

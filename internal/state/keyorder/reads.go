@@ -1,0 +1,32 @@
+package keyorder
+
+// Key returns the key that was looked up.
+func (r *Read) Key() string { return r.key }
+
+// AppendIgnored appends the keys whose states a record has tested with Contains, and has not written.
+func (c *Checker) AppendIgnored(keys []string, record *Record) []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	for i := range record.marks {
+		if m := &record.marks[i]; m.tested && !m.inherited && !m.read.used {
+			keys = append(keys, m.key)
+		}
+	}
+	return keys
+}
+
+// untestedReads returns Change.Untested. written is the record's mark of the changed key. Both r and written may be nil.
+func (r *Record) untestedReads(written *mark) (reads []*Read) {
+	rewritesState := written != nil && written.inherited // as an idempotent program does in a replay
+	if r == nil || rewritesState {
+		return nil
+	}
+
+	for i := range r.marks {
+		if m := &r.marks[i]; m.inherited && !m.tested {
+			reads = append(reads, m.read)
+		}
+	}
+	return reads
+}

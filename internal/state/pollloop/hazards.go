@@ -1,0 +1,209 @@
+package pollloop
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/keyorder"
+)
+
+// This file warns a program that finishes polled records out of order about two ways in which a replay can change its results:
+//
+//   - A newer state: a redelivered record reads a state that already contains it, does not ask Contains, and writes another state.
+//   - An ignored record: a finished record has left a state unchanged, and a record of another input then writes that state.
+//     The state does not contain the ignored record, which a replay would therefore apply after its successor.
+//
+// Neither is refused or corrected, because correct programs make the same calls. For example, a write-behind loop finishes
+// records that it has only buffered. Raising a state's source offsets to cover those records would lose them in a crash.
+
+// maxHazards limits each map of hazards. Forgetting an entry can delay a warning, but never causes one.
+const maxHazards = 1024
+
+// hazardWarnings limits each warning to one per module.
+type hazardWarnings struct{ newerState, ignoredRecord atomic.Bool }
+
+// hazards holds an ownership's candidates for the warnings. The zero value is ready for concurrent use.
+type hazards struct {
+	hasSuspects atomic.Bool
+
+	mu       sync.Mutex
+	suspects map[recordID]suspectWrite // by the record that would confirm the suspicion
+	ignored  map[stateInput]ignoredRecord
+	cursors  []consumer.UnfinishedCursor // for each input
+}
+
+type recordID struct {
+	input  int
+	offset int64
+	key    keyorder.KeyHash
+}
+
+// suspectWrite is a write for the record at offset, which has read a state that seemed to contain it.
+type suspectWrite struct {
+	offset              int64
+	readKey, writtenKey string
+}
+
+type stateInput struct {
+	key   string
+	input int
+}
+
+type ignoredRecord struct {
+	key    string
+	offset int64
+}
+
+// watchWrite looks for hazards in an admitted batch, whose source offsets are final.
+func (t *Tracker) watchWrite(changes []keyorder.Change, through Through, get func(int) Snapshot) {
+	if t.loop.isProcessing.Load() {
+		return
+	}
+
+	for i := range changes {
+		change := &changes[i]
+		for _, read := range change.Untested {
+			t.suspectNewerState(change, read)
+		}
+		if change.Event != nil && t.watchesIgnored() {
+			s := get(i)
+			t.warnIfIgnored(&s, change.Event, through)
+		}
+	}
+}
+
+// watchFinish looks for hazards in a record that the program is finishing.
+func (t *Tracker) watchFinish(record *keyorder.Record, key []byte) {
+	if t.hazards.hasSuspects.Load() && len(key) > 0 { // records without a key have no order
+		t.confirmNewerState(record)
+	}
+	if t.watchesIgnored() {
+		t.noteIgnored(record, key)
+	}
+}
+
+// suspectNewerState examines a change whose event has read a state that seemed to contain it. That proves a replay only if
+// a record of the same key wrote the state; otherwise the read may be a lookup. The state's source offset identifies the
+// writer, whose key becomes known when it is redelivered too.
+func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read) {
+	event := change.Event
+	writer := recordID{input: event.Input, offset: read.Source, key: event.Key}
+	if event.Input != primaryInput {
+		writer.offset = format.SourceOf([]kgo.RecordHeader{{Key: format.FlowSources, Value: read.Sources}}, event.Topic)
+	}
+
+	suspect := suspectWrite{offset: event.Offset, readKey: read.Key(), writtenKey: string(change.Key)}
+	if writer.offset == event.Offset {
+		t.warnOfNewerState(event.Topic, suspect)
+		return
+	}
+
+	h := &t.hazards
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if h.suspects == nil || len(h.suspects) >= maxHazards {
+		h.suspects = make(map[recordID]suspectWrite)
+	}
+	h.suspects[writer] = suspect
+	h.hasSuspects.Store(true)
+}
+
+func (t *Tracker) confirmNewerState(writer *keyorder.Record) {
+	h := &t.hazards
+	h.mu.Lock()
+	suspect, found := h.suspects[recordID{writer.Input, writer.Offset, writer.Key}]
+	h.mu.Unlock()
+
+	if found {
+		t.warnOfNewerState(writer.Topic, suspect)
+	}
+}
+
+func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
+	if warned := t.loop.warned.newerState.Swap(true); !warned {
+		t.own.Log.Warn("a redelivered record has read a newer state and then written another key, so it may have taken effect twice; "+
+			"skip a record if Snapshot.Contains is true for any state of its key that it reads",
+			"input", topic, "offset", suspect.offset, "read_key", loggedKey(suspect.readKey), "written_key", loggedKey(suspect.writtenKey))
+	}
+}
+
+func (t *Tracker) watchesIgnored() bool {
+	return len(t.own.Inputs.All) > 1 && !t.loop.isProcessing.Load() && !t.loop.warned.ignoredRecord.Load()
+}
+
+// noteIgnored remembers the states that a record has left unchanged, if the record finishes out of order.
+func (t *Tracker) noteIgnored(record *keyorder.Record, key []byte) {
+	var few [2]string // saves an allocation
+	states := t.order.AppendIgnored(few[:0], record)
+	if len(states) == 0 {
+		return
+	}
+
+	h := &t.hazards
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !t.isHeldBackLocked(record.Input, record.Offset) {
+		return
+	}
+
+	if h.ignored == nil || len(h.ignored) >= maxHazards {
+		h.ignored = make(map[stateInput]ignoredRecord)
+	}
+	for _, state := range states {
+		h.ignored[stateInput{state, record.Input}] = ignoredRecord{string(key), record.Offset}
+	}
+}
+
+// warnIfIgnored warns if s can commit without the offset of a record that has left the key's previous state unchanged.
+func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Through) {
+	for input, in := range t.own.Inputs.All {
+		ignored, isHeldBack := t.takeIgnored(s.Key, input)
+		if !isHeldBack || input == writer.Input {
+			continue
+		}
+
+		record := keyorder.Record{Input: input, Topic: in.Topic.Name, Offset: ignored.offset}
+		isContained := record.Offset <= s.sourceOf(record.Topic, input == primaryInput)
+		if isContained || through.completes(&record) {
+			continue
+		}
+
+		if warned := t.loop.warned.ignoredRecord.Swap(true); !warned {
+			t.own.Log.Warn("a finished record could take effect after a takeover, because it did not write a state that another input has changed since; "+
+				"write state.Update(record, state.Value) for a record that leaves the state unchanged",
+				"input", record.Topic, "offset", record.Offset, "record_key", loggedKey(ignored.key), "state_key", loggedKey(string(s.Key)))
+		}
+	}
+}
+
+// takeIgnored removes and returns an input's newest record that has left the state of key unchanged. isHeldBack is false if there is none.
+func (t *Tracker) takeIgnored(key []byte, input int) (_ ignoredRecord, isHeldBack bool) {
+	h := &t.hazards
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	ignored, found := h.ignored[stateInput{string(key), input}]
+	if !found {
+		return ignoredRecord{}, false
+	}
+
+	delete(h.ignored, stateInput{string(key), input})
+	return ignored, t.isHeldBackLocked(input, ignored.offset)
+}
+
+// isHeldBackLocked reports whether an earlier record keeps the offset of a finished record from committing with the next write.
+func (t *Tracker) isHeldBackLocked(input int, offset int64) bool {
+	h := &t.hazards
+	if h.cursors == nil {
+		h.cursors = make([]consumer.UnfinishedCursor, len(t.own.Inputs.All))
+	}
+	return t.Outstanding.HasUnfinishedBefore(input, offset, &h.cursors[input])
+}
+
+func loggedKey(key string) string { return fmt.Sprintf("%.100s", key) }
