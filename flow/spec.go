@@ -94,6 +94,9 @@ type Spec[S any] struct {
 	// Key extracts the state key from an event. The default is the record key. It must be deterministic
 	// and safe for concurrent use, and the returned bytes must not be modified afterwards.
 	//
+	// Key must not read a [View] or other data that can change. A redelivered event is recognized by the snapshot of
+	// its state key, so a different result can fold the event twice or lose it.
+	//
 	// Key does not repartition: all events of a key must already be in one partition. State stored under
 	// custom keys cannot be redistributed when partitions are added, so start with enough partitions.
 	Key func(event *kgo.Record) []byte
@@ -369,11 +372,18 @@ var ErrTimestamp = call.ErrTimestamp
 //
 // To must exist, and only this service may write to it. Events of one source partition with the same new key
 // keep their order.
+//
+// With [DeadLetters], set Spec.SkewFromRecord, or use LogAppendTime on From. Otherwise an event that exceeds
+// Spec.MaxClockSkew can be lost: if the partition changes owner before the dead letter commits, and the next owner
+// accepts the event's time, the event may be neither forwarded nor dead-lettered.
 type Rekey struct {
 	From, To string
 	// Key returns an event's new key, and replaces the fold of From. It must be deterministic and safe for
 	// concurrent use, and the returned bytes must not be modified afterwards. An error, a panic or an empty key
 	// is handled by Spec.Poison, without retries.
+	//
+	// Key must not read a [View] or other data that can change. A redelivered event is recognized by its new key, so
+	// a different result can duplicate or lose the event. To look a key up, emit the event from a fold; see Spec.Links.
 	Key func(event *kgo.Record) ([]byte, error)
 }
 
