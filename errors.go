@@ -64,6 +64,9 @@ var (
 	// the key was written before this one was looked at. The state then lacks this record, and the error is
 	// also fatal for the module.
 	//
+	// Under Module.Process, it means that calls for different record keys have written one state concurrently. No record is lost:
+	// restart with MaxConcurrentCalls(1), or give each record key its own state.
+	//
 	// Several writes from one Recover are allowed. Writes of keys that the record has not recovered are not
 	// checked, nor are records that were done before their Recover. So a finished record's context can still
 	// be used, for example to delete an expired key.

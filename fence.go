@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/bounded"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/progress"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/restore"
 	"github.com/kafkafence/persistence/internal/state/topics"
@@ -179,6 +180,7 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 	cfg := t.commitConfig(facts)
 	t.setFence(&cfg)
 	previous := t.inheritMetadata(&cfg, plan)
+	t.inheritProgress(&cfg, facts, previous, plan)
 	if err := t.beginBounded(&cfg, previous, plan); err != nil {
 		return fmt.Errorf("persistence: taking over %v: %w", t, err)
 	}
@@ -540,6 +542,38 @@ func (t *takeover) inheritMetadata(cfg *commit.Config, plan reconcile.Plan) form
 	cfg.History = t.history
 
 	return previous
+}
+
+// inheritProgress gives each input's progress list to cfg and the tracker, if the module is driven by Process.
+func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
+	if !t.tracker.IsProcessing() {
+		return
+	}
+
+	otherInputs := slices.Clone(cfg.FormerInputs)
+	for i, input := range facts.Inputs() {
+		known := progress.Takeover{
+			Resume:       t.inputs.All[i].ResumePosition().Offset,
+			InputEnd:     input.InputLog.End,
+			HasSnapshots: cfg.LogEnd > 0 && !plan.Rebuild,
+		}
+
+		// A list may be outdated after a mismatch, or if the previous owner did not consume its input.
+		isPrimary := i == 0
+		wasConsumed := isPrimary || slices.Contains(previous.Secondary, input.Input)
+		if wasConsumed && len(plan.Findings) == 0 {
+			committed, _ := format.ParseMetadata(input.Committed.Metadata)
+			known.Committed = committed.Progress
+		}
+		cfg.Progress = append(cfg.Progress, progress.Inherit(known))
+
+		if !isPrimary {
+			otherInputs = append(otherInputs, input.Input)
+		}
+	}
+
+	cfg.MaxProgressBits = format.MaxProgressBits(otherInputs)
+	t.tracker.InheritProgress(cfg.Progress, cfg.MaxProgressBits)
 }
 
 // inheritTombstones gives cfg the tombstones that the resume offsets have not passed. It may read the end of the snapshot log, with its

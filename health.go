@@ -197,6 +197,10 @@ type PartitionHealth struct {
 	// SlowCall is nil unless a call of the application's code has been running for a sixth of [ProgressTimeout].
 	SlowCall *SlowCallInfo `json:",omitempty"`
 
+	// HotKey is empty unless a key has held the partition back for half a minute under [Module.Process], because each of its records
+	// waits for a transaction in [Module.Write]. The text names the key and the remedy, [Module.Submit]. It does not affect readiness.
+	HotKey string `json:",omitempty"`
+
 	// Queued is the number of events from a job's links that wait in memory for their event time. The committed offsets stay behind
 	// them for up to 3 minutes, which is neither a stall nor lag. It is 0 in job format 1.
 	Queued int `json:",omitempty"`
@@ -506,6 +510,7 @@ func (p *Partition) health() PartitionHealth {
 		Waiting:   p.tracker.PendingWrites(),
 		Recovery:  (*RecoveryInfo)(progress),
 		Merge:     p.mergeHealth(),
+		HotKey:    p.tracker.HotKey(),
 		Failing:   (*FailingInfo)(p.failing.Report()),
 		TableWait: (*TableWaitInfo)(p.inputs.TableWait()),
 

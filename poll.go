@@ -189,23 +189,18 @@ func (m *Module) Submit(record *kgo.Record, b Batch) error {
 
 // submit implements Module.Submit.
 func (p *Partition) submit(record *kgo.Record, b *Batch) error {
-	isEmpty := len(b.Snapshots)+len(b.Outputs) == 0
-	c, err := p.tracker.CheckSubmit(record, isEmpty)
+	c, err := p.tracker.CheckSubmit(record, b.isEmpty())
 	if err != nil {
 		return err
 	}
-	call := pollloop.CallOf(c)
-	call.BeginWait()
-	defer call.EndWait()
-	effect, err := b.checkForCall(c, call, true)
-	if err != nil {
-		return err
+	if p.tracker.IsProcessing() {
+		return p.submitForCall(c, record.Context, b)
 	}
-	if effect == pollloop.RepeatsRecord {
-		p.tracker.SubmitEmpty(c, nil)
-		return nil
-	}
+	return p.submitPolled(c, record.Context, b)
+}
 
+// submitPolled submits the batch of a record that may be finished. event is the record's Context.
+func (p *Partition) submitPolled(c *consumer.Polled, event context.Context, b *Batch) error {
 	overtaken, err := b.checkPolled(p.tracker)
 	if err != nil {
 		return err
@@ -218,10 +213,10 @@ func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 	if err != nil {
 		return err
 	}
-	if isEmpty {
+	if b.isEmpty() {
 		p.tracker.SubmitEmpty(c, through)
 	} else {
-		err = p.enqueue(c, record.Context, b, through)
+		err = p.enqueue(c, event, b, through)
 	}
 	admitted.End(err != nil)
 	p.tracker.FailIfPassed(overtaken)

@@ -7,59 +7,88 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/slots"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
 // This file holds Module.Process, which internal/state/pollloop implements with a handler around Poll and Done.
 
-// Process runs the module like [Module.Run], and calls process for each input record. process typically calls
-// [Module.Recover], and then [Module.Write], [Module.Apply] or [Module.Submit], all with the record's Context. It may keep
-// the record. Call [Module.Close] afterwards.
+// Process runs the module like [Module.Run], and calls fn for each input record. fn typically calls [Module.Recover], returns if
+// [Snapshot.Contains] is true, and otherwise commits one batch with [Module.Write], [Module.Apply] or [Module.Submit]. It passes the
+// record's Context to these methods, and may keep the record. Call [Module.Close] after Process has returned.
 //
-// The records of one key come in order, one at a time, also across inputs. Different keys come at once, on up to
-// [MaxConcurrentCalls] goroutines, and their writes share transactions. A record whose key is nil or empty waits for no other.
-// So process must be safe for concurrent use, and cannot keep a state that records of different keys update: a batch is
-// refused if it updates only states whose keys do not include the record's, unless MaxConcurrentCalls is 1.
+// Each record takes effect exactly once, whichever states fn uses. Every commit lists the finished records, and the partition's next
+// owner skips them. A record that was not listed yet is redelivered, and Contains then reports which states it has already written.
+// If two calls would overwrite each other's update, one of the batches is refused before any part of it commits.
 //
-// A key that waits in Write takes one transaction for each record, so use Submit if one can be hot. A partition is paused while it is
-// [MaxOutstandingRecords] ahead of its oldest unfinished record, or those records have its share of the [MemoryBudget].
+// # Concurrency
 //
-// The result of process decides what becomes of the record:
+// The records of one key are processed in order, one at a time, also across inputs. Different keys are processed concurrently, on up
+// to [MaxConcurrentCalls] goroutines, and their writes share transactions. fn must therefore be safe for concurrent use. A record whose
+// key is nil or empty waits for no other record.
 //
-//   - After nil it is finished. Do not call [Module.Done], and do not set Batch.Through, which is refused.
-//   - After [ErrNotOwned] it is left to the partition's next owner. So it is after any error once its Context has ended, and after
-//     the error of ctx.
-//   - Any other error, or a panic, ends Process, whose error names the record. No later record of its key has been passed to process.
+// With Write, each record of a key needs its own transaction, so use Submit if a key can be hot; see [PartitionHealth.HotKey].
+// A partition is paused while it is [MaxOutstandingRecords] ahead of its oldest unfinished record, or while those records use
+// its share of the [MemoryBudget].
 //
-// Submit finishes the record too, whatever process then returns, and no write may follow it.
+// # The result of fn
 //
-// The next owner receives all records from the oldest unfinished one on. Skip those that the state contains; see
-// [Snapshot.Contains]. If process does not ask, its write for such a record is left out, with a warning. Such a function may
-// write its record's key only once, and if it writes other keys, a replay fails instead.
+// If fn returns nil, the record is finished. Do not call [Module.Done], and do not set Batch.Through, which is refused.
+// Submit also finishes the record, whatever fn then returns, and no write may follow it.
 //
-// Outputs are produced exactly once if their batch has a snapshot of the record's key, or if they are passed to Submit without
-// snapshots. In that case the batch, and the key's next record, wait in the background until all earlier records of the partition
-// are finished, or the call waits in [Module.Flush]. A replay can repeat other outputs, and a warning says so. Outputs alone are
-// refused after the snapshot of the record's key, because a crash between the two would lose them.
+// If fn returns [ErrNotOwned], the partition has moved. Process keeps running, and the record is redelivered to the next owner.
+// The same applies to any error after the record's Context is canceled, and to the cancellation error of ctx.
+//
+// Any other error, or a panic, stops Process with an error that names the record. No later record of that key has been passed to fn.
+//
+// # States that several record keys update
+//
+// A batch fails with [ErrKeyOrder] if another call has written one of its states since fn read that state, or is updating it.
+// Set MaxConcurrentCalls to 1 to avoid these conflicts. A conflict may first occur under load, so with a higher limit a batch is
+// also refused if it updates only states whose keys do not include the record's key. A state that fn only reads can change at any time.
+//
+// # Redelivered records
+//
+// fn must ask Contains of a state that the record's first delivery has written. If fn finds a state through a pointer that it also
+// moves, such as the next invoice number, it must ask Contains of the pointer. If the choice of the state depends on anything else that
+// can change, such as the clock or another key's state, fn must also write and ask a state with a fixed key. persistencetest.Check
+// tests the first rule, and a warning reports a redelivered record that writes without having recognized its replay.
+//
+// Finished records are redelivered too after a reset of the offsets. To skip those, ask Contains of every state of the record's key
+// that fn reads.
+//
+// If fn does not ask Contains, a repeated batch is left out with a warning, and each state may be updated only once for a record.
+// A batch fails if Process cannot tell whether it is a repetition.
+//
+// # Outputs
+//
+// Outputs are produced exactly once if they are passed to Submit, or if their batch has a snapshot of the record. A replay can repeat
+// other outputs, and a warning says so. Do not send outputs in a separate batch after the record's snapshot, because a crash between the
+// two can lose them. That is refused after a snapshot with the record's key, and causes a warning after any other update.
+//
+// A submitted batch without snapshots waits in the background until the partition's earlier records are finished, or until fn
+// calls [Module.Flush]. The key's next record waits too.
+//
+// # Stopping
 //
 // Process blocks until ctx is canceled, Close is called or there is a fatal error, and returns nil after a clean stop. A stop or a
 // revocation waits up to [RevokeTimeout] for the running calls, and then cancels their records' contexts. In the first quarter of
-// that time, it also processes the records that others have overtaken. If some remain, the next owner receives those others again.
+// that time, it also processes the records that later records have overtaken.
 //
-// A call that hangs is reported with its key; see [HandlerTimeout]. Its time in the module's methods does not count. If it does
+// A call that hangs is reported with its key; see [HandlerTimeout]. Its time in the module's methods does not count. If the call does
 // not return during the shutdown, the error names it, and its goroutine is abandoned.
 //
-// Process can be called only once, not after Close, and not together with Run or [Module.Poll]. process must not call Close.
-func (m *Module) Process(ctx context.Context, process func(*kgo.Record) error) error {
-	if process == nil {
+// Process can be called only once, not after Close, and not together with Run or [Module.Poll]. fn must not call Close.
+func (m *Module) Process(ctx context.Context, fn func(*kgo.Record) error) error {
+	if fn == nil {
 		return errors.New("persistence: Process: a function is required")
 	}
 	if wrap := m.cfg.extension.WrapProcess; wrap != nil {
-		process = wrap(process)
+		fn = wrap(fn)
 	}
 
 	processor := &pollloop.Processor{
-		Func:    process,
+		Func:    fn,
 		Context: ctx,
 		Slots:   slots.NewSharedPool(m.cfg.maxCalls, "MaxConcurrentCalls", m.assigned.Len),
 		Fail:    m.fail,
@@ -93,35 +122,72 @@ func (p *Partition) forProcessor() pollloop.Partition {
 	}
 }
 
-// checkForCall prepares a batch of a call of Process, as pollloop.Call.Check describes. call may be nil. If a snapshot has to
-// change, b gets a copy of the caller's slice.
-func (b *Batch) checkForCall(ctx context.Context, call *pollloop.Call, submitted bool) (pollloop.Effect, error) {
-	if call == nil {
-		return pollloop.LeavesRecord, nil
+// applyForCall implements Module.Apply under Process.
+func (p *Partition) applyForCall(ctx context.Context, b *Batch) error {
+	call := pollloop.CallOf(ctx)
+	call.BeginWait()
+	defer call.EndWait()
+
+	var buffer [1]pollloop.Change
+	checked := b.forCall(buffer[:0])
+	mustWrite, err := checked.Begin(ctx, p.tracker)
+	if !mustWrite {
+		return p.markIfReleased(p.writeError(err))
+	}
+	b.takeChanges(&checked)
+
+	err = p.applyPolled(ctx, b)
+	notWritten := err != nil && !errors.Is(err, ErrUnknownOutcome)
+	checked.End(notWritten)
+	return err
+}
+
+// submitForCall is submitPolled under Process.
+func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *Batch) error {
+	call := pollloop.CallOf(c)
+	call.BeginWait()
+	defer call.EndWait()
+
+	var buffer [1]pollloop.Change
+	checked := b.forCall(buffer[:0])
+	checked.Submitted = true
+	mustWrite, err := checked.Begin(c, p.tracker)
+	if err != nil {
+		return err
+	}
+	if !mustWrite {
+		p.tracker.SubmitEmpty(c, nil)
+		return nil
+	}
+	b.takeChanges(&checked)
+
+	err = p.submitPolled(c, event, b)
+	checked.End(err != nil)
+	return err
+}
+
+// forCall converts the batch. It uses buffer for the snapshots if they fit, which saves an allocation.
+func (b *Batch) forCall(buffer []pollloop.Change) pollloop.CallBatch {
+	changes := append(buffer, make([]pollloop.Change, len(b.Snapshots))...)
+	for i := range changes {
+		b.Snapshots[i].copyTo(&changes[i].Snapshot)
 	}
 
-	var one [1]pollloop.Snapshot // saves an allocation
-	snapshots := one[:]
-	if len(b.Snapshots) != 1 {
-		snapshots = make([]pollloop.Snapshot, len(b.Snapshots))
-	}
-	for i := range snapshots {
-		b.Snapshots[i].copyTo(&snapshots[i])
-	}
-
-	checked := pollloop.CallBatch{
-		Snapshots:  snapshots,
+	return pollloop.CallBatch{
+		Changes:    changes,
 		HasOutputs: len(b.Outputs) > 0,
 		HasThrough: b.Through != nil || len(b.FurtherThrough) > 0,
-		Submitted:  submitted,
 	}
-	effect, err := call.Check(ctx, &checked)
+}
 
-	if checked.IsChanged {
-		b.Snapshots = append([]Snapshot(nil), b.Snapshots...) // slices.Clone would move the caller's slice to the heap
-		for i := range snapshots {
-			b.Snapshots[i].copyFrom(&snapshots[i])
-		}
+// takeChanges gives b the snapshots that CallBatch.Begin has changed, in a copy of the caller's slice.
+func (b *Batch) takeChanges(checked *pollloop.CallBatch) {
+	if !checked.IsChanged {
+		return
 	}
-	return effect, err
+
+	b.Snapshots = make([]Snapshot, len(checked.Changes))
+	for i := range b.Snapshots {
+		b.Snapshots[i].copyFrom(&checked.Changes[i].Snapshot)
+	}
 }

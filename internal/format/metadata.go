@@ -85,6 +85,8 @@ type Metadata struct {
 	// JobFormat2 says that the owner is a step of a job of format 2. It is set only in the commit of the primary input, and is
 	// encoded so that earlier releases refuse the partition, even if the job's definition is lost.
 	JobFormat2 bool
+	// Progress is the input's progress list, as encoded by Progress.Encode. It is empty unless the owner uses Module.Process.
+	Progress string
 }
 
 // CollectionsFormat is the snapshot format that adds collections, and the highest that this release knows.
@@ -320,6 +322,10 @@ func (m Metadata) String() string {
 		b = append(b, ";history="...)
 		b = append(b, m.History...)
 	}
+	if m.Progress != "" {
+		b = append(b, ";progress="...)
+		b = append(b, m.Progress...)
+	}
 	if m.RecoversKeys {
 		b = append(b, ";recover=1"...)
 	}
@@ -410,6 +416,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Rebuilding = true
 		case "recover":
 			m.RecoversKeys = true
+		case "progress":
+			m.Progress = value
 		case "history":
 			m.History = value
 		case "format":

@@ -40,6 +40,9 @@ type Tracker struct {
 		gaps        gaps
 		finished    finishedRanges
 		committed   Position
+
+		isCollecting bool   // see CollectFinished
+		collected    Ranges // the events that have finished out of order since TakeFinished
 	}
 }
 
@@ -64,10 +67,36 @@ func (t *Tracker) Finish(from int64, to Position) {
 	defer t.mu.Unlock()
 	if from <= t.mu.committable.Offset {
 		t.advanceLocked(to)
-	} else {
-		t.mu.finished = append(t.mu.finished, gap{from, to}) // heap.Push would allocate
-		heap.Fix(&t.mu.finished, len(t.mu.finished)-1)
+		return
 	}
+
+	t.mu.finished = append(t.mu.finished, gap{from, to}) // heap.Push would allocate
+	heap.Fix(&t.mu.finished, len(t.mu.finished)-1)
+	if t.mu.isCollecting {
+		t.mu.collected = t.mu.collected.Add(Range{from, to})
+	}
+}
+
+// CollectFinished makes the tracker keep the events that finish from now on, until TakeFinished returns them.
+func (t *Tracker) CollectFinished() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.isCollecting = true
+}
+
+// TakeFinished returns finished events for each tracker, including all that have finished since its last call. The results describe
+// one instant, so they never include an event without an event of another input that has finished before it.
+func TakeFinished(trackers []*Tracker) (finished []Ranges) {
+	for _, t := range trackers {
+		t.mu.Lock()
+	}
+
+	for _, t := range trackers {
+		finished = append(finished, t.mu.collected.Add(Through(t.mu.committable)))
+		t.mu.collected = nil
+		t.mu.Unlock()
+	}
+	return finished
 }
 
 // advanceLocked raises the committable offset to the given position, and on through the gaps and

@@ -136,6 +136,11 @@ type Config struct {
 	Address      string   // address that the member advertises for queries, if any
 	Format       int      // the snapshot format at the takeover; see GroupCommit.SetFormat
 
+	// Progress has each input's progress list at the takeover. It is nil unless the module is driven by Process, and is not modified.
+	Progress []format.Progress
+	// MaxProgressBits limits the size of each progress list in a commit.
+	MaxProgressBits int
+
 	// FlowFields has the part of each commit's metadata that belongs to the engine.
 	FlowFields *flowmeta.Fields
 	// RecoversKeys returns format.Metadata.RecoversKeys for each commit. It may be nil, and must not block.

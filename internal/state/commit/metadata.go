@@ -14,6 +14,8 @@ type metadataBuilder struct {
 
 	snapshotFormat atomic.Int64 // for the next transaction; see GroupCommit.SetFormat
 
+	progress progressKeeper
+
 	// The values in the last commit.
 	committedFormat int
 	committedStage  format.BoundedStage
@@ -21,15 +23,16 @@ type metadataBuilder struct {
 
 func (b *metadataBuilder) init(cfg *Config) {
 	b.cfg = cfg
+	b.progress.init(cfg)
 	b.snapshotFormat.Store(int64(cfg.Format))
 	b.committedFormat = cfg.Format
 }
 
-// hasUncommittedChange reports whether a transaction without writes would commit new offsets, a new format, new fields of the
-// engine or a new stage of a bounded run.
+// hasUncommittedChange reports whether a transaction without writes would commit new offsets or progress lists, a new format,
+// new fields of the engine or a new stage of a bounded run.
 func (b *metadataBuilder) hasUncommittedChange() bool {
 	formatChanged := int(b.snapshotFormat.Load()) != b.committedFormat
-	if b.cfg.Offsets.dirty() || formatChanged || b.cfg.FlowFields.HasUncommittedChange() {
+	if b.cfg.Offsets.dirty() || b.progress.hasUncommittedChange() || formatChanged || b.cfg.FlowFields.HasUncommittedChange() {
 		return true
 	}
 	return b.cfg.Bounded != nil && b.cfg.Bounded().Stage != b.committedStage
@@ -38,6 +41,7 @@ func (b *metadataBuilder) hasUncommittedChange() bool {
 // onCommitted notes the values that a transaction has committed.
 func (b *metadataBuilder) onCommitted(a *attemptResult) {
 	b.committedFormat = a.format
+	b.progress.onCommitted(a.progress)
 	b.cfg.FlowFields.MarkCommitted(a.flowFields)
 	if a.bounded != nil {
 		b.committedStage = a.bounded.Stage
@@ -92,6 +96,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 
 	metadata.StreamTime = b.cfg.Offsets[0].StreamTime.At(positions[0].Offset)
 	a.flowFields.CopyInputTo(&metadata, 0, positions[0].Offset)
+	metadata.Progress = b.encodeProgress(a, 0)
 	commits[0].Metadata = metadata.String()
 
 	for i, topic := range b.cfg.Secondary {
@@ -99,9 +104,18 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 		streamTime := b.cfg.Offsets[input].StreamTime.At(positions[input].Offset)
 		secondary := metadata.ForSecondary(b.cfg.Topic, format.TopicID(topic.ID), streamTime)
 		a.flowFields.CopyInputTo(&secondary, input, positions[input].Offset)
+		secondary.Progress = b.encodeProgress(a, input)
 		commits[input].Metadata = secondary.String()
 	}
 	return commits
+}
+
+// encodeProgress returns the value of format.Metadata.Progress for one input.
+func (b *metadataBuilder) encodeProgress(a *attemptResult, input int) string {
+	if a.progress == nil {
+		return ""
+	}
+	return a.progress[input].Encode(b.cfg.MaxProgressBits)
 }
 
 // secondaryInputs returns the names and topic IDs of the secondary inputs.

@@ -26,6 +26,7 @@ type attemptResult struct {
 	nextSession *producerSession   // shared session that the partition may join after this commit
 	sharedID    string             // shared transactional ID named in the commit metadata
 	positions   []offsets.Position // offsets to commit, one per input
+	progress    []format.Progress  // progress lists to commit, one per input; nil unless Config.Progress is set
 	logEnd      txnLogEnd          // where the transaction leaves the snapshot log
 	rebuilding  bool               // the transaction deletes some snapshots for a rebuild, and more must follow
 	rebuilt     bool               // the transaction completes a rebuild
@@ -106,6 +107,7 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 	a.session = session
 
 	a.positions = g.Offsets.committableAfter(batch)
+	a.progress = g.metadata.progress.plan(batch, a.positions)
 	if g.Bounded != nil {
 		a.bounded = g.Bounded()
 	}

@@ -35,6 +35,10 @@ type Write struct {
 	Through   []offsets.Position // positions to commit, one per input (offsets.NoPosition if unset), or nil
 	Bytes     int                // approximate size, which counts toward Config.MaxBytes
 
+	// Record is the record of Module.Process that the write belongs to, or zero. Input is the index of that record's input.
+	Record offsets.Range
+	Input  int
+
 	done     chan error // buffered; receives the result exactly once
 	queuedAt time.Time  // set by Queue.push
 	queued   bool       // still waiting for a transaction; guarded by Queue.mu

@@ -42,6 +42,8 @@ type mergeState struct {
 	logs   []*interleave.Log  // one for each of inputs
 	gate   *barrier.Gate      // nil without Config.Barrier
 
+	readAheadEnds []int64 // see Outstanding.ReadAhead
+
 	waits       []interleave.Wait // the inputs that the last step waited for
 	expired     int64
 	lastExpired MergeWaitInfo
@@ -127,6 +129,7 @@ func (ins *Inputs) mergeStep() (interleave.Step, error) {
 
 	ins.held.Store(ins.pacer.Load().apply(m, now))
 	ins.gated.Store(m.applyGate(now))
+	ins.stopAtReadAheadEnds()
 	step := m.merger.Next(now)
 	m.waits = step.Waits
 	if len(step.Records) > 0 {
@@ -135,7 +138,8 @@ func (ins *Inputs) mergeStep() (interleave.Step, error) {
 
 	needsRecords := func(w interleave.Wait) bool { return w.Reason != interleave.LogEnd }
 	needsRows := m.gate != nil && m.gate.NeedsRows()
-	if ins.held.Load() != nil || needsRows || slices.ContainsFunc(step.Waits, needsRecords) {
+	isReadingAhead := m.readAheadEnds != nil
+	if ins.held.Load() != nil || needsRows || isReadingAhead || slices.ContainsFunc(step.Waits, needsRecords) {
 		// The buffered records wait for other records, so the Poller must not wait for the buffers to drain.
 		ins.pauseDraining()
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
@@ -39,6 +40,8 @@ type Outstanding struct {
 	limit   int
 	bounded atomic.Bool
 	polling chan struct{} // held during Poll, so that records are linked in offset order
+
+	isUnlimited atomic.Bool // see ReadAhead
 
 	mu struct {
 		sync.Mutex
@@ -132,6 +135,9 @@ func (o *Outstanding) awaitRoom(ctx context.Context) error {
 	}
 }
 
+// NoteExempt wakes a Poll that is waiting for room, because the result of Exempt may have grown.
+func (o *Outstanding) NoteExempt() { wait.Notify(o.inputs.advanced) }
+
 // oldest returns the oldest outstanding record, or nil, and whether the limit is reached.
 func (o *Outstanding) oldest() (oldest *Polled, full bool) {
 	o.mu.Lock()
@@ -140,7 +146,8 @@ func (o *Outstanding) oldest() (oldest *Polled, full bool) {
 	if len(o.mu.window) == 0 {
 		return nil, false
 	}
-	return o.mu.window[0], o.roomLocked(1) == 0 || o.mu.bytes >= maxOutstandingBytes
+	isAtLimit := o.roomLocked(1) == 0 || o.mu.bytes >= maxOutstandingBytes
+	return o.mu.window[0], isAtLimit && !o.isUnlimited.Load()
 }
 
 // roomLocked returns how many of n more records the limit allows.
@@ -181,8 +188,9 @@ func (o *Outstanding) release(taken []*kgo.Record, max int) []*kgo.Record {
 	}
 
 	bounded := o.bounded.Load()
+	isLimited := bounded && !o.isUnlimited.Load()
 	n := min(len(o.mu.held), max)
-	if bounded && n > 1 { // awaitRoom has found room for one, although fewer may be exempt by now
+	if isLimited && n > 1 { // awaitRoom has found room for one, although fewer may be exempt by now
 		n = cmp.Or(o.roomLocked(n), 1)
 	}
 	if len(o.mu.window) == 0 {
@@ -191,7 +199,7 @@ func (o *Outstanding) release(taken []*kgo.Record, max int) []*kgo.Record {
 
 	contexts := make([]Polled, n)
 	for i, r := range o.mu.held[:n] {
-		if bounded && o.mu.bytes >= maxOutstandingBytes {
+		if isLimited && o.mu.bytes >= maxOutstandingBytes {
 			n = i
 			break
 		}

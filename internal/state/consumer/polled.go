@@ -94,6 +94,9 @@ func (c *Polled) Order() *keyorder.Record {
 	return c.order.Load()
 }
 
+// Position returns the index of the record's input, and the record's offset.
+func (c *Polled) Position() (input int, offset int64) { return int(c.index), c.end.Offset - 1 }
+
 // Range returns the index of the record's input, and the offsets that are processed once the record is.
 func (c *Polled) Range() (input int, events offsets.Range) {
 	return int(c.index), offsets.Range{From: c.from, To: c.end}

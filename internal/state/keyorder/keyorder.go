@@ -56,7 +56,7 @@ type Checker struct {
 	losses            map[int]loss      // for each input, the oldest record that was overtaken and is lost
 	loop              *Polls            // see Follow
 	hasWorkers        bool              // a record has met a state during a poll, and so on another goroutine
-	isPool            bool              // the program is no sequential loop: it says so, or has made a stale write
+	isPool            bool              // the program is no sequential loop: it has made a stale write
 }
 
 // Polls counts the starts and ends of a program's polls, which must not overlap.
@@ -70,13 +70,6 @@ func (c *Checker) Follow(loop *Polls) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.loop = loop
-}
-
-// DeclarePool notes that the program processes records concurrently, so that no stale write passes for that of a loop.
-func (c *Checker) DeclarePool() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.isPool = true
 }
 
 // loss is an overtaken record that must never be finished.

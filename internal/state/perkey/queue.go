@@ -15,6 +15,8 @@ import (
 type Queue struct {
 	// MaxResultBytes limits the bytes of AddResult. Above it, only the oldest task starts, because the results wait for that one.
 	MaxResultBytes int
+	// MaxSpan, unless it is 0, keeps a task from starting while its SpanEnd is more than that above the SpanStart of the oldest task.
+	MaxSpan int64
 
 	tasks  []*Task          // in the order of Add; the first is not finished
 	newest map[string]*Task // the last unfinished task of each key
@@ -33,6 +35,9 @@ type Queue struct {
 // Task is one record in a Queue.
 type Task struct {
 	Value any // the caller's; not a type parameter, which would compile the queue again in each user's package
+
+	// SpanStart and SpanEnd place the task on the scale of Queue.MaxSpan. They must not decrease from one task to the next.
+	SpanStart, SpanEnd int64
 
 	key         string
 	number      int64
@@ -94,7 +99,19 @@ func (q *Queue) CanStart() bool {
 	if q.resultBytes > q.MaxResultBytes && !q.IsOldest(next) {
 		return false
 	}
+	if !q.IsWithinSpan(next) {
+		return false
+	}
 	return !q.isLimited || next.number <= q.lastToStart
+}
+
+// IsWithinSpan reports whether MaxSpan allows a task. It always allows the oldest task.
+func (q *Queue) IsWithinSpan(task *Task) bool {
+	oldest := q.Oldest()
+	if q.MaxSpan == 0 || oldest == nil || oldest == task {
+		return true
+	}
+	return task.SpanEnd-oldest.SpanStart <= q.MaxSpan
 }
 
 // Start returns the oldest ready task, or nil. The caller must pass it to Finish, Hold or Abort.
@@ -143,8 +160,16 @@ func (q *Queue) Hold(task *Task) {
 	q.running--
 }
 
+// Oldest returns the oldest unfinished task, or nil.
+func (q *Queue) Oldest() *Task {
+	if len(q.tasks) == 0 {
+		return nil
+	}
+	return q.tasks[0]
+}
+
 // IsOldest reports whether all tasks before an unfinished one are finished.
-func (q *Queue) IsOldest(task *Task) bool { return len(q.tasks) > 0 && q.tasks[0] == task }
+func (q *Queue) IsOldest(task *Task) bool { return q.Oldest() == task }
 
 // Due returns the oldest unfinished task if that is held, and otherwise nil.
 func (q *Queue) Due() *Task {
@@ -162,7 +187,7 @@ func (q *Queue) Abort(task *Task) {
 }
 
 // Drain lets only those tasks start that are older than one that has started. Once they are finished, no finished task
-// follows an unfinished one, so the next owner repeats nothing.
+// follows an unfinished one, so even an owner without a progress list repeats nothing.
 func (q *Queue) Drain() { q.limitTo(q.started) }
 
 // Stop lets no more tasks start.
@@ -178,14 +203,26 @@ func (q *Queue) limitTo(number int64) {
 // IsIdle reports whether no task is running, and none can start.
 func (q *Queue) IsIdle() bool { return q.running == 0 && !q.CanStart() }
 
-// Overtaking returns the number of finished or held tasks behind the oldest unfinished one.
-func (q *Queue) Overtaking() (n int) {
-	for _, task := range q.tasks {
-		if task.state == finished || task.state == held {
-			n++
-		}
+// Backlog describes the tasks of a Queue. Tasks are numbered in the order of Add.
+type Backlog struct {
+	Tasks                      int    // from the oldest unfinished task on
+	OldestKey                  string // the key of that task
+	TasksOfKey                 int    // the unfinished tasks with OldestKey
+	OldestNumber, NewestNumber int64
+}
+
+// Backlog describes the queue. It returns the zero value if the queue is empty.
+func (q *Queue) Backlog() Backlog {
+	oldest := q.Oldest()
+	if oldest == nil {
+		return Backlog{}
 	}
-	return n
+
+	b := Backlog{Tasks: len(q.tasks), OldestKey: oldest.key, OldestNumber: oldest.number, NewestNumber: q.added}
+	for task := oldest; task != nil; task = task.next {
+		b.TasksOfKey++
+	}
+	return b
 }
 
 // Running returns the running tasks in the order of Add.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -13,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
@@ -26,14 +28,20 @@ type Call struct {
 	record     *kgo.Record // nil once the call has begun
 	polled     *consumer.Polled
 	key        string
-	// earlierOffsets has, for each input, the offset of the last record that was polled before this one. It is nil with one input.
+	writerID   format.WriterID
+	wasBegun   bool        // an earlier owner may have committed a batch of the record
+	isListed   bool        // the call has started within the room of the progress list; see requireListing
+	hasWritten atomic.Bool // the call has queued a write and waited for its commit
+
+	// earlierOffsets has, for each input, the offset up to which all records are ahead of this one in the queue, or finished.
 	earlierOffsets []int64
+	oneOffset      [1]int64 // backs earlierOffsets for one input, which saves an allocation
 
 	mu           sync.Mutex // guards the next four fields
 	since        time.Time  // the call's start, plus its long waits for the library
 	waits        int        // the number of its goroutines that are in a method that may block
 	waitingSince time.Time  // when waits last became positive
-	use          stateUse
+	states       callStates
 
 	// dispatcher.mu guards these fields.
 	held     *heldBatch
@@ -51,8 +59,21 @@ func CallOf(ctx context.Context) *Call {
 }
 
 func (c *Call) String() string {
-	record := c.polled.Order()
-	return fmt.Sprintf("the call for key %.64q at offset %d of partition %d of %s", c.key, record.Offset, c.dispatcher.Tracker.own.ID, record.Topic)
+	_, offset := c.polled.Position()
+	return fmt.Sprintf("the call for key %.64q at offset %d of partition %d of %s", c.key, offset, c.dispatcher.Tracker.own.ID, c.topic())
+}
+
+func (c *Call) topic() string {
+	input, _ := c.polled.Position()
+	return c.dispatcher.Tracker.own.Inputs.All[input].Topic.Name
+}
+
+// Attach makes the transaction of a write list the call's record as begun. c may be nil.
+func (c *Call) Attach(w *commit.Write) {
+	if c != nil {
+		w.Input, w.Record = c.polled.Range()
+		c.hasWritten.Store(true)
+	}
 }
 
 // run calls the program's function, and finishes the record if that succeeds.
@@ -76,6 +97,7 @@ func (c *Call) run() error {
 	c.polled.Call.Store(c)
 	err := usercode.Guard(func() error { return d.processor.Func(record) })
 	c.polled.Call.Store((*Call)(nil))
+	c.closeStates()
 	if err != nil {
 		return err
 	}
@@ -90,12 +112,6 @@ func (c *Call) finish() error {
 		return fmt.Errorf("%w: %w", errdefs.ErrNotOwned, reason)
 	}
 
-	if t.cache.Used() {
-		err := t.order.CheckFinish(c.polled.Order(), []byte(c.key))
-		if err != nil {
-			return err
-		}
-	}
 	t.finish(c.polled)
 	return nil
 }
@@ -145,8 +161,8 @@ func (c *Call) busySince() (since time.Time, isBusy bool) {
 
 // heldBatch is a submitted batch without snapshots that waits for the earlier records of its partition.
 //
-// Only the committed offset tells the next owner that such a batch has committed. So it must commit together with the offset of
-// its record, which cannot pass an unfinished one. The key's next record waits too: if its snapshot committed first, the state
+// That keeps such outputs in the order of the input. It also makes them commit together with the offset of their record, so that an owner
+// without the progress list does not repeat them. The key's next record waits too: if its snapshot committed first, the state
 // would contain a record whose outputs a crash can still lose.
 type heldBatch struct {
 	submission commit.Submission
@@ -186,6 +202,17 @@ func cloneOutput(r *kgo.Record) *kgo.Record {
 	return &output
 }
 
+// hasHeldBatch reports whether the call has a batch that waits for earlier records. c may be nil.
+func (c *Call) hasHeldBatch() bool {
+	if c == nil {
+		return false
+	}
+
+	c.dispatcher.mu.Lock()
+	defer c.dispatcher.mu.Unlock()
+	return c.held != nil
+}
+
 // submitHeld submits the call's held batch ahead of its turn, if it has one, because the call is about to wait for its commit.
 func (c *Call) submitHeld() error {
 	if c == nil {
@@ -198,9 +225,6 @@ func (c *Call) submitHeld() error {
 
 	if c.held == nil {
 		return nil
-	}
-	if !d.queue.IsOldest(&c.task) {
-		c.warnOfUnprotectedOutputs()
 	}
 	return c.submitHeldLocked()
 }

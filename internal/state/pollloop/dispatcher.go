@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -16,8 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/conflict"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/perkey"
 )
@@ -43,25 +42,31 @@ type dispatcher struct {
 	waits     stall.Waits
 	inherited map[string]*Call // the running calls of the partition's earlier ownerships, by key; read-only
 	changed   chan struct{}    // signaled when a call has returned, if that concerns poll or drain
-
-	writesOtherKeys atomic.Bool // a call has written another key than its record's
+	conflicts conflict.Detector
 
 	mu          sync.Mutex
 	queue       perkey.Queue
-	lastOffsets []int64 // of each input's last polled record; nil with one input
+	lastOffsets []int64 // for each input, the offset up to which all records have been queued or skipped
+	listBits    int64   // the most room that those records can take in a progress list; the scale of the queue's span
 	charged     int     // the size of queue that Account knows
 	isFull      bool    // polling is paused
 	isDraining  bool
 	isAbandoned bool // Serve has returned
 	hasStarter  bool // a worker is about to take a slot, or waits for one
 	workers     int
+
+	unfinishedWriters map[format.WriterID]struct{} // the unfinished records that a WritersHeader of this ownership names
+	spanWaiters       int                          // the calls that are blocked in requireListing
+	hasExtraWorker    bool                         // see addExtraWorkerLocked
+	oldestHasWritten  bool                         // see hotKeySample.hasWritten
 }
 
 func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {
 	d := &dispatcher{Partition: partition, processor: p, slots: p.Slots.Join(partition.Assigned), changed: make(chan struct{}, 1)}
 
-	if inputs := len(d.Tracker.own.Inputs.All); inputs > 1 {
-		d.lastOffsets = slices.Repeat([]int64{offsets.NoPosition}, inputs)
+	d.unfinishedWriters = make(map[format.WriterID]struct{})
+	for _, in := range d.Tracker.own.Inputs.All {
+		d.lastOffsets = append(d.lastOffsets, in.ResumePosition().Offset-1)
 	}
 
 	d.inherited = make(map[string]*Call, len(inherited))
@@ -81,19 +86,21 @@ func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispat
 
 // poll queues the partition's records until its release begins, or polling or the recovery fails.
 func (d *dispatcher) poll(ctx context.Context) error {
-	for {
-		d.awaitRoom()
-		records, err := d.Poll(ctx, recordsPerPoll)
-		if err != nil {
-			return err
-		}
+	records, err := d.pollBegun(ctx)
+	begun := d.Tracker.begunByKey(records)
 
+	for err == nil {
 		// Calls that wait for a long recovery would keep their slots from the other partitions.
 		if err := d.Tracker.awaitRecovery(ctx); err != nil {
 			return err
 		}
-		d.add(records)
+		d.add(records, begun)
+		begun = nil
+
+		d.awaitRoom()
+		records, err = d.Poll(ctx, recordsPerPoll)
 	}
+	return err
 }
 
 // awaitRoom blocks while the queue has its share of the memory budget, unless the release has begun.
@@ -124,44 +131,68 @@ func (d *dispatcher) chargeLocked() {
 	d.queue.MaxResultBytes = limit
 }
 
-func (d *dispatcher) add(records []*kgo.Record) {
+// add queues polled records, and skips the records that an earlier owner has finished. A record in begun, which is indexed by key,
+// is moved ahead of the other records of its key.
+func (d *dispatcher) add(records []*kgo.Record, begun map[string]*kgo.Record) {
+	t := d.Tracker
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	var moved map[*kgo.Record]bool
+	if len(begun) > 0 {
+		moved = make(map[*kgo.Record]bool)
+	}
+
 	for _, r := range records {
-		call := &Call{dispatcher: d}
-		call.task.Value = call
-		call.record = r
-		call.polled = d.Tracker.Outstanding.From(r.Context)
-		call.key = string(r.Key) // a copy, because the function may change its record
-		call.earlierOffsets = d.notePolledLocked(call.polled)
-		d.queue.Add(&call.task, call.key, recordMemory+2*len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers))
+		polled := consumer.PolledFrom(r.Context)
+		input, events := polled.Range()
+		bits := int64(format.RunBits(events.To.Offset - events.From))
+
+		if t.inheritedStatus(polled) == format.RecordFinished {
+			t.finish(polled)
+		} else {
+			if first := begun[string(r.Key)]; first != nil && !moved[first] {
+				d.queueLocked(first, bits)
+				moved[first] = true
+			}
+			if !moved[r] {
+				d.queueLocked(r, bits)
+			}
+		}
+
+		d.lastOffsets[input] = r.Offset
+		d.listBits += bits
 	}
 
 	d.chargeLocked()
 	d.addWorkerLocked()
 }
 
-// notePolledLocked returns the value of Call.earlierOffsets for the next record.
-func (d *dispatcher) notePolledLocked(record *consumer.Polled) (earlier []int64) {
-	if d.lastOffsets == nil {
-		return nil
+// queueLocked adds the call for a record to the queue. bits is the most room that the record can take in a progress list.
+func (d *dispatcher) queueLocked(r *kgo.Record, bits int64) {
+	call := &Call{dispatcher: d, record: r, polled: consumer.PolledFrom(r.Context)}
+	call.task = perkey.Task{Value: call, SpanStart: d.listBits, SpanEnd: d.listBits + bits}
+	call.key = string(r.Key) // a copy, because the function may change its record
+	call.wasBegun = d.Tracker.inheritedStatus(call.polled) == format.RecordBegun
+	call.earlierOffsets = append(call.oneOffset[:0], d.lastOffsets...)
+
+	call.writerID = format.WriterOfKey(r.Key)
+	if len(r.Key) == 0 {
+		call.writerID = format.WriterOfRecord(r.Topic, r.Offset)
 	}
 
-	earlier = slices.Clone(d.lastOffsets)
-	input, events := record.Range()
-	d.lastOffsets[input] = events.To.Offset - 1
-	return earlier
+	d.queue.Add(&call.task, call.key, recordMemory+2*len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers))
 }
 
 // addWorkerLocked starts a worker if a record is ready, unless another one still waits for a slot.
 func (d *dispatcher) addWorkerLocked() {
+	d.addExtraWorkerLocked()
 	if d.hasStarter || !d.queue.CanStart() {
 		return
 	}
 	d.hasStarter = true
 	d.workers++
-	go d.work()
+	d.processor.workers.start(d)
 }
 
 // work runs calls for as long as it finds both a slot and a record.
@@ -169,16 +200,18 @@ func (d *dispatcher) work() {
 	defer d.removeWorker()
 
 	for call := d.awaitCall(); call != nil; {
-		var err error
-		wait.OnGoexit(func() { err = call.run() }, func() {
-			d.endCall(call, wait.ErrExited)
-			d.slots.Release()
-		})
-
-		d.endCall(call, err)
-		d.slots.Release() // another partition may have waited for it
+		d.runCall(call, d.slots.Release) // another partition may be waiting for the slot
 		call = d.nextCall()
 	}
+}
+
+// runCall runs a call that has started, and acts on its result. It then calls release, even if the function has ended the goroutine.
+func (d *dispatcher) runCall(call *Call, release func()) {
+	defer release()
+
+	var err error
+	wait.OnGoexit(func() { err = call.run() }, func() { d.endCall(call, wait.ErrExited) })
+	d.endCall(call, err)
 }
 
 // awaitCall waits for a slot on behalf of the partition, and starts a call with it. It returns nil if there is none.
@@ -216,6 +249,17 @@ func (d *dispatcher) nextCall() *Call {
 
 // startCallLocked returns the next call for a worker that has a slot. If there is none, it releases the slot.
 func (d *dispatcher) startCallLocked() *Call {
+	call := d.takeCallLocked()
+	if call == nil {
+		d.slots.Release()
+		return nil
+	}
+	d.addWorkerLocked()
+	return call
+}
+
+// takeCallLocked marks the next call as started and returns it, or returns nil if no call may start.
+func (d *dispatcher) takeCallLocked() *Call {
 	if d.processor.Failure() != nil || d.Tracker.own.CheckCallable() != nil {
 		d.queue.Stop()
 		wait.Notify(d.changed)
@@ -223,13 +267,12 @@ func (d *dispatcher) startCallLocked() *Call {
 
 	task := d.queue.Start()
 	if task == nil {
-		d.slots.Release()
 		return nil
 	}
 
 	call := task.Value.(*Call)
 	call.since = time.Now() // no other goroutine uses the call yet
-	d.addWorkerLocked()
+	call.isListed = d.queue.MaxSpan > 0
 	return call
 }
 
@@ -242,6 +285,10 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	if call.hasWritten.Load() && d.queue.IsOldest(&call.task) {
+		d.oldestHasWritten = true
+	}
+
 	switch {
 	case err != nil:
 		// The record stays unfinished, so no later one of its key may be written.
@@ -249,7 +296,7 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	case call.held != nil:
 		d.queue.Hold(&call.task)
 	default:
-		d.queue.Finish(&call.task)
+		d.finishLocked(call)
 	}
 	if call.returned != nil {
 		close(call.returned)
@@ -260,10 +307,18 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	if size := d.queue.Bytes(); size <= d.charged/8*7 || size >= d.charged/8*9 {
 		d.chargeLocked()
 		wait.Notify(d.changed)
+
+		// In a backlog, the commit of submitted batches waits for more records, so the poll must not wait for that commit.
+		d.Tracker.Outstanding.NoteExempt()
 	}
 	if d.isDraining {
 		wait.Notify(d.changed)
 	}
+}
+
+func (d *dispatcher) finishLocked(call *Call) {
+	d.queue.Finish(&call.task)
+	delete(d.unfinishedWriters, call.writerID)
 }
 
 // reportError ends the module, unless err only says that the record is left to the partition's next owner.
@@ -294,12 +349,12 @@ func (d *dispatcher) submitDueLocked() {
 			d.queue.Stop() // the ownership accepts no more writes
 			return
 		}
-		d.queue.Finish(task)
+		d.finishLocked(task.Value.(*Call))
 	}
 }
 
 // drain waits for the calls of a partition that is being released, or until its ownership ends. For a while it also starts the
-// calls that others have overtaken, because the next owner would receive those others again.
+// calls that others have overtaken, because an owner without the progress list would receive those others again.
 func (d *dispatcher) drain(ctx context.Context) {
 	d.mu.Lock()
 	d.isDraining = true
@@ -320,13 +375,6 @@ func (d *dispatcher) drain(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-	}
-
-	d.mu.Lock()
-	repeated := d.queue.Overtaking()
-	d.mu.Unlock()
-	if repeated > 0 && d.processor.Failure() == nil {
-		d.Tracker.own.Log.Warn("the next owner will receive records again whose calls have returned, because an earlier record is unfinished", "records", repeated)
 	}
 }
 

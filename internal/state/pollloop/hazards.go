@@ -61,10 +61,6 @@ type ignoredRecord struct {
 
 // watchWrite looks for hazards in an admitted batch, whose source offsets are final.
 func (t *Tracker) watchWrite(changes []keyorder.Change, through Through, get func(int) Snapshot) {
-	if t.loop.isProcessing.Load() {
-		return
-	}
-
 	for i := range changes {
 		change := &changes[i]
 		for _, read := range change.Untested {
@@ -134,7 +130,7 @@ func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 }
 
 func (t *Tracker) watchesIgnored() bool {
-	return len(t.own.Inputs.All) > 1 && !t.loop.isProcessing.Load() && !t.loop.warned.ignoredRecord.Load()
+	return len(t.own.Inputs.All) > 1 && !t.loop.warned.ignoredRecord.Load()
 }
 
 // noteIgnored remembers the states that a record has left unchanged, if the record finishes out of order.

@@ -29,12 +29,13 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 		defer end()
 	}
 
+	if t.IsProcessing() {
+		return t.recoverForCall(ctx, s, ready)
+	}
+
 	read := t.order.BeginRead(s.Key)
-	if !ready {
-		// Wait for the cache even if the key has a submitted snapshot, because a write with an unknown outcome may be newer.
-		if _, _, err := t.cache.Get(ctx, s.Key); err != nil {
-			return err
-		}
+	if err := t.awaitCache(ctx, ready); err != nil {
+		return err
 	}
 	if err := t.fillNewest(ctx, s); err != nil {
 		return err
@@ -46,6 +47,33 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 	read.Sources = bytes.Clone(format.MergeSources(nil, s.Headers))
 	t.meet(ctx, s, false)
 	return nil
+}
+
+// lookUp is like Recover for the library's own use: it does not count as a read of the program.
+func (t *Tracker) lookUp(ctx context.Context, s *Snapshot) error {
+	t.own.ActiveCalls.Add(1)
+	defer t.own.ActiveCalls.Add(-1)
+
+	ready := t.cache.Ready()
+	if !ready {
+		end := t.prepareToRecover(CallOf(ctx))
+		defer end()
+	}
+
+	if err := t.awaitCache(ctx, ready); err != nil {
+		return err
+	}
+	return t.fillNewest(ctx, s)
+}
+
+// awaitCache blocks until the cache is ready. A lookup needs that even if its key has a submitted snapshot, because a write with an
+// unknown outcome may be newer.
+func (t *Tracker) awaitCache(ctx context.Context, isReady bool) error {
+	if isReady {
+		return nil
+	}
+	_, _, err := t.cache.Get(ctx, nil)
+	return err
 }
 
 // fillNewest sets the state of s.Key to its submitted snapshot, or else to its committed one. It may wait for the cache.
@@ -107,7 +135,6 @@ func (t *Tracker) meet(ctx context.Context, s *Snapshot, tested bool) {
 	source := s.sourceOf(record.Topic, record.Input == primaryInput)
 	contained := record.Offset <= source && !polled.Finished()
 	t.order.Meet(s.read, record, contained, tested)
-	CallOf(polled).noteState(s.Key, contained)
 }
 
 // prepareToRecover starts the recoveries that a call of Module.Recover shows to be needed, and notes that the
@@ -192,7 +219,7 @@ func (t *Tracker) RecoveryHint(inherited bool) func() bool {
 		if t.loop.recovers.Load() {
 			return true
 		}
-		if t.loop.isProcessing.Load() {
+		if t.IsProcessing() {
 			return inherited // without the state, a write that reads nothing cannot be recognized as a replay
 		}
 		return inherited && !t.Outstanding.HasPolled(t.own.Inputs.Primary.ResumePosition().Offset)

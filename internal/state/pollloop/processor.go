@@ -28,9 +28,9 @@ type Processor struct {
 	Fail    func(error)     // ends the module
 	Log     *slog.Logger
 
-	failure         atomic.Pointer[error] // the first error of a call; no call starts after it
-	warnedOfReplay  atomic.Bool
-	warnedOfOutputs atomic.Bool
+	failure  atomic.Pointer[error] // the first error of a call; no call starts after it
+	warnings sync.Map              // the set of the messages that Call.warnOnce has logged
+	workers  workerPool
 
 	mu        sync.Mutex
 	leftovers map[int32]*leftover // of each partition's newest ownership
@@ -65,13 +65,20 @@ func (p *Processor) Serve(ctx context.Context, partition Partition) error {
 	t := partition.Tracker
 	t.loop.serving.Store(t, nil)
 	defer t.loop.serving.Delete(t)
-	t.order.DeclarePool()
 	t.Outstanding.Advice = "the oldest one is slow, or its transaction is"
 	t.Outstanding.Bound()
 
 	own := &leftover{known: make(chan struct{})}
 	inherited := p.succeed(t.own.ID, own)
 	d := newDispatcher(p, partition, inherited)
+	t.dispatcher = d
+
+	var detector hotKeyDetector
+	go wait.Every(t.own.TakeoverCtx, sampleInterval, func() {
+		d.sampleHotKey(&detector)
+		p.workers.retireIdle()
+	})
+	defer p.workers.retireIdle()
 
 	err := d.poll(ctx)
 	d.drain(ctx)
@@ -127,6 +134,8 @@ func (p *Processor) isStopError(err error) bool {
 // AwaitCalls blocks until the calls that have outlived their ownerships have returned. If ctx ends first, the error names one.
 // Call it after the module has shut down.
 func (p *Processor) AwaitCalls(ctx context.Context) error {
+	p.workers.close()
+
 	p.mu.Lock()
 	leftovers := slices.Collect(maps.Values(p.leftovers))
 	p.mu.Unlock()

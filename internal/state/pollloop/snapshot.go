@@ -30,9 +30,10 @@ type Origin struct {
 	polledBy *Tracker         // nil if the event was not polled
 	sources  *[]byte          // the FlowSources header that Update has set, in case Headers is replaced; may be nil
 	read     *keyorder.Read   // the call of Recover; may be nil
-	event    *consumer.Polled // the event's context; nil unless Recover is used
+	callRead *stateRead       // replaces read under Process
+	event    *consumer.Polled // the event's context; nil unless Recover or Process is used
 	ownKey   bool             // the snapshot's key is that of event
-	updated  bool             // it derives from read through Update
+	updated  bool             // it derives from a read through Update
 }
 
 // SetEvent records that event, which may be nil, has changed key. It returns the source offset.
@@ -43,7 +44,7 @@ func (o *Origin) SetEvent(event *kgo.Record, key []byte) int64 {
 
 	o.Topic = event.Topic
 	o.polledBy = TrackerOf(event.Context)
-	if o.polledBy != nil && o.polledBy.cache.Used() {
+	if o.polledBy != nil && (o.polledBy.IsProcessing() || o.polledBy.cache.Used()) {
 		o.event = o.polledBy.Outstanding.From(event.Context)
 		o.ownKey = bytes.Equal(key, event.Key)
 	}
@@ -55,7 +56,6 @@ func (o *Origin) IsForeign(t *Tracker) bool { return o.Topic != "" && o.polledBy
 
 // Contains implements persistence.Snapshot.Contains.
 func (s *Snapshot) Contains(event *kgo.Record) bool {
-	CallOf(event.Context).noteContains()
 	t := TrackerOf(event.Context)
 	if t != nil && s.read != nil {
 		t.meet(event.Context, s, true)
@@ -63,7 +63,11 @@ func (s *Snapshot) Contains(event *kgo.Record) bool {
 
 	// An event that was not polled counts as one of the primary input.
 	isPrimary := t == nil || event.Topic == t.own.Inputs.Primary.Topic.Name
-	return event.Offset <= s.sourceOf(event.Topic, isPrimary)
+	bySource := event.Offset <= s.sourceOf(event.Topic, isPrimary)
+	if call := CallOf(event.Context); call != nil {
+		return call.contains(s, bySource)
+	}
+	return bySource
 }
 
 // Update implements persistence.Snapshot.Update, in place.
@@ -76,7 +80,7 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 		}
 	}
 
-	next := Origin{read: s.read, updated: s.read != nil}
+	next := Origin{read: s.read, callRead: s.callRead, updated: s.read != nil || s.callRead != nil}
 	source := next.SetEvent(event, s.Key)
 	if s.read != nil && next.polledBy != nil {
 		next.polledBy.meet(event.Context, s, false)
@@ -138,7 +142,7 @@ func (s *Snapshot) sourceOf(topic string, isPrimary bool) int64 {
 // omitsEvent reports whether s is a struct literal or a changed result of Recover. The results of NewSnapshot and Update name an
 // event, or say that there is none.
 func (s *Snapshot) omitsEvent() bool {
-	if s.read != nil {
+	if s.callRead != nil {
 		return !s.updated
 	}
 	return s.Topic == "" && s.SourceOffset >= 0
@@ -163,9 +167,14 @@ func (s *Snapshot) restoreSources() (changed bool) {
 
 // raiseSources raises the source offsets of s to at least those of floor, and reports whether s has changed.
 func (s *Snapshot) raiseSources(floor *Snapshot) (changed bool) {
-	s.Headers, changed = format.RaiseSources(s.Headers, format.MergeSources(nil, floor.Headers))
-	if floor.SourceOffset > max(s.SourceOffset, offsets.NoPosition) {
-		s.SourceOffset = floor.SourceOffset
+	return s.raiseSourcesTo(floor.SourceOffset, format.MergeSources(nil, floor.Headers))
+}
+
+// raiseSourcesTo is like raiseSources. secondary is the value of a FlowSources header.
+func (s *Snapshot) raiseSourcesTo(primary int64, secondary []byte) (changed bool) {
+	s.Headers, changed = format.RaiseSources(s.Headers, secondary)
+	if primary > max(s.SourceOffset, offsets.NoPosition) {
+		s.SourceOffset = primary
 		changed = true
 	}
 	return changed

@@ -151,6 +151,11 @@ func (t *Tracker) FailSubmitted(failure error) {
 // Flush implements Module.Flush. notOwned makes the reason for the release match ErrNotOwned.
 func (t *Tracker) Flush(ctx context.Context, notOwned func(reason error) error) error {
 	call := CallOf(ctx)
+	if call.hasHeldBatch() { // it is about to commit ahead of the offset, so only the progress list keeps it from being repeated
+		if err := call.requireListing(ctx); err != nil {
+			return fmt.Errorf("persistence: Flush: %w", err)
+		}
+	}
 	if err := call.submitHeld(); err != nil {
 		return fmt.Errorf("persistence: Flush: %w", notOwned(err))
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
@@ -49,9 +50,15 @@ type Tracker struct {
 	cfg  Config
 
 	cache     snapshotCache    // serves Recover
-	order     keyorder.Checker // checks the program that uses the cache
+	order     keyorder.Checker // checks the program that uses the cache, except under Process
 	hazards   hazards
 	submitter commit.Submitter
+
+	// These fields are used only under Process. The first three are set before the first call, and never change.
+	dispatcher      *dispatcher
+	inherited       []format.Progress // each input's progress list at the takeover
+	maxProgressBits int
+	hotKey          atomic.Pointer[string]
 
 	cancelRecords  context.CancelCauseFunc // nil if the records' contexts end with the handler's
 	expectsRecover bool                    // the previous owner's loop used Recover; set by RecoveryHint
@@ -177,7 +184,7 @@ func (t *Tracker) Done(record *kgo.Record) error {
 // was overtaken: a later record was written to its key first, so the state seems to contain it but does not.
 func (t *Tracker) checkFinish(record *kgo.Record) (*consumer.Polled, error) {
 	c, err := t.Outstanding.Find(record)
-	if err == nil && t.cache.Used() {
+	if err == nil && t.cache.Used() && !t.IsProcessing() {
 		t.watchFinish(c.Order(), record.Key)
 		err = t.failIfOvertaken(t.order.CheckFinish(c.Order(), record.Key))
 	}

@@ -2,6 +2,7 @@ package blackbox
 
 import (
 	"context"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -118,6 +120,40 @@ func outputValues(w *kit.Env) (values []string) {
 		values = append(values, string(r.Value))
 	}
 	return values
+}
+
+// removeProgressLists commits the group's offsets again, as a release without progress lists would have. The group must be empty.
+func removeProgressLists(w *kit.Env) {
+	admin := kadm.NewClient(w.Admin)
+	fetched, err := admin.FetchOffsets(w.Ctx, w.Group)
+	require.NoError(w, err)
+
+	field := regexp.MustCompile(";progress=[^;]*")
+	var stripped kadm.Offsets
+	for _, commit := range fetched.Sorted() {
+		commit.Metadata = field.ReplaceAllString(commit.Metadata, "")
+		stripped.Add(commit.Offset)
+	}
+	require.NoError(w, admin.CommitAllOffsets(w.Ctx, w.Group, stripped))
+}
+
+// processOnlyInAPollLoop processes the record at one offset and finishes none. Like an earlier release, it stores no progress list
+// and no writers.
+func processOnlyInAPollLoop(w *kit.Env, offset int64, process processFunc) {
+	m, err := persistence.New(w.Options(quietOptions(false), persistence.RevokeTimeout(time.Second))...)
+	require.NoError(w, err)
+	defer m.Close(w.Ctx)
+
+	for {
+		records, err := m.Poll(w.Ctx)
+		require.NoError(w, err)
+		for _, r := range records {
+			if r.Offset == offset {
+				require.NoError(w, process(m, r))
+				return
+			}
+		}
+	}
 }
 
 // callLog records the calls of a function. It is safe for concurrent use.

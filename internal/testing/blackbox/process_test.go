@@ -159,7 +159,10 @@ func TestAStopFinishesTheRecordsThatOthersHaveOvertaken(t *testing.T) {
 				w.Eventually("two calls run", func() bool { return len(calls.began()) == 2 })
 				require.NoError(t, p.stop(t))
 				require.Equal(t, c.committed, w.Committed(0).Offset)
-				require.Equal(t, c.committed < 4, p.log.Has("will receive records again", "records=1"))
+
+				var later callLog
+				processAll(t, w, 6, later.around(countRecord))
+				require.ElementsMatch(t, []int64{0, 1, 2, 3, 4, 5}, append(calls.began(), later.began()...))
 			})
 		})
 	}

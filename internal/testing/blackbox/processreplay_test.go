@@ -14,8 +14,8 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// failAtFirstRecord runs a member whose call for offset 0 fails after the other records have had their time. The next member
-// therefore receives them all.
+// failAtFirstRecord runs a member whose call for offset 0 fails after the other records have had their time. The committed
+// offset therefore stays at 0.
 func failAtFirstRecord(t *testing.T, w *kit.Env, process processFunc) *processor {
 	failure := errors.New("the first record has failed")
 	p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
@@ -26,6 +26,13 @@ func failAtFirstRecord(t *testing.T, w *kit.Env, process processFunc) *processor
 		return process(m, r)
 	})
 	require.ErrorIs(t, p.result(t), failure)
+	return p
+}
+
+// redeliverAll is like failAtFirstRecord, but leaves a commit without progress lists, so that the next member receives all records.
+func redeliverAll(t *testing.T, w *kit.Env, process processFunc) *processor {
+	p := failAtFirstRecord(t, w, process)
+	removeProgressLists(w)
 	return p
 }
 
@@ -70,7 +77,7 @@ func TestAReplayCountsOnceWithoutContains(t *testing.T) {
 					}
 
 					produceKeys(w, 0, "a b b c")
-					first := failAtFirstRecord(t, w, count)
+					first := redeliverAll(t, w, count)
 					require.False(t, first.log.Has("Snapshot.Contains"))
 					produceKeys(w, 0, "b")
 					second := processAll(t, w, 5, count)
@@ -92,13 +99,14 @@ func TestAReplayOfAWriteWithoutRecoverRepeatsNoOutput(t *testing.T) {
 		}
 
 		produceKeys(w, 0, "a b b")
-		failAtFirstRecord(t, w, store)
+		redeliverAll(t, w, store)
 		processAll(t, w, 3, store)
 		require.ElementsMatch(t, []string{"0", "1", "2"}, outputValues(w))
 	})
 }
 
-func TestAReplayToAnotherKeyFailsWithoutContains(t *testing.T) {
+// An earlier release stores only a source offset, which may be that of any record key.
+func TestAReplayToAStateWithoutWritersFailsWithoutContains(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		countUnder := func(skipsReplays bool) processFunc {
 			return func(m *persistence.Module, r *kgo.Record) error {
@@ -111,7 +119,7 @@ func TestAReplayToAnotherKeyFailsWithoutContains(t *testing.T) {
 		}
 
 		produceKeys(w, 0, "a b")
-		failAtFirstRecord(t, w, countUnder(false))
+		processOnlyInAPollLoop(w, 1, countUnder(false))
 		require.ErrorContains(t, startProcessor(w, countUnder(false)).result(t), `the state of key "count of b" may already contain the record`)
 
 		processAll(t, w, 2, countUnder(true))
@@ -130,7 +138,7 @@ func TestAFunctionThatAsksContainsDecidesAboutAReplay(t *testing.T) {
 		}
 
 		produceKeys(w, 0, "a b")
-		failAtFirstRecord(t, w, markReplays)
+		redeliverAll(t, w, markReplays)
 		p := processAll(t, w, 2, markReplays)
 		require.Equal(t, map[string]string{"a": "false", "b": "true"}, w.Values(0))
 		require.False(t, p.log.Has("level=WARN", "replay"), "%s", &p.log)
@@ -200,14 +208,14 @@ func countWithoutContains(m *persistence.Module, r *kgo.Record) error {
 func TestARecordThatAnotherKeyHasOvertakenIsNotTakenForAReplay(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "b a")
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+		processAll(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "a" {
 				return m.Write(r.Context, persistence.NewSnapshot(r, []byte("b"), []byte("0")))
 			}
 			time.Sleep(time.Second)
 			return countWithoutContains(m, r)
 		})
-		require.ErrorContains(t, p.result(t), `the state of key "b" may already contain the record`)
+		require.Equal(t, map[string]string{"b": "1"}, w.Values(0))
 	})
 }
 
@@ -223,7 +231,7 @@ func TestAReplayIsRecognizedAfterManyLookups(t *testing.T) {
 		}
 
 		produceKeys(w, 0, "a b")
-		failAtFirstRecord(t, w, count)
+		redeliverAll(t, w, count)
 		processAll(t, w, 2, count)
 		require.Equal(t, map[string]string{"a": "1", "b": "1"}, w.Values(0))
 	})
@@ -297,12 +305,6 @@ func TestOutputsThatAReplayCanRepeatCauseAWarning(t *testing.T) {
 	for name, process := range map[string]processFunc{
 		"Apply": func(m *persistence.Module, r *kgo.Record) error {
 			return m.Apply(r.Context, persistence.Batch{Outputs: offsetOutput(r)})
-		},
-		"Submit and Flush": func(m *persistence.Module, r *kgo.Record) error {
-			if err := m.Submit(r, persistence.Batch{Outputs: offsetOutput(r)}); err != nil {
-				return err
-			}
-			return m.Flush(r.Context)
 		},
 		"a snapshot without the record": func(m *persistence.Module, r *kgo.Record) error {
 			snapshots := []persistence.Snapshot{persistence.NewSnapshot(nil, r.Key, r.Value)}
@@ -384,6 +386,7 @@ func TestARecordWithoutEffectsIsNotReplayedAgainstALaterState(t *testing.T) {
 				require.ErrorIs(t, failing.result(t), errInjected)
 				require.Equal(t, map[string]string{"a": "limit"}, w.Values(0))
 
+				removeProgressLists(w)
 				p := startProcessor(w, pay)
 				time.Sleep(10 * time.Second)
 				require.NoError(t, p.stop(t))

@@ -45,7 +45,7 @@ var layers = []layer{
 	}},
 	{dir: "store"},
 	{dir: "internal/state", levels: [][]string{
-		{"flowmeta", "keyorder", "ownerctx", "perkey", "restore", "rowcache", "snapshotcache", "spread", "tombstones"},
+		{"conflict", "flowmeta", "keyorder", "ownerctx", "perkey", "progress", "restore", "rowcache", "snapshotcache", "spread", "tombstones"},
 		{"clientset", "commit", "reconcile", "replica", "topics"},
 		{"consumer", "extension", "group", "inspect"},
 		{"bounded", "ownership", "standby"},

@@ -268,7 +268,9 @@ func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Rec
 func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record, now time.Time) (copies, tombstones []*kgo.Record) {
 	for _, r := range snapshots {
 		user, source, _ := format.SplitHeaders(r.Headers)
-		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // offsets of former secondary inputs, valid only in the old partition
+		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool {
+			return h.Key == format.FlowSources || h.Key == format.WritersHeader // their offsets are valid only in the old partition
+		})
 		target := m.plan.moves[string(r.Key)].target
 		var kind []kgo.RecordHeader
 		if k := format.KindOf(user); k != format.KindSnapshot {

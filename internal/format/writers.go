@@ -1,0 +1,106 @@
+package format
+
+import (
+	"bytes"
+	"hash/fnv"
+	"strconv"
+)
+
+// WritersHeader is the snapshot header in which Module.Process stores the Writers of each input, as
+// TOPIC=SOURCE,FLOOR,ID:OFFSET,ID:OFFSET&TOPIC=... The topic of the primary input is Primary, and the IDs are hexadecimal.
+const WritersHeader = "process.writers"
+
+// WriterID identifies a sequence of records that are processed in order: those of one record key, or one record without a key.
+type WriterID uint64
+
+// WriterOfKey returns the WriterID of the records with the given key, which is its 64-bit FNV-1a hash.
+func WriterOfKey(key []byte) WriterID {
+	hash := fnv.New64a()
+	hash.Write(key)
+	return WriterID(hash.Sum64())
+}
+
+// WriterOfRecord returns the WriterID of a record without a key.
+func WriterOfRecord(topic string, offset int64) WriterID {
+	return WriterOfKey(strconv.AppendInt([]byte("\x00"+topic+"\x00"), offset, 10))
+}
+
+// Writer says that a state contains the records of one WriterID up to and including Offset.
+type Writer struct {
+	ID     WriterID
+	Offset int64
+}
+
+// Writers says which records of one input a state contains. A source offset cannot say that if several record keys write the
+// state, because their records arrive in any order.
+type Writers struct {
+	// Source repeats the snapshot's source offset. If the two differ, a program has copied the header without updating it.
+	Source int64
+	// Floor is the offset up to which the state contains the records of all keys, or Unknown.
+	Floor int64
+	// Recent has the writers above Floor, in the order of their last writes.
+	Recent []Writer
+}
+
+// OffsetOf returns the offset of a writer in w.Recent, or Unknown.
+func (w Writers) OffsetOf(id WriterID) int64 {
+	for _, writer := range w.Recent {
+		if writer.ID == id {
+			return writer.Offset
+		}
+	}
+	return Unknown
+}
+
+// AppendWriters adds the writers of one input to the value of a WritersHeader.
+func AppendWriters(value []byte, topic string, w Writers) []byte {
+	if len(value) > 0 {
+		value = append(value, '&')
+	}
+	value = append(value, topic...)
+	value = strconv.AppendInt(append(value, '='), w.Source, 10)
+	value = strconv.AppendInt(append(value, ','), w.Floor, 10)
+
+	for _, writer := range w.Recent {
+		value = strconv.AppendUint(append(value, ','), uint64(writer.ID), 16)
+		value = strconv.AppendInt(append(value, ':'), writer.Offset, 10)
+	}
+	return value
+}
+
+// ParseWriters returns the writers of one input in the value of a WritersHeader, or false if they are missing or malformed.
+// It appends the recent writers to buffer, which may be nil.
+func ParseWriters(value []byte, topic string, buffer []Writer) (Writers, bool) {
+	for len(value) > 0 {
+		var section []byte
+		section, value, _ = bytes.Cut(value, []byte("&"))
+		name, fields, hasFields := bytes.Cut(section, []byte("="))
+		if hasFields && string(name) == topic {
+			return parseWriterFields(fields, buffer)
+		}
+	}
+	return Writers{}, false
+}
+
+func parseWriterFields(fields []byte, buffer []Writer) (Writers, bool) {
+	source, fields, hasFloor := bytes.Cut(fields, []byte(","))
+	if !hasFloor {
+		return Writers{}, false
+	}
+	floor, fields, _ := bytes.Cut(fields, []byte(","))
+	w := Writers{Source: parseOffset(source), Floor: parseOffset(floor), Recent: buffer}
+
+	for len(fields) > 0 {
+		var field []byte
+		field, fields, _ = bytes.Cut(fields, []byte(","))
+		idText, offsetText, _ := bytes.Cut(field, []byte(":"))
+
+		id, err := strconv.ParseUint(string(idText), 16, 64)
+		offset := parseOffset(offsetText)
+		if err != nil || offset == Unknown {
+			return Writers{}, false
+		}
+		w.Recent = append(w.Recent, Writer{ID: WriterID(id), Offset: offset})
+	}
+	return w, true
+}

@@ -1,0 +1,39 @@
+package format
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+const storedWriters = "=7,3,af63dc4c8601ec8c:7&refunds=-1,-1"
+
+func TestTheStoredFormOfWriters(t *testing.T) {
+	primary := Writers{Source: 7, Floor: 3, Recent: []Writer{{WriterOfKey([]byte("a")), 7}}}
+	secondary := Writers{Source: Unknown, Floor: Unknown}
+	value := AppendWriters(AppendWriters(nil, Primary, primary), "refunds", secondary)
+	require.Equal(t, storedWriters, string(value))
+
+	for topic, want := range map[string]Writers{Primary: primary, "refunds": secondary} {
+		got, ok := ParseWriters(value, topic, nil)
+		require.True(t, ok)
+		require.Equal(t, want, got)
+	}
+	_, ok := ParseWriters(value, "orders", nil)
+	require.False(t, ok)
+}
+
+func FuzzParseWriters(f *testing.F) {
+	for _, seed := range []string{storedWriters, "=1", "=1,2,zz:3", "&&=,"} {
+		f.Add([]byte(seed))
+	}
+	f.Fuzz(func(t *testing.T, value []byte) {
+		writers, ok := ParseWriters(value, Primary, nil)
+		if !ok {
+			return
+		}
+		again, ok := ParseWriters(AppendWriters(nil, Primary, writers), Primary, nil)
+		require.True(t, ok)
+		require.Equal(t, writers, again)
+	})
+}

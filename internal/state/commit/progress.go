@@ -1,0 +1,78 @@
+package commit
+
+import (
+	"slices"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/state/progress"
+)
+
+// progressKeeper connects the progress lists of Module.Process to the transactions; see package progress. Its slices have one list
+// for each input, and are nil for the other APIs. Only the goroutine that commits uses it.
+type progressKeeper struct {
+	trackers  Trackers
+	known     []format.Progress // true whether or not the next transaction commits
+	committed []format.Progress // in the last commit
+}
+
+func (k *progressKeeper) init(cfg *Config) {
+	if cfg.Progress == nil {
+		return
+	}
+
+	k.trackers = cfg.Offsets
+	k.known = slices.Clone(cfg.Progress)
+	k.committed = cfg.Progress
+	for _, tracker := range k.trackers {
+		tracker.CollectFinished()
+	}
+}
+
+// addFinished adds the records that have finished since its last call to the known lists.
+func (k *progressKeeper) addFinished() {
+	for input, finished := range offsets.TakeFinished(k.trackers) {
+		k.known[input] = progress.Mark(k.known[input], finished, format.RecordFinished)
+	}
+}
+
+// plan returns the lists for a transaction that commits the given batch and positions.
+//
+// The lists include every record that finished before one of the writes was queued. Such a record has either reached its tracker,
+// or waits for a merged write that is ahead in the queue, and so belongs to this batch.
+func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lists []format.Progress) {
+	k.addFinished()
+
+	for input := range k.known {
+		var begun, submitted offsets.Ranges
+		for _, w := range batch {
+			switch {
+			case w.merged != nil:
+				submitted = append(submitted, w.merged.finishes[input]...)
+			case w.Input == input && w.Record != offsets.Range{}:
+				begun = begun.Add(w.Record)
+			}
+		}
+
+		// A record stays begun if the transaction fails, because its outcome may remain unknown.
+		k.known[input] = progress.Mark(k.known[input], begun, format.RecordBegun)
+
+		list := progress.Advance(k.known[input], positions[input].Offset)
+		lists = append(lists, progress.Mark(list, submitted, format.RecordFinished))
+	}
+	return lists
+}
+
+// onCommitted takes a result of plan whose transaction has committed.
+func (k *progressKeeper) onCommitted(lists []format.Progress) {
+	k.committed = lists
+	for input := range lists {
+		k.known[input] = progress.Advance(k.known[input], lists[input].Start)
+	}
+}
+
+// hasUncommittedChange reports whether a transaction without writes would commit other lists than the last one did.
+func (k *progressKeeper) hasUncommittedChange() bool {
+	k.addFinished()
+	return !slices.EqualFunc(k.known, k.committed, func(a, b format.Progress) bool { return slices.Equal(a.Runs, b.Runs) })
+}

@@ -1,0 +1,148 @@
+// Package conflict detects concurrent calls that would overwrite each other's updates of a state. It never makes a call wait.
+//
+// An update is a write that is based on a read of the same state. Any other write is blind. The invariant: no write of another call
+// takes effect between an accepted update and its read. Blind writes may overlap each other, because either order is correct.
+package conflict
+
+import "sync"
+
+// Detector follows the states that the running calls of one partition use. The zero value is ready for concurrent use.
+type Detector struct {
+	mu     sync.Mutex
+	states map[string]*state
+	peak   int // the most entries that states has had
+}
+
+// state counts the writes of one state by all calls, for as long as any call uses it.
+type state struct {
+	key        string
+	users      int    // the open handles and the writes in flight
+	lastWriter string // the owner of the handle that has begun the latest write
+	counts
+}
+
+type counts struct {
+	ended           Version // the writes that have ended, and may have taken effect
+	writesInFlight  int32
+	updatesInFlight int32
+}
+
+// Version is the number of writes of a state by other calls, as seen through one Handle.
+type Version uint64
+
+// Handle is one call's access to one state. It must not be copied after Open.
+type Handle struct {
+	owner string
+	state *state
+	own   counts // the part of the state's counts that comes from this handle
+	first state  // backs state for its first user, which saves an allocation
+}
+
+// Open connects a new handle to the state with the given key, until Close. owner names the call in a Conflict.
+func (d *Detector) Open(h *Handle, key, owner string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	h.owner = owner
+	h.state = d.states[key]
+	if h.state == nil {
+		h.first.key = key
+		h.state = &h.first
+		if d.states == nil {
+			d.states = make(map[string]*state)
+		}
+		d.states[key] = h.state
+		d.peak = max(d.peak, len(d.states))
+	}
+	h.state.users++
+}
+
+// Close ends the use of a handle. A write that is in flight must still be passed to EndWrite.
+func (d *Detector) Close(h *Handle) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.releaseLocked(h.state)
+}
+
+// maxIdleStates is the largest size for which an empty map is kept. A Go map never releases its buckets.
+const maxIdleStates = 4096
+
+func (d *Detector) releaseLocked(s *state) {
+	s.users--
+	if s.users > 0 {
+		return
+	}
+
+	delete(d.states, s.key)
+	if len(d.states) == 0 && d.peak > maxIdleStates {
+		d.states = nil
+		d.peak = 0
+	}
+}
+
+// BeginRead returns the version on which an update is based. Call it before the state is looked up.
+func (d *Detector) BeginRead(h *Handle) Version {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return h.version()
+}
+
+func (h *Handle) version() Version { return h.state.ended - h.own.ended }
+
+// Write is one write of one state.
+type Write struct {
+	Handle   *Handle
+	IsUpdate bool
+	Read     Version // the result of BeginRead, for an update
+}
+
+// BeginWrite accepts a write, or returns false and the owner of the write with which it conflicts. Call EndWrite for an
+// accepted write.
+func (d *Detector) BeginWrite(w Write) (rival string, ok bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	h := w.Handle
+	if w.conflicts() {
+		return h.state.lastWriter, false
+	}
+
+	h.state.users++
+	h.state.lastWriter = h.owner
+	h.state.addInFlight(w, 1)
+	h.own.addInFlight(w, 1)
+	return "", true
+}
+
+func (w Write) conflicts() bool {
+	h := w.Handle
+	if w.IsUpdate {
+		return h.version() != w.Read || h.state.writesInFlight > h.own.writesInFlight
+	}
+
+	// This write could still reach the commit queue before the update, which would then overwrite it.
+	return h.state.updatesInFlight > h.own.updatesInFlight
+}
+
+// EndWrite ends an accepted write. Call it once a lookup of the state can no longer miss the write. failed means that the write
+// has not taken effect and never will.
+func (d *Detector) EndWrite(w Write, failed bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	h := w.Handle
+	h.state.addInFlight(w, -1)
+	h.own.addInFlight(w, -1)
+	if !failed {
+		h.state.ended++
+		h.own.ended++
+	}
+	d.releaseLocked(h.state)
+}
+
+func (c *counts) addInFlight(w Write, n int32) {
+	c.writesInFlight += n
+	if w.IsUpdate {
+		c.updatesInFlight += n
+	}
+}

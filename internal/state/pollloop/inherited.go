@@ -1,0 +1,90 @@
+package pollloop
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
+)
+
+// This file applies the progress lists that an ownership inherits; see package progress.
+
+// IsProcessing reports whether the module is driven by Process.
+func (t *Tracker) IsProcessing() bool { return t.loop.isProcessing.Load() }
+
+// InheritProgress gives the tracker each input's progress list, and the size that a list can have in a commit. The takeover calls it
+// under Process, and must not modify the lists afterwards.
+func (t *Tracker) InheritProgress(lists []format.Progress, maxBits int) {
+	t.inherited = lists
+	t.maxProgressBits = maxBits
+}
+
+// inheritedStatus returns how far the earlier owners have got with a record.
+func (t *Tracker) inheritedStatus(record *consumer.Polled) format.RecordStatus {
+	input, offset := record.Position()
+	return t.inherited[input].StatusOf(offset)
+}
+
+// hasUnlistedRecords reports whether a record is unfinished that an owner without progress lists may have processed.
+func (t *Tracker) hasUnlistedRecords() bool {
+	for input, in := range t.own.Inputs.All {
+		end := t.inherited[input].UnlistedEnd
+		if end > 0 && in.Offsets.Committable().Offset < end {
+			return true
+		}
+	}
+	return false
+}
+
+// begunPollTimeout is how often pollBegun checks whether compaction has removed a record that it is waiting for.
+const begunPollTimeout = 100 * time.Millisecond
+
+// pollBegun polls several inputs until it has all begun records. It returns nothing if there is only one input.
+//
+// A begun record must find its key's states as it has left them. But this owner may merge the inputs in another order than the
+// previous owner did, so no call may start until the keys of the begun records are known.
+func (d *dispatcher) pollBegun(ctx context.Context) (all []*kgo.Record, err error) {
+	t := d.Tracker
+	if len(t.inherited) == 1 {
+		return nil, nil
+	}
+
+	ends := make([]int64, len(t.inherited))
+	for input := range ends {
+		ends[input] = t.inherited[input].EndOf(format.RecordBegun)
+	}
+
+	defer t.Outstanding.ReadAhead(nil)
+	for !t.Outstanding.HasPolledBelow(ends) {
+		if t.Outstanding.Full() {
+			t.Outstanding.ReadAhead(ends)
+		}
+
+		pollCtx, cancel := context.WithTimeoutCause(ctx, begunPollTimeout, errNoRecordsYet)
+		records, err := d.Poll(pollCtx, recordsPerPoll)
+		cancel()
+		if err != nil && !errors.Is(err, errNoRecordsYet) {
+			return nil, err
+		}
+		all = append(all, records...)
+	}
+	return all, nil
+}
+
+var errNoRecordsYet = errors.New("no records yet")
+
+// begunByKey returns the first begun record of each key among records.
+func (t *Tracker) begunByKey(records []*kgo.Record) map[string]*kgo.Record {
+	begun := make(map[string]*kgo.Record)
+	for _, r := range records {
+		isBegun := t.inheritedStatus(consumer.PolledFrom(r.Context)) == format.RecordBegun
+		if isBegun && len(r.Key) > 0 && begun[string(r.Key)] == nil {
+			begun[string(r.Key)] = r
+		}
+	}
+	return begun
+}

@@ -1,0 +1,227 @@
+package pollloop
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
+)
+
+// This file answers Snapshot.Contains under Process, and stores what the answer needs.
+//
+// The records of one key are processed in order, so one offset tells which of them a state contains. Records of different keys come
+// in any order, so a state needs such an offset for each record key that has written it: its format.Writers.
+//
+// Most states have the key of their records, and no other writer. Their source offsets then say the same, so they have no header.
+
+// maxFinishedWriters is the number of recent writers above which a state forgets the finished ones. The progress list keeps finished
+// records from being redelivered, so those writers matter only if the list is lost.
+const maxFinishedWriters = 8
+
+// provenance is the part of a stored snapshot that says which records it contains. Its bytes are never modified.
+type provenance struct {
+	source  int64  // the source offset of the primary input
+	sources []byte // the value of the FlowSources header
+	writers []byte // the value of the WritersHeader
+}
+
+// provenanceOf returns the provenance of a stored snapshot, with which it shares the bytes of the WritersHeader.
+func provenanceOf(s *Snapshot) provenance {
+	return provenance{
+		source:  max(s.SourceOffset, offsets.NoPosition),
+		sources: bytes.Clone(format.MergeSources(nil, s.Headers)),
+		writers: format.LastHeader(s.Headers, format.WritersHeader),
+	}
+}
+
+func (p *provenance) equals(other *provenance) bool {
+	return p.source == other.source && bytes.Equal(p.sources, other.sources) && bytes.Equal(p.writers, other.writers)
+}
+
+// sourceOf returns the source offset of an input. storedName is the result of Tracker.storedName.
+func (p *provenance) sourceOf(storedName string) int64 {
+	if storedName == format.Primary {
+		return p.source
+	}
+	return format.SourceOf([]kgo.RecordHeader{{Key: format.FlowSources, Value: p.sources}}, storedName)
+}
+
+// storedName returns the name that an input has in the headers of a snapshot.
+func (t *Tracker) storedName(input int) string {
+	if input == primaryInput {
+		return format.Primary
+	}
+	return t.own.Inputs.All[input].Topic.Name
+}
+
+// writersOf returns the records of one input that the state with the given key contains. It appends the recent writers to buffer.
+func (t *Tracker) writersOf(key []byte, p *provenance, input int, buffer []format.Writer) format.Writers {
+	name := t.storedName(input)
+	source := p.sourceOf(name)
+	if stored, ok := format.ParseWriters(p.writers, name, buffer); ok && stored.Source == source {
+		return stored
+	}
+
+	// Either the records of the state's own key have written it, or an owner that stores no writers. Such an owner cannot have
+	// processed the records from UnlistedEnd on.
+	return format.Writers{
+		Source: source,
+		Floor:  min(source, t.inherited[input].UnlistedEnd-1),
+		Recent: append(buffer, format.Writer{ID: format.WriterOfKey(key), Offset: source}),
+	}
+}
+
+// presence says whether a state contains a record, and how that is known.
+type presence uint8
+
+const (
+	// absent means that the state does not contain the record.
+	absent presence = iota
+	// belowFloor means that the state counts as containing all records up to this one, whatever their keys.
+	belowFloor
+	// lastWriter means that the record, or a later record of its key, has written the state.
+	lastWriter
+	// earlierWriter is like lastWriter, but a record of another key has written the state since.
+	earlierWriter
+)
+
+// presenceIn says whether the state with the given key contains the call's record.
+func (c *Call) presenceIn(key []byte, p *provenance) presence {
+	input, offset := c.polled.Position()
+	var buffer [2]format.Writer
+	writers := c.dispatcher.Tracker.writersOf(key, p, input, buffer[:0])
+
+	hasWritten := offset <= writers.OffsetOf(c.writerID)
+	switch {
+	case hasWritten && writers.Recent[len(writers.Recent)-1].ID == c.writerID:
+		return lastWriter
+	case hasWritten:
+		return earlierWriter
+	case offset <= writers.Floor:
+		return belowFloor
+	}
+	return absent
+}
+
+// setProvenance gives a snapshot the source offsets and the writers that its state has after the write. previous describes the state
+// before the write. cause is the call whose record the snapshot names, or nil. It reports whether s has changed.
+func (d *dispatcher) setProvenance(s *Snapshot, previous *provenance, cause *Call, isUpdate bool) (changed bool) {
+	changed = s.restoreSources()
+	if slices.ContainsFunc(s.Headers, isWritersHeader) { // the program has copied it from elsewhere
+		s.Headers = slices.DeleteFunc(slices.Clone(s.Headers), isWritersHeader)
+		changed = true
+	}
+
+	// If a redelivered record overwrites a state without reading it, the state loses the key's later records. Its offsets must then go
+	// back, so that those records are applied again.
+	resetsState := !isUpdate && cause != nil && cause.presenceIn(s.Key, previous) != absent
+	if !resetsState {
+		changed = s.raiseSourcesTo(previous.source, previous.sources) || changed
+	}
+
+	isOwnKey := cause != nil && cause.isOwnKey(s.Key)
+	if isOwnKey {
+		changed = cause.coverEarlierRecords(s) || changed
+	}
+	if isOwnKey && previous.writers == nil && !d.Tracker.hasUnlistedRecords() {
+		return changed // the source offsets say everything
+	}
+
+	header := d.nextWriters(s, previous, cause, resetsState)
+	if header == nil {
+		return changed
+	}
+	s.Headers = append(slices.Clip(s.Headers), kgo.RecordHeader{Key: format.WritersHeader, Value: header})
+	return true
+}
+
+func isWritersHeader(h kgo.RecordHeader) bool { return h.Key == format.WritersHeader }
+
+// nextWriters returns the value of the WritersHeader for a snapshot whose source offsets are final. It returns nil if writersOf
+// would conclude the same without the header.
+func (d *dispatcher) nextWriters(s *Snapshot, previous *provenance, cause *Call, resetsState bool) []byte {
+	t := d.Tracker
+	ownID := format.WriterOfKey(s.Key)
+	isNeeded := t.hasUnlistedRecords()
+	header := make([]byte, 0, 48*len(t.own.Inputs.All))
+
+	for input, in := range t.own.Inputs.All {
+		var buffer [4]format.Writer
+		writers := t.writersOf(s.Key, previous, input, buffer[:0])
+		writers.Source = max(s.sourceOf(in.Topic.Name, input == primaryInput), offsets.NoPosition)
+		if resetsState {
+			writers.Floor = offsets.NoPosition
+		}
+		if cause != nil {
+			writers = withWriter(writers, format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input)}, resetsState)
+		}
+		writers = d.withoutFinished(writers, input, ownID, cause)
+
+		hasOtherWriter := slices.ContainsFunc(writers.Recent, func(w format.Writer) bool { return w.ID != ownID })
+		sourceOverstates := writers.Source > max(writers.Floor, writers.OffsetOf(ownID))
+		isNeeded = isNeeded || hasOtherWriter || sourceOverstates
+		header = format.AppendWriters(header, t.storedName(input), writers)
+	}
+
+	if !isNeeded {
+		return nil
+	}
+	return header
+}
+
+// withWriter makes a writer the last of the recent ones. The writer's offset can go back only if mayGoBack is set.
+func withWriter(writers format.Writers, next format.Writer, mayGoBack bool) format.Writers {
+	if !mayGoBack {
+		next.Offset = max(next.Offset, writers.OffsetOf(next.ID))
+	}
+	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.ID == next.ID })
+	writers.Recent = append(writers.Recent, next)
+	return writers
+}
+
+// withoutFinished keeps a header small. It raises the floor to just below the oldest unfinished record, and removes the writers that are
+// no longer needed. ownID is the WriterID of the state's key. cause, which may be nil, counts as an unfinished writer from now on.
+func (d *dispatcher) withoutFinished(writers format.Writers, input int, ownID format.WriterID, cause *Call) format.Writers {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	if cause != nil {
+		d.unfinishedWriters[cause.writerID] = struct{}{}
+	}
+	if oldest := d.queue.Oldest(); oldest != nil {
+		writers.Floor = max(writers.Floor, oldest.Value.(*Call).earlierOffsets[input])
+	}
+
+	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset <= writers.Floor })
+	if len(writers.Recent) <= maxFinishedWriters {
+		return writers
+	}
+
+	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool {
+		_, isUnfinished := d.unfinishedWriters[w.ID]
+		wasBegun := d.Tracker.inherited[input].StatusOf(w.Offset) == format.RecordBegun
+		return w.ID != ownID && !isUnfinished && !wasBegun
+	})
+	return writers
+}
+
+// lastOffsetIn returns the offset of an input up to which the records of the call's key are processed once the call's record is.
+func (c *Call) lastOffsetIn(input int) int64 {
+	if ownInput, offset := c.polled.Position(); input == ownInput {
+		return offset
+	}
+	return c.earlierOffsets[input]
+}
+
+// coverEarlierRecords raises the source offsets of a snapshot of the record's key to cover the key's earlier records in the other
+// inputs. An owner without the progress list would otherwise replay a record that has written nothing against this later state.
+func (c *Call) coverEarlierRecords(s *Snapshot) (changed bool) {
+	var sources []byte
+	for input := primaryInput + 1; input < len(c.earlierOffsets); input++ {
+		sources = format.AppendSource(sources, c.dispatcher.Tracker.storedName(input), c.earlierOffsets[input])
+	}
+	return s.raiseSourcesTo(c.earlierOffsets[primaryInput], sources)
+}

@@ -1,0 +1,100 @@
+// Package progress computes the progress lists that Module.Process commits with its offsets. It does no I/O.
+//
+// Process finishes records out of order, so the committed offset alone would make the next owner repeat finished records, against
+// states that later records have changed. Each commit therefore lists the begun and the finished records above the offset.
+//
+// The invariant: a record is listed as finished no earlier than its last batch commits, and no later than any batch of a later
+// record of its key commits. At most one redelivered record of each key has therefore had an effect, and no later record of the key has.
+package progress
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
+)
+
+// Takeover is what a new owner knows about one input.
+type Takeover struct {
+	Committed    string // the list in the last commit; empty if there is none, or if the commit may describe other records
+	Resume       int64  // the offset at which the owner resumes
+	InputEnd     int64
+	HasSnapshots bool
+}
+
+// Inherit returns the list with which an ownership begins.
+func Inherit(t Takeover) format.Progress {
+	list, ok := format.ParseProgress(t.Committed)
+	listedEnd := max(list.EndOf(format.RecordBegun), list.EndOf(format.RecordFinished))
+	if ok && list.Start == t.Resume && listedEnd <= t.InputEnd {
+		return list
+	}
+
+	// The last commit is that of an earlier release, another API or a tool. Its snapshots may contain any record that exists now.
+	list = format.Progress{Start: t.Resume}
+	if t.HasSnapshots && t.Resume < t.InputEnd {
+		list.UnlistedEnd = t.InputEnd
+	}
+	return list
+}
+
+// Advance returns the part of a list from the given offset on.
+func Advance(list format.Progress, offset int64) format.Progress {
+	list.Start = offset
+	for len(list.Runs) > 0 && list.Runs[0].End <= offset {
+		list.Runs = list.Runs[1:]
+	}
+	if list.UnlistedEnd <= offset {
+		list.UnlistedEnd = 0
+	}
+	return list
+}
+
+// Mark returns a list in which the given records have at least the given status. It sorts records, and does not modify list.
+func Mark(list format.Progress, records offsets.Ranges, status format.RecordStatus) format.Progress {
+	if len(records) == 0 {
+		return list
+	}
+	slices.SortFunc(records, func(a, b offsets.Range) int { return cmp.Compare(a.From, b.From) })
+
+	c := runCopier{unread: list.Runs, position: list.Start, copied: make([]format.StatusRun, 0, len(list.Runs)+2)}
+	for _, r := range records {
+		c.copyUpTo(r.From, format.RecordUnstarted)
+		c.copyUpTo(r.To.Offset, status)
+	}
+	if n := len(c.unread); n > 0 {
+		c.copyUpTo(c.unread[n-1].End, format.RecordUnstarted)
+	}
+
+	list.Runs = c.copied
+	return list
+}
+
+// runCopier copies the runs of a list from its start to its end, and raises statuses on the way.
+type runCopier struct {
+	unread   []format.StatusRun // the runs that end above position
+	position int64
+	copied   []format.StatusRun
+}
+
+// copyUpTo copies the statuses of the offsets from c.position up to end, and raises each status to at least minStatus.
+func (c *runCopier) copyUpTo(end int64, minStatus format.RecordStatus) {
+	for c.position < end {
+		run := format.StatusRun{End: end, Status: minStatus}
+		if len(c.unread) > 0 {
+			original := c.unread[0]
+			run = format.StatusRun{End: min(original.End, end), Status: max(original.Status, minStatus)}
+			if original.End <= end {
+				c.unread = c.unread[1:]
+			}
+		}
+
+		if last := len(c.copied) - 1; last >= 0 && c.copied[last].Status == run.Status {
+			c.copied[last].End = run.End
+		} else {
+			c.copied = append(c.copied, run)
+		}
+		c.position = run.End
+	}
+}
