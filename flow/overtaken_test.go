@@ -186,27 +186,69 @@ func TestAReplayRepeatsALookupOnlyIfNothingOfItHasCommitted(t *testing.T) {
 	})
 }
 
-// The dead letter of a Rekey waits for the offset, while later events are forwarded. The next owner must therefore reject the
-// event again, although the event's time is no longer in the future.
-func TestARekeyWithSkewFromRecordKeepsTheDeadLetterOfAnOvertakenEvent(t *testing.T) {
-	withHeldOffset(t, func(t *testing.T, h *heldOffset) {
-		h.start(flow.Spec[string]{
-			Clock:          flow.WatermarkClock,
-			Poison:         flow.DeadLetters("dead"),
-			Rekey:          []flow.Rekey{{From: "visits", To: "out", Key: func(e *kgo.Record) ([]byte, error) { return e.Key, nil }}},
-			SkewFromRecord: true,
-			Timestamp: func(e *kgo.Record) (time.Time, error) {
-				if string(e.Value) == "Ahead" {
-					return e.Timestamp.Add(2 * time.Minute), nil
-				}
-				return e.Timestamp, nil
-			},
-		})
+// rekeyVisits forwards "visits" to "out". The time of an event with the value "Ahead" is three minutes in the future.
+func rekeyVisits() flow.Spec[string] {
+	return flow.Spec[string]{
+		Clock:  flow.WatermarkClock,
+		Poison: flow.DeadLetters("dead"),
+		Rekey:  []flow.Rekey{{From: "visits", To: "out", Key: func(e *kgo.Record) ([]byte, error) { return e.Key, nil }}},
+		Timestamp: func(e *kgo.Record) (time.Time, error) {
+			if string(e.Value) == "Ahead" {
+				return e.Timestamp.Add(3 * time.Minute), nil
+			}
+			return e.Timestamp, nil
+		},
+	}
+}
 
-		h.send("aPunctual", to("visits", keyed("a", "Ahead")), to("visits", keyed("a", "Punctual")))
-		h.replayAfter(2 * time.Minute)
+// A later event with the same new key is forwarded while the offset is held. The rejected event gets exactly one dead letter,
+// whether or not the next owner accepts its time. Neither the dead letter nor its report shows the forwarding lane.
+func TestARekeyKeepsTheDeadLetterOfAnOvertakenEvent(t *testing.T) {
+	for name, test := range map[string]struct {
+		downtime                     time.Duration
+		skewFromRecord, keyFailsOnce bool
+	}{
+		"accepted by the next owner": {downtime: 3 * time.Minute},
+		"still in the future":        {},
+		"SkewFromRecord":             {downtime: 3 * time.Minute, skewFromRecord: true},
+		"transient error of Key":     {downtime: 3 * time.Minute, keyFailsOnce: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHeldOffset(t, func(t *testing.T, h *heldOffset) {
+				var keyFailed, reportedKey atomic.Bool
+				spec := rekeyVisits()
+				spec.SkewFromRecord = test.skewFromRecord
+				spec.DeadLettered = func(e *flow.FoldError) { reportedKey.Store(e.Key != nil) }
+				spec.Rekey[0].Key = func(e *kgo.Record) ([]byte, error) {
+					if test.keyFailsOnce && !keyFailed.Swap(true) {
+						return nil, persistence.ErrTransient
+					}
+					return e.Key, nil
+				}
+				h.start(spec)
+
+				h.send("aPunctual", to("visits", keyed("a", "Ahead")), to("visits", keyed("a", "Punctual")))
+				h.replayAfter(test.downtime)
+
+				dead := h.Read("dead")
+				require.Equal(t, []string{"aPunctual"}, h.outputs())
+				require.Equal(t, []string{"aAhead"}, pairs(dead))
+				require.Empty(t, header(dead[0], "flow.key"))
+				require.False(t, reportedKey.Load())
+			})
+		})
+	}
+}
+
+// An event without a new key has no lane. Its dead letter waits for the offset, and every owner rejects the event.
+func TestARekeyKeepsTheDeadLetterOfAFutureEventWithoutANewKey(t *testing.T) {
+	withHeldOffset(t, func(t *testing.T, h *heldOffset) {
+		h.start(rekeyVisits())
+
+		h.send("aPunctual", to("visits", keyed("", "Ahead")), to("visits", keyed("a", "Punctual")))
+		h.replayAfter(3 * time.Minute)
 
 		require.Equal(t, []string{"aPunctual"}, h.outputs())
-		require.Equal(t, []string{"aAhead"}, pairs(h.Read("dead")))
+		require.Equal(t, []string{"Ahead"}, pairs(h.Read("dead")))
 	})
 }

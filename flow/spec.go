@@ -372,15 +372,11 @@ var ErrTimestamp = call.ErrTimestamp
 //
 // To must exist, and only this service may write to it. Events of one source partition with the same new key
 // keep their order.
-//
-// With [DeadLetters], set Spec.SkewFromRecord, or use LogAppendTime on From. Otherwise an event that exceeds
-// Spec.MaxClockSkew can be lost: if the partition changes owner before the dead letter commits, and the next owner
-// accepts the event's time, the event may be neither forwarded nor dead-lettered.
 type Rekey struct {
 	From, To string
 	// Key returns an event's new key, and replaces the fold of From. It must be deterministic and safe for
 	// concurrent use, and the returned bytes must not be modified afterwards. An error, a panic or an empty key
-	// is handled by Spec.Poison, without retries.
+	// is handled by Spec.Poison, without retries. With [DeadLetters], Key is also called for an event whose time is rejected.
 	//
 	// Key must not read a [View] or other data that can change. A redelivered event is recognized by its new key, so
 	// a different result can duplicate or lose the event. To look a key up, emit the event from a fold; see Spec.Links.

@@ -219,7 +219,7 @@ func (c *Call) fold(ctx context.Context) error {
 		return err
 	}
 	if c.err != nil { // the attempts are undone, so the dead letter is the call's only effect
-		c.Outputs = []*kgo.Record{poison.DeadLetterRecord(t.Record(), t.Key, c.Cause)}
+		c.Outputs = []*kgo.Record{poison.DeadLetterRecord(t.Record(), t.deadLetterKey(), c.Cause)}
 		return nil
 	}
 

@@ -76,5 +76,8 @@ func (env *Env) FailureOf(key string, t *Task, cause *failure.Cause) *failure.Fa
 	f.Topic = env.inputOf(t).Topic
 	f.Offset = t.Source.Offset
 	f.Key = ReportedKey(f.Key, t.Record())
+	if t.HidesKey {
+		f.Key = nil
+	}
 	return f
 }

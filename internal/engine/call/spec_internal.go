@@ -195,6 +195,10 @@ func ReportedKey(key []byte, event *kgo.Record) []byte {
 // OriginOf returns the origin of a key's event, or of its timer if t is nil.
 func (s *Spec) OriginOf(key string, t *Task) failing.Origin {
 	at := failing.Origin{Unordered: !s.FoldsInRuns, Key: key, Offset: -1}
+	if t != nil && t.HidesKey {
+		at.Key = ""
+	}
+
 	switch {
 	case t == nil:
 		// A timer has no offset.

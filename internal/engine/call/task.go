@@ -30,6 +30,7 @@ type Task struct {
 	Bytes        int              // size of the event when it was polled, with its group
 	Err          error            // why the event cannot be folded: its key or its time is invalid
 	Forwarded    *kgo.Record      // the output that replaces the fold; see Rekey
+	HidesKey     bool             // Key is the lane of an event that a Rekey has rejected; its failure is reported and counted without a key
 	Rekeyed      bool             // the event was forwarded by a Rekey
 	ReportedLate bool             // it was counted as late, which a replay after a rollback must not repeat
 	inTurn       bool             // with Spec.InOrder: no event that arrives later is to be folded before this one
@@ -41,6 +42,14 @@ type Task struct {
 
 // OwnTime returns the time that the event came with.
 func (t *Task) OwnTime() int64 { return t.EventTime - t.Behind }
+
+// deadLetterKey returns the key that the event's dead letter shows and is partitioned by, or nil.
+func (t *Task) deadLetterKey() []byte {
+	if t.HidesKey {
+		return nil
+	}
+	return t.Key
+}
 
 // Record returns the event as a record of its own, for a dead letter, a late record or a stored event.
 func (t *Task) Record() *kgo.Record {

@@ -30,7 +30,8 @@
 //     timers have made that change.
 //   - The events of a group may cancel out, so the outcome of each depends on the others. A group is therefore never skipped. It makes
 //     a change, whose transaction has the ledger, because an offset alone could end between two of its events.
-//   - A standalone dead letter commits with the offset that passes its event.
+//   - A standalone dead letter commits with the offset that passes its event. An event that a replay may accept needs its key
+//     instead, because a later snapshot of that key would cover the event before the dead letter has committed.
 //
 // The offset can also be behind a committed event. Its key's snapshot or the ledger then prevents a second fold, and must last
 // until the offset has passed the event.

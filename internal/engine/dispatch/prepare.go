@@ -108,6 +108,9 @@ func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
 	t.EventTime = times.EventTime
 	t.Rekeyed = times.IsRekeyed
 	t.Decoded = times.Decoded
+	if err != nil && rekey != nil {
+		return d.rejectInLane(t, rekey, err)
+	}
 	if err != nil || d.clock == nil { // without a watermark, examine sets the input's time
 		return err
 	}
@@ -125,6 +128,28 @@ func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
 		return err
 	}
 	return d.checkEvent(t)
+}
+
+// rejectInLane gives an event with an invalid time the lane that would have forwarded it, and returns the event's error.
+//
+// The dead letter must commit no later than the lane's next event. Otherwise a later owner that accepts the time would find the
+// lane past the event, and would drop the event as a replay.
+func (d *Dispatcher) rejectInLane(t *call.Task, rekey *call.Rekey, timeErr error) error {
+	if !d.Spec.Poison.DeadLetters(timeErr) {
+		return timeErr
+	}
+
+	_, lane, keyErr := d.Spec.Forward(rekey, t)
+	switch {
+	case failure.SparesRecord(keyErr): // the event may have a lane, so its dead letter must not be standalone
+		return keyErr
+	case keyErr != nil: // no owner can forward the event, so a standalone dead letter is safe
+		return timeErr
+	}
+
+	t.Key = lane
+	t.HidesKey = true
+	return timeErr
 }
 
 // moveInput shows an event to the watermark clock, and returns the time of its input. linked has the times of an event from a link.
