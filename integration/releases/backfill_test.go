@@ -47,8 +47,10 @@ func testBackfills(t *testing.T, old, current string) {
 	})
 }
 
-func (d *deployment) testBackfill(old, current string, change billingChange) {
-	m := d.start(old)
+// prepareBackfill stores rows with the first version of the program "billing", and creates the outputs of the changed version.
+func (d *deployment) prepareBackfill(binary string, change billingChange) {
+	d.Helper()
+	m := d.start(binary)
 	d.process(3)
 	m.awaitJobCopies()
 	m.stop()
@@ -57,9 +59,13 @@ func (d *deployment) testBackfill(old, current string, change billingChange) {
 		d.CreateTopic(topic, partitions, map[string]string{"cleanup.policy": "compact"})
 	}
 	d.hasTax = change.revenueHasTax
+}
+
+func (d *deployment) testBackfill(old, current string, change billingChange) {
+	d.prepareBackfill(old, change)
 
 	// There is no new input, so these results can come only from the stored rows.
-	m = d.startProgram(current, change.program)
+	m := d.startProgram(current, change.program)
 	d.checkChangedBilling(change)
 	m.stop()
 	require.Equal(d, 3, d.definitionFormat())

@@ -61,7 +61,7 @@ func TestRelease352364b(t *testing.T) {
 }
 
 func TestReleaseF996f69b(t *testing.T) {
-	tier.Long(t)
+	tier.Nightly(t)
 	t.Parallel()
 	old := buildMember(t, "f996f69b", "integration", "main.go", "submit.go", "job.go", "postgres.go", "billing.go", "league.go")
 	current := currentMember(t)
@@ -75,6 +75,26 @@ func TestReleaseF996f69bWithEarlierJobs(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
 	old := buildMember(t, "f996f69b", "integration", "main.go", "job.go", "disorder.go", "shop.go", "visits.go")
+	testEarlierJobsInFormat2(t, old, currentMember(t))
+}
+
+func TestRelease37f26ca9(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	old := buildMember(t, "37f26ca9", "integration",
+		"main.go", "submit.go", "process.go", "job.go", "postgres.go", "billing.go", "backfills.go", "league.go")
+	current := currentMember(t)
+	testProcess(t, old, current)
+	testRevisions(t, old, current)
+	testLeague(t, old, current)
+	testBilling(t, old, current)
+	testModulesJobsAndSinks(t, old, current)
+}
+
+func TestRelease37f26ca9WithEarlierJobs(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	old := buildMember(t, "37f26ca9", "integration", "main.go", "job.go", "disorder.go", "shop.go", "visits.go")
 	testEarlierJobsInFormat2(t, old, currentMember(t))
 }
 
@@ -104,6 +124,12 @@ func testModulesJobsAndSinks(t *testing.T, old, current string) {
 
 // testModules tests programs that have one module, and a view.
 func testModules(t *testing.T, old, current string, programs ...string) {
+	testHandovers(t, old, current, programs...)
+	testView(t, old, current)
+}
+
+// testHandovers passes the state of each program from one version to the other: in Kafka, on disk and through standbys.
+func testHandovers(t *testing.T, old, current string, programs ...string) {
 	for _, program := range programs {
 		deploy(t, program, "upgrade and rollback in memory", func(d *deployment) {
 			d.serveAlone(old, "")
@@ -120,6 +146,9 @@ func testModules(t *testing.T, old, current string, programs ...string) {
 		})
 		deploy(t, program, "one group with standbys", func(d *deployment) { testMixedGroup(d, old, current) })
 	}
+}
+
+func testView(t *testing.T, old, current string) {
 	deploy(t, "collections", "a view on one disk", func(d *deployment) {
 		disk := d.TempDir()
 		view := func(binary string) {

@@ -40,11 +40,9 @@ var models = map[string]model{
 		}
 		return []string{fmt.Sprint(key, " ", roundTime(n-2).Unix(), " ", min(n-1, 2))}
 	}},
-	"poll": {false, keyedEvent, countOutput},
-	"submit": {false, keyedEvent, func(key string, n int) []string {
-		limit := 2 + slices.Index(keys, key)
-		return countOutput(key, (n-1)%limit+1)
-	}},
+	"poll":     {false, keyedEvent, countOutput},
+	"process":  {false, keyedEvent, countToLimitOutput},
+	"submit":   {false, keyedEvent, countToLimitOutput},
 	"job":      {true, jobRecords, jobOutputs},
 	"disorder": {true, disorderRecords, func(string, int) []string { return nil }}, // see checkDisorder
 	"shop":     {true, shopRecords, func(string, int) []string { return nil }},     // see checkShop
@@ -72,6 +70,12 @@ func eventToRekey(key string, n int) []*kgo.Record {
 }
 
 func countOutput(key string, n int) []string { return []string{fmt.Sprint(key, " ", n)} }
+
+// countToLimitOutput is the output of a program that deletes "a" at the count 2, "b" at 3, and so on.
+func countToLimitOutput(key string, n int) []string {
+	limit := 2 + slices.Index(keys, key)
+	return countOutput(key, (n-1)%limit+1)
+}
 
 // The durations of the program "job".
 const (

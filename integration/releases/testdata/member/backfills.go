@@ -6,7 +6,7 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file has later versions of the program "billing". No release up to f996f69b can build it.
+// This file has later versions of the program "billing". It is written against release 37f26ca9.
 
 func init() {
 	programs["billing-with-consumers"] = func(ctx context.Context) error { return serveBilling(ctx, addRevenueWithConsumers) }
