@@ -1,0 +1,88 @@
+package releases
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+// This file moves partitions on a real Kafka while Module.Process has finished their records out of order.
+
+// invoicesModel gives each customer one invoice with two charges in each round. A hot key never closes its invoice.
+var invoicesModel = trafficModel{
+	round: func(key string, n int) []addition {
+		invoice := fmt.Sprintf("invoice/%d/%s", n, key)
+		return []addition{{"1000", invoice, 1000}, {fmt.Sprint(n), invoice, n}, {"close", "closed/" + key, 1}}
+	},
+	hotStateKey: func(key string) string { return "invoice/1/" + key },
+}
+
+func counterModel(prefix string) trafficModel {
+	return trafficModel{
+		round:       func(key string, _ int) []addition { return []addition{{"order", prefix + key, 1}} },
+		hotStateKey: func(key string) string { return prefix + key },
+	}
+}
+
+// Only the current code runs here, because release 37f26ca9 adds a replayed charge to a second invoice.
+func TestInvoicesAreExactAfterStopsAndKillsBesideAHotKey(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	current := currentMember(t)
+	tr := newTraffic(t, "invoices", invoicesModel)
+
+	for range 15 {
+		stopped := tr.start(current)
+		tr.overtake()
+		stopped.stop()
+
+		killed := tr.start(current)
+		tr.overtake()
+		killed.kill()
+	}
+
+	last := tr.start(current)
+	tr.requireExactSums()
+	last.stop()
+}
+
+func TestCountsAreExactAfterADeployFrom37f26ca9AndBackBesideAHotKey(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	old := buildMember(t, "37f26ca9", "integration", "main.go", "process.go", "hotkeys.go")
+	current := currentMember(t)
+
+	for name, prefix := range map[string]string{"own keys": "", "prefixed keys": "count/"} {
+		t.Run(name, func(t *testing.T) {
+			tr := newTraffic(t, "counter", counterModel(prefix))
+			tr.flags = append(tr.flags, "-state-prefix", prefix)
+			tr.start(old)
+			tr.start(old)
+			tr.produceUntilBalanced()
+
+			tr.replaceMembers(current, (*member).stop)
+			tr.replaceMembers(old, (*member).stop)
+			tr.requireExactSums()
+
+			tr.replaceMembers(current, (*member).kill)
+			tr.replaceMembers(old, (*member).kill)
+			tr.requireExactSums()
+		})
+	}
+}
+
+// replaceMembers is a rolling deploy. Records have overtaken the hot keys whenever a member leaves or joins.
+func (tr *traffic) replaceMembers(binary string, leave func(*member)) {
+	tr.Helper()
+	for range len(tr.members) {
+		oldest := tr.members[0]
+		tr.overtake()
+		leave(oldest)
+		tr.produceUntilBalanced()
+
+		tr.overtake()
+		tr.start(binary)
+		tr.produceUntilBalanced()
+	}
+}
