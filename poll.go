@@ -193,7 +193,7 @@ func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 	if err != nil {
 		return err
 	}
-	if p.tracker.IsProcessing() {
+	if p.tracker.HasCalls() {
 		return p.submitForCall(c, record.Context, b)
 	}
 	return p.submitPolled(c, record.Context, b)

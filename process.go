@@ -14,10 +14,10 @@ import (
 // This file holds Module.Process, which internal/state/pollloop implements with a handler around Poll and Done.
 
 // Process runs the module like [Module.Run], and calls fn for each input record. fn typically calls [Module.Recover], returns if
-// [Snapshot.Contains] is true, and otherwise commits one batch with [Module.Write], [Module.Apply] or [Module.Submit]. It passes the
+// [Snapshot.Contains] is true for a state, and otherwise commits one batch with [Module.Write], [Module.Apply] or [Module.Submit]. It passes the
 // record's Context to these methods, and may keep the record. Call [Module.Close] after Process has returned.
 //
-// Each record takes effect exactly once, whichever states fn uses. Every commit lists the finished records, and the partition's next
+// Each record then takes effect exactly once, whichever states fn uses. Every commit lists the finished records, and the partition's next
 // owner skips them. A record that was not listed yet is redelivered, and Contains then reports which states it has already written.
 // If two calls would overwrite each other's update, one of the batches is refused before any part of it commits.
 //
@@ -45,12 +45,14 @@ import (
 //
 // A batch fails with [ErrKeyOrder] if another call has written one of its states since fn read that state, or is updating it.
 // Set MaxConcurrentCalls to 1 to avoid these conflicts. A conflict may first occur under load, so with a higher limit a batch is
-// also refused if it updates only states whose keys do not include the record's key. A state that fn only reads can change at any time.
+// also refused if it updates only states whose keys do not include the record's key.
+//
+// With a higher limit, records of different keys also read and update a shared state in any order. Each partition has its own states.
 //
 // # Redelivered records
 //
 // fn must ask Contains of a state that the record's first delivery has written. If fn finds a state through a pointer that it also
-// moves, such as the next invoice number, it must ask Contains of the pointer. If the choice of the state depends on anything else that
+// moves, such as the next invoice number, it must also ask Contains of the pointer. If the choice of the state depends on anything else that
 // can change, such as the clock or another key's state, fn must also write and ask a state with a fixed key. persistencetest.Check
 // tests the first rule, and a warning reports a redelivered record that writes without having recognized its replay.
 //
@@ -58,12 +60,17 @@ import (
 // that fn reads.
 //
 // If fn does not ask Contains, a repeated batch is left out with a warning, and each state may be updated only once for a record.
-// A batch fails if Process cannot tell whether it is a repetition.
+// If Process cannot tell whether a batch is a repetition, the batch fails or causes that warning about a redelivered record.
+//
+// A snapshot contains the record even if it is a struct literal or a modified result of Recover. To write an intermediate state
+// that does not contain the record, use Update with a nil event.
 //
 // # Outputs
 //
-// Outputs are produced exactly once if they are passed to Submit, or if their batch has a snapshot of the record. A replay can repeat
-// other outputs, and a warning says so. Do not send outputs in a separate batch after the record's snapshot, because a crash between the
+// Outputs are produced exactly once if they are passed to Submit, or if their batch writes a state that fn has read or that has
+// the record's key. A replay can repeat other outputs, and a warning says so.
+//
+// Do not send outputs in a separate batch after the record's snapshot, because a crash between the
 // two can lose them. That is refused after a snapshot with the record's key, and causes a warning after any other update.
 //
 // A submitted batch without snapshots waits in the background until the partition's earlier records are finished, or until fn
@@ -122,21 +129,25 @@ func (p *Partition) forProcessor() pollloop.Partition {
 	}
 }
 
-// applyForCall implements Module.Apply under Process.
-func (p *Partition) applyForCall(ctx context.Context, b *Batch) error {
+// applyForCall implements Module.Apply and Partition.Apply under Process.
+func (p *Partition) applyForCall(ctx context.Context, b Batch, method pollloop.Method) error {
 	call := pollloop.CallOf(ctx)
 	call.BeginWait()
 	defer call.EndWait()
 
 	var buffer [1]pollloop.Change
-	checked := b.forCall(buffer[:0])
+	checked := b.forCall(method, buffer[:0])
 	mustWrite, err := checked.Begin(ctx, p.tracker)
 	if !mustWrite {
-		return p.markIfReleased(p.writeError(err))
+		return p.writeError(err)
 	}
 	b.takeChanges(&checked)
 
-	err = p.applyPolled(ctx, b)
+	if method == pollloop.PartitionApply {
+		err = p.admitAndWrite(ctx, b)
+	} else {
+		err = p.applyPolled(ctx, &b)
+	}
 	notWritten := err != nil && !errors.Is(err, ErrUnknownOutcome)
 	checked.End(notWritten)
 	return err
@@ -149,8 +160,7 @@ func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *
 	defer call.EndWait()
 
 	var buffer [1]pollloop.Change
-	checked := b.forCall(buffer[:0])
-	checked.Submitted = true
+	checked := b.forCall(pollloop.ModuleSubmit, buffer[:0])
 	mustWrite, err := checked.Begin(c, p.tracker)
 	if err != nil {
 		return err
@@ -167,13 +177,14 @@ func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *
 }
 
 // forCall converts the batch. It uses buffer for the snapshots if they fit, which saves an allocation.
-func (b *Batch) forCall(buffer []pollloop.Change) pollloop.CallBatch {
+func (b *Batch) forCall(method pollloop.Method, buffer []pollloop.Change) pollloop.CallBatch {
 	changes := append(buffer, make([]pollloop.Change, len(b.Snapshots))...)
 	for i := range changes {
 		b.Snapshots[i].copyTo(&changes[i].Snapshot)
 	}
 
 	return pollloop.CallBatch{
+		Method:     method,
 		Changes:    changes,
 		HasOutputs: len(b.Outputs) > 0,
 		HasThrough: b.Through != nil || len(b.FurtherThrough) > 0,

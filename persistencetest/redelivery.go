@@ -22,7 +22,7 @@ const maxCrashes = 100
 
 const redeliveryRule = "a record was redelivered after its write had committed, and changed the result. " +
 	"For a redelivered record, the function must ask Snapshot.Contains of a state that the first delivery wrote. " +
-	"In particular, a function that finds a state through a pointer which it also moves must ask Contains of the pointer"
+	"In particular, a function that finds a state through a pointer which it also moves must ask Contains of the pointer too"
 
 var redeliveryHints = hints{
 	lostEvent:   redeliveryRule,

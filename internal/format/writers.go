@@ -13,6 +13,9 @@ const WritersHeader = "process.writers"
 // WriterID identifies a sequence of records that are processed in order: those of one record key, or one record without a key.
 type WriterID uint64
 
+// ForgottenWriters stands for the finished writers that a state no longer names. Its offset is the highest of theirs.
+const ForgottenWriters WriterID = 0
+
 // WriterOfKey returns the WriterID of the records with the given key, which is its 64-bit FNV-1a hash.
 func WriterOfKey(key []byte) WriterID {
 	hash := fnv.New64a()

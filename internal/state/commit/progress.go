@@ -13,6 +13,7 @@ import (
 type progressKeeper struct {
 	trackers  Trackers
 	known     []format.Progress // true whether or not the next transaction commits
+	withBegun []format.Progress // known, plus the records that the planned transaction begins
 	committed []format.Progress // in the last commit
 }
 
@@ -23,6 +24,7 @@ func (k *progressKeeper) init(cfg *Config) {
 
 	k.trackers = cfg.Offsets
 	k.known = slices.Clone(cfg.Progress)
+	k.withBegun = slices.Clone(cfg.Progress)
 	k.committed = cfg.Progress
 	for _, tracker := range k.trackers {
 		tracker.CollectFinished()
@@ -54,14 +56,15 @@ func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lis
 			}
 		}
 
-		// A record stays begun if the transaction fails, because its outcome may remain unknown.
-		k.known[input] = progress.Mark(k.known[input], begun, format.RecordBegun)
-
-		list := progress.Advance(k.known[input], positions[input].Offset)
+		k.withBegun[input] = progress.Mark(k.known[input], begun, format.RecordBegun)
+		list := progress.Advance(k.withBegun[input], positions[input].Offset)
 		lists = append(lists, progress.Mark(list, submitted, format.RecordFinished))
 	}
 	return lists
 }
+
+// beforeEnd precedes the EndTxn of the planned transaction. Its records stay begun from now on, because its outcome may remain unknown.
+func (k *progressKeeper) beforeEnd() { copy(k.known, k.withBegun) }
 
 // onCommitted takes a result of plan whose transaction has committed.
 func (k *progressKeeper) onCommitted(lists []format.Progress) {

@@ -38,7 +38,7 @@ type Handle struct {
 	first state  // backs state for its first user, which saves an allocation
 }
 
-// Open connects a new handle to the state with the given key, until Close. owner names the call in a Conflict.
+// Open connects a new handle to the state with the given key, until Close. owner names the call in the results of BeginWrite.
 func (d *Detector) Open(h *Handle, key, owner string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

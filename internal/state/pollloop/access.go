@@ -21,6 +21,8 @@ type stateAccess struct {
 	wasSeen    bool
 	wasWritten bool // a snapshot has committed or may have, or it was left out as a repetition
 
+	wasNamedImplicitly bool // the call's last snapshot of the state contains the record, although the function has not said so
+
 	firstRead    stateRead // saves an allocation
 	hasFirstRead bool
 }

@@ -68,9 +68,17 @@ func (c *Call) topic() string {
 	return c.dispatcher.Tracker.own.Inputs.All[input].Topic.Name
 }
 
-// Attach makes the transaction of a write list the call's record as begun. c may be nil.
-func (c *Call) Attach(w *commit.Write) {
-	if c != nil {
+// callOf is like CallOf, but returns nil for a call of another ownership.
+func (t *Tracker) callOf(ctx context.Context) *Call {
+	if c := CallOf(ctx); c != nil && c.dispatcher.Tracker == t {
+		return c
+	}
+	return nil
+}
+
+// AttachCall makes the transaction of a write list a record as begun, if ctx belongs to a running call.
+func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
+	if c := t.callOf(ctx); c != nil {
 		w.Input, w.Record = c.polled.Range()
 		c.hasWritten.Store(true)
 	}

@@ -18,26 +18,38 @@ import (
 // CallBatch is a batch that is written or submitted under Process. Set the exported fields, and call Begin. If Begin
 // returns true, write the snapshots as it has left them, and then call End.
 type CallBatch struct {
+	Method     Method
 	Changes    []Change
 	HasOutputs bool
 	HasThrough bool
-	Submitted  bool
 
 	IsChanged bool // Begin has changed a snapshot
 
 	dispatcher *dispatcher
-	call       *Call // nil if the batch has the context of a finished record
+	call       *Call // nil for PartitionApply, or if the batch has the context of a finished record
 }
+
+// Method is the public method that has received a batch.
+type Method uint8
+
+const (
+	ModuleApply Method = iota
+	ModuleSubmit
+	PartitionApply // its batches are checked only for conflicts, because the program handles replays itself
+)
 
 // Change is one snapshot of a CallBatch.
 type Change struct {
 	Snapshot
 
+	cause    *Call          // the running call whose record the snapshot contains; may be nil
 	writer   *Call          // the call on whose behalf the state is written; may be nil
 	access   *stateAccess   // the writer's access to the state; may be nil
 	basis    *stateRead     // the read that the snapshot is based on; nil for a blind write
 	write    conflict.Write // its Handle is nil unless the detector has accepted it
 	previous provenance     // the state before the batch
+
+	isNamedImplicitly bool // see nameEventIfOmitted
 }
 
 var (
@@ -50,8 +62,10 @@ var (
 // Begin prepares the batch. It returns an error if the batch could give a wrong result, and false without an error if an earlier
 // owner has committed the batch already. It may wait for the partition's recovery.
 func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err error) {
-	b.dispatcher = t.dispatcher
-	b.call = CallOf(ctx)
+	b.dispatcher = t.dispatcher.Load()
+	if b.Method != PartitionApply {
+		b.call = t.callOf(ctx)
+	}
 
 	switch {
 	case b.call != nil && b.HasThrough:
@@ -90,7 +104,7 @@ func (b *CallBatch) check(ctx context.Context) (isRepeated bool, err error) {
 			return false, err
 		}
 
-		// From here on, no other call can update the state.
+		// From here on, only a blind write can overlap this one, and only if this one is blind too.
 		if err := b.findPrevious(ctx, change); err != nil {
 			return false, err
 		}
@@ -104,12 +118,21 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 		change.basis = read
 	}
 
+	t := b.dispatcher.Tracker
+	if change.event != nil {
+		change.cause = t.callOf(change.event)
+	}
+
 	// A program may collect the snapshots of several calls in one batch.
-	writer := cmp.Or(change.cause(), b.call)
+	writer := cmp.Or(change.cause, t.callOf(ctx))
 	if writer == nil {
 		return nil
 	}
-	if !writer.isOwnKey(change.Key) {
+
+	// If no state is looked up, a replay must repeat all later records of the key too. Lists that are cut off separately for each
+	// input would not ensure that.
+	mergesBlindly := len(t.own.Inputs.All) > 1 && !t.cache.Used()
+	if !writer.isOwnKey(change.Key) || mergesBlindly {
 		if err := writer.requireListing(ctx); err != nil {
 			return err
 		}
@@ -125,42 +148,38 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 	return nil
 }
 
-// cause returns the running call whose record the snapshot names, or nil.
-func (change *Change) cause() *Call {
-	if change.event == nil {
-		return nil
-	}
-	return CallOf(change.event)
-}
-
 // sharedStateRemedy completes the errors about a state that several record keys update.
-const sharedStateRemedy = "keep separate state for each record key, produce the records with the state's key, or set MaxConcurrentCalls(1)"
+const sharedStateRemedy = "include the record's key in the state's key, produce the records with the state's key, " +
+	"or set MaxConcurrentCalls(1) if all those records are in one partition"
 
-// checkKeyNames refuses a batch that updates only states whose keys do not include the record's key. It is only an early hint,
-// because a conflict may first occur under load. No result depends on it.
+// checkKeyNames refuses a batch that updates only states whose keys do not include the record's key, and warns if it updates
+// any such state. This is only an early hint, because a conflict may first occur under load. No result depends on it.
 func (b *CallBatch) checkKeyNames() error {
 	c := b.call
 	if c == nil || b.dispatcher.slots.Size() == 1 {
 		return nil
 	}
 
-	var shared []byte
+	var sharedKey string
+	hasPrivateState := false
 	for i := range b.Changes {
 		change := &b.Changes[i]
 		if c.key != "" && strings.Contains(string(change.Key), c.key) {
-			return nil
-		}
-		if change.basis != nil {
-			shared = change.Key
+			hasPrivateState = true
+		} else if change.basis != nil {
+			sharedKey = change.basis.key
 		}
 	}
 
-	if shared == nil {
+	if sharedKey == "" {
+		return nil
+	}
+	if hasPrivateState {
+		c.warnOnce(warnSharedState)
 		return nil
 	}
 	return fmt.Errorf("cannot update state key %.64q while processing record key %.64q: Process handles different record keys concurrently, "+
-		"so their updates of a shared state would conflict; include the record's key in the state's key, produce the records with the state's key, "+
-		"or set MaxConcurrentCalls(1)", string(shared), c.key)
+		"so their updates of a shared state would conflict; %s", sharedKey, c.key, sharedStateRemedy)
 }
 
 // conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
@@ -230,7 +249,7 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	// A program that never reads its states has them recovered only if a replay could repeat its outputs.
 	t := b.dispatcher.Tracker
 	writer := change.writer
-	mayRepeatOutputs := b.HasOutputs && writer != nil && (writer.isOwnKey(change.Key) || writer.wasBegun)
+	mayRepeatOutputs := b.HasOutputs && b.call != nil && (writer.isOwnKey(change.Key) || writer.wasBegun)
 	needsLookup := t.cache.Used() || mayRepeatOutputs
 
 	stored := Snapshot{Key: change.Key, SourceOffset: offsets.NoPosition}
@@ -241,7 +260,8 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	}
 	change.previous = provenanceOf(&stored)
 
-	// The detector does not follow a read beyond its call. A program that writes from such a read repeatedly keeps the state itself.
+	// The detector does not follow a read beyond its call. Only the first write from such a read is checked: after that write, the
+	// program's own copy of the state is newer than the read.
 	hasKeptBasis := change.basis != nil && !change.hasOwnBasis() && !change.basis.wasUsed.Load()
 	if hasKeptBasis && !change.previous.equals(&change.basis.provenance) {
 		return &conflictError{stateKey: string(change.Key), rival: "another record"}
@@ -274,12 +294,10 @@ func (b *CallBatch) setProvenance() {
 			change.previous = provenanceOf(&b.Changes[earlier].Snapshot)
 		}
 
-		cause := change.cause()
-		if b.call != nil && change.omitsEvent() {
-			cause = b.call
-			b.nameEvent(change)
+		if b.call != nil {
+			b.nameEventIfOmitted(change)
 		}
-		changed := b.dispatcher.setProvenance(&change.Snapshot, &change.previous, cause, change.basis != nil)
+		changed := b.dispatcher.setProvenance(change)
 		b.IsChanged = b.IsChanged || changed
 
 		if lastOfKey != nil {
@@ -288,11 +306,21 @@ func (b *CallBatch) setProvenance() {
 	}
 }
 
-// nameEvent gives the record's source offset to a snapshot that comes from neither Update nor NewSnapshot.
-func (b *CallBatch) nameEvent(change *Change) {
+// nameEventIfOmitted makes a snapshot that comes from neither Update nor NewSnapshot contain the call's record.
+func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	c := b.call
+	if !change.omitsEvent() {
+		return
+	}
 
-	// An earlier release would take the source offset of a blind write as proof that the state contains its own key's earlier records.
+	// This function has shown that it omits the event on purpose, which earlier releases allowed for other keys than the record's.
+	if !c.isOwnKey(change.Key) && c.dispatcher.processor.hasWarned(warnIntermediateState) {
+		return
+	}
+	change.cause = c
+	change.isNamedImplicitly = true
+
+	// If a record of key A gave its offset to the state of key B, an earlier release would skip the earlier records of B.
 	// A tombstone needs the offset anyway, because it is kept only until that offset is committed.
 	isBlindWriteOfOtherKey := change.basis == nil && !c.isOwnKey(change.Key)
 	if isBlindWriteOfOtherKey && change.Value != nil {
@@ -309,15 +337,18 @@ func (b *CallBatch) nameEvent(change *Change) {
 	b.IsChanged = true
 }
 
-// namesRecord reports whether the change makes its state contain a record.
-func (change *Change) namesRecord() bool { return change.polledBy != nil || change.omitsEvent() }
+// identifiesReplay reports whether a redelivery of the change's record is sure to find the change. A blind write of another key is not
+// enough, because other blind writes can overlap it.
+func (change *Change) identifiesReplay() bool {
+	return change.cause != nil && (change.basis != nil || change.cause.isOwnKey(change.Key))
+}
 
 // warnIfOutputsCanRepeat warns of outputs that commit while their record is unfinished, and leave no trace in a state.
 func (b *CallBatch) warnIfOutputsCanRepeat() {
-	if b.call == nil || !b.HasOutputs || b.Submitted {
+	if b.call == nil || !b.HasOutputs || b.Method == ModuleSubmit {
 		return
 	}
-	if !slices.ContainsFunc(b.Changes, func(change Change) bool { return change.namesRecord() }) {
+	if !slices.ContainsFunc(b.Changes, func(change Change) bool { return change.identifiesReplay() }) {
 		b.call.warnOnce(warnUnprotectedOutputs)
 	}
 }
@@ -327,7 +358,7 @@ func (b *CallBatch) End(failed bool) {
 	for i := range b.Changes {
 		change := &b.Changes[i]
 		if !failed {
-			change.noteWritten()
+			b.noteWritten(change)
 		}
 		if change.write.Handle != nil {
 			b.dispatcher.conflicts.EndWrite(change.write, failed)
@@ -335,7 +366,7 @@ func (b *CallBatch) End(failed bool) {
 	}
 }
 
-func (change *Change) noteWritten() {
+func (b *CallBatch) noteWritten(change *Change) {
 	if change.basis != nil {
 		change.basis.wasUsed.Store(true)
 	}
@@ -347,7 +378,8 @@ func (change *Change) noteWritten() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
-	if change.namesRecord() {
+	change.access.wasNamedImplicitly = change.isNamedImplicitly
+	if change.cause != nil && b.call != nil {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)
 		c.states.updatedState = c.states.updatedState || change.basis != nil
 	}

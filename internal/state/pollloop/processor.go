@@ -71,7 +71,7 @@ func (p *Processor) Serve(ctx context.Context, partition Partition) error {
 	own := &leftover{known: make(chan struct{})}
 	inherited := p.succeed(t.own.ID, own)
 	d := newDispatcher(p, partition, inherited)
-	t.dispatcher = d
+	t.dispatcher.Store(d)
 
 	var detector hotKeyDetector
 	go wait.Every(t.own.TakeoverCtx, sampleInterval, func() {

@@ -7,12 +7,13 @@ import (
 
 // This file protects a function against the one replay that remains under Process: a record is redelivered if its batch has
 // committed, but its call is not known to have returned. A function that asks Snapshot.Contains decides for itself what to repeat.
-// For any other function, a repeated batch is left out, and a batch that may or may not be repeated is refused.
+// For any other function, a repeated batch is left out, and a batch that may or may not be repeated is refused or reported.
 
 // replayFacts is what a call has learned about its record, and written for it.
 type replayFacts struct {
 	askedContains bool
 	knowsOfReplay bool // Snapshot.Contains has returned true
+	hasLeftOut    bool // a batch that updates a state was left out, so the function may have counted the record twice
 
 	// containingKey names a state that contained the record before the call wrote anything to it, and that the function has read or that
 	// has the record's key. It is empty if there is no such state.
@@ -31,7 +32,8 @@ type batchFacts struct {
 	hasUpdate     bool   // it writes a state that the function has read
 	updatesAgain  bool   // the call has written one of those states before
 	repeatsWrite  bool   // it writes a state for the first time in this call, but the state contains the record already
-	undecidedKey  string // an updated state that may contain the record, as far as an owner without progress lists has left it
+	undecidedKey  string // an updated state of which only the floor says that it contains the record
+	namesLate     bool   // it names the record in a state that the call has written before without naming the record
 	writesOwnOnly bool   // it has no snapshot of another key than the record's
 }
 
@@ -43,8 +45,8 @@ var (
 )
 
 func uncheckedError(key string) error {
-	return fmt.Errorf("the state of key %.64q may already contain the record; skip a record if Snapshot.Contains is true, "+
-		"or a replay counts it twice", key)
+	return fmt.Errorf("the state of key %.64q may already contain the record; ask Snapshot.Contains, and if it is true, "+
+		"skip the writes that the state shows to be complete, or a replay counts the record twice", key)
 }
 
 // isRepeated reports whether an earlier owner has committed the batch, or returns the reason to refuse it.
@@ -65,8 +67,10 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	}
 
 	// The batch is either the next step of the record, or the result of a state that counts the record already.
-	canDoHarm := batch.hasUpdate || batch.hasOutputs || call.ownStateContains
-	if call.containingKey != "" && canDoHarm {
+	// A function that writes other states in steps can recognize its replays by their values, so checkReplay only warns about its snapshots.
+	followsDoubleCount := call.hasLeftOut && (batch.hasUpdate || batch.hasOutputs)
+	isUnsafe := call.ownStateContains || followsDoubleCount || !batch.hasSnapshots
+	if call.containingKey != "" && isUnsafe {
 		return false, uncheckedError(call.containingKey)
 	}
 	return false, nil
@@ -84,6 +88,7 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 	batch := b.factsLocked()
 	isRepeated, err = call.isRepeated(batch)
 	if isRepeated {
+		c.states.hasLeftOut = c.states.hasLeftOut || batch.hasUpdate
 		b.noteLeftOutLocked()
 	}
 	c.mu.Unlock()
@@ -94,6 +99,8 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 		return false, err
 	case isRepeated:
 		c.warnOnce(warnLeftOut)
+	case batch.namesLate && call.askedContains:
+		c.warnOnce(warnIntermediateState)
 	case call.updatedState && !batch.hasSnapshots:
 		// This is right if the function still sends the outputs when Contains is true, so it cannot be refused.
 		c.warnOnce(warnOutputsAfterState)
@@ -124,6 +131,7 @@ func (b *CallBatch) factsLocked() batchFacts {
 		switch {
 		case access.wasWritten:
 			facts.updatesAgain = facts.updatesAgain || isUpdate
+			facts.namesLate = facts.namesLate || (access.wasNamedImplicitly && change.cause != nil)
 		case access.presence == belowFloor && isUpdate && !isOwnKey:
 			facts.undecidedKey = access.key
 		case access.presence == earlierWriter:
@@ -157,12 +165,21 @@ const (
 	warnOutputsAfterState = "outputs follow a snapshot of the same record in a separate batch, so a crash between the two loses them " +
 		"if the function returns when Snapshot.Contains is true; put them into the batch that has the snapshot"
 	warnUnnoticedReplay = "a redelivered record writes again although its earlier write may have committed, so it may take effect twice; " +
-		"ask Snapshot.Contains of a state that every delivery of the record finds, such as the pointer by which the function finds its state"
+		"ask Snapshot.Contains of each state that the record writes, and of any pointer by which the function finds those states"
+	warnIntermediateState = "a state was written without Snapshot.Update and then with it; the first snapshot already contains the record, " +
+		"so a crash between the two can skip the second; build an intermediate snapshot with Update and a nil event"
+	warnSharedState = "a batch updates a state whose key does not include the record's; if other record keys use that state too, " +
+		"they reach it in any order, and a conflict stops the service; " + sharedStateRemedy
 )
+
+func (p *Processor) hasWarned(message string) bool {
+	_, found := p.warnings.Load(message)
+	return found
+}
 
 func (c *Call) warnOnce(message string) {
 	p := c.dispatcher.processor
-	if _, hasWarned := p.warnings.LoadOrStore(message, nil); !hasWarned {
+	if _, found := p.warnings.LoadOrStore(message, nil); !found {
 		p.Log.Warn(message, "call", c.String())
 	}
 }

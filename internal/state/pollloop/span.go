@@ -16,7 +16,7 @@ const listingInterval = 50 * time.Millisecond
 
 // requireListing blocks until the progress list is sure to have room for the call's record, and keeps later calls within that room.
 //
-// A record that uses only the state of its own key is exact without the list, so calls may run further ahead until the
+// A record that reads and writes only the state of its own key is exact without the list, so calls may run further ahead until the
 // partition's first call does anything else. Only the calls that are running at that moment can have to wait.
 func (c *Call) requireListing(ctx context.Context) error {
 	d := c.dispatcher

@@ -55,7 +55,7 @@ type Tracker struct {
 	submitter commit.Submitter
 
 	// These fields are used only under Process. The first three are set before the first call, and never change.
-	dispatcher      *dispatcher
+	dispatcher      atomic.Pointer[dispatcher]
 	inherited       []format.Progress // each input's progress list at the takeover
 	maxProgressBits int
 	hotKey          atomic.Pointer[string]

@@ -61,7 +61,11 @@ func (t *Tracker) storedName(input int) string {
 func (t *Tracker) writersOf(key []byte, p *provenance, input int, buffer []format.Writer) format.Writers {
 	name := t.storedName(input)
 	source := p.sourceOf(name)
+	lastUnlisted := t.inherited[input].UnlistedEnd - 1
+
 	if stored, ok := format.ParseWriters(p.writers, name, buffer); ok && stored.Source == source {
+		// Without the progress list, the records of the forgotten writers are redelivered too.
+		stored.Floor = max(stored.Floor, min(stored.OffsetOf(format.ForgottenWriters), lastUnlisted))
 		return stored
 	}
 
@@ -69,7 +73,7 @@ func (t *Tracker) writersOf(key []byte, p *provenance, input int, buffer []forma
 	// processed the records from UnlistedEnd on.
 	return format.Writers{
 		Source: source,
-		Floor:  min(source, t.inherited[input].UnlistedEnd-1),
+		Floor:  min(source, lastUnlisted),
 		Recent: append(buffer, format.Writer{ID: format.WriterOfKey(key), Offset: source}),
 	}
 }
@@ -106,9 +110,10 @@ func (c *Call) presenceIn(key []byte, p *provenance) presence {
 	return absent
 }
 
-// setProvenance gives a snapshot the source offsets and the writers that its state has after the write. previous describes the state
-// before the write. cause is the call whose record the snapshot names, or nil. It reports whether s has changed.
-func (d *dispatcher) setProvenance(s *Snapshot, previous *provenance, cause *Call, isUpdate bool) (changed bool) {
+// setProvenance gives a snapshot the source offsets and the writers that its state has after the write. It reports whether the
+// snapshot has changed.
+func (d *dispatcher) setProvenance(change *Change) (changed bool) {
+	s, previous, cause := &change.Snapshot, &change.previous, change.cause
 	changed = s.restoreSources()
 	if slices.ContainsFunc(s.Headers, isWritersHeader) { // the program has copied it from elsewhere
 		s.Headers = slices.DeleteFunc(slices.Clone(s.Headers), isWritersHeader)
@@ -117,7 +122,7 @@ func (d *dispatcher) setProvenance(s *Snapshot, previous *provenance, cause *Cal
 
 	// If a redelivered record overwrites a state without reading it, the state loses the key's later records. Its offsets must then go
 	// back, so that those records are applied again.
-	resetsState := !isUpdate && cause != nil && cause.presenceIn(s.Key, previous) != absent
+	resetsState := change.basis == nil && cause != nil && cause.presenceIn(s.Key, previous) != absent
 	if !resetsState {
 		changed = s.raiseSourcesTo(previous.source, previous.sources) || changed
 	}
@@ -130,7 +135,10 @@ func (d *dispatcher) setProvenance(s *Snapshot, previous *provenance, cause *Cal
 		return changed // the source offsets say everything
 	}
 
-	header := d.nextWriters(s, previous, cause, resetsState)
+	if cause != nil {
+		d.noteWriter(cause)
+	}
+	header := d.nextWriters(change, resetsState)
 	if header == nil {
 		return changed
 	}
@@ -142,27 +150,44 @@ func isWritersHeader(h kgo.RecordHeader) bool { return h.Key == format.WritersHe
 
 // nextWriters returns the value of the WritersHeader for a snapshot whose source offsets are final. It returns nil if writersOf
 // would conclude the same without the header.
-func (d *dispatcher) nextWriters(s *Snapshot, previous *provenance, cause *Call, resetsState bool) []byte {
+func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 	t := d.Tracker
-	ownID := format.WriterOfKey(s.Key)
-	isNeeded := t.hasUnlistedRecords()
+	cause := change.cause
+	ownID := format.WriterOfKey(change.Key)
+	hasUnlisted := t.hasUnlistedRecords()
+	isNeeded := hasUnlisted
 	header := make([]byte, 0, 48*len(t.own.Inputs.All))
 
 	for input, in := range t.own.Inputs.All {
 		var buffer [4]format.Writer
-		writers := t.writersOf(s.Key, previous, input, buffer[:0])
-		writers.Source = max(s.sourceOf(in.Topic.Name, input == primaryInput), offsets.NoPosition)
-		if resetsState {
+		writers := t.writersOf(change.Key, &change.previous, input, buffer[:0])
+		source := max(change.sourceOf(in.Topic.Name, input == primaryInput), offsets.NoPosition)
+
+		switch {
+		case resetsState && hasUnlisted: // the later records of all keys are redelivered
 			writers.Floor = offsets.NoPosition
+			writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset > cause.lastOffsetIn(input) })
+		case resetsState:
+			writers.Floor = offsets.NoPosition
+		case cause == nil && change.omitsEvent() && source > writers.Source: // the program has set the source offset itself
+			writers.Floor = max(writers.Floor, source)
 		}
+		writers.Source = source
 		if cause != nil {
 			writers = withWriter(writers, format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input)}, resetsState)
 		}
-		writers = d.withoutFinished(writers, input, ownID, cause)
+
+		// The floor replaces the writers before the oldest unfinished record.
+		lastFinished := d.lastFinished(input)
+		writers.Floor = max(writers.Floor, lastFinished)
+		writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset <= writers.Floor })
+		if len(writers.Recent) > maxFinishedWriters {
+			writers.Recent = d.forgetFinished(writers.Recent, input, ownID, hasUnlisted)
+		}
 
 		hasOtherWriter := slices.ContainsFunc(writers.Recent, func(w format.Writer) bool { return w.ID != ownID })
-		sourceOverstates := writers.Source > max(writers.Floor, writers.OffsetOf(ownID))
-		isNeeded = isNeeded || hasOtherWriter || sourceOverstates
+		sourceOverstates := source > max(writers.Floor, writers.OffsetOf(ownID))
+		isNeeded = isNeeded || hasOtherWriter || sourceOverstates || writers.Floor > lastFinished
 		header = format.AppendWriters(header, t.storedName(input), writers)
 	}
 
@@ -182,30 +207,46 @@ func withWriter(writers format.Writers, next format.Writer, mayGoBack bool) form
 	return writers
 }
 
-// withoutFinished keeps a header small. It raises the floor to just below the oldest unfinished record, and removes the writers that are
-// no longer needed. ownID is the WriterID of the state's key. cause, which may be nil, counts as an unfinished writer from now on.
-func (d *dispatcher) withoutFinished(writers format.Writers, input int, ownID format.WriterID, cause *Call) format.Writers {
+// lastFinished returns the offset up to which all records of an input are finished.
+func (d *dispatcher) lastFinished(input int) int64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if cause != nil {
-		d.unfinishedWriters[cause.writerID] = struct{}{}
-	}
 	if oldest := d.queue.Oldest(); oldest != nil {
-		writers.Floor = max(writers.Floor, oldest.Value.(*Call).earlierOffsets[input])
+		return oldest.Value.(*Call).earlierOffsets[input]
 	}
+	return d.Tracker.own.Inputs.All[input].Offsets.Committable().Offset - 1
+}
 
-	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset <= writers.Floor })
-	if len(writers.Recent) <= maxFinishedWriters {
-		return writers
-	}
+// noteWriter keeps states from forgetting a call's record until it is finished.
+func (d *dispatcher) noteWriter(c *Call) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.unfinishedWriters[c.writerID] = struct{}{}
+}
 
-	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool {
+// forgetFinished replaces the finished writers with format.ForgottenWriters. It keeps ownID, the WriterID of the state's key.
+func (d *dispatcher) forgetFinished(recent []format.Writer, input int, ownID format.WriterID, hasUnlisted bool) []format.Writer {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	forgotten := format.Writer{ID: format.ForgottenWriters, Offset: offsets.NoPosition}
+	var kept []format.Writer
+	for _, w := range recent {
 		_, isUnfinished := d.unfinishedWriters[w.ID]
-		wasBegun := d.Tracker.inherited[input].StatusOf(w.Offset) == format.RecordBegun
-		return w.ID != ownID && !isUnfinished && !wasBegun
-	})
-	return writers
+		wasBegun := w.ID != format.ForgottenWriters && d.Tracker.inherited[input].StatusOf(w.Offset) == format.RecordBegun
+		if w.ID == ownID || isUnfinished || wasBegun {
+			kept = append(kept, w)
+		} else {
+			forgotten.Offset = max(forgotten.Offset, w.Offset)
+		}
+	}
+
+	// An unlisted record takes ForgottenWriters for a floor, which would hide the unlisted records that have yet to write the state.
+	if hasUnlisted || forgotten.Offset == offsets.NoPosition {
+		return kept
+	}
+	return slices.Insert(kept, 0, forgotten)
 }
 
 // lastOffsetIn returns the offset of an input up to which the records of the call's key are processed once the call's record is.

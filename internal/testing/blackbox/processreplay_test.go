@@ -306,6 +306,10 @@ func TestOutputsThatAReplayCanRepeatCauseAWarning(t *testing.T) {
 		"Apply": func(m *persistence.Module, r *kgo.Record) error {
 			return m.Apply(r.Context, persistence.Batch{Outputs: offsetOutput(r)})
 		},
+		"a blind write of another key": func(m *persistence.Module, r *kgo.Record) error {
+			snapshots := []persistence.Snapshot{persistence.NewSnapshot(r, []byte("latest"), r.Value)}
+			return m.Apply(r.Context, persistence.Batch{Snapshots: snapshots, Outputs: offsetOutput(r)})
+		},
 		"a snapshot without the record": func(m *persistence.Module, r *kgo.Record) error {
 			snapshots := []persistence.Snapshot{persistence.NewSnapshot(nil, r.Key, r.Value)}
 			return m.Apply(r.Context, persistence.Batch{Snapshots: snapshots, Outputs: offsetOutput(r)})

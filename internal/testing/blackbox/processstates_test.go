@@ -355,3 +355,144 @@ func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
 		})
 	}
 }
+
+func TestAWriteThroughThePartitionsHandleIdentifiesItsReplay(t *testing.T) {
+	for _, isLiteral := range []bool{false, true} {
+		t.Run(fmt.Sprint("literal ", isLiteral), func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				count := func(m *persistence.Module, r *kgo.Record) error {
+					state, _, err := m.Recover(r.Context, []byte("count/a"))
+					if err != nil || state.Contains(r) {
+						return err
+					}
+
+					next := state.Update(r, plusOne(state))
+					if isLiteral {
+						next = persistence.Snapshot{Key: next.Key, Value: next.Value, SourceOffset: r.Offset}
+					}
+					handle, _ := m.Partition(r.Partition)
+					return handle.Write(w.Ctx, next)
+				}
+
+				produceKeys(w, 0, "a")
+				leaveBegun(t, w, "a", count)
+				processAll(t, w, 1, count)
+				require.Equal(t, map[string]string{"count/a": "1"}, w.Values(0))
+			})
+		})
+	}
+}
+
+// The first record writes nothing, and the others write the total one after the other.
+func TestASharedStateSurvivesAReplayWithoutTheList(t *testing.T) {
+	for name, c := range map[string]struct{ keys, want string }{
+		"more writers than it names": {"slow" + distinctKeys(12), "12"},
+		"a blind write":              {"slow reset a b", "102"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				count := func(m *persistence.Module, r *kgo.Record) error {
+					time.Sleep(time.Duration(r.Offset) * 100 * time.Millisecond)
+					switch string(r.Key) {
+					case "slow":
+						return nil
+					case "reset":
+						assert.NoError(t, countRecord(m, r))
+						return m.Write(r.Context, persistence.NewSnapshot(r, []byte("sum"), []byte("100")))
+					}
+
+					total, _, err := m.Recover(r.Context, []byte("sum"))
+					if err != nil || total.Contains(r) {
+						return err
+					}
+					return m.Write(r.Context, persistence.NewSnapshot(r, r.Key, r.Value), total.Update(r, plusOne(total)))
+				}
+
+				produceKeys(w, 0, c.keys)
+				require.True(t, redeliverAll(t, w, count).log.Has("level=WARN", "reach it in any order"))
+				processAll(t, w, int64(len(strings.Fields(c.keys))), count)
+				require.Equal(t, c.want, w.Values(0)["sum"])
+			})
+		})
+	}
+}
+
+func TestAFunctionMayRecognizeItsStepsByTheirStates(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		createIfAbsent := func(keys ...string) processFunc {
+			return func(m *persistence.Module, r *kgo.Record) error {
+				for _, key := range keys {
+					state, found, err := m.Recover(r.Context, []byte(key))
+					if err == nil && !found {
+						err = m.Write(r.Context, state.Update(r, r.Value))
+					}
+					if err != nil {
+						return err
+					}
+				}
+				return nil
+			}
+		}
+
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", createIfAbsent("order/a"))
+		processAll(t, w, 1, createIfAbsent("order/a", "receipt/a"))
+		require.Equal(t, map[string]string{"order/a": "a", "receipt/a": "a"}, w.Values(0))
+	})
+}
+
+func TestAnIntermediateStateWithoutUpdateIsReportedAndThenLeftUnnamed(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		payUpTo := func(lastOffset int64) processFunc {
+			return func(m *persistence.Module, r *kgo.Record) error {
+				state, _, err := m.Recover(r.Context, []byte("payment/a"))
+				if err != nil || state.Contains(r) {
+					return err
+				}
+
+				state.Value = []byte("pending")
+				assert.NoError(t, m.Write(r.Context, state))
+				if r.Offset > lastOffset {
+					return errInjected
+				}
+				return m.Write(r.Context, state.Update(r, []byte("paid")))
+			}
+		}
+
+		produceKeys(w, 0, "a a")
+		first := startProcessor(w, payUpTo(0))
+		require.ErrorIs(t, first.result(t), errInjected)
+		require.True(t, first.log.Has("level=WARN", "Update and a nil event"))
+		processAll(t, w, 2, payUpTo(1))
+		require.Equal(t, map[string]string{"payment/a": "paid"}, w.Values(0))
+	})
+}
+
+// The older record of "a" is too far ahead for its input's list, whereas the newer one would be listed in the other input.
+func TestBlindWritesFromTwoInputsKeepTheirOrderBeyondTheList(t *testing.T) {
+	const pairs = 5000
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		second := addSecondInput(w)
+		produceKeys(w, 0, strings.ReplaceAll(distinctKeys(pairs), " ", " slow "))
+		produceCommands(w, w.Input, "a old")
+		produceCommands(w, second, "a new")
+		store := func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) != "a" {
+				return nil
+			}
+			return m.Write(r.Context, persistence.Snapshot{}.Update(r, r.Value))
+		}
+
+		first := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "slow" {
+				time.Sleep(5 * time.Second)
+				return errInjected
+			}
+			return store(m, r)
+		}, persistence.MaxOutstandingRecords(3*pairs))
+		require.ErrorIs(t, first.result(t), errInjected)
+
+		processAll(t, w, 2*pairs+1, store)
+		require.Equal(t, map[string]string{"a": "new"}, w.Values(0))
+	})
+}
