@@ -130,23 +130,23 @@ func (p *Partition) forProcessor() pollloop.Partition {
 }
 
 // applyForCall implements Module.Apply and Partition.Apply under Process.
-func (p *Partition) applyForCall(ctx context.Context, b Batch, method pollloop.Method) error {
+func (p *Partition) applyForCall(ctx context.Context, b *Batch, method pollloop.Method) error {
 	call := pollloop.CallOf(ctx)
 	call.BeginWait()
 	defer call.EndWait()
 
-	var buffer [1]pollloop.Change
-	checked := b.forCall(method, buffer[:0])
+	checked := b.forCall(method)
+	defer checked.Release()
 	mustWrite, err := checked.Begin(ctx, p.tracker)
 	if !mustWrite {
 		return p.writeError(err)
 	}
-	b.takeChanges(&checked)
+	b.takeChanges(checked)
 
 	if method == pollloop.PartitionApply {
-		err = p.admitAndWrite(ctx, b)
+		err = p.admitAndWrite(ctx, *b)
 	} else {
-		err = p.applyPolled(ctx, &b)
+		err = p.applyPolled(ctx, b)
 	}
 	notWritten := err != nil && !errors.Is(err, ErrUnknownOutcome)
 	checked.End(notWritten)
@@ -159,8 +159,8 @@ func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *
 	call.BeginWait()
 	defer call.EndWait()
 
-	var buffer [1]pollloop.Change
-	checked := b.forCall(pollloop.ModuleSubmit, buffer[:0])
+	checked := b.forCall(pollloop.ModuleSubmit)
+	defer checked.Release()
 	mustWrite, err := checked.Begin(c, p.tracker)
 	if err != nil {
 		return err
@@ -169,26 +169,22 @@ func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *
 		p.tracker.SubmitEmpty(c, nil)
 		return nil
 	}
-	b.takeChanges(&checked)
+	b.takeChanges(checked)
 
 	err = p.submitPolled(c, event, b)
 	checked.End(err != nil)
 	return err
 }
 
-// forCall converts the batch. It uses buffer for the snapshots if they fit, which saves an allocation.
-func (b *Batch) forCall(method pollloop.Method, buffer []pollloop.Change) pollloop.CallBatch {
-	changes := append(buffer, make([]pollloop.Change, len(b.Snapshots))...)
-	for i := range changes {
-		b.Snapshots[i].copyTo(&changes[i].Snapshot)
+// forCall converts the batch. The caller must release the result.
+func (b *Batch) forCall(method pollloop.Method) *pollloop.CallBatch {
+	converted := pollloop.NewCallBatch(method, len(b.Snapshots))
+	converted.HasOutputs = len(b.Outputs) > 0
+	converted.HasThrough = b.Through != nil || len(b.FurtherThrough) > 0
+	for i := range b.Snapshots {
+		b.Snapshots[i].copyTo(&converted.Changes[i].Snapshot)
 	}
-
-	return pollloop.CallBatch{
-		Method:     method,
-		Changes:    changes,
-		HasOutputs: len(b.Outputs) > 0,
-		HasThrough: b.Through != nil || len(b.FurtherThrough) > 0,
-	}
+	return converted
 }
 
 // takeChanges gives b the snapshots that CallBatch.Begin has changed, in a copy of the caller's slice.

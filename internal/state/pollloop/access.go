@@ -30,10 +30,12 @@ type stateAccess struct {
 // stateRead is one result of Module.Recover under Process.
 type stateRead struct {
 	provenance
-	key     string
-	access  *stateAccess // nil if the read had the context of a finished record
-	version conflict.Version
-	wasUsed atomic.Bool // a write was based on it
+	key      string
+	access   *stateAccess // nil if the read had the context of a finished record
+	reader   *Call        // the owner of access
+	presence presence     // of the reader's record
+	version  conflict.Version
+	wasUsed  atomic.Bool // a write was based on it
 }
 
 // callStates is what a call has done with all states. Call.mu guards it.
@@ -49,7 +51,7 @@ func (c *Call) isOwnKey(key []byte) bool { return c.key != "" && string(key) == 
 
 // accessLocked returns the call's access to a state. It returns nil if the function has returned, or if the key is empty and so invalid.
 func (c *Call) accessLocked(key []byte) *stateAccess {
-	states := &c.states
+	states := c.states
 	switch {
 	case states.isClosed || len(key) == 0:
 		return nil
@@ -153,23 +155,25 @@ func (c *Call) noteRead(key []byte, read *stateRead) {
 	if read.access == nil {
 		return
 	}
+	read.reader = c
+	read.presence = c.presenceIn(key, &read.provenance)
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
-
 	read.access.lastRead = read
-	c.seeLocked(read.access, key, &read.provenance, true)
+	c.seeLocked(read.access, read.presence, true)
 }
 
 // seeLocked notes what a state says about the call's record. wasRead is false if only the library has looked the state up.
-func (c *Call) seeLocked(access *stateAccess, key []byte, p *provenance, wasRead bool) {
+func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 	if access.wasSeen {
 		return
 	}
 	access.wasSeen = true
-	access.presence = c.presenceIn(key, p)
+	access.presence = found
 
 	switch {
-	case access.presence != absent && c.isOwnKey(key):
+	case access.presence != absent && access.key == c.key:
 		c.states.ownStateContains = true
 		c.states.containingKey = access.key
 	case access.presence >= lastWriter && wasRead:
@@ -182,7 +186,10 @@ func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
 	read := s.callRead
 	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
-	if isAsRecovered {
+	switch {
+	case isAsRecovered && read.reader == c:
+		isContained = read.presence != absent
+	case isAsRecovered:
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
 	}
 

@@ -37,11 +37,11 @@ type Call struct {
 	earlierOffsets []int64
 	oneOffset      [1]int64 // backs earlierOffsets for one input, which saves an allocation
 
-	mu           sync.Mutex // guards the next four fields
-	since        time.Time  // the call's start, plus its long waits for the library
-	waits        int        // the number of its goroutines that are in a method that may block
-	waitingSince time.Time  // when waits last became positive
-	states       callStates
+	mu           sync.Mutex  // guards the next four fields
+	since        time.Time   // the call's start, plus its long waits for the library
+	waits        int         // the number of its goroutines that are in a method that may block
+	waitingSince time.Time   // when waits last became positive
+	states       *callStates // nil until the call starts, so that a waiting record stays small
 
 	// dispatcher.mu guards these fields.
 	held     *heldBatch
@@ -102,6 +102,7 @@ func (c *Call) run() error {
 
 	record := c.record
 	c.record = nil
+	c.states = new(callStates)
 	c.polled.Call.Store(c)
 	err := usercode.Guard(func() error { return d.processor.Func(record) })
 	c.polled.Call.Store((*Call)(nil))

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -15,18 +16,35 @@ import (
 	"github.com/kafkafence/persistence/internal/state/keyorder"
 )
 
-// CallBatch is a batch that is written or submitted under Process. Set the exported fields, and call Begin. If Begin
-// returns true, write the snapshots as it has left them, and then call End.
+// CallBatch is a batch that is written or submitted under Process. Fill in the result of NewCallBatch, and call Begin. If Begin
+// returns true, write the snapshots as it has left them, and then call End. Finally call Release.
 type CallBatch struct {
-	Method     Method
 	Changes    []Change
 	HasOutputs bool
 	HasThrough bool
 
 	IsChanged bool // Begin has changed a snapshot
 
+	method     Method
 	dispatcher *dispatcher
-	call       *Call // nil for PartitionApply, or if the batch has the context of a finished record
+	call       *Call     // nil for PartitionApply, or if the batch has the context of a finished record
+	oneChange  [1]Change // backs Changes for the usual batch
+}
+
+var callBatches = sync.Pool{New: func() any { return new(CallBatch) }}
+
+// NewCallBatch returns a batch with the given number of zero Changes. The caller owns it until Release.
+func NewCallBatch(method Method, changes int) *CallBatch {
+	b := callBatches.Get().(*CallBatch)
+	b.method = method
+	b.Changes = slices.Grow(b.oneChange[:0], changes)[:changes]
+	return b
+}
+
+// Release clears the batch for reuse. The bytes and headers of its snapshots stay valid.
+func (b *CallBatch) Release() {
+	*b = CallBatch{}
+	callBatches.Put(b)
 }
 
 // Method is the public method that has received a batch.
@@ -63,7 +81,7 @@ var (
 // owner has committed the batch already. It may wait for the partition's recovery.
 func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err error) {
 	b.dispatcher = t.dispatcher.Load()
-	if b.Method != PartitionApply {
+	if b.method != PartitionApply {
 		b.call = t.callOf(ctx)
 	}
 
@@ -270,7 +288,7 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	if change.access != nil {
 		writer.mu.Lock()
 		defer writer.mu.Unlock()
-		writer.seeLocked(change.access, change.Key, &change.previous, change.basis != nil)
+		writer.seeLocked(change.access, writer.presenceIn(change.Key, &change.previous), change.basis != nil)
 	}
 	return nil
 }
@@ -345,7 +363,7 @@ func (change *Change) identifiesReplay() bool {
 
 // warnIfOutputsCanRepeat warns of outputs that commit while their record is unfinished, and leave no trace in a state.
 func (b *CallBatch) warnIfOutputsCanRepeat() {
-	if b.call == nil || !b.HasOutputs || b.Method == ModuleSubmit {
+	if b.call == nil || !b.HasOutputs || b.method == ModuleSubmit {
 		return
 	}
 	if !slices.ContainsFunc(b.Changes, func(change Change) bool { return change.identifiesReplay() }) {

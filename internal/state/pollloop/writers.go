@@ -95,6 +95,10 @@ const (
 // presenceIn says whether the state with the given key contains the call's record.
 func (c *Call) presenceIn(key []byte, p *provenance) presence {
 	input, offset := c.polled.Position()
+	if input == primaryInput && p.writers == nil && offset > p.source {
+		return absent // the usual case
+	}
+
 	var buffer [2]format.Writer
 	writers := c.dispatcher.Tracker.writersOf(key, p, input, buffer[:0])
 
