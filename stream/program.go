@@ -216,7 +216,7 @@ func (s *step) keyOf(record *kgo.Record) []byte {
 
 // timeOf returns the time of a source's record, and its value if that had to be decoded.
 func (s *step) timeOf(record *kgo.Record) (at time.Time, decoded any, err error) {
-	if s.isForOthers(record) {
+	if s.isForOthers(record) && !s.ReadsRowsFrom(record.Topic) {
 		return time.UnixMilli(0), nil, nil // the step skips the record, so it must not move the time
 	}
 	return s.directOf(record.Topic).source.timestamp(record)
@@ -227,10 +227,19 @@ type recordFold func(ctx context.Context, k *call.Key, record *kgo.Record, a arr
 
 // foldRecord passes a record to fold, unless it is late or meant for other steps.
 func (s *step) foldRecord(ctx context.Context, k *call.Key, record *kgo.Record, fold recordFold) error {
-	if s.isForOthers(record) {
+	skips, err := s.skipsCopy(ctx, record)
+	if err != nil {
+		return err
+	}
+	if skips {
 		k.DeclineStage() // a skipped record is no success for persistence.DeadLetterLimit
 		k.Skip()
 		return nil
+	}
+
+	if s.isForOthers(record) { // for a table, the copy is an ordinary row
+		record = new(*record)
+		record.Headers = userHeaders(record.Headers)
 	}
 
 	times := k.Times()

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
+	"github.com/kafkafence/persistence/stream/internal/copies"
 	"github.com/kafkafence/persistence/stream/internal/member"
 )
 
@@ -112,6 +113,22 @@ func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
 	}
 	value, err := s.job.decodeResult(s.resultType, record.Value)
 	return event{value, record.Key, utc(millis), headers}, err
+}
+
+// skipsCopy reports whether a record was replayed for other steps, and this step must skip it; see package copies.
+func (s *step) skipsCopy(ctx context.Context, record *kgo.Record) (bool, error) {
+	switch {
+	case !s.isForOthers(record):
+		return false, nil
+	case s.source == nil: // links are not compacted
+		return true, nil
+	case s.ReadsRowsFrom(record.Topic):
+		isRow, err := copies.IsRow(ctx, record)
+		return !isRow, err
+	default:
+		copies.WarnIfCompacted(ctx, record)
+		return true, nil
+	}
 }
 
 // stampRedriven gives a record the headers of a link. Its receiver finds its place, and sorts it after the other events there.

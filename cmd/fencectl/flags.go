@@ -78,7 +78,7 @@ var options = []option{
 	{"match", "TEXT", "select only dead letters whose exception message contains TEXT", false, stringFlag(func(s *settings) *string { return &s.redrive.Match })},
 	{"original-topic", "TOPIC", "select only dead letters that came from this topic", false, stringFlag(func(s *settings) *string { return &s.redrive.OriginalTopic })},
 	{"now", "", "use the current time instead of the original timestamps", false, boolFlag(func(s *settings) *bool { return &s.redrive.UseCurrentTime })},
-	{"overwrite", "", "replay a job's records even if they can replace newer ones in a compacted topic", false, boolFlag(func(s *settings) *bool { return &s.redrive.Overwrite })},
+	{"overwrite", "", "replay records even if they can replace or hide others in a compacted topic", false, boolFlag(func(s *settings) *bool { return &s.redrive.Overwrite })},
 	{"to", "TOPIC", "replay to this topic (default: each record's original topic)", false, stringFlag(func(s *settings) *string { return &s.redrive.TargetTopic })},
 	{"max", "N", "replay at most N records (default all)", false, positiveIntFlag(func(s *settings) *int { return &s.redrive.MaxRecords })},
 	{"skip-malformed", "", "skip records with missing or malformed dead-letter headers", false, boolFlag(func(s *settings) *bool { return &s.redrive.SkipMalformed })},

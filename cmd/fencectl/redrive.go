@@ -50,14 +50,23 @@ of its key. It keeps its timestamp, which retention is based on, unless --now is
 An event from a topic of flow.Rekey returns to that topic and keeps its event time, even
 with --now. Like any replayed event, it is late if its window has closed meanwhile.
 
+In a compacted topic, a replayed record becomes the value of its key. The command reads
+such a target first, and keeps its keys in memory. It withholds a record whose key has
+changed, was deleted, or has a record in another partition. If a key changes during the
+replay, the transaction aborts and is repeated without that record; only consumers with
+read_uncommitted see the aborted copy. Withheld records are reported, the exit status
+is 1, and progress advances past them. --overwrite turns these checks off.
+
 The records of JOB.dead-letters and JOB.late reach only the steps and outputs of the job
 that have missed them: through the topic JOB.redrive, which is created if needed, or
 through their original topic, with a header that makes all other steps skip them. One
 that takes both ways counts as two records. One without an event or result is reported.
 A bounded job and --to are refused. JOB.redrive also shows what was replayed, so a
 later run repeats nothing, even in another group or after the offsets have expired.
-Without --overwrite, a record is reported instead of replayed if it goes to a compacted
-output, or to a compacted source in which its key has changed. A source with
+Without --overwrite, a job's record is withheld if it goes to a compacted output,
+directly or through lookups and joins. It is also withheld if it would return to a
+compacted source: compaction would keep only the copy, so a stream that has not read the
+original yet would miss the record. Tables do read that copy. A source with
 LogAppendTime needs --now. A record for a step or output that is gone is reported.
 So is a row of a table, and a late event that some of its hopping windows have counted.
 
@@ -71,7 +80,8 @@ ACLs:
   group                                 Read
   transactional IDs PREFIX-snapshot-*   Write, Describe
   target topics                         Write, Describe; DescribeConfigs to check
-                                        retention and size; Read to check partitioning
+                                        compaction, retention and size; Read to check
+                                        partitioning, and if they may be compacted
   topics of referenced records          Read
   for a job                             Read on JOB.definition, Describe on its
                                         groups; Create, Read, Write on JOB.redrive;

@@ -70,7 +70,8 @@ type Txn struct {
 	CommitOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
 	// CommitOffsetsWhile is like CommitOffsets, but may call produce while it waits for the response. It may be nil.
 	CommitOffsetsWhile func(ctx context.Context, m wire.Member, commits []wire.Commit, produce func()) error
-	// Abort aborts the transaction. The producer must then be replaced. It is needed only with CommitOffsetsWhile.
+	// Abort aborts the transaction. The producer must then be replaced. It is needed only with CommitOffsetsWhile
+	// or Config.CheckProduced.
 	Abort func(ctx context.Context) error
 	// Produce sends the records, waits for their acknowledgements and sets their offsets. See
 	// producer.Producer.Produce for isolateRecords and the errors.
@@ -111,6 +112,9 @@ type Config struct {
 	Linger       time.Duration  // wait for more writes before a transaction that is not shared
 	Timeout      time.Duration  // how long a batch is retried (TransactionTimeout)
 	ReuseRecords bool           // no user code sees the produced records, so their memory may be reused
+
+	// CheckProduced is extension.Settings.CheckProduced. It may be nil.
+	CheckProduced func(ctx context.Context, partition int32) error
 
 	// The snapshot log.
 	SnapshotTopic  string

@@ -88,6 +88,10 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	if a.err != nil {
 		return a
 	}
+	g.checkProduced(ctx, &a, batch)
+	if a.err != nil {
+		return a
+	}
 
 	// From here on the transaction may commit, even if End returns an error.
 	g.metadata.progress.beforeEnd()
@@ -207,6 +211,19 @@ func (g *GroupCommit) checkSnapshotLog(ctx context.Context, a *attemptResult, sn
 		if errors.Is(err, ErrPurged) {
 			a.outcome = nonRetriable
 		}
+	}
+}
+
+// checkProduced fails the attempt and aborts its transaction if Config.CheckProduced returns an error.
+func (g *GroupCommit) checkProduced(ctx context.Context, a *attemptResult, batch []*Write) {
+	if g.CheckProduced == nil || countRecords(batch) == 0 {
+		return
+	}
+
+	if err := g.CheckProduced(ctx, g.Partition); err != nil {
+		g.failAttempt(a, stageProduce, err)
+		a.outcome = nonRetriable
+		_ = g.Broker.Abort(ctx) // after a failure, replacing the producer aborts the transaction
 	}
 }
 

@@ -63,6 +63,10 @@ type Settings struct {
 	// Repeats is shared with the other modules of a job's member, so that together they log a warning once.
 	Repeats *repeats.Filter
 
+	// CheckProduced is called after the brokers have acknowledged a transaction's records, and before it commits. An error
+	// aborts the transaction and fails its writes. It requires ShareNever.
+	CheckProduced func(ctx context.Context, partition int32) error
+
 	// WrapProcess replaces the function of Module.Process, so that package persistencetest can hold its calls.
 	WrapProcess func(fn func(*kgo.Record) error) func(*kgo.Record) error
 }

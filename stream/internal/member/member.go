@@ -15,6 +15,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/repeats"
@@ -29,6 +31,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/spread"
 	"github.com/kafkafence/persistence/stream/internal/admin"
+	"github.com/kafkafence/persistence/stream/internal/copies"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/demand"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
@@ -215,6 +218,7 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 		spec.AwaitSenders = m.awaitSendersOf(layout)
 	}
 	spec.IsAwaited = m.awaited[layout.Name]
+	copies.Configure(&spec, func() *kgo.Client { return m.deployment.Client() })
 	m.configureBackfill(&spec, layout)
 	if !spec.Bounded { // a bounded run does not watch its links
 		spec.LinkReadableSince = m.tails.ReadableSince

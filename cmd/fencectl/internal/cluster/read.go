@@ -52,12 +52,17 @@ func (c *Client) ReadCommittedFrom(ctx context.Context, t kadm.TopicDetail, part
 // ReadUncommitted calls visit for every record of a partition up to the high watermark, including
 // aborted records, open transactions and transaction markers.
 func (c *Client) ReadUncommitted(ctx context.Context, t kadm.TopicDetail, partition int32, visit func(*kgo.Record)) error {
+	return c.ReadUncommittedFrom(ctx, t, partition, 0, visit)
+}
+
+// ReadUncommittedFrom is like ReadUncommitted, but omits the records below an offset.
+func (c *Client) ReadUncommittedFrom(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, visit func(*kgo.Record)) error {
 	start, end, err := c.OffsetRange(ctx, t.Topic, partition)
 	if err != nil {
 		return err
 	}
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes).Raw()
-	return c.readRange(ctx, cur, t.Topic, partition, start, end, visitAll(visit))
+	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visitAll(visit))
 }
 
 // OffsetRange returns a partition's log start offset and high watermark.

@@ -2,7 +2,6 @@ package redrive
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -92,7 +91,7 @@ func reads(step stream.Step, topic string) bool {
 const overwriteAdvice = "to replay it anyway, pass --overwrite and an unused --group"
 
 // withhold adds the deliveries of l to p.withheld that must not be made.
-func (p *Plan) withhold(ctx context.Context, l DeadLetter, originals *originalReader) error {
+func (p *Plan) withhold(ctx context.Context, l DeadLetter) error {
 	if l.job == "" {
 		return nil
 	}
@@ -112,75 +111,81 @@ func (p *Plan) withhold(ctx context.Context, l DeadLetter, originals *originalRe
 		return nil
 	}
 
-	for _, topic := range l.consumers { // only the job knows the keys of its outputs
-		if compacted, err := p.isCompacted(ctx, topic); err != nil {
-			return err
-		} else if compacted {
-			p.withheld.add(l.id(), fmt.Errorf("output %s is compacted, so the result for key %.100q could replace a newer one; %s", topic, l.Key, overwriteAdvice), topic)
+	// Only the job knows the keys of its outputs, so the guard cannot check them.
+	for _, name := range slices.Concat(l.consumers, l.readers) {
+		if _, isWithheld := p.withheld[delivery{l.id(), name}]; isWithheld {
+			continue
+		}
+
+		for _, topic := range outputsReached(job, name) {
+			mayBeCompacted, err := p.mayBeCompacted(ctx, topic)
+			if err != nil {
+				return err
+			}
+			if mayBeCompacted {
+				p.requireKnownPolicy(topic)
+				p.withheld.add(l.id(), fmt.Errorf("output %s is compacted, so the result for key %.100q could replace a newer one; %s", topic, l.Key, overwriteAdvice), name)
+			}
 		}
 	}
-	if len(l.readers) == 0 {
-		return nil
-	}
-	if compacted, err := p.isCompacted(ctx, l.Origin.Topic); !compacted {
-		return err
-	}
-	l, err = originals.restoreOmitted(ctx, l)
-	if errors.Is(err, errOriginalGone) { // partsOf reports it
-		return nil
-	} else if err != nil {
-		return err
-	}
-	l.consumers = nil
-	current, err := p.isCurrent(ctx, l)
-	if err == nil && !current {
-		p.withheld.add(l.id(), fmt.Errorf("source %s is compacted, and key %.100q has changed since, so a replay for %s would bring its old value back; %s",
-			l.Origin.Topic, l.Key, strings.Join(l.readers, ", "), overwriteAdvice), l.readers...)
-	}
-	return err
+	return nil
 }
 
-// settingsOf returns a topic's configuration, which is empty if the topic does not exist or the ACLs hide it.
+// outputsReached returns the outputs that get the event itself if it is replayed to an output, a link or a step's group.
+// Lookups and joins pass the event on, whereas other steps emit a new result from their current state.
+func outputsReached(job stream.Description, name string) (outputs []string) {
+	for _, step := range job.Steps {
+		if slices.Contains(step.Outputs, name) {
+			return []string{name}
+		}
+	}
+
+	for _, step := range job.Steps {
+		receives := step.Group == name || reads(step, name)
+		passesOn := slices.Contains([]string{"lookup", "join", "as-of join"}, step.Kind)
+		if !receives || !passesOn {
+			continue
+		}
+
+		outputs = append(outputs, step.Outputs...)
+		for _, link := range step.Links {
+			outputs = append(outputs, outputsReached(job, link)...)
+		}
+	}
+	return outputs
+}
+
+// settingsOf returns a topic's configuration, which is empty if the topic does not exist, and nil if the ACLs hide it.
 func (p *Plan) settingsOf(ctx context.Context, topic string) (map[string]string, error) {
 	if settings, known := p.settings[topic]; known {
 		return settings, nil
 	}
 	settings, err := p.client.OptionalTopicConfig(ctx, topic)
-	if err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
+	if errors.Is(err, kerr.UnknownTopicOrPartition) {
+		settings = make(map[string]string)
+	} else if err != nil {
 		return nil, err
 	}
 	p.settings[topic] = settings
 	return settings, nil
 }
 
-func (p *Plan) isCompacted(ctx context.Context, topic string) (bool, error) {
+// mayBeCompacted reports whether a topic is compacted, or the ACLs hide its configuration.
+func (p *Plan) mayBeCompacted(ctx context.Context, topic string) (bool, error) {
 	settings, err := p.settingsOf(ctx, topic)
-	return strings.Contains(settings["cleanup.policy"], "compact"), err
+	return settings == nil || strings.Contains(settings["cleanup.policy"], "compact"), err
 }
 
-// digest stands for a value. It is zero for a tombstone.
-type digest [sha256.Size]byte
+// requireKnownPolicy blocks the replay if a record would be withheld only because the ACLs hide a topic's configuration.
+func (p *Plan) requireKnownPolicy(topic string) {
+	if p.settings[topic] != nil {
+		return
+	}
 
-func digestOf(value []byte) digest {
-	if value == nil {
-		return digest{}
+	problem := fmt.Errorf("cannot tell whether topic %s is compacted, in which case a replay could replace a record: "+
+		"grant DescribeConfigs on the topic, or pass --overwrite if no target is compacted", topic)
+	isReported := slices.ContainsFunc(p.Problems, func(other error) bool { return other.Error() == problem.Error() })
+	if !isReported {
+		p.Problems = append(p.Problems, problem)
 	}
-	return sha256.Sum256(value)
-}
-
-// isCurrent reports whether l has the newest value of its key in the partition that it goes to.
-func (p *Plan) isCurrent(ctx context.Context, l DeadLetter) (bool, error) {
-	t, err := p.client.Topic(ctx, l.Origin.Topic)
-	if err != nil {
-		return false, err
-	}
-	to := TopicPartition{t.Topic, p.cfg.destination(l, &target{partitions: len(t.Partitions)}).Partition}
-	if p.newest[to] == nil {
-		p.newest[to] = make(map[string]digest)
-		err = p.client.ReadCommittedFrom(ctx, t, to.Partition, 0, func(r *kgo.Record) bool {
-			p.newest[to][string(r.Key)] = digestOf(r.Value)
-			return true
-		})
-	}
-	return p.newest[to][string(l.Key)] == digestOf(l.Value), err
 }

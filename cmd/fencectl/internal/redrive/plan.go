@@ -31,9 +31,8 @@ type Plan struct {
 
 	jobs          map[string]*watcher // by name
 	withheld      withheld
-	redriveTopics map[string]bool                      // whether that of each job exists
-	settings      map[string]map[string]string         // see settingsOf
-	newest        map[TopicPartition]map[string]digest // see isCurrent
+	redriveTopics map[string]bool              // whether that of each job exists
+	settings      map[string]map[string]string // see settingsOf
 }
 
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
@@ -41,7 +40,7 @@ type Plan struct {
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.TopicDetail, partitions []int32) (*Plan, error) {
 	p := &Plan{cfg: cfg, client: client, topic: t, checked: make(map[[2]string]bool),
 		jobs: make(map[string]*watcher), withheld: make(withheld), redriveTopics: make(map[string]bool),
-		settings: make(map[string]map[string]string), newest: make(map[TopicPartition]map[string]digest),
+		settings:    make(map[string]map[string]string),
 		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}
 	committed, err := p.committedOffsets(ctx)
 	if err != nil {
@@ -97,7 +96,7 @@ func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader)
 	if err := p.noteListings(ctx, l); err != nil {
 		return err
 	}
-	if err := p.withhold(ctx, l, originals); err != nil {
+	if err := p.withhold(ctx, l); err != nil {
 		return err
 	}
 	parts, err := p.partsOf(ctx, l, originals, &p.Tally)
@@ -112,7 +111,16 @@ func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader)
 		if err != nil {
 			return err
 		}
+		if err := p.guardTarget(ctx, l, target); err != nil {
+			return err
+		}
+
 		destination := p.cfg.destination(l, target)
+		if reason := target.checkCopy(l); reason != nil {
+			p.requireKnownPolicy(destination.Topic)
+			p.Tally.addFailure(l, reason)
+			continue
+		}
 		if err := target.checkSize(p.cfg.recordFor(l, destination)); err != nil {
 			p.Tally.addFailure(l, err)
 			continue

@@ -14,6 +14,8 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
 const (
@@ -32,8 +34,9 @@ const (
 // replayer is the handler of a stateless persistence.Module that executes a Plan. It is not a
 // flow.Transform because it must stop at the last planned offset.
 type replayer struct {
-	plan *Plan
-	stop context.CancelFunc // cancels Module.Run
+	plan  *Plan
+	guard *guard
+	stop  context.CancelFunc // cancels Module.Run
 
 	mu      sync.Mutex
 	pending map[int32]bool // partitions that have not reached their last planned offset
@@ -55,11 +58,14 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 		w.startErr = w.start(ctx)
 	}
 
+	guard := &guard{plan: p}
 	m, err := persistence.New(
 		persistence.Kafka(opts...),
 		persistence.Kafka(kgo.ConsumerGroup(p.cfg.Group), kgo.ConsumeTopics(p.cfg.Topic), kgo.RecordPartitioner(kgo.ManualPartitioner()),
 			kgo.ProducerBatchMaxBytes(maxBatchBytes), kgo.InstanceID(instanceID), kgo.Balancers(kgo.RangeBalancer()), kgo.SessionTimeout(sessionTimeout)),
 		persistence.Stateless(),
+		persistence.SharedTransactions(persistence.ShareNever),
+		owned.Option(extension.Settings{CheckProduced: guard.checkProduced}),
 		persistence.TransactionalIDPrefix(p.cfg.Prefix),
 		persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept), // retention may have deleted dead letters
 		persistence.Logger(slog.New(slog.NewTextHandler(logOutput, &slog.HandlerOptions{Level: slog.LevelWarn}))),
@@ -69,7 +75,7 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 	}
 	runCtx, stop := context.WithCancel(ctx)
 	defer stop()
-	r := &replayer{plan: p, stop: stop, pending: make(map[int32]bool), tally: newTally()}
+	r := &replayer{plan: p, guard: guard, stop: stop, pending: make(map[int32]bool), tally: newTally()}
 	for id := range p.lastOffsets {
 		r.pending[id] = true
 	}
@@ -132,16 +138,24 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 			return 0, err
 		}
 		for _, l := range parts {
-			record := r.plan.cfg.recordFor(l, r.destination(l))
 			sent = append(sent, l)
-			batch.Outputs = append(batch.Outputs, record)
 			bytes += len(l.Key) + len(l.Value)
 		}
 	}
-	apply := func() error {
-		return p.Apply(ctx, persistence.Batch{Through: batch.Through, Outputs: withReceipts(batch.Outputs, sent)})
+
+	apply := func(letters []DeadLetter) error {
+		batch.Outputs = nil
+		for _, l := range letters {
+			batch.Outputs = append(batch.Outputs, r.plan.cfg.recordFor(l, r.destination(l)))
+		}
+		return p.Apply(ctx, persistence.Batch{Through: batch.Through, Outputs: withReceipts(batch.Outputs, letters)})
 	}
-	for err = apply(); err != nil; err = apply() {
+	for {
+		sent, err = r.guard.commit(ctx, p.ID(), sent, &tally, apply)
+		if err == nil {
+			break
+		}
+
 		refused, ok := errors.AsType[*persistence.RefusedError](err)
 		if !ok {
 			return 0, err
@@ -152,9 +166,10 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 				return 0, err
 			}
 			tally.addFailure(sent[i], record.Err)
-			sent, batch.Outputs = slices.Delete(sent, i, i+1), slices.Delete(batch.Outputs, i, i+1)
+			sent = slices.Delete(sent, i, i+1)
 		}
 	}
+
 	for _, l := range sent {
 		tally.Replayed[r.destination(l)]++
 	}
@@ -171,7 +186,7 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 
 // destination returns the partition for l, using the partition counts seen by the plan.
 func (r *replayer) destination(l DeadLetter) TopicPartition {
-	return r.plan.cfg.destination(l, r.plan.targets[r.plan.cfg.topicFor(l)])
+	return r.plan.cfg.destination(l, r.plan.targetOf(l))
 }
 
 // finish marks a partition as done, and stops the run after the last one.

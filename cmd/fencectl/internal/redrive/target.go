@@ -29,6 +29,7 @@ type target struct {
 	firstByPartition map[int32]DeadLetter // first dead letter for each partition, for error messages
 	expired          int                  // number of records older than the retention
 	misplaced        map[string]int       // per partitioner, the number of records that it would place in another partition
+	keys             *keyIndex            // nil unless the topic is guarded; see guard.go
 }
 
 // destination returns the partition that l is replayed to: the one that the configured partitioner
@@ -49,6 +50,9 @@ func (c *Config) topicFor(l DeadLetter) string {
 	}
 	return cmp.Or(c.TargetTopic, l.Origin.Topic)
 }
+
+// targetOf returns the target topic of a letter that the plan has seen.
+func (p *Plan) targetOf(l DeadLetter) *target { return p.targets[p.cfg.topicFor(l)] }
 
 // targetFor returns the target topic of l, and describes the topic on first use.
 func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
