@@ -19,9 +19,11 @@ import (
 	"github.com/kafkafence/persistence/internal/state/bounded"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/inspect"
 	"github.com/kafkafence/persistence/internal/state/progress"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/restore"
+	"github.com/kafkafence/persistence/internal/state/tombstones"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
@@ -86,6 +88,8 @@ type takeover struct {
 
 	position       string // the commit metadata in the position record, if makePlan has read one
 	hasCollections bool   // makePlan has read the snapshots, and found records of collections that stay
+
+	tombstones *reconcile.FoundTombstones // nil unless makePlan has read them
 }
 
 // takeOver runs a takeover. It retries for up to RecoveryStallTimeout in each phase. If an outage has used
@@ -166,12 +170,12 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 
 	for i, input := range facts.Inputs() {
 		in := t.inputs.All[i]
-		if err := t.beginAt(ctx, in, plan.Resume[i], input.InputLog); err != nil {
+		if err := t.beginAt(ctx, in, plan.Resume[i], input.InputLog, plan.TrustsCommits()); err != nil {
 			return err
 		}
 		in.Offsets.StreamTime.Raise(0, plan.StreamTimes[i])
 
-		if len(plan.Findings) == 0 { // after a mismatch, the commit may describe other records
+		if plan.TrustsCommits() { // after a mismatch, the commit may describe other records
 			committed, _ := format.ParseMetadata(input.Committed.Metadata)
 			t.flowFields.InheritInput(i, committed, input.Committed.Offset, in.Offsets.Committable().Offset)
 		}
@@ -184,9 +188,7 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 	if err := t.beginBounded(&cfg, previous, plan); err != nil {
 		return fmt.Errorf("persistence: taking over %v: %w", t, err)
 	}
-	if err := t.inheritTombstones(&cfg, previous, plan); err != nil {
-		return err
-	}
+	t.inheritTombstones(&cfg, facts, previous, plan)
 
 	if !plan.Rebuild { // a rebuild starts event time again
 		t.flowFields.Inherit(previous)
@@ -200,8 +202,6 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 		return nil
 	}
 
-	ctx, cancel = t.phaseContext() // inheritTombstones may have read for long
-	defer cancel()
 	return t.own.Retry(ctx, "committing the resume offset", func() error { return t.own.Commit.Claim(ctx) })
 }
 
@@ -371,10 +371,12 @@ func (t *takeover) awaitOwnSharedCommit(ctx context.Context) (wire.Commit, error
 // makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
 // to delete.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
+	facts.SkipsFinished = t.tracker.IsProcessing()
 	plan, err := t.decideWithScans(&facts)
 	if err != nil {
 		return reconcile.Plan{}, err
 	}
+	t.tombstones = facts.Tombstones
 
 	// Unless a rebuild deletes the scanned records, this member must be able to interpret them.
 	if facts.Scanned != nil && !plan.Rebuild {
@@ -424,8 +426,8 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 var errNeedsJobFormat2 = errors.New("the partition has job format 2, but this member does not; " +
 	"stop all members, and start the job with Config.Format set to 2")
 
-// decideWithScans calls decide until that has enough facts for a plan. Each time it asks for the snapshot log or its
-// tail, that is read and added to facts.
+// decideWithScans calls decide until that has enough facts for a plan. Each time it asks for the snapshot log, its
+// tail or its tombstones, that is read and added to facts.
 func (t *takeover) decideWithScans(facts *reconcile.Facts) (reconcile.Plan, error) {
 	choice := t.m.cfg.choice
 	plan := decide(*facts, choice)
@@ -452,7 +454,35 @@ func (t *takeover) decideWithScans(facts *reconcile.Facts) (reconcile.Plan, erro
 		}
 		plan = decide(*facts, choice)
 	}
+
+	if query := plan.NeedTombstones; query != nil { // this is always the last request
+		return t.decideWithTombstones(facts, *query, choice)
+	}
 	return plan, nil
+}
+
+// decideWithTombstones adds the tombstones to facts, and returns the final plan. If the log has lost some, the local copy can replace it.
+func (t *takeover) decideWithTombstones(facts *reconcile.Facts, query reconcile.TombstoneQuery, choice func(Mismatch) Choice) (reconcile.Plan, error) {
+	inLog, err := inspect.ReadTombstones(t.own.TakeoverCtx, t.recovery.NewReader(), query, t.m.topics.TombstoneRetention)
+	if err != nil {
+		return reconcile.Plan{}, err
+	}
+	facts.Tombstones = inLog
+	plan := decide(*facts, choice)
+
+	copies := t.m.copies.Load()
+	hasExpired := slices.ContainsFunc(plan.Findings, func(f reconcile.Finding) bool { return f.Mismatch == reconcile.TombstonesExpired })
+	if !hasExpired || copies == nil {
+		return plan, nil
+	}
+
+	inCopy, err := t.recovery.TombstonesInCopy(copies, query)
+	if err != nil {
+		return reconcile.Plan{}, err
+	}
+	inCopy.MayHaveExpired = inLog.MayHaveExpired
+	facts.Tombstones = inCopy
+	return decide(*facts, choice), nil
 }
 
 // reportFindings traces the plan's mismatches. It logs only those whose choice has an effect, and so none unless the plan
@@ -533,7 +563,7 @@ func (t *takeover) inheritMetadata(cfg *commit.Config, plan reconcile.Plan) form
 	cfg.RecoversKeys = t.tracker.RecoveryHint(previous.RecoversKeys)
 
 	// A local copy belongs to one history. After a mismatch it may differ from the log, so a new history begins.
-	if hasState && len(plan.Findings) == 0 {
+	if hasState && plan.TrustsCommits() {
 		t.history = previous.History
 	}
 	if t.history == "" && t.m.cfg.store != nil {
@@ -561,7 +591,7 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 		// A list may be outdated after a mismatch, or if the previous owner did not consume its input.
 		isPrimary := i == 0
 		wasConsumed := isPrimary || slices.Contains(previous.Secondary, input.Input)
-		if wasConsumed && len(plan.Findings) == 0 {
+		if wasConsumed && plan.TrustsCommits() {
 			committed, _ := format.ParseMetadata(input.Committed.Metadata)
 			known.Committed = committed.Progress
 		}
@@ -576,14 +606,10 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 	t.tracker.InheritProgress(cfg.Progress, cfg.MaxProgressBits)
 }
 
-// inheritTombstones gives cfg the tombstones that the resume offsets have not passed. It may read the end of the snapshot log, with its
-// own stall timeout.
-func (t *takeover) inheritTombstones(cfg *commit.Config, previous format.Metadata, plan reconcile.Plan) (err error) {
+// inheritTombstones gives cfg the tombstones that the resume offsets have not passed.
+func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
 	if t.m.cfg.stateless {
-		return nil
-	}
-	if plan.Rebuild { // it deletes all snapshots
-		previous = format.Metadata{}
+		return
 	}
 
 	cfg.HasRecovered = func() bool {
@@ -591,8 +617,20 @@ func (t *takeover) inheritTombstones(cfg *commit.Config, previous format.Metadat
 		return hasPolled
 	}
 	cfg.TombstoneRetention = t.m.topics.TombstoneRetention
-	cfg.Tombstones, err = t.recovery.InheritTombstones(t.own.TakeoverCtx, previous.Tombstones, cfg.LogEnd)
-	return err
+	if t.tombstones == nil || plan.Rebuild {
+		cfg.Tombstones = tombstones.NewSet(facts.SecondaryTopics())
+		return
+	}
+	cfg.Tombstones = t.tombstones.Set
+	t.recovery.ExpectTombstones(t.tombstones)
+
+	isUncounted := previous.Tombstones.Counts == nil // release 0.8 made the last commit
+	if isUncounted && t.tombstones.MayHaveExpired {
+		t.log.Error("tombstones that the committed offset has not passed may have expired, so the events of deleted keys may be processed "+
+			"again and repeat their outputs; check the outputs for the events from this offset on, and raise the snapshot topic's "+
+			"delete.retention.ms above the longest time without an owner",
+			"resume", t.Resume(), "oldest_tombstone", time.Since(t.tombstones.Query.Since).Round(time.Second), "retention", cfg.TombstoneRetention)
+	}
 }
 
 // reportTakenOver logs and traces a takeover that has succeeded.
@@ -655,13 +693,16 @@ func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan)
 func newOwnerID() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
 // beginAt positions an input at resume or, if that offset is negative, according to
-// kgo.ConsumeStartOffset.
-func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span) error {
+// kgo.ConsumeStartOffset. isConsistent says that no offset was lost, so that an input without an offset is new.
+func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span, isConsistent bool) error {
 	if resume.Offset < 0 {
 		var err error
 		resume, err = t.startPosition(ctx, in, log)
 		if err != nil {
 			return err
+		}
+		if isConsistent {
+			resume.Offset = t.limitStart(resume.Offset, in, log)
 		}
 	}
 
@@ -680,6 +721,20 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 
 	in.Begin(resume, log)
 	return nil
+}
+
+// limitStart applies extension.Settings.LatestStart to the start offset of a new input.
+func (t *takeover) limitStart(start int64, in *consumer.InputPartition, log wire.Span) int64 {
+	latestStart := t.m.cfg.extension.LatestStart
+	if latestStart == nil {
+		return start
+	}
+
+	latest, isLimited := latestStart(in.Topic.Name, t.id)
+	if !isLimited {
+		return start
+	}
+	return min(start, max(latest, log.Start))
 }
 
 // startPosition is like startOffset, but retries.

@@ -68,6 +68,12 @@ const (
 	// RebuildInterrupted means that a previous owner stopped while a Rebuild was deleting the snapshots.
 	// The default is Rebuild, which continues it.
 	RebuildInterrupted
+	// TombstonesExpired means that events above the committed offset have deleted keys, and that the
+	// tombstones of those keys are gone. Only a tombstone shows that a deleted key's events were
+	// processed, so the replay would repeat their outputs. This happens if a service stops while a slow
+	// key holds the offset back, and stays stopped for longer than the snapshot topic's
+	// delete.retention.ms. There is no mismatch if the member's local store still has the tombstones.
+	TombstonesExpired
 )
 
 // String returns the name of the constant.

@@ -29,6 +29,7 @@ func TestMismatchesAndChoicesMatchPackageReconcile(t *testing.T) {
 		SnapshotsEmptied:   {reconcile.SnapshotsEmptied, Fail},
 		ForeignSnapshots:   {reconcile.ForeignSnapshots, Fail},
 		RebuildInterrupted: {reconcile.RebuildInterrupted, Rebuild},
+		TombstonesExpired:  {reconcile.TombstonesExpired, Fail},
 	}
 	require.Contains(t, Mismatch(len(all)).String(), "Mismatch(", "a mismatch is missing above")
 	for m, want := range all {
@@ -59,7 +60,7 @@ func TestAllMismatchesAreReportedTogether(t *testing.T) {
 }
 
 func TestEachMismatchErrorListsItsValidChoices(t *testing.T) {
-	for m := range RebuildInterrupted + 1 {
+	for m := range TombstonesExpired + 1 {
 		e := &MismatchError{m, Agreement{Topic: "orders", SnapshotTopic: "state", Partition: 4}}
 		for _, c := range []Choice{Accept, Resume, Rebuild, Refuse} {
 			_, err := configOf(t, validOptions(t, OnMismatch(m, c))...)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -61,23 +62,25 @@ func (s *stuckService) start(more ...persistence.Option) *persistencetest.Member
 }
 
 // withStuckKey runs a test whose first member has stopped, with two deleted keys behind the stuck one. It has created "back" again.
-func withStuckKey(t *testing.T, test func(s *stuckService)) {
+func withStuckKey(t *testing.T, test func(s *stuckService), options ...persistence.Option) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		s := &stuckService{Cluster: c}
-		m := s.start()
+		m := s.start(options...)
 		c.Produce(events("stuck=1", "gone=1", "gone=delete", "back=delete", "back=2")...)
 		c.Eventually("the other keys are done", func() bool { return len(c.Read("out")) == 4 })
 		require.NoError(t, m.Stop())
 
-		admin, err := kadm.NewOptClient(c.Kafka()...)
-		require.NoError(t, err)
-		defer admin.Close()
-		retention := kadm.AlterConfig{Name: "delete.retention.ms", Value: new(fmt.Sprint(tombstoneRetention.Milliseconds()))}
-		_, err = admin.AlterTopicConfigs(context.Background(), []kadm.AlterConfig{retention}, c.Snapshots())
-		require.NoError(t, err)
-
+		keepTombstonesFor(t, c, tombstoneRetention)
 		test(s)
 	})
+}
+
+func keepTombstonesFor(t *testing.T, c *persistencetest.Cluster, retention time.Duration) {
+	client := admin(t, c)
+	defer client.Close()
+	setting := kadm.AlterConfig{Name: "delete.retention.ms", Value: new(fmt.Sprint(retention.Milliseconds()))}
+	_, err := client.AlterTopicConfigs(context.Background(), []kadm.AlterConfig{setting}, c.Snapshots())
+	require.NoError(t, err)
 }
 
 func TestATombstoneThatTheOffsetHasNotPassedDoesNotExpire(t *testing.T) {
@@ -140,12 +143,192 @@ func TestNoTombstoneIsRenewedDuringARecovery(t *testing.T) {
 	})
 }
 
-func TestATakeoverSaysThatANeededTombstoneMayHaveExpired(t *testing.T) {
+func TestAnExpiredTombstoneIsAMismatch(t *testing.T) {
+	outputsAfter := map[persistence.Choice]int{persistence.Accept: 7, persistence.Rebuild: 9}
+	for choice, outputs := range outputsAfter {
+		for name, options := range map[string][]persistence.Option{
+			"in memory":         nil,
+			"empty local store": {persistence.LocalStore(store.Memory(0))},
+		} {
+			t.Run(choice.String()+"/"+name, func(t *testing.T) {
+				with := func(c persistence.Choice) []persistence.Option {
+					return append(options, persistence.OnMismatch(persistence.TombstonesExpired, c))
+				}
+				withStuckKey(t, func(s *stuckService) {
+					time.Sleep(3 * tombstoneRetention)
+					s.isRepaired.Store(true)
+					require.ErrorIs(t, s.start(options...).Wait(), persistence.TombstonesExpired)
+
+					var refusals atomic.Int32
+					trace := persistence.WithTrace(persistence.Trace{Mismatch: func(persistence.MismatchInfo) { refusals.Add(1) }})
+					m := s.start(append(with(persistence.Refuse), trace)...)
+					time.Sleep(30 * time.Second)
+					require.NoError(t, m.Stop())
+					require.EqualValues(t, 1, refusals.Load(), "the checks in between start no takeover")
+
+					// Neither a restart nor a longer retention clears the mismatch.
+					keepTombstonesFor(t, s.Cluster, 100*tombstoneRetention)
+					require.ErrorIs(t, s.start(options...).Wait(), persistence.TombstonesExpired)
+					require.Len(t, s.Read("out"), 4)
+
+					m = s.start(with(choice)...)
+					s.Settle(m)
+					require.NoError(t, m.Stop())
+					s.Produce(events("back=3")...)
+					s.Settle(s.start(options...))
+					require.Len(t, s.Read("out"), outputs+1)
+					require.Equal(t, map[string]string{"stuck": `"1"`, "back": `"23"`}, s.State())
+				})
+			})
+		}
+	}
+}
+
+func TestALocalCopyRestoresATombstoneThatTheLogHasLost(t *testing.T) {
+	local := persistence.LocalStore(store.Memory(0))
 	withStuckKey(t, func(s *stuckService) {
+		time.Sleep(3 * tombstoneRetention)
+		require.ErrorIs(t, s.start().Wait(), persistence.TombstonesExpired)
+
+		m := s.start(local)
+		s.Eventually("the tombstone is in the log again", func() bool { return len(s.Read(s.Snapshots())) == 2 })
+		require.NoError(t, m.Stop())
+
+		s.isRepaired.Store(true)
+		s.Settle(s.start())
+		require.Len(t, s.Read("out"), 5)
+	}, local)
+}
+
+func TestALongStopIsNoMismatchIfTheDeletedKeysExistAgain(t *testing.T) {
+	withStuckKey(t, func(s *stuckService) {
+		m := s.start()
+		s.Produce(events("gone=3")...)
+		s.Eventually("the key exists again", func() bool { return len(s.Read("out")) == 5 })
+		require.NoError(t, m.Stop())
 		time.Sleep(3 * tombstoneRetention)
 
 		s.isRepaired.Store(true)
 		s.Settle(s.start())
-		require.True(t, s.warnsOfExpiry())
+		require.Len(t, s.Read("out"), 6)
+		require.False(t, s.warnsOfExpiry())
 	})
+}
+
+func TestATombstoneThatExpiresAfterTheTakeoverIsAMismatch(t *testing.T) {
+	withStuckKey(t, func(s *stuckService) {
+		s.isRepaired.Store(true)
+		var isDelayed atomic.Bool
+		m := s.start(persistence.WithTrace(persistence.Trace{RecoveryStarted: func(persistence.RecoveryInfo) {
+			if !isDelayed.Swap(true) {
+				time.Sleep(3 * tombstoneRetention)
+			}
+		}}))
+
+		time.Sleep(3 * tombstoneRetention)
+		require.ErrorIs(t, m.Wait(), persistence.TombstonesExpired)
+		require.Len(t, s.Read("out"), 4)
+	})
+}
+
+func TestAnInspectionAndACommitWithoutCountsShowExpiredTombstones(t *testing.T) {
+	withStuckKey(t, func(s *stuckService) {
+		client, err := kgo.NewClient(s.Kafka()...)
+		require.NoError(t, err)
+		defer client.Close()
+		admin := kadm.NewClient(client)
+		groups, err := admin.ListGroups(context.Background())
+		require.NoError(t, err)
+		group := groups.Groups()[0]
+		inspect := func() persistence.Inspection {
+			found, err := persistence.Inspector{Client: client, Group: group, Input: s.Input(), Snapshots: s.Snapshots()}.Inspect(context.Background())
+			require.NoError(t, err)
+			return found[0]
+		}
+
+		require.Empty(t, inspect().Mismatches)
+		time.Sleep(3 * tombstoneRetention)
+		found := inspect()
+		require.Equal(t, []persistence.Mismatch{persistence.TombstonesExpired}, found.Mismatches)
+
+		meta, _ := format.ParseMetadata(found.Metadata)
+		meta.Tombstones.Counts = nil // as in release 0.8
+		var commit kadm.Offsets
+		commit.Add(kadm.Offset{Topic: s.Input(), At: found.Committed, LeaderEpoch: -1, Metadata: meta.String()})
+		require.NoError(t, admin.CommitAllOffsets(context.Background(), group, commit))
+		require.ErrorIs(t, s.start().Wait(), persistence.TombstonesExpired)
+	})
+}
+
+// deletingLoop emits each record, and deletes its state unless the value is "keep". The records whose value is "shared" or "hang" use
+// one state. Until the loop is repaired, "stuck" waits before its write, and "hang" and "keep" wait after the write.
+func deletingLoop(isRepaired bool, options ...persistence.Option) persistencetest.Run {
+	return runOnModule(func(ctx context.Context, m *persistence.Module) error {
+		return m.Process(ctx, func(r *kgo.Record) error {
+			command := string(r.Value)
+			if command == "stuck" && !isRepaired {
+				return sleepCtx(ctx, time.Hour)
+			}
+
+			key := r.Key
+			if command == "hang" || command == "shared" {
+				key = []byte("a/b")
+			}
+			state, _, err := m.Recover(r.Context, key)
+			if err != nil || state.Contains(r) {
+				return err
+			}
+
+			var value []byte
+			if command == "keep" {
+				value = r.Value
+			}
+			batch := persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, value)}, Outputs: []*kgo.Record{{Topic: "out", Key: r.Key}}}
+			if err := m.Apply(r.Context, batch); err != nil {
+				return err
+			}
+
+			staysBegun := command == "hang" || command == "keep"
+			if staysBegun && !isRepaired {
+				return sleepCtx(ctx, time.Hour)
+			}
+			return nil
+		})
+	}, options...)
+}
+
+func TestProcessNeedsOnlyTheTombstonesOfBegunRecords(t *testing.T) {
+	for name, test := range map[string]struct {
+		records    []string
+		isMismatch bool
+	}{
+		"finished":                  {[]string{"a=delete"}, false},
+		"begun":                     {[]string{"a=delete", "b=hang"}, true},
+		"begun, and then overtaken": {[]string{"b=hang", "a=shared"}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(c *persistencetest.Cluster) {
+				m := c.Start(deletingLoop(false))
+				c.Produce(events("first=stuck")...)
+				for i, record := range append(test.records, "last=keep") {
+					c.Produce(events(record)...)
+					c.Eventually("the record is written", func() bool { return len(c.Read("out")) == i+1 })
+				}
+				require.NoError(t, m.Stop())
+				keepTombstonesFor(t, c, tombstoneRetention)
+				time.Sleep(3 * tombstoneRetention)
+				require.Len(t, c.Read(c.Snapshots()), 1, "the tombstones have expired")
+
+				outputs := len(test.records) + 2
+				m = c.Start(deletingLoop(true))
+				if test.isMismatch {
+					require.ErrorIs(t, m.Wait(), persistence.TombstonesExpired)
+					m = c.Start(deletingLoop(true, persistence.OnMismatch(persistence.TombstonesExpired, persistence.Accept)))
+					outputs++ // only the begun record is repeated
+				}
+				c.Settle(m)
+				require.Len(t, c.Read("out"), outputs)
+			})
+		})
+	}
 }

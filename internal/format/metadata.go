@@ -318,6 +318,10 @@ func (m Metadata) String() string {
 		b = append(b, ";tombstones="...)
 		b = append(b, m.Tombstones.String()...)
 	}
+	if m.Tombstones.Exist() && len(m.Tombstones.Counts) > 0 {
+		b = append(b, ";deleted="...)
+		b = appendTombstoneCounts(b, m.Tombstones.Counts)
+	}
 	if m.History != "" {
 		b = append(b, ";history="...)
 		b = append(b, m.History...)
@@ -412,6 +416,10 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Backfill = parseBackfill(value)
 		case "tombstones":
 			m.Tombstones = parseNeededTombstones(value)
+		case "deleted": // this field follows "tombstones"
+			if m.Tombstones.Exist() {
+				m.Tombstones.Counts = parseTombstoneCounts(value)
+			}
 		case "rebuilding":
 			m.Rebuilding = true
 		case "recover":

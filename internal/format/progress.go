@@ -61,6 +61,16 @@ func (p *Progress) EndOf(status RecordStatus) int64 {
 // RunBits returns the encoded size of a run of the given length. Merging two runs never increases the size.
 func RunBits(length int64) int { return 2 * bits.Len64(uint64(length)) }
 
+// IsComplete reports whether the result of Encode(maxBits) lists every record that has had an effect.
+func (p *Progress) IsComplete(maxBits int) bool {
+	start := p.Start
+	for _, run := range p.Runs {
+		maxBits -= RunBits(run.End - start)
+		start = run.End
+	}
+	return maxBits >= 0 && p.UnlistedEnd == 0
+}
+
 // MaxProgressBits returns the total of RunBits that fits in a commit within the brokers' default limit of 4,096 bytes.
 // otherInputs has the names of the secondary and the former inputs, which the commit stores too.
 func MaxProgressBits(otherInputs []string) int {
@@ -68,12 +78,13 @@ func MaxProgressBits(otherInputs []string) int {
 		maxMetadataBytes = 4096
 		otherFieldBytes  = 900 // an upper bound for an owner that uses Module.Process
 		topicIDBytes     = 24  // with separators
+		tombstoneBytes   = 40  // an input's TombstoneCount
 		bitsPerCharacter = 6
 	)
 
 	available := maxMetadataBytes - otherFieldBytes
 	for _, name := range otherInputs {
-		available -= len(name) + topicIDBytes
+		available -= len(name) + topicIDBytes + tombstoneBytes
 	}
 	return max(available, 0) * bitsPerCharacter
 }

@@ -5,11 +5,21 @@ import (
 	"strings"
 )
 
-// NeededTombstones locates the tombstones whose events the committed offsets have not passed. Both fields are lower bounds. The zero
-// value means that there are none.
+// NeededTombstones locates and counts the tombstones whose events the committed offsets have not passed. Since and From are lower
+// bounds. The zero value means that there are none.
 type NeededTombstones struct {
 	Since int64 // when the oldest was written, in Unix seconds
 	From  int64 // its offset in the snapshot topic
+
+	// Counts has one element for the primary input, and then one for each of Metadata.Secondary. Release 0.8 stores no counts.
+	Counts []TombstoneCount
+}
+
+// TombstoneCount says how many tombstones a replay of one input needs.
+type TombstoneCount struct {
+	Offset int64 // where the replay begins
+	Ahead  int64 // the deleted keys whose source offset is at least Offset
+	Begun  int64 // the part of Ahead that a replay with the progress list needs; Unknown unless the commit has a complete list
 }
 
 // Exist reports whether there may be any.
@@ -28,4 +38,39 @@ func parseNeededTombstones(value string) NeededTombstones {
 		return NeededTombstones{}
 	}
 	return t
+}
+
+// appendTombstoneCounts appends the value of the field "deleted": OFFSET:AHEAD or OFFSET:AHEAD:BEGUN for each input, separated by
+// commas. The element of an input that needs no tombstone is empty.
+func appendTombstoneCounts(b []byte, counts []TombstoneCount) []byte {
+	for i, count := range counts {
+		if i > 0 {
+			b = append(b, ',')
+		}
+		if count.Ahead == 0 {
+			continue
+		}
+
+		b = strconv.AppendInt(b, count.Offset, 10)
+		b = strconv.AppendInt(append(b, ':'), count.Ahead, 10)
+		if count.Begun != Unknown {
+			b = strconv.AppendInt(append(b, ':'), count.Begun, 10)
+		}
+	}
+	return b
+}
+
+// parseTombstoneCounts reverses appendTombstoneCounts. An empty or malformed element becomes the zero value.
+func parseTombstoneCounts(value string) (counts []TombstoneCount) {
+	for element := range strings.SplitSeq(value, ",") {
+		offset, rest, _ := strings.Cut(element, ":")
+		ahead, begun, _ := strings.Cut(rest, ":")
+
+		count := TombstoneCount{Offset: parseOffset([]byte(offset)), Ahead: parseOffset([]byte(ahead)), Begun: parseOffset([]byte(begun))}
+		if count.Offset < 0 || count.Ahead <= 0 {
+			count = TombstoneCount{}
+		}
+		counts = append(counts, count)
+	}
+	return counts
 }

@@ -32,33 +32,62 @@ func offsetsOf(positions []offsets.Position) []int64 {
 }
 
 // plan returns the value for the metadata of a transaction. logEnd is a lower bound of the snapshot log's end before it.
-func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, logEnd int64) format.NeededTombstones {
+func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, lists []format.Progress, logEnd int64) format.NeededTombstones {
 	set := k.cfg.Tombstones
 	if set == nil {
 		return format.NeededTombstones{}
 	}
 
 	next := offsetsOf(positions)
-	if t := set.Oldest(next); t != nil {
-		return format.NeededTombstones{Since: t.Written.Unix(), From: t.LogOffset}
+	changes := k.changesOf(batch, next)
+	oldest := set.Oldest(next)
+	if oldest == nil && len(changes) == 0 {
+		return format.NeededTombstones{}
 	}
 
+	needed := format.NeededTombstones{Since: time.Now().Unix(), From: logEnd}
+	if oldest != nil {
+		needed = format.NeededTombstones{Since: oldest.Written.Unix(), From: oldest.LogOffset}
+	}
+	for input, offset := range next {
+		replay := tombstones.Replay{Input: input, Offset: offset}
+		if lists != nil && lists[input].IsComplete(k.cfg.MaxProgressBits) {
+			replay.List = &lists[input]
+		}
+		needed.Counts = append(needed.Counts, set.Count(replay, changes))
+	}
+	return needed
+}
+
+// changesOf returns the needed tombstones that a batch adds or replaces.
+func (k *tombstoneKeeper) changesOf(batch []*Write, next []int64) tombstones.Changes {
+	set := k.cfg.Tombstones
+	changes := make(tombstones.Changes)
 	for _, w := range batch {
 		for i := range w.Snapshots.Len() {
 			s := w.Snapshots.At(i)
-			if s.Value == nil && set.IsNeeded(&tombstones.Tombstone{SourceOffset: s.SourceOffset, Headers: s.Headers}, next) {
-				return format.NeededTombstones{Since: time.Now().Unix(), From: logEnd}
+			written := tombstones.Tombstone{SourceOffset: s.SourceOffset, Headers: s.Headers}
+			previous := set.Get(s.Key)
+
+			switch {
+			case s.Value == nil && set.IsNeeded(&written, next):
+				changes[string(s.Key)] = new(written)
+			case previous != nil && set.IsNeeded(previous, next):
+				changes[string(s.Key)] = nil
+			case changes[string(s.Key)] != nil: // the batch has deleted the key before
+				delete(changes, string(s.Key))
 			}
 		}
 	}
-	return format.NeededTombstones{}
+	return changes
 }
 
 // onCommitted follows each transaction.
-func (k *tombstoneKeeper) onCommitted(positions []offsets.Position) {
+func (k *tombstoneKeeper) onCommitted(positions []offsets.Position, lists []format.Progress) {
 	if k.cfg.Tombstones != nil {
 		k.committed = offsetsOf(positions)
 		k.cfg.Tombstones.Prune(k.committed)
+		k.cfg.Tombstones.PruneFinished(lists)
 	}
 }
 

@@ -123,7 +123,7 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 	}
 	hasOutputs := slices.ContainsFunc(batch, func(w *Write) bool { return len(w.Outputs) > 0 })
 	a.flowFields = g.FlowFields.Snapshot(hasOutputs) // after the positions, so that it covers the records before them
-	a.tombstones = g.tombstones.plan(batch, a.positions, g.SnapshotsEnd())
+	a.tombstones = g.tombstones.plan(batch, a.positions, a.progress, g.SnapshotsEnd())
 	a.logEnd = g.snapshotLog.expect(snapshots, session)
 	a.sharedID, a.nextSession = g.chooser.planSharedID(g.finalCommit)
 }
@@ -260,7 +260,7 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 	g.deadlines.lastProgress = time.Now()
 	g.lastCommit.Store(g.deadlines.lastProgress)
 	g.Offsets.markCommitted(a.positions)
-	g.tombstones.onCommitted(a.positions)
+	g.tombstones.onCommitted(a.positions, a.progress)
 
 	if a.logEnd.recordedTooHigh {
 		g.recommitSoon() // or the next takeover would report a truncation

@@ -31,6 +31,9 @@ type Settings struct {
 	// later, and are read from their start.
 	InitialPartitions func() int32
 
+	// LatestStart returns the highest offset at which a partition may be read for the first time, whatever kgo.ConsumeStartOffset says.
+	LatestStart func(topic string, partition int32) (offset int64, isLimited bool)
+
 	// CountPartitions lets the input grow. The module calls it after a fetch, and before it delivers the records. It
 	// retries until ctx ends, and any other error fails the module.
 	CountPartitions func(ctx context.Context) (int, error)

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -107,8 +108,18 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 	if facts.InputLog, err = topics.LimitToTruncation(ctx, s.Client, in.Partitions[partition], facts.InputLog, facts.Committed); err != nil {
 		return Result{}, err
 	}
+
+	facts.SkipsFinished = meta.Progress != ""                                         // the next owner presumably uses the same API
 	alwaysFail := func(reconcile.Mismatch) reconcile.Choice { return reconcile.Fail } // so that no repair hides a later finding
-	return Result{facts.Agreement(), reconcile.Decide(facts, alwaysFail).Findings, r.Info}, nil
+	plan := reconcile.Decide(facts, alwaysFail)
+	if query := plan.NeedTombstones; query != nil {
+		const unknownRetention = math.MaxInt64 // reading the setting would need another ACL
+		if facts.Tombstones, err = ReadTombstones(ctx, r, *query, unknownRetention); err != nil {
+			return Result{}, err
+		}
+		plan = reconcile.Decide(facts, alwaysFail)
+	}
+	return Result{facts.Agreement(), plan.Findings, r.Info}, nil
 }
 
 // secondaryInputs looks up the secondary inputs that the last commit names or, without a commit of this

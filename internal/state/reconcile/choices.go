@@ -92,6 +92,13 @@ var mismatches = [...]mismatchSpec{
 		risk:    "The remaining snapshots are incomplete",
 		choices: []Choice{Rebuild, Fail, Refuse},
 	},
+	TombstonesExpired: {
+		name:    "TombstonesExpired",
+		cause:   "tombstones that the replay needs are gone",
+		risk:    "The events of deleted keys would be processed twice. Likely cause: the partition had no owner for longer than delete.retention.ms",
+		choices: []Choice{Fail, Accept, Rebuild, Refuse},
+		accept:  "processes the deleted keys' events from the resume offset on again, starting with an empty state; their outputs may be repeated or differ",
+	},
 }
 
 func (m Mismatch) known() bool { return m >= 0 && int(m) < len(mismatches) }

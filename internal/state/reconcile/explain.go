@@ -103,6 +103,9 @@ func (f Finding) repair() string {
 	case SnapshotsTruncated, SnapshotsEmptied:
 		return "stop all members, recreate the snapshot topic from a backup of its committed records, headers included, and delete the group's offsets; " +
 			"the service then resumes from the offset that the backup covers"
+	case TombstonesExpired:
+		return "raise the snapshot topic's delete.retention.ms above the longest downtime, start once with OnMismatch(TombstonesExpired, Accept), " +
+			"and correct the outputs and states of the keys whose events are repeated"
 	case OffsetBelowInput:
 		return "write the lost events to the input again, if there is a copy, and start once with OnMismatch(OffsetBelowInput, Accept)"
 	case OffsetAboveInput, InputRecreated, SourceAboveInput:
@@ -143,6 +146,9 @@ func (f Finding) evidence() string {
 	switch f.Mismatch {
 	case RebuildInterrupted:
 		return snapshots
+	case TombstonesExpired:
+		return fmt.Sprintf("the offset to resume from is %d, %s, and the snapshot log has fewer tombstones for those events than at the last commit",
+			f.Committed, input)
 	case OffsetMissing, OffsetAhead, OffsetBehind, ForeignSnapshots:
 		if f.Foreign > 0 {
 			return fmt.Sprintf("%s, and another program wrote the newest %d snapshots", commit, f.Foreign)

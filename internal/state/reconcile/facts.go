@@ -20,6 +20,8 @@ type Facts struct {
 	Snapshots     wire.Span
 	Scanned       *restore.Summary // the whole snapshot log; nil if it has not been read
 	Tail          *restore.Summary // the snapshot log after the last commit; nil if it has not been read
+	Tombstones    *FoundTombstones // nil if they have not been read
+	SkipsFinished bool             // the owner uses Module.Process, which skips the records that a progress list calls finished
 
 	InputFacts // the primary input
 	Secondary  []InputFacts
@@ -36,6 +38,14 @@ type InputFacts struct {
 // Inputs returns the facts of all inputs, the primary one first.
 func (f *Facts) Inputs() []InputFacts {
 	return append([]InputFacts{f.InputFacts}, f.Secondary...)
+}
+
+// SecondaryTopics returns the names of the secondary inputs.
+func (f *Facts) SecondaryTopics() (names []string) {
+	for _, in := range f.Secondary {
+		names = append(names, in.Input)
+	}
+	return names
 }
 
 // Agreement returns the offsets and topic IDs that Decide compares for the primary input.

@@ -14,15 +14,22 @@ import (
 
 // Plan is the result of Decide.
 type Plan struct {
-	NeedScan    bool // set Facts.Scanned and call Decide again
-	NeedTail    bool // set Facts.Tail, read from TailFrom, and call Decide again
-	TailFrom    int64
-	Findings    []Finding
-	Resume      []offsets.Position // resume position of each input; NoPosition means kgo.ConsumeStartOffset
-	StreamTimes []int64            // stream time of each input at its resume offset
-	From        string             // the origin of the primary input's resume offset
-	Rebuild     bool
-	Outcome     Outcome
+	NeedScan       bool // set Facts.Scanned and call Decide again
+	NeedTail       bool // set Facts.Tail, read from TailFrom, and call Decide again
+	TailFrom       int64
+	NeedTombstones *TombstoneQuery // if not nil, set Facts.Tombstones and call Decide again
+	Findings       []Finding
+	Resume         []offsets.Position // resume position of each input; NoPosition means kgo.ConsumeStartOffset
+	StreamTimes    []int64            // stream time of each input at its resume offset
+	From           string             // the origin of the primary input's resume offset
+	Rebuild        bool
+	Outcome        Outcome
+}
+
+// TrustsCommits reports whether the last commits still describe the inputs and the snapshots. Expired tombstones change neither
+// the records that were processed nor the state of any key.
+func (p Plan) TrustsCommits() bool {
+	return !p.Rebuild && !slices.ContainsFunc(p.Findings, func(f Finding) bool { return f.Mismatch != TombstonesExpired })
 }
 
 // Outcome says whether a takeover may continue.
@@ -111,6 +118,10 @@ func Decide(f Facts, choice func(Mismatch) Choice) Plan {
 		if pending.Foreign > 0 {
 			r.report(ForeignSnapshots, pending)
 		}
+	}
+
+	if query := r.checkTombstones(); query != nil {
+		return Plan{NeedTombstones: query}
 	}
 	return r.finish()
 }

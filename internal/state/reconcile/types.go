@@ -17,6 +17,7 @@ const (
 	SnapshotsEmptied
 	ForeignSnapshots
 	RebuildInterrupted
+	TombstonesExpired
 )
 
 // Choice is what a takeover does about a Mismatch; see persistence.Choice.

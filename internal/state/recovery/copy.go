@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
@@ -27,6 +28,10 @@ func (p *Partition) AcquireCopy(copies *replica.Set, history string) {
 	})
 	p.own.Lease.Store(lease)
 	context.AfterFunc(p.own.Ctx, func() { lease.Release(context.Cause(p.own.Ctx)) })
+
+	if earlier := p.takeoverLease.Swap(nil); earlier != nil {
+		earlier.Release(errdefs.ErrClosed)
+	}
 }
 
 // inputOffsets implements replica.LeaseConfig.Offsets.
@@ -103,6 +108,9 @@ func (p *Partition) syncCopy(ctx context.Context, lease *replica.Lease, withColl
 		p.noteAttempt(time.Now(), nil)
 		p.own.Log.Info("recovered", "records", info.Records, "bytes", info.Bytes, "target", info.Target, "took", info.Took)
 		err = p.checkNotPurged(lease.LogStart())
+	}
+	if err == nil {
+		err = p.checkTombstonesRemain(ctx)
 	}
 	if err == nil {
 		err = p.checkCopy(ctx, lease.Summary(), withCollections)

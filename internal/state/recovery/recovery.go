@@ -37,6 +37,9 @@ type Partition struct {
 	cfg        Config
 	progress   atomic.Pointer[restore.Progress] // of the current or last recovery
 	failedLoad atomic.Pointer[restore.Progress] // of the last Load, if it has failed
+
+	expected      atomic.Pointer[expectedTombstones] // nil once a recovery has verified them
+	takeoverLease atomic.Pointer[replica.Lease]      // see TombstonesInCopy
 }
 
 // New returns a Partition without doing I/O.
@@ -153,6 +156,9 @@ func (p *Partition) recoverFromLog(ctx context.Context, withCollections bool, ea
 	err := r.RunVerified(ctx, p.own.Topics.TombstoneRetention, receive, reset)
 	if err == nil {
 		err = p.checkNotPurged(r.LogStart)
+	}
+	if err == nil {
+		err = p.checkTombstonesRemain(ctx)
 	}
 	if err == nil {
 		err = p.checkKinds(kinds, withCollections)

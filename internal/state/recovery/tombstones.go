@@ -2,55 +2,121 @@ package recovery
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/reconcile"
+	"github.com/kafkafence/persistence/internal/state/replica"
 	"github.com/kafkafence/persistence/internal/state/tombstones"
 )
 
-// InheritTombstones returns the tombstones that the new owner must keep from expiring. It blocks while it reads the snapshot log
-// from where the last commit locates them up to logEnd, and logs an error if some may have expired already. The inputs must have
-// their resume positions.
-func (p *Partition) InheritTombstones(ctx context.Context, stored format.NeededTombstones, logEnd int64) (*tombstones.Set, error) {
-	var secondary []string
-	var next []int64
-	for i, in := range p.own.Inputs.All {
-		next = append(next, in.ResumePosition().Offset)
-		if i > 0 {
-			secondary = append(secondary, in.Topic.Name)
-		}
-	}
+// This file makes sure that the recovered state has the tombstones that the takeover has counted. A local copy can have tombstones that
+// the log has lost, and the cleaner can remove tombstones between the takeover and the recovery.
 
-	set := tombstones.NewSet(secondary)
-	if !stored.Exist() || stored.From >= logEnd {
-		return set, nil
+// TombstonesInCopy answers a query from the local copy, which it brings up to date and reads in full. The copy keeps the tombstones
+// until AcquireCopy takes over.
+func (p *Partition) TombstonesInCopy(copies *replica.Set, query reconcile.TombstoneQuery) (*reconcile.FoundTombstones, error) {
+	resume := make(map[string]replica.InputOffsets)
+	for input, name := range append([]string{format.Primary}, query.Secondary...) {
+		resume[name] = replica.InputOffsets{Unfinished: query.Resume[input], Committed: query.Resume[input]}
 	}
+	lease := copies.Acquire(p.own.ID, replica.LeaseConfig{
+		Diagnose: p.diagnoseCopy,
+		OnStall:  p.endStall,
+		Offsets:  func() map[string]replica.InputOffsets { return resume },
+	})
+	p.takeoverLease.Store(lease)
+	context.AfterFunc(p.own.Ctx, func() { lease.Release(errdefs.ErrClosed) })
 
-	receive := func(r *kgo.Record) error {
-		if r.Value != nil {
-			set.Forget(r.Key)
-			return nil
-		}
-
-		// A timestamp from a clock that is ahead must not delay the renewal.
-		headers, source, _ := format.SplitHeaders(r.Headers)
-		written := time.UnixMilli(min(r.Timestamp.UnixMilli(), time.Now().UnixMilli()))
-		set.Add(tombstones.Tombstone{Key: r.Key, SourceOffset: source, Headers: headers, Written: written, LogOffset: r.Offset}, next)
-		return nil
-	}
-	isCompacted, err := p.NewReader().ReadTail(ctx, stored.From, logEnd, receive, set.Clear)
-	if err != nil {
+	if err := lease.Sync(p.own.TakeoverCtx, query.To, nil); err != nil {
 		return nil, err
 	}
 
-	age := time.Since(time.Unix(stored.Since, 0))
-	if retention := p.own.Topics.TombstoneRetention; isCompacted && age > retention {
-		p.own.Log.Error("tombstones that the committed offset has not passed may have expired, so the events of deleted keys may be processed "+
-			"again and repeat their outputs; check the outputs for the events from this offset on, and raise the snapshot topic's "+
-			"delete.retention.ms above the longest time without an owner",
-			"resume", next[0], "oldest_tombstone", age.Round(time.Second), "retention", retention)
+	found := &reconcile.FoundTombstones{Query: query, Set: tombstones.NewSet(query.Secondary)}
+	longAgo := time.Unix(1, 0) // makes the tombstones due, so that the owner writes them to the log again
+	err := readSnapshots(lease, func(rows []replica.Row) error {
+		for _, row := range rows {
+			if row.Value == nil {
+				t := tombstones.Tombstone{Key: row.Key, SourceOffset: row.Source, Headers: row.Headers, Written: longAgo, LogOffset: query.From}
+				found.Set.Add(t, query.Resume)
+			}
+		}
+		return context.Cause(p.own.TakeoverCtx)
+	})
+	return found, err
+}
+
+// expectedTombstones describes the tombstones that the takeover has found. It is immutable.
+type expectedTombstones struct {
+	keys  []string
+	from  int64     // no tombstone has a lower offset
+	since time.Time // no tombstone is older
+}
+
+// ExpectTombstones makes the first recovery verify that the tombstones were still there when it read the state.
+func (p *Partition) ExpectTombstones(found *reconcile.FoundTombstones) {
+	if oldest := found.Set.Oldest(found.Query.Resume); oldest != nil {
+		p.expected.Store(&expectedTombstones{keys: found.Set.Keys(), from: oldest.LogOffset, since: oldest.Written})
 	}
-	return set, nil
+}
+
+// ErrTombstonesExpired ends an ownership whose recovery may have missed a tombstone. It matches errdefs.ErrLost.
+var ErrTombstonesExpired = fmt.Errorf("%w: tombstones expired between the takeover and the end of the recovery", errdefs.ErrLost)
+
+// checkTombstonesRemain follows a read of the state. It ends the ownership if an expected tombstone has expired. The next takeover
+// then reports the mismatch, if the replay needs that tombstone.
+func (p *Partition) checkTombstonesRemain(ctx context.Context) error {
+	expected := p.expected.Load()
+	mayHaveExpired := expected != nil && time.Since(expected.since) > p.own.Topics.TombstoneRetention/2
+	if !mayHaveExpired {
+		p.expected.Store(nil)
+		return nil
+	}
+
+	missing := make(map[string]struct{}, len(expected.keys))
+	reset := func() {
+		for _, key := range expected.keys {
+			missing[key] = struct{}{}
+		}
+	}
+	receive := func(r *kgo.Record) error {
+		delete(missing, string(r.Key)) // the tombstone, or a newer record of this owner
+		return nil
+	}
+
+	reset()
+	if _, err := p.NewReader().ReadTail(ctx, expected.from, p.snapshotsEnd(), receive, reset); err != nil {
+		return err
+	}
+	if err := p.removeKeysInCopy(missing); err != nil {
+		return err
+	}
+	if len(missing) == 0 {
+		p.expected.Store(nil)
+		return nil
+	}
+
+	if p.own.ReleaseReason() == nil {
+		p.own.Terminate(ErrTombstonesExpired)
+	}
+	return p.own.ReleaseReason()
+}
+
+// removeKeysInCopy removes the keys for which the local copy, if there is one, has a row.
+func (p *Partition) removeKeysInCopy(keys map[string]struct{}) error {
+	lease := p.own.Lease.Load()
+	if lease == nil || len(keys) == 0 {
+		return nil
+	}
+
+	return readSnapshots(lease, func(rows []replica.Row) error {
+		for _, row := range rows {
+			delete(keys, string(row.Key))
+		}
+		return nil
+	})
 }

@@ -3,10 +3,14 @@
 // Only its tombstone says that the events of a deleted key were folded, and Kafka removes that after delete.retention.ms. A stuck key
 // can hold the offset back for longer, and the next owner would then fold those events again. So the owner writes such a tombstone
 // again before it expires.
+//
+// A partition without an owner can still lose a tombstone. Each commit therefore counts the tombstones that a replay from its offsets
+// needs, and the next owner counts them again in the log.
 package tombstones
 
 import (
 	"bytes"
+	"maps"
 	"slices"
 	"time"
 
@@ -32,30 +36,42 @@ type Set struct {
 	secondary []string
 	byKey     map[string]*Tombstone
 	queue     []*Tombstone // may also have those that were replaced or passed, until they are first
+
+	sources    []offsetCounter // for each input, the source offsets in byKey
+	unfinished []*Tombstone    // the candidates for format.TombstoneCount.Begun; see PruneFinished
 }
 
 // NewSet returns an empty set for a partition with the given secondary inputs.
 func NewSet(secondary []string) *Set {
-	return &Set{secondary: secondary, byKey: make(map[string]*Tombstone)}
+	return &Set{secondary: secondary, byKey: make(map[string]*Tombstone), sources: make([]offsetCounter, 1+len(secondary))}
 }
 
 // IsNeeded reports whether a tombstone covers an event that the next owner would receive again.
 func (s *Set) IsNeeded(t *Tombstone, next []int64) bool {
-	if t.SourceOffset >= 0 && t.SourceOffset >= next[0] {
-		return true
-	}
-	for i, topic := range s.secondary {
-		if source := format.SourceOf(t.Headers, topic); source >= 0 && source >= next[i+1] {
+	for input, offset := range next {
+		if s.isAhead(t, input, offset) {
 			return true
 		}
 	}
 	return false
 }
 
+// isAhead reports whether a tombstone covers an event of an input at or above the given offset.
+func (s *Set) isAhead(t *Tombstone, input int, offset int64) bool {
+	return s.sourceOf(t, input) >= max(offset, 0)
+}
+
+func (s *Set) sourceOf(t *Tombstone, input int) int64 {
+	if input == 0 {
+		return t.SourceOffset
+	}
+	return format.SourceOf(t.Headers, s.secondary[input-1])
+}
+
 // Add takes a committed tombstone, which replaces an earlier one of its key. It copies the bytes that it keeps.
 func (s *Set) Add(t Tombstone, next []int64) {
+	s.Forget(t.Key)
 	if !s.IsNeeded(&t, next) {
-		s.Forget(t.Key)
 		return
 	}
 
@@ -65,13 +81,36 @@ func (s *Set) Add(t Tombstone, next []int64) {
 	for i := range kept.Headers {
 		kept.Headers[i].Value = bytes.Clone(kept.Headers[i].Value)
 	}
+
 	s.byKey[string(kept.Key)] = &kept
 	s.queue = append(s.queue, &kept)
+	s.unfinished = append(s.unfinished, &kept)
+	s.countSources(&kept, 1)
 }
+
+// AddRecord applies the next record of the snapshot log.
+func (s *Set) AddRecord(r *kgo.Record, next []int64, now time.Time) {
+	if r.Value != nil {
+		s.Forget(r.Key)
+		return
+	}
+
+	// A timestamp from a clock that is ahead must not delay the renewal.
+	written := time.UnixMilli(min(r.Timestamp.UnixMilli(), now.UnixMilli()))
+	headers, source, _ := format.SplitHeaders(r.Headers)
+	s.Add(Tombstone{Key: r.Key, SourceOffset: source, Headers: headers, Written: written, LogOffset: r.Offset}, next)
+}
+
+// Get returns the tombstone of a key, or nil. It must not be modified.
+func (s *Set) Get(key []byte) *Tombstone { return s.byKey[string(key)] }
+
+// Keys returns the keys that have a tombstone.
+func (s *Set) Keys() []string { return slices.Collect(maps.Keys(s.byKey)) }
 
 // Forget drops the tombstone of a key that has, or may have, a newer record. Writing it again would delete that.
 func (s *Set) Forget(key []byte) {
-	if len(s.byKey) > 0 {
+	if t := s.Get(key); t != nil {
+		s.countSources(t, -1)
 		delete(s.byKey, string(key))
 	}
 }
@@ -110,6 +149,10 @@ func (s *Set) Prune(next []int64) {
 
 	clear(s.queue[:n])
 	s.queue = s.queue[n:]
+
+	for input := range s.sources {
+		s.sources[input].dropBelow(next[input])
+	}
 }
 
 // WrittenBefore returns the needed tombstones that are older than a time, the oldest first, while fits returns true for them.

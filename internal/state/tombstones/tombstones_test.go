@@ -42,6 +42,18 @@ func TestExactlyTheNeededTombstonesAreDue(t *testing.T) {
 				clear(headers[0].Value) // the set has its own copy
 			}
 
+			// A transaction that may still fail advances an input, and replaces one key.
+			replay := Replay{Input: r.IntN(2)}
+			replay.Offset = next[replay.Input] + r.Int64N(4)
+			replaced := fmt.Sprint(r.IntN(8))
+			var ahead int64
+			for key, d := range deleted {
+				if key != replaced && d.sources[replay.Input] >= replay.Offset {
+					ahead++
+				}
+			}
+			require.Equal(t, ahead, set.Count(replay, Changes{replaced: nil}).Ahead, "seed %d", seed)
+
 			var needed []int64
 			for _, d := range deleted {
 				if d.sources[0] >= next[0] || d.sources[1] >= next[1] {

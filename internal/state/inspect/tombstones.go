@@ -1,0 +1,33 @@
+package inspect
+
+import (
+	"context"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/state/reconcile"
+	"github.com/kafkafence/persistence/internal/state/restore"
+	"github.com/kafkafence/persistence/internal/state/tombstones"
+)
+
+// ReadTombstones answers a query of reconcile.Decide, for an inspection or a takeover. retention is the topic's delete.retention.ms.
+func ReadTombstones(ctx context.Context, reader *restore.Reader, query reconcile.TombstoneQuery, retention time.Duration) (*reconcile.FoundTombstones, error) {
+	found := &reconcile.FoundTombstones{Query: query, Set: tombstones.NewSet(query.Secondary)}
+	if query.From >= query.To {
+		return found, nil
+	}
+
+	now := time.Now()
+	receive := func(r *kgo.Record) error {
+		found.Set.AddRecord(r, query.Resume, now)
+		return nil
+	}
+	isCompacted, err := reader.ReadTail(ctx, query.From, query.To, receive, found.Set.Clear)
+	if err != nil {
+		return nil, err
+	}
+
+	found.MayHaveExpired = isCompacted && time.Since(query.Since) > retention
+	return found, nil
+}

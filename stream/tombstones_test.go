@@ -1,0 +1,66 @@
+package stream_test
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// A step that reads its source directly recognizes a replay by its tombstones. A step behind a link has a ledger instead.
+func TestAJobRepeatsNoEventOfAKeyWhoseTombstoneHasExpired(t *testing.T) {
+	for name, hasLink := range map[string]bool{"direct": false, "behind a link": true} {
+		t.Run(name, func(t *testing.T) {
+			var isRepaired atomic.Bool
+			j := stream.NewJob("j", stream.Config{})
+			visits := stream.From(j, "visits", stream.Source[string]{})
+			var keyed stream.Keyed[string, string]
+			if hasLink {
+				keyed = stream.By(visits, firstLetter)
+			} else {
+				keyed = stream.ByRecordKey(visits)
+			}
+			stream.Fold("pay", keyed, func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+				if e.Value == "stuck" && !isRepaired.Load() {
+					return persistence.ErrTransient
+				}
+				k.Emit(e.Value)
+				k.Delete()
+				return nil
+			}, nil, stream.AnyOrder()).To("out", nil, nil)
+
+			atSite(t, 1, func(s *site) {
+				m := s.start(j)
+				s.send("visits", 0, 0, "stuck", "gone")
+				s.expect("gone")
+				m.stop()
+
+				retention := []kadm.AlterConfig{{Name: "delete.retention.ms", Value: new("60000")}}
+				_, err := s.admin.AlterTopicConfigs(s.Ctx, retention, "j.pay.state")
+				require.NoError(s, err)
+				time.Sleep(time.Hour)
+				isRepaired.Store(true)
+
+				if hasLink {
+					s.start(j)
+					s.expect("gone", "stuck")
+					return
+				}
+				require.ErrorIs(s, s.start(j).wait(), persistence.TombstonesExpired)
+
+				// The position record has the counts too.
+				_, err = s.admin.DeleteGroup(s.Ctx, "j.pay")
+				require.NoError(s, err)
+				require.ErrorIs(s, s.start(j).wait(), persistence.TombstonesExpired)
+
+				s.start(j, persistence.OnMismatch(persistence.TombstonesExpired, persistence.Accept))
+				s.expect("gone", "gone", "stuck")
+			})
+		})
+	}
+}
