@@ -6,7 +6,10 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -55,6 +58,41 @@ func TestAJobReadsWhatItFeedsBack(t *testing.T) {
 			})
 		})
 	}
+}
+
+// lateJoin delays a member's JoinGroup responses.
+type lateJoin struct{}
+
+func (lateJoin) OnBrokerRead(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
+	if kmsg.Key(key) == kmsg.JoinGroup {
+		time.Sleep(time.Second)
+	}
+}
+
+func TestTheStartOffsetSkipsOnlyWhatAFeedbackTopicHadBeforeTheDeploy(t *testing.T) {
+	version := func(feedback ...string) *stream.Job {
+		j := stream.NewJob("j", stream.Config{Feedback: feedback, StepOptions: func(step string) []persistence.Option {
+			if step == "source-clicks" {
+				return []persistence.Option{persistence.Kafka(kgo.WithHooks(lateJoin{}))}
+			}
+			return nil
+		}})
+		stream.From(j, "visits", stream.Source[string]{}).To("clicks", nil, nil)
+		for _, topic := range feedback {
+			stream.From(j, topic, stream.Source[string]{}).To("out", nil, nil)
+		}
+		return j
+	}
+
+	atSite(t, 1, func(s *site) {
+		atEnd := persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))
+		s.start(version(), atEnd).ready().stop()
+		s.send("clicks", 0, 0, "old")
+		s.send("visits", 0, 0, "waiting")
+
+		s.start(version("clicks"), atEnd)
+		s.expect("waiting")
+	})
 }
 
 func TestTheTestDriverFollowsACycle(t *testing.T) {

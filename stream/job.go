@@ -87,6 +87,8 @@ type Config struct {
 	// or a row like any other, so the job's functions must end the cycle. Its default timestamp is the time of writing, and not that
 	// of its cause, which could be late by then.
 	//
+	// The job reads every record that it feeds back. kgo.ConsumeStartOffset can skip only the records that the topic had before the deploy.
+	//
 	// A step on the cycle must not wait for time that only its own results would advance. So unless all of its folds have [AnyOrder] and no
 	// timers, give the topic's source an [Source.ArrivalTime] or an IdleTimeout. Feedback does not work with Bounded.
 	Feedback []string

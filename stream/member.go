@@ -87,6 +87,7 @@ func (j *Job) forMember(description definition.Description) member.Job {
 			Replication:       j.config.Replication,
 			Format:            definition.Format(j.config.Format),
 			Removed:           j.config.Removed,
+			Feedback:          j.config.Feedback,
 			RestoreDefinition: j.config.RestoreDefinition,
 		},
 		// The member builds each spec only when it knows the stored layout and format.

@@ -135,6 +135,20 @@ func Written(ctx context.Context, cl *kgo.Client, topics ...string) ([]string, e
 	return slices.Sorted(maps.Keys(written)), nil
 }
 
+// EndOffsets returns the high watermark of each partition of a topic.
+func EndOffsets(ctx context.Context, cl *kgo.Client, topic string) ([]int64, error) {
+	listed, err := kadm.NewClient(cl).ListEndOffsets(ctx, topic)
+	if err = cmp.Or(err, listed.Error()); err != nil {
+		return nil, fmt.Errorf("listing the offsets of topic %s: %w", topic, err)
+	}
+
+	ends := make([]int64, len(listed[topic]))
+	for partition := range ends {
+		ends[partition] = listed[topic][int32(partition)].Offset
+	}
+	return ends, nil
+}
+
 // Committed returns the partition of each offset that a group has committed.
 func Committed(ctx context.Context, cl *kgo.Client, group string) (partitions []int32, _ error) {
 	committed, err := fetchOffsets(ctx, cl, group)

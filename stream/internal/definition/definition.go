@@ -94,6 +94,18 @@ type ReaderOrigin struct {
 	StateTopicID string `json:",omitempty"` // the record holds only for this topic
 	Initial      int32  `json:",omitempty"` // the source's partitions when the step was new
 	Inherited    int32  `json:",omitempty"` // the partitions that the step had read without storing positions in that topic
+
+	// FeedbackEnds has the end offset of each partition of the step's feedback topics, from before the job began to feed them back.
+	FeedbackEnds map[string][]int64 `json:",omitempty"`
+}
+
+// LatestStart returns the offset from which a partition may have records that the job has fed back. It returns false for other topics.
+func (o ReaderOrigin) LatestStart(topic string, partition int32) (offset int64, isFeedback bool) {
+	ends, isFeedback := o.FeedbackEnds[topic]
+	if int(partition) >= len(ends) {
+		return 0, isFeedback // the partition was added later
+	}
+	return ends[partition], true
 }
 
 // OriginOf returns the step's record, if it holds for the state topic among ids.

@@ -36,6 +36,7 @@ type Job struct {
 	Replication       int16
 	Format            definition.Format
 	Removed           []string
+	Feedback          []string
 	RestoreDefinition bool
 }
 

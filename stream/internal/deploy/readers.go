@@ -39,6 +39,10 @@ func (d *Deployment) checkReaders(ctx context.Context, found findings) (map[stri
 			origin = found.stored.InferOrigin(s, committed, hasSent, found.partitions)
 			origin.StateTopicID = found.ids[s.StateTopic]
 		}
+		origin.FeedbackEnds, err = d.feedbackEnds(ctx, s, found.stored)
+		if err != nil {
+			return nil, err
+		}
 		readers[s.Name] = origin
 
 		if s.Kind == definition.KindSource { // the snapshots of other steps record their offsets in every release
@@ -49,6 +53,28 @@ func (d *Deployment) checkReaders(ctx context.Context, found findings) (map[stri
 		}
 	}
 	return readers, nil
+}
+
+// feedbackEnds returns a step's ReaderOrigin.FeedbackEnds. It looks up the feedback topics that are new to the step. No step of this
+// version runs before the definition is stored, so everything that the job feeds back lies above those offsets.
+func (d *Deployment) feedbackEnds(ctx context.Context, s definition.Step, stored definition.Definition) (map[string][]int64, error) {
+	byTopic := make(map[string][]int64)
+	maps.Copy(byTopic, stored.Readers[s.Name].FeedbackEnds)
+	storedStep, _ := stored.Description.Step(s.Name)
+
+	for _, topic := range s.InputTopics() {
+		isNew := !slices.Contains(storedStep.InputTopics(), topic)
+		if !isNew || !slices.Contains(d.job.Feedback, topic) {
+			continue
+		}
+
+		ends, err := admin.EndOffsets(ctx, d.client, topic)
+		if err != nil {
+			return nil, err
+		}
+		byTopic[topic] = ends
+	}
+	return byTopic, nil
 }
 
 // checkPositions fails if a source's step has read a partition that has neither a committed offset nor a position.
