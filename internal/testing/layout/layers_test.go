@@ -70,7 +70,7 @@ var layers = []layer{
 	{dir: "flow/window"},
 	{dir: "stream", levels: [][]string{
 		{"misread"},
-		{"admin", "coding", "definition", "demand", "rows", "splitkeys"},
+		{"admin", "coding", "copies", "definition", "demand", "rows", "splitkeys"},
 		{"deploy"},
 		{"member"},
 		{"stream"},
