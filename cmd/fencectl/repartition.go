@@ -45,8 +45,13 @@ start with part of its state missing.
 
 Each moving key or entry is kept in memory with about 300 bytes of overhead; values are
 streamed, and a large collection moves in many transactions.
-State must be keyed by record key: a custom flow.Spec.Key is not supported. Neither are
-services with several inputs.
+The keys that stay are kept in memory too, for one partition at a time.
+
+Each state must have exactly the key of its records. A custom flow.Spec.Key, a key such
+as KEY/points and a service with several inputs are not supported. The command reads the
+input record that has written each state, and refuses if the keys differ. If it cannot
+find that record, the state must be in its key's partition. That shows nothing if the
+input had only one partition, so you must then confirm the keys by passing --partitioner.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	required: []string{"group", "input", "snapshots", "prefix"},

@@ -57,7 +57,7 @@ func (p *Plan) checkRecords(ctx context.Context, partition int32) error {
 		}
 	}
 	var misplaced, backlog, awaitingState, overtaken int
-	timeAfterMove := p.streamTimeAfterMove(int(partition))
+	timeAfterMove := p.metadataAfterMove(partition).StreamTime
 	var firstMisplaced, firstBacklog *kgo.Record
 	var lastStaleWrite time.Time
 	err := p.client.ReadStable(ctx, p.input, partition, scanFrom, func(r *kgo.Record) bool {
@@ -82,7 +82,7 @@ func (p *Plan) checkRecords(ctx context.Context, partition int32) error {
 			if unprocessed && !belongedBefore && !isNew {
 				awaitingState++
 			}
-			if unprocessed && timeAfterMove > input.streamTime() && r.Timestamp.UnixMilli() < timeAfterMove {
+			if unprocessed && timeAfterMove > input.metadata.StreamTime && r.Timestamp.UnixMilli() < timeAfterMove {
 				overtaken++
 			}
 		case belongedBefore:
@@ -129,12 +129,20 @@ func (p *Plan) checkRecords(ctx context.Context, partition int32) error {
 	return nil
 }
 
-// isFolded reports whether the record at offset is already covered by the key's moving snapshot or
-// tombstone in that partition.
+// isFolded reports whether a record at or above the committed offset has had all its effects, so that it no longer needs its state.
 func (p *Plan) isFolded(partition int32, key string, offset int64) bool {
+	input := &p.partitions[partition]
+	if input.progress != nil {
+		// A state can contain a record whose call has not returned. The repeated call may need the state to complete its work.
+		return input.progress.StatusOf(offset) == format.RecordFinished
+	}
+	if input.writtenByOthers[key] {
+		return false // the record at the source offset may have overtaken this record
+	}
+
 	if snapshot, ok := p.moves[key]; ok && snapshot.partition == partition {
 		return offset <= snapshot.sourceOffset
 	}
-	source, ok := p.partitions[partition].tombstones[key]
+	source, ok := input.tombstones[key]
 	return ok && offset <= source
 }

@@ -32,17 +32,23 @@ func (p *Plan) checkConsistency(ctx context.Context) error {
 }
 
 // scanSnapshots reads a snapshot partition and adds the keys that must leave it to the plan. It adds
-// a problem if the keys do not fit the partitioner or the input's record keys.
-func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
+// a problem if the keys do not fit the partitioner or the input's record keys. It returns the states for checkStateKeys.
+func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (stateOrigins, error) {
 	input := &p.partitions[partition]
 	leaving := make(map[string]snapshotRef) // records that belong in another partition
 	recent, err := p.recentKeys(ctx, partition)
 	if err != nil {
-		return err
+		return nil, err
 	}
+
+	states := make(stateOrigins)
+	var position *kgo.Record
 	snapshots, keysMatch := 0, len(recent) == 0
 	hasLedger := false
 	err = p.client.ReadStableSnapshots(ctx, p.snapshots, partition, func(id format.Identity, r *kgo.Record) error {
+		if format.IsPosition(r.Key) {
+			position = r
+		}
 		if format.IsLedger(r.Key) {
 			hasLedger = true
 			return nil
@@ -58,6 +64,7 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 			if r.Value == nil && source >= input.resumeOffset() {
 				input.tombstones[id.Key] = source // also needed for a key that moves back to this partition
 			}
+			states.add(r, source, input.resumeOffset())
 		} else {
 			p.format = max(p.format, format.CollectionsFormat)
 		}
@@ -76,23 +83,31 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 		return nil
 	})
 	if err != nil {
-		return err
+		return nil, err
 	}
+
 	if hasLedger { // its keys have no source offsets, and a pack has the events of many keys
 		p.addProblem("partition %d of %s belongs to a job's step that reads links, and such a step keeps its partition count; give the step a new name, to start it again with new topics",
 			partition, p.cfg.Snapshots)
-		return nil
+		return nil, nil
 	}
+	if position != nil && position.Value != nil {
+		p.hasPositions = true
+		input.position = cloneSnapshot(position)
+	}
+
+	// A match proves nothing, but the lack of any reveals custom keys even in snapshots without source offsets.
 	if snapshots > 0 && !keysMatch {
 		p.addProblem("the last processed records of partition %d of %s have %d keys, and none of them has a snapshot. If state is keyed by record key, let the service process one more record that changes state, and retry. %s",
 			partition, p.cfg.Input, len(recent), FallbackAdvice(p.cfg.Input))
 	}
-	// With one partition, any key fits any partitioner, so only input records can reveal custom state
-	// keys.
-	if p.From == 1 && partition == 0 && len(recent) == 0 && len(leaving) > 0 && p.cfg.Partitioner == "" {
-		p.addProblem("%s had one partition and retains no processed record with a key, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
-			p.cfg.Input, p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
-	}
+
+	p.addMoves(partition, leaving)
+	return states, nil
+}
+
+// addMoves plans the moves of the records that leave a partition. It adds a problem if any of them never belonged there.
+func (p *Plan) addMoves(partition int32, leaving map[string]snapshotRef) {
 	misplacedKeys, example := make(map[string]bool), ""
 	for recordKey, record := range leaving {
 		if p.oldPartition(record.key) == partition {
@@ -110,7 +125,6 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 		p.addProblem("partition %d of %s has state for %d keys that --partitioner %s puts elsewhere, both with %d partitions and with %d, such as %s: pass the producers' partitioner. %s",
 			partition, p.cfg.Snapshots, misplaced, p.cfg.partitionerName(), p.From, p.To, p.cfg.FormatKey([]byte(example)), FallbackAdvice(p.cfg.Input))
 	}
-	return nil
 }
 
 func recordSize(r *kgo.Record) int {
@@ -128,7 +142,7 @@ func (p *Plan) movedSize(r *kgo.Record, target int32) int {
 	user, _, _ := format.SplitHeaders(r.Headers)
 	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
 	headers := format.AppendCommittable(format.NewHeaders(1).WithSource(user, math.MaxInt64), math.MaxInt64, format.TopicID(p.input.ID))
-	for _, h := range format.AppendStreamTime(headers, format.Primary, p.streamTimeAfterMove(int(target))) {
+	for _, h := range format.AppendStreamTime(headers, format.Primary, p.metadataAfterMove(target).StreamTime) {
 		moved.Headers = append(moved.Headers, kmsg.Header{Key: h.Key, Value: h.Value})
 	}
 	raw := moved.AppendTo(nil)

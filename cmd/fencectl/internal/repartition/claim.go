@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -27,7 +29,11 @@ type claim struct {
 	resume    wire.Commit        // input offset to commit
 	held      bool               // this run has committed a hold
 
-	streamTime int64 // stream time to commit, in milliseconds; 0 if there is none
+	countBefore int // the partition count that the hold records
+
+	beforeMove format.Metadata         // the inherited fields of the hold, which stay right if a drain undoes the move
+	inherited  format.Metadata         // the inherited fields of this run's last commit
+	tombstones format.NeededTombstones // replaces the field of both
 }
 
 func (c *claim) closeProducer() {
@@ -121,22 +127,27 @@ func (m *Mover) isOwnCommit(c wire.Commit) bool {
 	return meta.Owner == m.owner
 }
 
-// commitOffset adds the partition's offset to the transaction. It uses generation -1, because the
+// commitOffset adds the partition's offset to the transaction of txn. It uses generation -1, because the
 // Mover is not a member of the group.
-func (m *Mover) commitOffset(ctx context.Context, c *claim, metadata string) error {
-	return c.producer.CommitOffsets(ctx, wire.Member{Group: m.cfg.Group, Generation: -1},
+func (m *Mover) commitOffset(ctx context.Context, txn *producer.Producer, c *claim, metadata string) error {
+	return txn.CommitOffsets(ctx, wire.Member{Group: m.cfg.Group, Generation: -1},
 		[]wire.Offsets{{Topic: m.inputTopic(), Partitions: map[int32]wire.Commit{c.partition: {Offset: c.resume.Offset, Epoch: c.resume.Epoch, Metadata: metadata}}}})
 }
 
 // metadata returns the commit metadata for a partition. transaction numbers the commits of this
 // run: "1" for the hold, and "2" for its release or renewal.
-func (m *Mover) metadata(c *claim, transaction string) format.Metadata {
-	return format.Metadata{
-		Owner: m.owner, Transaction: transaction,
-		Input: format.TopicID(m.plan.input.ID), Snapshots: format.TopicID(m.plan.snapshots.ID),
-		StreamTime: c.streamTime, Format: m.plan.format, Backfill: m.plan.backfill,
-	}
+func (m *Mover) metadata(c *claim, inherited format.Metadata, transaction string) format.Metadata {
+	meta := inherited
+	meta.Tombstones = c.tombstones
+	meta.Owner = m.owner
+	meta.Transaction = transaction
+	meta.Input = format.TopicID(m.plan.input.ID)
+	meta.Snapshots = format.TopicID(m.plan.snapshots.ID)
+	return meta
 }
+
+// hold returns the metadata that holds a partition during the move.
+func (m *Mover) hold(c *claim) string { return m.metadata(c, c.beforeMove, "1").Hold(c.countBefore) }
 
 // holdAll commits a hold on every partition, which makes takeovers fail. It returns errTakenOver if
 // another process has committed since the plan was made.
@@ -144,7 +155,11 @@ func (m *Mover) holdAll(ctx context.Context) error {
 	for _, c := range m.claims {
 		input := &m.plan.partitions[c.partition]
 		c.resume = wire.Commit{Offset: input.resumeOffset(), Epoch: input.committed.Epoch}
-		c.streamTime = input.streamTime()
+		c.countBefore = m.plan.countBefore(c.partition)
+		c.beforeMove = m.plan.metadataBeforeMove(c.partition)
+		c.inherited = c.beforeMove
+		c.tombstones = c.beforeMove.Tombstones
+
 		err := m.transact(ctx, c, func() error {
 			last, err := wire.StableOffset(ctx, m.client.Kafka, m.cfg.Group, m.inputTopic(), c.partition)
 			if err != nil {
@@ -153,7 +168,7 @@ func (m *Mover) holdAll(ctx context.Context) error {
 			if last != input.committed && !m.isOwnCommit(last) {
 				return errTakenOver
 			}
-			return m.commitOffset(ctx, c, m.metadata(c, "1").Hold(m.plan.countBefore(c.partition)))
+			return m.commitOffset(ctx, c.producer, c, m.hold(c))
 		})
 		if err != nil {
 			return err
@@ -167,7 +182,9 @@ func (m *Mover) holdAll(ctx context.Context) error {
 // be released yet, because they may have records of keys whose state arrives with the next move.
 func (m *Mover) holdForNextExpansion(ctx context.Context) error {
 	for _, c := range m.claims[:m.plan.To] {
-		if err := m.transact(ctx, c, func() error { return m.commitOffset(ctx, c, m.metadata(c, "2").Hold(m.plan.To)) }); err != nil {
+		if err := m.transact(ctx, c, func() error {
+			return m.commitOffset(ctx, c.producer, c, m.metadata(c, c.inherited, "2").Hold(m.plan.To))
+		}); err != nil {
 			return err
 		}
 	}
@@ -182,13 +199,38 @@ func (m *Mover) release(ctx context.Context, count int) error {
 		if err != nil {
 			return err
 		}
-		meta := m.metadata(c, "2")
+		meta := m.metadata(c, c.inherited, "2")
 		if start < end || m.plan.partitions[c.partition].held { // recording the end of a log that was already empty would make a takeover report lost snapshots
 			meta.End = end
 		}
-		if err := m.transact(ctx, c, func() error { return m.commitOffset(ctx, c, meta.String()) }); err != nil {
+		if err := m.transact(ctx, c, func() error { return m.writeRelease(ctx, c, meta) }); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// writeRelease adds a partition's final commit to the transaction. For a job's step it also adds a position record, which keeps the
+// metadata if the group's offsets expire.
+func (m *Mover) writeRelease(ctx context.Context, c *claim, meta format.Metadata) error {
+	if m.plan.hasPositions {
+		meta.End++
+		records := []*kgo.Record{m.positionRecord(c.partition, meta)}
+		if failed := c.producer.Produce(ctx, slices.Values(records), false); len(failed) > 0 {
+			return failed[0]
+		}
+	}
+	return m.commitOffset(ctx, c.producer, c, meta.String())
+}
+
+func (m *Mover) positionRecord(partition int32, meta format.Metadata) *kgo.Record {
+	written := time.Now()
+	if previous := m.plan.partitions[partition].position; previous != nil {
+		written, _ = format.PositionTime(previous) // a takeover compares the step's links with the time of the step's own last transaction
+	}
+	meta.QuietSince, meta.Jump = 0, 0 // as in the step's own position records
+
+	r := &kgo.Record{Topic: m.cfg.Snapshots, Partition: partition, Key: []byte(format.PositionKey), Value: []byte{}, Headers: format.PositionHeaders(meta, written)}
+	r.Headers = m.withResumeHeaders(r)
+	return r
 }

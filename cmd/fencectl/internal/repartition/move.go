@@ -55,7 +55,7 @@ func (m *Mover) Move(ctx context.Context) error {
 		return err
 	}
 	for _, c := range m.claims[:m.plan.To] {
-		c.streamTime = m.plan.streamTimeAfterMove(int(c.partition))
+		c.inherited = m.plan.metadataAfterMove(c.partition)
 	}
 	if err := m.moveAll(ctx); err != nil {
 		return err
@@ -98,7 +98,7 @@ func (m *Mover) moveBack(ctx context.Context) error {
 	m.plan = &reverse
 	defer func() { m.plan = forward }()
 	for id := range reverse.snapshots.Partitions {
-		if err := reverse.scanSnapshots(ctx, id); err != nil {
+		if _, err := reverse.scanSnapshots(ctx, id); err != nil {
 			return err
 		}
 	}
@@ -243,6 +243,11 @@ func cloneSnapshot(r *kgo.Record) *kgo.Record {
 // moveBatch writes one transaction of a phase. The copies are acknowledged before the tombstones
 // are sent, so no state is lost even if the transaction is ended prematurely.
 func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Record, phase phase, now time.Time) error {
+	recounted, err := m.countTombstones(ctx, snapshots)
+	if err != nil {
+		return err
+	}
+
 	return m.transact(ctx, from, func() error {
 		copies, tombstones := m.buildRecords(from.partition, snapshots, now)
 		var writes [][]*kgo.Record
@@ -255,6 +260,12 @@ func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Rec
 		for _, records := range writes {
 			if failed := from.producer.Produce(ctx, slices.Values(records), false); len(failed) > 0 {
 				return failed[0]
+			}
+		}
+
+		for _, c := range recounted {
+			if err := m.commitOffset(ctx, from.producer, c, m.hold(c)); err != nil {
+				return err
 			}
 		}
 		return nil
@@ -296,7 +307,7 @@ func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record, now time.Time)
 // partition.
 func (m *Mover) withResumeHeaders(r *kgo.Record) []kgo.RecordHeader {
 	c := m.claims[r.Partition]
-	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), c.resume.Offset, format.TopicID(m.plan.input.ID)), format.Primary, c.streamTime)
+	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), c.resume.Offset, format.TopicID(m.plan.input.ID)), format.Primary, c.inherited.StreamTime)
 }
 
 // lastPerPartition yields the last record for each partition.

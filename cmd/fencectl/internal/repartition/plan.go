@@ -4,16 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"strconv"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -44,7 +45,7 @@ type Plan struct {
 	partitions       []inputPartition       // indexed by partition
 	moves            map[string]snapshotRef // records to move, by record key
 	format           int                    // the highest snapshot format in the commits and records
-	backfill         format.Backfill        // the result of backfillAfterMove
+	hasPositions     bool                   // the service is a job's step that writes position records
 
 	expandedBy          time.Time // earliest timestamp seen in a new partition, or the planning time
 	latestTimestamp     time.Time // latest timestamp of the input records read
@@ -90,6 +91,11 @@ type inputPartition struct {
 	start, end int64            // log start offset and high watermark
 	scanFrom   int64            // first offset that checkRecords reads
 	tombstones map[string]int64 // source offset of each deleted key whose records may be redelivered
+
+	metadata        format.Metadata  // of the last commit
+	progress        *format.Progress // the commit's progress list, or nil
+	position        *kgo.Record      // the current position record in the snapshot partition, or nil
+	writtenByOthers map[string]bool  // keys whose snapshot or tombstone was written for a record with another key
 }
 
 // resumeOffset returns the offset at which the service resumes consuming.
@@ -100,35 +106,36 @@ func (in *inputPartition) resumeOffset() int64 {
 	return in.committed.Offset
 }
 
-// streamTime returns the committed stream time in milliseconds, or 0.
-func (in *inputPartition) streamTime() int64 {
-	meta, _ := format.ParseMetadata(in.committed.Metadata)
-	return meta.StreamTime
+// metadataBeforeMove returns the fields that a partition inherits while it has only its own keys.
+func (p *Plan) metadataBeforeMove(partition int32) format.Metadata {
+	return p.inherit(partition, []format.Metadata{p.partitions[partition].metadata})
 }
 
-// streamTimeAfterMove returns the latest stream time of a partition and of all partitions that its
-// keys can come from, so that stream time does not go backwards for any key.
-func (p *Plan) streamTimeAfterMove(partition int) int64 {
-	latest := p.partitions[partition].streamTime()
+// metadataAfterMove returns the fields that a partition inherits from itself and from all partitions that its keys can come from.
+func (p *Plan) metadataAfterMove(partition int32) format.Metadata {
+	var sources []format.Metadata
 	for source := range p.From {
-		if p.To%p.From != 0 || source == partition%p.From {
-			latest = max(latest, p.partitions[source].streamTime())
+		if p.To%p.From != 0 || source == int(partition)%p.From {
+			sources = append(sources, p.partitions[source].metadata)
 		}
 	}
-	return latest
+
+	own := p.partitions[partition].metadata
+	if int(partition) >= p.From && own.StreamTime > 0 { // an interrupted run may have released the added partition
+		sources = append(sources, own)
+	}
+	return p.inherit(partition, sources)
 }
 
-// backfillAfterMove returns the backfill that all partitions commit. A key can move to a partition that has passed it or has finished,
-// so all start again unless all old partitions have finished. Sending a row again changes no table.
-func (p *Plan) backfillAfterMove() format.Backfill {
-	merged := format.Backfill{Done: math.MaxInt}
-	for _, in := range p.partitions[:p.From] {
-		meta, _ := format.ParseMetadata(in.committed.Metadata)
-		merged.Recomputed = max(merged.Recomputed, meta.Backfill.Recomputed)
-		merged.Resent = max(merged.Resent, meta.Backfill.Resent)
-		merged.Done = min(merged.Done, meta.Backfill.Done)
+func (p *Plan) inherit(partition int32, sources []format.Metadata) format.Metadata {
+	commits := commitfields.Commits{Own: p.partitions[partition].metadata, Sources: sources}
+	for _, old := range p.partitions[:p.From] {
+		commits.Old = append(commits.Old, old.metadata)
 	}
-	return merged
+
+	inherited := commitfields.Repartition(commits)
+	inherited.Format = max(inherited.Format, p.format)
+	return inherited
 }
 
 // snapshotRef locates the latest version of a snapshot, entry or cleanup record that must move.
@@ -172,8 +179,9 @@ func (p *Plan) Done() bool {
 	return len(p.moves) == 0 && !p.Held && len(p.snapshots.Partitions) == len(p.partitions)
 }
 
-// NewPlan reads all snapshots and the recent and unprocessed input records, and changes nothing. It waits for open
-// transactions until ctx is done. Failed checks are returned in Plan.Problems, not as an error; the checks run in
+// NewPlan reads all snapshots, the last input record of each, and the recent and unprocessed input records.
+// It changes nothing. It waits for open transactions until ctx is done.
+// Failed checks are returned in Plan.Problems, not as an error; the checks run in
 // stages and stop after the first stage with a problem.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, error) {
 	p := &Plan{cfg: cfg, client: client, partitioner: partitioner.ByName[cfg.partitionerName()], moves: make(map[string]snapshotRef), expandedBy: time.Now()}
@@ -201,7 +209,14 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, er
 		return p, err
 	}
 	for id := range p.snapshots.Partitions {
-		if err := p.scanSnapshots(ctx, id); err != nil {
+		states, err := p.scanSnapshots(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		if len(p.Problems) > 0 || p.From == p.To {
+			continue
+		}
+		if err := p.checkStateKeys(ctx, id, states); err != nil {
 			return nil, err
 		}
 	}
@@ -254,14 +269,16 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 			return fmt.Errorf("partition %d of %s: %w", id, p.cfg.Input, err)
 		}
 		p.format = max(p.format, meta.Format)
-		if meta.Bounded != nil {
-			p.addProblem("cannot repartition a bounded run, whose ends belong to the present partitions: start a new service on the expanded input")
+		if err := commitfields.CheckRepartition(input.committed.Metadata); err != nil {
+			p.addProblem("%v", err)
 			return nil
 		}
-		if len(meta.Secondary) > 0 || meta.Primary != "" {
-			p.addProblem("cannot repartition a service with several inputs: copy each input to a new topic with the desired partition count, partitioned by key, and start the service from scratch on those topics")
-			return nil
+
+		input.metadata = meta
+		if list, ok := format.ParseProgress(meta.Progress); ok && list.Start == input.committed.Offset {
+			input.progress = &list
 		}
+
 		var n int
 		if n, input.held = format.HeldFrom(input.committed.Metadata); input.held {
 			p.Held, counts = true, append(counts, n)
@@ -269,6 +286,7 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 		hasOffsets = hasOffsets || input.committed.Offset >= 0
 		input.scanFrom = max(input.start, min(input.resumeOffset(), input.end-SampleSize))
 		input.tombstones = make(map[string]int64)
+		input.writtenByOthers = make(map[string]bool)
 		if input.committed.Offset < 0 && input.start > 0 {
 			p.client.Note("partition %d of %s: records below offset %d were deleted before the group processed them", id, p.cfg.Input, input.start)
 		}
@@ -279,7 +297,6 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 	slices.Sort(counts)
 	p.counts = append(slices.Compact(slices.DeleteFunc(counts, func(n int) bool { return n == 0 || n >= len(p.partitions) })), len(p.partitions))
 	p.From, p.To = p.counts[0], p.counts[min(1, len(p.counts)-1)]
-	p.backfill = p.backfillAfterMove()
 	if p.To < len(p.partitions) {
 		p.client.Note("%s was expanded more than once, to %d partitions: the first move is from %d to %d", p.cfg.Input, len(p.partitions), p.From, p.To)
 	}

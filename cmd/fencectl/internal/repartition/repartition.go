@@ -11,8 +11,12 @@
 //     the key there, the key has two states and the move is blocked.
 //   - The record is in the key's old partition. It must already be folded: below the committed offset, or at or below
 //     the snapshot's source offset. The tombstone left behind keeps that source offset, so that a redelivered record
-//     is skipped. An unprocessed record blocks the move until the service has drained it.
+//     is skipped. An unprocessed record blocks the move until the service has drained it. If the commit has a
+//     progress list, only the records that it lists as finished count as folded, and the list stays in the commit.
 //   - The record is unprocessed and in any other partition. The producers use another partitioner, which blocks the move.
+//
+// These cases assume that each state has the key of its records, which Plan.checkStateKeys checks for every state. Package
+// commitfields says what becomes of each field of the commit metadata.
 //
 // # Steps
 //
@@ -73,9 +77,12 @@ type Config struct {
 
 func (c Config) partitionerName() string { return cmp.Or(c.Partitioner, partitioner.Default) }
 
+// confirmsKeys reports whether the operator vouches for the keys of the states that cannot be traced to their records.
+func (c Config) confirmsKeys() bool { return c.Partitioner != "" }
+
 // FallbackAdvice tells the operator how to repartition the input topic when state cannot be moved.
 func FallbackAdvice(input string) string {
-	return fmt.Sprintf("State cannot be moved with a custom partitioner or custom state keys (flow.Spec.Key). "+
+	return fmt.Sprintf("State cannot be moved with a custom partitioner or custom state keys (flow.Spec.Key, or a prefix or suffix on the record key). "+
 		"As a fallback, if %s still has all records, copy them in order to a new topic with enough partitions, keyed by state key, and start the service on it with a new group and snapshot topic; all outputs are then produced again",
 		input)
 }

@@ -4,10 +4,10 @@ import (
 	"maps"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -29,24 +29,15 @@ func floorOf(watermark, limit int64) int64 {
 func resetMetadata(metadata string, watermark, limit int64) string {
 	m, _ := format.ParseMetadata(metadata)
 	if m.Watermark > limit {
-		metadata = withoutFields(metadata, "watermark", "grace")
+		metadata = commitfields.Remove(metadata, commitfields.WithWatermark)
 		if m.Grace != nil { // without the time up to which windows have closed
 			metadata += ";grace=" + format.Grace{Period: m.Grace.Period}.String()
 		}
 	}
 	if m.StreamTime > limit {
-		// The idle timeout starts again, or it would at once close the times that the reset has opened.
-		metadata = withoutFields(metadata, "time", "quiet", "jump") + ";time=" + strconv.FormatInt(floorOf(watermark, limit), 10)
+		metadata = commitfields.Remove(metadata, commitfields.WithStreamTime) + ";time=" + strconv.FormatInt(floorOf(watermark, limit), 10)
 	}
 	return metadata
-}
-
-// withoutFields edits metadata as text, which keeps the fields of later releases.
-func withoutFields(metadata string, names ...string) string {
-	return strings.Join(slices.DeleteFunc(strings.Split(metadata, ";"), func(field string) bool {
-		name, _, _ := strings.Cut(field, "=")
-		return slices.Contains(names, name)
-	}), ";")
 }
 
 // linkTail collects the end of a link's partition: the records that its receiver has yet to process, and those that it

@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
 	"github.com/kafkafence/persistence/internal/engine/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
@@ -185,7 +186,7 @@ func (p *partition) write(ctx context.Context) error {
 			return err
 		}
 		primary := &p.inputs[0].commit
-		primary.Metadata = withoutFields(primary.Metadata, "history") // a local copy that misses the marker is restored
+		primary.Metadata = commitfields.Remove(primary.Metadata, commitfields.WithStateCopy)
 	}
 	var offsets []wire.Offsets
 	for _, in := range p.inputs {

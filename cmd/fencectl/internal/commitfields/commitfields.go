@@ -1,0 +1,127 @@
+// Package commitfields says what the operator's tools do with each field of format.Metadata. It does no I/O.
+//
+// Two commands replace a service's commits, repartition and reset-time, and both follow the table in this file. All other commands
+// leave every field unchanged. A new command that replaces commits needs its own column.
+//
+// Kafka's own tools drop all fields when they set an offset. Both commands refuse the resulting commit.
+package commitfields
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// rule is the treatment of fields that belong together.
+type rule struct {
+	fields      string // in format.Metadata, separated by spaces
+	storedNames string // in the encoded metadata, separated by spaces
+	repartition repartitionRule
+	reset       Reset
+}
+
+var rules = []rule{
+	// The commit and its topics.
+	{"End Input Snapshots", "end logend in input snap", setByCommand, neverReset},
+	{"Owner Transaction", "own txn grown", setByCommand, neverReset},
+	{"Format JobFormat2", "format", merged(newestFormat), neverReset},
+
+	// The last owner. No takeover inherits these fields, and both commands fence the shared transactional ID first.
+	{"Generation Since Address Shared Member Needs", "gen since addr shared member needs", dropped, neverReset},
+
+	// The partition's own logs, whose records do not move.
+	{"Progress", "progress", merged(ownProgress), neverReset},
+	{"Tombstones.Since Tombstones.From Tombstones.Counts", "tombstones deleted", merged(ownTombstones), neverReset}, // the move adds its own
+	{"Former", "former", merged(ownFormerInputs), neverReset},
+
+	// Without a history, a local copy that has missed the command's deletions is restored.
+	{"History", "history", dropped, WithStateCopy},
+
+	// What the keys have been through. These fields follow the keys to their new partitions.
+	{"StreamTime Jump", "time jump", merged(latestStreamTime), WithStreamTime},
+	{"QuietSince", "quiet", merged(shortestQuiet), WithStreamTime}, // or the idle timeout would close the times that a reset opens
+	{"Watermark", "watermark", merged(latestWatermark), WithWatermark},
+	{"Grace.Period Grace.Closed Grace.Earlier", "grace", merged(strictestGrace), WithWatermark},
+	{"Grace.KeptFrom", "kept", merged(latestKeptFrom), neverReset},
+	{"Grace.Expiry", "expiry", merged(latestExpiry), neverReset},
+	{"Backfill", "backfill", merged(restartedBackfill), neverReset},
+	{"RecoversKeys", "recover", merged(anyRecoversKeys), neverReset},
+
+	// Services whose state cannot move.
+	{"Bounded", "bounded newest stage", refused(boundedRun), neverReset},
+	{"Secondary SecondaryIDs Primary PrimaryEnd", "further ids first firstend", refused(severalInputs), neverReset},
+	{"Missing", "missing listed returning", refused(missingRows), neverReset},
+	{"Rebuilding", "rebuilding", refused(unfinishedRebuild), neverReset},
+}
+
+// Reset says when a time reset removes a field.
+type Reset int
+
+const (
+	neverReset Reset = iota + 1
+	// WithStreamTime applies if the stream time is in the future. The reset then stores an earlier stream time.
+	WithStreamTime
+	// WithWatermark applies if the watermark is in the future. The reset then stores the grace period again.
+	WithWatermark
+	// WithStateCopy applies if the reset rewrites the partition's state.
+	WithStateCopy
+)
+
+// Remove returns encoded metadata without the fields that have the given Reset. It keeps the fields of later releases.
+func Remove(metadata string, reset Reset) string {
+	kept := slices.DeleteFunc(strings.Split(metadata, ";"), func(field string) bool {
+		r, isKnown := ruleOf(field)
+		return isKnown && r.reset == reset
+	})
+	return strings.Join(kept, ";")
+}
+
+// CheckRepartition returns an error, which includes the remedy, if a repartition cannot keep all fields of the encoded metadata.
+func CheckRepartition(metadata string) error {
+	m, hasState := format.ParseMetadata(metadata)
+	for _, r := range rules {
+		if r.repartition.check == nil {
+			continue
+		}
+		if err := r.repartition.check(m); err != nil {
+			return err
+		}
+	}
+	if !hasState {
+		return nil
+	}
+
+	_, fields, _ := strings.Cut(metadata, ";")
+	for field := range strings.SplitSeq(fields, ";") {
+		if _, isKnown := ruleOf(field); !isKnown {
+			return fmt.Errorf("cannot repartition a service whose commits have the unknown field %.64q, which would be lost: "+
+				"use the fencectl of the service's release", field)
+		}
+	}
+	return nil
+}
+
+// Repartition returns the fields that a partition inherits in a repartition. The commits must have passed CheckRepartition.
+// Repeating it on its own results changes nothing, so an interrupted repartition can resume.
+func Repartition(from Commits) format.Metadata {
+	var next format.Metadata
+	for _, r := range rules {
+		if r.repartition.merge != nil {
+			r.repartition.merge(&next, from)
+		}
+	}
+	return next
+}
+
+// ruleOf returns the rule for a field in the form NAME=VALUE.
+func ruleOf(field string) (rule, bool) {
+	name, _, _ := strings.Cut(field, "=")
+	for _, r := range rules {
+		if slices.Contains(strings.Fields(r.storedNames), name) {
+			return r, true
+		}
+	}
+	return rule{}, false
+}

@@ -1,0 +1,222 @@
+package repartition
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file checks that each state has the key of its records. The move places a state by the state's key, and the producers place
+// a record by the record's key. A state that stays is checked too, because its records could leave.
+
+// maxSkippedOffsets is the distance to the next wanted record above which a new read is cheaper than reading on.
+const maxSkippedOffsets = 10_000
+
+// writer says which records have written a state.
+type writer uint8
+
+const (
+	unknownWriter    writer = iota // the state has no source offset, or that record is gone
+	ownKey                         // a record with the state's key has written the state
+	otherKeyOrTimer                // the record at the source offset has another key, but a flow may have raised that offset
+	otherKeyAtSource               // the record at the source offset has another key
+	otherKeyInHeader               // format.WritersHeader names another key
+)
+
+// stateOrigin is what is known about the records of a state, which may be deleted.
+type stateOrigin struct {
+	sourceOffset int64
+	firstSource  int64 // the source offset of the oldest snapshot that compaction has kept
+	writer       writer
+	isDeleted    bool
+
+	// mayBeRaised is set for a flow's snapshot behind the committed offset. If a timer or a tick has written the snapshot, its source
+	// offset is the offset of the partition's last committed record, whatever that record's key.
+	mayBeRaised bool
+}
+
+// stateOrigins has the states of one partition, by key.
+type stateOrigins map[string]stateOrigin
+
+// add takes the partition's next snapshot. resume is the offset at which the service resumes.
+func (s stateOrigins) add(snapshot *kgo.Record, sourceOffset, resume int64) {
+	isFlow := format.LastHeader(snapshot.Headers, format.FlowCodec) != nil
+	origin := stateOrigin{
+		sourceOffset: sourceOffset,
+		firstSource:  sourceOffset,
+		isDeleted:    snapshot.Value == nil,
+		mayBeRaised:  isFlow && sourceOffset < resume,
+	}
+	if earlier, ok := s[string(snapshot.Key)]; ok {
+		origin.firstSource = earlier.firstSource
+	}
+	if namesOtherWriter(snapshot, sourceOffset) {
+		origin.writer = otherKeyInHeader
+	}
+	s[string(snapshot.Key)] = origin
+}
+
+func namesOtherWriter(snapshot *kgo.Record, sourceOffset int64) bool {
+	writers, ok := format.ParseWriters(format.LastHeader(snapshot.Headers, format.WritersHeader), format.Primary, nil)
+	if !ok || writers.Source != sourceOffset {
+		return false
+	}
+
+	ownID := format.WriterOfKey(snapshot.Key)
+	return slices.ContainsFunc(writers.Recent, func(w format.Writer) bool { return w.ID != ownID })
+}
+
+// checkStateKeys adds a problem if any state of a partition does not have the key of its records, or if that is unknown.
+func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states stateOrigins) error {
+	input := &p.partitions[partition]
+	maps.DeleteFunc(states, func(_ string, s stateOrigin) bool { return s.isDeleted && s.sourceOffset < input.resumeOffset() })
+	if err := p.findWriters(ctx, partition, states); err != nil {
+		return err
+	}
+
+	doubtful := make(map[string]bool)
+	for key, state := range states {
+		if state.writer == otherKeyAtSource || state.writer == otherKeyInHeader {
+			input.writtenByOthers[key] = true
+		}
+		if p.judge(partition, key, state, false) != keyedByRecord {
+			doubtful[key] = true
+		}
+	}
+
+	// This search can read the whole partition, so it is limited to the states that need it.
+	isRecordKey, err := p.findRecordKeys(ctx, partition, doubtful)
+	if err != nil {
+		return err
+	}
+
+	keys := make(map[verdict][]string)
+	for key := range doubtful {
+		v := p.judge(partition, key, states[key], isRecordKey[key])
+		keys[v] = append(keys[v], key)
+	}
+	p.reportStateKeys(partition, keys[customKey], keys[untraceable])
+	return nil
+}
+
+// verdict says whether a state has the key of its records.
+type verdict uint8
+
+const (
+	keyedByRecord verdict = iota
+	untraceable           // the operator must confirm the key
+	customKey
+)
+
+// judge decides about one state. isRecordKey says whether any record of the input partition has the state's key.
+func (p *Plan) judge(partition int32, key string, state stateOrigin, isRecordKey bool) verdict {
+	input := &p.partitions[partition]
+	isJobStep := input.position != nil                          // a step has no custom state keys
+	hasAllRecords := input.start == 0 && state.firstSource >= 0 // a moved state arrives without its records and its source offset
+
+	switch {
+	case state.isDeleted, state.writer == ownKey:
+		return keyedByRecord
+	case state.writer == otherKeyInHeader, state.writer == otherKeyAtSource && !isRecordKey:
+		return customKey
+	case isJobStep, p.cfg.confirmsKeys():
+		return keyedByRecord
+	case state.writer == otherKeyAtSource: // a poll loop may give all snapshots of a batch the batch's last offset
+		return untraceable
+	case state.writer == otherKeyOrTimer && hasAllRecords && !isRecordKey:
+		return untraceable
+	case state.writer == unknownWriter && isRecordKey, p.isPlacedByKey(partition, key):
+		return keyedByRecord
+	}
+	return untraceable
+}
+
+func (p *Plan) reportStateKeys(partition int32, custom, unproven []string) {
+	switch {
+	case len(custom) > 0:
+		p.addProblem("partition %d of %s has %d states that were written for records with other keys, such as %s, so the move could separate them from their records. %s",
+			partition, p.cfg.Snapshots, len(custom), p.cfg.FormatKey([]byte(slices.Min(custom))), FallbackAdvice(p.cfg.Input))
+	case len(unproven) > 0:
+		p.addProblem("partition %d of %s has %d states that cannot be traced to a record with the same key, such as %s, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
+			partition, p.cfg.Snapshots, len(unproven), p.cfg.FormatKey([]byte(slices.Min(unproven))), p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
+	}
+}
+
+// isPlacedByKey reports whether a state's records have reached the one partition, out of several, in which the state's key belongs.
+func (p *Plan) isPlacedByKey(partition int32, key string) bool {
+	if p.oldPartition(key) != partition {
+		return p.Held // an interrupted run has checked and moved the state
+	}
+	return p.From > 1
+}
+
+// findWriters sets the writer of each state whose source offset the input still has.
+func (p *Plan) findWriters(ctx context.Context, partition int32, states stateOrigins) error {
+	keysAt := make(map[int64][]string)
+	for key, state := range states {
+		keysAt[state.sourceOffset] = append(keysAt[state.sourceOffset], key)
+		if state.mayBeRaised && state.firstSource != state.sourceOffset {
+			keysAt[state.firstSource] = append(keysAt[state.firstSource], key)
+		}
+	}
+	maps.DeleteFunc(keysAt, func(offset int64, _ []string) bool { return offset < p.partitions[partition].start })
+
+	return p.readOffsets(ctx, partition, slices.Sorted(maps.Keys(keysAt)), func(r *kgo.Record) {
+		for _, key := range keysAt[r.Offset] {
+			state := states[key]
+			switch {
+			case state.writer == ownKey, state.writer == otherKeyInHeader:
+				continue
+			case key == string(r.Key):
+				state.writer = ownKey
+			case state.mayBeRaised:
+				state.writer = otherKeyOrTimer
+			default:
+				state.writer = otherKeyAtSource
+			}
+			states[key] = state
+		}
+	})
+}
+
+// readOffsets visits the input records that exist at the given ascending offsets.
+func (p *Plan) readOffsets(ctx context.Context, partition int32, offsets []int64, visit func(*kgo.Record)) error {
+	for len(offsets) > 0 {
+		skipsAhead := false
+		err := p.client.ReadStable(ctx, p.input, partition, offsets[0], func(r *kgo.Record) bool {
+			for len(offsets) > 0 && offsets[0] <= r.Offset {
+				if offsets[0] == r.Offset {
+					visit(r)
+				}
+				offsets = offsets[1:]
+			}
+
+			skipsAhead = len(offsets) > 0 && offsets[0]-r.Offset > maxSkippedOffsets
+			return len(offsets) > 0 && !skipsAhead
+		})
+		if err != nil || !skipsAhead {
+			return err
+		}
+	}
+	return nil
+}
+
+// findRecordKeys returns the wanted keys that any record of an input partition has.
+func (p *Plan) findRecordKeys(ctx context.Context, partition int32, wanted map[string]bool) (map[string]bool, error) {
+	found := make(map[string]bool)
+	if len(wanted) == 0 {
+		return found, nil
+	}
+
+	err := p.client.ReadStable(ctx, p.input, partition, 0, func(r *kgo.Record) bool {
+		if wanted[string(r.Key)] {
+			found[string(r.Key)] = true
+		}
+		return len(found) < len(wanted)
+	})
+	return found, err
+}
