@@ -110,6 +110,7 @@ explore: ## randomized fault histories in virtual time: EXPLORE="-seeds 1000", o
 	@$(TEST) -run '$(call marked,Explore,./flow)' ./flow -model.seed=21 -model.programs=80
 	@$(TEST) ./internal/testing/oracle -args -seeds 150 -cluster-seeds 8
 	@$(TEST) ./internal/testing/relational -run '$(call marked,Explore,./internal/testing/relational)' -args -seeds 60
+	@$(TEST) ./cmd/fencectl -run '$(call marked,Explore,./cmd/fencectl)' -args -seeds 3
 
 .PHONY: release-tests
 release-tests: ## the releases' own tests against this code: RELEASE_TESTS=-all, or -help
