@@ -78,10 +78,13 @@ func (r *randomRun) redriveOrRemedy(topic string) {
 	current := checkedOutput{kind: latestPrices}.expected(r)
 	for _, match := range withheldPrice.FindAllStringSubmatch(text, -1) {
 		key, advice := match[1], match[2]
-		if strings.Contains(advice, "write the record again") {
+		switch {
+		case strings.Contains(advice, "write the key's current record"):
+			r.send(inputRound{prices: []fact{{key, current[key]}}})
+		case strings.Contains(advice, "write the record again"):
 			require.Equal(r, failingAmount, current[key], "the advice would bring back an old price of %s", key)
 			r.send(inputRound{prices: []fact{{key, failingAmount}}})
-		} else {
+		default:
 			require.Contains(r, advice, "value back", "the only other cause is a newer price, which needs no action")
 		}
 	}

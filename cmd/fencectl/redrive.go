@@ -55,7 +55,9 @@ such a target first, and keeps its keys in memory. It withholds a record whose k
 changed, was deleted, or has a record in another partition. If a key changes during the
 replay, the transaction aborts and is repeated without that record; only consumers with
 read_uncommitted see the aborted copy. Withheld records are reported, the exit status
-is 1, and progress advances past them. --overwrite turns these checks off.
+is 1, and progress advances past them. --overwrite turns these checks off. For a flow or
+a sink, decide on it after a --dry-run: a later run in another group also repeats the
+records that were replayed.
 
 The records of JOB.dead-letters and JOB.late reach only the steps and outputs of the job
 that have missed them: through the topic JOB.redrive, which is created if needed, or
@@ -66,7 +68,9 @@ later run repeats nothing, even in another group or after the offsets have expir
 Without --overwrite, a job's record is withheld if it goes to a compacted output,
 directly or through lookups and joins. It is also withheld if it would return to a
 compacted source: compaction would keep only the copy, so a stream that has not read the
-original yet would miss the record. Tables do read that copy. A source with
+original yet would miss the record. Tables do read that copy. An event of a compacted
+source is also withheld from a Fold behind By or lookups, which could get it after a
+newer value. All three rules apply even if the key is unchanged. A source with
 LogAppendTime needs --now. A record for a step or output that is gone is reported.
 So is a row of a table, and a late event that some of its hopping windows have counted.
 

@@ -62,6 +62,17 @@ func (f *jobFixture) pairsIn(topic string) string {
 	return strings.Join(all, " ")
 }
 
+func (f *jobFixture) produceBeforeNextWrite(r *kgo.Record) {
+	hasArrived := false
+	f.cluster.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+		if !hasArrived {
+			hasArrived = true
+			f.cluster.SleepControl(func() { f.produce(r) })
+		}
+		return nil, nil, false
+	})
+}
+
 // hideSettings denies the requests for the settings of one topic.
 func (f *jobFixture) hideSettings(topic string) {
 	f.cluster.ControlKey(kmsg.DescribeConfigs.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -117,14 +128,7 @@ func TestRedriveIntoAnotherCompactedTopicKeepsItsRecords(t *testing.T) {
 func TestRedriveIntoACompactedTopicKeepsARecordThatArrivesJustBeforeTheCopy(t *testing.T) {
 	withPrices(t, func(f *jobFixture) {
 		f.produceRejected(priceRecord("tea", "1"), priceRecord("coffee", "1"))
-		hasArrived := false
-		f.cluster.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
-			if !hasArrived {
-				hasArrived = true
-				f.cluster.SleepControl(func() { f.produce(priceRecord("tea", "2")) })
-			}
-			return nil, nil, false
-		})
+		f.produceBeforeNextWrite(priceRecord("tea", "2"))
 
 		text := f.call(exitProblem, redrivePrices)
 		require.Regexp(f, `key "tea" has changed.*\n1 replayed`, text)
@@ -179,6 +183,78 @@ func TestRedriveDoesNotReachACompactedOutputThroughALookup(t *testing.T) {
 
 		require.Contains(f, f.call(exitProblem, redriveLetters), "output out is compacted")
 	})
+}
+
+func TestRedriveLosesNoEventOfATopicWithHiddenSettings(t *testing.T) {
+	withPrices(t, func(f *jobFixture) {
+		f.configure("prices", "cleanup.policy", "delete")
+		f.hideSettings("prices")
+		f.produceRejected(priceRecord("tea", "1"))
+		f.produceBeforeNextWrite(priceRecord("tea", "2"))
+
+		require.Contains(f, f.call(exitIncomplete, redrivePrices), "grant DescribeConfigs")
+		f.call(exitOK, redrivePrices+" --overwrite")
+		require.Equal(f, "tea=1 tea=2 tea=1", f.pairsIn("prices"))
+	})
+}
+
+func TestRedriveWithholdsAnEventOfACompactedSourceFromALinkedFold(t *testing.T) {
+	for name, tc := range map[string]struct {
+		policy, failsIn string
+		hasLookup       bool
+	}{
+		"before the link":           {"compact", "map", false},
+		"behind the link":           {"compact", "fold", false},
+		"before a lookup":           {"compact", "map", true},
+		"behind a lookup":           {"compact", "fold", true},
+		"not for a compacted table": {"delete", "fold", true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withPrices(t, func(f *jobFixture) {
+				f.configure("visits", "cleanup.policy", tc.policy)
+				f.put("visits", 0, "tea", "old")
+				f.put("visits", 1, "tea", "new")
+				stop := f.start(linkedFoldJob(tc.failsIn, tc.hasLookup))
+				f.expect("out", "new")
+				f.awaitRecords("j.dead-letters", 1)
+				stop()
+
+				line := redriveLetters
+				if tc.policy == "compact" {
+					require.Regexp(f, `source visits is compacted, so fold last .*\n0 replayed`, f.call(exitProblem, line))
+					line += " --overwrite --group other"
+				}
+				f.call(exitOK, line)
+				f.start(linkedFoldJob("", tc.hasLookup))
+				f.expect("out", "new", "old")
+			})
+		})
+	}
+}
+
+// linkedFoldJob passes the visits through a "map" and a "fold". The one that failsIn names fails on the value "old".
+func linkedFoldJob(failsIn string, hasLookup bool) *stream.Job {
+	check := func(place, value string) error {
+		if place == failsIn && value == "old" {
+			return errBroken
+		}
+		return nil
+	}
+	tea := func(string) string { return "tea" }
+
+	job := stream.NewJob("j", stream.Config{DeadLetters: true, Partitions: 1})
+	visits := stream.From(job, "visits", stream.Source[string]{})
+	visits = stream.TryMap(visits, func(e stream.Event[string]) (string, error) { return e.Value, check("map", e.Value) })
+	if hasLookup {
+		priced := stream.Lookup("priced", stream.By(visits, tea), stream.FromTable(job, "prices", stream.TableTopic[string, int]{}))
+		visits = stream.Map(priced, func(p stream.Pair[string, int]) string { return *p.Left })
+	}
+
+	stream.Fold("last", stream.By(visits, tea), func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+		k.Emit(e.Value)
+		return check("fold", e.Value)
+	}, nil, stream.AnyOrder()).To("out", nil, nil)
+	return job
 }
 
 // Releases up to 0.8 wrote copies for a job's steps to compacted topics, and --overwrite still does.

@@ -87,8 +87,13 @@ func (g *guard) commit(ctx context.Context, partition int32, letters []DeadLette
 			}
 		}
 
-		letters = g.admit(letters, tally)
-		err := apply(letters)
+		var err error
+		letters, err = g.admit(letters, tally)
+		if err != nil {
+			return nil, err
+		}
+
+		err = apply(letters)
 		if !errors.Is(err, errKeyWritten) {
 			return letters, err
 		}
@@ -106,11 +111,15 @@ func (g *guard) indexesFor(letters []DeadLetter) (indexes []*keyIndex) {
 	return indexes
 }
 
-// admit returns the letters that are safe to replay, and adds the others to tally.
-func (g *guard) admit(letters []DeadLetter, tally *Tally) (admitted []DeadLetter) {
+// admit returns the letters that are safe to replay, and adds the others to tally. It fails instead if the target may not be
+// compacted at all, because the progress must not pass an ordinary event.
+func (g *guard) admit(letters []DeadLetter, tally *Tally) (admitted []DeadLetter, _ error) {
 	for _, l := range letters {
 		to := g.plan.targetOf(l)
 		if reason := to.checkCopy(l); reason != nil {
+			if err := g.plan.checkPolicyKnown(to.keys.topic); err != nil {
+				return nil, err
+			}
 			tally.addFailure(l, reason)
 			continue
 		}
@@ -120,7 +129,7 @@ func (g *guard) admit(letters []DeadLetter, tally *Tally) (admitted []DeadLetter
 			to.keys.expectCopy(l)
 		}
 	}
-	return admitted
+	return admitted, nil
 }
 
 // checkProduced implements extension.Settings.CheckProduced.

@@ -111,25 +111,101 @@ func (p *Plan) withhold(ctx context.Context, l DeadLetter) error {
 		return nil
 	}
 
-	// Only the job knows the keys of its outputs, so the guard cannot check them.
 	for _, name := range slices.Concat(l.consumers, l.readers) {
 		if _, isWithheld := p.withheld[delivery{l.id(), name}]; isWithheld {
 			continue
 		}
 
-		for _, topic := range outputsReached(job, name) {
-			mayBeCompacted, err := p.mayBeCompacted(ctx, topic)
+		for _, r := range l.risksOf(job, name) {
+			mayBeCompacted, err := p.mayBeCompacted(ctx, r.topic)
 			if err != nil {
 				return err
 			}
 			if mayBeCompacted {
-				p.requireKnownPolicy(topic)
-				p.withheld.add(l.id(), fmt.Errorf("output %s is compacted, so the result for key %.100q could replace a newer one; %s", topic, l.Key, overwriteAdvice), name)
+				p.requireKnownPolicy(r.topic)
+				p.withheld.add(l.id(), r.reason, name)
 			}
 		}
 	}
 	return nil
 }
+
+// risk is a reason to withhold a delivery if a topic is compacted.
+type risk struct {
+	topic  string
+	reason error
+}
+
+// risksOf returns the risks of a replay to one of l's consumers or readers. The guard cannot check them, because only the job
+// knows the keys of its outputs and links, and a newer record can overtake the copy inside the job.
+func (l DeadLetter) risksOf(job stream.Description, name string) (risks []risk) {
+	for _, output := range outputsReached(job, name) {
+		risks = append(risks, risk{output, fmt.Errorf("output %s is compacted, so the result for key %.100q could replace a newer one; %s",
+			output, l.Key, overwriteAdvice)})
+	}
+
+	fold := foldReached(job, name)
+	if fold == "" {
+		return risks
+	}
+
+	link := name
+	if slices.Contains(l.readers, name) {
+		link = l.Origin.Topic
+	}
+	for _, source := range sourcesOf(job, link) {
+		risks = append(risks, risk{source, fmt.Errorf("source %s is compacted, so fold %s could get an old value of key %.100q after a newer one; "+
+			"write the key's current record to the source again, or, if the fold needs every event and accepts any order, "+
+			"pass --overwrite and an unused --group", source, fold, l.Key)})
+	}
+	return risks
+}
+
+// foldReached returns a fold that gets an event which is replayed to a link or a step's group, directly or through lookups.
+// It returns "" if there is none.
+func foldReached(job stream.Description, name string) string {
+	for _, step := range job.Steps {
+		if !receives(step, name) {
+			continue
+		}
+
+		switch step.Kind {
+		case "fold":
+			return step.Name
+		case "lookup":
+			for _, link := range step.Links {
+				if fold := foldReached(job, link); fold != "" {
+					return fold
+				}
+			}
+		}
+	}
+	return ""
+}
+
+// sourcesOf returns the sources whose events a link carries, directly or through lookups. It returns nil for any other topic.
+func sourcesOf(job stream.Description, link string) (sources []string) {
+	for _, step := range job.Steps {
+		passesOn := step.Kind == "source" || step.Kind == "lookup"
+		if !passesOn || !slices.Contains(step.Links, link) {
+			continue
+		}
+
+		for _, in := range step.Inputs {
+			switch {
+			case in.IsTable && step.Kind == "lookup":
+			case in.From == "":
+				sources = append(sources, in.Topic)
+			default:
+				sources = append(sources, sourcesOf(job, in.Topic)...)
+			}
+		}
+	}
+	return sources
+}
+
+// receives reports whether a step gets what is replayed to a link or a group.
+func receives(step stream.Step, name string) bool { return step.Group == name || reads(step, name) }
 
 // outputsReached returns the outputs that get the event itself if it is replayed to an output, a link or a step's group.
 // Lookups and joins pass the event on, whereas other steps emit a new result from their current state.
@@ -141,9 +217,8 @@ func outputsReached(job stream.Description, name string) (outputs []string) {
 	}
 
 	for _, step := range job.Steps {
-		receives := step.Group == name || reads(step, name)
 		passesOn := slices.Contains([]string{"lookup", "join", "as-of join"}, step.Kind)
-		if !receives || !passesOn {
+		if !receives(step, name) || !passesOn {
 			continue
 		}
 
@@ -178,14 +253,22 @@ func (p *Plan) mayBeCompacted(ctx context.Context, topic string) (bool, error) {
 
 // requireKnownPolicy blocks the replay if a record would be withheld only because the ACLs hide a topic's configuration.
 func (p *Plan) requireKnownPolicy(topic string) {
-	if p.settings[topic] != nil {
+	problem := p.checkPolicyKnown(topic)
+	if problem == nil {
 		return
 	}
 
-	problem := fmt.Errorf("cannot tell whether topic %s is compacted, in which case a replay could replace a record: "+
-		"grant DescribeConfigs on the topic, or pass --overwrite if no target is compacted", topic)
 	isReported := slices.ContainsFunc(p.Problems, func(other error) bool { return other.Error() == problem.Error() })
 	if !isReported {
 		p.Problems = append(p.Problems, problem)
 	}
+}
+
+// checkPolicyKnown returns an error if the ACLs hide the configuration of a topic that the plan has seen.
+func (p *Plan) checkPolicyKnown(topic string) error {
+	if p.settings[topic] != nil {
+		return nil
+	}
+	return fmt.Errorf("cannot tell whether topic %s is compacted, in which case a replay could replace a record: "+
+		"grant DescribeConfigs on the topic, or pass --overwrite if no source or target is compacted", topic)
 }
