@@ -159,6 +159,17 @@ func TestRepartitionChecksTheKeyOfEveryState(t *testing.T) {
 	}
 }
 
+func TestRepartitionAcceptsAConfirmationForABatchThatHasPartlyExpired(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.storeCountState([]string{"ann", "bob"}, 2, "", countState("ann", 1, ""), countState("bob", 1, ""))
+		require.NoError(f, f.cluster.DeleteRecords("visits", 0, 1))
+		f.expandVisitsTo(2)
+
+		require.Contains(f, f.call(exitProblem, repartitionCount), "1 states that cannot be traced")
+		f.call(exitOK, repartitionCount+" --partitioner murmur2")
+	})
+}
+
 // secondRecordIs returns a progress list in which the record at offset 1 has overtaken the record at offset 0.
 func secondRecordIs(status format.RecordStatus) string {
 	list := format.Progress{Runs: []format.StatusRun{{End: 1}, {End: 2, Status: status}}}

@@ -3,6 +3,7 @@ package repartition
 import (
 	"context"
 	"maps"
+	"math"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -37,6 +38,10 @@ type stateOrigin struct {
 	// mayBeRaised is set for a flow's snapshot behind the committed offset. If a timer or a tick has written the snapshot, its source
 	// offset is the offset of the partition's last committed record, whatever that record's key.
 	mayBeRaised bool
+
+	// isInOldestBatch is set if no other state has a lower source offset that the input retains. A poll loop may give all snapshots
+	// of a batch the batch's last offset, and retention may have deleted the first records of this batch.
+	isInOldestBatch bool
 }
 
 // stateOrigins has the states of one partition, by key.
@@ -60,6 +65,21 @@ func (s stateOrigins) add(snapshot *kgo.Record, sourceOffset, resume int64) {
 	s[string(snapshot.Key)] = origin
 }
 
+// markOldestBatch sets isInOldestBatch. start is the input's log start offset.
+func (s stateOrigins) markOldestBatch(start int64) {
+	oldest := int64(math.MaxInt64)
+	for _, state := range s {
+		if state.sourceOffset >= start {
+			oldest = min(oldest, state.sourceOffset)
+		}
+	}
+
+	for key, state := range s {
+		state.isInOldestBatch = state.sourceOffset == oldest
+		s[key] = state
+	}
+}
+
 func namesOtherWriter(snapshot *kgo.Record, sourceOffset int64) bool {
 	writers, ok := format.ParseWriters(format.LastHeader(snapshot.Headers, format.WritersHeader), format.Primary, nil)
 	if !ok || writers.Source != sourceOffset {
@@ -74,6 +94,7 @@ func namesOtherWriter(snapshot *kgo.Record, sourceOffset int64) bool {
 func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states stateOrigins) error {
 	input := &p.partitions[partition]
 	maps.DeleteFunc(states, func(_ string, s stateOrigin) bool { return s.isDeleted && s.sourceOffset < input.resumeOffset() })
+	states.markOldestBatch(input.start)
 	if err := p.findWriters(ctx, partition, states); err != nil {
 		return err
 	}
@@ -117,11 +138,12 @@ func (p *Plan) judge(partition int32, key string, state stateOrigin, isRecordKey
 	input := &p.partitions[partition]
 	isJobStep := input.position != nil                          // a step has no custom state keys
 	hasAllRecords := input.start == 0 && state.firstSource >= 0 // a moved state arrives without its records and its source offset
+	mayHaveLostRecord := state.isInOldestBatch && !hasAllRecords
 
 	switch {
 	case state.isDeleted, state.writer == ownKey:
 		return keyedByRecord
-	case state.writer == otherKeyInHeader, state.writer == otherKeyAtSource && !isRecordKey:
+	case state.writer == otherKeyInHeader, state.writer == otherKeyAtSource && !isRecordKey && !mayHaveLostRecord:
 		return customKey
 	case isJobStep, p.cfg.confirmsKeys():
 		return keyedByRecord
