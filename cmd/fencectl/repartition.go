@@ -50,8 +50,9 @@ The keys that stay are kept in memory too, for one partition at a time.
 Each state must have exactly the key of its records. A custom flow.Spec.Key, a key such
 as KEY/points and a service with several inputs are not supported. The command reads the
 input record that has written each state, and refuses if the keys differ. If it cannot
-find that record, the state must be in its key's partition. That shows nothing if the
-input had only one partition, so you must then confirm the keys by passing --partitioner.
+find that record, it searches the input for another record with the state's key. If a
+state remains in doubt, as after retention has deleted its records, check your code and
+confirm the keys by passing --partitioner. That flag always counts as the confirmation.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	required: []string{"group", "input", "snapshots", "prefix"},

@@ -170,6 +170,20 @@ func TestRepartitionAcceptsAConfirmationForABatchThatHasPartlyExpired(t *testing
 	})
 }
 
+func TestRepartitionDoesNotTrustAStateThatIsInItsKeysPartitionByChance(t *testing.T) {
+	ann, bob, points := keyAt(t, "ann", 0, 0), keyAt(t, "bob", 0, 0), keyAt(t, "ann/points", 0, 2)
+	withJobFixture(t, 2, func(f *jobFixture) {
+		f.storeCountState([]string{ann, bob}, 2, "", countState(points, 0, ""), countState(bob, 1, ""))
+		f.Grow("j.count.state", 1)
+		require.NoError(f, f.cluster.DeleteRecords("visits", 0, 1))
+		f.expandVisitsTo(4)
+
+		require.Contains(f, f.call(exitProblem, repartitionCount), "1 states that cannot be traced")
+		require.Len(f, f.Read("j.count.state", 0), 2)
+		f.call(exitOK, repartitionCount+" --partitioner murmur2")
+	})
+}
+
 // secondRecordIs returns a progress list in which the record at offset 1 has overtaken the record at offset 0.
 func secondRecordIs(status format.RecordStatus) string {
 	list := format.Progress{Runs: []format.StatusRun{{End: 1}, {End: 2, Status: status}}}

@@ -318,7 +318,7 @@ func TestRepartitionRefusesAnOversizedState(t *testing.T) {
 	text, _ := s.call(exitProblem, append([]string{"doctor"}, repartitionArgs[1:]...)...)
 	require.NotContains(t, text, "held")
 	setLimit(needed)
-	s.repartition(exitOK, "--settled")
+	s.repartition(exitOK, "--settled", "--partitioner", "murmur2") // the large state has no input record
 	text, _ = s.call(exitOK, "get", key, "--snapshots", "counts")
 	require.Equal(t, string(digits), text)
 }

@@ -2,6 +2,7 @@ package repartition
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -104,7 +105,10 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 		if state.writer == otherKeyAtSource || state.writer == otherKeyInHeader {
 			input.writtenByOthers[key] = true
 		}
-		if p.judge(partition, key, state, false) != keyedByRecord {
+		switch p.judge(partition, key, state, false) {
+		case placedByKey:
+			p.placedKeys[key] = true
+		case untraceable, customKey:
 			doubtful[key] = true
 		}
 	}
@@ -124,11 +128,37 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 	return nil
 }
 
+// checkPlacedKeys adds a problem unless the input has a record for each state with the verdict placedByKey. It searches all
+// partitions, because an earlier repartition may have moved the state away from its old records.
+func (p *Plan) checkPlacedKeys(ctx context.Context) error {
+	for partition := range int32(len(p.partitions)) {
+		found, err := p.findRecordKeys(ctx, partition, p.placedKeys)
+		if err != nil {
+			return fmt.Errorf("searching %s for the keys of %d states; if state is keyed by record key, skip the search by naming the producers' partitioner, such as --partitioner %s: %w",
+				p.cfg.Input, len(p.placedKeys), p.cfg.partitionerName(), err)
+		}
+		for key := range found {
+			delete(p.placedKeys, key)
+		}
+	}
+
+	unproven := make([][]string, p.From)
+	for key := range p.placedKeys {
+		partition := p.oldPartition(key)
+		unproven[partition] = append(unproven[partition], key)
+	}
+	for partition, keys := range unproven {
+		p.reportStateKeys(int32(partition), nil, keys)
+	}
+	return nil
+}
+
 // verdict says whether a state has the key of its records.
 type verdict uint8
 
 const (
 	keyedByRecord verdict = iota
+	placedByKey           // the state is in its key's partition, out of several, which can be chance; see checkPlacedKeys
 	untraceable           // the operator must confirm the key
 	customKey
 )
@@ -139,6 +169,7 @@ func (p *Plan) judge(partition int32, key string, state stateOrigin, isRecordKey
 	isJobStep := input.position != nil                          // a step has no custom state keys
 	hasAllRecords := input.start == 0 && state.firstSource >= 0 // a moved state arrives without its records and its source offset
 	mayHaveLostRecord := state.isInOldestBatch && !hasAllRecords
+	isInOldPartition := p.oldPartition(key) == partition
 
 	switch {
 	case state.isDeleted, state.writer == ownKey:
@@ -151,8 +182,12 @@ func (p *Plan) judge(partition int32, key string, state stateOrigin, isRecordKey
 		return untraceable
 	case state.writer == otherKeyOrTimer && hasAllRecords && !isRecordKey:
 		return untraceable
-	case state.writer == unknownWriter && isRecordKey, p.isPlacedByKey(partition, key):
+	case state.writer == unknownWriter && isRecordKey:
 		return keyedByRecord
+	case !isInOldPartition && p.Held: // an interrupted run has checked and moved the state
+		return keyedByRecord
+	case isInOldPartition && p.From > 1:
+		return placedByKey
 	}
 	return untraceable
 }
@@ -166,14 +201,6 @@ func (p *Plan) reportStateKeys(partition int32, custom, unproven []string) {
 		p.addProblem("partition %d of %s has %d states that cannot be traced to a record with the same key, such as %s, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
 			partition, p.cfg.Snapshots, len(unproven), p.cfg.FormatKey([]byte(slices.Min(unproven))), p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
 	}
-}
-
-// isPlacedByKey reports whether a state's records have reached the one partition, out of several, in which the state's key belongs.
-func (p *Plan) isPlacedByKey(partition int32, key string) bool {
-	if p.oldPartition(key) != partition {
-		return p.Held // an interrupted run has checked and moved the state
-	}
-	return p.From > 1
 }
 
 // findWriters sets the writer of each state whose source offset the input still has.

@@ -50,6 +50,8 @@ type Plan struct {
 	expandedBy          time.Time // earliest timestamp seen in a new partition, or the planning time
 	latestTimestamp     time.Time // latest timestamp of the input records read
 	hasMisplacedRecords bool      // unprocessed records contradict the partitioner
+
+	placedKeys map[string]bool // the states that await checkPlacedKeys
 }
 
 // InputPartitions returns the input's current partition count. It exceeds To if another expansion is pending.
@@ -184,7 +186,8 @@ func (p *Plan) Done() bool {
 // Failed checks are returned in Plan.Problems, not as an error; the checks run in
 // stages and stop after the first stage with a problem.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, error) {
-	p := &Plan{cfg: cfg, client: client, partitioner: partitioner.ByName[cfg.partitionerName()], moves: make(map[string]snapshotRef), expandedBy: time.Now()}
+	p := &Plan{cfg: cfg, client: client, partitioner: partitioner.ByName[cfg.partitionerName()],
+		moves: make(map[string]snapshotRef), placedKeys: make(map[string]bool), expandedBy: time.Now()}
 	var err error
 	if p.input, err = p.client.Topic(ctx, p.cfg.Input); err != nil {
 		return nil, err
@@ -217,6 +220,11 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, er
 			continue
 		}
 		if err := p.checkStateKeys(ctx, id, states); err != nil {
+			return nil, err
+		}
+	}
+	if len(p.Problems) == 0 {
+		if err := p.checkPlacedKeys(ctx); err != nil {
 			return nil, err
 		}
 	}
