@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
@@ -257,6 +258,49 @@ func TestAnInspectionAndACommitWithoutCountsShowExpiredTombstones(t *testing.T) 
 		commit.Add(kadm.Offset{Topic: s.Input(), At: found.Committed, LeaderEpoch: -1, Metadata: meta.String()})
 		require.NoError(t, admin.CommitAllOffsets(context.Background(), group, commit))
 		require.ErrorIs(t, s.start().Wait(), persistence.TombstonesExpired)
+	})
+}
+
+// beforeListOffsets is a kgo hook that delays the responses to ListOffsets until it returns.
+type beforeListOffsets func()
+
+func (f beforeListOffsets) OnBrokerRead(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
+	if key == kmsg.ListOffsets.Int16() {
+		f()
+	}
+}
+
+func TestAKeyThatReturnsDuringAnInspectionIsNoMismatch(t *testing.T) {
+	withStuckKey(t, func(s *stuckService) {
+		hasReadCommit := make(chan struct{})
+		keyHasReturned := make(chan struct{})
+		signal := sync.OnceFunc(func() { close(hasReadCommit) })
+		client, err := kgo.NewClient(append(s.Kafka(), kgo.WithHooks(beforeListOffsets(func() {
+			signal()
+			<-keyHasReturned
+		})))...)
+		require.NoError(t, err)
+		defer client.Close()
+
+		groups, err := kadm.NewClient(client).ListGroups(context.Background())
+		require.NoError(t, err)
+		inspector := persistence.Inspector{Client: client, Group: groups.Groups()[0], Input: s.Input(), Snapshots: s.Snapshots()}
+
+		s.start()
+		s.Produce(events("other=1")...)
+		s.Eventually("the member runs", func() bool { return len(s.Read("out")) == 5 })
+
+		var found []persistence.Inspection
+		var inspection sync.WaitGroup
+		inspection.Go(func() { found, err = inspector.Inspect(context.Background()) })
+		<-hasReadCommit
+		s.Produce(events("gone=3")...)
+		s.Eventually("the key exists again", func() bool { return len(s.Read("out")) == 6 })
+		close(keyHasReturned)
+
+		inspection.Wait()
+		require.NoError(t, err)
+		require.Empty(t, found[0].Mismatches)
 	})
 }
 

@@ -119,7 +119,30 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 		}
 		plan = reconcile.Decide(facts, alwaysFail)
 	}
-	return Result{facts.Agreement(), plan.Findings, r.Info}, nil
+
+	findings, err := s.confirmExpiry(ctx, input, facts, plan.Findings)
+	if err != nil {
+		return Result{}, err
+	}
+	return Result{facts.Agreement(), findings, r.Info}, nil
+}
+
+// confirmExpiry removes TombstonesExpired from the findings if an owner has committed during the inspection. That owner may have
+// created deleted keys again, so the counts of the earlier commit no longer describe the log.
+func (s Service) confirmExpiry(ctx context.Context, input wire.Topic, facts reconcile.Facts, findings []reconcile.Finding) ([]reconcile.Finding, error) {
+	isExpiry := func(f reconcile.Finding) bool { return f.Mismatch == reconcile.TombstonesExpired }
+	if !slices.ContainsFunc(findings, isExpiry) {
+		return findings, nil
+	}
+
+	current, err := wire.StableOffset(ctx, s.Client, s.Group, input, facts.Partition)
+	if err != nil {
+		return nil, err
+	}
+	if current == facts.Committed {
+		return findings, nil
+	}
+	return slices.DeleteFunc(findings, isExpiry), nil
 }
 
 // secondaryInputs looks up the secondary inputs that the last commit names or, without a commit of this
