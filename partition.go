@@ -294,8 +294,7 @@ func (p flowPartition) InputEnd(ctx context.Context, topic string) (int64, error
 	if err != nil {
 		return 0, err
 	}
-	log, err := in.Topic.Span(ctx, p.id)
-	return log.End, err
+	return in.Topic.End(ctx, p.id)
 }
 
 func (p flowPartition) NoteEnd(ctx context.Context, topic string) (isProcessed func() bool, err error) {

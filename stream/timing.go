@@ -55,9 +55,11 @@ func (s *step) mode(needs timeNeeds, layout definition.Step) timing.Mode {
 }
 
 // keepsDeadlines reports whether the step is a fold with timers behind Source.ArrivalTime, or passes single events on to one.
+// Keeping a deadline moves all earlier events of the key, so no source may have event times of its own.
 func (s *step) keepsDeadlines() bool {
 	passesEvents := s.Kind == kindSource || s.Kind == kindFold || s.Kind == kindLookup || s.Kind == kindAsOf
-	if !s.origins.haveArrivalTime || !passesEvents || s.EmitsRows {
+	hasOnlyArrivalTime := s.origins.haveArrivalTime && !s.origins.lackArrivalTime
+	if !hasOnlyArrivalTime || !passesEvents || s.EmitsRows {
 		return false
 	}
 	return s.hasTimer || slices.ContainsFunc(s.Links, func(link string) bool { return s.receivers[link].step.keepsDeadlines() })
