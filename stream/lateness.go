@@ -37,7 +37,6 @@ type arrival struct {
 	linkPlace  int64  // the place of its results; see call.Times
 	redriven   bool   // an operator has replayed it
 	sequence   string // see format.StreamSequence
-	outage     call.Outage
 }
 
 func (a arrival) isBehind() bool { return a.own < a.place }
@@ -130,7 +129,7 @@ func (s *step) isForOthers(record *kgo.Record) bool {
 // userHeaders returns a record's headers without those that an arrival holds.
 func userHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool {
-		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == call.OutageHeader
+		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence
 	})
 }
 

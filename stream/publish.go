@@ -29,7 +29,6 @@ type fanOut struct {
 	isBehind  bool                // a receiver may find the event late
 	redriven  bool
 	sequence  string // see arrival
-	outage    call.Outage
 
 	excluded []string // the consumers that get nothing
 	outcomes []outcome
@@ -56,7 +55,6 @@ func (s *step) newFanOut(a arrival, timestamp time.Time) *fanOut {
 	c.isBehind = a.own < a.linkPlace || a.redriven
 	c.redriven = a.redriven
 	c.sequence = a.sequence
-	c.outage = a.outage
 	c.excluded = s.lateLinks(a)
 	return c
 }

@@ -83,7 +83,6 @@ type origins struct {
 	lackGrace       bool            // one has no Grace
 	haveWait        bool            // one has a Wait
 	haveArrivalTime bool            // one has ArrivalTime
-	lackArrivalTime bool            // one has no ArrivalTime
 	sources         wording.Origins // each one once
 }
 
@@ -91,7 +90,6 @@ func (o *origins) add(more origins) {
 	o.lackGrace = o.lackGrace || more.lackGrace
 	o.haveWait = o.haveWait || more.haveWait
 	o.haveArrivalTime = o.haveArrivalTime || more.haveArrivalTime
-	o.lackArrivalTime = o.lackArrivalTime || more.lackArrivalTime
 	for _, source := range more.sources {
 		if !slices.Contains(o.sources, source) {
 			o.sources = append(o.sources, source)
@@ -157,8 +155,7 @@ func (s *step) readSource(in direct) {
 	s.Inputs = append(s.Inputs, definition.Input{Topic: source.topic})
 	s.intakes[source.topic] = &intake{step: s, cutsOff: source.grace > 0}
 	s.origins.add(origins{
-		lackGrace: source.grace == 0, haveWait: source.wait > 0,
-		haveArrivalTime: source.hasArrivalTime, lackArrivalTime: !source.hasArrivalTime,
+		lackGrace: source.grace == 0, haveWait: source.wait > 0, haveArrivalTime: source.hasArrivalTime,
 		sources: wording.Origins{source.origin()},
 	})
 	if source.tombstone != nil {

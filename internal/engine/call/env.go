@@ -41,7 +41,6 @@ type Env struct {
 	foldsAtOnce  bool
 	stateIsBytes bool // the state is a byte slice
 	unstored     unstoredParts
-	outageEnds   outageEnds
 }
 
 // Complete derives TieRanks and the unexported fields from the others. mergeOrder is the argument of persistence.MergeTieOrder.

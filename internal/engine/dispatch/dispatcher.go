@@ -35,7 +35,7 @@ type Dispatcher struct {
 	idle          *idleTimeouts
 	wallClockWait *wallClockWait
 	jumps         jumps
-	arrivals      []arrivals // by input; nil without Spec.HasArrivalTime
+	lagging       []*laggingInput // only with Spec.HasArrivalTime
 	expiry        *expiry
 	ending        ending
 	isIdle        atomic.Bool
@@ -107,13 +107,12 @@ func (d *Dispatcher) resumeTime() (err error) {
 	now := d.Machine.Now()
 	d.clock = &inputTimes{watermark.New(inputs, now), d.Partition, d.Inputs.All}
 	d.receiver = chain.NewReceiver(d.clock.Clock, d.Partition, d.Inputs.All)
-	if d.Spec.HasArrivalTime {
-		d.arrivals = d.resumeArrivals()
-	} else {
-		d.jumps = resumeJumps(policy, d.clock, now)
-	}
+	d.jumps = resumeJumps(policy, d.clock, now)
 	d.idle = resumeIdleTimeouts(d.Spec.IdleTimeout, d.clock, d.Machine, now)
 	d.idle.declare(now)
+	if d.Spec.HasArrivalTime {
+		d.lagging = d.findLaggingInputs(now)
+	}
 
 	// The remaining parts all depend on the grace, which exists only if the engine decides which events are behind.
 	if !policy.JudgesLateness() {
@@ -250,7 +249,6 @@ func (d *Dispatcher) publish(tasks []call.Task) {
 		d.streamTime = d.offeredWatermark()
 		d.ending.observe(d.clock)
 		d.Partition.Metadata().RaiseWatermark(d.streamTime)
-		d.declareArrivals()
 	}
 
 	clock := d.timerClock()

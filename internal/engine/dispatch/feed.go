@@ -251,8 +251,6 @@ func (d *Dispatcher) read(record *kgo.Record, now, latest time.Time) error {
 			d.expiry.apply(t, latest)
 		case e.Task != nil && !d.Spec.IsOrdered(e.Task): // it is late or bad
 			d.offerNext(&e, &from, watermark, 1)
-		case e.Task != nil && e.Task.InOutage: // it waits in its key's state, where the key's timers find it
-			d.offerNext(&e, &from, watermark, events)
 		default:
 			waiting = append(slices.Grow(waiting, events-int(e.Index)), e)
 		}
@@ -287,8 +285,7 @@ func (d *Dispatcher) examinePack(frames pack.Pack, from *queue.Origin, now, late
 		e := queue.Event{Time: times.EventTime, Index: int32(index), Start: start}
 		start += int32(len(frame))
 		isBehind := isTimed && d.clock.Rekeyed(input, times) > times.EventTime
-		isInOutage := d.Spec.KeepsDeadlines && frame.Header(call.OutageHeader) != nil
-		if isBehind || isInOutage || format.HasKeyPrefix(key) { // it may be late, bypass the queue, or fail with ErrReservedKey
+		if isBehind || format.HasKeyPrefix(key) { // it may be late, or fail with ErrReservedKey
 			t := new(call.Task)
 			if _, err := d.examine(t, frame.Record(from.Record), now, latest); err != nil {
 				return err

@@ -24,7 +24,7 @@ type IdleInputs struct {
 	waitEnd *waitEnd
 	overdue *waitEnd // of an expiry
 	jumps   []*jumpCheck
-	ends    []logEnd // only with Spec.HasArrivalTime
+	lagging []*laggingInput
 }
 
 // MaintainWatermark updates Health and logs problems. If inputs may be idle, it returns them for Dispatcher.KeepProcessed, whose result
@@ -52,8 +52,10 @@ func (d *Dispatcher) MaintainWatermark() (check IdleInputs, ok bool) {
 	check.waitEnd = d.wallClockWait.begin(now)
 	check.overdue = d.expiry.checkOverdue(now)
 	check.jumps = d.jumps.beginChecks()
+	d.lagging = slices.DeleteFunc(d.lagging, (*laggingInput).hasCaughtUp)
+	check.lagging = d.lagging
 
-	hasInputs := len(check.quiet.inputs)+len(check.jumps)+len(d.arrivals) > 0
+	hasInputs := len(check.quiet.inputs)+len(check.jumps)+len(check.lagging) > 0
 	d.isChecking = hasInputs || check.waitEnd != nil || check.overdue != nil
 	return check, d.isChecking
 }
@@ -76,8 +78,8 @@ func (d *Dispatcher) KeepProcessed(ctx context.Context, check IdleInputs) IdleIn
 	for _, jump := range check.jumps {
 		jump.isProcessed, _ = d.Partition.NoteEnd(ctx, jump.topic) // after an error, the next check asks again
 	}
-	if d.Spec.HasArrivalTime {
-		check.ends = d.observeEnds(ctx)
+	for _, b := range check.lagging {
+		b.noteEnd(ctx, d.Partition)
 	}
 	if check.waitEnd != nil {
 		check.waitEnd.noteLogEnds(ctx, d.Partition)
@@ -91,9 +93,6 @@ func (d *Dispatcher) KeepProcessed(ctx context.Context, check IdleInputs) IdleIn
 // AdvanceIdle raises the inputs that are still idle, and ends the waits whose inputs are processed.
 func (d *Dispatcher) AdvanceIdle(check IdleInputs) {
 	d.isChecking = false
-	for _, end := range check.ends {
-		d.arrivals[end.input].observe(end)
-	}
 
 	allRaised := check.quiet.raise(d.clock) == len(d.Inputs.All)
 	if allRaised {
