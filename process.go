@@ -60,7 +60,7 @@ import (
 // that fn reads.
 //
 // If fn does not ask Contains, a repeated batch is left out with a warning, and each state may be updated only once for a record.
-// If Process cannot tell whether a batch is a repetition, the batch fails or causes that warning about a redelivered record.
+// If Process cannot tell whether a batch is a repetition, it refuses the batch or logs a warning.
 //
 // A snapshot contains the record even if it is a struct literal or a modified result of Recover. To write an intermediate state
 // that does not contain the record, use Update with a nil event.

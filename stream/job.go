@@ -45,6 +45,7 @@ type Config struct {
 	//
 	//   - A Fold, a Total, a Lookup and an output that is not compacted always take it. A Lookup uses the current row.
 	//   - The command withholds a record that would return to a compacted source, or reach a compacted output directly or through lookups and joins.
+	//     It also withholds a compacted source's event from a Fold.
 	//   - A window takes it if it is still open or, for an updating one, has not been dropped.
 	//   - A session takes it if it cannot belong to a closed one. With [Source.Grace], the step must not have passed its time either.
 	//   - A join takes it if it cannot have missed a partner, and the time for an unmatched result of either has not passed.
