@@ -6,7 +6,7 @@ replace github.com/kafkafence/persistence => ..
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20261231124855-5f9ddd6d4caa
+	github.com/kafkafence/persistence v0.0.0-20261231182359-0914483f14ca
 	github.com/twmb/franz-go v1.22.5
 	github.com/twmb/franz-go/pkg/kadm v1.20.1
 )

@@ -5,7 +5,7 @@ go 1.26.0
 replace github.com/kafkafence/persistence => ..
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20261231124855-5f9ddd6d4caa
+	github.com/kafkafence/persistence v0.0.0-20261231182359-0914483f14ca
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/franz-go v1.22.5
 	github.com/twmb/franz-go/plugin/kotel v1.7.1
