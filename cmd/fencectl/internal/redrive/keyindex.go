@@ -146,8 +146,7 @@ func (x *keyIndex) conflictWith(l DeadLetter) string {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 
-	key := string(l.Key)
-	for _, original := range x.expected[key] {
+	for _, original := range x.expected[string(l.Key)] {
 		if !l.isAtOrAfter(original) {
 			return "has another dead letter that may be newer"
 		}
@@ -155,7 +154,7 @@ func (x *keyIndex) conflictWith(l DeadLetter) string {
 
 	hasKey := false
 	for id, p := range x.partitions {
-		newest, found := p.newest[key]
+		newest, found := p.newest[string(l.Key)]
 		if !found {
 			continue
 		}
