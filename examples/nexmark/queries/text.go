@@ -15,35 +15,54 @@ import (
 func text[T any]() flow.Codec[T] {
 	return flow.NewCodec("columns", 1,
 		func(value T) ([]byte, error) { return encodeColumns(reflect.ValueOf(&value).Elem()) },
-		func(data []byte) (value T, err error) {
-			r := columnReader{rest: string(data)}
-			r.read(reflect.ValueOf(&value).Elem())
-			if r.err == nil && !r.ended {
-				r.err = errors.New("too many columns")
-			}
-			return value, r.err
-		})
+		decodeColumns[T])
 }
+
+func decodeColumns[T any](data []byte) (value T, err error) {
+	r := columnReader{rest: string(data)}
+
+	// Every input is one of the three events, so they are read without reflection.
+	switch event := any(&value).(type) {
+	case *Person:
+		*event = r.person()
+	case *Auction:
+		*event = r.auction()
+	case *Bid:
+		*event = r.bid()
+	default:
+		other := new(T) // reflection on value would move it to the heap for the events too
+		r.read(reflect.ValueOf(other).Elem())
+		value = *other
+	}
+
+	if !r.ended {
+		r.fail(errors.New("too many columns"))
+	}
+	return value, r.err
+}
+
+// scratchBytes is the size of the buffer on the stack in which columns are formatted. Longer values continue on the heap.
+const scratchBytes = 256
 
 // row formats a result as the codec does. It panics if a string contains '|', which no decoded string does.
 func row(columns ...any) string {
-	var parts []string
+	data := make([]byte, 0, scratchBytes)
 	for _, column := range columns {
-		data, err := encodeColumns(reflect.ValueOf(column))
+		var err error
+		data, err = appendColumns(data, reflect.ValueOf(column))
 		if err != nil {
 			panic(err)
 		}
-		parts = append(parts, string(data))
 	}
-	return strings.Join(parts, "|")
+	return string(data[:len(data)-1])
 }
 
 func encodeColumns(v reflect.Value) ([]byte, error) {
-	data, err := appendColumns(make([]byte, 0, 160), v) // enough for a bid
+	data, err := appendColumns(make([]byte, 0, scratchBytes), v)
 	if err != nil {
 		return nil, err
 	}
-	return data[:len(data)-1], nil
+	return append([]byte{}, data[:len(data)-1]...), nil // never nil, which would be a tombstone
 }
 
 // appendColumns appends each column of v, followed by '|'.
@@ -83,6 +102,43 @@ type columnReader struct {
 	rest  string
 	ended bool  // the last column has been read
 	err   error // the first failure
+}
+
+func (r *columnReader) person() (p Person) {
+	p.ID = r.integer()
+	p.Name = r.column()
+	p.Email = r.column()
+	p.CreditCard = r.column()
+	p.City = r.column()
+	p.State = r.column()
+	p.DateTime = r.integer()
+	p.Extra = r.column()
+	return p
+}
+
+func (r *columnReader) auction() (a Auction) {
+	a.ID = r.integer()
+	a.ItemName = r.column()
+	a.Description = r.column()
+	a.InitialBid = r.integer()
+	a.Reserve = r.integer()
+	a.DateTime = r.integer()
+	a.Expires = r.integer()
+	a.Seller = r.integer()
+	a.Category = r.integer()
+	a.Extra = r.column()
+	return a
+}
+
+func (r *columnReader) bid() (b Bid) {
+	b.Auction = r.integer()
+	b.Bidder = r.integer()
+	b.Price = r.integer()
+	b.Channel = r.column()
+	b.URL = r.column()
+	b.DateTime = r.integer()
+	b.Extra = r.column()
+	return b
 }
 
 func (r *columnReader) read(v reflect.Value) {
@@ -129,7 +185,13 @@ func (r *columnReader) column() string {
 }
 
 func (r *columnReader) integer() int64 {
-	n, err := strconv.ParseInt(r.column(), 10, 64)
+	column := r.column()
+	if n, err := strconv.Atoi(column); err == nil {
+		return int64(n)
+	}
+
+	// Atoi is faster, but an int may have only 32 bits.
+	n, err := strconv.ParseInt(column, 10, 64)
 	r.fail(err)
 	return n
 }

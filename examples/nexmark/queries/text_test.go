@@ -28,6 +28,22 @@ func TestTextRejectsBadColumns(t *testing.T) {
 	require.ErrorContains(t, err, `"a|b": must not contain '|'`)
 }
 
+func TestTextRestoresEveryColumnOfTheEvents(t *testing.T) {
+	requireRestored(t, Person{1, "a", "b", "c", "d", "e", 1 << 62, "f"})
+	requireRestored(t, Auction{1, "a", "b", 2, 3, 4, 5, 6, 7, "c"})
+	requireRestored(t, Bid{1, 2, -3, "a", "b", 4, "c"})
+}
+
+func requireRestored[T any](t *testing.T, event T) {
+	t.Helper()
+	got, err := text[T]().Decode([]byte(row(event)), 1)
+	require.NoError(t, err)
+	require.Equal(t, event, got)
+
+	_, err = text[T]().Decode([]byte(row(event, "more")), 1)
+	require.ErrorContains(t, err, "too many columns")
+}
+
 func FuzzTextRestoresWhatItAccepts(f *testing.F) {
 	f.Add("0|0|1|2|3|4")
 	f.Add("1||2|1|2|3|4|a|5|6|7|-8||1|2|3|4")
