@@ -11,7 +11,8 @@ import org.apache.kafka.streams.kstream.Produced;
 
 /**
  * The events and states of {@link NexmarkQueries}, with their serdes. All are ASCII text whose fields are separated by
- * '|', as in examples/nexmark. Only the fields that a query uses are parsed.
+ * '|', as in examples/nexmark. As there, every integer of an input is parsed. A substring is a copy in Java but not in Go,
+ * so only the strings that a query uses are extracted.
  */
 final class NexmarkTypes {
 
@@ -35,7 +36,7 @@ final class NexmarkTypes {
 
     static final Produced<String, String> RESULTS = Produced.with(Serdes.String(), Serdes.String());
 
-    static final Serde<Person> PERSON = serde(null, f -> new Person(f.skip(1).text(), f.skip(2).text(), f.text()));
+    static final Serde<Person> PERSON = serde(null, NexmarkTypes::person);
     static final Serde<Auction> AUCTION = serde(Auction::text, NexmarkTypes::auction);
     static final Serde<Bid> BID = serde(null, f -> new Bid(f.number(), f.number(), f.number(), f.skip(2).number(), f.text()));
 
@@ -53,7 +54,20 @@ final class NexmarkTypes {
         return text.toString();
     }
 
+    private static Person person(Fields f) {
+        Person person = new Person(f.checkNumber().text(), f.skip(2).text(), f.text());
+        f.checkNumber();
+        return person;
+    }
+
     private static Auction auction(Fields f) {
+        long id = f.number();
+        f.skip(2).checkNumber().checkNumber();
+        return new Auction(id, f.number(), f.number(), f.number(), f.number(), f.all);
+    }
+
+    /** Skips the unused integers, which were checked in the input. */
+    private static Auction storedAuction(Fields f) {
         return new Auction(f.number(), f.skip(4).number(), f.number(), f.number(), f.number(), f.all);
     }
 
@@ -63,7 +77,7 @@ final class NexmarkTypes {
         while (f.hasMore()) {
             bids.add(new Bid(f.number(), f.number(), f.number(), f.number(), f.line()));
         }
-        return new Sale(auction.isEmpty() ? null : auction(new Fields(auction)), bids);
+        return new Sale(auction.isEmpty() ? null : storedAuction(new Fields(auction)), bids);
     }
 
     private static String lines(List<String> lines) {
@@ -101,6 +115,12 @@ final class NexmarkTypes {
             for (int i = 0; i < fields; i++) {
                 pass('|');
             }
+            return this;
+        }
+
+        /** Parses an integer that no query uses. */
+        Fields checkNumber() {
+            number();
             return this;
         }
 
