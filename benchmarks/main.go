@@ -108,11 +108,10 @@ func (cfg config) execute(ctx context.Context, stdout, stderr io.Writer, progres
 		}
 		defer os.RemoveAll(dir)
 		progress("building with the library of %s", cfg.against)
-		executable, err := revision.Build(ctx, cfg.against, backlog.MemberPackage, dir)
+		cfg.baseline, err = revision.Build(ctx, cfg.against, dir)
 		if err != nil {
 			return err
 		}
-		cfg.baseline = &bench.Baseline{Revision: cfg.against, Executable: executable, HasTables: revision.HasTotal(ctx, cfg.against)}
 	}
 	if cfg.headline {
 		return cfg.runHeadline(ctx, stderr, progress)
@@ -200,8 +199,8 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	networks := fs.String("network", kafka.Local, "the clusters to start, one after another: `"+strings.Join(kafka.Networks(), ",")+"`")
 	fs.IntVar(&cfg.rounds, "rounds", 3, "the number of measured rounds, after the warm-up")
 	fs.Float64Var(&cfg.scale, "scale", 1, "multiplies each case's size, and the 10 s of a throughput case's round; smaller is quicker and less accurate")
-	fs.IntVar(&cfg.events, "events", 0, "the events in a round of a throughput case; by default, each contestant's rate decides")
-	fs.StringVar(&cfg.against, "against", "", "add the library of this Git `revision` as a peer to the jobs, Submit, the fold in memory and the live cases; with -headline, only to job-defaults")
+	fs.IntVar(&cfg.events, "events", 0, "the events in a round of a throughput case; by default, the contestants' rates decide")
+	fs.StringVar(&cfg.against, "against", "", "add the library of this Git `revision` as a peer to the throughput and live cases (to fewer before release 0.8); with -headline, only to job-defaults")
 	pattern := fs.String("case", "", "run only the cases whose name matches this `regexp`")
 	peers := fs.String("peers", "", "run only the peers whose name matches this `regexp`")
 	list := fs.Bool("list", false, "list the cases, or the steps of -headline, and exit")

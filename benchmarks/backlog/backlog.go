@@ -44,9 +44,6 @@ import (
 
 const partitions = 4
 
-// MemberPackage is the main package that [bench.Baseline] is built from.
-const MemberPackage = "./backlog/member"
-
 // workload is the definition of a case.
 type workload struct {
 	name, program string
@@ -60,9 +57,9 @@ var workloads = []workload{
 	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders, settings{}},
 	{"process-uniform-keys", programs.ProcessWrite, 300_000, uniformOrders, settings{}},
 	{"process-zipf-keys", programs.ProcessWrite, 5000, zipfOrders, settings{}},
-	{"job-defaults", programs.SumByBidder, 250_000, jsonBids, settings{}},
-	{"job-guide", programs.SumByBidder, 250_000, jsonBids, settings{guide: true}},
-	{"job-local-store", programs.SumByBidder, 250_000, jsonBids, settings{localStore: true}},
+	{"job-defaults", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true}},
+	{"job-guide", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true, guide: true}},
+	{"job-local-store", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true, localStore: true}},
 	{"job-running-total", programs.RunningTotal, 400_000, payments, settings{slowCommits: true}},
 	{"job-running-total-guide", programs.RunningTotal, 400_000, payments, settings{guide: true, slowCommits: true}},
 	{"job-running-maximum", programs.RunningMaximum, 400_000, steadyPayments, settings{noStreams: true}},
@@ -70,15 +67,15 @@ var workloads = []workload{
 	{"job-total-million-keys", programs.RunningTotal, 300_000, scatteredPayments, settings{events: 2 * million, slowCommits: true}},
 	{"job-total-nested-json", tablejobs.NestedTotal, 100_000, nestedPurchases, settings{tables: true, slowCommits: true}},
 	{"table-lookup", tablejobs.Lookup, 400_000, lookedUpOrders, settings{tables: true}},
-	{"table-updating-count", tablejobs.UpdatingCount, 300_000, windowedOrders, settings{tables: true, slowCommits: true}},
-	{"table-foreign-key-join", tablejobs.ForeignKeyJoin, 120_000, changingOrders, settings{tables: true}},
-	{"table-changing-join", tablejobs.ChangingJoin, 100_000, movingCustomers, settings{tables: true}},
-	nexmark(3, 600_000, shares{persons: 1, auctions: 3}, settings{}),
-	nexmark(5, 300_000, shares{bids: 46}, settings{}),
-	nexmark(7, 700_000, shares{bids: 46}, settings{}),
-	nexmark(8, 300_000, shares{persons: 1, auctions: 3}, settings{}),
-	nexmark(9, 600_000, shares{auctions: 3, bids: 46}, settings{}),
-	nexmark(11, 250_000, shares{bids: 46}, settings{}),
+	{"table-updating-count", tablejobs.UpdatingCount, 300_000, windowedOrders, settings{stateGrows: true, tables: true, slowCommits: true}},
+	{"table-foreign-key-join", tablejobs.ForeignKeyJoin, 120_000, changingOrders, settings{stateGrows: true, tables: true}},
+	{"table-changing-join", tablejobs.ChangingJoin, 100_000, movingCustomers, settings{stateGrows: true, tables: true}},
+	nexmark(3, 600_000, shares{persons: 1, auctions: 3}, settings{stateGrows: true}),
+	nexmark(5, 300_000, shares{bids: 46}, settings{stateGrows: true}),
+	nexmark(7, 700_000, shares{bids: 46}, settings{stateGrows: true}),
+	nexmark(8, 300_000, shares{persons: 1, auctions: 3}, settings{stateGrows: true}),
+	nexmark(9, 600_000, shares{auctions: 3, bids: 46}, settings{stateGrows: true}),
+	nexmark(11, 250_000, shares{bids: 46}, settings{stateGrows: true}),
 }
 
 // Cases returns the cases of this package.
@@ -119,17 +116,17 @@ func (w workload) contestants(env bench.Env) []contestant {
 	}
 
 	if b := env.Baseline; b != nil && w.runsIn(*b) {
-		all = append(all, contestant{name: "ours at " + b.Revision, program: w.program, serve: w.serveIn(b.Executable, "")})
+		all = append(all, contestant{name: b.Name(), isBaseline: true, program: w.program, serve: w.serveIn(b.Executable, "")})
 	}
 	return all
 }
 
-// runsIn reports whether a baseline has the workload's program. No release has Process.
+// runsIn reports whether a baseline has the workload's program.
 func (w workload) runsIn(b bench.Baseline) bool {
 	if w.settings.tables {
 		return b.HasTables
 	}
-	return w.program != programs.ProcessWrite
+	return b.HasAllPrograms || w.program != programs.ProcessWrite
 }
 
 func (w workload) run(ctx context.Context, env bench.Env) (err error) {
@@ -153,6 +150,7 @@ func (w workload) compare(ctx context.Context, env bench.Env, inputs *inputs, en
 		env.Events = env.Scaled(w.settings.events, contest.MinEvents)
 	}
 
-	c := contest.Contest{Name: w.name, Unit: "events/s", TrialEvents: w.trialEvents, Interleaved: true, Prepare: inputs.prepare, Contestants: entered}
+	c := contest.Contest{Name: w.name, Unit: "events/s", TrialEvents: w.trialEvents, StateGrows: w.settings.stateGrows,
+		Interleaved: true, Prepare: inputs.prepare, Contestants: entered}
 	return c.Compare(ctx, env)
 }

@@ -93,6 +93,14 @@ func TestAJobWithTablesRunsBesideABaselineThatHasThem(t *testing.T) {
 	require.NotContains(t, names(bench.Baseline{Revision: "main"}), "ours at main")
 }
 
+func TestABaselineWithAllProgramsEntersEveryWorkload(t *testing.T) {
+	env := bench.Env{Baseline: &bench.Baseline{Revision: "main", HasTables: true, HasAllPrograms: true}}
+	for _, w := range workloads {
+		all := w.contestants(env)
+		require.True(t, newInputs(w, env).enter(all[len(all)-1]).IsBaseline, w.name)
+	}
+}
+
 func TestAPurchaseHasAboutOneKBAndNoUnknownField(t *testing.T) {
 	size := 0
 	for r := range nestedPurchases("purchases", 100).records {

@@ -26,7 +26,8 @@ const (
 type contestant struct {
 	name, program string
 	streams       bool // it is Kafka Streams
-	trialEvents   int  // 0: those of the workload
+	isBaseline    bool
+	trialEvents   int // 0: those of the workload
 	serve         server
 }
 
@@ -93,6 +94,7 @@ func inChild(program child.Program[programs.Spec, struct{}], executable, profile
 type settings struct {
 	slowCommits bool // add a Kafka Streams that commits every second, because this library may do so in a backlog
 	noStreams   bool // Kafka Streams has no such program, so the only peer is the revision of -against
+	stateGrows  bool // on either side, if only by open windows; see contest.Contest.StateGrows
 	events      int  // in every contestant's round at scale 1; 0: the contestant's rate decides
 
 	// These apply only to this library's job.

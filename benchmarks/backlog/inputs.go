@@ -41,7 +41,7 @@ func (all *inputs) enter(c contestant) contest.Contestant {
 	run := func(ctx context.Context, events int) (contest.Sample, error) {
 		return all.bySize[events].measure(ctx, c)
 	}
-	return contest.Contestant{Name: c.name, WarmsUp: c.streams, TrialEvents: c.trialEvents, Run: run}
+	return contest.Contestant{Name: c.name, IsBaseline: c.isBaseline, WarmsUp: c.streams, TrialEvents: c.trialEvents, Run: run}
 }
 
 func (all *inputs) Close() (err error) {

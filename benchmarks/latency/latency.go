@@ -105,7 +105,7 @@ func (w workload) contestants(env bench.Env) (map[string]contestant, []string) {
 		names = append(names, noLookup)
 	}
 	if env.Baseline != nil && w.baseline != nil {
-		name := "ours at " + env.Baseline.Revision
+		name := env.Baseline.Name()
 		all[name] = w.baseline
 		names = append(names, name)
 	}

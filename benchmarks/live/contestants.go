@@ -29,7 +29,7 @@ func contestants(env bench.Env) (map[string]contestant, []string) {
 		names = append(names, streams)
 	}
 	if env.Baseline != nil {
-		name := "ours at " + env.Baseline.Revision
+		name := env.Baseline.Name()
 		all[name] = inChild(env.Baseline.Executable)
 		names = append(names, name)
 	}

@@ -20,9 +20,11 @@ func measureFold(ctx context.Context, c *session) error {
 	}); err != nil {
 		return err
 	}
-	folds := contest.Contest{Name: c.name, Unit: "events/s", TrialEvents: 250_000, Interleaved: true}
+
+	// The number of keys is fixed, but more events change more of them, and leave the stores more to compact.
+	folds := contest.Contest{Name: c.name, Unit: "events/s", TrialEvents: 250_000, StateGrows: true, Interleaved: true}
 	for _, name := range c.contestants {
-		folds.Contestants = append(folds.Contestants, contest.Contestant{Name: name, WarmsUp: true, Run: c.services[name].fold})
+		folds.Contestants = append(folds.Contestants, contest.Contestant{Name: name, IsBaseline: isBaseline(name), WarmsUp: true, Run: c.services[name].fold})
 	}
 	return folds.Run(ctx, c.Env)
 }
@@ -50,7 +52,11 @@ func (s *service) fold(ctx context.Context, events int) (round contest.Sample, e
 			ends[r.Partition] = r.Offset + 1
 		}
 	}
-	ranks := rand.NewZipf(s.generator.keys, zipfExponent, 1, uint64(len(s.counts)-1))
+
+	// The contestants warm up for different numbers of runs, so a round's keys must not depend on the runs of the trial's size.
+	s.foldsBySize[events]++
+	random := rand.New(rand.NewPCG(uint64(events), s.foldsBySize[events]))
+	ranks := rand.NewZipf(random, zipfExponent, 1, uint64(len(s.counts)-1))
 	for range events {
 		producer.Produce(ctx, s.event(s.key(int(ranks.Uint64()))), sent)
 	}

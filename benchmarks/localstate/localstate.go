@@ -72,6 +72,8 @@ const (
 	streams contestant = "kafka-streams exactly_once_v2, RocksDB"
 )
 
+func isBaseline(name contestant) bool { return name != onDisk && name != streams }
+
 // Cases returns the cases of this package.
 func Cases() (all []bench.Case) {
 	const million = 1_000_000
@@ -79,7 +81,7 @@ func Cases() (all []bench.Case) {
 		{name: "state-recovery-1M-keys", keys: million, measure: measureRecovery},
 		{name: "state-recovery-10M-keys", keys: 10 * million, measure: measureRecovery},
 		{name: "state-standby-1M-keys", keys: million, measure: measureStandby},
-		{name: "state-fold-1M-skewed-keys", keys: million, measure: measureFold},
+		{name: "state-fold-1M-skewed-keys", keys: million, measure: measureFold, withBaseline: true},
 	} {
 		all = append(all, bench.Case{Name: s.name, Run: s.run})
 	}
@@ -91,6 +93,8 @@ type scenario struct {
 	name    string
 	keys    int
 	measure func(context.Context, *session) error
+
+	withBaseline bool // the revision of -against takes part
 }
 
 // session is one run of a scenario.
@@ -112,6 +116,9 @@ func (s scenario) run(ctx context.Context, env bench.Env) (err error) {
 	c := &session{Env: env, name: s.name, contestants: []contestant{onDisk}, services: make(map[contestant]*service)}
 	if env.Java != nil && env.Includes(streams) {
 		c.contestants = append(c.contestants, streams)
+	}
+	if b := env.Baseline; s.withBaseline && b != nil && b.HasAllPrograms && env.Includes(b.Name()) {
+		c.contestants = append(c.contestants, b.Name())
 	}
 	defer func() {
 		for _, svc := range c.services {

@@ -22,13 +22,14 @@ import (
 // flowMember is a member that runs [Member].
 type flowMember struct {
 	process
-	cfg    memberConfig
-	latest atomic.Pointer[status]
+	cfg        memberConfig
+	executable string // empty for this executable
+	latest     atomic.Pointer[status]
 }
 
 func (m *flowMember) start(ctx context.Context) (time.Time, error) {
 	began := time.Now()
-	cmd, err := Member.Command(ctx, m.cfg)
+	cmd, err := Member.CommandOf(ctx, m.executable, m.cfg)
 	if err != nil {
 		return began, err
 	}

@@ -28,10 +28,11 @@ type service struct {
 	members              []member
 
 	generator    *generator
-	counts       []uint32 // by key
-	lastEvents   []uint32 // the number of each key's last event, or 0
-	events       uint64   // sent so far
-	wantOutputs  int      // the number of those that have an output
+	foldsBySize  map[int]uint64 // the runs of fold so far
+	counts       []uint32       // by key
+	lastEvents   []uint32       // the number of each key's last event, or 0
+	events       uint64         // sent so far
+	wantOutputs  int            // the number of those that have an output
 	outputs      *outputs
 	stopWatching func()
 }
@@ -52,7 +53,7 @@ func newService(ctx context.Context, env bench.Env, name contestant, keys int, f
 		state:     t.Name + "-store-changelog", // the name that Kafka Streams derives
 		fail:      func(err error) { fail(fmt.Errorf("%s: %w", name, err)) },
 		generator: newGenerator(), counts: make([]uint32, keys), lastEvents: make([]uint32, keys),
-		outputs: newOutputs(), stopWatching: func() {}}
+		foldsBySize: make(map[int]uint64), outputs: newOutputs(), stopWatching: func() {}}
 	if err := s.prepare(ctx); err != nil {
 		return nil, errors.Join(err, s.close())
 	}
@@ -117,10 +118,17 @@ func (s *service) memberConfig(o memberOptions) memberConfig {
 // addMember returns a new member with an empty directory. It is not started.
 func (s *service) addMember(o memberOptions) member {
 	cfg := s.memberConfig(o)
-	cfg.Dir, cfg.Profile = filepath.Join(s.dir, fmt.Sprint("member-", len(s.members))), s.env.Profile
-	var m member = &flowMember{process: process{fail: s.fail}, cfg: cfg}
-	if s.contestant == streams {
+	cfg.Dir = filepath.Join(s.dir, fmt.Sprint("member-", len(s.members)))
+
+	var m member
+	switch {
+	case s.contestant == streams:
 		m = &streamsMember{process: process{fail: s.fail}, cfg: cfg, java: s.env.Java}
+	case isBaseline(s.contestant):
+		m = &flowMember{process: process{fail: s.fail}, cfg: cfg, executable: s.env.Baseline.Executable}
+	default:
+		cfg.Profile = s.env.Profile
+		m = &flowMember{process: process{fail: s.fail}, cfg: cfg}
 	}
 	s.members = append(s.members, m)
 	return m

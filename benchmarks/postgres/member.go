@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
+	"github.com/kafkafence/persistence/postgres"
 )
 
 // memberSpec describes a contestant's process.
@@ -20,6 +22,8 @@ type memberSpec struct {
 	Group, Input string
 	Events       int    // in a sink's input
 	Profile      string // the file for a CPU profile, if any
+
+	executable string // empty for this executable
 }
 
 // member is a contestant inside its process.
@@ -31,11 +35,13 @@ type member struct {
 const (
 	ourSink, plainSink   = "sink", "unfenced pgx loop"
 	ourRelay, plainRelay = "relay", "publish-then-delete loop"
+	migration            = "migration"
 )
 
 var programs = map[string]func(member, context.Context) error{
 	ourSink: member.consumeWithSink, plainSink: member.consumeUnfenced,
 	ourRelay: member.publishWithRelay, plainRelay: member.publishThenDelete,
+	migration: member.migrate,
 }
 
 // Child runs a contestant until SIGTERM.
@@ -54,6 +60,15 @@ var Child = child.New("postgres", func(ctx context.Context, s memberSpec) (struc
 		return programs[s.Program](member{s, pool}, ctx)
 	})
 })
+
+// migrate creates the library's tables, and prints a line.
+func (m member) migrate(ctx context.Context) error {
+	if err := postgres.Migrate(ctx, m.pool); err != nil {
+		return err
+	}
+	fmt.Println("migrated")
+	return nil
+}
 
 // serve calls run with a module that has default settings, and closes it.
 func (m member) serve(ctx context.Context, run func(context.Context, *persistence.Module) error, opts ...persistence.Option) error {

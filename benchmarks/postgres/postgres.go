@@ -27,7 +27,6 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/integration/pgtest"
-	"github.com/kafkafence/persistence/postgres"
 )
 
 const (
@@ -116,6 +115,11 @@ func (c session) compare(ctx context.Context, of contest.Contest, ours, peer str
 	}
 	of.Name, of.Contestants = c.name, []contest.Contestant{
 		contestant("ours", memberSpec{Program: ours, Profile: c.Profile}), contestant(peer+" on "+c.server, memberSpec{Program: peer})}
+	if b := c.Baseline; b != nil && b.HasAllPrograms {
+		baseline := contestant(b.Name(), memberSpec{Program: ours, executable: b.Executable})
+		baseline.IsBaseline = true
+		of.Contestants = append(of.Contestants, baseline)
+	}
 	return of.Run(ctx, c.Env)
 }
 
@@ -144,7 +148,7 @@ func (c session) withRun(ctx context.Context, spec memberSpec, do func(context.C
 		return fmt.Errorf("creating the tables: %w", err)
 	}
 	_, _ = r.pool.Exec(ctx, "CHECKPOINT") // so that none is due during the run; an existing server may not permit it
-	if err := postgres.Migrate(ctx, r.pool); err != nil {
+	if err := c.migrate(ctx, spec.executable); err != nil {
 		return err
 	}
 	if r.Topics, err = kafka.NewTopics(c.Brokers, "postgres"); err != nil {
@@ -155,9 +159,18 @@ func (c session) withRun(ctx context.Context, spec memberSpec, do func(context.C
 	return do(ctx, r)
 }
 
+// migrate creates the library's tables in a process of the executable, so that the baseline gets the schema of its revision.
+func (c session) migrate(ctx context.Context, executable string) error {
+	r := run{spec: memberSpec{Program: migration, URL: c.url, executable: executable}}
+	return r.while(ctx, func(ctx context.Context, p *peer.Process) error {
+		_, err := p.ReadLine(ctx)
+		return err
+	})
+}
+
 // while runs the contestant's process for as long as do takes.
 func (r run) while(ctx context.Context, do func(context.Context, *peer.Process) error) error {
-	cmd, err := Child.Command(ctx, r.spec)
+	cmd, err := Child.CommandOf(ctx, r.spec.executable, r.spec)
 	if err != nil {
 		return err
 	}

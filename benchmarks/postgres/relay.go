@@ -35,7 +35,8 @@ var outboxes = map[string]outbox{
 }
 
 func (c session) compareRelays(ctx context.Context) error {
-	return c.compare(ctx, contest.Contest{Unit: "rows/s", TrialEvents: 200_000}, ourRelay, plainRelay, run.measureRelay)
+	// The backlog is in the outbox, so more rows mean a larger table and index.
+	return c.compare(ctx, contest.Contest{Unit: "rows/s", TrialEvents: 200_000, StateGrows: true}, ourRelay, plainRelay, run.measureRelay)
 }
 
 func (s memberSpec) receipts() string { return s.Group + "-receipts" }

@@ -40,7 +40,11 @@ type Env struct {
 type Baseline struct {
 	Revision, Executable string
 	HasTables            bool // the executable has the programs of package tablejobs
+	HasAllPrograms       bool // it also has Process, and the programs of the packages localstate and postgres
 }
+
+// Name returns the baseline's name in the results.
+func (b Baseline) Name() string { return "ours at " + b.Revision }
 
 // Scaled returns n times the scale, but no less than atLeast.
 func (e Env) Scaled(n, atLeast int) int { return max(int(float64(n)*e.Scale), atLeast) }

@@ -3,6 +3,10 @@
 // Each contestant first processes a trial input, repeatedly if it has to warm up. Its rate there decides how many events
 // it gets in a round, so that a round takes each contestant about ten seconds. The contestants then take turns, so that drift in
 // the machine's speed affects all alike: each second if the contest is interleaved, and otherwise after each run.
+//
+// A rate can depend on the size of the input, so some contestants form a group whose members get the same events in every round.
+// The baseline is always in this library's group. If the state grows with the events, all contestants are.
+// A round takes the members of a group about ten seconds on average.
 package contest
 
 import (
@@ -29,6 +33,8 @@ const MinEvents = 1000
 type Contestant struct {
 	Name    string
 	WarmsUp bool // its process outlives a run, and may get faster
+	// IsBaseline marks this library at another revision, which gets the same events as the first contestant.
+	IsBaseline bool
 	// MinWarmUp, at scale 1, continues a warm-up whose rate seems to have settled.
 	MinWarmUp time.Duration
 	// TrialEvents, if set, replaces the contest's, for a contestant that is far slower or faster than the first.
@@ -42,6 +48,8 @@ type Contest struct {
 	Name, Unit  string
 	TrialEvents int          // at scale 1; enough for two or three seconds
 	Contestants []Contestant // the first is this library
+	// StateGrows gives all contestants the same events, because more events would burden the faster contestant with more state.
+	StateGrows bool
 	// Interleaved runs the contestants of a round concurrently, and lets one of their processes run at a time.
 	Interleaved bool
 	// Prepare, if set, is called before the first run of each size, and perhaps again.
@@ -51,7 +59,8 @@ type Contest struct {
 // entrant is a contestant with its measurements.
 type entrant struct {
 	Contestant
-	events int // in a round
+	events int    // in a round
+	latest Sample // the best trial, and then the last run
 	warmUp *result.WarmUp
 	rounds []Sample
 }
@@ -102,8 +111,7 @@ func (c Contest) Compare(ctx context.Context, env bench.Env) ([]result.Compared,
 
 // chooseSizes warms the contestants up and prepares their inputs, so that nothing comes between the turns of a round.
 func (s *session) chooseSizes(ctx context.Context) error {
-	sizes := slices.Repeat([]int{s.env.Events}, len(s.entrants))
-	for i, e := range slices.Backward(s.entrants) { // a peer's warm-up also warms the brokers up for this library's trial
+	for _, e := range slices.Backward(s.entrants) { // a peer's warm-up also warms the brokers up for this library's trial
 		if s.env.Events > 0 && !e.WarmsUp {
 			continue
 		}
@@ -111,13 +119,19 @@ func (s *session) chooseSizes(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if s.env.Events == 0 {
-			sizes[i] = eventsFor(best, s.roundTime)
+		e.latest = best
+	}
+
+	groups := s.groups()
+	sizes := slices.Repeat([]int{s.env.Events}, len(groups))
+	if s.env.Events == 0 {
+		for i, g := range groups {
+			sizes[i] = eventsFor(g.latest(), s.roundTime)
 		}
 	}
+
 	for i, events := range shareSizes(sizes) {
-		s.entrants[i].events = events
-		if err := s.prepare(ctx, events); err != nil {
+		if err := s.resize(ctx, groups[i], events); err != nil {
 			return err
 		}
 	}
@@ -152,9 +166,9 @@ func (s *session) try(ctx context.Context, e *entrant) (best Sample, err error) 
 
 // runRound adds a round to the contestants' measurements. The first that is too short is repeated with more events.
 func (s *session) runRound(ctx context.Context, order []*entrant) (err error) {
-	samples := make([]Sample, len(order))
 	run := func(ctx context.Context, i int) (err error) {
-		samples[i], err = s.run(ctx, order[i], fmt.Sprint("round ", len(order[i].rounds)+1), order[i].events)
+		e := order[i]
+		e.latest, err = s.run(ctx, e, fmt.Sprint("round ", len(e.rounds)+1), e.events)
 		return err
 	}
 	if s.Interleaved {
@@ -167,20 +181,19 @@ func (s *session) runRound(ctx context.Context, order []*entrant) (err error) {
 	if err != nil {
 		return err
 	}
-	isShort := func(sample Sample) bool { return tooShort(sample.Took, s.roundTime) }
-	if s.env.Events > 0 || s.enlarged || !slices.ContainsFunc(samples, isShort) {
-		for i, e := range order {
-			e.rounds = append(e.rounds, samples[i])
+
+	short := slices.DeleteFunc(s.groups(), func(g group) bool { return !tooShort(g.latest(), s.roundTime) })
+	if s.env.Events > 0 || s.enlarged || len(short) == 0 {
+		for _, e := range order {
+			e.rounds = append(e.rounds, e.latest)
 		}
 		return nil
 	}
+
 	s.enlarged = true
-	for i, e := range order {
-		if isShort(samples[i]) {
-			e.events = eventsFor(samples[i], s.roundTime)
-			if err := s.prepare(ctx, e.events); err != nil {
-				return err
-			}
+	for _, g := range short {
+		if err := s.resize(ctx, g, eventsFor(g.latest(), s.roundTime)); err != nil {
+			return err
 		}
 	}
 	return s.runRound(ctx, order)

@@ -91,6 +91,45 @@ func TestAShortRoundIsRepeatedWithMoreEvents(t *testing.T) {
 	require.InDeltaSlice(t, []float64{11, 11, 11}, got[0].OurRuns.Seconds, 1)
 }
 
+func TestTheBaselineAndPeersWithGrowingStateGetOurEvents(t *testing.T) {
+	const trialEvents = 40_000
+	for name, tc := range map[string]struct {
+		stateGrows bool
+		speedUp    int // after the trial
+	}{
+		"fixed state":                   {false, 1},
+		"fixed state, enlarged round":   {false, 3},
+		"growing state":                 {true, 1},
+		"growing state, enlarged round": {true, 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			contestant := func(name string, trialRate int) Contestant {
+				return Contestant{Name: name, IsBaseline: name == "baseline", Run: func(_ context.Context, events int) (Sample, error) {
+					took := time.Duration(events) * time.Second / time.Duration(trialRate)
+					if events != trialEvents {
+						took /= time.Duration(tc.speedUp)
+					}
+					return Sample{events, took, took, 1 << 20}, nil
+				}}
+			}
+			c := Contest{TrialEvents: trialEvents, StateGrows: tc.stateGrows,
+				Contestants: []Contestant{contestant("ours", 9000), contestant("peer", 20_000), contestant("baseline", 6000)}}
+
+			got, err := c.Compare(t.Context(), bench.Env{Rounds: 3, Scale: 1, Progress: t.Logf})
+			require.NoError(t, err)
+
+			ours, peer, baseline := got[0].OurRuns, got[0].PeerRuns, got[3].PeerRuns
+			require.Equal(t, ours.Events, baseline.Events)
+			if tc.stateGrows {
+				require.Equal(t, ours.Events, peer.Events)
+			} else {
+				require.Greater(t, peer.Events[0], ours.Events[0])
+			}
+			require.InDelta(t, 11, (ours.Seconds[0]+peer.Seconds[0]+baseline.Seconds[0])/3, 1)
+		})
+	}
+}
+
 func TestDriftBarelyChangesTheRatio(t *testing.T) {
 	slowing := func(rate float64) rateFunc {
 		return func(_ int, elapsed time.Duration) float64 { return rate / (1 + elapsed.Minutes()/2) }

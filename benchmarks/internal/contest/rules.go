@@ -15,10 +15,16 @@ func settled(rates []float64) bool {
 // fixedCost estimates the part of a run that does not depend on its size: the first fetch and the last commits.
 const fixedCost = 400 * time.Millisecond
 
-// eventsFor returns the size of a round, from the measurement of a shorter run.
-func eventsFor(s Sample, round time.Duration) int {
-	working := max(s.Took-fixedCost, s.Took/2)
-	return max(int(float64(s.Events)*round.Seconds()/working.Seconds()), MinEvents)
+// eventsFor returns the size that takes a group's members one round on average, from a shorter run of each member.
+func eventsFor(runs []Sample, round time.Duration) int {
+	var secondsPerEvent float64 // of all members together
+	for _, s := range runs {
+		working := max(s.Took-fixedCost, s.Took/2)
+		secondsPerEvent += working.Seconds() / float64(s.Events)
+	}
+
+	available := round.Seconds() * float64(len(runs))
+	return max(int(available/secondsPerEvent), MinEvents)
 }
 
 // shareSizes raises each size to the largest that is within 15% of it, so that those contestants can share an input.
@@ -34,8 +40,14 @@ func shareSizes(sizes []int) []int {
 	return shared
 }
 
-// tooShort reports whether a run ended so early that it does not count as a round.
-func tooShort(took, round time.Duration) bool { return took < round*2/3 }
+// tooShort reports whether a group's runs ended so early on average that they do not count as a round.
+func tooShort(runs []Sample, round time.Duration) bool {
+	var total time.Duration
+	for _, s := range runs {
+		total += s.Took
+	}
+	return total/time.Duration(len(runs)) < round*2/3
+}
 
 // anotherRound reports whether a round that takes as long as the last one would be half over at the deadline. The first two
 // always run, because their opposite orders cancel a steady drift.

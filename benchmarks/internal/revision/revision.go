@@ -6,41 +6,70 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
+
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 )
 
-// Build builds a main package of the working directory's module, with the root module as it is in a Git revision. It
-// writes only to dir, and returns the executable's path.
-func Build(ctx context.Context, revision, pkg, dir string) (string, error) {
+const (
+	library   = "github.com/kafkafence/persistence"
+	release08 = "37f26ca9" // from this commit on, all programs compile
+)
+
+// Build builds the program in benchmarks/baseline with the library of a Git revision. It writes only to dir.
+//
+// The root module, which includes the Nexmark queries, always comes from the revision. From release 0.8 on, the nested modules do too.
+func Build(ctx context.Context, revision, dir string) (*bench.Baseline, error) {
 	gomod, err := exec.CommandContext(ctx, "go", "env", "GOMOD").Output()
 	if err != nil {
-		return "", fmt.Errorf("finding the benchmarks' module: %w", err)
+		return nil, fmt.Errorf("finding the benchmarks' module: %w", err)
 	}
 	module := filepath.Dir(string(gomod))
 	in := func(name string) string { return filepath.Join(dir, name) }
 
-	// The tag selects the programs that compile with an older library. If the revision is wrong, git archive reports it.
-	var tags string
-	if !HasTotal(ctx, revision) {
-		tags = "nototal"
+	// If the revision is wrong, git archive reports it.
+	b := &bench.Baseline{Revision: revision, Executable: in("program"),
+		HasTables: hasTotal(ctx, revision), HasAllPrograms: contains(ctx, revision, release08)}
+
+	replace := []string{"go", "mod", "edit", "-replace", library + "=" + in("library")}
+	if b.HasAllPrograms {
+		for _, nested := range []string{"/integration", "/pebblestore", "/postgres"} {
+			replace = append(replace, "-replace", library+nested+"="+in("library"+nested))
+		}
 	}
 
 	for _, args := range [][]string{
 		{"git", "-C", "..", "archive", "--prefix=library/", "-o", in("library.tar"), "--end-of-options", revision},
 		{"tar", "-xf", in("library.tar"), "-C", dir},
 		{"cp", "go.mod", "go.sum", dir},
-		{"go", "mod", "edit", "-replace", "github.com/kafkafence/persistence=" + in("library"), in("go.mod")},
-		{"go", "build", "-tags", tags, "-mod=mod", "-modfile", in("go.mod"), "-o", in("program"), pkg},
+		append(replace, in("go.mod")),
+		{"go", "build", "-tags", buildTag(b), "-mod=mod", "-modfile", in("go.mod"), "-o", b.Executable, "./baseline"},
 	} {
 		cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 		cmd.Dir = module
 		if out, err := cmd.CombinedOutput(); err != nil {
-			return "", fmt.Errorf("building with revision %q: %s: %w\n%s", revision, args[0], err, out)
+			return nil, fmt.Errorf("building with revision %q: %s: %w\n%s", revision, args[0], err, out)
 		}
 	}
-	return in("program"), nil
+	return b, nil
 }
 
-// HasTotal reports whether a revision of the working directory's repository has stream.Total, and with it the other operations on tables.
-func HasTotal(ctx context.Context, revision string) bool {
+// buildTag selects the programs that compile with a baseline's library.
+func buildTag(b *bench.Baseline) string {
+	switch {
+	case !b.HasTables:
+		return "nototal"
+	case !b.HasAllPrograms:
+		return "before08"
+	}
+	return ""
+}
+
+// contains reports whether a commit is in the history of a revision.
+func contains(ctx context.Context, revision, commit string) bool {
+	return exec.CommandContext(ctx, "git", "merge-base", "--is-ancestor", "--end-of-options", commit, revision).Run() == nil
+}
+
+// hasTotal reports whether a revision of the working directory's repository has stream.Total, and with it the other operations on tables.
+func hasTotal(ctx context.Context, revision string) bool {
 	return exec.CommandContext(ctx, "git", "grep", "-q", "-F", "-e", "func Total[", revision, "--", ":/stream").Run() == nil
 }

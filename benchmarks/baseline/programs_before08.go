@@ -1,4 +1,4 @@
-//go:build !nototal
+//go:build before08 && !nototal
 
 package main
 
@@ -8,4 +8,5 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 )
 
+// runChild leaves out the programs whose packages need release 0.8.
 func runChild() { child.Main(programs.Child, tablejobs.Child) }

@@ -1,4 +1,4 @@
-// Member is the contestant's process of package backlog without the harness, for builds with another revision of the library.
+// Baseline runs only the contestants' processes, for builds with another revision of the library.
 package main
 
 import "log"
