@@ -37,6 +37,8 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 // as the handler. It blocks until ctx is canceled, the module is closed or a fatal error occurs.
 // Canceling ctx starts a graceful shutdown. The caller closes the module afterwards.
 //
+// By default, steady traffic commits every 20 ms; see [persistence.TransactionInterval].
+//
 // With Spec.Bounded, Run returns nil only when the whole group has finished. If it is stopped before, the
 // error matches ctx's error, or [persistence.ErrClosed].
 func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {

@@ -279,8 +279,7 @@ func (d *driver) countOutcome(j *job) error {
 // nextTransaction returns what to commit now. That is nothing while records wait for the member's next round.
 func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*kgo.Record) {
 	now := time.Now()
-	isFull := d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
-	isAwaited := isReleasing || isFull || d.pauseReason() != nil || d.bounded != nil
+	isAwaited := isReleasing || d.isBatchFull() || d.pauseReason() != nil || d.bounded != nil
 	mustWait := func() bool {
 		rest := d.round.Until(now)
 		if isAwaited || rest <= 0 {
@@ -294,7 +293,8 @@ func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*k
 	}
 
 	jobs = d.jobs[:d.batchSize()]
-	if slices.ContainsFunc(jobs, func(j *job) bool { return len(j.outputs) > 0 }) {
+	hasOutputs := slices.ContainsFunc(jobs, func(j *job) bool { return len(j.outputs) > 0 })
+	if hasOutputs && !isAwaited { // a round would wait in vain for a partition that has committed early
 		d.round.Join(d.p, now)
 		if mustWait() {
 			return nil, nil
@@ -302,7 +302,7 @@ func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*k
 	}
 
 	watermarks = d.announcements(jobs)
-	if len(watermarks) > 0 {
+	if len(watermarks) > 0 && !isAwaited {
 		d.round.Join(d.p, now)
 		if mustWait() {
 			d.links.Announcer.Withdraw()
@@ -312,6 +312,12 @@ func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*k
 
 	d.round.Leave()
 	return jobs, watermarks
+}
+
+// isBatchFull reports whether the next transaction must not wait to grow. Half of MaxInFlight is enough, so that polling can continue
+// while the transaction is in flight.
+func (d *driver) isBatchFull() bool {
+	return 2*d.ready >= d.t.spec.MaxInFlight || d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
 }
 
 // maxBatchBytes returns the size of the outputs that fill a transaction. That takes at most half of the buffer, so that lanes can run

@@ -14,12 +14,6 @@ const (
 	maxSharedInterval = time.Second
 )
 
-// Pace says how often the rounds of a module come. The zero value paces nothing.
-type Pace struct {
-	Interval time.Duration
-	Budget   *RoundBudget // lengthens Interval while many modules are busy; it may be nil
-}
-
 // RoundBudget limits the rounds of several modules together. A module is busy while it pays for its rounds, so one that seldom
 // commits seldom counts. The zero value is ready, and it is safe for concurrent use.
 type RoundBudget struct {

@@ -63,7 +63,7 @@ var pacedServices = map[string]pacedService{
 	},
 }
 
-// pacedMember runs a service on three partitions.
+// pacedMember runs a service on several partitions.
 type pacedMember struct {
 	*kit.Env
 	network *kit.Network
@@ -73,11 +73,19 @@ type pacedMember struct {
 }
 
 func withPacedMember(t *testing.T, service pacedService, opts []persistence.Option, test func(m *pacedMember)) {
+	withIdleMember(t, 3, 0, service, opts, func(m *pacedMember) {
+		m.sendSteadily(time.Second)
+		test(m)
+	})
+}
+
+func withIdleMember(t *testing.T, partitions int32, roundTrip time.Duration, service pacedService, opts []persistence.Option, test func(m *pacedMember)) {
 	synctest.Test(t, func(t *testing.T) {
 		brokers, _ := kit.VirtualBrokers(t, 1)
-		w := kit.NewEnv(t, brokers, 3)
+		w := kit.NewEnv(t, brokers, partitions)
 		m := &pacedMember{Env: w, network: w.NewNetwork(), out: w.Input + "-out"}
 		w.CreateTopic(m.out, 1, nil)
+		m.network.SetRoundTrip(roundTrip)
 
 		module, err := persistence.New(w.Options([]kgo.Opt{m.network.Opt()}, append(opts, persistence.CommitInterval(time.Minute))...)...)
 		require.NoError(t, err)
@@ -92,7 +100,6 @@ func withPacedMember(t *testing.T, service pacedService, opts []persistence.Opti
 		defer m.stop()
 
 		time.Sleep(5 * time.Second) // the member joins
-		m.sendSteadily(time.Second)
 		test(m)
 	})
 }
@@ -133,11 +140,17 @@ func TestTransactionIntervalPacesSteadyTrafficOnly(t *testing.T) {
 	}
 }
 
-func TestWithoutTransactionIntervalNothingWaits(t *testing.T) {
-	for name, service := range pacedServices {
+func TestByDefaultOnlyFlowsAndTransformsArePaced(t *testing.T) {
+	for name, transactions := range map[string]int{"flow": 25, "transform": 25, "Submit": 50} {
 		t.Run(name, func(t *testing.T) {
-			withPacedMember(t, service, nil, func(m *pacedMember) {
-				m.requireAllCommitted()
+			withPacedMember(t, pacedServices[name], nil, func(m *pacedMember) {
+				m.requireAllCommitted() // a short burst does not wait
+
+				m.sendSteadily(500 * time.Millisecond)
+				time.Sleep(5 * time.Millisecond) // an event at the very start of a round could commit separately
+				mark := m.network.Mark()
+				m.sendSteadily(500 * time.Millisecond)
+				require.InDelta(t, transactions, m.network.Count(mark, kmsg.EndTxn), 1)
 			})
 		})
 	}
