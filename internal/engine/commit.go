@@ -149,6 +149,8 @@ func (c *commit) send(ctx context.Context) error {
 func (c *commit) finish() error {
 	d := c.d
 	d.runner.Do(func() { d.core.Committed(c.Transaction, c.offsets.Done) })
+	defer c.Release()
+
 	d.dispatcher.Commits.MarkCommitted(c.Through)
 	d.cleaner.Add(c.Garbage())
 	err := c.CountWrites()

@@ -15,6 +15,7 @@ type writeBuffer struct {
 	inFlight      map[*keystate.Entry]*change // collected changes that have an undo log
 	withEvents    changeList                  // pending changes that contain an event, or that a skipped event has seen
 	withoutEvents changeList                  // the other pending changes, which timers or ticks have made
+	allocator     changeAllocator
 
 	// These fields hold what is due.
 	ready                 []*change      // items without change.ready are stale
@@ -53,7 +54,7 @@ func (b *writeBuffer) updateLimit() {
 // last event.
 func (b *writeBuffer) addCall(s *ScheduledCall, last int64) *change {
 	if s.change == nil {
-		s.change = newChange(s, last)
+		s.change = b.newChange(s, last)
 		b.add(s.change)
 	}
 	ch := s.change
@@ -69,7 +70,7 @@ func (b *writeBuffer) addCall(s *ScheduledCall, last int64) *change {
 
 	// Outputs carry the context of their event. Without any, the change keeps it for the trace of the commit.
 	if len(s.Outputs) > 0 {
-		ch.outputs = append(ch.outputs, s.Outputs...)
+		ch.addOutputs(s.Outputs)
 	} else if s.Task != nil && s.Task.Event.Context != nil && len(ch.traceContexts) < maxTracedEvents {
 		ch.traceContexts = append(ch.traceContexts, s.Task.Event.Context)
 	}
@@ -81,16 +82,15 @@ func (b *writeBuffer) addCall(s *ScheduledCall, last int64) *change {
 }
 
 // newChange returns an empty change that begins with the given call.
-func newChange(s *ScheduledCall, createdAt int64) *change {
-	ch := &change{
-		key:        s.Key,
-		entry:      s.Entry,
-		first:      keystate.NoPosition,
-		latest:     -1,
-		createdAt:  createdAt,
-		readOnly:   true,
-		createsKey: s.isNew,
-	}
+func (b *writeBuffer) newChange(s *ScheduledCall, createdAt int64) *change {
+	ch := b.allocator.allocate()
+	ch.key = s.Key
+	ch.entry = s.Entry
+	ch.first = keystate.NoPosition
+	ch.latest = -1
+	ch.createdAt = createdAt
+	ch.readOnly = true
+	ch.createsKey = s.isNew
 	if s.isEvent() {
 		ch.first = s.event.Position
 	}

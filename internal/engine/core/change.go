@@ -33,7 +33,7 @@ type change struct {
 	firedAt       int64                // with Spec.Links, the earliest due time of the fired timers; otherwise 0
 	latestSource  keystate.InputOffset // input and offset of the last event
 	outputs       []*kgo.Record
-	emissions     []emission        // the stamps of the outputs, call by call; nil under WallClock
+	emissions     []emission        // the stamps of the outputs, call by call; empty under WallClock
 	traceContexts []context.Context // contexts of events without outputs, for tracing the commit
 
 	undoLog
@@ -41,6 +41,20 @@ type change struct {
 
 	list       *changeList // the list that holds the change; nil unless it is pending
 	next, prev *change
+	slab       *slab // nil if the change was allocated alone
+
+	// These arrays back outputs and emissions until they are outgrown.
+	firstOutputs   [2]*kgo.Record
+	firstEmissions [1]emission
+}
+
+// addOutputs appends the outputs of a call.
+func (ch *change) addOutputs(outputs []*kgo.Record) {
+	if ch.outputs == nil {
+		ch.outputs = ch.firstOutputs[:0]
+		ch.emissions = ch.firstEmissions[:0]
+	}
+	ch.outputs = append(ch.outputs, outputs...)
 }
 
 // firstReplayed returns the earliest event of the change or its undo log, or keystate.NoPosition. The offset

@@ -106,7 +106,7 @@ func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Trans
 
 	b := &c.buffer
 	t := &Transaction{env: c.Env, collected: true, deadLetters: b.standaloneDeadLetters}
-	t.writes = make([]pendingWrite, 0, len(b.deferred)+min(len(b.pending), limit))
+	t.writes = writeLists.Get(len(b.deferred) + min(len(b.pending), limit))
 	t.writes = append(t.writes, b.deferred...)
 	b.deferred = nil
 	b.standaloneDeadLetters = nil
@@ -333,6 +333,10 @@ func (c *Core) Committed(t *Transaction, done []int64) {
 
 	if t.collected {
 		c.Queries.resolve(t.writes, done[0]+1) // answers have the offset of the primary input
+
+		// The transaction will release its changes, so no list may keep them.
+		c.buffer.dropStale()
+		c.order.dropStale()
 	}
 }
 

@@ -83,6 +83,7 @@ func New(config Config) *Core {
 		flushUntil: -1,
 		offset:     inputOffset{first: config.Store.Inputs.FirstPosition(), committed: -1, through: keystate.Position{Offset: -1}},
 	}
+	c.buffer.allocator = newChangeAllocator(c.spec.Persist)
 	c.order = newOutputOrder(&c.running)
 	c.isolation = isolation{rejections: &c.rejections, buffer: &c.buffer, running: &c.running, order: &c.order, store: config.Store}
 	c.Queries = Queries{core: c, committedOffset: inputs[0].Resume}

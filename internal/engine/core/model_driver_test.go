@@ -292,6 +292,7 @@ func (d *simDriver) commit(t *core.Transaction, firedUntil int64, then func()) {
 			d.brokers.announced = max(d.brokers.announced, min(firedUntil, d.spec.Time.TimerClock(d.streamTimeAt(int(done[0])))))
 		}
 		d.core.Committed(t, done)
+		t.Release()
 		then()
 	}
 	if t.Empty() {

@@ -143,14 +143,16 @@ func (o *outputOrder) unlist(ch *change) {
 
 // listed returns the changes that wait for a cut. It also brings o.furthest up to date.
 func (o *outputOrder) listed() []*change {
-	if o.stale {
-		o.compact()
-	}
+	o.dropStale()
 	return o.changes
 }
 
-// compact removes the changes that were unlisted.
-func (o *outputOrder) compact() {
+// dropStale removes the changes that were unlisted.
+func (o *outputOrder) dropStale() {
+	if !o.stale {
+		return
+	}
+
 	o.changes = slices.DeleteFunc(o.changes, func(ch *change) bool { return !ch.ordered })
 	o.stale = false
 	o.furthest = firstStamp

@@ -84,10 +84,28 @@ func compareRuns(a, b outputRun) int {
 	return cmp.Compare(a.from, b.from)
 }
 
+// areOutputsSorted reports whether listing the outputs write by write keeps the order of their calls.
+func areOutputsSorted(writes []pendingWrite) bool {
+	last := firstStamp
+	for i := range writes {
+		for _, e := range writes[i].change.emissions {
+			if e.at.before(last) {
+				return false
+			}
+			last = e.at
+		}
+	}
+	return true
+}
+
 // sortOutputs puts the outputs of writes, which are listed write by write, in the order of their calls. It returns the
 // previous index of each, or nil if none has moved.
 func sortOutputs(outputs []*kgo.Record, writes []pendingWrite) (previous []int) {
-	var runs []outputRun
+	if areOutputsSorted(writes) {
+		return nil
+	}
+
+	runs := make([]outputRun, 0, len(outputs))
 	first := 0 // the index of the current write's first output
 	for _, write := range writes {
 		from := first
@@ -99,9 +117,6 @@ func sortOutputs(outputs []*kgo.Record, writes []pendingWrite) (previous []int) 
 		first += len(write.change.outputs)
 	}
 
-	if slices.IsSortedFunc(runs, compareRuns) {
-		return nil
-	}
 	slices.SortFunc(runs, compareRuns)
 
 	unsorted := slices.Clone(outputs)

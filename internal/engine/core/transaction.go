@@ -44,6 +44,8 @@ type Transaction struct {
 	// Batch sets these fields, so that a rejected record can be traced to its write.
 	snapshotWrites  []int // for each snapshot in the batch except Entries, its index in writes
 	unsortedOutputs []int // for each output of the writes, its index before sortOutputs; nil if none has moved
+
+	snapshots []persistence.Snapshot // the memory of the last batch, for Release
 }
 
 // pendingWrite is a collected change with its records.
@@ -108,8 +110,9 @@ func (t *Transaction) Batch(done []int64) persistence.Batch {
 	outputs, snapshots := t.Size()
 	outputs += len(t.Outputs) + len(t.deadLetters)
 	snapshots += len(t.writes) + len(t.Entries) + 1 // the driver may add a ledger
+	t.snapshots = snapshotLists.Get(snapshots)
 	b := persistence.Batch{
-		Snapshots: make([]persistence.Snapshot, 0, snapshots),
+		Snapshots: t.snapshots,
 		Outputs:   make([]*kgo.Record, 0, outputs),
 	}
 	t.snapshotWrites = make([]int, 0, snapshots)

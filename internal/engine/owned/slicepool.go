@@ -2,7 +2,7 @@ package owned
 
 import "sync"
 
-// SlicePool reuses the large slices that each poll needs. User code must never get a pointer into them. The garbage
+// SlicePool reuses the large slices that each poll or transaction needs. User code must never get a pointer into them. The garbage
 // collector empties a pool that is not in use. The zero value is ready for concurrent use.
 type SlicePool[T any] struct{ pool sync.Pool }
 
