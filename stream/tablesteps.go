@@ -54,6 +54,8 @@ var foldsInGroups = call.FoldPromises{FoldsInGroups: true}
 // setRowFold completes a step whose inputs all carry rows.
 func (s *step) setRowFold(spec call.Spec, fold func(*call.Key, *kgo.Record) error) {
 	spec.KeepsEvent = true // these folds assign to no field of their records, so they need no copies
+	spec.StaysEncoded = spec.Codec == rowState || spec.Codec == parentState || spec.Codec == joinedState
+
 	if recompute := spec.Recompute; recompute != nil {
 		spec.Recompute = func(k *call.Key) error {
 			setRewrite(k, true)

@@ -134,10 +134,11 @@ func (c *Call) decode(preserveBytes bool) error {
 	return c.env.Codec.Decode(c.Key, c.Entry, preserveBytes)
 }
 
-// encodeResult encodes the state that an attempt has produced, if the attempt is undoable or c.Measures is set. An encoding
+// encodeResult encodes the state that an attempt has produced, if the attempt is undoable or the call needs the bytes. An encoding
 // error fails only an undoable attempt. Otherwise it counts when the state is written, and a later call may still repair it.
 func (c *Call) encodeResult(undoable bool) (err error) {
-	if !undoable && !c.Measures {
+	needsBytes := c.Measures || c.LeavesEncoded
+	if !undoable && !needsBytes {
 		return nil
 	}
 

@@ -33,6 +33,8 @@ type Call struct {
 	Measures  bool      // the cache needs the size of the resulting state, so the call encodes it
 	MustCheck bool      // the key was rolled back for ErrUnchecked, so the call encodes each entry that it changes
 
+	LeavesEncoded bool // the entry keeps only the bytes of the resulting state; see FoldPromises.StaysEncoded
+
 	GroupedUpTo int64 // see failing.Origin
 	InRun       *Run  // not nil if further events may share the call
 
@@ -333,7 +335,6 @@ func (c *Call) fireTimer(ctx context.Context) error {
 
 // apply takes over the state, timers, collections and outputs that a successful attempt has left in its Key.
 func (c *Call) apply() error {
-	e := c.Entry
 	k := c.k
 	c.Outputs = k.outputs
 	if c.scope.changedEntries() {
@@ -352,17 +353,30 @@ func (c *Call) apply() error {
 		return nil
 	}
 
-	// The next attempt may reuse the memory of k.State, so the entry needs its own.
-	if e.State == nil {
-		e.State = c.env.Spec.Codec.Clone(k.State)
-	} else {
-		c.env.Spec.Codec.Copy(e.State, k.State)
-	}
-
+	c.takeState()
 	if len(k.timers) == 0 && c.Timer == "" { // the common event
 		return nil
 	}
 	return c.updateTimers(k.timers)
+}
+
+// takeState gives the entry the state that the attempt has left.
+func (c *Call) takeState() {
+	e := c.Entry
+
+	// A key with collections is likely to be called again soon, so its state stays decoded.
+	if c.LeavesEncoded && c.Encoded.Data != nil && c.Collections == nil {
+		e.State = nil
+		e.Encoded = new(c.Encoded)
+		return
+	}
+
+	// The next attempt may reuse the memory of Key.State, so the entry needs its own copy.
+	if e.State == nil {
+		e.State = c.env.Spec.Codec.Clone(c.k.State)
+	} else {
+		c.env.Spec.Codec.Copy(e.State, c.k.State)
+	}
 }
 
 // takeEntries makes an editor's result that of the call.

@@ -178,6 +178,10 @@ type FoldPromises struct {
 	// KeepsEvent says that the fold assigns to no field of its record.
 	KeepsEvent bool
 
+	// StaysEncoded says that the codec is cheap and exact, and that a decoded state shares no memory with its bytes. A key then keeps
+	// only the bytes between its events. The commit needs the bytes anyway, and the garbage collector does not scan them.
+	StaysEncoded bool
+
 	// IsRowUpdate, if not nil, reports whether an output makes the earlier ones with its topic and key needless. Such an output
 	// must have another value than the previous one. A transaction then leaves some of them out.
 	IsRowUpdate func(output *kgo.Record) bool

@@ -207,6 +207,9 @@ func (c *Core) beginEvent(next *choice) *ScheduledCall {
 	} else {
 		s = c.begin(string(t.Key), e, nil, next.at)
 	}
+
+	isHotKey := s.change != nil && s.change.callCount >= 2 // decoding its state for each event would cost more than it saves
+	s.LeavesEncoded = c.spec.StaysEncoded && !isHotKey
 	s.isNew = next.entry == nil
 	s.event = *t
 	s.Task = &s.event

@@ -15,7 +15,7 @@ import (
 type Entry struct {
 	Source    int64          // offset of the last primary input event in the state, or -1; see Store
 	State     codecs.Pointer // the decoded state; nil if there is none or it is still encoded
-	Encoded   *Encoded       // a recovered or rolled-back state, until it is first used
+	Encoded   *Encoded       // replaces State until the next call, as after a recovery or rollback
 	Scheduled timer.Set      // the key's timers
 	Sequence  *link.Sequence // nil unless another call is due at the time of the last outputs
 }

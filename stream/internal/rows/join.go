@@ -199,6 +199,9 @@ func (j Joined) IsEmpty() bool { return j.Left.Value == "" && len(j.Answers) == 
 // Encode returns the stored form.
 func (j Joined) Encode() []byte {
 	size := 8 + j.Left.size() + len(j.Result)
+	for _, left := range j.Earlier {
+		size += left.size()
+	}
 	for _, answer := range j.Answers {
 		size += answer.size()
 	}
