@@ -4,6 +4,7 @@
 package ordered
 
 import (
+	"encoding/binary"
 	"iter"
 	"math/rand/v2"
 	"strings"
@@ -19,11 +20,34 @@ type Map[V any] struct {
 
 // node has functions instead of methods, because a user's package compiles the methods of each generic type that it can reach.
 type node[V any] struct {
-	key         string
-	value       V
 	left, right *node[V]
-	priority    uint32
-	batch       Batch // the batch that created the node, and may still modify it
+	searchKey
+	value    V
+	priority uint32
+	batch    Batch // the batch that created the node, and may still modify it
+}
+
+// searchKey is a key with a copy of its first bytes. The copy decides most comparisons, without a cache miss for the key's bytes.
+type searchKey struct {
+	prefix uint64 // big-endian and padded with zeros, so that prefixes sort like their keys
+	key    string
+}
+
+func newSearchKey(key string) searchKey {
+	var prefix [8]byte
+	copy(prefix[:], key)
+	return searchKey{binary.BigEndian.Uint64(prefix[:]), key}
+}
+
+// compareKeys has the result of strings.Compare.
+func compareKeys(a, b searchKey) int {
+	switch {
+	case a.prefix < b.prefix:
+		return -1
+	case a.prefix > b.prefix:
+		return 1
+	}
+	return strings.Compare(a.key, b.key)
 }
 
 // Batch lets a series of changes modify the nodes that it has created, instead of copying them again. Such a
@@ -50,8 +74,9 @@ func (m Map[V]) Get(key string) (value V, ok bool) {
 // Find returns the address of a key's value, or nil. Other maps may share that value, unless the latest Batch has set it.
 // It is not a method, because users' programs compile each method again.
 func Find[V any](m Map[V], key string) *V {
+	wanted := newSearchKey(key)
 	for n := m.root; n != nil; {
-		switch strings.Compare(key, n.key) {
+		switch compareKeys(wanted, n.searchKey) {
 		case 0:
 			return &n.value
 		case -1:
@@ -112,7 +137,7 @@ func visit[V any](n *node[V], from string, yield func(string, V) bool) bool {
 
 // With returns the map in which key has the given value.
 func (m Map[V]) With(b Batch, key string, value V) Map[V] {
-	m.root = insert(m.root, b, key, value, &m.len)
+	m.root = insert(m.root, b, newSearchKey(key), value, &m.len)
 	return m
 }
 
@@ -135,14 +160,14 @@ func writable[V any](n *node[V], b Batch) *node[V] {
 }
 
 // insert returns a node that the caller may modify.
-func insert[V any](n *node[V], b Batch, key string, value V, count *int) *node[V] {
+func insert[V any](n *node[V], b Batch, key searchKey, value V, count *int) *node[V] {
 	if n == nil {
 		*count++
-		return &node[V]{key: key, value: value, priority: rand.Uint32(), batch: b}
+		return &node[V]{searchKey: key, value: value, priority: rand.Uint32(), batch: b}
 	}
 
 	n = writable(n, b)
-	switch strings.Compare(key, n.key) {
+	switch compareKeys(key, n.searchKey) {
 	case 0:
 		n.value = value
 	case -1:

@@ -11,7 +11,7 @@ import (
 // writeBuffer holds the uncommitted changes, and tracks which of them are due. A change is pending until it is collected,
 // and then in flight until it is committed or rolled back.
 type writeBuffer struct {
-	pending       map[*keystate.Entry]*change // at most one per key
+	pending       pendingChanges              // at most one per key
 	inFlight      map[*keystate.Entry]*change // collected changes that have an undo log
 	withEvents    changeList                  // pending changes that contain an event, or that a skipped event has seen
 	withoutEvents changeList                  // the other pending changes, which timers or ticks have made
@@ -32,7 +32,6 @@ type writeBuffer struct {
 
 func newWriteBuffer(charge func(int) int) writeBuffer {
 	b := writeBuffer{
-		pending:  make(map[*keystate.Entry]*change),
 		inFlight: make(map[*keystate.Entry]*change),
 		charge:   charge,
 	}
@@ -146,19 +145,19 @@ func (b *writeBuffer) hasDue() bool {
 }
 
 // get returns a key's pending change, or nil.
-func (b *writeBuffer) get(e *keystate.Entry) *change { return b.pending[e] }
+func (b *writeBuffer) get(e *keystate.Entry) *change { return b.pending.get(e) }
 
 // dirty reports whether a key has a pending change, or one in flight that can be rolled back.
 func (b *writeBuffer) dirty(e *keystate.Entry) bool {
-	return b.pending[e] != nil || b.inFlight[e] != nil
+	return b.get(e) != nil || b.inFlight[e] != nil
 }
 
 // hasChanges reports whether any change waits to be collected.
-func (b *writeBuffer) hasChanges() bool { return len(b.pending)+len(b.deferred) > 0 }
+func (b *writeBuffer) hasChanges() bool { return b.pending.len()+len(b.deferred) > 0 }
 
 // add makes a change pending.
 func (b *writeBuffer) add(ch *change) {
-	b.pending[ch.entry] = ch
+	b.pending.put(ch)
 	if ch.holdsOffset() {
 		b.withEvents.insert(ch)
 	} else {
@@ -171,7 +170,7 @@ func (b *writeBuffer) remove(ch *change) {
 	ch.unlink()
 	ch.ready = false
 	ch.collectAfterCall = false
-	delete(b.pending, ch.entry)
+	b.pending.delete(ch.entry)
 }
 
 // dropStale removes the changes from b.ready that are no longer due.

@@ -74,7 +74,7 @@ func TestEventsRetainedForReplayAreBounded(t *testing.T) {
 		next.Bytes = size
 		c.offer([]call.Task{next}, 0, next.Position.Offset)
 		c.work()
-		if ch := c.buffer.pending[c.Store.Get("a")]; ch != nil {
+		if ch := c.buffer.get(c.Store.Get("a")); ch != nil {
 			most = max(most, len(ch.calls))
 		}
 		if c.buffer.hasDue() { // as the driver does

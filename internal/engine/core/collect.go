@@ -106,7 +106,7 @@ func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Trans
 
 	b := &c.buffer
 	t := &Transaction{env: c.Env, collected: true, deadLetters: b.standaloneDeadLetters}
-	t.writes = writeLists.Get(len(b.deferred) + min(len(b.pending), limit))
+	t.writes = writeLists.Get(len(b.deferred) + min(b.pending.len(), limit))
 	t.writes = append(t.writes, b.deferred...)
 	b.deferred = nil
 	b.standaloneDeadLetters = nil

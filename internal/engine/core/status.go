@@ -100,7 +100,7 @@ func (s Status) Clock(wall int64) int64 {
 func (s Status) Counts(wall int64) (inFlight, unsaved, timersDue int) {
 	c := s.c
 	inFlight = c.inbox.queued + c.inbox.members + len(c.running.all)
-	unsaved = len(c.buffer.pending)
+	unsaved = c.buffer.pending.len()
 	timersDue = c.Store.Timers.CountDue(s.Clock(wall)) + len(c.overdue.keys)
 	return inFlight, unsaved, timersDue
 }

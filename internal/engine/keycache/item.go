@@ -20,8 +20,8 @@ type cacheItem struct {
 
 // Estimated memory of a cached key and of its optional parts.
 const (
-	cacheItemBytes = 272
-	timerBytes     = 96
+	cacheItemBytes = 288
+	timerBytes     = 112
 	secondaryBytes = 64
 )
 

@@ -18,6 +18,10 @@ type Entry struct {
 	Encoded   *Encoded       // replaces State until the next call, as after a recovery or rollback
 	Scheduled timer.Set      // the key's timers
 	Sequence  *link.Sequence // nil unless another call is due at the time of the last outputs
+
+	// These fields need the partition's lock, so a running call must not use them.
+	collections *entries.Set
+	ChangeSlot  int32 // where the core keeps the key's pending change, or 0; an entry that has a slot must not be copied
 }
 
 // Encoded is a state's bytes and the codec version that wrote them.

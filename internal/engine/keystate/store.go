@@ -41,8 +41,7 @@ type Store struct {
 	// Attributes that few keys have are kept in separate maps, to keep Entry small.
 	newerVersions map[*Entry]int           // codec versions above the one that this release writes
 	secondary     map[*Entry]SourceOffsets // source offsets in the secondary inputs
-	collections   map[*Entry]*entries.Set
-	onlyWaiting   map[*Entry]struct{} // the keys for which Entry.onlyWaits holds; not used if Partial is set
+	onlyWaiting   map[*Entry]struct{}      // the keys for which Entry.onlyWaits holds; not used if Partial is set
 
 	sizeAfterPrune int         // len(secondary) after the last PruneSecondary
 	tombstones     []tombstone // deleted keys that wait to be dropped, in order of tombstone.until
@@ -62,7 +61,6 @@ func NewStore(inputs *Inputs, codec Codec) *Store {
 		entries:       make(map[string]*Entry),
 		newerVersions: make(map[*Entry]int),
 		secondary:     make(map[*Entry]SourceOffsets),
-		collections:   make(map[*Entry]*entries.Set),
 		onlyWaiting:   make(map[*Entry]struct{}),
 	}
 }
@@ -131,14 +129,12 @@ func (s *Store) reset() {
 	s.Timers.Reset()
 	clear(s.entries)
 	clear(s.secondary)
-	clear(s.collections)
 }
 
 // compact frees unused memory after a recovery that deleted about the given number of keys.
 func (s *Store) compact(deleted int64) {
 	s.entries = shrink(s.entries, deleted)
 	s.secondary = shrink(s.secondary, deleted)
-	s.collections = shrink(s.collections, deleted)
 	s.Timers.Compact()
 }
 
@@ -165,24 +161,23 @@ func (s *Store) SetNewerVersion(e *Entry, version int) {
 	}
 }
 
-// CollectionsOf returns a key's collections, including their uncommitted changes.
-func (s *Store) CollectionsOf(e *Entry) *entries.Set { return s.collections[e] }
+// CollectionsOf returns a key's collections, including their uncommitted changes. e may be nil.
+func (s *Store) CollectionsOf(e *Entry) *entries.Set {
+	if e == nil {
+		return nil
+	}
+	return e.collections
+}
 
 // SetCollections replaces a key's collections.
-func (s *Store) SetCollections(e *Entry, set *entries.Set) {
-	if set != nil {
-		s.collections[e] = set
-	} else if len(s.collections) > 0 {
-		delete(s.collections, e)
-	}
-}
+func (s *Store) SetCollections(e *Entry, set *entries.Set) { e.collections = set }
 
 // Describe fills in all of a checkpoint but the state and the timers; see Codec.CopyState.
 func (s *Store) Describe(e *Entry, to *Checkpoint) {
 	to.Source = e.Source
 	to.secondary = s.secondary[e]
 	to.NewerVersion = s.newerVersions[e]
-	to.Collections = s.collections[e]
+	to.Collections = e.collections
 	to.sequence = e.Sequence
 }
 

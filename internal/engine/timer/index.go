@@ -32,7 +32,7 @@ func (x *Index) Len() int { return len(x.heap) }
 func (x *Index) Peek() (key string, t Timer) { return x.heap[0].key, x.heap[0].timers[0] }
 
 // nextDue returns when the earliest timer is due. The index must not be empty.
-func (x *Index) nextDue() int64 { return x.heap[0].timers[0].At }
+func (x *Index) nextDue() int64 { return x.heap[0].due }
 
 // HasDue reports whether any timer is due at now.
 func (x *Index) HasDue(now int64) bool { return x.Len() > 0 && x.nextDue() <= now }
@@ -46,10 +46,12 @@ func (x *Index) Update(key string, s *Set, timers []Timer) {
 
 	switch scheduled := s.scheduled; {
 	case len(timers) > 0 && scheduled == nil:
-		s.scheduled = &keyTimers{key: key, timers: timers}
+		s.scheduled = &keyTimers{key: key, timers: timers, due: timers[0].At}
 		heap.Push(&x.heap, s.scheduled)
 	case len(timers) > 0:
-		scheduled.timers, scheduled.cachedSize = timers, 0
+		scheduled.timers = timers
+		scheduled.due = timers[0].At
+		scheduled.cachedSize = 0
 		if scheduled.index < 0 { // Remove has taken it out
 			heap.Push(&x.heap, scheduled)
 		} else {
@@ -98,6 +100,7 @@ func (s Set) Size() int { return s.scheduled.size() }
 
 // keyTimers holds all timers of one key, and is that key's single element in the heap.
 type keyTimers struct {
+	due        int64 // a copy of timers[0].At, which saves a cache miss in each comparison
 	key        string
 	timers     []Timer // earliest first; never empty
 	index      int32   // index in the heap; -1 while it is out of the heap; see Index.Remove
@@ -121,7 +124,7 @@ type timerHeap []*keyTimers
 
 func (h timerHeap) Len() int { return len(h) }
 
-func (h timerHeap) Less(i, j int) bool { return h[i].timers[0].At < h[j].timers[0].At }
+func (h timerHeap) Less(i, j int) bool { return h[i].due < h[j].due }
 
 func (h timerHeap) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]
