@@ -354,7 +354,11 @@ func (t *tableTopic) record(r *row) (*kgo.Record, error) {
 	}
 
 	codec := t.values.Codec
-	if record.Value, err = codec.Encode(r.value); err != nil {
+	record.Value = r.encodedBy.Unwrap(codec, r.encoded)
+	if record.Value == nil {
+		record.Value, err = codec.Encode(r.value)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("stream: encoding a %v for topic %s: %w", codec.ValueType, t.name, err)
 	}
 	if !codec.OwnsEncoded() {

@@ -43,6 +43,7 @@ type batcher struct {
 	topic          *wire.Leaders             // topic of the previous record; nil after a failed lookup
 	openBatches    map[topicPartition]*batch // latest batch of each partition
 	batches        []*batch
+	last           *batch          // batch of the previous record
 	severalLeaders bool            // the batches are for more than one leader
 	isolateRecords bool            // put each record in its own batch
 	refreshed      map[string]bool // topics whose metadata was refreshed in case they have gained partitions
@@ -67,7 +68,10 @@ func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch
 
 	tp := topicPartition{r.Topic, r.Partition}
 	size := maxEncodedSize(r)
-	b := bt.openBatches[tp]
+	b := bt.last // consecutive records usually share a partition
+	if b == nil || b.topicPartition() != tp {
+		b = bt.openBatches[tp]
+	}
 	if bt.isolateRecords || !b.fits(size) {
 		if maxBytes := bt.p.maxRequest - batchOverhead - batchHeader; size > maxBytes {
 			err = fmt.Errorf("%w: up to %d bytes, but kgo.BrokerMaxWriteBytes allows %d", kerr.MessageTooLarge, size, maxBytes)
@@ -79,6 +83,7 @@ func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch
 
 	b.records = append(b.records, r)
 	b.size += size
+	bt.last = b
 	kafkaopts.CallHooks(bt.p.clients.Hooks, func(h kgo.HookProduceRecordPartitioned) {
 		h.OnProduceRecordPartitioned(r, bt.topic.ByPartition[r.Partition])
 	})

@@ -52,6 +52,8 @@ func Encode[K comparable](key K) ([]byte, error) {
 	switch key := any(key).(type) {
 	case int64:
 		return strconv.AppendInt(nil, key, 10), nil
+	case int:
+		return strconv.AppendInt(nil, int64(key), 10), nil
 	case string:
 		return encodeString(key)
 	}

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"reflect"
 	"strconv"
+	"strings"
 
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -19,17 +20,22 @@ import (
 // Rows is the encoding of a table's values, which is that of a Link. They are strings, so no function of the user's can change
 // a stored one.
 type Rows struct {
-	Codec *Codec
-	link  Link
+	Codec         *Codec
+	link          Link
+	decodesToSame bool
 }
 
 // NewRows returns the encoding for values that the job computes.
-func NewRows(codec *Codec) *Rows { return &Rows{codec, NewLink(codec)} }
+func NewRows(codec *Codec) *Rows {
+	link := NewLink(codec)
+	isExactType := hasOnlyExactParts(codec.ValueType) && !codecs.MayChangeInEncoding(codec.ValueType)
+	return &Rows{Codec: codec, link: link, decodesToSame: link.ownsEncoded && isExactType}
+}
 
 // NewTopicRows returns the encoding for the values of a topic. They keep their bytes, so a field that is added to the type later
 // is also found in the stored rows.
 func NewTopicRows(codec *Codec) *Rows {
-	return &Rows{codec, Link{codec: codec.forTopicRows()}}
+	return &Rows{Codec: codec, link: Link{codec: codec.forTopicRows()}}
 }
 
 // Document is Codec.Document for an encoded row. It returns nil for an older version, because an upgrade may rename its fields.
@@ -77,9 +83,21 @@ func (r *Rows) HasNewestVersion(encoded string) bool {
 
 // DecodesToSame reports whether a value is known to be like its decoded copy, so that it need not pass the codec between two uses.
 // That does not hold for a time, which loses its zone, or for a float, which JSON may refuse.
-func (r *Rows) DecodesToSame() bool {
-	t := r.Codec.ValueType
-	return r.link.ownsEncoded && hasOnlyExactParts(t) && !codecs.MayChangeInEncoding(t)
+func (r *Rows) DecodesToSame() bool { return r.decodesToSame }
+
+// maxUnwrappedBytes limits the rows that Unwrap takes. Unlike a topic's JSON, stored JSON leaves out the HTML escapes if it would
+// exceed 16 KiB with them. An escape takes six bytes, so a row of this size always has them.
+const maxUnwrappedBytes = 2 << 10
+
+// Unwrap returns the bytes that a topic's codec would write for an encoded row, in new memory. It returns nil if they could differ
+// from the stored bytes, or if r is nil.
+func (r *Rows) Unwrap(to *Codec, encoded string) []byte {
+	writesSameJSON := r != nil && r.decodesToSame && to == r.Codec && to.inLinks == nil && to.Newest == 1
+	document, hasVersion1 := strings.CutPrefix(encoded, "\x01")
+	if !writesSameJSON || !hasVersion1 || len(document) > maxUnwrappedBytes {
+		return nil
+	}
+	return []byte(document)
 }
 
 // hasOnlyExactParts reports whether t consists of booleans, integers and strings.
