@@ -262,6 +262,7 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 		var encoding *definition.Encoding
 		if withValues {
 			values, encoding = whole, linkEncoding(to, s.codec, "see Stream.WithCodec")
+			to.exposesLinkBytes = to.exposesLinkBytes || !s.codec.HidesBytes()
 		}
 
 		readers := make(map[string]reader)

@@ -158,6 +158,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 		spec := call.Spec{Codec: codecs.Erase(noState)}
 		spec.KeepsEvent = true  // the fold assigns to no field of its record, so it needs no copy
 		spec.FoldsInRuns = true // there is no state, and step.keyOf gives all records one key, so they can share a call
+		spec.KeepsValue = source.codec.HidesBytes()
 
 		// It forwards each event at once, so the events in its links are as far out of order as the grace period allows.
 		return s.complete(program{spec, timeNeeds{linkDelay: source.grace}, s.forward}, layout)

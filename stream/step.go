@@ -79,6 +79,8 @@ type step struct {
 	build func(layout definition.Step, format definition.Format) (call.Spec, error)
 
 	groupings map[string]misread.Grouping // by link, if the step computes the link's keys from a topic's records
+
+	exposesLinkBytes bool // user code may see the bytes of a value in an input link; see coding.Codec.HidesBytes
 }
 
 // origins sums up the sources that lead to a step.

@@ -171,8 +171,11 @@ func (s *step) aggregateWindows(readers map[string]reader, windows windowing.Win
 			return call.Spec{}, s.windowGraceError(windows)
 		}
 
-		// Whether a delayed event is late for a session depends on the sessions that its key has closed.
 		p := windowProgram(op)
+		p.spec.KeepsValue = s.source == nil && !s.exposesLinkBytes
+		p.spec.AlwaysEncodes = s.stateCodec.IsPlainInteger() && !windows.AreSessions()
+
+		// Whether a delayed event is late for a session depends on the sessions that its key has closed.
 		p.time.keepsClosed = windows.AreSessions() && s.expectsDelays()
 		p.time.dependsOnOrder = windows.AreSessions()
 		p.fold = s.readEvents(readers, foldIntoWindows(fold))

@@ -138,7 +138,8 @@ func (c *Call) decode(preserveBytes bool) error {
 // error fails only an undoable attempt. Otherwise it counts when the state is written, and a later call may still repair it.
 func (c *Call) encodeResult(undoable bool) (err error) {
 	needsBytes := c.Measures || c.LeavesEncoded
-	if !undoable && !needsBytes {
+	needsCheck := undoable && !c.env.Spec.AlwaysEncodes
+	if !needsCheck && !needsBytes {
 		return nil
 	}
 

@@ -286,12 +286,8 @@ func (c *Call) foldEvent(ctx context.Context, k *Key) error {
 // userEvent returns the event for one attempt. With rollback it is a deep copy, because a retry or a dead letter needs the original.
 func (c *Call) userEvent() *kgo.Record {
 	t := c.scope.task
-	if frame := t.Frame; frame != nil {
-		if c.env.RollbackEnabled {
-			frame = slices.Clone(frame)
-		}
-		frame.Restore(t.Event, &c.attempt.unpacked)
-		return &c.attempt.unpacked
+	if t.Frame != nil {
+		return c.unpackEvent(t)
 	}
 
 	// Outputs for links take their order from the event's record, so the fold gets a copy that it may assign to.
@@ -300,9 +296,25 @@ func (c *Call) userEvent() *kgo.Record {
 	case !c.env.RollbackEnabled: // a failure ends the flow, so the event is not folded again
 		return event
 	case c.InRun != nil:
-		return c.InRun.cloneEvent(event)
+		return c.InRun.cloneEvent(event, c.env.Spec.KeepsValue)
 	}
 	return CloneRecord(event)
+}
+
+// unpackEvent is userEvent for an event in a pack.
+func (c *Call) unpackEvent(t *Task) *kgo.Record {
+	event := &c.attempt.unpacked
+	t.Frame.Restore(t.Event, event)
+
+	switch {
+	case !c.env.RollbackEnabled:
+	// A failure ends the flow, so the event is not folded again.
+	case c.env.Spec.KeepsValue && len(event.Headers) == 0: // user code can modify only the key
+		event.Key = slices.Clone(event.Key)
+	default:
+		slices.Clone(t.Frame).Restore(t.Event, event)
+	}
+	return event
 }
 
 // fireTimer runs Spec.Timer, and applies Spec.TimerPoison if that fails.

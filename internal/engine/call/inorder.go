@@ -151,7 +151,7 @@ func (c *Call) keepEncoding() {
 	switch {
 	case c.Known.Data != nil:
 		c.Encoded = c.Known
-	case !c.env.RollbackEnabled:
+	case !c.env.RollbackEnabled, c.env.Spec.AlwaysEncodes:
 		// No undo log needs the size, so the encoding can wait for the commit.
 	case c.Before.Encoded != nil:
 		c.Encoded = *c.Before.Encoded

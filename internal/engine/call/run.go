@@ -174,10 +174,12 @@ func (r *Run) add(record *kgo.Record, linkIndex int, frame pack.Frame) {
 }
 
 // cloneEvent is CloneRecord without allocations of its own for most events. The next attempt overwrites the record, but not its bytes.
-func (r *Run) cloneEvent(event *kgo.Record) *kgo.Record {
+func (r *Run) cloneEvent(event *kgo.Record, sharesValue bool) *kgo.Record {
 	r.event = *event
 	r.event.Key = r.cloneBytes(event.Key)
-	r.event.Value = r.cloneBytes(event.Value)
+	if !sharesValue {
+		r.event.Value = r.cloneBytes(event.Value)
+	}
 	r.event.Headers = slices.Clone(event.Headers)
 	for i, h := range event.Headers {
 		r.event.Headers[i].Value = r.cloneBytes(h.Value)

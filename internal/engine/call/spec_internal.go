@@ -178,6 +178,12 @@ type FoldPromises struct {
 	// KeepsEvent says that the fold assigns to no field of its record.
 	KeepsEvent bool
 
+	// KeepsValue says that the fold never modifies the bytes of an event's value, so a rollback needs no copy of them.
+	KeepsValue bool
+
+	// AlwaysEncodes says that every state can be encoded, in a few bytes, so an undoable call need not check that.
+	AlwaysEncodes bool
+
 	// StaysEncoded says that the codec is cheap and exact, and that a decoded state shares no memory with its bytes. A key then keeps
 	// only the bytes between its events. The commit needs the bytes anyway, and the garbage collector does not scan them.
 	StaysEncoded bool

@@ -9,6 +9,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
+	"github.com/kafkafence/persistence/internal/values/quickjson"
 	"github.com/kafkafence/persistence/internal/values/shape"
 )
 
@@ -104,6 +105,22 @@ func (c *Codec) DecodesLike(other *Codec) bool {
 
 // OwnsEncoded reports whether Encode returns new memory, which no function of the user's has seen.
 func (c *Codec) OwnsEncoded() bool { return c.stored != nil && c.Version() == c.Newest }
+
+// HidesBytes reports whether user code never sees the bytes that the codec decodes. That requires the job's own JSON, no upgrade
+// function, and a type without methods for decoding.
+func (c *Codec) HidesBytes() bool {
+	isOwnJSON := c.stored != nil && c.framed == nil && c.inLinks == nil
+	return isOwnJSON && c.Newest == 1 && quickjson.For(c.ValueType) != nil
+}
+
+// IsPlainInteger reports whether the codec writes a built-in signed integer with the job's own JSON, which cannot fail. c may be nil.
+func (c *Codec) IsPlainInteger() bool {
+	if c == nil || !c.HidesBytes() {
+		return false
+	}
+	isBuiltIn := c.ValueType.PkgPath() == "" // a named type can have a MarshalJSON method
+	return isBuiltIn && reflect.Zero(c.ValueType).CanInt()
+}
 
 // Restores reports whether the type can survive the codec. Encoding a value for a link can still fail.
 func (c *Codec) Restores() bool {

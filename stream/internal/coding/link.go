@@ -128,7 +128,7 @@ func (l Link) Decode(topic string, data []byte) (any, error) {
 		return reflect.Zero(l.codec.ValueType).Interface(), nil
 	}
 	if key, isTombstone := bytes.CutPrefix(data, []byte(tombstoneMark)); isTombstone {
-		return l.decodeTombstone(key)
+		return l.decodeTombstone(bytes.Clone(key)) // user code gets the key; see Codec.HidesBytes
 	}
 
 	data, isNil := bytes.CutPrefix(data, []byte{0})
