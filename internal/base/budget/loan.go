@@ -36,12 +36,20 @@ func (l *Loan) Set(bytes int) (limit int) {
 	}
 
 	b := l.budget
-	lent := int(b.lent.Add(int64(bytes - l.bytes)))
+	lent := b.lend(bytes - l.bytes)
 	l.bytes = bytes
 
 	// A stuck partition cannot give its loan back, so not all is lent even while the pools are empty.
-	lendable := min(b.Fetched.free()+b.Work.free(), b.Work.capacity)
+	maxLendable := (b.Fetched.capacity + b.Work.capacity) / 7 * 5
+	lendable := min(b.Fetched.free()+b.Work.free(), maxLendable)
 	return loanLimit(lendable, int(b.loans.Load()), lent-bytes)
+}
+
+// lend changes the total size of the loans, and returns the new total.
+func (b *Budget) lend(bytes int) int {
+	b.Fetched.lent.Add(int64(bytes))
+	b.Work.lent.Add(int64(bytes))
+	return int(b.lent.Add(int64(bytes)))
 }
 
 // loanLimit returns what the other loans leave, but at least an equal share, so that the largest ones shrink.
@@ -53,7 +61,7 @@ func (l *Loan) Close() {
 	defer l.mu.Unlock()
 	if !l.closed {
 		l.closed = true
-		l.budget.lent.Add(-int64(l.bytes))
+		l.budget.lend(-l.bytes)
 		l.budget.loans.Add(-1)
 	}
 }

@@ -9,9 +9,9 @@ import (
 func TestLoansGiveWayToThePoolsAndToEachOther(t *testing.T) {
 	b := New(1600)
 	first, second := b.OpenLoan(), b.OpenLoan()
+	require.Equal(t, 1000, first.Set(900))
+	require.Equal(t, 500, second.Set(100))
 	require.Equal(t, 900, first.Set(900))
-	require.Equal(t, 450, second.Set(100))
-	require.Equal(t, 800, first.Set(900))
 
 	b.Fetched.Open().Set(500)
 	b.Work.Open().Set(500)

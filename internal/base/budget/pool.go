@@ -15,6 +15,7 @@ type Pool struct {
 	capacity       int
 	used, accounts atomic.Int64
 	onCredit       atomic.Int64 // the part of used that accounts hold under their creditLimit
+	lent           atomic.Int64 // a copy of Budget.Lent
 
 	mu       sync.Mutex
 	released recentBytes // by all accounts
@@ -123,7 +124,10 @@ func (a *Account) setLocked(bytes int) int {
 	othersOnCredit := int(p.onCredit.Load()) - a.onCredit
 	base := baseLimit(p.capacity, int(p.accounts.Load()), p.Used()-a.bytes-othersOnCredit)
 	released, allReleased := a.countReleaseLocked(a.bytes - bytes)
-	credit := creditLimit(p.capacity, othersOnCredit, released, allReleased)
+
+	// Loans go before credit, because spilling an event costs more than reading less ahead. Each of the two pools covers half of them.
+	lent := int(p.lent.Load()) / 2
+	credit := creditLimit(p.capacity, othersOnCredit+lent, released, allReleased)
 
 	// Credit stays in use until the buffer shrinks. The item that exceeds the limit is not on credit, or the last items of a few
 	// stuck buffers could use it all up.
