@@ -50,6 +50,7 @@ func (s *step) complete(p program, layout definition.Step) (_ call.Spec, err err
 	}
 
 	spec.IsJob = true
+	spec.HidesKey = s.Kind == kindSource || s.windows != nil || definition.IsTableKind(s.Kind)
 	spec.Wording = s.wording(&spec.Time)
 	spec.AsError = asFoldError
 	spec.Fold = s.engineFold(p.fold)

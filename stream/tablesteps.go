@@ -99,12 +99,22 @@ func (s *step) checkRows() error {
 	return nil
 }
 
+// send emits a copy of an encoded message to the next step of an operation.
 func send(k *call.Key, link, key string, message []byte) {
-	record := &kgo.Record{Topic: link, Key: []byte(key), Value: message}
-	if k.IsRewrite {
-		markRewrite(k, record)
+	if !k.IsRewrite {
+		k.Send(link, key, message)
+		return
 	}
+
+	record := &kgo.Record{Topic: link, Key: []byte(key), Value: append([]byte{}, message...)}
+	markRewrite(k, record)
 	k.Emit(record)
+}
+
+// sendMessage is like send, and encodes a typical message without an allocation.
+func sendMessage(k *call.Key, link, key string, m rows.Message) {
+	var buffer [256]byte
+	send(k, link, key, m.Append(buffer[:0]))
 }
 
 // keepRow replaces a state of rowState. The zero value deletes it.
@@ -671,12 +681,12 @@ func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	keepRow(k, now)
 
 	if old != now && old.ID != 0 {
-		send(k, t.subscriptions, old.Ref, rows.Message{Kind: rows.Deleted, ID: old.ID, Ref: k.KeyString()}.Encode())
+		sendMessage(k, t.subscriptions, old.Ref, rows.Message{Kind: rows.Deleted, ID: old.ID, Ref: k.KeyString()})
 	}
 	if old != now && now.ID != 0 {
-		send(k, t.subscriptions, now.Ref, rows.Message{ID: now.ID, Ref: k.KeyString()}.Encode())
+		sendMessage(k, t.subscriptions, now.Ref, rows.Message{ID: now.ID, Ref: k.KeyString()})
 	}
-	send(k, t.leftRows, k.KeyString(), rows.Message{Kind: m.Kind, Origin: m.Origin, ID: now.ID, Value: m.Value}.Encode())
+	sendMessage(k, t.leftRows, k.KeyString(), rows.Message{Kind: m.Kind, Origin: m.Origin, ID: now.ID, Value: m.Value})
 }
 
 // foldMatch is the fold of the second step, whose keys are the foreign keys. It takes a subscription or a change of the right row.
@@ -725,7 +735,7 @@ func (t *tableJoin) subscribe(k *call.Key, m rows.Message) {
 	} else {
 		subscribers.Of(k).Delete(entry)
 	}
-	send(k, t.answers, m.Ref, k.State.(*rows.Parent).Answer(m).Encode())
+	sendMessage(k, t.answers, m.Ref, k.State.(*rows.Parent).Answer(m))
 }
 
 const (
@@ -759,7 +769,7 @@ func (t *tableJoin) answerPage(k *call.Key) error {
 		if err != nil {
 			return failure.Fatal(err) // a dead letter of the timer would drop the remaining answers
 		}
-		send(k, t.answers, subscription.Ref, parent.Answer(subscription).Encode())
+		sendMessage(k, t.answers, subscription.Ref, parent.Answer(subscription))
 		room -= answerOverhead + len(subscription.Ref) + len(parent.Right.Value)
 	}
 	parent.Next = ""

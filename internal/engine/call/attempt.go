@@ -184,6 +184,9 @@ func (c *Call) newKey() {
 		c.attempt = &Attempt{call: c, scope: &c.scope, stateIsBytes: env.stateIsBytes}
 	}
 	c.attempt.reset()
+	if env.Spec.HidesKey {
+		c.scope.reusedEditor = &c.attempt.needScratch().editor
+	}
 
 	k := env.Spec.NewKey(c.attempt)
 	k.Attempt = c.attempt

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/engine/entries"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/timer"
@@ -58,6 +59,21 @@ type Attempt struct {
 	deleted      bool
 	skipped      bool
 	unchanged    bool
+	scratch      *scratch // nil until a job's step needs it
+}
+
+// scratch is memory that belongs to the current attempt. The next attempt overwrites it.
+type scratch struct {
+	cause  link.Call      // the result of Key.linkCall; it has no order before the attempt's first Send
+	order  [32]byte       // the order of the event that is being sent
+	editor entries.Editor // see Scope.reusedEditor
+}
+
+func (a *Attempt) needScratch() *scratch {
+	if a.scratch == nil {
+		a.scratch = new(scratch)
+	}
+	return a.scratch
 }
 
 // maxReusedItems is the number of outputs or timers up to which an Attempt keeps their memory.
@@ -70,6 +86,9 @@ func (a *Attempt) reset() {
 	a.deleted = false
 	a.skipped = false
 	a.unchanged = false
+	if a.scratch != nil {
+		a.scratch.cause.Order = nil
+	}
 
 	if cap(a.outputs) > maxReusedItems {
 		a.outputs = nil

@@ -27,8 +27,8 @@ func (k *Key) heldKey() *Key       { return k }
 const keysPerAllocation = 8
 
 // defaultNewKey returns the default of Spec.NewKey. It reuses the memory that Attempt.State points to, so a fold must not
-// let the user's code keep that pointer.
-func defaultNewKey(codec codecs.Untyped) func(*Attempt) *Key {
+// let the user's code keep that pointer. For reusesKey, see FoldPromises.HidesKey.
+func defaultNewKey(codec codecs.Untyped, reusesKey bool) func(*Attempt) *Key {
 	zero := reflect.New(codec.Type()).Interface()
 	return func(a *Attempt) *Key {
 		if a.State == nil {
@@ -41,7 +41,11 @@ func defaultNewKey(codec codecs.Untyped) func(*Attempt) *Key {
 			a.unusedKeys = make([]Key, keysPerAllocation)
 		}
 		k := &a.unusedKeys[0]
-		a.unusedKeys = a.unusedKeys[1:]
+		if reusesKey {
+			*k = Key{}
+		} else {
+			a.unusedKeys = a.unusedKeys[1:]
+		}
 		return k
 	}
 }

@@ -22,11 +22,12 @@ type Scope struct {
 	unchecked   bool             // LeaveUnchecked was called
 
 	// These fields belong to the current attempt.
-	editor     *entries.Editor // nil until a collection is used
-	journalLen int             // when the attempt began
-	late       bool            // Key.ReportLate was called
-	stages     stages
-	err        error // the failure that aborted the attempt
+	editor       *entries.Editor // nil until a collection is used
+	reusedEditor *entries.Editor // with FoldPromises.HidesKey, the memory for editor
+	journalLen   int             // when the attempt began
+	late         bool            // Key.ReportLate was called
+	stages       stages
+	err          error // the failure that aborted the attempt
 }
 
 // Edit returns the attempt's editor. It aborts the call if m is not declared.
@@ -37,7 +38,11 @@ func (s *Scope) Edit(m Map) *entries.Editor {
 	}
 
 	if s.editor == nil {
-		s.editor = s.journal.Edit(s.key, s.collections, s.env.Stored)
+		s.editor = s.reusedEditor
+		if s.editor == nil {
+			s.editor = new(entries.Editor)
+		}
+		*s.editor = *s.journal.Edit(s.key, s.collections, s.env.Stored)
 	}
 	return s.editor
 }

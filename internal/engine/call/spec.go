@@ -206,7 +206,7 @@ func (s *Spec) Prepare() error {
 	}
 
 	if s.NewKey == nil { // this comes last, because it needs a valid codec
-		s.NewKey = defaultNewKey(s.Codec)
+		s.NewKey = defaultNewKey(s.Codec, s.HidesKey)
 	}
 	return nil
 }

@@ -181,6 +181,10 @@ type FoldPromises struct {
 	// KeepsValue says that the fold never modifies the bytes of an event's value, so a rollback needs no copy of them.
 	KeepsValue bool
 
+	// HidesKey says that user code never gets the Key, and that the fold keeps neither the Key nor a collection of it. Both then belong
+	// to one attempt at a time: they expire when the attempt ends, and the next attempt overwrites them.
+	HidesKey bool
+
 	// AlwaysEncodes says that every state can be encoded, in a few bytes, so an undoable call need not check that.
 	AlwaysEncodes bool
 

@@ -8,13 +8,14 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/engine/pack"
 )
 
 // This file reuses the memory of committed transactions. With a large state, most keys have one call per write, so the changes
 // and the lists of writes would be most of the garbage.
 //
 // Invariant: a change belongs to the core until Core.Committed, then to its transaction, and to nobody after Transaction.Release.
-// User code never sees this memory. Records, keys and values are not reused, so hooks may keep them.
+// User code never sees this memory. The produced records and their bytes are not reused, so hooks may keep them.
 
 // A list belongs to one transaction until Transaction.Release.
 var (
@@ -89,6 +90,7 @@ func (a *changeAllocator) allocate() *change {
 
 // release overwrites a committed change. It needs no lock.
 func (ch *change) release() {
+	pack.ReleaseSingles(ch.outputs)
 	s := ch.slab
 
 	// The flags make a list that has wrongly kept the change use it, and panic, instead of skipping it until it belongs to another key.

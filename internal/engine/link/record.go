@@ -25,6 +25,11 @@ type Call struct {
 	Order     Order
 }
 
+// AppendOrder appends the order of the call's output with the given index.
+func (c Call) AppendOrder(to Order, index int) Order {
+	return appendNumber(c.Order.appendBounded(to), uint64(index))
+}
+
 // Outputs says which outputs of a flow or transform go to links.
 type Outputs struct {
 	Links       []string
@@ -59,7 +64,7 @@ func (o *Outputs) Stamp(r *kgo.Record, c Call, index int) (*kgo.Record, error) {
 		r = copyOutput(r)
 	}
 	h := new(headerMemory)
-	h.stamp(r, times, appendNumber(c.Order.appendBounded(h.order[:0]), uint64(index)))
+	h.stamp(r, times, c.AppendOrder(h.order[:0], index))
 	return r, nil
 }
 

@@ -13,11 +13,14 @@ import (
 // among the outputs of a call, until they are sent in packs or as single records.
 
 // bundleMark is the context of a bundle. Unlike a header, it cannot come from a user's record.
-type bundleMark struct{ context.Context }
+type bundleMark struct {
+	context.Context
+	isSingle bool // see NewSingle
+}
 
 // Bundle is like Finish, but returns a bundle.
 func (b *Builder) Bundle(topic string) *kgo.Record {
-	return &kgo.Record{Topic: topic, Value: b.takeValue(), Context: bundleMark{context.Background()}}
+	return &kgo.Record{Topic: topic, Value: b.takeValue(), Context: bundleMark{Context: context.Background()}}
 }
 
 // IsBundle reports whether an output, which may be nil, is a bundle. Its value is then a Pack.
@@ -68,7 +71,8 @@ func Unbundle(outputs []*kgo.Record) (records []*kgo.Record, origins []int) {
 func appendEvents(records []*kgo.Record, bundle *kgo.Record) []*kgo.Record {
 	blank := kgo.Record{Topic: bundle.Topic}
 	var event kgo.Record
-	for _, f := range Pack(bundle.Value).Frames() {
+	events := Pack(slices.Clone(bundle.Value)) // a hook may keep the records after the bundle is released
+	for _, f := range events.Frames() {
 		f.Restore(&blank, &event)
 		times, _ := f.cutTimes()
 		records = append(records, link.Record(&event, times, f.Order()))

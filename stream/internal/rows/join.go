@@ -47,7 +47,7 @@ func (p Parent) Answer(subscription Message) Message {
 
 // Encode returns the stored form.
 func (p Parent) Encode() []byte {
-	return appendFields(p.Right.append(make([]byte, 0, p.Right.size()+len(p.Next))), p.Next)
+	return appendFields(p.Right.Append(make([]byte, 0, p.Right.size()+len(p.Next))), p.Next)
 }
 
 // ParseParent reverses Parent.Encode.
@@ -206,11 +206,11 @@ func (j Joined) Encode() []byte {
 		size += answer.size()
 	}
 
-	b := appendFields(j.Left.append(make([]byte, 0, size)), j.Result)
+	b := appendFields(j.Left.Append(make([]byte, 0, size)), j.Result)
 	for _, list := range [][]Message{j.Earlier, j.Answers} {
 		b = binary.AppendUvarint(b, uint64(len(list)))
 		for _, m := range list {
-			b = m.append(b)
+			b = m.Append(b)
 		}
 	}
 	return binary.AppendUvarint(b, j.Unsettled)

@@ -82,12 +82,13 @@ func WithoutOrigin(data []byte) []byte {
 }
 
 // Encode returns the stored form.
-func (m Message) Encode() []byte { return m.append(make([]byte, 0, m.size())) }
+func (m Message) Encode() []byte { return m.Append(make([]byte, 0, m.size())) }
 
 // size is usually enough for the stored form.
 func (m Message) size() int { return 16 + len(m.Ref) + len(m.Value) }
 
-func (m Message) append(b []byte) []byte {
+// Append appends the stored form.
+func (m Message) Append(b []byte) []byte {
 	b = binary.AppendUvarint(append(b, byte(m.Kind)), uint64(m.Origin))
 	return appendFields(binary.AppendUvarint(b, m.ID), m.Ref, m.Value)
 }

@@ -5,7 +5,7 @@ type Sides struct{ Left, Right Message }
 
 // Encode returns the stored form.
 func (s Sides) Encode() []byte {
-	return s.Right.append(s.Left.append(make([]byte, 0, s.Left.size()+s.Right.size())))
+	return s.Right.Append(s.Left.Append(make([]byte, 0, s.Left.size()+s.Right.size())))
 }
 
 // ParseSides reverses Sides.Encode.

@@ -1,0 +1,53 @@
+package call
+
+import (
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/engine/pack"
+)
+
+// Send emits an event without headers or a time of its own to a link. The link gets the same bytes as from Emit, but Send usually
+// encodes the event directly for its pack. It copies the value, and a nil value becomes empty.
+func (k *Key) Send(topic, key string, value []byte) {
+	if bundle := k.bundle(topic, key, value); bundle != nil {
+		k.outputs = append(k.outputs, bundle)
+		return
+	}
+	k.Emit(&kgo.Record{Topic: topic, Key: []byte(key), Value: append([]byte{}, value...)})
+}
+
+// bundle returns the call's next output as a bundle, or nil if the output must be an ordinary record.
+func (k *Key) bundle(topic, key string, value []byte) *kgo.Record {
+	if value == nil || k.needsOutputRecords() {
+		return nil
+	}
+
+	scratch := k.needScratch()
+	if scratch.cause.Order == nil {
+		scratch.cause = k.linkCall()
+	}
+	times, err := k.scope.env.links.Times(&kgo.Record{Topic: topic}, scratch.cause)
+	if err != nil {
+		return nil // Emit reports the error
+	}
+
+	order := scratch.cause.AppendOrder(scratch.order[:0], len(k.outputs))
+	return pack.NewSingle(topic, &pack.Event{Rekeyed: times, Order: order, Key: []byte(key), Value: value})
+}
+
+// needsOutputRecords reports whether the engine may read or change the call's outputs before it packs them.
+func (k *Key) needsOutputRecords() bool {
+	env, task := k.scope.env, k.scope.task
+	isSingleEvent := task != nil && k.scope.timer == "" && len(k.call.Task.Group) == 0
+	if !isSingleEvent {
+		return true
+	}
+
+	// Call.continueSequence rewrites the orders of the outputs if the key has further calls at the same time.
+	mayHaveTimers := env.Spec.Timer != nil || !env.Spec.Time.HasOnlyRows()
+	mayHaveSequence := env.Spec.Time.InOrder() || (env.foldsAtOnce && mayHaveTimers)
+
+	isTraced := task.Event.Context != nil
+	combinesUpdates := env.Spec.IsRowUpdate != nil
+	return mayHaveSequence || isTraced || combinesUpdates || env.RollbackEnabled
+}
