@@ -364,7 +364,7 @@ func (d *Dispatcher) offerNext(e *queue.Event, from *queue.Origin, watermark int
 	if f.tasks == nil { // the previous offer has taken the slice
 		f.tasks = taskBatches.Get(min(expected*(1+len(f.unread)), 2*feedEvents))
 	}
-	f.tasks = append(f.tasks, call.Task{})
+	f.tasks = taskBatches.Extend(f.tasks)
 	t := &f.tasks[len(f.tasks)-1]
 
 	fillTask(t, e, from)

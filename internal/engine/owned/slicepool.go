@@ -1,10 +1,18 @@
 package owned
 
-import "sync"
+import (
+	"math/bits"
+	"sync"
+)
 
 // SlicePool reuses the large slices that each poll or transaction needs. User code must never get a pointer into them. The garbage
 // collector empties a pool that is not in use. The zero value is ready for concurrent use.
-type SlicePool[T any] struct{ pool sync.Pool }
+type SlicePool[T any] struct {
+	bySize [bits.UintSize + 1]sync.Pool // indexed by sizeClass, so that steps with different sizes do not discard each other's slices
+}
+
+// sizeClass is the same for capacities between two consecutive powers of two.
+func sizeClass(capacity int) int { return bits.Len(uint(capacity)) }
 
 // minPooledItems is the capacity below which a slice is cheaper to allocate than to pool.
 const minPooledItems = 64
@@ -15,16 +23,31 @@ func (p *SlicePool[T]) Get(n int) []T {
 		return make([]T, 0, n)
 	}
 
-	// A slice that is much too large is dropped, so that a small poll does not hold the memory of a large one.
-	if s, _ := p.pool.Get().(*[]T); s != nil && n <= cap(*s) && cap(*s) <= 4*n {
-		return *s
+	// Larger classes are left alone, so that a small poll does not hold the memory of a large one.
+	for class := sizeClass(n); class <= sizeClass(n)+1; class++ {
+		if s, _ := p.bySize[class].Get().(*[]T); s != nil && n <= cap(*s) {
+			return *s
+		}
 	}
 	return make([]T, 0, n+n/8) // so that it also fits a slightly larger poll
+}
+
+// Extend appends a zero item to a slice from Get. If the slice is full, Extend releases it and returns a larger copy.
+func (p *SlicePool[T]) Extend(s []T) []T {
+	if len(s) == cap(s) {
+		larger := append(p.Get(2*len(s)+1), s...)
+		clear(s)
+		p.Put(s)
+		s = larger
+	}
+
+	var zero T
+	return append(s, zero)
 }
 
 // Put takes ownership of a slice whose items, up to its capacity, are zero.
 func (p *SlicePool[T]) Put(s []T) {
 	if cap(s) >= minPooledItems {
-		p.pool.Put(new(s[:0]))
+		p.bySize[sizeClass(cap(s))].Put(new(s[:0]))
 	}
 }
