@@ -47,19 +47,20 @@ type Attempt struct {
 	Deferred  Deferred // the fold may set it; nil at the call's first event
 	IsRewrite bool     // the fold may set it; see format.StreamRewrite
 
-	member       Task       // the event of a group that is being folded
-	stages       []stages   // how far each event of a group has come
-	unusedKeys   []Key      // see defaultNewKey
-	unpacked     kgo.Record // the event, if it came in a pack
-	call         *Call
-	scope        *Scope
-	outputs      []*kgo.Record    // the next attempt reuses the array
-	timers       map[string]int64 // due times set by this attempt, by stored name; 0 cancels
-	stateIsBytes bool             // the state is a byte slice
+	stateIsBytes bool // the state is a byte slice
 	deleted      bool
 	skipped      bool
 	unchanged    bool
-	scratch      *scratch // nil until a job's step needs it
+
+	member     Task       // the event of a group that is being folded
+	stages     []stages   // how far each event of a group has come
+	unusedKeys []Key      // see defaultNewKey
+	unpacked   kgo.Record // the event, if it came in a pack
+	call       *Call
+	scope      *Scope
+	outputs    []*kgo.Record    // the next attempt reuses the array
+	timers     map[string]int64 // due times set by this attempt, by stored name; 0 cancels
+	scratch    *scratch         // nil until a job's step needs it
 }
 
 // scratch is memory that belongs to the current attempt. The next attempt overwrites it.

@@ -43,15 +43,15 @@ func NewSingle(topic string, e *Event) *kgo.Record {
 	return r
 }
 
-// releasedBytes is no valid pack, so reading a released bundle panics.
+// releasedBytes is no valid frame, so reading a released bundle panics.
 var releasedBytes = bytes.Repeat([]byte{0xff}, maxReusedSingleBytes)
 
 // ReleaseSingles overwrites the results of NewSingle among committed outputs, and makes their memory available again.
 func ReleaseSingles(outputs []*kgo.Record) {
 	for _, r := range outputs {
-		mark, _ := r.Context.(bundleMark)
-		if mark.isSingle && cap(r.Value) <= maxReusedSingleBytes {
-			copy(r.Value, releasedBytes)
+		isSingle := IsBundle(r) && r.Context.(bundleMark).isSingle
+		if isSingle && cap(r.Value) <= maxReusedSingleBytes {
+			copy(r.Value[headBytes:], releasedBytes)
 			singles.Put(r)
 		}
 	}
