@@ -137,7 +137,7 @@ bench: ## benchmarks on a real Kafka; needs Java 17 and Maven: BENCH="-case REGE
 KAFKA_PORT = 9092
 
 .PHONY: kafka
-kafka: ## a disposable broker on 127.0.0.1:9092; needs Docker, or Java 17 and Maven: TOPICS="a b"
+kafka: ## a disposable broker on 127.0.0.1:9092; needs Docker, or Java 17 and Maven: TOPICS="a b:compact"
 	@cd integration && $(GO) build -o ../bin/devkafka ./kafkatest/devkafka
 	@bin/devkafka -port $(KAFKA_PORT) start $(TOPICS)
 

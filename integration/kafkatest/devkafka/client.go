@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -28,7 +29,7 @@ func connect(ctx context.Context, addr string, opts ...kgo.Opt) (*kgo.Client, er
 	return client, nil
 }
 
-// createTopics creates each topic with one replica.
+// createTopics creates each topic with one replica. The suffix ":compact" after a name makes the topic compacted.
 func createTopics(ctx context.Context, addr string, partitions int32, topics []string) error {
 	client, err := connect(ctx, addr)
 	if err != nil {
@@ -36,8 +37,14 @@ func createTopics(ctx context.Context, addr string, partitions int32, topics []s
 	}
 	defer client.Close()
 	for _, topic := range topics {
-		if _, err := kadm.NewClient(client).CreateTopic(ctx, partitions, 1, nil, topic); err != nil {
-			return fmt.Errorf("create topic %s: %w", topic, err)
+		name, isCompacted := strings.CutSuffix(topic, ":compact")
+		settings := make(map[string]*string)
+		if isCompacted {
+			settings["cleanup.policy"] = new("compact")
+		}
+
+		if _, err := kadm.NewClient(client).CreateTopic(ctx, partitions, 1, settings, name); err != nil {
+			return fmt.Errorf("create topic %s: %w", name, err)
 		}
 	}
 	return nil

@@ -23,6 +23,8 @@ const usage = `Usage: devkafka [flags] COMMAND
   produce TOPIC      produce each line of standard input: KEY:VALUE, or KEY for a tombstone
   consume TOPIC      print the committed records from the start of the topic until interrupted
 
+To create a compacted topic, pass TOPIC:compact to start or create.
+
 Flags:
 `
 

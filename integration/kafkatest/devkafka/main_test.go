@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 
@@ -40,4 +41,27 @@ func TestCommands(t *testing.T) {
 	_, err := io.ReadFull(output, consumed)
 	require.NoError(t, err)
 	require.Equal(t, records, string(consumed))
+}
+
+func TestASuffixMakesATopicCompacted(t *testing.T) {
+	cluster := fakekafka.Must(kfake.NumBrokers(1))
+	defer cluster.Close()
+	addr := cluster.ListenAddrs()[0]
+	require.NoError(t, createTopics(t.Context(), addr, 1, []string{"balances:compact", "orders"}))
+
+	client, err := connect(t.Context(), addr)
+	require.NoError(t, err)
+	defer client.Close()
+	topics, err := kadm.NewClient(client).DescribeTopicConfigs(t.Context(), "balances", "orders")
+	require.NoError(t, err)
+
+	policies := make(map[string]string)
+	for _, topic := range topics {
+		for _, setting := range topic.Configs {
+			if setting.Key == "cleanup.policy" {
+				policies[topic.Name] = setting.MaybeValue()
+			}
+		}
+	}
+	require.Equal(t, map[string]string{"balances": "compact", "orders": "delete"}, policies)
 }
