@@ -3,6 +3,7 @@ package manual
 import (
 	"context"
 	"fmt"
+	"io"
 	"maps"
 	"os/exec"
 	"regexp"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -20,8 +22,9 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
-// readmeMain takes the README's call that runs the job. It runs the fold as docs/start/getting-started.md does.
-const readmeMain = `package main
+// foldAndJobMain makes a program of the README's fold and job. Its placeholder is for the README's call that runs
+// the job. It runs the fold as docs/start/getting-started.md does.
+const foldAndJobMain = `package main
 
 import (
 	"context"
@@ -29,7 +32,6 @@ import (
 	"fmt"
 	"log"
 	"os/signal"
-	"strconv"
 	"syscall"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -58,10 +60,9 @@ func main() {
 	defer stop()
 
 	results := make(chan error)
-	go func() { results <- countOrders(ctx, kgo.SeedBrokers("localhost:9092")) }()
 	go func() { results <- runFold(ctx) }()
 	go func() { results <- %s }()
-	for range 3 {
+	for range 2 {
 		if err := <-results; err != nil {
 			log.Fatal(err)
 		}
@@ -69,7 +70,7 @@ func main() {
 }
 `
 
-// The cluster has only the topics of the README's command, and like that broker, it creates none by itself.
+// The README's programs must turn the records that it sends into the results that it shows, and log no warning.
 func TestTheReadmesProgramsRunOnItsTopics(t *testing.T) {
 	if testing.Short() {
 		t.Skip("-short: runs the compiler")
@@ -77,34 +78,89 @@ func TestTheReadmesProgramsRunOnItsTopics(t *testing.T) {
 	t.Parallel()
 
 	readme := readText(t, root+"README.md")
-	find := func(pattern string) string {
-		match := regexp.MustCompile(pattern).FindStringSubmatch(readme)
-		require.NotNil(t, match, pattern)
-		return match[1]
+	cluster := fakekafka.Must(kfake.NumBrokers(1))
+	defer cluster.Close()
+	createReadmeTopics(t, cluster, readme)
+	produceReadmeRecords(t, cluster, readme)
+
+	blocks := findAll(t, "(?ms)^```go\n(.*?)^```$", readme)
+	counter := blocks[0][1]
+	foldAndJob := fmt.Sprintf(foldAndJobMain, findAll(t, "Run it with `(.+?)`", readme)[0][1])
+	for _, block := range blocks[1:] {
+		foldAndJob += block[1]
 	}
-	source := fmt.Sprintf(readmeMain, find("Run it with `(.+?)`"))
-	for _, block := range fencedBlock.FindAllStringSubmatch(readme, -1) {
-		if block[1] == "go" {
-			source += block[2]
+
+	for _, c := range []struct {
+		source  string
+		results map[string]string
+	}{
+		{counter, map[string]string{"counter-snapshots": "ann:3"}},
+		{foldAndJob, map[string]string{"discounts": "ann:free cake", "balances": "savings:70"}},
+	} {
+		for _, result := range c.results {
+			require.Contains(t, readme, result)
+		}
+
+		program := buildProgram(t, strings.ReplaceAll(c.source, "localhost:9092", cluster.ListenAddrs()[0]))
+
+		// Process.Stderr keeps only the end of the log, and would miss a warning at the start.
+		var log strings.Builder
+		cmd := exec.Command(program)
+		cmd.Stderr = io.MultiWriter(&log, t.Output())
+		p := subprocess.StartInTest(t, cmd)
+		awaitRows(t, cluster, p, c.results)
+
+		require.NoError(t, p.Signal(syscall.SIGTERM))
+		require.NoError(t, p.Wait())
+		require.Empty(t, regexp.MustCompile(`\b(WARN|ERROR) .*`).FindAllString(log.String(), -1))
+	}
+}
+
+func TestTheCounterExampleRunsTheReadmesService(t *testing.T) {
+	service := findAll(t, `(?ms)^func countOrders\(.*?^}$`, readText(t, root+"README.md"))[0][0]
+	require.Contains(t, readText(t, root+"examples/counter/main.go"), service)
+}
+
+// findAll returns the matches of pattern with their groups, and fails if there is no match.
+func findAll(t *testing.T, pattern, text string) [][]string {
+	t.Helper()
+	matches := regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1)
+	require.NotEmpty(t, matches, pattern)
+	return matches
+}
+
+// createReadmeTopics creates the same topics as the README's "make kafka" command.
+func createReadmeTopics(t *testing.T, cluster *kfake.Cluster, readme string) {
+	t.Helper()
+	client := connect(t, cluster)
+	defer client.Close()
+
+	for topic := range strings.FieldsSeq(findAll(t, `make kafka TOPICS="(.+)"`, readme)[0][1]) {
+		name, isCompacted := strings.CutSuffix(topic, ":compact")
+		policy := "delete"
+		if isCompacted {
+			policy = "compact"
+		}
+
+		_, err := kadm.NewClient(client).CreateTopic(t.Context(), 4, 1, map[string]*string{"cleanup.policy": &policy}, name)
+		require.NoError(t, err)
+	}
+}
+
+// produceReadmeRecords produces the same records as the README's "devkafka produce" commands.
+func produceReadmeRecords(t *testing.T, cluster *kfake.Cluster, readme string) {
+	t.Helper()
+	client := connect(t, cluster)
+	defer client.Close()
+
+	for _, command := range findAll(t, `printf '(.+)\\n' \| bin/devkafka produce (\S+)`, readme) {
+		lines, topic := command[1], command[2]
+		for line := range strings.SplitSeq(lines, `\n`) {
+			key, value, _ := strings.Cut(line, ":")
+			record := &kgo.Record{Topic: topic, Key: []byte(key), Value: []byte(value)}
+			require.NoError(t, client.ProduceSync(t.Context(), record).FirstErr())
 		}
 	}
-
-	cluster := fakekafka.Must(kfake.NumBrokers(1), kfake.SeedTopics(4, strings.Fields(find(`make kafka TOPICS="(.+)"`))...))
-	defer cluster.Close()
-	producer := connect(t, cluster)
-	defer producer.Close()
-	for _, cents := range []int{100, -30, 5} {
-		require.NoError(t, producer.ProduceSync(t.Context(),
-			&kgo.Record{Topic: "orders", Key: []byte("ann"), Value: []byte("tea")},
-			&kgo.Record{Topic: "payments", Value: fmt.Appendf(nil, `{"Account":"savings","Cents":%d}`, cents)}).FirstErr())
-	}
-
-	program := buildProgram(t, strings.ReplaceAll(source, "localhost:9092", cluster.ListenAddrs()[0]))
-	p := subprocess.StartInTest(t, exec.Command(program))
-	awaitRows(t, cluster, p, map[string]string{"counter-snapshots": "ann 3", "discounts": "ann free tea", "balances": "savings 75"})
-
-	require.NoError(t, p.Signal(syscall.SIGTERM))
-	require.NoError(t, p.Wait(), p.Stderr())
 }
 
 // awaitRows waits until each topic has a committed record with the given key and value. It fails if the program ends first.
@@ -125,9 +181,9 @@ func awaitRows(t *testing.T, cluster *kfake.Cluster, p *subprocess.Process, miss
 	}()
 
 	for len(missing) > 0 {
-		require.NoError(t, ctx.Err(), "still missing: %v\n%s", missing, p.Stderr())
+		require.NoError(t, ctx.Err(), "still missing: %v", missing)
 		for _, r := range consumer.PollFetches(ctx).Records() {
-			if missing[r.Topic] == fmt.Sprintf("%s %s", r.Key, r.Value) {
+			if missing[r.Topic] == fmt.Sprintf("%s:%s", r.Key, r.Value) {
 				delete(missing, r.Topic)
 			}
 		}
