@@ -2,23 +2,28 @@
 // checks a cluster's configuration, shows consumer lag, partition owners and open transactions, and
 // reads snapshots. Run "fencectl help" for usage.
 //
-// Only four subcommands write to the cluster: redrive replays dead letters, repartition moves state
-// after partitions were added, reset-time resets a job's event time, and resolve completes hanging
-// transactions. The others join no consumer group and are read-only, except that doctor --probe opens transactions and aborts them.
+// Only four subcommands write to the cluster: redrive replays dead letters, repartition moves state after
+// partitions were added, reset-time resets a job's event time, and resolve completes hanging transactions.
+// The others join no consumer group and are read-only, except that doctor --probe opens transactions and
+// aborts them.
 //
 // Results go to standard output, as text or JSON, and diagnostics to standard error.
 //
-// The commands that take no job can be given one of its steps. In job format 2, the keys of a step that reads links have no source
-// offsets, and repartition refuses such a step. To check a job's ledgers, doctor reads only the end of each state topic, whereas verify reads all of it.
+// To use a command that does not accept a whole job, point it at one of the job's steps. In job format 2, a
+// step that reads links (the topics between steps) stores no source offsets with its keys, and repartition
+// refuses to move the step's state. When checking a job's ledgers, which record the events that a step has
+// processed, doctor reads only the end of each state topic, whereas verify reads the whole topic.
 //
 // # Connecting
 //
-// The flag --command-config reads the properties file of a Java or librdkafka client. The flag --sasl replaces all SASL settings of
-// that file, and no flag turns off TLS. OAuth and MSK IAM are tested only against mocks.
+// The flag --command-config reads the properties file of a Java or librdkafka client. The flag --sasl
+// replaces all SASL settings of that file, and no flag turns off TLS. OAuth and MSK IAM are tested only
+// against mocks.
 //
 // # TLS
 //
-// These settings are read. Where librdkafka has other names than Java, they follow the semicolon.
+// The following settings are supported. Java's names come first. Where librdkafka uses different names, they
+// follow the semicolon.
 //
 //   - CA certificates: ssl.truststore.location, .password, .type and .certificates; ssl.ca.location and ssl.ca.pem. The default is the system's.
 //   - A keystore for mTLS: ssl.keystore.location, .password and .type.
@@ -26,14 +31,15 @@
 //   - The password of the private key: ssl.key.password.
 //   - TLS 1.2 or 1.3: ssl.protocol, ssl.enabled.protocols and ssl.cipher.suites. OpenSSL's cipher names are not supported.
 //
-// Stores are recognized by their content, and relative paths start at the working directory. A PKCS12 keystore must have one
-// key, with the store's password. If it is also the truststore, all its certificates are trusted. A PEM key can be encrypted with
-// PBES2, PBE-SHA1-3DES or OpenSSL's traditional format.
+// The format of a keystore or truststore is detected from its content. Relative paths are resolved against
+// the working directory. A PKCS12 keystore must contain one key, protected by the same password as the store.
+// If the same file also serves as the truststore, all its certificates are trusted. A PEM key can be
+// encrypted with PBES2, PBE-SHA1-3DES or OpenSSL's traditional format.
 //
 // # SASL
 //
-// PLAIN and SCRAM take the options username and password in sasl.jaas.config, with tokenauth=true for a delegation token. They also
-// take sasl.username and sasl.password.
+// PLAIN and SCRAM take the options username and password in sasl.jaas.config, with tokenauth=true for a
+// delegation token. They also take sasl.username and sasl.password.
 //
 // OAUTHBEARER takes client credentials, a token in a file: URL, or unsecuredLoginStringClaim_sub for development:
 //
@@ -43,12 +49,13 @@
 //	sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
 //	  clientId="orders" clientSecret="${env:CLIENT_SECRET}" scope="kafka" extension_logicalCluster="lkc-1";
 //
-// The sasl.oauthbearer.* keys of Kafka and librdkafka for the client ID, secret, scope and extensions work too, as do Strimzi's
-// oauth.* options for them. The brokers' truststore does not apply to the token endpoint. For a private CA, add the option
-// ssl.truststore.location to sasl.jaas.config, or set https.ca.location. Redirects are not followed.
+// The sasl.oauthbearer.* keys of Kafka and librdkafka for the client ID, secret, scope and extensions work
+// too, as do Strimzi's oauth.* options for them. The brokers' truststore does not apply to the token
+// endpoint. For a private CA, add the option ssl.truststore.location to sasl.jaas.config, or set
+// https.ca.location. Redirects are not followed.
 //
-// AWS_MSK_IAM reads no AWS profile, assumes no role and asks no metadata service. Export the credentials first, and set AWS_REGION
-// if the brokers' host names do not contain the region:
+// AWS_MSK_IAM reads no AWS profile, assumes no role and asks no metadata service. Export the credentials
+// first, and set AWS_REGION if the brokers' host names do not contain the region:
 //
 //	eval "$(aws configure export-credentials --format env)"
 //	fencectl keys --snapshots orders-state --brokers HOST:9098 --tls --sasl aws-msk-iam
@@ -65,10 +72,12 @@
 //
 // # Brokers that do not respond
 //
-// Every command contacts all seed brokers at once, and drops those that have not responded a second after the first.
+// Every command contacts all seed brokers concurrently. Once the first seed has responded, the others have
+// one more second to respond before they are dropped.
 //
-// The command doctor gives each broker a sixth of --timeout to respond, and at least 5 seconds. It waits as long for a missing
-// coordinator, because a new cluster creates its coordinators when it is first asked. Without DescribeConfigs on a topic, it cannot read
-// min.insync.replicas, and only warns about missing replicas. It checks the service's partitions of __consumer_offsets and
-// __transaction_state if it has Describe on those topics.
+// The doctor command gives each broker a sixth of --timeout to respond, but at least 5 seconds. It waits the
+// same time for a missing coordinator, because a new cluster creates its coordinators on first use. Without
+// the DescribeConfigs permission on a topic, doctor cannot read min.insync.replicas, so missing replicas
+// cause only a warning. With the Describe permission on __consumer_offsets and __transaction_state, doctor
+// also checks the service's partitions of these two topics.
 package main

@@ -30,13 +30,15 @@ up or would fail later. warn means that it would run, but risks data loss or del
 that the check could not be made. Use the service's credentials, so that its ACLs are
 checked.
 
-It first names the brokers that are down. It fails, and skips the other checks, if a
-partition of the service has no reachable leader or is below min.insync.replicas, or if
-a coordinator is unavailable. Other missing replicas cause a warning.
+The command first lists the brokers that are down. It fails and skips the remaining
+checks if a coordinator is unavailable, or if one of the service's partitions has no
+reachable leader or is below min.insync.replicas. Other missing replicas cause a
+warning.
 
-For a job, it checks all steps, the retention of the links, and the ACLs to create and
-purge topics. Topics that the job will create need not exist. It prints only the
-problems, and equal warnings once; -o json has every check.
+For a job, the command checks all steps, the retention of the links, and the ACLs for
+creating and purging topics. Topics that the job will create do not have to exist yet.
+Only problems are printed, and identical warnings are printed once. Use -o json to see
+every check.
 
 With --job, it also fails if the results of a running job wait for a quiet source
 partition that has no idle timeout. Other partitions that hold results back

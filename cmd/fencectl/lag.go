@@ -30,19 +30,23 @@ OPEN is the high watermark minus the last stable offset. Tools that use read_com
 report that much less lag while a transaction is open. On the snapshot topic, OPEN is
 the range that a recovery would have to wait for.
 
-For a job, it shows each input of each step. In a link, LAG counts each event of a pack,
-and leaves out those that the step has processed beyond its offset. It is estimated from
-the first records, which needs Read on the link and the state topic. It includes the
-records that carry event time, and the events that wait in a member's memory for theirs.
+For a job, the command shows each input of each step. A link between steps can pack
+several events into one record, so its LAG counts events, excluding any that the step
+has already processed beyond its committed offset. The count is estimated from the first
+records, which requires Read on the link and the state topic. It includes the records
+that carry event time, and the events that are waiting in a member's memory for event
+time to advance.
 
-After a deploy, a step may reprocess its stored rows. LAG does not count this backfill,
-so a line below the table says how far it is, and the job has not caught up while there
-is one. It appears once a member of the new version has taken a partition of the step
-over. In JSON, each unfinished partition has "backfill" in the row of one input, and the
-total has their number in "backfill_partitions".
+After a deploy, a step may reprocess its stored rows. This backfill is not included in
+LAG. Instead, a line below the table shows its progress, and the job has not caught up
+until the line disappears. The line appears once a member with the new version has taken
+over one of the step's partitions. In JSON, each unfinished partition has a "backfill"
+field in the row of one of its inputs, and "backfill_partitions" in the total counts
+these partitions.
 
-Warnings name the source partitions that keep results from coming: one whose time is in
-the future, and one without lag that is over a minute behind the others.
+The command warns about source partitions that hold up results: partitions whose event
+time is in the future, and partitions that have no lag but are more than a minute behind
+the others.
 
 In JSON, -1 means absent or unknown.`,
 	required:   []string{"group", "input", "snapshots"},

@@ -26,11 +26,12 @@ group.instance.id. SINCE and GENERATION come from the last offset commit: the ti
 the committer's takeover, by its own clock, and its group generation. They describe
 the previous owner until a newly assigned member completes its takeover.
 
-If the group has standbys, STANDBYS lists the members that follow each partition.
-"incoming" marks a member that will own it once its copy is warm. The lag, in offsets,
-is that of the last rebalance, and "?" if the member was not following the partition
-then. Only the members know their current lag: see their health or metrics. Standbys
-are not visible under KIP-848, or while a member lacks the Standbys option.
+If the group has standbys, STANDBYS lists the members that keep a copy of each
+partition. "incoming" marks a member that will own the partition once its copy is warm.
+A standby's lag is shown in offsets as of the last rebalance, or as "?" if the member
+was not following the partition at that time. For the current lag, see the member's
+health or metrics. Standbys are not visible under KIP-848, or while any member lacks the
+Standbys option.
 
 For a job, it shows each partition of each step.
 

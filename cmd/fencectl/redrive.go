@@ -24,27 +24,31 @@ progress are committed in one transaction, so each dead letter is replayed exact
 even if the command is killed or repeated. A record that fails again is left for the
 next run. After a timeout or interrupt, run the command again to resume.
 
-Progress is stored in a consumer group, and advances past dead letters that --match
-skips. To revisit those, use another --group, which starts at the earliest dead letter.
-If there is nothing to replay, the offsets do not change. They expire after
-offsets.retention.minutes (7 days by default), and retained dead letters would then be
-replayed again, so check with --dry-run first. A second run in the same group fences
-the first, which exits with an error.
+Progress is stored as the offsets of a consumer group, and also advances past dead
+letters that --match skips. To revisit skipped dead letters, use another --group, which
+starts at the earliest dead letter. If two runs use the same group concurrently, the
+second fences the first, which exits with an error.
 
-All dead letters are validated first. If one has missing or malformed headers, its
-target topic or partition does not exist, or it is older than the target's retention,
-nothing is written and the exit status is 1. --dry-run validates and lists the dead
-letters, and changes nothing.
+The group's offsets expire after offsets.retention.minutes (7 days by default), and a
+run with nothing to replay does not update them. Once they have expired, all retained
+dead letters would be replayed again, so check with --dry-run first.
+
+All dead letters are validated before any are replayed. Nothing is written, and the exit
+status is 1, if a dead letter has missing or malformed headers, if its target topic or
+partition does not exist, or if it is older than the target's retention. --dry-run
+validates and lists the dead letters without changing anything.
 
 If partitions were added to the target, use --partitioner to send records to their
 keys' current partitions. Without it, nothing is written if the target's latest records
 show that keys have moved, or if a service's state may have moved to a new partition.
 
-Other readers of the original topic would get a replayed event a second time. If several
-services of this library have offsets for that topic, nothing is written: add another
-input to the failed service, and name it with --to. A job's record is withheld if a
-flow, loop or sink would get it. --allow-duplicates turns both checks off. Consumers
-that use other libraries, and the readers of a compacted topic, only cause a note.
+Every other consumer of the original topic would receive a replayed event a second time.
+The command therefore writes nothing if several services that use this library have
+offsets for the topic. In that case, add a separate input topic to the service that
+failed, and pass it to --to. Similarly, a job's record is withheld if a flow, loop or
+sink would also receive it. --allow-duplicates disables both checks. For consumers that
+use other libraries, and for readers of a compacted topic, the command only prints a
+note.
 
 An oversized dead letter only references its original record, which is then read from
 the original topic. If that record no longer exists, or the target rejects a record as
@@ -56,36 +60,53 @@ of its key. It keeps its timestamp, which retention is based on, unless --now is
 An event from a topic of flow.Rekey returns to that topic and keeps its event time, even
 with --now. Like any replayed event, it is late if its window has closed meanwhile.
 
-In a compacted topic, a replayed record becomes the value of its key. The command reads
-such a target first, and keeps its keys in memory. It withholds a record whose key has
-changed, was deleted, or has a record in another partition. If a key changes during the
-replay, the transaction aborts and is repeated without that record; only consumers with
-read_uncommitted see the aborted copy. Withheld records are reported, the exit status
-is 1, and progress advances past them. --overwrite turns these checks off. For a flow or
-a sink, decide on it after a --dry-run: a later run in another group also repeats the
-records that were replayed.
+Compacted topics:
 
-The records of JOB.dead-letters and JOB.late reach only the steps and outputs of the job
-that have missed them: through the topic JOB.redrive, which is created if needed, or
-through their original topic, with a header that makes all other steps skip them. One
-that takes both ways counts as two records. One without an event or result is reported.
-A bounded job and --to are refused. JOB.redrive also shows what was replayed, so a
-later run repeats nothing, even in another group or after the offsets have expired.
-Without --overwrite, a job's record is withheld if it goes to a compacted output,
-directly or through lookups and joins. It is also withheld if it would return to a
-compacted source: compaction would keep only the copy, so a stream that has not read the
-original yet would miss the record. Tables do read that copy. An event of a compacted
-source is also withheld from a Fold behind By or lookups, which could get it after a
-newer value. All three rules apply even if the key is unchanged. A source with
-LogAppendTime needs --now. A record for a step or output that is gone is reported.
-So is a row of a table, and a late event that some of its hopping windows have counted.
-With --now and without --overwrite, a source's event is withheld from a Latest and from
-the table of an AsOf, because the current time would make it the newest row.
+In a compacted topic, a replayed record becomes the current value of its key. To avoid
+overwriting newer data, the command first reads the target topic, keeping its keys in
+memory. It withholds a record if the key has since been updated or deleted, or has a
+record in another partition. If a key is updated during the replay, the transaction is
+aborted and retried without that key's record; only read_uncommitted consumers see the
+aborted copy. Withheld records are reported, progress advances past them, and the exit
+status is 1.
 
-The command then watches a running job for up to 20 seconds. A record that is late or
-fails again counts as failed, not as replayed, and the exit status is 1. If the job is
-stopped or has not decided by then, the record is replayed but unconfirmed, which does
-not change the exit status. For a flow, replayed only means written.
+--overwrite disables these checks. For a flow or a sink, use --dry-run to decide whether
+you need --overwrite before the first real run. Going back for withheld records with
+another --group would also repeat the records that were already replayed.
+
+Jobs:
+
+Records from JOB.dead-letters and JOB.late are delivered only to the steps and outputs
+that missed them. They go either through the topic JOB.redrive, which is created if
+needed, or through their original topic with a header that makes all other steps skip
+them. A record that takes both routes is counted twice. JOB.redrive also records what
+was replayed, so a later run creates no duplicates, even with another group or after the
+offsets have expired. Bounded jobs and --to are not supported. A source that uses
+LogAppendTime requires --now.
+
+Without --overwrite, a job's record is withheld in these cases, even if its key has not
+been updated:
+  - It goes to a compacted output, directly or through lookups and joins.
+  - It would return to a compacted source. Compaction would keep only the copy, so a
+    stream that has not read the original yet would miss the record. (Tables do read the
+    copy.)
+  - It comes from a compacted source and goes to a Fold downstream of By or lookups. The
+    Fold could receive it after a newer value.
+
+With --now and without --overwrite, a source's event is also withheld from a Latest and
+from the table of an AsOf, because the current time would make it the newest row.
+
+These records are reported instead of replayed:
+  - a record that contains neither an event nor a result;
+  - a record for a step or output that no longer exists;
+  - a row of a table;
+  - a late event that some of its hopping windows have already counted.
+
+After the replay, the command watches a running job for up to 20 seconds. A record that
+is late or fails again is counted as failed instead of replayed, and the exit status is
+1. If the job is stopped, or the outcome is still unknown after that time, the record is
+counted as replayed but unconfirmed, which does not affect the exit status. For a flow,
+"replayed" means only that the record was written.
 
 ACLs:
   dead-letter topic                     Read, Describe

@@ -12,13 +12,15 @@ import (
 var repartitionCommand = command{
 	name:    "repartition",
 	summary: "move state after partitions were added to the input topic",
-	description: `Adding partitions to the input topic sends many keys to a different partition, while
-their state stays in the old one. This command expands the snapshot topic to match the
-input and moves the latest snapshot of each such key, with its headers, timers and
-collections. Old partitions resume at the committed offset and new ones at their first
-record. No record is skipped or processed twice. Each partition gets the latest stream
-time of the partitions that its keys come from, so records that wait in it can be late.
-If a job's step has not finished a backfill, that starts again in all partitions.
+	description: `After you add partitions to the input topic, many keys map to a different partition, but
+their state is still in the old partition. This command expands the snapshot topic to
+match the input, and moves the latest snapshot of each affected key, including its
+headers, timers and collections. Old partitions resume at the committed offset, and new
+partitions start at their first record. No record is skipped or processed twice.
+
+Each partition inherits the latest stream time of the partitions that its keys come
+from, so its unprocessed records can become late. If a job's step has an unfinished
+backfill, the backfill restarts in all partitions.
 
 Start with --dry-run, which changes nothing and works while the service is running. The
 move itself requires an empty group. If a check fails, the output gives the remedy,
@@ -48,12 +50,14 @@ Each moving key or entry is kept in memory with about 300 bytes of overhead; val
 streamed, and a large collection moves in many transactions.
 The keys that stay are kept in memory too, for one partition at a time.
 
-Each state must have exactly the key of its records. A custom flow.Spec.Key, a key such
-as KEY/points and a service with several inputs are not supported. The command reads the
-input record that has written each state, and refuses if the keys differ. If it cannot
-find that record, it searches the input for another record with the state's key. If a
-state remains in doubt, as after retention has deleted its records, check your code and
-confirm the keys by passing --partitioner. That flag always counts as the confirmation.
+Each state must be stored under exactly the same key as its input records. A custom
+flow.Spec.Key, derived keys such as KEY/points, and services with several inputs are not
+supported. To check the keys, the command reads the input record that produced each
+state, and refuses to continue if the keys differ. If it cannot find this record, it
+searches the input for another record with the state's key. If a state still cannot be
+verified, for example because retention has deleted its records, check your code and
+pass --partitioner to confirm that the keys match. Passing --partitioner always counts
+as this confirmation.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	required: []string{"group", "input", "snapshots", "prefix"},

@@ -13,20 +13,23 @@ import (
 var resetTimeCommand = command{
 	name:    "reset-time",
 	summary: "reset the event time of a stopped job after a timestamp in the future",
-	description: `Resets each event time of a job that is more than a minute ahead of this machine's
-clock. The next event of that source partition then sets the time. All members must be
-stopped. The state and the sources' offsets are kept, and each event still counts once.
-If the command is interrupted, run it again.
+	description: `Resets every event time in a job that is more than a minute ahead of this machine's
+clock. The next event in the affected source partition then sets the time. Stop all
+members first. The state and the sources' offsets are kept, and each event is still
+counted once. If the command is interrupted, run it again.
 
-A window that the wrong time has closed can emit a second result, with the events that
-arrive after the reset. Events that wait in a Fold or AsOf keep their order, and one
-from the future gets the last valid time of its input. In a window or join, it stays
-in the state until its own time. A row of an AsOf from the future yields to the rows that
-came after it. If those were reported as late, replay them with fencectl redrive.
-The rows of FromTable have no event time, so their timestamps never need a reset.
+Effects of a reset:
+  - A window that was closed by the wrong time can emit a second result, containing the
+    events that arrive after the reset.
+  - Events that are waiting in a Fold or AsOf keep their order. An event from the future
+    is given the last valid time of its input.
+  - In a window or join, an event from the future stays in the state until its time.
+  - In an AsOf, a row from the future is superseded by the rows that arrived after it.
+    If these rows were reported as late, replay them with fencectl redrive.
+  - The rows of FromTable have no event time, so their timestamps never need a reset.
 
-With Source.Wait, an event from the future moves no time. There is then nothing to
-reset, and the event takes effect at its own time.
+With Source.Wait, an event from the future does not advance event time, so there is
+nothing to reset. The event takes effect when its own time is reached.
 
 Each affected partition's state, and the unprocessed records of its links, are written
 again in one transaction. Choose --timeout and --transaction-timeout to suit their size.

@@ -15,14 +15,16 @@ import (
 var resolveCommand = command{
 	name:    "resolve",
 	summary: "complete the service's hanging transactions in all their partitions",
-	description: `Finds the service's transactions that their coordinator has ended but that are still
-open in a partition, reads each outcome from __transaction_state, and writes the
-missing markers. It searches all topics, including __consumer_offsets. It changes a
-transaction only if it knows all of its parts, and the log proves their outcomes. The
-service can keep running, and the command can be repeated.
+	description: `Completes the service's hanging transactions. A transaction hangs if its coordinator has
+ended it, but it is still open in a partition. The command searches all topics,
+including __consumer_offsets, reads each transaction's outcome from __transaction_state,
+and writes the missing markers. It changes a transaction only if it knows all of the
+transaction's parts, and the log proves their outcomes. The service can keep running,
+and it is safe to run the command again.
 
-Below transaction.version 2, a commit is not completed while its producer may still be
-running with the same epoch. Restart that member, or see --producer-stopped.
+If the cluster's transaction.version is below 2, the command does not complete a commit
+while its producer may still be running with the same epoch. Restart the member that ran
+the transaction, or see --producer-stopped.
 
 It needs Read on the service's topics, __consumer_offsets and __transaction_state,
 Write on the service's transactional IDs, and Alter or ClusterAction on the cluster.

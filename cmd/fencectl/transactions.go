@@ -22,14 +22,15 @@ var transactionsCommand = command{
 	name:    "transactions",
 	summary: "list open transactions on the snapshot topic, and how to end them",
 	description: `Lists the open transactions on the snapshot partitions, ordered by first offset. The
-first one in each partition holds back the last stable offset and blocks recovery. A
-remedy for it is printed below the table; apply it, then run the command again for the
-next one.
+first transaction in each partition holds back the last stable offset and blocks
+recovery. A remedy is printed below the table. Apply it, then run the command again to
+get the remedy for the next transaction.
 
-HANGING is true if no coordinator will ever end the transaction; the exit status is
-then 1. It is - if unknown. Without Describe on its transactional ID, an active
-transaction looks like a hanging one, so do not abort it. To see all transactions, use
-credentials with Describe on the cluster, __transaction_state and all transactional IDs.
+HANGING is true if no coordinator will ever end the transaction, and "-" if this is
+unknown. If a transaction hangs, the exit status is 1. An active transaction also
+appears to hang if you lack the Describe permission on its transactional ID, so do not
+abort it in that case. To see all transactions, use credentials with Describe on the
+cluster, __transaction_state and all transactional IDs.
 
 --prefix adds the service's in-flight transactions that have not written a snapshot
 (PARTITION is -); these can block the group's committed offset. It also lists the

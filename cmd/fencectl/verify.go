@@ -22,8 +22,8 @@ whose subkeys are loaded into memory. Missing or stray entries are reported as
 CollectionsDamaged. Entries that wait for their cleanup are normal. LedgerDamaged means
 that a job's step cannot tell which events of its links it has processed.
 
-An offset committed by another program passes if the snapshots record the same offset
-or none, as they do after a correct migration.
+An offset that was committed by another program is accepted if the snapshots record the
+same offset or no offset at all, as is the case after a correct migration.
 
   COMMIT       the committer: this library (ours), another program (foreign), or none
   VOUCHED END  the minimum end offset of the snapshot log, as recorded in the commit

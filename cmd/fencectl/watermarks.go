@@ -23,24 +23,30 @@ import (
 var watermarksCommand = command{
 	name:    "watermarks",
 	summary: "show each partition's watermark and the input that holds it back",
-	description: `Shows, for each partition, the committed event time of each input. The lowest is the
-WATERMARK of a flow with WatermarkClock, and SLOWEST names its input. "-" means that an
-input has no time yet, and "ended" that a bounded run has finished it. --input is the
-primary input; the commits name the others.
+	description: `Shows the committed event time of each input, per partition. For a flow with
+WatermarkClock, WATERMARK is the lowest of these times, and SLOWEST is the input that
+has it. "-" means that an input has no time yet, and "ended" means that a bounded run
+has finished the input. Pass the primary input to --input; the other inputs are found in
+the offset commits.
 
-If the slowest input is a link or a rekeyed topic, SOURCE is the partition of the earlier
-step that holds it back. It is found by reading that input's latest watermark records,
-which needs the Read permission. Run this command for the earlier step to follow it.
+If the slowest input is a link or a rekeyed topic, SOURCE is the upstream partition that
+holds it back. Finding this partition requires the Read permission, because the command
+reads the input's latest watermark records. To trace the delay further, run the command
+for the upstream step.
 
-For a job, it shows each partition of each step. SOURCE is the partition of the job's
-sources that its time follows, through any number of steps. A step that reads a source
-has a WAIT for events that are out of order, and has only CLOSED the time before that.
-The watermarks of later steps include that wait. A time that no result waits for reaches
-them late, by up to 15s for each link and 30s for an idle source. From 32 partitions on,
-a Total or Lookup that has no use for it can be 5m behind. A fold can show the default
-WAIT of 5s only because its links to later steps wait; it then folds and writes its
-outputs at once.
-Tables have no event time, so they and the steps that read nothing else are left out.
+For a job, the command shows each partition of each step. SOURCE is the source partition
+that determines the step's time, however far upstream it is. For a step that reads a
+source, WAIT is how long it waits for out-of-order events, and CLOSED is its time minus
+WAIT. The watermarks of downstream steps already include this wait. Tables have no event
+time, so tables and steps that read only tables are omitted.
+
+Some delays in a job are normal:
+  - If no result is waiting for it, event time reaches downstream steps with a delay of
+    up to 15s per link, and 30s for an idle source.
+  - With 32 or more partitions, a Total or Lookup that does not need event time can be
+    5m behind.
+  - A fold can show the default WAIT of 5s only because its links to downstream steps
+    wait. The fold itself still processes events and writes its outputs immediately.
 
 The members' health and metrics are more recent, and say whether timers are waiting.`,
 	required:   []string{"group", "input"},
