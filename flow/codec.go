@@ -24,18 +24,23 @@ type Codec[S any] interface {
 // Upgrade migrates an encoded state from one schema version to the next.
 type Upgrade func(data []byte) ([]byte, error)
 
-// JSON returns a codec that uses encoding/json and writes the given schema version.
-// In a state, it keeps the bytes of a json.RawMessage, and one that is nil stays nil.
+// JSON returns a codec that uses encoding/json and writes the given schema version. A json.RawMessage inside
+// a state is preserved byte for byte, and a nil RawMessage stays nil.
 //
-// For schema evolution, pass one upgrade per version step, starting with 1 to 2. Without upgrades,
-// older versions are decoded unchanged, which is enough if fields were only added. Increment the
-// version when adding a field, because a release that does not know the field would drop it. See
+// # Schema evolution
+//
+// Increment the version whenever you add a field. Otherwise an older release, which does not know the field,
+// would drop it. If you only add fields, no upgrades are needed: data of older versions is decoded as it is.
+// For other changes, pass one [Upgrade] per version step, starting with the upgrade from version 1 to 2. See
 // [WriteOlder] for rolling deployments.
 //
-// Unexported fields are not stored. [New] rejects a state of which nothing would be stored. If it only
-// contains a struct without exported fields that does not marshal and unmarshal itself, each takeover logs
-// a warning; tag such a field with `json:"-"` if it need not persist. The values of a collection must not
-// contain such a struct.
+// # Unexported fields
+//
+// Unexported fields are not stored, and [New] rejects a state type if none of its data would be stored.
+//
+// A nested struct loses its data too if it has no exported fields and does not marshal and unmarshal itself.
+// A state with a field of this kind is accepted, but every takeover logs a warning. Tag the field with
+// `json:"-"` if it does not need to persist. In the values of a collection, these structs are not allowed.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	return codecs.JSON[S](version, internalUpgrades(upgrades)...)
 }
@@ -59,34 +64,36 @@ func internalUpgrades(upgrades []Upgrade) []codecs.Upgrade {
 	return converted
 }
 
-// WriteOlder returns a codec that reads every version that c reads, but writes the version before
-// c's. It allows a rolling upgrade to a new schema, with rollback, in two releases:
+// WriteOlder returns a codec that reads every version that c reads, but writes the previous version,
+// c.Version() - 1. Use it to roll out a new schema in two releases, each of which can be rolled back:
 //
 //	Codec: flow.WriteOlder(flow.JSON[Account](2), nil), // first release
 //	Codec: flow.JSON[Account](2),                       // second release
 //
-// While the first release rolls out, members that are not upgraded yet can still read every state.
-// Deploy the second once none of them is left. It can be rolled back to the first.
+// While the first release rolls out, members that have not been upgraded yet can still read every state.
+// Deploy the second release once all members run the first. You can roll the second release back to the
+// first.
 //
-// The function older encodes a state in the previous version. It returns an error if that version
-// cannot represent the state. The state is then written in c's version so that no data is lost, and
-// older releases refuse its partition. Pass nil if fields were only added: c then encodes the state,
-// and older releases drop the unknown fields. Folds should therefore not set new fields before the
-// second release.
+// If the new version only adds fields, pass nil for older. The state is then encoded by c, and older releases
+// drop the fields that they do not know, so folds should not set the new fields until the second release.
+//
+// Otherwise, older must encode a state in the previous version, or return an error if the previous version
+// cannot represent the state. After an error, the state is written in c's version so that no data is lost,
+// and older releases refuse the partition that contains it.
 //
 // A key whose snapshot already has c's version is written back in that version.
 func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
 	return codecs.WriteOlder(c, older)
 }
 
-// NewestVersion returns the highest schema version that c can decode. That is c.Version, except for a result of
-// [WriteOlder].
+// NewestVersion returns the highest schema version that c can decode. It equals c.Version() for all codecs
+// except the ones returned by [WriteOlder].
 func NewestVersion[S any](c Codec[S]) int { return codecs.MaxReadableVersion(c) }
 
-// ErrNewerSnapshot means that a snapshot has a schema version above the codec's, so a newer release
-// wrote it. The partition is refused, as with [persistence.RefusePartition], and left unchanged. Run
-// the newer release, or add the version to this one. Deploying with [WriteOlder] prevents this
-// error.
+// ErrNewerSnapshot means that a snapshot was written by a newer release: its schema version is higher than
+// the codec can read. The member refuses the partition, as with [persistence.RefusePartition], and leaves it
+// unchanged. Run the newer release, or make this release's codec support the version. Deploying with
+// [WriteOlder] prevents this error.
 var ErrNewerSnapshot = codecs.ErrNewerSnapshot
 
 // ErrOtherCodec means that a snapshot was written by a codec with a different ID. The partition is

@@ -17,9 +17,9 @@ type MapKey interface {
 	~string | ~int | ~int32 | ~int64 | ~uint | ~uint32 | ~uint64
 }
 
-// Map declares an ordered map that every key of a flow has beside its state. Each entry is a record of its
-// own in the snapshot topic, so changing one entry does not write the others. Entries commit and roll back
-// together with their key, and are deleted with it.
+// Map declares a collection: an ordered map that each key of a flow has in addition to its state. Every entry
+// is stored as a separate record in the snapshot topic, so changing one entry does not rewrite the others.
+// Entries are committed, rolled back and deleted together with their key.
 //
 // List the Map in Spec.Collections, and use [Map.Of] in a fold. A Map holds no data, and is safe for
 // concurrent use.
@@ -42,10 +42,11 @@ type (
 )
 
 // NewMap declares a map whose values are serialized by codec. The name is stored with each entry, and must
-// have 1 to 64 ASCII letters, digits, '.', '_' or '-'. [New] validates both.
+// consist of 1 to 64 ASCII letters, digits, '.', '_' or '-'. [New] validates the name and the codec.
 //
-// Values evolve like states, through the codec's version. To change K between strings, signed and unsigned
-// integers, use a new name; otherwise the partition is refused.
+// To change the schema of the values, raise the codec's version, as you would for a state. If you change K
+// from one kind of key to another (string, signed integer or unsigned integer), give the map a new name.
+// Otherwise the member refuses the partition.
 func NewMap[K MapKey, V any](name string, codec Codec[V]) *Map[K, V] {
 	codec = codecs.ForFlowState(codec)
 	return &Map[K, V]{collection.Seal(collection.Define(name, codec, reflect.TypeFor[K](), reflect.TypeFor[V]())), codec}
@@ -82,28 +83,34 @@ func (m *Map[K, V]) decode(codec codecs.Codec[V], row entries.Row) (e Entry[K, V
 // AnyKey is a *[Key] of any state type.
 type AnyKey interface{ holdsKey }
 
-// Of returns the map of one key, during a fold, a timer or a tick's visit.
+// Of returns the entries that the key k has in this map. Call it in a fold, in a timer, or while a tick
+// visits the key.
 func (m *Map[K, V]) Of(k AnyKey) Entries[K, V] {
 	return Entries[K, V]{m, m.definition().Open(call.KeyOf(k).Scope())}
 }
 
-// Entries is one key's [Map] during a call. Like the [Key], it must not be used after that call returns, or by
-// other goroutines. Reads see the call's own changes. A change takes effect if the call succeeds. It creates
-// the key if that has no state, and overrides [Key.Skip] and [Key.Unchanged].
+// Entries gives access to one key's [Map] during a fold, a timer or a tick's visit. Like the [Key], it must
+// not be used after that call returns, or from other goroutines.
 //
-// The methods return no errors. A failure ends the call at once, like a panic. If a value cannot be encoded or a
-// limit is exceeded, the Poison policy applies. If a stored entry cannot be read, Run ends, because the event is
-// not at fault.
+// Changes are visible to later reads in the same call, and take effect if the call succeeds. Changing an
+// entry creates the key if it has no state yet, and overrides [Key.Skip] and [Key.Unchanged]. With a
+// [persistence.LocalStore], reads and writes may access the disk.
 //
-// A string key may have 1 KiB. One call may change 16 MiB, which is about 80,000 small entries; see
-// [ErrTooManyChanges]. With a [persistence.LocalStore], reads and writes may access the disk.
+// # Errors and limits
+//
+// The methods do not return errors. Instead, a failure aborts your function immediately, like a panic. If a
+// value cannot be encoded or a limit is exceeded, the Poison policy applies. If a stored entry cannot be
+// read, Run stops, because the event is not at fault.
+//
+// An entry's string key can be up to 1 KiB long. One call can change up to 16 MiB, or about 80,000 small
+// entries; see [ErrTooManyChanges].
 type Entries[K MapKey, V any] struct {
 	m      *Map[K, V]
 	access collection.Access
 }
 
-// ErrTooManyChanges means that one call has changed more than 16 MiB of entries. They would have to commit in one
-// transaction.
+// ErrTooManyChanges means that a single call has changed more than 16 MiB of entries. The limit exists
+// because all changes of a call must commit in one transaction.
 var ErrTooManyChanges = collection.ErrTooManyChanges
 
 func (e Entries[K, V]) codec() codecs.Codec[V] {
@@ -125,7 +132,7 @@ func (e Entries[K, V]) Get(key K) (value V, ok bool) {
 	return value, ok
 }
 
-// Put sets an entry. It encodes the value at once.
+// Put sets an entry. The value is encoded immediately.
 func (e Entries[K, V]) Put(key K, value V) {
 	e.access.Put(e.m.subkey(key), func(storedVersion int) ([]byte, int, error) {
 		return codecs.Encode(e.codec(), value, storedVersion)
@@ -138,11 +145,11 @@ func (e Entries[K, V]) Delete(key K) { e.access.Delete(e.m.subkey(key)) }
 // Clear removes all entries, in constant time. Their records are deleted in later transactions.
 func (e Entries[K, V]) Clear() { e.access.Clear() }
 
-// All iterates over the entries in ascending order of their keys. The loop may change the map, and sees the
-// changes that lie ahead of it.
+// All iterates over the entries in ascending key order. The loop body may modify the map, and the iteration
+// sees changes to entries that it has not reached yet.
 func (e Entries[K, V]) All() iter.Seq2[K, V] { return e.between("", "") }
 
-// From is like All, for the keys from the given one on.
+// From is like All, but yields only the keys greater than or equal to from.
 func (e Entries[K, V]) From(from K) iter.Seq2[K, V] { return e.between(e.m.subkey(from), "") }
 
 // Range is like All, for the keys in [from, to).
@@ -188,11 +195,12 @@ func (m *Map[K, V]) Lookup(ctx context.Context, source Source, key string, entry
 	return found[0].Value, true, nil
 }
 
-// Page returns copies of the first n committed entries of a key's map that follow after, or that start at the
-// first entry if after is nil. Only the last page has fewer than n. Blocking and errors are as for Lookup.
+// Page returns copies of up to n committed entries of a key's map, starting with the first entry whose key is
+// greater than *after. Pass nil to start at the beginning. Only the last page has fewer than n entries. Page
+// blocks and fails in the same cases as [Map.Lookup].
 //
-// A Flow without a local store reads a page from one commit. Otherwise, a page can also have entries of
-// commits that happen during the call.
+// If source is a Flow without a local store, the whole page reflects a single commit. With any other source,
+// the page can also include entries that are committed during the call.
 func (m *Map[K, V]) Page(ctx context.Context, source Source, key string, after *K, n int) ([]Entry[K, V], error) {
 	q := entries.Query{Limit: n}
 	if after != nil {

@@ -30,9 +30,9 @@
 //
 // # Concurrency and ordering
 //
-// Keys are processed concurrently, up to Spec.Workers at a time; order is preserved
-// per key. Under an event-time clock, a partition also writes its outputs in time
-// order; see [Key.Emit]. Spec.Workers says what a slow fold delays.
+// Up to Spec.Workers keys are processed concurrently, and the events of each key are processed in order. With
+// an event-time clock, a partition also writes its outputs in time order; see [Key.Emit]. For the effects of
+// a slow fold, see Spec.Workers.
 //
 // # Error handling
 //
@@ -52,18 +52,17 @@
 //
 // # Event time and windows
 //
-// With [WatermarkClock], lateness and timers depend only on the input logs, and not on
-// restarts or fetch order; Spec.IdleTimeout and Spec.MaxClockSkew describe the
-// exceptions. Spec.Timestamp extracts the time from an event, and [Rekey]
-// carries it through a repartition topic. Package window builds tumbling, hopping and
-// session windows, windowed joins and deduplication on that clock.
-// docs/guides/time.md says what each kind of step waits for.
+// With [WatermarkClock], the input logs alone determine which events are late and when timers fire. Restarts
+// and fetch order make no difference; for the exceptions, see Spec.IdleTimeout and Spec.MaxClockSkew.
+// Spec.Timestamp extracts an event's time, and [Rekey] preserves that time through a repartition topic.
+// Package window uses this clock to provide tumbling, hopping and session windows, windowed joins and
+// deduplication. docs/guides/time.md explains what each kind of step waits for.
 //
 // # State and memory
 //
-// By default, all state of the assigned partitions is held in memory; [Flow] says how
-// much that takes, and what [persistence.LocalStore] changes. A state is written as a
-// whole. For a key with many items, use a [Map]: only its changed entries are written.
+// By default, all state of the assigned partitions is held in memory. See [Flow] for the memory usage, with
+// and without [persistence.LocalStore]. Each snapshot contains a key's whole state, so if a key has many
+// items, keep them in a [Map], which writes only the entries that changed.
 //
 // # Joins
 //

@@ -18,15 +18,19 @@ type ErrorPolicy struct {
 
 // Stop ends Run with the fold's error. The event is folded again when the service restarts.
 //
-// An error that wraps [persistence.ErrTransient] is still retried. Under Stop, a flow keeps no copy to undo a
-// call with, so the first such error makes it recover the partition.
+// Errors that wrap [persistence.ErrTransient] are still retried. With Stop, the flow does not keep a copy of
+// the state for undoing a failed call, so the first transient error makes it recover the partition.
 func Stop() ErrorPolicy { return ErrorPolicy{} }
 
-// Retry folds the event again up to retries times, and applies the policy then if it still fails.
-// The delay starts at backoff and doubles each time. Retries block the key, and its partition once
-// Spec.Workers keys are retrying, but not other partitions.
-// Records that the brokers rejected are not retried. If then is itself a Retry, the
-// counts are added.
+// Retry returns a policy that retries a failed event up to retries times. If the event still fails, it is
+// handed to the fallback policy, then. For example:
+//
+//	flow.Retry(3, time.Second, flow.DeadLetters("payments-dead"))
+//
+// The delay between attempts starts at backoff and doubles each time. A retrying event blocks its key. Once
+// Spec.Workers keys are retrying, their whole partition is blocked, but other partitions are not. Records
+// that the brokers rejected are not retried. If the fallback policy is another Retry, the two retry counts
+// are added.
 //
 // A failure to decode the key's state is retried in the same way. If it persists, Run ends even with
 // [DeadLetters], because the event is not at fault.
@@ -38,8 +42,8 @@ func Retry(retries int, backoff time.Duration, then ErrorPolicy) ErrorPolicy {
 // processed, and continues. The topic must exist when Run starts and must not be an input of the
 // service. An empty name means [Stop].
 //
-// The record has the event's key, value and headers, and the following headers, which replace those
-// of an earlier dead letter. Binary numbers are big-endian.
+// The dead letter contains the event's key, value and headers, plus the headers below. If the event already
+// has these headers from an earlier failure, they are replaced. Binary numbers are big-endian.
 //
 //	kafka_dlt-original-topic      text
 //	kafka_dlt-original-partition  4 bytes
@@ -51,12 +55,17 @@ func Retry(retries int, backoff time.Duration, then ErrorPolicy) ErrorPolicy {
 //	flow.timer                    the timer's name, for a timer
 //	flow.omitted                  the parts omitted because the record was too large
 //
-// [persistence.DeadLetterLimit] limits a run of failures. Each input, the timers, each operation of a
-// job and the writes to each topic count separately. A run can pass the limit in two cases. Records that the
-// brokers reject count after their dead letters have committed. And because keys are processed concurrently,
-// failures of fewer than 10 keys with gaps between their offsets count only once they have lasted for 5 s.
+// # Limiting dead letters
 //
-// Every call that returns no error counts as a success, even if it ignores its event with [Key.Skip].
+// Use [persistence.DeadLetterLimit] to limit a series of failures. Failures are counted separately for each
+// input, for the timers, for each operation of a job, and for the writes to each topic. Every call that
+// returns nil counts as a success, even if it ignores its event with [Key.Skip].
+//
+// A series can exceed the limit in two cases:
+//
+//   - Records that the brokers reject are counted only after their dead letters have committed.
+//   - If fewer than 10 keys are failing and there are gaps between the failed offsets, the failures are
+//     counted only after they have lasted for 5 s. This is because keys are processed concurrently.
 func DeadLetters(topic string) ErrorPolicy { return ErrorPolicy{failure.DeadLetters(topic)} }
 
 // ErrNoKey is the error for an event without a key, which has no state to be folded into.

@@ -10,14 +10,18 @@ import (
 // Flow is a validated [Spec] that is ready to run. It is safe for concurrent use and may run on
 // several modules.
 //
-// By default, it holds all state of the assigned partitions in memory, encoded until it is first used. Deleted keys are
-// remembered while their events could be redelivered. A key takes about as much memory as in a Go map, plus some tens of bytes
-// if it has a timer; docs/reference/performance.md has measurements. Uncommitted changes take additional memory, potentially
+// # Memory usage
+//
+// By default, a flow holds all state of its assigned partitions in memory. A state stays in encoded form
+// until it is first used. Each key takes about as much memory as it would in a Go map, plus a few tens of
+// bytes if it has a timer; see docs/reference/performance.md for measurements. Deleted keys are remembered
+// for as long as their events could be redelivered. Uncommitted changes take additional memory, potentially
 // for every key if Spec.Persist delays writes.
 //
-// With [persistence.LocalStore], memory holds only the recently used keys and the earliest timers, within the store's budget.
-// Other keys are read from the store and decoded when they are needed, so only what the codec encodes outlasts a fold. A
-// changed key is written before it is evicted, whatever Spec.Persist says.
+// With [persistence.LocalStore], only recently used keys and the earliest timers are kept in memory, within
+// the store's budget. Other keys are read from the store and decoded on demand, so data that the codec does
+// not encode can be lost between two folds. A changed key is always written before it is evicted, regardless
+// of Spec.Persist.
 type Flow[S any] struct {
 	_      [0]*S // prevents conversions to a Flow of another type
 	engine *engine.Flow
@@ -32,15 +36,15 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	return &Flow[S]{engine: f}, nil
 }
 
-// Run verifies that the Spec's dead-letter, late-event and rekeyed topics exist, then
-// calls [persistence.Module.Run] with the flow
-// as the handler. It blocks until ctx is canceled, the module is closed or a fatal error occurs.
-// Canceling ctx starts a graceful shutdown. The caller closes the module afterwards.
+// Run runs the flow on a module. It verifies that the Spec's dead-letter, late-event and rekeyed topics
+// exist, and then calls [persistence.Module.Run] with the flow as the handler. Run blocks until ctx is
+// canceled, the module is closed or a fatal error occurs. Canceling ctx starts a graceful shutdown. The
+// caller must close the module afterwards.
 //
 // By default, steady traffic commits every 20 ms; see [persistence.TransactionInterval].
 //
-// With Spec.Bounded, Run returns nil only when the whole group has finished. If it is stopped before, the
-// error matches ctx's error, or [persistence.ErrClosed].
+// With Spec.Bounded, Run returns nil only when the whole consumer group has finished. If Run is stopped
+// earlier, it returns an error that matches ctx.Err() or [persistence.ErrClosed].
 func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 	return f.engine.Run(ctx, module)
 }

@@ -12,12 +12,14 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
-// Key gives access to one key during a fold, a timer or a tick's visit. It must not be used after
-// that call returns, or by other goroutines. A Key that is kept by mistake never shows or changes
-// another key: once a later call has begun, changes through it are ignored and [Map.Of] panics.
+// Key gives access to one key during a fold, a timer or a tick's visit. It must not be used after that call
+// returns, or from other goroutines.
+//
+// If you retain a Key by mistake, it never exposes or modifies another key's data. Once a later call has
+// begun, changes made through the retained Key are ignored, and passing it to [Map.Of] panics.
 type Key[S any] struct {
-	// State is the key's state, or the zero value if it has none. Its value when the fold returns is the
-	// new state, including changes made in place.
+	// State is the key's state, or the zero value if the key has no state yet. Assign to it or modify it in
+	// place: whatever it holds when the fold returns becomes the new state.
 	State S
 
 	sealedKey
@@ -85,62 +87,82 @@ func (k *Key[S]) Delete() { call.Unseal(&k.sealedKey).Delete() }
 // a record, changes a timer or a collection, or deletes the key.
 func (k *Key[S]) Skip() { call.Unseal(&k.sealedKey).Skip() }
 
-// Unchanged is like [Key.Skip] for events that emit, as in a join that only reads the state: the
-// outputs are committed without a new snapshot. Assignments to State are discarded, and maps or
-// slices in it must not be modified. The outputs are exactly-once across crashes, but are produced
-// again if the group's offset is lost or reset to an earlier one. Unchanged has no effect in a timer
-// or tick, or if the call deletes the key or changes a timer or a collection.
+// Unchanged declares that the event emits outputs but does not change the state, as in a join that only reads
+// the state. It is like [Key.Skip], except that the outputs are committed without a new snapshot. Assignments
+// to State are discarded, and you must not modify maps or slices in the state.
 //
-// The snapshot may still be written if another key delays the committed offset.
+// The outputs are still exactly-once across crashes. However, they are produced again if the group's offset
+// is lost or reset to an earlier position. If you cannot accept these duplicates, for example because the
+// outputs are counted under another key, do not call Unchanged. Keep a small state instead, and let it expire
+// with [Key.ExpireAt].
 //
-// If a reset must not repeat the outputs, for example because they are counted under another key, keep a small
-// state with [Key.ExpireAt] instead.
+// # Exceptions
+//
+// Unchanged has no effect in a timer or tick, or if the call deletes the key or changes a timer or a
+// collection. The snapshot may also still be written if another key is holding back the committed offset.
 func (k *Key[S]) Unchanged() { call.Unseal(&k.sealedKey).Unchanged() }
 
-// Emit produces records to any topics, in order per key, in the transaction that commits the effect
-// of this call. The flow takes ownership of the records, which must not share memory with the state.
+// Emit produces records to any topics. The records are committed in the same transaction as the other effects
+// of the current call, and each key's outputs keep their order. The flow takes ownership of the records,
+// which must not share memory with the state.
 //
-// Under an event-time clock, a partition writes its outputs in the order of the events and timers that caused them, whatever their
-// keys. A flow with a single partition in time order therefore needs no link, if it sets each output's Timestamp to [Key.EventTime].
-// The next flow's grace period must still cover results that are older than their cause, such as a join's unmatched events.
+// The flow logs a warning if an output's timestamp is so old that 90% of the topic's retention has already
+// passed. Without the DescribeConfigs permission on the topic, it assumes a retention of 7 days.
 //
-// The flow gives up that order, and logs it, if a slow call has delayed other keys for about five seconds or for HandlerTimeout, or if overlapping calls
-// emit over 128 MiB. If the brokers reject a record, other keys' uncommitted events with outputs are folded again too. Without the
-// rejected event, a key can then emit where it did not before, at a time before committed outputs; the flow logs that as well.
-// After a crash, a tick can emit at an earlier time than the last output, until the replay has caught up.
+// # Output order with event time
 //
-// The log warns of an output whose timestamp has used 90% of its topic's retention. Without the ACL DescribeConfigs on the topic, the flow assumes 7 days.
+// With an event-time clock, a partition writes the outputs of all its keys in the order of the events and
+// timers that caused them. A flow that reads a single, time-ordered partition can therefore feed a downstream
+// flow without a link (see Spec.Links), as long as it sets each output's Timestamp to [Key.EventTime]. The
+// downstream grace period must still cover results that are older than their cause, such as a join's
+// unmatched events.
+//
+// Outputs can be out of time order in these cases:
+//
+//   - A slow call has delayed other keys for about five seconds or for HandlerTimeout, or overlapping calls
+//     emit more than 128 MiB. The flow gives up the order and logs that it did.
+//   - The brokers reject a record. The uncommitted events of other keys are then also folded again if they
+//     had outputs. Without the rejected event, a key may emit a record that it did not emit before, with a
+//     time earlier than outputs that are already committed. The flow logs this case too.
+//   - After a crash, until the replay has caught up, a tick can emit at an earlier time than the last output.
 func (k *Key[S]) Emit(records ...*kgo.Record) { call.Unseal(&k.sealedKey).Emit(records...) }
 
-// EventID returns [EventID] for the current event, with an index that starts at 0 and increases with
-// each call, so a fold must make its calls in a fixed order. It returns "" in a timer or tick; use the
-// key and a counter in the state there.
+// EventID returns an idempotency key for a side effect of the current event; see the function [EventID]. The
+// index in the ID starts at 0 and increases with each call, so a fold must always request its IDs in the same
+// order.
+//
+// In a timer or tick, EventID returns "". Build an ID from the key and a counter in the state instead.
 func (k *Key[S]) EventID() string { return call.Unseal(&k.sealedKey).EventID() }
 
 // EventID returns an idempotency key for an event, made of its topic, partition and offset and an
 // index that distinguishes several side effects of one event. It is the same on every replay, so an
 // external system that deduplicates by it applies each side effect once.
 //
-// The format is "topic/partition/offset/index". A side effect remains if its event then becomes a dead letter,
-// and a replayed dead letter has another offset and therefore another ID.
+// The format is "topic/partition/offset/index". Note that a side effect is not undone if its event later
+// becomes a dead letter. When the dead letter is replayed, the event has a new offset and therefore a new ID.
 func EventID(event *kgo.Record, index int) string { return call.EventID(event, index) }
 
 // SetTimer schedules a call of Spec.Timer at or soon after the given time. Timers fire only once the
 // partition is recovered, and never concurrently with the key's events.
 //
-// A timer with the same name is replaced, even by an earlier time. If events can arrive out of
-// order, keep the latest time in the state and set the timer from that. Timers are stored in the
-// snapshot, survive recovery, and are removed when their call is committed.
+// Setting a timer replaces any timer with the same name, even if the new time is earlier. If events can
+// arrive out of order, keep the latest event time in the state and compute the timer from it. Timers are
+// stored in the snapshot and survive recovery. A timer is removed when its call of Spec.Timer commits.
 func (k *Key[S]) SetTimer(name string, at time.Time) { call.Unseal(&k.sealedKey).SetTimer(name, at) }
 
-// TimerRecords returns a collection that lets a key have any number of timers. By default they are all part of its
-// snapshot, which each commit writes and which must fit into one record. With this in Spec.Collections, a key with
-// more than 128 timers stores them in records of their own.
+// TimerRecords returns a collection that lets a key have any number of timers. Add it to Spec.Collections or,
+// for a job's Fold, pass it to stream.Collections.
 //
-// A snapshot has room for about 45,000 timers with short names. With TimerRecords, each timer takes two records,
-// and a commit writes only the changed ones. Adding the collection keeps existing timers. If it is removed, a key
-// keeps its records until it has no timers left. Such records prevent a rollback of the library, so upgrade all
-// members first; see docs/operate/upgrades.md. For a job's Fold, pass the collection to stream.Collections.
+// By default, all of a key's timers are part of its snapshot. They are rewritten with every snapshot and must
+// fit into one record, which has room for about 45,000 timers with short names. With TimerRecords, a key that
+// has more than 128 timers stores them separately, in two records per timer, and a commit writes only the
+// timers that changed.
+//
+// # Changing a running service
+//
+// Existing timers are kept when you add the collection. If you remove it again, a key keeps its timer records
+// until it has no timers left. Timer records prevent a rollback of the library, so upgrade all members first;
+// see docs/operate/upgrades.md.
 func TimerRecords() Collection { return timerRecords }
 
 // timerRecords only marks a spec, and never has entries.
@@ -149,21 +171,28 @@ var timerRecords = NewMap[string](call.TimerRecords, Bytes())
 // CancelTimer removes a timer, if there is one.
 func (k *Key[S]) CancelTimer(name string) { call.Unseal(&k.sealedKey).CancelTimer(name) }
 
-// ExpireAt gives the key a TTL: it is deleted at or soon after the given time. A later call replaces
-// the time, and the zero time cancels the expiry. A replay does not fold events from before the
-// expiry again.
+// ExpireAt gives the key a time to live (TTL): the key is deleted at or soon after the given time. Calling
+// ExpireAt again replaces the time, and passing the zero time cancels the expiry. Events from before the
+// expiry are not folded again if they are replayed.
 func (k *Key[S]) ExpireAt(at time.Time) { call.Unseal(&k.sealedKey).ExpireAt(at) }
 
-// Now returns the current time of Spec.Clock. With event time, it returns the due time in a timer,
-// and a time in 1970 in a tick that runs before the partition has any. With [WatermarkClock], it returns
-// the time of the event's own input in a fold, and the watermark in a tick. With Spec.InOrder, it returns the
-// event's time in a fold, and the time up to which events are due in a tick. The time of a tick is never
-// after that of an event or timer that is still queued, unless a slow call delays that one.
+// Now returns the current time according to Spec.Clock. With an event-time clock, the result depends on where
+// Now is called:
+//
+//   - In a fold with [WatermarkClock], it is the time of the input that the event came from. With
+//     Spec.InOrder, it is the time of the event itself.
+//   - In a timer, it is the timer's due time.
+//   - In a tick with WatermarkClock, it is the watermark. With Spec.InOrder, it is the time up to which
+//     events are due.
+//
+// A tick that runs before the partition has an event time sees a time in 1970. A tick's time is never later
+// than the time of an event or timer that is still queued, except when a slow call is delaying that event or
+// timer.
 func (k *Key[S]) Now() time.Time { return call.Unseal(&k.sealedKey).Now() }
 
-// EventTime returns the time of the current event in whole milliseconds: the result of Spec.Timestamp, or else
-// the record's timestamp. An event from a link has the time that its sender gave it. In a timer or tick it
-// returns [Key.Now].
+// EventTime returns the time of the current event, in whole milliseconds. This is the result of
+// Spec.Timestamp if it is set, and the record's timestamp otherwise. An event from a link (see Spec.Links)
+// has the time that the upstream service assigned to it. In a timer or tick, EventTime returns [Key.Now].
 func (k *Key[S]) EventTime() time.Time { return call.Unseal(&k.sealedKey).EventTime() }
 
 // Clock returns Spec.Clock.
@@ -173,21 +202,32 @@ func (k *Key[S]) Clock() Clock { return Clock(call.Unseal(&k.sealedKey).Clock())
 // events of its key then arrive in the same order in every replay.
 func (k *Key[S]) SingleSource() bool { return call.Unseal(&k.sealedKey).SingleSource() }
 
-// ReportLate declares that the current event came too late to be used. It is counted in Stats.LateEvents and
-// logged in a summary. If Spec.LateTopic is set, the event is also emitted there, and the key is then written
-// even after [Key.Skip]; call [Key.Delete] if it should have no state. Only a fold's first call has an effect.
+// ReportLate reports that the current event arrived too late to be used. The event is counted in
+// Stats.LateEvents and included in a summary in the log. Calling ReportLate again in the same fold has no
+// effect.
+//
+// If Spec.LateTopic is set, the event is also emitted to that topic. Like any output, this causes the key to
+// be written even if the fold calls [Key.Skip]. Call [Key.Delete] if the key should have no state.
 func (k *Key[S]) ReportLate(event *kgo.Record) { call.Unseal(&k.sealedKey).ReportLate(event) }
 
-// Try runs a part of a fold or timer whose failure should not fail the rest, such as the work on one stored event.
-// If the call's policy does not end in [DeadLetters], and in a tick, Try only returns the result of part.
+// Try runs part, a piece of a fold or timer that may fail without failing the whole call. Use it, for
+// example, to process each of several stored events independently.
 //
-// Otherwise the policy applies to the part alone, if it returns an error, panics, or emits a record that the brokers
-// reject. The part is retried, its records are replaced by a dead letter, and Try returns nil. Its other changes are not
-// undone, so make them last. Return an error from Try at once: it means that the whole call has failed. Calls of Try
-// must not be nested, and a repeated fold must make the same ones.
+// If part returns an error, panics, or emits a record that the brokers reject, the error policy is applied to
+// part alone: part is retried as the policy specifies, its outputs are replaced by a dead letter, and Try
+// returns nil. Any other changes that part has made are not undone, so make them last.
 //
-// The dead letter has the Topic, Key, Value and Headers of the record that event returns, and no offset. The flow takes
-// ownership of that record. Set its Timestamp to the event time if "fencectl redrive" should replay it.
+// If Try returns an error, the whole call has failed, and you must return the error immediately. Calls of Try
+// must not be nested, and a fold that runs again for the same event must make the same calls of Try.
+//
+// The event function supplies the dead letter's Topic, Key, Value and Headers. The dead letter has no
+// original offset. The flow takes ownership of the returned record. Set its Timestamp to the event time if
+// you want "fencectl redrive" to replay it.
+//
+// # Without dead letters
+//
+// In a tick, or if the error policy does not end in [DeadLetters], Try simply calls part and returns its
+// result.
 func (k *Key[S]) Try(part func() error, event func() *kgo.Record) error {
 	return call.Unseal(&k.sealedKey).Try(part, event)
 }
@@ -207,11 +247,15 @@ func (t *Tick[S]) Partition() int32 { return t.tick.Partition() }
 // calls [Key.Skip], and is left unchanged if visit fails. Recovered states that have not been used
 // yet are decoded for the visit.
 //
-// With a [persistence.LocalStore], Each reads all of the partition's keys from the store while its folds
-// wait. Only the changed keys stay in memory, until the tick commits. Once they take 64 MiB, which is
-// about 90,000 states of 100 bytes, Each returns [ErrTickTooLarge]. If Spec.Tick then returns nil, the
-// changes so far are committed. An error of the store ends the ownership, whatever Spec.Tick returns. So does a
-// state that cannot be decoded.
+// # With a local store
+//
+// With a [persistence.LocalStore], Each reads all of the partition's keys from the store while the
+// partition's folds wait. Only changed keys stay in memory, until the tick commits. When they reach 64 MiB,
+// or about 90,000 states of 100 bytes, Each returns [ErrTickTooLarge]. Spec.Tick can then return nil to
+// commit the changes made so far.
+//
+// If the store fails or a state cannot be decoded, the member's ownership of the partition ends, regardless
+// of what Spec.Tick returns.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
 	return t.tick.Each(func(k *call.Key) error { return visit(k.Public.(*Key[S])) })
 }

@@ -21,8 +21,9 @@ type Answer[S any] struct {
 	//
 	// Deprecated: Use [Answer.Exists].
 	There bool
-	// Partition and Offset refer to the primary input: the state contains all of the key's events below
-	// Offset, except those that wait under Spec.InOrder. Both are -1 for an absent key under persistence.AnyPartition.
+	// Partition and Offset are a position in the primary input. The state includes all of the key's events
+	// below Offset, except for events that Spec.InOrder is still buffering. Both fields are -1 if the key
+	// does not exist and the partitioner is persistence.AnyPartition.
 	Partition int32
 	Offset    int64
 }
@@ -40,62 +41,77 @@ func publicAnswers[S any](answers iter.Seq2[engine.Answer, error]) iter.Seq2[Ans
 	}
 }
 
-// Get returns a copy of a key's committed state, never an effect that could still be rolled back. If
-// a transaction is in flight, Get may wait for it. If that one writes the key, Get returns the state that
-// it wrote, even if later events have been folded since. Otherwise Get adds the key's uncommitted changes,
-// if any, to the next transaction and waits for that. So the answer can lack events that were folded before
-// the call; see Answer.Offset.
+// Get returns a copy of a key's committed state. It never exposes a change that could still be rolled back.
+// It returns [ErrElsewhere] if another member serves the key's partition, or if this member has not finished
+// recovering the partition.
 //
-// Get blocks at most until ctx ends; [Flow.LastCommitted] does not wait. It is safe for concurrent use, and
-// folds continue while it waits. Do not call it from the flow's own folds, timers or ticks, because it may
-// wait for them to return.
+// Get may wait for a commit, at most until ctx is done; use [Flow.LastCommitted] to avoid the wait. Get is
+// safe for concurrent use, and folds continue while it waits. Do not call it from the flow's own folds,
+// timers or ticks, because it may wait for them to return.
 //
-// The error is [ErrElsewhere] if another member serves the key's partition or this member has not
-// recovered it yet. With a custom Spec.Key the partition is unknown, so ErrElsewhere may also mean
-// that the key does not exist. A member that is disconnected from the brokers and has not noticed
-// may return stale state for up to the session timeout.
+// # Freshness
 //
-// If the flow runs on several modules, any of them may have the key. It is reported as absent only
-// by a member that serves its partition in every module.
+// If a transaction is in flight, Get may wait for it. If that transaction writes the key, Get returns the
+// state that was written, even if more events have been folded since. The answer can therefore lack events
+// that were folded before the call; see Answer.Offset. Otherwise, if the key has uncommitted changes, Get
+// adds them to the next transaction and waits for it to commit.
 //
-// Before it reports a key as absent, a member that does not serve all partitions verifies the
-// partitioner, which may query the brokers ([persistence.Placement.Verify]). If that fails, the
-// error matches both ErrElsewhere and [persistence.ErrPartitioner]; call [Flow.Find] on all members
-// instead.
+// A member that has not yet noticed that it is disconnected from the brokers may return stale state for up to
+// the session timeout.
 //
-// With a [persistence.LocalStore], queries read the store without filling the flow's cache. If the store fails,
-// the error is ErrElsewhere with the cause.
+// # Missing keys
+//
+// With a custom Spec.Key, a key's partition is unknown, so ErrElsewhere may also mean that the key does not
+// exist.
+//
+// If the flow runs on several modules, any of them may have the key. A member reports the key as absent only
+// if it serves the key's partition in every module.
+//
+// A member that does not serve all partitions verifies the partitioner before it reports a key as absent,
+// which may involve a request to the brokers; see [persistence.Placement.Verify]. If the verification fails,
+// the error matches both ErrElsewhere and [persistence.ErrPartitioner]. In that case, call [Flow.Find] on all
+// members instead.
+//
+// # With a local store
+//
+// With a [persistence.LocalStore], queries read from the store without filling the flow's cache. If the store
+// fails, Get returns ErrElsewhere together with the cause.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 	a, err := f.engine.Get(ctx, key)
 	return publicAnswer[S](a), err
 }
 
-// LastCommitted is like [Flow.Get], but does not wait for a key's uncommitted changes or a running fold, and
-// does not cause a write. It returns the state as of the key's last commit. That can be behind by what
-// Spec.Persist allows, and for a moment also behind outputs that consumers already see. Within an ownership, a
-// key's state never goes back. LastCommitted is safe for concurrent use. It
-// verifies absent keys and fails as Get does.
+// LastCommitted returns a key's state as of its last commit. Unlike [Flow.Get], it does not wait for
+// uncommitted changes or a running fold, and does not trigger a write. It verifies absent keys and returns
+// errors in the same way as Get, and is safe for concurrent use.
 //
-// With a [persistence.LocalStore], it reads the store. Otherwise the flow keeps the committed state of each key
-// that has uncommitted changes, at the cost of one copy or encoding per written snapshot. It starts to do so at
-// the first call of LastCommitted, so a key that was already changed then is read as by Get until it commits.
+// The state can be stale for as long as Spec.Persist delays writes, and can briefly lag behind outputs that
+// consumers already see. While this member keeps the partition, a later call never returns an older state of
+// the key.
+//
+// With a [persistence.LocalStore], LastCommitted reads from the store. Without a store, the flow retains the
+// committed state of each key that has uncommitted changes, which costs one copy or encoding per written
+// snapshot. The flow starts retaining states at the first call of LastCommitted. For a key that already had
+// uncommitted changes at that point, LastCommitted behaves like Get until the key commits.
 func (f *Flow[S]) LastCommitted(ctx context.Context, key string) (Answer[S], error) {
 	a, err := f.engine.LastCommitted(ctx, key)
 	return publicAnswer[S](a), err
 }
 
-// Find looks for a key in all partitions that this member serves, whatever the partitioner. It blocks as Get does.
-// If it finds no state, it returns the partitions that it searched, sorted; the key is absent once all members'
-// results cover all partitions. It never returns ErrElsewhere.
+// Find searches all partitions that this member serves for a key, regardless of the partitioner. It blocks
+// like [Flow.Get], but never returns ErrElsewhere.
+//
+// If the key is not found, Find returns the sorted list of partitions that it searched. You can conclude that
+// the key does not exist once the lists from all members together cover every partition.
 func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searched []int32, err error) {
 	a, searched, err := f.engine.Find(ctx, key)
 	return publicAnswer[S](a), searched, err
 }
 
-// All iterates, partition by partition, over the states in the partitions that this member serves
-// when the iteration starts. Each state is read as by [Flow.Get], up to 256 keys ahead of the loop.
-// A slow loop does not block folds. All keeps a list of one partition's keys in memory, except with a
-// [persistence.LocalStore], from which it reads them as it goes.
+// All iterates over the states in the partitions that this member serves when the iteration starts, one
+// partition at a time. It reads each state like [Flow.Get], and prefetches up to 256 keys. A slow loop body
+// does not block folds. All keeps a list of the current partition's keys in memory; with a
+// [persistence.LocalStore], it reads the keys from the store incrementally instead.
 //
 // The iteration ends after an error, which is [ErrElsewhere] if a partition was released in the
 // meantime.

@@ -23,10 +23,12 @@ type Spec[S any] struct {
 	// Codec serializes the state. See [JSON], [Bytes] and [NewCodec].
 	Codec Codec[S]
 
-	// Fold processes one event by updating k.State and emitting outputs. Keys are processed
-	// concurrently; order is preserved per key. An event's effects commit exactly once, but Fold may run
-	// for it more than once, for example after a crash. Each such call starts from the state before the
-	// event. Only one of them commits, so exactly-once processing does not need a deterministic Fold.
+	// Fold processes one event by updating k.State and emitting outputs. Different keys are processed
+	// concurrently, and each key's events are processed in order.
+	//
+	// An event's effects commit exactly once, but Fold may be called more than once for the same event, for
+	// example after a crash. Every attempt starts from the state before the event, and only one attempt
+	// commits, so Fold does not have to be deterministic for exactly-once processing.
 	//
 	// Errors and panics are handled according to Poison. runtime.Goexit, which a test's FailNow calls,
 	// stops Run.
@@ -43,38 +45,53 @@ type Spec[S any] struct {
 	// Rekey lists the inputs whose events are forwarded under a new key instead of being folded.
 	Rekey []Rekey
 
-	// Links names the output topics that carry event time, so that a flow or transform that consumes one gets the
-	// same results from a backlog as from live traffic. It requires [WatermarkClock]. Each topic must exist, and
-	// only this service may write to it. See docs/flows/chains.md.
+	// Links lists the output topics that are links. A link is a topic that carries event time from this
+	// service (the sender) to a downstream flow or transform (the receiver), so that the receiver computes
+	// the same results from a backlog as from live traffic. Links requires [WatermarkClock]. Each topic must
+	// exist, and only this service may write to it. See docs/flows/chains.md for an example.
 	//
-	// An output's event time is its Timestamp. If that is zero, or still that of the event's own record, it is the
-	// time of the call: [Key.EventTime]. Each partition also writes watermark records, without key or value, to all
-	// partitions of the link. Consumers other than flows and transforms must skip them.
+	// An output's event time is its Timestamp. If the Timestamp is zero, or still equals the timestamp of the
+	// input record, [Key.EventTime] is used instead. Each partition also writes watermark records, which have
+	// no key or value, to all partitions of the link. Consumers other than flows and transforms must skip
+	// these records.
 	//
-	// With links, every output must name its topic, and a timer that is set before [Key.Now] is due at Key.Now.
-	// The service must not consume its own link. The exception is the To of a [Rekey]: listing it here only gives
-	// its events an order for ties, and nothing else may then be emitted to it.
+	// Rules for a flow with links:
 	//
-	// A sender is identified by its primary input. Run fails if a link has a second sender, or if its sender has started over. A timer must
-	// not be the only writer of one of the flow's inputs, because its time would wait for itself. If a receiver has IdleTimeout for
-	// another input, start the sender first, because an empty link looks like any idle input.
+	//   - Every output must name its topic.
+	//   - A timer that is set to a time before [Key.Now] is due at Key.Now.
+	//   - The service must not consume its own link, except for the To topic of a [Rekey]. Listing that topic
+	//     here only defines an order for its events that have equal times, and nothing else may then be
+	//     emitted to it.
+	//   - Run fails if a link has a second sender, or if its sender has started over. Senders are identified
+	//     by their primary input.
+	//   - A timer must not be the only writer of one of the flow's inputs, because the timer and the input's
+	//     time would wait for each other.
+	//   - If a receiver sets IdleTimeout for another input, start the sender first, because an empty link
+	//     looks like any other idle input.
 	//
-	// A watermark record commits with the offset, so Persist delays it. Under light traffic, these records are at least 20 ms apart, which rises to
-	// 500 ms with 45 source partitions. A receiver's time stays within MaxClockSkew of its own clock. An event that is out of order
-	// stays so in the link. Without InOrder, a receiver's timers fire between the right events only if the link has one source
-	// partition that writes in time order; the log warns once if that matters.
+	// Timing and order:
+	//
+	//   - Watermark records commit together with the input offset, so Persist delays them. Under light
+	//     traffic they are at least 20 ms apart, rising to 500 ms with 45 source partitions.
+	//   - A receiver's time stays within MaxClockSkew of its own clock.
+	//   - A link does not sort events: an out-of-order event is still out of order downstream.
+	//   - Without InOrder, a receiver's timers fire between the right events only if the link has a single
+	//     source partition that writes in time order. A warning is logged once if the flow is affected.
 	Links []string
 
-	// LinkDelay is how far the Timestamp of an output for a link may be before the time of its call. An earlier one
-	// fails the call. The links' watermarks stay behind by as much. The constructors of package window set it.
+	// LinkDelay is how far an output to a link may be backdated: its Timestamp may be up to LinkDelay earlier
+	// than the time of the call that emits it. An earlier Timestamp fails the call. The links' watermarks are
+	// held back by the same duration. The constructors in package window set LinkDelay for you.
 	LinkDelay time.Duration
 
 	// Collections lists the maps that each key has beside its state; see [Map]. Setting it switches the
 	// snapshot topic to a format that earlier releases of the library refuse; see docs/flows/changes.md.
 	//
-	// The entries of a map that is removed from the list stay until their key is deleted, unless a tick has cleared
-	// them before. With collections, Poison handles an event whose key starts with the reserved bytes
-	// "\xffkfence\x00".
+	// If you remove a map from the list, its entries stay stored until their key is deleted. To free them
+	// sooner, clear them in a tick before you remove the map.
+	//
+	// In a flow with collections, keys that start with the bytes "\xffkfence\x00" are reserved. Events with a
+	// reserved key are handled by Poison.
 	Collections []Collection
 
 	// Timer is called when a timer set with [Key.SetTimer] is due. It never runs concurrently with a
@@ -94,26 +111,27 @@ type Spec[S any] struct {
 	// Key extracts the state key from an event. The default is the record key. It must be deterministic
 	// and safe for concurrent use, and the returned bytes must not be modified afterwards.
 	//
-	// Key must not read a [View] or other data that can change. A redelivered event is recognized by the snapshot of
-	// its state key, so a different result can fold the event twice or lose it.
+	// Key must not read a [View] or any other data that can change. The flow detects a redelivered event by
+	// checking the snapshot of its state key, so if Key returns a different key the second time, the event
+	// can be folded twice or lost.
 	//
 	// Key does not repartition: all events of a key must already be in one partition. State stored under
 	// custom keys cannot be redistributed when partitions are added, so start with enough partitions.
 	Key func(event *kgo.Record) []byte
 
-	// Persist controls how often changed state is written. The default is [EveryEvent]. Outputs are not
-	// delayed by it: they commit right away, together with the state that includes their event. All
-	// changed state is written when the partition is released. [persistence.TransactionLinger]
-	// additionally delays transactions to batch more writes.
+	// Persist controls how often changed state is written. The default is [EveryEvent]. Persist does not
+	// delay outputs: they commit right away, together with the state that includes their event. All changed
+	// state is written when the partition is released. To batch more writes by delaying the transactions
+	// themselves, see [persistence.TransactionLinger].
 	Persist Persist
 
 	// Poison is the policy for a poison pill: an event whose fold fails, or whose result can never be
 	// written. The default is [Stop]; [DeadLetters] sends the event to a dead letter queue (DLQ).
 	//
-	// A result can never be written if the state cannot be encoded or is too large together with its key
-	// and timers, or if brokers reject an output for its size, timestamp or topic name. If that is
-	// detected after later events of the key were folded, they are rolled back and folded again without
-	// the failed event.
+	// A result can never be written if the state cannot be encoded, if the state, key and timers together are
+	// too large, or if the brokers reject an output because of its size, timestamp or topic name. The flow
+	// may detect this only after it has folded later events of the same key. It then rolls the later events
+	// back and folds them again without the failed event.
 	//
 	// Errors that would affect every event, such as a missing topic or ACL, do not trigger the policy.
 	// They are retried, and stop Run if they persist.
@@ -138,61 +156,81 @@ type Spec[S any] struct {
 	// must be deterministic and safe for concurrent use, and may be called twice for an event, one call after the
 	// other. It is not called for a rekeyed event, which carries its time. For errors, see [ErrTimestamp].
 	//
-	// It must not modify the event, except that it may replace event.Context with a context derived from it, to
-	// pass a decoded value on to the fold. The fold must work without that value, which is not stored.
+	// Timestamp must not modify the event, with one exception: it may replace event.Context with a derived
+	// context, to pass a decoded value on to the fold. The value is not stored, so the fold must also work
+	// without it.
 	Timestamp func(event *kgo.Record) (time.Time, error)
 
-	// MaxClockSkew is how far an event's time may lie in the future, with Timestamp or [WatermarkClock].
-	// The default is one minute. The reference is the record's timestamp with SkewFromRecord or if the topic uses
-	// LogAppendTime. Otherwise it is this member's clock when it reads the event, so a later run can accept an
-	// event that an earlier one rejected. Above the grace period, it lets one fast clock make punctual events late.
+	// MaxClockSkew limits how far in the future an event's time may be. It applies if Timestamp is set or the
+	// clock is [WatermarkClock]. The default is one minute. If MaxClockSkew is longer than the grace period,
+	// a single producer with a fast clock can cause on-time events to be treated as late.
 	//
-	// If the member's clock steps back, times are checked for five minutes as if it had not.
+	// By default, the event's time is compared with this member's clock when the event is read, so a later
+	// run can accept an event that an earlier run rejected. With SkewFromRecord, or if the topic uses
+	// LogAppendTime, it is compared with the record's timestamp instead.
+	//
+	// If the member's clock jumps backward, the check ignores the jump for five minutes.
 	MaxClockSkew time.Duration
 
-	// SkewFromRecord measures MaxClockSkew from the record's timestamp, so that every run accepts the same events.
-	// It requires Timestamp. Use it if a reliable clock, such as a gateway's, sets the records' timestamps: they
-	// are trusted even if they are in the future, and an event whose record has none is rejected.
+	// SkewFromRecord measures MaxClockSkew from the record's timestamp instead of the member's clock, so that
+	// every run accepts the same events. It requires Timestamp. Use it only if record timestamps come from a
+	// reliable clock, such as a gateway's, because they are trusted even if they are in the future. A record
+	// without a timestamp is rejected.
 	SkewFromRecord bool
 
-	// InOrder makes each key see its events and timers in the order of their times, across all inputs, so that
-	// every state and output is the same in each replay. It requires [WatermarkClock]. An event or timer waits
-	// until the watermark exceeds its time plus Grace. In its fold, [Key.Now] is the event's time. Timers come
-	// before events of the same time; for the order among those, see TieOrder. Rekey forwards without waiting.
+	// InOrder delivers each key's events and timers in event-time order, across all inputs, so that every
+	// replay produces the same states and outputs. It requires [WatermarkClock].
 	//
-	// Waiting events are stored with their key, and are invisible until they are folded; [Key.Delete] keeps them.
-	// They keep their topic, partition, offset, timestamp, key, value and headers. Poison applies when they are
-	// folded. As with Collections, earlier releases refuse the snapshot topic, and so does a flow without InOrder
-	// while events wait; see docs/flows/changes.md.
+	// Each event or timer waits until the watermark exceeds its time plus Grace. During a fold, [Key.Now]
+	// returns the event's time. If times are equal, timers come before events, and TieOrder decides among the
+	// events. Rekey forwards events without waiting.
 	//
-	// Offsets commit while events wait. An event that outlasts a commit costs a record and a tombstone in the
-	// snapshot topic, where fencectl shows it in the collection "flow:waiting". Large events are split, so any event
-	// that fits its input can wait. An event that is in order and already due when it is polled is not stored.
-	// [Key.Skip] and [Key.Unchanged] keep the state, but the snapshot may still be written.
+	// Waiting events are stored with their key, including their topic, partition, offset, timestamp, key,
+	// value and headers, so input offsets can commit while events wait. An event is invisible until it is
+	// folded, and Poison applies at that point. [Key.Delete] does not delete waiting events. [Key.Skip] and
+	// [Key.Unchanged] leave the state as it is, but the snapshot may still be written.
 	//
-	// The final results of windows are reproducible without InOrder. With it, their updates are too, but windows
-	// close one more Grace later, and an event beyond Grace is late even if its window is open.
+	// An event that is still waiting at a commit costs one record and one tombstone in the snapshot topic,
+	// where fencectl shows it in the collection "flow:waiting". Large events are split, so any event that
+	// fits in its input topic can be stored. An event that is in order and already due when it is polled is
+	// not stored.
+	//
+	// As with Collections, earlier releases of the library refuse the snapshot topic. A flow without InOrder
+	// also refuses it while events are waiting; see docs/flows/changes.md.
+	//
+	// Windows do not need InOrder for reproducible final results. InOrder makes their intermediate updates
+	// reproducible too, but windows then close an additional Grace later, and an event that is more than
+	// Grace behind is late even if its window is still open.
 	InOrder bool
 
-	// Grace is how far an event may be behind the time of its own input. With InOrder, an older event is not
-	// folded, but reported as by [Key.ReportLate]. Otherwise Grace is only used to explain late events.
+	// Grace is how far out of order an event may be, measured from the highest event time read from the same
+	// input. With InOrder, an older event is not folded, and is reported as if by [Key.ReportLate]. Without
+	// InOrder, Grace is used only in diagnostics about late events.
 	Grace time.Duration
 
-	// TieOrder lists the inputs whose events come first among those of the same time, such as the table of a
-	// join. It requires InOrder. The other inputs follow as described at [persistence.MergeTieOrder]. Events of
-	// one input keep the order of their offsets, or for a link, an order derived from the original events. If the
-	// link's sender has InOrder too, what one of its keys emits at one time keeps the order of emission.
+	// TieOrder decides the order of events that have the same time: events from the listed inputs come first.
+	// For example, list the table side of a join. The remaining inputs follow as described at
+	// [persistence.MergeTieOrder]. TieOrder requires InOrder.
+	//
+	// Within one input, ties are resolved by offset. Within a link, they are resolved by an order derived
+	// from the original events. If the upstream flow also uses InOrder, records that one of its keys emits at
+	// the same event time stay in the order in which they were emitted.
 	TieOrder []string
 
-	// IdleTimeout lets quiet inputs advance under [WatermarkClock]. While an input is fully processed and
-	// has had no event for this long, its time follows the wall clock minus IdleTimeout. Results then depend
-	// on when events arrive: older ones are late. It must be at least 1 s. By default the watermark waits
-	// for a quiet input. For a rekeyed topic, the sending service's setting applies. If the wall clock steps
-	// forward, idle inputs follow once the step has lasted for five minutes. The timeout continues across takeovers,
-	// and while the service is stopped.
+	// IdleTimeout lets the watermark of [WatermarkClock] advance while an input has no traffic. By default,
+	// the watermark waits for a quiet input. If set, IdleTimeout must be at least 1 s.
 	//
-	// A difference between two owners' clocks shortens or lengthens the timeout. A new owner waits at most all of it, and at least
-	// 10 s or a quarter of it, whichever is less. A member cannot notice a clock that is already ahead when its process starts.
+	// An input is idle while it is fully processed and has had no event for IdleTimeout. Its time then
+	// follows the wall clock minus IdleTimeout. This makes results depend on when events arrive, because
+	// events older than the input's time are late. For a rekeyed topic, the upstream service's IdleTimeout
+	// applies.
+	//
+	// The timeout keeps running across takeovers and while the service is stopped. If the clocks of the old
+	// and new owner differ, the timeout is shortened or lengthened accordingly. A new owner waits at most the
+	// full IdleTimeout, and at least 10 s or a quarter of IdleTimeout, whichever is less.
+	//
+	// If the wall clock jumps forward, idle inputs follow it only after the jump has lasted for five minutes.
+	// A member cannot detect a clock that was already ahead when its process started.
 	IdleTimeout time.Duration
 
 	// LateTopic receives the events passed to [Key.ReportLate], in the transaction that marks them as
@@ -200,65 +238,79 @@ type Spec[S any] struct {
 	// counted and logged.
 	LateTopic string
 
-	// Bounded makes [Flow.Run] process the inputs up to their present end, fire all event-time timers, pass the
-	// end on through links and rekeyed topics, and return nil once every partition of the group has finished. A
-	// partition's first takeover commits its ends, so a restart continues the same run, and a finished service
-	// returns at once. Later records are not processed.
+	// Bounded runs the flow as a batch. [Flow.Run] processes the inputs up to their current end, fires all
+	// event-time timers, and signals the end downstream through links and rekeyed topics. It returns nil once
+	// every partition of the group has finished. Records written after the end are not processed. A bounded
+	// run logs its progress every 10 s, and ignores IdleTimeout.
 	//
-	// A link ends when its sender does; see LinkInputs. Any other input ends at its high watermark, so what the flow
-	// writes to it comes after the end. The run waits for a transaction that is open there, and processes only its
-	// records before the end. Run logs its progress every 10 s, and ignores IdleTimeout.
+	// The end offsets are committed at each partition's first takeover. A restart therefore continues the
+	// same run, and a service that has already finished returns immediately.
 	//
-	// At the end, ticks stop without a last call, and timers of the [WallClock] that have not fired stay stored. A
-	// timer fails once its key's timers have set new ones 1,000 times after the newest event; a key with over 128
-	// timers gets 100 more for each. If a timer is due in the future, its outputs' timestamps up to that time become
-	// the present, because Kafka 4 rejects those over an hour ahead. Links keep the event time.
+	// A link ends when its upstream service ends; see LinkInputs. Any other input ends at its high watermark,
+	// so records that the flow itself writes to the input come after the end. If a transaction is open at the
+	// end offset, the run waits for it, and processes only the records before the end.
 	//
-	// Without an event-time clock, a later run that is not bounded continues after the end. With one, such a run
-	// fails, because every event would be late. To process more events, rebuild the service and the later steps, and
-	// delete the records of their links. If the group's offsets expire or are reset, the end stays in force only if
-	// a timer has fired there, so that the snapshots show it.
+	// When the inputs end:
 	//
-	// A receiver that is not bounded closes its windows when a link ends, passes the end on, logs a warning and
-	// keeps running. Any later event of that input fails with [ErrTimestamp].
+	//   - Ticks stop, without a final call.
+	//   - [WallClock] timers that have not fired stay stored.
+	//   - A timer fails once its key's timers have set new timers 1,000 times after the newest event. For a
+	//     key with more than 128 timers, this limit rises by 100 per timer.
+	//   - If a timer is due in the future, its outputs' future timestamps, up to the due time, are replaced
+	//     by the current time, because Kafka 4 rejects timestamps more than an hour ahead. Links still carry
+	//     the event time.
 	//
-	// See docs/flows/chains.md for the procedure, docs/operate/upgrades.md for rollbacks, and [TestDriver.EndInput]
-	// for unit tests.
+	// A flow without an event-time clock can later run without Bounded, and continues after the end. A flow
+	// with an event-time clock fails if you try this, because every event would be late. To process more
+	// events, rebuild the service and all downstream services, and delete the records of their links. If the
+	// group's offsets expire or are reset, the end stays in force only if the snapshots record it, which they
+	// do if a timer fired at the end.
+	//
+	// If a downstream flow is not bounded, it closes its windows when the link ends, passes the end on, logs
+	// a warning and keeps running. Any later event from that input fails with [ErrTimestamp].
+	//
+	// See docs/flows/chains.md for the procedure, docs/operate/upgrades.md for rollbacks, and
+	// [TestDriver.EndInput] for unit tests.
 	Bounded bool
 
-	// LinkInputs names the inputs that other services write as links or rekeyed topics. A bounded run needs it,
-	// because such an input ends when its sender does, and may still be empty at the start. The run fails if
-	// another input turns out to be a link, and warns if one was empty. The flow's own rekeyed topics need no entry.
+	// LinkInputs lists the inputs that upstream services write as links or rekeyed topics. A bounded run
+	// needs this list because these inputs end when the upstream service ends, and may still be empty when
+	// the run starts. You do not need to list the flow's own rekeyed topics.
 	//
-	// If the run starts reading after a link's end, or the link's records were deleted, it fails after a minute
-	// without a sender.
+	// The run fails if an unlisted input turns out to be a link, and logs a warning if an unlisted input was
+	// empty. If the run starts reading after a link's end, or the link's records were deleted, the run fails
+	// after a minute without a sender.
 	LinkInputs []string
 
 	// Workers limits how many folds run in parallel across all of the member's partitions. Raise it if folds
 	// block on I/O. Folds that take only microseconds run in parallel only if they belong to different partitions.
 	//
-	// So that slow or hung folds in one partition do not stop the others, one worker is reserved for each partition
-	// that has none: up to a quarter of Workers, but at least one. A busy partition among many idle ones thus gets
-	// 6 of 8 workers. The default is GOMAXPROCS plus that reserve: 3 on two processors and 10 on eight, but 1 on one.
+	// To keep slow or hung folds in one partition from starving the others, one worker is reserved for each
+	// partition that is not using any. The reserve is limited to a quarter of Workers, but is at least one
+	// worker. For example, a busy partition among many idle partitions gets 6 of 8 workers. The default for
+	// Workers is GOMAXPROCS plus the reserve: 3 with two processors and 10 with eight. With a single
+	// processor, it is 1.
 	//
 	// Each partition also encodes up to Workers states at a time for a commit, outside this limit.
 	//
-	// A slow fold delays its key, ticks and the committed offset. Under an event-time clock, it also delays the later outputs of
-	// the partition's other keys, for up to about five seconds. The partition pauses once MaxInFlight events or 32 MiB are queued
-	// behind the fold, or while slow folds use all workers that it may have. A slow codec or local store delays the commits or
-	// reads of its own partition.
+	// A slow fold delays its own key, ticks and the committed offset. With an event-time clock, it also
+	// delays later outputs of the partition's other keys, for up to about five seconds. Backpressure pauses
+	// the partition when MaxInFlight events or 32 MiB are queued behind the fold, or while slow folds occupy
+	// all workers available to the partition. A slow codec or local store delays the commits or reads of its
+	// own partition.
 	//
-	// A stuck fold is reported as a stall, and keeps its partition. One that exceeds the optional [persistence.HandlerTimeout]
-	// stops counting against Workers. Calls that hang in several partitions can still take all workers, so give each request to
-	// another system a timeout.
+	// A stuck fold is reported as a stall, and the member keeps the partition. If you set
+	// [persistence.HandlerTimeout], a fold that exceeds it no longer counts against Workers. Folds that hang
+	// in several partitions can still occupy all workers, so put a timeout on every request to another
+	// system.
 	Workers int
 
-	// MaxInFlight limits the events per partition that have been polled but not yet folded. The default
-	// is 10,000. At that count, or at 32 MiB, backpressure stops polling of the partition. Dead-lettered
-	// events without a key count until they are committed. [persistence.MemoryBudget] may lower the size.
+	// MaxInFlight limits the number of events per partition that have been polled but not yet folded. The
+	// default is 10,000. When these events reach MaxInFlight or 32 MiB, backpressure stops polling of the
+	// partition. Dead-lettered events without a key count until they are committed.
 	//
-	// Folds also wait for a commit when a partition's uncommitted outputs, together with the events retained for rollback,
-	// reach about 64 MiB. The budget may lower that limit too.
+	// Separately, folds wait for a commit when a partition's uncommitted outputs and the events retained for
+	// rollback add up to about 64 MiB. [persistence.MemoryBudget] may lower both byte limits.
 	MaxInFlight int
 }
 
@@ -320,8 +372,8 @@ func withoutDecoding(timestamp func(*kgo.Record) (time.Time, error)) func(*kgo.R
 type Clock int
 
 const (
-	// WallClock is wall-clock time (processing time). Timers fire soon after they are due, regardless
-	// of consumer lag, and also if the clock steps past them.
+	// WallClock is wall-clock time (processing time). Timers fire soon after they are due, regardless of
+	// consumer lag. They also fire if the system clock jumps past their due time.
 	WallClock Clock = iota
 	// StreamClock is event time, which Kafka Streams calls stream time: the highest record timestamp
 	// seen in the partition. It does not advance while the partition is idle. A timer fires before the
@@ -337,23 +389,28 @@ const (
 	// make it fire only once.
 	StreamClock
 	// WatermarkClock is event time that does not depend on restarts or on the order in which inputs are
-	// merged. Each input has its own time: the highest event time read from it, committed with its offset.
-	// In a fold, [Key.Now] is the time of the event's own input, and decides whether the event is late. Timers
-	// fire when the watermark, the lowest time of all inputs, reaches them. So an event that is not late by
-	// Key.Now always comes before the timer that closes its window.
+	// merged. Package window builds on this clock.
 	//
-	// All timers wait for an input without events; see Spec.IdleTimeout. Event times are validated before
-	// they move the clock; see [ErrTimestamp]. Package window builds on this clock.
+	// Each input has its own time, which is the highest event time read from it and is committed with its
+	// offset. The watermark is the lowest time of all inputs, and a timer fires when the watermark reaches
+	// it. In a fold, [Key.Now] returns the time of the event's own input, which decides whether the event is
+	// late. As a result, an event that is not late is always folded before the timer that closes its window.
 	//
-	// Events that are read beyond the watermark take up state. Under this clock, and in a transform with links, a member therefore
-	// pauses an input that is ahead of its other inputs in event time. That changes no result, and is not a stall. An input may lead by
-	// twice Spec.MaxInFlight records, but by at least 1,000 and at most 50,000, or by 32 MiB.
+	// An input without events holds back all timers; see Spec.IdleTimeout. Event times are validated before
+	// they advance the clock; see [ErrTimestamp].
 	//
-	// Progress comes first, so state can still grow. No input is paused while the slowest has not gained on the wall clock for 3 s, or would
-	// need over 30 s to catch up. An input with live traffic is not paused either.
+	// Events that are read ahead of the watermark accumulate in the state. To limit this, a member pauses an
+	// input that is ahead of its other inputs in event time, both with this clock and in a transform with
+	// links. Pausing does not change results and does not count as a stall. An input may lead by twice
+	// Spec.MaxInFlight records (at least 1,000 and at most 50,000), or by 32 MiB.
 	//
-	// Each member compares only its own partitions, so a receiver's state grows with the distance between the sender's fastest and
-	// slowest member. To bound it, run the senders of a long backlog on one member, or give the receiver a local store.
+	// State can still grow, because progress takes priority. No input is paused while the slowest input has
+	// not gained on the wall clock for 3 s, or would need more than 30 s to catch up. An input with live
+	// traffic is not paused either.
+	//
+	// Each member compares only its own partitions, so a downstream flow's state grows with the gap between
+	// the fastest and the slowest upstream member. To bound it during a long backlog, run the upstream flows
+	// on one member, or give the downstream flow a local store.
 	WatermarkClock
 )
 
@@ -365,21 +422,25 @@ var ErrTimestamp = call.ErrTimestamp
 // Rekey forwards the events of an input to another topic under a new key, exactly once, like selectKey followed
 // by repartition in Kafka Streams. It requires [WatermarkClock].
 //
-// Each forwarded event carries its event time and the time of its source partition, which decides whether it is
-// late. Each source partition also writes watermark records, without key or value, to all partitions of To. A
-// flow that consumes To closes its windows only when the slowest source partition has passed them, so a backlog
-// gives the same results as live traffic. That flow may be this one.
+// Each forwarded event carries its own event time and the time of its source partition. The source
+// partition's time decides whether the event is late. Each source partition also writes watermark records,
+// which have no key or value, to all partitions of To. The flow that consumes To, which may be the same flow,
+// closes a window only when the slowest source partition has passed it. A backlog therefore gives the same
+// results as live traffic.
 //
 // To must exist, and only this service may write to it. Events of one source partition with the same new key
 // keep their order.
 type Rekey struct {
 	From, To string
 	// Key returns an event's new key, and replaces the fold of From. It must be deterministic and safe for
-	// concurrent use, and the returned bytes must not be modified afterwards. An error, a panic or an empty key
-	// is handled by Spec.Poison, without retries. With [DeadLetters], Key is also called for an event whose time is rejected.
+	// concurrent use, and the returned bytes must not be modified afterwards. An error, a panic or an empty
+	// key is handled by Spec.Poison, without retries. With [DeadLetters], Key is also called for an event
+	// whose time is rejected.
 	//
-	// Key must not read a [View] or other data that can change. A redelivered event is recognized by its new key, so
-	// a different result can duplicate or lose the event. To look a key up, emit the event from a fold; see Spec.Links.
+	// Key must not read a [View] or any other data that can change. The flow detects a redelivered event by
+	// its new key, so if Key returns a different key the second time, the event can be duplicated or lost. If
+	// you need a lookup to find the new key, do the lookup in a fold and emit the event from there; see
+	// Spec.Links.
 	Key func(event *kgo.Record) ([]byte, error)
 }
 
@@ -393,10 +454,10 @@ type Persist call.Persist
 // flight go into the next one, as one snapshot per key.
 func EveryEvent() Persist { return Persist(call.EveryEvent()) }
 
-// EveryN writes a key's state after n of its events. All changed keys are also written every 5 s,
-// because an unwritten key delays the committed offset. EveryN(0) writes only at that interval.
+// EveryN writes a key's state after every n events of that key. In addition, all changed keys are written
+// every 5 s, because an unwritten key holds back the committed offset. EveryN(0) writes only every 5 s.
 func EveryN(n int) Persist { return Persist(call.EveryN(n)) }
 
-// Every writes the state of all changed keys at an interval of at least 1 ms. Every(0) is
-// [EveryEvent].
+// Every writes the state of all changed keys at the given interval, which must be at least 1 ms. As a special
+// case, Every(0) is the same as [EveryEvent].
 func Every(interval time.Duration) Persist { return Persist(call.Every(interval)) }

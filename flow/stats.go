@@ -25,21 +25,25 @@ type Stats struct {
 	// InFlight is the number of polled events that are not yet folded or, for a transform, not yet
 	// committed.
 	InFlight int
-	// Keys is the number of keys in memory, and Unsaved the number with changes that wait for a
+	// Keys is the number of keys in memory, and Unsaved is the number of keys whose changes are waiting for a
 	// transaction. Both are 0 for a transform. With a [persistence.LocalStore], Keys is the number of states
-	// in the store, estimated for a partition with more than 20,000.
+	// in the store, and is an estimate for partitions with more than 20,000 states.
 	Keys, Unsaved int
 	// TimersDue is the number of keys with a timer that is due and has not fired. With a local store, it
 	// counts only the earliest timers, which are in memory.
 	TimersDue int
-	// LateEvents counts the calls of [Key.ReportLate] so far. An event that is folded again after a crash
-	// counts again, as does one that has waited for Spec.InOrder and is rolled back.
+	// LateEvents counts the calls of [Key.ReportLate] so far. An event is counted again if it is folded again
+	// after a crash, or if it was buffered by Spec.InOrder and is rolled back.
 	LateEvents uint64
-	// Watermark is the lowest watermark of the partitions, which is the Unix epoch while an input has had no
-	// event. It is zero without partitions, and without [WatermarkClock]. Once all inputs have ended, it is the
-	// last millisecond of the year 9999. persistence.PartitionHealth.EventTime has the details of each partition.
+	// Watermark is the lowest watermark of all partitions. For the details of each partition, see
+	// persistence.PartitionHealth.EventTime. Three values are special:
+	//
+	//   - The zero time: there are no partitions, or the clock is not [WatermarkClock].
+	//   - The Unix epoch: an input has not had an event yet.
+	//   - The last millisecond of the year 9999: all inputs have ended.
 	Watermark time.Time
-	// Queued is the sum of persistence.PartitionHealth.Queued, which only the steps of a job have. InFlight does not include it.
+	// Queued is the sum of persistence.PartitionHealth.Queued over all partitions. It applies only to the
+	// steps of a job, and is not included in InFlight.
 	Queued int
 }
 

@@ -18,9 +18,10 @@ import (
 // ticks run on the caller's goroutine, and each method returns when their results are committed. A
 // TestDriver needs no cleanup and is not safe for concurrent use.
 //
-// Every change is committed at once, whatever Spec.Persist says, and the key's next call starts from
-// the decoded snapshot. Data that the codec drops is therefore lost at once, not only after a restart.
-// [Retry] neither waits nor moves the clock. User code sees the simulated clock through [Key.Now].
+// The driver commits every change immediately, regardless of Spec.Persist, and decodes the snapshot for the
+// key's next call. If the codec drops data, the test therefore sees the loss immediately instead of only
+// after a restart. [Retry] does not wait or advance the clock. Your code sees the simulated clock through
+// [Key.Now].
 //
 // An error that would end Run, such as a [*FoldError] under [Stop], stops the driver. Send and
 // Advance then return that error until a restart. The committed results remain readable.
@@ -32,14 +33,15 @@ type TestDriver[S any] struct {
 
 // TestConfig describes the environment of a [TestDriver]. All fields are optional.
 type TestConfig struct {
-	// Inputs are the input topics, as in kgo.ConsumeTopics. The default is the topics in Spec.Folds and
-	// Spec.Rekey, or else one topic named "input". A Rekey's To is among them only if it has a fold.
+	// Inputs lists the input topics, like kgo.ConsumeTopics. It defaults to the topics in Spec.Folds and
+	// Spec.Rekey or, if there are none, to a single topic named "input". The default includes a Rekey's To
+	// topic only if there is a fold for that topic.
 	Inputs []string
 	// Start is the initial time of the simulated clock, which must be after the Unix epoch. The default
 	// is midnight UTC on 1 January 2000.
 	Start time.Time
-	// DefaultProduceTopic is the topic of outputs that name none, as with the kgo option. By default such
-	// outputs are rejected.
+	// DefaultProduceTopic is used for outputs whose Topic is empty, like the kgo option of the same name. By
+	// default, outputs without a topic are rejected.
 	DefaultProduceTopic string
 	// ProducerBatchMaxBytes limits the size of snapshots and outputs, as with the kgo option. The default
 	// is kgo's, about 1 MB.
@@ -89,26 +91,30 @@ func (l *deadLetterLog) observe(newSpec func() call.Spec) func() call.Spec {
 	}
 }
 
-// Send appends copies of the events to their input topics and folds them in the order given. Timers
-// that become due fire too, and outputs to an input topic are folded in turn. To end a cycle, the
-// driver stops with an error if one event causes more than about 100,000 such calls, apart from
-// those that remove stored keys or entries, as closing windows do.
+// Send appends copies of the events to their input topics and folds them in the given order. It also fires
+// the timers that become due, and folds any outputs that go to an input topic.
 //
-// Topic may be empty if there is only one input. A zero Timestamp is set to [TestDriver.Now]; other
-// timestamps do not move that clock. Spec.MaxClockSkew counts from the later of that clock and the real
-// one. Partition and Offset are assigned by the driver. If an event is nil or its topic is not an
-// input, nothing is sent and the driver keeps running.
+// The driver assigns each event's Partition and Offset. Topic may be empty if there is only one input. A zero
+// Timestamp is set to [TestDriver.Now]. An explicit Timestamp does not advance the simulated clock.
+// Spec.MaxClockSkew is measured from the simulated clock or the real clock, whichever is later.
+//
+// If an event is nil or its topic is not an input, nothing is sent and the driver keeps running.
+//
+// To break infinite loops, the driver stops with an error if one event causes more than about 100,000 further
+// folds and timer calls. Calls that remove stored keys or entries, for example to close a window, do not
+// count.
 func (d *TestDriver[S]) Send(events ...*kgo.Record) error { return d.driver.Send(events...) }
 
 // Advance moves the simulated clock forward. It stops at each timer, expiry and tick on the way, so
 // each runs at its due time. Timers run before a tick that is due at the same time.
 //
-// With event time, Advance runs only ticks and Spec.IdleTimeout, because that clock follows the events'
-// timestamps. Send an event afterwards to fire the timers.
+// Event time follows the events' timestamps, so with an event-time clock, Advance drives only ticks and
+// Spec.IdleTimeout. Send an event afterwards to fire the timers.
 func (d *TestDriver[S]) Advance(by time.Duration) error { return d.driver.Advance(by) }
 
 // EndInput ends all inputs as a bounded run does, whether or not Spec.Bounded is set. All event-time timers
-// fire, so all windows close, and links get the end of time. Send and Advance then return an error.
+// fire, which closes all windows, and the end of event time is signaled on the links. Later calls of Send and
+// Advance return an error.
 func (d *TestDriver[S]) EndInput() error { return d.driver.EndInput() }
 
 // Restart discards everything in memory and recovers from the committed snapshots. It then folds the
@@ -116,10 +122,10 @@ func (d *TestDriver[S]) EndInput() error { return d.driver.EndInput() }
 // Spec.TickEvery.
 func (d *TestDriver[S]) Restart() error { return d.driver.Restart() }
 
-// Replay resets the committed offsets to the beginning and restarts, so that every event is delivered
-// again. As in a real service, events that a snapshot already includes are skipped. Only outputs that no
-// snapshot accounts for are produced again: those emitted with [Key.Unchanged], and the dead letters of
-// events whose key is missing or too large to write.
+// Replay resets the committed offsets to the beginning and restarts, so that every event is redelivered. As
+// in a real service, events that a snapshot already includes are skipped. Only two kinds of output are
+// produced again, because no snapshot records their events: outputs emitted with [Key.Unchanged], and the
+// dead letters of events whose key is missing or too large to write.
 func (d *TestDriver[S]) Replay() error {
 	d.driver.Log.Rewind()
 	return d.Restart()
@@ -128,8 +134,8 @@ func (d *TestDriver[S]) Replay() error {
 // Now returns the time of the simulated clock. [Key.Now] returns it in whole milliseconds.
 func (d *TestDriver[S]) Now() time.Time { return d.driver.Now() }
 
-// State returns a key's state, decoded from its committed snapshot, and whether it has one. The state
-// shares no memory with the one that folds receive, but repeated calls may return the same maps and
+// State returns a key's state, decoded from its committed snapshot, and reports whether the key exists. The
+// result shares no memory with the state that folds receive, but repeated calls may return the same maps and
 // slices.
 func (d *TestDriver[S]) State(key string) (state S, exists bool) {
 	decoded, exists := d.driver.Keys[key]
@@ -153,8 +159,9 @@ func (d *TestDriver[S]) Timers(key string) map[string]time.Time {
 // Expiry returns the time set with [Key.ExpireAt], or the zero time if the key does not expire.
 func (d *TestDriver[S]) Expiry(key string) time.Time { return d.driver.Keys[key].Expiry }
 
-// Outputs returns copies of all records committed to a topic so far, oldest first. They are as they
-// were emitted, without an assigned partition, offset or timestamp. It also reads dead-letter topics.
+// Outputs returns copies of all records committed to a topic so far, oldest first. It works for dead-letter
+// topics too. The records are returned as they were emitted: the driver does not assign a partition, offset
+// or timestamp.
 func (d *TestDriver[S]) Outputs(topic string) []*kgo.Record { return d.driver.Log.Outputs(topic) }
 
 // TakeOutputs returns the records committed to any topic since its last call, oldest first, including the

@@ -21,8 +21,9 @@ type Transform struct {
 	// Each may modify and return the event. The transform takes ownership of the outputs. Poison handles
 	// errors and panics. ctx is as in Spec.Fold.
 	//
-	// An event from a link has its event time as its timestamp, and lacks the link's headers. With Links,
-	// so does an event from a rekeyed topic. Watermark records are skipped.
+	// If an event comes from a link, its Timestamp is set to its event time and the link's headers are
+	// removed. If Links is set, the same applies to events from a rekeyed topic. Watermark records are not
+	// passed to Each.
 	Each func(ctx context.Context, event *kgo.Record) (outputs []*kgo.Record, err error)
 
 	// Poison handles an event for which Each fails, or whose output the brokers reject because of its
@@ -32,14 +33,16 @@ type Transform struct {
 	// DeadLettered, if not nil, is called for each committed dead letter; see Spec.DeadLettered.
 	DeadLettered func(why *FoldError)
 
-	// Links names the output topics that carry event time; see Spec.Links. An event's time is its
-	// timestamp, and Poison handles one that is missing or more than a minute in the future; see
-	// [ErrTimestamp]. An output has that time, or a later Timestamp of its own. To take times from the
-	// payload, or to let quiet inputs advance, use a flow.
+	// Links lists the output topics that carry event time downstream; see Spec.Links. A transform uses the
+	// record's timestamp as the event time. If the timestamp is missing or more than a minute in the future,
+	// Poison handles the event; see [ErrTimestamp]. An output inherits the event's time, or keeps its own
+	// Timestamp if that is later. To read times from the payload, or to let time advance on quiet inputs, use
+	// a flow instead.
 	Links []string
 
-	// Bounded makes [Transformer.Run] process the inputs up to their present end, pass the end on through Links,
-	// and return nil once every partition of the group has finished; see Spec.Bounded and [Flow.Run].
+	// Bounded runs the transform as a batch. [Transformer.Run] processes the inputs up to their current end,
+	// signals the end downstream through Links, and returns nil once every partition of the group has
+	// finished. See Spec.Bounded and [Flow.Run].
 	Bounded bool
 
 	// LinkInputs names the inputs that other services write as links, which a bounded run must know; see

@@ -34,22 +34,27 @@ type ViewConfig[S any] struct {
 	Changed func(key string, state S, ok bool)
 	// Logger receives the view's log messages. The default is slog.Default().
 	Logger *slog.Logger
-	// Undecodable is called for a key whose latest row the codec cannot decode. Rows that were already
-	// replaced or deleted are ignored. If it returns nil, the key is absent from the view until it is
-	// written again. If it returns an error, or is not set, [View.Run] fails. Calls are sequential, and
-	// are repeated when a partition is reloaded. It must return quickly, because it blocks updates of all partitions.
+	// Undecodable is called when the codec cannot decode a key's latest row. Return nil to leave the key out
+	// of the view until it is written again. If Undecodable returns an error or is not set, [View.Run] fails.
+	// Rows that have already been replaced or deleted are ignored.
 	//
-	// A row with an unknown schema ID may be valid, so it does not remove its key. A [View] keeps the key's earlier row until
-	// the registry has the schema, and fails if it finds 20 such rows and has no other. A [StoredView] fails the reads of that key with
-	// [persistence.ErrTransient], unless the ID is too large to be one.
+	// Calls are sequential, and are repeated when a partition is reloaded. The function must return quickly,
+	// because it blocks updates of all partitions.
 	//
-	// An undecodable entry of a collection fails only the call that reads it. A record kind that the library does
-	// not know always ends Run.
+	// Special cases:
+	//
+	//   - A row with an unknown schema ID may still be valid, so its key is not removed. A [View] keeps the
+	//     key's previous row until the registry has the schema. It fails if it finds 20 rows with unknown IDs
+	//     and has no other rows. A [StoredView] fails reads of the key with [persistence.ErrTransient],
+	//     except if the number is too large to be a schema ID.
+	//   - An undecodable entry of a collection fails only the call that reads it.
+	//   - A record of a kind that the library does not know always stops Run.
 	Undecodable func(key string, err error) error
-	// MaxStaleness makes View.Ready fail while ViewStatus.Staleness is above it. It must be at least 10 seconds. The
-	// default, 0, is no limit.
+	// MaxStaleness makes View.Ready fail while ViewStatus.Staleness exceeds this duration. If set, it must be
+	// at least 10 seconds. The default, 0, means no limit.
 	MaxStaleness time.Duration
-	// StallTimeout is how long View.Run retries without progress before the view is first ready. The default is 3 minutes.
+	// StallTimeout limits how long View.Run keeps retrying without progress during the initial load. The
+	// default is 3 minutes.
 	StallTimeout time.Duration
 }
 
@@ -64,7 +69,8 @@ func internalViewConfig[S any](t ViewConfig[S]) views.Config {
 
 // ViewStatus describes how up to date a [View] or a [StoredView] is.
 type ViewStatus struct {
-	// CaughtUp is true if the view is running, and the last fetch of every partition succeeded and reached its end.
+	// CaughtUp is true if the view is running, and the last fetch of every partition succeeded and reached
+	// its end.
 	CaughtUp bool
 	// Lag is the number of unread offsets below the last high watermarks seen. It does not grow while brokers are
 	// unreachable; Staleness does.
@@ -72,8 +78,9 @@ type ViewStatus struct {
 	// AsOf is the time up to which the view is complete: it contains everything committed earlier. It is
 	// zero until the view is ready.
 	AsOf time.Time
-	// Staleness is the time since AsOf, or since Run began if that is zero. It is an upper bound, and reaches about 7
-	// seconds in a healthy view, which looks for added partitions every 5 seconds.
+	// Staleness is the time since AsOf or, while AsOf is zero, since Run started. It is an upper bound: even
+	// a healthy view reports up to about 7 seconds, because it checks for added partitions only every 5
+	// seconds.
 	Staleness time.Duration
 	// Undecodable is the number of keys that ViewConfig.Undecodable has skipped and that are not corrected yet.
 	Undecodable int
@@ -85,32 +92,36 @@ type ViewStatus struct {
 // Kafka Streams or a View in goka. It contains only committed records, normally within milliseconds
 // of their commit. For a topic that does not fit in memory, use a [StoredView].
 //
-// The entries of a flow's collections are not rows. Read them with [Map.Lookup] and [Map.Page], which like
-// [View.Get] do not wait.
+// If the topic is a flow's snapshot topic, the entries of its collections do not appear as rows. Read them
+// with [Map.Lookup] and [Map.Page]. Like [View.Get], these calls do not block on a View.
 //
-// Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
-// an event that is folded again after a crash may see newer rows than the first time.
+// A View is safe for concurrent use and may be read from a fold. Lookups are not repeatable: an event that is
+// folded again after a crash may see newer rows than it did the first time.
 //
-// A transaction's rows and entries become visible one by one. A key's entries may be ahead of its state, and
-// incomplete while "fencectl repartition" moves them.
+// The rows and entries of a transaction become visible one by one, not atomically. A key's entries may be
+// newer than its state, and may be incomplete while "fencectl repartition" is moving them.
 //
 // # Reloads
 //
-// A view drops the rows that retention or DeleteRecords removes. It reloads a partition if the log was truncated
-// or recreated, or if compaction may have removed an unread tombstone. That is possible once the view is behind
-// by half of delete.retention.ms. A view cannot detect that this setting was lowered and raised again while it
-// was disconnected.
+// A view drops the rows that retention or DeleteRecords removes. It reloads a partition if the log was
+// truncated or recreated. It also reloads if it falls behind by half of delete.retention.ms, because
+// compaction may then have removed a tombstone that the view has not read. A view cannot detect that
+// delete.retention.ms was lowered and raised again while it was disconnected.
 //
 // During a reload the old rows stay visible, so the view needs memory for both copies. ViewConfig.Changed is then
 // called for all rows of the partition.
 //
 // # Added partitions
 //
-// A view loads added partitions. If a key then has records in several, the later timestamp wins, and then the
-// higher partition. A tombstone that this library wrote deletes only its own partition's row, because "fencectl
-// repartition" may have moved the key. Another tombstone hides the other partitions' rows only until it expires,
-// so write one to each partition that has the key. A tombstone that hides no row is forgotten after a minute or
-// two, and does not hide an older row that is written to another partition after that.
+// A view automatically loads partitions that are added to the topic. If a key then has records in several
+// partitions, the record with the later timestamp wins. If the timestamps are equal, the higher partition
+// wins.
+//
+// A tombstone written by this library deletes only the row in its own partition, because
+// "fencectl repartition" may have moved the key. A tombstone from any other producer also hides the key's
+// rows in other partitions, but only until the tombstone expires. To delete a key permanently, write a
+// tombstone to every partition that has the key. A tombstone that hides no row is forgotten after a minute or
+// two, so it does not hide an older row that is written to another partition afterwards.
 type View[S any] struct {
 	_    [0]*S // prevents conversions to a view of another type
 	view *views.Memory
@@ -136,8 +147,8 @@ func NewView[S any](t ViewConfig[S]) (*View[S], error) {
 // [persistence.Table.Follow], on an undecodable row (for example [ErrNewerSnapshot] or
 // [ErrOtherCodec]), and on a panic in ViewConfig.Changed.
 //
-// A view fetches from leaders, regardless of kgo.Rack. It asks each for up to 8 MiB, or kgo.FetchMaxBytes if that
-// is less, and does not call kgo's per-record fetch hooks.
+// A view always fetches from partition leaders, regardless of kgo.Rack. It requests up to 8 MiB from each
+// leader, or kgo.FetchMaxBytes if that is less. It does not call kgo's per-record fetch hooks.
 func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error { return v.view.Run(ctx, kafka) }
 
 // Ready blocks until the view contains everything that was committed when Run started. It fails if
@@ -151,9 +162,9 @@ func (v *View[S]) Ready(ctx context.Context) error { return v.view.Ready(ctx) }
 // Status reports how current the view is. It sends no request.
 func (v *View[S]) Status() ViewStatus { return ViewStatus(v.view.Status()) }
 
-// Sync blocks until the view has everything that was committed before the call, including records in added partitions and
-// behind open transactions. That takes up to about 7 seconds in a healthy view. It fails when ctx or Run ends. Do not call
-// it from the ViewConfig's functions.
+// Sync blocks until the view contains everything that was committed before the call, including records in
+// newly added partitions and records behind open transactions. In a healthy view, this takes up to about 7
+// seconds. Sync fails if ctx is done or Run returns. Do not call it from a ViewConfig callback.
 func (v *View[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx) }
 
 // Get returns a key's state and whether the key exists. It reads memory only and does not wait for
@@ -181,16 +192,19 @@ func (v *View[S]) readEntries(_ context.Context, key string, q entries.Query) ([
 	return v.view.Entries(key, q)
 }
 
-// StoredView is a [View] that keeps its rows in a store, usually on disk. Its memory use does not depend on
-// the number of keys, and after a restart it reads only the records that the store lacks, if the brokers have topic
-// IDs (Kafka 2.8). Rows that retention has removed disappear at once, but stay on disk until the log start has risen
-// by an eighth of the log's length.
+// StoredView is like a [View], but keeps its rows in a store, usually on disk. Its memory use does not depend
+// on the number of keys. After a restart, it fetches only the records that the store is missing, provided
+// that the brokers support topic IDs (Kafka 2.8).
 //
-// Its reads can block and fail. They wait while the copy is incomplete: until the view is first ready, and
-// while a discarded copy is loaded again. A key is never reported as absent because of a reload or an error.
-// The same holds for the entries that [Map.Lookup] and [Map.Page] read from it.
+// Unlike with a View, reads can block and fail. They block while the local copy is incomplete, which is
+// during the initial load and while a discarded copy is being reloaded. A reload or an error never makes a
+// key appear absent. The same applies to entries read with [Map.Lookup] and [Map.Page].
 //
-// Its methods are safe for concurrent use and may be called from a fold, but not from the ViewConfig's functions.
+// Rows that retention has removed disappear from the view immediately, but stay on disk until the log start
+// offset has advanced by an eighth of the log's length.
+//
+// A StoredView is safe for concurrent use. Its methods may be called from a fold, but not from a ViewConfig
+// callback.
 type StoredView[S any] struct {
 	_    [0]*S // prevents conversions to a view of another type
 	view *views.Stored
@@ -201,8 +215,8 @@ type StoredView[S any] struct {
 //
 // t.Changed must be nil, because a restart does not deliver the stored rows again.
 //
-// If a new codec rejects a stored row, t.Undecodable applies when that row is first read. Each key that it skips
-// takes memory.
+// If you change the codec and it rejects a stored row, t.Undecodable is called when the row is first read.
+// Every key that is skipped in this way takes up memory.
 func NewStoredView[S any](t ViewConfig[S], s store.Store) (*StoredView[S], error) {
 	v, err := views.NewStored(internalViewConfig(t), s)
 	if err != nil {
@@ -232,20 +246,21 @@ func (v *StoredView[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx
 // Get returns a key's state, which the caller owns, and whether the key exists. It looks the key up in the
 // copy of each partition, and decodes the row on every call.
 //
-// Get waits while the copy is incomplete, and while the key's row is undecodable and a correction may still
-// follow in the log. It fails if ctx ends during such a wait, if the store fails, or if Run has returned. A fold
-// should return that error: [Retry] applies, and then the flow stops without a dead letter.
+// Get blocks while the local copy is incomplete. It also blocks if the key's row is undecodable and a
+// corrected row may still follow in the log. It fails if ctx is done while it is waiting, if the store fails,
+// or if Run has returned. A fold should return the error. The flow then applies any [Retry] policy and, if
+// the error persists, stops without writing a dead letter.
 func (v *StoredView[S]) Get(ctx context.Context, key string) (state S, ok bool, err error) {
 	p, ok, err := v.view.Get(ctx, key)
 	return codecs.Value[S](p), ok, err
 }
 
-// Range calls each for the keys in bytewise order, until it returns false. It waits and fails like
-// [StoredView.Get], and also fails when ctx ends. If it returns nil, it has left out no key that was in the view
-// throughout the call.
+// Range calls the function each for every key, in bytewise order, until the function returns false. Range
+// blocks and fails like [StoredView.Get], and also fails when ctx is done. If it returns nil, it has not
+// skipped any key that was in the view for the whole call.
 //
-// Range is not a snapshot: it reads about a thousand rows at a time. It holds no lock during the calls, so
-// each may be slow and may read the view.
+// Range does not see a consistent snapshot, because it reads about a thousand rows at a time. It holds no
+// lock while calling the function, which may therefore be slow and may read the view.
 func (v *StoredView[S]) Range(ctx context.Context, each func(key string, state S) bool) error {
 	return v.view.Range(ctx, withTypedState(each))
 }
@@ -254,6 +269,7 @@ func (v *StoredView[S]) readEntries(ctx context.Context, key string, q entries.Q
 	return v.view.Entries(ctx, key, q)
 }
 
-// ErrViewUnavailable is matched by the errors of a [StoredView]'s reads. If a fold, timer, tick or transform
-// returns such an error, [Retry] applies, but Run then stops instead of writing a dead letter.
+// ErrViewUnavailable matches the errors returned by reads of a [StoredView]. If a fold, timer, tick or
+// transform returns this error, [Retry] applies as usual. If the error persists, Run stops instead of writing
+// a dead letter.
 var ErrViewUnavailable = usercode.ErrViewUnavailable

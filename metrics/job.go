@@ -8,11 +8,12 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// NewJob returns a collector for all steps of a job. Each step has the metrics of [New] and the progress of its backfill,
-// and its "group" label is JOB.STEP. Call it before the member runs; otherwise registering the collector fails.
+// NewJob returns a collector for all steps of a job. For each step, it exports the same metrics as [New] plus
+// the progress of the step's backfill, with JOB.STEP as the "group" label. Call NewJob before the member
+// runs; otherwise registering the collector fails.
 //
-// The collector is safe for concurrent use. If the brokers do not respond, a scrape blocks for up to 3 seconds, however
-// many steps there are, and omits the consumer lag.
+// The collector is safe for concurrent use. If the brokers do not respond, a scrape blocks for up to 3
+// seconds, however many steps there are, and omits the consumer lag.
 func NewJob(member *stream.Member) prometheus.Collector {
 	job := jobCollector{member: member}
 	for _, s := range member.Steps() {

@@ -1,5 +1,5 @@
-// Package metrics exports Prometheus metrics for a module and the flows that run on it, including
-// readiness, consumer lag, transactions, fencing, dead-letter records, standbys, the local store and a sink's database:
+// Package metrics exports Prometheus metrics for a module and the flows that run on it, including readiness,
+// consumer lag, transactions, fencing, dead-letter records, standbys, the local store and a sink's database:
 //
 //	prometheus.MustRegister(metrics.New(module, accounts))
 //

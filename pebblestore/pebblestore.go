@@ -18,15 +18,17 @@ import (
 // New returns a store in the directory dir. It does no I/O: the errors below are returned when the store
 // is opened, for example by Module.Run.
 //
-// The directory is created if it is missing. It must be writable and used for nothing else. It may also hold
-// hidden files, system files such as lost+found and Thumbs.db, and the directories of other stores; the store
-// leaves those alone. Each module and view needs its own directory. If another process holds it, opening waits
-// 5 seconds and then fails. The files are private to the user, and may be deleted.
+// Each module and view needs its own writable directory, which is created if it is missing. If another
+// process is using the directory, opening the store waits for 5 seconds and then fails. Do not keep other
+// data there. The store tolerates, and leaves alone, only hidden files, system files such as lost+found and
+// Thumbs.db, and the directories of other stores. The store's files are private to the user, and are safe to
+// delete.
 //
-// memoryBudget is in bytes and at least 1 MiB; 64 << 20 is a good start. It covers any number of
-// partitions. Half is for recently written rows and Pebble's block cache. The other half is for decoded states and for
-// writes that are not stored yet. The process needs more than that, for Kafka's buffers and the garbage collector.
-// In a program that is built with cgo, the first half is outside Go's heap, so GOMEMLIMIT does not cover it.
+// memoryBudget is in bytes and must be at least 1 MiB; 64 << 20 is a good starting point. All partitions
+// share the budget. Half of it goes to recently written rows and Pebble's block cache, and the other half to
+// decoded states and writes that have not been stored yet. The process needs additional memory for Kafka's
+// buffers and the garbage collector. In a program built with cgo, the first half is allocated outside Go's
+// heap, so GOMEMLIMIT does not cover it.
 //
 // Damaged or missing files are restored from Kafka. Any other failure, such as a full disk, ends the
 // service with an error and leaves the data as it was at the last flush.

@@ -19,13 +19,14 @@ import (
 
 // Service describes the service that [Check] tests.
 type Service struct {
-	// Run runs one instance of the service, or is the method Run of a stream.Job. Required.
+	// Run runs one instance of the service. For a stream.Job, pass the job's Run method. Required.
 	Run Run
 	// Events are the input records, in order. At least six are required so that faults can be injected
-	// between them; the more transactions they cause, the better the coverage. Each goes to the input
-	// that its Topic names, which may be empty if there is only one. Events without a Timestamp get the
-	// same one in every run, 1 ms apart from the start of the virtual clock. [Cluster.Produce] describes
-	// how the partition is chosen.
+	// between them. The more transactions they cause, the better the coverage.
+	//
+	// Each event is produced to its Topic, which may be empty if the service has only one input. See
+	// [Cluster.Produce] for how the partition is chosen. Events without a Timestamp get timestamps that are
+	// the same in every run: 1 ms apart, beginning at the start of the virtual clock.
 	Events []*kgo.Record
 	// Inputs lists the topics that the service consumes. The default is the topics of Events. Set it if
 	// an input has no events, such as a topic to which the service itself rekeys or feeds results back.
@@ -33,8 +34,11 @@ type Service struct {
 	// SnapshotTopic is the name of the snapshot topic. By default it is generated.
 	SnapshotTopic string
 	// Outputs lists the topics that the service produces to, including dead-letter topics. Check creates
-	// them. It fails if the service writes no outputs, snapshots or External entries, since there is
-	// nothing to compare. A job creates its topics for late records and dead letters itself; do not list them.
+	// these topics. Do not list a job's topics for late records and dead letters, which the job creates
+	// itself.
+	//
+	// Check fails if the service writes no outputs, snapshots or External entries, because there would be
+	// nothing to compare.
 	Outputs []string
 	// Partitions is the partition count of every topic. The default is 2.
 	Partitions int32
@@ -42,9 +46,11 @@ type Service struct {
 	// a snapshot topic.
 	Stateless bool
 	// Rest is how much virtual time to wait after the last event before comparing results. Set it if the
-	// service has timers, or a flow.Persist policy that delays writes. Each hour costs about one second
-	// of CPU time per run, and about a minute for a job with stream.Source.ArrivalTime, so give that one short deadlines.
-	// Event-time timers need no Rest, unless they depend on flow.Spec.IdleTimeout or on ArrivalTime.
+	// service has timers, or a flow.Persist policy that delays writes. Event-time timers need Rest only if
+	// they depend on flow.Spec.IdleTimeout or stream.Source.ArrivalTime.
+	//
+	// Each virtual hour costs about one second of CPU time per run. For a job that uses ArrivalTime, an hour
+	// costs about a minute, so test the job with short deadlines.
 	//
 	// Faults delay events, so a wall-clock timer that is due between two events can fire in a different
 	// order. Make all timers due after the last event, or use [Bubble].
@@ -58,8 +64,8 @@ type Service struct {
 	// as the rows of a fake database. It is called after each run, and compared like the state. Setup
 	// must empty that system.
 	External func() map[string]string
-	// EmptyStates declares that the states are meant to have no content, as in a set of keys. Without
-	// it, a service fails if each snapshot is "{}", which encoding/json writes for a struct with only
+	// EmptyStates declares that the states are intentionally empty, as in a set of keys. By default, Check
+	// fails if every snapshot is "{}", because this is what encoding/json writes for a struct with only
 	// unexported fields.
 	EmptyStates bool
 	// Skip names the [Scenarios] that do not apply to the service; see Scenario.Doc. [Check] reports them
@@ -116,18 +122,28 @@ func (s Service) validate() error {
 // committed, and state, collections and outputs must match the runs without faults, with no output lost or
 // duplicated. Output order is ignored, because it is not defined across keys.
 //
-// Two scenarios apply only to a service that uses [persistence.Module.Process]. They crash a member after each event of a key,
-// up to 100 times, and verify that the function recognizes the records that are redelivered.
+// Two scenarios apply only to a service that uses [persistence.Module.Process]. They crash a member after
+// each event of a key, up to 100 times, and verify that the function recognizes the records that are
+// redelivered.
 //
-// For a job of package stream, a scenario whose fault strikes one transaction or topic has a subtest for each step. Check
-// compares the state of all steps, and the late records and dead letters too. It fails if the events never reach one
-// of the steps, and if the job is bounded. Events that still wait for their time are not compared. A subtest waits until
-// its step has work, and is skipped with a reason if its fault cannot apply to that step.
+// # Jobs
 //
-// Of a job's table, Check compares the final rows in its topic, which it makes a compacted one. It produces the records behind the
-// table of a Lookup first, because an event may or may not find a row that is written after it. Some results still depend on timing:
-// the updates from Table.Rows, and lookups in a table that follows from their own events or waits for event time. Check does not
-// compare those or what follows from them, and logs the outputs concerned.
+// For a job of package stream, Check compares the state of all steps, as well as the late records and dead
+// letters. Events that are still waiting for event time to advance are not compared. Check fails if the job
+// is bounded, or if the events never reach one of its steps.
+//
+// A scenario that injects a fault into a single transaction or topic runs one subtest per step. The subtest
+// waits until its step has work. If the fault cannot apply to the step, the subtest is skipped with a reason.
+//
+// # Tables
+//
+// For a job's table, Check makes the table's topic compacted and compares its final rows. Records that feed
+// the table of a Lookup are produced first, because an event may or may not find a row that is written after
+// the event.
+//
+// Some results still depend on timing: the updates from Table.Rows, lookups in a table that is derived from
+// the same events, and lookups in a table that waits for event time. Check does not compare these results or
+// anything downstream of them, and logs which outputs it left out.
 func Check(t *testing.T, s Service) {
 	t.Helper()
 	want, ok := expectedOutcome(t, s)
@@ -172,8 +188,8 @@ type hints struct {
 	external    string // a value of Service.External is wrong; the default is lostEvent
 }
 
-// Check is like the function [Check], but runs only this scenario. A scenario for [persistence.Module.Process] passes
-// if the service does not use Process.
+// Check is like the function [Check], but runs only this scenario. A scenario for
+// [persistence.Module.Process] passes if the service does not use Process.
 func (s Scenario) Check(t *testing.T, service Service) {
 	t.Helper()
 	if s.needsState && service.Stateless {

@@ -39,10 +39,10 @@ import (
 // ignored. Settings that must be unique per process, such as kgo.InstanceID, must be unique per
 // call.
 //
-// The method Run of a stream.Job is such a function. The job keeps its own groups and topics.
+// The Run method of a stream.Job can be used directly. A job keeps its own groups and topics.
 //
-// If the service's own options include [persistence.LocalStore], opts replace that store with one in
-// memory, and the service's store is never opened. See [Cluster.Start].
+// If the service's own options include [persistence.LocalStore], opts substitute an in-memory store, and the
+// service's store is never opened. See [Cluster.Start].
 //
 // Run must not open listeners or use HTTP clients, because virtual time cannot advance while a
 // goroutine waits on a real network. After one minute in that state, the test binary panics with the
@@ -126,9 +126,10 @@ func (c *Cluster) Kafka() []kgo.Opt {
 //
 // An event goes to the input that its Topic names, or to [Cluster.Input] if Topic is empty.
 //
-// A test with one input need not call [Cluster.SetInputs]: the Topic of the first event names the
-// input, if it is produced before [Cluster.Start] or directly after it. Later than that, events with
-// an unknown Topic go to Input under its existing name. A second unknown Topic fails the test.
+// A test with a single input does not need [Cluster.SetInputs]. If you produce the first event before
+// [Cluster.Start] or directly after it, the event's Topic becomes the name of the input. After that point the
+// input keeps its name, and events with an unknown Topic are produced to Input. Using a second unknown Topic
+// fails the test.
 //
 // The partition is chosen by the default key hash of kgo and the Java producer, and Record.Partition
 // is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
@@ -204,8 +205,9 @@ func (c *Cluster) snapshotTopic(s step) string {
 	return c.env.State
 }
 
-// Read returns a topic's committed records, ordered by partition and offset. It omits the watermark records of
-// a link or rekeyed topic. In a job's link, it returns a record for each event of a pack, and those share an offset.
+// Read returns a topic's committed records, ordered by partition and offset. It omits the watermark records
+// of links and rekeyed topics. A job's link can pack several events into one Kafka record; Read returns them
+// as separate records with the same offset.
 func (c *Cluster) Read(topic string) (all []*kgo.Record) {
 	c.env.Helper()
 	topics, err := kadm.NewClient(c.env.Admin).ListTopics(c.env.Ctx, topic)
@@ -228,8 +230,8 @@ func (c *Cluster) readEvents(topic string, partition int32) []*kgo.Record {
 	return slices.DeleteFunc(c.env.Read(topic, partition), format.IsWatermarkRecord)
 }
 
-// Eventually waits until condition returns true. After one minute of virtual time it fails the test
-// with the description what. To wait longer, call time.Sleep first.
+// Eventually waits until condition returns true. After one minute of virtual time, it fails the test with a
+// message that includes what, a description of the condition. To wait longer, call time.Sleep first.
 func (c *Cluster) Eventually(what string, condition func() bool) {
 	c.env.Helper()
 	for start := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
@@ -243,17 +245,25 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 // after one minute of virtual time, or with the members' errors if all of the given members exit
 // first.
 //
-// If the service's clock follows its events and one of the members is running, Settle also waits for the
-// effects of the time that those events have reached: the watermark records of rekeyed topics, and the timers
-// that are due in all of a partition's inputs. It does not wait for flow.Spec.IdleTimeout; call time.Sleep first.
-// Nor does it wait for a rekeyed topic to pass the wall clock plus flow.Spec.MaxClockSkew.
+// # Event time
 //
-// For a job, Settle waits for all of that in every step, and for the end of a default wait. For a bounded job, it waits
-// until the members have returned. Events that wait for their time count once the step has stored them. That takes about a second, or
-// ten with over 1,000 in a partition. All tables are then up to date, but steps may drop their expired state later.
+// If the service uses event time and one of the members is running, Settle also waits for everything that the
+// events' times trigger: the watermark records of rekeyed topics, and the timers that are due according to
+// all of a partition's inputs. Settle does not wait for flow.Spec.IdleTimeout, so call time.Sleep first to
+// let it elapse. It also does not wait for a rekeyed topic's time to pass the wall clock plus
+// flow.Spec.MaxClockSkew.
 //
-// Settle follows a cycle of stream.Config.Feedback to its end. With stream.Source.ArrivalTime, or an IdleTimeout of one second, it also
-// waits until the time has passed all events. For a later deadline, call time.Sleep first.
+// # Jobs
+//
+// For a job, Settle waits for the same conditions in every step, and for the default wait for out-of-order
+// events to end. For a bounded job, it waits until the members have returned. An event that is waiting for
+// event time to advance counts as settled once its step has stored it. This takes about a second, or ten
+// seconds if more than 1,000 events are waiting in a partition. When Settle returns, all tables are up to
+// date, but steps may not have dropped their expired state yet.
+//
+// With stream.Config.Feedback, Settle waits until no more events are fed back. With
+// stream.Source.ArrivalTime, or an IdleTimeout of one second, it also waits until event time has passed all
+// events. To reach a later deadline, call time.Sleep first.
 func (c *Cluster) Settle(members ...*Member) {
 	c.env.Helper()
 	defer c.awaitAllTimes()()
@@ -404,8 +414,8 @@ func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
 }
 
 // Rewind resets the group's offsets to the start of every input topic, like kafka-consumer-groups
-// --reset-offsets. The group must have no members. For a job it resets every step, and a step that feeds another
-// then refuses to run.
+// --reset-offsets. The group must have no members. For a job, Rewind resets every step, after which any step
+// that feeds a downstream step refuses to run.
 func (c *Cluster) Rewind() {
 	c.env.Helper()
 	for _, s := range c.steps() {
@@ -442,15 +452,21 @@ const (
 	heartbeatInterval = 2 * time.Second
 )
 
-// Start runs an instance of the service in a new goroutine, and stops it at the end of the test. The
-// group's session timeout is six seconds. If the service sets a RevokeTimeout that is not shorter
-// than that, override it after opts. A service with [persistence.Stateless] ignores the cluster's snapshot topic.
+// Start runs an instance of the service in a new goroutine, and stops it at the end of the test. The group's
+// session timeout is six seconds. If the service sets a RevokeTimeout of six seconds or more, override it
+// with a shorter timeout after opts. A service with [persistence.Stateless] ignores the cluster's snapshot
+// topic.
 //
-// If the service has a local store, each member gets its own in memory, with a cache of 1 MiB. It has the
-// contents left by the member that stopped or crashed last, as after a restart on the same disk. It is empty if
-// there is no such member, or another one has taken its contents. To choose the store yourself, add
-// [persistence.LocalStore] after opts. In a job, each step that has a store from Config.StepOptions gets its own
-// in memory, always. To exercise a codec, choose store.Memory(0): it has no cache, so nearly every event decodes a state.
+// # Local stores
+//
+// If the service has a local store, each member gets its own in-memory store with a 1 MiB cache. To simulate
+// a restart on the same disk, a new member inherits the contents left by the member that most recently
+// stopped or crashed. The store starts empty if no member has stopped yet, or if another member has already
+// inherited the contents.
+//
+// To choose the store yourself, add [persistence.LocalStore] after opts. For example, store.Memory(0)
+// exercises your codec: it has no cache, so nearly every event decodes a state. In a job, a store from
+// Config.StepOptions is always replaced by a separate in-memory store for each step.
 func (c *Cluster) Start(run Run) *Member {
 	c.env.Helper()
 	net := c.env.NewNetwork()

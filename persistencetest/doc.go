@@ -13,18 +13,18 @@
 //		})
 //	}
 //
-// A flow passes if its only effects are its state and the records that it emits. So
-// does a handler, or a loop around Module.Poll, that writes with Submit or Apply and skips
-// the events that their key's snapshot already contains.
+// A flow passes if its only effects are its state and the records that it emits. A handler or a loop around
+// Module.Poll passes if it writes with Submit or Apply, and skips events that their key's snapshot already
+// contains.
 //
 // The scenarios detect code that bypasses those mechanisms: outputs sent by a separate
 // producer, state kept in a variable across rebalances, events that are folded twice,
 // and a call of Advance or Done before the event's write has committed. Check also
 // fails a service that writes nothing, or stores every state as "{}".
 //
-// Under Module.Process, Check also crashes members behind a slow record, and between a
-// committed write and the function's return. For a redelivered record, the function must
-// ask Snapshot.Contains of a state that the first delivery wrote.
+// For a service that uses Module.Process, Check also crashes members while a slow record is holding back the
+// offset, and after a write has committed but before your function returns. To pass, the function must detect
+// a redelivered record by calling Snapshot.Contains on a state that the first delivery wrote.
 //
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a
@@ -33,9 +33,9 @@
 // A service with persistence.LocalStore needs no changes. Each member gets a store in
 // memory instead, whose contents pass to the next member after a stop or crash.
 //
-// A job of package stream needs no changes either: pass its method Run. Check finds the
-// steps, aims each fault at each of them in turn, and compares the state of all steps,
-// the late records and the dead letters too. Of a table, it compares the final rows.
+// A job of package stream needs no changes either: pass its Run method. Check discovers the job's steps and
+// injects each fault into each step in turn. It compares the state of all steps, the late records, the dead
+// letters, and the final rows of tables.
 //
 // To assert specific results or write your own scenario, use [Bubble]. It provides a
 // [Cluster] on which the test produces events and starts, stops and crashes members.
@@ -52,8 +52,8 @@
 // Check adds events while the service runs, so it refuses a bounded job. Check the job
 // without Bounded, or use [Bubble] and produce all events before Start.
 //
-// Events that a service emits to its own inputs interleave with the others differently
-// in each run. Its results must not depend on that order, or on those inputs' offsets.
+// If a service emits events to its own inputs, they interleave with the other events differently in each run.
+// The service's results must not depend on this order, or on the offsets in these inputs.
 //
 // Virtual time cannot advance while a goroutine waits on a real network, so [Run]
 // must not open listeners or use HTTP clients. Start them in main. If health probes

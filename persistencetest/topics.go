@@ -52,9 +52,9 @@ func (c *Cluster) SetInputs(names ...string) {
 	c.first.inUse, c.first.declared = true, true
 }
 
-// Input returns the name of the first input topic. That is the first name passed to
-// [Cluster.SetInputs], or else the Topic of the first event (see [Cluster.Produce]), or else
-// "sample-input". The name does not change after this call. Input may be called from any goroutine.
+// Input returns the name of the first input topic, which is the first name passed to [Cluster.SetInputs].
+// Without SetInputs, it is the Topic of the first event (see [Cluster.Produce]), or "sample-input" by
+// default. Once Input has been called, the name no longer changes. Input may be called from any goroutine.
 func (c *Cluster) Input() string {
 	c.first.Lock()
 	defer c.first.Unlock()
@@ -65,8 +65,8 @@ func (c *Cluster) Input() string {
 // CreateInput creates another input topic, which members consume if they are started afterwards. Use
 // it to test a deploy that adds an input; otherwise [Cluster.SetInputs] is simpler.
 //
-// Members also consume [Cluster.Input], unless CreateInput has created two or more topics and the
-// test has not used that input before it starts them.
+// Members normally consume [Cluster.Input] as well. They leave it out if CreateInput has created two or more
+// topics and the test has not used Input before starting the members.
 func (c *Cluster) CreateInput(name string) {
 	c.env.Helper()
 	c.CreateTopic(name)
@@ -143,8 +143,9 @@ func (c *Cluster) CreateTopic(name string) {
 	c.env.CreateTopic(name, c.env.Partitions, nil)
 }
 
-// CreateTable creates a compacted topic for a flow.View or a job's table, and writes copies of the rows to it. Their
-// Topic and Partition are ignored. If a test changes the rows of a job's table later, make that topic an input instead.
+// CreateTable creates a compacted topic for a flow.View or a job's table, and writes copies of the rows to
+// it. Their Topic and Partition are ignored. If a test changes the rows of a job's table later, make that
+// topic an input instead.
 func (c *Cluster) CreateTable(name string, rows ...*kgo.Record) {
 	c.env.Helper()
 	c.env.CreateTopic(name, c.env.Partitions, compacted)

@@ -16,15 +16,19 @@ func Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
 	return Schema("").Enqueue(ctx, tx, records...)
 }
 
-// Enqueue adds records to the outbox, in one round trip. If tx commits, a [Relay] publishes each exactly once. Enqueue stores
-// a record's Topic, which is required, and its Key, Value, Headers, Timestamp and Partition. It keeps no reference to them.
-// The relay's partitioner decides whether Partition is used. The record's Context is not stored, so
-// [persistence.PlaceBy] has no effect.
+// Enqueue adds records to the outbox as part of tx, in one round trip. If tx commits, a [Relay] publishes
+// each record exactly once. If Enqueue returns an error, roll tx back. Inside a [Sink], use [Tx.Emit]
+// instead.
 //
-// A transaction's records are published in order. Those of different transactions are in order if the first had committed when
-// the second enqueued. So to keep the order of a key, lock or update its row before calling Enqueue.
+// Enqueue stores each record's Topic, which is required, and its Key, Value, Headers, Timestamp and
+// Partition. It does not retain the records. The relay's partitioner decides whether Partition is used. The
+// record's Context is not stored, so [persistence.PlaceBy] has no effect.
 //
-// After an error, roll tx back. In a [Sink], use [Tx.Emit] instead.
+// # Ordering
+//
+// The records of one transaction are published in order. Records from two transactions are published in order
+// if the first transaction committed before the second called Enqueue. To keep a key's records in order, lock
+// or update the key's row before calling Enqueue.
 func (s Schema) Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
 	if err := errors.Join(s.validate(), checkRecords("Enqueue", records)); err != nil {
 		return err

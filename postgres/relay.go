@@ -13,36 +13,45 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Relay publishes each row of the outbox exactly once for read_committed consumers, and then deletes it. Each record gets the
-// header "outbox.id" with the ID of its row. Do not change the fields after calling Run.
+// Relay publishes each row of the outbox exactly once for read_committed consumers, and then deletes it. Each
+// record gets the header "outbox.id" with the ID of its row. Do not change the fields after calling Run.
 //
-// One member publishes a schema's outbox, so use several schemas for more throughput, each with its own group and topics.
+// Only one member at a time publishes a schema's outbox. For more throughput, use several schemas, each with
+// its own group and topics.
 //
-// A long database transaction delays no other's records, but keeps PostgreSQL from vacuuming the deleted rows. The relay skips
-// those by their column seq, for which it reads pg_locks. Stop the relay before you set that column's sequence back.
+// Rows are published in the order of their seq column, so leave the column's sequence at CACHE 1. The relay
+// checks the sequence on every read. If the sequence is cached or descending, the relay keeps publishing but
+// logs an error every minute. Stop the relay before you reset the sequence to a lower value.
 //
-// Rows are published in the order of seq, so keep the sequence at CACHE 1. The relay checks it with each read. While it is cached
-// or descending, the relay keeps publishing, and logs an error every minute.
+// A long database transaction does not delay the records of other transactions, but it prevents PostgreSQL
+// from vacuuming deleted rows. The relay uses seq to skip over the deleted rows, and reads pg_locks to do so.
 type Relay struct {
 	Pool   *pgxpool.Pool // required; Run does not close it
 	Schema Schema
 
-	// MaxBatch and MaxBytes limit the rows of one Kafka transaction, and the size of their keys, values and headers. The defaults
-	// are 5,000 and 4 MiB, and MaxBatch is at most 50,000. A row that exceeds MaxBytes is published alone. During a backlog, the relay
-	// has two batches in memory.
+	// MaxBatch limits the number of rows in one Kafka transaction. The default is 5,000, and the maximum is
+	// 50,000. MaxBytes limits the total size of their keys, values and headers. The default is 4 MiB, and a
+	// row larger than MaxBytes is published on its own. During a backlog, the relay holds two batches in
+	// memory.
 	MaxBatch, MaxBytes int
 	// PollInterval is the pause after finding the outbox empty. The default is 20 ms.
 	PollInterval time.Duration
-	// Retention is how long Kafka keeps the receipt of a batch, and so how far a restore may take the database back. The default
-	// is one hour. Receipts take about 240 bytes per batch and 16 per row, and each takeover reads them. While there are more than
-	// a million, the relay pauses after each batch that is not full, for a millionth of Retention and at most 1 s. That limits
-	// their number only if batches are rarely full, so keep MaxBatch large if Retention is long.
+	// Retention is how long Kafka keeps each receipt, the relay's record of which rows it published in a
+	// batch. It determines how far back you can restore the database. The default is one hour.
+	//
+	// Receipts take about 240 bytes per batch plus 16 bytes per row, and are read at every takeover. While
+	// there are more than a million receipts, the relay pauses after each partial batch for a millionth of
+	// Retention, up to 1 s. The pause limits the number of receipts only if batches are rarely full, so keep
+	// MaxBatch large if Retention is long.
 	Retention time.Duration
 	// Timeout limits each statement, and the wait for its connection. The default is 30 s.
 	Timeout time.Duration
-	// SetAside makes the relay continue after a row that the brokers refuse, such as one that is too large. The row stays in the
-	// outbox with its error column set, and later rows of its key overtake it. By default such a row ends Run.
-	// To retry the row, set that column to null, which the relay notices within a minute. A missing topic always ends Run.
+	// SetAside makes the relay skip a row that the brokers reject, for example because it is too large. By
+	// default, a rejected row stops Run. A missing topic stops Run even with SetAside.
+	//
+	// A skipped row stays in the outbox with its error column set, and later rows with the same key are
+	// published ahead of it. To retry the row, set its error column to null. The relay notices within a
+	// minute.
 	SetAside bool
 }
 
@@ -58,13 +67,18 @@ const (
 
 // Run publishes the outbox. It blocks and shuts down like [persistence.Module.Run], and the caller must close m.
 //
-// m needs a snapshot topic for the receipts, and an input topic with one partition. That topic stays empty: whichever member
-// of the group owns its partition 0 publishes. So run any number of members. Each schema needs a group and topics of its own.
+// The module needs a snapshot topic for the receipts (see Relay.Retention), and an input topic with one
+// partition. The input topic stays empty and only serves to elect the publisher: the member that owns
+// partition 0 publishes. You can therefore run any number of members. Each schema needs its own group and
+// topics.
 //
-// Run waits for a database that is unavailable or read-only. It also waits if the database has lost rows that were published, until a
-// [Sink] emits the same ones again or an operator accepts the loss. [persistence.Module.Health] reports both. Run returns an error
-// for a refused row, for a missing topic, table or permission, for a write that fails as in [persistence.Partition.Write],
-// and with [ErrMismatch].
+// Run waits while the database is unavailable or read-only. If the database has lost rows that were already
+// published, Run waits until a [Sink] emits the same rows again or an operator accepts the loss.
+// [persistence.Module.Health] reports both conditions.
+//
+// Run returns an error if the brokers reject a row, if a topic, table or permission is missing, or if a write
+// fails as described at [persistence.Partition.Write]. If the database and Kafka disagree, the error matches
+// [ErrMismatch].
 func (r *Relay) Run(ctx context.Context, m *persistence.Module) error {
 	if err := r.validate(); err != nil {
 		return err

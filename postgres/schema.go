@@ -13,8 +13,9 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// Schema is the name of the PostgreSQL schema that holds the library's tables. The zero value means "persistence". The
-// name is always quoted, so it is case-sensitive. Sinks can share a schema. Each schema has one outbox and one [Relay].
+// Schema is the name of the PostgreSQL schema that holds the library's tables. The zero value means
+// "persistence". The name is always quoted, so it is case-sensitive. Sinks can share a schema. Each schema
+// has one outbox and one [Relay].
 type Schema string
 
 const defaultSchema = "persistence"
@@ -28,8 +29,9 @@ var migrations = []string{createTables}
 // Migrate is [Schema.Migrate] for the default schema.
 func Migrate(ctx context.Context, pool *pgxpool.Pool) error { return Schema("").Migrate(ctx, pool) }
 
-// Migrate creates or upgrades the library's tables in one transaction, and blocks until that has committed. Several processes
-// may call it at once. If the tables are up to date, it needs only the right to read their version.
+// Migrate creates or upgrades the library's tables in one transaction, and blocks until the transaction has
+// committed. Several processes may call it concurrently. If the tables are already up to date, Migrate needs
+// only permission to read their version.
 func (s Schema) Migrate(ctx context.Context, pool *pgxpool.Pool) error {
 	scripts, err := s.Migrations()
 	if err != nil {
@@ -72,10 +74,12 @@ func (s Schema) upgrade(ctx context.Context, tx pgx.Tx, scripts []string) error 
 	return nil
 }
 
-// Migrations returns the SQL that [Schema.Migrate] runs, for a migration tool. Element i upgrades the tables to version i+1,
-// and never changes. Run each once, in a transaction. For the default schema, the scripts are also in this module's
-// migrations directory. If the schema exists and the role may not create schemas, omit the first line of the first script.
-// Migrations fails only for an invalid name.
+// Migrations returns the SQL scripts that [Schema.Migrate] runs, for use with your own migration tool. It
+// fails only if the schema name is invalid. The script at index i upgrades the tables to version i+1, and
+// never changes. Run each script once, in a transaction.
+//
+// The scripts for the default schema are also in this module's migrations directory. If the schema already
+// exists and your role is not allowed to create schemas, omit the first line of the first script.
 //
 // When you upgrade the library, run any new scripts before you deploy.
 func (s Schema) Migrations() ([]string, error) {

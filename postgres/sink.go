@@ -18,69 +18,95 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Sink applies each event of a module's inputs to the database exactly once. Do not change the fields after calling Run.
+// Sink applies each event of a module's inputs to the database exactly once. Do not change the fields after
+// calling Run.
 //
-// Several inputs need the same partition count, and are merged by timestamp. That does not guarantee that a parent row precedes
-// its child, so put events that a foreign key relates into one topic, under one key.
+// If the module has several inputs, they must have the same partition count, and are merged by timestamp.
+// Merging does not guarantee that a parent row arrives before its child, so produce events that are related
+// by a foreign key to the same topic with the same key.
 type Sink struct {
 	// Name identifies the sink's positions in the database. It is required, and must never change.
 	Name string
-	// Pool is required. Each partition uses one connection while it writes. Run does not close it. Before a failure
-	// ends Run or rejects an event, the sink discards one connection's prepared statements, which ALTER TABLE may have outdated,
-	// calls the pool's AfterConnect on it again, and tries once more. If AfterConnect fails then, it uses a new connection.
+	// Pool provides the database connections, and is required. Each partition uses one connection while it
+	// writes. Run does not close the pool.
+	//
+	// ALTER TABLE can invalidate prepared statements, so the sink makes one more attempt before a failure
+	// stops Run or rejects an event. For this attempt, it discards a connection's prepared statements and
+	// calls the pool's AfterConnect on the connection again. If AfterConnect fails, the sink uses a new
+	// connection.
 	Pool   *pgxpool.Pool
 	Schema Schema
 
-	// Apply writes a batch of events through tx, and is required. The events are in order and from one partition number of the
-	// inputs, without the watermark records of links. Calls for different partitions are concurrent. Apply may reorder the slice,
-	// but must not modify the events. ctx ends after Timeout, or half a second after the release of the partition has begun.
+	// Apply writes a batch of events to the database through tx. It is required. The events are in order, and
+	// all come from the same partition number of the inputs. The watermark records of links are filtered out.
+	// Apply is called concurrently for different partitions. It may reorder the slice, but must not modify
+	// the events. ctx is canceled after Timeout, or half a second after the member starts to release the
+	// partition.
 	//
-	// An event may be passed again, in a batch of any size, but only one transaction with it commits. So Apply must have no
-	// effect outside tx. It must return the error of any failed statement, wrapped only with %w.
+	// An event may be redelivered, in a batch of any size, but only one transaction that contains it commits.
+	// Apply must therefore have no side effects outside tx.
 	//
-	// A lost connection, a timeout, a deadlock, a limit of the whole server (such as its wraparound guard) and
-	// [persistence.ErrTransient] are retried. A missing table or permission ends Run, and so does a COMMIT or a full ROLLBACK.
-	// After a violated constraint, invalid data, an error of your own or a panic, the batch is halved until one bad event is left.
+	// If a statement fails, Apply must return the error, either unchanged or wrapped with %w. What happens
+	// next depends on the error:
 	//
-	// If partitions write the same rows, sort the events by the rows' key, with a stable sort. Otherwise they deadlock, which costs
-	// the server's deadlock_timeout each time. The sink then cuts its batches to a sixteenth, and doubles them every 3 s. It logs
-	// deadlocks and serialization failures, and counts them in [persistence.ExternalHealth].Conflicts.
+	//   - The sink retries after a lost connection, a timeout, a deadlock, a server-wide limit (such as the
+	//     wraparound guard) or [persistence.ErrTransient].
+	//   - Run stops if a table or permission is missing, or if Apply executes COMMIT or a full ROLLBACK.
+	//   - After a constraint violation, invalid data, an error of your own or a panic, the sink halves the
+	//     batch repeatedly until it has isolated the bad event; see DeadLetters.
 	//
-	// Apply runs at the connection's default isolation level. The sink's other writes, and the relay, use read committed.
+	// If different partitions write the same rows, sort the events by row key, using a stable sort. Otherwise
+	// the transactions deadlock, and each deadlock costs the server's deadlock_timeout. After a deadlock, the
+	// sink reduces its batch size to a sixteenth and then doubles it every 3 s. Deadlocks and serialization
+	// failures are logged, and counted in [persistence.ExternalHealth].Conflicts.
+	//
+	// Apply runs at the connection's default isolation level. The sink's other writes and the relay use read
+	// committed.
 	Apply func(ctx context.Context, tx *Tx, events []*kgo.Record) error
 
-	// DeadLetters is the topic for bad events. They get there through the outbox, so a [Relay] must run. By default, a bad event
-	// ends Run, after all events before it have been applied. If a dead letter is too large for Kafka, the relay omits its content,
-	// and a redrive reads the original from the input. With Relay.SetAside, it sets the whole row aside instead.
+	// DeadLetters is the topic that receives bad events. Dead letters are published through the outbox, so a
+	// [Relay] must be running. By default, a bad event stops Run once all events before it have been applied.
 	//
-	// Set [persistence.DeadLetterLimit] too. Successful tombstones do not hide the failures of events with values. At the limit,
-	// the partition retries its event every second until it succeeds. If that event is at fault, restart the member.
+	// If a dead letter is too large for Kafka, the relay omits its content, and a redrive reads the original
+	// event from the input topic. With Relay.SetAside, the relay sets the whole row aside instead.
+	//
+	// Set [persistence.DeadLetterLimit] as well. When the limit is reached, the partition retries its current
+	// event every second until it succeeds. If the event itself is bad, restart the member. Tombstones that
+	// are applied successfully do not mask the failures of events that have values.
 	DeadLetters string
 	// MaxBatch limits the events of one transaction. The default is 500. The sink never waits to fill a batch.
 	MaxBatch int
-	// Timeout limits a transaction, and the wait for its connection. The default is 30 s. The server also ends a transaction
-	// that is idle for this long.
+	// Timeout limits a transaction, and the wait for its connection. The default is 30 s. The server also
+	// ends a transaction that is idle for this long.
 	//
-	// A batch that exceeds Timeout or the server's statement_timeout is halved. For the next 100 times that duration, batches grow
-	// only as far as their measured speed allows; lower MaxBatch to avoid the wasted attempts. The member is not ready if the smaller
-	// batch fails too, or if Apply has not returned a second after the timeout. [persistence.HandlerTimeout] applies to such a call.
+	// If a batch exceeds Timeout or the server's statement_timeout, the sink halves it. For a period of 100
+	// times the exceeded timeout, batches then grow only as far as their measured speed allows. Lower
+	// MaxBatch to avoid the wasted attempts.
+	//
+	// The member reports that it is not ready if the smaller batch also fails, or if Apply has still not
+	// returned a second after the timeout. [persistence.HandlerTimeout] applies to a call that does not
+	// return.
 	Timeout time.Duration
-	// AllowCompacted permits inputs with cleanup.policy=compact, from which a sink that lags or replays gets only each key's
-	// last event. Set it if Apply needs no others, and delete.retention.ms exceeds any lag and the age of any backup.
+	// AllowCompacted permits inputs with cleanup.policy=compact. A sink that lags behind or replays a
+	// compacted topic receives only the last event of each key. Set AllowCompacted if the last event is all
+	// that Apply needs, and delete.retention.ms is longer than both the worst lag and the age of your oldest
+	// backup.
 	AllowCompacted bool
 }
 
 const defaultSinkBatch = 500
 
-// Run applies the events of m, which must be [persistence.Stateless]. It blocks and shuts down like [persistence.Module.Run],
-// and the caller must close m.
+// Run applies the events of m, which must be [persistence.Stateless]. It blocks and shuts down like
+// [persistence.Module.Run], and the caller must close m.
 //
-// Each partition continues from the position in the database, whatever the group's offset. A new sink or input starts at
-// kgo.ConsumeStartOffset, and a partition that is added later at offset 0. If the database goes back, after a restore or failover,
-// the sink applies the missing events again.
-// If Kafka no longer has them, or the database has no position, Run returns an error with [ErrMismatch].
+// Each partition resumes from the position stored in the database, regardless of the group's offset. A new
+// sink or input starts at kgo.ConsumeStartOffset, and a partition that is added later starts at offset 0.
 //
-// Run waits for a database that is unavailable, and [persistence.Module.Health] reports that.
+// If a restore or failover takes the database back to an earlier state, the sink applies the missing events
+// again. If Kafka no longer has these events, or the position is missing from the database, Run returns an
+// error that matches [ErrMismatch].
+//
+// While the database is unavailable, Run waits and [persistence.Module.Health] reports the outage.
 func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
 	if err := s.validate(); err != nil {
 		return err

@@ -15,22 +15,33 @@ import (
 	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
-// JSON returns a codec for JSON behind a schema ID. It treats the documents as a job treats plain JSON, and does not validate them
-// against their JSON Schema. It writes a version whose properties and their types fit T. In links
-// and state, it is [flow.JSON].
+// JSON returns a codec for JSON documents that are prefixed with a schema ID. The codec handles documents in
+// the same way as a job handles plain JSON, and does not validate them against their JSON Schema. In links
+// and state, it behaves like [flow.JSON].
 //
-// Many readers take only the properties that a schema lists. So a version does not fit if they would find no value of T, in any
-// letter case. If they would miss a field that differs from its property only in case, "_" or "-", or a whole nested struct, the codec
-// reports that once: to the log and the Misreads of a job, or else to the default logger of log/slog.
+// Some consumers do validate documents, so do not write a nil slice or map if the schema does not allow null.
+// Take care with JSON keys: different clients can encode the same key with different spaces and escapes, and
+// Kafka then treats them as different keys.
 //
-// A version must not require a property that T lacks or omits.
+// # Choosing a schema version
 //
-// The codec also reports a big.Rat or a time.Time for a number; write a decimal as a json.Number. It does not compare names with
-// patternProperties, or behind a $ref that is not a path such as "#/$defs/order".
+// When writing, the codec uses a version of the subject whose properties and property types fit T. A version
+// does not fit if it requires a property that T lacks or omits. It also does not fit if none of T's values
+// appear among its properties, ignoring case, because many consumers read only the properties that the schema
+// lists.
 //
-// The choice of a version ignores nulls, limits on values, alternatives, references to other schemas and types that marshal themselves.
-// If versions differ in those, name yours with [Schema]. Some readers validate, so write no nil slice or map unless the schema allows null.
-// Equal keys from different clients can differ in spaces and escapes, and Kafka then treats them as different keys.
+// The choice ignores nulls, limits on values, alternatives, references to other schemas, and types that
+// marshal themselves. If your versions differ in these respects, select a version with [Schema].
+//
+// # Warnings
+//
+// The codec warns once if consumers would miss a whole nested struct, or a field whose name differs from its
+// property only in case, "_" or "-". It also warns about a big.Rat or time.Time where the schema expects a
+// number; write decimals as json.Number. In a job, warnings go to the job's log and its Misreads. Elsewhere
+// they go to the default logger of log/slog.
+//
+// Field names are not checked against patternProperties, or through a $ref that is not a path such as
+// "#/$defs/order".
 func JSON[T any](r *Registry, options ...Option) flow.Codec[T] {
 	o := serde.Apply(options)
 	external, _ := exactjson.For(reflect.TypeFor[T]())

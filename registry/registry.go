@@ -1,21 +1,34 @@
-// Package registry connects jobs, flows and views to a schema registry with Confluent's API and wire format. It has the codec for
-// framed JSON, and its packages avro and protobuf have the others:
+// Package registry connects jobs, flows and views to a schema registry that uses Confluent's API and wire
+// format. This package provides the [JSON] codec, and the subpackages avro and protobuf provide the codecs
+// for their formats:
 //
 //	reg := registry.New(client)
 //	orders := stream.From(job, "orders", stream.Source[Order]{Codec: avro.Codec[Order](reg, orderSchema)})
 //
-// A codec asks the registry when it first reads a schema ID or writes a topic, and remembers the answer. It needs only read
-// access, unless it has the option [Register]. Links and state never use the registry.
+// A codec queries the registry the first time it reads a schema ID or writes to a topic, and caches the
+// result. The codecs of one [Registry] share their requests. Read access is enough, except with the
+// [Register] option. Links and state never use the registry.
 //
-// During an outage, errors match persistence.ErrTransient, so jobs, flows and views wait. See also [ErrSetup]. Any other error
-// makes a record bad, as for an incompatible schema. So does an unknown ID, but that deletes no row of a table or view, because
-// a registry can hide a schema from a client without permission. Schema IDs in record headers are not supported.
+// # Errors
 //
-// The codecs of one [Registry] share their requests. After 20 unknown IDs in a second, a call with a new ID blocks for the rest
-// of that second. It fails at once if the ID is millions above all those that the registry lists.
+// During a registry outage, errors match persistence.ErrTransient, so jobs, flows and views wait for the
+// registry to return. Configuration problems match [ErrSetup]. Any other error, such as an incompatible
+// schema, marks the record as bad.
 //
-// The codecs apply no rules, such as encryption or conditions. They refuse to read a schema that has a rule for reading, and to write one
-// that has a rule for writing. They ignore migration rules, and read each record with its writer's schema.
+// A record with an unknown schema ID is also bad. However, it does not delete a row from a table or view,
+// because the registry may only be hiding the schema from a client that lacks permission.
+//
+// Lookups of unknown IDs are rate limited: after 20 unknown IDs in one second, a call with a new ID blocks
+// for the rest of the second. The call fails immediately if the ID exceeds every ID that the registry lists
+// by millions.
+//
+// # Limitations
+//
+// Schema IDs in record headers are not supported.
+//
+// The codecs do not apply schema rules, such as encryption or conditions. They refuse to read with a schema
+// that has a read rule, and to write with a schema that has a write rule. They ignore migration rules, and
+// read each record with its writer's schema.
 package registry
 
 import (
@@ -27,48 +40,56 @@ import (
 // Registry is a schema registry. It is safe for concurrent use.
 type Registry serde.Registry
 
-// New returns the registry of a client, without connecting.
+// New returns a Registry that uses client. It does not connect to the server.
 func New(client *sr.Client) *Registry { return (*Registry)(serde.NewRegistry(client)) }
 
-// ForTests returns a registry without a server, for the test drivers. Its codecs write the schema ID 0, and read only that, as
-// their own schema. To test other writers' schemas, pass a client of franz-go's package srfake to [New].
+// ForTests returns a registry that needs no server, for use with the test drivers. Its codecs write schema ID
+// 0. They read only ID 0, and take it to mean their own schema. To test with other writers' schemas, use
+// franz-go's fake registry, package srfake, and pass a client for it to [New].
 //
-// Package persistencetest cannot use a socket. There, pass sr.HTTPClient a client whose Transport calls the fake's Handler with an
-// httptest.ResponseRecorder.
+// Tests that use package persistencetest cannot open sockets. To use srfake there, give sr.HTTPClient an HTTP
+// client whose Transport calls the fake's Handler directly with an httptest.ResponseRecorder.
 func ForTests() *Registry { return (*Registry)(serde.Offline()) }
 
-// ErrSetup is matched by the errors that only a change of the program or the registry can correct, such as rejected credentials
-// or a missing subject. They stop a job, flow or view, and never make a dead letter.
+// ErrSetup matches errors that can be fixed only by changing the program or the registry, such as rejected
+// credentials or a missing subject. These errors stop a job, flow or view, and never produce a dead letter.
 var ErrSetup = serde.ErrSetup
 
 // Option configures a codec.
 type Option = serde.Option
 
-// Subject names the subject whose schema the codec writes. In a job, the default is TOPIC-value or TOPIC-key. It is required for
-// calling Encode directly, and a name that ends in "-key" then makes it a codec of keys.
+// Subject sets the subject whose schema the codec writes. In a job, the default is TOPIC-value or TOPIC-key.
+// Subject is required if you call Encode directly. In that case, a name that ends in "-key" makes the codec a
+// key codec.
 //
-// A value gets the newest version that fits the codec. A key gets the oldest, even a soft-deleted one, so that its bytes and its
-// partition stay the same when the subject gains versions.
+// Values are written with the newest version that fits the codec. Keys are written with the oldest version
+// that fits, even if it is soft-deleted, so that a key's bytes and partition stay the same when versions are
+// added.
 //
-// The subject also decides in which context the codec reads schema IDs. A name such as ":.eu:pay-value" has its own. For any
-// other name, and for the topic's default in a job or view, the registry searches the contexts that have that subject.
+// # Schema contexts
 //
-// A fold that calls a codec itself has no topic to go by. To read another context than the default, it needs a qualified name here, or a client
-// with sr.DefaultSchemaContext.
+// The subject also determines the context in which the codec looks up schema IDs. A qualified name, such as
+// ":.eu:pay-value", specifies its context. For any other name, including a topic's default subject in a job
+// or view, the registry searches the contexts that contain the subject.
+//
+// When a fold calls a codec directly, the codec does not know the topic. To read from a context other than
+// the default, pass a qualified name to Subject, or configure the client with sr.DefaultSchemaContext.
 func Subject(name string) Option { return func(o *serde.Options) { o.Subject = name } }
 
-// Register lets the codec add its schema to the subject that it writes, if no version fits. Protobuf and JSON also need [Schema].
+// Register allows the codec to register its schema under the subject that it writes, if no existing version
+// fits. Protobuf and JSON codecs also need the [Schema] option.
 //
-// That takes about six requests, however many versions the subject has. If the registry lacks or denies GET /schemas, it takes one for
-// each version that the codec tries.
+// Registering takes about six requests, regardless of how many versions the subject has. If the registry does
+// not support or denies GET /schemas, it takes one request for each version that the codec tries.
 func Register() Option { return func(o *serde.Options) { o.Register = true } }
 
-// Schema makes the codec write exactly this version of its subject: a .proto file, a JSON Schema, or an Avro schema with references.
+// Schema makes the codec write the version of its subject that has exactly the given schema. The text is a
+// .proto file, a JSON Schema, or an Avro schema with references.
 func Schema(text string, references ...sr.SchemaReference) Option {
 	return func(o *serde.Options) { o.Schema = sr.Schema{Schema: text, References: references} }
 }
 
-// Version sets the codec's version in links and state, which is 1 by default. Raise it when the JSON state of a flow gains a
-// field. An older release then refuses the new snapshots, instead of writing them back without that field. Also raise it to drop a
-// field from the Avro state of a flow.
+// Version sets the version that the codec records in links and state. The default is 1. Raise it when you add
+// a field to a flow's JSON state, so that older releases refuse the new snapshots instead of writing them
+// back without the field. Also raise it when you remove a field from a flow's Avro state.
 func Version(version int) Option { return func(o *serde.Options) { o.Version = version } }

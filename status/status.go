@@ -2,14 +2,16 @@
 //
 //	http.Handle("GET /status", status.Job(member))
 //
-// The page has a diagram of the sources, steps and outputs. For each partition of this member, it shows the stage, the
-// lag, the watermark, the standbys and the reason for any wait. It also shows how far a step's backfill is. It is
-// read-only, has no script, loads nothing else, and works under any path.
+// The page shows a diagram of the sources, steps and outputs, and the progress of each step's backfill. For
+// each of this member's partitions, it shows the stage, lag, watermark and standbys, and the reason for any
+// wait. The page is read-only, uses no JavaScript, loads no other resources, and can be served at any path.
 //
-// The page shows the names of steps, groups, topics and misread fields, offsets and event times. It never shows the text of an error,
-// which can contain a key, a value or an address, but only its kind. It does not authenticate viewers.
+// The handler does not authenticate viewers. The page reveals offsets, event times, and the names of steps,
+// groups, topics and misread fields. For an error, it shows only the kind and never the message, which could
+// contain a key, a value or an address.
 //
-// The page cannot be shown in a frame. It does not know the number of standbys during a rebalance, or under KIP-848.
+// The page cannot be embedded in a frame. The number of standbys is not available during a rebalance, or with
+// the KIP-848 group protocol.
 package status
 
 import (
@@ -31,11 +33,13 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// Job returns the page of a member of a job. The handler is safe for concurrent use, also before and after the member
-// runs. It accepts GET and HEAD, and responds with status 200 even if the member is not ready.
+// Job returns a handler that serves the status page for a member of a job. The handler is safe for concurrent
+// use, even before the member starts and after it stops. It accepts GET and HEAD, and responds with status
+// 200 even if the member is not ready.
 //
-// It waits at most half a second for the brokers. However many viewers there are, each step has at most one lookup in
-// progress, and its result is reused for two seconds. Without viewers it sends no requests.
+// A request waits at most half a second for the brokers. Regardless of the number of viewers, each step has
+// at most one broker lookup in flight, and the result is cached for two seconds. The handler sends no
+// requests while nobody is viewing the page.
 func Job(member *stream.Member) http.Handler {
 	var lookups []*lookup
 	for _, s := range member.Steps() {
@@ -47,8 +51,8 @@ func Job(member *stream.Member) http.Handler {
 	})
 }
 
-// Module returns the page of a single module, which it shows as one step named after the consumer group. A module does
-// not know its outputs, so the diagram has none. The handler behaves like that of [Job].
+// Module is like [Job], but for a single module. The page shows the module as one step, named after its
+// consumer group. The diagram shows no outputs, because a module does not know them.
 func Module(module *persistence.Module) http.Handler {
 	lookup, group := newLookup(module), groupOf(module)
 	return handler(func(ctx context.Context) snapshot {

@@ -9,9 +9,9 @@ import (
 	"sync"
 )
 
-// Memory returns a Store that keeps its data in memory, also from one Open to the next. Standbys use it
-// if there is no other store, and tests can use it in place of a disk. cacheBudget is [Stats.CacheBudget];
-// it does not limit the data.
+// Memory returns a Store that keeps its data in memory. The data survives closing and reopening the store.
+// Standbys use a memory store if no other store is configured, and tests can use it in place of a disk.
+// cacheBudget sets [Stats.CacheBudget]; it does not limit the amount of data.
 func Memory(cacheBudget int64) Store { return &memory{budget: cacheBudget} }
 
 // memory is a two-level B-tree: a sorted list of non-empty sorted leaves.

@@ -3,8 +3,8 @@
 // implementation in module github.com/kafkafence/persistence/pebblestore. Package storetest checks other
 // implementations.
 //
-// Kafka remains the source of truth, so a store may lose its newest writes in a crash. It must never
-// keep a write without all earlier ones, or part of a write.
+// Kafka remains the source of truth, so a store may lose its most recent writes in a crash. However, if a
+// write survives, it must survive completely, and all earlier writes must survive too.
 package store
 
 import (
@@ -20,16 +20,16 @@ type Store interface {
 	Open(ctx context.Context) (DB, error)
 }
 
-// DB is an open database whose keys are ordered bytewise. All methods are safe for concurrent use, also
-// with Clear and Close. None may block indefinitely, for example on a full disk.
+// DB is an open database whose keys are ordered bytewise. All methods, including Clear and Close, must be
+// safe for concurrent use. No method may block indefinitely, even if the disk is full.
 //
 // After ErrDamaged, the library calls Clear and restores the data from Kafka. Any other error ends the
 // service.
 type DB interface {
 	// Get returns a key's value, which the caller owns.
 	Get(key []byte) (value []byte, found bool, err error)
-	// Scan calls each for the keys in [from, to) in ascending order, until it returns false. The bytes are
-	// valid only during the call, and each must not call the DB.
+	// Scan calls the function each for every key in [from, to), in ascending order, until the function
+	// returns false. The key and value are valid only during the callback, which must not call the DB.
 	Scan(from, to []byte, each func(key, value []byte) bool) error
 	// Write applies operations atomically and in order. It does not retain them or their bytes.
 	Write(ops []Op) error
@@ -43,15 +43,16 @@ type DB interface {
 	Close() error
 }
 
-// MultiGetter is an optional interface of a [DB] that reads several keys faster than one Get for each. A flow
-// uses it for the keys of the events that it is about to fold, and calls Get if a DB lacks it. So a wrapper
-// around a DB must forward the method. One read ahead covers up to 1,024 keys, and stops after about 50 ms. Each key
-// counts as one cache miss.
+// MultiGetter is an optional interface that a [DB] can implement if it reads several keys faster together
+// than with separate calls of Get. A flow uses it to prefetch the keys of the events that it is about to
+// fold, and otherwise falls back to Get. If you wrap a DB, the wrapper must therefore forward GetMany.
+//
+// One prefetch covers up to 1,024 keys, and stops after about 50 ms. Each key counts as one cache miss.
 type MultiGetter interface {
-	// GetMany calls each once for every key, in order, until it returns false. The keys are distinct and
-	// ascending, and GetMany does not retain them. The results include all writes that returned before the
-	// call. A value is valid only during the call of each, which must not call the DB. Concurrency and errors
-	// are as for Get.
+	// GetMany calls the function each once per key, in order, until the function returns false. The keys are
+	// distinct and ascending, and GetMany does not retain them. The results reflect all writes that returned
+	// before GetMany was called. A value is valid only during the callback, which must not call the DB. The
+	// rules for concurrency and errors are the same as for Get.
 	GetMany(keys [][]byte, each func(value []byte, found bool) bool) error
 }
 

@@ -4,9 +4,11 @@
 //
 //	http.Handle("GET /customers/{key...}", &answers.Handler[Customer]{Flow: customers, Module: module})
 //
-// For the table of a job, set Handler.Table instead. [Handler.Pages] lists all keys, and [Entries] serves a key's collections. Every member must register
-// the handlers at the same paths and advertise its address with [persistence.Address]. A forwarded
-// request is never forwarded again.
+// To serve a job's table, set Handler.Table instead of Flow and Module. [Handler.Pages] lists all keys, and
+// [Entries] serves a key's collections.
+//
+// Every member must register the handlers at the same paths and advertise its address with
+// [persistence.Address]. A request is forwarded at most once.
 //
 // The handlers do no authentication or authorization. Wrap them in your own middleware, and list the
 // headers that it needs in Handler.Forward.
@@ -27,19 +29,25 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/served"
 )
 
-// Handler serves GET and HEAD requests for the committed state of one key, which it takes from the
-// {key...} wildcard of the route. A plain {key} matches every key except "/".
-// If another member owns the key, the request is forwarded to it,
-// without retries. The response headers Persistence-Partition and Persistence-Offset carry the input
-// partition and offset of the [flow.Answer].
+// Handler serves GET and HEAD requests for the committed state of one key. It takes the key from the route's
+// {key...} wildcard. A plain {key} wildcard also works, but does not match the key "/".
 //
-// If flow.Spec.Key is set, or records are not placed as [persistence.InputPartitioner] declares, a
-// key may be in any partition. All members are then queried, and a 404 without those headers means
-// that none has the key. Every member needs a [persistence.Address].
+// If another member owns the key, the handler forwards the request to that member, without retries. Every
+// member therefore needs a [persistence.Address]. The response headers Persistence-Partition and
+// Persistence-Offset carry the input partition and offset of the [flow.Answer].
 //
-// The status is 404 if the key has no state, 503 with Retry-After while its partition is being
-// reassigned or recovered, and 502 if the owner is unreachable or its response is incomplete or not
-// from this handler. A 401, 403, 429 or 500 from the owner is passed through.
+// # Status codes
+//
+//   - 404: the key has no state.
+//   - 502: the owner is unreachable, or its response is incomplete or did not come from this handler.
+//   - 503, with Retry-After: the key's partition is being reassigned or recovered.
+//   - 401, 403, 429 and 500 are passed through from the owner.
+//
+// # Keys whose partition is unknown
+//
+// A key may be in any partition if flow.Spec.Key is set, or if producers do not partition records as
+// [persistence.InputPartitioner] declares. The handler then queries all members. If no member has the key,
+// the response is a 404 without the partition and offset headers.
 type Handler[S any] struct {
 	Flow   *flow.Flow[S]       // the flow to query; required without Table
 	Module *persistence.Module // the only module that Flow runs on; required without Table
@@ -54,10 +62,12 @@ type Handler[S any] struct {
 	// Patience is the timeout for each request, including forwarding. The default is 5 seconds.
 	Patience time.Duration
 	// LastCommitted makes this member answer with [flow.Flow.LastCommitted], which does not wait for a key's
-	// uncommitted changes. Pages, entries and the search for a misplaced key still wait.
+	// pending changes to commit. Requests for pages and entries still wait, as does the search for a key that
+	// is not in its expected partition.
 	LastCommitted bool
-	// Table is a job's table to query instead of Flow and Module; see stream.Table.Serve. Its rows are the states. The
-	// status is 400 if the key is not of the table's type. A table has no [Entries].
+	// Table is the job's table to query; see stream.Table.Serve. Set it instead of Flow and Module. The
+	// handler serves each row as a state, and responds with status 400 if the requested key is not of the
+	// table's key type. [Entries] does not support tables.
 	Table Table[S]
 }
 

@@ -9,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/served"
 )
 
-// Table is the table of a job, with values of the type S. Only stream.TableReader implements it.
+// Table is a job's table whose values have type S. Only stream.TableReader implements this interface.
 type Table[S any] interface{ served.Of[S] }
 
 // tableQueries implements flowQueries for a table. Members exchange its keys in their stored form, which also orders the pages.

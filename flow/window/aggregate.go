@@ -35,8 +35,9 @@ type Result[A any] struct {
 	// ends at its last event.
 	Start, End time.Time
 	Value      A
-	// Retracted means that the session with these bounds has become part of a larger one, whose result
-	// follows. Value is then the zero value. It occurs only with [Sessions] and [Updates].
+	// Retracted means that the session with this Start and End has been merged into a larger session, whose
+	// result follows. Value is the zero value in a retraction. Retractions occur only when [Sessions] is
+	// combined with [Updates].
 	Retracted bool
 }
 
@@ -47,13 +48,15 @@ type Aggregation[A any] struct {
 	Emit Emit
 	// Codec serializes an aggregate.
 	Codec flow.Codec[A]
-	// Add returns the aggregate with the event added. A new window starts with the zero value. Add may
-	// modify the aggregate in place, but not the event, which can belong to several windows. Errors are
-	// handled by Spec.Poison. Like a key's state, the result can stay in memory until it is written, so
-	// nothing else may modify what it refers to.
+	// Add adds an event to an aggregate and returns the new aggregate. A new window starts with the zero
+	// value. Errors are handled by Spec.Poison.
 	//
-	// Events are added in the order of arrival, not of time. With several inputs or a rekeyed one, that
-	// order varies, so the result must not depend on it: Add must be commutative, like a sum or a maximum.
+	// Add may modify the aggregate in place. It must not modify the event, which can belong to several
+	// windows. Like a key's state, the returned aggregate can stay in memory until it is written, so no other
+	// code may modify the data that it refers to.
+	//
+	// Events are added in arrival order, not in time order. With several inputs or a rekeyed input, the
+	// arrival order varies between runs, so Add must be commutative, like a sum or a maximum.
 	Add func(aggregate A, event *kgo.Record) (A, error)
 	// Merge combines two sessions that an event has connected, and may modify both. It is required for
 	// [Sessions]. The result must be the same as if all their events had been added to one aggregate.
@@ -117,11 +120,13 @@ func typedResult[A any](r windowing.Result[codecs.Pointer]) Result[A] {
 // closes. Each event is stored once, as an entry of its own, so a window may hold more than fits into a record.
 // The error lists all invalid arguments.
 //
-// The result's Value yields the events in the order of their times. Events with the same time are in the order
-// of their offsets if the flow has one input that is not rekeyed, and otherwise in the order of a hash of their
-// content. Every replay agrees on that order. Value reads the events as it goes, and may be iterated several
-// times, but only until output returns. The events belong to the caller, and have only Topic, Key, Value, Headers
-// and, as Timestamp, the event time.
+// The result's Value yields the events in time order, which is the same in every replay. If the flow has a
+// single input that is not rekeyed, events with equal times are ordered by offset. Otherwise they are ordered
+// by a hash of their content.
+//
+// Value reads the events lazily. You can iterate over it several times, but only until output returns. You
+// own the yielded records. Only their Topic, Key, Value, Headers and Timestamp are set, and Timestamp is the
+// event time.
 //
 // For the records that output returns, see "Output functions" in the package documentation. Their default
 // timestamp is as for [Final]. The aggregate that [Open] reads is the number of events, an int64.
@@ -136,13 +141,15 @@ func Collect(windows Windows, output func(Result[iter.Seq[*kgo.Record]]) ([]*kgo
 	return newSpec(windowing.Collect(windowing.Windows(windows), emitEvents, problem))
 }
 
-// Open returns the committed aggregates of a key's open windows, earliest first. spec comes from [Count],
-// [Aggregate] or [Collect], and A is its aggregate's type: int64 for Count and for Collect, whose windows count
-// their events. source runs that spec, or is a view of its snapshot topic with spec.Codec. If the source
-// holds the key under another definition, Open returns [flow.ErrOtherCodec].
+// Open returns the committed aggregates of a key's open windows, earliest first. The caller owns the results.
 //
-// The caller owns the results. Open blocks and fails as [flow.Map.Page] does, and is safe for concurrent use if
-// source is. If commits happen during the call, its windows can come from different ones.
+// The spec must come from [Count], [Aggregate] or [Collect], and A is the type of its aggregate. For Count
+// and Collect, A is int64 and the aggregate is the number of events. The source must either run the spec, or
+// be a view of its snapshot topic that uses spec.Codec. If the key was stored under a different window
+// definition, Open returns [flow.ErrOtherCodec].
+//
+// Open blocks and fails like [flow.Map.Page], and is safe for concurrent use if source is. If the flow
+// commits during the call, the returned windows can reflect different commits.
 func Open[A any](ctx context.Context, source flow.Source, spec flow.Spec[State], key string) (results []Result[A], _ error) {
 	open, err := readOpen(ctx, source, spec.Codec, key, reflect.TypeFor[A]())
 	for _, r := range open {

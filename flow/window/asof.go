@@ -10,31 +10,35 @@ import (
 	"github.com/kafkafence/persistence/internal/windowing"
 )
 
-// AsOfSpec defines a join of a stream with a table, also known as a temporal join. An event at time t meets
-// the row that its key had at t: the table's last record with a time of at most t. A record with a nil value
-// deletes the row.
+// AsOfSpec defines a join of a stream with a table, also known as a temporal join. An event at time t is
+// joined with the row that its key had at that time: the table's last record whose time is at or before t. A
+// table record with a nil value deletes the row.
 type AsOfSpec struct {
 	// Stream and Table are the input topics, which must be co-partitioned. For a side that is rekeyed, use the
 	// topic in Rekey.To.
 	Stream, Table string
-	// Grace is how far a record of either side may be behind the time of its own input. An older record is
-	// late: it joins nothing, or does not change the table. Results are delayed by Grace.
+	// Grace is how far a record on either side may be behind the time of its own input. Older records are
+	// late: a late event is not joined, and a late table record does not change the table. Results are
+	// delayed by Grace.
 	Grace time.Duration
-	// Output builds the record for an event; see "Output functions" in the package documentation. row is nil if
-	// the key had none; return nil then for an inner join. The default timestamp is the event's time.
+	// Output builds the output record for an event; see "Output functions" in the package documentation. The
+	// default timestamp is the event's time. If the key had no row at that time, row is nil. For an inner
+	// join, return nil in this case.
 	//
-	// Output owns its arguments. They have Topic, Key, Value, Headers and, as Timestamp, the event time.
+	// Output owns its arguments. Their Topic, Key, Value and Headers are set, and Timestamp is the event
+	// time.
 	Output func(event, row *kgo.Record) (*kgo.Record, error)
 	// Outputs is like Output, but returns any number of records. Set only one of the two.
 	Outputs func(event, row *kgo.Record) ([]*kgo.Record, error)
 }
 
-// AsOfJoin returns a spec for an as-of join. Results depend only on the two logs, and each key's results are in the
-// order of their times. It stores one row for each key of the table. The error lists all invalid fields.
+// AsOfJoin returns a spec for an as-of join. Results depend only on the two logs, and each key's results are
+// in the order of their times. It stores one row for each key of the table. The error lists all invalid
+// fields.
 //
-// The spec has flow.Spec.InOrder, so a record waits until both inputs have passed its time. The join therefore
-// waits for an input without traffic, which the log and Health report. For a table that rarely changes, set
-// IdleTimeout in the returned spec to more than the longest delay of the table's producer.
+// The returned spec sets flow.Spec.InOrder, so each record waits until both inputs have passed its time. An
+// input without traffic therefore holds up the join, which is reported in the log and by Health. If the table
+// rarely changes, set the spec's IdleTimeout to more than the longest delay of the table's producer.
 func AsOfJoin(j AsOfSpec) (flow.Spec[State], error) {
 	var topicProblem error
 	if j.Stream == "" || j.Table == "" || j.Stream == j.Table {

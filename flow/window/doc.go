@@ -8,11 +8,12 @@
 // [flow.New]. Do not change Clock, Codec, Collections, Fold, Folds or Timer. Durations must be whole
 // milliseconds, up to 100 years.
 //
-// Final results and late events depend only on the input logs, not on restarts or on the order in
-// which inputs are fetched, unless IdleTimeout is set or an event from the future is checked against
-// the member's clock (see SkewFromRecord). Late events are passed to [flow.Key.ReportLate].
-// A closed window frees its state, and a key without open windows is deleted. The manual page
-// docs/guides/time.md explains event time, late events and idle inputs.
+// The input logs alone determine the final results and which events are late. Restarts and fetch order make
+// no difference. There are two exceptions: when IdleTimeout is set, and when an event from the future is
+// checked against the member's clock (see SkewFromRecord).
+//
+// Late events are passed to [flow.Key.ReportLate]. A window's state is freed when the window closes, and a
+// key without open windows is deleted. docs/guides/time.md explains event time, late events and idle inputs.
 //
 // # Output functions
 //
@@ -22,37 +23,50 @@
 // the event time of the result. A function that returns a slice, such as the field Outputs, produces
 // each of its records in that way, in order and in one transaction.
 //
-// The constructors set Spec.Grace and Spec.LinkDelay, so a result with its default timestamp may go to a
-// topic in Spec.Links. If an output function sets an earlier timestamp, such as the window's start, add
-// the largest difference to LinkDelay. A session has no size limit, so put its start in the value.
+// # Errors in output functions
 //
-// For an aggregation, LinkDelay is grace + 1 ms with [Final], just under the longest window + grace with
-// [Updates], and gap + grace + 1 ms for sessions. With Updates, a long session can accept an event that is
-// older than that, and the receiver's grace period must cover that update.
+// An error is handled by Spec.Poison if the result was triggered by an event, and by Spec.TimerPoison if it
+// was triggered by a closing window. Keep the default policy, [flow.Stop], if you cannot afford to lose a
+// result. With [flow.DeadLetters], the key's other results are not affected, and the dead letter depends on
+// the result that failed:
 //
-// An error is handled by Spec.Poison if an event caused the result, and by Spec.TimerPoison if a
-// window closed. Keep the default, [flow.Stop], unless a result may be lost. With [flow.DeadLetters],
-// the key's other results are not affected:
+//   - For the aggregate of a closing window, the dead letter contains the error but no value. The window is
+//     discarded.
+//   - For a buffered event of a deduplication or an unmatched event of a join, the dead letter contains the
+//     event, without its offset. "fencectl redrive" can replay the event if it was small enough to fit in the
+//     dead letter.
+//   - For a joined pair, the dead letter contains the left event, with the right event's value in the header
+//     "window.right-value". Both events keep their other pairs, and neither is emitted as unmatched, so
+//     "fencectl redrive" skips this dead letter.
 //
-//   - The dead letter of a closing aggregate has the error but no value, and the window is discarded.
-//   - That of a waiting event of a deduplication, or an unmatched event of a join, has the event without
-//     its offset. "fencectl redrive" replays it, unless it was too large for the dead letter.
-//   - That of a join's pair has the left event, and the right one's value in the header
-//     "window.right-value". Both events keep their other pairs, and neither is emitted as unmatched,
-//     so "fencectl redrive" skips it.
+// # Sending results to a link
+//
+// The constructors set Spec.Grace and Spec.LinkDelay so that results with their default timestamps can be
+// sent to a topic in Spec.Links. If your output function sets an earlier timestamp, such as the window's
+// start, add the largest possible difference to LinkDelay. A session can be arbitrarily long, so put its
+// start in the value instead.
+//
+// For an aggregation, LinkDelay is set to:
+//
+//   - grace + 1 ms with [Final];
+//   - just under the longest window + grace with [Updates];
+//   - gap + grace + 1 ms for sessions.
+//
+// With Updates, a long session can accept an event that is more than LinkDelay old. The downstream flow's
+// grace period must cover the resulting update.
 //
 // # Large events
 //
-// Joins, Collect and a deduplication of several sources store each event in a record of the snapshot topic.
-// That takes up to 200 bytes more than the event, plus its key and its topic's name. An event that
-// then exceeds the size limit, about 1 MB by default, is handled by Spec.Poison. To accept it, raise
-// kgo.ProducerBatchMaxBytes and the snapshot topic's max.message.bytes. Stored events are also in memory,
-// unless the service has a local store.
+// Joins, Collect, and deduplication with several sources store each event as a record in the snapshot topic.
+// This record is larger than the event by up to 200 bytes plus the length of the key and the topic name. If
+// it exceeds the size limit, about 1 MB by default, the event is handled by Spec.Poison. To accept larger
+// events, raise kgo.ProducerBatchMaxBytes and the snapshot topic's max.message.bytes. Without a local store,
+// stored events are also kept in memory.
 //
 // # Changing a definition
 //
-// Snapshots record the kind of operation, its durations and its time zone. A partition that has open windows of
-// another definition is refused with [flow.ErrOtherCodec] and left unchanged. A partition without open
-// windows is accepted, but could emit a second result for a closed period. Deploy the new definition
-// as a new service, with its own consumer group and snapshot topic.
+// To change the kind of operation, its durations or its time zone, deploy a new service with its own consumer
+// group and snapshot topic. Snapshots record the definition, and a partition that has open windows from a
+// different definition is refused with [flow.ErrOtherCodec] and left unchanged. A partition without open
+// windows is accepted, but could emit a second result for a period that has already closed.
 package window

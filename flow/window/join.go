@@ -10,29 +10,34 @@ import (
 	"github.com/kafkafence/persistence/internal/windowing"
 )
 
-// JoinSpec defines a windowed join of two co-partitioned streams. A left event at time t pairs with
-// every right event of the same key from t-Before to t+After, both inclusive. That is its window. The
-// window of a right event is from t-After to t+Before. A window is open until Grace after its end.
+// JoinSpec defines a windowed join of two co-partitioned streams. A left event at time t pairs with every
+// right event that has the same key and a time from t-Before to t+After, inclusive. For example, with orders
+// on the left, payments on the right and After set to one hour, an order pairs with the payments of the
+// following hour.
 //
-// Two events pair if one of their windows is open when each of them arrives, by the time of its own
-// input. Each event is therefore stored for up to Before+After+Grace. An event that is further behind
-// than that belongs to no open window, and is late.
+// This time range is the left event's window. A right event's window runs from t-After to t+Before. A window
+// stays open until Grace after its end.
+//
+// Two events pair if one of their windows is open when each event arrives, judged by the time of the arriving
+// event's input. Each event is therefore stored for up to Before+After+Grace. An event that is more than
+// Before+After+Grace behind belongs to no open window, and is late.
 type JoinSpec struct {
 	// Left and Right are the input topics. For a side that is rekeyed, use the topic in Rekey.To. With
 	// [Join], they may be the same topic.
 	Left, Right string
-	// Before and After may be zero.
+	// Before and After are how much earlier and how much later than a left event a matching right event may
+	// be. Both may be zero.
 	Before, After time.Duration
-	// Grace is how long a window stays open after its end. Events that are at most that far behind the
-	// time of their own inputs get all pairs with each other. An older event misses the pairs of closed
-	// windows, and is reported only if it is late.
+	// Grace is how long a window stays open after its end. No pair is missed among events that are at most
+	// Grace behind the time of their own inputs. An older event misses the pairs whose windows have closed,
+	// and is reported only if it is old enough to be late.
 	Grace time.Duration
 	// Output builds the record for a pair; see "Output functions" in the package documentation. The
 	// default timestamp is the later of the two event times. For an unmatched event of a [LeftJoin] or
 	// an [OuterJoin], the other argument is nil.
 	//
-	// Output owns its arguments. They have only Topic, Key, Value, Headers and, as Timestamp, the event
-	// time.
+	// Output owns its arguments. Only their Topic, Key, Value, Headers and Timestamp are set, and Timestamp
+	// is the event time.
 	Output func(left, right *kgo.Record) (*kgo.Record, error)
 	// Outputs is like Output, but returns any number of records. Set only one of the two.
 	Outputs func(left, right *kgo.Record) ([]*kgo.Record, error)
@@ -41,19 +46,19 @@ type JoinSpec struct {
 // Join returns a spec for an inner join. It emits each pair when the second of its events arrives. The
 // error lists all invalid fields.
 //
-// If Left and Right are the same topic, each event is on both sides, as in SQL and Kafka Streams. Two
-// events can then pair in both orders, and an event pairs with itself. Output gets the same pointer
-// twice for that pair, so it can skip it if left == right.
+// If Left and Right are the same topic, each event appears on both sides, as in a self-join in SQL or Kafka
+// Streams. Two events can then pair in both orders, and every event pairs with itself. To skip an event's
+// pair with itself, check for left == right in Output: both arguments are the same pointer.
 func Join(j JoinSpec) (flow.Spec[State], error) { return j.spec(windowing.InnerJoin) }
 
-// LeftJoin is like [Join], but also emits each left event that has found no pair, when the watermark
-// exceeds its time plus After and Grace. That result is final, so a right event pairs only with left
-// events whose own windows are open.
+// LeftJoin is like [Join], but also emits unmatched left events. A left event is emitted as unmatched when
+// the watermark exceeds its time plus After and Grace. Because this result is final, a right event pairs only
+// with left events whose own windows are still open.
 func LeftJoin(j JoinSpec) (flow.Spec[State], error) { return j.spec(windowing.LeftJoin) }
 
-// OuterJoin is like [LeftJoin] for both sides. It also emits each right event that has found no pair,
-// when the watermark exceeds its time plus Before and Grace. Every event that is not late is thus either
-// in a pair or emitted as unmatched, and never both.
+// OuterJoin is like [LeftJoin], but emits the unmatched events of both sides. A right event is emitted as
+// unmatched when the watermark exceeds its time plus Before and Grace. Every event that is not late is either
+// part of a pair or emitted as unmatched, never both.
 func OuterJoin(j JoinSpec) (flow.Spec[State], error) { return j.spec(windowing.OuterJoin) }
 
 func (j JoinSpec) spec(kind windowing.JoinKind) (flow.Spec[State], error) {

@@ -10,8 +10,9 @@ import (
 	"github.com/kafkafence/persistence/internal/windowing"
 )
 
-// State is the per-key state of the specs in this package. It is opaque: windows and buffered events
-// are stored in the key's collections. Like the results, neither depends on the merge order.
+// State is the opaque per-key state of the specs in this package. Windows and buffered events are stored in
+// the key's collections. Like the results, the stored data does not depend on the order in which inputs are
+// merged.
 type State struct{ operationState }
 
 type operationState = windowing.State

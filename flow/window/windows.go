@@ -31,9 +31,9 @@ func Hopping(size, advance, grace time.Duration) Windows {
 // and ends at its last, both inclusive. An event between two sessions can merge them. A session closes
 // when the watermark exceeds end+gap+grace.
 //
-// With one input that is not rekeyed, an event is late if the session that it would form or join is
-// closed, as in Kafka Streams. With several sources, that would depend on the merge order, so an event
-// is late if it is more than grace behind the time of its own input.
+// With a single input that is not rekeyed, an event is late if the session that it would start or join is
+// already closed, as in Kafka Streams. With several sources, this rule would depend on the merge order, so an
+// event is instead late if it is more than grace behind the time of its own input.
 func Sessions(gap, grace time.Duration) Windows {
 	return Windows(windowing.Sessions(gap, grace))
 }
@@ -42,10 +42,12 @@ func Sessions(gap, grace time.Duration) Windows {
 // other than [time.Local]. A day starts at the first instant at which the zone's clocks show its date, and ends
 // when the next day starts, so it can have 23 or 25 hours. Closing and lateness are as for [Tumbling].
 //
-// Snapshots record the zone's name and each open window's date, but not its bounds. After an update of the time
-// zone database, open windows therefore end by the new rules. Results are reproducible only under the same rules,
-// so give all members the same database. A window that an update shortens may still close, and be timestamped, as
-// by the old rules.
+// # Time zone updates
+//
+// Give all members the same time zone database, because results are reproducible only under the same rules.
+// Snapshots record the zone's name and each open window's date, but not the window's start and end. After an
+// update of the database, open windows therefore end according to the new rules. If the update shortens a
+// window, its closing time and timestamp may still follow the old rules.
 func Days(zone *time.Location, grace time.Duration) Windows {
 	return Windows(windowing.Days(zone, grace))
 }

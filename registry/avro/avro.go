@@ -1,4 +1,5 @@
-// Package avro has the codec for Avro behind a schema registry. Package github.com/twmb/avro documents the struct tags and types.
+// Package avro provides a codec for Avro data whose schemas are in a schema registry. For the struct tags and
+// supported Go types, see package github.com/twmb/avro.
 package avro
 
 import (
@@ -19,15 +20,23 @@ import (
 	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
-// Codec returns a codec for keys or values. schema describes T, and must define all the types that it uses. The codec reads each
-// value that Avro can resolve to it, so it may leave out fields, except in a key. It writes the version of its
-// subject that has the same names, types and logical types, with or without references.
+// Codec returns an Avro codec for keys or values of type T. The schema describes T, and must define all the
+// types that it uses.
 //
-// A struct must have exactly the fields of its record, and a pointer or the tag option omitzero for a value that can be null.
-// Otherwise a job, flow or view does not start, and Encode and Decode fail.
+// The codec reads any value that Avro's schema resolution can convert to schema. The schema of a value may
+// therefore omit fields, but the schema of a key may not. When writing, the codec uses the version of its
+// subject that has the same names, types and logical types as schema, whether or not that version uses
+// references.
 //
-// For a union of several types, declare a struct with a pointer for each branch other than null. Tag it with the branch's name, or
-// with its type if it has none. Decoding sets one of them, or none for null, and encoding requires the same:
+// A struct must have exactly the fields of its Avro record. A nullable field must be a pointer or have the
+// tag option omitzero. If the struct does not match, a job, flow or view refuses to start, and Encode and
+// Decode fail. With omitzero, both a zero value and null are written as the field's default.
+//
+// # Unions
+//
+// For a union of several types, declare a struct with one pointer field for each branch other than null. Tag
+// each field with the branch's name or, for an unnamed branch, its type. Decoding sets exactly one field, or
+// no field for null. Values that you encode must follow the same rule:
 //
 //	type Entry struct {
 //		Deposit    *Deposit    `avro:"Deposit"`
@@ -35,28 +44,38 @@ import (
 //		Note       *string     `avro:"string"`
 //	}
 //
-// In an any, a record is a map. If that would be encoded as another branch, each record in the value's unions
-// also gets its full name under the key "-type".
-// Any other value whose branch its Go type would change is refused when it is decoded, if the program could write or store it
-// changed. A codec with a [registry.Subject] counts as one that writes. A number may change its branch if it stays the same number.
+// A union struct also works for a topic with several kinds of events. Pass the union as the schema, with each
+// kind defined inside it. The codec can read the records whether they use one subject for the union or a
+// separate subject for each kind. A codec for a single kind can write to a union subject, but treats the
+// other kinds as bad records when it reads.
 //
-// Such a struct also serves for a topic with several kinds of events. Its schema is then the union, with each kind defined in it. The
-// codec reads the records of a subject that is a union, and those of a subject for each kind. A codec for only one kind can write to a
-// subject that is a union; when it reads, the other kinds are bad records. With omitzero, a zero and null are both written as the field's default.
+// # Decoding into any
+//
+// An Avro record that is decoded into an any becomes a map. If the map would be re-encoded as a different
+// union branch, each record in the value's unions also gets its full name under the key "-type".
+//
+// Other values can also have a Go type that would be re-encoded as a different branch. Decoding rejects these
+// values if the program could write or store them in the changed form. A codec with a [registry.Subject] is
+// assumed to write. A number may move to another branch as long as its value stays the same.
 //
 // # When a writer changes
 //
-//   - If a field becomes nullable, or a union or enum grows, only the records with a value that schema lacks are bad.
-//   - Decimals are converted to the precision and scale in schema, and never rounded. Read them as *big.Rat.
-//   - Timestamps, also Debezium's, are converted to the unit in schema, rounding down. A plain long gets the number as written.
-//   - A field whose name differs from yours only in case, "_" or "-" stops the program with [registry.ErrSetup]. Add its name to your
-//     field's aliases. Any other field that the writer lacks takes its default.
-//   - A writer's defaults, and flaws in the fields that you do not read, do not matter.
+//   - If a field becomes nullable, or a union or enum grows, a record is bad only if it contains a value that
+//     your schema lacks.
+//   - Decimals are converted to the precision and scale in your schema, and are never rounded. Read them as
+//     *big.Rat.
+//   - Timestamps, including Debezium's, are converted to the unit in your schema, rounding down. A plain long
+//     receives the number as it was written.
+//   - If a writer's field name differs from yours only in case, "_" or "-", the program stops with
+//     [registry.ErrSetup]. Add the writer's name to your field's aliases. Any other field that the writer
+//     lacks takes its default.
+//   - The writer's defaults are ignored, as are flaws in fields that you do not read.
 //
 // # Limits
 //
-// A value may be nested about 1,000 levels deep, where each record, array, map and union counts as one, and a union's struct as up to three.
-// It may have 65,536 empty records and nulls outside unions, and four more for each of its bytes. A type's full name may have 1,024 bytes.
+// A value may be nested about 1,000 levels deep. Each record, array, map and union counts as one level, and a
+// union struct as up to three. A value may contain up to 65,536 empty records and nulls outside unions, plus
+// four for each byte of its encoding. A type's full name may be up to 1,024 bytes long.
 func Codec[T any](r *registry.Registry, schema string, options ...registry.Option) flow.Codec[T] {
 	o := serde.Apply(options)
 	f := newFormat(schema, reflect.TypeFor[T](), o.Unchecked)
@@ -64,8 +83,8 @@ func Codec[T any](r *registry.Registry, schema string, options ...registry.Optio
 	return serde.NewEvolving[T]((*serde.Registry)(r), f, o, f.newStorage)
 }
 
-// Unchecked turns off the comparison of the Go type with its schema. A field that the schema lacks then stays zero and is
-// never written, and null becomes the zero value.
+// Unchecked disables the check that the Go type matches its schema. A Go field that is missing from the
+// schema then stays zero and is never written, and null is decoded as the zero value.
 func Unchecked() registry.Option { return func(o *serde.Options) { o.Unchecked = true } }
 
 // format implements serde.Format.

@@ -12,25 +12,29 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// Avro returns the codecs with which [stream.FromTable] reads one of Debezium's topics. They are safe for concurrent use, and are
-// those of [avro.Codec] except as follows.
+// Avro returns the key and row codecs that [stream.FromTable] needs to read a Debezium topic in Avro format.
+// The codecs are safe for concurrent use, and behave like [avro.Codec] except as described here.
 //
-// rowSchema is a record with the columns that V needs. keySchema is a record with all columns of the primary key or, if that has
-// one column, the type of that column. These records need not have Debezium's names.
+// rowSchema is an Avro record with the columns that V needs. keySchema is a record with all columns of the
+// primary key. For a single-column primary key, keySchema can be the column's type instead. The record names
+// do not have to match Debezium's.
 //
-// A record may have Debezium's envelope, or only the row that ExtractNewRecordState leaves. The operation "d", the mark __deleted
-// and a tombstone each delete a row. A record is refused if it is a TRUNCATE, or if a column in rowSchema holds Debezium's default
-// placeholder for an unchanged value. FromTable says what a refusal does.
+// The codecs accept both Debezium's envelope and the plain row produced by ExtractNewRecordState. A row is
+// deleted by the operation "d", the __deleted marker or a tombstone. A record is rejected if it is a
+// TRUNCATE, or if a column in rowSchema contains Debezium's default placeholder for an unchanged value. See
+// FromTable for what happens to rejected records.
 //
 // Beyond the conversions of [avro.Codec], a column can be declared as follows:
 //
 //   - A timestamptz as a timestamp, and a numeric without a scale as a decimal.
-//   - A date or timestamp as "string", which has 2006-01-02 or RFC 3339, or else "infinity" or "-infinity". A time.Time refuses those.
+//   - A date or timestamp as "string". The string is in the format 2006-01-02 or RFC 3339, or is "infinity"
+//     or "-infinity". A time.Time cannot hold the two infinite values, and rejects them.
 //   - MySQL's BOOLEAN, in both of its forms, as "boolean" or "int".
 //
-// A time.Duration needs the logical type time-micros for a time or an interval. An error about a column says what to declare instead.
+// To read a time or interval into a time.Duration, use the logical type time-micros. If a column cannot be
+// read, the error tells you what to declare instead.
 //
-// An output that inherits these codecs has keys and rows of the two schemas, without an envelope.
+// An output that inherits these codecs is written with keySchema and rowSchema, without an envelope.
 func Avro[K comparable, V any](r *registry.Registry, keySchema, rowSchema string) stream.TableTopic[K, V] {
 	return stream.TableTopic[K, V]{
 		KeyCodec: avro.Codec[K](r, keySchema, reading(serde.DebeziumKey)),

@@ -72,7 +72,8 @@ func parseFiles(schemas []sr.Schema) (*files, error) {
 	return f, nil
 }
 
-// Each type repeats the name and the index of the message around it, so these limits keep the memory in proportion to a schema.
+// Each type repeats the name and the index of the message around it, so these limits keep the memory in
+// proportion to a schema.
 const (
 	maxNesting  = 32
 	maxNameSize = 1024

@@ -13,9 +13,9 @@ import (
 	"github.com/kafkafence/persistence/store"
 )
 
-// Run compares a store with a map under seeded random operations, across Clear, Close and Open. newStore
-// must return an empty store. It also checks [store.MultiGetter] if the DB implements it. Run does not simulate
-// crashes or damage.
+// Run tests a store by applying seeded random operations, including Clear, Close and Open, and comparing the
+// results with a map. newStore must return an empty store. If the DB implements [store.MultiGetter], Run
+// tests GetMany too. Run does not simulate crashes or damaged data.
 func Run(t *testing.T, newStore func(t *testing.T) store.Store) {
 	for seed := range uint64(4) {
 		r, s, model := rand.New(rand.NewPCG(seed, 0)), newStore(t), make(map[string]string)

@@ -2,7 +2,8 @@
 //
 //	orders := stream.FromTable(job, "shop.public.orders", debezium.Table[OrderKey, Order]())
 //
-// For Avro, use package debezium of the module registry. docs/jobs/change-data-capture.md has the connector's settings.
+// For Avro, use package debezium of the module registry. docs/jobs/change-data-capture.md has the connector's
+// settings.
 package debezium
 
 import (
@@ -13,49 +14,71 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// Table returns the codecs with which [stream.FromTable] reads one of Debezium's topics. They are safe for concurrent use, and
-// neither keep nor change the bytes that they get.
+// Table returns the key and row codecs that [stream.FromTable] needs to read a Debezium topic in JSON format.
+// The codecs are safe for concurrent use, and do not retain or modify their input.
 //
-// A record may have Kafka Connect's schema and payload, and Debezium's envelope or only the row that ExtractNewRecordState leaves.
-// The operation "d", the mark __deleted and a tombstone each delete a row.
+// V is the row type. It uses encoding/json tags, and may omit columns. NULL leaves a field at its zero value.
+// K is a struct with exactly the columns of the primary key. For a single-column primary key, K can be the
+// column's type instead.
 //
-// V is the row, with the tags of encoding/json, and may leave out columns. NULL leaves a field zero. K is a struct with exactly the
-// columns of the primary key or, if that has one column, the type of that column. The record's schema decides how these are converted:
+// The codecs accept records with or without Kafka Connect's schema and payload wrapper, and both Debezium's
+// envelope and the plain row produced by ExtractNewRecordState. A row is deleted by the operation "d", the
+// __deleted marker or a tombstone.
 //
-//   - NUMERIC is exact in a *big.Rat, a json.Number, a string or a type that decodes a number. An integer refuses a fraction, and a
-//     float rounds. The text has no zeros at the end of its fraction, so 7.50 is 7.5, and keys match whatever their scales.
-//     With decimal.handling.mode=string, a string keeps those zeros, so use json.Number in keys.
-//   - DATE and TIMESTAMP become a time.Time in UTC, or its text. A number gets the value as written, in the column's unit.
-//     Only a string reads "infinity", "-infinity" and a year outside 0 to 9999. In a key, it gets Debezium's number for most of those.
-//   - TIME and INTERVAL become a time.Duration. A *big.Int gets the nanoseconds, also beyond 292 years. Debezium counts a month
-//     as 30.4375 days, unless its interval.handling.mode is string.
-//   - A column of floats needs a string if it can be NaN or infinite, because JSON has no such numbers.
-//   - A bool also reads 0 and 1, and a number reads false and true as those, because MySQL's BOOLEAN comes in both forms.
-//   - Bytes need a []byte. A string gets them in base64, which is reported as a [stream.Misread] except in a key.
-//   - Text needs a string: a []byte takes it for base64.
+// An output that inherits these codecs is written without a schema or envelope. Its keys and rows are encoded
+// as by the default [stream.TableTopic], except that a row may end with white space.
 //
-// Without a schema, a number in base64 and a time without a unit are refused, and the error names the connector's setting. A string
-// then gets the column as written, because nothing shows that it is a number.
+// # Column types
 //
-// A record is also refused if it is a TRUNCATE, or if a column that V reads holds Debezium's default placeholder for an unchanged
-// value. FromTable says what a refusal does. A field for which records have no column stays zero, and is reported as a
-// [stream.Misread] unless its tag has omitzero or omitempty.
+// Columns are converted according to the schema in the record:
 //
-// With a deferrable primary key, a row can take a key before the key's earlier row is deleted, and that deletion then removes it. A member
-// logs a warning if it reads both changes in envelopes, and the deletion has a column that tells the rows apart.
+//   - NUMERIC is read exactly into a *big.Rat, a json.Number, a string or a type that decodes a number. An
+//     integer field rejects fractions, and a float field rounds. Trailing zeros are removed from the
+//     fraction, so 7.50 becomes 7.5 and keys match regardless of their scales. With
+//     decimal.handling.mode=string, a string field keeps the trailing zeros, so use json.Number in keys.
+//   - DATE and TIMESTAMP are read into a time.Time in UTC, or into a string as that time's text. A numeric
+//     field receives the value as written, in the column's unit. Only a string can read "infinity",
+//     "-infinity" and years outside 0 to 9999. In a key, the string receives Debezium's number for most of
+//     these special values.
+//   - TIME and INTERVAL are read into a time.Duration. A *big.Int receives the nanoseconds, and can exceed
+//     292 years. Debezium counts a month as 30.4375 days, except when its interval.handling.mode is string.
+//   - A floating-point column that can be NaN or infinite needs a string field, because JSON numbers cannot
+//     represent these values.
+//   - MySQL's BOOLEAN arrives in two forms, so a bool field also accepts 0 and 1, and a numeric field reads
+//     false and true as 0 and 1.
+//   - A binary column needs a []byte field. A string field receives base64, which is reported as a
+//     [stream.Misread] except in a key.
+//   - A text column needs a string field. A []byte field would interpret the text as base64.
 //
-// Links and state have the converted rows as flow.JSON, with the columns that V lacks. So a field that is added later is found in the
-// stored rows. For a converted column, it must be a *big.Rat, json.Number, time.Time or time.Duration, and a float or BOOLEAN is stored
-// as written. If the field cannot read the stored form, or if the column had the placeholder, the job stops. Then give the operations that
-// store the rows new names.
+// If records have no schema, base64-encoded numbers and times without a unit are rejected, and the error
+// names the connector setting to change. A string field then receives the column as written, because the
+// codec cannot tell that the column is a number.
 //
-// To drop, rename or retype a field in an existing job, append an upgrade, and keep it in later versions. Each raises the version of
-// the stored rows by one, starting from 1. It gets the JSON of a stored row, never a record of the topic, and may return that unchanged
-// if the new type reads it. It computes no result again, so if the job's functions now return something else for a row, see
-// [stream.Revision].
+// # Rejected records and missing data
 //
-// An output that inherits these codecs has no schema or envelope. Its keys and rows are those of the default [stream.TableTopic],
-// except that a row may end with white space.
+// A record is rejected if it is a TRUNCATE, or if a column that V reads contains Debezium's default
+// placeholder for an unchanged value. See FromTable for what happens to rejected records.
+//
+// A field without a matching column stays zero and is reported as a [stream.Misread]. Tag the field with
+// omitzero or omitempty to suppress the report.
+//
+// With a deferrable primary key, a new row can take over a key before the key's previous row is deleted. The
+// deletion then removes the new row from the job's table. A member logs a warning if it reads both changes in
+// envelopes, and the deletion includes a column that distinguishes the two rows.
+//
+// # Changing the row type
+//
+// Links and state store the converted rows as flow.JSON, including the columns that V omits. If you add a
+// field later, it is therefore filled from the stored rows. For a converted column, the new field must be a
+// *big.Rat, json.Number, time.Time or time.Duration. Floats and BOOLEANs are stored as written. The job stops
+// if the new field cannot read the stored form, or if the column contained the placeholder. In that case,
+// rename the operations that store the rows.
+//
+// To drop or rename a field, or change its type, append an upgrade and keep it in all later versions of the
+// job. The version of the stored rows starts at 1, and each upgrade raises it by one. An upgrade receives the
+// JSON of a stored row, never a record from the topic, and may return the JSON unchanged if the new type can
+// read it. Upgrades do not recompute results. If the job's functions now return something different for a
+// row, see [stream.Revision].
 func Table[K comparable, V any](upgrades ...flow.Upgrade) stream.TableTopic[K, V] {
 	return stream.TableTopic[K, V]{
 		KeyCodec: codec[K]{newKeyCodec(reflect.TypeFor[K]())},
