@@ -80,7 +80,7 @@ type Sink struct {
 	// ends a transaction that is idle for this long.
 	//
 	// If a batch exceeds Timeout or the server's statement_timeout, the sink halves it. For a period of 100
-	// times the exceeded timeout, batches then grow only as far as their measured speed allows. Lower
+	// times the time wasted, batches then grow only as far as their measured speed allows. Lower
 	// MaxBatch to avoid the wasted attempts.
 	//
 	// The member reports that it is not ready if the smaller batch also fails, or if Apply has still not

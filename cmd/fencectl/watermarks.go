@@ -36,9 +36,9 @@ for the upstream step.
 
 For a job, the command shows each partition of each step. SOURCE is the source partition
 that determines the step's time, however far upstream it is. For a step that reads a
-source, WAIT is how long it waits for out-of-order events, and CLOSED is its time minus
-WAIT. The watermarks of downstream steps already include this wait. Tables have no event
-time, so tables and steps that read only tables are omitted.
+source, WAIT is how long it waits for out-of-order events, and CLOSED is the time before
+which it expects no more events. The watermarks of downstream steps already include this
+wait. Tables have no event time, so tables and steps that read only tables are omitted.
 
 Some delays in a job are normal:
   - If no result is waiting for it, event time reaches downstream steps with a delay of
