@@ -320,7 +320,7 @@ func runWithoutFaults(t testing.TB, s Service, isJob bool) outcome {
 		t.Fatalf("%s", boundedJobMessage)
 	}
 	if name, found := r.idleStep(); found {
-		t.Fatalf("step %q has neither state nor results, so no fault could show a mistake in it. Add events that reach it. "+
+		t.Fatalf("step %q has neither state nor results, so injecting faults cannot reveal bugs in it. Add events that reach the step. "+
 			"Steps wait for the time of the slowest partition, so end Service.Events with a later event in every partition of every source, or set Service.Partitions to 1", name)
 	}
 

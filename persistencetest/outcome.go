@@ -159,7 +159,7 @@ func (s Service) checkComparable(o outcome, snapshots []*kgo.Record) error {
 	if hasOutputs && slices.ContainsFunc(empty.Headers, isFlowJSON) {
 		return nil
 	}
-	return fmt.Errorf("every state is stored as {}, such as that of key %q, so its content is lost at each restart; encoding/json stores only exported fields. If the states are meant to be empty, set Service.EmptyStates", empty.Key)
+	return fmt.Errorf("every state is stored as {}, for example the state of key %q, so its content is lost at each restart; encoding/json stores only exported fields. If the states are meant to be empty, set Service.EmptyStates", empty.Key)
 }
 
 func isFlowJSON(h kgo.RecordHeader) bool {

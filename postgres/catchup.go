@@ -81,13 +81,14 @@ func (o *publisher) holdError(batch int64, missing []pgtype.UUID) error {
 		}
 		if slices.ContainsFunc(ids, isDeadLetterID) {
 			deadLetterWarning = " These batches have dead letters: " +
-				"if a sink can apply such an event now, and it was also redriven, it counts twice."
+				"if a sink can now apply an event that was also redriven, it counts twice."
 		}
 	}
 
 	return fmt.Errorf("%w, because the database lacks %d rows of batch %d that were published, such as %s %v, "+
-		"and possibly %d rows of later batches. Sinks emitted %d of the former. "+
-		"Those return when the sinks have caught up, unless the events now have other outputs.%s "+
+		"and possibly %d rows of later batches. Sinks emitted %d of the rows missing from the first batch. "+
+		"The sinks emit these rows again by the time they have caught up, "+
+		"provided that the events still produce the same outputs.%s "+
 		"To accept the loss of all rows that have not returned: UPDATE %s SET accept_lost = %d",
 		errHeld, len(missing), batch, idHeader, missing[0],
 		laterRows, fromSinks, deadLetterWarning, o.Schema.sql(`"persistence".relay`), o.last)

@@ -157,7 +157,7 @@ func (c *cursor) plan(ctx context.Context, db *database) (scan, error) {
 	switch {
 	case sqlState(err) == insufficientPrivilege:
 		c.locksDenied = true
-		db.p.Logger().Warn("the relay will slow down while any transaction stays open; let its role read pg_locks, and restart it",
+		db.p.Logger().Warn("the relay will slow down while any transaction stays open; let its role read pg_locks, and restart the relay",
 			"error", err)
 		return c.scan(), nil
 	case err != nil:

@@ -100,9 +100,9 @@ func (f *fence) load(ctx context.Context, group []persistence.Position, partitio
 func (f *fence) noPositionError(g persistence.Position, partitions int32) error {
 	table := f.db.schema.sql(`"persistence".positions`)
 	return permanent("%w: the group is at offset %d of partition %d of %s, but sink %q has no position there. "+
-		"The sink was renamed, the database is another one or older than the sink or this partition, "+
+		"The sink was renamed, this is a different database, the database predates the sink or this partition, "+
 		"or another program has used the group. "+
-		"Insert the first offset that the tables lack, for each partition. If they have all earlier events: "+
+		"For each partition, insert the first offset that has not been applied. If your tables contain all earlier events, run: "+
 		"INSERT INTO %s (sink, topic, partition, consumer_group, topic_partitions, next_offset) VALUES (%s, %s, %d, %s, %d, %d)",
 		ErrMismatch, g.Offset, f.db.p.ID(), g.Topic, f.sink,
 		table, literal(f.sink), literal(g.Topic), f.db.p.ID(), literal(f.group), partitions, g.Offset)

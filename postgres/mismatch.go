@@ -9,7 +9,7 @@ import (
 // This file compares the relay's row in the database with the series and receipts in Kafka.
 
 // republishAdvice precedes a statement that ends a mismatch at the risk of duplicates.
-const republishAdvice = "To continue, and publish again any published rows that the outbox still has " +
+const republishAdvice = "To continue, and duplicate any already published rows that are still in the outbox " +
 	"(at most one batch, unless the database was restored)"
 
 // checkAgreement returns an error if this ownership cannot bring the database up to Kafka's last batch.
@@ -44,27 +44,27 @@ func (o *publisher) checkAgreement(ctx context.Context, state outboxState) error
 func (o *publisher) describeMismatch(state outboxState) string {
 	switch {
 	case state.id != o.series.outbox:
-		return fmt.Sprintf("the snapshot topic has the receipts of another outbox, %v, and this one is %v. "+
+		return fmt.Sprintf("the snapshot topic has the receipts of another outbox, %v, but this outbox is %v. "+
 			"Give each schema and database its own group and topics. %s: %s",
 			o.series.outbox, state.id, republishAdvice, o.adoptStatement(state, o.last))
 
 	case state.batch > o.last && o.series.followsLoss(state.publisher, o.last):
 		return fmt.Sprintf("the database is at batch %d, but Kafka's receipts end at %d. "+
-			"Kafka has lost records, or this is a mirror that lacks them. They cannot be published again. %s: %s",
+			"Kafka has lost records, or this is a mirror that lacks them. The lost records cannot be published again. %s: %s",
 			state.batch, o.last, republishAdvice, o.adoptStatement(state, o.last))
 
 	case !strings.HasSuffix(state.publisher, o.series.id.String()):
 		return fmt.Sprintf("the outbox was published with other receipts, by %q, and this relay is %q (group/input/topic ID/receipts). "+
-			"They were deleted, or are in another topic. If another relay is running, use its group and topics. %s: %s",
+			"The earlier receipts were deleted, or are in another topic. If another relay is running, use its group and topics. %s: %s",
 			state.publisher, o.name(), republishAdvice, o.adoptStatement(state, o.first-1))
 
 	case state.publisher != o.name():
 		return fmt.Sprintf("the outbox is published by %q, and this relay is %q (group/input/topic ID/receipts). "+
-			"All relays of an outbox must be in one group. If the other is gone for good: %s",
+			"All relays of an outbox must be in one group. If the other relay has been shut down permanently, run: %s",
 			state.publisher, o.name(), o.adoptStatement(state, state.batch))
 
 	case state.batch+1 < o.first:
-		return fmt.Sprintf("the database is at batch %d, but Kafka's receipts start at %d. It was restored from before Relay.Retention. "+
+		return fmt.Sprintf("the database is at batch %d, but Kafka's receipts start at %d. The database was restored from before Relay.Retention. "+
 			"To continue, and publish rows of the batches in between twice: %s",
 			state.batch, o.first, o.adoptStatement(state, o.first-1))
 	}

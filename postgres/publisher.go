@@ -56,7 +56,7 @@ func (o *publisher) recover(ctx context.Context) error {
 	o.db.succeeded()
 	if !o.db.mayReadSequences {
 		o.p.Logger().Warn("the relay cannot check that the outbox's sequence keeps rows in order, and will slow down while any " +
-			"transaction stays open; let its role read pg_sequence, and restart it")
+			"transaction stays open; let its role read pg_sequence, and restart the relay")
 	}
 
 	add := func(s persistence.Snapshot) (err error) {

@@ -130,11 +130,11 @@ func (w *writer) writeNext(ctx context.Context) error {
 // batchError adds the batch's position, and any advice, to the error of a write.
 func batchError(batch []*kgo.Record, err error) error {
 	if len(batch) > 1 && isTimeout(err) {
-		err = fmt.Errorf("%w; if the batch is too large for that time, lower Sink.MaxBatch", err)
+		err = fmt.Errorf("%w; if the batch is too large to finish within the timeout, lower Sink.MaxBatch", err)
 	}
 	if mayDependOnEvent(err) {
 		err = fmt.Errorf("%w; this is not treated as a bad event, because the schema, a permission or the SQL may be at fault; "+
-			"correct that, or check for such events in Apply and return an error of your own", err)
+			"fix the cause or, if the event is at fault, detect it in Apply and return an error of your own", err)
 	}
 
 	first := batch[0]

@@ -121,7 +121,7 @@ func (d *driver) logLostOrder(cause string) {
 	}
 	d.orderLogged = time.Now()
 	_, oldest := d.runner.OldestCall()
-	d.p.Logger().Warn(d.f.spec.Wording.Say("outputs are written out of time order, so a following step may find some of them late; "+
+	d.p.Logger().Warn(d.f.spec.Wording.Say("outputs are written out of time order, so a downstream step may treat some of them as late; "+
 		"list their topic in Spec.Links, or raise that step's grace period",
 		"outputs are written out of time order, which affects only the readers of the topics of To"),
 		"cause", cause, "oldest_call", oldest)

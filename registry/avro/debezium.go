@@ -28,7 +28,7 @@ func (f *format) setDebezium(part serde.DebeziumPart) {
 	case f.schema.Kind != schema.Record:
 		f.mistake = errors.New("debezium.Avro: the schema of a row must be a record with a field for each column that you need")
 	case rowInEnvelope(f.schema) != nil:
-		f.mistake = errors.New("debezium.Avro: the schema is that of an envelope, which the codec removes; pass that of the row itself")
+		f.mistake = errors.New("debezium.Avro: the schema is that of an envelope, which the codec removes; pass the schema of the row itself")
 	}
 }
 
@@ -86,7 +86,7 @@ func (f *format) newKeyReader(writer *schema.Type) (serde.Reader, error) {
 	}
 
 	if len(writer.Fields) != 1 {
-		return nil, serde.Setupf("the key has %d columns, but the codec's schema holds one; pass a record with a field for each", len(writer.Fields))
+		return nil, serde.Setupf("the key has %d columns, but the codec's schema holds one; pass a record with a field for each key column", len(writer.Fields))
 	}
 	return f.newTopicReader(writer.Fields[0].Type, false) // a record is encoded like its only field
 }

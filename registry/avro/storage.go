@@ -114,7 +114,7 @@ func (s *storage) Marshal(value any) ([]byte, error) {
 }
 
 func cannotReadStored(err error) error {
-	return serde.Setupf("the Avro schema cannot read what an earlier one has stored: %w; undo the change", err)
+	return serde.Setupf("the Avro schema cannot read data stored with an earlier schema: %w; undo the change", err)
 }
 
 // CheckState implements serde.StateChecker.
@@ -167,12 +167,12 @@ func (s *storage) readerOf(prefix, compressed []byte) (*reader, error) {
 	_, isWithheld := s.withheld.Load(string(prefix))
 	switch {
 	case isWithheld:
-		return nil, fmt.Errorf("registry: %w: a newer version of the job has stored fields that this one would erase; finish the deploy",
+		return nil, fmt.Errorf("registry: %w: a newer version of the job has stored fields that this version would erase; finish the deploy",
 			persistence.ErrTransient)
 	case isKnown:
 		return known.(*reader), nil
 	case prefix[0] == kindNamed && s.isDefined.Load():
-		return nil, fmt.Errorf("registry: %w: waiting for Avro schema %x to appear in the job's definition; if that was lost, start "+
+		return nil, fmt.Errorf("registry: %w: waiting for Avro schema %x to appear in the job's definition; if the definition was lost, start "+
 			"the version that wrote the value once", persistence.ErrTransient, prefix[1:])
 	case prefix[0] == kindNamed:
 		return nil, fmt.Errorf("registry: Avro schema %x is known only to the job that stored the value; read an output of that job", prefix[1:])

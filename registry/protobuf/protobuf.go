@@ -82,7 +82,7 @@ func newFormat(zero proto.Message) *format {
 
 func (f *format) Own() (_ sr.Schema, err error) {
 	if f.message == nil {
-		err = errors.New("the Protobuf type has no fixed schema; use a generated one, such as *pb.Price")
+		err = errors.New("the Protobuf type has no fixed schema; use a generated type, such as *pb.Price")
 	}
 	return sr.Schema{Type: sr.TypeProtobuf}, err
 }

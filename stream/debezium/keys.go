@@ -97,7 +97,7 @@ func (c *keyCodec) convertSingle(key value, s *schema) ([]byte, error) {
 	if key.isObject() && !isDecimal(s) {
 		names := namesIn(key)
 		if len(names) != 1 {
-			return nil, fmt.Errorf("debezium: the key has the columns %.40q, but a %v holds one; declare a struct with a field for each", names, c.goType)
+			return nil, fmt.Errorf("debezium: the key has the columns %.40q, but a %v holds one; declare a struct with a field for each key column", names, c.goType)
 		}
 		for quotedName, member := range key.members() {
 			name, column = quotedName.text(), member
@@ -145,7 +145,7 @@ func (c *keyCodec) mismatch(key value) error {
 }
 
 func nullColumnError(name []byte) error {
-	return fmt.Errorf("debezium: column %.100q of the key is NULL, which would be the same key as a zero; "+
+	return fmt.Errorf("debezium: column %.100q of the key is NULL, which would collide with the key whose value is zero; "+
 		"name only NOT NULL columns in the connector's message.key.columns", name)
 }
 

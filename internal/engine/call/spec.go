@@ -130,7 +130,7 @@ func (s *Spec) checkCollections(invalid func(string, ...any)) {
 
 		name := c.Map.Name()
 		if names[name] {
-			invalid("Collections[%d]: the name %q is used twice; give each its own", i, name)
+			invalid("Collections[%d]: the name %q is used twice; give each collection its own name", i, name)
 		}
 		names[name] = true
 	}

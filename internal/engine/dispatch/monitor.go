@@ -186,7 +186,7 @@ func (m *timeMonitor) warnOfTimeAhead(t *call.Task, wall time.Time) {
 
 	switch {
 	case isInFuture && m.ignoresFuture:
-		log.Warn("accepted an event from the future; it counts at that time, and closes nothing before then; check the clock that sets its record's timestamp")
+		log.Warn("accepted an event from the future; the event takes effect at its own time, and closes no windows before then; check the clock that sets its record's timestamp")
 	case isInFuture:
 		log.Warn("accepted an event from the future, because its record's timestamp is in the future too; it can make other events late, so check the clock that sets that timestamp" +
 			m.settings.Wording.Say("", "; to recover, "+wording.ResetAdvice+"; "+m.settings.SkewAdvice()))

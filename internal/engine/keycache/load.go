@@ -114,7 +114,7 @@ func (l *keyLoad) Read(ctx context.Context) {
 	l.keys = slices.CompactFunc(l.keys, bytes.Equal)
 	if len(l.keys) > 1 {
 		if err := l.readMany(ctx); err != nil {
-			l.err = fmt.Errorf("flow: reading key %q and those of later events: %w", l.first, err)
+			l.err = fmt.Errorf("flow: reading key %q and the keys of later events: %w", l.first, err)
 			return
 		}
 	}

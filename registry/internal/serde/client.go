@@ -74,7 +74,7 @@ func classify(what string, err error) error {
 		return Setupf("%s: %w; check the URL and sr.DialTLSConfig", what, err)
 	}
 	if isForeignAnswer(err) { // transient, because a page that announces maintenance looks the same
-		return fmt.Errorf("registry: %s: %w: %v; if this lasts, check the URL of the sr.Client, and whether a proxy asks for a login",
+		return fmt.Errorf("registry: %s: %w: %v; if the error persists, check the URL of the sr.Client, and whether a proxy asks for a login",
 			what, persistence.ErrTransient, err)
 	}
 	response, ok := errors.AsType[*sr.ResponseError](err)

@@ -45,7 +45,7 @@ func (r *Registry) lookUpID(key schemaID) (ruledSchema, error) {
 
 func unknownIDError(id int) error {
 	return fmt.Errorf("registry: %w %d; likely causes: the sr.Client has lost the permission to read its subject, "+
-		"the producer uses another registry or context (name that in registry.Subject), the schema was deleted permanently, "+
+		"the producer uses another registry or context (name the context in registry.Subject), the schema was deleted permanently, "+
 		"or the producer writes no schema ID or puts it in a header, which is not supported", errdefs.ErrUnknownSchema, id)
 }
 
