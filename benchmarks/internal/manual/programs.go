@@ -75,7 +75,7 @@ func count(module *persistence.Module, order *kgo.Record) error {
 func consumeInOrder(ctx context.Context, module *persistence.Module, process func(*kgo.Record) error) (err error) {
 	defer func() { err = errors.Join(err, module.Close(context.Background())) }()
 
-	// In an outage, only Close ends a write that is waiting. So a stop gives the current record two seconds.
+	// In an outage, only Close unblocks a write. On shutdown, give the current record two seconds, and then call Close.
 	defer context.AfterFunc(ctx, func() {
 		time.AfterFunc(2*time.Second, func() { module.Close(context.Background()) })
 	})()
