@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"strconv"
 	"time"
 
@@ -14,17 +13,9 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
-	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/internal/state/bounded"
 	"github.com/kafkafence/persistence/internal/state/commit"
-	"github.com/kafkafence/persistence/internal/state/consumer"
-	"github.com/kafkafence/persistence/internal/state/inspect"
-	"github.com/kafkafence/persistence/internal/state/progress"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
-	"github.com/kafkafence/persistence/internal/state/restore"
-	"github.com/kafkafence/persistence/internal/state/tombstones"
-	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
 // This file holds the generation fence, which keeps a stale owner from writing, and the takeover, which establishes it.
@@ -65,59 +56,6 @@ import (
 // takeover, the ownership ends with ErrFenced. Otherwise it is safe to continue, because another owner
 // must bump the epoch again before it can commit.
 
-// takeover is one attempt to prepare a partition for recovery and writes. Its steps must run in this
-// order:
-//
-//  1. InitProducerID aborts or completes any transaction that a previous owner left
-//     open, so that none of its offsets or records are pending.
-//  2. Fetch the stable committed offset. If its metadata names a shared transactional
-//     ID, a previous owner could still commit with that ID: fence it and fetch again.
-//  3. Capture the snapshot log's high watermark, which now covers every snapshot that
-//     the committed offset depends on.
-//  4. Reconcile the committed offsets, the snapshots and the input logs. Under
-//     RunFrom, load the positions from the other system instead.
-//  5. Claim the partition by committing the resume offset with a new owner ID, which
-//     shows any previous owner that it is stale.
-//
-// Recovery reads up to a high watermark captured no earlier than step 3.
-type takeover struct {
-	*Partition
-	began      time.Time
-	member     wire.Member // member ID and generation, read before lastCommit was fetched
-	lastCommit wire.Commit // the primary input's last commit before this takeover
-
-	position       string // the commit metadata in the position record, if makePlan has read one
-	hasCollections bool   // makePlan has read the snapshots, and found records of collections that stay
-
-	tombstones *reconcile.FoundTombstones // nil unless makePlan has read them
-}
-
-// takeOver runs a takeover. It retries for up to RecoveryStallTimeout in each phase. If an outage has used
-// that time up, the ownership ends, and the next one starts over.
-func (p *Partition) takeOver() error {
-	t := &takeover{Partition: p, began: time.Now()}
-	facts, err := t.prepare()
-	if err != nil {
-		return err
-	}
-
-	var plan reconcile.Plan
-	if p.m.load != nil { // RunFrom
-		plan, err = t.loadPlan(&facts)
-	} else {
-		plan, err = t.makePlan(facts)
-	}
-	if err != nil {
-		return err
-	}
-
-	if err = t.claim(facts, plan); err != nil {
-		return err
-	}
-	t.reportTakenOver(facts, plan)
-	return nil
-}
-
 // fencePreviousOwners bumps the epochs with which previous owners could commit, and then sets t.lastCommit, which they can
 // no longer change (steps 1 and 2).
 func (t *takeover) fencePreviousOwners(ctx context.Context) error {
@@ -140,165 +78,6 @@ func (t *takeover) fencePreviousOwners(ctx context.Context) error {
 		t.lastCommit, err = t.fetchFinalCommit(ctx)
 		return err
 	})
-}
-
-// setFence gives the GroupCommit the producer, and what it needs to fence each transaction.
-func (t *takeover) setFence(cfg *commit.Config) {
-	m := t.m
-	cfg.Broker = t.own.Broker(m.assigned.HasEnded, t.traceRenewal)
-
-	// The generation is read for each transaction, because a rebalance also changes it for the partitions that stay. For the
-	// same reason, a transaction whose generation is rejected waits for the next one.
-	cfg.Broker.Member = m.group.Current
-	cfg.Broker.CheckOwned = t.own.CheckWritable
-	cfg.FenceWait = commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide())
-
-	// A commit that neither has this owner ID nor is the inherited one shows that another owner has taken over.
-	cfg.Owner = newOwnerID()
-	cfg.Inherited = t.lastCommit
-	cfg.Member = t.member
-
-	cfg.EndOwnership = t.own.OnFenced
-}
-
-// claim positions the inputs at the plan's offsets, creates the group commit, and commits those
-// offsets with a new owner ID (step 5). In a rebuild, the first transaction of deleteSnapshots makes
-// that commit instead. claim starts a new timeout, because makePlan may have scanned all snapshots.
-func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
-	ctx, cancel := t.phaseContext()
-	defer cancel()
-
-	for i, input := range facts.Inputs() {
-		in := t.inputs.All[i]
-		if err := t.beginAt(ctx, in, plan.Resume[i], input.InputLog, plan.TrustsCommits()); err != nil {
-			return err
-		}
-		in.Offsets.StreamTime.Raise(0, plan.StreamTimes[i])
-
-		if plan.TrustsCommits() { // after a mismatch, the commit may describe other records
-			committed, _ := format.ParseMetadata(input.Committed.Metadata)
-			t.flowFields.InheritInput(i, committed, input.Committed.Offset, in.Offsets.Committable().Offset)
-		}
-	}
-
-	cfg := t.commitConfig(facts)
-	t.setFence(&cfg)
-	previous := t.inheritMetadata(&cfg, plan)
-	t.inheritProgress(&cfg, facts, previous, plan)
-	if err := t.beginBounded(&cfg, previous, plan); err != nil {
-		return fmt.Errorf("persistence: taking over %v: %w", t, err)
-	}
-	t.inheritTombstones(&cfg, facts, plan)
-
-	if !plan.Rebuild { // a rebuild starts event time again
-		t.flowFields.Inherit(previous)
-	}
-	cfg.FlowFields = t.flowFields
-	t.own.Commit = t.newGroupCommit(cfg)
-
-	if cfg.Rebuild {
-		// A commit without the tombstones would hide from the next owner that a rebuild is needed.
-		t.rebuilding.Store(true)
-		return nil
-	}
-
-	return t.own.Retry(ctx, "committing the resume offset", func() error { return t.own.Commit.Claim(ctx) })
-}
-
-// phaseContext returns the context for one phase of the takeover. It is canceled after
-// RecoveryStallTimeout, or when the release of the partition begins.
-func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
-	return t.own.WithStallTimeout(t.own.TakeoverCtx, "the takeover did not finish within")
-}
-
-// prepare fences previous owners and looks up the facts to reconcile (steps 1 to 3).
-func (t *takeover) prepare() (facts reconcile.Facts, err error) {
-	ctx, cancel := t.phaseContext()
-	defer cancel()
-	inherited, _ := t.own.Outage.Current() // before a step that succeeds suspends it
-
-	if err = t.checkPartitionExists(ctx); err != nil {
-		return facts, err
-	}
-
-	if err = t.fencePreviousOwners(ctx); err != nil {
-		return facts, err
-	}
-	t.markNothingPending() // kgo can now fetch the committed offset without backing off
-	if err = t.checkLastCommit(); err != nil {
-		return facts, err
-	}
-
-	// This follows the fence, which aborts the failed transaction. That would otherwise block the readers of its other partitions.
-	if err = t.own.AwaitLeaders(ctx, inherited); err != nil {
-		return facts, err
-	}
-
-	err = t.own.Retry(ctx, "listing log offsets", func() (err error) {
-		facts, err = t.own.LookUpFacts(ctx, t.lastCommit)
-		if err != nil {
-			return err
-		}
-		return t.checkLastMarker(ctx, facts.Snapshots.End)
-	})
-	if err != nil {
-		return facts, err
-	}
-
-	// If the input can grow, the previous owner may have reached its stream time with more partitions than this member knows.
-	return facts, t.followSource(ctx)
-}
-
-// followSource is Module.followSource for a phase of the takeover.
-func (t *takeover) followSource(ctx context.Context) error {
-	if t.m.cfg.extension.CountPartitions == nil {
-		return nil
-	}
-	return t.own.Retry(ctx, "counting the input's partitions", func() error { return t.m.followSource(ctx) })
-}
-
-// checkPartitionExists fails unless the module's topics have the partition, which may have been added since the start.
-func (t *takeover) checkPartitionExists(ctx context.Context) error {
-	if _, known := t.m.topics.Partitions(); int(t.id) >= known {
-		if err := t.followSource(ctx); err != nil {
-			return err
-		}
-	}
-
-	retry := func(ctx context.Context, try func() error) error {
-		return t.own.Retry(ctx, "looking up the topics", try)
-	}
-	return t.m.topics.CheckPartition(ctx, retry, t.id)
-}
-
-// checkLastCommit fails if the previous owner used an unknown snapshot format or another primary input.
-func (t *takeover) checkLastCommit() error {
-	meta, _ := format.ParseMetadata(t.lastCommit.Metadata)
-	if err := meta.CheckFormat(); err != nil {
-		return t.own.FormatError(err)
-	}
-	return topics.CheckCommitIsPrimary(t.Topic(), t.lastCommit)
-}
-
-// checkLastMarker fails while the snapshot log lacks only the marker that the last commit has counted. Kafka can lose a
-// marker, and transactionWatch.inspect then writes it. No snapshot is lost, so this must not count as a truncation.
-func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
-	meta, hasState := format.ParseMetadata(t.lastCommit.Metadata)
-	isShortByOne := hasState && meta.End == logEnd+1
-	if t.m.cfg.stateless || !isShortByOne {
-		return nil
-	}
-
-	stable, err := wire.ListOffset(ctx, t.m.reader, t.m.topics.Snapshot.Name, t.id, wire.LogEnd, true)
-	if err != nil {
-		return err
-	}
-	if stable == logEnd {
-		return nil // no transaction waits for a marker, so the reconciliation decides
-	}
-
-	// The coordinator keeps trying to write a marker that is only delayed, so this is transient unless the guard's error says otherwise.
-	return errors.Join(errors.New("the snapshot topic lacks the marker of the last transaction"), t.m.producers.Guard.Err(t.id))
 }
 
 // finalCommitWait is how long a takeover waits for a pending offset commit before it looks for a
@@ -368,400 +147,68 @@ func (t *takeover) awaitOwnSharedCommit(ctx context.Context) (wire.Commit, error
 	return last, cmp.Or(diagnose.CheckCanEnd(ctx, t.m.reader, id), err)
 }
 
-// makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
-// to delete.
-func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
-	facts.SkipsFinished = t.tracker.IsProcessing()
-	plan, err := t.decideWithScans(&facts)
-	if err != nil {
-		return reconcile.Plan{}, err
-	}
-	t.tombstones = facts.Tombstones
+// setFence gives the GroupCommit the producer, and what it needs to fence each transaction.
+func (t *takeover) setFence(cfg *commit.Config) {
+	m := t.m
+	cfg.Broker = t.own.Broker(m.assigned.HasEnded, t.traceRenewal)
 
-	// Unless a rebuild deletes the scanned records, this member must be able to interpret them.
-	if facts.Scanned != nil && !plan.Rebuild {
-		if err := facts.Scanned.Kinds.Unknown; err != nil {
-			return reconcile.Plan{}, t.own.FormatError(err)
-		}
-		t.hasCollections = facts.Scanned.Kinds.HasCollections
-		if err := topics.CheckPrimary(t.m.topics.All(), *facts.Scanned, t.m.topics.PrimaryUnproven); err != nil {
-			return reconcile.Plan{}, err
-		}
-	}
+	// The generation is read for each transaction, because a rebalance also changes it for the partitions that stay. For the
+	// same reason, a transaction whose generation is rejected waits for the next one.
+	cfg.Broker.Member = m.group.Current
+	cfg.Broker.CheckOwned = t.own.CheckWritable
+	cfg.FenceWait = commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide())
 
-	if facts.HadJobFormat2() && !t.m.cfg.extension.HasJobFormat2() {
-		return reconcile.Plan{}, t.own.FormatError(errNeedsJobFormat2)
-	}
-	if err := planError(facts, plan); err != nil {
-		t.reportFindings(plan, false)
-		return reconcile.Plan{}, err
-	}
-	if facts.Positions != nil {
-		if err := reconcile.CheckNoReplay(facts, plan); err != nil {
-			return reconcile.Plan{}, fmt.Errorf("persistence: taking over %v: %w", t, err)
-		}
-		t.position = facts.Position()
-	}
-	if checkSent := t.m.cfg.extension.CheckSent; checkSent != nil && plan.LosesSnapshots() {
-		// The deadline limits only the retries. The check may read for longer, and has its own limit for an open transaction.
-		ctx, cancel := t.phaseContext()
-		defer cancel()
-		check := func() error { return checkSent(t.own.TakeoverCtx, t.id) }
-		if err := t.own.Retry(ctx, "comparing the state with the links", check); err != nil {
-			return reconcile.Plan{}, err
-		}
-	}
-	t.reportFindings(plan, true)
+	// A commit that neither has this owner ID nor is the inherited one shows that another owner has taken over.
+	cfg.Owner = newOwnerID()
+	cfg.Inherited = t.lastCommit
+	cfg.Member = t.member
 
-	if plan.Rebuild && !t.m.cfg.stateless {
-		keys, err := t.recovery.NewReader().KnownKeys(t.own.TakeoverCtx, facts.Snapshots.End)
-		if err != nil {
-			return reconcile.Plan{}, err
-		}
-		t.rebuildKeys = keys
-	}
-	return plan, nil
-}
-
-var errNeedsJobFormat2 = errors.New("the partition has job format 2, but this member does not; " +
-	"stop all members, and start the job with Config.Format set to 2")
-
-// decideWithScans calls decide until that has enough facts for a plan. Each time it asks for the snapshot log, its
-// tail or its tombstones, that is read and added to facts.
-func (t *takeover) decideWithScans(facts *reconcile.Facts) (reconcile.Plan, error) {
-	choice := t.m.cfg.choice
-	plan := decide(*facts, choice)
-	if plan.NeedScan && t.copyHasValidSources(*facts) {
-		choice = t.m.cfg.choiceWithoutSourceScan
-		plan = decide(*facts, choice)
-	}
-
-	for plan.NeedScan || plan.NeedTail {
-		// The scan has its own stall timeout, so it does not use phaseContext.
-		reader := t.recovery.NewReader()
-		if plan.NeedTail {
-			reader.TailOffsets = facts.Snapshots.End - plan.TailFrom
-		}
-		summary, err := reader.Scan(t.own.TakeoverCtx, facts.Snapshots.End)
-		if err != nil {
-			return reconcile.Plan{}, err
-		}
-
-		if plan.NeedTail {
-			facts.Tail = &summary
-		} else {
-			facts.Scanned = &summary
-		}
-		plan = decide(*facts, choice)
-	}
-
-	if query := plan.NeedTombstones; query != nil { // this is always the last request
-		return t.decideWithTombstones(facts, *query, choice)
-	}
-	return plan, nil
-}
-
-// decideWithTombstones adds the tombstones to facts, and returns the final plan. If the log has lost some, the local copy can replace it.
-func (t *takeover) decideWithTombstones(facts *reconcile.Facts, query reconcile.TombstoneQuery, choice func(Mismatch) Choice) (reconcile.Plan, error) {
-	inLog, err := inspect.ReadTombstones(t.own.TakeoverCtx, t.recovery.NewReader(), query, t.m.topics.TombstoneRetention)
-	if err != nil {
-		return reconcile.Plan{}, err
-	}
-	facts.Tombstones = inLog
-	plan := decide(*facts, choice)
-
-	copies := t.m.copies.Load()
-	hasExpired := slices.ContainsFunc(plan.Findings, func(f reconcile.Finding) bool { return f.Mismatch == reconcile.TombstonesExpired })
-	if !hasExpired || copies == nil {
-		return plan, nil
-	}
-
-	inCopy, err := t.recovery.TombstonesInCopy(copies, query)
-	if err != nil {
-		return reconcile.Plan{}, err
-	}
-	inCopy.MayHaveExpired = inLog.MayHaveExpired
-	facts.Tombstones = inCopy
-	return decide(*facts, choice), nil
-}
-
-// reportFindings traces the plan's mismatches. It logs only those whose choice has an effect, and so none unless the plan
-// is carried out.
-func (t *takeover) reportFindings(plan reconcile.Plan, isCarriedOut bool) {
-	for _, f := range plan.Findings {
-		mismatch := newMismatchError(f)
-		choice := Choice(f.Choice)
-
-		// A position record is an exact replacement for an offset that has expired.
-		harmless := t.position != "" && f.Mismatch == reconcile.OffsetMissing && f.Choice == reconcile.Resume
-		if isCarriedOut && !harmless {
-			t.reportMismatch(mismatch, choice)
-		} else {
-			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
-		}
-	}
-}
-
-// copyHasValidSources reports whether the takeover would scan the snapshots only for SourceAboveInput, and
-// the local copy shows that no source offset is above its input.
-func (t *takeover) copyHasValidSources(facts reconcile.Facts) bool {
-	copies := t.m.copies.Load()
-	if copies == nil || decide(facts, t.m.cfg.choiceWithoutSourceScan).NeedScan {
-		return false
-	}
-	return t.recovery.CopyHasValidSources(copies, facts)
-}
-
-// choiceWithoutSourceScan is like choice, but leaves SourceAboveInput to the recovery.
-func (c *config) choiceWithoutSourceScan(m Mismatch) Choice {
-	if m == SourceAboveInput {
-		return Fail
-	}
-	return c.choice(m)
-}
-
-// reportMismatch logs and traces a mismatch and the choice applied to it.
-func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
-	if c != Fail && c != Refuse { // these two are logged as the error of Run or of the partition
-		p.log.Warn("mismatch between committed offset, snapshots and input",
-			"mismatch", e.Mismatch.String(), "choice", c,
-			"error", e.finding().Summary(), "effect", e.finding().Effect(reconcile.Choice(c)))
-	}
-	p.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
-}
-
-// commitConfig returns the GroupCommit's settings that describe the topics as the takeover has found them.
-func (t *takeover) commitConfig(facts reconcile.Facts) commit.Config {
-	cfg := commit.Config{
-		Since:           t.began.Unix(),
-		InputID:         facts.InputID,
-		SnapshotID:      facts.SnapshotID,
-		LogStart:        facts.Snapshots.Start,
-		LogEnd:          facts.Snapshots.End,
-		NoMarkers:       facts.MarkersTakeNoOffset,
-		CurrentLogStart: t.own.SnapshotLogStart,
-		Rebuild:         len(t.rebuildKeys) > 0,
-	}
-	if t.m.cfg.stateless {
-		cfg.LogEnd = format.Unknown
-	}
-	return cfg
-}
-
-// inheritMetadata returns the previous owner's commit metadata, and carries its lasting parts over to cfg and the partition.
-// If the group's commit has none, that of the position record counts.
-func (t *takeover) inheritMetadata(cfg *commit.Config, plan reconcile.Plan) format.Metadata {
-	previous, hasState := format.ParseMetadata(t.lastCommit.Metadata)
-	if !hasState && t.position != "" {
-		previous, hasState = format.ParseMetadata(t.position)
-	}
-	t.hasEarlierCommit = hasState
-
-	if hasState && !plan.Rebuild {
-		cfg.FormerInputs = previous.RemovedInputs(t.m.cfg.user.Topics)
-	}
-	cfg.Format = t.snapshotFormat(previous, plan)
-	cfg.RecoversKeys = t.tracker.RecoveryHint(previous.RecoversKeys)
-
-	// A local copy belongs to one history. After a mismatch it may differ from the log, so a new history begins.
-	if hasState && plan.TrustsCommits() {
-		t.history = previous.History
-	}
-	if t.history == "" && t.m.cfg.store != nil {
-		t.history = newOwnerID()
-	}
-	cfg.History = t.history
-
-	return previous
-}
-
-// inheritProgress gives each input's progress list to cfg and the tracker, if the module is driven by Process.
-func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
-	if !t.tracker.IsProcessing() {
-		return
-	}
-
-	otherInputs := slices.Clone(cfg.FormerInputs)
-	for i, input := range facts.Inputs() {
-		known := progress.Takeover{
-			Resume:       t.inputs.All[i].ResumePosition().Offset,
-			InputEnd:     input.InputLog.End,
-			HasSnapshots: cfg.LogEnd > 0 && !plan.Rebuild,
-		}
-
-		// A list may be outdated after a mismatch, or if the previous owner did not consume its input.
-		isPrimary := i == 0
-		wasConsumed := isPrimary || slices.Contains(previous.Secondary, input.Input)
-		if wasConsumed && plan.TrustsCommits() {
-			committed, _ := format.ParseMetadata(input.Committed.Metadata)
-			known.Committed = committed.Progress
-		}
-		cfg.Progress = append(cfg.Progress, progress.Inherit(known))
-
-		if !isPrimary {
-			otherInputs = append(otherInputs, input.Input)
-		}
-	}
-
-	cfg.MaxProgressBits = format.MaxProgressBits(otherInputs)
-	t.tracker.InheritProgress(cfg.Progress, cfg.MaxProgressBits)
-}
-
-// inheritTombstones gives cfg the tombstones that the resume offsets have not passed.
-func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, plan reconcile.Plan) {
-	if t.m.cfg.stateless {
-		return
-	}
-
-	cfg.HasRecovered = func() bool {
-		_, hasPolled := t.own.Status()
-		return hasPolled
-	}
-	cfg.TombstoneRetention = t.m.topics.TombstoneRetention
-	if t.tombstones == nil || plan.Rebuild {
-		cfg.Tombstones = tombstones.NewSet(facts.SecondaryTopics())
-		return
-	}
-	cfg.Tombstones = t.tombstones.Set
-	t.recovery.ExpectTombstones(t.tombstones)
-
-	isUncounted := !t.tombstones.Query.HasCounts // release 0.8 made the last commit
-	if isUncounted && t.tombstones.MayHaveExpired {
-		t.log.Error("tombstones that the committed offset has not passed may have expired, so the events of deleted keys may be processed "+
-			"again and repeat their outputs; check the outputs for the events from this offset on, and raise the snapshot topic's "+
-			"delete.retention.ms above the longest time without an owner",
-			"resume", t.Resume(), "oldest_tombstone", time.Since(t.tombstones.Query.Since).Round(time.Second), "retention", cfg.TombstoneRetention)
-	}
-}
-
-// reportTakenOver logs and traces a takeover that has succeeded.
-func (t *takeover) reportTakenOver(facts reconcile.Facts, plan reconcile.Plan) {
-	info := TakeoverInfo{
-		Topic:         t.Topic(),
-		Partition:     t.id,
-		Generation:    t.m.group.Current().Generation,
-		Resume:        t.Resume(),
-		ResumeFrom:    plan.From,
-		HighWatermark: facts.Snapshots.End,
-		Took:          time.Since(t.began),
-	}
-	t.log.Info("partition taken over", "generation", info.Generation, "resume", info.Resume, "from", plan.From,
-		"snapshot_end", facts.Snapshots.End, "took", info.Took)
-	t.m.cfg.trace.TakenOver(info)
-}
-
-// beginBounded sets the ends of a bounded run, which the claim commits. A run that is not bounded drops those of an
-// earlier run, unless that has ended event time.
-func (t *takeover) beginBounded(cfg *commit.Config, previous format.Metadata, plan reconcile.Plan) error {
-	if plan.Rebuild {
-		previous = format.Metadata{}
-	}
-
-	inputs := make([]bounded.Input, len(t.inputs.All))
-	for i, in := range t.inputs.All {
-		inputs[i] = bounded.Input{
-			Topic:      in.Topic.Name,
-			Resume:     in.ResumePosition().Offset,
-			LogEnd:     in.End,
-			StreamTime: plan.StreamTimes[i],
-		}
-	}
-
-	if t.bounded == nil {
-		return bounded.CheckUnbounded(previous, t.hasEarlierCommit, inputs)
-	}
-	cfg.Bounded = t.bounded.State
-	return t.bounded.Begin(previous, inputs)
-}
-
-// snapshotFormat returns the format for the ownership's first commit. The records decide if the previous commit
-// has lost it, as after a reset of the offset.
-func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan) int {
-	deletesCollections := slices.ContainsFunc(t.rebuildKeys, func(k restore.KnownKey) bool { return k.Kind != format.KindSnapshot })
-	rebuildsEmptyLog := plan.Rebuild && !t.m.cfg.stateless && len(t.rebuildKeys) == 0
-
-	switch {
-	case t.hasCollections || deletesCollections:
-		return format.CollectionsFormat
-	case rebuildsEmptyLog:
-		return 0 // the claim completes the rebuild, which resets the format
-	default:
-		return previous.Format
-	}
+	cfg.EndOwnership = t.own.OnFenced
 }
 
 // newOwnerID returns a random ID for an ownership or a shared producer.
 func newOwnerID() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
-// beginAt positions an input at resume or, if that offset is negative, according to
-// kgo.ConsumeStartOffset. isConsistent says that no offset was lost, so that an input without an offset is new.
-func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span, isConsistent bool) error {
-	if resume.Offset < 0 {
-		var err error
-		resume, err = t.startPosition(ctx, in, log)
-		if err != nil {
+// claim positions the inputs at the plan's offsets, creates the group commit, and commits those
+// offsets with a new owner ID (step 5). In a rebuild, the first transaction of deleteSnapshots makes
+// that commit instead. claim starts a new timeout, because makePlan may have scanned all snapshots.
+func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
+	ctx, cancel := t.phaseContext()
+	defer cancel()
+
+	for i, input := range facts.Inputs() {
+		in := t.inputs.All[i]
+		if err := t.beginAt(ctx, in, plan.Resume[i], input.InputLog, plan.TrustsCommits()); err != nil {
 			return err
 		}
-		if isConsistent {
-			resume.Offset = t.limitStart(resume.Offset, in, log)
+		in.Offsets.StreamTime.Raise(0, plan.StreamTimes[i])
+
+		if plan.TrustsCommits() { // after a mismatch, the commit may describe other records
+			committed, _ := format.ParseMetadata(input.Committed.Metadata)
+			t.flowFields.InheritInput(i, committed, input.Committed.Offset, in.Offsets.Committable().Offset)
 		}
 	}
 
-	// kgo can seek only after it has fetched the committed offset itself.
-	err := t.own.Retry(ctx, "waiting for the consumer", func() error {
-		select {
-		case <-in.OffsetFetched:
-			return nil
-		case <-ctx.Done():
-			return fmt.Errorf("the client has not fetched the committed offset of %v", in)
-		}
-	})
-	if err != nil {
-		return err
+	cfg := t.commitConfig(facts)
+	t.setFence(&cfg)
+	previous := t.inheritMetadata(&cfg, plan)
+	t.inheritProgress(&cfg, facts, previous, plan)
+	if err := t.beginBounded(&cfg, previous, plan); err != nil {
+		return fmt.Errorf("persistence: taking over %v: %w", t, err)
+	}
+	t.inheritTombstones(&cfg, facts, plan)
+
+	if !plan.Rebuild { // a rebuild starts event time again
+		t.flowFields.Inherit(previous)
+	}
+	cfg.FlowFields = t.flowFields
+	t.own.Commit = t.newGroupCommit(cfg)
+
+	if cfg.Rebuild {
+		// A commit without the tombstones would hide from the next owner that a rebuild is needed.
+		t.rebuilding.Store(true)
+		return nil
 	}
 
-	in.Begin(resume, log)
-	return nil
-}
-
-// limitStart applies extension.Settings.LatestStart to the start offset of a new input.
-func (t *takeover) limitStart(start int64, in *consumer.InputPartition, log wire.Span) int64 {
-	latestStart := t.m.cfg.extension.LatestStart
-	if latestStart == nil {
-		return start
-	}
-
-	latest, isLimited := latestStart(in.Topic.Name, t.id)
-	if !isLimited {
-		return start
-	}
-	return min(start, max(latest, log.Start))
-}
-
-// startPosition is like startOffset, but retries.
-func (t *takeover) startPosition(ctx context.Context, in *consumer.InputPartition, log wire.Span) (offsets.Position, error) {
-	start := offsets.Position{Epoch: wire.NoEpoch}
-	err := t.own.Retry(ctx, "resolving the start offset", func() (err error) {
-		start.Offset, err = t.startOffset(ctx, in, log)
-		return err
-	})
-	return start, err
-}
-
-// startOffset resolves kgo.ConsumeStartOffset to an offset in the log. As in kgo, an exact offset
-// outside the log is clamped to the nearest end.
-func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition, log wire.Span) (int64, error) {
-	policy := t.m.cfg.user.Start
-	initial := t.m.cfg.extension.InitialPartitions
-	wasAdded := initial != nil && t.id >= initial()
-
-	switch {
-	case wasAdded: // the start offset applies only to the partitions that the input had at first
-		return log.Start, nil
-	case policy.Exact >= 0:
-		return min(max(policy.Exact, log.Start), log.End), nil
-	case policy.Timestamp == wire.LogStart:
-		return log.Start, nil
-	}
-	return in.Topic.OffsetAt(ctx, in.ID, policy.Timestamp)
+	return t.own.Retry(ctx, "committing the resume offset", func() error { return t.own.Commit.Claim(ctx) })
 }

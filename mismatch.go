@@ -260,3 +260,25 @@ type mismatchRefusal struct {
 }
 
 func (r *mismatchRefusal) Unwrap() error { return r.error }
+
+// reportMismatch logs and traces a mismatch and the choice applied to it.
+func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
+	if c != Fail && c != Refuse { // these two are logged as the error of Run or of the partition
+		p.log.Warn("mismatch between committed offset, snapshots and input",
+			"mismatch", e.Mismatch.String(), "choice", c,
+			"error", e.finding().Summary(), "effect", e.finding().Effect(reconcile.Choice(c)))
+	}
+	p.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
+}
+
+// onSourceAboveInput reports that a recovered source offset lies beyond the end of its input, and fails the recovery
+// if the choice for that is Fail. With Rebuild or Refuse, the takeover has already made this check.
+func (p *Partition) onSourceAboveInput(found reconcile.Agreement) error {
+	e := &MismatchError{SourceAboveInput, Agreement(found)}
+	choice := p.m.cfg.choice(SourceAboveInput)
+	p.reportMismatch(e, choice)
+	if choice == Fail {
+		return e
+	}
+	return nil
+}

@@ -10,12 +10,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
-	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/recovery"
 	"github.com/kafkafence/persistence/internal/state/replica"
 	"github.com/kafkafence/persistence/internal/state/restore"
@@ -204,18 +202,6 @@ func (p *Partition) readerConfig() restore.Config {
 	return withStallDeadline(cfg, m.cfg.stallTimeout)
 }
 
-// onSourceAboveInput reports that a recovered source offset lies beyond the end of its input, and fails the recovery
-// if the choice for that is Fail. With Rebuild or Refuse, the takeover has already made this check.
-func (p *Partition) onSourceAboveInput(found reconcile.Agreement) error {
-	e := &MismatchError{SourceAboveInput, Agreement(found)}
-	choice := p.m.cfg.choice(SourceAboveInput)
-	p.reportMismatch(e, choice)
-	if choice == Fail {
-		return e
-	}
-	return nil
-}
-
 // newStandaloneReader returns a snapshot reader that is not tied to an ownership. cl must not be
 // consuming. A stallTimeout of 0 selects the default.
 func newStandaloneReader(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
@@ -230,92 +216,4 @@ func newStandaloneReader(cl *kgo.Client, topic wire.Topic, partition int32, stal
 		OnUpdate:   func(*restore.Progress) {},
 	}
 	return &restore.Reader{Config: withStallDeadline(cfg, cmp.Or(stallTimeout, d.stallTimeout))}
-}
-
-// deleteSnapshots writes a tombstone for each of rebuildKeys. All transactions but the last mark the rebuild as
-// incomplete, in the commit and in the tombstones, so that the next owner continues it after a crash; see RebuildInterrupted.
-func (p *Partition) deleteSnapshots() error {
-	all := p.rebuildKeys
-	if len(all) == 0 {
-		return nil
-	}
-	p.rebuildKeys = nil
-
-	err := p.recovery.Delete(all, p.m.cfg.maxWrites, p.m.cfg.maxBytes, func(keys []restore.KnownKey, partial bool) error {
-		tombstones := make([]Snapshot, len(keys))
-		for i, k := range keys {
-			tombstones[i] = Snapshot{Key: k.Key, SourceOffset: offsets.NoPosition, rebuild: true, partial: partial}
-			if k.Kind != format.KindSnapshot {
-				tombstones[i].Headers = []kgo.RecordHeader{k.Kind.Header()}
-			}
-		}
-		return p.Write(p.own.HandlerCtx, tombstones...)
-	})
-	if err != nil {
-		return err
-	}
-
-	p.rebuilding.Store(false)
-	p.log.Warn("deleted all snapshots for a rebuild", "keys", len(all), "resume", p.Resume())
-	return nil
-}
-
-// openStore opens the local store and starts to maintain its copies. closeStore stops that.
-func (m *Module) openStore(ctx context.Context) (closeStore func() error, err error) {
-	cl, err := kgo.NewClient(m.cfg.user.ReaderOptions()...) // its fetches wait for records, so it serves nothing else
-	if err != nil {
-		return nil, err
-	}
-
-	// Package persistencetest may replace a store that LocalStore has set, but not the one in memory that Standbys uses by default.
-	local := m.cfg.store
-	if m.cfg.storeSet {
-		local = m.cfg.substitute.Replace(local, m.cfg.snapshotTopic)
-	}
-	copies, err := replica.Open(ctx, replica.Config{
-		Store:        local,
-		Client:       cl,
-		Topic:        m.cfg.snapshotTopic,
-		Logger:       m.cfg.logger.With("topic", m.cfg.snapshotTopic),
-		StallTimeout: m.cfg.stallTimeout,
-		KeepUnused:   m.cfg.keepUnused,
-		FetchBytes:   m.cfg.recoveryMaxBytes,
-		History:      m.committedHistory,
-		IsInput:      m.topics.Consumes,
-	})
-	if err != nil {
-		cl.Close()
-		return nil, fmt.Errorf("persistence: %w", err)
-	}
-	m.copies.Store(copies)
-
-	// The copies outlive ctx, because handlers still read them while they flush at shutdown.
-	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
-	stopped := make(chan struct{})
-	go func() {
-		defer close(stopped)
-		if err := copies.Run(ctx); err != nil {
-			m.fail(fmt.Errorf("persistence: %w", err))
-		}
-	}()
-
-	return func() error {
-		stop()
-		<-stopped
-		cl.Close()
-		return copies.Close()
-	}, nil
-}
-
-// committedHistory returns a value that changes whenever a partition's state may have been rebuilt. If the
-// last commit has no history, that is every takeover.
-func (m *Module) committedHistory(ctx context.Context, id int32) (string, error) {
-	last, err := m.topics.Primary().Committed.Latest(ctx, id)
-	if err != nil {
-		return "", fmt.Errorf("fetching the committed offset: %w", err)
-	}
-
-	meta, _ := format.ParseMetadata(last.Metadata)
-	owner := cmp.Or(meta.Owner, m.shared.Name) // that name is random, so it matches no copy from an earlier process
-	return cmp.Or(meta.History, "owner "+owner), nil
 }

@@ -1,0 +1,150 @@
+package persistence
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence/internal/base/outage"
+	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/state/ownership"
+	"github.com/kafkafence/persistence/internal/state/watchdog"
+)
+
+// StuckChoice selects what [HandlerTimeout] does about a stuck handler.
+type StuckChoice int
+
+const (
+	// Report logs an error, calls Trace.HandlerStuck, and makes Health.Alive fail.
+	Report StuckChoice = iota
+	// EndRun does the same as Report, and also shuts Run down with a *HandlerStuckError. All partitions
+	// are released, because a member cannot return a single partition to the group.
+	EndRun
+)
+
+func (c StuckChoice) String() string {
+	if c < 0 || int(c) >= len(stuckChoiceNames) {
+		return fmt.Sprintf("StuckChoice(%d)", int(c))
+	}
+	return stuckChoiceNames[c]
+}
+
+var stuckChoiceNames = [...]string{"Report", "EndRun"}
+
+// HandlerStuckError reports that a handler made no progress for [HandlerTimeout].
+type HandlerStuckError struct {
+	Topic     string
+	Partition int32
+	Records   int           // lower bound on the number of records waiting for the handler
+	Stuck     time.Duration // time since the last progress, or since the work in Doing began
+	Doing     string        // the stuck background work (see Partition.Watch), or empty
+}
+
+func (e *HandlerStuckError) Error() string {
+	stuck := e.Stuck.Round(time.Millisecond)
+	detail := fmt.Sprintf("%d records are waiting, and it has not polled, advanced or written for %v", e.Records, stuck)
+	if e.Doing != "" {
+		detail = fmt.Sprintf("%s has taken %v so far", e.Doing, stuck)
+	}
+	return fmt.Sprintf("persistence: the handler of partition %d of %s is stuck: %s; "+
+		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, detail)
+}
+
+// Watch extends [HandlerTimeout] to work that the handler runs in the background. Without it, a
+// handler that keeps polling looks healthy even if its workers are stuck.
+//
+// oldest returns the start time and a description of the oldest work item in progress, such as
+// "folding event 12", or the zero time if there is none. stuck, which may be nil, is called once for
+// each item that exceeds the timeout, so that the handler can continue without it. An item is
+// identified by its start time and description, so consecutive stuck items are each reported.
+//
+// Both functions are called sequentially from another goroutine and must not block. They are not
+// called while the partition is being released, nor without HandlerTimeout unless the handler is a
+// flow. Call Watch at most once per handle, before the first Poll.
+//
+// Watch is a hook for frameworks built on this package. Package flow calls it for its users.
+func (p *Partition) Watch(oldest func() (since time.Time, description string), stuck func(since time.Time)) {
+	p.watched.Watch(oldest, stuck)
+}
+
+// initWatchdog gives the watchdog the module's timeouts and partitions, and tells it what to do about a stuck handler.
+func (m *Module) initWatchdog() {
+	cfg := &m.cfg
+	m.watchdog = watchdog.Watchdog{
+		HandlerTimeout:  cfg.handlerTimeout,
+		ProgressTimeout: cfg.progressTimeout,
+		RevokeTimeout:   cfg.revokeTimeout,
+		CommitInterval:  cfg.commitInterval,
+		FetchMaxWait:    cfg.user.InputFetchWait(cfg.mergeWait),
+		StuckChoice:     cfg.stuckChoice,
+		Logger:          cfg.logger,
+		Loop:            &m.loop,
+		Partitions: func() (all []*watchdog.Partition) {
+			for _, p := range m.assigned.Handles() {
+				all = append(all, p.watched)
+			}
+			return all
+		},
+		OnStuck: func(s watchdog.Stuck) { cfg.trace.HandlerStuck(HandlerStuckError(s)) },
+		AfterStuck: func(s *watchdog.Stuck) {
+			if cfg.stuckChoice == EndRun {
+				m.fail((*HandlerStuckError)(s))
+			}
+		},
+	}
+}
+
+// initOutages connects the watch of the member's outages.
+func (m *Module) initOutages() {
+	m.outages.Group = m.group
+	m.outages.Brokers = m.cfg.user.Brokers()
+	m.outages.Log = m.cfg.logger.With("group", m.cfg.user.Group)
+	m.outages.Brokers.LogTo(m.cfg.logger)
+	m.outages.Ownerships = func() (all []*ownership.Ownership) {
+		for _, p := range m.assigned.Handles() {
+			all = append(all, p.own)
+		}
+		return all
+	}
+}
+
+// outageTimeout returns the limit on an outage, or 0 for none.
+func (m *Module) outageTimeout() time.Duration {
+	return outage.Timeout(m.cfg.outageLimit(), m.bounded != nil)
+}
+
+// newStart returns the retry loop for the checks before the member joins.
+func (m *Module) newStart() *outage.Start {
+	brokers := m.outages.Brokers
+	start := &outage.Start{
+		Tracker:        &m.outages.Member,
+		Log:            m.outages.Log,
+		Timeout:        m.outageTimeout(),
+		SuspectTimeout: m.cfg.stallTimeout,
+		Unreachable:    brokers.Unreachable,
+	}
+
+	waitsForFirstAnswer := m.cfg.outageTimeout != nil || m.cfg.extension.HasReachedCluster
+	if !waitsForFirstAnswer {
+		start.HasReachedCluster = func(ctx context.Context) bool { return brokers.HasReachedCluster(ctx, m.reader) }
+	}
+	return start
+}
+
+// watchOutages reviews the outages until ctx ends, or one has exceeded OutageTimeout.
+func (m *Module) watchOutages(ctx context.Context) {
+	for wait.Sleep(ctx, time.Second) {
+		err := m.outages.Review(m.outageTimeout())
+		if err != nil && m.shutdownCtx.Err() == nil {
+			m.fail(err)
+			return
+		}
+	}
+}
+
+// watchInputs ends Run if an input is deleted before ctx ends.
+func (m *Module) watchInputs(ctx context.Context) {
+	if err := m.topics.AwaitDeletion(ctx, m.poller.FetchesAllInputs); err != nil && m.shutdownCtx.Err() == nil {
+		m.fail(err)
+	}
+}
