@@ -15,7 +15,6 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/commit"
-	"github.com/kafkafence/persistence/internal/state/reconcile"
 )
 
 // This file holds the generation fence, which keeps a stale owner from writing, and the takeover, which establishes it.
@@ -169,39 +168,10 @@ func (t *takeover) setFence(cfg *commit.Config) {
 // newOwnerID returns a random ID for an ownership or a shared producer.
 func newOwnerID() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
-// claim positions the inputs at the plan's offsets, creates the group commit, and commits those
-// offsets with a new owner ID (step 5). In a rebuild, the first transaction of deleteSnapshots makes
-// that commit instead. claim starts a new timeout, because makePlan may have scanned all snapshots.
-func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
-	ctx, cancel := t.phaseContext()
-	defer cancel()
-
-	for i, input := range facts.Inputs() {
-		in := t.inputs.All[i]
-		if err := t.beginAt(ctx, in, plan.Resume[i], input.InputLog, plan.TrustsCommits()); err != nil {
-			return err
-		}
-		in.Offsets.StreamTime.Raise(0, plan.StreamTimes[i])
-
-		if plan.TrustsCommits() { // after a mismatch, the commit may describe other records
-			committed, _ := format.ParseMetadata(input.Committed.Metadata)
-			t.flowFields.InheritInput(i, committed, input.Committed.Offset, in.Offsets.Committable().Offset)
-		}
-	}
-
-	cfg := t.commitConfig(facts)
-	t.setFence(&cfg)
-	previous := t.inheritMetadata(&cfg, plan)
-	t.inheritProgress(&cfg, facts, previous, plan)
-	if err := t.beginBounded(&cfg, previous, plan); err != nil {
-		return fmt.Errorf("persistence: taking over %v: %w", t, err)
-	}
-	t.inheritTombstones(&cfg, facts, plan)
-
-	if !plan.Rebuild { // a rebuild starts event time again
-		t.flowFields.Inherit(previous)
-	}
-	cfg.FlowFields = t.flowFields
+// claim creates the GroupCommit, and commits the resume offsets with the new owner ID. From then on, a previous
+// owner that reads the last commit sees that it is stale. In a rebuild, the first transaction of
+// deleteSnapshots makes this commit instead.
+func (t *takeover) claim(ctx context.Context, cfg commit.Config) error {
 	t.own.Commit = t.newGroupCommit(cfg)
 
 	if cfg.Rebuild {

@@ -13,7 +13,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
-	"github.com/kafkafence/persistence/internal/state/replica"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
@@ -88,12 +87,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 			_, running := m.runningHandlers.Load(p)
 			return running
 		},
-		Load: func(each func(replica.Row) error, forget func()) error {
-			if m.cfg.stateless {
-				return errNoState
-			}
-			return p.recovery.Load(each, forget)
-		},
+		Load: p.loadForLookups,
 	}
 }
 

@@ -46,6 +46,27 @@ import (
 // store, it instead waits for the partition's copy (internal/state/replica) to reach the high watermark, and reads
 // that. Module.Recover looks one key up in the result, which internal/state/pollloop keeps.
 
+// recoverToHighWatermark delivers all committed state of the partition. withCollections says that the caller can
+// read a flow's collections. Otherwise a partition that has any is refused.
+func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections bool, each func(replica.Row) error, forget func()) (restore.Progress, error) {
+	if err := p.own.ReleaseReason(); err != nil {
+		return restore.Progress{}, err
+	}
+	ctx, cancel := p.own.UntilReleased(ctx) // a rebalance must not wait for a recovery
+	defer cancel()
+
+	// A local copy follows the log by itself, so the recovery only has to wait until the copy has caught up.
+	if lease := p.own.Lease.Load(); lease != nil {
+		return p.recovery.FromCopy(ctx, lease, withCollections, each)
+	}
+
+	reader := p.recovery.NewReader() // set up by readerConfig, with the stall deadline
+	if err := reader.CaptureHighWatermark(ctx); err != nil {
+		return *reader.Publish(err), err
+	}
+	return p.recovery.Drain(ctx, reader, withCollections, each, forget)
+}
+
 // Recover returns the latest snapshot of key in the partition that ctx belongs to, including the acknowledged
 // writes of this ownership. It is committed, unless it comes from [Module.Submit]; see [Module.Flush]. ctx
 // must be or derive from the Context of a polled record, or a handler's ctx. The caller owns the returned
@@ -76,9 +97,23 @@ func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found
 	}
 
 	s := pollloop.Snapshot{Key: key, SourceOffset: offsets.NoPosition}
-	err = p.tracker.Recover(ctx, &s)
+	err = p.tracker.Recover(ctx, &s) // waits for loadForLookups
 	state.copyFrom(&s)
 	return state, s.Value != nil, p.markIfReleased(err)
+}
+
+// loadForLookups is the recovery that Module.Recover waits for. The tracker calls it to fill its cache. All
+// callers of Module.Recover share this recovery, so it runs with the ownership's context instead of a caller's.
+func (p *Partition) loadForLookups(each func(replica.Row) error, forget func()) error {
+	if p.m.cfg.stateless {
+		return errNoState
+	}
+
+	return p.recovery.Load(func() error {
+		const withCollections = false // only flows have collections, and a flow cannot call Module.Recover
+		_, err := p.recoverToHighWatermark(p.own.HandlerCtx, withCollections, each, forget)
+		return err
+	})
 }
 
 // Recover reads all committed snapshots of the partition, including those written through this
@@ -114,8 +149,8 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	return p.recoverAll(ctx, withCollections, each, forget)
 }
 
-// recoverAll has package recovery run the four steps at the top of this file. withCollections says that
-// the caller can read a flow's collections. Otherwise a partition that has any is refused.
+// recoverAll implements Partition.Recover for handlers and flows. It converts between the public types and the
+// types of recoverToHighWatermark.
 func (p *Partition) recoverAll(ctx context.Context, withCollections bool, each func(Snapshot) error, forget func()) (RecoveryInfo, error) {
 	if each == nil || forget == nil {
 		return RecoveryInfo{}, errors.New("persistence: Recover: both functions are required")
@@ -134,7 +169,7 @@ func (p *Partition) recoverAll(ctx context.Context, withCollections bool, each f
 			Timestamp:    r.Timestamp,
 		})
 	}
-	info, err := p.recovery.Run(ctx, withCollections, deliver, forget)
+	info, err := p.recoverToHighWatermark(ctx, withCollections, deliver, forget)
 	return RecoveryInfo(info), err
 }
 

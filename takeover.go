@@ -69,7 +69,7 @@ func (p *Partition) takeOver() error {
 		return err
 	}
 
-	if err = t.claim(facts, plan); err != nil {
+	if err = t.carryOut(facts, plan); err != nil {
 		return err
 	}
 	t.reportTakenOver(facts, plan)
@@ -322,6 +322,43 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isCarriedOut bool) {
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
 		}
 	}
+}
+
+// carryOut positions the inputs at the plan's offsets, collects what the ownership inherits from the previous
+// owner, and claims the partition (step 5). It starts a new timeout, because makePlan may have scanned all
+// snapshots.
+func (t *takeover) carryOut(facts reconcile.Facts, plan reconcile.Plan) error {
+	ctx, cancel := t.phaseContext()
+	defer cancel()
+
+	for i, input := range facts.Inputs() {
+		in := t.inputs.All[i]
+		if err := t.beginAt(ctx, in, plan.Resume[i], input.InputLog, plan.TrustsCommits()); err != nil {
+			return err
+		}
+		in.Offsets.StreamTime.Raise(0, plan.StreamTimes[i])
+
+		if plan.TrustsCommits() { // after a mismatch, the commit may describe other records
+			committed, _ := format.ParseMetadata(input.Committed.Metadata)
+			t.flowFields.InheritInput(i, committed, input.Committed.Offset, in.Offsets.Committable().Offset)
+		}
+	}
+
+	cfg := t.commitConfig(facts)
+	t.setFence(&cfg)
+	previous := t.inheritMetadata(&cfg, plan)
+	t.inheritProgress(&cfg, facts, previous, plan)
+	if err := t.beginBounded(&cfg, previous, plan); err != nil {
+		return fmt.Errorf("persistence: taking over %v: %w", t, err)
+	}
+	t.inheritTombstones(&cfg, facts, plan)
+
+	if !plan.Rebuild { // a rebuild starts event time again
+		t.flowFields.Inherit(previous)
+	}
+	cfg.FlowFields = t.flowFields
+
+	return t.claim(ctx, cfg)
 }
 
 // beginAt positions an input at resume or, if that offset is negative, according to

@@ -53,7 +53,7 @@ func (p *Partition) diagnoseCopy(ctx context.Context, s replica.Status, target i
 	return p.cfg.Reader.Hooks.Stalled(facts, s.Position, time.Since(since), s.Err)
 }
 
-// OpenCopy is like Run with a local copy, but returns that instead of delivering its rows.
+// OpenCopy is like FromCopy, but returns the copy instead of delivering its rows.
 func (p *Partition) OpenCopy(ctx context.Context, withCollections bool) (*replica.Lease, error) {
 	ctx, cancel := p.own.UntilReleased(ctx)
 	defer cancel()
@@ -125,8 +125,8 @@ func (p *Partition) syncCopy(ctx context.Context, lease *replica.Lease, withColl
 	return info, err
 }
 
-// recoverFromCopy implements Run with a local store.
-func (p *Partition) recoverFromCopy(ctx context.Context, lease *replica.Lease, withCollections bool, each func(replica.Row) error) (restore.Progress, error) {
+// FromCopy waits until the local copy has reached the high watermark, checks the copy, and delivers its rows.
+func (p *Partition) FromCopy(ctx context.Context, lease *replica.Lease, withCollections bool, each func(replica.Row) error) (restore.Progress, error) {
 	info, err := p.syncCopy(ctx, lease, withCollections)
 
 	info.Records = 0 // from here on it counts the delivered rows, not the records read from Kafka

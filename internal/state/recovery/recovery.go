@@ -98,24 +98,9 @@ func (p *Partition) snapshotsEnd() int64 {
 	return p.own.Commit.SnapshotsEnd()
 }
 
-// Run implements persistence.Partition.Recover: it delivers the state up to the high watermark, and checks it.
+// Drain delivers the snapshots up to the high watermark that r has captured, and then checks the delivered state.
 // withCollections says that the caller can read collections. Otherwise a partition that has any is refused.
-func (p *Partition) Run(ctx context.Context, withCollections bool, each func(replica.Row) error, forget func()) (restore.Progress, error) {
-	if err := p.own.ReleaseReason(); err != nil {
-		return restore.Progress{}, err
-	}
-	ctx, cancel := p.own.UntilReleased(ctx)
-	defer cancel()
-
-	if lease := p.own.Lease.Load(); lease != nil {
-		return p.recoverFromCopy(ctx, lease, withCollections, each)
-	}
-	return p.recoverFromLog(ctx, withCollections, each, forget)
-}
-
-// recoverFromLog implements Run without a local store.
-func (p *Partition) recoverFromLog(ctx context.Context, withCollections bool, each func(replica.Row) error, forget func()) (restore.Progress, error) {
-	r := p.NewReader()
+func (p *Partition) Drain(ctx context.Context, r *restore.Reader, withCollections bool, each func(replica.Row) error, forget func()) (restore.Progress, error) {
 	r.Keep = restore.KeepCopies
 	if p.cfg.Uncopied {
 		r.Keep = restore.KeepSlices
@@ -153,7 +138,7 @@ func (p *Partition) recoverFromLog(ctx context.Context, withCollections bool, ea
 		})
 	}
 
-	err := r.RunVerified(ctx, p.own.Topics.TombstoneRetention, receive, reset)
+	err := r.DrainVerified(ctx, p.own.Topics.TombstoneRetention, receive, reset)
 	if err == nil {
 		err = p.checkNotPurged(r.LogStart)
 	}
@@ -174,8 +159,9 @@ func (p *Partition) recoverFromLog(ctx context.Context, withCollections bool, ea
 	return r.Info, err
 }
 
-// Load is the recovery for lookups of single keys. With a local copy it delivers no rows.
-func (p *Partition) Load(each func(replica.Row) error, forget func()) (err error) {
+// Load is the recovery for lookups of single keys. It calls readLog, except if there is a local copy: lookups
+// read the copy directly, so Load only has to bring the copy up to date.
+func (p *Partition) Load(readLog func() error) (err error) {
 	if p.failedLoad.Load() != nil {
 		wait.Sleep(p.own.TakeoverCtx, time.Second) // callers may retry without a pause
 	}
@@ -184,7 +170,7 @@ func (p *Partition) Load(each func(replica.Row) error, forget func()) (err error
 	if p.own.Lease.Load() != nil {
 		_, err = p.OpenCopy(p.own.HandlerCtx, withCollections)
 	} else {
-		_, err = p.Run(p.own.HandlerCtx, withCollections, each, forget)
+		err = readLog()
 	}
 
 	// Remember a failure for Progress, unless the partition is being released anyway.

@@ -76,18 +76,22 @@ const (
 	KeepSlices           // the receiver gets slices of the fetch buffer that it may retain
 )
 
-// maxRereads limits how often RunVerified starts over.
+// CaptureHighWatermark looks up the log's current high watermark, and makes it the target of DrainVerified.
+func (r *Reader) CaptureHighWatermark(ctx context.Context) error {
+	return r.begin(ctx, offsets.NoPosition)
+}
+
+// maxRereads limits how often DrainVerified starts over.
 const maxRereads = 3
 
-// RunVerified reads up to the high watermark like run, and verifies that the receiver saw every
+// DrainVerified reads up to the captured high watermark, and verifies that the receiver saw every
 // deletion. During a read that outlasts retention (delete.retention.ms), the cleaner can remove the
 // tombstone of a row that was already delivered. The row is then gone too, so counting the log's
 // records again reveals it.
-func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, receive func(*kgo.Record) error, reset func()) error {
-	target := offsets.NoPosition // the first read captures it, and the others keep it
-	restarts := 0                // before the current read, which counts its own from zero
+func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, receive func(*kgo.Record) error, reset func()) error {
+	restarts := 0 // before the current read, which counts its own from zero
 	for rereads := 0; ; rereads++ {
-		err := r.run(ctx, target, receive, reset)
+		err := r.drain(ctx, receive, reset)
 		r.Info.Restarts += restarts
 		if err != nil {
 			return err
@@ -111,9 +115,14 @@ func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, recei
 			return r.fatalError(err)
 		}
 		r.Log.Warn("recovery is starting over", "error", err)
-		target = r.Info.Target
 		restarts = r.Info.Restarts + 1
 		reset()
+
+		// The target stays the same, but the log start and the leader epoch may have changed.
+		if err := r.begin(ctx, r.Info.Target); err != nil {
+			r.Info.Restarts += restarts
+			return err
+		}
 	}
 }
 
@@ -149,28 +158,35 @@ func (r *Reader) recount(ctx context.Context) (int64, error) {
 // run calls receive for each committed record with a key below target, or below the current high
 // watermark if target is offsets.NoPosition. If the read has to start over, it first calls reset,
 // which must discard everything received. Both callbacks run on the calling goroutine.
-func (r *Reader) run(ctx context.Context, target int64, receive func(*kgo.Record) error, reset func()) (err error) {
+func (r *Reader) run(ctx context.Context, target int64, receive func(*kgo.Record) error, reset func()) error {
+	if err := r.begin(ctx, target); err != nil {
+		return err
+	}
+	return r.drain(ctx, receive, reset)
+}
+
+// begin resets the progress, and fixes the range of offsets to read. target is as for run. A read that fails
+// here has not started, so neither Hooks.Started nor Hooks.Done is called.
+func (r *Reader) begin(ctx context.Context, target int64) error {
 	r.began = time.Now()
 	r.epoch = wire.NoEpoch
 	r.Info = NewProgress(r.Topic.Name, r.Partition)
 	r.Publish(nil)
 
-	captured := false
+	err := r.captureTarget(ctx, target)
+	r.Info.Took = r.Publish(err).Took
+	return err
+}
+
+// drain waits for a slot, and reads the range of offsets that begin has fixed.
+func (r *Reader) drain(ctx context.Context, receive func(*kgo.Record) error, reset func()) (err error) {
 	defer func() {
 		info := r.Publish(err)
 		r.Info.Took = info.Took
-		if captured {
-			report(r.Hooks.Done, info)
-		}
+		report(r.Hooks.Done, info)
 	}()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-
-	if err := r.captureTarget(ctx, target); err != nil {
-		return err
-	}
-	captured = true
-	r.Publish(nil)
 
 	// The wait for a slot follows the capture, because the smallest recovery goes first.
 	if r.Slots != nil {
