@@ -18,13 +18,24 @@ import (
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
+// This file defines what a write contains, Snapshot and Batch, and the checks that a batch passes before it is
+// queued (see groupcommit.go). Writes share a transaction, so a record that a broker rejects makes the other
+// writes start over. Checking first avoids that cost.
+//
+//	this ownership has polled the batch's events               checkPolled
+//	the batch loses no event of a key                          admit
+//	each record is valid, and within the size limit            newWrite, checkRecords
+//	for Submit, no record is sure to be too large for Kafka    checkBrokerLimits
+//
+// The file ends with the conversions to the snapshot types of the internal packages.
+
 // Snapshot is the complete state of one key, stored as one record in the snapshot topic. Prefer
 // [NewSnapshot] to a struct literal.
 type Snapshot struct {
 	Key   []byte // required
 	Value []byte // nil deletes the key
-	// SourceOffset is the offset of the last input event folded into Value. It is stored in a header. A
-	// negative value means unknown, and omits the header.
+	// SourceOffset is the offset of the last input event that was applied to Value. It is stored in a record
+	// header. A negative value means that the offset is unknown, and no header is written.
 	//
 	// With several inputs, it refers to the primary input (Partition.Topic). Snapshot.Update stores the
 	// offsets of secondary inputs in Headers.
@@ -42,44 +53,57 @@ type Snapshot struct {
 	origin  pollloop.Origin
 }
 
-// NewSnapshot returns the snapshot of a key after an event of the primary input. event may be nil if
-// no event caused the change. A nil value deletes the key. key and value are not copied.
+// NewSnapshot returns a snapshot that sets the state of key to value, and records event as the last event
+// applied to that state. event must be a record of the primary input, or nil if no event caused the change. A
+// nil value deletes the key. key and value are not copied.
 //
-// It is safer than a struct literal, in which an omitted SourceOffset claims that the event at
-// offset 0 has been folded in.
+// NewSnapshot is safer than a struct literal: a literal that omits SourceOffset claims that the event at offset
+// 0 has been applied.
 func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 	s := Snapshot{Key: key, Value: value}
 	s.SourceOffset = s.origin.SetEvent(event, key)
 	return s
 }
 
-// Contains reports whether a polled event of the snapshot's key is already folded into it, and must be
-// skipped. That is the case for a replay after a takeover. It also works for the results of
-// [Module.Recover] for a deleted or unknown key. The zero Snapshot contains no event. With several inputs,
-// write the snapshots with [Snapshot.Update].
+// Contains reports whether event, a polled record of the snapshot's key, has already been applied to the
+// snapshot. This happens when a record is redelivered after a takeover. If Contains returns true, skip the
+// event.
 //
-// Under [Module.Process], Contains works for any result of Module.Recover, even if records of other keys write that state too.
+// Contains also works on the snapshot that [Module.Recover] returns for a deleted or unknown key. The zero
+// Snapshot contains no event. With several inputs, Contains requires that you create your snapshots with
+// [Snapshot.Update].
 //
-// In a poll loop or a handler, calling Contains on a result of Module.Recover declares that the event belongs in that state, even if
-// the key is not the event's. If a later event was written there first, finishing this event fails with [ErrKeyOrder].
-// A loop that finishes records out of order must call Contains on every state of the event's key that it reads. Do not call it
-// on another key's state that the event only looks up.
+// # States whose key differs from the event's key
+//
+// Under [Module.Process], Contains works for any result of Module.Recover, even if records with other keys
+// write the same state.
+//
+// In a poll loop or a handler, calling Contains on a result of Module.Recover also declares that the event
+// belongs in that state, even if their keys differ. If a later event was written to the state first, finishing
+// this event fails with [ErrKeyOrder]. A loop that finishes records out of order must call Contains on every
+// state that it reads and that belongs to the event's key. Do not call Contains on another key's state that you
+// only look up.
 func (s Snapshot) Contains(event *kgo.Record) bool {
 	var state pollloop.Snapshot
 	s.copyTo(&state)
 	return state.Contains(event)
 }
 
-// Update returns the key's next snapshot, after a polled event of any input. event may be nil if no event
-// caused the change. A nil value deletes the key. value is not copied. The zero Snapshot stands for the
-// event's key without a state.
+// Update returns the next snapshot of the same key, with the given value and with event recorded as applied.
+// event is a polled record of any input, or nil if no event caused the change. A nil value deletes the key.
+// value is not copied. If s is the zero Snapshot, the result is the first snapshot of the event's key.
 //
-// Only the key and the source offsets are carried over, including those of inputs that this member does not
-// consume. The offsets of secondary inputs are in a header, which a write restores if it is removed,
-// replaced or repeated.
+// Only the key and the source offsets are carried over from s.
 //
-// A poll loop with several inputs that finishes records out of order must write Update(event, s.Value) even if the event leaves the
-// state unchanged. Otherwise a replay can apply the event after later events of another input.
+// # Several inputs
+//
+// Update keeps the source offsets of all inputs, even of inputs that this member does not consume. The offsets
+// of secondary inputs are stored in a header. If you remove, replace or duplicate that header, the write
+// restores it.
+//
+// If a poll loop has several inputs and finishes records out of order, it must write Update(event, s.Value)
+// even when the event leaves the state unchanged. Otherwise a replay can apply the event after later events of
+// another input.
 func (s Snapshot) Update(event *kgo.Record, value []byte) (next Snapshot) {
 	var state pollloop.Snapshot
 	s.copyTo(&state)
@@ -98,12 +122,12 @@ type Batch struct {
 	// they are sent. If a topic is unknown or access to it is denied, the batch is retried as in kgo,
 	// for 20 s by default, and then fails.
 	Outputs []*kgo.Record
-	// Through is the last input record that this batch completes. It has the effect of
-	// Partition.Advance, but only if the batch commits.
+	// Through is the last input record that this batch completes. If the batch commits, this record and all
+	// earlier records of its input are marked as processed, as with Partition.Advance.
 	Through *kgo.Record
 	// FurtherThrough is like Through, for a batch that completes records of several inputs.
 	FurtherThrough []*kgo.Record
-	// Events are the contexts of the input events behind this batch, for tracing; see
+	// Events holds the contexts of the input events that caused this batch, for tracing; see
 	// TransactionInfo.Contexts. The contexts of Outputs and Through are included automatically.
 	Events []context.Context
 }
@@ -114,11 +138,11 @@ func (b *Batch) through() pollloop.Through {
 	return pollloop.Through{Last: b.Through, Further: b.FurtherThrough}
 }
 
-// PlaceBy makes the configured partitioner place output by key instead of by output.Key. Use it to
-// keep related outputs with different keys in one partition, and so in order.
+// PlaceBy makes the configured partitioner choose the partition of output from key instead of from output.Key.
+// Use it to send related outputs with different keys to the same partition, which keeps them in order.
 //
-// It replaces output.Context with a derived context that keeps the existing values. Any output whose
-// Context derives from that one is placed by the same key.
+// PlaceBy replaces output.Context with a derived context that keeps the existing values. Any other output whose
+// Context derives from the new context is partitioned by the same key.
 func PlaceBy(output *kgo.Record, key []byte) { producer.PlaceBy(output, key) }
 
 // checkPolled verifies that t has polled all events that the batch refers to. overtaken is a record that the batch
@@ -203,6 +227,7 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 		Bytes:     snapshotBytes + outputBytes,
 	}
 	if b.Through != nil && b.Through.Context != nil {
+		// Clip keeps append from writing into the caller's slice.
 		w.Events = append(slices.Clip(b.Events), b.Through.Context)
 	}
 	return w, nil
@@ -248,6 +273,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 			"pass NewSnapshot a record of that topic, or nil", s.origin.Topic, p.Topic())
 	}
 	if s.origin.IsForeign(p.tracker) {
+		// Partition's methods get their fence from the handle, so an event from elsewhere is not an error here.
 		p.tracker.WarnIfUnpolled(s.SourceOffset)
 	}
 
@@ -299,8 +325,9 @@ var (
 	errNoTopic = errors.New("no topic; set Record.Topic or kgo.DefaultProduceTopic")
 )
 
-// refusedRecords returns a *RefusedError that lists all invalid records of a batch. limit is the
-// maximum size of a snapshot.
+// refusedRecords returns a *RefusedError that lists all invalid records of a batch. checkRecords stops at the
+// first invalid record, so the batch is checked again here, to let the caller remove all of them before it
+// retries. limit is the maximum size of a snapshot.
 func (p *Partition) refusedRecords(b Batch, limit int) error {
 	e := new(RefusedError)
 	for i := range b.Snapshots {
@@ -332,7 +359,9 @@ func (e *RefusedError) add(r RefusedRecord) {
 }
 
 // checkBrokerLimits returns a *RefusedError that lists the records of a valid batch that are sure to exceed
-// max.message.bytes if the batch commits by itself.
+// max.message.bytes if the batch commits by itself. Only Submit needs this check: it returns before the broker
+// responds, so a rejection by the broker would stop the module. Small records are skipped, so that most
+// programs never wait for a lookup of the limit.
 func (p *Partition) checkBrokerLimits(b *Batch) error {
 	var e RefusedError
 	for i := range b.Snapshots {
@@ -368,7 +397,7 @@ func (p *Partition) checkSnapshotLimit(s *Snapshot, isLast bool) error {
 	}
 
 	r.Headers = format.NewHeaders(1).WithSource(s.Headers, s.SourceOffset)
-	if isLast {
+	if isLast { // only the last snapshot of a transaction records the offsets that commit with it
 		r.Headers = p.own.Commit.AppendCurrentProgress(r.Headers)
 	}
 	return limits.Check(&r)

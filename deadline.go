@@ -13,28 +13,27 @@ import (
 	"github.com/kafkafence/persistence/internal/state/restore"
 )
 
-// This file holds the deadlines that turn an endless wait into an error: first the recovery's, then the handler's.
+// This file holds the recovery's deadline, which turns an endless wait into an error that names the cause.
 //
-// A recovery must reach the high watermark (see recovery.go), but a read_committed fetch stops at the first open
-// transaction, and a hanging one never ends. A limit on the total time would also fail a large recovery that is
-// healthy. So RecoveryStallTimeout limits only the time without progress:
+// A recovery must reach the high watermark (see recovery.go), but a read_committed fetch stops at the first
+// open transaction, and a hanging transaction never ends. A limit on the total time would also fail a large
+// recovery that is healthy, so RecoveryStallTimeout limits only the time without progress:
 //
-//  1. A stall clock starts with the lookup of the high watermark, and again with the read.
-//  2. If a transaction is open below that target, warnIfBlocked logs it at once.
+//  1. A stall clock starts with the lookup of the high watermark, and starts again with the read.
+//  2. If a transaction is open below the high watermark, warnIfBlocked logs it immediately.
 //  3. The clock restarts whenever the position advances. Time in the caller's callback does not count.
-//  4. A fetch that fails or does not advance is retried. Every fetch ends by the deadline, so a broker
-//     that does not answer cannot postpone it.
+//  4. A fetch that fails or does not advance is retried. Every fetch ends by the deadline, so an unresponsive
+//     broker cannot postpone the error.
 //  5. At the deadline, the reader asks the brokers about the partition, and newStalledError turns their
-//     answers into a RecoveryStalledError with the cause and the remedy. A read that finds the log
-//     truncated fails that way at once.
-//  6. If isStalledByOutage blames the cluster, the ownership ends with that error, and the next one recovers again.
+//     responses into a RecoveryStalledError with the cause and the remedy. A read that finds the log truncated
+//     fails with the same error immediately.
+//  6. If isStalledByOutage blames the cluster, the ownership ends with that error, and the next ownership
+//     recovers again.
 //
-// withStallDeadline sets this up for every reader of snapshots. The clock is in internal/state/restore/stall.go, and
-// the loop that consults it in fetcher.go beside it. With a local store, replica.Lease.Sync applies the same timeout
-// to the position of the copy, and fails with the same error.
-//
-// HandlerTimeout and ProgressTimeout cover a partition that is being served. initWatchdog passes them to
-// internal/state/watchdog, which enforces them, and also OutageTimeout.
+// withStallDeadline sets this up for every reader of snapshots. The clock is in
+// internal/state/restore/stall.go, and the loop that consults it is in fetcher.go of the same package. With a
+// local store, replica.Lease.Sync applies the same timeout to the position of the copy, and fails with the same
+// error.
 
 // withStallDeadline returns cfg for a read that fails with a *RecoveryStalledError after timeout without progress.
 func withStallDeadline(cfg restore.Config, timeout time.Duration) restore.Config {

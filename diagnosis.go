@@ -33,10 +33,12 @@ import (
 // any time. It blocks for a few requests to each broker, or for several seconds if brokers do not
 // respond. cl may be any client of the cluster, and is not closed.
 //
-// It needs the Read ACL on the topic and Describe on the transactional IDs that write to it. Lookups
-// that are denied appear in Diagnosis.Notes. A transaction that no coordinator lists is reported as
-// hanging only if the client would have seen an active one, which requires Describe on the cluster,
-// on topic __transaction_state and on all transactional IDs.
+// Diagnose needs the Read ACL on the topic, and Describe on the transactional IDs that write to the topic.
+// Lookups that are denied appear in Diagnosis.Notes.
+//
+// If no coordinator lists an open transaction, the transaction may be hanging, or the client may lack
+// permission to see it. Diagnose therefore reports it as hanging only if the client has Describe on the
+// cluster, on the topic __transaction_state and on all transactional IDs.
 //
 // Diagnose returns an error only if the topic cannot be looked up, the topic or a given partition
 // does not exist, or ctx is canceled.
@@ -116,9 +118,9 @@ const (
 	ConditionUnknown Condition = iota
 	// Readable means that nothing blocks the partition.
 	Readable
-	// TransactionOpen means that an open transaction holds the last stable offset. If a coordinator
-	// knows the transaction, it ends at its timeout at the latest. Diagnosis.Notes says so if this
-	// client could not verify that.
+	// TransactionOpen means that an open transaction holds back the last stable offset. If a coordinator knows
+	// the transaction, the transaction ends no later than its timeout. If this client could not verify that a
+	// coordinator knows it, Diagnosis.Notes says so.
 	TransactionOpen
 	// TransactionHanging means that the partition has an open transaction that no coordinator will end.
 	// It needs an operator.

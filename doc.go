@@ -9,15 +9,20 @@
 // between. This package prevents that by committing state, outputs and input offsets
 // in one Kafka transaction that the brokers accept only from the current owner.
 //
-// A snapshot is the state of one key, stored as one record. An ownership is one
-// uninterrupted period in which a member holds a partition, and a takeover starts it.
-// docs/start/concepts.md and docs/reference/glossary.md define the other terms.
+// This documentation uses the following terms. docs/start/concepts.md and docs/reference/glossary.md define the
+// others.
+//
+//   - A snapshot is the state of one key, stored as one record.
+//   - An event is an input record. To fold an event is to apply it to the state of its key.
+//   - An ownership is one uninterrupted period in which a member holds a partition.
+//   - A takeover starts an ownership. It fences the previous owner, which means that the brokers reject that
+//     owner's writes from then on.
 //
 // # Write and Recover
 //
-// A [Module] is one member of a consumer group. Create it with [New], run it with
-// [Module.Process], and end with [Module.Close]. For each record, [Module.Recover] returns the
-// state of its key, and [Module.Write] returns when the new state is committed:
+// A [Module] is one member of a consumer group. Create it with [New], run it with [Module.Process], and shut it
+// down with [Module.Close]. For each record, [Module.Recover] returns the state of the record's key, and
+// [Module.Write] blocks until the new state is committed:
 //
 //	err := module.Process(ctx, func(record *kgo.Record) error {
 //		state, _, err := module.Recover(record.Context, record.Key)
@@ -30,9 +35,9 @@
 // [github.com/kafkafence/persistence/examples/counter] is a whole program, and runs without
 // a broker.
 //
-// Process passes the records of one key in order, and those of different keys at once. Their
-// writes share a transaction, which is called a group commit. If one key has many records,
-// replace Write with [Module.Submit], which commits in the background.
+// Process handles records with the same key in order, and records with different keys concurrently. Concurrent
+// writes share a transaction, which is called a group commit. If a single key receives many records, replace
+// Write with [Module.Submit], which commits in the background.
 //
 // A program that has its own loop calls [Module.Poll] and [Module.Done] instead of Process.
 //
@@ -44,6 +49,25 @@
 // program.
 //
 // For a consume-transform-produce service without state, see [Stateless].
+//
+// # Which types you need
+//
+// Most programs need only [Module], [Option], [Snapshot] and [Batch]. The other types serve specific tasks:
+//
+//   - Writing a handler per partition: [Handler], [Partition] and [Input].
+//   - Handling errors: [WriteError], [SubmitError], [RefusedError], [UnflushedError], [RecoveryStalledError]
+//     and [HandlerStuckError], and sentinel errors such as [ErrNotOwned].
+//   - Tuning a service: [Sharing] and [StuckChoice], which are arguments of options.
+//   - Serving probes and dashboards: [Health] and [Lag]. Health leads to the details, such as
+//     [PartitionHealth], [Stage], [StallInfo], [OutageInfo], [EventTimeHealth] and [StoreHealth].
+//   - Exporting metrics and traces: [Trace] and the arguments of its hooks, such as [TakeoverInfo],
+//     [RecoveryInfo] and [TransactionInfo].
+//   - Reading state that another process owns: [Location] and [Placement] to route a query, or [Table] to keep
+//     a copy.
+//   - Troubleshooting and repairing a service: [Mismatch], [MismatchError], [Choice] and [Inspector] if offsets
+//     and snapshots disagree, and [Diagnosis] and [Condition] if a partition cannot be read.
+//   - Building a sink or a framework on this package: [Position], [PositionLoader], [ExternalHealth] and
+//     [Settings].
 //
 // # Packages that build on this one
 //
@@ -61,12 +85,12 @@
 //   - If a write fails without [ErrUnknownOutcome], no recovery or read_committed
 //     consumer ever sees it. With ErrUnknownOutcome, it may have committed.
 //   - No write of an ownership commits after the partition has been released, except
-//     one whose commit was already in flight. That transaction is completed or
+//     a write whose commit was already in flight. That transaction is completed or
 //     aborted before the next owner reads anything.
 //   - A batch and its input offsets become visible to read_committed consumers
 //     together or not at all.
-//   - Submitted batches commit in order. If one does not, nothing later of its ownership
-//     does, and the next owner receives its record.
+//   - Submitted batches commit in order. If a batch fails to commit, its ownership commits
+//     nothing more, and the batch's record is redelivered to the next owner.
 //   - The committed offset never passes an event that the handler has not marked as
 //     processed.
 //   - Recovery delivers all committed state or fails with an explanation; see
@@ -75,7 +99,7 @@
 //   - A takeover detects a committed offset that is inconsistent with the snapshots
 //     or the input, and handles it as set with [OnMismatch].
 //
-// These hold if:
+// These guarantees hold if:
 //
 //   - no other program commits the group's offsets for the inputs;
 //   - no other service uses the same [TransactionalIDPrefix];

@@ -11,7 +11,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/keyorder"
 )
 
-// This file defines the sentinel errors, and the error types of writes and shutdown. That of a stalled recovery is in deadline.go.
+// This file defines the sentinel errors, and the error types of writes and shutdown. RecoveryStalledError is in
+// deadline.go, HandlerStuckError in watchdog.go, and MismatchError in mismatch.go.
 
 // Sentinel errors. Test for them with [errors.Is]: they are usually wrapped, together with the
 // broker's error if there was one. A failed write wraps them in a [*WriteError].
@@ -23,15 +24,16 @@ var (
 	// error; see Trace.FenceSurvived.
 	ErrFenced = errdefs.ErrFenced
 
-	// ErrRevoked means that the group has revoked the partition. From Poll, it tells the handler to
-	// flush and return; writes still work. From a write, it means that the ownership has ended.
+	// ErrRevoked means that the group has revoked the partition. If Poll returns it, writes still work, and the
+	// handler should flush and return. If a write returns it, the ownership has ended.
 	ErrRevoked = errdefs.ErrRevoked
 
-	// ErrLost means that the member was removed from the group or its session failed, so the partition
-	// may already have another owner. Nothing was flushed, and all further writes fail. It is also
-	// returned if an outage outlasts the deadline of a write or a recovery, and the module then takes the
-	// partition over again; see OutageTimeout. The error of that write or recovery wraps the cause. Those of
-	// later calls only quote it, so kerr.IsRetriable is false for them.
+	// ErrLost means that the member was removed from the group or its session failed, so the partition may
+	// already have another owner. Nothing was flushed, and all further writes fail.
+	//
+	// ErrLost is also returned if a write or a recovery times out during an outage. The module then takes the
+	// partition over again; see OutageTimeout. The call that timed out wraps the cause in its error. Later
+	// calls include only the text of the cause, so kerr.IsRetriable is false for their errors.
 	ErrLost = errdefs.ErrLost
 
 	// ErrClosed means that the module is shutting down or has shut down. As with ErrRevoked, a handler
@@ -44,10 +46,12 @@ var (
 
 	// ErrNotOwned means that this member does not own the partition, or has not finished taking it over.
 	//
-	// From Module.Recover, Submit, Write, Apply and Done, it means that the context's ownership has ended. That is
-	// not a failure: drop the record and carry on, because the next owner receives it again. The error
-	// also matches the reason, such as ErrRevoked or ErrFenced. Every later call of that ownership fails too,
-	// including Module.Flush. After an outage has ended the ownership, the errors of a Partition match it too.
+	// If Module.Recover, Submit, Write, Apply or Done returns ErrNotOwned, the ownership that the context
+	// belongs to has ended. This is not a failure: drop the record and continue, because the record is
+	// redelivered to the next owner. The error also matches the reason, such as ErrRevoked or ErrFenced. All
+	// later calls for the same ownership fail too, including Module.Flush.
+	//
+	// If an outage has ended the ownership, the errors from the methods of Partition also match ErrNotOwned.
 	ErrNotOwned = errdefs.ErrNotOwned
 
 	// ErrUnknownOutcome marks a write that may or may not have committed: the caller stopped waiting, or
@@ -55,26 +59,34 @@ var (
 	// ErrUnknownOutcome did not commit and never will.
 	ErrUnknownOutcome = errdefs.ErrUnknownOutcome
 
-	// ErrKeyOrder means that a program that uses Module.Recover has broken the rule to process the records of
-	// one key in order, one at a time, as a worker pool that ignores keys does. Nothing was written or marked
-	// as done. Stop, and give all records of a key to the same worker.
+	// ErrKeyOrder means that the records of one key were processed concurrently or out of order, in a program
+	// that uses Module.Recover. Nothing was written or marked as done. The typical cause is a worker pool that
+	// ignores keys: stop the program, and route all records of a key to the same worker.
 	//
-	// A write fails with it if its snapshot is based on a result of Recover, and another record has written
-	// the key since. A write, Done, Advance or Batch.Through fails with it for a record if a later record of
-	// the key was written before this one was looked at. The state then lacks this record, and the error is
-	// also fatal for the module.
+	// Under Module.Process, ErrKeyOrder means that calls for different record keys have written the same state
+	// concurrently. No record is lost. Restart with MaxConcurrentCalls(1), or give each record key its own
+	// state.
 	//
-	// Under Module.Process, it means that calls for different record keys have written one state concurrently. No record is lost:
-	// restart with MaxConcurrentCalls(1), or give each record key its own state.
+	// The module detects two cases:
 	//
-	// Several writes from one Recover are allowed. Writes of keys that the record has not recovered are not
-	// checked, nor are records that were done before their Recover. So a finished record's context can still
-	// be used, for example to delete an expired key.
+	//   - A snapshot is based on a result of Recover, but another record has written the key since. The write
+	//     fails.
+	//   - A later record of the key was written before the program looked at an earlier record. A write, Done,
+	//     Advance or Batch.Through for the earlier record fails. The state lacks the earlier record, so this
+	//     error also stops the module.
 	//
-	// A sequential loop may fold while its last Write or Apply is in flight. Recover does not return that write
-	// yet, so the loop must remember its values, which is not checked, and wait for it before the next write. It
-	// must also set Batch.Through to the last record that it has folded, unless it folds on the polling
-	// goroutine and writes once per poll. Module.Submit needs none of this.
+	// You may write several times after one Recover. The module does not check writes to keys that the record
+	// has not recovered, or records that were already done when Recover was called. You can therefore keep
+	// using the context of a finished record, for example to delete an expired key.
+	//
+	// A sequential loop may process further records while its last Write or Apply is in flight. Module.Submit
+	// does this for you. To do it yourself, follow these rules:
+	//
+	//   - Remember the values of the write in flight, because Recover does not return them yet. The module does
+	//     not check this rule.
+	//   - Wait for the write in flight before you start the next write.
+	//   - Set Batch.Through to the last record that you have processed. You may omit Through if you process
+	//     records on the polling goroutine and write once per poll.
 	ErrKeyOrder = keyorder.ErrRule
 
 	// ErrRecordTooLarge means that a record exceeds the size limit of the topic or the client. Only the
@@ -82,9 +94,9 @@ var (
 	// already accepted the record, the module fails too.
 	ErrRecordTooLarge = errdefs.ErrRecordTooLarge
 
-	// ErrProducerConflict means that the partition's producer is fenced repeatedly although the group is
-	// not rebalancing. Most likely another service uses the same TransactionalIDPrefix. Otherwise the brokers may
-	// ignore the generation, which fencectl doctor --probe checks. The error ends Run.
+	// ErrProducerConflict means that the partition's producer is fenced repeatedly although the group is not
+	// rebalancing. This error ends Run. Most likely, another service uses the same TransactionalIDPrefix. If
+	// not, the brokers may be ignoring the group generation, which you can check with fencectl doctor --probe.
 	ErrProducerConflict = errdefs.ErrProducerConflict
 
 	// ErrPartitionMismatch means that the inputs and the snapshot topic have different partition counts,
@@ -95,10 +107,10 @@ var (
 	// ErrStateless means that a Stateless module was asked to write or recover snapshots.
 	ErrStateless = errors.New("the module is Stateless: it has no snapshots")
 
-	// ErrSnapshotFormat means that a partition has state that its reader cannot interpret: a newer release
-	// wrote it, or it has the collections of a flow and the handler is not a flow. The partition is refused,
-	// as with RefusePartition, and keeps its state and offset. Table.Follow and Inspector.Inspect return it
-	// only for the state of a newer release.
+	// ErrSnapshotFormat means that this program cannot interpret a partition's state. Either a newer release
+	// wrote the state, or the state includes a flow's collections and the handler is not a flow. The partition
+	// is refused, as with RefusePartition, and keeps its state and offset. Table.Follow and Inspector.Inspect
+	// return this error only for state that a newer release wrote.
 	ErrSnapshotFormat = errdefs.ErrSnapshotFormat
 
 	// ErrInput means that the offset to read is not in the input log, because retention deleted it or
@@ -132,9 +144,12 @@ func (e *WriteError) Error() string {
 
 func (e *WriteError) Unwrap() error { return e.Err }
 
-// SubmitError names the input record of a batch that [Module.Submit] has rejected, or that has failed later.
-// If a whole transaction has failed, that is its first submitted record. Err is a [*WriteError]. The indexes in
-// a [*RefusedError] refer to the batch of this record.
+// SubmitError reports that [Module.Submit] has rejected a batch, or that a submitted batch has failed to
+// commit. Topic, Partition and Offset identify the input record that the batch was submitted for. If a whole
+// transaction has failed, they identify the first submitted record of the transaction.
+//
+// Err is a [*WriteError]. If it wraps a [*RefusedError], the indexes in the RefusedError refer to the batch of
+// the identified record.
 type SubmitError struct {
 	Topic     string
 	Partition int32
@@ -173,9 +188,11 @@ func withRestartAdvice(err error, isLimitUnreadable func(topic string) bool) err
 	return &advised
 }
 
-// UnflushedError lists the work that was not committed at shutdown because [RevokeTimeout] expired,
-// a write timed out, or the context passed to Close was canceled. [Module.Run] and [Module.Close] return it. The next
-// owner reprocesses the affected events. It does not list a partition that was lost, for example because all brokers refuse connections.
+// UnflushedError lists the work that was not committed at shutdown because [RevokeTimeout] expired, a write
+// timed out, or the context passed to Close was canceled. [Module.Run] and [Module.Close] return it. The next
+// owner reprocesses the affected events.
+//
+// Partitions that were lost, for example because all brokers refuse connections, are not listed.
 type UnflushedError struct {
 	Partitions []Unflushed
 	Err        error // why the flush was cut short
@@ -295,9 +312,12 @@ func (e *RefusedError) Unwrap() []error {
 	return reasons
 }
 
-// ErrTransient marks a failure that is not the event's fault and will pass, such as an outage of a schema registry. Wrap it
-// in the error of a codec or function: fmt.Errorf("%w: %w", persistence.ErrTransient, err).
+// ErrTransient marks a temporary failure that is not caused by the event, such as an outage of a schema
+// registry. Wrap it in the error that your codec or function returns:
 //
-// Flows, transforms, jobs and the PostgreSQL sink then log the error, and retry with backoff until the call succeeds or the
-// partition is released. They write no dead letter, and do not stop. A test driver returns the error instead.
+//	return fmt.Errorf("%w: %w", persistence.ErrTransient, err)
+//
+// Flows, transforms, jobs and the PostgreSQL sink then log the error, and retry with backoff until the call
+// succeeds or the partition is released. They neither write a dead letter nor stop. A test driver returns the
+// error instead of retrying.
 var ErrTransient = errors.New("transient failure")

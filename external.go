@@ -16,40 +16,54 @@ import (
 
 // This file holds the hooks for handlers that keep their results in another system, such as a database.
 
-// Position is the place at which one partition of an input continues.
+// Position is the offset at which processing of one input partition resumes.
 type Position struct {
-	Topic       string
-	TopicID     string // as Kafka's tools print it; empty if unknown
-	Offset      int64  // the next offset to process
-	LeaderEpoch int32  // that of the record before Offset; -1 if unknown
+	Topic   string
+	TopicID string // as Kafka's tools print it; empty if unknown
+	Offset  int64  // the next offset to process
+	// LeaderEpoch is the leader epoch of the record before Offset, or -1 if it is unknown.
+	LeaderEpoch int32
 
 	// Initial is set only in the argument of a PositionLoader. It means that the group has no committed offset for
 	// this input, so Offset follows from kgo.ConsumeStartOffset.
 	Initial bool
 }
 
-// PositionLoader reads the positions that another system stores for a partition, and returns them in the order of
-// group, with the handler for this ownership. group holds the consumer group's positions, and belongs to the loader.
+// PositionLoader reads a partition's positions from an external system, such as a database. group holds the
+// consumer group's position for each input, and the loader may keep or modify the slice. The loader returns the
+// stored positions in the same order as group, and the handler to run for this ownership.
 //
-// It runs during the takeover, concurrently for different partitions, and may block until ctx is canceled. Of p's
-// methods it may call only ID, Topic, String, Logger, Revoked and ReportExternal. An error ends Run, unless the
-// partition is being released.
+// The loader runs during the takeover, concurrently for different partitions, and may block until ctx is
+// canceled. It may call only these methods of p: ID, Topic, String, Logger, Revoked and ReportExternal. An
+// error from the loader ends Run, unless the partition is being released.
 type PositionLoader func(ctx context.Context, p *Partition, group []Position) ([]Position, Handler, error)
 
-// RunFrom is like [Module.Run], but each ownership resumes from the positions that load returns. The group's offsets
-// follow them, in either direction. The module must be [Stateless].
+// RunFrom is like [Module.Run], for services that store their input positions in an external system. Each
+// ownership resumes from the positions that load returns, and the group's offsets are moved forwards or
+// backwards to match. The module must be [Stateless].
 //
-// Between load and its handler, the takeover makes a fenced commit. So a handler starts only if no later owner had taken
-// the partition over when load returned. To fence the other system, read an owner token in load, replace it in the
-// handler if it is unchanged, and make every write conditional on the new token and the position.
+// RunFrom is a hook for sinks, and package postgres calls it for its users. A sink for another database also
+// needs:
 //
-// If the input does not have a loaded position, RunFrom returns an error that wraps a [*MismatchError] with
-// [InputRecreated], [OffsetBelowInput] or [OffsetAboveInput], whose Committed is the loaded offset. [OnMismatch] does not
-// apply; correct the stored position instead.
+//   - [Partition.Positions], to store its position while the input is idle.
+//   - [RetakePartition], to start over if the database rejects the owner or has reverted to an earlier state.
+//   - [Partition.ReportExternal], to report lag and outages.
 //
-// RunFrom is a hook for sinks. Package postgres calls it for its users. A sink for another database also needs
-// [Partition.Positions] to store its position while the input is idle, [RetakePartition] to start over if the database
-// rejects the owner or has gone back, and [Partition.ReportExternal] to report lag and outages.
+// # Fencing the external system
+//
+// After load returns and before the handler starts, the takeover makes a fenced commit in Kafka. The handler
+// therefore starts only if no newer owner had taken the partition over when load returned. To extend the fence
+// to the external system:
+//
+//  1. In load, read an owner token from the external system.
+//  2. In the handler, replace the token, on the condition that it is unchanged.
+//  3. Make every write conditional on the new token and on the position.
+//
+// # Invalid positions
+//
+// If a loaded position does not exist in the input, RunFrom returns an error that wraps a [*MismatchError] with
+// [InputRecreated], [OffsetBelowInput] or [OffsetAboveInput]. The error's Committed field holds the loaded
+// offset. [OnMismatch] does not apply; correct the stored position instead.
 func (m *Module) RunFrom(ctx context.Context, load PositionLoader) error {
 	switch {
 	case load == nil:
@@ -137,10 +151,12 @@ func (t *takeover) groupPositions(facts *reconcile.Facts) ([]Position, error) {
 	return group, nil
 }
 
-// Positions returns the committable position of each input in a new slice, the primary input first. It does not block.
+// Positions returns the position up to which each input has been processed and can be committed. The result is
+// a new slice, with the primary input first. Positions does not block.
 //
-// A position passes transaction markers and aborted records by itself. Under [Module.RunFrom], store it now and then
-// while the input is idle, or retention may delete a marker at the stored position, which looks like a lost event.
+// A position advances past transaction markers and aborted records automatically. Under [Module.RunFrom], store
+// the positions periodically even while the input is idle. Otherwise retention may delete a marker at the
+// stored position, and the next takeover would mistake the marker for a lost event.
 func (p *Partition) Positions() []Position {
 	all := make([]Position, len(p.inputs.All))
 	for i, in := range p.inputs.All {
@@ -150,9 +166,11 @@ func (p *Partition) Positions() []Position {
 	return all
 }
 
-// RetakePartition wraps cause in an error that a [Handler] returns to start over without ending Run. The ownership ends
-// at once, as with [ErrLost], and nothing is flushed. If the partition is still assigned, the member takes it over again
-// after 100 ms. Use it if the handler no longer knows what is committed, or another system has rejected it as stale.
+// RetakePartition wraps cause in an error that a [Handler] returns to start over without ending Run. Use it if
+// the handler no longer knows what is committed, or if an external system has rejected the handler as stale.
+//
+// The ownership ends immediately, as with [ErrLost], and nothing is flushed. If the partition is still
+// assigned, the member takes it over again after 100 ms.
 func RetakePartition(cause error) error {
 	if cause == nil {
 		return errRetake
@@ -167,10 +185,11 @@ const retakePause = 100 * time.Millisecond
 
 // ExternalHealth describes a partition's exchange with another system, such as a database.
 type ExternalHealth struct {
-	// Oldest is the time of the oldest record that is waiting to be written to that system, or published from it. It is
-	// zero if none is known to be waiting.
+	// Oldest is the time of the oldest record that is waiting to be written to the external system, or to be
+	// published from it. It is zero if no record is known to be waiting.
 	Oldest time.Time `json:",omitzero"`
-	// Err is why the handler cannot continue, or nil. It keeps retrying, and the partition is in StageInterrupted.
+	// Err is the reason why the handler cannot continue, or nil. While Err is set, the handler keeps retrying
+	// and the partition is in StageInterrupted.
 	Err error `json:",omitempty"`
 	// Held means that Err is not an outage: the system responds, but lacks data that the handler needs.
 	Held bool `json:",omitempty"`
@@ -180,8 +199,11 @@ type ExternalHealth struct {
 	Conflicts int64 `json:",omitempty"`
 }
 
-// ReportExternal sets PartitionHealth.External until the next call or the end of the ownership. While h.Err is set, the
-// member is not ready, and the handler does not count as stuck, unless the error has a method HandlerBlocked(). It does not block.
+// ReportExternal publishes h as PartitionHealth.External, until the next call or the end of the ownership. It
+// does not block.
+//
+// While h.Err is set, the member is not ready, and the handler does not count as stuck. If the handler itself
+// is to blame and should still count as stuck, give the error a method HandlerBlocked().
 func (p *Partition) ReportExternal(h ExternalHealth) {
 	if p.isWaitingForExternal() {
 		p.own.MarkProgress() // HandlerTimeout starts again
@@ -190,9 +212,13 @@ func (p *Partition) ReportExternal(h ExternalHealth) {
 	p.external.Store(&h)
 }
 
-// ReportOutcome counts an event of an input for PartitionHealth.Failing and [DeadLetterLimit]. Call it in the order of the
-// events: with nil after a success, and with the cause before writing a dead letter. If that would exceed the limit, it
-// returns an error that wraps cause, which the handler should return instead. Flows and package postgres count by themselves.
+// ReportOutcome records whether an event from the given input topic succeeded, for PartitionHealth.Failing and
+// [DeadLetterLimit]. Call it in the order of the events. Pass nil after a success, and pass the cause of a
+// failure before you write the dead letter.
+//
+// If the dead letter would exceed the limit, ReportOutcome returns an error that wraps cause. The handler
+// should return this error instead of writing the dead letter. Flows and package postgres report their outcomes
+// automatically.
 func (p *Partition) ReportOutcome(topic string, cause error) error {
 	return p.failing.Count(failing.Events(topic), failing.Origin{}, cause)
 }

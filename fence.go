@@ -17,10 +17,15 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit"
 )
 
-// This file holds the generation fence, which keeps a stale owner from writing, and the takeover, which establishes it.
+// This file holds the generation fence, which keeps a stale owner from writing.
 //
-//	at the takeover                                                     takeOver
+// The invariant: between a takeover and any commit of that ownership, no other ownership has committed.
+//
+// The takeover (takeover.go) establishes the fence with the functions below, and every transaction checks it:
+//
+//	at the takeover
 //	  bump the producer epoch, which ends the previous owner's writes   fencePreviousOwners
+//	  read the last commit, once no previous owner can change it        fetchFinalCommit
 //	  tie the GroupCommit to the generation and to a new owner ID       setFence
 //	  commit that owner ID                                              claim
 //	in every transaction                                                internal/state/commit/fence.go
@@ -31,32 +36,30 @@ import (
 //	    rejected, and a new one arrives:      send again, if the partition has stayed
 //	    rejected, and none arrives in time:   end the ownership with ErrFenced
 //
-// On a slow network the records may be sent before that answer, but they never commit without it.
+// On a slow network the records may be sent before the coordinator has responded, but they never commit until
+// it has accepted the generation. ownership.go decides when to take a fenced partition over again.
 //
-// ownership.go decides when to take a fenced partition over again.
-//
-// The invariant: between a takeover and any commit of that ownership, no other ownership has
-// committed. It does not depend on what a client believes about the group, but on two checks by the
+// The invariant does not depend on what a client believes about the group. It rests on two checks by the
 // brokers:
 //
 //   - The producer epoch. All records and offsets of a partition are committed with the partition's
-//     transactional ID, or with a shared ID that an earlier commit of the partition has named. A
-//     takeover calls InitProducerID for both, which ends a previous owner's open transactions and
-//     makes the brokers reject its later requests.
-//   - The group generation. Every transaction includes an offset commit with the member's current
-//     generation, and the group coordinator rejects a stale one.
+//     transactional ID, or with a shared ID that an earlier commit of the partition has named. A takeover calls
+//     InitProducerID for both IDs, which ends a previous owner's open transactions and makes the brokers reject
+//     its later requests.
+//   - The group generation. Every transaction includes an offset commit with the member's current generation,
+//     and the group coordinator rejects a stale generation.
 //
-// Neither check is sufficient alone. A member that was removed and has rejoined has a valid
-// generation, but may still hold an old handle. And the epoch goes to the last caller of
-// InitProducerID, which may be a stale owner replacing its fenced producer.
+// Neither check is sufficient alone. A member that was removed and has rejoined has a valid generation, but may
+// still hold an old handle. And the epoch goes to the last caller of InitProducerID, which may be a stale owner
+// replacing its fenced producer.
 //
-// A takeover therefore ends by committing a new owner ID, and an owner that replaces its producer
-// reads the last commit once it holds the new epoch. If another owner has committed since the
-// takeover, the ownership ends with ErrFenced. Otherwise it is safe to continue, because another owner
-// must bump the epoch again before it can commit.
+// A takeover therefore ends by committing a new owner ID, and an owner that replaces its producer reads the
+// last commit once it holds the new epoch. If another owner has committed since the takeover, the ownership
+// ends with ErrFenced. Otherwise it is safe to continue, because another owner must bump the epoch again before
+// it can commit.
 
-// fencePreviousOwners bumps the epochs with which previous owners could commit, and then sets t.lastCommit, which they can
-// no longer change (steps 1 and 2).
+// fencePreviousOwners bumps every epoch with which a previous owner could commit. It then reads the last commit
+// into t.lastCommit, because previous owners can no longer change it.
 func (t *takeover) fencePreviousOwners(ctx context.Context) error {
 	const operation = "initializing the producer"
 	err := t.own.Retry(ctx, operation, func() error {
@@ -92,7 +95,7 @@ func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 	last, err := committed.Stable(waitCtx, t.id)
 	cancel()
 
-	// A commit that stays pending may be that of a shared producer, which the commit before it names.
+	// A commit that stays pending may come from a shared producer, whose name is in the preceding commit.
 	pending := err != nil && ctx.Err() == nil
 	if pending {
 		last, err = committed.Latest(ctx, t.id)
@@ -101,8 +104,9 @@ func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 		return last, err
 	}
 
-	// Repeat, because a newer commit may name another shared producer. This member's own is spared: it admits no ownership
-	// that has ended, and fencing it would fail the transaction of the member's other partitions.
+	// Repeat, because a newer commit may name another shared producer. This member's shared producer is not
+	// fenced: it admits no ownership that has ended, and fencing it would fail the transaction of the
+	// member's other partitions.
 	fencedName := ""
 	for {
 		meta, _ := format.ParseMetadata(last.Metadata)
@@ -132,7 +136,7 @@ func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 	}
 }
 
-// awaitOwnSharedCommit waits briefly for a pending commit that may be that of this member's shared producer. No InitProducerID of
+// awaitOwnSharedCommit waits briefly for a pending commit that may come from this member's shared producer. No InitProducerID of
 // the takeover has reached that producer's coordinator, so only a lookup shows whether an outage keeps the commit pending.
 func (t *takeover) awaitOwnSharedCommit(ctx context.Context) (wire.Commit, error) {
 	waitCtx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)

@@ -96,24 +96,29 @@ func (m *Module) partitionsHealth() (all []PartitionHealth, assignment group.Sta
 // Health is the status of a member at one moment, for readiness and liveness probes. It can be
 // encoded as JSON, in which errors appear as strings.
 type Health struct {
-	Joined     bool              // the member has had an assignment, which may be empty, in its present group session, has heard from the coordinator within the session timeout, and is neither blocked in a callback nor shutting down
+	// Joined is true if the member is active in its group: it has received an assignment, possibly empty, in
+	// its current group session, and has heard from the coordinator within the session timeout. Joined is false
+	// while the member is blocked in a callback or is shutting down.
+	Joined     bool
 	Partitions []PartitionHealth // the assigned partitions, in ascending order
 	Err        error             // the fatal error that ended or is ending Run; nil otherwise
 	Missing    string            // text of the error from Ready; empty if the member is ready
 
-	// Outage is nil unless the member waits for the cluster to start, or for its group's coordinator. The partitions have their own.
+	// Outage is set while an outage keeps the member from starting, or from reaching its group coordinator. An
+	// outage that affects a partition is reported in PartitionHealth.Outage.
 	Outage *OutageInfo `json:",omitempty"`
 
-	// Partitioner is an ErrPartitioner if sampled keys contradict InputPartitioner, and names the partitioner that
-	// fits. It fails Ready only if two inputs use different partitioners and a key was seen in different
-	// partitions of them, which makes joins wrong.
+	// Partitioner is set if the sampled keys contradict InputPartitioner. The error matches ErrPartitioner, and
+	// names the partitioner that fits the keys. It makes Ready fail only if joins would be wrong: two inputs
+	// use different partitioners, and the same key was seen in different partitions of the two inputs.
 	Partitioner error `json:",omitempty"`
 
-	// Store describes the local copies of the state. It is nil without them, and until they are opened.
+	// Store describes the local copies of the state. It is nil if the member keeps no copies, or has not opened
+	// them yet.
 	Store *StoreHealth `json:",omitempty"`
 
-	// WarmingUp lists the partitions whose copies a new member with Standbys is still waiting for. It stays empty
-	// once all of them have been warm, or WarmUpTimeout has passed.
+	// WarmingUp lists the partitions whose copies a new member with Standbys is still waiting for. Once all the
+	// copies have been warm, or WarmUpTimeout has expired, the list stays empty.
 	WarmingUp []int32 `json:",omitempty"`
 	// HandingOver is true while a stopping member waits for other members to take its partitions over.
 	HandingOver bool `json:",omitempty"`
@@ -163,9 +168,11 @@ func (h Health) Ready() error {
 }
 
 // Alive is the liveness check. It returns an error if Run has failed, a recovery has failed with a
-// [*RecoveryStalledError], or a handler is stuck (see [HandlerTimeout]). A long recovery that is
-// making progress counts as alive, and so does a member that waits for the end of an outage. Read the error before you restart a member by hand, because a restart does not
-// fix a cause in the cluster.
+// [*RecoveryStalledError], or a handler is stuck (see [HandlerTimeout]). A member counts as alive during a long
+// recovery that is making progress, and while it waits for an outage to end.
+//
+// Read the error before you restart a member manually, because a restart does not help if the cause is in the
+// cluster.
 func (h Health) Alive() error {
 	if h.Err != nil {
 		return h.Err
@@ -190,40 +197,44 @@ type PartitionHealth struct {
 	Err       error         // why the partition is refused, blocked or interrupted, or the error of a failed recovery or stuck handler
 	Why       string        // the text of Err
 	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
-	Stall     *StallInfo    `json:",omitempty"` // nil unless the partition is stalled
-	Outage    *OutageInfo   `json:",omitempty"` // nil unless a transient fault of the cluster holds the partition up
-	Failing   *FailingInfo  `json:",omitempty"` // nil unless nearly all events fail, or many have unknown schema IDs
+	Stall     *StallInfo    `json:",omitempty"` // set while the partition is stalled
+	Outage    *OutageInfo   `json:",omitempty"` // set while a transient fault of the cluster holds the partition up
+	Failing   *FailingInfo  `json:",omitempty"` // set while nearly all events fail, or many have unknown schema IDs
 
-	// SlowCall is nil unless a call of the application's code has been running for a sixth of [ProgressTimeout].
+	// SlowCall is set while a call of your code has been running for at least a sixth of [ProgressTimeout].
 	SlowCall *SlowCallInfo `json:",omitempty"`
 
-	// HotKey is empty unless a key has held the partition back for half a minute under [Module.Process], because each of its records
-	// waits for a transaction in [Module.Write]. The text names the key and the remedy, [Module.Submit]. It does not affect readiness.
+	// HotKey is set if one key has held the partition back for half a minute under [Module.Process], because
+	// each of the key's records waits for its own transaction in [Module.Write]. The text names the key and the
+	// remedy, which is to use [Module.Submit]. HotKey does not affect readiness.
 	HotKey string `json:",omitempty"`
 
-	// Queued is the number of events from a job's links that wait in memory for their event time. The committed offsets stay behind
-	// them for up to 3 minutes, which is neither a stall nor lag. It is 0 in job format 1.
+	// Queued is the number of events that a job's step has read from its links (the topics between steps), and
+	// holds in memory until event time reaches them. The committed offsets stay behind these events for up to 3
+	// minutes, which counts as neither a stall nor lag. Queued is always 0 in job format 1.
 	Queued int `json:",omitempty"`
 
-	// MissingRows is the number of rows that a job's table lacks or has not updated, because this partition of its topic has records that
-	// could not be decoded. They return once a member can decode them, or their keys get newer records. It does not affect readiness.
+	// MissingRows is the number of rows of a job's table that are missing or outdated, because records in this
+	// partition of the table's topic could not be decoded. A row is restored once a member can decode its
+	// record, or a newer record arrives for its key. MissingRows does not affect readiness.
 	MissingRows int `json:",omitempty"`
 
-	// TableWait is nil unless the events of a job's step have waited for a table for at least a second.
+	// TableWait is set while the events of a job's step have been waiting for a table for at least a second.
 	TableWait *TableWaitInfo `json:",omitempty"`
 
-	// EventTime is nil unless a flow with flow.WatermarkClock has recovered the partition. A job's tables have no event time,
-	// so it omits those inputs, and is nil for a step that has no others.
+	// EventTime is set once a flow with flow.WatermarkClock has recovered the partition. A job's tables have no
+	// event time, so EventTime omits the inputs that are tables, and is nil for a step that reads only tables.
 	EventTime *EventTimeHealth `json:",omitempty"`
-	// External is nil unless the handler uses Partition.ReportExternal, as package postgres does.
+	// External is set if the handler calls Partition.ReportExternal, as package postgres does.
 	External *ExternalHealth `json:",omitempty"`
 }
 
 // OutageInfo describes a transient fault of the cluster that has held work up for at least 5 s. The member keeps retrying, and
 // counts as alive; see [OutageTimeout].
 type OutageInfo struct {
-	// Lasted includes the running step of a takeover that the outage has made necessary. If that step succeeds, its time does not
-	// count toward OutageTimeout, and Lasted can fall.
+	// Lasted is the duration of the outage so far. If the outage has forced a new takeover, Lasted includes the
+	// step of the takeover that is currently running. If that step succeeds, its time does not count toward
+	// OutageTimeout, so Lasted can decrease.
 	Lasted time.Duration
 	// Brokers has the IDs of the brokers that currently refuse this member's connections or do not respond. It is empty if the
 	// fault is an error response, such as NOT_ENOUGH_REPLICAS.
@@ -251,36 +262,45 @@ func (o *OutageInfo) asError() error {
 	return fmt.Errorf("waiting for the cluster for %v%s: %w", o.Lasted.Round(time.Second), brokers, o.Err)
 }
 
-// TableWaitInfo describes events that wait until a table has the rows that were written before them. That is normal while the table
-// is loaded, and affects readiness only once it has been Stuck for [ProgressTimeout].
+// TableWaitInfo describes events that are waiting for a table to catch up with the rows that were written
+// before the events. Waiting is normal while the table is loading. It affects readiness only after Stuck has
+// been true for [ProgressTimeout].
 type TableWaitInfo struct {
-	Table     string // the step that sends the table's rows
-	Step      string // the step that is behind: Table or an earlier one; empty if this partition has yet to read the rows
-	Topic     string // the input in which it is behind; empty, like Step, until the brokers have answered
-	Remaining int64  // the offsets of Topic that are left; in a link, one offset can hold many rows
+	Table string // the step that sends the table's rows
+	// Step is the step that is lagging: either Table, or a step upstream of Table. It is empty if this
+	// partition itself has yet to read the rows.
+	Step string
+	// Topic is the input on which the step is lagging. Topic and Step are empty until the brokers have
+	// responded.
+	Topic     string
+	Remaining int64 // the offsets of Topic that are left; in a link, one offset can hold many rows
 	Waited    time.Duration
 	Unchanged time.Duration // how long the table has made no progress
 	Stuck     bool          // Unchanged has reached 30 s
 	Err       error         // why the last request has failed, or nil; it is retried
 }
 
-// EventTimeHealth describes the event time of a partition, and is refreshed twice a second. It includes events that are
-// read but not committed yet. Nothing in it affects readiness or liveness. A job's later steps learn of a time that
-// no result waits for up to 15 s late for each link, and up to 30 s late from an idle source.
+// EventTimeHealth describes the event time of a partition. It is refreshed twice a second, and includes events
+// that have been read but not committed yet. It affects neither readiness nor liveness.
+//
+// In a job, the event time of downstream steps can lag while no result is waiting for it: by up to 15 s for
+// each link on the way, and by up to 30 s if the source is idle.
 type EventTimeHealth struct {
-	Watermark time.Time         `json:",omitzero"`  // the lowest time of the inputs; zero while one has no time, and if Ended
+	Watermark time.Time         `json:",omitzero"`  // the lowest event time of all inputs; zero if any input has no time yet, or if Ended
 	Ended     bool              `json:",omitempty"` // all inputs have ended, as in a bounded run
-	Unchanged time.Duration     // how long the watermark has stood still during this ownership
+	Unchanged time.Duration     // how long the watermark has been unchanged during this ownership
 	Slowest   string            `json:",omitempty"` // the topic of the input whose time is the watermark; empty if Ended
 	NextTimer time.Time         `json:",omitzero"`  // the watermark that the earliest timer or window waits for; zero if there is none
 	Inputs    []InputTimeHealth // the primary input first
 
-	// HeldBack is true if the watermark has stood still for a minute, plus any IdleTimeout that applies, and that delays
-	// a result. For a minute, one of these has been true:
-	//   - Another input or source partition, or the arriving events, have reached NextTimer.
-	//   - No newer events arrive, the wall clock has reached NextTimer, and the slowest input has never had a time or is
-	//     a link whose senders are silent.
-	//   - Newer events arrive, and the flow has Links, so later steps wait for its watermark.
+	// HeldBack is true if a stalled watermark is delaying a result. The watermark must have been unchanged for
+	// a minute, plus any IdleTimeout that applies. In addition, one of these conditions must have held for a
+	// minute:
+	//
+	//   - Another input, another source partition or the arriving events have reached NextTimer.
+	//   - No newer events arrive, and the wall clock has reached NextTimer. The slowest input has either never
+	//     had an event time, or is a link whose senders are silent.
+	//   - Newer events arrive, and the flow has Links, so downstream steps are waiting for its watermark.
 	HeldBack bool   `json:",omitempty"`
 	Remedy   string `json:",omitempty"` // what to do if HeldBack; the wording may change
 }
@@ -291,16 +311,17 @@ type InputTimeHealth struct {
 	Time  time.Time `json:",omitzero"`  // zero until the input has a time, and if Ended
 	Ended bool      `json:",omitempty"` // a bounded run has finished the input, or all its sources
 
-	// SlowestSource holds back the time of a link or rekeyed topic. It is nil for other inputs, until this ownership has
-	// read a watermark record, and if Ended.
+	// SlowestSource is the upstream partition that holds back the event time of a link or rekeyed topic. It is
+	// nil for other kinds of input. It is also nil until this ownership has read a watermark record, and once
+	// Ended is true.
 	SlowestSource *SourcePartition `json:",omitempty"`
 
-	// Late is nil unless at least 5 recent events, and at least 10% of them, were late. The recent events are those of
-	// the last 5 seconds, or of up to a minute if that is needed to get 100.
+	// Late is set if at least 5 recent events, and at least 10% of the recent events, were late. Recent means
+	// the last 5 seconds, extended to up to a minute if that is needed to cover 100 events.
 	Late *LatenessInfo `json:",omitempty"`
 }
 
-// SourcePartition is a partition of an earlier step that writes to a link or rekeyed topic.
+// SourcePartition identifies a partition of an upstream step that writes to a link or rekeyed topic.
 type SourcePartition struct {
 	Source    string // the step's primary input; for a Rekey, its From topics joined by "+"
 	Partition int32
@@ -309,14 +330,15 @@ type SourcePartition struct {
 // LatenessInfo describes the recent late events of one input partition.
 type LatenessInfo struct {
 	Events int64 // the number of recent events
-	Late   int64 // how many of them were late
-	// Cause is the likely reason for most of them: "disorder", "clock ahead", "earlier step", "idle timeout",
-	// "added input", or "disorder or clock ahead" in a backlog, where those two look the same.
+	Late   int64 // the number of recent events that were late
+	// Cause is the likely reason for most of the late events: "disorder", "clock ahead", "earlier step", "idle
+	// timeout" or "added input". During a backlog the first two cannot be told apart, and are reported as
+	// "disorder or clock ahead".
 	Cause  string
 	Behind time.Duration // the furthest that an event with this cause was behind the time of its input
-	// MovedBy is the record that had moved the input to that time. After a Rekey it is the original, if this member has
-	// forwarded it. It is nil if the time has another origin: an earlier ownership,
-	// another partition of an earlier step, or an idle timeout.
+	// MovedBy is the record that had advanced the input to the event time from which Behind is measured. After
+	// a Rekey, MovedBy is the original record if this member forwarded it. MovedBy is nil if the event time
+	// came from an earlier ownership, another partition of an upstream step, or an idle timeout.
 	MovedBy *RecordTime `json:",omitempty"`
 	Remedy  string      // what to do; the wording may change
 }
@@ -331,15 +353,18 @@ type RecordTime struct {
 	Forwarded bool `json:",omitempty"`
 }
 
-// StallInfo describes a served partition that has readable input but has made no progress for [ProgressTimeout].
-// Such a partition is in [StageInterrupted], so the member is not ready. The exception is a handler that keeps
-// polling or committing while it leaves an older record unfinished: it may be holding that record back on purpose.
+// StallInfo describes a served partition that has readable input but has made no progress for
+// [ProgressTimeout].
+//
+// A stalled partition is normally in [StageInterrupted], so the member is not ready. The stage does not change
+// if the handler keeps polling or committing while it leaves an older record unfinished, because the handler
+// may be holding that record back on purpose.
 type StallInfo struct {
 	Stalled time.Duration // how long input has been waiting without a higher committed offset
 	// Reasons classifies what the partition is waiting for: "backpressure", "commit", "fetch", "handler", "merge",
 	// "store", "table" or "unknown". It is sorted and not empty.
 	Reasons    []string
-	WaitingFor string // the same in words, with offsets and limits
+	WaitingFor string // a description of Reasons, with offsets and limits
 }
 
 // SlowCallInfo describes the longest-running call of a flow or a job, or the oldest work item of [Partition.Watch].
@@ -349,28 +374,31 @@ type SlowCallInfo struct {
 	Running time.Duration
 }
 
-// FailingInfo describes a run of at least 20 dead letters, in which more than 2 in 3 attempts have failed. At most 12
-// successes in a row end it. It affects neither readiness nor liveness; see [DeadLetterLimit].
+// FailingInfo describes a partition whose events keep failing. It affects neither readiness nor liveness; see
+// [DeadLetterLimit]. It is reported in two cases:
 //
-// It also describes 20 or more dead letters with an unknown schema ID, however many events succeed, until there has been none
-// for five minutes. Err then names the likely causes.
+//   - A series of failures has produced at least 20 dead letters, and more than 2 in 3 attempts have failed. It
+//     takes at most 12 consecutive successes to clear the report.
+//   - At least 20 dead letters had an unknown schema ID, regardless of how many events succeeded. Err then
+//     names the likely causes. The report is cleared after five minutes without another dead letter of this
+//     kind.
 type FailingInfo struct {
 	What     string // such as "events of orders" or "timers"; the wording may change
 	Since    time.Time
 	Failures int64
-	Err      error // that of the last failure
+	Err      error // the most recent error
 }
 
 // Stage is the lifecycle stage of an assigned partition.
 type Stage int
 
 const (
-	// StageTakeover means that the partition is being taken over, or that the member is waiting to be
-	// assigned the same partition of another input. PartitionHealth.Err reports the latter, and an outage
-	// that the takeover waits for.
+	// StageTakeover means that the partition is being taken over, or that the member is waiting to be assigned
+	// the same partition of another input. PartitionHealth.Err says so if the member is waiting for another
+	// input, or if an outage is delaying the takeover.
 	StageTakeover Stage = iota
-	// StageRecovery means that the handler is running but has not called Poll yet, normally because it
-	// is recovering its state, or that the snapshots for Module.Recover have not been read yet.
+	// StageRecovery means that the state is being loaded. Either the handler is running but has not called Poll
+	// yet, normally because it is recovering, or the snapshots for Module.Recover have not been read yet.
 	StageRecovery
 	// StageServing means that the handler has started polling.
 	StageServing
@@ -379,10 +407,14 @@ const (
 	// StageRefused means that the partition is assigned but not served, because the takeover or the
 	// handler refused it. PartitionHealth.Err gives the reason.
 	StageRefused
-	// StageInterrupted means that the handler has started polling, but an input has been unreadable or
-	// commits have failed for at least 30 s, a hanging transaction blocks the partition, or it is stalled (see StallInfo).
-	// It also means that another system is holding the partition up, even before the first poll (see ExternalHealth).
-	// PartitionHealth.Err gives the reason. The module keeps retrying.
+	// StageInterrupted means that the partition currently cannot make progress. PartitionHealth.Err gives the
+	// reason, and the module keeps retrying. Once the handler has started polling, the possible reasons are:
+	//
+	//   - An input has been unreadable, or commits have failed, for at least 30 s.
+	//   - A hanging transaction blocks the partition.
+	//   - The partition is stalled; see StallInfo.
+	//   - An external system is holding the partition up; see ExternalHealth. This reason also applies before
+	//     the first poll.
 	StageInterrupted
 )
 
@@ -409,8 +441,11 @@ type MergeHealth struct {
 type MergeWaitInfo struct {
 	Topic     string
 	Partition int32
-	// Reason is "log end" until the leader has reported where the log ends, "fetch" while records below that end are
-	// being fetched, and "open transaction" while a transaction blocks them. MergeWait limits only the last.
+	// Reason says what Poll is waiting for:
+	//
+	//   - "log end": the leader has not yet reported where the log ends.
+	//   - "fetch": records below the log end are being fetched.
+	//   - "open transaction": a transaction blocks those records. MergeWait limits only this wait.
 	Reason   string
 	Position int64 // the next offset to read
 	End      int64 // the offset to reach; -1 if it is not known yet
@@ -427,14 +462,17 @@ type Lag struct {
 	Stable    int64 // last stable offset; an open transaction blocks the records from here on
 	End       int64 // high watermark
 
-	// Correction is what Behind adds to the offsets from Done to End. It is 0 except for an owned link in job format 2, where an
-	// offset can have many events, and Done stays behind the queued ones.
+	// Correction is the amount that Behind adds to the distance from Done to End. It is nonzero only for an
+	// owned partition of a link in job format 2. In a link, one offset can hold many events, and Done stays
+	// behind the events that are queued in memory.
 	Correction int64 `json:",omitempty"`
 }
 
-// Behind returns the number of unprocessed offsets, including those counted by [Lag.Open]. It is 0
-// when the partition has caught up. For a job's link it is an estimate in which each event of a pack counts as an offset, and
-// those in [PartitionHealth].Queued count as processed.
+// Behind returns the number of unprocessed offsets, including the offsets counted by [Lag.Open]. It is 0 when
+// the partition has caught up.
+//
+// For a job's link, where one record can hold many events, the result is an estimate. Each event counts as one
+// offset, and the events in [PartitionHealth].Queued count as processed.
 func (l Lag) Behind() int64 { return l.End - min(max(l.Done, l.Start), l.End) + l.Correction }
 
 // Open returns the number of offsets blocked by an open transaction on the input.

@@ -22,8 +22,8 @@ import (
 // input log. A takeover detects mismatches and applies the [Choice] set with [OnMismatch]. The
 // default is [Fail] unless stated below.
 //
-// Mismatch implements error, so that errors.Is(err, SnapshotsTruncated) identifies the one that
-// ended Run. The [*MismatchError] in the same chain has the offsets.
+// Mismatch implements error, so you can test which mismatch ended Run, as in errors.Is(err,
+// SnapshotsTruncated). The [*MismatchError] in the same error chain has the offsets.
 type Mismatch int
 
 const (
@@ -60,10 +60,10 @@ const (
 	// snapshots exist. In that case, Accept is correct for a new service that is meant to start at that
 	// offset.
 	SnapshotsEmptied
-	// ForeignSnapshots means that another program wrote snapshots after this library's last commit, and
-	// that the input has unprocessed events. If that program folded those events, as after a temporary
-	// rollback to an old service, they would be counted twice. Accept is correct for manual corrections.
-	// Tombstones alone do not cause this mismatch.
+	// ForeignSnapshots means that another program wrote snapshots after this library's last commit, and that
+	// the input has unprocessed events. If the other program has already applied these events, for example
+	// during a temporary rollback to an old service, they would be counted twice. Choose Accept if the
+	// snapshots are manual corrections. Tombstones alone do not cause this mismatch.
 	ForeignSnapshots
 	// RebuildInterrupted means that a previous owner stopped while a Rebuild was deleting the snapshots.
 	// The default is Rebuild, which continues it.
@@ -92,9 +92,9 @@ const (
 	// Accept continues with the existing snapshots and offset. Depending on the mismatch, events may be
 	// skipped or processed twice.
 	Accept
-	// Resume continues from the highest committable offset recorded in the remaining snapshots, so
-	// events are replayed and none is skipped. Only the input with the mismatch moves, unless snapshots
-	// were lost. The fold must ignore events at or below their key's SourceOffset.
+	// Resume continues from the highest committable offset recorded in the remaining snapshots. Events are
+	// redelivered, but none is skipped, so your code must ignore events at or below their key's SourceOffset.
+	// Only the input with the mismatch is repositioned, unless snapshots were lost.
 	Resume
 	// Rebuild deletes the partition's snapshots and reprocesses the input from its log start. State from
 	// events that retention has removed is lost, and all outputs are produced again. All keys are held

@@ -82,10 +82,11 @@ type Partition struct {
 // inputs are merged by timestamp; see [MergeWait]. Fetching starts with the first call. The caller
 // owns the returned records.
 //
-// Each record's Context identifies this ownership, keeps the values that kgo hooks have set, and is
-// encoded as null in JSON. It is canceled with the handler's if the program uses [Partition.Done],
-// [Revoked], or the Module's Recover, Write, Apply or Done. Otherwise it is canceled only if the handler
-// outlasts its own context by half of [RevokeTimeout], so the records can be passed to another producer.
+// Each record's Context identifies this ownership, keeps the values that kgo hooks have set, and is encoded as
+// null in JSON. If the program uses [Partition.Done], [Revoked], or the Module's Recover, Write, Apply or Done,
+// the record's Context is canceled together with the handler's context. In other programs it stays valid, so
+// that you can pass the records to another producer. It is then canceled only if the handler is still running
+// half of [RevokeTimeout] after the handler's context was canceled.
 //
 // Poll retries transient errors; see [StageInterrupted]. Besides ctx's error, it returns:
 //
@@ -109,9 +110,9 @@ func (p *Partition) poll(ctx context.Context, max int) ([]*kgo.Record, error) {
 // are committed, or if they have none. The offset is committed with the next write, at the next
 // [CommitInterval], or on a graceful release, but never before the batches of earlier calls of [Module.Submit].
 //
-// Advance does not block, and never moves an offset backwards. It fails without effect if r belongs
-// to another partition or the ownership has ended. Like [Partition.Done], it fails with [ErrKeyOrder]
-// if one of those records was overtaken.
+// Advance does not block, and never moves an offset backwards. It fails without effect if r belongs to another
+// partition or the ownership has ended. Like [Partition.Done], it fails with [ErrKeyOrder] if a record that it
+// would mark was overtaken by a later record with the same key.
 func (p *Partition) Advance(r *kgo.Record) error {
 	return p.tracker.Advance(r)
 }
@@ -151,10 +152,11 @@ func (p *Partition) Logger() *slog.Logger { return p.log }
 // Resume returns the offset of the primary input at which this ownership started consuming.
 func (p *Partition) Resume() int64 { return p.inputs.Primary.ResumePosition().Offset }
 
-// SetStreamTime declares the stream time of r's input once everything up to and including r is done:
-// normally the highest timestamp of those records. The time is stored, in milliseconds, by every
-// commit of an offset past r, so call it before Advance or Apply. Stream time never goes back. The
-// call does not block, and fails only for a record of another partition.
+// SetStreamTime declares that the stream time of r's input is t once r and all earlier records are processed. t
+// is normally the highest timestamp of these records. Stream time never moves backwards.
+//
+// Every commit of an offset past r stores the time, in milliseconds, so call SetStreamTime before Advance or
+// Apply. The call does not block, and fails only for a record of another partition.
 //
 // SetStreamTime is a hook for frameworks built on this package. Package flow calls it for its users.
 func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
@@ -166,10 +168,11 @@ func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
 	return nil
 }
 
-// StreamTime returns an input's stream time at its committable offset, as this owner or an earlier
-// one declared it with SetStreamTime. Call it after Recover, which restores the time from the
-// snapshots if the last commit had none. It is zero if no time is known, after a Rebuild, and for a
-// topic that is not an input. It does not block.
+// StreamTime returns an input's stream time at its committable offset, as declared with SetStreamTime by this
+// owner or a previous owner. Call it after Recover, which restores the time from the snapshots if the last
+// commit did not include it. StreamTime does not block.
+//
+// The result is zero if no time is known, after a Rebuild, and for a topic that is not an input.
 func (p *Partition) StreamTime(topic string) time.Time {
 	if in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
 		if millis := in.Offsets.StreamTime.At(in.Offsets.Committable().Offset); millis > 0 {

@@ -20,25 +20,31 @@ import (
 // ownership from a context. Module.Write and Module.Apply are in groupcommit.go, and Module.Recover is
 // in recovery.go.
 
-// Poll blocks until input records are available, and returns fewer than 1,000 of them. It is the alternative to
-// [Module.Process] and [Module.Run] for programs with their own loop; using two of them is an error. The first call
-// checks the cluster and joins the group. Call Poll from one goroutine: the records of a partition are
-// then in the order of [Partition.Poll]. The caller owns them.
+// Poll blocks until input records are available, and returns fewer than 1,000 of them. The caller owns the
+// records. The first call checks the cluster and joins the group.
 //
-// Each record's Context identifies the ownership that it came from, and is canceled when that ends. Pass
-// it to [Module.Recover], [Module.Write] and [Module.Apply], and call [Module.Submit] or [Module.Done] for
-// every record.
-// A partition is paused while it has [MaxOutstandingRecords].
+// Use Poll if your program has its own consumer loop. It cannot be combined with [Module.Process] or
+// [Module.Run]. Call Poll from a single goroutine, so that each partition's records arrive in the order
+// described at [Partition.Poll].
 //
-// A revocation waits up to [RevokeTimeout] for the partition's outstanding records, and writes work in
-// the meantime. When such a wait begins, [Revoked] is closed and Poll returns once with no records and
-// no error, so that a caller that holds records back can flush them.
+// Each record's Context identifies the ownership that the record came from, and is canceled when the ownership
+// ends. Pass this context to [Module.Recover], [Module.Write] and [Module.Apply]. Finish every record by
+// calling either [Module.Submit] or [Module.Done]. A partition is paused while it is at the limit of
+// [MaxOutstandingRecords].
 //
-// Rebalances and transient broker errors are not returned. The error is one of:
+// # Revocations
 //
-//   - ctx's cause; see [context.Cause]. The module keeps running.
-//   - [ErrClosed], after [Module.Close] or the end of kgo.WithContext.
-//   - The fatal error that [Module.Run] would return, such as a [*SubmitError]. The caller may flush, and
+// When a partition is revoked, the module waits up to [RevokeTimeout] for you to finish its outstanding
+// records, and writes keep working in the meantime. When this wait begins, the channel returned by [Revoked] is
+// closed, and Poll returns once with no records and no error. If you buffer records, flush them at that point.
+//
+// # Errors
+//
+// Poll does not return errors for rebalances or transient broker failures. It returns:
+//
+//   - The cause of ctx, if ctx is canceled; see [context.Cause]. The module keeps running.
+//   - [ErrClosed], after [Module.Close] was called or the context of kgo.WithContext was canceled.
+//   - The fatal error that [Module.Run] would return, such as a [*SubmitError]. You may still flush, and you
 //     must call Close.
 func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	records, err := m.loop.Poll(ctx, m.shutdownCtx, m.startPolling)
@@ -108,17 +114,20 @@ func (m *Module) Done(record *kgo.Record) error {
 
 var errNilRecord = errors.New("persistence: Done: the record is nil")
 
-// Done marks one polled record as processed. Call it when the record's effects are committed, or if it
-// has none. Unlike [Partition.Advance], it accepts records in any order: the committable offset is that
-// of the oldest record that is not done. Records above it are replayed after a takeover, even if they
-// are done; see [Snapshot.Contains].
+// Done marks one polled record as processed. Call it when the record's effects are committed, or if the record
+// has no effects. Done does not block, and calling it again for the same record has no effect.
 //
-// Once Done has been called, Poll blocks while the partition has [MaxOutstandingRecords].
+// Unlike [Partition.Advance], Done accepts records in any order. The committed offset advances only up to the
+// oldest record that is not done. After a takeover, the records above that offset are redelivered even if they
+// were done; use [Snapshot.Contains] to skip them.
 //
-// Done does not block, and a second call for a record has no effect. It takes effect once the batches of
-// earlier calls of [Module.Submit] have committed, because the record may depend on them. It fails if the ownership has
-// ended, or if the record's Context is not derived from the one that this ownership's Poll set. It fails
-// with [ErrKeyOrder] for a record that a later one of its key has overtaken.
+// If batches from earlier calls of [Module.Submit] are still uncommitted, Done takes effect once they have
+// committed, because the record may depend on them. From the first call of Done on, Poll blocks while the
+// partition is at the limit of [MaxOutstandingRecords].
+//
+// Done fails if the ownership has ended, or if the record's Context is not derived from the context that this
+// ownership's Poll gave it. It fails with [ErrKeyOrder] if a later record with the same key has overtaken the
+// record.
 func (p *Partition) Done(record *kgo.Record) error {
 	if record == nil {
 		return errNilRecord
@@ -126,44 +135,76 @@ func (p *Partition) Done(record *kgo.Record) error {
 	return p.tracker.Done(record)
 }
 
-// Submit hands over all effects of a polled record, and returns without waiting for their commit. The record is
-// done when they have committed, so do not call [Module.Done]. An empty batch is allowed, and is like Done.
-// Submit works with [Module.Poll] and in a [Handler]. It copies the batch, including the keys of [PlaceBy], so the
-// caller may reuse its bytes.
+// Submit queues a batch with all the effects of a polled record, and returns without waiting for the commit.
+// The record is marked as processed when the batch has committed, so do not call [Module.Done] for it.
+// Submitting an empty batch is equivalent to calling Done.
 //
-// [Module.Recover] returns the snapshots at once, so its results may be uncommitted. Call [Module.Flush] before
-// acting on them outside Kafka. A partition's batches commit atomically, and in one order with its writes and
-// offsets. A transaction has one submitted snapshot for each key, the newest. If the records of a partition are
-// submitted in order, their offsets commit together with their batches, so outputs are produced exactly once even
-// without snapshots. A revocation and [Module.Close] commit what was submitted.
+// Submit works under [Module.Process], with [Module.Poll] and in a [Handler]. It copies the batch, including
+// the keys passed to [PlaceBy], so you may reuse the bytes.
 //
-// Submit blocks while the partition has 64 MiB of uncommitted batches or its share of the [MemoryBudget],
-// or a [LocalStore] is behind. [Module.Poll] leaves out a partition that is at its share, and its loop may exceed that
-// by 4 MiB while the budget lasts, so that the other partitions continue. If the
-// context of the last [Module.Poll] has ended, it waits for at most a tenth of [RevokeTimeout]. It then accepts batches
-// beyond those limits, so that the loop can stop, and the next Poll waits instead.
+// [Module.Recover] returns submitted snapshots immediately, even before they have committed. Call
+// [Module.Flush] before you act on them outside Kafka.
 //
-// If Submit returns an error, nothing was submitted and the record is not done. The error is a [*SubmitError] with
-// a cause as for [Module.Apply], unless the record has no ownership of this module. After [ErrNotOwned], carry on.
-// After any other, submit another batch for the record or stop. A record that is done cannot have another batch.
+// # Ordering
 //
-// If a batch fails later or its outcome stays unknown, the ownership ends, and nothing more of it commits. The next
-// owner continues from the last commit. Unless the partition has moved or the cause is an outage, the module fails too:
-// Poll, Run, Flush and Close return a *SubmitError, and the ownership's other calls ErrNotOwned.
+// Each batch commits atomically, and a partition's submitted batches, writes and offsets all commit in order.
+// If several submitted snapshots of a key fall into one transaction, only the newest is written. A revocation
+// and [Module.Close] commit everything that was submitted.
 //
-// Submit itself returns [ErrRecordTooLarge] if the batch could not commit by itself, because a record exceeds its topic's
-// max.message.bytes. The size includes the library's headers, and counts after compression unless the topic has
-// compression.type=uncompressed. Submit waits up to 2 s for these settings at the topic's first record over 512 bytes, and
-// before a rejection if they are over a second old. A failed request is repeated in the background, about once a minute
-// if it keeps failing. Submit leaves a record to the broker if:
+// If you submit the records of a partition in order, each record's offset commits together with its batch.
+// Outputs are then produced exactly once, even without snapshots.
 //
-//   - the settings cannot be read, for example without the DescribeConfigs ACL;
-//   - the limit was lowered since it was read;
-//   - the record is too large only in the topic's own codec, or with what hooks or longer offsets add to its headers;
-//   - it consists of nearly the same bytes as a recent record that fit, so that Submit does not compress it.
+// # Backpressure
 //
-// A record that only the broker refuses, such as one without a key for a compacted topic, stops the module after every
-// restart too. Correct the record or the topic, or pass the batch to Apply, whose [*RefusedError] does not end the ownership.
+// Submit blocks while the partition's uncommitted batches have reached 64 MiB or the partition's share of the
+// [MemoryBudget], and while a [LocalStore] is lagging.
+//
+// In a poll loop, a blocked Submit would hold up all other partitions. Module.Poll therefore returns no records
+// for a partition that has used up its share. In addition, the loop may exceed the share by 4 MiB, as long as
+// the overall budget has room.
+//
+// Once the context of the last Module.Poll has been canceled, Submit blocks for at most a tenth of
+// [RevokeTimeout]. It then accepts batches beyond the limits, so that the loop can stop. The next Poll blocks
+// instead.
+//
+// # Errors
+//
+// If Submit returns an error, nothing was submitted and the record is not marked as processed. After
+// [ErrNotOwned], continue with the next record. After any other error, either submit a different batch for the
+// record or stop. You cannot submit another batch for a record that is already done.
+//
+// The error is a [*SubmitError], with the same causes as for [Module.Apply]. Only a record that belongs to no
+// ownership of this module causes a plain error.
+//
+// # Failures after Submit has returned
+//
+// If a batch fails to commit or its outcome stays unknown, the ownership ends and commits nothing more. The
+// next owner continues from the last commit. If the cause is an outage, or the partition has moved, the module
+// keeps running. Any other cause stops the module: Poll, Run, Flush and Close return a *SubmitError, and the
+// other calls for the ownership return ErrNotOwned.
+//
+// Some invalid records are detected only by the broker, such as an output without a key for a compacted topic.
+// The same record then stops the module again after every restart. Correct the record or the topic, or pass the
+// batch to Apply, which returns a [*RefusedError] without ending the ownership.
+//
+// # Oversized records
+//
+// Submit returns [ErrRecordTooLarge] if a record exceeds its topic's max.message.bytes, so that the batch could
+// not commit even in its own transaction. The size includes the library's headers. It is measured after
+// compression, except if the topic has compression.type=uncompressed.
+//
+// Submit reads these topic settings when it first sees a record over 512 bytes for the topic. Before it rejects
+// a record, it reads them again if they are more than a second old. Each time, it waits up to 2 s. A failed
+// request is retried in the background, about once a minute if it keeps failing.
+//
+// In the following cases, Submit accepts an oversized record, and leaves it to the broker to reject:
+//
+//   - The settings cannot be read, for example because the DescribeConfigs ACL is missing.
+//   - The limit was lowered after Submit read it.
+//   - The record is too large only with the topic's own compression codec, or only after hooks or longer
+//     offsets have enlarged its headers.
+//   - The record has nearly the same bytes as a recent record that fit, so Submit does not compress it to
+//     measure its size.
 func (m *Module) Submit(record *kgo.Record, b Batch) error {
 	if record == nil {
 		return errors.New("persistence: Submit: the record is nil")
@@ -252,14 +293,21 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 	return p.tracker.Submit(c, submission, snapshots, b.Outputs, events)
 }
 
-// Flush blocks until the batches that were submitted so far to ctx's ownership have committed. ctx must be or derive
-// from the Context of a polled record, or a handler's ctx. Other partitions are not waited for, and neither are the
-// offsets of records without effects.
+// Flush blocks until all batches that were passed to [Module.Submit] so far have committed, for one ownership
+// of one partition. ctx selects the ownership: pass the Context of a polled record, the ctx of a [Handler], or
+// a context derived from either. Flush does not wait for other partitions, or for the offsets of records that
+// had no effects.
 //
-// If a batch has not committed, the error is ctx's cause, which leaves the batches queued, or a [*SubmitError]. That
-// matches [ErrNotOwned] if the partition has moved, or was released in an outage. Flush also fails once any method of the Module, such as Recover
-// or Submit, has returned ErrNotOwned for the ownership, because that call's record was dropped. Otherwise it returns nil, even if the
-// ownership has ended since. After an error, some of the batches may have committed.
+// Flush returns an error in the following cases. Some of the batches may have committed nevertheless.
+//
+//   - ctx was canceled before the batches committed. Flush returns the cause of ctx, and the batches stay
+//     queued.
+//   - A batch failed to commit. Flush returns a [*SubmitError], which matches [ErrNotOwned] if the partition
+//     has moved or was released during an outage.
+//   - Another method of the Module, such as Recover or Submit, has already returned ErrNotOwned for this
+//     ownership, which means that a record was dropped.
+//
+// In all other cases Flush returns nil, even if the ownership has ended since the batches committed.
 func (m *Module) Flush(ctx context.Context) error {
 	p, err := m.findOwnership(ctx)
 	if err != nil {
@@ -282,9 +330,9 @@ func (p *Partition) submitFailed(origin commit.Origin, err error) error {
 	return failure
 }
 
-// Revoked returns [Partition.Revoked] of the ownership that ctx belongs to: a channel that is closed
-// when its release begins. Writes work until ctx itself is canceled. For a context without an
-// ownership, the channel is already closed.
+// Revoked returns a channel that is closed when the module begins to release the partition that ctx belongs to;
+// see [Partition.Revoked]. Writes keep working until ctx itself is canceled. If ctx belongs to no ownership,
+// the returned channel is already closed.
 func Revoked(ctx context.Context) <-chan struct{} {
 	if p := partitionOf(ctx); p != nil {
 		p.m.loop.NoteContextUse()

@@ -12,80 +12,122 @@ import (
 )
 
 // This file holds Module.Process, which internal/state/pollloop implements with a handler around Poll and Done.
+// Process finishes records out of order, so applyForCall and submitForCall check each of its batches for
+// conflicts and replays before the batch takes the usual path in groupcommit.go or poll.go.
 
-// Process runs the module like [Module.Run], and calls fn for each input record. fn typically calls [Module.Recover], returns if
-// [Snapshot.Contains] is true for a state, and otherwise commits one batch with [Module.Write], [Module.Apply] or [Module.Submit]. It passes the
-// record's Context to these methods, and may keep the record. Call [Module.Close] after Process has returned.
+// Process joins the consumer group and calls fn for each input record. It blocks until ctx is canceled,
+// [Module.Close] is called or a fatal error occurs, and returns nil after a clean shutdown. Call Close after
+// Process has returned. The module starts and stops as described at [Module.Run].
 //
-// Each record then takes effect exactly once, whichever states fn uses. Every commit lists the finished records, and the partition's next
-// owner skips them. A record that was not listed yet is redelivered, and Contains then reports which states it has already written.
-// If two calls would overwrite each other's update, one of the batches is refused before any part of it commits.
+// A typical fn reads the state of the record's key, skips the record if the state already contains it, and
+// otherwise writes the new state:
+//
+//	func(record *kgo.Record) error {
+//		state, _, err := module.Recover(record.Context, record.Key)
+//		if err != nil || state.Contains(record) {
+//			return err
+//		}
+//		return module.Write(record.Context, state.Update(record, fold(state.Value, record)))
+//	}
+//
+// Instead of [Module.Write], fn can commit its batch with [Module.Apply] or [Module.Submit]. Always pass the
+// record's Context to the module's methods. fn may retain the record.
+//
+// With this pattern, each record takes effect exactly once, whichever states fn uses. Every commit lists the
+// finished records, and the partition's next owner skips them. A record that was not listed yet is redelivered,
+// and [Snapshot.Contains] then reports which states the record has already written. If two calls would
+// overwrite each other's update, one of the batches is rejected before any part of it commits.
 //
 // # Concurrency
 //
-// The records of one key are processed in order, one at a time, also across inputs. Different keys are processed concurrently, on up
-// to [MaxConcurrentCalls] goroutines, and their writes share transactions. fn must therefore be safe for concurrent use. A record whose
-// key is nil or empty waits for no other record.
+// Records with the same key are processed in order, one at a time, even if they come from different inputs.
+// Records with different keys are processed concurrently, on up to [MaxConcurrentCalls] goroutines, and their
+// writes share transactions. fn must therefore be safe for concurrent use. A record with a nil or empty key
+// does not wait for any other record.
 //
-// With Write, each record of a key needs its own transaction, so use Submit if a key can be hot; see [PartitionHealth.HotKey].
-// A partition is paused while it is [MaxOutstandingRecords] ahead of its oldest unfinished record, or while those records use
-// its share of the [MemoryBudget].
+// With Write, each record of a key needs its own transaction, so use Submit if a key can be hot; see
+// [PartitionHealth.HotKey].
+//
+// Process applies backpressure per partition. It pauses a partition that is [MaxOutstandingRecords] ahead of
+// its oldest unfinished record, or whose outstanding records have used up its share of the [MemoryBudget].
 //
 // # The result of fn
 //
-// If fn returns nil, the record is finished. Do not call [Module.Done], and do not set Batch.Through, which is refused.
-// Submit also finishes the record, whatever fn then returns, and no write may follow it.
+// If fn returns nil, the record is marked as processed. Do not call [Module.Done], and do not set
+// Batch.Through: a batch with Through is rejected. A successful Submit also finishes the record, regardless of
+// what fn returns afterwards, and fn must not write again after it.
 //
-// If fn returns [ErrNotOwned], the partition has moved. Process keeps running, and the record is redelivered to the next owner.
-// The same applies to any error after the record's Context is canceled, and to the cancellation error of ctx.
+// If fn returns [ErrNotOwned], the partition has been revoked or lost. Process keeps running, and the record is
+// redelivered to the partition's next owner. Errors during a rebalance or shutdown are not fatal either: the
+// record is also redelivered if fn returns the cancellation error of ctx, or returns any error after
+// record.Context was canceled.
 //
-// Any other error, or a panic, stops Process with an error that names the record. No later record of that key has been passed to fn.
-//
-// # States that several record keys update
-//
-// A batch fails with [ErrKeyOrder] if another call has written one of its states since fn read that state, or is updating it.
-// Set MaxConcurrentCalls to 1 to avoid these conflicts. A conflict may first occur under load, so with a higher limit a batch is
-// also refused if it updates only states whose keys do not include the record's key.
-//
-// With a higher limit, records of different keys also read and update a shared state in any order. Each partition has its own states.
-//
-// # Redelivered records
-//
-// fn must ask Contains of a state that the record's first delivery has written. If fn finds a state through a pointer that it also
-// moves, such as the next invoice number, it must also ask Contains of the pointer. If the choice of the state depends on anything else that
-// can change, such as the clock or another key's state, fn must also write and ask a state with a fixed key. persistencetest.Check
-// tests the first rule, and a warning reports a redelivered record that writes without having recognized its replay.
-//
-// Finished records are redelivered too after a reset of the offsets. To skip those, ask Contains of every state of the record's key
-// that fn reads.
-//
-// If fn does not ask Contains, a repeated batch is left out with a warning, and each state may be updated only once for a record.
-// If Process cannot tell whether a batch is a repetition, it refuses the batch or logs a warning.
-//
-// A snapshot contains the record even if it is a struct literal or a modified result of Recover. To write an intermediate state
-// that does not contain the record, use Update with a nil event.
+// Any other error, or a panic, stops Process with an error that names the record. No later record with the same
+// key has been passed to fn.
 //
 // # Outputs
 //
-// Outputs are produced exactly once if they are passed to Submit, or if their batch writes a state that fn has read or that has
-// the record's key. A replay can repeat other outputs, and a warning says so.
+// Output records are produced exactly once in each of these cases:
 //
-// Do not send outputs in a separate batch after the record's snapshot, because a crash between the
-// two can lose them. That is refused after a snapshot with the record's key, and causes a warning after any other update.
+//   - They are passed to Submit.
+//   - Their batch also writes a state that fn has read with [Module.Recover].
+//   - Their batch also writes the state of the record's key.
 //
-// A submitted batch without snapshots waits in the background until the partition's earlier records are finished, or until fn
-// calls [Module.Flush]. The key's next record waits too.
+// Any other outputs can be duplicated when a record is redelivered, and Process logs a warning about them.
+//
+// Do not write the snapshot first and send the outputs in a second batch, because a crash between the two
+// batches can lose the outputs. If the snapshot has the record's key, Process rejects the second batch. After
+// an update of any other state, it logs a warning.
+//
+// A submitted batch without snapshots is held in the background until the partition's earlier records are
+// finished, or until fn calls [Module.Flush]. The next record with the same key waits too.
+//
+// # States that several record keys update
+//
+// If records with different keys update the same state, such as a total, set MaxConcurrentCalls to 1. Note that
+// each partition has its own states.
+//
+// With a higher limit, records with different keys read and update the shared state in any order, and their
+// calls can conflict. A batch fails with [ErrKeyOrder] if another call is updating one of the batch's states,
+// or has written the state since fn read it. Because conflicts may not appear until the service is under load,
+// Process then also rejects a batch if none of the state keys that it updates includes the record's key.
+//
+// # Redelivered records
+//
+// To recognize a redelivered record, fn must call Contains on a state that the record's first delivery has
+// written. Take extra care if fn could choose a different state the second time:
+//
+//   - If fn finds the state through a pointer that fn also advances, such as the next invoice number, it must
+//     call Contains on the pointer's state too. persistencetest.Check tests this rule.
+//   - If the choice depends on anything else that can change, such as the clock or another key's state, fn must
+//     also write a state with a fixed key, and call Contains on that state.
+//
+// Process logs a warning if fn writes for a redelivered record without having recognized it.
+//
+// After the group's offsets are reset, even finished records are redelivered. To skip them, call Contains on
+// every state that fn reads and that belongs to the record's key.
+//
+// If fn never calls Contains, Process drops a duplicate batch itself and logs a warning. In that case, fn may
+// update each state only once per record. If Process cannot tell whether a batch is a duplicate, it either
+// rejects the batch or logs a warning.
+//
+// Every snapshot that fn writes counts as containing the record, even a struct literal or a modified result of
+// Recover. To write an intermediate state that does not contain the record yet, call [Snapshot.Update] with a
+// nil event.
 //
 // # Stopping
 //
-// Process blocks until ctx is canceled, Close is called or there is a fatal error, and returns nil after a clean stop. A stop or a
-// revocation waits up to [RevokeTimeout] for the running calls, and then cancels their records' contexts. In the first quarter of
-// that time, it also processes the records that later records have overtaken.
+// During a shutdown or revocation, Process waits up to [RevokeTimeout] for the running calls, and then cancels
+// their records' contexts. Because keys are processed concurrently, some records may still be waiting although
+// later records of the partition have been processed. Process uses the first quarter of RevokeTimeout to
+// process these waiting records too.
 //
-// A call that hangs is reported with its key; see [HandlerTimeout]. Its time in the module's methods does not count. If the call does
-// not return during the shutdown, the error names it, and its goroutine is abandoned.
+// A call that hangs is reported together with its key; see [HandlerTimeout]. Time spent inside the module's
+// methods does not count toward that timeout. If a call does not return during the shutdown, Process abandons
+// its goroutine and returns an error that names the call.
 //
-// Process can be called only once, not after Close, and not together with Run or [Module.Poll]. fn must not call Close.
+// Process can be called only once, and not after Close. It cannot be combined with Run or [Module.Poll]. fn
+// must not call Close.
 func (m *Module) Process(ctx context.Context, fn func(*kgo.Record) error) error {
 	if fn == nil {
 		return errors.New("persistence: Process: a function is required")

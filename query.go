@@ -53,10 +53,10 @@ type Location struct {
 	Since     time.Time // time of the takeover, by the owner's clock; zero if unknown or if Here is set
 }
 
-// Locate returns the owner of the partition that [InputPartitioner] computes for key. Unless the
-// partition is assigned to this member, Locate queries the group coordinator, and blocks until it
-// responds or ctx is canceled. A rebalance can make the result stale at any time, so the member that
-// receives a forwarded query must check that it still owns the partition.
+// Locate returns the owner of the partition that [InputPartitioner] computes for key. If the partition is not
+// assigned to this member, Locate queries the group coordinator, and blocks until the coordinator responds or
+// ctx is canceled. A rebalance can make the result stale at any time, so the member that receives a forwarded
+// query must check that it still owns the partition.
 //
 // Locate returns [ErrPartitioner] if the key does not determine a partition, or if
 // Health.Partitioner reports a mismatch. It also fails before Run has looked up the topics.
@@ -132,9 +132,12 @@ func (p *Placement) Observe(partition int32, keys iter.Seq[string]) {
 // IgnoreRecordKeys is a hook for frameworks built on this package. Package flow calls it for its users.
 func (p *Placement) IgnoreRecordKeys() { p.monitor.IgnoreRecords() }
 
-// Verify returns nil if a key that is missing from its assumed partition can be reported as absent, and otherwise
-// ErrPartitioner. It samples the newest snapshots of all partitions, which blocks for up to 2 s: on each call until
-// enough keys (17 at most) have confirmed the partitioner, and then once a minute.
+// Verify checks whether [InputPartitioner] can be trusted. Call it when a key is missing from its expected
+// partition. If Verify returns nil, you can report the key as absent. If it returns [ErrPartitioner], the key
+// may be in another partition.
+//
+// Verify samples the newest snapshots of all partitions, which blocks for up to 2 s. It samples on every call
+// until enough keys (17 at most) have confirmed the partitioner, and once a minute after that.
 func (p *Placement) Verify(ctx context.Context) error { return p.verifier.Verify(ctx) }
 
 // locate returns the owner of a partition, from the local assignment or else from the last commit's
@@ -186,9 +189,9 @@ func newPlacement(cfg *config, t *topics.Set) *Placement {
 // topic. The caller maintains its own copy of the data through the callbacks; flow.View is a
 // ready-made in-memory copy. A Table omits the entries of a flow's collections.
 //
-// Callbacks run sequentially for one partition and concurrently for different partitions. A slow
-// callback delays the other partitions of its leader by up to a second for each fetch, or for longer
-// if several partitions are slow at once.
+// Callbacks run sequentially for one partition and concurrently for different partitions. A slow callback
+// delays the other partitions with the same leader by up to a second per fetch, or by more if several
+// partitions are slow at the same time.
 type Table struct {
 	Topic string // required
 	// Each receives the committed records of a partition, oldest first. A later record of a key replaces
@@ -210,8 +213,8 @@ type Table struct {
 	// Trim is called when retention or DeleteRecords has raised the log start. It must drop the partition's rows whose
 	// LogOffset is lower. If it is nil, Forget is called instead.
 	Trim func(partition int32, logStart int64)
-	// Remove, if set, is called instead of Each for tombstones that carry this library's headers. They apply to their
-	// partition only: after a repartition, the key may be live in another one.
+	// Remove, if set, is called instead of Each for tombstones that carry this library's headers. Remove the
+	// key only from the given partition: after a repartition, the key may be live in another partition.
 	Remove func(partition int32, key []byte)
 	// Progress is called for each new partition and after each fetch, including empty and failed ones.
 	// May be nil.
@@ -222,8 +225,8 @@ type Table struct {
 type TableProgress struct {
 	Position int64 // the next offset to read
 	End      int64 // the last high watermark seen
-	// AsOf is a time before which all committed records were delivered and all added partitions reported. It is zero
-	// until the partition is first loaded.
+	// AsOf is the time up to which the copy is complete: all records committed before AsOf have been delivered,
+	// and all partitions added before AsOf have been reported. It is zero until the partition is first loaded.
 	AsOf    time.Time
 	Loading bool  // the partition is being loaded; CaughtUp will follow
 	Removed bool  // the topic was recreated without this partition

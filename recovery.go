@@ -19,32 +19,36 @@ import (
 	"github.com/kafkafence/persistence/internal/state/restore"
 )
 
-// This file recovers an ownership's state. The takeover (fence.go) has fenced the previous owner and ended its
-// transaction, so the snapshot log has all the state that the committed offset depends on. A recovery then takes
-// these steps:
+// This file recovers an ownership's state. The takeover (takeover.go) has fenced the previous owner and ended
+// its transaction, so the snapshot log has all the state that the committed offset depends on.
+// recoverToHighWatermark reads that state in two steps:
 //
-//  1. Capture the log's high watermark as the target. It must not be lower than the end that this
-//     ownership already knows, because a former leader can report an old one.
-//  2. Wait for one of the RecoveryConcurrency slots. The smallest recovery goes first.
-//  3. Fetch with read_committed from the log start, and deliver each snapshot, until the position reaches
-//     the target. Start over if a tombstone may have been removed before it was read. Fail if the
-//     position stops advancing; see deadline.go.
-//  4. Check that the log was not purged, that the handler can interpret all records, and that no source
-//     offset lies beyond the end of its input.
+//  1. Capture the log's high watermark as the target. The target must not be lower than the log end that this
+//     ownership already knows, because a former leader can report an outdated high watermark.
+//  2. Drain the log. Wait for one of the RecoveryConcurrency slots; the smallest recovery goes first. Fetch
+//     with read_committed from the log start, and deliver each snapshot, until the position reaches the target.
+//     Start over if a tombstone may have been removed before it was read, and fail if the position stops
+//     advancing (see deadline.go). Finally, check that the log was not purged, that the handler can interpret
+//     all records, and that no source offset lies beyond the end of its input.
 //
 // The target is not the last stable offset, where a read_committed consumer would stop. Another producer's open
-// transaction can hold that below committed snapshots, and the recovery would then return old state without an error:
+// transaction can hold the last stable offset below committed snapshots, and the recovery would then return old
+// state without an error:
 //
 //	offset   40          41          42          43
 //	record   committed   open        committed
 //	                     ^ last stable offset    ^ high watermark
 //
-// Here the recovery waits until the transaction at 41 has ended, and so delivers the snapshot at 42.
+// Here the recovery waits until the transaction at 41 has ended, and then delivers the snapshot at 42.
 //
-// recoverAll starts a recovery. Steps 1 to 3 are captureTarget, run and readToTarget in
-// internal/state/restore/reader.go, as set up by readerConfig below. internal/state/recovery adds step 4. With a local
-// store, it instead waits for the partition's copy (internal/state/replica) to reach the high watermark, and reads
-// that. Module.Recover looks one key up in the result, which internal/state/pollloop keeps.
+// Both public methods lead to recoverToHighWatermark:
+//
+//	Module.Recover      looks one key up in the tracker's cache, which loadForLookups fills
+//	Partition.Recover   passes every snapshot to the caller, through recoverAll
+//
+// internal/state/restore sends the requests, as set up by readerConfig, and internal/state/recovery makes the
+// final checks. With a local store, both methods instead wait for the partition's copy (internal/state/replica)
+// to reach the high watermark, and read the copy.
 
 // recoverToHighWatermark delivers all committed state of the partition. withCollections says that the caller can
 // read a flow's collections. Otherwise a partition that has any is refused.
@@ -67,26 +71,35 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 	return p.recovery.Drain(ctx, reader, withCollections, each, forget)
 }
 
-// Recover returns the latest snapshot of key in the partition that ctx belongs to, including the acknowledged
-// writes of this ownership. It is committed, unless it comes from [Module.Submit]; see [Module.Flush]. ctx
-// must be or derive from the Context of a polled record, or a handler's ctx. The caller owns the returned
-// bytes. LogOffset and Timestamp are not set.
+// Recover returns the latest snapshot of key. ctx selects the partition: pass the Context of a polled record,
+// the ctx of a [Handler], or a context derived from either.
 //
-// If the key is deleted or was never written, the result is false, and the snapshot has a nil Value.
-// [Snapshot.Contains] and [Snapshot.Update] work in every case.
+// If the key was deleted or never written, found is false and state.Value is nil. [Snapshot.Contains] and
+// [Snapshot.Update] still work on that result, so a new key needs no special case. The caller owns the returned
+// bytes. The fields LogOffset and Timestamp are not set.
 //
-// Process the records of one key in order, one at a time; see [ErrKeyOrder]. Call Recover before a delete too: a write
-// without it is repeated in a replay, and so are the key's later records and their outputs.
+// The result reflects all acknowledged writes of this ownership. It also reflects batches passed to
+// [Module.Submit], which may not have committed yet; see [Module.Flush]. Any other result is committed.
 //
-// Each ownership runs [Partition.Recover] once, and keeps the snapshots in memory or in the [LocalStore].
-// [RecoverAtTakeover] describes when that starts. Recover blocks until it has finished or ctx ends; the
-// recovery continues for the other callers. Later calls are local lookups, so call Recover for every event
-// instead of keeping state that could outlive the ownership. After [ErrUnknownOutcome], it blocks until the
-// outcome is certain.
+// Process the records of each key in order, one at a time; see [ErrKeyOrder]. Call Recover even if you are only
+// going to delete the key. If you write a key without recovering it, a replay repeats the write, and then also
+// repeats the key's later records and their outputs.
 //
-// If the ownership has ended, the error matches [ErrNotOwned]. Other errors are those of
-// Partition.Recover. A failed recovery is repeated, in the background and by the next call, and the member
-// is not ready until it succeeds. Recover also fails inside a flow.
+// # When Recover blocks
+//
+// Each ownership reads the partition's snapshots once, as [Partition.Recover] does, and keeps them in memory or
+// in the [LocalStore]. [RecoverAtTakeover] describes when this read starts. Recover blocks until the read has
+// finished or ctx is canceled. Canceling ctx does not stop the read, which continues for other callers.
+//
+// Later calls are local lookups. Call Recover for every event instead of caching the state yourself, because
+// your cache could outlive the ownership. After a write has returned [ErrUnknownOutcome], Recover blocks until
+// the outcome of the write is known.
+//
+// # Errors
+//
+// If the ownership has ended, the error matches [ErrNotOwned]. Partition.Recover lists the other errors. A
+// failed recovery is retried in the background and by the next call, and the member is not ready until the
+// recovery succeeds. Recover also fails if it is called from inside a flow.
 func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found bool, err error) {
 	p, err := m.ownershipOf(ctx)
 	if err == nil && len(key) == 0 {
@@ -116,34 +129,44 @@ func (p *Partition) loadForLookups(each func(replica.Row) error, forget func()) 
 	})
 }
 
-// Recover reads all committed snapshots of the partition, including those written through this
-// handle, and calls each for them sequentially, oldest first. A later snapshot of a key replaces an
-// earlier one. A nil Value means that the key was deleted; as for any key, events up to its
-// SourceOffset may still be replayed. The callback may retain the snapshot and its bytes, which are
-// copies unless [UncopiedSnapshots] is set.
+// Recover reads all committed snapshots of the partition, including the snapshots written through this handle.
+// It passes them to each, one at a time and oldest first, so a later snapshot of a key replaces an earlier
+// snapshot. The callback may retain the snapshot and its bytes, which are copies unless [UncopiedSnapshots] is
+// set.
 //
-// With a [LocalStore] or [Standbys], Recover first updates the local copy, and then delivers only the newest snapshot
-// of each key, in key order. It may omit a tombstone whose events cannot be replayed.
+// A snapshot with a nil Value is a tombstone, and means that the key was deleted. As with any other key, the
+// events up to the tombstone's SourceOffset may still be redelivered.
 //
-// forget must discard everything delivered so far, including source offsets. It is called if unread
-// records were removed by DeleteRecords, or compaction may have removed an unread tombstone;
-// delivery then restarts from the beginning. It is also called at the point in the log where a
-// [Rebuild] deleted all earlier snapshots. Both callbacks are required.
+// Recover blocks until it has read up to the high watermark. It waits for other producers' open transactions
+// and retries transient broker errors. [RecoveryConcurrency] and [RecoveryMaxBytes] limit concurrent
+// recoveries.
 //
-// Recover blocks until it has read up to the high watermark. It waits for other producers' open
-// transactions and retries transient broker errors. [RecoveryConcurrency] and [RecoveryMaxBytes]
-// limit concurrent recoveries.
+// # Starting over
 //
-// After an error, treat the delivered state as incomplete. The errors are:
+// Both callbacks are required. forget must discard everything that was delivered so far, including source
+// offsets. Recover calls forget in two cases:
 //
-//   - A [*RecoveryStalledError] after [RecoveryStallTimeout] without progress, or at once
-//     if progress is impossible. If the cause is an outage, the ownership has ended, the error also matches
-//     [ErrLost], and the member takes the partition over again.
+//   - DeleteRecords has removed unread records, or compaction may have removed an unread tombstone. Delivery
+//     then restarts from the beginning of the log.
+//   - The read has reached the point in the log where a [Rebuild] deleted all earlier snapshots.
+//
+// # With a local copy
+//
+// With a [LocalStore] or [Standbys], Recover first brings the local copy up to date. It then delivers only the
+// newest snapshot of each key, in key order. It may omit a tombstone whose events can no longer be redelivered.
+//
+// # Errors
+//
+// After an error, treat the delivered state as incomplete. Recover returns:
+//
+//   - A [*RecoveryStalledError] after [RecoveryStallTimeout] without progress, or immediately if progress is
+//     impossible. If an outage caused the stall, the error also matches [ErrLost]: the ownership has ended, and
+//     the member takes the partition over again.
 //   - A [*MismatchError] if the snapshots do not belong to the input.
-//   - [ErrSnapshotFormat] if the partition has records that the handler cannot interpret. The
-//     ownership has then ended, and the partition is refused.
-//   - [ErrRevoked], [ErrLost], [ErrFenced] or [ErrClosed] as soon as the release begins.
-//   - [ErrStateless], ctx's error, or the error returned by each.
+//   - [ErrSnapshotFormat] if the partition has records that the handler cannot interpret. The ownership has
+//     then ended, and the partition is refused.
+//   - [ErrRevoked], [ErrLost], [ErrFenced] or [ErrClosed] as soon as the release of the partition begins.
+//   - [ErrStateless], the error of ctx, or the error returned by each.
 func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forget func()) (RecoveryInfo, error) {
 	withCollections := ownerctx.IsManaged(ctx) // a call from a fold must not refuse the flow's collections
 	return p.recoverAll(ctx, withCollections, each, forget)
@@ -178,8 +201,8 @@ var errNoState = fmt.Errorf("persistence: Recover: %w", ErrStateless)
 // RecoverMap calls [Partition.Recover] and returns the newest snapshot of each key, omitting deleted
 // keys. The whole state is held in memory, and the caller owns the map.
 //
-// Use Recover instead if snapshots can be ahead of the committed offset. Events of a deleted key may
-// then be replayed, and only its tombstone's SourceOffset identifies them.
+// If your snapshots can be ahead of the committed offset, use Recover instead. The events of a deleted key may
+// then be redelivered, and you need the SourceOffset of the key's tombstone to recognize them.
 func (p *Partition) RecoverMap(ctx context.Context) (map[string]Snapshot, RecoveryInfo, error) {
 	state := make(map[string]Snapshot)
 	stats, err := p.Recover(ctx, func(s Snapshot) error {

@@ -23,21 +23,29 @@ import (
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
-// takeover is one attempt to prepare a partition for recovery and writes. Its steps must run in this
-// order:
+// This file holds the takeover, which prepares an assigned partition for recovery and writes. takeOver runs
+// five steps, and their order matters:
 //
-//  1. InitProducerID aborts or completes any transaction that a previous owner left
-//     open, so that none of its offsets or records are pending.
-//  2. Fetch the stable committed offset. If its metadata names a shared transactional
-//     ID, a previous owner could still commit with that ID: fence it and fetch again.
-//  3. Capture the snapshot log's high watermark, which now covers every snapshot that
-//     the committed offset depends on.
-//  4. Reconcile the committed offsets, the snapshots and the input logs. Under
-//     RunFrom, load the positions from the other system instead.
-//  5. Claim the partition by committing the resume offset with a new owner ID, which
-//     shows any previous owner that it is stale.
+//  1. Call InitProducerID, which aborts or completes any transaction that a previous owner left open, so that
+//     none of its offsets or records are pending.
+//  2. Fetch the stable committed offset. If its metadata names a shared transactional ID, a previous owner
+//     could still commit with that ID: fence the ID and fetch again.
+//  3. Capture the snapshot log's high watermark, which now covers every snapshot that the committed offset
+//     depends on. A recovery reads up to a high watermark captured no earlier than this.
+//  4. Reconcile the committed offsets, the snapshots and the input logs. Under RunFrom, load the positions from
+//     the external system instead.
+//  5. Claim the partition by committing the resume offset with a new owner ID, which shows any previous owner
+//     that it is stale.
 //
-// Recovery reads up to a high watermark captured no earlier than step 3.
+// The functions below are in the same order, each followed by its helpers:
+//
+//	steps 1 to 3          prepare, which calls fencePreviousOwners in fence.go
+//	step 4                makePlan, or loadPlan in external.go
+//	step 5                carryOut, which calls setFence and claim in fence.go
+//	only for a rebuild    deleteSnapshots, before the handler starts
+
+// takeover is one attempt to take a partition over. It holds what the earlier steps find out for the later
+// steps.
 type takeover struct {
 	*Partition
 	began      time.Time
@@ -86,7 +94,7 @@ func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
 func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	ctx, cancel := t.phaseContext()
 	defer cancel()
-	inherited, _ := t.own.Outage.Current() // before a step that succeeds suspends it
+	inherited, _ := t.own.Outage.Current() // read first, because a successful step suspends the outage
 
 	if err = t.checkPartitionExists(ctx); err != nil {
 		return facts, err
@@ -142,7 +150,8 @@ func (t *takeover) followSource(ctx context.Context) error {
 	return t.own.Retry(ctx, "counting the input's partitions", func() error { return t.m.followSource(ctx) })
 }
 
-// checkLastCommit fails if the previous owner used an unknown snapshot format or another primary input.
+// checkLastCommit fails if the previous owner used an unknown snapshot format or another primary input. In
+// either case, this member would misread the snapshots.
 func (t *takeover) checkLastCommit() error {
 	meta, _ := format.ParseMetadata(t.lastCommit.Metadata)
 	if err := meta.CheckFormat(); err != nil {
@@ -193,6 +202,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		}
 	}
 
+	// A member with job format 1 would misread what format 2 has stored.
 	if facts.HadJobFormat2() && !t.m.cfg.extension.HasJobFormat2() {
 		return reconcile.Plan{}, t.own.FormatError(errNeedsJobFormat2)
 	}
@@ -200,12 +210,16 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		t.reportFindings(plan, false)
 		return reconcile.Plan{}, err
 	}
+
+	// A job's step keeps its offsets in a position record too, which replaces the group's commit if that expires.
 	if facts.Positions != nil {
 		if err := reconcile.CheckNoReplay(facts, plan); err != nil {
 			return reconcile.Plan{}, fmt.Errorf("persistence: taking over %v: %w", t, err)
 		}
 		t.position = facts.Position()
 	}
+
+	// Continuing without the lost snapshots must not send events downstream a second time.
 	if checkSent := t.m.cfg.extension.CheckSent; checkSent != nil && plan.LosesSnapshots() {
 		// The deadline limits only the retries. The check may read for longer, and has its own limit for an open transaction.
 		ctx, cancel := t.phaseContext()
@@ -217,6 +231,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	}
 	t.reportFindings(plan, true)
 
+	// A rebuild deletes the state by writing a tombstone for each key, so it needs to know all keys.
 	if plan.Rebuild && !t.m.cfg.stateless {
 		keys, err := t.recovery.NewReader().KnownKeys(t.own.TakeoverCtx, facts.Snapshots.End)
 		if err != nil {
@@ -230,12 +245,13 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 var errNeedsJobFormat2 = errors.New("the partition has job format 2, but this member does not; " +
 	"stop all members, and start the job with Config.Format set to 2")
 
-// decideWithScans calls decide until that has enough facts for a plan. Each time it asks for the snapshot log, its
-// tail or its tombstones, that is read and added to facts.
+// decideWithScans calls decide until it has enough facts for a plan. Reading snapshots is slow and usually
+// unnecessary, so the snapshot log, its tail or its tombstones are read and added to facts only when decide
+// asks for them.
 func (t *takeover) decideWithScans(facts *reconcile.Facts) (reconcile.Plan, error) {
 	choice := t.m.cfg.choice
 	plan := decide(*facts, choice)
-	if plan.NeedScan && t.copyHasValidSources(*facts) {
+	if plan.NeedScan && t.copyHasValidSources(*facts) { // a full scan would defeat the purpose of the local copy
 		choice = t.m.cfg.choiceWithoutSourceScan
 		plan = decide(*facts, choice)
 	}
@@ -265,7 +281,8 @@ func (t *takeover) decideWithScans(facts *reconcile.Facts) (reconcile.Plan, erro
 	return plan, nil
 }
 
-// decideWithTombstones adds the tombstones to facts, and returns the final plan. If the log has lost some, the local copy can replace it.
+// decideWithTombstones adds the tombstones to facts, and returns the final plan. If tombstones have expired
+// from the log, it counts them in the local copy instead, because Kafka's cleaner does not touch the copy.
 func (t *takeover) decideWithTombstones(facts *reconcile.Facts, query reconcile.TombstoneQuery, choice func(Mismatch) Choice) (reconcile.Plan, error) {
 	inLog, err := inspect.ReadTombstones(t.own.TakeoverCtx, t.recovery.NewReader(), query, t.m.topics.TombstoneRetention)
 	if err != nil {
@@ -307,8 +324,8 @@ func (c *config) choiceWithoutSourceScan(m Mismatch) Choice {
 	return c.choice(m)
 }
 
-// reportFindings traces the plan's mismatches. It logs only those whose choice has an effect, and so none unless the plan
-// is carried out.
+// reportFindings traces all mismatches of the plan. The log message describes the effect of the choice, so a
+// mismatch is logged only if the plan is carried out.
 func (t *takeover) reportFindings(plan reconcile.Plan, isCarriedOut bool) {
 	for _, f := range plan.Findings {
 		mismatch := newMismatchError(f)
@@ -447,13 +464,14 @@ func (t *takeover) commitConfig(facts reconcile.Facts) commit.Config {
 		Rebuild:         len(t.rebuildKeys) > 0,
 	}
 	if t.m.cfg.stateless {
-		cfg.LogEnd = format.Unknown
+		cfg.LogEnd = format.Unknown // there is no snapshot log
 	}
 	return cfg
 }
 
-// inheritMetadata returns the previous owner's commit metadata, and carries its lasting parts over to cfg and the partition.
-// If the group's commit has none, that of the position record counts.
+// inheritMetadata returns the previous owner's commit metadata. Each commit replaces the metadata, so the
+// fields that must outlive an ownership are carried over to cfg and the partition. If the group's commit has no
+// metadata, as after the offset has expired, the metadata in the position record is used.
 func (t *takeover) inheritMetadata(cfg *commit.Config, plan reconcile.Plan) format.Metadata {
 	previous, hasState := format.ParseMetadata(t.lastCommit.Metadata)
 	if !hasState && t.position != "" {
@@ -479,8 +497,8 @@ func (t *takeover) inheritMetadata(cfg *commit.Config, plan reconcile.Plan) form
 	return previous
 }
 
-// snapshotFormat returns the format for the ownership's first commit. The records decide if the previous commit
-// has lost it, as after a reset of the offset.
+// snapshotFormat returns the format for the ownership's first commit. The records in the log take precedence
+// over the previous commit, because a reset of the offset erases the format from the commit metadata.
 func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan) int {
 	deletesCollections := slices.ContainsFunc(t.rebuildKeys, func(k restore.KnownKey) bool { return k.Kind != format.KindSnapshot })
 	rebuildsEmptyLog := plan.Rebuild && !t.m.cfg.stateless && len(t.rebuildKeys) == 0
@@ -495,7 +513,8 @@ func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan)
 	}
 }
 
-// inheritProgress gives each input's progress list to cfg and the tracker, if the module is driven by Process.
+// inheritProgress gives each input's progress list to cfg and the tracker, so that Process skips the records
+// that the previous owner finished above the committed offset. Only Process uses these lists.
 func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
 	if !t.tracker.IsProcessing() {
 		return
@@ -523,14 +542,15 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 		}
 	}
 
+	// The list shares the limited space of the commit metadata with the names of the other inputs.
 	cfg.MaxProgressBits = format.MaxProgressBits(otherInputs)
 	t.tracker.InheritProgress(cfg.Progress, cfg.MaxProgressBits)
 }
 
-// beginBounded sets the ends of a bounded run, which the claim commits. A run that is not bounded drops those of an
-// earlier run, unless that has ended event time.
+// beginBounded sets the end offsets of a bounded run, which the claim commits. An unbounded run drops the end
+// offsets of an earlier bounded run, unless the earlier run has ended event time.
 func (t *takeover) beginBounded(cfg *commit.Config, previous format.Metadata, plan reconcile.Plan) error {
-	if plan.Rebuild {
+	if plan.Rebuild { // a rebuild starts over, so no earlier run applies
 		previous = format.Metadata{}
 	}
 
@@ -551,7 +571,9 @@ func (t *takeover) beginBounded(cfg *commit.Config, previous format.Metadata, pl
 	return t.bounded.Begin(previous, inputs)
 }
 
-// inheritTombstones gives cfg the tombstones that the resume offsets have not passed.
+// inheritTombstones gives cfg the tombstones that the resume offsets have not passed. A replay needs these
+// tombstones to recognize the events of deleted keys, so the GroupCommit must write them again before they
+// expire.
 func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, plan reconcile.Plan) {
 	if t.m.cfg.stateless {
 		return
@@ -569,6 +591,7 @@ func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, 
 	cfg.Tombstones = t.tombstones.Set
 	t.recovery.ExpectTombstones(t.tombstones)
 
+	// Without counts, the takeover cannot prove that a tombstone is missing, so it only reports the risk.
 	isUncounted := !t.tombstones.Query.HasCounts // release 0.8 made the last commit
 	if isUncounted && t.tombstones.MayHaveExpired {
 		t.log.Error("tombstones that the committed offset has not passed may have expired, so the events of deleted keys may be processed "+
@@ -607,7 +630,7 @@ func (p *Partition) deleteSnapshots() error {
 		tombstones := make([]Snapshot, len(keys))
 		for i, k := range keys {
 			tombstones[i] = Snapshot{Key: k.Key, SourceOffset: offsets.NoPosition, rebuild: true, partial: partial}
-			if k.Kind != format.KindSnapshot {
+			if k.Kind != format.KindSnapshot { // without its kind, the tombstone would read as the deletion of a snapshot
 				tombstones[i].Headers = []kgo.RecordHeader{k.Kind.Header()}
 			}
 		}

@@ -51,7 +51,7 @@ type Trace struct {
 	MergeWaitExpired func(MergeWaitInfo)
 }
 
-// AddTrace registers more trace hooks on an existing module, such as those of a metrics exporter. They
+// AddTrace registers more trace hooks on an existing module, for example for a metrics exporter. They
 // run after the hooks of [WithTrace] and of earlier AddTrace calls. AddTrace does not block. It
 // returns an error, and registers nothing, once [Module.Run] has been called.
 func (m *Module) AddTrace(t Trace) error {
@@ -130,10 +130,11 @@ type TransactionInfo struct {
 	batch *[]*commit.Write // a pointer keeps the struct comparable
 }
 
-// Contexts iterates over the contexts of the transaction's events: those of Batch.Outputs,
-// Batch.Through and Batch.Events, and of submitted records. Spans are normally added to them by kgo hooks such as kotel's;
-// records without a context are skipped. A context may appear more than once. Do not use Contexts or its
-// iterator after Trace.Transaction has returned.
+// Contexts iterates over the contexts of the events behind the transaction, which normally carry spans from kgo
+// hooks such as kotel's. The contexts come from Batch.Outputs, Batch.Through, Batch.Events and the submitted
+// records. Records without a context are skipped, and a context may appear more than once.
+//
+// Do not use Contexts or its iterator after Trace.Transaction has returned.
 func (i TransactionInfo) Contexts() iter.Seq[context.Context] {
 	return func(yield func(context.Context) bool) {
 		if i.batch == nil {
@@ -155,7 +156,7 @@ func (i TransactionInfo) Contexts() iter.Seq[context.Context] {
 }
 
 // FenceInfo describes a commit that the fence rejected. Refused is the generation of that commit.
-// Current is the member's latest generation, and equals Refused if no newer one arrived.
+// Current is the member's latest generation, and equals Refused if no newer generation arrived.
 type FenceInfo struct {
 	Topic     string
 	Partition int32

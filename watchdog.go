@@ -11,6 +11,15 @@ import (
 	"github.com/kafkafence/persistence/internal/state/watchdog"
 )
 
+// This file detects a member that has stopped making progress without an error. It connects the module to
+// internal/state/watchdog, which enforces the timeouts:
+//
+//	a handler is stuck, or a partition is stalled   HandlerTimeout, ProgressTimeout   initWatchdog
+//	the cluster is unavailable                      OutageTimeout                     newStart, watchOutages
+//	an input topic was deleted                                                        watchInputs
+//
+// The deadline of a recovery is in deadline.go.
+
 // StuckChoice selects what [HandlerTimeout] does about a stuck handler.
 type StuckChoice int
 
@@ -58,9 +67,9 @@ func (e *HandlerStuckError) Error() string {
 // each item that exceeds the timeout, so that the handler can continue without it. An item is
 // identified by its start time and description, so consecutive stuck items are each reported.
 //
-// Both functions are called sequentially from another goroutine and must not block. They are not
-// called while the partition is being released, nor without HandlerTimeout unless the handler is a
-// flow. Call Watch at most once per handle, before the first Poll.
+// Both functions are called sequentially from another goroutine, and must not block. They are called only if
+// HandlerTimeout is set or the handler is a flow, and never while the partition is being released. Call Watch
+// at most once per handle, before the first Poll.
 //
 // Watch is a hook for frameworks built on this package. Package flow calls it for its users.
 func (p *Partition) Watch(oldest func() (since time.Time, description string), stuck func(since time.Time)) {
@@ -94,7 +103,7 @@ func (m *Module) initWatchdog() {
 	}
 }
 
-// initOutages connects the watch of the member's outages.
+// initOutages gives the outage watch access to the member's group, brokers and ownerships.
 func (m *Module) initOutages() {
 	m.outages.Group = m.group
 	m.outages.Brokers = m.cfg.user.Brokers()
@@ -124,6 +133,8 @@ func (m *Module) newStart() *outage.Start {
 		Unreachable:    brokers.Unreachable,
 	}
 
+	// If no broker has ever responded, the address is probably wrong, so the start fails early. It waits only if
+	// the user has asked for that, or if the address is known to work.
 	waitsForFirstAnswer := m.cfg.outageTimeout != nil || m.cfg.extension.HasReachedCluster
 	if !waitsForFirstAnswer {
 		start.HasReachedCluster = func(ctx context.Context) bool { return brokers.HasReachedCluster(ctx, m.reader) }
@@ -131,7 +142,8 @@ func (m *Module) newStart() *outage.Start {
 	return start
 }
 
-// watchOutages reviews the outages until ctx ends, or one has exceeded OutageTimeout.
+// watchOutages reviews the outages every second, until ctx ends or an outage has exceeded OutageTimeout. An
+// outage does not fail a module that is already shutting down, because the shutdown has its own deadline.
 func (m *Module) watchOutages(ctx context.Context) {
 	for wait.Sleep(ctx, time.Second) {
 		err := m.outages.Review(m.outageTimeout())
@@ -142,7 +154,8 @@ func (m *Module) watchOutages(ctx context.Context) {
 	}
 }
 
-// watchInputs ends Run if an input is deleted before ctx ends.
+// watchInputs ends Run if an input is deleted before ctx ends. Fetch errors alone would not reveal the
+// deletion, because the member may have no partition to fetch.
 func (m *Module) watchInputs(ctx context.Context) {
 	if err := m.topics.AwaitDeletion(ctx, m.poller.FetchesAllInputs); err != nil && m.shutdownCtx.Err() == nil {
 		m.fail(err)
