@@ -321,7 +321,7 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 }
 
 var (
-	errNoKey   = errors.New("no key; a compacted topic requires one")
+	errNoKey   = errors.New("no key; a compacted topic requires a key")
 	errNoTopic = errors.New("no topic; set Record.Topic or kgo.DefaultProduceTopic")
 )
 

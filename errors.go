@@ -172,9 +172,9 @@ func withRestartAdvice(err error, isLimitUnreadable func(topic string) bool) err
 		return err
 	}
 
-	advice := "pass such a batch to Module.Apply, which returns the refusal and lets the program continue"
+	advice := "pass its batch to Module.Apply, which returns the refusal and lets the program continue"
 	if errors.Is(err, kerr.MessageTooLarge) {
-		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch at once"
+		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch immediately"
 	}
 	for _, r := range refused.Records {
 		if errors.Is(r.Err, kerr.MessageTooLarge) && isLimitUnreadable(r.Topic) {

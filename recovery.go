@@ -103,7 +103,7 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found bool, err error) {
 	p, err := m.ownershipOf(ctx)
 	if err == nil && len(key) == 0 {
-		err = fmt.Errorf("%v: %w that is not empty; skip such a record with Done, or choose a key for it", p, errNoKey)
+		err = fmt.Errorf("%v: %w that is not empty; skip records without a key by calling Done, or choose another key for their state", p, errNoKey)
 	}
 	if err != nil {
 		return Snapshot{Key: key, SourceOffset: offsets.NoPosition}, false, fmt.Errorf("persistence: Recover: %w", err)
@@ -176,7 +176,7 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 // types of recoverToHighWatermark.
 func (p *Partition) recoverAll(ctx context.Context, withCollections bool, each func(Snapshot) error, forget func()) (RecoveryInfo, error) {
 	if each == nil || forget == nil {
-		return RecoveryInfo{}, errors.New("persistence: Recover: both functions are required")
+		return RecoveryInfo{}, errors.New("persistence: Recover: both functions are required; pass non-nil values for each and forget")
 	}
 	if p.m.cfg.stateless {
 		return RecoveryInfo{}, errNoState

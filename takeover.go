@@ -595,8 +595,8 @@ func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, 
 	isUncounted := !t.tombstones.Query.HasCounts // release 0.8 made the last commit
 	if isUncounted && t.tombstones.MayHaveExpired {
 		t.log.Error("tombstones that the committed offset has not passed may have expired, so the events of deleted keys may be processed "+
-			"again and repeat their outputs; check the outputs for the events from this offset on, and raise the snapshot topic's "+
-			"delete.retention.ms above the longest time without an owner",
+			"again and repeat their outputs; check the outputs for the events from the resume offset on, and raise the snapshot topic's "+
+			"delete.retention.ms above the longest time that a partition may have no owner",
 			"resume", t.Resume(), "oldest_tombstone", time.Since(t.tombstones.Query.Since).Round(time.Second), "retention", cfg.TombstoneRetention)
 	}
 }
