@@ -2,12 +2,14 @@ package persistence_test
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"strconv"
+	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -16,6 +18,143 @@ import (
 
 	"github.com/kafkafence/persistence"
 )
+
+// This service counts the orders of each product. It runs against an in-process cluster, and stops after
+// the third order.
+func ExampleModule_Process() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
+	defer cluster.Close()
+	produce(cluster, "orders", "apple", "pear", "apple")
+
+	module, err := persistence.New(
+		persistence.Kafka(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.ConsumerGroup("orders"), kgo.ConsumeTopics("orders")),
+		persistence.SnapshotTopic("orders-count"),
+		persistence.CreateSnapshotTopic(-1, nil),
+		persistence.TransactionalIDPrefix("orders-count"),
+		persistence.Logger(slog.New(slog.DiscardHandler)),
+	)
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+
+	ctx, stop := context.WithCancel(context.Background()) // a real service uses signal.NotifyContext
+	defer stop()
+	var processed atomic.Int32 // atomic, because different keys are processed concurrently
+
+	err = module.Process(ctx, func(order *kgo.Record) error {
+		state, found, err := module.Recover(order.Context, order.Key)
+		if err != nil {
+			return err
+		}
+		if state.Contains(order) {
+			return nil // the order was redelivered, and is already counted
+		}
+
+		count := uint64(1)
+		if found {
+			count += binary.BigEndian.Uint64(state.Value)
+		}
+		next := state.Update(order, binary.BigEndian.AppendUint64(nil, count))
+		if err := module.Write(order.Context, next); err != nil {
+			return err
+		}
+
+		fmt.Printf("%s: %d\n", order.Key, count)
+		if processed.Add(1) == 3 {
+			stop()
+		}
+		return nil
+	})
+	if err := errors.Join(err, module.Close(context.Background())); err != nil {
+		fmt.Println(err)
+	}
+	// Unordered output:
+	// apple: 1
+	// pear: 1
+	// apple: 2
+}
+
+// When Write returns nil, the snapshot is committed, and read_committed consumers receive it.
+func ExampleModule_Write() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
+	defer cluster.Close()
+	produce(cluster, "orders", "apple")
+
+	// processOrders creates a module, and runs Module.Process for the given number of orders.
+	processOrders(cluster, 1, func(module *persistence.Module, order *kgo.Record) error {
+		state, _, err := module.Recover(order.Context, order.Key)
+		if err != nil || state.Contains(order) {
+			return err
+		}
+		return module.Write(order.Context, state.Update(order, []byte("ordered")))
+	})
+
+	for _, snapshot := range consume(cluster, "orders-count", 1) {
+		fmt.Printf("%s: %s\n", snapshot.Key, snapshot.Value)
+	}
+	// Output:
+	// apple: ordered
+}
+
+// After a restart, Recover returns the state that the partition's previous owner has written.
+func ExampleModule_Recover() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
+	defer cluster.Close()
+
+	remember := func(module *persistence.Module, order *kgo.Record) error {
+		state, found, err := module.Recover(order.Context, order.Key)
+		if err != nil || state.Contains(order) {
+			return err
+		}
+		fmt.Printf("%s: found=%t, state=%q\n", order.Key, found, state.Value)
+		return module.Write(order.Context, state.Update(order, []byte("ordered")))
+	}
+
+	for range 2 {
+		produce(cluster, "orders", "apple")
+		processOrders(cluster, 1, remember) // creates a new module, and runs Module.Process for one order
+	}
+	// Output:
+	// apple: found=false, state=""
+	// apple: found=true, state="ordered"
+}
+
+// Submit does not wait for the commit, so the orders of one hot key can share a transaction. Recover
+// already returns the submitted state.
+func ExampleModule_Submit() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "invoices"))
+	defer cluster.Close()
+	produce(cluster, "orders", "apple", "apple", "apple")
+
+	// processOrders creates a module, and runs Module.Process for the given number of orders.
+	processOrders(cluster, 3, func(module *persistence.Module, order *kgo.Record) error {
+		state, found, err := module.Recover(order.Context, order.Key)
+		if err != nil || state.Contains(order) {
+			return err
+		}
+
+		count := uint64(1)
+		if found {
+			count += binary.BigEndian.Uint64(state.Value)
+		}
+		return module.Submit(order, persistence.Batch{
+			Snapshots: []persistence.Snapshot{state.Update(order, binary.BigEndian.AppendUint64(nil, count))},
+			Outputs:   []*kgo.Record{{Topic: "invoices", Value: fmt.Appendf(nil, "invoice %d for %s", count, order.Key)}},
+		})
+	})
+
+	// The shutdown has committed everything that was submitted.
+	fmt.Println("committed offset:", committed(cluster))
+	for _, invoice := range consume(cluster, "invoices", 3) {
+		fmt.Println(string(invoice.Value))
+	}
+	// Output:
+	// committed offset: 3
+	// invoice 1 for apple
+	// invoice 2 for apple
+	// invoice 3 for apple
+}
 
 // Recover delivers every committed snapshot, oldest first. A later snapshot of a key replaces an
 // earlier one.
@@ -232,9 +371,8 @@ func ExamplePartition_Advance() {
 	// committed offset: 2
 }
 
-// own starts a member of group "orders", calls do as the owner of the only partition, and then shuts
-// the member down gracefully.
-func own(cluster *kfake.Cluster, do func(ctx context.Context, p *persistence.Partition) error) {
+// newOrdersModule returns a member of group "orders".
+func newOrdersModule(cluster *kfake.Cluster) *persistence.Module {
 	module, err := persistence.New(
 		persistence.Kafka(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.ConsumerGroup("orders"), kgo.ConsumeTopics("orders")),
 		persistence.SnapshotTopic("orders-count"),
@@ -245,10 +383,37 @@ func own(cluster *kfake.Cluster, do func(ctx context.Context, p *persistence.Par
 	if err != nil {
 		panic(err)
 	}
+	return module
+}
+
+// processOrders starts a member of group "orders", passes n orders to fn, and then shuts the member down
+// gracefully.
+func processOrders(cluster *kfake.Cluster, n int32, fn func(*persistence.Module, *kgo.Record) error) {
+	module := newOrdersModule(cluster)
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+
+	var processed atomic.Int32
+	err := module.Process(ctx, func(order *kgo.Record) error {
+		err := fn(module, order)
+		if processed.Add(1) == n {
+			stop()
+		}
+		return err
+	})
+	if err := errors.Join(err, module.Close(context.Background())); err != nil {
+		fmt.Println(err)
+	}
+}
+
+// own starts a member of group "orders", calls do as the owner of the only partition, and then shuts
+// the member down gracefully.
+func own(cluster *kfake.Cluster, do func(ctx context.Context, p *persistence.Partition) error) {
+	module := newOrdersModule(cluster)
 	defer module.Close(context.Background())
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
-	err = module.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+	err := module.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
 		if err := do(ctx, p); err != nil {
 			return err
 		}
