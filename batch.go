@@ -273,7 +273,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 			"pass NewSnapshot a record of that topic, or nil", s.origin.Topic, p.Topic())
 	}
 	if s.origin.IsForeign(p.tracker) {
-		// Partition's methods get their fence from the handle, so an event from elsewhere is not an error here.
+		// This is only a warning, because a handler that imports state legitimately names events that it has not polled.
 		p.tracker.WarnIfUnpolled(s.SourceOffset)
 	}
 

@@ -202,7 +202,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		}
 	}
 
-	// A member with job format 1 would misread what format 2 has stored.
+	// A member with job format 1 must refuse the state of format 2 instead of misreading it.
 	if facts.HadJobFormat2() && !t.m.cfg.extension.HasJobFormat2() {
 		return reconcile.Plan{}, t.own.FormatError(errNeedsJobFormat2)
 	}
