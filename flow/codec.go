@@ -24,8 +24,12 @@ type Codec[S any] interface {
 // Upgrade migrates an encoded state from one schema version to the next.
 type Upgrade func(data []byte) ([]byte, error)
 
-// JSON returns a codec that uses encoding/json and writes the given schema version. A json.RawMessage inside
-// a state is preserved byte for byte, and a nil RawMessage stays nil.
+// JSON returns a codec that uses encoding/json and writes the given schema version.
+//
+// When a flow stores a state, a json.RawMessage in the state is preserved byte for byte, and a nil RawMessage
+// stays nil. This does not apply to a RawMessage that is held in an interface or written by your own
+// MarshalJSON method. Calling the codec's Encode method directly returns the output of json.Marshal, which
+// compacts a RawMessage, escapes HTML in it, and writes nil as null.
 //
 // # Schema evolution
 //
@@ -50,8 +54,9 @@ func Bytes() Codec[[]byte] {
 	return NewCodec("bytes", 1, func(s []byte) ([]byte, error) { return bytes.Clone(s), nil }, func(data []byte) ([]byte, error) { return bytes.Clone(data), nil })
 }
 
-// NewCodec returns a codec built from an encode and a decode function, for formats such as Protobuf or
-// Avro. For a schema registry, see the module registry. Upgrades work as for [JSON].
+// NewCodec returns a codec built from an encode and a decode function, for formats such as Protobuf or Avro.
+// For a schema registry, see package [github.com/kafkafence/persistence/registry]. Upgrades work as for
+// [JSON].
 func NewCodec[S any](id string, version int, encode func(S) ([]byte, error), decode func([]byte) (S, error), upgrades ...Upgrade) Codec[S] {
 	return codecs.New(id, version, encode, decode, internalUpgrades(upgrades)...)
 }

@@ -2,12 +2,15 @@
 // with exactly-once semantics (EOS): state, output records and the input offset
 // commit atomically.
 //
-// A [Spec] defines a fold: the function that applies one event, an input record, to
-// the state of its key. A [Flow] runs it on a [persistence.Module], which handles
-// rebalances, recovery and zombie fencing. A [TestDriver] unit tests a Spec without
-// Kafka, and package persistencetest tests a whole service under faults.
-// docs/start/getting-started.md builds a complete service. docs/start/concepts.md
-// and docs/reference/glossary.md define the terms.
+// A [Spec] defines a fold: the function that applies one event, an input record, to the state of its key. A
+// [Flow] runs it on a [persistence.Module], which handles rebalances, recovery and zombie fencing. A
+// [TestDriver] unit tests a Spec without Kafka, and package persistencetest tests a whole service under
+// faults. docs/start/getting-started.md builds a complete service. docs/start/concepts.md and
+// docs/reference/glossary.md define the terms.
+//
+// A member is one instance of the service in its consumer group. A takeover is the process by which a member
+// becomes the owner of a partition. A snapshot is the stored state of one key, in a compacted topic that
+// serves as the changelog. A job is a topology built with package stream.
 //
 // # Guarantees
 //
@@ -56,7 +59,7 @@
 // and fetch order make no difference; for the exceptions, see Spec.IdleTimeout and Spec.MaxClockSkew.
 // Spec.Timestamp extracts an event's time, and [Rekey] preserves that time through a repartition topic.
 // Package window uses this clock to provide tumbling, hopping and session windows, windowed joins and
-// deduplication. docs/guides/time.md explains what each kind of step waits for.
+// deduplication. docs/guides/time.md explains when each kind of operation produces its results.
 //
 // # State and memory
 //

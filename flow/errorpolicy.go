@@ -19,11 +19,12 @@ type ErrorPolicy struct {
 // Stop ends Run with the fold's error. The event is folded again when the service restarts.
 //
 // Errors that wrap [persistence.ErrTransient] are still retried. With Stop, the flow does not keep a copy of
-// the state for undoing a failed call, so the first transient error makes it recover the partition.
+// the state for undoing a failed call, so the first transient error makes the flow recover the partition's
+// committed state.
 func Stop() ErrorPolicy { return ErrorPolicy{} }
 
-// Retry returns a policy that retries a failed event up to retries times. If the event still fails, it is
-// handed to the fallback policy, then. For example:
+// Retry returns a policy that retries a failed event up to retries times. If the event still fails, the
+// fallback policy in the last argument applies. For example:
 //
 //	flow.Retry(3, time.Second, flow.DeadLetters("payments-dead"))
 //

@@ -41,7 +41,8 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 // canceled, the module is closed or a fatal error occurs. Canceling ctx starts a graceful shutdown. The
 // caller must close the module afterwards.
 //
-// By default, steady traffic commits every 20 ms; see [persistence.TransactionInterval].
+// For readiness probes, use [persistence.Module.Health]. By default, steady traffic commits every 20 ms; see
+// [persistence.TransactionInterval].
 //
 // With Spec.Bounded, Run returns nil only when the whole consumer group has finished. If Run is stopped
 // earlier, it returns an error that matches ctx.Err() or [persistence.ErrClosed].

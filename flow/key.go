@@ -120,7 +120,8 @@ func (k *Key[S]) Unchanged() { call.Unseal(&k.sealedKey).Unchanged() }
 // Outputs can be out of time order in these cases:
 //
 //   - A slow call has delayed other keys for about five seconds or for HandlerTimeout, or overlapping calls
-//     emit more than 128 MiB. The flow gives up the order and logs that it did.
+//     emit more than 128 MiB. The flow then writes outputs without waiting for earlier calls, and reports
+//     this in the log.
 //   - The brokers reject a record. The uncommitted events of other keys are then also folded again if they
 //     had outputs. Without the rejected event, a key may emit a record that it did not emit before, with a
 //     time earlier than outputs that are already committed. The flow logs this case too.
@@ -172,8 +173,8 @@ var timerRecords = NewMap[string](call.TimerRecords, Bytes())
 func (k *Key[S]) CancelTimer(name string) { call.Unseal(&k.sealedKey).CancelTimer(name) }
 
 // ExpireAt gives the key a time to live (TTL): the key is deleted at or soon after the given time. Calling
-// ExpireAt again replaces the time, and passing the zero time cancels the expiry. Events from before the
-// expiry are not folded again if they are replayed.
+// ExpireAt again replaces the time, and passing the zero time cancels the expiry. Events that were folded
+// before the key expired are still skipped if they are redelivered.
 func (k *Key[S]) ExpireAt(at time.Time) { call.Unseal(&k.sealedKey).ExpireAt(at) }
 
 // Now returns the current time according to Spec.Clock. With an event-time clock, the result depends on where
@@ -215,7 +216,8 @@ func (k *Key[S]) ReportLate(event *kgo.Record) { call.Unseal(&k.sealedKey).Repor
 //
 // If part returns an error, panics, or emits a record that the brokers reject, the error policy is applied to
 // part alone: part is retried as the policy specifies, its outputs are replaced by a dead letter, and Try
-// returns nil. Any other changes that part has made are not undone, so make them last.
+// returns nil. Changes that part has made to the state, timers or collections are not undone, so make these
+// changes after everything that can fail.
 //
 // If Try returns an error, the whole call has failed, and you must return the error immediately. Calls of Try
 // must not be nested, and a fold that runs again for the same event must make the same calls of Try.

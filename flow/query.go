@@ -21,9 +21,10 @@ type Answer[S any] struct {
 	//
 	// Deprecated: Use [Answer.Exists].
 	There bool
-	// Partition and Offset are a position in the primary input. The state includes all of the key's events
-	// below Offset, except for events that Spec.InOrder is still buffering. Both fields are -1 if the key
-	// does not exist and the partitioner is persistence.AnyPartition.
+	// Partition and Offset are a position in the primary input, the input topic that the service started
+	// with. The state includes all of the key's events below Offset, except for events that Spec.InOrder is
+	// still buffering. Both fields are -1 if the key does not exist and the partitioner is
+	// persistence.AnyPartition.
 	Partition int32
 	Offset    int64
 }

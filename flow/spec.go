@@ -62,21 +62,24 @@ type Spec[S any] struct {
 	//   - The service must not consume its own link, except for the To topic of a [Rekey]. Listing that topic
 	//     here only defines an order for its events that have equal times, and nothing else may then be
 	//     emitted to it.
-	//   - Run fails if a link has a second sender, or if its sender has started over. Senders are identified
-	//     by their primary input.
-	//   - A timer must not be the only writer of one of the flow's inputs, because the timer and the input's
-	//     time would wait for each other.
-	//   - If a receiver sets IdleTimeout for another input, start the sender first, because an empty link
-	//     looks like any other idle input.
+	//   - Run fails if a link has a second sender, or if the sender has started again from the beginning, as
+	//     in a rebuild. Both senders and receivers check for these cases. A sender is identified by its
+	//     primary input, the input topic that it started with.
+	//   - A timer must not be the only writer of one of the flow's inputs, because the timer cannot fire
+	//     until that input's time advances.
+	//   - If a receiver sets IdleTimeout for another input, list the link in the receiver's LinkInputs, or
+	//     start the sender first. Otherwise an empty link looks like any other idle input.
 	//
 	// Timing and order:
 	//
 	//   - Watermark records commit together with the input offset, so Persist delays them. Under light
 	//     traffic they are at least 20 ms apart, rising to 500 ms with 45 source partitions.
-	//   - A receiver's time stays within MaxClockSkew of its own clock.
+	//   - A link's watermarks advance the receiver's event time to at most MaxClockSkew ahead of the
+	//     receiver's wall clock, except at the end of a bounded run.
 	//   - A link does not sort events: an out-of-order event is still out of order downstream.
-	//   - Without InOrder, a receiver's timers fire between the right events only if the link has a single
-	//     source partition that writes in time order. A warning is logged once if the flow is affected.
+	//   - Without InOrder, a receiver's timers fire in time order relative to its events only if the link has
+	//     a single source partition that writes in time order. A warning is logged once if the flow is
+	//     affected.
 	Links []string
 
 	// LinkDelay is how far an output to a link may be backdated: its Timestamp may be up to LinkDelay earlier
@@ -167,7 +170,7 @@ type Spec[S any] struct {
 	//
 	// By default, the event's time is compared with this member's clock when the event is read, so a later
 	// run can accept an event that an earlier run rejected. With SkewFromRecord, or if the topic uses
-	// LogAppendTime, it is compared with the record's timestamp instead.
+	// LogAppendTime, the event's time is compared with the record's timestamp instead.
 	//
 	// If the member's clock jumps backward, the check ignores the jump for five minutes.
 	MaxClockSkew time.Duration
@@ -226,8 +229,8 @@ type Spec[S any] struct {
 	// applies.
 	//
 	// The timeout keeps running across takeovers and while the service is stopped. If the clocks of the old
-	// and new owner differ, the timeout is shortened or lengthened accordingly. A new owner waits at most the
-	// full IdleTimeout, and at least 10 s or a quarter of IdleTimeout, whichever is less.
+	// and new owner differ, the timeout is shortened or lengthened accordingly. Before a new owner treats a
+	// quiet input as idle, it waits at least min(10 s, IdleTimeout/4) and at most IdleTimeout.
 	//
 	// If the wall clock jumps forward, idle inputs follow it only after the jump has lasted for five minutes.
 	// A member cannot detect a clock that was already ahead when its process started.
@@ -254,17 +257,18 @@ type Spec[S any] struct {
 	//
 	//   - Ticks stop, without a final call.
 	//   - [WallClock] timers that have not fired stay stored.
-	//   - A timer fails once its key's timers have set new timers 1,000 times after the newest event. For a
-	//     key with more than 128 timers, this limit rises by 100 per timer.
-	//   - If a timer is due in the future, its outputs' future timestamps, up to the due time, are replaced
-	//     by the current time, because Kafka 4 rejects timestamps more than an hour ahead. Links still carry
-	//     the event time.
+	//   - Timers cannot reschedule themselves forever. Past the time of the newest event, a key's timers may
+	//     set new timers 1,000 times, and the next call that sets a timer fails. For a key with more than 128
+	//     timers, this limit rises by 100 per timer.
+	//   - Event-time timers fire even if they are due in the future. If an output's timestamp lies between
+	//     the current time and the timer's due time, it is replaced by the current time, because Kafka 4
+	//     rejects timestamps more than an hour ahead. Links still carry the event time.
 	//
 	// A flow without an event-time clock can later run without Bounded, and continues after the end. A flow
 	// with an event-time clock fails if you try this, because every event would be late. To process more
 	// events, rebuild the service and all downstream services, and delete the records of their links. If the
-	// group's offsets expire or are reset, the end stays in force only if the snapshots record it, which they
-	// do if a timer fired at the end.
+	// group's offsets expire or are reset, only the snapshots can show that the run has ended, and they show
+	// it only if a timer fired at the end.
 	//
 	// If a downstream flow is not bounded, it closes its windows when the link ends, passes the end on, logs
 	// a warning and keeps running. Any later event from that input fails with [ErrTimestamp].
@@ -275,11 +279,19 @@ type Spec[S any] struct {
 
 	// LinkInputs lists the inputs that upstream services write as links or rekeyed topics. A bounded run
 	// needs this list because these inputs end when the upstream service ends, and may still be empty when
-	// the run starts. You do not need to list the flow's own rekeyed topics.
+	// the run starts. You do not need to list the flow's own rekeyed topics. Each listed topic must be an
+	// input of the module.
 	//
-	// The run fails if an unlisted input turns out to be a link, and logs a warning if an unlisted input was
-	// empty. If the run starts reading after a link's end, or the link's records were deleted, the run fails
-	// after a minute without a sender.
+	// Without Bounded, the list is optional. It keeps IdleTimeout from treating a link as idle before the
+	// link's first record arrives.
+	//
+	// A bounded run fails if it reads a watermark record from an unlisted input. It logs a warning if an
+	// unlisted input was empty, or contains an event from a link.
+	//
+	// A bounded run misses the end of a link if it starts reading after the end, or if the link's records
+	// were deleted. The run then fails once the link has had no new record for a minute. To recover, run the
+	// upstream service again, which repeats the end even if that service has finished, and then run this
+	// flow.
 	LinkInputs []string
 
 	// Workers limits how many folds run in parallel across all of the member's partitions. Raise it if folds
@@ -307,7 +319,8 @@ type Spec[S any] struct {
 
 	// MaxInFlight limits the number of events per partition that have been polled but not yet folded. The
 	// default is 10,000. When these events reach MaxInFlight or 32 MiB, backpressure stops polling of the
-	// partition. Dead-lettered events without a key count until they are committed.
+	// partition. Dead-lettered events without a key count toward the limit until their dead letters are
+	// committed.
 	//
 	// Separately, folds wait for a commit when a partition's uncommitted outputs and the events retained for
 	// rollback add up to about 64 MiB. [persistence.MemoryBudget] may lower both byte limits.
@@ -405,8 +418,8 @@ const (
 	// Spec.MaxInFlight records (at least 1,000 and at most 50,000), or by 32 MiB.
 	//
 	// State can still grow, because progress takes priority. No input is paused while the slowest input has
-	// not gained on the wall clock for 3 s, or would need more than 30 s to catch up. An input with live
-	// traffic is not paused either.
+	// not reduced its lag behind the wall clock for 3 s, or would need more than 30 s to catch up. An input
+	// with live traffic is not paused either.
 	//
 	// Each member compares only its own partitions, so a downstream flow's state grows with the gap between
 	// the fastest and the slowest upstream member. To bound it during a long backlog, run the upstream flows

@@ -109,7 +109,8 @@ func (d *TestDriver[S]) Send(events ...*kgo.Record) error { return d.driver.Send
 // each runs at its due time. Timers run before a tick that is due at the same time.
 //
 // Event time follows the events' timestamps, so with an event-time clock, Advance drives only ticks and
-// Spec.IdleTimeout. Send an event afterwards to fire the timers.
+// Spec.IdleTimeout. To fire an event-time timer, send an event whose time is past the due time. With
+// [WatermarkClock], every input must reach the due time.
 func (d *TestDriver[S]) Advance(by time.Duration) error { return d.driver.Advance(by) }
 
 // EndInput ends all inputs as a bounded run does, whether or not Spec.Bounded is set. All event-time timers

@@ -216,7 +216,7 @@ type StoredView[S any] struct {
 // t.Changed must be nil, because a restart does not deliver the stored rows again.
 //
 // If you change the codec and it rejects a stored row, t.Undecodable is called when the row is first read.
-// Every key that is skipped in this way takes up memory.
+// The view remembers in memory each key that t.Undecodable skips.
 func NewStoredView[S any](t ViewConfig[S], s store.Store) (*StoredView[S], error) {
 	v, err := views.NewStored(internalViewConfig(t), s)
 	if err != nil {

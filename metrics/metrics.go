@@ -5,9 +5,8 @@
 //
 // For a job of package stream, use [NewJob].
 //
-// The README lists all names and labels. The module's counters start at 0 when [New] is called.
-// Gauges are read at scrape time, and consumer lag is fetched from the brokers. Labels never contain
-// record keys.
+// metrics/README.md lists all names and labels. The module's counters start at 0 when [New] is called. Gauges
+// are read at scrape time, and consumer lag is fetched from the brokers. Labels never contain record keys.
 package metrics
 
 import (

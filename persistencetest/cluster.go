@@ -255,11 +255,11 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 //
 // # Jobs
 //
-// For a job, Settle waits for the same conditions in every step, and for the default wait for out-of-order
-// events to end. For a bounded job, it waits until the members have returned. An event that is waiting for
-// event time to advance counts as settled once its step has stored it. This takes about a second, or ten
-// seconds if more than 1,000 events are waiting in a partition. When Settle returns, all tables are up to
-// date, but steps may not have dropped their expired state yet.
+// For a job, Settle waits for the same conditions in every step, and until the job's default five-second wait
+// for out-of-order events has ended. For a bounded job, it waits until the members have returned. An event
+// that is waiting for event time to advance counts as settled once its step has stored it. This takes about a
+// second, or ten seconds if more than 1,000 events are waiting in a partition. When Settle returns, all
+// tables are up to date, but steps may not have dropped their expired state yet.
 //
 // With stream.Config.Feedback, Settle waits until no more events are fed back. With
 // stream.Source.ArrivalTime, or an IdleTimeout of one second, it also waits until event time has passed all

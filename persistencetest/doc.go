@@ -17,10 +17,10 @@
 // Module.Poll passes if it writes with Submit or Apply, and skips events that their key's snapshot already
 // contains.
 //
-// The scenarios detect code that bypasses those mechanisms: outputs sent by a separate
-// producer, state kept in a variable across rebalances, events that are folded twice,
-// and a call of Advance or Done before the event's write has committed. Check also
-// fails a service that writes nothing, or stores every state as "{}".
+// The scenarios detect code that bypasses those mechanisms: outputs sent by a separate producer, state kept
+// in a variable across rebalances, events that are folded twice, and an event that is marked as processed
+// (with Advance or Done) before its write has committed. Check also fails a service that writes nothing, or
+// stores every state as "{}".
 //
 // For a service that uses Module.Process, Check also crashes members while a slow record is holding back the
 // offset, and after a write has committed but before your function returns. To pass, the function must detect
@@ -37,11 +37,10 @@
 // injects each fault into each step in turn. It compares the state of all steps, the late records, the dead
 // letters, and the final rows of tables.
 //
-// To assert specific results or write your own scenario, use [Bubble]. It provides a
-// [Cluster] on which the test produces events and starts, stops and crashes members.
-// time.Sleep advances the virtual clock. While a member runs, each hour costs about
-// one second of CPU time, several for a job with live input and an IdleTimeout, and
-// about a minute for a job with stream.Source.ArrivalTime.
+// To assert specific results or write your own scenario, use [Bubble]. It provides a [Cluster] on which the
+// test produces events and starts, stops and crashes members. time.Sleep advances the virtual clock. While a
+// member runs, each virtual hour costs about one second of CPU time. The cost is several seconds for a job
+// with live input and an IdleTimeout, and about a minute for a job with stream.Source.ArrivalTime.
 //
 // # Limits
 //

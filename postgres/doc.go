@@ -18,9 +18,9 @@
 // # Testing
 //
 // You can run persistencetest.Check against a real PostgreSQL server. For a sink, set Service.Stateless. In
-// Service.Setup, empty your tables and persistence.positions. In Service.External, return your rows. Setup,
-// External and Service.Run must each create and close their own pool, because every run has its own virtual
-// clock. The virtual clock stops while a statement is waiting for a lock.
+// Service.Setup, empty your tables and the library's SQL table persistence.positions. In Service.External,
+// return your rows. Setup, External and Service.Run must each create and close their own pool, because every
+// run has its own virtual clock. The virtual clock stops while a statement is waiting for a lock.
 package postgres
 
 import "errors"

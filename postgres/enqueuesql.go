@@ -10,7 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// SQLTx is a [*sql.Tx], or an ORM's wrapper that passes statements and their arguments to one unchanged.
+// SQLTx is a [*sql.Tx], or an ORM's wrapper that passes statements and their arguments to a *sql.Tx
+// unchanged.
 type SQLTx interface {
 	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
 }

@@ -71,17 +71,18 @@ type Sink struct {
 	// event from the input topic. With Relay.SetAside, the relay sets the whole row aside instead.
 	//
 	// Set [persistence.DeadLetterLimit] as well. When the limit is reached, the partition retries its current
-	// event every second until it succeeds. If the event itself is bad, restart the member. Tombstones that
-	// are applied successfully do not mask the failures of events that have values.
+	// event every second until it succeeds. If the event itself is bad, restart the member, which resets the
+	// count. A successful tombstone does not end a series of failed events that have values, because a table
+	// that rejects every row still allows deletes.
 	DeadLetters string
 	// MaxBatch limits the events of one transaction. The default is 500. The sink never waits to fill a batch.
 	MaxBatch int
 	// Timeout limits a transaction, and the wait for its connection. The default is 30 s. The server also
 	// ends a transaction that is idle for this long.
 	//
-	// If a batch exceeds Timeout or the server's statement_timeout, the sink halves it. For a period of 100
-	// times the time wasted, batches then grow only as far as their measured speed allows. Lower
-	// MaxBatch to avoid the wasted attempts.
+	// If a batch exceeds Timeout or the server's statement_timeout, the sink halves it. Batches then grow
+	// only as far as their measured speed allows. This restriction lasts 100 times as long as the failed
+	// attempt took. Lower MaxBatch to avoid the wasted attempts.
 	//
 	// The member reports that it is not ready if the smaller batch also fails, or if Apply has still not
 	// returned a second after the timeout. [persistence.HandlerTimeout] applies to a call that does not

@@ -26,9 +26,9 @@ import (
 // # Choosing a schema version
 //
 // When writing, the codec uses a version of the subject whose properties and property types fit T. A version
-// does not fit if it requires a property that T lacks or omits. It also does not fit if none of T's values
-// appear among its properties, ignoring case, because many consumers read only the properties that the schema
-// lists.
+// does not fit if it requires a property that T lacks or omits. It also does not fit if none of T's fields
+// appear among the version's properties, ignoring case, because many consumers read only the properties that
+// the schema lists.
 //
 // The choice ignores nulls, limits on values, alternatives, references to other schemas, and types that
 // marshal themselves. If your versions differ in these respects, select a version with [Schema].

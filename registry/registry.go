@@ -40,7 +40,8 @@ import (
 // Registry is a schema registry. It is safe for concurrent use.
 type Registry serde.Registry
 
-// New returns a Registry that uses client. It does not connect to the server.
+// New returns a Registry that uses client. It does not connect to the server. Configure the URL, credentials
+// and TLS on client.
 func New(client *sr.Client) *Registry { return (*Registry)(serde.NewRegistry(client)) }
 
 // ForTests returns a registry that needs no server, for use with the test drivers. Its codecs write schema ID

@@ -35,7 +35,7 @@ import (
 
 // Job returns a handler that serves the status page for a member of a job. The handler is safe for concurrent
 // use, even before the member starts and after it stops. It accepts GET and HEAD, and responds with status
-// 200 even if the member is not ready.
+// 200 even if the member is not ready, so do not use it as a readiness probe.
 //
 // A request waits at most half a second for the brokers. Regardless of the number of viewers, each step has
 // at most one broker lookup in flight, and the result is cached for two seconds. The handler sends no

@@ -45,7 +45,8 @@ type DB interface {
 
 // MultiGetter is an optional interface that a [DB] can implement if it reads several keys faster together
 // than with separate calls of Get. A flow uses it to prefetch the keys of the events that it is about to
-// fold, and otherwise falls back to Get. If you wrap a DB, the wrapper must therefore forward GetMany.
+// fold, and otherwise falls back to Get. If you wrap a DB, forward GetMany too, or the flow falls back to
+// Get.
 //
 // One prefetch covers up to 1,024 keys, and stops after about 50 ms. Each key counts as one cache miss.
 type MultiGetter interface {
@@ -76,7 +77,7 @@ const (
 type Stats struct {
 	DiskBytes int64 // size of the files; 0 for a store in memory
 	// CacheBudget is the part of the store's memory budget that the library may use for decoded states and
-	// for writes that it has not read back yet. It does not change.
+	// for writes that it has not read back from the snapshot topic yet. CacheBudget does not change.
 	CacheBudget int64
 	// BlockHits and BlockMisses count the lookups in the store's own cache, if it has one.
 	BlockHits, BlockMisses int64

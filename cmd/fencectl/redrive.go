@@ -36,7 +36,8 @@ dead letters would be replayed again, so check with --dry-run first.
 All dead letters are validated before any are replayed. Nothing is written, and the exit
 status is 1, if a dead letter has missing or malformed headers, if its target topic or
 partition does not exist, or if it is older than the target's retention. --dry-run
-validates and lists the dead letters without changing anything.
+validates and lists the dead letters without changing anything. Use --skip-malformed to
+skip dead letters with bad headers, and --now to replay records that are too old.
 
 If partitions were added to the target, use --partitioner to send records to their
 keys' current partitions. Without it, nothing is written if the target's latest records
@@ -52,7 +53,8 @@ note.
 
 An oversized dead letter only references its original record, which is then read from
 the original topic. If that record no longer exists, or the target rejects a record as
-too large or too old, it is reported, the others are replayed, and the exit status is 1.
+too large or too old, the command reports the record, replays the other records, and
+exits with status 1.
 Dead letters of timers, ticks and a join's pairs have no record to replay and are skipped.
 
 A replayed record has a new offset, so the service processes it after any newer records
@@ -79,10 +81,11 @@ Jobs:
 Records from JOB.dead-letters and JOB.late are delivered only to the steps and outputs
 that missed them. They go either through the topic JOB.redrive, which is created if
 needed, or through their original topic with a header that makes all other steps skip
-them. A record that takes both routes is counted twice. JOB.redrive also records what
-was replayed, so a later run creates no duplicates, even with another group or after the
-offsets have expired. Bounded jobs and --to are not supported. A source that uses
-LogAppendTime requires --now.
+them. A record that takes both routes appears twice in the command's totals.
+
+JOB.redrive also records what was replayed, so a later run creates no duplicates, even
+with another group or after the offsets have expired. Bounded jobs and --to are not
+supported. A source that uses LogAppendTime requires --now.
 
 Without --overwrite, a job's record is withheld in these cases, even if its key has not
 been updated:

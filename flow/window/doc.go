@@ -15,6 +15,9 @@
 // Late events are passed to [flow.Key.ReportLate]. A window's state is freed when the window closes, and a
 // key without open windows is deleted. docs/guides/time.md explains event time, late events and idle inputs.
 //
+// In this package, a flow has "several sources" if it has more than one input, or an input that is rekeyed.
+// The time of an input is the highest event time read from it.
+//
 // # Output functions
 //
 // An output function builds the record for a result, or returns nil to produce nothing. It may be

@@ -18,9 +18,10 @@ import (
 // This time range is the left event's window. A right event's window runs from t-After to t+Before. A window
 // stays open until Grace after its end.
 //
-// Two events pair if one of their windows is open when each event arrives, judged by the time of the arriving
-// event's input. Each event is therefore stored for up to Before+After+Grace. An event that is more than
-// Before+After+Grace behind belongs to no open window, and is late.
+// Two matching events pair if the window of either event is open at both arrivals. At each arrival, the time
+// of the arriving event's input decides whether the window is open. Each event is therefore stored for up to
+// Before+After+Grace. An event that is more than Before+After+Grace behind belongs to no open window, and is
+// late.
 type JoinSpec struct {
 	// Left and Right are the input topics. For a side that is rekeyed, use the topic in Rekey.To. With
 	// [Join], they may be the same topic.

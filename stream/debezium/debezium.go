@@ -2,8 +2,8 @@
 //
 //	orders := stream.FromTable(job, "shop.public.orders", debezium.Table[OrderKey, Order]())
 //
-// For Avro, use package debezium of the module registry. docs/jobs/change-data-capture.md has the connector's
-// settings.
+// For Avro, use package [github.com/kafkafence/persistence/registry/debezium].
+// docs/jobs/change-data-capture.md has the connector's settings.
 package debezium
 
 import (
@@ -22,8 +22,9 @@ import (
 // column's type instead.
 //
 // The codecs accept records with or without Kafka Connect's schema and payload wrapper, and both Debezium's
-// envelope and the plain row produced by ExtractNewRecordState. A row is deleted by the operation "d", the
-// __deleted marker or a tombstone.
+// envelope and the plain row produced by ExtractNewRecordState. The operations "c", "u" and "r" (a read from
+// the connector's snapshot) insert or replace a row. A row is deleted by the operation "d", the __deleted
+// marker or a tombstone.
 //
 // An output that inherits these codecs is written without a schema or envelope. Its keys and rows are encoded
 // as by the default [stream.TableTopic], except that a row may end with white space.
@@ -57,7 +58,8 @@ import (
 // # Rejected records and missing data
 //
 // A record is rejected if it is a TRUNCATE, or if a column that V reads contains Debezium's default
-// placeholder for an unchanged value. See FromTable for what happens to rejected records.
+// placeholder, "__debezium_unavailable_value". Debezium sends the placeholder for a large PostgreSQL value
+// (TOAST) that an UPDATE did not change. See FromTable for what happens to rejected records.
 //
 // A field without a matching column stays zero and is reported as a [stream.Misread]. Tag the field with
 // omitzero or omitempty to suppress the report.
@@ -72,7 +74,7 @@ import (
 // field later, it is therefore filled from the stored rows. For a converted column, the new field must be a
 // *big.Rat, json.Number, time.Time or time.Duration. Floats and BOOLEANs are stored as written. The job stops
 // if the new field cannot read the stored form, or if the column contained the placeholder. In that case,
-// rename the operations that store the rows.
+// rename the job's operations that store the rows.
 //
 // To drop or rename a field, or change its type, append an upgrade and keep it in all later versions of the
 // job. The version of the stored rows starts at 1, and each upgrade raises it by one. An upgrade receives the
