@@ -44,40 +44,49 @@ type Aggregation[A any] struct {
 	Merge   func(earlier, later A) A
 	Output  Output[A]
 
-	// Exact makes sessions take each event that belongs to no closed session, and fail with ErrClosed otherwise. For other
-	// windows, the client asks Windows.HaveClosed, unless they are a table.
+	// Exact makes session windows accept every event that does not belong to a closed session, and fail with
+	// ErrClosed for any other event. With other kinds of windows, the client calls Windows.HaveClosed before
+	// the fold instead, except if the windows form a table.
 	Exact bool
 
-	// Reread, if not nil, returns an event again, given a copy of the record that the spec's fold got, and Event.Time. With dead
-	// letters, a large aggregate is then not encoded after each event, and Add may get an event again. It requires Final.
+	// Reread, if not nil, rebuilds an Event from its time and a copy of the record that the spec's fold
+	// received. With dead letters, this saves encoding a large aggregate after each event: a rollback adds the
+	// events again instead, so Add may receive an event more than once. Reread requires Final.
 	Reread func(record *kgo.Record, at int64) (Event, error)
 
 	// ImmutableEvents says that overlapping windows cannot affect each other through the parts of an event that they keep.
 	ImmutableEvents bool
 
-	// Dropped, if not nil, makes the Updates those of a table, and gets each window that closes. An update that leaves the
-	// aggregate as it is is then left out.
+	// Dropped, if not nil, makes the windows a table with one row per open window, and is called for each
+	// window that closes. A table emits no update for an event that leaves the aggregate unchanged.
 	Dropped Output[A]
 
 	// OutputOnlyReads says that Output neither keeps nor modifies the aggregate of an update.
 	OutputOnlyReads bool
 }
 
+// isTable reports whether the windows are the rows of a table; see Aggregation.Dropped.
 func (a *Aggregation[A]) isTable() bool { return a.Dropped != nil }
 
-// reportsClosing reports whether a function gets each window that closes. With other Updates, the last one is the result.
+// reportsClosing reports whether closing a window calls the client: Output for Final, or Dropped for a table.
+// With plain Updates, closing emits nothing, because the last update was already the result.
 func (a *Aggregation[A]) reportsClosing() bool { return a.Emit == Final || a.isTable() }
 
 // errUnchanged says that an event was added to a table's window, and needs no update.
 var errUnchanged = errors.New("the aggregate is unchanged")
 
-// store ends an update, and reports whether that may have changed the window. For shared, see collection.Update.Store. Like addTo, it
-// is not a method.
+// store writes an updated aggregate to its collection under subkey, and reports whether the window may have
+// changed. Only a table compares the values; for other aggregations the result is always true. shared says that
+// other code may refer to parts of the aggregate; see collection.Update.Store.
+//
+// It is not a method, because users' programs would then compile package collection again.
 func store[A any](a *Aggregation[A], update *collection.Update[A], subkey string, shared bool, baseline *collection.Baseline) (changed bool) {
 	outputMayKeepValue := a.Emit == Updates && !a.OutputOnlyReads
 	shared = shared || outputMayKeepValue
 
-	if a.isTable() { // only a table leaves out updates, which is worth an encoding for each event
+	// The comparison costs an encoding per event, which only pays off for a table, since a table suppresses
+	// redundant updates.
+	if a.isTable() {
 		return update.StoreAndCompare(subkey, shared, baseline)
 	}
 	update.Store(subkey, shared)
@@ -88,7 +97,8 @@ func store[A any](a *Aggregation[A], update *collection.Update[A], subkey string
 //
 // It is not a method, because users' programs would then compile package collection again.
 func addTo[A any](a *Aggregation[A], update *collection.Update[A], k *call.Key, event Event) (err error) {
-	// If a later call fails, Redo rebuilds the aggregate from its last encoding, so this call needs none.
+	// If a later call fails and is rolled back, Redo adds this event again to the aggregate's last encoding.
+	// This call therefore does not have to encode the aggregate.
 	if a.Reread != nil && update.WantsRedo() {
 		record, at := k.KeepEvent(), event.Time
 		update.Redo = func(aggregate A) (A, error) {
@@ -104,14 +114,15 @@ func addTo[A any](a *Aggregation[A], update *collection.Update[A], k *call.Key, 
 	return err
 }
 
-// Count implements window.Count, and sets the Codec, Add and Merge of a itself. It is not inlined for the same reason as Aggregate.
+// Count returns the operation that counts the events in each window, for window.Count. It sets a.Codec, a.Add
+// and a.Merge itself. If Count were inlined, the user's package would compile the generic aggregator again.
 //
 //go:noinline
 func Count(a Aggregation[int64], clientProblems ...error) (Operation, Fold, error) {
 	return aggregate(counts, counting(a), countType, clientProblems)
 }
 
-// counting completes the definition of a count.
+// counting returns a with the Codec, Add and Merge that count events.
 func counting(a Aggregation[int64]) Aggregation[int64] {
 	a.Codec = countCodec
 	a.Add = func(n int64, _ Event) (int64, error) { return n + 1, nil }
@@ -136,6 +147,8 @@ type aggregateType[A any] struct {
 
 var countType = aggregateType[int64]{reflect.TypeFor[int64](), func(n int64) codecs.Pointer { return &n }}
 
+// aggregate validates an aggregation, and builds its operation and fold. storage decides where the open windows
+// are kept, and t tells Open how to read them. clientProblems are added to the validation error.
 func aggregate[A any](storage windowStorage[A], a Aggregation[A], t aggregateType[A], clientProblems []error) (Operation, Fold, error) {
 	if err := a.check().err("aggregation", clientProblems); err != nil {
 		return Operation{}, nil, err
@@ -146,6 +159,7 @@ func aggregate[A any](storage windowStorage[A], a Aggregation[A], t aggregateTyp
 	return op, fold, nil
 }
 
+// check returns a problem for each invalid or missing field.
 func (a *Aggregation[A]) check() problems {
 	var p problems
 	a.Windows.check(&p)
@@ -170,8 +184,9 @@ type aggregator[A any] struct {
 	storage windowStorage[A] // does not apply to sessions
 	// outputSpan, if not nil, replaces Output.
 	outputSpan func(k *call.Key, w span, r Result[A], at int64) error
-	// added, if not nil, is called once for each event that is used, with the lowest position of its windows (0
-	// for a session) and the aggregate of the last one.
+	// added, if not nil, is called once for each event that was added to a window. firstWindow is the lowest
+	// position of the windows that took the event, or 0 for a session. last is the aggregate of the last of
+	// those windows.
 	added func(k *call.Key, event Event, position, firstWindow int64, last A)
 }
 
@@ -192,6 +207,7 @@ type openWindows[A any] struct {
 	read func(ctx context.Context, source flow.Source, key string, s State) ([]Result[A], error)
 }
 
+// openWindows returns the implementation for the aggregation's kind of windows.
 func (a *aggregator[A]) openWindows() openWindows[A] {
 	if a.Windows.kind == sessions {
 		return a.openSessions()
@@ -199,7 +215,9 @@ func (a *aggregator[A]) openWindows() openWindows[A] {
 	return a.openTimeWindows()
 }
 
-// operation completes the aggregation. content names what the windows hold, for the stored definition.
+// operation builds the Operation and the Fold that run these windows. content names what the windows hold. The
+// windows, emit and content all become part of the codec ID, so that a state which was stored under a different
+// definition is refused.
 func (o openWindows[A]) operation(windows Windows, emit Emit, content string, t aggregateType[A]) (Operation, Fold) {
 	mode := "final"
 	if emit == Updates {
@@ -210,9 +228,12 @@ func (o openWindows[A]) operation(windows Windows, emit Emit, content string, t 
 	definition := definitionHash(codec.ID())
 
 	fold := func(k *call.Key, event Event) error {
-		stateOf(k).definition = definition // a new state has not passed the codec, which sets it otherwise
+		// Open compares this hash. The codec sets it when decoding, but a new state has never been decoded.
+		stateOf(k).definition = definition
 		return o.fold(k, event)
 	}
+
+	// Open is not generic, so it gets each aggregate as an untyped pointer.
 	read := func(ctx context.Context, source flow.Source, key string, s State) (results []Result[codecs.Pointer], _ error) {
 		stored, err := o.read(ctx, source, key, s)
 		for _, r := range stored {
@@ -240,7 +261,8 @@ func (a *aggregator[A]) result(key []byte, w span, r Result[A]) Result[A] {
 	return r
 }
 
-// output emits the result for a window. at is the default timestamp.
+// output passes a window's result to the client, and adds the window's bounds to any error. at is the default
+// timestamp of the records that the client emits.
 func (a *aggregator[A]) output(k *call.Key, w span, at int64, r Result[A]) (err error) {
 	r = a.result(k.Key(), w, r)
 	if a.outputSpan != nil {
@@ -259,7 +281,8 @@ func (a *aggregator[A]) drop(k *call.Key, w span, value A) error {
 	return a.Dropped(k, a.result(k.Key(), w, Result[A]{Value: value}), w.end)
 }
 
-// openResults converts the stored windows of a key.
+// openResults converts a key's stored windows to the results of Open. spanOf returns a window's bounds, given
+// the key of its entry.
 func openResults[K flow.MapKey, A any](a *aggregator[A], key string, entries []flow.Entry[K, A], spanOf func(K) span) (results []Result[A]) {
 	for _, e := range entries {
 		results = append(results, a.result([]byte(key), spanOf(e.Key), Result[A]{Value: e.Value}))

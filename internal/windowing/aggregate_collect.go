@@ -11,7 +11,8 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 )
 
-// Collect implements window.Collect.
+// Collect returns the operation that buffers a key's events, and passes each window's events to output when the
+// window closes. It implements window.Collect.
 func Collect(windows Windows, output Output[iter.Seq[*kgo.Record]], clientProblems ...error) (Operation, Fold, error) {
 	var p problems
 	windows.check(&p)
@@ -19,7 +20,8 @@ func Collect(windows Windows, output Output[iter.Seq[*kgo.Record]], clientProble
 		return Operation{}, nil, err
 	}
 
-	// The windows are those of a count, and share one copy of each event.
+	// A count tracks which windows are open and closes them. The events are stored separately, so that
+	// overlapping windows share one copy of each event.
 	events := &collector{Map: flow.NewMap[string]("events", collectedCodec)}
 	a := &aggregator[int64]{Aggregation: counting(Aggregation[int64]{Windows: windows}), storage: inMap[int64], added: events.add}
 	a.outputSpan = func(k *call.Key, w span, r Result[int64], at int64) error {
@@ -72,13 +74,16 @@ var collectedCodec = flow.NewCodec("collected", 1, func(c collected) ([]byte, er
 		return collected{firstWindow, event}, err
 	})
 
-// add stores an event. count is the number of events in its last window, so it rises among events of the same time.
+// add stores an event under a key that sorts by position, then by time, and then by a tie-breaker. With a
+// single source, the tie-breaker is count, the number of events in the event's last window, which keeps events
+// with the same time in their order of arrival.
 func (c *collector) add(k *call.Key, event Event, position, firstWindow, count int64) {
 	value := collected{firstWindow, event.Record}
 	prefix, number := sortable(position)+sortable(event.Time), count
 	if !k.SingleSource() {
-		// The count depends on the merge order. Identical events are numbered downwards instead, so that the first
-		// of them has the last number used.
+		// With several sources, count depends on the order in which they are merged, so break ties by a hash of
+		// the event instead. Identical events are numbered downwards: the first entry with the prefix then has
+		// the most recently used number, and one lookup finds it.
 		prefix += digest(value.encode())
 		number = math.MaxInt64
 		for key := range c.Of(k).Range(prefix, prefix+"\xff") {
@@ -90,7 +95,7 @@ func (c *collector) add(k *call.Key, event Event, position, firstWindow, count i
 	c.Of(k).Put(prefix+sortable(number), value)
 }
 
-// each yields the events of a window.
+// each yields the stored events of the window w in order, except for events that arrived too late for w.
 func (c *collector) each(k *call.Key, w span, yield func(*kgo.Record) bool) {
 	for key, stored := range c.Of(k).Range(sortable(w.from), sortable(w.to)) {
 		wasLateForWindow := stored.firstWindow > w.from
@@ -98,7 +103,7 @@ func (c *collector) each(k *call.Key, w span, yield func(*kgo.Record) bool) {
 			continue
 		}
 
-		stored.event.Timestamp = utc(leadingNumber(key[sortableSize:]))
+		stored.event.Timestamp = utc(leadingNumber(key[sortableSize:])) // in the key, the time follows the position
 		if !yield(stored.event) {
 			return
 		}
@@ -133,8 +138,8 @@ func (c *collector) closeFirst(k *call.Key, _ string) (closed bool, _ error) {
 	return closed, nil
 }
 
-// scheduleFirst sets the timer to the present, so the deletion ends before the key's next event. That event could
-// extend a session back over the unused events.
+// scheduleFirst sets the close timer to the current time if any unused events remain. They must be deleted
+// before the key's next event, which could extend a session backwards so that it covers them.
 func (c *collector) scheduleFirst(k *call.Key) {
 	for range c.unused(k) {
 		schedule(k, k.Now().UnixMilli())

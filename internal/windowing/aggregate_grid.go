@@ -18,7 +18,8 @@ type gridWindows[A any] struct {
 	windows timeWindows[A]   // open, and perhaps the key's state
 }
 
-// openTimeWindows implements tumbling, hopping and calendar windows.
+// openTimeWindows returns the implementation of tumbling, hopping and calendar windows, whose bounds do not
+// depend on the events; see grid.
 func (a *aggregator[A]) openTimeWindows() openWindows[A] {
 	g := &gridWindows[A]{aggregator: a, grid: a.Windows.grid(), grace: a.Windows.grace.Milliseconds()}
 	g.open = &queue[int64, A]{Map: flow.NewMap[int64]("windows", a.Codec), due: g.due}
@@ -36,9 +37,11 @@ func (a *aggregator[A]) openTimeWindows() openWindows[A] {
 	}
 }
 
-// fold adds an event to those of its windows that are open, and reports it as late if any is closed.
+// fold adds an event to each of its windows that is still open, and reports the event as late if any of its
+// windows has closed.
 //
-// A table's client does not ask Windows.HaveClosed first, so it learns of a late event from the error.
+// For a table, it returns ErrClosed or ErrPartlyClosed instead of reporting the event. A table's client does
+// not call Windows.HaveClosed first, and learns of a late event from these errors.
 func (g *gridWindows[A]) fold(k *call.Key, event Event) error {
 	first, firstOpen, position := g.grid.assign(event.Time, event.Now)
 	allAreClosed := firstOpen > position
@@ -65,9 +68,12 @@ func (g *gridWindows[A]) fold(k *call.Key, event Event) error {
 	return nil
 }
 
-// add adds an event to the windows from firstOpen up to its position, and emits their updates.
+// add adds an event to each window whose ID is between firstOpen and position, inclusive. With Updates, it also
+// emits the new aggregates.
 func (g *gridWindows[A]) add(k *call.Key, event Event, firstOpen, position int64) (err error) {
-	// Overlapping windows can share parts of an event, so the next one could modify a value whose update is deferred.
+	// A table defers its updates to the end of the call, to emit each window only once. This is unsafe for
+	// overlapping windows: they can share parts of an event, so adding to one window could modify the deferred
+	// value of another.
 	if overlap := g.grid.step < g.grid.width; g.isTable() && !overlap {
 		return g.addDeferred(k, event, firstOpen)
 	}
@@ -95,19 +101,21 @@ func (g *gridWindows[A]) add(k *call.Key, event Event, firstOpen, position int64
 	return nil
 }
 
-// close reports a window that closes.
+// close emits the final result of a window that closes. For a table, it reports the window as dropped instead.
 func (g *gridWindows[A]) close(k *call.Key, id int64, value A) error {
 	w := g.span(id)
 	if g.isTable() {
 		return g.drop(k, w, value)
 	}
 
-	// A result has the time of the window's last millisecond. The timer is later than end+grace only if it was set under
-	// other time zone rules. Links have then announced the later time.
+	// A result normally has the time of the window's last millisecond. If the timer was set under different
+	// time zone rules, it can fire later than end+grace. Links have then already announced the later time
+	// downstream, so the result must use that time too.
 	end := max(w.end, stateOf(k).due-g.grace)
 	return g.output(k, w, end-1, Result[A]{Value: value})
 }
 
+// span returns the bounds and the range of positions of the window with the given ID.
 func (g *gridWindows[A]) span(id int64) span {
 	start, end := g.grid.bounds(id)
 	return span{start: start, end: end, from: id, to: id + g.grid.width}
@@ -119,13 +127,15 @@ func (g *gridWindows[A]) due(id int64) int64 {
 	return end + g.grace
 }
 
-// firstID is openWindows.firstPosition.
+// firstID returns the ID of the key's oldest window in the collection, which is also the window's lowest
+// position. It returns 0 if the collection is empty.
 func (g *gridWindows[A]) firstID(k *call.Key) int64 {
 	id, _ := g.open.firstKey(k)
 	return id
 }
 
-// read is openWindows.read.
+// read returns the committed open windows of a key, for Open. s is the key's State, which the caller has just
+// read.
 func (g *gridWindows[A]) read(ctx context.Context, source flow.Source, key string, s State) ([]Result[A], error) {
 	entries, err := g.windows.read(ctx, source, key, s)
 	return openResults(g.aggregator, key, entries, g.span), err
@@ -138,13 +148,15 @@ type timeWindows[A any] struct {
 	queues []anyQueue
 }
 
-// addFunc adds an event to a window. For a table, it returns the value with errUnchanged if that equals the baseline, which may be nil.
+// addFunc adds an event to the window with the given ID, and returns the new aggregate. For a table, it also
+// returns errUnchanged if the aggregate equals the baseline. baseline may be nil.
 type addFunc[A any] func(k *call.Key, id int64, event Event, baseline *collection.Baseline) (A, error)
 
 // windowStorage returns the timeWindows of an aggregation, given the queue that it may use.
 type windowStorage[A any] func(a *Aggregation[A], open *queue[int64, A]) timeWindows[A]
 
-// inMap stores all windows in the given queue.
+// inMap is the windowStorage that keeps every window as an entry of the collection open, and none in the key's
+// state.
 func inMap[A any](a *Aggregation[A], open *queue[int64, A]) timeWindows[A] {
 	g := a.Windows.grid()
 	overlap := g.step < g.width

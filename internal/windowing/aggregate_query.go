@@ -9,7 +9,9 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
-// Open implements window.Open for aggregates of the type t, given the codec of the user's spec.
+// Open returns the committed open windows of a key, for window.Open. specCodec is the codec of the user's spec,
+// which carries the aggregation's definition, and t is the type of aggregate that the caller expects. Open
+// fails if the type does not match, or if source runs a different definition.
 func Open(ctx context.Context, source flow.Source, readState ReadState, specCodec flow.Codec[State], key string, t reflect.Type) ([]Result[codecs.Pointer], error) {
 	codec, ok := specCodec.(queryableCodec)
 	if !ok {

@@ -16,7 +16,7 @@ type sessionWindows[A any] struct {
 	open  *queue[string, A] // by sessionID
 }
 
-// openSessions implements session windows.
+// openSessions returns the implementation of session windows, whose bounds grow with their events.
 func (a *aggregator[A]) openSessions() openWindows[A] {
 	rules := sessionRules{gap: a.Windows.gap.Milliseconds(), grace: a.Windows.grace.Milliseconds()}
 	open := &queue[string, A]{Map: flow.NewMap[string]("sessions", a.Codec), due: rules.due}
@@ -41,12 +41,14 @@ func (a *aggregator[A]) openSessions() openWindows[A] {
 	}
 }
 
-// fold adds an event to its session, unless it is late.
+// fold adds an event to its session, which may start a session, extend one or merge two. A late event changes
+// no session: it is reported as late or, with Exact, may be refused with ErrClosed.
 func (s *sessionWindows[A]) fold(k *call.Key, event Event) error {
 	at, now := event.Time, event.Now
 	isDelayed := at+s.rules.grace < now
 
-	// With several sources, the merge order decides which sessions a delayed event finds. It must not decide what is late.
+	// With several sources, the sessions that a delayed event finds depend on the order in which the sources
+	// are merged. Lateness must not depend on that order, so every delayed event is late.
 	if isDelayed && !s.Exact && !k.SingleSource() {
 		dropLate(k, event.Record)
 		return nil
@@ -67,7 +69,8 @@ func (s *sessionWindows[A]) fold(k *call.Key, event Event) error {
 	return s.add(k, stored, event, joined, id)
 }
 
-// add replaces the joined sessions by the one with the given ID, which has their events and the new one.
+// add merges the sessions in joined and the new event into a single session with the given ID, and updates the
+// close timer. With Updates, it retracts the replaced sessions and emits the new aggregate.
 func (s *sessionWindows[A]) add(k *call.Key, stored collection.Access, event Event, joined []string, id string) error {
 	update := s.merge(stored, joined, id)
 	if err := addTo(&s.Aggregation, &update, k, event); err != nil {
@@ -89,7 +92,9 @@ func (s *sessionWindows[A]) add(k *call.Key, stored collection.Access, event Eve
 		s.added(k, event, event.Time, 0, update.Value)
 	}
 
-	if timerIsStale { // schedule never postpones a timer, so it must start from none
+	// The timer was set for a session that now ends later. schedule never postpones a timer, so clear the due
+	// time first.
+	if timerIsStale {
 		stateOf(k).due = 0
 		s.open.scheduleFirst(k)
 	}
@@ -100,7 +105,8 @@ func (s *sessionWindows[A]) add(k *call.Key, stored collection.Access, event Eve
 	return nil
 }
 
-// merge begins the update of the session with the given ID. Its value is that of the joined sessions, merged in time order.
+// merge returns an update whose value combines the aggregates of the joined sessions in time order. If joined
+// is empty, the update starts a new session with the given ID.
 func (s *sessionWindows[A]) merge(stored collection.Access, joined []string, id string) collection.Update[A] {
 	if len(joined) == 0 {
 		return collection.BeginUpdate[A](stored, s.Codec, id)
@@ -114,8 +120,8 @@ func (s *sessionWindows[A]) merge(stored collection.Access, joined []string, id 
 	return update
 }
 
-// removeReplaced deletes the joined sessions that the one with the given ID replaces. It reports whether the key's timer was
-// set for one of them.
+// removeReplaced deletes the joined sessions that the session id replaces. With Updates, it also emits a
+// retraction for each, with the timestamp at. It reports whether the key's timer was set for a deleted session.
 func (s *sessionWindows[A]) removeReplaced(k *call.Key, stored collection.Access, joined []string, id string, at int64) (timerIsStale bool, _ error) {
 	for _, old := range joined {
 		if old == id {
@@ -127,7 +133,8 @@ func (s *sessionWindows[A]) removeReplaced(k *call.Key, stored collection.Access
 			timerIsStale = true
 		}
 
-		if s.Emit == Updates { // readers know a session by its bounds, and would count its events twice
+		// Readers identify a session by its bounds. Without a retraction, they would count its events twice.
+		if s.Emit == Updates {
 			if err := s.output(k, sessionSpan(old), at, Result[A]{Retracted: true}); err != nil {
 				return false, err
 			}
@@ -136,7 +143,8 @@ func (s *sessionWindows[A]) removeReplaced(k *call.Key, stored collection.Access
 	return timerIsStale, nil
 }
 
-// close reports a session that closes.
+// close emits the final result of a session that closes. For a table, it reports the session as dropped
+// instead.
 func (s *sessionWindows[A]) close(k *call.Key, id string, value A) error {
 	w := sessionSpan(id)
 	if s.isTable() {
@@ -145,7 +153,7 @@ func (s *sessionWindows[A]) close(k *call.Key, id string, value A) error {
 	return s.output(k, w, w.end, Result[A]{Value: value})
 }
 
-// firstStart is openWindows.firstPosition.
+// firstStart returns the start of the key's oldest open session, or 0 if there is none.
 func (s *sessionWindows[A]) firstStart(k *call.Key) int64 {
 	id, ok := s.open.firstKey(k)
 	if !ok {
@@ -154,7 +162,7 @@ func (s *sessionWindows[A]) firstStart(k *call.Key) int64 {
 	return sessionSpan(id).start
 }
 
-// read is openWindows.read.
+// read returns the committed open sessions of a key, for Open.
 func (s *sessionWindows[A]) read(ctx context.Context, source flow.Source, key string, _ State) ([]Result[A], error) {
 	entries, err := readAll(ctx, s.open.Map, source, key)
 	return openResults(s.aggregator, key, entries, sessionSpan), err

@@ -31,7 +31,8 @@ type Table struct {
 	rows *flow.Map[string, []byte]
 }
 
-// AsOf implements window.AsOfJoin. name identifies the table in the stored definition.
+// AsOf returns the operation and the table for window.AsOfJoin, which joins each event with the row that was
+// current at the event's time. name identifies the table in the stored definition.
 func AsOf(name string, grace time.Duration, clientProblems ...error) (Operation, *Table, error) {
 	var p problems
 	p.millis("Grace", grace, 0)
@@ -44,7 +45,7 @@ func AsOf(name string, grace time.Duration, clientProblems ...error) (Operation,
 	return Operation{Codec: codec, Collections: []flow.Collection{t.rows}, Grace: grace}, t, nil
 }
 
-// Put replaces the key's row.
+// Put replaces the key's row, and stores at as the time of the change.
 func (t *Table) Put(k *call.Key, row *kgo.Record, at int64) {
 	if t.KeepsDeletions { // LastChange now finds the row instead
 		t.rows.Of(k).Delete(deletionSubkey)
@@ -52,7 +53,7 @@ func (t *Table) Put(k *call.Key, row *kgo.Record, at int64) {
 	t.rows.Of(k).Put(rowSubkey, append(binary.AppendVarint(nil, at), encodeEvent(row)...))
 }
 
-// Delete removes the key's row.
+// Delete removes the key's row. With KeepsDeletions, it stores at as the time of the deletion.
 func (t *Table) Delete(k *call.Key, at int64) {
 	if !t.KeepsDeletions {
 		k.Delete() // the row is all that the key has
@@ -80,7 +81,8 @@ func (t *Table) DeletedAt(k *call.Key) (at int64, isDeleted bool) {
 	return at, isDeleted
 }
 
-// Join calls output with the key's row, or nil, for an event of the given time. It changes no state.
+// Join calls output with the key's current row, or with nil if the key has no row. It changes no state. at is
+// the event's time, and is only used in the error.
 func (t *Table) Join(k *call.Key, at int64, output func(row *kgo.Record) error) error {
 	k.Unchanged()
 	row, err := t.row(k)

@@ -18,7 +18,8 @@ type Deduplication struct {
 	Output        func(k *call.Key, event *kgo.Record, at int64) error
 }
 
-// Deduplicate implements window.Deduplicate.
+// Deduplicate returns the operation that forwards an event unless an event with the same key and ID was
+// forwarded within d.Period of its time. It implements window.Deduplicate.
 func Deduplicate(d Deduplication, clientProblems ...error) (Operation, Fold, error) {
 	var p problems
 	period, grace := p.millis("Period", d.Period, 0), p.millis("Grace", d.Grace, 0)
@@ -55,10 +56,14 @@ type deduplicator struct {
 	held   *heldEvents
 }
 
-// fold forwards an event, drops it, or holds it until that can be decided.
+// fold drops an event that is late or a duplicate, and forwards any other event. With several sources, it
+// stores the event instead, and a timer decides later whether it is a duplicate; see heldEvents.
 func (d *deduplicator) fold(k *call.Key, event Event) error {
 	at, now := event.Time, event.Now
-	if now > at+d.period+d.grace { // an event that it duplicates may have expired
+
+	// The ID of an event that this event duplicates may have expired by now.
+	isLate := now > at+d.period+d.grace
+	if isLate {
 		dropLate(k, event.Record)
 		return nil
 	}
@@ -73,13 +78,15 @@ func (d *deduplicator) fold(k *call.Key, event Event) error {
 		return nil
 	}
 	if d.isDuplicate(k, id, at) {
-		return nil // no Skip: unless a snapshot includes the event, a replay at a later time would report it as late
+		// Do not call k.Skip. A snapshot must include the event, or a replay at a later time would report the
+		// event as late.
+		return nil
 	}
 	return d.forward(k, id, at, encodeEvent(event.Record))
 }
 
-// idOf returns the digest of an event's ID, or "" without Deduplication.ID. All IDs thus have one length, so that none is a
-// prefix of another in byID.
+// idOf returns the digest of an event's ID, or "" if Deduplication.ID is nil. Digests all have the same length,
+// so no ID is a prefix of another ID in the keys of byID.
 func (d *deduplicator) idOf(event *kgo.Record) (string, error) {
 	if d.ID == nil {
 		return "", nil
@@ -110,7 +117,8 @@ func (d *deduplicator) forward(k *call.Key, id string, at int64, data []byte) er
 	return nil
 }
 
-// release forwards a held event unless it is a duplicate. This runs in a timer, whose own dead letter would lack the event.
+// release forwards a held event unless it is a duplicate. It runs in a timer, whose dead letter would not
+// contain the event, so it uses k.Try to make the event itself the dead letter if the output fails.
 func (d *deduplicator) release(k *call.Key, id string, at int64, data []byte) error {
 	if d.isDuplicate(k, id, at) {
 		return nil
@@ -118,8 +126,9 @@ func (d *deduplicator) release(k *call.Key, id string, at int64, data []byte) er
 	return k.Try(func() error { return d.forward(k, id, at, data) }, func() *kgo.Record { return storedEvent(data, at) })
 }
 
-// expiry returns when a key of byTime is deleted. A duplicate may be a period later, and is not late for another period and
-// the grace.
+// expiry returns the watermark at which a forwarded event is forgotten, given its key in byTime. The event is
+// needed for two periods plus the grace period: a duplicate's time may be one period later, and fold accepts
+// that duplicate for another period plus the grace period.
 func (d *deduplicator) expiry(key string) int64 { return leadingNumber(key) + 2*d.period + d.grace + 1 }
 
 // forget deletes an event from byID, given its key in byTime.
@@ -128,7 +137,7 @@ func (d *deduplicator) forget(k *call.Key, key string) {
 	d.byID.Of(k).Delete(id + at)
 }
 
-// emit emits the result for an encoded event.
+// emit decodes a stored event and passes it to Output.
 func (d *Deduplication) emit(k *call.Key, data []byte, at int64) error {
 	event, err := decodeEvent(data, at)
 	if err != nil {
@@ -137,11 +146,13 @@ func (d *Deduplication) emit(k *call.Key, data []byte, at int64) error {
 	return d.Output(k, event, at)
 }
 
-// heldEvents releases the events of several sources in an order that depends only on the logs.
+// heldEvents buffers the events of several sources, and releases them in an order that depends only on the
+// logs, not on how the sources were merged.
 //
-// An event is normally released when its grace period ends. One that arrives after that is deferred until the
-// watermark exceeds the time of its input, which it cannot have done before the event arrived. Deferred events
-// are stored with the others, where release 0.3 finds them if it takes the partition over.
+// An event is normally released when its grace period ends. An event that arrives after its grace period is
+// "deferred": it is released when the watermark exceeds the time that its input had on arrival, which cannot
+// have happened before the event arrived. Deferred events are stored together with the other events, where
+// release 0.3 finds them if it takes the partition over.
 type heldEvents struct {
 	grace    int64
 	events   *queue[string, []byte] // by time, ID and hash
@@ -151,6 +162,7 @@ type heldEvents struct {
 // deferredMark replaces the first half of a deferred event's hash.
 const deferredMark = "\xff\xff\xff\xff\xff\xff\xff\xff"
 
+// newHeldEvents returns a buffer that calls release for each event when the event is due.
 func newHeldEvents(grace int64, release func(k *call.Key, id string, at int64, data []byte) error) *heldEvents {
 	h := &heldEvents{grace: grace}
 	h.events = &queue[string, []byte]{
@@ -162,6 +174,8 @@ func newHeldEvents(grace int64, release func(k *call.Key, id string, at int64, d
 			return release(k, id, leadingNumber(key), data)
 		},
 	}
+
+	// This queue is only an index. Each key is a time of arrival, followed by the event's key in h.events.
 	h.deferred = &queue[string, int64]{
 		Map: flow.NewMap[string]("deferred", int64Codec),
 		due: func(key string) int64 { return leadingNumber(key) + 1 },
@@ -178,9 +192,11 @@ func newHeldEvents(grace int64, release func(k *call.Key, id string, at int64, d
 	return h
 }
 
-// hold stores an event until its release. now is the time of its input.
+// hold stores an encoded event and schedules its release. at is the event's time, and now is the current time
+// of the event's input.
 func (h *heldEvents) hold(k *call.Key, id string, at, now int64, data []byte) {
-	if now <= at+h.grace {
+	isWithinGrace := now <= at+h.grace
+	if isWithinGrace {
 		h.events.add(k, sortable(at)+id+digest(data), data)
 		return
 	}
@@ -192,9 +208,11 @@ func (h *heldEvents) hold(k *call.Key, id string, at, now int64, data []byte) {
 	h.deferred.add(k, sortable(now)+key, 0)
 }
 
-// firstNotDeferred is the head of h.events, in a timer. It looks only at the events whose grace period ends between
-// this timer and the next deferred release, so that the deferred events are not visited again by every call.
+// firstNotDeferred returns the next event to release from h.events. It skips deferred events, which h.deferred
+// releases. It must be called from a timer.
 func (h *heldEvents) firstNotDeferred(k *call.Key) (key string, data []byte, ok bool) {
+	// If there are deferred events, scan only the events whose grace period ends between this timer and the
+	// next deferred release. Otherwise every call would have to skip the same deferred events again.
 	from, to := "", "\xff"
 	if next, _, ok := h.deferred.first(k); ok {
 		from = sortable(k.Now().UnixMilli() - h.grace - closeDelay)

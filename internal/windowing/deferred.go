@@ -20,7 +20,8 @@ type deferredUpdate[A any] struct {
 	isChanged bool // since the call began
 }
 
-// addDeferred is gridWindows.add for windows that do not overlap.
+// addDeferred adds an event to a table's window, but leaves emitting the update to Finish. A call with many
+// events then emits each window only once. The windows must not overlap.
 func (g *gridWindows[A]) addDeferred(k *call.Key, event Event, id int64) error {
 	deferred, _ := k.Deferred.(*deferredUpdates[A])
 	if deferred == nil {
@@ -34,13 +35,16 @@ func (g *gridWindows[A]) addDeferred(k *call.Key, event Event, id int64) error {
 	if err != nil && err != errUnchanged {
 		return err
 	}
+
+	// The baseline is the aggregate from before the call, so the last event decides whether the window has
+	// changed.
 	u.at = event.Time
 	u.value = value
 	u.isChanged = err == nil
 	return nil
 }
 
-// of returns the update of a window, which it adds if necessary.
+// of returns the pending update of the window with the given ID, and creates it on first use.
 func (d *deferredUpdates[A]) of(id int64) *deferredUpdate[A] {
 	for i := len(d.updates) - 1; i >= 0; i-- { // most events are for the window of the previous one
 		if d.updates[i].id == id {
@@ -51,6 +55,7 @@ func (d *deferredUpdates[A]) of(id int64) *deferredUpdate[A] {
 	return &d.updates[len(d.updates)-1]
 }
 
+// Finish runs after the call's last event, and emits an update for each window whose aggregate has changed.
 func (d *deferredUpdates[A]) Finish(k *call.Key) error {
 	for _, u := range d.updates {
 		if !u.isChanged {

@@ -8,8 +8,10 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/collection"
 )
 
-// This file says whether an operation has closed something that a delayed event would change. Such an event is older than
-// Event.Now allows for. With the setting Exact, it either has its whole effect at its own time, or none, except in a table.
+// This file decides whether a delayed event is late. An event is delayed if it is older than Event.Now allows
+// for, and late if the operation has already closed something that the event would change. With Exact, a
+// delayed event either has its full effect at its own time, or no effect at all. Only a table can apply an
+// event partly; see ErrPartlyClosed.
 
 // ErrClosed is the error of a Fold with Exact for an event that is late. The fold has changed nothing.
 var ErrClosed = errors.New("the event is late")
@@ -17,7 +19,8 @@ var ErrClosed = errors.New("the event is late")
 // ErrPartlyClosed says that a table has dropped some of an event's windows. The fold has updated the others, and its call must succeed.
 var ErrPartlyClosed = errors.New("the event is late for some of its windows")
 
-// HaveClosed reports whether one of the windows of a time is closed at now. For sessions, only the fold can tell.
+// HaveClosed reports whether any window that contains the time at has closed by the time now. It always returns
+// false for sessions, whose bounds depend on the key's state, so that only the fold can tell.
 func (w Windows) HaveClosed(at, now int64) bool {
 	if w.kind == sessions {
 		return false
@@ -33,7 +36,7 @@ func (r sessionRules) hasClosed(k *call.Key, joined []string, at, now int64) boo
 		return closed.mayInclude(k, at, now)
 	}
 	if r.due(joined[0]) <= now {
-		return true // only a slower input has kept its timer from firing
+		return true // the session is due, and is only still stored because a slower input holds back its timer
 	}
 
 	// A closed session is more than a gap before the open ones, so only an event before their start can reach it.
@@ -41,8 +44,9 @@ func (r sessionRules) hasClosed(k *call.Key, joined []string, at, now int64) boo
 	return movesStart && closed.mayInclude(k, at, now)
 }
 
-// closedSession is a queue that keeps a key for one more gap after its last session has closed, with that session's end. A
-// delayed event could otherwise start a session that it should have extended.
+// closedSession remembers the end of a key's last closed session, and keeps the key for one more gap. A delayed
+// event could otherwise start a new session when it should have extended the closed session. It implements
+// anyQueue, so that the close timer removes it.
 //
 // It uses the fields of State that hold a count's newest window, which older releases ignore in sessions.
 type closedSession sessionRules
@@ -54,11 +58,18 @@ func (closedSession) remember(k *call.Key, id string) {
 	s.newestCount = 1 // without a count, encodeState omits newestStart
 }
 
-// mayInclude reports whether a time outside all open sessions may belong to a closed one.
+// mayInclude reports whether an event at the time at, which is outside all open sessions, may belong to a
+// closed session. It also returns true if the state no longer has the information to rule that out.
 func (c closedSession) mayInclude(k *call.Key, at, now int64) bool {
 	s := stateOf(k)
-	mayBeForgotten := at+c.gap+c.grace < now        // a session that ended a gap before it is no longer remembered
-	mayPrecedeMemory := at+c.grace+1 < k.KeptFrom() // a session that includes it closes no earlier
+
+	// A session that ended one gap before the event would have been forgotten by now.
+	mayBeForgotten := at+c.gap+c.grace < now
+
+	// A session that includes the event closes at at+grace+1 or later, which may be before closed sessions were
+	// kept.
+	mayPrecedeMemory := at+c.grace+1 < k.KeptFrom()
+
 	isRemembered := s.newestCount > 0 && at <= s.newestStart+c.gap
 	return mayBeForgotten || mayPrecedeMemory || isRemembered
 }
@@ -66,6 +77,7 @@ func (c closedSession) mayInclude(k *call.Key, at, now int64) bool {
 // due returns when the session is forgotten, which is a gap after it has closed.
 func (c closedSession) due(s *State) int64 { return s.newestStart + 2*c.gap + c.grace + 1 }
 
+// closeFirst forgets the closed session if it is due, and reports whether it did.
 func (c closedSession) closeFirst(k *call.Key, _ string) (bool, error) {
 	s := stateOf(k)
 	if s.newestCount == 0 || c.due(s) > s.due {
@@ -75,14 +87,17 @@ func (c closedSession) closeFirst(k *call.Key, _ string) (bool, error) {
 	return true, nil
 }
 
-// scheduleFirst sets no timer beside that of an open session, which keeps the key anyway.
+// scheduleFirst sets the close timer for forgetting the closed session. If an open session has already set the
+// timer, it does nothing, because the key is kept anyway.
 func (c closedSession) scheduleFirst(k *call.Key) {
 	if s := stateOf(k); s.newestCount > 0 && s.due == 0 {
 		schedule(k, c.due(s))
 	}
 }
 
-// hasClosed reports whether an event of a side comes too late to have all of its pairs, or contradicts an unmatched result.
+// hasClosed reports whether an event is too late for an exact join. An event is too late if one of its partners
+// may already have been deleted or emitted as unmatched, or if its own unmatched result is overdue. at is the
+// event's time, and now is the current time.
 func (j *joiner) hasClosed(k *call.Key, side *joinSide, at, now int64) bool {
 	if at >= now {
 		return false // it is not delayed
@@ -98,18 +113,21 @@ func (j *joiner) hasClosed(k *call.Key, side *joinSide, at, now int64) bool {
 		return true // an earlier owner without Linger may have deleted a partner
 	}
 
+	// All partners are still stored. Only the oldest matters, because its window closes first.
 	firstPartner := int64(-1)
 	for key := range collection.Of(k, other.Map).Subkeys(sortable(earliestPartner)) {
 		firstPartner = leadingNumber(key)
 		break
 	}
-	if firstPartner < 0 || firstPartner > latestPartner {
+	hasNoPartner := firstPartner < 0 || firstPartner > latestPartner
+	if hasNoPartner {
 		return side.unmatched != nil && latestPartner < now // the time for its own unmatched result has passed
 	}
 	return other.unmatched != nil && firstPartner+other.reach < now // that partner may have been emitted as unmatched
 }
 
-// exactLinkDelay is joinLinkDelay with Exact. A pair has the time of its later event, so only unmatched events are behind the clock.
+// exactLinkDelay returns how far a result's timestamp can be behind the clock in a join with Exact. A pair has
+// the time of its later event, so only unmatched events, which wait for their window to close, are behind.
 func exactLinkDelay(kind JoinKind, before, after int64) time.Duration {
 	switch kind {
 	case InnerJoin:

@@ -53,6 +53,8 @@ func encodeEvent(event *kgo.Record) []byte {
 func decodeEvent(data []byte, at int64) (*kgo.Record, error) {
 	data = bytes.Clone(data)
 	malformed := false
+
+	// next consumes one field. It notes an error in malformed, which is checked once at the end.
 	next := func() (field []byte) {
 		length, n := binary.Varint(data)
 		switch {
@@ -79,7 +81,8 @@ func decodeEvent(data []byte, at int64) (*kgo.Record, error) {
 	return event, nil
 }
 
-// storedEvent returns an encoded event for a dead letter. If it is malformed, the record's value is the encoding.
+// storedEvent decodes an event for a dead letter. It cannot fail: if data is malformed, it returns a record
+// with the raw data as its value.
 func storedEvent(data []byte, at int64) *kgo.Record {
 	event, err := decodeEvent(data, at)
 	if err != nil {

@@ -23,16 +23,18 @@ const (
 	discardTimer = "discard"
 )
 
-// closeDelay is how many milliseconds after the last open one an entry can close: one, and one more if it follows
-// an entry that was discarded.
+// closeDelay is the longest time, in milliseconds, from an entry's last open millisecond until it closes. It
+// normally closes 1 ms later, and takes another millisecond if the entry before it was discarded.
 const closeDelay = 2
 
-// delayOf converts milliseconds to a Spec.LinkDelay. A sum of the longest durations would overflow.
+// delayOf converts milliseconds to a Spec.LinkDelay. It caps the result, because a sum of the longest allowed
+// durations would overflow a time.Duration.
 func delayOf(millis int64) time.Duration {
 	return time.Duration(min(millis, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond
 }
 
-// schedule makes sure that the close timer fires no later than due.
+// schedule makes sure that the key's close timer fires no later than due. It never postpones the timer. The
+// discard timer is set 1 ms later, in case the close timer fails and becomes a dead letter.
 func schedule(k *call.Key, due int64) {
 	s := stateOf(k)
 	firesInTime := s.due != 0 && s.due <= due
@@ -80,7 +82,8 @@ func (q *queue[K, V]) first(k *call.Key) (key K, value V, ok bool) {
 	return key, value, false
 }
 
-// firstKey is like first, but need not decode the value.
+// firstKey returns the key of the entry that closes next, if there is one. Unlike first, it avoids decoding the
+// value where it can.
 func (q *queue[K, V]) firstKey(k *call.Key) (key K, ok bool) {
 	if q.head != nil {
 		key, _, ok = q.first(k)
@@ -101,7 +104,9 @@ func (q *queue[K, V]) firstKey(k *call.Key) (key K, ok bool) {
 	return *parsed, ok
 }
 
-// closeFirst removes the first entry if it is due, and reports whether it was.
+// closeFirst closes the queue's first entry if the entry is due, and reports whether it did. Closing emits the
+// entry's result and deletes the entry. timer is the name of the timer that has fired: the discard timer only
+// deletes the entry, because its output has already failed.
 func (q *queue[K, V]) closeFirst(k *call.Key, timer string) (bool, error) {
 	var key K
 	var value V
@@ -115,7 +120,7 @@ func (q *queue[K, V]) closeFirst(k *call.Key, timer string) (bool, error) {
 		return false, nil
 	}
 
-	if q.output != nil && timer == closeTimer { // the discard timer follows an output that has failed
+	if q.output != nil && timer == closeTimer {
 		if err := q.output(k, key, value); err != nil {
 			return false, err
 		}
@@ -135,7 +140,8 @@ func (q *queue[K, V]) scheduleFirst(k *call.Key) {
 	}
 }
 
-// anyQueue is a queue of any key and value type.
+// anyQueue is anything whose entries the close timer removes; see closeEntries. It hides the key and value
+// types of a queue.
 type anyQueue interface {
 	closeFirst(k *call.Key, timer string) (bool, error)
 	scheduleFirst(k *call.Key)
@@ -159,7 +165,8 @@ func closeEntries(queues ...anyQueue) func(context.Context, *call.Key, string) e
 			}
 		}
 
-		// schedule never postpones a timer, so it must start from none. If none is set afterwards, nothing is stored.
+		// Set the timer for the next entry. schedule never postpones a timer, so clear the due time first. If
+		// no queue sets it again, all queues are empty and the key can be deleted.
 		stateOf(k).due = 0
 		for _, q := range queues {
 			q.scheduleFirst(k)

@@ -65,12 +65,14 @@ type joinEvent struct {
 // and a number. The key of any other event also has the time of its input.
 const joinKeySize = sortableSize + digestSize + sortableSize
 
+// isMissing reports whether e stands for the absent partner of an unmatched event.
 func (e joinEvent) isMissing() bool { return e.key == "" }
 
 func (e joinEvent) time() int64 { return leadingNumber(e.key) }
 
-// arrival returns the time of the event's input when it arrived. Within the grace period that decides no
-// pair, so the event's own time stands in for it.
+// arrival returns the time that the event's input had when the event arrived. That time is not stored for an
+// event that arrived within the grace period, because it cannot affect any pair. The event's own time is
+// returned instead.
 func (e joinEvent) arrival() int64 {
 	if len(e.key) > joinKeySize {
 		return leadingNumber(e.key[joinKeySize:])
@@ -78,7 +80,8 @@ func (e joinEvent) arrival() int64 {
 	return e.time()
 }
 
-// Join implements window.Join, LeftJoin and OuterJoin.
+// Join validates a windowed join, and returns its operation and a fold for each side. It implements
+// window.Join, LeftJoin and OuterJoin.
 func Join(s JoinSpec, clientProblems ...error) (Operation, JoinFolds, error) {
 	kind := s.Kind
 	var p problems
@@ -117,7 +120,9 @@ func Join(s JoinSpec, clientProblems ...error) (Operation, JoinFolds, error) {
 	return op, folds, nil
 }
 
-// declare adds the collections of a side to op, and returns their queues.
+// declare sets up the storage of one side: a collection for its events and, if emitsUnmatched is set, a second
+// collection that marks the events without a partner. It adds the collections to op under the given names, and
+// returns the queues that the close timer must serve.
 func (j *joiner) declare(op *Operation, side *joinSide, name, unmatchedName string, emitsUnmatched bool) []anyQueue {
 	side.keep = side.reach + j.grace + j.Linger.Milliseconds()
 	side.queue = &queue[string, []byte]{
@@ -136,7 +141,8 @@ func (j *joiner) declare(op *Operation, side *joinSide, name, unmatchedName stri
 	}
 	op.Collections = append(op.Collections, side.unmatched.Map)
 
-	if j.Linger == 0 { // one call can emit an event and delete it
+	// Without Linger, an event expires just when its unmatched result is due, so one call does both.
+	if j.Linger == 0 {
 		side.output = func(k *call.Key, key string, data []byte) error {
 			return j.emitUnmatched(k, side, joinEvent{key, data})
 		}
@@ -144,7 +150,7 @@ func (j *joiner) declare(op *Operation, side *joinSide, name, unmatchedName stri
 		return []anyQueue{side}
 	}
 
-	// The event stays longer than its result may wait, so each has its own queue.
+	// With Linger, the unmatched result is due before the event expires, so the timer serves both queues.
 	side.unmatched.output = func(k *call.Key, key string, _ int64) error {
 		data, _ := side.Of(k).Get(key)
 		return j.emitUnmatched(k, side, joinEvent{key, data})
@@ -167,46 +173,57 @@ func joinLinkDelay(kind JoinKind, before, after, grace int64) time.Duration {
 	case LeftJoin: // a left event can arrive up to before after its window has closed
 		return delayOf(before + after + grace + closeDelay)
 	}
-	// In a flow with links, such an event postpones the key's timer to its arrival, also for the other side.
+	// In an outer join, events of both sides can arrive after their window has closed. In a flow with links,
+	// they postpone the key's timer to their arrival, which also delays the results of the other side.
 	return delayOf(2*max(before, after) + grace + closeDelay)
 }
 
-// fold returns the fold for the events of a side.
+// fold returns the Fold for one side. Unless an event is late, the Fold stores it, and emits a pair for each
+// partner that the other side has stored.
 func (j *joiner) fold(side *joinSide) Fold {
 	return func(k *call.Key, arrived Event) error {
 		event, at, now := arrived.Record, arrived.Time, arrived.Now
 		if j.Exact && j.hasClosed(k, side, at, now) {
 			return ErrClosed
 		}
-		lastWindowEnd := at + j.left.reach + j.right.reach // that of the latest partner that it could have
+
+		// The event can still pair until the window of its latest possible partner has closed.
+		lastWindowEnd := at + j.left.reach + j.right.reach
 		if !j.Exact && now > lastWindowEnd+j.grace {
 			dropLate(k, event)
 			return nil
 		}
 
-		e := j.store(k, side, encodeEvent(event), at, now) // first, because in a self-join it pairs with itself
+		// Store the event before looking for partners, because in a self-join it pairs with itself.
+		e := j.store(k, side, encodeEvent(event), at, now)
 		matched, err := j.emitPairs(k, side, e)
 		if err == nil && j.Left == j.Right { // it is also a right event
 			_, err = j.emitPairs(k, j.right, e)
 		}
 
-		if !matched && side.unmatched != nil { // a partner that arrives in time removes it again
+		// Mark the event as unmatched for now. A partner that arrives in time removes the mark.
+		if !matched && side.unmatched != nil {
 			side.unmatched.add(k, e.key, 0)
 		}
 		return err
 	}
 }
 
-// store adds an event to a side. Its key does not depend on the merge order.
+// store adds an encoded event to a side, and schedules its expiry. The entry's key consists of the event's
+// time, a hash and a number, so it does not depend on the order in which the inputs were merged. If the event
+// arrived after the grace period, the key also ends with now, which inTime needs.
 func (j *joiner) store(k *call.Key, side *joinSide, data []byte, at, now int64) joinEvent {
 	hash, arrival := digest(data), ""
-	// With Exact, an accepted event gets all of its pairs. An older release that takes over would omit some if it knew the arrival.
+
+	// With Exact, an accepted event gets all of its pairs, so the arrival is not stored. An older release that
+	// takes over would use it to omit some pairs.
 	if !j.Exact && now > at+j.grace {
 		arrival = sortable(now)
 		hash = digest([]byte(hash + arrival))
 	}
 
-	// Identical events are numbered downwards, so that the first of them has the last number used.
+	// Identical events are numbered downwards. The first entry with the prefix then has the most recently used
+	// number, and one lookup finds it.
 	prefix, number := sortable(at)+hash, int64(math.MaxInt64)
 	if key, ok := collection.Of(k, side.Map).FirstSubkey(prefix, prefix+"\xff"); ok {
 		number = leadingNumber(key[len(prefix):]) - 1
@@ -217,7 +234,8 @@ func (j *joiner) store(k *call.Key, side *joinSide, data []byte, at, now int64) 
 	return e
 }
 
-// emitPairs emits the pairs of a new event of a side, and reports whether it has any.
+// emitPairs emits a pair of the new event e with each partner that the opposite side has stored, and marks
+// those partners as matched. It reports whether there was any pair.
 func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent) (matched bool, err error) {
 	other := j.opposite(side)
 	partners := collection.Of(k, other.Map)
@@ -249,8 +267,10 @@ func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent) (matched bo
 	return matched, nil
 }
 
-// inTime reports whether two events within each other's windows arrived in time to pair. The watermark never
-// exceeds the time of an input. So if they did, the first is still stored when the second arrives, in either order.
+// inTime reports whether two events that lie within each other's windows also arrived early enough to pair.
+//
+// It compares the times of their inputs on arrival, which the watermark never exceeds. If the result is true,
+// the first event is therefore still stored when the second arrives, in whichever order they are merged.
 func (j *joiner) inTime(left, right joinEvent) bool {
 	leftOpenUntil, rightOpenUntil := left.time()+j.left.reach+j.grace, right.time()+j.right.reach+j.grace
 	switch {
@@ -266,7 +286,7 @@ func (j *joiner) inTime(left, right joinEvent) bool {
 	return max(left.arrival(), right.arrival()) <= max(leftOpenUntil, rightOpenUntil)
 }
 
-// isOneEvent reports whether a pair is that of an event with itself.
+// isOneEvent reports whether left and right are the same event, which happens only in a self-join.
 func (j *joiner) isOneEvent(left, right joinEvent) bool {
 	return j.Left == j.Right && left.key == right.key
 }
@@ -304,7 +324,8 @@ func failedPair(left, right joinEvent) *kgo.Record {
 	return r
 }
 
-// emit emits the result for two events, of which one may be missing.
+// emit decodes two events and passes them to Output, with the time of the later event. For an unmatched result,
+// one of the events is missing and is passed as nil.
 func (j *joiner) emit(k *call.Key, left, right joinEvent) (err error) {
 	var events [2]*kgo.Record
 	var at int64

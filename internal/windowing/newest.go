@@ -14,7 +14,8 @@ import (
 // slot is the place in a key's state for the aggregate of the window State.newestStart.
 type slot[A any] interface {
 	isUsed(k *call.Key) bool
-	// add adds an event to the aggregate, or to the zero value if the slot is not used. Unless the result fits, it must be moved.
+	// add adds an event to the aggregate, or to the zero value if the slot is empty.
+	// If fits is false, the aggregate has outgrown the slot, and the caller must move it to the collection.
 	add(k *call.Key, event Event) (_ A, fits bool, _ error)
 	// encode returns the aggregate as an entry of the collection.
 	encode(k *call.Key) (data []byte, version int, err error)
@@ -23,14 +24,19 @@ type slot[A any] interface {
 	clear(k *call.Key)
 }
 
-// newestWindow is the queue of at most one window that a state holds.
+// newestWindow keeps a key's newest window in a slot of the key's state, and all older windows in a collection.
+// As an anyQueue, it closes only the window in the slot.
 type newestWindow[A any] struct {
 	slot       slot[A]
 	older      *queue[int64, A]
 	addToOlder addFunc[A]
 }
 
-// add is an addFunc. It never finds the window in the slot unchanged, so only a count may use it for a table.
+// add adds an event to the window with the given ID, in the slot or in the collection, and returns the new
+// aggregate.
+//
+// It never returns errUnchanged for the window in the slot. A table may therefore use it only for a count,
+// which changes with every event.
 func (n *newestWindow[A]) add(k *call.Key, id int64, event Event, baseline *collection.Baseline) (A, error) {
 	if n.belongsToOlder(k, id) {
 		return n.addToOlder(k, id, event, baseline)
@@ -47,8 +53,9 @@ func (n *newestWindow[A]) add(k *call.Key, id int64, event Event, baseline *coll
 	return value, err
 }
 
-// belongsToOlder reports whether a window's place is the collection. Even the newest one can be there: if it has not fit into the
-// slot, or if it is from before its job switched formats.
+// belongsToOlder reports whether the window with the given ID belongs in the collection instead of the slot.
+// Even the newest window can be in the collection: it may have outgrown the slot, or have been stored before
+// its job switched formats.
 func (n *newestWindow[A]) belongsToOlder(k *call.Key, id int64) bool {
 	if n.slot.isUsed(k) {
 		return id < stateOf(k).newestStart
@@ -58,8 +65,11 @@ func (n *newestWindow[A]) belongsToOlder(k *call.Key, id int64) bool {
 	if older.Len() == 0 {
 		return false
 	}
+
+	// Try the exact key first. Unlike a range query, Has does not read the local store for an entry that has
+	// changed.
 	subkey := collection.IntSubkey(id)
-	if older.Has(subkey) { // unlike a range, this reads no local store for an entry that has changed
+	if older.Has(subkey) {
 		return true
 	}
 	_, hasLater := older.FirstSubkey(subkey, "") // the slot is only for a window after all others
@@ -77,7 +87,8 @@ func (n *newestWindow[A]) moveToOlder(k *call.Key) {
 	n.slot.clear(k)
 }
 
-// closeFirst is like queue.closeFirst, for the window in the slot.
+// closeFirst emits and removes the window in the slot if the window is due, and reports whether it was. The
+// discard timer only removes the window, because its output has already failed.
 func (n *newestWindow[A]) closeFirst(k *call.Key, timer string) (bool, error) {
 	s := stateOf(k)
 	if !n.slot.isUsed(k) || n.older.due(s.newestStart) > s.due {
@@ -97,19 +108,22 @@ func (n *newestWindow[A]) closeFirst(k *call.Key, timer string) (bool, error) {
 	return true, nil
 }
 
+// scheduleFirst makes sure that the close timer fires for the window in the slot, if there is one.
 func (n *newestWindow[A]) scheduleFirst(k *call.Key) {
 	if n.slot.isUsed(k) {
 		schedule(k, n.older.due(stateOf(k).newestStart))
 	}
 }
 
-// counts returns the storage for a count whose older windows are in the given queue.
+// counts is the windowStorage of Count. It keeps the newest window's count in the key's State, and the other
+// counts in the collection older.
 func counts(a *Aggregation[int64], older *queue[int64, int64]) timeWindows[int64] {
 	newest := &newestWindow[int64]{countSlot{}, older, inMap(a, older).add}
 	return timeWindows[int64]{
 		add: newest.add,
 		read: func(ctx context.Context, source flow.Source, key string, s State) ([]flow.Entry[int64, int64], error) {
-			// The State was read first. If its window has moved to the queue since, it is found there.
+			// s was read before the collection, and its window may have moved to the collection in between. The
+			// window must then not be returned twice.
 			all, err := readAll(ctx, older.Map, source, key)
 			if err != nil {
 				return nil, err
@@ -125,7 +139,8 @@ func counts(a *Aggregation[int64], older *queue[int64, int64]) timeWindows[int64
 	}
 }
 
-// countSlot is State.newestCount.
+// countSlot is the slot of a count, which is stored in State.newestCount. A count of 0 means that the slot is
+// empty.
 type countSlot struct{}
 
 func (countSlot) isUsed(k *call.Key) bool           { return stateOf(k).newestCount > 0 }

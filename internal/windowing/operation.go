@@ -1,9 +1,10 @@
-// Package windowing has the operations on event time that packages window and stream share: aggregations, joins and
-// deduplication. Package window documents their behavior. Times are Unix milliseconds.
+// Package windowing has the operations on event time that packages window and stream share: aggregations, joins
+// and deduplication. Those two packages are called its clients. Package window documents the behavior of the
+// operations. Times are Unix milliseconds.
 //
-// A constructor returns an [Operation] with its folds, from which the client builds its spec. The client passes each [Event] in,
-// and emits the results in its output function. A constructor's error lists all invalid arguments, followed by the problems
-// that the client has found in its own.
+// A constructor returns an [Operation] and its folds, from which the client builds its spec. The client passes
+// each [Event] to a fold, and emits the results in its output function. A constructor's error lists all invalid
+// arguments, followed by clientProblems, which the client has found in its own arguments.
 package windowing
 
 import (
@@ -51,7 +52,7 @@ type Event struct {
 // ErrClock fails the calls of a spec without WatermarkClock.
 var ErrClock = errors.New("window: Spec.Clock was changed, but windows need flow.WatermarkClock; keep the clock that the constructor set")
 
-// dropLate reports a late event that changes no window.
+// dropLate reports an event as late, and ends its call without changing or creating a state for the key.
 func dropLate(k *call.Key, event *kgo.Record) {
 	k.ReportLate(event)
 	if k.Exists() {

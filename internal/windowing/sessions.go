@@ -14,7 +14,7 @@ func sessionSpan(id string) span {
 	return span{start: start, end: end, from: start, to: end + 1}
 }
 
-// mergedSessionID returns the ID of the session that an event forms with those that it joins.
+// mergedSessionID returns the ID of the session that spans all joined sessions and an event at the time at.
 func mergedSessionID(joined []string, at int64) string {
 	start, end := at, at
 	for _, id := range joined {

@@ -25,10 +25,11 @@ type State struct {
 // stateOf returns the key's state, which is a State or a type that embeds one.
 func stateOf(k *call.Key) *State { return k.State.(interface{ self() *State }).self() }
 
+// self is promoted to the types that embed State, which lets stateOf reach the State in any of them.
 func (s *State) self() *State { return s }
 
-// stateCodec returns the codec of State. The definition is part of its ID, so that flow refuses
-// snapshots that were written under another one.
+// stateCodec returns the codec of State. The operation's definition is part of the codec ID, so that flow
+// refuses snapshots that were written under a different definition.
 func stateCodec(definition string) flow.Codec[State] {
 	id := "window:" + definition
 	hash := definitionHash(id)
@@ -39,6 +40,7 @@ func stateCodec(definition string) flow.Codec[State] {
 	})
 }
 
+// definitionHash condenses a codec ID to the number in State.definition.
 func definitionHash(codecID string) uint64 { return uint64(leadingNumber(digest([]byte(codecID)))) }
 
 // encodeState writes the fields as varints. The last two are omitted unless the state has a count.
@@ -51,7 +53,8 @@ func encodeState(s State) ([]byte, error) {
 	return data, nil
 }
 
-// decodeState reverses encodeState. It refuses a count that is not positive, and so the window of an aggregateState.
+// decodeState reverses encodeState. It accepts either a due time alone, or all three fields with a positive
+// count. It thereby refuses an aggregateState with a window, which has a negative number in place of the count.
 func decodeState(data []byte) (s State, err error) {
 	rest := data
 	for i, field := range [...]*int64{&s.due, &s.newestStart, &s.newestCount} {

@@ -16,7 +16,8 @@ type problems []error
 
 func (p *problems) add(format string, args ...any) { *p = append(*p, fmt.Errorf(format, args...)) }
 
-// millis validates a duration of at least least, and returns it in milliseconds.
+// millis returns d in milliseconds. It adds a problem for the argument called name unless d is a whole number
+// of milliseconds between least and maxDuration.
 func (p *problems) millis(name string, d, least time.Duration) int64 {
 	switch {
 	case d > maxDuration:
@@ -29,7 +30,8 @@ func (p *problems) millis(name string, d, least time.Duration) int64 {
 	return d.Milliseconds()
 }
 
-// err returns nil if there are no problems, and the others are all nil.
+// err joins the problems and the errors in others into one error about the operation called what. It returns
+// nil if there is nothing to report.
 func (p problems) err(what string, others []error) error {
 	if err := errors.Join(append(p, others...)...); err != nil {
 		return fmt.Errorf("window: invalid %s: %w", what, err)

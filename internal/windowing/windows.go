@@ -24,17 +24,17 @@ const (
 	months
 )
 
-// Tumbling implements window.Tumbling.
+// Tumbling returns consecutive windows of a fixed size; see window.Tumbling.
 func Tumbling(size, grace time.Duration) Windows {
 	return Windows{kind: tumbling, size: size, advance: size, grace: grace}
 }
 
-// Hopping implements window.Hopping.
+// Hopping returns windows of a fixed size that start at every multiple of advance; see window.Hopping.
 func Hopping(size, advance, grace time.Duration) Windows {
 	return Windows{kind: hopping, size: size, advance: advance, grace: grace}
 }
 
-// Sessions implements window.Sessions.
+// Sessions returns windows that end when a key has no event for longer than gap; see window.Sessions.
 func Sessions(gap, grace time.Duration) Windows {
 	return Windows{kind: sessions, gap: gap, grace: grace}
 }
@@ -64,6 +64,7 @@ func (w Windows) String() string {
 	return "undefined"
 }
 
+// check adds a problem to p for each invalid argument that the windows were created with.
 func (w Windows) check(p *problems) {
 	switch w.kind {
 	case tumbling:
@@ -83,6 +84,8 @@ func (w Windows) check(p *problems) {
 	p.millis("grace", w.grace, 0)
 }
 
+// checkHopping adds a problem to p unless size and advance are valid, and put every event into at least one
+// window and at most maxWindowsPerEvent.
 func (w Windows) checkHopping(p *problems) {
 	before := len(*p)
 	size := p.millis("size", w.size, time.Millisecond)
@@ -135,7 +138,8 @@ type grid struct {
 	assign func(at, now int64) (first, firstOpen, position int64)
 }
 
-// grid does not apply to sessions. The ID of a tumbling or hopping window is its start.
+// grid returns the mapping from event times to windows. It must not be called for sessions. For tumbling and
+// hopping windows, a window's ID is its start time, and an event's position is its time.
 func (w Windows) grid() grid {
 	if w.zone != nil {
 		return w.calendarGrid()
@@ -147,6 +151,8 @@ func (w Windows) grid() grid {
 		assign: func(at, now int64) (first, firstOpen, position int64) {
 			// startAfter returns the first window start that is greater than t. No window starts before the Unix epoch.
 			startAfter := func(t int64) int64 { return max(t+advance, 0) / advance * advance }
+
+			// A window contains the event only if start+size > at, and is still open if start+size+grace > now.
 			first = startAfter(at - size)
 			firstOpen = max(first, startAfter(now-size-grace))
 			return first, firstOpen, at
@@ -154,7 +160,8 @@ func (w Windows) grid() grid {
 	}
 }
 
-// EndPeriod returns a number of milliseconds that divides each time that is the given delay after the end of a window.
+// EndPeriod returns a period, in milliseconds, such that end+delay is a multiple of the period for the end of
+// every window. For example, it returns 10,000 for one-minute tumbling windows and a delay of 10 seconds.
 func (w Windows) EndPeriod(delay time.Duration) int64 {
 	var period int64
 	switch w.kind {
@@ -178,7 +185,7 @@ func greatestCommonDivisor(a, b int64) int64 {
 // Grace returns the grace period.
 func (w Windows) Grace() time.Duration { return w.grace }
 
-// Gap returns that of sessions, or else 0.
+// Gap returns the gap of session windows, and 0 for all other windows.
 func (w Windows) Gap() time.Duration { return w.gap }
 
 // AreSessions reports whether w comes from Sessions.

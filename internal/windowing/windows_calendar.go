@@ -6,17 +6,17 @@ import (
 	"time"
 )
 
-// Days implements window.Days.
+// Days returns one window per calendar day in zone; see window.Days.
 func Days(zone *time.Location, grace time.Duration) Windows {
 	return Windows{kind: days, zone: zone, grace: grace}
 }
 
-// Weeks implements window.Weeks.
+// Weeks returns one window per week in zone, beginning on the weekday first; see window.Weeks.
 func Weeks(zone *time.Location, first time.Weekday, grace time.Duration) Windows {
 	return Windows{kind: weeks, zone: zone, firstDay: first, grace: grace}
 }
 
-// Months implements window.Months.
+// Months returns one window per calendar month in zone; see window.Months.
 func Months(zone *time.Location, grace time.Duration) Windows {
 	return Windows{kind: months, zone: zone, grace: grace}
 }
@@ -42,8 +42,8 @@ func checkZone(p *problems, zone *time.Location) {
 	}
 }
 
-// isCustomOffset reports whether a zone has a constant offset that its name does not stand for, as a result of
-// time.FixedZone may.
+// isCustomOffset reports whether a zone has a constant offset that the time zone database does not have under
+// the zone's name. An example is time.FixedZone("Europe/Paris", 3600).
 func isCustomOffset(zone *time.Location) bool {
 	constantOffset := func(zone *time.Location) (seconds int, ok bool) {
 		t := time.Unix(0, 0).In(zone)
@@ -65,7 +65,9 @@ func isCustomOffset(zone *time.Location) bool {
 	return !isConstant || namedOffset != offset
 }
 
-// calendarGrid identifies a window by its first date, as in 20240131. Dates are otherwise held as midnight in UTC.
+// calendarGrid returns the grid of days, weeks or months. A window's ID is its first date as a decimal number,
+// such as 20240131, and an event's position is the ID of its only window. In calculations, a date is
+// represented as midnight in UTC.
 func (w Windows) calendarGrid() grid {
 	grace := w.grace.Milliseconds()
 	return grid{
@@ -129,6 +131,7 @@ func startOfDay(date time.Time, zone *time.Location) int64 {
 		return int64(offset)
 	}
 
+	// Compare the zone's offsets a day before and a day after. Usually they are equal.
 	const margin = int64(day / time.Second)
 	midnight := date.Unix()
 	from := midnight - margin
@@ -138,6 +141,7 @@ func startOfDay(date time.Time, zone *time.Location) int64 {
 		return start * 1000
 	}
 
+	// The clocks change near this midnight. Find the exact second.
 	secondsToChange := sort.Search(int(2*margin), func(i int) bool { return offsetAt(from+int64(i)) != before })
 	change := from + int64(secondsToChange)
 	if start >= change {

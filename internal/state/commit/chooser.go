@@ -28,18 +28,18 @@ type txnChooser struct {
 	offsetCommitTimes []time.Duration
 }
 
-// offsetCommitSamples is the number of offset commits whose shortest counts as the usual one. A single one says little, because it
-// may have waited for a pooled connection, or opened one.
+// offsetCommitSamples is the number of recent offset commits whose shortest duration counts as the usual
+// duration. A single sample says little, because the request may have had to wait for a connection or open one.
 const offsetCommitSamples = 4
 
-// choose decides whether the batch joins a shared transaction or uses the partition's own
-// producer. In the latter case the returned session is nil.
+// choose returns the Txn for a batch: either a part in a shared transaction together with its session, or the
+// partition's own producer and a nil session. A batch that must isolate its records is never shared.
 func (c *txnChooser) choose(batch []*Write, isolateRecords bool) (Txn, *producerSession) {
 	current := c.cfg.Shared.currentSession()
 	if c.session != nil && c.session != current {
 		// The session has ended. The partition may join the next one only after a commit on its own producer.
 		if c.session.hasUnansweredRequest.Load() {
-			c.offsetTrust.suspend()
+			c.offsetTrust.suspend() // the delayed request could make the coordinator drop a later offset commit
 		}
 		c.session = nil
 	}
@@ -56,23 +56,25 @@ func (c *txnChooser) choose(batch []*Write, isolateRecords bool) (Txn, *producer
 	return c.cfg.Broker.Txn, nil
 }
 
-// planSharedID returns the shared transactional ID that the next commit names in its metadata, and the session that the
-// partition may join once that commit succeeds. It remembers the ID at once, because the transaction may commit despite
-// an error.
+// planSharedID returns the shared transactional ID that the next commit names in its metadata, and the session
+// that the partition may join once that commit succeeds. It remembers the ID immediately, because the
+// transaction may commit even if it returns an error.
 func (c *txnChooser) planSharedID(isFinalCommit bool) (sharedID string, session *producerSession) {
 	current := c.cfg.Shared.currentSession()
 	if current == nil {
 		return c.sharedID, nil // keep the ID: the previous session may have left a transaction open
 	}
 	if isFinalCommit {
-		return "", nil // or the next owner would fence the producer of this member's other partitions
+		// Name no ID. The next owner would fence it, and this member's other partitions still use that
+		// producer.
+		return "", nil
 	}
 
 	c.sharedID = current.name
 	return current.name, current
 }
 
-// onOffsetsSent notes how long an offset commit took.
+// onOffsetsSent records the duration of an offset commit. onProduced compares with the most recent durations.
 func (c *txnChooser) onOffsetsSent(took time.Duration) {
 	if len(c.offsetCommitTimes) == offsetCommitSamples {
 		c.offsetCommitTimes = slices.Delete(c.offsetCommitTimes, 0, 1)
@@ -80,7 +82,9 @@ func (c *txnChooser) onOffsetsSent(took time.Duration) {
 	c.offsetCommitTimes = append(c.offsetCommitTimes, took)
 }
 
-// onProduced notes how long the records of a transaction took.
+// onProduced records whether producing a transaction's records took unusually long compared with an offset
+// commit. If so, choose keeps the partition's records out of shared transactions, where they would delay other
+// partitions.
 func (c *txnChooser) onProduced(took time.Duration) {
 	var usualOffsetCommit time.Duration
 	if len(c.offsetCommitTimes) > 0 {
@@ -89,7 +93,8 @@ func (c *txnChooser) onProduced(took time.Duration) {
 	c.lastProduceSlow = isSlowProduce(took, usualOffsetCommit)
 }
 
-// onCommitted notes what a committed transaction has named in its metadata, and where it ran.
+// onCommitted records the shared ID that a committed transaction has named, which allows the partition to join
+// that ID's session from now on. It also records the session that ran the transaction, for isSharing.
 func (c *txnChooser) onCommitted(a *attemptResult) {
 	c.session = a.nextSession
 	c.sharedID = a.sharedID

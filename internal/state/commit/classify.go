@@ -94,9 +94,12 @@ type conflictDetector struct {
 	cleanCommits int  // commits that succeeded at the first attempt since lastFence
 }
 
-// recordFence counts a producer fence and reports whether the count indicates a conflict.
+// recordFence counts that the producer was fenced, and reports whether the recent fences indicate another
+// service with the same transactional ID.
 func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
-	if generation != d.generation || now.Sub(d.lastFence) > producerFenceWindow {
+	// A rebalance explains a fence, and fences that are far apart are unrelated.
+	startsNewSeries := generation != d.generation || now.Sub(d.lastFence) > producerFenceWindow
+	if startsNewSeries {
 		*d = conflictDetector{generation: generation}
 	}
 	if d.fences == 0 {
@@ -108,11 +111,14 @@ func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
 	d.lastFence = now
 	d.cleanCommits = 0
 
+	// A stale owner and its successor also fence each other for a moment. Rule that out: either a commit has
+	// proved the generation valid, or the fences have lasted too long for a takeover.
 	outlastsTakeover := now.Sub(d.firstFence) >= minUnconfirmedConflict
 	return d.fences >= maxProducerFences && (d.confirmed || outlastsTakeover)
 }
 
-// recordCommit counts a transaction that committed after the given number of attempts.
+// recordCommit counts a transaction that committed after the given number of attempts. Any commit proves that
+// the generation is valid, but only a series of commits without retries clears the count of fences.
 func (d *conflictDetector) recordCommit(attempts int) {
 	d.confirmed = true
 	if attempts > 1 {

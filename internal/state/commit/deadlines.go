@@ -30,11 +30,13 @@ func (d *deadlines) minBatchTime() time.Duration {
 	return min(d.cfg.Timeout*4/5, max(d.cfg.Timeout/10, d.cfg.FenceWait+time.Second))
 }
 
-// takeOverdue removes and returns the queued writes that would have waited for more than twice
-// Timeout, without any progress, if the next batch failed too.
+// takeOverdue removes and returns the queued writes that should fail without an attempt, after the batch ahead
+// of them has timed out. A write is overdue if another failed batch would make it wait for more than twice
+// Timeout without any progress.
 func (d *deadlines) takeOverdue() []*Write {
 	cutoff := time.Now().Add(d.minBatchTime() - 2*d.cfg.Timeout)
-	if !d.lastProgress.Before(cutoff) {
+	hasRecentProgress := !d.lastProgress.Before(cutoff)
+	if hasRecentProgress {
 		return nil
 	}
 	return d.cfg.Queue.takeBefore(cutoff)

@@ -3,7 +3,7 @@
 //
 // Each ownership of a partition has a [Queue] of writes and a [GroupCommit], whose goroutine runs one
 // transaction at a time. Writes that arrive while a transaction is in flight form the next batch. A
-// single write is sent at once unless Linger is set. Offsets that advance without a write are
+// single write is sent immediately unless Linger is set. Offsets that advance without a write are
 // committed in the same way, at every CommitInterval and when the partition is released. When many
 // partitions are busy, a [SharedCommitter] combines their transactions.
 //
@@ -21,13 +21,14 @@
 //	    if that fails, find out whether it committed           resolve.go
 //	complete every write
 //
-// Between two batches, it writes the tombstones again that the offsets have not passed, before they expire; see tombstones.go.
+// Between two batches, the GroupCommit renews the tombstones whose events the committed offsets have not
+// passed yet, so that they do not expire; see tombstones.go.
 //
 // A [Submitter] queues batches whose callers do not wait for the commit. It merges consecutive ones into one write.
 //
 // Offsets are sent before records. From transaction.version 2 on, producing first is several times slower,
 // because the leader waits for the previous transaction's markers in steps of 20 ms, whereas an offset commit can be
-// retried at once. On a slow network, the records may be sent before the offset commit has its response; see overlap.go.
+// retried immediately. On a slow network, the records may be sent before the offset commit has its response; see overlap.go.
 //
 // # Invariants
 //

@@ -14,9 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// This file stops a stale owner. The group coordinator rejects an offset commit with an old generation. But a stale owner can
-// also get a current generation or a new producer epoch, so it reads the last commit before it uses either. The root
-// package's fence.go explains why that is sufficient.
+// This file stops a stale owner. The group coordinator rejects an offset commit with an old generation. A stale
+// owner can still obtain a current generation or a new producer epoch, however, so every owner reads the
+// group's last commit before it uses either. The root package's fence.go explains why this is sufficient.
 
 // fence decides as which member an ownership commits, and finds out whether another owner has superseded it. Only the
 // goroutine that commits uses it.
@@ -94,6 +94,8 @@ func (f *fence) sendWithGeneration(ctx context.Context, a *attemptResult, member
 			return result, err
 		}
 
+		// The generation was rejected. Wait to see whether the member keeps the partition in the next
+		// generation.
 		rejected := member.Generation
 		rejectedAt := time.Now()
 		if err := onRejected(ctx, rejected); err != nil {
@@ -120,12 +122,14 @@ func (f *fence) sendWithGeneration(ctx context.Context, a *attemptResult, member
 			return generationRejected, f.reportFenced(info)
 		}
 
+		// The partition is still owned, so send again with the new generation.
 		a.generation = member.Generation
 		a.survivedFence = &info
 	}
 }
 
-// awaitGenerationAfter calls awaitNextGeneration for this ownership.
+// awaitGenerationAfter blocks until the member has a valid generation other than rejected, the ownership or ctx
+// ends, or the timeout expires. The result says which of these happened.
 func (f *fence) awaitGenerationAfter(ctx context.Context, rejected int32, timeout time.Duration) waitResult {
 	currentGeneration := func() int32 { return f.cfg.Broker.Member().Generation }
 	return awaitNextGeneration(ctx, timeout, rejected, currentGeneration, f.cfg.Broker.CheckOwned)
@@ -139,10 +143,12 @@ func (f *fence) reportFenced(info FenceInfo) error {
 	return info.Err
 }
 
-// checkForNewOwner calls verifyLastCommitter after the producer was fenced. A new owner bumps the
-// epoch shortly before its first commit, and replacing the producer in between would fence that
-// owner. So a running ownership repeats the check, for up to FenceWait, until the member knows its
-// assignment for the current generation.
+// checkForNewOwner finds out whether the producer was fenced by a new owner of the partition. If so, it returns
+// generationRejected and ErrFenced.
+//
+// A new owner bumps the epoch shortly before its first commit, and replacing the producer in between would
+// fence that owner. A running ownership therefore repeats the check, for up to FenceWait, until the member
+// knows its assignment for the current generation.
 func (f *fence) checkForNewOwner(ctx context.Context, generation int32) (outcome, error) {
 	deadline := time.Now().Add(f.cfg.FenceWait)
 	for {
@@ -169,12 +175,13 @@ func (f *fence) verifyLastCommitter(ctx context.Context, generation int32) (outc
 		return classify(stageBegin, err), fmt.Errorf("fetching the committed offset to check for a newer owner: %w", err)
 	}
 	if f.cfg.IsLastCommitter(last) {
-		return committed, nil
+		return committed, nil // here, committed only means that the check has passed
 	}
 	return generationRejected, f.reportNewOwner(generation, last)
 }
 
-// reportNewOwner calls reportFenced for the commit of another owner.
+// reportNewOwner reports that this ownership is fenced because another owner has made the commit last. It
+// returns an error that matches ErrFenced.
 func (f *fence) reportNewOwner(generation int32, last wire.Commit) error {
 	return f.reportFenced(FenceInfo{
 		Topic:     f.cfg.Topic,
@@ -201,6 +208,7 @@ func (f *fence) fetchLastCommit(ctx context.Context) (wire.Commit, error) {
 		}
 	}
 
+	// The producer is not new, or the offset has not become stable in time. Ignore pending commits.
 	return f.cfg.Broker.LatestCommit(ctx)
 }
 

@@ -74,6 +74,7 @@ const (
 	markerCounted                    // it is counted, although no snapshot has followed it yet
 )
 
+// init starts from what the takeover has found out about the log.
 func (l *snapshotLog) init(cfg *Config) {
 	l.cfg = cfg
 	l.end.Store(cfg.LogEnd)
@@ -91,13 +92,16 @@ func (l *snapshotLog) minEnd(session *producerSession) int64 {
 	return l.end.Load()
 }
 
-// followsPendingMarker reports whether a marker that end does not count is sure to precede a transaction in the given session.
-// That holds only for the same producer, which cannot begin a transaction before its previous markers are written.
+// followsPendingMarker reports whether the log is sure to have a commit marker that l.end does not count yet,
+// ahead of the next transaction in the given session. This is certain only if the same producer wrote the
+// previous snapshots, because a producer cannot begin a transaction before its previous markers are written.
 func (l *snapshotLog) followsPendingMarker(session *producerSession) bool {
 	return l.marker == markerPending && l.markerSession == session
 }
 
-// expect returns where the log should end after a transaction with the given number of snapshots.
+// expect computes two log ends for a transaction with the given number of snapshots: the end that checkEnd
+// expects after Produce, and the end to record in the commit metadata for the next takeover. session is nil for
+// the partition's own producer.
 func (l *snapshotLog) expect(snapshots int, session *producerSession) txnLogEnd {
 	expected := l.minEnd(session) + int64(snapshots)
 
@@ -135,11 +139,13 @@ func (l *snapshotLog) checkEnd(ctx context.Context, txn *txnLogEnd, lastOffset i
 	return nil
 }
 
-// checkMissingMarker handles a log that is one offset too short. It returns an error if the previous snapshot is gone.
+// checkMissingMarker handles a log that is exactly one offset shorter than expected. Either the previous
+// snapshot is gone, which is an error, or only the previous commit marker is missing.
 //
-// Otherwise only the previous marker is missing, so it corrects txn and the transaction goes on. Kafka can skip a marker,
-// and this transaction's marker then ends both, so an abort would hide the acknowledged snapshots. For that
-// reason it also goes on if the lookup keeps failing, and confirm decides before the next transaction.
+// If only the marker is missing, it corrects txn and lets the transaction continue. Kafka can skip a marker,
+// and this transaction's marker then ends both transactions, so an abort would hide acknowledged snapshots. For
+// the same reason, the transaction continues if the lookup keeps failing; confirm then decides before the next
+// transaction.
 func (l *snapshotLog) checkMissingMarker(ctx context.Context, txn *txnLogEnd, lastOffset int64) error {
 	previous := lastOffset - int64(txn.snapshots)
 	found, err := l.awaitSnapshotAt(ctx, previous)
@@ -162,6 +168,8 @@ func (l *snapshotLog) checkMissingMarker(ctx context.Context, txn *txnLogEnd, la
 	return nil
 }
 
+// truncationError reports that the transaction's last snapshot got a lower offset than an intact log would have
+// given it.
 func (l *snapshotLog) truncationError(txn *txnLogEnd, lastOffset int64) error {
 	return fmt.Errorf("%w: a snapshot was appended at offset %d, expected at least %d; aborting the transaction",
 		l.cfg.Hooks.ErrTruncated, lastOffset, txn.expected-1)
@@ -187,8 +195,8 @@ func (l *snapshotLog) checkStart(ctx context.Context) error {
 	return err
 }
 
-// onCommitted raises the known end after a transaction has committed. last is its last snapshot. If it had none, last is
-// an output or nil.
+// onCommitted raises the known end of the log after a transaction has committed. last is the transaction's last
+// snapshot. For a transaction without snapshots, last is an output or nil.
 func (l *snapshotLog) onCommitted(txn txnLogEnd, last *kgo.Record) {
 	l.unconfirmed = txn.unconfirmed
 	if l.followsPendingMarker(txn.session) {
@@ -208,9 +216,11 @@ func (l *snapshotLog) onCommitted(txn txnLogEnd, last *kgo.Record) {
 	l.end.Store(end)
 }
 
-// markTruncated raises the end so that a takeover detects the lost snapshots, once a commit has recorded it. The aborted
-// records, which end at lastOffset, and their marker extend the log to lastOffset+2 and may restore
-// its former length. So the end must be beyond that.
+// markTruncated raises the known end beyond the real end of the log. Once a commit has recorded this end, the
+// next takeover detects that snapshots were lost.
+//
+// The aborted records end at lastOffset. Together with their marker they extend the log to lastOffset+2, which
+// may restore its former length, so the recorded end must be at least lastOffset+3.
 func (l *snapshotLog) markTruncated(lastOffset int64) {
 	l.truncated = true
 	l.end.Store(max(l.end.Load(), lastOffset+3))
@@ -259,7 +269,9 @@ func (l *snapshotLog) hasSnapshotAt(ctx context.Context, offset int64) (bool, er
 // maxSnapshotWait limits how long awaitSnapshotAt keeps a transaction open.
 const maxSnapshotWait = time.Second
 
-// awaitSnapshotAt is hasSnapshotAt with retries. It leaves half of ctx's time for ending the transaction.
+// awaitSnapshotAt reports whether the log has a snapshot at offset that is not aborted, and retries failed
+// lookups for up to maxSnapshotWait. ctx must have a deadline. At least half of the remaining time is left for
+// ending the transaction.
 func (l *snapshotLog) awaitSnapshotAt(ctx context.Context, offset int64) (bool, error) {
 	deadline, _ := ctx.Deadline()
 	ctx, cancel := context.WithTimeout(ctx, min(time.Until(deadline)/2, maxSnapshotWait))

@@ -63,7 +63,8 @@ type Sized struct {
 	Bytes int
 }
 
-// Len implements SnapshotList.
+// Len returns the number of snapshots that the transaction writes, which excludes replaced snapshots; see
+// omitReplaced.
 func (m *merged) Len() int {
 	if m.sent != nil {
 		return len(m.sent)
@@ -91,7 +92,9 @@ const (
 // maxChunk limits the blocks in which a merged write allocates its copies.
 const maxChunk = 32 << 10
 
-// copyBytes returns a copy of b, which is nil if b is. It overwrites old if that is large enough.
+// copyBytes returns a copy of b in memory that the write owns. It reuses old if old is large enough, and
+// otherwise takes space from the current block. It preserves the difference between nil and empty, because a
+// nil value is a tombstone.
 func (m *merged) copyBytes(old, b []byte) []byte {
 	switch {
 	case b == nil:
@@ -112,7 +115,8 @@ func (m *merged) copyBytes(old, b []byte) []byte {
 	return slices.Clip(m.chunk[start:]) // without spare capacity, a longer replacement cannot overwrite the next copy
 }
 
-// copyHeaders is like copyBytes, for headers.
+// copyHeaders returns a deep copy of headers. It overwrites and reuses old if the number of headers is the
+// same.
 func (m *merged) copyHeaders(old, headers []kgo.RecordHeader) []kgo.RecordHeader {
 	if len(headers) == 0 {
 		return nil
@@ -161,12 +165,14 @@ func (m *merged) addOutput(r *kgo.Record, from source) {
 	m.memory += recordMemory
 }
 
+// addEvents keeps the contexts of a batch's input events for tracing, and accounts for their memory.
 func (m *merged) addEvents(events []context.Context) {
 	m.Events = append(m.Events, events...)
 	m.memory += len(events) * headerMemory
 }
 
-// finish notes that events of an input are done when the write commits.
+// finish records that a range of an input's events is done once the write commits. If a transaction has already
+// taken the write, its offsets are final, so the events go to m.late and a later transaction commits them.
 func (m *merged) finish(input int, events offsets.Range) {
 	sets := m.finishes
 	if !m.queued {
@@ -175,8 +181,11 @@ func (m *merged) finish(input int, events offsets.Range) {
 	sets[input] = sets[input].Add(events)
 }
 
-// blame notes that the brokers have refused a record, and changes r's index in the merged write to that in its submitted
-// batch. The write's error describes only one batch, so blame returns false if another batch was blamed before.
+// blame traces a record that the brokers have refused back to the submitted batch that it came from. It
+// converts the index in r from an index in the merged write to an index in that batch.
+//
+// The write's error describes only the first batch that is blamed. blame reports whether r belongs to that
+// batch.
 func (m *merged) blame(r *RefusedRecord) bool {
 	var from source
 	if r.Snapshot >= 0 {
@@ -194,8 +203,9 @@ func (m *merged) blame(r *RefusedRecord) bool {
 	return m.origin == from.Origin
 }
 
-// omitReplaced leaves out the snapshots that a later merged write of the same transaction replaces. If that
-// write fails, the ownership ends, so the earlier one cannot commit without it.
+// omitReplaced drops each submitted snapshot whose key a later merged write of the same transaction writes
+// again. This is safe because the earlier write cannot commit alone: if the later write fails, the ownership
+// ends.
 func omitReplaced(batch []*Write) {
 	var last *merged
 	for _, w := range slices.Backward(batch) {
@@ -210,7 +220,8 @@ func omitReplaced(batch []*Write) {
 	}
 }
 
-// omitReplacedUpTo leaves out the snapshots that the merged writes up to the given number replace.
+// omitReplacedUpTo sets m.sent to the entries that still have to be written, given the number of the
+// transaction's last merged write. An entry that is only replaced in a later transaction must stay.
 func (m *merged) omitReplacedUpTo(number int64) {
 	m.sent = make([]int, 0, len(m.entries))
 	for i := range m.entries {
@@ -224,6 +235,7 @@ func (m *merged) omitReplacedUpTo(number int64) {
 	}
 }
 
+// hasMerged reports whether any write of the batch comes from Submit.
 func hasMerged(batch []*Write) bool {
 	return slices.ContainsFunc(batch, func(w *Write) bool { return w.merged != nil })
 }

@@ -38,7 +38,8 @@ func (b *metadataBuilder) hasUncommittedChange() bool {
 	return b.cfg.Bounded != nil && b.cfg.Bounded().Stage != b.committedStage
 }
 
-// onCommitted notes the values that a transaction has committed.
+// onCommitted remembers the metadata that a transaction has committed, for hasUncommittedChange to compare
+// with.
 func (b *metadataBuilder) onCommitted(a *attemptResult) {
 	b.committedFormat = a.format
 	b.progress.onCommitted(a.progress)
@@ -100,6 +101,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 	metadata.Progress = b.encodeProgress(a, 0)
 	commits[0].Metadata = metadata.String()
 
+	// Each secondary input gets metadata of its own, which refers to the primary input.
 	for i, topic := range b.cfg.Secondary {
 		input := i + 1
 		streamTime := b.cfg.Offsets[input].StreamTime.At(positions[input].Offset)
@@ -111,7 +113,8 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 	return commits
 }
 
-// encodeProgress returns the value of format.Metadata.Progress for one input.
+// encodeProgress returns one input's progress list for the commit metadata, limited to MaxProgressBits. It
+// returns "" unless the module is driven by Process.
 func (b *metadataBuilder) encodeProgress(a *attemptResult, input int) string {
 	if a.progress == nil {
 		return ""

@@ -23,7 +23,9 @@ type recordSender struct {
 
 var errRecordsAborted = errors.New("the records were aborted while the member waited for a new generation")
 
-// commitOffsets adds the offsets to the transaction, and may produce the records meanwhile.
+// commitOffsets adds the offsets to the transaction. If the Txn supports it, the records may be produced while
+// the response is outstanding, which saves a round trip on a slow network. It fails if abortIfStale has aborted
+// the transaction.
 func (s *recordSender) commitOffsets(ctx context.Context, m wire.Member, commits []wire.Commit) error {
 	if s.aborted {
 		return errRecordsAborted
@@ -46,7 +48,8 @@ func (s *recordSender) commitOffsets(ctx context.Context, m wire.Member, commits
 	})
 }
 
-// produce sends the records, unless there are none or that has been done, and returns their errors.
+// produce sends the batch's records and returns their errors. It sends them only once: if they were already
+// sent during the offset commit, it returns the errors from that time.
 func (s *recordSender) produce(ctx context.Context) []error {
 	if !s.sent && countRecords(s.batch) > 0 {
 		began := time.Now()

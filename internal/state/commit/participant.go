@@ -97,8 +97,9 @@ func (p *participant) withdraw() {
 	}
 }
 
-// produce hands the records to the shared transaction and waits for their errors. It needs no context, because that of
-// commitOffsets cancels the whole transaction. A batch that isolates its records is never shared.
+// produce hands the records to the shared transaction, and waits for their errors. It ignores its context,
+// because the context passed to commitOffsets cancels the whole transaction. It also ignores isolateRecords,
+// because a batch that isolates its records is never shared.
 func (p *participant) produce(_ context.Context, records iter.Seq[*kgo.Record], _ bool) []error {
 	p.actions <- action{records: records}
 	errs := <-p.results
@@ -134,8 +135,9 @@ func (p *participant) awaitResult() (err error) {
 // participants are the partitions in one shared transaction.
 type participants []*participant
 
-// admit returns the participants that may commit as the given member, and sends the others an error. A participant has
-// checked the last committer only for the generation with which it was queued.
+// admit returns the participants that may commit as the given member, and sends an error to the others. A
+// participant must still own its partition, and must have been queued with the same generation, because it has
+// checked for a newer owner only in that generation.
 func (ps participants) admit(member wire.Member) participants {
 	admitted := make(participants, 0, len(ps))
 	for _, p := range ps {

@@ -70,6 +70,8 @@ type sharedStats struct {
 	avgDuration      time.Duration // exponential moving average
 }
 
+// record adds a shared transaction with count participants to the statistics. The first duration initializes
+// the moving average.
 func (s *sharedStats) record(count int, took time.Duration) {
 	s.lastParticipants = count
 	if s.avgDuration == 0 {
@@ -82,10 +84,12 @@ func (s *sharedStats) record(count int, took time.Duration) {
 // Callers whose writes just completed usually write again within that time.
 func (s *sharedStats) gatherTimeout() time.Duration { return min(s.avgDuration/2, 10*time.Millisecond) }
 
-// mergeTimeout returns the part of gatherTimeout during which a transaction waits for the last one's
-// participants in addition to the partitions that were left out. Without that wait, the two sets would
-// take turns, and each write would take two transactions. It is short, because the participants may
-// have nothing more to write, and zero if a timer would be too coarse for it.
+// mergeTimeout returns how much of gatherTimeout a transaction spends waiting for two sets of partitions: the
+// participants of the last transaction, and the partitions that just missed it. Without this wait, the two sets
+// would take turns, and each write would last two transactions.
+//
+// The timeout is short, because the last participants may have nothing more to write. It is zero if it would be
+// below a millisecond, for which timers are too coarse.
 func (s *sharedStats) mergeTimeout() time.Duration {
 	if s.leftOut == 0 {
 		return 0

@@ -15,6 +15,7 @@ type position struct {
 
 func (*position) Len() int { return 1 }
 
+// At returns the position record, which is the write's only snapshot. Its headers carry the commit metadata.
 func (p *position) At(int) Snapshot {
 	return Snapshot{
 		Key:          []byte(format.PositionKey),
@@ -24,15 +25,18 @@ func (p *position) At(int) Snapshot {
 	}
 }
 
-// appendPosition returns the batch with a position at its end, and that position, or nil if the batch gets none. A rebuild
-// must end with its tombstones, and the commit that records a truncation must not depend on the truncated log.
+// appendPosition appends the write of a position record to the batch if Config.StoresPosition is set. It
+// returns the new batch and the position, or the unchanged batch and nil.
 func (g *GroupCommit) appendPosition(batch []*Write) ([]*Write, *position) {
+	// There are two exceptions. A rebuild must end with its tombstones, and the commit that records a
+	// truncation must not depend on a write to the truncated log.
 	recordsTruncation := g.snapshotLog.truncated && len(batch) == 0
 	if !g.StoresPosition || g.rebuilding || recordsTruncation {
 		return batch, nil
 	}
 
-	// A position record is not a plain snapshot, so members that know only those must refuse the partition.
+	// A position record is not a plain snapshot. Raise the format, so that members which understand only plain
+	// snapshots refuse the partition.
 	g.metadata.snapshotFormat.Store(format.CollectionsFormat)
 
 	p := new(position)

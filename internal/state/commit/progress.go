@@ -17,6 +17,8 @@ type progressKeeper struct {
 	committed []format.Progress // in the last commit
 }
 
+// init starts from the inherited progress lists, and makes the trackers collect finished records for
+// addFinished. Outside Process it leaves the keeper empty, so that the other methods do nothing.
 func (k *progressKeeper) init(cfg *Config) {
 	if cfg.Progress == nil {
 		return
@@ -38,10 +40,12 @@ func (k *progressKeeper) addFinished() {
 	}
 }
 
-// plan returns the lists for a transaction that commits the given batch and positions.
+// plan returns the progress lists to commit with the given batch and positions. A record with a submitted batch
+// is listed as finished. A record with any other write is listed as begun, because its call may write again.
 //
-// The lists include every record that finished before one of the writes was queued. Such a record has either reached its tracker,
-// or waits for a merged write that is ahead in the queue, and so belongs to this batch.
+// The lists include every record that finished before one of the writes was queued: either the record has
+// reached its tracker, or it is waiting for a merged write that is ahead in the queue, and so belongs to this
+// batch.
 func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lists []format.Progress) {
 	k.addFinished()
 
@@ -63,10 +67,12 @@ func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lis
 	return lists
 }
 
-// beforeEnd precedes the EndTxn of the planned transaction. Its records stay begun from now on, because its outcome may remain unknown.
+// beforeEnd must be called just before the planned transaction's EndTxn. From then on, all lists show the
+// transaction's records as begun, because the transaction may commit without this owner ever learning of it.
 func (k *progressKeeper) beforeEnd() { copy(k.known, k.withBegun) }
 
-// onCommitted takes a result of plan whose transaction has committed.
+// onCommitted records that the lists from plan have committed, and forgets the records below the committed
+// offsets.
 func (k *progressKeeper) onCommitted(lists []format.Progress) {
 	k.committed = lists
 	for input := range lists {

@@ -26,6 +26,7 @@ type Queue struct {
 // NewQueue returns an open, empty queue.
 func NewQueue() *Queue { return &Queue{wake: make(chan struct{}, 1)} }
 
+// signal wakes GroupCommit.Run. It does not block.
 func (q *Queue) signal() { wait.Notify(q.wake) }
 
 // Submit queues a write and blocks until it has a result or ctx ends. handler is the context of the
@@ -94,7 +95,8 @@ func (q *Queue) withdraw(w *Write) bool {
 	w.queued = false
 	q.mu.withdrawn++
 
-	// All callers may cancel at once, and removing their writes one by one would take quadratic time.
+	// Remove withdrawn writes in bulk. All callers may cancel at the same time, and removing their writes one
+	// by one would take quadratic time.
 	if q.mu.withdrawn > len(q.mu.pending)/2 {
 		q.sweepLocked()
 	}
@@ -115,7 +117,8 @@ func (q *Queue) isClosed() bool {
 	return q.mu.closedErr != nil
 }
 
-// take removes and returns the next batch. done is true if there is none and the queue is closed.
+// take removes and returns the oldest writes that fit into one transaction. done is true if the queue is closed
+// and was already empty.
 func (q *Queue) take(maxRecords, maxBytes int) (batch []*Write, done bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -35,7 +35,8 @@ type recordBlock struct {
 // recordBlocks holds blocks whose records are zero.
 var recordBlocks = sync.Pool{New: func() any { return new(recordBlock) }}
 
-// newBlock returns n zero records, and the buffers for their headers if the block has any.
+// newBlock returns n zero records. A full block comes from the pool if records may be reused, and includes
+// buffers for the headers. Any other block is newly allocated, and its buffers are nil.
 func (b *recordBuilder) newBlock(n int) ([]kgo.Record, *format.Headers) {
 	if n < blockRecords || !b.g.ReuseRecords {
 		return make([]kgo.Record, n), nil
@@ -46,7 +47,9 @@ func (b *recordBuilder) newBlock(n int) ([]kgo.Record, *format.Headers) {
 	return block.records[:], &block.headers
 }
 
-// recycle frees the records, except probeRecord. Call it only after the commit, because errors refer to records.
+// recycle returns the transaction's blocks to the pool, except for the block with probeRecord, which the
+// attempt's result still refers to. Call it only after a successful commit, because errors refer to records
+// too.
 func (b *recordBuilder) recycle() {
 	probeBlock := int(b.probeIndex / blockRecords)
 	for i, block := range b.pooled {
@@ -111,6 +114,7 @@ func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
 			r.Offset = index
 			index++
 
+			// Prefer a snapshot as the probe, because checkSnapshotLog needs the offset of the last snapshot.
 			probeIsSnapshot := b.probeRecord != nil && b.probeRecord.Topic == b.g.SnapshotTopic
 			if !probeIsSnapshot {
 				b.setProbe(r)
@@ -141,7 +145,8 @@ func (b *recordBuilder) setSnapshot(r *kgo.Record, s *Snapshot, headers *format.
 	}
 }
 
-// appendDeleted adds the counts of the needed tombstones, unless a position record stores them.
+// appendDeleted adds a header with the number of tombstones that a replay would need, from which a takeover can
+// tell whether any have expired. The header is omitted if a position record stores the counts.
 func (b *recordBuilder) appendDeleted(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	if len(b.tombstones) == 0 || b.g.StoresPosition {
 		return headers
@@ -160,8 +165,8 @@ func (b *recordBuilder) setProbe(r *kgo.Record) {
 	b.probeIndex = r.Offset
 }
 
-// AppendCurrentProgress adds the headers that a transaction's last snapshot would get now. Offsets and times only grow,
-// so those of a later transaction are at least as long. Any goroutine may call it.
+// AppendCurrentProgress appends the headers that a transaction's last snapshot would get now. Offsets and times
+// only grow, so the headers of a later transaction are at least as long. It is safe for concurrent use.
 func (g *GroupCommit) AppendCurrentProgress(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	positions := make([]offsets.Position, len(g.Offsets))
 	for i, input := range g.Offsets {

@@ -40,6 +40,8 @@ type rejections struct {
 	byTopic map[string]error
 }
 
+// findRejections indexes the errors of Produce that permanently reject a record or a topic, and ignores all
+// other errors. The Offset of a failed record still holds its index in the transaction; see recordBuilder.all.
 func findRejections(errs []error) rejections {
 	found := rejections{
 		byIndex: make(map[int64]*producer.RecordError),

@@ -51,7 +51,7 @@ func (p *ownProducer) abortIfIdle(ctx context.Context) {
 		return
 	}
 	if p.cfg.Broker.CheckOwned() != nil || p.cfg.Queue.Len() > 0 {
-		return
+		return // a stale owner must not bump the epoch, and a queued write replaces the producer anyway
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, p.cfg.Timeout)
@@ -61,7 +61,8 @@ func (p *ownProducer) abortIfIdle(ctx context.Context) {
 	}
 }
 
-// replaceIfRequested serves ReplaceProducerSoon. If writes are queued, their transaction replaces the producer.
+// replaceIfRequested replaces the producer if ReplaceProducerSoon has been called. If writes are queued, it
+// only marks the producer, and their transaction replaces it.
 func (p *ownProducer) replaceIfRequested(ctx context.Context) {
 	if !p.replaceDue.Load() {
 		return
@@ -103,7 +104,8 @@ func (t *offsetTrust) suspend() {
 // isSuspended reports whether the coordinator could drop the offset commit of a transaction that begins now.
 func (t *offsetTrust) isSuspended() bool { return time.Since(t.unansweredAt) < maxRequestDelay }
 
-// recommitIfSuspended schedules a second commit of positions that the coordinator may have dropped, but not a third.
+// recommitIfSuspended schedules a second commit of the given positions if the coordinator may have dropped the
+// first. The same positions are repeated only once, or each commit would trigger another.
 func (t *offsetTrust) recommitIfSuspended(committed []offsets.Position) {
 	if t.isSuspended() && !slices.Equal(committed, t.recommitted) {
 		t.recommitted = committed

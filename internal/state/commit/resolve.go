@@ -51,7 +51,9 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 
 		stable, err := r.cfg.Broker.StableCommit(ctx)
 
-		// If the producer was already replaced or was fenced, a pending commit is another producer's and will end soon.
+		// A pending offset commit may belong to this transaction, which replacing the producer forces to end.
+		// If the producer was already replaced or was fenced, the pending commit is another producer's and will
+		// end soon.
 		mayBeOpen := r.producer.replaceReason != nil && !errdefs.IsProducerFenced(a.err)
 		if errors.Is(err, kerr.UnstableOffsetCommit) && mayBeOpen {
 			err = r.producer.replace(ctx)
@@ -79,8 +81,9 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 	}
 }
 
-// lookUpStatus tells how a transaction has ended, given the group's stable commit. It returns cursor.Gone and the reason if
-// no evidence is left, and cursor.Open, possibly with an error, if a later lookup may find some.
+// lookUpStatus determines how the transaction of a has ended, given the group's stable commit last. Besides
+// Committed and Aborted, it can return cursor.Gone with a reason if no evidence is left, or cursor.Open,
+// possibly with an error, if the caller should try again.
 func (r *resolver) lookUpStatus(ctx context.Context, a attemptResult, last wire.Commit) (cursor.TxnStatus, error) {
 	metadata, _ := format.ParseMetadata(last.Metadata)
 	ownCommit := metadata.Owner == r.cfg.Owner
@@ -101,7 +104,9 @@ func (r *resolver) lookUpStatus(ctx context.Context, a attemptResult, last wire.
 	}
 }
 
-// lookUpRecordStatus is like lookUpStatus, but reads one of the transaction's records from its log.
+// lookUpRecordStatus determines how a transaction has ended by reading one of its records from the log. It
+// returns cursor.Gone with a reason if the record can never be read, and cursor.Open if the caller should try
+// again. last is only used in the error.
 func (r *resolver) lookUpRecordStatus(ctx context.Context, record *kgo.Record, last wire.Commit) (cursor.TxnStatus, error) {
 	status, err := r.cfg.Broker.TxnStatus(ctx, record)
 	switch {
@@ -119,7 +124,8 @@ func (r *resolver) lookUpRecordStatus(ctx context.Context, record *kgo.Record, l
 	}
 }
 
-// resolveAsUnknown gives up for the given reason. It ends the ownership if last is another owner's commit.
+// resolveAsUnknown gives up resolving the attempt, and returns it with ErrUnknownOutcome and the given reason.
+// If last is another owner's commit, the partition has moved, so it also ends the ownership.
 func (r *resolver) resolveAsUnknown(a attemptResult, last wire.Commit, reason error) attemptResult {
 	superseded := r.fence.running && !r.cfg.IsLastCommitter(last)
 	if superseded && r.cfg.Broker.CheckOwned() == nil {
@@ -142,6 +148,7 @@ func (a *attemptResult) logResolution(log *slog.Logger, msg string) {
 	log.Log(context.Background(), level, msg, "error", a.err)
 }
 
+// resolveAsCommitted returns the attempt as a success, without the error of its EndTxn.
 func (r *resolver) resolveAsCommitted(a attemptResult) attemptResult {
 	a.logResolution(r.cfg.Log, "EndTxn was not acknowledged, but the transaction committed")
 	a.outcome = committed
@@ -149,6 +156,8 @@ func (r *resolver) resolveAsCommitted(a attemptResult) attemptResult {
 	return a
 }
 
+// resolveAsAborted returns the attempt as a failure that is safe to retry. A fenced producer gets the outcome
+// producerGone, so that the conflict detector counts the fence.
 func (r *resolver) resolveAsAborted(a attemptResult) attemptResult {
 	a.logResolution(r.cfg.Log, "EndTxn was not acknowledged and the transaction did not commit; retrying")
 	a.outcome = notCommitted

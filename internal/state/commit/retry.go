@@ -41,6 +41,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 	backoff := wait.Backoff{First: time.Millisecond, Max: 500 * time.Millisecond}
 	var survivedFence *FenceInfo
 	for {
+		// Decide whether to make another attempt, and back off before a retry.
 		cause := failures.Cause()
 		isRetry := cause != nil
 		stopped := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx))
@@ -49,7 +50,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 			result.err = errdefs.WithCause(stopped, cause)
 			return result
 		case isRetry && len(batch) == 0 && g.Queue.Len() > 0:
-			result.err = cause
+			result.err = cause // the transaction of the queued writes will commit the offsets
 			return result
 		case isRetry && time.Until(deadline) <= 0:
 			g.timeOut(ctx, &result, batch, deadline, &failures)
@@ -61,6 +62,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 		began := time.Now()
 		a := g.prepareAndAttempt(ctx, &result, batch, deadline)
 		if a.err != nil {
+			// An attempt that was merely cut short may say nothing about the state of the cluster.
 			wasCutShort := ctx.Err() != nil || time.Until(deadline) <= 0
 			isInformative := failures.Add(a.err, wasCutShort)
 			if isInformative && ctx.Err() == nil {
@@ -71,7 +73,9 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 			a = g.resolveOrPostpone(ctx, &result, a, start, deadline)
 		}
 
-		// The attempt that has met a new generation may fail, as it does once its early records are aborted.
+		// Remember a rejected generation across attempts, to report it when the batch commits. The attempt that
+		// waited for the new generation may itself fail, for example because its records were aborted
+		// meanwhile.
 		survivedFence = cmp.Or(a.survivedFence, survivedFence)
 		a.survivedFence = survivedFence
 
@@ -83,7 +87,8 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 	}
 }
 
-// prepareAndAttempt runs one transaction if the producer can be prepared for it, and notes in result what it has sent.
+// prepareAndAttempt prepares the producer and, if that succeeds, runs one transaction. It updates the number of
+// attempts, the generation and the offset in result.
 func (g *GroupCommit) prepareAndAttempt(ctx context.Context, result *batchResult, batch []*Write, deadline time.Time) attemptResult {
 	g.producer.checkUnansweredRequests()
 	a := g.prepareProducer(ctx, deadline)
@@ -92,7 +97,8 @@ func (g *GroupCommit) prepareAndAttempt(ctx context.Context, result *batchResult
 		a = g.attempt(ctx, batch, deadline)
 	}
 
-	// An attempt that fails before it reads the generation has none.
+	// An attempt that fails early has no generation. Report the previous attempt's generation, or else the
+	// current one.
 	result.generation = cmp.Or(a.generation, result.generation, max(g.Broker.Member().Generation, 0))
 	if len(a.positions) > 0 {
 		result.offset = a.positions[0].Offset
@@ -114,6 +120,7 @@ func (g *GroupCommit) prepareProducer(ctx context.Context, deadline time.Time) a
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
+	// If the previous transaction could not rule out a truncated snapshot log, settle that first.
 	snapshotGone, err := g.snapshotLog.confirm(ctx)
 	switch {
 	case snapshotGone:
@@ -148,6 +155,7 @@ const (
 	committingOffsets = "committing offsets"
 )
 
+// operationOf returns the name under which a batch's failures and successes are reported to the outage.Tracker.
 func operationOf(batch []*Write) string {
 	if countRecords(batch) > 0 {
 		return writingRecords
@@ -162,9 +170,12 @@ func (g *GroupCommit) noteFirstRecords(batch []*Write) {
 	}
 }
 
-// wouldEndOutage reports whether the commit of a batch would prove that an outage is over, whichever operation had failed. That
-// takes records, and for the topic that has failed: after each takeover, a job's step first writes to its other topics.
-// noteFirstRecords must have seen the batch.
+// wouldEndOutage reports whether committing the batch would prove that an outage is over, whichever operation
+// had failed. Call noteFirstRecords for the batch first.
+//
+// The batch must have records, because offsets can commit while topics are unavailable. If an output topic has
+// failed, the batch must also write to that topic: after each takeover, a job's step first writes to its other
+// topics, which proves nothing.
 func (g *GroupCommit) wouldEndOutage(batch []*Write) bool {
 	if countRecords(batch) == 0 {
 		return false
@@ -175,7 +186,7 @@ func (g *GroupCommit) wouldEndOutage(batch []*Write) bool {
 		return true
 	}
 
-	// The handler need not repeat the write that has failed.
+	// The handler may never write to the failed topic again, so any records count once Timeout has passed.
 	hasMovedOn := time.Since(g.firstRecordsAt) > g.Timeout
 	return hasMovedOn || slices.ContainsFunc(batch, func(w *Write) bool {
 		return slices.ContainsFunc(w.Outputs, func(r *kgo.Record) bool { return r.Topic == failed.Topic })
@@ -196,9 +207,10 @@ func (g *GroupCommit) timeOut(ctx context.Context, result *batchResult, batch []
 	result.timedOut = true
 	result.err = fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts%s: %w", g.Timeout, result.attempts, size, cause)
 	if countRecords(batch) > 0 {
-		g.Size.TimedOut(countBytes(batch))
+		g.Size.TimedOut(countBytes(batch)) // the size may be the cause, so let the limit on later batches adapt
 	}
 
+	// Find out whether the timeout is only a symptom of a lost partition.
 	g.Broker.LoseIfOutage(deadline.Add(-g.Timeout))
 	probed, err := g.probeOwnership(ctx)
 	if err != nil {
@@ -239,8 +251,9 @@ func (g *GroupCommit) probeOwnership(ctx context.Context) (outcome, error) {
 	return notCommitted, g.Broker.CheckOwned()
 }
 
-// resolveOrPostpone finds out whether an attempt has committed although EndTxn failed. If it cannot, it keeps the attempt
-// for resolvePrevious, which runs before the next transaction. start and deadline are those of the batch.
+// resolveOrPostpone finds out whether an attempt has committed although EndTxn failed. If the outcome stays
+// unknown, it keeps the attempt for resolvePrevious, which runs before the next transaction. start and deadline
+// are the batch's start time and deadline.
 func (g *GroupCommit) resolveOrPostpone(ctx context.Context, result *batchResult, a attemptResult, start, deadline time.Time) attemptResult {
 	// Resolving the outcome is worth exceeding the batch's deadline.
 	deadline = wait.Later(deadline, time.Now().Add(g.Timeout/2))
@@ -257,8 +270,9 @@ func (g *GroupCommit) resolveOrPostpone(ctx context.Context, result *batchResult
 	return resolved
 }
 
-// resolvePrevious tries again to resolve an earlier transaction with an unknown outcome. If that one
-// committed, the next commit must not move the offsets back. It fails if the deadline passes first.
+// resolvePrevious tries again to resolve an earlier transaction with an unknown outcome, if there is one. This
+// must precede the next commit, which could otherwise move the offsets back behind a transaction that did
+// commit. It fails if the deadline passes first.
 func (g *GroupCommit) resolvePrevious(ctx context.Context, deadline time.Time) error {
 	if g.unresolved == nil {
 		return nil
@@ -274,7 +288,8 @@ func (g *GroupCommit) resolvePrevious(ctx context.Context, deadline time.Time) e
 	return nil
 }
 
-// resolveOutcome is like resolver.resolve, and also applies the effects of a transaction that turns out to have committed.
+// resolveOutcome determines whether a transaction committed although its EndTxn failed. If it did,
+// resolveOutcome updates the ownership's state as after any other commit.
 func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadline time.Time) attemptResult {
 	a = g.resolver.resolve(ctx, a, deadline)
 	if a.outcome == committed {
@@ -283,8 +298,9 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 	return a
 }
 
-// conclude makes an attempt's outcome the result of its batch, or returns false if the batch is to be retried. It also
-// feeds the conflict detector.
+// conclude decides whether an attempt is the batch's last. If so, it stores the attempt's outcome in result and
+// returns true; otherwise the batch must be retried. It also reports commits and producer fences to the
+// conflict detector.
 func (g *GroupCommit) conclude(result *batchResult, a attemptResult, batch []*Write) (isFinal bool) {
 	switch a.outcome {
 	case committed:
@@ -299,6 +315,8 @@ func (g *GroupCommit) conclude(result *batchResult, a attemptResult, batch []*Wr
 		result.fatal = true
 
 	case producerGone:
+		// Retry with a new producer, unless repeated fences show that another service uses the transactional
+		// ID.
 		if !errdefs.IsProducerFenced(a.err) {
 			return false
 		}
@@ -354,6 +372,8 @@ func (g *GroupCommit) traceBatch(batch []*Write, result batchResult, took time.D
 	})
 }
 
+// traceOffsets reports a transaction without records to the OffsetsCommitted hook. The offset is included only
+// if it has committed.
 func (g *GroupCommit) traceOffsets(result batchResult, took time.Duration) {
 	byPartition := make(map[int32]int64)
 	if result.err == nil {

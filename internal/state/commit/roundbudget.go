@@ -14,19 +14,21 @@ const (
 	maxSharedInterval = time.Second
 )
 
-// RoundBudget limits the rounds of several modules together. A module is busy while it pays for its rounds, so one that seldom
-// commits seldom counts. The zero value is ready, and it is safe for concurrent use.
+// RoundBudget limits the combined rate of rounds of several modules. A module counts as busy until its token
+// bucket has refilled, so a module that rarely commits rarely slows the others down. The zero value is ready
+// for concurrent use.
 type RoundBudget struct {
 	mu        sync.Mutex
 	busyUntil map[*rounds]time.Time
 }
 
-// interval returns the time between the rounds of a module that is about to begin one, given its own interval.
+// interval returns the time between rounds for the module r, which is about to begin a round. own is the
+// module's configured interval, which is stretched if many modules are busy.
 func (b *RoundBudget) interval(r *rounds, own time.Duration, now time.Time) time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
-	busy := 1
+	busy := 1 // r itself
 	for other, until := range b.busyUntil {
 		if other != r && until.After(now) {
 			busy++
@@ -35,7 +37,7 @@ func (b *RoundBudget) interval(r *rounds, own time.Duration, now time.Time) time
 	return sharedInterval(own, busy)
 }
 
-// charge notes that a module has begun a round.
+// charge marks a module that has begun a round as busy until shortly after its token bucket has refilled.
 func (b *RoundBudget) charge(r *rounds) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -43,11 +45,14 @@ func (b *RoundBudget) charge(r *rounds) {
 	if b.busyUntil == nil {
 		b.busyUntil = make(map[*rounds]time.Time)
 	}
-	// A step that follows its sender's rounds has paid shortly before the next one arrives. The margin keeps it busy.
+
+	// If a step follows the rounds of an upstream step, its bucket refills just before the next round arrives.
+	// The margin keeps the step from counting as idle in between.
 	b.busyUntil[r] = r.paidUntil.Add(r.interval / 4)
 }
 
-// sharedInterval returns the interval of one of the busy modules. All grow by the same factor, so a step stays faster than its sender.
+// sharedInterval stretches a module's own interval if more than fullPaceModules modules are busy, up to
+// maxSharedInterval. All intervals grow by the same factor, so a downstream step stays faster than its sender.
 func sharedInterval(own time.Duration, busy int) time.Duration {
 	// One is subtracted to make up for the later steps, whose own intervals are a tenth shorter.
 	stretched := own * time.Duration(busy-1) / (fullPaceModules - 1)

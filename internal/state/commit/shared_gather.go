@@ -14,8 +14,10 @@ import (
 // receiver.
 func (s *SharedCommitter) markActive() { s.addActive(1) }
 
+// markIdle undoes markActive when a partition has nothing left to commit.
 func (s *SharedCommitter) markIdle() { s.addActive(-1) }
 
+// addActive adds n to the number of partitions that have something to commit. s is nil if sharing is disabled.
 func (s *SharedCommitter) addActive(n int) {
 	if s != nil {
 		s.mu.Lock()
@@ -55,6 +57,7 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 		wait.Notify(s.wake)
 	}
 
+	// A partition that has recently delayed a shared transaction commits separately; see excludeSlow.
 	if until, excluded := s.mu.excludedUntil[partition]; excluded {
 		if time.Now().Before(until) {
 			return false
@@ -64,14 +67,16 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	return wanted
 }
 
-// JoinRound returns when a partition should commit changes that nobody waits for. It does not block.
+// JoinRound adds a partition to the member's next round, and returns the round's start. The partition should
+// wait until then to commit changes that no caller is waiting for. JoinRound does not block.
 func (s *SharedCommitter) JoinRound(partition int32, now time.Time) time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.mu.rounds.join(partition, now)
 }
 
-// leaveRound notes that a partition commits on its own producer. It accepts a nil receiver.
+// leaveRound records that a partition commits on its own producer, so that the shared transaction of its round
+// does not wait for it. It accepts a nil receiver.
 func (s *SharedCommitter) leaveRound(partition int32) {
 	if s != nil {
 		s.mu.Lock()
@@ -130,8 +135,9 @@ func (s *SharedCommitter) openGateLocked() (released int) {
 	return released
 }
 
-// gather returns the participants of the next transaction. It waits briefly for partitions to reach
-// the gate, opens it, and waits again for them to submit their offsets.
+// gather collects the participants of the next transaction in two phases. It first waits briefly for partitions
+// to arrive in waitAtGate, where their batches keep growing. It then releases them all, and waits for them to
+// take their batches and submit their offsets.
 func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	switch due := s.countDueInRound(); {
 	case s.Linger > 0:
@@ -139,8 +145,8 @@ func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	case due > 0:
 		s.awaitPartitions(ctx, due, roundGather)
 	default:
-		// First wait for the last transaction's partitions and those that missed it, or the two sets would take turns.
-		// Then settle for as many as it had.
+		// First wait for both the last transaction's partitions and the partitions that missed it, or the two
+		// sets would take turns. Then settle for as many partitions as the last transaction had.
 		merge := s.stats.mergeTimeout()
 		if merge > 0 {
 			s.awaitPartitions(ctx, s.stats.lastParticipants+s.stats.leftOut, merge)
@@ -178,8 +184,8 @@ func (s *SharedCommitter) takeWaiting() []*participant {
 	return taken
 }
 
-// countFitting returns how many of the first participants stay within maxCount and maxSharedBytes. The very first may
-// have any size.
+// countFitting returns how many participants from the front of waiting fit into one transaction, which is
+// limited by maxCount and maxSharedBytes. The first participant may have any size, or it could never commit.
 func countFitting(waiting []*participant, maxCount int) int {
 	bytes := 0
 	for i, p := range waiting {

@@ -133,6 +133,7 @@ func (s *SharedCommitter) Run(ctx context.Context) {
 			return
 		}
 
+		// Make sure that there is a usable session before gathering participants.
 		session := s.currentSession()
 		replaceDue := s.replaceDue.Swap(false)
 		if replaceDue && session != nil {
@@ -163,7 +164,8 @@ func (s *SharedCommitter) Run(ctx context.Context) {
 	}
 }
 
-// ReplaceProducerSoon is like GroupCommit.ReplaceProducerSoon, for the shared producer.
+// ReplaceProducerSoon asks Run to replace the shared producer between two transactions, so that a hanging
+// transaction of its epoch can be completed. It does not block and is safe for concurrent use.
 func (s *SharedCommitter) ReplaceProducerSoon() {
 	s.replaceDue.Store(true)
 	wait.Notify(s.wake)
@@ -182,9 +184,10 @@ func (s *SharedCommitter) endSession() {
 	participants(waiting).reply(errSessionEnded)
 }
 
-// close ends any transaction that a failed session left open, and closes the producer. It also gives up
-// an epoch that has had transactions: no takeover will fence it, and nobody can complete its hanging
-// transactions while it may be in use.
+// close closes the shared producer at shutdown. It first bumps the epoch in two cases. If a failed session may
+// have left a transaction open, the bump ends that transaction. If the current epoch has had transactions, the
+// bump retires the epoch: no takeover will fence it, and nobody can complete its hanging transactions while it
+// may still be in use.
 func (s *SharedCommitter) close() {
 	session := s.currentSession()
 	epochWasUsed := session != nil && session.hasCommitted && !session.producer.BumpsEpochPerTxn()
@@ -235,7 +238,7 @@ func (s *SharedCommitter) beginSession(ctx context.Context) {
 // runTransaction runs one shared transaction and replies to every candidate. cancel ends ctx; it is
 // called as soon as the context of any participant ends.
 func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.CancelFunc, session *producerSession, candidates participants) {
-	member := s.Member() // read before the ownership checks; see GroupCommit.liveMember
+	member := s.Member() // read before the ownership checks; see fence.liveMember
 	if !s.KnowsAssignment(member) {
 		candidates.reply(errAssignmentUnknown)
 		return
@@ -256,6 +259,7 @@ func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.Can
 		return
 	}
 
+	// Each participant now hands over its records, agrees to commit without records, or leaves.
 	producing := joined.awaitActions()
 	if len(producing) > 0 && !joined.anyAborted() {
 		errs := session.producer.Produce(ctx, producing.records, false)
@@ -266,7 +270,8 @@ func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.Can
 			return
 		}
 
-		// Each of them now checks its ownership and its snapshot log, and then agrees to the commit or leaves.
+		// Each participant that has produced now checks its ownership and its snapshot log, and then agrees to
+		// the commit or leaves.
 		producing.reply(nil)
 		producing.awaitActions()
 	}
@@ -320,6 +325,7 @@ func (s *SharedCommitter) endTransaction(ctx context.Context, session *producerS
 	s.stats.leftOut = s.countWaiting()
 	joined.reply(nil)
 
+	// The transaction has committed, but a delayed request of it could still affect the next transaction.
 	if unanswered {
 		s.replaceProducer(ctx, session, errUnansweredRequest)
 	}

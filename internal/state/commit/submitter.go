@@ -21,11 +21,13 @@ const maxSubmittedMemory = 64 << 20
 // the budget. It is enough for two polls with 4 KiB for each record.
 const maxOverdraft = 4 << 20
 
-// Submitter queues batches whose callers do not wait for the commit, and answers lookups from them until then.
-// They share the Queue with all other writes, and so commit in one order with those.
+// Submitter queues batches whose callers do not wait for the commit, and answers lookups from these batches
+// until they have committed. It uses the same Queue as all other writes, so all writes commit in a single
+// order.
 //
-// Anything that the program does after a Submit may depend on it. So events that it finishes meanwhile wait
-// for the newest batch, and the failure of a batch must end the ownership; see Failed.
+// Anything that the program does after a Submit may depend on the submitted batch. Events that the program
+// finishes in the meantime therefore wait for the newest batch to commit, and a failed batch must end the
+// ownership; see Failed.
 //
 // Set the exported fields before use. A Submitter is safe for concurrent use.
 type Submitter struct {
@@ -81,13 +83,16 @@ type Submission struct {
 // HasRoom reports whether the uncommitted batches are below their memory limit.
 func (s *Submitter) HasRoom() bool { return !s.full.Load() }
 
-// MayOverdraw is like HasRoom, for a caller that takes no more records of this partition while there is no room. All
-// partitions together may exceed the budget by only one overdraft.
+// MayOverdraw reports whether a batch may be submitted although HasRoom is false. It is for a caller that stops
+// polling this partition until there is room, and only has to finish the records that it already has. All
+// partitions together may exceed the budget by only one maxOverdraft.
 func (s *Submitter) MayOverdraw() bool {
 	return !s.overdrawn.Load() && s.Account.PoolExcess() < maxOverdraft
 }
 
-// addMemoryLocked changes the memory of the uncommitted batches. Growth is charged in steps, because all partitions share the budget.
+// addMemoryLocked adds bytes, which may be negative, to the memory of the uncommitted batches, and updates the
+// results of HasRoom and MayOverdraw. All partitions share the budget, so growth below the limit is reported to
+// it only in steps.
 func (s *Submitter) addMemoryLocked(bytes int) {
 	memory := int(s.memory.Add(int64(bytes)))
 	isSmallGrowth := bytes >= 0 && memory-s.charged < s.limit/64
@@ -147,6 +152,7 @@ func (s *Submitter) Submit(b Submission, snapshots []Sized, outputs []*kgo.Recor
 	m.addEvents(events)
 	m.Bytes += b.OutputBytes
 
+	// The record, and everything that Through covers, is done when the merged write commits.
 	m.finish(b.Input, b.Record)
 	for input, to := range b.Through {
 		if to.Offset != offsets.NoPosition {
@@ -162,7 +168,8 @@ func (s *Submitter) Submit(b Submission, snapshots []Sized, outputs []*kgo.Recor
 	return nil
 }
 
-// openLocked returns a merged write at the end of the queue that has room for a batch.
+// openLocked returns the merged write to which a batch with the given number of records and bytes is added: the
+// last write in the queue if that is a merged write with enough room, and otherwise a new write.
 func (s *Submitter) openLocked(records, size int, origin Origin) *merged {
 	// Only the last write may grow, or the batch would overtake the writes behind it.
 	if queued := s.Queue.mu.pending; len(queued) > 0 {
@@ -206,8 +213,9 @@ func (s *Submitter) pushLocked(origin Origin) *merged {
 	return m
 }
 
-// addSnapshotsLocked copies a batch's snapshots into m. Each overwrites its key's snapshot in m, or marks that in an earlier
-// write as replaced.
+// addSnapshotsLocked copies a batch's snapshots into m. If m already has a snapshot of the same key, that
+// snapshot is overwritten. A snapshot in an earlier write is only marked as replaced, because the earlier write
+// may commit in a transaction of its own.
 func (s *Submitter) addSnapshotsLocked(m *merged, snapshots []Sized, origin Origin) {
 	for i := range snapshots {
 		key := snapshots[i].Key
@@ -227,6 +235,8 @@ func (s *Submitter) addSnapshotsLocked(m *merged, snapshots []Sized, origin Orig
 // Finish marks events of an input as processed, as soon as all batches submitted so far have committed. It does
 // not block.
 func (s *Submitter) Finish(input int, events offsets.Range) {
+	// Pending avoids the lock if nothing is submitted. The last write may commit before the lock is taken, so
+	// check again.
 	if s.Pending() {
 		s.Queue.mu.Lock()
 		defer s.Queue.mu.Unlock()
@@ -244,22 +254,25 @@ func (s *Submitter) Finish(input int, events offsets.Range) {
 // Pending reports whether a submitted batch has not committed.
 func (s *Submitter) Pending() bool { return s.pending.Load() > 0 }
 
-// Records returns the number of input records that only wait for a commit.
+// Records returns the number of input records that the program has finished, but that are waiting for a
+// submitted batch to commit.
 func (s *Submitter) Records() int {
 	s.Queue.mu.Lock()
 	defer s.Queue.mu.Unlock()
 	return s.records
 }
 
-// Merged returns by how many the uncommitted batches outnumber the writes that hold them.
+// Merged returns the number of uncommitted batches minus the number of merged writes that hold them. Adding it
+// to a count of writes gives a count in which each submitted batch appears separately.
 func (s *Submitter) Merged() int {
 	s.Queue.mu.Lock()
 	defer s.Queue.mu.Unlock()
 	return s.batches - len(s.writes)
 }
 
-// Get returns a copy of the newest uncommitted snapshot of a key, without the key. If there is none, then
-// Hooks.Committed has received all submitted ones. After a failure it returns the reason why the queue was closed.
+// Get returns a copy of a key's newest uncommitted snapshot, with the Key field unset. If found is false,
+// Hooks.Committed has already received every submitted snapshot of the key. After a batch has failed, Get
+// returns the reason why the queue was closed.
 func (s *Submitter) Get(key []byte) (_ Snapshot, found bool, _ error) {
 	if !s.Pending() {
 		return Snapshot{}, false, nil
@@ -284,8 +297,9 @@ func (s *Submitter) Get(key []byte) (_ Snapshot, found bool, _ error) {
 	return Snapshot{Value: bytes.Clone(e.Value), SourceOffset: e.SourceOffset, Headers: headers}, true, nil
 }
 
-// Flush blocks until all batches submitted so far have committed, one has failed, or ctx ends. handler is as
-// for Queue.Submit.
+// Flush blocks until all batches submitted so far have committed, one of them has failed, or ctx ends. handler
+// is the context of the ownership's handler. If handler has ended too, Flush waits for the batches' actual
+// result instead of returning the error of ctx.
 func (s *Submitter) Flush(ctx, handler context.Context) error {
 	q := s.Queue
 	q.mu.Lock()
@@ -310,7 +324,8 @@ func (s *Submitter) Flush(ctx, handler context.Context) error {
 	return nil
 }
 
-// hurryLocked notes that a caller waits for the batches that were submitted so far.
+// hurryLocked tells the group commit that a caller is waiting for the batches submitted so far, so that it
+// stops delaying them to build a larger transaction.
 func (s *Submitter) hurryLocked() {
 	if len(s.writes) > 0 {
 		s.writes[len(s.writes)-1].awaited = true
@@ -321,8 +336,9 @@ func (s *Submitter) hurryLocked() {
 const (
 	// maxGatherTime limits how long submitted batches are held back during a backlog.
 	maxGatherTime = 50 * time.Millisecond
-	// maxBusyGatherTime replaces maxGatherTime for a write with minBusyBatches. Only a loop that is so fast spends much
-	// of its time on snapshots, so a slower one would gain nothing from the delay.
+	// maxBusyGatherTime replaces maxGatherTime for a write with at least minBusyBatches. Only a loop that
+	// submits this fast spends much of its time on snapshots; a slower loop would gain nothing from the longer
+	// delay.
 	maxBusyGatherTime = 100 * time.Millisecond
 	minBusyBatches    = 1000
 	// gatherInterval is how often gather checks that the backlog persists.
@@ -337,8 +353,9 @@ func gatherLimit(batches int) time.Duration {
 	return maxGatherTime
 }
 
-// gather lets a merged write grow while its partition has a backlog and no caller waits for a commit. Most of a
-// transaction's cost is fixed, and a longer one replaces more snapshots before they are sent.
+// gather delays the next transaction so that a merged write can grow, for as long as the partition has a
+// backlog, no caller waits for a commit, and gatherLimit allows. Most of a transaction's cost is fixed, and in
+// a larger write more snapshots are replaced before they are sent.
 func (q *Queue) gather(ctx context.Context) {
 	for ctx.Err() == nil {
 		m := q.unawaited()
@@ -353,7 +370,8 @@ func (q *Queue) gather(ctx context.Context) {
 	}
 }
 
-// unawaited returns the only queued write if it is a merged one that no caller waits for, and otherwise nil.
+// unawaited returns the queued merged write if its commit may be delayed, and otherwise nil. A delay is allowed
+// only if no caller waits for the write, no other write is queued, and the queue is still open.
 func (q *Queue) unawaited() *merged {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -375,7 +393,9 @@ func (q *Queue) mayGrow(m *merged) bool {
 	return time.Since(m.queuedAt) < gatherLimit(m.batches)
 }
 
-// complete ends a merged write. Those that commit do so in order, after Hooks.Committed.
+// complete handles the result of a merged write, and wakes the callers that wait for it. After a commit, it
+// marks the write's events as processed and frees its memory. After a failure, it ends the ownership. Committed
+// writes are completed in order, and after Hooks.Committed.
 func (s *Submitter) complete(m *merged, err error) {
 	defer close(m.ended)
 	if err != nil {
@@ -412,6 +432,7 @@ func (s *Submitter) removeOldestLocked(m *merged) {
 		s.writes = nil
 		s.newest = nil // a Go map never releases its buckets
 	} else {
+		// Keep the keys that a later write has replaced, because s.newest points to that write.
 		for i := range m.entries {
 			if e := &m.entries[i]; e.replacedBy == 0 {
 				delete(s.newest, string(e.Key))

@@ -10,8 +10,10 @@ import (
 	"github.com/kafkafence/persistence/internal/state/tombstones"
 )
 
-// This file keeps a tombstone from expiring before the offsets have passed its events; see package tombstones. It is here because
-// only the goroutine that commits knows that a key has no newer snapshot.
+// A tombstone's source offsets identify the replayed events of a deleted key, so the tombstone is "needed"
+// until the committed offsets have passed those events; see package tombstones. This file renews needed
+// tombstones, by writing them again before Kafka removes them. It belongs to this package because only the
+// goroutine that commits knows that a key has no newer snapshot.
 
 // maxRenewedTombstones limits one transaction of renewals, so that it hardly delays the writes.
 const maxRenewedTombstones = 4000
@@ -23,6 +25,7 @@ type tombstoneKeeper struct {
 	failedAt  time.Time // of the last renewal that has failed
 }
 
+// offsetsOf returns the offsets of positions, without their leader epochs.
 func offsetsOf(positions []offsets.Position) []int64 {
 	next := make([]int64, len(positions))
 	for i, position := range positions {
@@ -31,7 +34,9 @@ func offsetsOf(positions []offsets.Position) []int64 {
 	return next
 }
 
-// plan returns the value for the metadata of a transaction. logEnd is a lower bound of the snapshot log's end before it.
+// plan describes the tombstones that are still needed after a transaction, for its commit metadata: when and
+// where the oldest was written, and how many a replay of each input needs. The next takeover uses this to
+// detect expired tombstones. logEnd is a lower bound of the snapshot log's end before the transaction.
 func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, lists []format.Progress, logEnd int64) format.NeededTombstones {
 	set := k.cfg.Tombstones
 	if set == nil {
@@ -45,12 +50,15 @@ func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, lis
 		return format.NeededTombstones{}
 	}
 
+	// If no earlier tombstone is needed, the oldest is in this batch.
 	needed := format.NeededTombstones{Since: time.Now().Unix(), From: logEnd}
 	if oldest != nil {
 		needed = format.NeededTombstones{Since: oldest.Written.Unix(), From: oldest.LogOffset}
 	}
 	for input, offset := range next {
 		replay := tombstones.Replay{Input: input, Offset: offset}
+
+		// The next owner skips finished records, but count on that only if the whole list fits into the commit.
 		if lists != nil && lists[input].IsComplete(k.cfg.MaxProgressBits) {
 			replay.List = &lists[input]
 		}
@@ -59,7 +67,9 @@ func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, lis
 	return needed
 }
 
-// changesOf returns the needed tombstones that a batch adds or replaces.
+// changesOf returns how a batch changes the set of needed tombstones, given the offsets next that commit with
+// it. A key maps to its new tombstone, or to nil if the batch replaces a needed tombstone with a value or with
+// a tombstone that is not needed.
 func (k *tombstoneKeeper) changesOf(batch []*Write, next []int64) tombstones.Changes {
 	set := k.cfg.Tombstones
 	changes := make(tombstones.Changes)
@@ -82,7 +92,8 @@ func (k *tombstoneKeeper) changesOf(batch []*Write, next []int64) tombstones.Cha
 	return changes
 }
 
-// onCommitted follows each transaction.
+// onCommitted forgets the tombstones that are no longer needed now that the given positions and progress lists
+// have committed.
 func (k *tombstoneKeeper) onCommitted(positions []offsets.Position, lists []format.Progress) {
 	if k.cfg.Tombstones != nil {
 		k.committed = offsetsOf(positions)
@@ -91,7 +102,9 @@ func (k *tombstoneKeeper) onCommitted(positions []offsets.Position, lists []form
 	}
 }
 
-// afterBatch takes a batch that has committed, or may have. logEnd is as for plan.
+// afterBatch updates the set of tombstones after a batch that has committed or may have: it adds the batch's
+// tombstones, and forgets the tombstones that the batch replaces. logEnd is a lower bound of the snapshot log's
+// end before the batch.
 func (k *tombstoneKeeper) afterBatch(batch []*Write, result outcome, logEnd int64) {
 	set := k.cfg.Tombstones
 	if set == nil || (result != committed && result != outcomeUnknown) {
@@ -106,7 +119,11 @@ func (k *tombstoneKeeper) afterBatch(batch []*Write, result outcome, logEnd int6
 
 		for i := range w.Snapshots.Len() {
 			s := w.Snapshots.At(i)
-			if s.Value != nil || result == outcomeUnknown {
+
+			// Renewing the tombstone of a key that has a state would delete the state. After an unknown
+			// outcome, any key of the batch may have a state.
+			mayHaveState := s.Value != nil || result == outcomeUnknown
+			if mayHaveState {
 				set.Forget(s.Key)
 				continue
 			}
@@ -115,14 +132,18 @@ func (k *tombstoneKeeper) afterBatch(batch []*Write, result outcome, logEnd int6
 	}
 }
 
-// nextRenewal returns the write for the tombstones that are due, or nil.
+// nextRenewal returns a write that repeats the needed tombstones which are older than the renewal interval, as
+// many as fit into one transaction. It returns nil if no tombstone is due, or if a renewal has failed within
+// the last interval.
 func (k *tombstoneKeeper) nextRenewal(now time.Time) *Write {
 	set := k.cfg.Tombstones
 	if set == nil || k.committed == nil {
 		return nil
 	}
+
 	dueBefore := now.Add(-tombstones.RenewalInterval(k.cfg.TombstoneRetention))
-	if k.failedAt.After(dueBefore) {
+	hasFailedRecently := k.failedAt.After(dueBefore)
+	if hasFailedRecently {
 		return nil
 	}
 
@@ -152,14 +173,16 @@ func (r renewedTombstones) At(i int) Snapshot {
 	return Snapshot{Key: r[i].Key, SourceOffset: r[i].SourceOffset, Headers: r[i].Headers}
 }
 
-// renewTombstones commits some of the tombstones that are due. They have their own transaction, so that no write fails with them.
+// renewTombstones writes one batch of due tombstones again, which restarts their retention period. The renewal
+// has a transaction of its own, so that its failure does not fail any write of the program.
 func (g *GroupCommit) renewTombstones(ctx context.Context) {
 	w := g.tombstones.nextRenewal(time.Now())
 	if w == nil || g.rebuilding || g.Queue.isClosed() {
 		return
 	}
 
-	// A recovery would not read the new tombstone, and the cleaner could remove the old one before it gets there.
+	// Wait for the recovery. It would not read as far as the new tombstone, and the log cleaner could remove
+	// the old tombstone before the recovery reaches it.
 	if !g.HasRecovered() {
 		return
 	}

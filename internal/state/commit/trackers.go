@@ -32,14 +32,18 @@ func (ts Trackers) committableAfter(batch []*Write) []offsets.Position {
 	return positions
 }
 
+// markCommitted tells each input's tracker which position has committed.
 func (ts Trackers) markCommitted(positions []offsets.Position) {
 	for i, tracker := range ts {
 		tracker.MarkCommitted(positions[i])
 	}
 }
 
+// dirty reports whether any input's offset needs to be committed.
 func (ts Trackers) dirty() bool { return slices.ContainsFunc(ts, (*offsets.Tracker).Dirty) }
 
+// markDirty makes all offsets count as uncommitted, so that they are committed again even if they do not
+// advance.
 func (ts Trackers) markDirty() {
 	for _, tracker := range ts {
 		tracker.MarkDirty()

@@ -56,6 +56,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	txn, session := g.chooser.choose(batch, g.isolateRecords)
 	defer txn.Leave()
 
+	// Evaluate the batch before the position record is added, which must not count as a record of the program.
 	g.noteFirstRecords(batch)
 	a.endsOutage = g.wouldEndOutage(batch)
 	batch, position := g.appendPosition(batch)
@@ -76,6 +77,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		logEnd:        a.logEnd,
 	}
 
+	// Each of the following steps stores its failure in a. EndTxn is sent only if all of them succeed.
 	g.sendOffsets(ctx, &a, member, records, position)
 	if a.err != nil {
 		return a
@@ -99,13 +101,15 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		g.failAttempt(&a, stageEnd, err)
 		return a
 	}
+
 	g.onCommitted(a)
 	g.Size.Observe(countBytes(batch), records.took)
 	records.recycle()
 	return a
 }
 
-// plan numbers the transaction, and stores in a what it commits besides the batch's records.
+// plan decides everything that a transaction commits besides its records, and stores it in the attempt: the
+// transaction's name, the input offsets, and the values for the commit metadata.
 func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, session *producerSession) {
 	g.sequence++
 	a.name = strconv.FormatInt(g.sequence, 36)
@@ -132,6 +136,7 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 // a failure in a. position may be nil.
 func (g *GroupCommit) sendOffsets(ctx context.Context, a *attemptResult, member wire.Member, records *recordSender, position *position) {
 	send := func(m wire.Member) error {
+		// Build the metadata for each send, because it includes the generation.
 		metadata := g.metadata.build(a, m, g.finalCommit)
 		if position != nil {
 			position.commit = metadata
@@ -155,7 +160,7 @@ func (g *GroupCommit) sendRecords(ctx context.Context, a *attemptResult, records
 		g.chooser.onProduced(records.took)
 	}
 
-	g.isolateRecords = false
+	g.isolateRecords = false // isolation lasts for one attempt, unless failProduce requests it again
 	if len(errs) > 0 {
 		g.failProduce(a, errs, records.rejectedWrites(errs), position)
 		return
@@ -168,7 +173,8 @@ func (g *GroupCommit) sendRecords(ctx context.Context, a *attemptResult, records
 	a.probeRecord = records.probeRecord
 }
 
-// failProduce stores the errors of Produce in a. rejected holds the writes that can never succeed.
+// failProduce fails the attempt with the most significant error of Produce, and decides how the batch
+// continues. rejected holds the writes that can never succeed. position may be nil.
 func (g *GroupCommit) failProduce(a *attemptResult, errs []error, rejected map[*Write]error, position *position) {
 	// Prefer a producer-fenced error, so that the retry checks for a newer owner before InitProducerID
 	// bumps the epoch.
@@ -192,7 +198,9 @@ func (g *GroupCommit) failProduce(a *attemptResult, errs []error, rejected map[*
 	}
 }
 
-// checkSnapshotLog fails the attempt if the responses for its snapshots show that the log has lost committed ones.
+// checkSnapshotLog fails the attempt if the Produce responses show that the log has lost committed snapshots,
+// either at its end (truncation) or from its start (purge). Neither loss is retried. A transaction without
+// snapshots has no response to check.
 func (g *GroupCommit) checkSnapshotLog(ctx context.Context, a *attemptResult, snapshots int) {
 	if snapshots == 0 {
 		return
@@ -223,14 +231,16 @@ func (g *GroupCommit) checkProduced(ctx context.Context, a *attemptResult, batch
 	if err := g.CheckProduced(ctx, g.Partition); err != nil {
 		g.failAttempt(a, stageProduce, err)
 		a.outcome = nonRetriable
-		_ = g.Broker.Abort(ctx) // after a failure, replacing the producer aborts the transaction
+		_ = g.Broker.Abort(ctx) // if Abort fails, replacing the producer aborts the transaction
 	}
 }
 
-// failAttempt stores in a that the transaction has failed at the given stage.
+// failAttempt stores the error and the outcome of a transaction that has failed at the given stage. If the
+// transaction ran on the partition's own producer, it marks that producer for replacement.
 func (g *GroupCommit) failAttempt(a *attemptResult, s stage, err error) {
-	// A coordinator that has just restarted can lack the input in its metadata, and kgo reports the same error if it cannot look up
-	// a topic ID. So the write counts as held up by an outage. If the input is really gone, its fetches or the next lookup of its offset fail.
+	// Treat an unknown input topic as an outage. A coordinator that has just restarted can lack the topic in
+	// its metadata, and kgo reports the same error if it cannot look up a topic ID. If the input is really
+	// gone, its fetches or the next lookup of its offset will fail.
 	if s == stageOffsets && errdefs.IsUnknownTopic(err) {
 		err = errdefs.Mark(errdefs.Transient, err)
 	}
@@ -238,7 +248,8 @@ func (g *GroupCommit) failAttempt(a *attemptResult, s stage, err error) {
 	a.outcome = classify(s, err)
 	a.err = fmt.Errorf("%v: %w", s, err)
 
-	// The transaction may still be open. Replacing the producer ends it. For a shared one, the SharedCommitter does that.
+	// The transaction may still be open, and replacing the producer ends it. The SharedCommitter replaces a
+	// shared producer itself.
 	if a.session == nil {
 		g.producer.replaceReason = a.err
 	}
@@ -272,8 +283,8 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 	}
 }
 
-// recordTruncation schedules a commit from which the next takeover learns that snapshots were lost. lastOffset is that of
-// the last snapshot that was appended to the truncated log.
+// recordTruncation schedules a commit from which the next takeover learns that snapshots were lost. lastOffset
+// is the offset of the last snapshot that was appended to the truncated log.
 func (g *GroupCommit) recordTruncation(lastOffset int64) {
 	g.snapshotLog.markTruncated(lastOffset)
 	g.recommitSoon()

@@ -50,7 +50,8 @@ func EmptyWrite() *Write {
 	return &Write{Snapshots: new(merged)} // the zero merged is an empty SnapshotList
 }
 
-// deliver reports the write's result. It must be called once.
+// deliver passes the write's result to its waiting caller, or to the Submitter for a merged write. It must be
+// called exactly once.
 func (w *Write) deliver(err error) {
 	if w.merged != nil {
 		w.merged.submitter.complete(w.merged, err)
@@ -59,7 +60,8 @@ func (w *Write) deliver(err error) {
 	}
 }
 
-// calls returns the number of calls that the write stands for.
+// calls returns how many calls of the program the write represents: one, or the number of submitted batches in
+// a merged write.
 func (w *Write) calls() int {
 	if w.merged != nil {
 		return w.merged.batches
@@ -91,7 +93,8 @@ func countBytes(batch []*Write) (n int) {
 	return n
 }
 
-// rebuildStage reports whether the batch belongs to a rebuild that needs more transactions, or completes one.
+// rebuildStage reports whether the batch is part of a rebuild that needs more transactions (partial), or is the
+// last batch of a rebuild (complete). A rebuild precedes all other writes, so the first snapshot tells.
 func rebuildStage(batch []*Write) (partial, complete bool) {
 	if len(batch) == 0 || batch[0].Snapshots.Len() == 0 {
 		return false, false

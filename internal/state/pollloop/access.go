@@ -8,7 +8,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/conflict"
 )
 
-// This file follows the states that a Call reads.
+// This file tracks which states a Call reads and writes. The checks for conflicts (callbatch.go) and for
+// replays (replay.go) are based on this information.
 
 // stateAccess is what one call has done with one state. Call.mu guards it.
 type stateAccess struct {
@@ -16,7 +17,8 @@ type stateAccess struct {
 	handle   conflict.Handle
 	lastRead *stateRead // nil if the function has not read the state
 
-	// presence says whether the state contained the record when the call first saw it. Later, the call's own write changes that.
+	// presence says whether the state contained the record when the call first saw the state. It is not updated
+	// afterwards, because the call's own write would make the record look redelivered.
 	presence   presence
 	wasSeen    bool
 	wasWritten bool // a snapshot has committed or may have, or it was left out as a repetition
@@ -47,9 +49,13 @@ type callStates struct {
 	replayFacts
 }
 
+// isOwnKey reports whether a state key equals the key of the call's record. A record without a key has no state
+// of its own.
 func (c *Call) isOwnKey(key []byte) bool { return c.key != "" && string(key) == c.key }
 
-// accessLocked returns the call's access to a state. It returns nil if the function has returned, or if the key is empty and so invalid.
+// accessLocked returns the call's entry for a state key. On first use, it creates the entry and registers the
+// key with the conflict detector. It returns nil if the program's function has already returned, or if the key
+// is empty, which is invalid.
 func (c *Call) accessLocked(key []byte) *stateAccess {
 	states := c.states
 	switch {
@@ -66,6 +72,7 @@ func (c *Call) accessLocked(key []byte) *stateAccess {
 		name = string(key)
 	}
 
+	// Most calls use a single state, so the map is only allocated for the second state.
 	access := &states.first
 	if access.key != "" {
 		if states.others == nil {
@@ -80,7 +87,8 @@ func (c *Call) accessLocked(key []byte) *stateAccess {
 	return access
 }
 
-// closeStates ends the call's use of all states.
+// closeStates unregisters the call's states from the conflict detector after the program's function has
+// returned. From then on, accessLocked returns nil.
 func (c *Call) closeStates() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -95,8 +103,12 @@ func (c *Call) closeStates() {
 	c.states.others = nil
 }
 
-// recoverForCall is Recover under Process. isReady says that the cache was ready.
+// recoverForCall implements Module.Recover under Process. It fills s with the newest state of s.Key, and
+// records the read so that a later write can be checked for conflicts and replays. isReady is the result of the
+// caller's check of cache.Ready.
 func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool) error {
+	// If this record were replayed, it could find that other records have changed another key's state in the
+	// meantime. The progress list prevents that replay, so the record must fit into the list.
 	call := CallOf(ctx)
 	if call != nil && !call.isOwnKey(s.Key) {
 		if err := call.requireListing(ctx); err != nil {
@@ -113,6 +125,7 @@ func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool)
 		return err
 	}
 
+	// The WritersHeader is the library's bookkeeping. Keep it with the read, and hide it from the program.
 	read.provenance = provenanceOf(s)
 	s.callRead = read
 	if read.writers != nil {
@@ -126,7 +139,9 @@ func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool)
 	return nil
 }
 
-// beginRead must be called before a state is looked up. c may be nil.
+// beginRead starts a read of a state, and notes the state's current version in the conflict detector. Call it
+// before the lookup, so that a write during the lookup counts as a conflict. If c is nil or its function has
+// returned, the detector does not track the read.
 func (c *Call) beginRead(key []byte) *stateRead {
 	var access *stateAccess
 	if c != nil {
@@ -138,6 +153,8 @@ func (c *Call) beginRead(key []byte) *stateRead {
 		return &stateRead{key: string(key)}
 	}
 
+	// The first read is stored inline to save an allocation. It cannot be reused for a later read, because the
+	// program's snapshot still points to it.
 	read := &access.firstRead
 	if access.hasFirstRead {
 		read = new(stateRead)
@@ -150,7 +167,8 @@ func (c *Call) beginRead(key []byte) *stateRead {
 	return read
 }
 
-// noteRead notes that the function receives the result of a read. c may be nil.
+// noteRead completes a read from beginRead: it records whether the state contains the call's record, and makes
+// the read the call's latest read of that state. It ignores an untracked read, for which c may be nil.
 func (c *Call) noteRead(key []byte, read *stateRead) {
 	if read.access == nil {
 		return
@@ -164,7 +182,9 @@ func (c *Call) noteRead(key []byte, read *stateRead) {
 	c.seeLocked(read.access, read.presence, true)
 }
 
-// seeLocked notes what a state says about the call's record. wasRead is false if only the library has looked the state up.
+// seeLocked records whether a state contains the call's record, which indicates a replay. Only the first
+// observation of each state counts, because later observations may reflect the call's own write. wasRead is
+// true if the program has read the state, and false if only the library has looked it up.
 func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 	if access.wasSeen {
 		return
@@ -177,11 +197,17 @@ func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 		c.states.ownStateContains = true
 		c.states.containingKey = access.key
 	case access.presence >= lastWriter && wasRead:
+		// Another key's state counts only if it lists the record's key as a writer. Its floor also covers
+		// records that never wrote to it.
 		c.states.containingKey = access.key
 	}
 }
 
-// contains implements Snapshot.Contains for the call's record. bySource is the answer that the snapshot's source offset gives.
+// contains implements Snapshot.Contains for the call's record, and remembers that the function has asked.
+//
+// bySource is the answer according to the snapshot's source offset. That answer can be wrong for a state that
+// several record keys write, so the stored writers decide instead if the snapshot is still as Recover returned
+// it.
 func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
 	read := s.callRead
@@ -190,6 +216,8 @@ func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	case isAsRecovered && read.reader == c:
 		isContained = read.presence != absent
 	case isAsRecovered:
+		// The program has kept the snapshot from a read outside this call, so read.presence is not about this
+		// record.
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
 	}
 

@@ -10,7 +10,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/keyorder"
 )
 
-// NeedsAdmit reports whether Admit has anything to do for a snapshot that has that many headers.
+// NeedsAdmit reports whether a snapshot with the given origin and number of headers must pass through Admit. If
+// it returns false, Admit would neither check nor change the snapshot.
 func (t *Tracker) NeedsAdmit(o *Origin, headers int) bool {
 	return t.cache.Used() || o.mayNeedRestore(headers)
 }
@@ -35,6 +36,7 @@ func (t *Tracker) Admit(ctx context.Context, through Through, submitted bool, n 
 	if n != 1 {
 		changes = make([]keyorder.Change, n)
 	}
+
 	var last Snapshot
 	admitted, err := t.checkOrder(ctx, through, submitted, get, changes, &last)
 	if err != nil {
@@ -68,8 +70,9 @@ func restoreAllSources(n int, get func(int) Snapshot, set func(int, int64, []kgo
 	}
 }
 
-// raiseAllSources is like restoreAllSources, and also raises each snapshot's source offsets to those that its key has
-// before it. changes is the result of checkOrder.
+// raiseAllSources keeps a batch from moving any key's source offsets backwards. For each snapshot, it restores
+// the offsets that Update has set, and then raises them to the offsets of the key's previous state. changes
+// must have been filled by checkOrder.
 func (t *Tracker) raiseAllSources(changes []keyorder.Change, get func(int) Snapshot, set func(int, int64, []kgo.RecordHeader)) (err error) {
 	var earlier map[string]int // the index of the batch's last snapshot of each key so far
 	if len(changes) > 1 {
@@ -81,6 +84,7 @@ func (t *Tracker) raiseAllSources(changes []keyorder.Change, get func(int) Snaps
 		s := get(i)
 		changed := s.restoreSources()
 
+		// The key's previous state is an earlier snapshot of this batch, if the batch writes the key twice.
 		var floor Snapshot
 		if j, found := earlier[string(s.Key)]; found {
 			floor = get(j)
@@ -109,10 +113,12 @@ func (t *Tracker) raiseAllSources(changes []keyorder.Change, get func(int) Snaps
 	return nil
 }
 
-// checkOrder describes each snapshot of a batch in an element of changes, and has package keyorder check them. It leaves
-// the last snapshot in s, which saves the caller a call of get.
+// checkOrder asks package keyorder whether a batch respects the order of each key's records, and begins the
+// write if so. It fills changes with one element per snapshot. It also leaves the batch's last snapshot in s,
+// which saves the caller a call of get.
 func (t *Tracker) checkOrder(ctx context.Context, through Through, submitted bool, get func(i int) Snapshot,
 	changes []keyorder.Change, s *Snapshot) (*keyorder.Write, error) {
+	// Batch.Through must not finish a record that a later record has overtaken.
 	for i := range through.len() {
 		r := through.at(i)
 		if r == nil {
@@ -130,6 +136,8 @@ func (t *Tracker) checkOrder(ctx context.Context, through Through, submitted boo
 		change := &changes[i]
 		*change = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller, Delete: s.Value == nil, Submitted: submitted}
 
+		// Find the record that caused the change: the event passed to Update or NewSnapshot if this ownership
+		// polled it, and otherwise the record of the context.
 		cause := polled
 		switch {
 		case s.event != nil && s.polledBy == t:
@@ -148,8 +156,9 @@ func (t *Tracker) checkOrder(ctx context.Context, through Through, submitted boo
 	return t.order.BeginWrite(changes)
 }
 
-// sourceFloor returns a snapshot with the source offsets that a key is known to have before a change: the highest among
-// its current state and the read behind the change.
+// sourceFloor returns a snapshot that holds the source offsets which a key is known to have before a change.
+// For each input, it takes the higher of two offsets: the offset in the key's current state, and the offset in
+// the read that the change is based on.
 func (t *Tracker) sourceFloor(change *keyorder.Change) (Snapshot, error) {
 	floor := Snapshot{Key: change.Key, SourceOffset: offsets.NoPosition}
 	if !change.Unchanged { // otherwise the read has returned the current state
@@ -165,7 +174,8 @@ func (t *Tracker) sourceFloor(change *keyorder.Change) (Snapshot, error) {
 	return floor, nil
 }
 
-// fillIfKnown sets the state of s.Key, if that is possible without waiting for a recovery or a transaction.
+// fillIfKnown fills s with the newest state of s.Key. Unlike fillNewest, it never waits for a recovery or a
+// transaction: if the cache is not loaded and nothing was submitted for the key, s stays unchanged.
 func (t *Tracker) fillIfKnown(s *Snapshot) error {
 	submitted, err := t.fillSubmitted(s)
 	if err != nil || submitted {
@@ -179,8 +189,9 @@ func (t *Tracker) fillIfKnown(s *Snapshot) error {
 	return t.fillCommitted(s, cached, found)
 }
 
-// WarnIfUnpolled logs, once per ownership, that a handler writes the snapshot of an event that it has
-// not polled. That is right for an import, but not for an event that another consumer is processing.
+// WarnIfUnpolled logs a warning, once per ownership, if a snapshot's source offset refers to an event that this
+// ownership has not polled. This is normal for an import. It is unsafe if the event comes from another
+// consumer, whose events are not fenced.
 func (t *Tracker) WarnIfUnpolled(source int64) {
 	if t.Outstanding.HasPolled(source) {
 		return

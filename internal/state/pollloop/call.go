@@ -58,17 +58,20 @@ func CallOf(ctx context.Context) *Call {
 	return call
 }
 
+// String identifies the call by its record's key and position, for errors and logs.
 func (c *Call) String() string {
 	_, offset := c.polled.Position()
 	return fmt.Sprintf("the call for key %.64q at offset %d of partition %d of %s", c.key, offset, c.dispatcher.Tracker.own.ID, c.topic())
 }
 
+// topic returns the input topic of the call's record.
 func (c *Call) topic() string {
 	input, _ := c.polled.Position()
 	return c.dispatcher.Tracker.own.Inputs.All[input].Topic.Name
 }
 
-// callOf is like CallOf, but returns nil for a call of another ownership.
+// callOf returns the running call that ctx belongs to. It returns nil if there is no such call, or if the call
+// belongs to another ownership.
 func (t *Tracker) callOf(ctx context.Context) *Call {
 	if c := CallOf(ctx); c != nil && c.dispatcher.Tracker == t {
 		return c
@@ -76,7 +79,9 @@ func (t *Tracker) callOf(ctx context.Context) *Call {
 	return nil
 }
 
-// AttachCall makes the transaction of a write list a record as begun, if ctx belongs to a running call.
+// AttachCall associates a write with the record of the running call that ctx belongs to, if any. The write's
+// transaction then lists the record as begun, which tells the next owner that the record may have had an
+// effect.
 func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
 	if c := t.callOf(ctx); c != nil {
 		w.Input, w.Record = c.polled.Range()
@@ -89,7 +94,8 @@ func (c *Call) run() error {
 	d := c.dispatcher
 	own := d.Tracker.own
 
-	// The key's previous call can no longer write, but the program may rely on calls that do not overlap.
+	// A call for this key may still be running from an earlier ownership of the partition. That call can no
+	// longer write, but wait for it anyway: the program may rely on the calls for one key never overlapping.
 	if previous := d.inherited[c.key]; previous != nil && !previous.hasReturned() {
 		select {
 		case <-previous.returned:
@@ -103,18 +109,22 @@ func (c *Call) run() error {
 	record := c.record
 	c.record = nil
 	c.states = new(callStates)
+
+	// CallOf finds the call through the record's context, but only while the function runs.
 	c.polled.Call.Store(c)
 	err := usercode.Guard(func() error { return d.processor.Func(record) })
 	c.polled.Call.Store((*Call)(nil))
 	c.closeStates()
+
 	if err != nil {
 		return err
 	}
 	return c.finish()
 }
 
-// finish is Tracker.Done, without relying on the record, which the function may have changed. It leaves alone a record that
-// Submit or Done has finished.
+// finish marks the call's record as processed, or returns ErrNotOwned if the ownership accepts no more calls.
+// Unlike Tracker.Done, it does not use the kgo.Record, which the function may have modified. It is harmless if
+// Submit or Done has already finished the record.
 func (c *Call) finish() error {
 	t := c.dispatcher.Tracker
 	if reason := t.own.CheckCallable(); reason != nil {
@@ -125,11 +135,13 @@ func (c *Call) finish() error {
 	return nil
 }
 
-// hasReturned reports whether a result of dispatcher.abandon has returned.
+// hasReturned reports whether a call that outlived its ownership has returned by now. It is only valid for the
+// calls that dispatcher.abandon returns.
 func (c *Call) hasReturned() bool { return wait.IsClosed(c.returned) }
 
-// longWait is the time from which a wait for the library does not count toward a call's duration. Shorter ones count, so that a
-// call which hangs in a loop of quick writes keeps the start by which the watchdog identifies it.
+// longWait is the shortest wait in the library that is subtracted from a call's duration. Shorter waits are not
+// subtracted, because the watchdog identifies a call by its start time, and a call that hangs in a loop of
+// quick writes must keep the same start time.
 const longWait = 50 * time.Millisecond
 
 // BeginWait notes that the call may block in the library until EndWait. Those waits have their own timeouts, and an
@@ -147,7 +159,9 @@ func (c *Call) BeginWait() {
 	c.waits++
 }
 
-// EndWait ends the wait of BeginWait.
+// EndWait ends a wait that BeginWait started. When the last concurrent wait ends after at least longWait, the
+// call's start time moves forward by the time waited, so that the watchdog does not blame the program for it. c
+// may be nil.
 func (c *Call) EndWait() {
 	if c == nil {
 		return
@@ -161,7 +175,8 @@ func (c *Call) EndWait() {
 	}
 }
 
-// busySince returns the call's start, plus its long waits for the library. It returns false during such a wait.
+// busySince returns the call's start time, moved forward by its long waits in the library. isBusy is false if
+// the call is currently in a wait that has lasted at least longWait.
 func (c *Call) busySince() (since time.Time, isBusy bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -179,7 +194,9 @@ type heldBatch struct {
 	events     []context.Context
 }
 
-// hold keeps a copy of a batch without snapshots, unless it can be submitted at once.
+// hold delays a submitted batch without snapshots until the partition's earlier records have finished; see
+// heldBatch. It copies the batch, because the program may reuse its memory. If hold returns false, the caller
+// must submit the batch immediately. c may be nil.
 func (c *Call) hold(s commit.Submission, outputs []*kgo.Record, events []context.Context) (isHeld bool) {
 	if c == nil {
 		return false
@@ -189,7 +206,8 @@ func (c *Call) hold(s commit.Submission, outputs []*kgo.Record, events []context
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	// A goroutine of the function may be submitting just as the function returns.
+	// The oldest record has nothing to wait for. It is also too late to hold a batch once the function has
+	// returned, which happens if one of its goroutines submits at that moment.
 	if CallOf(c.polled) == nil || d.queue.IsOldest(&c.task) {
 		return false
 	}
@@ -202,6 +220,7 @@ func (c *Call) hold(s commit.Submission, outputs []*kgo.Record, events []context
 	return true
 }
 
+// cloneOutput copies an output record, including the bytes that the program may reuse after Submit.
 func cloneOutput(r *kgo.Record) *kgo.Record {
 	output := *r
 	output.Key = bytes.Clone(r.Key)
@@ -238,6 +257,8 @@ func (c *Call) submitHeld() error {
 	return c.submitHeldLocked()
 }
 
+// submitHeldLocked passes the call's held batch, which must exist, to the submitter. The batch stays held if
+// that fails. The caller holds dispatcher.mu.
 func (c *Call) submitHeldLocked() error {
 	b := c.held
 	if err := c.dispatcher.Tracker.submitter.Submit(b.submission, nil, b.outputs, b.events); err != nil {

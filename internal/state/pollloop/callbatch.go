@@ -77,8 +77,11 @@ var (
 		"pass all effects of a record to one call of Submit")
 )
 
-// Begin prepares the batch. It returns an error if the batch could give a wrong result, and false without an error if an earlier
-// owner has committed the batch already. It may wait for the partition's recovery.
+// Begin checks the batch for conflicts and replays, and adds to each snapshot which records its state contains.
+// It may wait for the partition's recovery.
+//
+// It returns true if the caller must write the batch and then call End. It returns false without an error if an
+// earlier owner has already committed the batch, and an error if writing the batch could give a wrong result.
 func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err error) {
 	b.dispatcher = t.dispatcher.Load()
 	if b.method != PartitionApply {
@@ -89,14 +92,14 @@ func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err 
 	case b.call != nil && b.HasThrough:
 		return false, errThrough
 	case len(b.Changes) == 0 && !b.HasOutputs:
-		return true, nil
+		return true, nil // an empty batch has no effect that could be lost or repeated
 	case b.call != nil && b.call.polled.IsDone():
 		return false, errAfterSubmit
 	}
 
 	isRepeated, err := b.check(ctx)
 	if err != nil || isRepeated {
-		b.End(true)
+		b.End(true) // nothing will be written, so undo what check has registered
 		return false, err
 	}
 
@@ -105,7 +108,8 @@ func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err 
 	return true, nil
 }
 
-// check begins the write of each state, and reports whether the batch repeats one that has committed.
+// check registers each of the batch's writes with the conflict detector, and reports whether an earlier owner
+// has already committed the batch. Some writes may be registered even if it fails, so End must follow.
 func (b *CallBatch) check(ctx context.Context) (isRepeated bool, err error) {
 	for i := range b.Changes {
 		if err := b.attribute(ctx, &b.Changes[i]); err != nil {
@@ -122,7 +126,8 @@ func (b *CallBatch) check(ctx context.Context) (isRepeated bool, err error) {
 			return false, err
 		}
 
-		// From here on, only a blind write can overlap this one, and only if this one is blind too.
+		// The previous state is looked up only after the write is registered. From then on, another write of
+		// the state can overlap this write only if both are blind.
 		if err := b.findPrevious(ctx, change); err != nil {
 			return false, err
 		}
@@ -130,8 +135,10 @@ func (b *CallBatch) check(ctx context.Context) (isRepeated bool, err error) {
 	return b.checkReplay()
 }
 
-// attribute finds the call and the read behind a change.
+// attribute determines which call makes a change and which read the change is based on, and sets the change's
+// fields cause, writer, access and basis. It may block until the call's record fits into the progress list.
 func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
+	// A read is no basis for the snapshot if the program has changed the key since.
 	if read := change.callRead; read != nil && read.key == string(change.Key) {
 		change.basis = read
 	}
@@ -147,8 +154,9 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 		return nil
 	}
 
-	// If no state is looked up, a replay must repeat all later records of the key too. Lists that are cut off separately for each
-	// input would not ensure that.
+	// Two kinds of write depend on the progress list. The first is a write of another key's state. The second
+	// is any write with several inputs if states are never looked up: a replay must then repeat all later
+	// records of the key too, which lists that are cut off separately for each input would not ensure.
 	mergesBlindly := len(t.own.Inputs.All) > 1 && !t.cache.Used()
 	if !writer.isOwnKey(change.Key) || mergesBlindly {
 		if err := writer.requireListing(ctx); err != nil {
@@ -170,12 +178,16 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 const sharedStateRemedy = "include the record's key in the state's key, produce the records with the state's key, " +
 	"or set MaxConcurrentCalls(1) if all those records are in one partition"
 
-// checkKeyNames refuses a batch that updates only states whose keys do not include the record's key, and warns if it updates
-// any such state. This is only an early hint, because a conflict may first occur under load. No result depends on it.
+// checkKeyNames looks for states that several record keys appear to share, judging by whether the state key
+// includes the record key. If the batch updates a shared state, checkKeyNames refuses the batch, or only warns
+// if the batch also writes a state whose key includes the record key.
+//
+// This heuristic reports the mistake early, because a real conflict may first occur under load. Correctness
+// does not depend on it.
 func (b *CallBatch) checkKeyNames() error {
 	c := b.call
 	if c == nil || b.dispatcher.slots.Size() == 1 {
-		return nil
+		return nil // there is no record key to compare with, or calls never run concurrently
 	}
 
 	var sharedKey string
@@ -213,7 +225,8 @@ func (e *conflictError) Error() string {
 
 func (e *conflictError) Unwrap() error { return keyorder.ErrRule }
 
-// beginWrite has the conflict detector accept a change.
+// beginWrite registers a change with the conflict detector. It returns a conflictError if a concurrent write of
+// the same state means that an update would be lost.
 func (b *CallBatch) beginWrite(change *Change) error {
 	conflicts := &b.dispatcher.conflicts
 	if writer := change.writer; writer != nil {
@@ -230,6 +243,7 @@ func (b *CallBatch) beginWrite(change *Change) error {
 	case change.access != nil:
 		write.Handle = &change.access.handle
 	case write.IsUpdate:
+		// No running call has the state open, so this update needs a temporary handle.
 		write.Handle = new(conflict.Handle)
 		conflicts.Open(write.Handle, string(change.Key), "")
 		defer conflicts.Close(write.Handle)
@@ -237,6 +251,7 @@ func (b *CallBatch) beginWrite(change *Change) error {
 		return nil // a blind write outside any call is the program's responsibility; see persistence.ErrKeyOrder
 	}
 
+	// Tell the detector which version of the state the update is based on.
 	switch {
 	case change.hasOwnBasis():
 		write.Read = change.basis.version
@@ -257,14 +272,19 @@ func (change *Change) hasOwnBasis() bool {
 	return change.basis != nil && change.access != nil && change.basis.access == change.access
 }
 
-// findPrevious sets change.previous.
+// findPrevious sets change.previous, which says what records the state contained before the batch. It looks the
+// state up if necessary. It returns a conflictError if the change is based on a read from outside the writing
+// call, and the state has changed since that read.
 func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
-	if change.hasOwnBasis() && !change.wasWrittenBefore() {
+	// Usually the call has just read the state, and beginWrite has ruled out a write by another call.
+	readIsCurrent := change.hasOwnBasis() && !change.wasWrittenBefore()
+	if readIsCurrent {
 		change.previous = change.basis.provenance
 		return nil
 	}
 
-	// A program that never reads its states has them recovered only if a replay could repeat its outputs.
+	// A lookup requires a recovery of the partition. Spare a program that never reads its states this cost,
+	// unless a replay could repeat the batch's outputs.
 	t := b.dispatcher.Tracker
 	writer := change.writer
 	mayRepeatOutputs := b.HasOutputs && b.call != nil && (writer.isOwnKey(change.Key) || writer.wasBegun)
@@ -278,13 +298,15 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	}
 	change.previous = provenanceOf(&stored)
 
-	// The detector does not follow a read beyond its call. Only the first write from such a read is checked: after that write, the
-	// program's own copy of the state is newer than the read.
+	// The conflict detector tracks a read only until its call returns, so a snapshot that the program has kept
+	// longer is compared with the stored state here. Only the first write based on the read is checked:
+	// afterwards, the program's copy of the state is newer than the read.
 	hasKeptBasis := change.basis != nil && !change.hasOwnBasis() && !change.basis.wasUsed.Load()
 	if hasKeptBasis && !change.previous.equals(&change.basis.provenance) {
 		return &conflictError{stateKey: string(change.Key), rival: "another record"}
 	}
 
+	// Tell the call whether the state contains its record, in case the call has not seen the state yet.
 	if change.access != nil {
 		writer.mu.Lock()
 		defer writer.mu.Unlock()
@@ -293,13 +315,16 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	return nil
 }
 
+// wasWrittenBefore reports whether an earlier batch of the same call has written the change's state.
+// change.access must not be nil.
 func (change *Change) wasWrittenBefore() bool {
 	change.writer.mu.Lock()
 	defer change.writer.mu.Unlock()
 	return change.access.wasWritten
 }
 
-// setProvenance makes each snapshot say which records its state contains after the batch.
+// setProvenance sets the source offsets and the WritersHeader of each snapshot, which say what records the
+// state contains after the batch. If the batch writes a key twice, the second snapshot builds on the first.
 func (b *CallBatch) setProvenance() {
 	var lastOfKey map[string]int // the index of each key's last snapshot so far
 	if len(b.Changes) > 1 {
@@ -324,17 +349,21 @@ func (b *CallBatch) setProvenance() {
 	}
 }
 
-// nameEventIfOmitted makes a snapshot that comes from neither Update nor NewSnapshot contain the call's record.
+// nameEventIfOmitted marks a snapshot as containing the call's record if the program built the snapshot without
+// Update or NewSnapshot, for example as a struct literal. Otherwise a replay of the record could not be
+// recognized.
 func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	c := b.call
 	if !change.omitsEvent() {
 		return
 	}
 
-	// This function has shown that it omits the event on purpose, which earlier releases allowed for other keys than the record's.
+	// A function that has caused warnIntermediateState omits the event on purpose. Earlier releases allowed
+	// this for states other than the record's own, so leave those snapshots alone.
 	if !c.isOwnKey(change.Key) && c.dispatcher.processor.hasWarned(warnIntermediateState) {
 		return
 	}
+
 	change.cause = c
 	change.isNamedImplicitly = true
 
@@ -345,6 +374,7 @@ func (b *CallBatch) nameEventIfOmitted(change *Change) {
 		return
 	}
 
+	// Let Update set the source offsets, but keep the program's headers, which Update discards.
 	headers := change.Headers
 	if change.callRead == nil {
 		change.SourceOffset = offsets.NoPosition // a struct literal has 0 by omission
@@ -355,13 +385,16 @@ func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	b.IsChanged = true
 }
 
-// identifiesReplay reports whether a redelivery of the change's record is sure to find the change. A blind write of another key is not
-// enough, because other blind writes can overlap it.
+// identifiesReplay reports whether the written state is sure to show that it contains the record, should the
+// record be redelivered. A blind write of another key gives no such guarantee, because a concurrent blind write
+// can replace it.
 func (change *Change) identifiesReplay() bool {
 	return change.cause != nil && (change.basis != nil || change.cause.isOwnKey(change.Key))
 }
 
-// warnIfOutputsCanRepeat warns of outputs that commit while their record is unfinished, and leave no trace in a state.
+// warnIfOutputsCanRepeat warns if a replay could produce the batch's outputs twice. This can happen if the
+// outputs commit while their record is unfinished, and no snapshot in the batch identifies the replay. Submit
+// is not affected, because it finishes the record together with the batch.
 func (b *CallBatch) warnIfOutputsCanRepeat() {
 	if b.call == nil || !b.HasOutputs || b.method == ModuleSubmit {
 		return
@@ -371,7 +404,8 @@ func (b *CallBatch) warnIfOutputsCanRepeat() {
 	}
 }
 
-// End ends the batch's write. failed means that the batch has not committed and never will.
+// End reports the result of the write to the conflict detector and to the calls involved. Pass true only if the
+// batch has not committed and never will; an unknown outcome counts as written.
 func (b *CallBatch) End(failed bool) {
 	for i := range b.Changes {
 		change := &b.Changes[i]
@@ -384,6 +418,7 @@ func (b *CallBatch) End(failed bool) {
 	}
 }
 
+// noteWritten records that a change has committed or may have, for the checks of the call's later batches.
 func (b *CallBatch) noteWritten(change *Change) {
 	if change.basis != nil {
 		change.basis.wasUsed.Store(true)
@@ -397,7 +432,8 @@ func (b *CallBatch) noteWritten(change *Change) {
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
 	change.access.wasNamedImplicitly = change.isNamedImplicitly
-	if change.cause != nil && b.call != nil {
+	containsRecord := change.cause != nil && b.call != nil
+	if containsRecord {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)
 		c.states.updatedState = c.states.updatedState || change.basis != nil
 	}

@@ -26,15 +26,16 @@ const (
 	recordsPerPoll = 256
 	// recordMemory estimates the memory of a polled record and its bookkeeping, without its key, value and headers.
 	recordMemory = 640
-	// drainShare is the part of RevokeTimeout in which calls still start after a release has begun. The rest is for those
-	// calls and for the last commit.
+	// After a release has begun, calls may still start for RevokeTimeout/drainShare. The rest of the timeout is
+	// reserved for those calls to return, and for the final commit.
 	drainShare = 4
 )
 
-// dispatcher runs the calls of one ownership.
+// dispatcher polls the records of one ownership, and runs a call for each record on a worker goroutine.
 //
-// A worker holds one of the member's slots for each call. Before it calls, it starts the next worker if another record is ready.
-// So there are as many workers as calls that block, and at most one more, which waits for a slot.
+// Each running call holds a slot, which is one unit of the member's MaxConcurrentCalls. Workers start on
+// demand: before a worker runs a call, it starts the next worker if another record is ready. There is therefore
+// one worker for each blocked call, plus at most one worker that is waiting for a slot.
 type dispatcher struct {
 	Partition
 	processor *Processor
@@ -61,6 +62,9 @@ type dispatcher struct {
 	oldestHasWritten  bool                         // see hotKeySample.hasWritten
 }
 
+// newDispatcher returns the dispatcher of a new ownership, registered with the member's slots and with the
+// watchdog. inherited lists the calls that are still running from earlier ownerships of the partition, oldest
+// ownership first.
 func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {
 	d := &dispatcher{Partition: partition, processor: p, slots: p.Slots.Join(partition.Assigned), changed: make(chan struct{}, 1)}
 
@@ -71,7 +75,8 @@ func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispat
 
 	d.inherited = make(map[string]*Call, len(inherited))
 	for _, call := range inherited {
-		// A later call of the key has only waited for the first, and ends with its ownership.
+		// Keep only the first call of each key. Any later call was merely waiting for the first, and stops
+		// waiting when its own ownership ends.
 		if call.key != "" && d.inherited[call.key] == nil {
 			d.inherited[call.key] = call
 		}
@@ -95,7 +100,7 @@ func (d *dispatcher) poll(ctx context.Context) error {
 			return err
 		}
 		d.add(records, begun)
-		begun = nil
+		begun = nil // only the records from pollBegun need reordering
 
 		d.awaitRoom()
 		records, err = d.Poll(ctx, recordsPerPoll)
@@ -103,7 +108,8 @@ func (d *dispatcher) poll(ctx context.Context) error {
 	return err
 }
 
-// awaitRoom blocks while the queue has its share of the memory budget, unless the release has begun.
+// awaitRoom applies backpressure: it blocks while the queue uses up the partition's share of the memory budget.
+// It returns early when the partition's release begins.
 func (d *dispatcher) awaitRoom() {
 	defer d.waits.Polling.Store(nil)
 
@@ -117,13 +123,15 @@ func (d *dispatcher) awaitRoom() {
 	}
 }
 
+// hasRoom reports whether the queue was below its memory limit when chargeLocked last ran.
 func (d *dispatcher) hasRoom() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return !d.isFull
 }
 
-// chargeLocked reports the queue's size to the memory budget.
+// chargeLocked reports the queue's size to the member's memory budget, and applies the limit that the budget
+// grants in return.
 func (d *dispatcher) chargeLocked() {
 	d.charged = d.queue.Bytes()
 	limit := d.Account.Set(d.charged)
@@ -131,8 +139,11 @@ func (d *dispatcher) chargeLocked() {
 	d.queue.MaxResultBytes = limit
 }
 
-// add queues polled records, and skips the records that an earlier owner has finished. A record in begun, which is indexed by key,
-// is moved ahead of the other records of its key.
+// add queues polled records and starts a worker for them. It skips the records that an earlier owner has
+// finished.
+//
+// begun maps a key to the record that an earlier owner began but did not finish. That record is queued ahead of
+// the key's other records, because it must find the states as it left them; see pollBegun.
 func (d *dispatcher) add(records []*kgo.Record, begun map[string]*kgo.Record) {
 	t := d.Tracker
 	d.mu.Lock()
@@ -177,14 +188,16 @@ func (d *dispatcher) queueLocked(r *kgo.Record, bits int64) {
 	call.earlierOffsets = append(call.oneOffset[:0], d.lastOffsets...)
 
 	call.writerID = format.WriterOfKey(r.Key)
-	if len(r.Key) == 0 {
+	if len(r.Key) == 0 { // records without a key have no order, so each is a writer of its own
 		call.writerID = format.WriterOfRecord(r.Topic, r.Offset)
 	}
 
+	// The key counts twice, because call.key is a copy.
 	d.queue.Add(&call.task, call.key, recordMemory+2*len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers))
 }
 
-// addWorkerLocked starts a worker if a record is ready, unless another one still waits for a slot.
+// addWorkerLocked starts a worker if a record is ready to be processed. At most one worker per partition waits
+// for a slot; that worker starts the next worker once it has its slot.
 func (d *dispatcher) addWorkerLocked() {
 	d.addExtraWorkerLocked()
 	if d.hasStarter || !d.queue.CanStart() {
@@ -195,7 +208,8 @@ func (d *dispatcher) addWorkerLocked() {
 	d.processor.workers.start(d)
 }
 
-// work runs calls for as long as it finds both a slot and a record.
+// work is the body of a worker. It waits for a slot for its first call, and then keeps running calls for as
+// long as a record is ready and a slot is immediately available.
 func (d *dispatcher) work() {
 	defer d.removeWorker()
 
@@ -205,7 +219,8 @@ func (d *dispatcher) work() {
 	}
 }
 
-// runCall runs a call that has started, and acts on its result. It then calls release, even if the function has ended the goroutine.
+// runCall runs a call from takeCallLocked, passes the result to endCall, and then calls release. Both happen
+// even if the program's function ends the goroutine with runtime.Goexit.
 func (d *dispatcher) runCall(call *Call, release func()) {
 	defer release()
 
@@ -214,7 +229,8 @@ func (d *dispatcher) runCall(call *Call, release func()) {
 	d.endCall(call, err)
 }
 
-// awaitCall waits for a slot on behalf of the partition, and starts a call with it. It returns nil if there is none.
+// awaitCall blocks until the worker has a slot, and returns the call to run in it. It returns nil, and holds no
+// slot, if the ownership has ended or no call may start.
 func (d *dispatcher) awaitCall() *Call {
 	own := d.Tracker.own
 	hasSlot := d.slots.TryTake()
@@ -247,7 +263,8 @@ func (d *dispatcher) nextCall() *Call {
 	return nil
 }
 
-// startCallLocked returns the next call for a worker that has a slot. If there is none, it releases the slot.
+// startCallLocked returns the next call for a worker that holds a slot, and starts another worker for the
+// remaining records, because the call may block. If no call may start, it releases the slot and returns nil.
 func (d *dispatcher) startCallLocked() *Call {
 	call := d.takeCallLocked()
 	if call == nil {
@@ -260,7 +277,8 @@ func (d *dispatcher) startCallLocked() *Call {
 
 // takeCallLocked marks the next call as started and returns it, or returns nil if no call may start.
 func (d *dispatcher) takeCallLocked() *Call {
-	if d.processor.Failure() != nil || d.Tracker.own.CheckCallable() != nil {
+	mustStop := d.processor.Failure() != nil || d.Tracker.own.CheckCallable() != nil
+	if mustStop {
 		d.queue.Stop()
 		wait.Notify(d.changed)
 	}
@@ -271,12 +289,14 @@ func (d *dispatcher) takeCallLocked() *Call {
 	}
 
 	call := task.Value.(*Call)
-	call.since = time.Now() // no other goroutine uses the call yet
-	call.isListed = d.queue.MaxSpan > 0
+	call.since = time.Now()             // no other goroutine uses the call yet
+	call.isListed = d.queue.MaxSpan > 0 // once limitSpan has set a limit, the queue starts no call beyond it
 	return call
 }
 
-// endCall acts on the result of a call.
+// endCall updates the queue after a call has returned with err: the record is finished, waits for its held
+// batch, or stays unfinished after an error. It then submits the held batches that have become due, and wakes
+// poll or drain if they may be able to continue.
 func (d *dispatcher) endCall(call *Call, err error) {
 	if err != nil {
 		d.reportError(call, err)
@@ -285,30 +305,34 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	// An oldest record that had to wait for a commit is one sign of a hot key; see hotkey.go.
 	if call.hasWritten.Load() && d.queue.IsOldest(&call.task) {
 		d.oldestHasWritten = true
 	}
 
 	switch {
 	case err != nil:
-		// The record stays unfinished, so no later one of its key may be written.
+		// The record stays unfinished, so no later record of its key may be written.
 		d.queue.Abort(&call.task)
 	case call.held != nil:
 		d.queue.Hold(&call.task)
 	default:
 		d.finishLocked(call)
 	}
-	if call.returned != nil {
+	if call.returned != nil { // the call has outlived its ownership, and the next ownership may be waiting for it
 		close(call.returned)
 	}
 	d.submitDueLocked()
 
-	// The budget is shared, so it learns of the queue's size in steps.
-	if size := d.queue.Bytes(); size <= d.charged/8*7 || size >= d.charged/8*9 {
+	// All partitions share the budget, so report the queue's size only when it has changed by an eighth.
+	size := d.queue.Bytes()
+	hasChangedMuch := size <= d.charged/8*7 || size >= d.charged/8*9
+	if hasChangedMuch {
 		d.chargeLocked()
 		wait.Notify(d.changed)
 
-		// In a backlog, the commit of submitted batches waits for more records, so the poll must not wait for that commit.
+		// Wake a poll that is blocked by the limit on outstanding records. During a backlog, the commit of
+		// submitted batches waits for more records, so the poll must not wait for that commit.
 		d.Tracker.Outstanding.NoteExempt()
 	}
 	if d.isDraining {
@@ -316,12 +340,15 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	}
 }
 
+// finishLocked marks a call as finished in the queue, which lets the key's next record start. States no longer
+// need to remember the record as a writer.
 func (d *dispatcher) finishLocked(call *Call) {
 	d.queue.Finish(&call.task)
 	delete(d.unfinishedWriters, call.writerID)
 }
 
-// reportError ends the module, unless err only says that the record is left to the partition's next owner.
+// reportError stops the module because a call has failed. It ignores errors that result from a rebalance or a
+// shutdown, since the record is then redelivered to the partition's next owner.
 func (d *dispatcher) reportError(call *Call, err error) {
 	own := d.Tracker.own
 	_, isPanic := errors.AsType[*usercode.PanicError](err)
@@ -336,7 +363,8 @@ func (d *dispatcher) reportError(call *Call, err error) {
 	case isAboutRelease, d.processor.isStopError(err):
 		return
 	case isNotOwned:
-		// Dropping the record would stall its partition.
+		// The partition is still owned, so nobody would redeliver the record. Ignoring the error would stall
+		// the partition.
 		err = fmt.Errorf("the error is about another ownership, because the record's partition is still owned; use the record's own Context: %w", err)
 	}
 	d.processor.fail(fmt.Errorf("persistence: Process: %v failed: %w", call, err))
@@ -353,8 +381,11 @@ func (d *dispatcher) submitDueLocked() {
 	}
 }
 
-// drain waits for the calls of a partition that is being released, or until its ownership ends. For a while it also starts the
-// calls that others have overtaken, because an owner without the progress list would receive those others again.
+// drain waits until the calls of a partition that is being released have returned, or until ctx ends.
+//
+// During the first part of RevokeTimeout, it still starts the records that later records have overtaken.
+// Closing these gaps lets the committed offset pass the later records, which would otherwise be redelivered to
+// an owner that does not have the progress list.
 func (d *dispatcher) drain(ctx context.Context) {
 	d.mu.Lock()
 	d.isDraining = true
@@ -378,6 +409,7 @@ func (d *dispatcher) drain(ctx context.Context) {
 	}
 }
 
+// isIdle reports whether drain has no more calls to wait for.
 func (d *dispatcher) isIdle() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -401,6 +433,7 @@ func (d *dispatcher) abandon() (running []*Call) {
 	return running
 }
 
+// removeWorker accounts for a worker that has stopped working for this dispatcher.
 func (d *dispatcher) removeWorker() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -409,7 +442,9 @@ func (d *dispatcher) removeWorker() {
 	d.leaveIfUnusedLocked()
 }
 
-// leaveIfUnusedLocked leaves the pool after the last worker, so that a call which outlives its ownership still counts.
+// leaveIfUnusedLocked leaves the member's pool of slots once Serve has returned and the last worker has
+// stopped. It waits for the workers so that a call which outlives its ownership still counts toward
+// MaxConcurrentCalls.
 func (d *dispatcher) leaveIfUnusedLocked() {
 	if d.isAbandoned && d.workers == 0 {
 		d.slots.Leave()
@@ -417,7 +452,9 @@ func (d *dispatcher) leaveIfUnusedLocked() {
 	}
 }
 
-// oldestCall returns the start and a description of the call that has spent the most time in the program's own code.
+// oldestCall returns the start time and a description of the running call that has spent the most time in the
+// program's own code. It skips calls that are in a long wait for the library, and returns zero values if no
+// call remains.
 func (d *dispatcher) oldestCall() (since time.Time, description string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

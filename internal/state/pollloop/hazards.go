@@ -59,7 +59,8 @@ type ignoredRecord struct {
 	offset int64
 }
 
-// watchWrite looks for hazards in an admitted batch, whose source offsets are final.
+// watchWrite checks an admitted batch for the two hazards described at the top of this file. It only logs
+// warnings. The batch's source offsets must be final.
 func (t *Tracker) watchWrite(changes []keyorder.Change, through Through, get func(int) Snapshot) {
 	for i := range changes {
 		change := &changes[i]
@@ -73,7 +74,8 @@ func (t *Tracker) watchWrite(changes []keyorder.Change, through Through, get fun
 	}
 }
 
-// watchFinish looks for hazards in a record that the program is finishing.
+// watchFinish is called when the program finishes a record. It checks whether the record confirms a suspected
+// replay, and remembers the states that the record has left unchanged.
 func (t *Tracker) watchFinish(record *keyorder.Record, key []byte) {
 	if t.hazards.hasSuspects.Load() && len(key) > 0 { // records without a key have no order
 		t.confirmNewerState(record)
@@ -83,9 +85,11 @@ func (t *Tracker) watchFinish(record *keyorder.Record, key []byte) {
 	}
 }
 
-// suspectNewerState examines a change whose event has read a state that seemed to contain it. That proves a replay only if
-// a record of the same key wrote the state; otherwise the read may be a lookup. The state's source offset identifies the
-// writer, whose key becomes known when it is redelivered too.
+// suspectNewerState handles a write whose event has read a state that seemed to contain the event already.
+//
+// This proves a replay only if a record with the same key wrote the state; otherwise the read may be an
+// ordinary lookup. The state's source offset identifies the record that wrote it, but that record's key is
+// unknown until it is redelivered too. The suspicion is therefore stored for confirmNewerState.
 func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read) {
 	event := change.Event
 	writer := recordID{input: event.Input, offset: read.Source, key: event.Key}
@@ -94,7 +98,7 @@ func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read
 	}
 
 	suspect := suspectWrite{offset: event.Offset, readKey: read.Key(), writtenKey: string(change.Key)}
-	if writer.offset == event.Offset {
+	if writer.offset == event.Offset { // the event itself wrote the state, so this is certainly a replay
 		t.warnOfNewerState(event.Topic, suspect)
 		return
 	}
@@ -103,6 +107,7 @@ func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
+	// Start over when the map is full. Forgetting a suspect can only delay the warning.
 	if h.suspects == nil || len(h.suspects) >= maxHazards {
 		h.suspects = make(map[recordID]suspectWrite)
 	}
@@ -110,6 +115,8 @@ func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read
 	h.hasSuspects.Store(true)
 }
 
+// confirmNewerState logs the warning about a newer state if suspectNewerState was waiting for a record with the
+// position and key of writer.
 func (t *Tracker) confirmNewerState(writer *keyorder.Record) {
 	h := &t.hazards
 	h.mu.Lock()
@@ -121,6 +128,7 @@ func (t *Tracker) confirmNewerState(writer *keyorder.Record) {
 	}
 }
 
+// warnOfNewerState logs, once per module, that a redelivered record may have taken effect twice.
 func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 	if warned := t.loop.warned.newerState.Swap(true); !warned {
 		t.own.Log.Warn("a redelivered record has read a newer state and then written another key, so it may have taken effect twice; "+
@@ -129,6 +137,8 @@ func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 	}
 }
 
+// watchesIgnored reports whether to track records that leave a state unchanged. They are a hazard only with
+// several inputs, and tracking stops once the warning has been logged.
 func (t *Tracker) watchesIgnored() bool {
 	return len(t.own.Inputs.All) > 1 && !t.loop.warned.ignoredRecord.Load()
 }
@@ -145,9 +155,10 @@ func (t *Tracker) noteIgnored(record *keyorder.Record, key []byte) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if !t.isHeldBackLocked(record.Input, record.Offset) {
-		return
+		return // the record's offset commits with the next write, so it cannot be replayed after that write
 	}
 
+	// Start over when the map is full. Forgetting a record can only delay the warning.
 	if h.ignored == nil || len(h.ignored) >= maxHazards {
 		h.ignored = make(map[stateInput]ignoredRecord)
 	}
@@ -156,7 +167,9 @@ func (t *Tracker) noteIgnored(record *keyorder.Record, key []byte) {
 	}
 }
 
-// warnIfIgnored warns if s can commit without the offset of a record that has left the key's previous state unchanged.
+// warnIfIgnored warns if a takeover could apply a finished record to the newer state s. This can happen if the
+// record left the key's previous state unchanged, belongs to another input than writer, and has an offset that
+// does not commit together with s.
 func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Through) {
 	for input, in := range t.own.Inputs.All {
 		ignored, isHeldBack := t.takeIgnored(s.Key, input)
@@ -167,7 +180,7 @@ func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Th
 		record := keyorder.Record{Input: input, Topic: in.Topic.Name, Offset: ignored.offset}
 		isContained := record.Offset <= s.sourceOf(record.Topic, input == primaryInput)
 		if isContained || through.completes(&record) {
-			continue
+			continue // a replay would be recognized, or this batch commits the record's offset
 		}
 
 		if warned := t.loop.warned.ignoredRecord.Swap(true); !warned {
@@ -178,7 +191,8 @@ func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Th
 	}
 }
 
-// takeIgnored removes and returns an input's newest record that has left the state of key unchanged. isHeldBack is false if there is none.
+// takeIgnored removes and returns an input's newest record that has left the state of key unchanged. isHeldBack
+// is true if there is such a record and an earlier, unfinished record still keeps its offset from committing.
 func (t *Tracker) takeIgnored(key []byte, input int) (_ ignoredRecord, isHeldBack bool) {
 	h := &t.hazards
 	h.mu.Lock()
@@ -202,4 +216,5 @@ func (t *Tracker) isHeldBackLocked(input int, offset int64) bool {
 	return t.Outstanding.HasUnfinishedBefore(input, offset, &h.cursors[input])
 }
 
+// loggedKey truncates a key for the log.
 func loggedKey(key string) string { return fmt.Sprintf("%.100s", key) }

@@ -17,7 +17,8 @@ const (
 	// hotKeyLogInterval is the minimum time between two warnings about one partition.
 	hotKeyLogInterval = 10 * time.Minute
 
-	// A key is hot if it has manyWaiting unfinished records. In a short queue, a tenth of the records is enough, from fewWaiting on.
+	// A key dominates the queue if it has manyWaiting unfinished records. In a short queue, a tenth of all
+	// records is enough, provided that the key has at least fewWaiting.
 	manyWaiting = 100
 	fewWaiting  = 5
 )
@@ -36,9 +37,11 @@ type hotKeyDetector struct {
 	loggedAt time.Time
 }
 
-// observe takes the next sample, and reports whether its oldest key is hot.
+// observe adds a sample, and reports whether the key of the oldest record is hot. It is hot if, in hotSamples
+// consecutive samples, the partition was behind, the oldest key dominated the queue, and the oldest call had
+// waited for a commit.
 func (h *hotKeyDetector) observe(s hotKeySample) bool {
-	hasWaitedLong := s.OldestNumber <= h.previous.NewestNumber
+	hasWaitedLong := s.OldestNumber <= h.previous.NewestNumber // the record was already queued at the last sample
 	isBehind := hasWaitedLong || s.hasUnpolled
 	dominatesQueue := s.TasksOfKey >= min(manyWaiting, max(s.Tasks/10, fewWaiting))
 	h.previous = s
@@ -78,7 +81,8 @@ func (d *dispatcher) sampleHotKey(detector *hotKeyDetector) {
 	}
 }
 
-// HotKey implements persistence.PartitionHealth.HotKey.
+// HotKey describes the key that currently holds the partition back, or returns "" if there is none. It provides
+// persistence.PartitionHealth.HotKey.
 func (t *Tracker) HotKey() string {
 	if description := t.hotKey.Load(); description != nil {
 		return *description

@@ -26,13 +26,15 @@ func (t *Tracker) InheritProgress(lists []format.Progress, maxBits int) {
 	t.maxProgressBits = maxBits
 }
 
-// inheritedStatus returns how far the earlier owners have got with a record.
+// inheritedStatus returns a record's status in the inherited progress list: whether an earlier owner has begun
+// or finished it.
 func (t *Tracker) inheritedStatus(record *consumer.Polled) format.RecordStatus {
 	input, offset := record.Position()
 	return t.inherited[input].StatusOf(offset)
 }
 
-// hasUnlistedRecords reports whether a record is unfinished that an owner without progress lists may have processed.
+// hasUnlistedRecords reports whether any unlisted record is still unfinished. A record is unlisted if an
+// earlier owner may have processed it without recording that in a progress list.
 func (t *Tracker) hasUnlistedRecords() bool {
 	for input, in := range t.own.Inputs.All {
 		end := t.inherited[input].UnlistedEnd
@@ -46,10 +48,12 @@ func (t *Tracker) hasUnlistedRecords() bool {
 // begunPollTimeout is how often pollBegun checks whether compaction has removed a record that it is waiting for.
 const begunPollTimeout = 100 * time.Millisecond
 
-// pollBegun polls several inputs until it has all begun records. It returns nothing if there is only one input.
+// pollBegun polls until it has every record that an earlier owner began but did not finish, and returns all
+// records polled on the way.
 //
-// A begun record must find its key's states as it has left them. But this owner may merge the inputs in another order than the
-// previous owner did, so no call may start until the keys of the begun records are known.
+// A begun record must find its key's states as it left them. This owner may merge the inputs in a different
+// order than the previous owner did, so no call may start until the keys of the begun records are known. A
+// single input has only one order, and pollBegun then returns immediately.
 func (d *dispatcher) pollBegun(ctx context.Context) (all []*kgo.Record, err error) {
 	t := d.Tracker
 	if len(t.inherited) == 1 {
@@ -63,10 +67,12 @@ func (d *dispatcher) pollBegun(ctx context.Context) (all []*kgo.Record, err erro
 
 	defer t.Outstanding.ReadAhead(nil)
 	for !t.Outstanding.HasPolledBelow(ends) {
+		// No call is running yet, so nothing would ever make room. Poll beyond the limit instead.
 		if t.Outstanding.Full() {
 			t.Outstanding.ReadAhead(ends)
 		}
 
+		// The timeout lets the loop notice if compaction has removed a record that it is waiting for.
 		pollCtx, cancel := context.WithTimeoutCause(ctx, begunPollTimeout, errNoRecordsYet)
 		records, err := d.Poll(pollCtx, recordsPerPoll)
 		cancel()

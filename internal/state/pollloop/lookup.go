@@ -18,12 +18,16 @@ import (
 	"github.com/kafkafence/persistence/internal/state/snapshotcache"
 )
 
-// Recover implements Module.Recover. It sets the state of s.Key, if that has one.
+// Recover implements Module.Recover. It fills s with the newest state of s.Key, including a submitted state
+// that has not committed yet, and leaves the value unset if the key has no state. It may wait for the
+// partition's recovery.
 func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 	t.own.ActiveCalls.Add(1)
 	defer t.own.ActiveCalls.Add(-1)
 
 	ready := t.cache.Ready()
+
+	// Even if this partition is ready, the module's first Recover must start the recoveries of the others.
 	if !t.loop.recovers.Load() || !ready {
 		end := t.prepareToRecover(CallOf(ctx))
 		defer end()
@@ -49,7 +53,8 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 	return nil
 }
 
-// lookUp is like Recover for the library's own use: it does not count as a read of the program.
+// lookUp fills s with the newest state of s.Key for the library's own checks. Unlike Recover, it is not
+// recorded as a read by the program.
 func (t *Tracker) lookUp(ctx context.Context, s *Snapshot) error {
 	t.own.ActiveCalls.Add(1)
 	defer t.own.ActiveCalls.Add(-1)
@@ -66,17 +71,18 @@ func (t *Tracker) lookUp(ctx context.Context, s *Snapshot) error {
 	return t.fillNewest(ctx, s)
 }
 
-// awaitCache blocks until the cache is ready. A lookup needs that even if its key has a submitted snapshot, because a write with an
-// unknown outcome may be newer.
+// awaitCache blocks until the cache is ready, unless isReady says that it already was. A lookup must wait even
+// if its key has a submitted snapshot, because a write with an unknown outcome may be newer.
 func (t *Tracker) awaitCache(ctx context.Context, isReady bool) error {
 	if isReady {
 		return nil
 	}
-	_, _, err := t.cache.Get(ctx, nil)
+	_, _, err := t.cache.Get(ctx, nil) // a lookup of any key waits until the cache is ready
 	return err
 }
 
-// fillNewest sets the state of s.Key to its submitted snapshot, or else to its committed one. It may wait for the cache.
+// fillNewest fills s with the key's submitted snapshot if there is one, and otherwise with its committed
+// snapshot. It may wait for the cache.
 func (t *Tracker) fillNewest(ctx context.Context, s *Snapshot) error {
 	submitted, err := t.fillSubmitted(s)
 	if err != nil || submitted {
@@ -90,8 +96,10 @@ func (t *Tracker) fillNewest(ctx context.Context, s *Snapshot) error {
 	return t.fillCommitted(s, cached.clone(), found)
 }
 
-// fillSubmitted sets the state of s.Key if it has a submitted snapshot that is not committed. Call it before
-// the lookup of the committed state: a snapshot enters that before it leaves the submitter, so this order cannot miss it.
+// fillSubmitted fills s if its key has a submitted snapshot that has not committed yet.
+//
+// Call it before looking up the committed state. A snapshot is added to the committed state before it is
+// removed from the submitter, so lookups in this order cannot miss a snapshot that commits in between.
 func (t *Tracker) fillSubmitted(s *Snapshot) (found bool, err error) {
 	submitted, found, err := t.submitter.Get(s.Key)
 	if found {
@@ -102,8 +110,11 @@ func (t *Tracker) fillSubmitted(s *Snapshot) (found bool, err error) {
 	return found, err
 }
 
-// fillCommitted sets the state of s.Key, given the result of its lookup in the loaded cache. With a local store it reads
-// the local copy instead. The cache is then empty, and its load has only waited for that copy to catch up.
+// fillCommitted fills s with the key's committed state. cached and found are the result of looking the key up
+// in the loaded cache.
+//
+// With a local store, it ignores that result and reads the local copy. The cache is then empty, and loading it
+// has only served to wait until the local copy caught up.
 func (t *Tracker) fillCommitted(s *Snapshot, cached cachedSnapshot, found bool) error {
 	if lease := t.own.Lease.Load(); lease != nil {
 		row, stored, err := lease.Get(s.Key)
@@ -122,8 +133,9 @@ func (t *Tracker) fillCommitted(s *Snapshot, cached cachedSnapshot, found bool) 
 	return nil
 }
 
-// meet tells package keyorder that the program uses s, which derives from Module.Recover, for the polled
-// record that ctx belongs to, if any. tested is set for Snapshot.Contains.
+// meet tells the order check that the program uses the state s to process the polled record that ctx belongs
+// to. s must derive from Module.Recover. tested is true if the use is a call of Snapshot.Contains. meet does
+// nothing if ctx belongs to no polled record.
 func (t *Tracker) meet(ctx context.Context, s *Snapshot, tested bool) {
 	polled := t.Outstanding.From(ctx)
 	record := polled.Order()
@@ -137,9 +149,11 @@ func (t *Tracker) meet(ctx context.Context, s *Snapshot, tested bool) {
 	t.order.Meet(s.read, record, contained, tested)
 }
 
-// prepareToRecover starts the recoveries that a call of Module.Recover shows to be needed, and notes that the
-// call may block until end is called. A poll loop's first call starts those of all partitions, because
-// the loop would otherwise wait for one after the other.
+// prepareToRecover starts the partition's recovery if necessary, and tells the stall detection that the caller
+// may block until it calls end. call is nil outside Process.
+//
+// Under Poll and Process, the module's first Recover starts the recoveries of all partitions. They then run
+// concurrently, whereas the program would otherwise wait for one after the other.
 func (t *Tracker) prepareToRecover(call *Call) (end func()) {
 	if !t.cache.Used() {
 		t.startRecovery()
@@ -158,12 +172,15 @@ func (t *Tracker) prepareToRecover(call *Call) (end func()) {
 		call.BeginWait()
 		return call.EndWait
 	}
+
+	// A blocked poll loop stops all partitions, so record which partition it is waiting for.
 	t.loop.BlockingPartition.Store(t.own.ID)
 	t.loop.BlockingRecovers.Begin()
 	return t.loop.BlockingRecovers.End
 }
 
-// awaitRecovery blocks while a recovery for Recover is needed and has not finished, and returns its error.
+// awaitRecovery blocks until the cache has been loaded, and returns the error of the load. It returns
+// immediately if no load is pending, and early if the partition is released.
 func (t *Tracker) awaitRecovery(ctx context.Context) error {
 	if !t.Loading() {
 		return nil
@@ -189,7 +206,7 @@ func (t *Tracker) startRecovery() {
 	})
 }
 
-// loadWithRetries returns when the cache is loaded or the release begins.
+// loadWithRetries loads the cache, retrying with backoff until it succeeds or the partition's release begins.
 func (t *Tracker) loadWithRetries() {
 	for range wait.Attempts(t.own.TakeoverCtx, time.Second, time.Minute) {
 		// A lookup of any key starts the load. It needs no context, because the load ends with the release.
@@ -222,6 +239,8 @@ func (t *Tracker) RecoveryHint(inherited bool) func() bool {
 		if t.IsProcessing() {
 			return inherited // without the state, a write that reads nothing cannot be recognized as a replay
 		}
+
+		// Keep the hint only until the program has polled its first record.
 		return inherited && !t.Outstanding.HasPolled(t.own.Inputs.Primary.ResumePosition().Offset)
 	}
 }
@@ -233,12 +252,14 @@ type cachedSnapshot struct {
 	headers []kgo.RecordHeader
 }
 
+// clone returns a deep copy, so that the cache and the program never share bytes.
 func (s cachedSnapshot) clone() cachedSnapshot {
 	s.value = bytes.Clone(s.value)
 	s.headers = cloneHeaders(s.headers)
 	return s
 }
 
+// cloneHeaders copies headers, including their values.
 func cloneHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	headers = slices.Clone(headers)
 	for i := range headers {
@@ -281,12 +302,13 @@ func (t *Tracker) loadCache(put func([]byte, cachedSnapshot), reset func()) erro
 		return nil
 	}
 	if err := t.cfg.Load(putRow, reset); err != nil {
-		return cmp.Or(t.own.ReleaseReason(), err)
+		return cmp.Or(t.own.ReleaseReason(), err) // a release cancels the load, and is then the real cause
 	}
 	return nil
 }
 
-// awaitEarlierWrites commits an empty write. The queue keeps the order, so all earlier writes have then ended.
+// awaitEarlierWrites blocks until all writes queued so far have ended. It does so by committing an empty write,
+// which the queue keeps behind them.
 func (t *Tracker) awaitEarlierWrites() error {
 	ctx := t.own.HandlerCtx
 	return t.own.OnceJoined(ctx, func() error {
@@ -314,7 +336,8 @@ func (t *Tracker) isObsolete(s cachedSnapshot) bool {
 	return true
 }
 
-// Committed adds a committed batch to the cache, unless that is unused or Recover reads a local copy instead.
+// Committed adds the snapshots of a committed batch to the cache. It does nothing if the program does not use
+// the cache, or if Recover reads from a local store instead.
 func (t *Tracker) Committed(batch []*commit.Write) {
 	if t.own.Lease.Load() != nil || !t.cache.Used() {
 		return

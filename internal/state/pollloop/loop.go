@@ -1,7 +1,17 @@
-// Package pollloop serves programs that finish polled records one by one, in a loop around Module.Poll or in a handler.
-// A Loop passes the records of all ownerships to Module.Poll. Each ownership has a Tracker, which follows a record
-// from the poll to Done (tracker.go), answers Module.Recover (lookup.go), checks writes against those reads (admit.go),
-// and holds submitted batches (submit.go). A Processor runs such a loop itself, for Module.Process. Flows track their records themselves.
+// Package pollloop serves programs that finish polled records one by one: with Module.Process, in a loop around
+// Module.Poll, or in a handler. Flows track their records themselves.
+//
+// A [Loop] passes the records of all ownerships to Module.Poll. Each ownership has a [Tracker], which follows a
+// record from the poll to Done (tracker.go), answers Module.Recover (lookup.go), checks writes against those
+// reads (admit.go), and holds submitted batches (submit.go). For Module.Process, a [Processor] does the
+// polling, and runs a [Call] of the program's function for each record.
+//
+// # Terms
+//
+// A state "contains" a record if the record's effect is already part of the state. A record's "own state" is
+// the state whose key equals the record's key. An "update" is a write that is based on a read of the same
+// state; any other write is "blind". The "progress list" is committed with an input's offset, and says which
+// records above that offset are begun or finished; see package progress.
 package pollloop
 
 import (
@@ -55,8 +65,9 @@ func (l *Loop) StartProcessing() {
 // servesAllPartitions reports whether the same code processes the records of all partitions, so that all need a recovery if one does.
 func (l *Loop) servesAllPartitions() bool { return l.IsStarted() || l.isProcessing.Load() }
 
-// NoteContextUse records that the program identifies ownerships by contexts. It writes only once, because it runs for
-// every record.
+// NoteContextUse records that the program uses contexts to identify ownerships, so that a record's context must
+// be canceled when its ownership ends. It runs for every record, and therefore avoids writing to the shared
+// flag once the flag is set.
 func (l *Loop) NoteContextUse() {
 	if !l.usesContexts.Load() {
 		l.usesContexts.Store(true)
@@ -66,12 +77,16 @@ func (l *Loop) NoteContextUse() {
 // ErrShutdown is the error of Poll once the module is shutting down.
 var ErrShutdown = errors.New("the module is shutting down")
 
-// Poll implements Module.Poll. It calls start each time, which must see to it that Start has been called, or fail.
+// Poll implements Module.Poll. It blocks until a partition has records, ctx ends or the shutdown begins. It
+// calls start first, which must either ensure that Start has been called or return an error.
 func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.Record, error) {
+	// Submit has no context, and watches this one instead; see mayBeStopping.
 	l.ctx.Store(&ctx)
 	l.calls.Step()
 	defer l.calls.Step()
 
+	// Tell drain whether the program has stopped polling. A deadline does not count, because a running loop may
+	// set one for each poll.
 	l.stopped.Store(false)
 	defer func() { l.stopped.Store(errors.Is(ctx.Err(), context.Canceled)) }()
 	if ctx.Err() != nil {
@@ -100,15 +115,16 @@ func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.R
 	return nil, context.Cause(ctx)
 }
 
-// mayBeStopping reports whether the context of the newest Poll has ended. That is also the case in a running loop
-// that has a context for each call.
+// mayBeStopping reports whether the context of the latest Poll has ended. The loop may still be running,
+// because a program can use a separate context for each poll.
 func (l *Loop) mayBeStopping() bool {
 	ctx := l.ctx.Load()
 	return ctx != nil && (*ctx).Err() != nil
 }
 
-// awaitRoom blocks until all partitions have room, if Submit has skipped that wait because the loop seemed to be
-// stopping. This bounds the memory of a loop that goes on after all.
+// awaitRoom makes up for backpressure that Submit has skipped because the loop seemed to be stopping: it blocks
+// until all partitions have room for more batches. This bounds the memory of a loop that keeps polling after
+// all.
 func (l *Loop) awaitRoom(ctx context.Context) error {
 	if !l.overfull.Load() {
 		return nil
@@ -126,9 +142,11 @@ func (l *Loop) awaitRoom(ctx context.Context) error {
 	return err
 }
 
-// Serve is the handler of a module that is driven by Poll. When the partition is released, it
-// waits for the outstanding records, and has each advance committed in case RevokeTimeout expires.
-// closing is closed by Module.Close, and shutdown when the shutdown begins.
+// Serve is the partition handler of a module that is driven by Poll. It offers the partition's records to Poll
+// until the partition is released. It then waits for the program to finish the outstanding records, and
+// requests a commit whenever the offset advances, in case RevokeTimeout expires.
+//
+// closing is closed by Module.Close, and shutdown is closed when the shutdown begins.
 func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) error {
 	l.serving.Store(t, nil)
 	defer l.serving.Delete(t)
@@ -143,7 +161,7 @@ func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 		return t.Poll(ctx, max)
 	})
 	if t.own.ReleaseReason() == nil {
-		return err
+		return err // polling has failed, so there is no release to wait for
 	}
 
 	l.drain(ctx, t, closing, shutdown)
@@ -155,6 +173,7 @@ func (l *Loop) drain(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
+	// Cancel the wait once the module is closing and nobody is left to finish the records.
 	go func() {
 		defer cancel()
 		select {

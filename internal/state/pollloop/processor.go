@@ -59,8 +59,9 @@ type Watchdog interface {
 	ReportWaits(func() stall.Flow)
 }
 
-// Serve is the handler of a module that is driven by Process. It returns when the ownership's calls have returned after
-// the release, or the ownership has ended.
+// Serve is the partition handler of a module that is driven by Process. It runs a call for each record until
+// the partition is released, and then waits until the calls have returned or the ownership has ended. Calls
+// that are still running are passed on to the member's next ownership of the partition.
 func (p *Processor) Serve(ctx context.Context, partition Partition) error {
 	t := partition.Tracker
 	t.loop.serving.Store(t, nil)
@@ -83,7 +84,8 @@ func (p *Processor) Serve(ctx context.Context, partition Partition) error {
 	err := d.poll(ctx)
 	d.drain(ctx)
 
-	// The watchdog no longer looks at this ownership, and the partition may not come back.
+	// Report a hanging call now. The watchdog no longer monitors this ownership, and the partition may never be
+	// assigned to this member again.
 	if since, call := d.oldestCall(); call != "" && time.Since(since) >= t.cfg.RevokeTimeout/2 {
 		t.own.Log.Warn("a call is still running after its partition was released; it counts toward MaxConcurrentCalls until it returns", "call", call)
 	}
@@ -93,7 +95,8 @@ func (p *Processor) Serve(ctx context.Context, partition Partition) error {
 	return err
 }
 
-// succeed registers a partition's next ownership, and returns the calls of the earlier ones that are still running.
+// succeed registers next as the partition's newest ownership, and returns the calls of earlier ownerships that
+// are still running.
 func (p *Processor) succeed(partition int32, next *leftover) []*Call {
 	p.mu.Lock()
 	if p.leftovers == nil {
@@ -110,7 +113,8 @@ func (p *Processor) succeed(partition int32, next *leftover) []*Call {
 	return slices.DeleteFunc(slices.Clone(previous.calls), (*Call).hasReturned)
 }
 
-// fail stops all partitions' calls, and ends the module.
+// fail stops the module with err, and keeps all partitions from starting further calls. Only the first error is
+// reported.
 func (p *Processor) fail(err error) {
 	if isFirst := p.failure.CompareAndSwap(nil, &err); isFirst {
 		p.Fail(err)
@@ -125,14 +129,15 @@ func (p *Processor) Failure() error {
 	return nil
 }
 
-// isStopError reports whether err only says that the context of Process has ended, as when Func passes that to another service.
+// isStopError reports whether err is merely the cancellation of the context of Process. Func returns this error
+// during a shutdown if, for example, it uses that context for a request to another service.
 func (p *Processor) isStopError(err error) bool {
 	ctx := p.Context
 	return ctx.Err() != nil && (errors.Is(err, ctx.Err()) || errors.Is(err, context.Cause(ctx)))
 }
 
-// AwaitCalls blocks until the calls that have outlived their ownerships have returned. If ctx ends first, the error names one.
-// Call it after the module has shut down.
+// AwaitCalls blocks until all calls that outlived their ownerships have returned. If ctx ends first, the error
+// counts the remaining calls and names one of them. Call it after the module has shut down.
 func (p *Processor) AwaitCalls(ctx context.Context) error {
 	p.workers.close()
 
@@ -143,7 +148,7 @@ func (p *Processor) AwaitCalls(ctx context.Context) error {
 	var hanging []*Call
 	for _, l := range leftovers {
 		if !wait.IsClosed(l.known) {
-			continue // the shutdown has reported that handler
+			continue // the partition's Serve has not returned, which the shutdown has already reported
 		}
 		for _, call := range l.calls {
 			select {

@@ -44,21 +44,29 @@ var (
 		"write all effects in one batch, or ask Snapshot.Contains and complete the later writes in a replay")
 )
 
+// uncheckedError refuses a batch that may repeat a committed write, from a function that has not called
+// Snapshot.Contains. key is the state that may contain the record.
 func uncheckedError(key string) error {
 	return fmt.Errorf("the state of key %.64q may already contain the record; ask Snapshot.Contains, and if it is true, "+
 		"skip the writes that the state shows to be complete, or a replay counts the record twice", key)
 }
 
-// isRepeated reports whether an earlier owner has committed the batch, or returns the reason to refuse it.
+// isRepeated decides what to do with a batch, given what its call has seen and written so far. It returns false
+// if the batch must be written, and true if it must be left out because an earlier owner has committed it. It
+// returns an error if a crash could lose the batch, or a replay could apply it twice.
 func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	switch {
 	case call.wroteOwnState && !batch.hasSnapshots:
+		// After a crash before this batch, the state would show the record as processed, without its outputs.
 		return false, errOutputsAfterState
 	case call.askedContains:
-		return false, nil
+		return false, nil // the function handles replays itself
 	case call.wroteOwnState, call.updatedState && batch.updatesAgain:
+		// A replay would find the record in the state, and could not tell whether this second batch had
+		// committed.
 		return false, errSecondWrite
 	case batch.undecidedKey != "":
+		// The state does not say whether this particular record has written it.
 		return false, uncheckedError(batch.undecidedKey)
 	case batch.repeatsWrite:
 		return true, nil
@@ -66,8 +74,10 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 		return true, nil // no batch may follow the write of the own state, so all batches of the record have committed
 	}
 
-	// The batch is either the next step of the record, or the result of a state that counts the record already.
-	// A function that writes other states in steps can recognize its replays by their values, so checkReplay only warns about its snapshots.
+	// If some state contains the record, the batch is ambiguous: it is either the record's next step, or was
+	// computed from a state that already counts the record. The unsafe cases are refused. In the others,
+	// checkReplay only warns, because a function that writes other keys' states in steps can recognize a replay
+	// by their values.
 	followsDoubleCount := call.hasLeftOut && (batch.hasUpdate || batch.hasOutputs)
 	isUnsafe := call.ownStateContains || followsDoubleCount || !batch.hasSnapshots
 	if call.containingKey != "" && isUnsafe {
@@ -76,11 +86,13 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	return false, nil
 }
 
-// checkReplay applies replayFacts.isRepeated to the batch, and warns of what it cannot decide.
+// checkReplay reports whether the batch must be left out because an earlier owner has committed it, or returns
+// an error if the batch is unsafe. replayFacts.isRepeated makes the decision. checkReplay also warns about
+// patterns that are risky, but that a correct function may use.
 func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 	c := b.call
 	if c == nil {
-		return false, nil
+		return false, nil // outside a call, the program handles replays itself
 	}
 
 	c.mu.Lock()
@@ -110,7 +122,8 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 	return isRepeated, nil
 }
 
-// factsLocked describes the batch. The caller holds the lock of its call.
+// factsLocked summarizes what the batch writes, and whether those states already contain the call's record, for
+// replayFacts.isRepeated. The caller holds b.call.mu.
 func (b *CallBatch) factsLocked() batchFacts {
 	facts := batchFacts{hasSnapshots: len(b.Changes) > 0, hasOutputs: b.HasOutputs, writesOwnOnly: true}
 	hasOtherRecords := false
@@ -119,7 +132,8 @@ func (b *CallBatch) factsLocked() batchFacts {
 		change := &b.Changes[i]
 		isOwnKey := b.call.isOwnKey(change.Key)
 		facts.writesOwnOnly = facts.writesOwnOnly && isOwnKey
-		if change.writer != b.call || change.access == nil {
+		isForOtherRecord := change.writer != b.call || change.access == nil
+		if isForOtherRecord {
 			hasOtherRecords = true
 			continue
 		}
@@ -135,6 +149,8 @@ func (b *CallBatch) factsLocked() batchFacts {
 		case access.presence == belowFloor && isUpdate && !isOwnKey:
 			facts.undecidedKey = access.key
 		case access.presence == earlierWriter:
+			// Even a blind write must not be repeated here, because it would undo the later write of another
+			// key.
 			facts.repeatsWrite = true
 		case access.presence == lastWriter:
 			// A blind write without outputs may simply be applied again.
@@ -147,7 +163,8 @@ func (b *CallBatch) factsLocked() batchFacts {
 	return facts
 }
 
-// noteLeftOutLocked keeps the call's later writes of the same states from being taken for this batch.
+// noteLeftOutLocked marks the states of a batch that was left out as written. Otherwise the call's next write
+// of one of these states would be mistaken for the same repeated batch. The caller holds b.call.mu.
 func (b *CallBatch) noteLeftOutLocked() {
 	for i := range b.Changes {
 		if change := &b.Changes[i]; change.writer == b.call && change.access != nil {
@@ -172,11 +189,13 @@ const (
 		"they reach it in any order, and a conflict stops the service; " + sharedStateRemedy
 )
 
+// hasWarned reports whether Call.warnOnce has logged the message on this member.
 func (p *Processor) hasWarned(message string) bool {
 	_, found := p.warnings.Load(message)
 	return found
 }
 
+// warnOnce logs a warning that names the call, unless the member has logged the same message before.
 func (c *Call) warnOnce(message string) {
 	p := c.dispatcher.processor
 	if _, found := p.warnings.LoadOrStore(message, nil); !found {

@@ -14,9 +14,9 @@ import (
 // primaryInput is the index of the primary input among an ownership's inputs.
 const primaryInput = 0
 
-// Snapshot has those fields of persistence.Snapshot that concern source offsets. A source offset is that of the newest
-// event of an input that the state contains. The primary input's is in SourceOffset, and those of the secondary inputs
-// are in the header format.FlowSources.
+// Snapshot has the fields of persistence.Snapshot that concern source offsets. A state has one source offset
+// per input: the offset of the newest event of that input that the state contains. SourceOffset holds the
+// offset for the primary input, and the header format.FlowSources holds the offsets for the secondary inputs.
 type Snapshot struct {
 	Key, Value   []byte
 	SourceOffset int64
@@ -36,7 +36,8 @@ type Origin struct {
 	updated  bool             // it derives from a read through Update
 }
 
-// SetEvent records that event, which may be nil, has changed key. It returns the source offset.
+// SetEvent records that event has changed the state of key, and returns the snapshot's source offset. If event
+// is nil, it returns offsets.NoPosition.
 func (o *Origin) SetEvent(event *kgo.Record, key []byte) int64 {
 	if event == nil {
 		return offsets.NoPosition
@@ -44,17 +45,19 @@ func (o *Origin) SetEvent(event *kgo.Record, key []byte) int64 {
 
 	o.Topic = event.Topic
 	o.polledBy = TrackerOf(event.Context)
-	if o.polledBy != nil && (o.polledBy.IsProcessing() || o.polledBy.cache.Used()) {
+	writesAreChecked := o.polledBy != nil && (o.polledBy.IsProcessing() || o.polledBy.cache.Used())
+	if writesAreChecked {
 		o.event = o.polledBy.Outstanding.From(event.Context)
 		o.ownKey = bytes.Equal(key, event.Key)
 	}
 	return event.Offset
 }
 
-// IsForeign reports whether there is an event, and t has not polled it.
+// IsForeign reports whether the snapshot derives from an event that t has not polled.
 func (o *Origin) IsForeign(t *Tracker) bool { return o.Topic != "" && o.polledBy != t }
 
-// Contains implements persistence.Snapshot.Contains.
+// Contains reports whether the state already includes the effect of event. It implements
+// persistence.Snapshot.Contains, and also tells the checks of later writes that the program has asked.
 func (s *Snapshot) Contains(event *kgo.Record) bool {
 	t := TrackerOf(event.Context)
 	if t != nil && s.read != nil {
@@ -70,7 +73,9 @@ func (s *Snapshot) Contains(event *kgo.Record) bool {
 	return bySource
 }
 
-// Update implements persistence.Snapshot.Update, in place.
+// Update turns s into the key's next snapshot, which has the given value and contains event. event may be nil.
+// The source offsets never decrease, and all other headers are dropped. Update implements
+// persistence.Snapshot.Update, but modifies s in place.
 func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 	if s.isZero() {
 		// The zero value is a new key, which does not contain the event at offset 0.
@@ -80,6 +85,7 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 		}
 	}
 
+	// Keep the link to the read, against which the write will be checked.
 	next := Origin{read: s.read, callRead: s.callRead, updated: s.read != nil || s.callRead != nil}
 	source := next.SetEvent(event, s.Key)
 	if s.read != nil && next.polledBy != nil {
@@ -91,6 +97,8 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 		source, sources = sourcesAfter(event, t.own.Inputs)
 		next.Topic = t.own.Inputs.Primary.Topic.Name // the topic that source refers to
 	}
+
+	// Carry over the offsets of secondary inputs that the state already has.
 	mayHaveSources := s.sources != nil || len(s.Headers) > 0
 	if mayHaveSources || sources != nil {
 		s.restoreSources()
@@ -107,8 +115,8 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 	}
 }
 
-// sourcesAfter returns the source offsets that any key has at least, once event is applied to it. Those of the secondary
-// inputs are the value of a FlowSources header.
+// sourcesAfter returns a lower bound for the source offsets of any key to which event has been applied. The
+// offsets of the secondary inputs are encoded as the value of a FlowSources header.
 func sourcesAfter(event *kgo.Record, inputs *consumer.Inputs) (primary int64, secondary []byte) {
 	for _, in := range inputs.All {
 		// Every key contains the events below the committable offsets, even if its tombstone was forgotten.
@@ -130,32 +138,36 @@ func sourcesAfter(event *kgo.Record, inputs *consumer.Inputs) (primary int64, se
 func (s *Snapshot) sourceOf(topic string, isPrimary bool) int64 {
 	switch {
 	case !isPrimary:
+		// The program may have replaced the headers since Update. Restore them in a copy, to leave s unchanged.
 		restored := *s
 		restored.restoreSources()
 		return format.SourceOf(restored.Headers, topic)
 	case s.isZero():
-		return offsets.NoPosition
+		return offsets.NoPosition // the zero value does not contain the event at offset 0
 	}
 	return s.SourceOffset
 }
 
-// omitsEvent reports whether s is a struct literal or a changed result of Recover. The results of NewSnapshot and Update name an
-// event, or say that there is none.
+// omitsEvent reports whether the program has built s without saying which event caused it, either as a struct
+// literal or by modifying a result of Recover. In contrast, NewSnapshot and Update either name an event, or
+// state explicitly that there is none.
 func (s *Snapshot) omitsEvent() bool {
 	if s.callRead != nil {
 		return !s.updated
 	}
-	return s.Topic == "" && s.SourceOffset >= 0
+	return s.Topic == "" && s.SourceOffset >= 0 // an explicit nil event gives a negative offset
 }
 
 // isZero reports whether s describes no key, like the result of a failed map lookup.
 func (s *Snapshot) isZero() bool { return s.Key == nil && s.Value == nil && s.SourceOffset == 0 }
 
-// mayNeedRestore reports whether restoreSources could change a snapshot with that many headers.
+// mayNeedRestore reports whether restoreSources could change a snapshot with the given number of headers:
+// either Update has set a FlowSources header that may be gone, or there may be several such headers to merge.
 func (o *Origin) mayNeedRestore(headers int) bool { return o.sources != nil || headers > 1 }
 
-// restoreSources gives s a single header with the source offsets of secondary inputs, which includes those
-// that Update has set. It does not modify the elements of s.Headers, and reports whether s has changed.
+// restoreSources repairs the source offsets of the secondary inputs after the program may have replaced or
+// extended s.Headers. It leaves a single FlowSources header, with at least the offsets that Update has set. It
+// reports whether s has changed, and does not modify the elements of the original slice.
 func (s *Snapshot) restoreSources() (changed bool) {
 	var atLeast []byte
 	if s.sources != nil {
@@ -170,7 +182,8 @@ func (s *Snapshot) raiseSources(floor *Snapshot) (changed bool) {
 	return s.raiseSourcesTo(floor.SourceOffset, format.MergeSources(nil, floor.Headers))
 }
 
-// raiseSourcesTo is like raiseSources. secondary is the value of a FlowSources header.
+// raiseSourcesTo raises the source offsets of s to at least the given offsets, and reports whether s has
+// changed. secondary is the value of a FlowSources header.
 func (s *Snapshot) raiseSourcesTo(primary int64, secondary []byte) (changed bool) {
 	s.Headers, changed = format.RaiseSources(s.Headers, secondary)
 	if primary > max(s.SourceOffset, offsets.NoPosition) {
@@ -180,13 +193,15 @@ func (s *Snapshot) raiseSourcesTo(primary int64, secondary []byte) (changed bool
 	return changed
 }
 
-// followsRead reports whether a change is known to keep its key's source offsets from going back: the key has not
-// been written since its read, which had no offsets of secondary inputs, and no higher offset than s.
+// followsRead reports whether writing s certainly does not lower its key's source offsets, so that no lookup is
+// needed. This holds if the key has not been written since it was read, and the read returned neither offsets
+// of secondary inputs nor a higher source offset than s has.
 func (s *Snapshot) followsRead(change *keyorder.Change) bool {
 	return change.Unchanged && change.Basis.Sources == nil && change.Basis.Source <= s.SourceOffset
 }
 
-// containsEventOf reports whether s already contains the event behind next. event is nil if it was not polled.
+// containsEventOf reports whether the state s already contains the event that caused the snapshot next. event
+// is nil if the event was not polled, in which case the source offset of next stands for it.
 func (s *Snapshot) containsEventOf(next *Snapshot, event *keyorder.Record) bool {
 	if event != nil {
 		return event.Offset <= s.sourceOf(event.Topic, event.Input == primaryInput)

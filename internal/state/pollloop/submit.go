@@ -19,6 +19,7 @@ import (
 // minBacklog is the number of fetched records from which a partition puts throughput before latency.
 const minBacklog = 1000
 
+// initSubmitter connects the tracker's submitter to the ownership's queue, offsets and limits.
 func (t *Tracker) initSubmitter() {
 	t.submitter = commit.Submitter{
 		Queue:      t.own.Queue,
@@ -51,8 +52,9 @@ func (t *Tracker) exemptRecords() int {
 var errAlreadyDone = errors.New("the record is already done, so its offset could commit without this batch; " +
 	"pass all effects of a record to one call of Submit, and do not complete it with Done, Advance or Batch.Through before")
 
-// CheckSubmit returns the context of a polled record, or why Submit must refuse it. A record that is already done
-// may have only an empty batch.
+// CheckSubmit returns the context of a polled record, or an error if Submit must refuse the record. If the
+// record is already done, only an empty batch is allowed, because the record's offset could commit without the
+// batch.
 func (t *Tracker) CheckSubmit(record *kgo.Record, isEmpty bool) (*consumer.Polled, error) {
 	c, err := t.checkFinish(record)
 	if err == nil && !isEmpty && c.IsDone() {
@@ -61,7 +63,8 @@ func (t *Tracker) CheckSubmit(record *kgo.Record, isEmpty bool) (*consumer.Polle
 	return c, err
 }
 
-// SubmitEmpty finishes a record without effects, and the records of each input before its position in through.
+// SubmitEmpty handles a submitted batch that has nothing to write. It finishes the record c and, for each input
+// that has a position in through, all records before that position.
 func (t *Tracker) SubmitEmpty(c *consumer.Polled, through []offsets.Position) {
 	t.finish(c)
 	for input, to := range through {
@@ -71,7 +74,8 @@ func (t *Tracker) SubmitEmpty(c *consumer.Polled, through []offsets.Position) {
 	}
 }
 
-// Submit waits for room, and queues the valid batch of a record. It sets the fields Input and Record of s.
+// Submit queues a validated batch and marks its record c as done. It waits until there is memory for the batch,
+// but not for the commit. The caller need not set s.Input and s.Record.
 func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []commit.Sized,
 	outputs []*kgo.Record, events []context.Context) error {
 	if err := t.awaitRoomOrStop(len(snapshots)); err != nil {
@@ -79,6 +83,8 @@ func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []co
 	}
 
 	s.Input, s.Record = c.Range()
+
+	// Under Process, a batch with only outputs waits for the partition's earlier records; see heldBatch.
 	isHeld := len(snapshots) == 0 && CallOf(c).hold(s, outputs, events)
 	if !isHeld {
 		if err := t.submitter.Submit(s, snapshots, outputs, events); err != nil {
@@ -89,7 +95,8 @@ func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []co
 	return nil
 }
 
-// awaitRoomOrStop blocks until there is room for a batch, or the poll loop seems to be stopping.
+// awaitRoomOrStop applies backpressure to Submit. It blocks until the submitter and the local store have room
+// for a batch with the given number of snapshots, or until the poll loop seems to be stopping.
 func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 	loop := t.loop
 	lease := t.own.Lease.Load()
@@ -97,7 +104,8 @@ func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 		lease = nil // the batch adds nothing to the local store
 	}
 
-	// Blocking a poll loop would stop all partitions, so Loop.Serve holds back this one's next records instead.
+	// Blocking a poll loop would stop all partitions. Let the loop exceed the limit a little, while Loop.Serve
+	// holds back this partition's next records.
 	submitterHasRoom := t.submitter.HasRoom() || (loop.IsStarted() && t.submitter.MayOverdraw())
 	if submitterHasRoom && (lease == nil || lease.HasRoom()) {
 		return nil
@@ -106,8 +114,8 @@ func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 		return nil // an earlier call has already given up waiting
 	}
 
-	// Submit has no context, so watch that of Poll: a loop that is blocked here could not stop. If it goes on after all,
-	// overfull makes its next Poll wait for room.
+	// A loop that is blocked here must still be able to stop. Submit has no context, so watch the context of
+	// the latest Poll. If the loop continues after all, overfull makes its next Poll wait for room.
 	ctx, cancel := context.WithCancel(t.own.HandlerCtx)
 	defer cancel()
 	go wait.Every(ctx, max(t.cfg.RevokeTimeout/10, time.Millisecond), func() {
@@ -125,7 +133,8 @@ func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 	return err
 }
 
-// awaitRoom blocks until the submitter and lease, which may be nil, have room, or ctx ends.
+// awaitRoom blocks until both the local store and the submitter have room, or ctx ends. If lease is nil, it
+// waits only for the submitter.
 func (t *Tracker) awaitRoom(ctx context.Context, lease *replica.Lease) error {
 	if lease != nil {
 		t.own.ActiveCalls.Add(1)
@@ -143,15 +152,21 @@ func (t *Tracker) awaitRoom(ctx context.Context, lease *replica.Lease) error {
 // FailSubmitted ends the ownership and the module, because a submitted batch has failed.
 func (t *Tracker) FailSubmitted(failure error) {
 	t.submitFailure.Store(&failure)
-	// The reason does not wrap the failure, or later calls would take its refused records or unknown outcome for their own.
+	// Include only the failure's text. If the reason wrapped the failure, later callers would conclude that
+	// their own records were refused, or that their own write has an unknown outcome.
 	t.own.Terminate(fmt.Errorf("%w after a failure of %v", errdefs.ErrClosed, failure.Error()))
 	t.own.Fail(failure)
 }
 
-// Flush implements Module.Flush. notOwned makes the reason for the release match ErrNotOwned.
+// Flush implements Module.Flush: it blocks until all batches submitted so far have committed. It also fails if
+// TurnAway has rejected a call, because the program may have dropped a record. notOwned must wrap the reason
+// for the partition's release in an error that matches ErrNotOwned.
 func (t *Tracker) Flush(ctx context.Context, notOwned func(reason error) error) error {
 	call := CallOf(ctx)
-	if call.hasHeldBatch() { // it is about to commit ahead of the offset, so only the progress list keeps it from being repeated
+
+	// A held batch is about to commit ahead of its record's offset, so only the progress list keeps a replay
+	// from repeating it.
+	if call.hasHeldBatch() {
 		if err := call.requireListing(ctx); err != nil {
 			return fmt.Errorf("persistence: Flush: %w", err)
 		}

@@ -28,7 +28,8 @@ func (through Through) at(i int) *kgo.Record {
 	return through.Further[i-1]
 }
 
-// completes reports whether through covers an event, or is set at all if event is nil.
+// completes reports whether the batch finishes event, because through has a record of the same input at or
+// after the event. If event is nil, it reports whether through has any record.
 func (through Through) completes(event *keyorder.Record) bool {
 	for i := range through.len() {
 		r := through.at(i)
@@ -72,8 +73,11 @@ func (through Through) Positions(inputs *consumer.Inputs) ([]offsets.Position, e
 	return positions, nil
 }
 
-// MarkThrough notes that a batch completes polled records. overtaken is one that the committable offset has passed too
-// early, or nil. Pass it to FailIfPassed after the write, so that the event's effects are not lost.
+// MarkThrough records that a batch completes the polled records in through. If the committable offset has
+// already passed one of them before it was processed, that record is returned as overtaken.
+//
+// The caller must pass overtaken to FailIfPassed, but only after the write, so that the record's effects are
+// not lost.
 func (t *Tracker) MarkThrough(through Through) (overtaken *kgo.Record, err error) {
 	for i := range through.len() {
 		r := through.at(i)
@@ -91,7 +95,8 @@ func (t *Tracker) MarkThrough(through Through) (overtaken *kgo.Record, err error
 	return overtaken, nil
 }
 
-// FailIfPassed fails the module unless the result of MarkThrough is nil.
+// FailIfPassed stops the module if MarkThrough has returned an overtaken record, which a crash could have lost.
+// It does nothing if overtaken is nil.
 func (t *Tracker) FailIfPassed(overtaken *kgo.Record) {
 	if overtaken != nil {
 		t.own.Fail(overtakenError(overtaken))

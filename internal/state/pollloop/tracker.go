@@ -91,8 +91,9 @@ func (l *Loop) Track(own *ownership.Ownership, cfg Config) *Tracker {
 	return t
 }
 
-// end frees the cache of an ended ownership. It cancels the records' contexts if the program uses them, or if the handler
-// does not return and so may be waiting for one.
+// end runs when the ownership has ended, and frees the cache. It cancels the contexts of the polled records if
+// the program is known to use them. It also cancels them if the handler has not returned after half of
+// RevokeTimeout, because the handler may be waiting for one of those contexts.
 func (t *Tracker) end(reason error) {
 	switch {
 	case t.cancelRecords == nil:
@@ -124,11 +125,14 @@ func TrackerOf(ctx context.Context) *Tracker {
 // Handle returns Config.Handle.
 func (t *Tracker) Handle() any { return t.cfg.Handle }
 
-// Poll implements Partition.Poll, with a limit on the number of records.
+// Poll returns up to max records of the partition, and tracks them as outstanding. It implements
+// Partition.Poll. The first poll also starts the recovery if the program is expected to call Recover.
 func (t *Tracker) Poll(ctx context.Context, max int) ([]*kgo.Record, error) {
 	t.firstPoll.Do(func() {
-		if t.cfg.RecoverAtTakeover || t.expectsRecover || t.loop.recovers.Load() {
-			t.startRecovery() // before the partition counts as polled, so that it is not ready in between
+		needsRecovery := t.cfg.RecoverAtTakeover || t.expectsRecover || t.loop.recovers.Load()
+		if needsRecovery {
+			// Start before the partition counts as polled. Otherwise it would briefly be reported as ready.
+			t.startRecovery()
 		}
 	})
 	t.cfg.StartFetching()
@@ -143,7 +147,7 @@ func (t *Tracker) Poll(ctx context.Context, max int) ([]*kgo.Record, error) {
 	return records, err
 }
 
-// Advance implements Partition.Advance.
+// Advance marks r and all earlier records of its input as processed. It implements Partition.Advance.
 func (t *Tracker) Advance(r *kgo.Record) error {
 	in, err := t.own.Inputs.InputOf(r)
 	if err != nil {
@@ -152,6 +156,8 @@ func (t *Tracker) Advance(r *kgo.Record) error {
 	if err := t.own.CheckCallable(); err != nil {
 		return err
 	}
+
+	// The order of a key's records can only be checked if the program reads its states with Recover.
 	if t.cache.Used() {
 		err := t.failIfOvertaken(t.checkThrough(r))
 		if err != nil {
@@ -165,7 +171,7 @@ func (t *Tracker) Advance(r *kgo.Record) error {
 	return nil
 }
 
-// Done implements Partition.Done.
+// Done marks a single polled record as processed. It implements Partition.Done.
 func (t *Tracker) Done(record *kgo.Record) error {
 	t.loop.NoteContextUse()
 	if err := t.own.CheckCallable(); err != nil {
@@ -180,8 +186,9 @@ func (t *Tracker) Done(record *kgo.Record) error {
 	return nil
 }
 
-// checkFinish returns the context of a polled record, unless finishing the record would lose it. That is so if it
-// was overtaken: a later record was written to its key first, so the state seems to contain it but does not.
+// checkFinish returns the context of a polled record, or an error if the record must not be finished. Finishing
+// would lose a record that was overtaken: a later record was written to its key first, so the state seems to
+// contain the record but does not. Process keeps each key in order itself, and needs no such check.
 func (t *Tracker) checkFinish(record *kgo.Record) (*consumer.Polled, error) {
 	c, err := t.Outstanding.Find(record)
 	if err == nil && t.cache.Used() && !t.IsProcessing() {
@@ -224,9 +231,12 @@ func (t *Tracker) failIfOvertaken(err error) error {
 	return err
 }
 
-// TurnAway returns the reason for the release if that has caused err, or the ownership accepts no more calls. The
-// program may then drop its record, so all later calls fail too: a caller that carries on cannot complete a later event
-// after skipping an earlier one, or see Flush succeed.
+// TurnAway decides whether a call of the program has failed because the partition is being released. It returns
+// the reason for the release if the release caused err, or if the ownership accepts no more calls. Otherwise it
+// returns nil.
+//
+// A program that is turned away may drop its record, so TurnAway makes all later calls fail too. The program
+// then cannot complete a later event after skipping an earlier event, or see Flush succeed.
 func (t *Tracker) TurnAway(err error) (reason error) {
 	reason = t.own.CheckCallable()
 	if reason == nil {

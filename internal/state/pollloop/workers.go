@@ -24,6 +24,8 @@ func (p *workerPool) start(d *dispatcher) {
 	p.idle = p.idle[:last]
 }
 
+// run is the body of a pooled goroutine. It works for d, and then for each dispatcher that start sends to it,
+// until the pool closes its channel.
 func (p *workerPool) run(d *dispatcher) {
 	next := make(chan *dispatcher, 1)
 	for d != nil {
@@ -33,6 +35,8 @@ func (p *workerPool) run(d *dispatcher) {
 	}
 }
 
+// park makes an idle goroutine available to start, which sends the next dispatcher on next. If the pool is
+// closed, park closes next instead, which ends the goroutine.
 func (p *workerPool) park(next chan *dispatcher) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -10,12 +10,15 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
 
-// This file answers Snapshot.Contains under Process, and stores what the answer needs.
+// This file answers Snapshot.Contains under Process, and stores the information that the answer needs.
 //
-// The records of one key are processed in order, so one offset tells which of them a state contains. Records of different keys come
-// in any order, so a state needs such an offset for each record key that has written it: its format.Writers.
+// The records of one key are processed in order, so a single offset tells which of them a state contains.
+// Records of different keys are processed concurrently, so a state needs one offset for each record key that
+// has written it. These keys are the state's "writers", and are stored in the WritersHeader. To keep the header
+// small, it also has a "floor": an offset up to which the state counts as containing all records.
 //
-// Most states have the key of their records, and no other writer. Their source offsets then say the same, so they have no header.
+// Most states are written only by the records of their own key. The source offsets are then sufficient, and the
+// header is omitted.
 
 // maxFinishedWriters is the number of recent writers above which a state forgets the finished ones. The progress list keeps finished
 // records from being redelivered, so those writers matter only if the list is lost.
@@ -57,20 +60,23 @@ func (t *Tracker) storedName(input int) string {
 	return t.own.Inputs.All[input].Topic.Name
 }
 
-// writersOf returns the records of one input that the state with the given key contains. It appends the recent writers to buffer.
+// writersOf returns which records of one input a state contains, given the state's key and provenance. The
+// result's Recent is appended to buffer, which saves an allocation.
 func (t *Tracker) writersOf(key []byte, p *provenance, input int, buffer []format.Writer) format.Writers {
 	name := t.storedName(input)
 	source := p.sourceOf(name)
 	lastUnlisted := t.inherited[input].UnlistedEnd - 1
 
+	// The header is valid only if it was written together with the state's current source offset.
 	if stored, ok := format.ParseWriters(p.writers, name, buffer); ok && stored.Source == source {
 		// Without the progress list, the records of the forgotten writers are redelivered too.
 		stored.Floor = max(stored.Floor, min(stored.OffsetOf(format.ForgottenWriters), lastUnlisted))
 		return stored
 	}
 
-	// Either the records of the state's own key have written it, or an owner that stores no writers. Such an owner cannot have
-	// processed the records from UnlistedEnd on.
+	// Without a valid header, the state was written either by the records of its own key, or by an owner that
+	// stores no writers. That owner cannot have processed the records from UnlistedEnd on, which limits the
+	// floor.
 	return format.Writers{
 		Source: source,
 		Floor:  min(source, lastUnlisted),
@@ -92,7 +98,8 @@ const (
 	earlierWriter
 )
 
-// presenceIn says whether the state with the given key contains the call's record.
+// presenceIn reports whether the state with the given key and provenance contains the call's record, and on
+// what evidence.
 func (c *Call) presenceIn(key []byte, p *provenance) presence {
 	input, offset := c.polled.Position()
 	if input == primaryInput && p.writers == nil && offset > p.source {
@@ -136,7 +143,7 @@ func (d *dispatcher) setProvenance(change *Change) (changed bool) {
 		changed = cause.coverEarlierRecords(s) || changed
 	}
 	if isOwnKey && previous.writers == nil && !d.Tracker.hasUnlistedRecords() {
-		return changed // the source offsets say everything
+		return changed // the state's own key is its only writer, so the source offsets are sufficient
 	}
 
 	if cause != nil {
@@ -152,8 +159,12 @@ func (d *dispatcher) setProvenance(change *Change) (changed bool) {
 
 func isWritersHeader(h kgo.RecordHeader) bool { return h.Key == format.WritersHeader }
 
-// nextWriters returns the value of the WritersHeader for a snapshot whose source offsets are final. It returns nil if writersOf
-// would conclude the same without the header.
+// nextWriters computes the WritersHeader for a snapshot whose source offsets are final. For each input, it
+// takes the previous state's writers, adds the change's record, and drops the writers that are no longer
+// needed. It returns nil if writersOf would reach the same result without a header.
+//
+// resetsState is true if a redelivered record overwrites the state without reading it, so that the state no
+// longer contains the later records.
 func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 	t := d.Tracker
 	cause := change.cause
@@ -181,7 +192,8 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 			writers = withWriter(writers, format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input)}, resetsState)
 		}
 
-		// The floor replaces the writers before the oldest unfinished record.
+		// Keep the header small: raise the floor to just before the oldest unfinished record, and drop the
+		// writers that the floor now covers.
 		lastFinished := d.lastFinished(input)
 		writers.Floor = max(writers.Floor, lastFinished)
 		writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset <= writers.Floor })
@@ -189,6 +201,7 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 			writers.Recent = d.forgetFinished(writers.Recent, input, ownID, hasUnlisted)
 		}
 
+		// The header is needed if the source offset alone would give a wrong answer for any input.
 		hasOtherWriter := slices.ContainsFunc(writers.Recent, func(w format.Writer) bool { return w.ID != ownID })
 		sourceOverstates := source > max(writers.Floor, writers.OffsetOf(ownID))
 		isNeeded = isNeeded || hasOtherWriter || sourceOverstates || writers.Floor > lastFinished
@@ -201,7 +214,8 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 	return header
 }
 
-// withWriter makes a writer the last of the recent ones. The writer's offset can go back only if mayGoBack is set.
+// withWriter moves or adds next to the end of writers.Recent, which marks it as the state's last writer. The
+// writer keeps a higher offset that it already has, unless mayGoBack is set.
 func withWriter(writers format.Writers, next format.Writer, mayGoBack bool) format.Writers {
 	if !mayGoBack {
 		next.Offset = max(next.Offset, writers.OffsetOf(next.ID))
@@ -222,14 +236,17 @@ func (d *dispatcher) lastFinished(input int) int64 {
 	return d.Tracker.own.Inputs.All[input].Offsets.Committable().Offset - 1
 }
 
-// noteWriter keeps states from forgetting a call's record until it is finished.
+// noteWriter marks a call as an unfinished writer, which forgetFinished keeps in every header. The record can
+// still be redelivered, and must then be recognized.
 func (d *dispatcher) noteWriter(c *Call) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.unfinishedWriters[c.writerID] = struct{}{}
 }
 
-// forgetFinished replaces the finished writers with format.ForgottenWriters. It keeps ownID, the WriterID of the state's key.
+// forgetFinished shortens a list of writers by collapsing the finished writers into a single entry,
+// format.ForgottenWriters, with their highest offset. It keeps the writers that are unfinished or that an
+// earlier owner has begun, and ownID, which is the WriterID of the state's own key.
 func (d *dispatcher) forgetFinished(recent []format.Writer, input int, ownID format.WriterID, hasUnlisted bool) []format.Writer {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -246,14 +263,17 @@ func (d *dispatcher) forgetFinished(recent []format.Writer, input int, ownID for
 		}
 	}
 
-	// An unlisted record takes ForgottenWriters for a floor, which would hide the unlisted records that have yet to write the state.
+	// Omit the entry while there are unlisted records. For those records writersOf treats it as a floor, so the
+	// state would seem to contain records that have yet to write it.
 	if hasUnlisted || forgotten.Offset == offsets.NoPosition {
 		return kept
 	}
 	return slices.Insert(kept, 0, forgotten)
 }
 
-// lastOffsetIn returns the offset of an input up to which the records of the call's key are processed once the call's record is.
+// lastOffsetIn returns the offset in an input up to which all records of the call's key are processed once this
+// call has finished. In the record's own input, this is the record's offset. In any other input, it is the last
+// offset that was queued before the record.
 func (c *Call) lastOffsetIn(input int) int64 {
 	if ownInput, offset := c.polled.Position(); input == ownInput {
 		return offset
