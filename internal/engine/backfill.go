@@ -150,7 +150,7 @@ func (d *driver) backfillPage(ctx context.Context) error {
 		return fatalErr
 	}
 	if tickErr != nil {
-		return fmt.Errorf("flow: backfilling the stored rows of partition %d: %w; once that is corrected, the backfill continues",
+		return fmt.Errorf("flow: backfilling the stored rows of partition %d: %w; the backfill continues once this error is fixed",
 			d.p.ID(), tickErr)
 	}
 	metadata.SetBackfill(next) // a page without outputs has not committed it

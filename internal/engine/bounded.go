@@ -126,7 +126,7 @@ func (d *driver) drainInputs() (ends []int64) {
 func (d *driver) logRemainingTimers() {
 	at := d.earliestUncollectedTimer()
 	if at != timer.Never && d.f.spec.Time.Clock() == timing.WallClock {
-		d.p.Logger().Info("timers of the wall clock stay stored, and fire in a later run that is not Bounded",
+		d.p.Logger().Info("wall-clock timers stay stored, and fire in a later run that is not Bounded",
 			"not_before", time.UnixMilli(max(at, 0)))
 	}
 }

@@ -181,7 +181,8 @@ func (d *driver) returnRows(ctx context.Context) error {
 		return fatalErr
 	}
 	if tickErr != nil {
-		return fmt.Errorf("flow: bringing back or removing a row of partition %d of %s that could not be decoded: %w; correct the program, or write the row again",
+		return fmt.Errorf("flow: restoring or removing a row of partition %d of %s that could not be decoded: %w; correct the program, "+
+			"or write the row again",
 			d.p.ID(), d.p.Topic(), tickErr)
 	}
 

@@ -123,7 +123,7 @@ func (d *driver) logLostOrder(cause string) {
 	_, oldest := d.runner.OldestCall()
 	d.p.Logger().Warn(d.f.spec.Wording.Say("outputs are written out of time order, so a downstream step may treat some of them as late; "+
 		"list their topic in Spec.Links, or raise that step's grace period",
-		"outputs are written out of time order, which affects only the readers of the topics of To"),
+		"outputs are written out of time order, which affects only the consumers of the topics that To writes"),
 		"cause", cause, "oldest_call", oldest)
 }
 
@@ -143,9 +143,9 @@ func (d *driver) warnOfRetention(ctx context.Context, outputs []*kgo.Record) {
 	d.f.retention.Check(ctx, d.p.Client(), outputs, func(f retention.Finding) {
 		log := d.p.Logger().With("output", f.Topic, "timestamp", f.Timestamp.UTC(), "retention.ms", f.RetentionMillis)
 		if f.Unknown != nil {
-			log = log.With("assumed", "Kafka's default retention; the topic's own needs DescribeConfigs on it", "error", f.Unknown)
+			log = log.With("assumed", "Kafka's default retention; reading the topic's own retention requires the DescribeConfigs ACL", "error", f.Unknown)
 		}
-		log.Warn("an output's timestamp is past or close to its topic's retention, so Kafka may delete it before it is read; " +
+		log.Warn("an output's timestamp is past or close to its topic's retention, so Kafka may delete the output before it is read; " +
 			"raise the topic's retention.ms, or " +
 			d.f.spec.Wording.Say("set the record's Timestamp to the current time, unless the topic is a link", "set Output.Time with Stream.ToWith"))
 	})

@@ -174,7 +174,8 @@ const callGrace = 5 * time.Second
 func (d *driver) awaitCalls(cause error) {
 	warning := time.AfterFunc(callGrace, func() {
 		if _, oldest := d.runner.OldestCall(); oldest != "" {
-			d.p.Logger().Warn("the partition has stopped, and waits for a call that ignores its context; pass the context on, or set HandlerTimeout",
+			d.p.Logger().Warn("the partition has stopped, and is waiting for a call that ignores its context; "+
+				"pass the context to everything that can block, or set HandlerTimeout",
 				"error", cause, "oldest_call", oldest)
 		}
 	})

@@ -62,7 +62,8 @@ func (t *Tracker) Count(s Subject, at Origin, cause error) error {
 
 	r, mustLog := t.update(s, at, cause)
 	if mustLog {
-		t.Log.Warn("nearly everything becomes a dead letter; look for a cause outside the events",
+		t.Log.Warn("nearly everything becomes a dead letter; the cause is probably not in the events themselves, "+
+			"so check the program and the services that it calls",
 			"what", s.String(), "failures", r.failures, "error", cause)
 	}
 

@@ -19,12 +19,13 @@ func backpressure(what string) *Wait { return &Wait{Reason: Backpressure, For: w
 
 // Reasons to pause polling.
 var (
-	WaitMaxInFlight   = backpressure("events to finish, because polling is paused at MaxInFlight")
-	WaitEventBytes    = backpressure("events to finish, because polling is paused at the partition's limit on their size")
-	WaitMemberLoad    = backpressure("events to finish, because polling is paused at the member's limit on their size; see MemoryBudget")
-	WaitChangedKeys   = backpressure("changed keys to commit, because polling is paused at the limit on their number")
-	WaitLedger        = backpressure("events to commit, because polling is paused at the limit on the size of the ledger")
-	WaitOutageScan    = backpressure("the timestamps of the backlog, which ArrivalTime reads first after an outage; an open transaction in the input delays that")
+	WaitMaxInFlight = backpressure("events to finish, because polling is paused at MaxInFlight")
+	WaitEventBytes  = backpressure("events to finish, because polling is paused at the partition's limit on their size")
+	WaitMemberLoad  = backpressure("events to finish, because polling is paused at the member's limit on their size; see MemoryBudget")
+	WaitChangedKeys = backpressure("changed keys to commit, because polling is paused at the limit on their number")
+	WaitLedger      = backpressure("events to commit, because polling is paused at the limit on the size of the ledger")
+	WaitOutageScan  = backpressure("the timestamps of the backlog, which ArrivalTime reads first after an outage; " +
+		"an open transaction in the input delays this read")
 	WaitSourceOffsets = backpressure("the offset to pass the events of evicted keys, because polling is paused while their source offsets fill the cache")
 )
 

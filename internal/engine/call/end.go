@@ -57,8 +57,9 @@ func (k *Key) checkTimerChain(end *EndOfTime) error {
 	if end.chains[k.key] <= maxTimerChain {
 		return nil
 	}
-	return fmt.Errorf("the input has ended, but the key's timers keep setting new ones, %d times after the newest event and now at %s; "+
-		"keep the time of the key's last event in its state, and stop setting the timer some time after it", maxTimerChain, time.UnixMilli(k.now).UTC().Format(time.RFC3339))
+	return fmt.Errorf("the input has ended, but the key's timers keep setting new ones, "+
+		"%d times after the newest event and now at %s; keep the time of the key's last event in its state, "+
+		"and stop setting the timer some time after that event", maxTimerChain, time.UnixMilli(k.now).UTC().Format(time.RFC3339))
 }
 
 // capTimestamps applies to a timer that the end of time has fired before its due time has come. Outputs with a timestamp

@@ -133,8 +133,9 @@ func (s *Spec) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int,
 	return ranks, nil
 }
 
-var errWaitingEvents = errors.New("flow: the partition has events that wait to be folded in time order, but Spec.InOrder is not set; " +
-	"set it again until they are folded (see docs/flows/changes.md#enabling-time-order)")
+var errWaitingEvents = errors.New("flow: the partition has events that are waiting to be folded in time order, " +
+	"but Spec.InOrder is not set; " +
+	"set InOrder again until these events have been folded (see docs/flows/changes.md#enabling-time-order)")
 
 // checkWaitingTag is CheckEntryTag for a waiting event.
 func (s *Spec) checkWaitingTag(tag string) error {

@@ -80,7 +80,8 @@ func (s *Spec) warnOfUnusedFold(p owned.Partition) {
 	}
 	for _, r := range s.Rekey {
 		if !slices.ContainsFunc(p.Inputs(), func(in persistence.Input) bool { return in.Topic == r.To }) {
-			p.Logger().Warn("Spec.Fold gets no events, because the service does not consume the topic that it rekeys them to; "+
+			p.Logger().Warn("Spec.Fold gets no events, "+
+				"because the service does not consume the topic that Spec.Rekey forwards the events to; "+
 				"add that topic to kgo.ConsumeTopics, or remove the fold if another service consumes it", "rekeyed_topic", r.To)
 		}
 	}

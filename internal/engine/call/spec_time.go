@@ -61,9 +61,10 @@ func (s *Spec) ReportSkewAboveGrace(log *slog.Logger) {
 	if s.MaxClockSkew != DefaultMaxClockSkew {
 		level = slog.LevelWarn
 	}
-	log.Log(context.Background(), level, s.Wording.Say("Spec.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+
-		"to reject its events instead, lower MaxClockSkew to the grace period and set Spec.Poison",
-		"Source.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+s.LatenessSettings().SkewAdvice()),
+	log.Log(context.Background(), level, s.Wording.Say("Spec.MaxClockSkew is above the grace period, "+
+		"so one producer with a fast clock can make other producers' events late; "+
+		"to reject the fast producer's events instead, lower MaxClockSkew to the grace period and set Spec.Poison",
+		"Source.MaxClockSkew is above the grace period, so one producer with a fast clock can make other producers' events late; "+s.LatenessSettings().SkewAdvice()),
 		"max_clock_skew", s.MaxClockSkew, "grace", s.Time.Grace())
 }
 
@@ -118,7 +119,8 @@ func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err 
 			ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, now.UTC().Format(time.RFC3339), s.skewField())
 	case at.After(now.Add(s.MaxClockSkew)):
 		return times, fmt.Errorf("%w: %s is more than %v in the future; check the producer's clock and the unit, or raise %s; "+
-			"a later run can accept this event, which makes others late (see docs/guides/time.md#where-the-time-comes-from)", ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, s.skewField())
+			"a later run can accept this event, "+
+			"which would make other events late (see docs/guides/time.md#where-the-time-comes-from)", ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, s.skewField())
 	case at.Unix() >= format.EndOfTime/1000:
 		return times, fmt.Errorf("%w: it is after the year 9999; check the unit", ErrTimestamp)
 	}

@@ -81,6 +81,6 @@ func DeclareEnd(p owned.Partition, topic string, offset int64) {
 
 // WarnOfEndedInput logs that an input has ended, for a step that is not bounded.
 func WarnOfEndedInput(log *slog.Logger, topic string) {
-	log.Warn("an input has ended with a bounded run, and no longer holds event time back; this step keeps running because it is not Bounded, "+
-		"but fails any further event of that input", "input", topic)
+	log.Warn("an input has ended with a bounded run, and no longer holds event time back; "+
+		"this step keeps running because it is not Bounded, but any further event from that input will fail", "input", topic)
 }

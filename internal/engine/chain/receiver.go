@@ -75,8 +75,9 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 		return r.clock.Announced(input, w) > 0 || (first && r.followsDeletedRecords(input, record))
 	}
 	if link.IsStart(record) && senderRanBefore() {
-		return failure.Fatal(fmt.Errorf("flow: the time of link %s has gone back: the sender of partition %d of %s has started over, as in a rebuild, "+
-			"so its events would count twice or be late; rebuild this step and the later ones too (see docs/operate/runbooks.md#rebuild-a-partition)", topic, w.Partition, w.Source))
+		return failure.Fatal(fmt.Errorf("flow: the time of link %s has gone back: the sender of partition %d of %s has started over, "+
+			"as in a rebuild, so its events would count twice or be late; "+
+			"rebuild this step and all downstream steps too (see docs/operate/runbooks.md#rebuild-a-partition)", topic, w.Partition, w.Source))
 	}
 
 	for _, w := range format.Announcements(w, record) {
@@ -106,7 +107,8 @@ func (r *Receiver) AnnounceHeader(input int, header []byte, latest time.Time) {
 }
 
 const oneSenderAdvice = "a link can have only one sender, so give each service its own link; " +
-	"to replace a sender or change its primary input, delete the link's records and rebuild the later steps (see docs/flows/chains.md#links)"
+	"to replace a sender or change its primary input, " +
+	"delete the link's records and rebuild the downstream steps (see docs/flows/chains.md#links)"
 
 // recall returns the last watermark record before the resume offset of each partition of first's source. For a link,
 // whose sender is checked, it stops at a record of another source. If that is the newest, it is returned, so that Announce fails.

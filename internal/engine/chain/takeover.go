@@ -135,9 +135,11 @@ func checkTarget(ctx context.Context, p owned.Partition, t link.Target) error {
 	}
 
 	resume := p.Inputs()[slices.IndexFunc(p.Inputs(), func(in persistence.Input) bool { return slices.Contains(inputs, in.Topic) })].Resume
-	return fmt.Errorf("flow: %s partition %d of %s from offset %d, without a committed event time: %s still has events that were forwarded from it earlier, which would count twice; "+
-		"if the group's offset was moved or deleted by mistake, restore the earlier offset with its metadata, which holds the time; "+
-		"otherwise stop all members, delete the records of %[5]s, and rebuild all partitions and the later steps (see docs/operate/runbooks.md#rebuild-a-partition)", action, p.ID(), t.Source, resume, t.Topic)
+	return fmt.Errorf("flow: %s partition %d of %s from offset %d, without a committed event time: "+
+		"%s still has events that were forwarded from it earlier, which would count twice; "+
+		"if the group's offset was moved or deleted by mistake, restore the earlier offset with its metadata, "+
+		"which holds the time; otherwise stop all members, delete the records of %[5]s, "+
+		"and rebuild all partitions and the downstream steps (see docs/operate/runbooks.md#rebuild-a-partition)", action, p.ID(), t.Source, resume, t.Topic)
 }
 
 // hasTime reports whether an input has a committed time.

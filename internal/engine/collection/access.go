@@ -131,7 +131,7 @@ func (a Access) FirstKey(key reflect.Value) bool {
 func (a Access) Put(subkey string, encode func(storedVersion int) (data []byte, version int, err error)) {
 	d := a.definition
 	if len(subkey) > maxSubkeyBytes {
-		a.scope.Abort(fmt.Errorf("collection %q: the key %.32q has %d bytes, but at most %d are allowed; use a hash of it", d.name, subkey, len(subkey), maxSubkeyBytes))
+		a.scope.Abort(fmt.Errorf("collection %q: the key %.32q has %d bytes, but at most %d are allowed; use a hash of the key", d.name, subkey, len(subkey), maxSubkeyBytes))
 	}
 
 	row, err := d.encode(subkey, func() ([]byte, int, error) { return encode(a.storedVersion(subkey)) })

@@ -188,10 +188,13 @@ func (m *timeMonitor) warnOfTimeAhead(t *call.Task, wall time.Time) {
 	case isInFuture && m.ignoresFuture:
 		log.Warn("accepted an event from the future; the event takes effect at its own time, and closes no windows before then; check the clock that sets its record's timestamp")
 	case isInFuture:
-		log.Warn("accepted an event from the future, because its record's timestamp is in the future too; it can make other events late, so check the clock that sets that timestamp" +
+		log.Warn("accepted an event from the future, because its record's timestamp is in the future too; " +
+			"the event can make other events late, so check the clock that sets that timestamp" +
 			m.settings.Wording.Say("", "; to recover, "+wording.ResetAdvice+"; "+m.settings.SkewAdvice()))
 	default:
-		log.Warn("accepted an event only because time has passed: it is more than Spec.MaxClockSkew ahead of its record's timestamp, and can make other events late; set Spec.SkewFromRecord to reject such events in every run")
+		log.Warn("accepted an event only because time has passed: " +
+			"the event is more than Spec.MaxClockSkew ahead of its record's timestamp, and can make other events late; " +
+			"set Spec.SkewFromRecord to reject such events in every run")
 	}
 }
 

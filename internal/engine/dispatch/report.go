@@ -172,7 +172,8 @@ func (r *Reporter) OvertakenTimer(t *call.Task, overtaken timer.Timer) {
 // unorderedLink logs, once per flow, that StreamClock reads a link with several source partitions.
 func (r *Reporter) unorderedLink(topic string) {
 	r.config.Notices.unorderedLink.Do(func() {
-		r.config.Partition.Logger().Warn("StreamClock cannot follow a link with several source partitions, so timers can fire early or not at all, and a backlog gives other results than live traffic; "+
+		r.config.Partition.Logger().Warn("StreamClock cannot follow a link with several source partitions, "+
+			"so timers can fire early or not at all, and a backlog gives different results than live traffic; "+
 			"use WatermarkClock with Spec.InOrder", "input", topic)
 	})
 }

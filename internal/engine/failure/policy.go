@@ -97,8 +97,8 @@ func (p Policy) Attempt(waits *stall.Waits, pause func(time.Duration) bool, onTr
 }
 
 // ErrNoKey is flow.ErrNoKey.
-var ErrNoKey = errors.New("the event has no key; produce it with one, or derive one with stream.By in a job or Rekey in a flow; " +
-	"dead letters set such events aside")
+var ErrNoKey = errors.New("the event has no key; produce the event with a key, " +
+	"or derive a key with stream.By in a job or Rekey in a flow; to set events without a key aside, enable dead letters")
 
 // Failure has the fields of flow.FoldError. It is not an error itself, so that it cannot reach the user without
 // call.Spec.AsError.

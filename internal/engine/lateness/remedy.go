@@ -32,20 +32,22 @@ func (s Settings) prevention(c Cause, e Event) string {
 		return fmt.Sprintf("the record that moved the input's time was %v ahead; correct its producer's clock%s",
 			duration(max(e.MovedBy.ahead(), e.InputTime-e.Wall)), s.tightenCheck(e))
 	case c == DisorderOrClockAhead:
-		return "the record that moved the input's time was read too late to tell whether it was ahead; if it was, correct its producer's clock; " +
-			"if the events are out of order, " + grace
+		return "the record that moved the input's time was read too late to tell whether its time was in the future; if it was, " +
+			"correct its producer's clock; if the events are out of order, " + grace
 	case c == EarlierStep:
 		return "the input is written in transactions; if a flow or transform writes it, list the topic in that step's Spec.Links or Transform.Links; otherwise " + grace
 	case c == IdleTimeout:
-		remedy := "the input's time follows the wall clock while it is quiet; raise Spec.IdleTimeout above the producers' longest delay"
+		remedy := "the input's time follows the wall clock while the input is idle; " +
+			"raise Spec.IdleTimeout above the producers' longest delay"
 		if e.Linked {
 			remedy += fmt.Sprintf("; if %s was not quiet, %s", e.Source, grace)
 		}
 		return remedy
 	case c == AddedInput:
-		return "an input that is added to a service starts at its watermark; to use the older events, rebuild the state; if the input is not new, " + grace
+		return "an input that is added to a service starts at the service's current watermark; to process the input's older events, " +
+			"rebuild the state; if the input is not new, " + grace
 	case e.Linked:
-		return "the events were out of order in the input of the earlier step, or its Spec.IdleTimeout had passed; " + grace
+		return "the events were out of order in the input of the earlier step, or that step's Spec.IdleTimeout had expired; " + grace
 	case e.MovedBy != nil && e.explainedBy(e.MovedBy.Step):
 		return fmt.Sprintf("one record moved the input's time by %v; if its time is wrong, correct its producer's clock; otherwise %s", duration(e.MovedBy.Step), grace)
 	}
@@ -54,7 +56,8 @@ func (s Settings) prevention(c Cause, e Event) string {
 
 // raiseGrace names the grace period that would have admitted e. With InOrder it is a setting, and otherwise part of the operation.
 func (s Settings) raiseGrace(e Event) string {
-	remedy := fmt.Sprintf("raise the grace period to %v (a window, join or deduplication needs a new service for that, because its definition changes)", e.Behind())
+	remedy := fmt.Sprintf("raise the grace period to %v (a window, join or deduplication needs a new service for this change, "+
+		"because the grace period is part of its definition)", e.Behind())
 	if s.InOrder {
 		remedy = fmt.Sprintf("raise Spec.Grace to %v, which needs only a restart", e.Behind())
 	}
@@ -68,7 +71,7 @@ func (s Settings) raiseGrace(e Event) string {
 func (s Settings) tightenCheck(e Event) string {
 	switch r := e.MovedBy; {
 	case e.Linked: // the settings that count may be those of another flow
-		return ", and check the limit on clock skew in the step that reads it first"
+		return ", and check the limit on clock skew in the step that first reads the record"
 	case duration(r.ahead()) <= s.MaxClockSkew && s.MaxClockSkew > s.Grace:
 		return ", and lower Spec.MaxClockSkew to the grace period"
 	case duration(r.ahead()) <= s.MaxClockSkew: // the limit is already within the grace period

@@ -13,8 +13,9 @@ type schemaIDs struct {
 	first      atomic.Pointer[[]byte] // the key of the first row
 }
 
-const schemaIDWarning = "the keys of a view's rows and lookups seem to have different schema IDs of a registry, or only some have one, " +
-	"so lookups miss rows or find old ones; encode all keys with one schema (see registry.Schema), or use a job's table with a KeyCodec"
+const schemaIDWarning = "the keys of a view's rows and the keys of its lookups seem to have different schema IDs, " +
+	"or only some keys have a schema ID, so lookups miss rows or find outdated rows; " +
+	"encode all keys with the same schema of the registry (see registry.Schema), or use a job's table with a KeyCodec"
 
 // observeRow takes the key of a row.
 func (v *core) observeRow(key string) {

@@ -184,7 +184,7 @@ func (s Status) IdleRemedy() string {
 		return advice + "Spec.IdleTimeout or Spec.Bounded where the events are read first"
 	case s.DelaysEvents():
 		return advice + "Source.IdleTimeout or Config.Bounded" + s.arrivalTimeAdvice() +
-			"; the newest events of a Fold wait too, and with AnyOrder, which can be added in a rolling deploy, further ones do not"
+			"; the newest events of a Fold wait too, and with AnyOrder, which can be added in a rolling deploy, further events do not wait"
 	}
 	return advice + "Source.IdleTimeout or Config.Bounded" + s.arrivalTimeAdvice()
 }
@@ -210,7 +210,8 @@ func (s Status) inputRemedy() string {
 	case s.Wording != nil && s.IdleTimeout == 0 && (in.Time == 0 || in.Quiet >= Patience):
 		return fmt.Sprintf("%s has no new valid events in this partition; check its producers, and if it is idle, set Source.IdleTimeout", in.Topic)
 	case in.Unlinked:
-		return fmt.Sprintf("%s is a link, but gets events without a link's headers, which move no clock; list it in the Links of the step that writes it, "+
+		return fmt.Sprintf("%s is a link, but gets events without a link's headers, and these events do not advance event time; "+
+			"list the topic in the Links of the step that writes it, "+
 			"or finish turning the link off (see docs/flows/changes.md#turning-a-link-off)", in.Topic)
 	case in.Link && (in.Source == "" || in.Quiet >= linkSilence):
 		return fmt.Sprintf("no watermark records arrive in %s; check that the step that writes it is running, and lists it in Spec.Links or Spec.Rekey", in.Topic)

@@ -35,7 +35,8 @@ func (all Origins) AdviseIdleTimeout() string {
 	case len(all):
 		return "set Source.IdleTimeout"
 	case 0:
-		return "wait for its idle timeout or lower it, and look for an open transaction or a time in the future"
+		return "wait for its idle timeout to expire or lower Source.IdleTimeout, " +
+			"and check for an open transaction or a time in the future"
 	}
 	return "set Source.IdleTimeout of " + strings.Join(lacking, " and ")
 }
@@ -53,7 +54,7 @@ func (all Origins) RiseFor(delay time.Duration) time.Duration {
 // AdviseRise says how to raise the Wait or Grace of each source by a duration.
 func (all Origins) AdviseRise(rise time.Duration) string {
 	if len(all) == 0 { // a stored event can be from an input that was removed
-		return fmt.Sprintf("let their source wait %v longer", rise)
+		return fmt.Sprintf("make the source of these events wait %v longer", rise)
 	}
 
 	var clauses []string

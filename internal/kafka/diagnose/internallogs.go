@@ -127,7 +127,7 @@ func explainMinISR(f logFacts) []string {
 		return nil
 	}
 	return []string{fmt.Sprintf("%s cannot be written with %s, because %s; start any missing brokers or, if there are none, "+
-		"lower that setting to %d, and also the min.insync.replicas that the topic has got from it", StateTopic, count(replicas, "replica"), setting, replicas)}
+		"lower that setting to %d, and also the min.insync.replicas that the topic has inherited from the setting", StateTopic, count(replicas, "replica"), setting, replicas)}
 }
 
 // setting returns the value of a broker setting, or the fallback if it could not be read, and a clause that says so.

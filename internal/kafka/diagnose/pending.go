@@ -90,7 +90,7 @@ func (f Finder) ExplainPending(ctx context.Context, group string) error {
 
 	advice := "Its coordinator ends the transaction at its timeout, or once the cluster has recovered"
 	if mayHang(lasting, lookupErr) {
-		advice = "An ongoing transaction ends at its timeout; any other is hanging. " + f.Remedy()
+		advice = "An ongoing transaction ends at its timeout; a transaction in any other state is hanging. " + f.Remedy()
 	}
 	return fmt.Errorf("an offset commit of group %s is pending in %s (open transactions: %s). %s", group, where, strings.Join(names, "; "), advice)
 }

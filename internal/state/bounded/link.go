@@ -33,8 +33,9 @@ func (p *Partition) watchLink(ctx context.Context, in *consumer.InputPartition) 
 		if reason == "" {
 			return nil
 		}
-		return fmt.Errorf("persistence: the bounded run waits for the end of a link, but %v has had no record from offset %d on for %v, and %s; "+
-			"run its sender again, which ends the link even if it has finished, and then this step", in, resume, linkSilence, reason)
+		return fmt.Errorf("persistence: the bounded run waits for the end of a link, but %v has had no record from offset %d on for %v, "+
+			"and %s; run its sender again, which ends the link even if the sender has already finished, "+
+			"and then run this step again", in, resume, linkSilence, reason)
 	}
 	return nil
 }

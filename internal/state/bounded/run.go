@@ -90,7 +90,9 @@ func (r *Run) checkComplete(ctx context.Context) bool {
 		return false
 	}
 	for _, topic := range emptyInputs(r.inputNames(), all) {
-		r.member.Log.Warn("an input of the bounded run was empty; if this is a flow or transform and another one writes it as a link, add it to LinkInputs and rebuild this step", "input", topic)
+		r.member.Log.Warn("an input of the bounded run was empty; "+
+			"if this is a flow or transform and an upstream step writes the input as a link, "+
+			"add it to LinkInputs and rebuild this step", "input", topic)
 	}
 	return true
 }

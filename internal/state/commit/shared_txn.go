@@ -109,8 +109,9 @@ var (
 	errAssignmentUnknown  = errors.New("assignment for the current generation is not known yet; cannot join the shared transaction")
 	errSharedTimeout      = errors.New("shared transaction timed out")
 	errOtherParticipant   = errors.New("shared transaction failed because of another partition")
-	errHangingTransaction = errors.New("a transaction of its epoch is hanging, and cannot be completed while the epoch is in use")
-	errUnansweredRequest  = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
+	errHangingTransaction = errors.New("a transaction of the producer's epoch is hanging, " +
+		"and cannot be completed while the epoch is in use")
+	errUnansweredRequest = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
 )
 
 // currentSession returns the active session, or nil if there is none or s is nil.

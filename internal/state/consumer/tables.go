@@ -93,7 +93,8 @@ func (ins *Inputs) logTableWait() {
 
 	log := ins.log.With("waiting_for", w.String(), "waited", w.Waited.Round(time.Second))
 	if w.Stuck {
-		log.WarnContext(repeats.Limited, "events wait for a table that makes no progress; check that step in all members, and its input for an open transaction")
+		log.WarnContext(repeats.Limited, "events wait for a table that makes no progress; check the table's step on all members, "+
+			"and check the step's input for an open transaction")
 	} else {
 		log.Info("events wait for a table to be read")
 	}

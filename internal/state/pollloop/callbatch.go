@@ -72,7 +72,7 @@ type Change struct {
 
 var (
 	errThrough = errors.New("Batch.Through is not allowed under Process, because it would finish the records of other keys too; " +
-		"leave it out, since a record is finished when the function returns nil")
+		"remove Through, since Process finishes each record when the function returns nil")
 	errAfterSubmit = errors.New("Submit or Done has finished the record, so its offset could commit without this batch; " +
 		"pass all effects of a record to one call of Submit")
 )
@@ -175,8 +175,9 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 }
 
 // sharedStateRemedy completes the errors about a state that several record keys update.
-const sharedStateRemedy = "include the record's key in the state's key, produce the records with the state's key, " +
-	"or set MaxConcurrentCalls(1) if all those records are in one partition"
+const sharedStateRemedy = "keep a separate state per record key by including the record key in the state key, " +
+	"repartition the input by the state key, " +
+	"or set MaxConcurrentCalls(1) if all records that share the state are in one partition"
 
 // checkKeyNames looks for states that several record keys appear to share, judging by whether the state key
 // includes the record key. If the batch updates a shared state, checkKeyNames refuses the batch, or only warns
@@ -208,8 +209,8 @@ func (b *CallBatch) checkKeyNames() error {
 		c.warnOnce(warnSharedState)
 		return nil
 	}
-	return fmt.Errorf("cannot update state key %.64q while processing record key %.64q: Process handles different record keys concurrently, "+
-		"so their updates of a shared state would conflict; %s", sharedKey, c.key, sharedStateRemedy)
+	return fmt.Errorf("cannot update state key %.64q while processing record key %.64q: "+
+		"Process handles different record keys concurrently, so updates to a shared state would conflict; %s", sharedKey, c.key, sharedStateRemedy)
 }
 
 // conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
@@ -219,7 +220,8 @@ type conflictError struct {
 }
 
 func (e *conflictError) Error() string {
-	return fmt.Sprintf("cannot write state key %.64q: the call for %s has written it concurrently, so an update would be lost; nothing of this batch was written; %s",
+	return fmt.Sprintf("cannot write state key %.64q: the call for %s has written it concurrently, so an update would be lost; "+
+		"no part of this batch was written; %s",
 		e.stateKey, e.rival, sharedStateRemedy)
 }
 

@@ -365,7 +365,8 @@ func (d *dispatcher) reportError(call *Call, err error) {
 	case isNotOwned:
 		// The partition is still owned, so nobody would redeliver the record. Ignoring the error would stall
 		// the partition.
-		err = fmt.Errorf("the error is about another ownership, because the record's partition is still owned; use the record's own Context: %w", err)
+		err = fmt.Errorf("the function returned ErrNotOwned although the record's partition is still owned, "+
+			"so the error is about another ownership; use the record's own Context: %w", err)
 	}
 	d.processor.fail(fmt.Errorf("persistence: Process: %v failed: %w", call, err))
 }

@@ -132,7 +132,8 @@ func (t *Tracker) confirmNewerState(writer *keyorder.Record) {
 func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 	if warned := t.loop.warned.newerState.Swap(true); !warned {
 		t.own.Log.Warn("a redelivered record has read a newer state and then written another key, so it may have taken effect twice; "+
-			"skip a record if Snapshot.Contains is true for any state of its key that it reads",
+			"call Snapshot.Contains on each state that the record reads and that belongs to the record's key, "+
+			"and skip the record if any result is true",
 			"input", topic, "offset", suspect.offset, "read_key", loggedKey(suspect.readKey), "written_key", loggedKey(suspect.writtenKey))
 	}
 }
@@ -184,8 +185,10 @@ func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Th
 		}
 
 		if warned := t.loop.warned.ignoredRecord.Swap(true); !warned {
-			t.own.Log.Warn("a finished record could take effect after a takeover, because it did not write a state that another input has changed since; "+
-				"write state.Update(record, state.Value) for a record that leaves the state unchanged",
+			t.own.Log.Warn("a finished record could take effect after a takeover, "+
+				"because it left a state unchanged that a record of another input has written since, "+
+				"and a replay would apply it to the newer state; write state.Update(record, "+
+				"state.Value) even for a record that leaves the state unchanged",
 				"input", record.Topic, "offset", record.Offset, "record_key", loggedKey(ignored.key), "state_key", loggedKey(string(s.Key)))
 		}
 	}

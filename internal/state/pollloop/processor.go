@@ -164,6 +164,7 @@ func (p *Processor) AwaitCalls(ctx context.Context) error {
 	if len(hanging) == 0 {
 		return nil
 	}
-	return fmt.Errorf("persistence: Process: %d calls did not return during shutdown, such as %v; their context is canceled and their writes will fail",
+	return fmt.Errorf("persistence: Process: %d calls did not return during shutdown, such as %v; "+
+		"their contexts are canceled and their writes will fail",
 		len(hanging), hanging[0])
 }

@@ -38,17 +38,18 @@ type batchFacts struct {
 }
 
 var (
-	errOutputsAfterState = errors.New("the key's state already contains the record, so a crash could lose these outputs; " +
-		"put them into the batch that has the snapshot")
-	errSecondWrite = errors.New("the key's state already contains the record, so a crash could lose this batch; " +
-		"write all effects in one batch, or ask Snapshot.Contains and complete the later writes in a replay")
+	errOutputsAfterState = errors.New("the key's state already contains the record because of an earlier batch, " +
+		"so a crash could lose these outputs; put them into the batch that has the snapshot")
+	errSecondWrite = errors.New("the key's state already contains the record because of an earlier batch, " +
+		"so a crash could lose this batch; write all effects in one batch, or ask Snapshot.Contains and, " +
+		"if it returns true, complete the writes that are still missing")
 )
 
 // uncheckedError refuses a batch that may repeat a committed write, from a function that has not called
 // Snapshot.Contains. key is the state that may contain the record.
 func uncheckedError(key string) error {
-	return fmt.Errorf("the state of key %.64q may already contain the record; ask Snapshot.Contains, and if it is true, "+
-		"skip the writes that the state shows to be complete, or a replay counts the record twice", key)
+	return fmt.Errorf("the state of key %.64q may already contain the record, so this batch could count a redelivered record twice; "+
+		"ask Snapshot.Contains before writing and, if it returns true, skip the writes that the state shows to be complete", key)
 }
 
 // isRepeated decides what to do with a batch, given what its call has seen and written so far. It returns false
@@ -175,18 +176,23 @@ func (b *CallBatch) noteLeftOutLocked() {
 
 // The warnings about a function. Each is logged once for a member.
 const (
-	warnLeftOut = "left out the write for a replayed record, because its key's state already contains it; " +
-		"skip such records with Snapshot.Contains, or the function's other effects use a state that counts them twice"
+	warnLeftOut = "left out the write for a replayed record, because the key's state already contains the record; " +
+		"check Snapshot.Contains and skip the record if it returns true; " +
+		"otherwise the function's other effects are based on a state that counts the record twice"
 	warnUnprotectedOutputs = "outputs are committed without a snapshot that contains their record, so a replay can repeat them; " +
-		"add the key's snapshot from Snapshot.Update to their batch, or pass the batch to Submit"
-	warnOutputsAfterState = "outputs follow a snapshot of the same record in a separate batch, so a crash between the two loses them " +
-		"if the function returns when Snapshot.Contains is true; put them into the batch that has the snapshot"
-	warnUnnoticedReplay = "a redelivered record writes again although its earlier write may have committed, so it may take effect twice; " +
-		"ask Snapshot.Contains of each state that the record writes, and of any pointer by which the function finds those states"
-	warnIntermediateState = "a state was written without Snapshot.Update and then with it; the first snapshot already contains the record, " +
-		"so a crash between the two can skip the second; build an intermediate snapshot with Update and a nil event"
-	warnSharedState = "a batch updates a state whose key does not include the record's; if other record keys use that state too, " +
-		"they reach it in any order, and a conflict stops the service; " + sharedStateRemedy
+		"add the key's snapshot from Snapshot.Update to the batch that has the outputs, or pass the batch to Submit"
+	warnOutputsAfterState = "outputs follow a snapshot of the same record in a separate batch; " +
+		"if the function returns early when Snapshot.Contains is true, a crash between the two batches loses the outputs; " +
+		"put them into the batch that has the snapshot"
+	warnUnnoticedReplay = "a redelivered record writes again although its earlier write may have committed, " +
+		"so the record may take effect twice; ask Snapshot.Contains for each state that the record writes, " +
+		"and for any state that the function reads to find their keys"
+	warnIntermediateState = "a state was written twice for one record, first without Snapshot.Update and then with it; " +
+		"the first snapshot already contains the record, so after a crash between the two writes, " +
+		"the replay can skip the second write; build the intermediate snapshot with Update and a nil event"
+	warnSharedState = "a batch updates a state whose key does not include the record's key; " +
+		"Process handles different record keys concurrently, so if other record keys share the state, " +
+		"they reach it in any order, and a conflicting update stops the service; " + sharedStateRemedy
 )
 
 // hasWarned reports whether Call.warnOnce has logged the message on this member.

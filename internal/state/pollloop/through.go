@@ -104,7 +104,8 @@ func (t *Tracker) FailIfPassed(overtaken *kgo.Record) {
 }
 
 func overtakenError(r *kgo.Record) error {
-	return fmt.Errorf("persistence: the offset of partition %d of %s passed record %d before that was processed, so a crash could have lost it; "+
-		"Batch.Through completes all earlier records, so use Done for records that finish out of order",
+	return fmt.Errorf("persistence: the offset of partition %d of %s passed record %d before the record was processed, "+
+		"so a crash could have lost it; Batch.Through completes all earlier records, "+
+		"so use Done for records that finish out of order",
 		r.Partition, r.Topic, r.Offset)
 }

@@ -82,7 +82,7 @@ var mismatches = [...]mismatchSpec{
 	ForeignSnapshots: {
 		name:    "ForeignSnapshots",
 		cause:   "another program has written snapshots since this service last committed",
-		risk:    "They may already contain events that are about to be processed",
+		risk:    "Those snapshots may already contain events that are about to be processed",
 		choices: []Choice{Fail, Accept, Rebuild, Refuse},
 		accept:  "processes those events, which is correct only if the other program did not",
 	},
@@ -97,7 +97,8 @@ var mismatches = [...]mismatchSpec{
 		cause:   "tombstones that the replay needs are gone",
 		risk:    "The events of deleted keys would be processed twice. Likely cause: the partition had no owner for longer than delete.retention.ms",
 		choices: []Choice{Fail, Accept, Rebuild, Refuse},
-		accept:  "processes the deleted keys' events from the resume offset on again, starting with an empty state; their outputs may be repeated or differ",
+		accept: "reprocesses the deleted keys' events from the resume offset onwards, starting with an empty state; " +
+			"their outputs may be repeated or differ",
 	},
 }
 

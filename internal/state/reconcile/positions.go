@@ -72,7 +72,7 @@ func CheckNoReplay(f Facts, plan Plan) error {
 	rules := f.Positions
 	if plan.Rebuild {
 		if rules.ReadsLinks || rules.WritesLinks {
-			return errors.New("a step with links cannot be rebuilt, because they keep only recent events; start without the choice Rebuild")
+			return errors.New("a step with links cannot be rebuilt, because links keep only recent events; start without the choice Rebuild")
 		}
 		return nil
 	}
@@ -98,8 +98,9 @@ func CheckNoReplay(f Facts, plan Plan) error {
 		return errors.New("the group has lost its offset, and the last owner stored no position; " +
 			"stop all members, and set the offset to the first event that was not processed")
 	case rules.WritesLinks && plan.Resume[0].Offset < f.Agreement().Committable:
-		return fmt.Errorf("the group's offset was set to %d, but the events before %d have reached later steps and would count twice; "+
-			"stop all members, and delete the group's offsets", plan.Resume[0].Offset, f.Agreement().Committable)
+		return fmt.Errorf("the group's offset was set to %d, "+
+			"but the events before %d have reached downstream steps and would count twice; stop all members, "+
+			"and delete the group's offsets", plan.Resume[0].Offset, f.Agreement().Committable)
 	}
 	return nil
 }

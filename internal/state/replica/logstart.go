@@ -33,8 +33,8 @@ func (s sink) Trim(id int32, logStart int64) bool {
 			// Nothing was committed above the log start, so the next takeover can still report the loss.
 			s.endLeases(c, "all snapshots were deleted from the log")
 		default:
-			s.cfg.Logger.Warn("records were deleted from the snapshot log; "+
-				"this owner keeps its state, but the next one will lack the keys that have no later snapshot",
+			s.cfg.Logger.Warn("records were deleted from the snapshot log; this owner keeps its state, "+
+				"but the next owner will lack the keys that have no later snapshot",
 				"partition", id, "log_start", logStart)
 		}
 		return s.trim(c, logStart)

@@ -53,7 +53,8 @@ func (s *Set) warnOfRejected(result newtopic.Result) {
 	}
 
 	if isSegmentRejected {
-		s.cfg.Logger.Warn("the brokers rejected a segment setting, so compaction may lag and restores take longer; set segment.bytes and segment.ms of the snapshot topic to low values that they allow",
+		s.cfg.Logger.Warn("the brokers rejected a segment setting, so compaction may lag and restores take longer; "+
+			"set segment.bytes and segment.ms of the snapshot topic to low values that the brokers allow",
 			"topic", s.Snapshot.Name, "accepted", acceptedSegments, "error", result.Rejection)
 	}
 	if len(othersRejected) > 0 {

@@ -143,20 +143,24 @@ func CheckPrimary(inputs []wire.Topic, summary restore.Summary, unproven bool) e
 func unknownPrimary(candidates []wire.Topic) error {
 	const operation = "persistence: determining the primary input: "
 	if len(candidates) == 0 {
-		return errors.New(operation + "the snapshots name every configured input as a secondary one; also consume the input that the service began with")
+		return errors.New(operation + "the snapshots name every configured input as a secondary input; " +
+			"also consume the input that the service began with")
 	}
 	var names []string
 	for _, in := range candidates {
 		names = append(names, in.Name)
 	}
-	return fmt.Errorf(operation+"the group's commits do not show it, and the offsets in the snapshots may belong to any of %q; "+
-		"start once with only the inputs that the snapshots were written with, then add the others", names)
+	return fmt.Errorf(operation+"the group's commits do not identify the primary input, "+
+		"and the offsets in the snapshots may belong to any of %q; "+
+		"start once with only the inputs that the snapshots were written with, then add the other inputs", names)
 }
 
 // primaryNotConsumed returns the error for a service that consumes topic but not the primary input
 // that topic's commits name.
 func primaryNotConsumed(topic, primary string) error {
-	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose primary input is %s, which this service does not consume; the snapshots refer to its offsets, so keep it in kgo.ConsumeTopics even if its records are ignored", topic, primary)
+	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose primary input is %s, "+
+		"which this service does not consume; the snapshots refer to the offsets of that primary input, "+
+		"so keep it in kgo.ConsumeTopics even if its records are ignored", topic, primary)
 }
 
 // primaryScanOffsets is how many offsets primaryFromSnapshots reads at the end of a log. The tail is

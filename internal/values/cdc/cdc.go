@@ -31,8 +31,8 @@ func (deletedError) Error() string {
 }
 
 // ErrTruncate is a codec's result for the event of a TRUNCATE.
-var ErrTruncate = errors.New("debezium: the record is a TRUNCATE, which names no rows, so they all stay in the job's tables; " +
-	"write a tombstone for each of their keys, and use DELETE in future")
+var ErrTruncate = errors.New("debezium: the record is a TRUNCATE, which does not list the deleted rows, " +
+	"so all of those rows stay in the job's tables; write a tombstone for each of their keys, and use DELETE in future")
 
 // CheckOperation returns nil if an envelope has a row that replaces its key's. hasRow says that its member After is a row.
 func CheckOperation(operation string, hasRow bool) error {

@@ -130,7 +130,7 @@ func (kinds kindsByPath) addField(structPath string, f reflect.StructField, pare
 		return fmt.Errorf("%s: JSON drops the unexported field; export it, tag it `json:\"-\"`, or use another codec", path)
 	}
 	if kinds[path] != "" {
-		return fmt.Errorf("%s: two fields have this name, and JSON drops one; rename it with a tag", path)
+		return fmt.Errorf("%s: two fields have this name, and JSON drops one of them; rename one field with a tag", path)
 	}
 
 	err := kinds.add(path, f.Type, parents)
