@@ -256,6 +256,7 @@ func (p flowPartition) HandlerAllowance() time.Duration        { return p.m.watc
 func (p flowPartition) Failing() *failing.Tracker              { return &p.failing }
 
 func (p flowPartition) JoinRound(now time.Time) time.Time { return p.m.shared.JoinRound(p.id, now) }
+func (p flowPartition) HasTransactionInterval() bool      { return p.m.cfg.hasTxnInterval }
 
 func (p flowPartition) OpenLoan() *budget.Loan {
 	loan := p.m.cfg.budget.OpenLoan()

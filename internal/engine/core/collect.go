@@ -206,7 +206,8 @@ func (c *Core) takeWrite(ch *change) pendingWrite {
 	}
 	c.Cache.BeginWrite(e, ch.readOnly)
 
-	if e.Encoded != nil && ch.encoded.Data == nil { // only timers or source offsets have changed, so no codec is needed
+	// An encoded state needs no codec. The record gets a copy, because a produce hook may modify its value.
+	if e.Encoded != nil {
 		ch.encoded = *e.Encoded.Clone()
 	}
 	encoding := c.encodings.forWrite(ch, changes)

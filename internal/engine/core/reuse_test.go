@@ -99,3 +99,17 @@ func TestReleaseOverwritesWhatALateReaderWouldUse(t *testing.T) {
 	require.Panics(t, func() { c.takeWrite(ch) })
 	require.Panics(t, func() { pack.Unbundle(batch.Outputs) })
 }
+
+func TestAProducedSnapshotSharesNoBytesWithAnEncodedState(t *testing.T) {
+	spec := call.Spec{Fold: func(context.Context, *call.Key, *kgo.Record) error { return nil }}
+	spec.StaysEncoded = true
+	c := newFixture(t, spec)
+	c.offer(tasks("x"), 0, 0)
+	c.work()
+	state := c.Store.Get("x").Encoded
+	want := string(state.Data)
+	require.NotEmpty(t, want)
+
+	clear(c.collect().Batch([]int64{0}).Snapshots[0].Value) // as a produce hook may
+	require.Equal(t, want, string(state.Data))
+}

@@ -65,6 +65,7 @@ func (noModule) OpenAccount() *budget.Account                        { return ni
 func (noModule) TransactionSize() *txnsize.Limit                     { return nil }
 func (noModule) OpenLoan() *budget.Loan                              { return nil }
 func (noModule) JoinRound(now time.Time) time.Time                   { return now }
+func (noModule) HasTransactionInterval() bool                        { return false }
 func (noModule) Assigned() int                                       { return 1 }
 func (noModule) Watch(func() (time.Time, string), func(time.Time))   {}
 func (noModule) ReportWaits(func() stall.Flow)                       {}

@@ -108,6 +108,8 @@ type member interface {
 	OpenLoan() *budget.Loan
 	// JoinRound returns when to commit changes that nobody waits for; see Round. It does not block.
 	JoinRound(now time.Time) time.Time
+	// HasTransactionInterval reports whether the user has set persistence.TransactionInterval.
+	HasTransactionInterval() bool
 	// Assigned returns the number of partitions that the member owns or is taking over.
 	Assigned() int
 	// Retry repeats try, which sends requests before the first Poll, as a takeover does. It fails at once for a permanent error (see

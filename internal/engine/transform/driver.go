@@ -314,10 +314,11 @@ func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*k
 	return jobs, watermarks
 }
 
-// isBatchFull reports whether the next transaction must not wait to grow. Half of MaxInFlight is enough, so that polling can continue
-// while the transaction is in flight.
+// isBatchFull reports whether the next transaction must not wait to grow.
 func (d *driver) isBatchFull() bool {
-	return 2*d.ready >= d.t.spec.MaxInFlight || d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
+	// The default pace must not slow a backlog, so half of MaxInFlight commits while polling continues. A user's interval is kept.
+	hasEnoughEvents := 2*d.ready >= d.t.spec.MaxInFlight && !d.p.HasTransactionInterval()
+	return hasEnoughEvents || d.scheduler.outputBytes.Load() >= int64(d.maxBatchBytes())
 }
 
 // maxBatchBytes returns the size of the outputs that fill a transaction. That takes at most half of the buffer, so that lanes can run

@@ -128,3 +128,22 @@ func TestTheDefaultPaceDoesNotSlowABacklog(t *testing.T) {
 		})
 	}
 }
+
+func TestATransformKeepsTheUsersIntervalUntilMaxInFlight(t *testing.T) {
+	transform := func(ctx context.Context, m *persistence.Module, out string) error {
+		f, err := flow.NewTransform(flow.Transform{MaxInFlight: 9, Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) {
+			return []*kgo.Record{{Topic: out}}, nil
+		}})
+		if err != nil {
+			return err
+		}
+		return f.Run(ctx, m)
+	}
+
+	// Each partition gets about seven events in an interval.
+	withPacedMember(t, transform, []persistence.Option{persistence.TransactionInterval(200 * time.Millisecond)}, func(m *pacedMember) {
+		mark := m.network.Mark()
+		m.sendSteadily(time.Second)
+		require.InDelta(t, 5, m.network.Count(mark, kmsg.EndTxn), 1)
+	})
+}
