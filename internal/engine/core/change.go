@@ -9,6 +9,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/owned"
 )
 
 // change accumulates the uncommitted effects of one or more calls (events, timers or ticks) on a
@@ -41,7 +42,7 @@ type change struct {
 
 	list       *changeList // the list that holds the change; nil unless it is pending
 	next, prev *change
-	slab       *slab // nil if the change was allocated alone
+	slab       *owned.Slab[change] // nil if the change was allocated alone
 
 	// These arrays back outputs and emissions until they are outgrown.
 	firstOutputs   [2]*kgo.Record

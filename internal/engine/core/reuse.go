@@ -1,8 +1,6 @@
 package core
 
 import (
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -40,22 +38,14 @@ func (t *Transaction) Release() {
 	t.snapshots = nil
 }
 
-// slab holds consecutive changes. A commit passes over its changes several times, which is faster if they are adjacent in memory.
-// The slab returns to the pool when its last change is released. A change that a rollback has discarded is never released, so the
-// garbage collector frees its slab.
-type slab struct {
-	changes  [changesPerSlab]change
-	released atomic.Int32
-}
-
-const changesPerSlab = 32
-
-var slabs = sync.Pool{New: func() any { return new(slab) }}
+// A commit passes over its changes several times, which is faster if they are adjacent in memory. A change that a rollback has
+// discarded is never released.
+var slabs owned.SlabPool[change]
 
 // changeAllocator hands out the changes of one core.
 type changeAllocator struct {
 	usesSlabs bool
-	current   *slab // nil unless it has unused changes
+	current   *owned.Slab[change] // nil unless it has unused changes
 	used      int
 }
 
@@ -72,17 +62,17 @@ func (a *changeAllocator) allocate() *change {
 		return new(change)
 	}
 	if a.current == nil {
-		a.current = slabs.Get().(*slab)
+		a.current = slabs.Get()
 		a.used = 0
 	}
 
-	ch := &a.current.changes[a.used]
+	ch := &a.current.Items[a.used]
 	ch.slab = a.current
 	ch.ready = false // release has set these two flags, and cleared everything else
 	ch.ordered = false
 
 	a.used++
-	if a.used == changesPerSlab {
+	if a.used == owned.SlabItems {
 		a.current = nil
 	}
 	return ch
@@ -96,8 +86,7 @@ func (ch *change) release() {
 	// The flags make a list that has wrongly kept the change use it, and panic, instead of skipping it until it belongs to another key.
 	*ch = change{ready: true, ordered: true}
 
-	if s != nil && s.released.Add(1) == changesPerSlab {
-		s.released.Store(0)
-		slabs.Put(s)
+	if s != nil {
+		slabs.ReleaseItem(s)
 	}
 }
