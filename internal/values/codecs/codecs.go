@@ -168,6 +168,13 @@ func (b *writeOlderCodec[S]) withJSON(j JSONFunctions) Info {
 	return nil
 }
 
+func (b *writeOlderCodec[S]) forFlowState() Info {
+	if builtin, ok := b.Codec.(interface{ forFlowState() Info }); ok {
+		return &writeOlderCodec[S]{builtin.forFlowState().(Codec[S]), b.older}
+	}
+	return b
+}
+
 func (b *writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 	if b.older == nil {
 		return b.Codec.Encode(s)
