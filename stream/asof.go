@@ -62,7 +62,7 @@ type asOfStep struct {
 func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
 	j := events.usage.consume("AsOf")
 	j.consumeAlso(table.usage, "AsOf")
-	s := newKeyedStep(j, name, kindAsOf, types.key)
+	s := newKeyedStep(j, name, definition.KindAsOf, types.key)
 	s.InOrder = true
 	stream := results(s, j.newUsage("AsOf"), coding.Composite(types.result, events.codec, table.codec))
 
@@ -76,7 +76,7 @@ func asOf(name string, events, table keyed, types joinTypes, deleted func(any) b
 		}
 		a.timedTables = append(a.timedTables, in.Topic)
 
-		if sender.Kind != kindSource {
+		if sender.Kind != definition.KindSource {
 			continue
 		}
 		if source := sender.source; source.grace > 0 || source.timeOf != nil {

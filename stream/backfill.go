@@ -43,7 +43,7 @@ func (s *step) resend(k *call.Key, topics []string) ([]*kgo.Record, error) {
 	}
 
 	c := s.newFanOut(arrival{}, time.Time{})
-	defer recycleFanOut(c)
+	defer c.recycle()
 	c.excluded = without(s.results.consumers, topics)
 	c.row = row{key: k.Key(), value: value}
 

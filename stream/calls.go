@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 )
 
 // This file lets a fold call other services.
@@ -23,13 +24,13 @@ import (
 //
 // A result has the time of its event. So a later step that waits for time, such as a window or a Fold with timers or without AnyOrder, waits
 // for every unfinished call. To free it from that, pass the results through a topic of [Config.Feedback] with [Source.ArrivalTime].
-func Workers(n int) StepOption { return func(o *stepOptions) { o.workers = &n } }
+func Workers(n int) StepOption { return func(o *stepOptions) { o.set.workers = &n } }
 
 // setWorkers applies Workers, or records it as a mistake.
-func (s *step) setWorkers(o stepOptions) {
+func (s *step) setWorkers(o settings) {
 	switch {
 	case o.workers == nil:
-	case s.Kind != kindFold:
+	case s.Kind != definition.KindFold:
 		s.job.failf("step %q: Workers: only a Fold can call other services; remove it, and make the call in a Fold before this step", s.Name)
 	case *o.workers < 1:
 		s.job.failf("step %q: Workers(%d): must be at least 1", s.Name, *o.workers)

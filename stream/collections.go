@@ -52,3 +52,10 @@ func declareAll(collections []flow.Collection) (declared []call.Collection) {
 	}
 	return declared
 }
+
+// refuseCollections records a mistake if a step that is not a Fold was given any collections.
+func refuseCollections(j *jobGraph, step string, count int) {
+	if count > 0 {
+		j.failf("step %q: Collections: only a Fold has collections", step)
+	}
+}

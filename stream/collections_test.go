@@ -26,7 +26,7 @@ func TestChangesOfACollection(t *testing.T) {
 	describe := func(maps ...flow.Collection) definition.Description {
 		j := NewJob("j", Config{})
 		Fold("f", ByRecordKey(From(j, "in", Source[int]{})), func(*Key[string, int, int], Event[int]) error { return nil }, nil, Collections(maps...)).To("out", nil, nil)
-		d, err := j.describe()
+		d, err := j.graph.describe()
 		require.NoError(t, err)
 		return d
 	}

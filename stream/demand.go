@@ -3,6 +3,7 @@ package stream
 import (
 	"time"
 
+	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/demand"
 )
 
@@ -16,7 +17,7 @@ const everyTime = 1
 const longKeep = time.Hour
 
 // demands returns the demand of each step that gets its time from links, by name.
-func (j *Job) demands() map[string]*demand.Step {
+func (j *jobGraph) demands() map[string]*demand.Step {
 	all := make(map[string]*demand.Step)
 	for _, s := range j.activeSteps() {
 		if s.source != nil || s.ReadsOnlyRows() {
@@ -39,16 +40,16 @@ func (j *Job) demands() map[string]*demand.Step {
 func (s *step) demand() *demand.Step {
 	d := &demand.Step{Name: s.Name, Period: everyTime, Sorts: s.InOrder, Receivers: make(map[string]*demand.Step)}
 	switch s.Kind {
-	case kindCount, kindAggregate:
+	case definition.KindCount, definition.KindAggregate:
 		d.Period = s.windows.EndPeriod(0)
-	case kindUpdatingCount, kindUpdatingAggregate: // no update waits, but an event is late once its window was dropped
+	case definition.KindUpdatingCount, definition.KindUpdatingAggregate: // no update waits, but an event is late once its window was dropped
 		d.Period = s.dropPeriod
-	case kindLookup, kindLatest, kindTotal: // Latest only forgets its deletions, after a day
+	case definition.KindLookup, definition.KindLatest, definition.KindTotal: // Latest only forgets its deletions, after a day
 		if !s.InOrder {
 			d.Period = 0
-			d.HasNoUse = s.Kind != kindLatest && s.timedInputs() == 1
+			d.HasNoUse = s.Kind != definition.KindLatest && s.timedInputs() == 1
 		}
-	case kindFold:
+	case definition.KindFold:
 		d.MayExpire = !s.InOrder && !s.hasTimer
 	}
 	return d

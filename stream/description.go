@@ -109,7 +109,7 @@ type Encoding struct {
 
 // Describe validates the job and describes it, without connecting. The error lists all mistakes in the definition.
 func (j *Job) Describe() (Description, error) {
-	d, err := j.describe()
+	d, err := j.graph.describe()
 	if err != nil {
 		return Description{}, err
 	}
@@ -117,7 +117,7 @@ func (j *Job) Describe() (Description, error) {
 }
 
 // describe is Describe with the internal type. The result shares no memory with the job.
-func (j *Job) describe() (definition.Description, error) {
+func (j *jobGraph) describe() (definition.Description, error) {
 	steps, _, err := j.build()
 	if err != nil {
 		return definition.Description{}, err
@@ -145,11 +145,11 @@ func (j *Job) describe() (definition.Description, error) {
 // waitsForTime returns Step.WaitsForTime: whether some results come only when the time of all inputs advances.
 func (s *step) waitsForTime() bool {
 	switch s.Kind {
-	case kindSource, kindUpdatingCount, kindUpdatingAggregate:
+	case definition.KindSource, definition.KindUpdatingCount, definition.KindUpdatingAggregate:
 		return false
-	case kindJoin:
+	case definition.KindJoin:
 		return s.InOrder || !s.isInnerJoin() // only time shows that an event has no partner
-	case kindFold:
+	case definition.KindFold:
 		// In one log, an event advances the time itself, and the default wait ends on the wall clock.
 		readsOneLog := s.source != nil && len(s.Inputs) == 1
 		needsLaterEvents := !readsOneLog || s.source.grace > 0 || s.source.wait > 0

@@ -7,10 +7,10 @@ import (
 
 // This file checks the cycles of Config.Feedback.
 
-func (j *Job) isFeedback(topic string) bool { return slices.Contains(j.config.Feedback, topic) }
+func (j *jobGraph) isFeedback(topic string) bool { return slices.Contains(j.config.Feedback, topic) }
 
 // checkFeedback returns the mistakes about topics that the job both reads and writes.
-func (j *Job) checkFeedback() (mistakes []error) {
+func (j *jobGraph) checkFeedback() (mistakes []error) {
 	failf := func(format string, args ...any) { mistakes = append(mistakes, fmt.Errorf(format, args...)) }
 	steps := j.activeSteps()
 	isRead := func(topic string) bool {
@@ -50,8 +50,8 @@ func (j *Job) checkFeedback() (mistakes []error) {
 	return mistakes
 }
 
-func (j *Job) readsAsTable(topic string) bool {
-	return slices.ContainsFunc(j.tableTopics, func(t *tableTopic) bool { return t.name == topic && !t.isOutput })
+func (j *jobGraph) readsAsTable(topic string) bool {
+	return slices.ContainsFunc(j.tableTopics, func(t *topicTable) bool { return t.name == topic && !t.isOutput })
 }
 
 // awaitedFeedback returns a topic whose time the step would wait for, although its own results lead there. With an idle timeout,

@@ -128,9 +128,7 @@ func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 // job's, and must not start with "source-".
 func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *Key[K, S, U], e Event[T]) error,
 	timer func(k *Key[K, S, U], name string) error, options ...StepOption) Stream[U] {
-	j := in.keyed.usage.consume("Fold")
-	j.require(fold != nil, "Fold "+name, "the function")
-	s := newKeyedStep(j, name, kindFold, reflect.TypeFor[K]())
+	s := beginFold(name, in.keyed, reflect.TypeFor[K](), fold != nil)
 	codec, collections := applyOptions[S](s, options)
 
 	// run calls f with a typed Key. The engine holds the state as a *S.
@@ -159,8 +157,7 @@ func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *K
 		}
 	}
 
-	s.setFold(s.connectFold(in.keyed, timer != nil), erased)
-	return Stream[U]{untyped: results(s, j.newUsage("Fold"), coding.Derive(reflect.TypeFor[U](), in.keyed.codec, s.stateCodec))}
+	return Stream[U]{untyped: completeFold(s, in.keyed, erased, reflect.TypeFor[U]())}
 }
 
 // erasedFold has the arguments of Fold without their types.
@@ -171,7 +168,21 @@ type erasedFold struct {
 	timer       func(_ context.Context, _ *foldStep, _ *call.Key, _ arrival, name string) error // may be nil
 }
 
-// setFold completes the step of a Fold.
+// beginFold adds the step of a stream.Fold. The caller applies the options, which needs the type
+// of the state, and then completes the step.
+func beginFold(name string, in keyed, key reflect.Type, hasFunction bool) *step {
+	j := in.usage.consume("Fold")
+	j.require(hasFunction, "Fold "+name, "the function")
+	return newKeyedStep(j, name, definition.KindFold, key)
+}
+
+// completeFold connects a step from beginFold to its input, and returns its results.
+func completeFold(s *step, in keyed, f erasedFold, result reflect.Type) untyped {
+	s.setFold(s.connectFold(in, f.timer != nil), f)
+	return results(s, s.job.newUsage("Fold"), coding.Derive(result, in.codec, s.stateCodec))
+}
+
+// setFold gives the step of a Fold its program.
 func (s *step) setFold(readers map[string]reader, f erasedFold) {
 	s.hasTimer = f.timer != nil
 	s.InOrder = s.InOrder && !s.ReadsOnlyRows() // rows have no event time to sort by

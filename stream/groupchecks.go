@@ -6,6 +6,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/misread"
 	"github.com/kafkafence/persistence/stream/internal/rows"
 )
@@ -19,7 +20,7 @@ func (in keyed) withSampledKeys(keyType reflect.Type) keyed {
 		readers := link(to, side, withValues)
 		for i, sender := range to.senders {
 			topic := to.Inputs[i].Topic
-			readsEvents := sender.Kind == kindSource && !sender.ReadsOnlyRows()
+			readsEvents := sender.Kind == definition.KindSource && !sender.ReadsOnlyRows()
 			if readers[topic] != nil && readsEvents {
 				from := sender.source
 				sender.groupings[topic] = misread.Grouping{

@@ -22,15 +22,20 @@ import (
 // Job is the definition of a job. Build it in one goroutine. Mistakes are collected, and reported by [Job.Run] and
 // [Job.Describe] before anything connects. A complete Job is safe for concurrent use, and may run several times.
 type Job struct {
+	graph jobGraph
+}
+
+// jobGraph is the graph of a stream.Job. Operations add their steps to it, and record their mistakes in it.
+type jobGraph struct {
 	name     string
-	config   Config
+	config   jobConfig
 	steps    []*step // senders come before their receivers
 	streams  []*usage
 	codecs   map[string][]*coding.Codec // for each output topic, the codec of each call of To
 	mistakes []error
 
 	knownCodecs []*coding.Codec // of sources, states, links and outputs; see codecFor
-	tableTopics []*tableTopic
+	tableTopics []*topicTable
 
 	missedFields *misread.Outputs
 	uses         codecUses
@@ -124,7 +129,27 @@ type Config struct {
 // NewJob returns an empty job. Its name is the prefix of its consumer groups, transactional IDs and internal topics, and
 // must be unique in the cluster. It may have up to 60 ASCII letters, digits, '-' and '_'.
 func NewJob(name string, config Config) *Job {
-	j := &Job{name: name, config: config, codecs: make(map[string][]*coding.Codec), missedFields: new(misread.Outputs)}
+	return &Job{graph: newJobGraph(name, jobConfig(config))}
+}
+
+// jobConfig mirrors stream.Config, which documents the fields.
+type jobConfig struct {
+	DeadLetters       bool
+	Bounded           bool
+	Partitions        int32
+	Replication       int16
+	LinkRetention     time.Duration
+	Persist           flow.Persist
+	Format            int
+	Removed           []string
+	Feedback          []string
+	RestoreDefinition bool
+	StepOptions       func(step string) []persistence.Option
+}
+
+// newJobGraph returns a job without steps, and records the mistakes in its name and settings.
+func newJobGraph(name string, config jobConfig) jobGraph {
+	j := jobGraph{name: name, config: config, codecs: make(map[string][]*coding.Codec), missedFields: new(misread.Outputs)}
 	j.checkName("job", name)
 	if config.Partitions < 0 || config.Replication < 0 {
 		j.failf("Config: Partitions %d and Replication %d: must not be negative; use 0 for the default", config.Partitions, config.Replication)
@@ -149,20 +174,20 @@ var (
 )
 
 // failf records a mistake in the definition, once for each text.
-func (j *Job) failf(format string, args ...any) {
+func (j *jobGraph) failf(format string, args ...any) {
 	err := fmt.Errorf(format, args...)
 	if !slices.ContainsFunc(j.mistakes, func(known error) bool { return known.Error() == err.Error() }) {
 		j.mistakes = append(j.mistakes, err)
 	}
 }
 
-func (j *Job) checkName(what, name string) {
+func (j *jobGraph) checkName(what, name string) {
 	if !validName.MatchString(name) {
 		j.failf("%s name %q: must have 1 to 60 ASCII letters, digits, '-' or '_'", what, name)
 	}
 }
 
-func (j *Job) checkTopic(operation, topic string) {
+func (j *jobGraph) checkTopic(operation, topic string) {
 	if !validTopic.MatchString(topic) {
 		j.failf("%s: topic %q: must have 1 to 249 ASCII letters, digits, '.', '-' or '_'", operation, topic)
 	} else if j.isInternal(topic) {
@@ -171,7 +196,7 @@ func (j *Job) checkTopic(operation, topic string) {
 }
 
 // bind returns the codec for the keys or values of one of the user's topics, or nil for nil.
-func (j *Job) bind(codec *coding.Codec, topic string, isKey bool) *coding.Codec {
+func (j *jobGraph) bind(codec *coding.Codec, topic string, isKey bool) *coding.Codec {
 	if codec == nil {
 		return nil
 	}
@@ -182,14 +207,14 @@ func (j *Job) bind(codec *coding.Codec, topic string, isKey bool) *coding.Codec 
 	return bound
 }
 
-func (j *Job) checkCodec(place string, codec *coding.Codec) {
+func (j *jobGraph) checkCodec(place string, codec *coding.Codec) {
 	if err := codecs.Mistake(codec.Info); err != nil {
 		j.failf("%s: %v", place, err)
 	}
 }
 
 // require records a mistake unless a required argument is present.
-func (j *Job) require(present bool, operation, argument string) {
+func (j *jobGraph) require(present bool, operation, argument string) {
 	if !present {
 		j.failf("%s: %s is nil", operation, argument)
 	}
@@ -197,18 +222,18 @@ func (j *Job) require(present bool, operation, argument string) {
 
 // usage tracks whether a stream is consumed.
 type usage struct {
-	job      *Job
+	job      *jobGraph
 	origin   string // the operation that made the stream, and where it was called
 	consumed bool
 }
 
 // newUsage registers the result of an operation, and the place where the user has called it.
-func (j *Job) newUsage(operation string) *usage {
-	// The user's call is the first frame outside this package.
-	var callers [8]uintptr
+func (j *jobGraph) newUsage(operation string) *usage {
+	// The user's call is the first frame outside package stream and its internal packages.
+	var callers [16]uintptr
 	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers[:])])
 	caller, more := frames.Next()
-	for more && strings.HasPrefix(caller.Function, reflect.TypeFor[Job]().PkgPath()+".") {
+	for more && isOwnFunction(caller.Function) {
 		caller, more = frames.Next()
 	}
 
@@ -217,8 +242,15 @@ func (j *Job) newUsage(operation string) *usage {
 	return u
 }
 
+// isOwnFunction takes the full name of a function. It reports whether the function belongs to package stream or
+// to one of its internal packages.
+func isOwnFunction(name string) bool {
+	public := strings.TrimSuffix(reflect.TypeFor[usage]().PkgPath(), "/internal/graph")
+	return strings.HasPrefix(name, public+".") || strings.HasPrefix(name, public+"/internal/")
+}
+
 // consume marks a stream as consumed by an operation, and returns its job.
-func (u *usage) consume(operation string) *Job {
+func (u *usage) consume(operation string) *jobGraph {
 	if u == nil {
 		panic("stream: " + operation + " was given a zero Stream or Keyed; use the result of From or of another operation")
 	}
@@ -227,19 +259,19 @@ func (u *usage) consume(operation string) *Job {
 }
 
 // consumeAlso is like usage.consume for a further input of an operation in this job.
-func (j *Job) consumeAlso(u *usage, operation string) {
+func (j *jobGraph) consumeAlso(u *usage, operation string) {
 	if other := u.consume(operation); other != j {
 		j.failf("%s: the result of %s belongs to job %q; connect jobs through a topic, with To and From", operation, u.origin, other.name)
 	}
 }
 
 // activeSteps returns the steps that run. A source has no step of its own if only other steps read its topic.
-func (j *Job) activeSteps() []*step {
-	return slices.DeleteFunc(slices.Clone(j.steps), func(s *step) bool { return s.Kind == kindSource && len(s.Links)+len(s.Outputs) == 0 })
+func (j *jobGraph) activeSteps() []*step {
+	return slices.DeleteFunc(slices.Clone(j.steps), func(s *step) bool { return s.Kind == definition.KindSource && len(s.Links)+len(s.Outputs) == 0 })
 }
 
 // build validates the definition, and returns a new spec for each of the active steps.
-func (j *Job) build() (steps []*step, specs []call.Spec, err error) {
+func (j *jobGraph) build() (steps []*step, specs []call.Spec, err error) {
 	mistakes := slices.Concat(j.mistakes, j.checkGraph())
 	steps = j.activeSteps()
 	if len(mistakes) == 0 {
@@ -283,7 +315,7 @@ func (u *codecUses) guardBranches() {
 }
 
 // checkGraph returns the mistakes that only the complete definition shows.
-func (j *Job) checkGraph() (mistakes []error) {
+func (j *jobGraph) checkGraph() (mistakes []error) {
 	failf := func(format string, args ...any) { mistakes = append(mistakes, fmt.Errorf(format, args...)) }
 	if len(j.steps)+len(j.tableTopics) == 0 {
 		failf("it reads no topic; call From")
@@ -297,7 +329,7 @@ func (j *Job) checkGraph() (mistakes []error) {
 	// A second From of a topic also repeats the name of its step, but gets only the more exact message.
 	names, sources := make(map[string]bool), make(map[string]bool)
 	for _, s := range j.steps {
-		isFrom := s.Kind == kindSource && !s.EmitsRows
+		isFrom := s.Kind == definition.KindSource && !s.EmitsRows
 		if isFrom && sources[s.Inputs[0].Topic] {
 			failf("topic %s is read twice; call From once, and use its stream several times", s.Inputs[0].Topic)
 		} else if names[s.Name] {

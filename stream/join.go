@@ -28,19 +28,22 @@ type Within struct{ Before, After time.Duration }
 //
 // A join whose results reach a step that runs in time order does so too, which is slower but fixes the order of its pairs.
 func Join[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
-	return Stream[Pair[L, R]]{untyped: join(name, "Join", left.keyed, right.keyed, joinTypesOf[K, L, R](), within, "inner", windowing.InnerJoin)}
+	pairs := join(name, "Join", left.keyed, right.keyed, joinTypesOf[K, L, R](), joinRange(within), "inner", windowing.InnerJoin)
+	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
 // LeftJoin is like [Join], but also emits each left event without a partner, with a nil Right. It does so once the time of both sides
 // has passed the event's range. Later steps wait for those results, and so are behind by After.
 // A delayed partner of such an event is late.
 func LeftJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
-	return Stream[Pair[L, R]]{untyped: join(name, "LeftJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), within, "left", windowing.LeftJoin)}
+	pairs := join(name, "LeftJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), joinRange(within), "left", windowing.LeftJoin)
+	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
 // OuterJoin is like [LeftJoin] for both sides.
 func OuterJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
-	return Stream[Pair[L, R]]{untyped: join(name, "OuterJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), within, "outer", windowing.OuterJoin)}
+	pairs := join(name, "OuterJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), joinRange(within), "outer", windowing.OuterJoin)
+	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
 // The sides of a join are part of the names of its links.
@@ -58,10 +61,10 @@ func joinTypesOf[K comparable, L, R any]() joinTypes {
 }
 
 // join is Join, LeftJoin or OuterJoin without its types. kind is the word for joinKind in the stored definition.
-func join(name, operation string, left, right keyed, types joinTypes, within Within, kind string, joinKind windowing.JoinKind) untyped {
+func join(name, operation string, left, right keyed, types joinTypes, within joinRange, kind string, joinKind windowing.JoinKind) untyped {
 	u := left.usage.consume(operation).newUsage(operation)
 	u.job.consumeAlso(right.usage, operation)
-	s := newKeyedStep(u.job, name, kindJoin, types.key)
+	s := newKeyedStep(u.job, name, definition.KindJoin, types.key)
 	s.Windows = fmt.Sprintf("%s(%v,%v)", kind, within.Before, within.After)
 	s.resultDelay = within.unmatchedWait(joinKind)
 
@@ -115,13 +118,18 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 	return stream
 }
 
-func (s *step) isInnerJoin() bool { return s.Kind == kindJoin && strings.HasPrefix(s.Windows, "inner") }
+func (s *step) isInnerJoin() bool {
+	return s.Kind == definition.KindJoin && strings.HasPrefix(s.Windows, "inner")
+}
+
+// joinRange mirrors stream.Within, which documents the fields.
+type joinRange struct{ Before, After time.Duration }
 
 // linger returns how much longer a join keeps its events for delayed partners. That at most doubles a large state.
-func (w Within) linger() time.Duration { return min(max(w.Before+w.After, time.Minute), time.Hour) }
+func (w joinRange) linger() time.Duration { return min(max(w.Before+w.After, time.Minute), time.Hour) }
 
 // unmatchedWait returns how long a join waits before it emits an event without a partner.
-func (w Within) unmatchedWait(kind windowing.JoinKind) time.Duration {
+func (w joinRange) unmatchedWait(kind windowing.JoinKind) time.Duration {
 	switch kind {
 	case windowing.LeftJoin:
 		return w.After

@@ -183,7 +183,7 @@ func (in keyed) withKeyCodec(codec *coding.Codec) keyed {
 }
 
 // naturalKey returns the codec for keys as text, and records a mistake if that would merge different keys.
-func (j *Job) naturalKey(t reflect.Type, operation, remedy string) *coding.Codec {
+func (j *jobGraph) naturalKey(t reflect.Type, operation, remedy string) *coding.Codec {
 	if err := coding.CheckNaturalKey(t); err != nil {
 		j.failf("%s: %v; change the type, or %s", operation, err, remedy)
 	}
@@ -271,7 +271,7 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 			topic := to.addLink(b.step, side, encoding)
 			readers[topic] = linkReader(values.WithTombstones(b.step.tombstoneFunc(s.codec.ValueType)))
 
-			b.subscribe(topic, func(c *fanOut, e event, _ *branch) (err error) {
+			b.subscribe(topic, func(c *fanOut, e event, _ *node) (err error) {
 				// The link can reuse the source's bytes only if no operation has replaced the value, and its codec reads them alike.
 				var original []byte
 				if s.codec.DecodesLike(b.sourceCodec) {
@@ -298,12 +298,12 @@ func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, boo
 
 				// By these headers, a Latest keeps the order of one key's results of a fold, and the receiver knows a replay.
 				if to.takesSequences() {
-					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamSequence, Value: c.sequenceOf(e)})
+					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamSequence, Value: sequenceOf(b.step, c, e)})
 				}
 				if c.timeRange.Exists() && to.keepsDeadlines() {
 					record.Headers = append(slices.Clip(record.Headers), c.timeRange.Header())
 				}
-				if c.redriven || (c.pairsReplay && to.Kind == kindLatest) {
+				if c.redriven || (c.pairsReplay && to.Kind == definition.KindLatest) {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamRedrive, Value: []byte(to.Group)})
 				}
 
@@ -341,7 +341,7 @@ func linkReader(values coding.Link) reader {
 }
 
 // newKeyedStep adds a step with state.
-func newKeyedStep(j *Job, name, kind string, key reflect.Type) *step {
+func newKeyedStep(j *jobGraph, name, kind string, key reflect.Type) *step {
 	j.checkName("step", name)
 	if strings.HasPrefix(name, sourcePrefix) {
 		j.failf("step name %q: names that start with %q are reserved for sources; choose another", name, sourcePrefix)

@@ -10,7 +10,7 @@ import (
 )
 
 // keylessError returns the error for a record of a table that has no key. Only its value shows whether it is Debezium's TRUNCATE.
-func (t *tableTopic) keylessError(record *kgo.Record) error {
+func (t *topicTable) keylessError(record *kgo.Record) error {
 	codec := t.values.Codec
 	if codec.HasSchema() && record.Value != nil { // a codec of the user's may have side effects
 		err := usercode.Guard(func() error {

@@ -58,7 +58,7 @@ const timerTolerance = time.Minute
 // does so for updating windows, because only their step knows which it has dropped.
 func (in *intake) isLate(a arrival) bool {
 	switch s := in.step; {
-	case !a.isBehind(), s.Kind == kindSource, in.isTable: // a source's step closes nothing, and an AsOf judges a row by its key's state
+	case !a.isBehind(), s.Kind == definition.KindSource, in.isTable: // a source's step closes nothing, and an AsOf judges a row by its key's state
 		return false
 	case in.cutsOff && !a.redriven: // Grace would make the replay of a late event late again
 		return true
@@ -138,7 +138,7 @@ func userHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 // own record, because they are at different offsets when the grace period changes.
 func (s *step) lateEvent(a arrival, links []string) call.Delivery {
 	var readers []string
-	if s.Kind != kindSource {
+	if s.Kind != definition.KindSource {
 		readers = []string{s.Group}
 	}
 	return call.Delivery{Late: true, Consumers: links, Missed: func(links []string) call.Missed {

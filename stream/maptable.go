@@ -61,13 +61,13 @@ func (m *mapping) branchIn(sender *step) *branch {
 	}
 
 	sender.mapsRows = true
-	m.branches[sender] = &branch{step: sender, previous: m.earlier.branchIn(sender), apply: func(c *fanOut, e event, next *branch) error {
+	m.branches[sender] = m.earlier.branchIn(sender).then(func(c *fanOut, e event, next *node) error {
 		mapped, err := m.apply(*e.Value.(*row))
 		if err != nil {
 			return err
 		}
 		return next.push(c, event{Value: &mapped})
-	}}
+	})
 	return m.branches[sender]
 }
 

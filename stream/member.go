@@ -2,6 +2,7 @@ package stream
 
 import (
 	"context"
+	"log/slog"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -28,7 +29,7 @@ func (j *Job) Run(ctx context.Context, opts ...persistence.Option) error {
 // Member runs all steps of a job in this process. Members in other processes share the partitions of each step. Its
 // methods are safe for concurrent use.
 type Member struct {
-	job      *Job
+	job      *jobGraph
 	declared definition.Description
 	running  *member.Member
 
@@ -54,20 +55,20 @@ func (s MemberStep) Stats() flow.Stats {
 // [persistence.InputPartitioner] only to the sources. [persistence.CreateSnapshotTopic] has no effect; see
 // [Config.Replication]. For a local store, see [Config.StepOptions].
 func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
-	description, err := j.describe()
+	description, err := j.graph.describe()
 	if err != nil {
 		return nil, err
 	}
 
-	running, err := member.New(j.forMember(description), opts)
+	running, err := member.New(j.graph.forMember(description), opts)
 	if err != nil {
 		return nil, err
 	}
-	return &Member{job: j, declared: description, running: running, missedFields: j.missedFields}, nil
+	return &Member{job: &j.graph, declared: description, running: running, missedFields: j.graph.missedFields}, nil
 }
 
 // forMember returns all that deploying and running the job may know of it.
-func (j *Job) forMember(description definition.Description) member.Job {
+func (j *jobGraph) forMember(description definition.Description) member.Job {
 	steps := make(map[string]*step)
 	traits := make(map[string]definition.Traits)
 	for _, s := range j.activeSteps() {
@@ -92,16 +93,14 @@ func (j *Job) forMember(description definition.Description) member.Job {
 		Spec: func(layout definition.Step, format definition.Format) (call.Spec, error) {
 			s := steps[layout.Name]
 			spec, err := s.build(layout, format)
-			s.sampleSources(&spec, misreads)
-			s.sampleGroupings(&spec, misreads)
-			s.compareSides(&spec, misreads)
+			s.attachMonitor(&spec, misreads)
 			return spec, err
 		},
 		Demands:     j.demands(),
-		RedriveSpec: j.redriveSpec,
+		RedriveSpec: func(log *slog.Logger) call.Spec { return j.redriveSpec(log) },
 		Partitioner: func(name string) placement.Func { return steps[name].partitioner },
 		Misreads:    misreads,
-		LogWarnings: j.logWarnings,
+		LogWarnings: func(log *slog.Logger) { j.logWarnings(log) },
 		StepOptions: j.config.StepOptions,
 	}
 }

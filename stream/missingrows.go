@@ -43,7 +43,7 @@ func (t *tableTopic) rowReader(s *step, apply func(*call.Key, row) error) *call.
 
 // isUpgradable reports whether a record decodes as an earlier version of the codec. A stored copy has the version under which the job
 // read the record, and passes the upgrades. The topic does not show that version, so a row is removed only if no version decodes.
-func (t *tableTopic) isUpgradable(record *kgo.Record) bool {
+func (t *topicTable) isUpgradable(record *kgo.Record) bool {
 	codec := t.values.Codec
 	for version := 1; version < codec.Newest; version++ {
 		err := usercode.Guard(func() error {
@@ -92,7 +92,7 @@ func isNotRecordsFault(err error) bool {
 }
 
 // rowKeyOf implements call.RowReader.KeyOf. A key can have several encodings, so its bytes count only if it cannot be decoded.
-func (t *tableTopic) rowKeyOf(record *kgo.Record) (string, error) {
+func (t *topicTable) rowKeyOf(record *kgo.Record) (string, error) {
 	r, err := t.readKey(record)
 	switch {
 	case isNotRecordsFault(err):
@@ -106,7 +106,7 @@ func (t *tableTopic) rowKeyOf(record *kgo.Record) (string, error) {
 }
 
 // noteOutcome tells the engine whether a record leaves its row missing.
-func (t *tableTopic) noteOutcome(k *call.Key, record *kgo.Record, isMissing bool) error {
+func (t *topicTable) noteOutcome(k *call.Key, record *kgo.Record, isMissing bool) error {
 	rows := k.MissingRows()
 	if !isMissing && rows.IsEmpty() {
 		return nil

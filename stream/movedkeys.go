@@ -20,14 +20,14 @@ import (
 // state. Once the topic is read, they have had every key again, whatever they had made of its records before.
 
 // addNewest adds those two steps, and returns the second. name and operation are those that the plain reader has.
-func (t *tableTopic) addNewest(j *Job, name, operation string) *step {
+func (t *tableTopic) addNewest(j *jobGraph, name, operation string) *step {
 	newStep := func(suffix, kind string) *step {
 		s := j.newStep(name+suffix, kind)
 		s.PartOf = operation
 		s.setKey(t.keys.goType)
 		return s
 	}
-	reader := newStep("-reader", kindSource)
+	reader := newStep("-reader", definition.KindSource)
 	t.setReader(reader)
 
 	newest := newStep("-newest", definition.KindTableRows)

@@ -14,7 +14,12 @@ import (
 // StepOption configures a step with state, such as a [Fold] or an [Aggregate].
 type StepOption func(*stepOptions)
 
-type stepOptions struct {
+// stepOptions hides the fields that the options set from the users of StepOption.
+type stepOptions struct{ set settings }
+
+// settings is what the values of stream.StepOption have set for one operation.
+type settings struct {
+	hasNil      bool // one of the options was nil
 	anyOrder    bool
 	workers     *int                     // nil without Workers
 	revision    *int                     // nil without Revision
@@ -32,13 +37,13 @@ type stepOptions struct {
 //
 // AnyOrder can be added in a rolling deploy; events that the step has stored by then still wait for their time. It
 // cannot be removed from a Fold with timers that itself reads a source with [Source.Grace].
-func AnyOrder() StepOption { return func(o *stepOptions) { o.anyOrder = true } }
+func AnyOrder() StepOption { return func(o *stepOptions) { o.set.anyOrder = true } }
 
 // StateCodec sets the codec of a fold's state, of an aggregate or [Total], or of the results of [JoinTables]. The default is JSON, version 1.
 func StateCodec[S any](codec flow.Codec[S]) StepOption {
 	return func(o *stepOptions) {
-		o.codec = codec
-		o.codecType = reflect.TypeFor[S]()
+		o.set.codec = codec
+		o.set.codecType = reflect.TypeFor[S]()
 	}
 }
 
@@ -54,16 +59,16 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // admits more rows, or if foreignKey or a MapTable before the step changes.
 //
 // The job refuses another revision in a bounded run, and for a Regroup directly behind updating windows.
-func Revision(n int) StepOption { return func(o *stepOptions) { o.revision = &n } }
+func Revision(n int) StepOption { return func(o *stepOptions) { o.set.revision = &n } }
 
 // Collections gives each key of a fold these maps beside its state. Pass the [Key] to [flow.Map.Of].
 func Collections(maps ...flow.Collection) StepOption {
-	return func(o *stepOptions) { o.collections = append(o.collections, maps...) }
+	return func(o *stepOptions) { o.set.collections = append(o.set.collections, maps...) }
 }
 
 // applyOptions configures a step whose state has the type S. It returns the state's codec and the collections for the step's spec.
 func applyOptions[S any](s *step, options []StepOption) (codecs.Untyped, []call.Collection) {
-	o := s.readOptions(options)
+	o := readOptions(options)
 	codec, isOption := o.codec.(flow.Codec[S])
 	if !isOption { // there is no StateCodec, or it is for another type, which setState reports
 		codec = flow.JSON[S](1)
@@ -79,22 +84,25 @@ func applyOptions[S any](s *step, options []StepOption) (codecs.Untyped, []call.
 	return codecs.Erase[S](codec), s.addCollections(o.collections)
 }
 
-func (s *step) readOptions(options []StepOption) stepOptions {
-	return s.job.readOptions(s.Name, options)
+// readOptions returns what the options set.
+func readOptions(options []StepOption) settings {
+	var o stepOptions
+	for _, apply := range options {
+		if apply == nil { // the operation reports it, with the name of its step
+			o.set.hasNil = true
+			continue
+		}
+		apply(&o)
+	}
+	return o.set
 }
 
-func (j *Job) readOptions(step string, options []StepOption) (o stepOptions) {
-	for _, apply := range options {
-		j.require(apply != nil, "step "+step, "an option")
-		if apply != nil { // require only records the mistake
-			apply(&o)
-		}
-	}
-	return o
-}
+// check records a nil option as a mistake of the named step.
+func (o settings) check(j *jobGraph, step string) { j.require(!o.hasNil, "step "+step, "an option") }
 
 // setState describes the step's state. isOption tells whether codec is that of the options.
-func (s *step) setState(o stepOptions, codec *coding.Codec, isOption bool) {
+func (s *step) setState(o settings, codec *coding.Codec, isOption bool) {
+	o.check(s.job, s.Name)
 	s.setRevision(o)
 	s.setWorkers(o)
 	if !isOption && o.codec != nil {
@@ -111,7 +119,7 @@ func (s *step) setState(o stepOptions, codec *coding.Codec, isOption bool) {
 }
 
 // setRevision applies Revision, or records it as a mistake.
-func (s *step) setRevision(o stepOptions) {
+func (s *step) setRevision(o settings) {
 	switch {
 	case o.revision == nil:
 	case s.Kind == definition.KindRegroup || s.Kind == definition.KindTableJoin:

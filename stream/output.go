@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 )
 
 // Output says how to write a topic. All fields are optional. The job copies what the functions return.
@@ -128,12 +129,12 @@ func (s untyped) to(o *output) {
 			b.step.Outputs = append(b.step.Outputs, o.topic)
 		}
 		keyOf := o.keyFunc(j, b)
-		b.subscribe(o.topic, func(c *fanOut, e event, _ *branch) error { return o.write(c, b, keyOf, e) })
+		b.subscribe(o.topic, func(c *fanOut, e event, _ *node) error { return o.write(c, b, keyOf, e) })
 	}
 }
 
 // check records the mistakes in the settings of an output of s.
-func (o *output) check(j *Job, s untyped) {
+func (o *output) check(j *jobGraph, s untyped) {
 	hasEncodedKey := o.encodedKey != nil
 	if (o.textKey && hasEncodedKey) || (o.key != nil && (o.textKey || hasEncodedKey)) {
 		j.failf("To %s: set only one of Key, TextKey and EncodedKey", o.topic)
@@ -160,14 +161,14 @@ const messageAsJSON = "the default codec writes a Protobuf message with encoding
 
 // checkMessages refuses an output that would misstate a Protobuf message. With a codec of the user's, the program may be running
 // already, so it only gets a warning.
-func (j *Job) checkMessages(topic string, codec *coding.Codec) {
+func (j *jobGraph) checkMessages(topic string, codec *coding.Codec) {
 	if message := codec.MessageAsJSON(); message != nil && message.HasSchema() {
 		j.failf("To %s: %v: %s", topic, codec.ValueType, messageAsJSON)
 	}
 }
 
 // watchOutput notes a codec that encodes an output, and reports the fields that its readers may miss. codec is a result of bind, and may be nil.
-func (j *Job) watchOutput(topic string, codec *coding.Codec) {
+func (j *jobGraph) watchOutput(topic string, codec *coding.Codec) {
 	if codec != nil {
 		j.uses.outputs = append(j.uses.outputs, codec)
 		j.missedFields.Watch(topic, codec.Info)
@@ -175,7 +176,7 @@ func (j *Job) watchOutput(topic string, codec *coding.Codec) {
 }
 
 // keyFunc returns what TextKey, EncodedKey or the key codec of b make of an event's key, or nil if it stays.
-func (o *output) keyFunc(j *Job, b *branch) func(event) ([]byte, error) {
+func (o *output) keyFunc(j *jobGraph, b *branch) func(event) ([]byte, error) {
 	stepKey := b.keyType
 	key := outputKey{codec: j.bind(b.keyCodec, o.topic, true)}
 	if o.encodedKey != nil {
@@ -236,7 +237,7 @@ func (o *output) write(c *fanOut, b *branch, keyOf func(event) ([]byte, error), 
 	}
 
 	r := &kgo.Record{Topic: o.topic, Key: key, Value: value, Timestamp: c.timestamp, Headers: slices.Clone(e.Headers)}
-	if c.step.EmitsRows { // rows have no event time
+	if b.step.EmitsRows { // rows have no event time
 		r.Timestamp = time.Time{} // the time of writing
 	}
 	if o.time != nil {
@@ -267,7 +268,7 @@ func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 	// Behind a Source.Tombstone, a zero value from that function and a nil pointer from a later operation are written as tombstones.
 	isForwarded := b.sourceCodec != nil
 	v := reflect.ValueOf(value)
-	mayBeTombstone := len(c.step.tombstoneTypes) > 0 && (!v.IsValid() || v.IsZero())
+	mayBeTombstone := len(b.step.tombstoneTypes) > 0 && (!v.IsValid() || v.IsZero())
 	isComputedPointer := !isForwarded && v.Kind() == reflect.Pointer
 	if mayBeTombstone && (isComputedPointer || b.forwardsTombstone(c)) {
 		return nil, nil
@@ -280,24 +281,24 @@ func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case mayBeTombstone && o.nullIsTombstone(c, isForwarded, data):
+	case mayBeTombstone && o.nullIsTombstone(c, b, isForwarded, data):
 		return nil, nil
-	case c.step.Kind == kindSource && !o.codec.OwnsEncoded(): // a codec may return a part of the fetched records
+	case b.step.Kind == definition.KindSource && !o.codec.OwnsEncoded(): // a codec may return a part of the fetched records
 		return slices.Clone(data), nil
 	}
 	return data, nil
 }
 
 // nullIsTombstone reports whether a zero value was read or encoded as a JSON null that stands for a tombstone.
-func (o *output) nullIsTombstone(c *fanOut, isForwarded bool, encoded []byte) bool {
+func (o *output) nullIsTombstone(c *fanOut, b *branch, isForwarded bool, encoded []byte) bool {
 	isNull := string(encoded) == "null"
 	switch {
 	case isForwarded: // the source has read null as a tombstone; if the type holds null, that stays
 		return string(c.original) == "null" && !isNull
-	case c.step.Kind == kindSource: // an operation has computed the value from a tombstone
+	case b.step.Kind == definition.KindSource: // an operation has computed the value from a tombstone
 		return isNull && c.original == nil
 	}
 
 	// A later step does not have the source's record, so only the type can show that the value stems from a tombstone.
-	return isNull && c.step.tombstoneTypes[o.codec.ValueType]
+	return isNull && b.step.tombstoneTypes[o.codec.ValueType]
 }

@@ -50,7 +50,7 @@ func (s *step) complete(p program, layout definition.Step) (_ call.Spec, err err
 	}
 
 	spec.IsJob = true
-	spec.HidesKey = s.Kind == kindSource || s.windows != nil || definition.IsTableKind(s.Kind)
+	spec.HidesKey = s.Kind == definition.KindSource || s.windows != nil || definition.IsTableKind(s.Kind)
 	spec.Wording = s.wording(&spec.Time)
 	spec.AsError = asFoldError
 	spec.Fold = s.engineFold(p.fold)
@@ -99,7 +99,7 @@ func emitEachUpdate(fold recordFold) recordFold {
 }
 
 // wording returns the facts that all messages about a job need.
-func (j *Job) wording() *wording.Job {
+func (j *jobGraph) wording() *wording.Job {
 	return &wording.Job{Name: j.name, Bounded: j.config.Bounded, DeadLetters: j.config.DeadLetters}
 }
 
@@ -110,7 +110,7 @@ func (s *step) wording(policy *timing.Policy) *wording.Job {
 	w.LeadsToTimers = s.leadsToTimers()
 	w.DropsWindows = s.hasUpdatingWindows()
 
-	if s.Kind == kindJoin { // its order is not the user's choice, so no message may advise another
+	if s.Kind == definition.KindJoin { // its order is not the user's choice, so no message may advise another
 		w.OnlyCleansUp = s.isInnerJoin() && !policy.InOrder() && !policy.HoldsAdmitted()
 	} else {
 		w.AnyOrder = !s.InOrder
@@ -125,7 +125,7 @@ func (s *step) wording(policy *timing.Policy) *wording.Job {
 }
 
 // poison returns the job's policy for a failed call. address returns the headers that say who has missed its event.
-func (j *Job) poison(address func(event *kgo.Record) []kgo.RecordHeader) failure.Policy {
+func (j *jobGraph) poison(address func(event *kgo.Record) []kgo.RecordHeader) failure.Policy {
 	if !j.config.DeadLetters {
 		return failure.Policy{}
 	}
@@ -141,7 +141,7 @@ func (s *step) configureFailures(spec *call.Spec) {
 
 	// A source's step is nobody's reader, so it is its consumers that miss an event.
 	address := s.address(nil, []string{s.Group})
-	if s.Kind == kindSource {
+	if s.Kind == definition.KindSource {
 		address = s.address(s.results.consumers, nil)
 	}
 	spec.Poison = s.job.poison(func(*kgo.Record) []kgo.RecordHeader { return address })
@@ -169,9 +169,9 @@ func (s *step) configureInputs(spec *call.Spec) {
 	}
 
 	if spec.Key == nil { // otherwise the operation computes its keys
-		spec.Key = s.keyOf
+		spec.Key = func(record *kgo.Record) []byte { return s.keyOf(record) }
 	}
-	spec.Timestamp = s.timeOf
+	spec.Timestamp = func(record *kgo.Record) (time.Time, any, error) { return s.timeOf(record) }
 	spec.SkewFromRecord = !s.source.checksWallClock()
 	spec.MaxClockSkew = s.source.maxClockSkew
 	spec.IdleTimeout = s.source.idleTimeout
@@ -181,7 +181,9 @@ func (s *step) configureInputs(spec *call.Spec) {
 		spec.MaxClockSkew = call.UncheckedSkew
 	}
 	if s.partitioner != nil {
-		spec.CheckEvent = s.checkPlacement
+		spec.CheckEvent = func(record *kgo.Record, at int64, decoded any, partitions int) (any, error) {
+			return s.checkPlacement(record, at, decoded, partitions)
+		}
 	}
 }
 
@@ -197,10 +199,10 @@ func (s *step) configureOutputs(spec *call.Spec) {
 	}
 
 	// A source's step keeps no rows, so it cannot promise that an update differs from the previous one.
-	computesTable := s.Kind != kindSource && len(s.TableOutputs)+len(s.tableLinks) > 0
+	computesTable := s.Kind != definition.KindSource && len(s.TableOutputs)+len(s.tableLinks) > 0
 	if computesTable {
-		spec.IsRowUpdate = s.isRowUpdate
-		spec.Resend = s.resend
+		spec.IsRowUpdate = func(output *kgo.Record) bool { return s.isRowUpdate(output) }
+		spec.Resend = func(k *call.Key, topics []string) ([]*kgo.Record, error) { return s.resend(k, topics) }
 	}
 }
 
@@ -210,7 +212,7 @@ var placeholderKey = []byte(call.PlaceholderKey)
 // keyOf returns the key of a source's record. One key for all records keeps the outputs of a source's step in their order.
 // All readers of a source must agree on its time, so a record without a key must move it too.
 func (s *step) keyOf(record *kgo.Record) []byte {
-	if s.Kind == kindSource || len(record.Key) == 0 {
+	if s.Kind == definition.KindSource || len(record.Key) == 0 {
 		return placeholderKey
 	}
 	return record.Key
@@ -290,7 +292,7 @@ func (s *step) readEvents(readers map[string]reader, fold eventFold) recordFold 
 		splits = splitkeys.New(splitkeys.ByRecordKey)
 	}
 
-	reportsDisorder := s.Kind == kindFold && s.InOrder && s.expectsDelays()
+	reportsDisorder := s.Kind == definition.KindFold && s.InOrder && s.expectsDelays()
 	var disorder sync.Once
 
 	return func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {

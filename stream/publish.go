@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 )
 
 // This file passes an event or result through the stateless operations to its consumers, which are the step's outputs and
@@ -20,7 +21,10 @@ import (
 
 // fanOut collects what the stateless operations make of one event or result.
 type fanOut struct {
-	step      *step
+	root      *node
+	describer describer
+	isolates  bool // a failure concerns only the consumers behind the failed operation
+
 	original  []byte              // the value of the source's record, in the step of a source
 	canonical exactjson.Canonical // of original
 	result    event               // in a step with state
@@ -50,10 +54,30 @@ var fanOuts = sync.Pool{New: func() any {
 	return c
 }}
 
+// describer writes the content of dead letters and late records.
+type describer interface {
+	// DescribeMissed describes an event or result that some consumers have missed.
+	DescribeMissed(result event, consumers []string) call.Missed
+}
+
+// getFanOut returns an empty fanOut for the tree at root. With isolates, a failed operation excludes only its own
+// consumers, instead of failing the whole event.
+func getFanOut(root *node, d describer, isolates bool) *fanOut {
+	c := fanOuts.Get().(*fanOut)
+	c.root = root
+	c.describer = d
+	c.isolates = isolates
+	return c
+}
+
+// blankFanOut returns a fanOut for all consumers of a step.
+func (s *step) blankFanOut() *fanOut {
+	return getFanOut(&s.results.node, stepDescriber{s}, s.isolatesConsumers())
+}
+
 // newFanOut returns a fanOut that excludes the links for which an arrival is late. timestamp is the time of its records.
 func (s *step) newFanOut(a arrival, timestamp time.Time) *fanOut {
-	c := fanOuts.Get().(*fanOut)
-	c.step = s
+	c := s.blankFanOut()
 	c.timestamp = timestamp
 	c.isBehind = a.own < a.linkPlace || a.redriven
 	c.redriven = a.redriven
@@ -63,8 +87,8 @@ func (s *step) newFanOut(a arrival, timestamp time.Time) *fanOut {
 	return c
 }
 
-// recycleFanOut ends the use of a result of newFanOut, and of its deliveries. It leaves the records themselves to the call.
-func recycleFanOut(c *fanOut) {
+// recycle ends the use of c, and of its deliveries. It leaves the records themselves to the call.
+func (c *fanOut) recycle() {
 	*c = fanOut{
 		missed:     c.missed,
 		spare:      c.spare,
@@ -92,13 +116,13 @@ type outcome struct {
 // isolatesConsumers reports whether a result can become a dead letter for some consumers. None may miss a change of a table.
 func (s *step) isolatesConsumers() bool { return s.job.config.DeadLetters && !s.EmitsRows }
 
-// push passes an event to the operations that follow b. With dead letters, it records their errors instead of returning them.
-func (b *branch) push(c *fanOut, e event) error {
-	for _, next := range b.next {
+// push passes an event to the operations that follow n. With dead letters, it records their errors instead of returning them.
+func (n *node) push(c *fanOut, e event) error {
+	for _, next := range n.next {
 		if len(c.excluded) > 0 && len(without(next.consumers, c.excluded)) == 0 { // none of its consumers is left
 			continue
 		}
-		if !c.step.isolatesConsumers() {
+		if !c.isolates {
 			if err := next.apply(c, e, next); err != nil {
 				return err
 			}
@@ -110,21 +134,21 @@ func (b *branch) push(c *fanOut, e event) error {
 	return nil
 }
 
-// record notes the outcome of b's operation, for dead letters and for persistence.DeadLetterLimit.
-func (c *fanOut) record(b *branch, err error) {
+// record notes the outcome of n's operation, for dead letters and for persistence.DeadLetterLimit.
+func (c *fanOut) record(n *node, err error) {
 	o := outcome{err: err}
 	if err != nil {
 		// The limit compares failures with successes. Counting begins at the first failure, so a healthy operation costs nothing.
-		b.operation.CompareAndSwap(nil, new(strings.Join(b.consumers, ", ")))
+		n.operation.CompareAndSwap(nil, new(strings.Join(n.consumers, ", ")))
 
 		// A consumer gets one dead letter, however many of its operations fail, because a replay passes through all of them.
-		o.consumers = without(b.consumers, c.excluded)
+		o.consumers = without(n.consumers, c.excluded)
 		c.excluded = slices.Concat(c.excluded, o.consumers)
 	}
 
 	// A replay consists of events that have failed, so it would reach the limit at once.
 	if !c.redriven {
-		o.operation = b.operation.Load()
+		o.operation = n.operation.Load()
 	}
 
 	isCounted := o.operation != nil
@@ -147,7 +171,7 @@ func (c *fanOut) deliveries(missed missedFunc) []call.Delivery {
 		c.delivered = append(c.delivered, call.Delivery{Operation: o.operation, Err: o.err, Missed: missed, Consumers: o.consumers})
 	}
 
-	consumers := c.step.results.consumers
+	consumers := c.root.consumers
 	for i, topic := range consumers {
 		records := c.recordsFor(topic)
 		if len(records) > 0 && !slices.Contains(c.excluded, topic) {
@@ -170,20 +194,28 @@ func (c *fanOut) recordsFor(topic string) []*kgo.Record {
 
 // describeMissed is the missedFunc for a source's event or a step's result.
 func (c *fanOut) describeMissed(consumers []string) call.Missed {
-	if c.step.Kind == kindSource {
-		return call.Missed{Address: c.step.address(consumers, nil)}
+	return c.describer.DescribeMissed(c.result, consumers)
+}
+
+// stepDescriber describes what the consumers of a step have missed. It holds only a pointer, so storing it in an
+// interface allocates nothing.
+type stepDescriber struct{ step *step }
+
+func (d stepDescriber) DescribeMissed(result event, consumers []string) call.Missed {
+	if d.step.Kind == definition.KindSource {
+		return call.Missed{Address: d.step.address(consumers, nil)}
 	}
-	return c.step.missedResult(c.result, consumers)
+	return d.step.missedResult(result, consumers)
 }
 
 // publish emits the records for a result. cause is the arrival of the event that has led to it, and timestamp the time of
 // the records.
 func (s *step) publish(k *call.Key, result event, cause arrival, timestamp time.Time) error {
-	pairsReplay := cause.redriven && s.Kind == kindAsOf
-	cause.redriven = cause.redriven && s.Kind == kindLookup && !s.EmitsRows // only a lookup passes the event itself on
+	pairsReplay := cause.redriven && s.Kind == definition.KindAsOf
+	cause.redriven = cause.redriven && s.Kind == definition.KindLookup && !s.EmitsRows // only a lookup passes the event itself on
 	c := s.newFanOut(cause, timestamp)
 	if !k.DefersDeliveries() { // otherwise the engine still uses c after this returns
-		defer recycleFanOut(c)
+		defer c.recycle()
 	}
 	c.result = result
 	c.pairsReplay = pairsReplay

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream/internal/copies"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/member"
 )
 
@@ -23,7 +24,7 @@ import (
 // flow of its own does that, and nothing has to be written to the user's sources.
 
 // redriveSpec returns the flow's spec. Its only snapshot keeps its position if the group's offset expires.
-func (j *Job) redriveSpec(log *slog.Logger) call.Spec {
+func (j *jobGraph) redriveSpec(log *slog.Logger) call.Spec {
 	spec := call.Spec{
 		IsJob:   true,
 		Wording: j.wording(),
@@ -46,7 +47,7 @@ func (j *Job) redriveSpec(log *slog.Logger) call.Spec {
 }
 
 // redrive passes a record of the topic JOB.redrive to the consumers that it names.
-func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, error) {
+func (j *jobGraph) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, error) {
 	if !member.HasConsumers(record) { // it is only the receipt for a replay to another topic
 		return nil, nil
 	}
@@ -71,8 +72,13 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, er
 	if err != nil {
 		return nil, err
 	}
-	c := fanOut{step: s, original: record.Value, timestamp: e.Time, isBehind: true, redriven: true, excluded: without(s.results.consumers, named)}
-	if err := s.results.push(&c, e); err != nil {
+	c := s.blankFanOut() // never recycled, because the returned deliveries refer to it
+	c.original = record.Value
+	c.timestamp = e.Time
+	c.isBehind = true
+	c.redriven = true
+	c.excluded = without(s.results.consumers, named)
+	if err := s.results.push(c, e); err != nil {
 		return nil, err
 	}
 
@@ -95,7 +101,7 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]call.Delivery, er
 func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
 	// A result has its event time. A source's record has its original timestamp, from which the source finds the time again.
 	timeHeader := format.FlowEventTime
-	if s.Kind == kindSource {
+	if s.Kind == definition.KindSource {
 		timeHeader = format.StreamTimestamp
 	}
 	millis, err := strconv.ParseInt(string(format.LastHeader(record.Headers, timeHeader)), 10, 64)
@@ -104,7 +110,7 @@ func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
 	}
 
 	headers := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool { return format.IsJobHeader(h.Key) })
-	if s.Kind == kindSource {
+	if s.Kind == definition.KindSource {
 		return s.source.readChecked(&kgo.Record{Key: record.Key, Value: record.Value, Timestamp: time.UnixMilli(millis), Headers: headers})
 	}
 

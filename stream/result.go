@@ -16,7 +16,7 @@ import (
 const fieldsCodec = "fields"
 
 // codecFor returns JSON if that restores the type, or else a codec that the job has for it, or nil.
-func (j *Job) codecFor(t reflect.Type) *coding.Codec {
+func (j *jobGraph) codecFor(t reflect.Type) *coding.Codec {
 	if codec := coding.Default(t); codec.Restores() {
 		return codec
 	}
@@ -27,7 +27,7 @@ func (j *Job) codecFor(t reflect.Type) *coding.Codec {
 }
 
 // encodeResult returns a value of the type t in the encoding of a link, and the ID of its codec.
-func (j *Job) encodeResult(t reflect.Type, value any) (data []byte, id string, err error) {
+func (j *jobGraph) encodeResult(t reflect.Type, value any) (data []byte, id string, err error) {
 	if codec := j.codecFor(t); codec != nil {
 		values := coding.NewLink(codec)
 		if data, err = values.Encode(value, nil); err != nil { // invalid UTF-8 may be why the result has failed, so its record must keep that
@@ -58,7 +58,7 @@ func (j *Job) encodeResult(t reflect.Type, value any) (data []byte, id string, e
 }
 
 // resultCodecID returns the ID that encodeResult returns for a type.
-func (j *Job) resultCodecID(t reflect.Type) string {
+func (j *jobGraph) resultCodecID(t reflect.Type) string {
 	if codec := j.codecFor(t); codec != nil {
 		return codec.ID()
 	}
@@ -66,7 +66,7 @@ func (j *Job) resultCodecID(t reflect.Type) string {
 }
 
 // decodeResult reverses encodeResult.
-func (j *Job) decodeResult(t reflect.Type, data []byte) (any, error) {
+func (j *jobGraph) decodeResult(t reflect.Type, data []byte) (any, error) {
 	if codec := j.codecFor(t); codec != nil {
 		return coding.NewLink(codec).Decode(format.RedriveTopic(j.name), data)
 	}

@@ -34,8 +34,11 @@ func (t Table[K, V]) Serve() ServedTable[K, V] {
 // On returns the table as one member has it. It does not block, and may be called before the member runs. It panics if the member
 // is not from the table's [Job], or was created before the table.
 func (s ServedTable[K, V]) On(m *Member) TableReader[K, V] {
-	t := s.table.on(m)
-	return TableReader[K, V]{Typed: served.Seal[V](t), reader: tableReader{t, s.table.keys, s.table.step}}
+	if m == nil { // refused below, like a member of another job
+		m = new(Member)
+	}
+	r := s.table.on(m.job, m.running)
+	return TableReader[K, V]{Typed: served.Seal[V](r.table), reader: r}
 }
 
 // TableReader reads the committed rows of a table in one member. Its methods are safe for concurrent use.
@@ -127,9 +130,9 @@ func (t table) serve() {
 	}
 }
 
-// on is ServedTable.On without its types.
-func (t table) on(m *Member) *served.Table {
-	running := t.runningStep(m)
+// on is ServedTable.On without its types. m is a member of the job j.
+func (t table) on(j *jobGraph, m *member.Member) tableReader {
+	running := t.runningStep(j, m)
 
 	// A type whose usual form would merge some keys appears in its stored form.
 	text := coding.StoredKey(t.keys.goType)
@@ -137,7 +140,7 @@ func (t table) on(m *Member) *served.Table {
 		text = coding.NaturalKey(t.keys.goType)
 	}
 
-	return &served.Table{
+	queried := &served.Table{
 		Module:     running.Module,
 		Flow:       running.Flow,
 		RowOf:      t.queryRow,
@@ -145,17 +148,18 @@ func (t table) on(m *Member) *served.Table {
 		ParseKey:   func(key string) (string, error) { return t.keys.parse(text, key) },
 		FormatKey:  func(stored string) (string, error) { return t.keys.format(text, stored) },
 	}
+	return tableReader{queried, t.keys, t.step}
 }
 
 // runningStep returns a member's part of the step that stores the table. It panics if there is none.
-func (t table) runningStep(m *Member) *member.Step {
-	if t.usage == nil || m == nil || m.job != t.usage.job {
+func (t table) runningStep(j *jobGraph, m *member.Member) *member.Step {
+	if t.usage == nil || j != t.usage.job {
 		panic("stream: ServedTable.On was given nil, a member of another Job, or a zero ServedTable; " +
 			"use the results of Table.Serve and NewMember of one Job")
 	}
 
 	if t.step != nil && t.step.queriedRow != nil {
-		for _, s := range m.running.Steps() {
+		for _, s := range m.Steps() {
 			if s.Name == t.step.Name {
 				return s
 			}

@@ -123,11 +123,11 @@ func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 	if timeOf := config.Time; timeOf != nil {
 		s.timeOf = func(e event) (time.Time, error) { return timeOf(typedEvent[T](e)) }
 	}
-	return Stream[T]{untyped: j.from(s, reflect.TypeFor[T]())}
+	return Stream[T]{untyped: j.graph.from(s, reflect.TypeFor[T]())}
 }
 
 // from is From without its type. The source's step runs only if it gets a link or an output.
-func (j *Job) from(source *source, t reflect.Type) untyped {
+func (j *jobGraph) from(source *source, t reflect.Type) untyped {
 	topic := source.topic
 	j.checkTopic("From", topic)
 	if source.grace < 0 || source.grace%time.Millisecond != 0 {
@@ -149,7 +149,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 	}
 	source.codec = j.bind(source.codec, topic, false)
 
-	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), kindSource)
+	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), definition.KindSource)
 	s.readSource(direct{source: source, read: source.read})
 	s.results.sourceCodec = source.codec
 	j.knownCodecs = append(j.knownCodecs, source.codec)
@@ -160,8 +160,12 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 		spec.FoldsInRuns = true // there is no state, and step.keyOf gives all records one key, so they can share a call
 		spec.KeepsValue = source.codec.HidesBytes()
 
+		fold := func(_ context.Context, k *call.Key, record *kgo.Record, a arrival) error {
+			return s.forward(k, record, a)
+		}
+
 		// It forwards each event at once, so the events in its links are as far out of order as the grace period allows.
-		return s.complete(program{spec, timeNeeds{linkDelay: source.grace}, s.forward}, layout)
+		return s.complete(program{spec, timeNeeds{linkDelay: source.grace}, fold}, layout)
 	}
 	return untyped{usage: j.newUsage("From"), branches: []*branch{s.results}, codec: source.codec, direct: s.direct}
 }
@@ -170,7 +174,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 const arrivalIdleTimeout = time.Second
 
 // useArrivalTime completes a source with Source.ArrivalTime.
-func (j *Job) useArrivalTime(s *source) {
+func (j *jobGraph) useArrivalTime(s *source) {
 	hasOtherSettings := s.timeOf != nil || s.wait != 0 || s.grace != 0 || s.maxClockSkew != 0 || s.idleTimeout != 0
 	if hasOtherSettings {
 		j.failf("From %s: ArrivalTime replaces Time, Wait, Grace, MaxClockSkew and IdleTimeout; remove those", s.topic)
@@ -182,10 +186,10 @@ func (j *Job) useArrivalTime(s *source) {
 var noState = flow.NewCodec(flow.Bytes().ID(), 1, func(struct{}) ([]byte, error) { return nil, nil }, func([]byte) (struct{}, error) { return struct{}{}, nil })
 
 // forward is the fold of a source's step. It passes a record to the outputs, and to the links whose steps take it.
-func (s *step) forward(_ context.Context, k *call.Key, record *kgo.Record, a arrival) error {
+func (s *step) forward(k *call.Key, record *kgo.Record, a arrival) error {
 	k.Unchanged()
 	c := s.newFanOut(a, utc(a.own))
-	defer recycleFanOut(c)
+	defer c.recycle()
 	c.original = record.Value
 
 	// The links for which the event is late share one late record. If no other consumer remains, the value is not even decoded.
@@ -203,7 +207,7 @@ func (s *step) forward(_ context.Context, k *call.Key, record *kgo.Record, a arr
 		sampleEventKeys(k, record.Value, c.records)
 	}
 	if err == nil && c.excluded == nil {
-		c.emitInRun(k)
+		c.emitInRun(k, s.Links, s.job.config.DeadLetters)
 	}
 
 	// emitInRun may have taken the records. With dead letters, an error here is one of decoding, so all consumers miss the event.
@@ -211,15 +215,15 @@ func (s *step) forward(_ context.Context, k *call.Key, record *kgo.Record, a arr
 		k.Emit(c.records...)
 		return err
 	}
-	c.record(s.results, err)
+	c.record(&s.results.node, err)
 	k.Deliver(c.deliveries(c.missed)...)
 	return nil
 }
 
 // emitInRun moves c.records to the call's run, if that takes them. No consumer may have missed the event.
-func (c *fanOut) emitInRun(k *call.Key) {
-	consumers := c.step.results.consumers
-	if c.step.job.config.DeadLetters && len(consumers) > 1 {
+func (c *fanOut) emitInRun(k *call.Key, links []string, hasDeadLetters bool) {
+	consumers := c.root.consumers
+	if hasDeadLetters && len(consumers) > 1 {
 		// A record's index is a part of its order, and deliveries would group the records by their consumers.
 		slices.SortStableFunc(c.records, func(a, b *kgo.Record) int {
 			return slices.Index(consumers, a.Topic) - slices.Index(consumers, b.Topic)
@@ -231,7 +235,7 @@ func (c *fanOut) emitInRun(k *call.Key) {
 		return
 	}
 	for _, r := range c.records {
-		if slices.Contains(c.step.Links, r.Topic) { // the run has a copy
+		if slices.Contains(links, r.Topic) { // the run has a copy
 			*r = kgo.Record{}
 			c.spare = append(c.spare, r)
 		}
@@ -304,7 +308,7 @@ func (s *source) tombstoneTime(record *kgo.Record, e event) (at time.Time, decod
 
 // tombstoneFunc returns Source.Tombstone if s is the step of a source with values of the type t, or else nil.
 func (s *step) tombstoneFunc(t reflect.Type) func(key []byte) (any, error) {
-	if s.Kind != kindSource || s.source.codec.ValueType != t {
+	if s.Kind != definition.KindSource || s.source.codec.ValueType != t {
 		return nil
 	}
 	return s.source.tombstone

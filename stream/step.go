@@ -20,26 +20,10 @@ import (
 
 // This file connects the steps of a job, and derives the names that it uses in Kafka.
 
-// The values of Step.Kind.
-const (
-	kindSource    = definition.KindSource
-	kindFold      = definition.KindFold
-	kindCount     = definition.KindCount
-	kindAggregate = definition.KindAggregate
-	kindJoin      = definition.KindJoin
-	kindAsOf      = definition.KindAsOf
-	kindLatest    = definition.KindLatest
-	kindLookup    = definition.KindLookup
-	kindTotal     = definition.KindTotal
-
-	kindUpdatingCount     = definition.KindUpdatingCount
-	kindUpdatingAggregate = definition.KindUpdatingAggregate
-)
-
 // step is one flow of a job, with the stateless operations that follow it.
 type step struct {
 	definition.Step
-	job            *Job
+	job            *jobGraph
 	direct         []direct              // the user's topics that the step reads; it then reads no link
 	source         *source               // the first of those, or nil; see checkReadableTogether for what they share
 	partitioner    kgo.PartitionerHasher // not nil after CoPartitioned
@@ -130,12 +114,12 @@ func (s *step) originsByInput() map[string]wording.Origins {
 const sourcePrefix = "source-"
 
 // The names of jobs and steps have no dots, so the derived names cannot collide.
-func (j *Job) qualify(parts ...string) string { return j.name + "." + strings.Join(parts, ".") }
-func (j *Job) isInternal(topic string) bool   { return definition.IsReserved(j.name, topic) }
-func (j *Job) lateTopic() string              { return j.qualify("late") }
-func (j *Job) deadLetterTopic() string        { return j.qualify("dead-letters") }
+func (j *jobGraph) qualify(parts ...string) string { return j.name + "." + strings.Join(parts, ".") }
+func (j *jobGraph) isInternal(topic string) bool   { return definition.IsReserved(j.name, topic) }
+func (j *jobGraph) lateTopic() string              { return j.qualify("late") }
+func (j *jobGraph) deadLetterTopic() string        { return j.qualify("dead-letters") }
 
-func (j *Job) newStep(name, kind string) *step {
+func (j *jobGraph) newStep(name, kind string) *step {
 	s := &step{job: j, Step: definition.Step{Name: name, Kind: kind, Group: j.qualify(name), StateTopic: j.qualify(name, "state")}}
 	s.intakes = make(map[string]*intake)
 	s.groupings = make(map[string]misread.Grouping)
@@ -144,7 +128,7 @@ func (j *Job) newStep(name, kind string) *step {
 	s.rowSources = make(map[string]definition.RowSource)
 	s.mappedOutputs = make(map[string]*definition.Encoding)
 	s.tombstoneTypes = make(map[reflect.Type]bool)
-	s.followsFold = kind == kindFold
+	s.followsFold = kind == definition.KindFold
 	s.results = &branch{step: s}
 	j.steps = append(j.steps, s)
 	return s
@@ -181,8 +165,8 @@ func (s *step) addLink(sender *step, side string, values *definition.Encoding) (
 		s.intakes[topic] = &intake{
 			step:    s,
 			side:    side,
-			cutsOff: sender.Kind == kindSource && sender.grace() > 0,
-			isTable: s.Kind == kindAsOf && strings.HasPrefix(side, rightSide),
+			cutsOff: sender.Kind == definition.KindSource && sender.grace() > 0,
+			isTable: s.Kind == definition.KindAsOf && strings.HasPrefix(side, rightSide),
 		}
 		sender.receivers[topic] = s.intakes[topic]
 		s.senders = append(s.senders, sender)
@@ -205,13 +189,13 @@ func (s *step) addLink(sender *step, side string, values *definition.Encoding) (
 // fixTieOrder makes the step's results of the same time have the same order in every replay. A result takes its place from
 // the event that caused it. For a pair that is the event that came second, so a join must then run in time order.
 func (s *step) fixTieOrder() {
-	inheritsOrder := s.Kind == kindJoin || s.Kind == kindFold || s.Kind == kindLookup
+	inheritsOrder := s.Kind == definition.KindJoin || s.Kind == definition.KindFold || s.Kind == definition.KindLookup
 	if s.tiesFixed || s.EmitsRows || !inheritsOrder {
 		return
 	}
 
 	s.tiesFixed = true
-	s.InOrder = s.InOrder || s.Kind == kindJoin
+	s.InOrder = s.InOrder || s.Kind == definition.KindJoin
 	for _, sender := range s.senders {
 		sender.fixTieOrder()
 	}

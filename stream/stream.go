@@ -54,7 +54,7 @@ func TryMap[T, U any](s Stream[T], f func(Event[T]) (U, error)) Stream[U] {
 
 // FlatMap replaces each event with any number of events, in order.
 func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
-	return Stream[U]{untyped: s.untyped.derive("FlatMap", f != nil, reflect.TypeFor[U](), func(c *fanOut, e event, next *branch) error {
+	return Stream[U]{untyped: s.untyped.derive("FlatMap", f != nil, reflect.TypeFor[U](), func(c *fanOut, e event, next *node) error {
 		values, err := f(typedEvent[T](e))
 		for i := 0; i < len(values) && err == nil; i++ {
 			err = next.push(c, withValue(e, values[i]))

@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/keys"
 	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/rows"
 )
 
@@ -79,8 +80,7 @@ type TableTopic[K comparable, V any] struct {
 // A row that is written again to another partition stays counted until its key gets a tombstone in the first one. Give that an older
 // timestamp than the row, or it deletes the row.
 func FromTable[K comparable, V any](j *Job, topic string, config TableTopic[K, V]) Table[K, V] {
-	t := j.fromTable(topic, keyTypeOf[K](), reflect.TypeFor[V](), coding.Erase(config.KeyCodec), coding.Erase(config.Codec))
-	t.topic.newestWins = config.NewestWins
+	t := j.graph.fromTable(topic, keyTypeOf[K](), reflect.TypeFor[V](), coding.Erase(config.KeyCodec), coding.Erase(config.Codec), config.NewestWins)
 	return Table[K, V]{table: t}
 }
 
@@ -177,7 +177,7 @@ func Lookup[K comparable, E, V any](name string, events Keyed[K, E], table Table
 // A deploy that adds a field to the sums computes them again. If you change what add returns, raise the step's [Revision].
 func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K, V) (G, bool), add func(sum A, row V, sign int) A,
 	options ...StepOption) Table[G, A] {
-	op := t.table.begin("Regroup", name, group != nil && add != nil, options)
+	op := t.table.begin("Regroup", name, group != nil && add != nil, readOptions(options))
 	op.setTypes(keyTypeOf[G](), eraseRef(group), reflect.TypeFor[A](), codecOf[A](op.options))
 	return Table[G, A]{table: op.regroup(func(sum, row any, sign int) any { return add(coding.As[A](sum), coding.As[V](row), sign) })}
 }
@@ -196,7 +196,7 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 // them, its result skips some. A [Lookup] can then see an earlier result until the join has caught up.
 func JoinTables[K, F comparable, L, R, U any](name string, left Table[K, L], right Table[F, R], foreignKey func(K, L) (F, bool),
 	join func(L, *R) (U, bool), options ...StepOption) Table[K, U] {
-	op := left.table.begin("JoinTables", name, foreignKey != nil && join != nil, options)
+	op := left.table.begin("JoinTables", name, foreignKey != nil && join != nil, readOptions(options))
 	op.setTypes(left.table.keys, eraseRef(foreignKey), reflect.TypeFor[U](), codecOf[U](op.options))
 	return Table[K, U]{table: op.join(right.table, func(l any, r pairSide) (any, bool) {
 		if !r.present {
@@ -235,14 +235,9 @@ func keyTypeOf[K comparable]() *keyType {
 }
 
 // codecOf returns the codec of StateCodec, or nil if there is none for the type.
-func codecOf[V any](o stepOptions) *coding.Codec {
+func codecOf[V any](o settings) *coding.Codec {
 	codec, _ := o.codec.(flow.Codec[V])
 	return coding.Erase(codec)
-}
-
-// optionCodec is codecOf for the options of a step.
-func optionCodec[V any](s *step, options []StepOption) *coding.Codec {
-	return codecOf[V](s.readOptions(options))
 }
 
 // newTable returns the table of what a step passes to emitRow. A nil codec stands for JSON.
@@ -310,7 +305,7 @@ func (s *step) resultTable(operation string, keys *keyType, t reflect.Type, code
 // emitRow passes a change to all consumers of the step's table. An error must fail the call, so that they all have the same rows.
 func (s *step) emitRow(k *call.Key, r row) error {
 	c := s.newFanOut(arrival{}, time.Time{})
-	defer recycleFanOut(c)
+	defer c.recycle()
 	c.row = r
 	if k.IsRewrite {
 		c.excluded = s.rowsConsumers()
@@ -322,8 +317,8 @@ func (s *step) emitRow(k *call.Key, r row) error {
 	if k.IsRewrite {
 		s.markRewrites(k, c.records)
 	}
-	if s.Kind == kindSource { // only a step without state shares a call among its records
-		c.emitInRun(k)
+	if s.Kind == definition.KindSource { // only a step without state shares a call among its records
+		c.emitInRun(k, s.Links, s.job.config.DeadLetters)
 	}
 	k.Emit(c.records...)
 	return nil
@@ -344,7 +339,7 @@ func (t table) withCodec(codec *coding.Codec) table {
 func (t table) changes(rowType reflect.Type, typed func(*row) any) untyped {
 	j := t.usage.consume("Rows")
 	s := t.sharedSender()
-	changes := &branch{step: s, previous: t.rowsIn(s), keyType: t.keys.goType, keyCodec: t.keyCodec, apply: func(c *fanOut, e event, next *branch) error {
+	changes := t.rowsIn(s).then(func(c *fanOut, e event, next *node) error {
 		r := e.Value.(*row)
 		if r.kind == rows.Final { // the row keeps its value, so this is no change
 			return nil
@@ -353,7 +348,9 @@ func (t table) changes(rowType reflect.Type, typed func(*row) any) untyped {
 			return err
 		}
 		return next.push(c, event{Value: typed(r), Key: r.key})
-	}}
+	})
+	changes.keyType = t.keys.goType
+	changes.keyCodec = t.keyCodec
 
 	s.rowsStreams = append(s.rowsStreams, rowsStream{branch: changes, mapTables: t.mapping.count()})
 	return untyped{usage: j.newUsage("Rows"), branches: []*branch{changes}, codec: coding.Composite(rowType, t.values.Codec)}
@@ -382,7 +379,7 @@ func (t table) link(sender, to *step, side string, withFinal bool) (topic string
 	t.mapping.describe(to, topic)
 	to.rowSources[topic] = t.rowSource()
 	sender.tableLinks = append(sender.tableLinks, topic)
-	t.rowsIn(sender).subscribe(topic, func(c *fanOut, e event, _ *branch) error {
+	t.rowsIn(sender).subscribe(topic, func(c *fanOut, e event, _ *node) error {
 		r := e.Value.(*row)
 		if r.kind == rows.Final && !withFinal {
 			return nil

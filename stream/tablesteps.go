@@ -26,22 +26,24 @@ import (
 
 // This file has the steps of the operations on tables. They call the user's functions and codecs, and package rows decides the rest.
 
-var (
-	rowState    = tableState("table-row", rows.Stored.Encode, rows.ParseStored)
-	latestState = tableState("table-latest", rows.Latest.Encode, rows.ParseLatest)
-	groupState  = tableState("table-group", rows.Group.Encode, rows.ParseGroup)
-	parentState = tableState("table-parent", rows.Parent.Encode, rows.ParseParent)
-	joinedState = tableState("table-joined", rows.Joined.Encode, rows.ParseJoined)
+var rowState = tableState("table-row", rows.Stored.Encode, rows.ParseStored)
 
-	subscribers = flow.NewMap[string]("subscribers", flow.Bytes()) // see rows.SubscriberEntry
-)
+var latestState = tableState("table-latest", rows.Latest.Encode, rows.ParseLatest)
+
+var groupState = tableState("table-group", rows.Group.Encode, rows.ParseGroup)
+
+var parentState = tableState("table-parent", rows.Parent.Encode, rows.ParseParent)
+
+var joinedState = tableState("table-joined", rows.Joined.Encode, rows.ParseJoined)
+
+var subscribers = flow.NewMap[string]("subscribers", flow.Bytes()) // see rows.SubscriberEntry
 
 func tableState[S any](id string, encode func(S) []byte, parse func([]byte) (S, error)) codecs.Untyped {
 	return codecs.Erase(flow.NewCodec(id, 1, func(state S) ([]byte, error) { return encode(state), nil }, parse))
 }
 
 // newPart adds a step that prepares the rows for the last step of the named operation.
-func (j *Job) newPart(operation, suffix, kind string, keys *keyType) *step {
+func (j *jobGraph) newPart(operation, suffix, kind string, keys *keyType) *step {
 	s := j.newStep(operation+suffix, kind)
 	s.PartOf = operation
 	s.setKey(keys.goType)
@@ -87,9 +89,9 @@ func (s *step) checkRows() error {
 	}
 
 	switch {
-	case s.Kind == kindSource, definition.IsTableKind(s.Kind):
+	case s.Kind == definition.KindSource, definition.IsTableKind(s.Kind):
 		// These steps are made for rows.
-	case s.Kind != kindFold || s.hasTimer:
+	case s.Kind != definition.KindFold || s.hasTimer:
 		return fmt.Errorf("step %q needs event time, which the rows from step %q lack; use Regroup, JoinTables, Lookup or a Fold "+
 			"without timers, or read the events with From", s.Name, s.Inputs[i].From)
 	case s.InOrder:
@@ -147,7 +149,7 @@ func (t table) update(k *call.Key, last string, value any, present bool) (string
 
 // latest is Latest without its types.
 func latest(name string, in keyed, keys *keyType, valueType reflect.Type, isDeleted func(any) bool) table {
-	s := newKeyedStep(in.usage.consume("Latest"), name, kindLatest, keys.goType)
+	s := newKeyedStep(in.usage.consume("Latest"), name, definition.KindLatest, keys.goType)
 	readers := in.connect(s, true)
 	result := s.resultTable("Latest", keys, valueType, in.codec)
 	result.keyCodec = in.keyCodec
@@ -258,13 +260,13 @@ func (l *latestStep) warnOfRevivals(fold recordFold) recordFold {
 
 // takesSequences reports whether the step's links say from which key of a fold an event stems. A lookup only passes that on.
 func (s *step) takesSequences() bool {
-	return s.followsFold && (s.Kind == kindLatest || s.Kind == kindLookup)
+	return s.followsFold && (s.Kind == definition.KindLatest || s.Kind == definition.KindLookup)
 }
 
 // sequenceOf returns the value of format.StreamSequence for a result, which is empty if no fold has ordered it.
-func (c *fanOut) sequenceOf(result event) []byte {
-	if c.step.Kind == kindFold {
-		return rows.SequenceOf(c.step.Name, result.Key)
+func sequenceOf(sender *step, c *fanOut, result event) []byte {
+	if sender.Kind == definition.KindFold {
+		return rows.SequenceOf(sender.Name, result.Key)
 	}
 	return []byte(c.sequence)
 }
@@ -278,7 +280,7 @@ func lookup(name string, events keyed, t table, types joinTypes) untyped {
 	j := events.usage.consume("Lookup")
 	j.consumeAlso(t.usage, "Lookup")
 	sender := t.senderFor(name, "-table")
-	s := newKeyedStep(j, name, kindLookup, types.key)
+	s := newKeyedStep(j, name, definition.KindLookup, types.key)
 
 	readers := events.link(s, leftSide, true)
 	s.awaitTable()
@@ -330,9 +332,9 @@ func storeRow(k *call.Key, record *kgo.Record) error {
 // tableOperation is what Regroup, Top and JoinTables share. Each begins with a step that finds the group or foreign key of each row.
 // Total has only their last step.
 type tableOperation struct {
-	job            *Job
+	job            *jobGraph
 	function, name string
-	options        stepOptions
+	options        settings
 	in             table
 	ref            refFunc
 
@@ -343,13 +345,12 @@ type tableOperation struct {
 }
 
 // begin starts an operation on t, and records the mistakes in its arguments.
-func (t table) begin(function, name string, hasFunctions bool, options []StepOption) *tableOperation {
+func (t table) begin(function, name string, hasFunctions bool, options settings) *tableOperation {
 	j := t.usage.consume(function)
 	j.require(hasFunctions, function+" "+name, "a function")
-	op := &tableOperation{job: j, function: function, name: name, options: j.readOptions(name, options), in: t}
-	if len(op.options.collections) > 0 {
-		j.failf("step %q: Collections: only a Fold has collections", name)
-	}
+	options.check(j, name)
+	op := &tableOperation{job: j, function: function, name: name, options: options, in: t}
+	refuseCollections(j, name, len(options.collections))
 	return op
 }
 

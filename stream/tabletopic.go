@@ -27,36 +27,43 @@ import (
 
 // This file reads tables from the user's topics, and writes them there.
 
-// tableTopic is a topic that holds a table.
+// tableTopic is a table's topic together with its place in the graph.
 type tableTopic struct {
+	topicTable
+	shared *step // reads it for To and Rows; nil until one is called
+}
+
+// topicTable is a topic that holds a table. It converts between the topic's records and the changes of rows.
+type topicTable struct {
 	name     string
 	isOutput bool
 	keys     *keyType
 	keyCodec *coding.Codec
 	values   *coding.Rows
-	shared   *step // reads it for To and Rows; nil until one is called
 
 	hasNaturalKeys bool // keyCodec is the default
 	newestWins     bool
 }
 
 // newTableTopic registers a topic that a table is read from or written to. keyCodec may be nil.
-func (j *Job) newTableTopic(operation, name string, keys *keyType, keyCodec, codec *coding.Codec) *tableTopic {
+func (j *jobGraph) newTableTopic(operation, name string, keys *keyType, keyCodec, codec *coding.Codec) *tableTopic {
 	j.checkTopic(operation, name)
 	codec = j.bind(codec, name, false)
-	t := &tableTopic{name: name, keys: keys, keyCodec: j.bind(keyCodec, name, true), values: coding.NewTopicRows(codec)}
+	t := new(tableTopic)
+	t.topicTable = topicTable{name: name, keys: keys, keyCodec: j.bind(keyCodec, name, true), values: coding.NewTopicRows(codec)}
 	if keyCodec == nil || keyCodec.IsNaturalKey { // a table can also inherit the default, from ByDecodedKey
 		t.keyCodec = j.naturalKey(keys.goType, operation+" "+name, "set TableTopic.KeyCodec")
 		t.hasNaturalKeys = true
 	}
 
-	j.tableTopics = append(j.tableTopics, t)
+	j.tableTopics = append(j.tableTopics, &t.topicTable)
 	j.knownCodecs = append(j.knownCodecs, codec)
 	return t
 }
 
-func (j *Job) fromTable(name string, keys *keyType, valueType reflect.Type, keyCodec, codec *coding.Codec) table {
+func (j *jobGraph) fromTable(name string, keys *keyType, valueType reflect.Type, keyCodec, codec *coding.Codec, newestWins bool) table {
 	topic := j.newTableTopic("FromTable", name, keys, keyCodec, cmp.Or(codec, coding.Default(valueType)))
+	topic.newestWins = newestWins
 	return table{usage: j.newUsage("FromTable"), keys: keys, keyCodec: keyCodec, values: topic.values, topic: topic}
 }
 
@@ -69,12 +76,12 @@ func (t table) senderFor(operation, suffix string) *step {
 }
 
 // addSender adds a step that emits the topic's rows, as a part of an operation, or of none.
-func (t *tableTopic) addSender(j *Job, name, operation string) *step {
+func (t *tableTopic) addSender(j *jobGraph, name, operation string) *step {
 	if t.newestWins {
 		return t.addNewest(j, name, operation)
 	}
 
-	s := j.newStep(name, kindSource)
+	s := j.newStep(name, definition.KindSource)
 	s.PartOf = operation
 	s.setKey(t.keys.goType)
 	t.setReader(s)
@@ -213,7 +220,7 @@ func (t *tableTopic) take(s *step, k *call.Key, record *kgo.Record) (row, error)
 
 // read returns the change in a record. With an error, that is a deletion, which has no key if that is at fault,
 // or if the row must stay.
-func (t *tableTopic) read(record *kgo.Record) (row, error) {
+func (t *topicTable) read(record *kgo.Record) (row, error) {
 	r, err := t.readKey(record)
 	if err != nil || record.Value == nil {
 		return r, err
@@ -259,7 +266,7 @@ func (t *tableTopic) read(record *kgo.Record) (row, error) {
 }
 
 // readKey returns the deletion of a record's row.
-func (t *tableTopic) readKey(record *kgo.Record) (row, error) {
+func (t *topicTable) readKey(record *kgo.Record) (row, error) {
 	r := row{kind: rows.Deleted, origin: rows.OriginOf(record.Partition)}
 	if t.newestWins {
 		r.written = uint64(max(record.Timestamp.UnixMilli(), 0))
@@ -321,7 +328,7 @@ func (t table) to(name string, keyCodec, codec *coding.Codec) {
 		s.SetTableKey(name, codecs.Identity(topic.keyCodec.Info))
 	}
 
-	t.rowsIn(s).subscribe(name, func(c *fanOut, e event, _ *branch) error {
+	t.rowsIn(s).subscribe(name, func(c *fanOut, e event, _ *node) error {
 		r := e.Value.(*row)
 		if r.kind == rows.Final { // the row keeps its value, which the topic already has
 			return nil
@@ -335,7 +342,7 @@ func (t table) to(name string, keyCodec, codec *coding.Codec) {
 }
 
 // record returns the record for a change. An empty encoding is not nil there, because that would mean no key or a tombstone.
-func (t *tableTopic) record(r *row) (*kgo.Record, error) {
+func (t *topicTable) record(r *row) (*kgo.Record, error) {
 	if err := r.decodeKey(t.keys); err != nil {
 		return nil, err
 	}

@@ -37,7 +37,12 @@ import (
 //
 // A TestDriver needs no cleanup and is not safe for concurrent use. It ignores [Source.IdleTimeout].
 type TestDriver struct {
-	job     *Job
+	driver jobDriver
+}
+
+// jobDriver is a stream.TestDriver without its typed functions. Call Start before any other method.
+type jobDriver struct {
+	job     *jobGraph
 	steps   []*step
 	drivers []*testdriver.Driver
 	now     time.Time // the default timestamp
@@ -51,20 +56,29 @@ type TestDriver struct {
 
 // NewTestDriver returns a driver with no state. It fails if the job's definition has mistakes.
 func NewTestDriver(j *Job) (*TestDriver, error) {
-	steps, specs, err := j.build()
-	if err != nil {
+	d := new(TestDriver)
+	if err := d.driver.start(&j.graph); err != nil {
 		return nil, err
 	}
-	d := &TestDriver{job: j, steps: steps, now: time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC), unread: make(map[string][]*kgo.Record)}
+	return d, nil
+}
+
+// start checks the job, and creates a driver for each of its steps.
+func (d *jobDriver) start(j *jobGraph) error {
+	steps, specs, err := j.build()
+	if err != nil {
+		return err
+	}
+	*d = jobDriver{job: j, steps: steps, now: time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC), unread: make(map[string][]*kgo.Record)}
 	d.misreads = misread.NewForTest()
 	for i, s := range steps {
 		driver, err := d.newStepDriver(s, specs[i])
 		if err != nil {
-			return nil, fmt.Errorf("stream: job %q: step %q: %w", j.name, s.Name, err)
+			return fmt.Errorf("stream: job %q: step %q: %w", j.name, s.Name, err)
 		}
 		d.drivers = append(d.drivers, driver)
 	}
-	return d, nil
+	return nil
 }
 
 // advanceKey is the key of the records that only move a source's time.
@@ -81,7 +95,7 @@ func forTestDriver(spec call.Spec) call.Spec {
 }
 
 // newStepDriver returns the driver of one step.
-func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver, error) {
+func (d *jobDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver, error) {
 	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
 	spec = forTestDriver(spec)
 
@@ -103,9 +117,7 @@ func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver,
 			return s.timeOf(record)
 		}
 	}
-	s.sampleSources(&spec, d.misreads)
-	s.sampleGroupings(&spec, d.misreads)
-	s.compareSides(&spec, d.misreads)
+	s.attachMonitor(&spec, d.misreads)
 
 	// At the end of the input, outputs get no timestamp after the wall clock, so that must be later than any event.
 	config := testdriver.Config{Inputs: s.InputTopics(), Start: time.Date(2200, time.January, 1, 0, 0, 0, 0, time.UTC)}
@@ -129,7 +141,7 @@ func Send[T any](d *TestDriver, topic string, values ...T) error {
 // SendEvents encodes events with the codec of a source, and passes them to [TestDriver.SendRecords]. An event's Time is the
 // timestamp of its record. If it is zero and the source has a [Source.Time], the timestamp is the result of that.
 func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
-	s, err := d.source(topic)
+	s, err := d.driver.source(topic)
 	if err != nil {
 		return err
 	}
@@ -145,7 +157,7 @@ func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 		}
 		records[i] = &kgo.Record{Topic: topic, Key: e.Key, Value: value, Timestamp: e.Time, Headers: e.Headers}
 		if e.Time.IsZero() && s.timeOf != nil {
-			e.Time = d.now
+			e.Time = d.driver.now
 			records[i].Timestamp, _ = s.timeOf(event{e.Value, e.Key, e.Time, e.Headers}) // the step gets the same error
 		}
 	}
@@ -154,7 +166,7 @@ func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 
 // SendRows encodes changes with the codecs of a [FromTable], and passes them to [TestDriver.SendRecords].
 func SendRows[K comparable, V any](d *TestDriver, topic string, changes ...Row[K, V]) error {
-	t, err := d.tableTopic(topic, false, reflect.TypeFor[K](), reflect.TypeFor[V]())
+	t, err := d.driver.tableTopic(topic, false, reflect.TypeFor[K](), reflect.TypeFor[V]())
 	if err != nil {
 		return err
 	}
@@ -176,6 +188,11 @@ func SendRows[K comparable, V any](d *TestDriver, topic string, changes ...Row[K
 // that cannot be decoded. A zero Timestamp means the time of the last [TestDriver.AdvanceTo], or else midnight UTC on
 // 1 January 2000. If a record is nil or not for a source, nothing is sent and the driver keeps running.
 func (d *TestDriver) SendRecords(records ...*kgo.Record) error {
+	return d.driver.SendRecords(records...)
+}
+
+// SendRecords implements stream.TestDriver.SendRecords.
+func (d *jobDriver) SendRecords(records ...*kgo.Record) error {
 	stamped := make(map[string][]*kgo.Record)
 	for i, record := range records {
 		if record == nil {
@@ -197,6 +214,11 @@ func (d *TestDriver) SendRecords(records ...*kgo.Record) error {
 // AdvanceTo moves the time of every source forward to t, as an event would. Results still wait for [Source.Wait] or
 // [Source.Grace], and for up to two milliseconds in each step.
 func (d *TestDriver) AdvanceTo(t time.Time) error {
+	return d.driver.AdvanceTo(t)
+}
+
+// AdvanceTo implements stream.TestDriver.AdvanceTo.
+func (d *jobDriver) AdvanceTo(t time.Time) error {
 	if t.Before(time.Unix(0, 0)) {
 		return fmt.Errorf("stream: AdvanceTo(%v): the time must not be before 1970", t)
 	}
@@ -209,7 +231,7 @@ func (d *TestDriver) AdvanceTo(t time.Time) error {
 	return d.advance(t)
 }
 
-func (d *TestDriver) advance(t time.Time) error {
+func (d *jobDriver) advance(t time.Time) error {
 	var records []*kgo.Record
 	for topic := range d.sources() {
 		records = append(records, &kgo.Record{Topic: topic, Key: []byte(advanceKey), Timestamp: t})
@@ -220,6 +242,11 @@ func (d *TestDriver) advance(t time.Time) error {
 
 // EndInput ends all sources as a bounded run does: all timers fire, and all windows close. Nothing can be sent afterwards.
 func (d *TestDriver) EndInput() error {
+	return d.driver.EndInput()
+}
+
+// EndInput implements stream.TestDriver.EndInput.
+func (d *jobDriver) EndInput() error {
 	returning, err := d.run(nil, true)
 	if err != nil {
 		return err
@@ -237,13 +264,13 @@ func (d *TestDriver) EndInput() error {
 // Results returns the events that the job has written to a topic since the last call, oldest first. It decodes them with
 // the codec of the first [Stream.To] for that topic and type, and fails if there is none. A tombstone has the zero value.
 func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) {
-	d.misreads.Conclude() // logs the misreads, which may explain unexpected results
-	i := slices.IndexFunc(d.job.codecs[topic], func(c *coding.Codec) bool { return c.ValueType == reflect.TypeFor[T]() })
+	d.driver.misreads.Conclude() // logs the misreads, which may explain unexpected results
+	i := slices.IndexFunc(d.driver.job.codecs[topic], func(c *coding.Codec) bool { return c.ValueType == reflect.TypeFor[T]() })
 	if i < 0 {
-		return nil, fmt.Errorf("stream: the job writes no %v to topic %s; its outputs are %q", reflect.TypeFor[T](), topic, slices.Sorted(maps.Keys(d.job.codecs)))
+		return nil, fmt.Errorf("stream: the job writes no %v to topic %s; its outputs are %q", reflect.TypeFor[T](), topic, slices.Sorted(maps.Keys(d.driver.job.codecs)))
 	}
-	codec := d.job.codecs[topic][i]
-	for _, r := range d.take(topic) {
+	codec := d.driver.job.codecs[topic][i]
+	for _, r := range d.driver.take(topic) {
 		value, err := decodeOutput(codec, r.Value)
 		if err != nil {
 			return nil, fmt.Errorf("stream: decoding a %v from topic %s: %w", codec.ValueType, topic, err)
@@ -267,13 +294,13 @@ func decodeOutput(codec *coding.Codec, data []byte) (any, error) {
 
 // ResultRows returns the changes that [Table.To] has written to a topic since the last call, oldest first.
 func ResultRows[K comparable, V any](d *TestDriver, topic string) (changes []Row[K, V], err error) {
-	d.misreads.Conclude() // as in Results
-	t, err := d.tableTopic(topic, true, reflect.TypeFor[K](), reflect.TypeFor[V]())
+	d.driver.misreads.Conclude() // as in Results
+	t, err := d.driver.tableTopic(topic, true, reflect.TypeFor[K](), reflect.TypeFor[V]())
 	if err != nil {
 		return nil, err
 	}
 
-	for _, record := range d.take(topic) {
+	for _, record := range d.driver.take(topic) {
 		r, err := t.read(record)
 		if err == nil {
 			err = r.decodeKey(t.keys)
@@ -287,7 +314,7 @@ func ResultRows[K comparable, V any](d *TestDriver, topic string) (changes []Row
 }
 
 // tableTopic returns the table of these types that the job reads from a topic or writes to it. The error lists the job's others.
-func (d *TestDriver) tableTopic(name string, isOutput bool, key, value reflect.Type) (*tableTopic, error) {
+func (d *jobDriver) tableTopic(name string, isOutput bool, key, value reflect.Type) (*topicTable, error) {
 	var others []string
 	for _, t := range d.job.tableTopics {
 		if t.isOutput != isOutput {
@@ -303,11 +330,21 @@ func (d *TestDriver) tableTopic(name string, isOutput bool, key, value reflect.T
 
 // Late returns the records that the job has written to JOB.late since the last call, oldest first.
 func (d *TestDriver) Late() []*kgo.Record {
+	return d.driver.Late()
+}
+
+// Late implements stream.TestDriver.Late.
+func (d *jobDriver) Late() []*kgo.Record {
 	return slices.DeleteFunc(d.take(d.job.lateTopic()), isAdvance) // a record from AdvanceTo can be late too, but is no event
 }
 
 // DeadLetters returns the causes of the dead letters since the last call, oldest first.
 func (d *TestDriver) DeadLetters() (causes []*flow.FoldError) {
+	return d.driver.DeadLetters()
+}
+
+// DeadLetters implements stream.TestDriver.DeadLetters.
+func (d *jobDriver) DeadLetters() (causes []*flow.FoldError) {
 	causes, d.deadLetters = d.deadLetters, nil
 	return causes
 }
@@ -315,17 +352,17 @@ func (d *TestDriver) DeadLetters() (causes []*flow.FoldError) {
 // Misreads returns what [Health.Misreads] would have after the records so far, if all of them were samples. The driver also
 // warns of each one in the default logger of log/slog, when results are read, the input ends or a step fails.
 func (d *TestDriver) Misreads() []Misread {
-	d.misreads.Conclude()
-	return misreadsOf(d.misreads, d.job.missedFields)
+	d.driver.misreads.Conclude()
+	return misreadsOf(d.driver.misreads, d.driver.job.missedFields)
 }
 
-func (d *TestDriver) take(topic string) []*kgo.Record {
+func (d *jobDriver) take(topic string) []*kgo.Record {
 	defer delete(d.unread, topic)
 	return d.unread[topic]
 }
 
 // sources returns the user's topics that the job reads, by name.
-func (d *TestDriver) sources() map[string]*source {
+func (d *jobDriver) sources() map[string]*source {
 	sources := make(map[string]*source)
 	for _, s := range d.steps {
 		for _, in := range s.direct {
@@ -337,7 +374,7 @@ func (d *TestDriver) sources() map[string]*source {
 	return sources
 }
 
-func (d *TestDriver) source(topic string) (*source, error) {
+func (d *jobDriver) source(topic string) (*source, error) {
 	sources := d.sources()
 	if sources[topic] == nil {
 		return nil, fmt.Errorf("stream: the job does not read topic %q; its sources are %q", topic, slices.Sorted(maps.Keys(sources)))

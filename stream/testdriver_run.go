@@ -32,7 +32,7 @@ const (
 )
 
 // runCycles runs the steps until no further record returns to a source.
-func (d *TestDriver) runCycles(sent recordsByTopic) error {
+func (d *jobDriver) runCycles(sent recordsByTopic) error {
 	limit := max(maxReturnsPerRecord*sent.count(), minReturnLimit)
 	for round := 0; ; round++ {
 		d.addArrivalAdvances(sent)
@@ -52,7 +52,7 @@ func (d *TestDriver) runCycles(sent recordsByTopic) error {
 
 // advanceByTimers advances from one timer to the next until shortly before end, so that what a timer feeds back has returned before
 // later ones fire.
-func (d *TestDriver) advanceByTimers(end time.Time) error {
+func (d *jobDriver) advanceByTimers(end time.Time) error {
 	pause := time.Millisecond
 	for d.err == nil {
 		due := int64(math.MaxInt64)
@@ -81,7 +81,7 @@ func (d *TestDriver) advanceByTimers(end time.Time) error {
 
 // addArrivalAdvances does for the sources with Source.ArrivalTime what the wall clock would: it moves them all to the latest time, and
 // far enough beyond that for each step to take its waiting events.
-func (d *TestDriver) addArrivalAdvances(sent recordsByTopic) {
+func (d *jobDriver) addArrivalAdvances(sent recordsByTopic) {
 	for _, records := range sent {
 		for _, r := range records {
 			d.latest = wait.Later(d.latest, r.Timestamp)
@@ -109,7 +109,7 @@ func (d *TestDriver) addArrivalAdvances(sent recordsByTopic) {
 
 // run gives each step its new records, and returns those that the job feeds back. One pass is enough, because senders come before
 // their receivers.
-func (d *TestDriver) run(sent recordsByTopic, end bool) (returning recordsByTopic, _ error) {
+func (d *jobDriver) run(sent recordsByTopic, end bool) (returning recordsByTopic, _ error) {
 	began := time.Now().Truncate(time.Millisecond)
 	returning = make(recordsByTopic)
 	for i := 0; i < len(d.steps) && d.err == nil; i++ {
@@ -139,7 +139,7 @@ func (d *TestDriver) run(sent recordsByTopic, end bool) (returning recordsByTopi
 }
 
 // takeInputs returns the new records of a step's sources or links.
-func (d *TestDriver) takeInputs(s *step, sent recordsByTopic) (records []*kgo.Record) {
+func (d *jobDriver) takeInputs(s *step, sent recordsByTopic) (records []*kgo.Record) {
 	for _, in := range s.Inputs {
 		if in.From == "" {
 			records = append(records, sent[in.Topic]...)
@@ -152,7 +152,7 @@ func (d *TestDriver) takeInputs(s *step, sent recordsByTopic) (records []*kgo.Re
 
 // feedBack returns an output as a record of its source. If its timestamp is a reading of the machine's clock since began, it stands for the
 // time of writing, which is the driver's.
-func (d *TestDriver) feedBack(output *kgo.Record, began time.Time) *kgo.Record {
+func (d *jobDriver) feedBack(output *kgo.Record, began time.Time) *kgo.Record {
 	if !output.Timestamp.Before(began) && !output.Timestamp.After(time.Now()) {
 		output.Timestamp = wait.Later(d.latest, d.now)
 	}

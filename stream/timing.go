@@ -35,7 +35,8 @@ func (s *step) policy(needs timeNeeds, layout definition.Step) (timing.Policy, e
 	if len(s.Links) > 0 {
 		linkDelay = needs.linkDelay
 	}
-	return timing.Step(s.timeInput(), s.mode(needs, layout), linkDelay, s.admits)
+	isAdmitted := func(record *kgo.Record, own, place int64) bool { return s.admits(record, own, place) }
+	return timing.Step(s.timeInput(), s.mode(needs, layout), linkDelay, isAdmitted)
 }
 
 // mode chooses when the step folds an event: at once, or when its time has come. layout can differ from the step after a deploy.
@@ -45,10 +46,10 @@ func (s *step) mode(needs timeNeeds, layout definition.Step) timing.Mode {
 		return timing.Expiring{Keep: needs.keep}
 	case layout.InOrder:
 		// The layout stays in order after the user has added AnyOrder. A join goes on sorting, because its order is not the user's choice.
-		return timing.Sorted{Draining: !s.InOrder && s.Kind != kindJoin, KeepsClosed: needs.keepsClosed}
+		return timing.Sorted{Draining: !s.InOrder && s.Kind != definition.KindJoin, KeepsClosed: needs.keepsClosed}
 	case needs.dependsOnOrder && s.holdsDelayed(layout): // only delayed events wait, so that replays agree on them
 		return timing.Holding{}
-	case s.Kind == kindSource: // it has no timers, and its link delay already holds the time back by the grace period
+	case s.Kind == definition.KindSource: // it has no timers, and its link delay already holds the time back by the grace period
 		return timing.Arrival{InTimers: s.grace()}
 	}
 	return timing.Arrival{InTimers: layout.TimerOffset(), KeepsClosed: needs.keepsClosed}
@@ -57,7 +58,7 @@ func (s *step) mode(needs timeNeeds, layout definition.Step) timing.Mode {
 // keepsDeadlines reports whether the step is a fold with timers behind Source.ArrivalTime, or passes single events on to one.
 // Keeping a deadline moves all earlier events of the key, so no source may have event times of its own.
 func (s *step) keepsDeadlines() bool {
-	passesEvents := s.Kind == kindSource || s.Kind == kindFold || s.Kind == kindLookup || s.Kind == kindAsOf
+	passesEvents := s.Kind == definition.KindSource || s.Kind == definition.KindFold || s.Kind == definition.KindLookup || s.Kind == definition.KindAsOf
 	hasOnlyArrivalTime := s.origins.haveArrivalTime && !s.origins.lackArrivalTime
 	if !hasOnlyArrivalTime || !passesEvents || s.EmitsRows {
 		return false

@@ -178,10 +178,10 @@ func (p timingPlan) addOperation(j *Job, keyed func(topic string) Keyed[string, 
 // describe returns a line for each step of the job: when it is new, in a test driver, and after earlier versions have stored their layouts.
 func (p timingPlan) describe(t *testing.T) (lines []string) {
 	j := p.job()
-	description, err := j.describe()
+	description, err := j.graph.describe()
 	require.NoError(t, err, p)
 
-	steps := j.activeSteps()
+	steps := j.graph.activeSteps()
 	traits := map[string]definition.Traits{}
 	for _, s := range steps {
 		traits[s.Name] = s.traits()
@@ -193,7 +193,7 @@ func (p timingPlan) describe(t *testing.T) (lines []string) {
 	otherOrder.follower = "fold" // it makes a join sort its events
 
 	for _, earlier := range []timingPlan{p, otherGrace, otherOrder} {
-		stored, err := earlier.job().describe()
+		stored, err := earlier.job().graph.describe()
 		require.NoError(t, err, earlier)
 		continued, err := description.WithStoredLayout(stored, traits)
 		if err != nil {

@@ -34,18 +34,24 @@ import (
 // Stored rows are not ranked again, so a change of n, or of what group or score return, needs a new name. The job refuses another
 // n, and a change of the scores between integers, floats and strings.
 func Top[K, G comparable, V any, S cmp.Ordered](name string, t Table[K, V], n int, group func(K, V) (G, bool), score func(V) S) Table[G, []Row[K, V]] {
-	op := t.table.begin("Top", name, group != nil && score != nil, nil)
+	op := t.table.begin("Top", name, group != nil && score != nil, settings{})
 	op.setTypes(keyTypeOf[G](), eraseRef(group), reflect.TypeFor[[]Row[K, V]](), nil)
-	r := &ranking{tableOperation: op, n: n, score: func(value any) any { return score(coding.As[V](value)) }, newList: typedRows[K, V]}
-	return Table[G, []Row[K, V]]{table: r.addSteps(reflect.TypeFor[S]())}
+	scoreOf := func(value any) any { return score(coding.As[V](value)) }
+	return Table[G, []Row[K, V]]{table: op.top(n, reflect.TypeFor[S](), scoreOf, typedRows[K, V])}
 }
 
-func typedRows[K comparable, V any](untyped []row) any {
-	list := make([]Row[K, V], len(untyped))
-	for i := range untyped {
-		list[i] = typedRow[K, V](&untyped[i])
+func typedRows[K comparable, V any](ranked []row) any {
+	list := make([]Row[K, V], len(ranked))
+	for i := range ranked {
+		list[i] = typedRow[K, V](&ranked[i])
 	}
 	return list
+}
+
+// top adds the steps of a Top. newList turns a group's first rows into the group's value.
+func (op *tableOperation) top(n int, scoreType reflect.Type, score func(value any) any, newList func([]row) any) table {
+	r := &ranking{tableOperation: op, n: n, score: score, newList: newList}
+	return r.addSteps(scoreType)
 }
 
 const rankedName = "ranked"

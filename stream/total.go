@@ -36,19 +36,20 @@ var ErrDeleteKey = errors.New("stream: ErrDeleteKey deletes a key only if the fu
 // instead, and changes no row, unless it comes from [Table.Rows]. Events that arrive together can share one update. So an event
 // that makes the aggregate too large is no failure if a later one of them shrinks it again.
 func Total[K comparable, T, A any](name string, in Keyed[K, T], add func(A, Event[T]) (A, error), options ...StepOption) Table[K, A] {
-	op := in.keyed.begin("Total", name, add != nil, options)
+	op := in.keyed.begin("Total", name, add != nil, readOptions(options))
 	op.setTypes(keyTypeOf[K](), nil, reflect.TypeFor[A](), codecOf[A](op.options))
-	return Table[K, A]{table: op.total(in.keyed, func(sum any, e event) (any, error) { return add(coding.As[A](sum), typedEvent[T](e)) })}
+	return Table[K, A]{table: op.total(in.keyed, ErrDeleteKey, func(sum any, e event) (any, error) { return add(coding.As[A](sum), typedEvent[T](e)) })}
 }
 
 // begin is table.begin for an operation that reads events, and so has no input table.
-func (in keyed) begin(function, name string, hasFunctions bool, options []StepOption) *tableOperation {
+func (in keyed) begin(function, name string, hasFunctions bool, options settings) *tableOperation {
 	return table{usage: in.usage}.begin(function, name, hasFunctions, options)
 }
 
 // total adds the step of a Total. Its state is each key's encoded aggregate, so an add that fails cannot leave a trace there.
-func (op *tableOperation) total(in keyed, add func(sum any, e event) (any, error)) table {
-	result := op.newResult(kindTotal, in.codec)
+// add returns errDeleteKey to delete its key.
+func (op *tableOperation) total(in keyed, errDeleteKey error, add func(sum any, e event) (any, error)) table {
+	result := op.newResult(definition.KindTotal, in.codec)
 	result.keyCodec = in.keyCodec
 	result.storesRows(func(state codecs.Pointer) string { return state.(*rows.Stored).Value })
 	s := result.step
@@ -62,7 +63,7 @@ func (op *tableOperation) total(in keyed, add func(sum any, e event) (any, error
 		}
 
 		sum.value, err = add(sum.value, e)
-		sum.isDeleted = errors.Is(err, ErrDeleteKey)
+		sum.isDeleted = errors.Is(err, errDeleteKey)
 		if sum.isDeleted {
 			sum.value = nil
 			return nil

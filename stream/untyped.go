@@ -16,7 +16,12 @@ import (
 // the user's package, so the exported generic functions only convert values and call the code here.
 
 // event is an Event of any type. A nil Value stands for the zero value.
-type event = Event[any]
+type event struct {
+	Value   any
+	Key     []byte
+	Time    time.Time
+	Headers []kgo.RecordHeader
+}
 
 func withValue(e event, value any) event { return event{value, e.Key, e.Time, e.Headers} }
 
@@ -79,31 +84,50 @@ type input struct {
 type reader func(in input) (e event, keep bool, err error)
 
 // applyFunc passes what it makes of an event to next.push, or to c.records.
-type applyFunc func(c *fanOut, e event, next *branch) error
+type applyFunc func(c *fanOut, e event, next *node) error
 
 // branch is the part of a stream that one step computes. A merged stream has several.
 type branch struct {
-	step      *step
-	previous  *branch   // nil for the results of the step itself
-	apply     applyFunc // gets the events of previous
-	next      []*branch // only those with consumers, so that a step does not compute what only direct readers need
-	consumers []string  // the outputs and links that its events can reach
-
-	operation atomic.Pointer[string] // see call.Delivery; nil until apply has failed, because successes only matter then
+	node
+	step *step
 
 	sourceCodec *coding.Codec // has decoded the values from fanOut.original; nil if an operation has replaced them
 	keyType     reflect.Type  // of which Event.Key is the encoding; nil if that is the key of a source's record
 	keyCodec    *coding.Codec // has decoded those keys from a topic, and is the default for writing them; may be nil
 }
 
-// subscribe passes the events of b to an operation that writes them to a topic.
-func (b *branch) subscribe(topic string, write applyFunc) {
-	for b := (&branch{previous: b, apply: write}); b != nil; b = b.previous {
-		if b.consumers == nil && b.previous != nil { // a branch is computed only from its first consumer on
-			b.previous.next = append(b.previous.next, b)
+// then returns a new branch of the same step. Its events are what apply makes of the events of b.
+func (b *branch) then(apply applyFunc) *branch {
+	next := &branch{step: b.step}
+	next.follow(&b.node, apply)
+	return next
+}
+
+// node is one stateless operation in the tree behind a step. The zero value is a root, which stands for the
+// step's own results.
+type node struct {
+	previous  *node     // nil for the results of the step itself
+	apply     applyFunc // gets the events of previous
+	next      []*node   // only those with consumers, so that a step does not compute what only direct readers need
+	consumers []string  // the outputs and links that its events can reach
+
+	operation atomic.Pointer[string] // see call.Delivery; nil until apply has failed, because successes only matter then
+}
+
+// follow makes n apply an operation to the events of previous.
+func (n *node) follow(previous *node, apply applyFunc) {
+	n.previous = previous
+	n.apply = apply
+}
+
+// subscribe passes the events of n to an operation that writes them to a topic.
+func (n *node) subscribe(topic string, write applyFunc) {
+	for n := (&node{previous: n, apply: write}); n != nil; n = n.previous {
+		if n.consumers == nil && n.previous != nil { // a node is computed only from its first consumer on
+			n.previous.next = append(n.previous.next, n)
 		}
-		if !slices.Contains(b.consumers, topic) {
-			b.consumers = append(b.consumers, topic)
+		if !slices.Contains(n.consumers, topic) {
+			n.consumers = append(n.consumers, topic)
 		}
 	}
 }
@@ -123,7 +147,9 @@ func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, appl
 		derived.codec = coding.Derive(t, s.codec)
 	}
 	for _, b := range s.branches {
-		next := &branch{step: b.step, previous: b, apply: apply, keyType: b.keyType, keyCodec: b.keyCodec}
+		next := b.then(apply)
+		next.keyType = b.keyType
+		next.keyCodec = b.keyCodec
 		if operation == "Filter" { // only it leaves the values as the source has decoded them
 			next.sourceCodec = b.sourceCodec
 		}
@@ -134,7 +160,7 @@ func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, appl
 
 // deriveOne is like derive, for an operation with at most one result per event.
 func (s untyped) deriveOne(operation string, hasFunction bool, t reflect.Type, f func(event) (value any, keep bool, err error)) untyped {
-	derived := s.derive(operation, hasFunction, t, func(c *fanOut, e event, next *branch) error {
+	derived := s.derive(operation, hasFunction, t, func(c *fanOut, e event, next *node) error {
 		value, keep, err := f(e)
 		if err != nil || !keep {
 			return err

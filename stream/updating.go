@@ -45,8 +45,9 @@ const defaultUpdatingGrace = 24 * time.Hour
 //
 // The link to this step carries each event's value, so that a late one is whole in JOB.late. To save that traffic, [Map] the events to their keys first.
 func UpdatingCount[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Table[WindowKey[K], int64] {
-	s := newKeyedStep(in.keyed.usage.consume("UpdatingCount"), name, kindUpdatingCount, reflect.TypeFor[K]())
-	updatingStep{s, windowing.Windows(windows), newWindowKey[K]}.count(in.keyed)
+	s := beginUpdatingCount(name, in.keyed, reflect.TypeFor[K]())
+	u := updatingStep{s, windowing.Windows(windows), newWindowKey[K]}
+	u.count(in.keyed)
 	return newTable[WindowKey[K], int64](s, "UpdatingCount", nil)
 }
 
@@ -62,13 +63,9 @@ func UpdatingCount[K comparable, T any](name string, in Keyed[K, T], windows win
 // changes no row. Events that arrive together can share an update, as with [Total].
 func UpdatingAggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	merge func(A, A) A, options ...StepOption) Table[WindowKey[K], A] {
-	j := in.keyed.usage.consume("UpdatingAggregate")
-	j.require(add != nil, "UpdatingAggregate "+name, "the function add")
-	s := newKeyedStep(j, name, kindUpdatingAggregate, reflect.TypeFor[K]())
+	s := beginUpdatingAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)
 	codec, collections := applyOptions[A](s, options)
-	if len(collections) > 0 {
-		j.failf("step %q: Collections: only a Fold has collections", name)
-	}
+	refuseCollections(s.job, name, len(collections))
 
 	a := windowing.Aggregation[codecs.Pointer]{Codec: codec, Add: eraseAdd(add)}
 	if merge != nil {
@@ -77,8 +74,9 @@ func UpdatingAggregate[K comparable, T, A any](name string, in Keyed[K, T], wind
 		}
 	}
 	valueOf := func(p codecs.Pointer) any { return codecs.Value[A](p) }
-	updatingStep{s, windowing.Windows(windows), newWindowKey[K]}.aggregate(in.keyed, a, reflect.TypeFor[T](), valueOf)
-	return newTable[WindowKey[K], A](s, "UpdatingAggregate", optionCodec[A](s, options))
+	u := updatingStep{s, windowing.Windows(windows), newWindowKey[K]}
+	u.aggregate(in.keyed, a, reflect.TypeFor[T](), valueOf)
+	return newTable[WindowKey[K], A](s, "UpdatingAggregate", codecOf[A](readOptions(options)))
 }
 
 // newWindowKey uses UTC, because a key has no zone once it has crossed a link.
@@ -88,7 +86,20 @@ func newWindowKey[K comparable](encodedKey string, start, end time.Time) (any, e
 }
 
 func (s *step) hasUpdatingWindows() bool {
-	return s.Kind == kindUpdatingCount || s.Kind == kindUpdatingAggregate
+	return s.Kind == definition.KindUpdatingCount || s.Kind == definition.KindUpdatingAggregate
+}
+
+// beginUpdatingCount adds the step of a stream.UpdatingCount.
+func beginUpdatingCount(name string, in keyed, key reflect.Type) *step {
+	return newKeyedStep(in.usage.consume("UpdatingCount"), name, definition.KindUpdatingCount, key)
+}
+
+// beginUpdatingAggregate adds the step of a stream.UpdatingAggregate. The caller applies the options, which needs the type
+// of the state, and then completes the step.
+func beginUpdatingAggregate(name string, in keyed, key reflect.Type, hasFunction bool) *step {
+	j := in.usage.consume("UpdatingAggregate")
+	j.require(hasFunction, "UpdatingAggregate "+name, "the function add")
+	return newKeyedStep(j, name, definition.KindUpdatingAggregate, key)
 }
 
 // updatingStep builds the step of an UpdatingCount or UpdatingAggregate.

@@ -19,9 +19,9 @@ const defaultWait = 5 * time.Second
 // without timers closes nothing, and takes a delayed event after the others.
 func (s *step) dependsOnTime() bool {
 	switch s.Kind {
-	case kindSource, kindUpdatingCount, kindUpdatingAggregate:
+	case definition.KindSource, definition.KindUpdatingCount, definition.KindUpdatingAggregate:
 		return false
-	case kindFold:
+	case definition.KindFold:
 		mergesInputs := s.InOrder && s.countEventInputs() > 1
 		// A step with AnyOrder cannot store events. In one log, a wait would let them overtake the timers that they otherwise follow.
 		timersFollowLog := !s.InOrder && len(s.direct) == 1
@@ -36,7 +36,7 @@ func (s *step) countEventInputs() int {
 	for _, sender := range s.senders {
 		switch {
 		case sender.EmitsRows: // rows have no event time
-		case sender.Kind == kindLookup:
+		case sender.Kind == definition.KindLookup:
 			n += sender.countEventInputs()
 		default:
 			n++
@@ -87,7 +87,7 @@ func (s *step) timeInput() timing.Input {
 	mustSort := s.InOrder && s.tiesFixed
 	keepsLogOrder := !mustSort && len(s.Inputs) == 1
 	links := s.waitingLinks()
-	if keepsLogOrder && s.Kind == kindFold { // a table would sort its results, and so keep an earlier state
+	if keepsLogOrder && s.Kind == definition.KindFold { // a table would sort its results, and so keep an earlier state
 		links = slices.DeleteFunc(links, func(link string) bool { return s.receivers[link].isTable })
 	}
 
@@ -148,7 +148,7 @@ func (s *step) liveAge() (age time.Duration) {
 	}
 
 	for _, sender := range s.senders {
-		if sender.Kind != kindSource { // a source holds back only its time, and not its events
+		if sender.Kind != definition.KindSource { // a source holds back only its time, and not its events
 			age = max(age, delays[sender])
 		}
 	}

@@ -15,11 +15,12 @@ import (
 	"github.com/kafkafence/persistence/internal/values/cdc"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/jsoncompat"
+	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/misread"
 )
 
 // logWarnings reports the parts of a job that are right only for some inputs or functions.
-func (j *Job) logWarnings(log *slog.Logger) {
+func (j *jobGraph) logWarnings(log *slog.Logger) {
 	j.missedFields.LogTo(log)
 
 	for topic, codecs := range j.codecs {
@@ -40,7 +41,7 @@ func (j *Job) logWarnings(log *slog.Logger) {
 
 		// An AsOf sorts its rows by time, so it can keep an earlier state of a fold that emits out of time order.
 		keepsLogOrder := len(s.direct) == 1 && s.source.grace == 0 && s.source.wait == 0
-		if s.Kind != kindFold || s.InOrder || keepsLogOrder {
+		if s.Kind != definition.KindFold || s.InOrder || keepsLogOrder {
 			continue
 		}
 		for _, link := range s.Links {
@@ -50,6 +51,13 @@ func (j *Job) logWarnings(log *slog.Logger) {
 			}
 		}
 	}
+}
+
+// attachMonitor makes the step's spec show samples of its records and keys to a monitor of misreads.
+func (s *step) attachMonitor(spec *call.Spec, monitor *misread.Monitor) {
+	s.sampleSources(spec, monitor)
+	s.sampleGroupings(spec, monitor)
+	s.compareSides(spec, monitor)
 }
 
 // sampleSources makes the step's spec show samples of the user's topics to a monitor. It takes events on arrival, because
@@ -171,9 +179,9 @@ func (s *step) logResultDelay(log *slog.Logger) {
 
 	log = log.With("step", s.Name, "wait", s.resultDelay)
 	switch {
-	case s.Kind == kindJoin && later == nil:
+	case s.Kind == definition.KindJoin && later == nil:
 		log.Info("events without a partner are emitted only after a wait for the range of their join")
-	case s.Kind == kindJoin:
+	case s.Kind == definition.KindJoin:
 		log.Info("later steps wait for the range of a join, because events without a partner are emitted only then; "+
 			"if they need only the pairs, use Join", "later_steps", later)
 	case later != nil:

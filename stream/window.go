@@ -35,20 +35,17 @@ type Windowed[K comparable, A any] struct {
 // An event that is delayed beyond that wait is late if one of its windows has closed, or if it may belong to a closed session.
 // A key remembers its last session for one more gap. For counts that wait for nothing, see [UpdatingCount].
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
-	j := in.keyed.usage.consume("Count")
-	s := newKeyedStep(j, name, kindCount, reflect.TypeFor[K]())
-	newCount := func(windows windowing.Windows, _ definition.Format) (windowing.Operation, windowing.Fold, error) {
-		output := func(k *call.Key, r windowing.Result[int64], at int64) error {
-			key, err := keys.Decode[K](r.Key)
-			if err != nil {
-				return err
-			}
-			return s.publishWindow(k, Windowed[K, int64]{key, r.Start, r.End, r.Value}, r.Key, r.End, at)
+	s := beginCount(name, in.keyed, reflect.TypeFor[K]())
+	output := func(k *call.Key, r windowing.Result[int64], at int64) error {
+		key, err := keys.Decode[K](r.Key)
+		if err != nil {
+			return err
 		}
-		return windowing.Count(windowing.Aggregation[int64]{Windows: windows, Output: output, Exact: s.expectsDelays()})
+		return s.publishWindow(k, Windowed[K, int64]{key, r.Start, r.End, r.Value}, r.Key, r.End, at)
 	}
-	s.aggregateWindows(in.keyed.connect(s, false), windowing.Windows(windows), newCount)
-	return Stream[Windowed[K, int64]]{untyped: results(s, j.newUsage("Count"), coding.Default(reflect.TypeFor[Windowed[K, int64]]()))}
+
+	counts := completeCount(s, in.keyed, windowing.Windows(windows), output, reflect.TypeFor[Windowed[K, int64]]())
+	return Stream[Windowed[K, int64]]{untyped: counts}
 }
 
 // Aggregate is like [Count], but computes any value. add returns the aggregate with the event added, and may modify it in
@@ -63,16 +60,9 @@ func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Wind
 // that event may pass if a later one repairs the aggregate.
 func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	options ...StepOption) Stream[Windowed[K, A]] {
-	j := in.keyed.usage.consume("Aggregate")
-	j.require(add != nil, "Aggregate "+name, "the function")
-	s := newKeyedStep(j, name, kindAggregate, reflect.TypeFor[K]())
+	s := beginAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)
 	codec, collections := applyOptions[A](s, options)
-	if len(collections) > 0 {
-		j.failf("step %q: Collections: only a Fold has collections", name)
-	}
-	if windowing.Windows(windows).AreSessions() && !s.InOrder {
-		j.failf("step %q: AnyOrder: an event could connect two sessions, whose aggregates cannot be merged; remove the option", name)
-	}
+	refuseCollections(s.job, name, len(collections))
 
 	a := windowing.Aggregation[codecs.Pointer]{Codec: codec, Add: eraseAdd(add)}
 	a.Output = func(k *call.Key, r windowing.Result[codecs.Pointer], at int64) error {
@@ -82,9 +72,8 @@ func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows wind
 		}
 		return s.publishWindow(k, Windowed[K, A]{key, r.Start, r.End, codecs.Value[A](r.Value)}, r.Key, r.End, at)
 	}
-	readers := in.keyed.connect(s, true)
-	s.aggregateWindows(readers, windowing.Windows(windows), s.newAggregate(a, readers, reflect.TypeFor[T]()))
-	return Stream[Windowed[K, A]]{untyped: results(s, j.newUsage("Aggregate"), coding.Composite(reflect.TypeFor[Windowed[K, A]](), s.stateCodec))}
+	aggregates := completeAggregate(s, in.keyed, windowing.Windows(windows), a, reflect.TypeFor[T](), reflect.TypeFor[Windowed[K, A]]())
+	return Stream[Windowed[K, A]]{untyped: aggregates}
 }
 
 // eraseAdd converts the user's add for package windowing, which holds each aggregate behind a pointer.
@@ -98,13 +87,47 @@ func eraseAdd[T, A any](add func(A, Event[T]) (A, error)) func(codecs.Pointer, w
 	}
 }
 
+// beginCount adds the step of a stream.Count.
+func beginCount(name string, in keyed, key reflect.Type) *step {
+	return newKeyedStep(in.usage.consume("Count"), name, definition.KindCount, key)
+}
+
+// completeCount connects a step from beginCount to its input, and returns its results. output must call
+// publishWindow.
+func completeCount(s *step, in keyed, windows windowing.Windows,
+	output func(*call.Key, windowing.Result[int64], int64) error, result reflect.Type) untyped {
+	newCount := func(windows windowing.Windows, _ definition.Format) (windowing.Operation, windowing.Fold, error) {
+		return windowing.Count(windowing.Aggregation[int64]{Windows: windows, Output: output, Exact: s.expectsDelays()})
+	}
+	s.aggregateWindows(in.connect(s, false), windows, newCount)
+	return results(s, s.job.newUsage("Count"), coding.Default(result))
+}
+
+// beginAggregate adds the step of a stream.Aggregate. The caller applies the options, which needs the type
+// of the state, and then completes the step.
+func beginAggregate(name string, in keyed, key reflect.Type, hasFunction bool) *step {
+	j := in.usage.consume("Aggregate")
+	j.require(hasFunction, "Aggregate "+name, "the function")
+	return newKeyedStep(j, name, definition.KindAggregate, key)
+}
+
+// completeAggregate connects a step from beginAggregate to its input, and returns its results. The aggregation
+// has a codec, Add, and an Output that calls publishWindow.
+func completeAggregate(s *step, in keyed, windows windowing.Windows, a windowing.Aggregation[codecs.Pointer],
+	eventType, result reflect.Type) untyped {
+	if windows.AreSessions() && !s.InOrder {
+		s.job.failf("step %q: AnyOrder: an event could connect two sessions, whose aggregates cannot be merged; remove the option", s.Name)
+	}
+
+	readers := in.connect(s, true)
+	s.aggregateWindows(readers, windows, s.newAggregate(a, readers, eventType))
+	return results(s, s.job.newUsage("Aggregate"), coding.Composite(result, s.stateCodec))
+}
+
 // newWindowsFunc returns an aggregation for windows that have their grace period.
 type newWindowsFunc func(windowing.Windows, definition.Format) (windowing.Operation, windowing.Fold, error)
 
-// newAggregate completes an aggregation that has a codec, Add and Output. Inlined into its generic caller, its closures would be
-// compiled again for each of a user's types.
-//
-//go:noinline
+// newAggregate completes an aggregation that has a codec, Add and Output.
 func (s *step) newAggregate(partial windowing.Aggregation[codecs.Pointer], readers map[string]reader, eventType reflect.Type) newWindowsFunc {
 	partial.ImmutableEvents = codecs.ReferencesOf(eventType) == nil
 
