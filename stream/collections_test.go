@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 )
 
@@ -26,7 +27,7 @@ func TestChangesOfACollection(t *testing.T) {
 	describe := func(maps ...flow.Collection) definition.Description {
 		j := NewJob("j", Config{})
 		Fold("f", ByRecordKey(From(j, "in", Source[int]{})), func(*Key[string, int, int], Event[int]) error { return nil }, nil, Collections(maps...)).To("out", nil, nil)
-		d, err := j.graph.describe()
+		d, err := assemble.Describe(&j.graph)
 		require.NoError(t, err)
 		return d
 	}

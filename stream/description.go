@@ -9,8 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/values/shape"
-	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 )
@@ -109,53 +108,11 @@ type Encoding struct {
 
 // Describe validates the job and describes it, without connecting. The error lists all mistakes in the definition.
 func (j *Job) Describe() (Description, error) {
-	d, err := j.graph.describe()
+	d, err := assemble.Describe(&j.graph)
 	if err != nil {
 		return Description{}, err
 	}
 	return mirror[Description](d), nil
-}
-
-// describe is Describe with the internal type. The result shares no memory with the job.
-func (j *jobGraph) describe() (definition.Description, error) {
-	steps, _, err := j.build()
-	if err != nil {
-		return definition.Description{}, err
-	}
-
-	d := definition.Description{
-		Job: j.name, LateTopic: j.lateTopic(), Bounded: j.config.Bounded,
-		LinkRetention: j.config.LinkRetention, Partitions: j.config.Partitions, Replication: j.config.Replication,
-	}
-	if j.config.DeadLetters {
-		d.DeadLetterTopic = j.deadLetterTopic()
-	}
-	for _, s := range steps {
-		described := s.Step
-		described.SetTables(s.describeTables())
-		described.WaitsForTime = s.waitsForTime()
-		if s.source != nil {
-			described.IdleTimeout = new(s.source.idleTimeout)
-		}
-		d.Steps = append(d.Steps, described)
-	}
-	return d.Clone(), nil
-}
-
-// waitsForTime returns Step.WaitsForTime: whether some results come only when the time of all inputs advances.
-func (s *step) waitsForTime() bool {
-	switch s.Kind {
-	case definition.KindSource, definition.KindUpdatingCount, definition.KindUpdatingAggregate:
-		return false
-	case definition.KindJoin:
-		return s.InOrder || !s.isInnerJoin() // only time shows that an event has no partner
-	case definition.KindFold:
-		// In one log, an event advances the time itself, and the default wait ends on the wall clock.
-		readsOneLog := s.source != nil && len(s.Inputs) == 1
-		needsLaterEvents := !readsOneLog || s.source.grace > 0 || s.source.wait > 0
-		return s.hasTimer || (s.InOrder && needsLaterEvents)
-	}
-	return !definition.IsTableKind(s.Kind)
 }
 
 // ErrNoDescription means that a job has never run in the cluster, or that its topic JOB.definition was deleted.
@@ -180,48 +137,6 @@ func mirror[To any](from any) (to To) {
 	data, _ := json.Marshal(from) // all of these types survive JSON
 	_ = json.Unmarshal(data, &to)
 	return to
-}
-
-// encodingOf describes a codec, and records a mistake if it would lose data.
-func encodingOf(s *step, codec *coding.Codec, remedy string) *definition.Encoding {
-	s.job.checkCodec(fmt.Sprintf("step %q", s.Name), codec)
-	codec = codec.ForStorage()
-	s.job.uses.stored = append(s.job.uses.stored, codec)
-
-	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
-	e.SetSchema(codec.Info)
-	if codec.IsDebezium {
-		e.SetDebezium()
-	}
-
-	// JSON has no schema, so the definition lists its fields instead, by which a deploy can check a changed type.
-	if e.Codec == coding.PlainJSON.ID() {
-		s.jsonTypes = append(s.jsonTypes, codec.ValueType)
-		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)
-		e.Numbers = shape.Numbers(codec.ValueType)
-		var err error
-		if e.Fields, err = shape.Of(codec.ValueType); err != nil {
-			s.job.failf("step %q cannot store a %v: %v (%s)", s.Name, codec.ValueType, err, remedy)
-		}
-	}
-	return e
-}
-
-// linkEncoding is encodingOf for values that are stored with their version.
-func linkEncoding(s *step, codec *coding.Codec, remedy string) *definition.Encoding {
-	codec = codec.InLinks()
-	e := encodingOf(s, codec, remedy)
-	if len(codec.Parts) > 0 {
-		e.Parts = make(map[string]*definition.Encoding)
-	}
-	for _, part := range codec.Parts {
-		e.Parts[part.Name] = linkEncoding(s, part.Codec, remedy)
-	}
-
-	if e.Version < 1 {
-		s.job.failf("step %q: codec %s has version %d; versions start at 1", s.Name, e.Codec, e.Version)
-	}
-	return e
 }
 
 // Topic is a topic that a job uses.

@@ -12,10 +12,10 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/keys"
-	"github.com/kafkafence/persistence/stream/internal/coding"
-	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/eventops"
+	"github.com/kafkafence/persistence/stream/internal/eventtime"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
 // Key gives a fold or timer access to one key. Its state has the type S, and its results the type U. It must not be used
@@ -28,19 +28,10 @@ type Key[K comparable, S, U any] struct {
 	_       [0]*U // prevents conversions to a Key with other results
 	anyKey        // lets flow.Map.Of accept a Key
 	key     *call.Key
-	step    *foldStep
-	arrival arrival // of the event; for a timer, both times are its due time
-	context callContext
+	step    *eventops.FoldStep
+	arrival eventtime.Arrival // of the event; for a timer, both times are its due time
+	context eventops.CallContext
 	err     error // the first failure of Emit or SetTimer
-}
-
-// foldStep is what the calls of a fold share.
-type foldStep struct {
-	*step
-	// timerDelay is added to the stored timers. It makes them wait for the grace period if neither a link nor the time
-	// order does.
-	timerDelay time.Duration
-	pastExpiry pastExpiry
 }
 
 type anyKey = flow.AnyKey
@@ -50,23 +41,18 @@ type anyKey = flow.AnyKey
 // consumers behind that operation miss the result.
 func (k *Key[K, S, U]) Emit(value U, headers ...kgo.RecordHeader) {
 	if k.err == nil {
-		k.err = k.step.emit(k.key, event{Value: value, Key: k.key.Key(), Headers: headers}, k.arrival)
+		k.err = k.step.Emit(k.key, untyped.Event{Value: value, Key: k.key.Key(), Headers: headers}, k.arrival)
 	}
-}
-
-func (s *foldStep) emit(k *call.Key, result event, cause arrival) error {
-	result.Time = utc(cause.own)
-	return s.publish(k, result, cause, result.Time)
 }
 
 // Time returns the time of the current event, or the due time of the current timer. For an event that is delayed
 // beyond [Source.Wait], it returns the later time at which the step takes it. [Event.Time] and the results keep the event's own.
 // [Source.ArrivalTime] describes its value after an outage.
-func (k *Key[K, S, U]) Time() time.Time { return utc(k.arrival.place) }
+func (k *Key[K, S, U]) Time() time.Time { return untyped.UTC(k.arrival.Place) }
 
 // Context returns the context for requests to other services; see [Workers]. It is canceled when the call returns, and a second after
 // the member has begun to release the partition or to stop. A call that ends after that has no effect, and the next owner repeats it.
-func (k *Key[K, S, U]) Context() context.Context { return k.context.get() }
+func (k *Key[K, S, U]) Context() context.Context { return k.context.Get() }
 
 // Exists reports whether the key had a state when the call began.
 func (k *Key[K, S, U]) Exists() bool { return k.key.Exists() }
@@ -77,7 +63,7 @@ func (k *Key[K, S, U]) Delete() { k.key.Delete() }
 // SetTimer schedules the fold's timer function at an event time, and replaces a timer of the same name. A time
 // before [Key.Time] counts as that time. The call fails if the fold has no timer function.
 func (k *Key[K, S, U]) SetTimer(name string, at time.Time) {
-	if !k.step.hasTimer && k.err == nil {
+	if !k.step.HasTimer && k.err == nil {
 		k.err = fmt.Errorf("stream: SetTimer(%q): the fold has no timer function; pass one to Fold", name)
 	}
 	k.key.SetTimer(name, k.storedTime(at))
@@ -88,7 +74,7 @@ func (k *Key[K, S, U]) storedTime(at time.Time) time.Time {
 	if at.Before(k.Time()) {
 		at = k.Time()
 	}
-	return at.Add(k.step.timerDelay)
+	return at.Add(k.step.TimerDelay)
 }
 
 // CancelTimer removes a timer, if there is one.
@@ -105,7 +91,7 @@ func (k *Key[K, S, U]) CancelTimer(name string) { k.key.CancelTimer(name) }
 // other events before, an expiry within two seconds of that call can come that much later.
 func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 	if !at.IsZero() {
-		k.err = cmp.Or(k.err, k.step.checkExpiry(at, k.arrival))
+		k.err = cmp.Or(k.err, k.step.CheckExpiry(at, k.arrival))
 		at = k.storedTime(at)
 	}
 	k.key.ExpireAt(at)
@@ -128,104 +114,34 @@ func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 // job's, and must not start with "source-".
 func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *Key[K, S, U], e Event[T]) error,
 	timer func(k *Key[K, S, U], name string) error, options ...StepOption) Stream[U] {
-	s := beginFold(name, in.keyed, reflect.TypeFor[K](), fold != nil)
+	s := eventops.BeginFold(name, in.keyed, reflect.TypeFor[K](), fold != nil)
 	codec, collections := applyOptions[S](s, options)
 
 	// run calls f with a typed Key. The engine holds the state as a *S.
-	run := func(ctx context.Context, step *foldStep, inner *call.Key, a arrival, f func(*Key[K, S, U]) error) error {
+	run := func(ctx context.Context, step *eventops.FoldStep, inner *call.Key, a eventtime.Arrival, f func(*Key[K, S, U]) error) error {
 		key, err := keys.Decode[K](inner.KeyString())
 		if err != nil {
 			return err
 		}
 		state := inner.State.(*S)
-		k := &Key[K, S, U]{Key: key, State: *state, anyKey: inner, key: inner, step: step, arrival: a, context: callContext{parent: ctx}}
+		k := &Key[K, S, U]{Key: key, State: *state, anyKey: inner, key: inner, step: step, arrival: a, context: eventops.CallContext{Parent: ctx}}
 		err = usercode.Guard(func() error { return f(k) }) // a canceled request can also lead to a panic
-		if err := k.context.end(err); err != nil {
+		if err := k.context.End(err); err != nil {
 			return err
 		}
 		*state = k.State
 		return k.err
 	}
 
-	erased := erasedFold{codec: codec, collections: collections}
-	erased.fold = func(ctx context.Context, step *foldStep, inner *call.Key, a arrival, e event) error {
+	erased := eventops.FoldFuncs{Codec: codec, Collections: collections}
+	erased.Fold = func(ctx context.Context, step *eventops.FoldStep, inner *call.Key, a eventtime.Arrival, e untyped.Event) error {
 		return run(ctx, step, inner, a, func(k *Key[K, S, U]) error { return fold(k, typedEvent[T](e)) })
 	}
 	if timer != nil {
-		erased.timer = func(ctx context.Context, step *foldStep, inner *call.Key, a arrival, name string) error {
+		erased.Timer = func(ctx context.Context, step *eventops.FoldStep, inner *call.Key, a eventtime.Arrival, name string) error {
 			return run(ctx, step, inner, a, func(k *Key[K, S, U]) error { return timer(k, name) })
 		}
 	}
 
-	return Stream[U]{untyped: completeFold(s, in.keyed, erased, reflect.TypeFor[U]())}
-}
-
-// erasedFold has the arguments of Fold without their types.
-type erasedFold struct {
-	codec       codecs.Untyped
-	collections []call.Collection
-	fold        func(context.Context, *foldStep, *call.Key, arrival, event) error
-	timer       func(_ context.Context, _ *foldStep, _ *call.Key, _ arrival, name string) error // may be nil
-}
-
-// beginFold adds the step of a stream.Fold. The caller applies the options, which needs the type
-// of the state, and then completes the step.
-func beginFold(name string, in keyed, key reflect.Type, hasFunction bool) *step {
-	j := in.usage.consume("Fold")
-	j.require(hasFunction, "Fold "+name, "the function")
-	return newKeyedStep(j, name, definition.KindFold, key)
-}
-
-// completeFold connects a step from beginFold to its input, and returns its results.
-func completeFold(s *step, in keyed, f erasedFold, result reflect.Type) untyped {
-	s.setFold(s.connectFold(in, f.timer != nil), f)
-	return results(s, s.job.newUsage("Fold"), coding.Derive(result, in.codec, s.stateCodec))
-}
-
-// setFold gives the step of a Fold its program.
-func (s *step) setFold(readers map[string]reader, f erasedFold) {
-	s.hasTimer = f.timer != nil
-	s.InOrder = s.InOrder && !s.ReadsOnlyRows() // rows have no event time to sort by
-	if s.workers > 0 && s.InOrder {
-		s.job.failf("step %q: Workers: add AnyOrder, or a quiet partition would hold up all calls; each key still gets its events in the "+
-			"order of their arrival", s.Name)
-	}
-
-	// The events do not wait for the grace period, so the timers must. The definition keeps that period in Windows, and TimerOffset
-	// reads it from there, so that stored timers keep their meaning when Source.Grace changes.
-	if !s.InOrder && s.grace() > 0 {
-		s.Windows = fmt.Sprintf("grace(%v)", s.grace())
-	}
-
-	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		shared := &foldStep{step: s}
-		if !layout.InOrder {
-			shared.timerDelay = layout.TimerOffset()
-		}
-
-		p := program{spec: call.Spec{Codec: f.codec, Collections: f.collections}, time: timeNeeds{linkDelay: shared.timerDelay}}
-		p.spec.Workers = s.workers
-		p.spec.CallsServices = s.workers > 0
-		if f.timer != nil {
-			p.spec.Timer = func(ctx context.Context, k *call.Key, name string) error {
-				due := k.EventTime().Add(-shared.timerDelay).UnixMilli()
-				err := f.timer(ctx, shared, k, arrival{own: due, place: due}, name)
-				shared.logPastExpiry(ctx)
-				return err
-			}
-		}
-
-		foldEvent := s.readEvents(readers, func(ctx context.Context, k *call.Key, _ *kgo.Record, e event, a arrival) error {
-			if s.hasTimer && s.origins.haveArrivalTime { // a deadline must not count from an estimate that may be too early
-				a.place = k.ArrivedBy(a.timeRange)
-			}
-			return f.fold(ctx, shared, k, a, e)
-		})
-		p.fold = func(ctx context.Context, k *call.Key, record *kgo.Record, a arrival) error {
-			err := foldEvent(ctx, k, record, a)
-			shared.logPastExpiry(ctx)
-			return err
-		}
-		return s.complete(p, layout)
-	}
+	return Stream[U]{untyped: eventops.CompleteFold(s, in.keyed, erased, reflect.TypeFor[U]())}
 }

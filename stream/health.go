@@ -160,5 +160,6 @@ func (h Health) check(probe func(persistence.Health) error) error {
 // textError makes encoding/json encode an error as its message.
 type textError struct{ error }
 
-func (e textError) Unwrap() error                { return e.error }
+func (e textError) Unwrap() error { return e.error }
+
 func (e textError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }

@@ -2,17 +2,13 @@ package stream
 
 import (
 	"context"
-	"log/slog"
-
-	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/stats"
-	"github.com/kafkafence/persistence/internal/kafka/placement"
+	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/definition"
-	"github.com/kafkafence/persistence/stream/internal/deploy"
+	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/member"
 	"github.com/kafkafence/persistence/stream/internal/misread"
 )
@@ -29,7 +25,7 @@ func (j *Job) Run(ctx context.Context, opts ...persistence.Option) error {
 // Member runs all steps of a job in this process. Members in other processes share the partitions of each step. Its
 // methods are safe for concurrent use.
 type Member struct {
-	job      *jobGraph
+	job      *graph.Job
 	declared definition.Description
 	running  *member.Member
 
@@ -55,54 +51,16 @@ func (s MemberStep) Stats() flow.Stats {
 // [persistence.InputPartitioner] only to the sources. [persistence.CreateSnapshotTopic] has no effect; see
 // [Config.Replication]. For a local store, see [Config.StepOptions].
 func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
-	description, err := j.graph.describe()
+	description, err := assemble.Describe(&j.graph)
 	if err != nil {
 		return nil, err
 	}
 
-	running, err := member.New(j.graph.forMember(description), opts)
+	running, err := member.New(assemble.ForMember(&j.graph, description), opts)
 	if err != nil {
 		return nil, err
 	}
-	return &Member{job: &j.graph, declared: description, running: running, missedFields: j.graph.missedFields}, nil
-}
-
-// forMember returns all that deploying and running the job may know of it.
-func (j *jobGraph) forMember(description definition.Description) member.Job {
-	steps := make(map[string]*step)
-	traits := make(map[string]definition.Traits)
-	for _, s := range j.activeSteps() {
-		steps[s.Name] = s
-		traits[s.Name] = s.traits()
-	}
-
-	misreads := misread.New()
-	return member.Job{
-		Job: deploy.Job{
-			Description: description,
-			Traits:      traits,
-			Misplacement: func(name string, record *kgo.Record, partitions int) string {
-				return steps[name].sampleMisplacement(record, partitions)
-			},
-			Format:            definition.Format(j.config.Format),
-			Removed:           j.config.Removed,
-			Feedback:          j.config.Feedback,
-			RestoreDefinition: j.config.RestoreDefinition,
-		},
-		// The member builds each spec only when it knows the stored layout and format.
-		Spec: func(layout definition.Step, format definition.Format) (call.Spec, error) {
-			s := steps[layout.Name]
-			spec, err := s.build(layout, format)
-			s.attachMonitor(&spec, misreads)
-			return spec, err
-		},
-		Demands:     j.demands(),
-		RedriveSpec: func(log *slog.Logger) call.Spec { return j.redriveSpec(log) },
-		Partitioner: func(name string) placement.Func { return steps[name].partitioner },
-		Misreads:    misreads,
-		LogWarnings: func(log *slog.Logger) { j.logWarnings(log) },
-		StepOptions: j.config.StepOptions,
-	}
+	return &Member{job: &j.graph, declared: description, running: running, missedFields: j.graph.MissedFields}, nil
 }
 
 // Description returns the result of [Job.Describe].

@@ -8,25 +8,15 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
 	"github.com/kafkafence/persistence/stream/internal/coding"
-	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/stepopts"
 )
 
 // StepOption configures a step with state, such as a [Fold] or an [Aggregate].
 type StepOption func(*stepOptions)
 
 // stepOptions hides the fields that the options set from the users of StepOption.
-type stepOptions struct{ set settings }
-
-// settings is what the values of stream.StepOption have set for one operation.
-type settings struct {
-	hasNil      bool // one of the options was nil
-	anyOrder    bool
-	workers     *int                     // nil without Workers
-	revision    *int                     // nil without Revision
-	codec       interface{ ID() string } // a flow.Codec of the step's state type
-	codecType   reflect.Type             // the type that codec encodes
-	collections []flow.Collection
-}
+type stepOptions struct{ set stepopts.Options }
 
 // AnyOrder passes events to a step as they arrive, instead of keeping each until its time has come. That saves the delay, and the
 // memory or writes for the waiting events. Results are then the same in every replay only if they do not depend on the order, as
@@ -37,13 +27,13 @@ type settings struct {
 //
 // AnyOrder can be added in a rolling deploy; events that the step has stored by then still wait for their time. It
 // cannot be removed from a Fold with timers that itself reads a source with [Source.Grace].
-func AnyOrder() StepOption { return func(o *stepOptions) { o.set.anyOrder = true } }
+func AnyOrder() StepOption { return func(o *stepOptions) { o.set.AnyOrder = true } }
 
 // StateCodec sets the codec of a fold's state, of an aggregate or [Total], or of the results of [JoinTables]. The default is JSON, version 1.
 func StateCodec[S any](codec flow.Codec[S]) StepOption {
 	return func(o *stepOptions) {
-		o.set.codec = codec
-		o.set.codecType = reflect.TypeFor[S]()
+		o.set.Codec = codec
+		o.set.CodecType = reflect.TypeFor[S]()
 	}
 }
 
@@ -59,18 +49,18 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // admits more rows, or if foreignKey or a MapTable before the step changes.
 //
 // The job refuses another revision in a bounded run, and for a Regroup directly behind updating windows.
-func Revision(n int) StepOption { return func(o *stepOptions) { o.set.revision = &n } }
+func Revision(n int) StepOption { return func(o *stepOptions) { o.set.Revision = &n } }
 
 // Collections gives each key of a fold these maps beside its state. Pass the [Key] to [flow.Map.Of].
 func Collections(maps ...flow.Collection) StepOption {
-	return func(o *stepOptions) { o.set.collections = append(o.set.collections, maps...) }
+	return func(o *stepOptions) { o.set.Collections = append(o.set.Collections, maps...) }
 }
 
 // applyOptions configures a step whose state has the type S. It returns the state's codec and the collections for the step's spec.
-func applyOptions[S any](s *step, options []StepOption) (codecs.Untyped, []call.Collection) {
+func applyOptions[S any](s *graph.Step, options []StepOption) (codecs.Untyped, []call.Collection) {
 	o := readOptions(options)
-	codec, isOption := o.codec.(flow.Codec[S])
-	if !isOption { // there is no StateCodec, or it is for another type, which setState reports
+	codec, isOption := o.Codec.(flow.Codec[S])
+	if !isOption { // there is no StateCodec, or it is for another type, which stepopts.SetState reports
 		codec = flow.JSON[S](1)
 	}
 
@@ -80,52 +70,19 @@ func applyOptions[S any](s *step, options []StepOption) (codecs.Untyped, []call.
 	codec, _ = codecs.WithJSON(codecs.ForStorage(codec), stored)
 
 	// The job's checks and the engine each have their own untyped form of the codec.
-	s.setState(o, coding.EraseUnchanged(codec), isOption)
-	return codecs.Erase[S](codec), s.addCollections(o.collections)
+	stepopts.SetState(s, o, coding.EraseUnchanged(codec), isOption)
+	return codecs.Erase[S](codec), stepopts.AddCollections(s, o.Collections)
 }
 
 // readOptions returns what the options set.
-func readOptions(options []StepOption) settings {
+func readOptions(options []StepOption) stepopts.Options {
 	var o stepOptions
 	for _, apply := range options {
 		if apply == nil { // the operation reports it, with the name of its step
-			o.set.hasNil = true
+			o.set.HasNil = true
 			continue
 		}
 		apply(&o)
 	}
 	return o.set
-}
-
-// check records a nil option as a mistake of the named step.
-func (o settings) check(j *jobGraph, step string) { j.require(!o.hasNil, "step "+step, "an option") }
-
-// setState describes the step's state. isOption tells whether codec is that of the options.
-func (s *step) setState(o settings, codec *coding.Codec, isOption bool) {
-	o.check(s.job, s.Name)
-	s.setRevision(o)
-	s.setWorkers(o)
-	if !isOption && o.codec != nil {
-		s.job.failf("step %q: StateCodec: got a codec for %v, but the state is a %v", s.Name, o.codecType, codec.ValueType)
-	}
-
-	// applyOptions has passed only the form for storage. A registry's codec gets its form for the user's topics back.
-	codec = codec.Behind(o.codec)
-	s.job.knownCodecs = append(s.job.knownCodecs, codec)
-	s.stateCodec = codec
-
-	s.InOrder = !o.anyOrder
-	s.State = encodingOf(s, codec, "see StateCodec")
-}
-
-// setRevision applies Revision, or records it as a mistake.
-func (s *step) setRevision(o settings) {
-	switch {
-	case o.revision == nil:
-	case s.Kind == definition.KindRegroup || s.Kind == definition.KindTableJoin:
-		s.Revision = *o.revision
-	default:
-		s.job.failf("step %q: Revision: only a Regroup or JoinTables has the rows to compute its results again; "+
-			"remove it, and give the step a new name if it must start over, which loses its state", s.Name)
-	}
 }

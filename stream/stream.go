@@ -8,6 +8,9 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/fanout"
+	"github.com/kafkafence/persistence/stream/internal/streams"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
 // Event is a value with its metadata. Stateless operations keep the metadata.
@@ -25,12 +28,12 @@ type Event[T any] struct {
 // Stream is a sequence of events in a job. Each stream must have a consumer, and may have several.
 type Stream[T any] struct {
 	_       [0]*T // prevents conversions to a Stream of another type
-	untyped untyped
+	untyped streams.Stream
 }
 
 // Filter returns the events whose value keep accepts. To read keys or headers, or to fail, use [FlatMap].
 func (s Stream[T]) Filter(keep func(T) bool) Stream[T] {
-	return Stream[T]{untyped: s.untyped.deriveOne("Filter", keep != nil, reflect.TypeFor[T](), func(e event) (any, bool, error) {
+	return Stream[T]{untyped: s.untyped.DeriveOne("Filter", keep != nil, reflect.TypeFor[T](), func(e untyped.Event) (any, bool, error) {
 		return e.Value, keep(coding.As[T](e.Value)), nil
 	})}
 }
@@ -38,7 +41,7 @@ func (s Stream[T]) Filter(keep func(T) bool) Stream[T] {
 // Map replaces each event's value. f can run once for each consumer, and holds up its whole partition, so call other services in a
 // [Fold] with [Workers] instead.
 func Map[T, U any](s Stream[T], f func(T) U) Stream[U] {
-	return Stream[U]{untyped: s.untyped.deriveOne("Map", f != nil, reflect.TypeFor[U](), func(e event) (any, bool, error) {
+	return Stream[U]{untyped: s.untyped.DeriveOne("Map", f != nil, reflect.TypeFor[U](), func(e untyped.Event) (any, bool, error) {
 		return f(coding.As[T](e.Value)), true, nil
 	})}
 }
@@ -46,7 +49,7 @@ func Map[T, U any](s Stream[T], f func(T) U) Stream[U] {
 // TryMap is like [Map], but f can read the event's key, time and headers, and can fail. It is no place to call another service
 // either; see [Workers].
 func TryMap[T, U any](s Stream[T], f func(Event[T]) (U, error)) Stream[U] {
-	return Stream[U]{untyped: s.untyped.deriveOne("TryMap", f != nil, reflect.TypeFor[U](), func(e event) (any, bool, error) {
+	return Stream[U]{untyped: s.untyped.DeriveOne("TryMap", f != nil, reflect.TypeFor[U](), func(e untyped.Event) (any, bool, error) {
 		value, err := f(typedEvent[T](e))
 		return value, true, err
 	})}
@@ -54,10 +57,10 @@ func TryMap[T, U any](s Stream[T], f func(Event[T]) (U, error)) Stream[U] {
 
 // FlatMap replaces each event with any number of events, in order.
 func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
-	return Stream[U]{untyped: s.untyped.derive("FlatMap", f != nil, reflect.TypeFor[U](), func(c *fanOut, e event, next *node) error {
+	return Stream[U]{untyped: s.untyped.Derive("FlatMap", f != nil, reflect.TypeFor[U](), func(c *fanout.FanOut, e untyped.Event, next *fanout.Node) error {
 		values, err := f(typedEvent[T](e))
 		for i := 0; i < len(values) && err == nil; i++ {
-			err = next.push(c, withValue(e, values[i]))
+			err = next.Push(c, untyped.WithValue(e, values[i]))
 		}
 		return err
 	})}
@@ -65,11 +68,11 @@ func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
 
 // Merge returns the events of all given streams; one that is given twice counts twice. It has the codec of the first.
 func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
-	var rest []untyped
+	var rest []streams.Stream
 	for _, s := range others {
 		rest = append(rest, s.untyped)
 	}
-	return Stream[T]{untyped: first.untyped.merge(rest)}
+	return Stream[T]{untyped: first.untyped.Merge(rest)}
 }
 
 // WithCodec returns the same events with another codec for their way to the next step. A stream has the codec of its
@@ -93,5 +96,5 @@ func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
 //   - A time.Time keeps its offset, but not the name of its zone.
 //   - A nil pointer crosses a link with any codec.
 func (s Stream[T]) WithCodec(codec flow.Codec[T]) Stream[T] {
-	return Stream[T]{untyped: s.untyped.withCodec(coding.Erase(codec))}
+	return Stream[T]{untyped: s.untyped.WithCodec(coding.Erase(codec))}
 }

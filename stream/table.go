@@ -1,27 +1,23 @@
 package stream
 
 import (
-	"cmp"
 	"reflect"
-	"slices"
-	"time"
-
-	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/keys"
 	"github.com/kafkafence/persistence/stream/internal/coding"
-	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/rows"
+	"github.com/kafkafence/persistence/stream/internal/stepopts"
+	"github.com/kafkafence/persistence/stream/internal/tableops"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
 // Table has at most one value for each key, and is kept up to date. It must have a consumer, and may have several. For the types
 // of keys, see [By], and for what a table promises, "Tables" in the package documentation.
 type Table[K comparable, V any] struct {
 	_     [0]*Row[K, V] // prevents conversions to a Table of other types
-	table table
+	table tableops.Table
 }
 
 // Row is a change of a table.
@@ -80,18 +76,18 @@ type TableTopic[K comparable, V any] struct {
 // A row that is written again to another partition stays counted until its key gets a tombstone in the first one. Give that an older
 // timestamp than the row, or it deletes the row.
 func FromTable[K comparable, V any](j *Job, topic string, config TableTopic[K, V]) Table[K, V] {
-	t := j.graph.fromTable(topic, keyTypeOf[K](), reflect.TypeFor[V](), coding.Erase(config.KeyCodec), coding.Erase(config.Codec), config.NewestWins)
+	t := tableops.FromTable(&j.graph, topic, keyTypeOf[K](), reflect.TypeFor[V](), coding.Erase(config.KeyCodec), coding.Erase(config.Codec), config.NewestWins)
 	return Table[K, V]{table: t}
 }
 
 // To is short for [Table.ToWith] with a codec, which may be nil.
 func (t Table[K, V]) To(topic string, codec flow.Codec[V]) {
-	t.table.to(topic, nil, coding.Erase(codec))
+	t.table.To(topic, nil, coding.Erase(codec))
 }
 
 // ToTopic is short for [Table.ToWith] with the default codecs.
 func (t Table[K, V]) ToTopic(topic string) {
-	t.table.to(topic, nil, nil)
+	t.table.To(topic, nil, nil)
 }
 
 // ToWith writes the table's changes to a topic, which must exist and should be compacted. A deletion is a tombstone, and records
@@ -99,7 +95,7 @@ func (t Table[K, V]) ToTopic(topic string) {
 //
 // A transaction writes at most two updates of a row that a step computes. To see each update, use [Table.Rows].
 func (t Table[K, V]) ToWith(topic string, config TableTopic[K, V]) {
-	t.table.to(topic, coding.Erase(config.KeyCodec), coding.Erase(config.Codec))
+	t.table.To(topic, coding.Erase(config.KeyCodec), coding.Erase(config.Codec))
 }
 
 // WithCodec returns the same table with another codec, in which later operations get and store its values. Otherwise a table
@@ -108,7 +104,7 @@ func (t Table[K, V]) ToWith(topic string, config TableTopic[K, V]) {
 // By default, the rows of a topic are stored with all their bytes, so a field that you add to V later is found in them. An Avro row then
 // also carries its writer's schema. Call WithCodec to store only the fields of V. With Avro, [Table.To] writes only those in any case.
 func (t Table[K, V]) WithCodec(codec flow.Codec[V]) Table[K, V] {
-	return Table[K, V]{table: t.table.withCodec(coding.Erase(codec))}
+	return Table[K, V]{table: t.table.WithCodec(coding.Erase(codec))}
 }
 
 // Rows returns the table's changes, in order for each key. They have no event time, so [Event.Time] means nothing, and outputs
@@ -116,13 +112,13 @@ func (t Table[K, V]) WithCodec(codec flow.Codec[V]) Table[K, V] {
 // or expiry, which takes them as they arrive. A failure there stops the job, even with [Config.DeadLetters]. Only directly behind
 // Latest, [Total] or an updating window does it make a dead letter of the event, which then changes the table for no consumer.
 func (t Table[K, V]) Rows() Stream[Row[K, V]] {
-	return Stream[Row[K, V]]{untyped: t.table.changes(reflect.TypeFor[Row[K, V]](), func(r *row) any { return typedRow[K, V](r) })}
+	return Stream[Row[K, V]]{untyped: t.table.Changes(reflect.TypeFor[Row[K, V]](), func(r *untyped.Row) any { return typedRow[K, V](r) })}
 }
 
-func typedRow[K comparable, V any](r *row) Row[K, V] {
-	typed := Row[K, V]{Key: coding.As[K](r.typedKey)}
-	if r.kind == rows.Present {
-		typed.Value = new(coding.As[V](r.value))
+func typedRow[K comparable, V any](r *untyped.Row) Row[K, V] {
+	typed := Row[K, V]{Key: coding.As[K](r.TypedKey)}
+	if r.Kind == rows.Present {
+		typed.Value = new(coding.As[V](r.Value))
 	}
 	return typed
 }
@@ -142,7 +138,7 @@ func Latest[K comparable, V any](name string, in Keyed[K, V], deleted func(V) bo
 	if deleted != nil {
 		isDeleted = func(value any) bool { return deleted(coding.As[V](value)) }
 	}
-	return Table[K, V]{table: latest(name, in.keyed, keyTypeOf[K](), reflect.TypeFor[V](), isDeleted)}
+	return Table[K, V]{table: tableops.Latest(name, in.keyed, keyTypeOf[K](), reflect.TypeFor[V](), isDeleted)}
 }
 
 // Lookup adds a step that pairs each event with a copy of the current row of its key. Right is nil if there is none. Results have
@@ -160,7 +156,7 @@ func Latest[K comparable, V any](name string, in Keyed[K, V], deleted func(V) bo
 //
 // The steps that lead to the table commit within 50 ms, whatever [Config.Persist] and the options about intervals say.
 func Lookup[K comparable, E, V any](name string, events Keyed[K, E], table Table[K, V]) Stream[Pair[E, V]] {
-	return Stream[Pair[E, V]]{untyped: lookup(name, events.keyed, table.table, joinTypesOf[K, E, V]())}
+	return Stream[Pair[E, V]]{untyped: tableops.Lookup(name, events.keyed, table.table, joinTypesOf[K, E, V]())}
 }
 
 // Regroup returns the table of each group's sum. group returns false for a row that is in none. add gets the sign +1 for a row that
@@ -177,9 +173,9 @@ func Lookup[K comparable, E, V any](name string, events Keyed[K, E], table Table
 // A deploy that adds a field to the sums computes them again. If you change what add returns, raise the step's [Revision].
 func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K, V) (G, bool), add func(sum A, row V, sign int) A,
 	options ...StepOption) Table[G, A] {
-	op := t.table.begin("Regroup", name, group != nil && add != nil, readOptions(options))
-	op.setTypes(keyTypeOf[G](), eraseRef(group), reflect.TypeFor[A](), codecOf[A](op.options))
-	return Table[G, A]{table: op.regroup(func(sum, row any, sign int) any { return add(coding.As[A](sum), coding.As[V](row), sign) })}
+	op := t.table.Begin("Regroup", name, group != nil && add != nil, readOptions(options))
+	op.SetTypes(keyTypeOf[G](), eraseRef(group), reflect.TypeFor[A](), codecOf[A](op.Options))
+	return Table[G, A]{table: op.Regroup(func(sum, row any, sign int) any { return add(coding.As[A](sum), coding.As[V](row), sign) })}
 }
 
 // JoinTables returns the table of each left row joined with the right row that foreignKey names. It has the keys of left, and
@@ -196,20 +192,17 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 // them, its result skips some. A [Lookup] can then see an earlier result until the join has caught up.
 func JoinTables[K, F comparable, L, R, U any](name string, left Table[K, L], right Table[F, R], foreignKey func(K, L) (F, bool),
 	join func(L, *R) (U, bool), options ...StepOption) Table[K, U] {
-	op := left.table.begin("JoinTables", name, foreignKey != nil && join != nil, readOptions(options))
-	op.setTypes(left.table.keys, eraseRef(foreignKey), reflect.TypeFor[U](), codecOf[U](op.options))
-	return Table[K, U]{table: op.join(right.table, func(l any, r pairSide) (any, bool) {
-		if !r.present {
+	op := left.table.Begin("JoinTables", name, foreignKey != nil && join != nil, readOptions(options))
+	op.SetTypes(left.table.Keys, eraseRef(foreignKey), reflect.TypeFor[U](), codecOf[U](op.Options))
+	return Table[K, U]{table: op.Join(right.table, func(l any, r untyped.PairSide) (any, bool) {
+		if !r.Present {
 			return join(coding.As[L](l), nil)
 		}
-		return join(coding.As[L](l), new(coding.As[R](r.value)))
+		return join(coding.As[L](l), new(coding.As[R](r.Value)))
 	})}
 }
 
-// refFunc returns the encoded group or foreign key of a row, or nil if it has none.
-type refFunc func(key, value any) ([]byte, error)
-
-func eraseRef[K, G comparable, V any](f func(K, V) (G, bool)) refFunc {
+func eraseRef[K, G comparable, V any](f func(K, V) (G, bool)) tableops.RefFunc {
 	return func(key, value any) ([]byte, error) {
 		if ref, ok := f(coding.As[K](key), coding.As[V](value)); ok {
 			return keys.Encode(ref)
@@ -218,198 +211,22 @@ func eraseRef[K, G comparable, V any](f func(K, V) (G, bool)) refFunc {
 	}
 }
 
-// keyType is package keys for one type.
-type keyType struct {
-	goType reflect.Type
-	encode func(any) ([]byte, error)
-	decode func([]byte) (any, error)
-}
-
 //go:noinline
-func keyTypeOf[K comparable]() *keyType {
-	return &keyType{
-		goType: reflect.TypeFor[K](),
-		encode: func(key any) ([]byte, error) { return keys.Encode(coding.As[K](key)) },
-		decode: func(data []byte) (any, error) { return keys.Decode[K](data) },
+func keyTypeOf[K comparable]() *untyped.KeyType {
+	return &untyped.KeyType{
+		GoType: reflect.TypeFor[K](),
+		Encode: func(key any) ([]byte, error) { return keys.Encode(coding.As[K](key)) },
+		Decode: func(data []byte) (any, error) { return keys.Decode[K](data) },
 	}
 }
 
 // codecOf returns the codec of StateCodec, or nil if there is none for the type.
-func codecOf[V any](o settings) *coding.Codec {
-	codec, _ := o.codec.(flow.Codec[V])
+func codecOf[V any](o stepopts.Options) *coding.Codec {
+	codec, _ := o.Codec.(flow.Codec[V])
 	return coding.Erase(codec)
 }
 
-// newTable returns the table of what a step passes to emitRow. A nil codec stands for JSON.
-func newTable[K comparable, V any](s *step, operation string, codec *coding.Codec) Table[K, V] {
-	return Table[K, V]{table: s.resultTable(operation, keyTypeOf[K](), reflect.TypeFor[V](), codec)}
-}
-
-// table is a Table without its types. It comes from either a topic or a step.
-type table struct {
-	usage    *usage
-	keys     *keyType
-	keyCodec *coding.Codec // see branch
-	values   *coding.Rows
-	topic    *tableTopic
-	step     *step    // the values of its results are of type *row
-	mapping  *mapping // turns the rows of the topic or step into the table's; nil without MapTable
-}
-
-// row is a change of a table within a step. It needs only one form of its key, and remembers what its consumers derive.
-type row struct {
-	kind     rows.Kind
-	origin   rows.Origin
-	written  uint64 // the record's timestamp, on the way to the step of TableTopic.NewestWins
-	key      []byte
-	typedKey any
-	value    any
-
-	encoded   string // the value, if encodedBy is set
-	encodedBy *coding.Rows
-}
-
-func (r *row) encodeKey(t *keyType) (err error) {
-	if r.key == nil {
-		r.key, err = t.encode(r.typedKey)
-	}
-	return err
-}
-
-func (r *row) decodeKey(t *keyType) (err error) {
-	if r.typedKey == nil {
-		r.typedKey, err = t.decode(r.key)
-	}
-	return err
-}
-
-// message returns the change with its value in the given encoding.
-func (r *row) message(values *coding.Rows) (_ rows.Message, err error) {
-	if r.kind == rows.Present && r.encodedBy != values {
-		r.encoded, err = values.Encode(r.value)
-		r.encodedBy = values
-	}
-	return rows.Message{Kind: r.kind, Origin: r.origin, ID: r.written, Value: r.encoded}, err
-}
-
-// resultTable is newTable without its types.
-func (s *step) resultTable(operation string, keys *keyType, t reflect.Type, codec *coding.Codec) table {
-	if codec == nil {
-		codec = coding.Default(t)
-	}
-	s.EmitsRows = true
-	s.job.knownCodecs = append(s.job.knownCodecs, codec)
-	return table{usage: s.job.newUsage(operation), keys: keys, values: coding.NewRows(codec), step: s}
-}
-
-// emitRow passes a change to all consumers of the step's table. An error must fail the call, so that they all have the same rows.
-func (s *step) emitRow(k *call.Key, r row) error {
-	c := s.newFanOut(arrival{}, time.Time{})
-	defer c.recycle()
-	c.row = r
-	if k.IsRewrite {
-		c.excluded = s.rowsConsumers()
-	}
-	if err := s.results.push(c, event{Value: &c.row}); err != nil {
-		return err
-	}
-
-	if k.IsRewrite {
-		s.markRewrites(k, c.records)
-	}
-	if s.Kind == definition.KindSource { // only a step without state shares a call among its records
-		c.emitInRun(k, s.Links, s.job.config.DeadLetters)
-	}
-	k.Emit(c.records...)
-	return nil
-}
-
-func (t table) withCodec(codec *coding.Codec) table {
-	j := t.usage.consume("WithCodec")
-	j.require(codec != nil, "WithCodec", "the codec")
-	if codec != nil {
-		t.values = coding.NewRows(codec)
-		j.knownCodecs = append(j.knownCodecs, codec)
-	}
-	t.usage = j.newUsage("WithCodec")
-	return t
-}
-
-// changes is Rows without its types. typed makes a Row of a change.
-func (t table) changes(rowType reflect.Type, typed func(*row) any) untyped {
-	j := t.usage.consume("Rows")
-	s := t.sharedSender()
-	changes := t.rowsIn(s).then(func(c *fanOut, e event, next *node) error {
-		r := e.Value.(*row)
-		if r.kind == rows.Final { // the row keeps its value, so this is no change
-			return nil
-		}
-		if err := cmp.Or(r.encodeKey(t.keys), r.decodeKey(t.keys)); err != nil {
-			return err
-		}
-		return next.push(c, event{Value: typed(r), Key: r.key})
-	})
-	changes.keyType = t.keys.goType
-	changes.keyCodec = t.keyCodec
-
-	s.rowsStreams = append(s.rowsStreams, rowsStream{branch: changes, mapTables: t.mapping.count()})
-	return untyped{usage: j.newUsage("Rows"), branches: []*branch{changes}, codec: coding.Composite(rowType, t.values.Codec)}
-}
-
-// addLink returns a new link for messages that have the table's values.
-func (t table) addLink(sender, to *step, side string) (topic string) {
-	return to.addLink(sender, side, linkEncoding(to, t.values.Codec, "see Table.WithCodec"))
-}
-
-// addRowLink is addLink for the table's own changes, under their keys.
-func (t table) addRowLink(sender, to *step, side string) (topic string) {
-	topic = t.addLink(sender, to, side)
-	if t.topic != nil { // the receiver checks such rows for a key in two partitions of the topic
-		to.topicRows[topic] = t.topic.name
-		if t.topic.newestWins {
-			to.movingRows = append(to.movingRows, topic)
-		}
-	}
-	return topic
-}
-
-// link makes a sender of the table write its changes to one side of a step. Only a step that forgets final rows is told of them.
-func (t table) link(sender, to *step, side string, withFinal bool) (topic string) {
-	topic = t.addRowLink(sender, to, side)
-	t.mapping.describe(to, topic)
-	to.rowSources[topic] = t.rowSource()
-	sender.tableLinks = append(sender.tableLinks, topic)
-	t.rowsIn(sender).subscribe(topic, func(c *fanOut, e event, _ *node) error {
-		r := e.Value.(*row)
-		if r.kind == rows.Final && !withFinal {
-			return nil
-		}
-		if err := r.encodeKey(t.keys); err != nil {
-			return err
-		}
-		m, err := r.message(t.values)
-		if err != nil {
-			return err
-		}
-
-		record := c.newLinkRecord()
-		*record = kgo.Record{Topic: topic, Key: r.key, Value: m.Encode()}
-		c.records = append(c.records, record)
-		return nil
-	})
-	return topic
-}
-
-// hasRowsStream reports whether a consumer of the step's table reads Table.Rows.
-func (s *step) hasRowsStream() bool {
-	return len(s.results.consumers) != len(s.TableOutputs)+len(s.tableLinks)
-}
-
-// isRowUpdate implements call.Spec.IsRowUpdate: a transaction keeps only the first and the last such output of each row.
-// The mark of a final row does not replace its last value.
-func (s *step) isRowUpdate(output *kgo.Record) bool {
-	if slices.Contains(s.tableLinks, output.Topic) {
-		return !format.IsWatermarkRecord(output) && !rows.IsFinal(output.Value)
-	}
-	return slices.Contains(s.TableOutputs, output.Topic)
+// newTable returns the table of what a step passes to publish.Row. A nil codec stands for JSON.
+func newTable[K comparable, V any](s *graph.Step, operation string, codec *coding.Codec) Table[K, V] {
+	return Table[K, V]{table: tableops.ResultTable(s, operation, keyTypeOf[K](), reflect.TypeFor[V](), codec)}
 }

@@ -17,7 +17,10 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/jobdriver"
 )
 
 var updateTiming = flag.Bool("timing.update", false, "write testdata/timing.golden")
@@ -178,13 +181,13 @@ func (p timingPlan) addOperation(j *Job, keyed func(topic string) Keyed[string, 
 // describe returns a line for each step of the job: when it is new, in a test driver, and after earlier versions have stored their layouts.
 func (p timingPlan) describe(t *testing.T) (lines []string) {
 	j := p.job()
-	description, err := j.graph.describe()
+	description, err := assemble.Describe(&j.graph)
 	require.NoError(t, err, p)
 
-	steps := j.graph.activeSteps()
+	steps := j.graph.ActiveSteps()
 	traits := map[string]definition.Traits{}
 	for _, s := range steps {
-		traits[s.Name] = s.traits()
+		traits[s.Name] = assemble.Traits(s)
 	}
 
 	otherGrace, otherOrder := p, p
@@ -193,7 +196,7 @@ func (p timingPlan) describe(t *testing.T) (lines []string) {
 	otherOrder.follower = "fold" // it makes a join sort its events
 
 	for _, earlier := range []timingPlan{p, otherGrace, otherOrder} {
-		stored, err := earlier.job().graph.describe()
+		stored, err := assemble.Describe(&earlier.job().graph)
 		require.NoError(t, err, earlier)
 		continued, err := description.WithStoredLayout(stored, traits)
 		if err != nil {
@@ -202,18 +205,18 @@ func (p timingPlan) describe(t *testing.T) (lines []string) {
 		}
 
 		for i, s := range steps {
-			spec, err := s.build(continued.Steps[i], definition.Format2)
+			spec, err := s.Build(continued.Steps[i], definition.Format2)
 			require.NoError(t, err, p)
 			lines = append(lines, describeTime(t, s, spec))
 			if earlier == p {
-				lines = append(lines, describeTime(t, s, forTestDriver(spec)))
+				lines = append(lines, describeTime(t, s, jobdriver.ForTestDriver(spec)))
 			}
 		}
 	}
 	return lines
 }
 
-func describeTime(t *testing.T, s *step, spec call.Spec) string {
+func describeTime(t *testing.T, s *graph.Step, spec call.Spec) string {
 	require.NoError(t, spec.Prepare())
 	words := []string{s.Kind + ":"}
 	add := func(isPresent bool, format string, args ...any) {

@@ -1,17 +1,12 @@
 package stream
 
 import (
-	"context"
 	"errors"
 	"reflect"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream/internal/coding"
-	"github.com/kafkafence/persistence/stream/internal/definition"
-	"github.com/kafkafence/persistence/stream/internal/rows"
+	"github.com/kafkafence/persistence/stream/internal/tableops"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
 // ErrDeleteKey is returned by the function of a [Total] to delete the event's key. Like fs.SkipDir, it is an instruction and not a failure.
@@ -36,43 +31,7 @@ var ErrDeleteKey = errors.New("stream: ErrDeleteKey deletes a key only if the fu
 // instead, and changes no row, unless it comes from [Table.Rows]. Events that arrive together can share one update. So an event
 // that makes the aggregate too large is no failure if a later one of them shrinks it again.
 func Total[K comparable, T, A any](name string, in Keyed[K, T], add func(A, Event[T]) (A, error), options ...StepOption) Table[K, A] {
-	op := in.keyed.begin("Total", name, add != nil, readOptions(options))
-	op.setTypes(keyTypeOf[K](), nil, reflect.TypeFor[A](), codecOf[A](op.options))
-	return Table[K, A]{table: op.total(in.keyed, ErrDeleteKey, func(sum any, e event) (any, error) { return add(coding.As[A](sum), typedEvent[T](e)) })}
-}
-
-// begin is table.begin for an operation that reads events, and so has no input table.
-func (in keyed) begin(function, name string, hasFunctions bool, options settings) *tableOperation {
-	return table{usage: in.usage}.begin(function, name, hasFunctions, options)
-}
-
-// total adds the step of a Total. Its state is each key's encoded aggregate, so an add that fails cannot leave a trace there.
-// add returns errDeleteKey to delete its key.
-func (op *tableOperation) total(in keyed, errDeleteKey error, add func(sum any, e event) (any, error)) table {
-	result := op.newResult(definition.KindTotal, in.codec)
-	result.keyCodec = in.keyCodec
-	result.storesRows(func(state codecs.Pointer) string { return state.(*rows.Stored).Value })
-	s := result.step
-	readers := in.connect(s, true)
-
-	sums := newSumKind(result, func(*call.Key) bool { return true }, func(k *call.Key, sum string) { keepRow(k, rows.Message{Value: sum}) })
-	fold := func(_ context.Context, k *call.Key, _ *kgo.Record, e event, _ arrival) error {
-		sum, err := sums.next(k, k.State.(*rows.Stored).Value)
-		if err != nil {
-			return err
-		}
-
-		sum.value, err = add(sum.value, e)
-		sum.isDeleted = errors.Is(err, errDeleteKey)
-		if sum.isDeleted {
-			sum.value = nil
-			return nil
-		}
-		return err
-	}
-
-	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		return s.complete(program{spec: call.Spec{Codec: rowState, FoldPromises: foldsInGroups}, fold: s.readEvents(readers, fold)}, layout)
-	}
-	return result
+	op := tableops.BeginOnEvents(in.keyed, "Total", name, add != nil, readOptions(options))
+	op.SetTypes(keyTypeOf[K](), nil, reflect.TypeFor[A](), codecOf[A](op.Options))
+	return Table[K, A]{table: op.Total(in.keyed, ErrDeleteKey, func(sum any, e untyped.Event) (any, error) { return add(coding.As[A](sum), typedEvent[T](e)) })}
 }

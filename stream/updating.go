@@ -1,17 +1,15 @@
 package stream
 
 import (
-	"cmp"
 	"reflect"
 	"time"
 
 	"github.com/kafkafence/persistence/flow/window"
-	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/keys"
 	"github.com/kafkafence/persistence/internal/windowing"
-	"github.com/kafkafence/persistence/stream/internal/definition"
-	"github.com/kafkafence/persistence/stream/internal/rows"
+	"github.com/kafkafence/persistence/stream/internal/stepopts"
+	"github.com/kafkafence/persistence/stream/internal/tableops"
 )
 
 // WindowKey identifies the row of one key in one window. Its times are in UTC, also for the calendar windows of another zone.
@@ -20,9 +18,6 @@ type WindowKey[K comparable] struct {
 	// End is exclusive, except for a session, which ends at its last event.
 	Start, End time.Time
 }
-
-// defaultUpdatingGrace applies to updating windows whose grace period is 0.
-const defaultUpdatingGrace = 24 * time.Hour
 
 // UpdatingCount adds a step that returns the table of the number of events of each key and window. An event updates its rows at
 // once, so a quiet partition delays nothing. One that extends or connects sessions deletes their rows, and adds that of the new
@@ -45,9 +40,9 @@ const defaultUpdatingGrace = 24 * time.Hour
 //
 // The link to this step carries each event's value, so that a late one is whole in JOB.late. To save that traffic, [Map] the events to their keys first.
 func UpdatingCount[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Table[WindowKey[K], int64] {
-	s := beginUpdatingCount(name, in.keyed, reflect.TypeFor[K]())
-	u := updatingStep{s, windowing.Windows(windows), newWindowKey[K]}
-	u.count(in.keyed)
+	s := tableops.BeginUpdatingCount(name, in.keyed, reflect.TypeFor[K]())
+	u := tableops.UpdatingStep{Step: s, Windows: windowing.Windows(windows), RowKey: newWindowKey[K]}
+	u.Count(in.keyed)
 	return newTable[WindowKey[K], int64](s, "UpdatingCount", nil)
 }
 
@@ -63,9 +58,9 @@ func UpdatingCount[K comparable, T any](name string, in Keyed[K, T], windows win
 // changes no row. Events that arrive together can share an update, as with [Total].
 func UpdatingAggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	merge func(A, A) A, options ...StepOption) Table[WindowKey[K], A] {
-	s := beginUpdatingAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)
+	s := tableops.BeginUpdatingAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)
 	codec, collections := applyOptions[A](s, options)
-	refuseCollections(s.job, name, len(collections))
+	stepopts.RefuseCollections(s.Job, name, len(collections))
 
 	a := windowing.Aggregation[codecs.Pointer]{Codec: codec, Add: eraseAdd(add)}
 	if merge != nil {
@@ -74,8 +69,8 @@ func UpdatingAggregate[K comparable, T, A any](name string, in Keyed[K, T], wind
 		}
 	}
 	valueOf := func(p codecs.Pointer) any { return codecs.Value[A](p) }
-	u := updatingStep{s, windowing.Windows(windows), newWindowKey[K]}
-	u.aggregate(in.keyed, a, reflect.TypeFor[T](), valueOf)
+	u := tableops.UpdatingStep{Step: s, Windows: windowing.Windows(windows), RowKey: newWindowKey[K]}
+	u.Aggregate(in.keyed, a, reflect.TypeFor[T](), valueOf)
 	return newTable[WindowKey[K], A](s, "UpdatingAggregate", codecOf[A](readOptions(options)))
 }
 
@@ -83,105 +78,4 @@ func UpdatingAggregate[K comparable, T, A any](name string, in Keyed[K, T], wind
 func newWindowKey[K comparable](encodedKey string, start, end time.Time) (any, error) {
 	key, err := keys.Decode[K](encodedKey)
 	return WindowKey[K]{key, start.UTC(), end.UTC()}, err
-}
-
-func (s *step) hasUpdatingWindows() bool {
-	return s.Kind == definition.KindUpdatingCount || s.Kind == definition.KindUpdatingAggregate
-}
-
-// beginUpdatingCount adds the step of a stream.UpdatingCount.
-func beginUpdatingCount(name string, in keyed, key reflect.Type) *step {
-	return newKeyedStep(in.usage.consume("UpdatingCount"), name, definition.KindUpdatingCount, key)
-}
-
-// beginUpdatingAggregate adds the step of a stream.UpdatingAggregate. The caller applies the options, which needs the type
-// of the state, and then completes the step.
-func beginUpdatingAggregate(name string, in keyed, key reflect.Type, hasFunction bool) *step {
-	j := in.usage.consume("UpdatingAggregate")
-	j.require(hasFunction, "UpdatingAggregate "+name, "the function add")
-	return newKeyedStep(j, name, definition.KindUpdatingAggregate, key)
-}
-
-// updatingStep builds the step of an UpdatingCount or UpdatingAggregate.
-type updatingStep struct {
-	step    *step
-	windows windowing.Windows
-	rowKey  func(encodedKey string, start, end time.Time) (any, error)
-}
-
-//go:noinline
-func (u updatingStep) count(in keyed) {
-	u.complete(in, false, func() (windowing.Operation, windowing.Fold, error) {
-		return windowing.Count(asTable(u, windowing.Aggregation[int64]{}, func(n int64) any { return n }))
-	})
-}
-
-// aggregate takes an aggregation that has a codec, Add and Merge.
-//
-//go:noinline
-func (u updatingStep) aggregate(in keyed, partial windowing.Aggregation[codecs.Pointer], eventType reflect.Type, valueOf func(codecs.Pointer) any) {
-	s := u.step
-	if partial.Merge == nil && u.windows.AreSessions() {
-		s.job.failf("step %q: merge is nil, but a delayed event can connect two sessions; pass a function that combines their aggregates", s.Name)
-	}
-
-	u.complete(in, true, func() (windowing.Operation, windowing.Fold, error) {
-		a := asTable(u, partial, valueOf)
-		a.ImmutableEvents = codecs.ReferencesOf(eventType) == nil
-		a.OutputOnlyReads = !s.hasRowsStream() && !s.mapsRows // no function of the user's gets the aggregates
-		return windowing.Aggregate(a)
-	})
-}
-
-// asTable makes an aggregation emit the step's rows. A dropped window's row is marked as final, so that a Regroup can forget it.
-func asTable[A any](u updatingStep, a windowing.Aggregation[A], valueOf func(A) any) windowing.Aggregation[A] {
-	emit := func(k *call.Key, r windowing.Result[A], kind rows.Kind, value any) error {
-		key, err := u.rowKey(k.KeyString(), r.Start, r.End)
-		if err != nil {
-			return err
-		}
-		return u.step.emitRow(k, row{kind: kind, typedKey: key, value: value})
-	}
-
-	a.Windows = u.windows.WithGrace(0) // the step's clock stays behind instead, so nothing stored depends on the grace period
-	a.Emit = windowing.Updates
-	a.Exact = true
-	a.Output = func(k *call.Key, r windowing.Result[A], _ int64) error {
-		if r.Retracted {
-			return emit(k, r, rows.Deleted, nil)
-		}
-		return emit(k, r, rows.Present, valueOf(r.Value))
-	}
-	a.Dropped = func(k *call.Key, r windowing.Result[A], _ int64) error { return emit(k, r, rows.Final, nil) }
-	return a
-}
-
-// complete connects the step, and gives it its spec.
-func (u updatingStep) complete(in keyed, withValues bool, newWindows func() (windowing.Operation, windowing.Fold, error)) {
-	s := u.step
-	s.InOrder = false // an event updates its rows at once, although applyOptions has chosen time order
-	s.Windows = u.windows.WithGrace(0).String()
-	readers := in.connect(s, withValues)
-
-	grace := cmp.Or(u.windows.Grace(), defaultUpdatingGrace)
-	if grace < 0 || grace%time.Millisecond != 0 {
-		s.job.failf("step %q: grace period %v: must be whole milliseconds, and not negative; pass 0 for a day", s.Name, grace)
-	}
-
-	if grace < longKeep {
-		s.dropPeriod = u.windows.EndPeriod(grace)
-	}
-
-	s.build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		op, fold, err := newWindows()
-		if err != nil {
-			return call.Spec{}, err
-		}
-
-		p := windowProgram(op)
-		p.spec.FoldPromises = foldsInGroups
-		p.time = timeNeeds{keep: grace} // the rows of a table have no time, and so no link delay
-		p.fold = s.readEvents(readers, foldIntoWindows(fold))
-		return s.complete(p, layout)
-	}
 }

@@ -71,8 +71,15 @@ var layers = []layer{
 	{dir: "stream", levels: [][]string{
 		{"misread"},
 		{"admin", "coding", "copies", "definition", "demand", "rows", "splitkeys"},
-		{"deploy"},
-		{"member"},
+		{"deploy", "untyped"},
+		{"fanout", "member", "usertopic"},
+		{"graph"},
+		{"eventtime", "sampling", "stepopts"},
+		{"publish"},
+		{"program"},
+		{"redrive", "streams"},
+		{"assemble", "eventops", "tableops"},
+		{"jobdriver"},
 		{"stream"},
 		{"debezium"},
 	}},
@@ -164,6 +171,8 @@ func TestUpwardImportsAreRefused(t *testing.T) {
 		"internal/values/codecs":  "internal/kafka/wire",
 		"internal/windowing":      "flow/window",
 		"stream/internal/deploy":  "stream/internal/member",
+		"stream/internal/graph":   "stream/internal/tableops",
+		"stream/internal/member":  "stream/internal/graph",
 		"stream/internal/admin":   "internal/testing/kit",
 	} {
 		assert.False(t, mayImport(importer, imported), "%s imports %s", importer, imported)

@@ -31,6 +31,15 @@ func TestPackageFlowHoldsOnlyThePublicAPI(t *testing.T) {
 		stats.go transform.go view.go testdriver.go deprecated.go`), pkg.GoFiles, "new machinery belongs in an internal package")
 }
 
+func TestPackageStreamHoldsOnlyThePublicAPI(t *testing.T) {
+	pkg, err := build.ImportDir(filepath.Join(root, "stream"), 0)
+	require.NoError(t, err)
+	require.ElementsMatch(t, strings.Fields(`
+		asof.go calls.go copartition.go description.go doc.go fold.go health.go job.go join.go keyed.go maptable.go
+		member.go options.go outerjoin.go output.go plan.go serve.go source.go stream.go table.go testdriver.go
+		top.go total.go untyped.go updating.go window.go`), pkg.GoFiles, "new machinery belongs in an internal package")
+}
+
 // parse returns a package's files without its tests.
 func parse(t *testing.T, positions *token.FileSet, pkg *build.Package) (files []*ast.File) {
 	t.Helper()

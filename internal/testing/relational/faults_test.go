@@ -24,7 +24,7 @@ func TestPlantedBugsAreFound(t *testing.T) {
 			symptom: "has found a stale or wrong row",
 		},
 		{
-			name: "a foreign key outlives its rows", file: "stream/tablesteps.go",
+			name: "a foreign key outlives its rows", file: "stream/internal/tableops/join.go",
 			correct: "subscribers.Of(k).Len() == 0", faulty: "subscribers.Of(k).Len() < 0",
 			symptom: "state remains",
 		},

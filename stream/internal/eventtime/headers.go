@@ -1,0 +1,43 @@
+package eventtime
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+)
+
+// ShiftOf returns how far release 0.5 has moved the time of an event in a link.
+func ShiftOf(s *graph.Step, record *kgo.Record) (shift int64) {
+	if header := format.LastHeader(record.Headers, format.StreamShift); header != nil && s.Source == nil {
+		shift, _ = strconv.ParseInt(string(header), 10, 64)
+	}
+	return shift
+}
+
+func RedriveHeader(record *kgo.Record) []byte {
+	return format.LastHeader(record.Headers, format.StreamRedrive)
+}
+
+// IsForOthers reports whether a record was replayed only for other steps.
+func IsForOthers(s *graph.Step, record *kgo.Record) bool {
+	readers := RedriveHeader(record)
+	return readers != nil && !slices.Contains(strings.Split(string(readers), ","), s.Group)
+}
+
+// UserHeaders returns a record's headers without those that an arrival holds.
+func UserHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
+	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool {
+		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == call.ArrivalHeader
+	})
+}
+
+// AdvanceKey is the key of the records that only move a source's time.
+const AdvanceKey = "\x00advance\x00"
+
+func IsAdvance(record *kgo.Record) bool { return string(record.Key) == AdvanceKey }

@@ -1,0 +1,80 @@
+package fanout
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/engine/call"
+)
+
+// outcome is the result of an operation. An error comes with the consumers that miss the event.
+type outcome struct {
+	operation *string // nil if it is not counted
+	err       error
+	consumers []string
+}
+
+// MissedFunc is the type of call.Delivery.Missed.
+type MissedFunc func(consumers []string) call.Missed
+
+// NoteOutcome notes the outcome of n's operation, for dead letters and for persistence.DeadLetterLimit.
+func (c *FanOut) NoteOutcome(n *Node, err error) {
+	o := outcome{err: err}
+	if err != nil {
+		// The limit compares failures with successes. Counting begins at the first failure, so a healthy operation costs nothing.
+		n.Operation.CompareAndSwap(nil, new(strings.Join(n.Consumers, ", ")))
+
+		// A consumer gets one dead letter, however many of its operations fail, because a replay passes through all of them.
+		o.consumers = Without(n.Consumers, c.Excluded)
+		c.Excluded = slices.Concat(c.Excluded, o.consumers)
+	}
+
+	// A replay consists of events that have failed, so it would reach the limit at once.
+	if !c.Redriven {
+		o.operation = n.Operation.Load()
+	}
+
+	isCounted := o.operation != nil
+	if err != nil || isCounted {
+		c.outcomes = append(c.outcomes, o)
+	}
+}
+
+// Deliveries returns the outcomes, and the records of each consumer that has not failed. It must be called only once.
+func (c *FanOut) Deliveries(missed MissedFunc) []call.Delivery {
+	for _, o := range c.outcomes {
+		c.delivered = append(c.delivered, call.Delivery{Operation: o.operation, Err: o.err, Missed: missed, Consumers: o.consumers})
+	}
+
+	consumers := c.root.Consumers
+	for i, topic := range consumers {
+		records := c.recordsFor(topic)
+		if len(records) > 0 && !slices.Contains(c.Excluded, topic) {
+			c.delivered = append(c.delivered, call.Delivery{Records: records, Missed: missed, Consumers: consumers[i : i+1]})
+		}
+	}
+	return c.delivered
+}
+
+// recordsFor adds the records of one consumer to c.byConsumer, and returns them.
+func (c *FanOut) recordsFor(topic string) []*kgo.Record {
+	first := len(c.byConsumer)
+	for _, r := range c.Records {
+		if r.Topic == topic {
+			c.byConsumer = append(c.byConsumer, r)
+		}
+	}
+	return c.byConsumer[first:]
+}
+
+// describeMissed is the MissedFunc for a source's event or a step's result.
+func (c *FanOut) describeMissed(consumers []string) call.Missed {
+	return c.describer.DescribeMissed(c.Result, consumers)
+}
+
+// Without returns those names that others lacks.
+func Without(names, others []string) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(others, name) })
+}

@@ -1,0 +1,120 @@
+package graph
+
+import (
+	"fmt"
+	"reflect"
+	"slices"
+
+	"github.com/kafkafence/persistence/internal/values/codecs"
+	"github.com/kafkafence/persistence/internal/values/shape"
+	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/definition"
+)
+
+// CodecUses has a job's codecs by what it does with them.
+type CodecUses struct {
+	topics  []*coding.Codec // of the user's topics
+	outputs []*coding.Codec // those of topics that encode values
+	stored  []*coding.Codec // of links and states
+}
+
+// GuardBranches makes the codecs refuse a value whose branch of a union the job could change.
+func (u *CodecUses) GuardBranches() {
+	for _, decoder := range slices.Concat(u.topics, u.stored) {
+		for _, encoder := range u.outputs {
+			codecs.GuardBranches(decoder.Info, encoder.Info, true)
+		}
+		for _, encoder := range u.stored {
+			codecs.GuardBranches(decoder.Info, encoder.Info, false)
+		}
+	}
+}
+
+// Bind returns the codec for the keys or values of one of the user's topics, or nil for nil.
+func (j *Job) Bind(codec *coding.Codec, topic string, isKey bool) *coding.Codec {
+	if codec == nil {
+		return nil
+	}
+	j.CheckCodec("topic "+topic, codec)
+
+	bound := codec.ForTopic(topic, isKey)
+	j.Uses.topics = append(j.Uses.topics, bound)
+	return bound
+}
+
+func (j *Job) CheckCodec(place string, codec *coding.Codec) {
+	if err := codecs.Mistake(codec.Info); err != nil {
+		j.Failf("%s: %v", place, err)
+	}
+}
+
+// NaturalKey returns the codec for keys as text, and records a mistake if that would merge different keys.
+func (j *Job) NaturalKey(t reflect.Type, operation, remedy string) *coding.Codec {
+	if err := coding.CheckNaturalKey(t); err != nil {
+		j.Failf("%s: %v; change the type, or %s", operation, err, remedy)
+	}
+	codec := *coding.NaturalKey(t)
+	codec.IsNaturalKey = true
+	return &codec
+}
+
+const MessageAsJSON = "the default codec writes a Protobuf message with encoding/json, which Protobuf's parsers may not read; " +
+	"Map the values to the type that the topic should have, and pass its codec to To"
+
+// CheckMessages refuses an output that would misstate a Protobuf message. With a codec of the user's, the program may be running
+// already, so it only gets a warning.
+func (j *Job) CheckMessages(topic string, codec *coding.Codec) {
+	if message := codec.MessageAsJSON(); message != nil && message.HasSchema() {
+		j.Failf("To %s: %v: %s", topic, codec.ValueType, MessageAsJSON)
+	}
+}
+
+// WatchOutput notes a codec that encodes an output, and reports the fields that its readers may miss. codec is a result of bind, and may be nil.
+func (j *Job) WatchOutput(topic string, codec *coding.Codec) {
+	if codec != nil {
+		j.Uses.outputs = append(j.Uses.outputs, codec)
+		j.MissedFields.Watch(topic, codec.Info)
+	}
+}
+
+// EncodingOf describes a codec, and records a mistake if it would lose data.
+func EncodingOf(s *Step, codec *coding.Codec, remedy string) *definition.Encoding {
+	s.Job.CheckCodec(fmt.Sprintf("step %q", s.Name), codec)
+	codec = codec.ForStorage()
+	s.Job.Uses.stored = append(s.Job.Uses.stored, codec)
+
+	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
+	e.SetSchema(codec.Info)
+	if codec.IsDebezium {
+		e.SetDebezium()
+	}
+
+	// JSON has no schema, so the definition lists its fields instead, by which a deploy can check a changed type.
+	if e.Codec == coding.PlainJSON.ID() {
+		s.JsonTypes = append(s.JsonTypes, codec.ValueType)
+		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)
+		e.Numbers = shape.Numbers(codec.ValueType)
+		var err error
+		if e.Fields, err = shape.Of(codec.ValueType); err != nil {
+			s.Job.Failf("step %q cannot store a %v: %v (%s)", s.Name, codec.ValueType, err, remedy)
+		}
+	}
+	return e
+}
+
+// LinkEncoding is EncodingOf for values that are stored with their version.
+func LinkEncoding(s *Step, codec *coding.Codec, remedy string) *definition.Encoding {
+	codec = codec.InLinks()
+	e := EncodingOf(s, codec, remedy)
+	if len(codec.Parts) > 0 {
+		e.Parts = make(map[string]*definition.Encoding)
+	}
+	for _, part := range codec.Parts {
+		e.Parts[part.Name] = LinkEncoding(s, part.Codec, remedy)
+	}
+
+	if e.Version < 1 {
+		s.Job.Failf("step %q: codec %s has version %d; versions start at 1", s.Name, e.Codec, e.Version)
+	}
+	return e
+}

@@ -1,0 +1,142 @@
+package graph
+
+import (
+	"context"
+	"reflect"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/engine"
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/values/keys"
+	"github.com/kafkafence/persistence/internal/windowing"
+	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/misread"
+	"github.com/kafkafence/persistence/stream/internal/usertopic"
+)
+
+// Step is one flow of a job, with the stateless operations that follow it.
+type Step struct {
+	definition.Step
+	Job             *Job
+	Direct          []usertopic.Direct    // the user's topics that the step reads; it then reads no link
+	Source          *usertopic.Source     // the first of those, or nil; see streams.checkReadableTogether for what they share
+	PartitionerFunc kgo.PartitionerHasher // not nil after CoPartitioned
+	Senders         []*Step               // of the links in Inputs
+	Intakes         map[string]*Intake    // by input
+	Receivers       map[string]*Intake    // by link in Links
+	TableLinks      []string              // those of Links that have the changes of its table under their keys
+	TopicRows       map[string]string     // the name of a table's topic, by the link in Inputs that has its changes under their keys
+	MovingRows      []string              // the inputs that are, or directly follow, a table's topic with TableTopic.NewestWins
+	ReplacedSource  string                // the topic that the step in Replaces reads
+	Results         *Branch               // before any stateless operation
+	ResultType      reflect.Type
+	StateCodec      *coding.Codec      // of a fold or aggregate
+	JsonTypes       []reflect.Type     // of the state and the incoming links, where those are JSON
+	FinalWindows    *windowing.Windows // of a count or aggregate
+	DropPeriod      int64              // of updating windows; see demand.Step.Period
+	MapsRows        bool               // the function of a MapTable gets its rows
+	HasTimer        bool               // it is a fold with a timer function
+	Workers         int                // see Workers; 0 without that option
+	ResultDelay     time.Duration      // how long after its own time a result can come: an unmatched event, or a session
+	TiesFixed       bool               // see fixTieOrder
+
+	QueriedRow QueriedRowFunc // nil unless the step stores its whole table
+
+	// These are for deploys; see definition.Tables.
+	StoredRow     StoredRowFunc // nil unless the step stores its whole table
+	RowSources    map[string]definition.RowSource
+	MappedOutputs map[string]*definition.Encoding
+	RowsStreams   []RowsStream
+
+	Origins        Origins
+	FollowsFold    bool                  // it is a fold, or one leads to it
+	TombstoneTypes map[reflect.Type]bool // of the sources with a Source.Tombstone that lead to the step
+
+	// Build returns a new spec. layout is Step, apart from the changes of definition.Description.WithStoredLayout.
+	// The format decides only how state is stored. A member adds the ledger and the packs, which the test driver lacks.
+	Build func(layout definition.Step, format definition.Format) (call.Spec, error)
+
+	Groupings map[string]misread.Grouping // by link, if the step computes the link's keys from a topic's records
+
+	ExposesLinkBytes bool // user code may see the bytes of a value in an input link; see coding.Codec.HidesBytes
+}
+
+// StoredRowFunc returns the row of a key that has a state, without changing the key.
+type StoredRowFunc func(*call.Key) (value any, present bool, err error)
+
+// QueriedRowFunc returns the row of a key whose committed state a query has found.
+type QueriedRowFunc func(context.Context, *engine.Flow, engine.Answer) (value any, present bool, err error)
+
+// RowsStream is a call of Table.Rows.
+type RowsStream struct {
+	Branch    *Branch
+	MapTables int // the number of MapTable operations before it
+}
+
+// SourcePrefix starts the name of a source's step.
+const SourcePrefix = "source-"
+
+func (j *Job) NewStep(name, kind string) *Step {
+	s := &Step{Job: j, Step: definition.Step{Name: name, Kind: kind, Group: j.qualify(name), StateTopic: j.qualify(name, "state")}}
+	s.Intakes = make(map[string]*Intake)
+	s.Groupings = make(map[string]misread.Grouping)
+	s.Receivers = make(map[string]*Intake)
+	s.TopicRows = make(map[string]string)
+	s.RowSources = make(map[string]definition.RowSource)
+	s.MappedOutputs = make(map[string]*definition.Encoding)
+	s.TombstoneTypes = make(map[reflect.Type]bool)
+	s.FollowsFold = kind == definition.KindFold
+	s.Results = &Branch{Step: s}
+	j.Steps = append(j.Steps, s)
+	return s
+}
+
+// NewKeyedStep adds a step with state.
+func NewKeyedStep(j *Job, name, kind string, key reflect.Type) *Step {
+	j.checkName("step", name)
+	if strings.HasPrefix(name, SourcePrefix) {
+		j.Failf("step name %q: names that start with %q are reserved for sources; choose another", name, SourcePrefix)
+	}
+	s := j.NewStep(name, kind)
+	s.SetKey(key)
+	return s
+}
+
+func (s *Step) SetKey(t reflect.Type) {
+	s.Results.KeyType = t
+	var err error
+	if s.Key, err = keys.Describe(t); err != nil {
+		s.Job.Failf("step %q: %v", s.Operation(), err)
+	}
+}
+
+func (s *Step) IsInnerJoin() bool {
+	return s.Kind == definition.KindJoin && strings.HasPrefix(s.Windows, "inner")
+}
+
+func (s *Step) HasUpdatingWindows() bool {
+	return s.Kind == definition.KindUpdatingCount || s.Kind == definition.KindUpdatingAggregate
+}
+
+// HasRowsStream reports whether a consumer of the step's table reads Table.Rows.
+func (s *Step) HasRowsStream() bool {
+	return len(s.Results.Consumers) != len(s.TableOutputs)+len(s.TableLinks)
+}
+
+// TakesSequences reports whether the step's links say from which key of a fold an event stems. A lookup only passes that on.
+func (s *Step) TakesSequences() bool {
+	return s.FollowsFold && (s.Kind == definition.KindLatest || s.Kind == definition.KindLookup)
+}
+
+// Grace returns how far the step's events can be behind its clock. A link has no such events, because its sender holds
+// the time back by the source's grace period.
+func (s *Step) Grace() time.Duration {
+	if s.Source == nil {
+		return 0
+	}
+	return s.Source.Grace
+}

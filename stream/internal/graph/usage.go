@@ -1,0 +1,53 @@
+package graph
+
+import (
+	"fmt"
+	"reflect"
+	"runtime"
+	"strings"
+)
+
+// Usage tracks whether a stream is consumed.
+type Usage struct {
+	Job      *Job
+	Origin   string // the operation that made the stream, and where it was called
+	Consumed bool
+}
+
+// NewUsage registers the result of an operation, and the place where the user has called it.
+func (j *Job) NewUsage(operation string) *Usage {
+	// The user's call is the first frame outside package stream and its internal packages.
+	var callers [16]uintptr
+	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers[:])])
+	caller, more := frames.Next()
+	for more && isOwnFunction(caller.Function) {
+		caller, more = frames.Next()
+	}
+
+	u := &Usage{Job: j, Origin: fmt.Sprintf("%s at %s:%d", operation, caller.File, caller.Line)}
+	j.Usages = append(j.Usages, u)
+	return u
+}
+
+// isOwnFunction takes the full name of a function. It reports whether the function belongs to package stream or
+// to one of its internal packages.
+func isOwnFunction(name string) bool {
+	public := strings.TrimSuffix(reflect.TypeFor[Usage]().PkgPath(), "/internal/graph")
+	return strings.HasPrefix(name, public+".") || strings.HasPrefix(name, public+"/internal/")
+}
+
+// Consume marks a stream as consumed by an operation, and returns its job.
+func (u *Usage) Consume(operation string) *Job {
+	if u == nil {
+		panic("stream: " + operation + " was given a zero Stream or Keyed; use the result of From or of another operation")
+	}
+	u.Consumed = true
+	return u.Job
+}
+
+// ConsumeAlso is like Usage.Consume for a further input of an operation in this job.
+func (j *Job) ConsumeAlso(u *Usage, operation string) {
+	if other := u.Consume(operation); other != j {
+		j.Failf("%s: the result of %s belongs to job %q; connect jobs through a topic, with To and From", operation, u.Origin, other.Name)
+	}
+}

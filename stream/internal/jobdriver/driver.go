@@ -1,0 +1,224 @@
+package jobdriver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/testdriver"
+	"github.com/kafkafence/persistence/stream/internal/assemble"
+	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/eventtime"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/misread"
+	"github.com/kafkafence/persistence/stream/internal/program"
+	"github.com/kafkafence/persistence/stream/internal/sampling"
+	"github.com/kafkafence/persistence/stream/internal/usertopic"
+)
+
+// Driver is a stream.TestDriver without its typed functions. Call Start before any other method.
+type Driver struct {
+	Job         *graph.Job
+	Steps       []*graph.Step
+	StepDrivers []*testdriver.Driver
+	Now         time.Time // the default timestamp
+	latest      time.Time // the highest timestamp so far
+
+	Unread      map[string][]*kgo.Record // by topic
+	deadLetters []*flow.FoldError
+	Misreads    *misread.Monitor
+	err         error
+}
+
+// Start checks the job, and creates a driver for each of its steps.
+func (d *Driver) Start(j *graph.Job) error {
+	steps, specs, err := assemble.Specs(j)
+	if err != nil {
+		return err
+	}
+	*d = Driver{Job: j, Steps: steps, Now: time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC), Unread: make(map[string][]*kgo.Record)}
+	d.Misreads = misread.NewForTest()
+	for i, s := range steps {
+		driver, err := d.newStepDriver(s, specs[i])
+		if err != nil {
+			return fmt.Errorf("stream: job %q: step %q: %w", j.Name, s.Name, err)
+		}
+		d.StepDrivers = append(d.StepDrivers, driver)
+	}
+	return nil
+}
+
+// ForTestDriver removes what depends on a cluster. The test decides when time advances and when the input ends.
+func ForTestDriver(spec call.Spec) call.Spec {
+	spec.Time = spec.Time.ForTestDriver()
+	spec.IdleTimeout = 0
+	spec.Bounded = false
+	return spec
+}
+
+// newStepDriver returns the driver of one step.
+func (d *Driver) newStepDriver(s *graph.Step, spec call.Spec) (*testdriver.Driver, error) {
+	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
+	spec = ForTestDriver(spec)
+
+	// A record from AdvanceTo only moves the time. It has no value, so neither the codec nor the user's functions may get it.
+	if s.Source != nil {
+		fold := spec.Fold
+		spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {
+			if eventtime.IsAdvance(record) {
+				k.Skip()
+				return nil
+			}
+			return fold(ctx, k, record)
+		}
+		spec.Timestamp = func(record *kgo.Record) (time.Time, any, error) {
+			hasOwnTime := eventtime.IsAdvance(record) || (s.Source.HasArrivalTime && !eventtime.IsForOthers(s, record))
+			if hasOwnTime {
+				return record.Timestamp, nil, nil
+			}
+			return program.TimeOf(s, record)
+		}
+	}
+	sampling.Attach(s, &spec, d.Misreads)
+
+	// At the end of the input, outputs get no timestamp after the wall clock, so that must be later than any event.
+	config := testdriver.Config{Inputs: s.InputTopics(), Start: time.Date(2200, time.January, 1, 0, 0, 0, 0, time.UTC)}
+	for _, in := range s.Inputs {
+		if in.AwaitsTable {
+			config.AwaitingInputs = append(config.AwaitingInputs, in.Topic)
+		}
+	}
+	return testdriver.New(func() call.Spec { return spec }, config)
+}
+
+// SendRecords implements stream.TestDriver.SendRecords.
+func (d *Driver) SendRecords(records ...*kgo.Record) error {
+	stamped := make(map[string][]*kgo.Record)
+	for i, record := range records {
+		if record == nil {
+			return fmt.Errorf("stream: record %d is nil", i)
+		}
+		if _, err := d.Source(record.Topic); err != nil {
+			return err
+		}
+		r := *record
+		r.Context = nil
+		if r.Timestamp.IsZero() {
+			r.Timestamp = d.Now
+		}
+		stamped[r.Topic] = append(stamped[r.Topic], &r)
+	}
+	return d.runCycles(stamped)
+}
+
+// AdvanceTo implements stream.TestDriver.AdvanceTo.
+func (d *Driver) AdvanceTo(t time.Time) error {
+	if t.Before(time.Unix(0, 0)) {
+		return fmt.Errorf("stream: AdvanceTo(%v): the time must not be before 1970", t)
+	}
+
+	if len(d.Job.Config.Feedback) > 0 {
+		if err := d.advanceByTimers(t); err != nil {
+			return err
+		}
+	}
+	return d.advance(t)
+}
+
+func (d *Driver) advance(t time.Time) error {
+	var records []*kgo.Record
+	for topic := range d.sources() {
+		records = append(records, &kgo.Record{Topic: topic, Key: []byte(eventtime.AdvanceKey), Timestamp: t})
+	}
+	d.Now = t
+	return d.SendRecords(records...)
+}
+
+// EndInput implements stream.TestDriver.EndInput.
+func (d *Driver) EndInput() error {
+	returning, err := d.run(nil, true)
+	if err != nil {
+		return err
+	}
+	if len(returning) > 0 {
+		d.err = fmt.Errorf("stream: job %q: records have returned to %q after the end of the input; use AdvanceTo instead of EndInput",
+			d.Job.Name, slices.Sorted(maps.Keys(returning)))
+		return d.err
+	}
+
+	d.err = errors.New("stream: the input has ended; create a new TestDriver")
+	return nil
+}
+
+// DecodeOutput returns nil for a tombstone, unless the codec has a value for that which is not a pointer.
+func DecodeOutput(codec *coding.Codec, data []byte) (any, error) {
+	if data == nil && codec.ValueType.Kind() == reflect.Pointer {
+		return nil, nil
+	}
+	value, err := codec.Decode(data, codec.Version())
+	if data == nil && err != nil {
+		return nil, nil
+	}
+	return value, err
+}
+
+// TableTopic returns the table of these types that the job reads from a topic or writes to it. The error lists the job's others.
+func (d *Driver) TableTopic(name string, isOutput bool, key, value reflect.Type) (*usertopic.Table, error) {
+	var others []string
+	for _, t := range d.Job.TableTopics {
+		if t.IsOutput != isOutput {
+			continue
+		}
+		if t.Name == name && t.Keys.GoType == key && t.Values.Codec.ValueType == value {
+			return t, nil
+		}
+		others = append(others, fmt.Sprintf("Table[%v, %v] in %s", t.Keys.GoType, t.Values.Codec.ValueType, t.Name))
+	}
+	return nil, fmt.Errorf("stream: a Table[%v, %v] in topic %s: must be one of %q", key, value, name, others)
+}
+
+// Late implements stream.TestDriver.Late.
+func (d *Driver) Late() []*kgo.Record {
+	return slices.DeleteFunc(d.Take(d.Job.LateTopic()), eventtime.IsAdvance) // a record from AdvanceTo can be late too, but is no event
+}
+
+// DeadLetters implements stream.TestDriver.DeadLetters.
+func (d *Driver) DeadLetters() (causes []*flow.FoldError) {
+	causes, d.deadLetters = d.deadLetters, nil
+	return causes
+}
+
+func (d *Driver) Take(topic string) []*kgo.Record {
+	defer delete(d.Unread, topic)
+	return d.Unread[topic]
+}
+
+// sources returns the user's topics that the job reads, by name.
+func (d *Driver) sources() map[string]*usertopic.Source {
+	sources := make(map[string]*usertopic.Source)
+	for _, s := range d.Steps {
+		for _, in := range s.Direct {
+			if sources[in.Source.Topic] == nil || !s.ReadsOnlyRows() { // From counts if FromTable reads the topic too
+				sources[in.Source.Topic] = in.Source
+			}
+		}
+	}
+	return sources
+}
+
+func (d *Driver) Source(topic string) (*usertopic.Source, error) {
+	sources := d.sources()
+	if sources[topic] == nil {
+		return nil, fmt.Errorf("stream: the job does not read topic %q; its sources are %q", topic, slices.Sorted(maps.Keys(sources)))
+	}
+	return sources[topic], nil
+}

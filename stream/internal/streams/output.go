@@ -1,0 +1,216 @@
+package streams
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/fanout"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
+)
+
+// OutputKey is an OutputKey without its type.
+type OutputKey struct {
+	Codec *coding.Codec
+	Of    func(value any) any // nil for the key of the step
+}
+
+// Output is an Output without its value type.
+type Output struct {
+	Topic   string
+	Codec   *coding.Codec
+	Key     func(any) []byte
+	Time    func(untyped.Event) time.Time
+	Headers func(untyped.Event) []kgo.RecordHeader
+
+	Verbatim   bool
+	forwards   bool // like verbatim, but by default, so each schema ID must mean the same in this topic
+	TextKey    bool
+	EncodedKey *OutputKey
+}
+
+// To is ToWith without its type. The step of each branch writes its own part of the topic.
+func (s Stream) To(o *Output) {
+	j := s.Usage.Consume("To")
+	j.CheckTopic("To", o.Topic)
+	o.check(j, s)
+	if o.Time == nil && j.IsFeedback(o.Topic) {
+		o.Time = func(untyped.Event) time.Time { return time.Time{} } // the time of writing
+	}
+
+	o.forwards = o.Codec == nil && s.forwardsByDefault()
+	o.Codec = j.Bind(cmp.Or(o.Codec, s.Codec), o.Topic, false)
+	j.CheckMessages(o.Topic, o.Codec)
+	if !o.Verbatim && !o.forwards { // otherwise the output has the source's bytes, and the codec encodes nothing
+		j.WatchOutput(o.Topic, o.Codec)
+	}
+
+	j.OutputCodecs[o.Topic] = append(j.OutputCodecs[o.Topic], o.Codec)
+	j.KnownCodecs = append(j.KnownCodecs, o.Codec)
+
+	for _, b := range s.Branches {
+		if !slices.Contains(b.Step.Outputs, o.Topic) {
+			b.Step.Outputs = append(b.Step.Outputs, o.Topic)
+		}
+		keyOf := o.keyFunc(j, b)
+		b.Subscribe(o.Topic, func(c *fanout.FanOut, e untyped.Event, _ *fanout.Node) error { return o.write(c, b, keyOf, e) })
+	}
+}
+
+// check records the mistakes in the settings of an output of s.
+func (o *Output) check(j *graph.Job, s Stream) {
+	hasEncodedKey := o.EncodedKey != nil
+	if (o.TextKey && hasEncodedKey) || (o.Key != nil && (o.TextKey || hasEncodedKey)) {
+		j.Failf("To %s: set only one of Key, TextKey and EncodedKey", o.Topic)
+	}
+	j.Require(!hasEncodedKey || o.EncodedKey.Codec != nil, "To "+o.Topic, "the codec of EncodeKey")
+
+	if o.Verbatim && o.Codec != nil {
+		j.Failf("To %s: set only one of Codec and Verbatim", o.Topic)
+	}
+	if o.Verbatim && slices.ContainsFunc(s.Branches, func(b *graph.Branch) bool { return b.SourceCodec == nil }) {
+		j.Failf("To %s: Verbatim: the values are not those of a source's records; use only Filter and Merge after From, or remove Verbatim", o.Topic)
+	}
+}
+
+// forwardsByDefault reports whether all values are records in one format of the schema registry, and WithCodec has asked for no
+// other. With other codecs, programs rely on their type to rename fields and to leave some out.
+func (s Stream) forwardsByDefault() bool {
+	differs := func(b *graph.Branch) bool { return b.SourceCodec == nil || b.SourceCodec.ID() != s.Codec.ID() }
+	return s.Codec.HasSchema() && s.Codec == s.Branches[0].SourceCodec && !slices.ContainsFunc(s.Branches, differs)
+}
+
+// keyFunc returns what TextKey, EncodedKey or the key codec of b make of an event's key, or nil if it stays.
+func (o *Output) keyFunc(j *graph.Job, b *graph.Branch) func(untyped.Event) ([]byte, error) {
+	stepKey := b.KeyType
+	key := OutputKey{Codec: j.Bind(b.KeyCodec, o.Topic, true)}
+	if o.EncodedKey != nil {
+		key = OutputKey{Codec: j.Bind(o.EncodedKey.Codec, o.Topic, true), Of: o.EncodedKey.Of}
+	} else if o.TextKey && stepKey != nil {
+		key.Codec = j.NaturalKey(stepKey, "To "+o.Topic, "set Output.EncodedKey instead of TextKey")
+	}
+	j.WatchOutput(o.Topic, key.Codec)
+
+	encode := func(typed any) ([]byte, error) {
+		data, err := key.Codec.Encode(typed)
+		return append([]byte{}, data...), err // nil would mean no key
+	}
+
+	switch {
+	case key.Codec == nil:
+		return nil
+	case key.Of != nil:
+		return func(e untyped.Event) ([]byte, error) { return encode(key.Of(e.Value)) }
+	case stepKey != key.Codec.ValueType:
+		j.Failf("To %s: EncodeKey: the events do not come from a step with keys of type %v; pass a function that returns the key", o.Topic, key.Codec.ValueType)
+		return nil
+	}
+
+	// Event.Key has the step's own encoding of the key, whereas the codec needs the typed key.
+	stored := coding.StoredKey(stepKey)
+	return func(e untyped.Event) ([]byte, error) {
+		typed, err := stored.Decode(e.Key, 1)
+		if err != nil {
+			return nil, err
+		}
+		return encode(typed)
+	}
+}
+
+// recordKey returns the key to write. program.keyOf is a result of keyFunc.
+func (o *Output) recordKey(keyOf func(untyped.Event) ([]byte, error), e untyped.Event) ([]byte, error) {
+	if o.Key != nil {
+		if own := o.Key(e.Value); own != nil {
+			return slices.Clone(own), nil
+		}
+	}
+	if keyOf == nil {
+		return e.Key, nil
+	}
+	return keyOf(e)
+}
+
+// write adds the record for an event of the branch b to c.records. program.keyOf is a result of keyFunc.
+func (o *Output) write(c *fanout.FanOut, b *graph.Branch, keyOf func(untyped.Event) ([]byte, error), e untyped.Event) error {
+	value, err := o.encode(c, b, e.Value)
+	if err != nil {
+		return fmt.Errorf("stream: encoding a %T for topic %s: %w", e.Value, o.Topic, err)
+	}
+	key, err := o.recordKey(keyOf, e)
+	if err != nil {
+		return fmt.Errorf("stream: encoding a key for topic %s: %w", o.Topic, err)
+	}
+
+	r := &kgo.Record{Topic: o.Topic, Key: key, Value: value, Timestamp: c.Timestamp, Headers: slices.Clone(e.Headers)}
+	if b.Step.EmitsRows { // rows have no event time
+		r.Timestamp = time.Time{} // the time of writing
+	}
+	if o.Time != nil {
+		r.Timestamp = o.Time(e)
+		if r.Timestamp.IsZero() {
+			r.Timestamp = time.Now()
+		}
+	}
+	if o.Headers != nil {
+		r.Headers = nil
+		for _, h := range o.Headers(e) {
+			r.Headers = append(r.Headers, kgo.RecordHeader{Key: h.Key, Value: slices.Clone(h.Value)})
+		}
+	}
+	c.Records = append(c.Records, r)
+	return nil
+}
+
+// encode returns the record's value for a value of the branch b.
+func (o *Output) encode(c *fanout.FanOut, b *graph.Branch, value any) ([]byte, error) {
+	if o.Verbatim {
+		return slices.Clone(c.Original), nil
+	}
+	if o.forwards {
+		return slices.Clone(c.Original), b.SourceCodec.CheckForwarding(c.Original)
+	}
+
+	// Behind a Source.Tombstone, a zero value from that function and a nil pointer from a later operation are written as tombstones.
+	isForwarded := b.SourceCodec != nil
+	v := reflect.ValueOf(value)
+	mayBeTombstone := len(b.Step.TombstoneTypes) > 0 && (!v.IsValid() || v.IsZero())
+	isComputedPointer := !isForwarded && v.Kind() == reflect.Pointer
+	if mayBeTombstone && (isComputedPointer || b.ForwardsTombstone(c)) {
+		return nil, nil
+	}
+
+	data, err := o.Codec.Encode(value)
+	if err != nil && isForwarded { // the source's JSON may have half a surrogate pair, as in a truncated emoji, which an output keeps
+		data, err = o.Codec.EncodeHalves(value, err)
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case mayBeTombstone && o.nullIsTombstone(c, b, isForwarded, data):
+		return nil, nil
+	case b.Step.Kind == definition.KindSource && !o.Codec.OwnsEncoded(): // a codec may return a part of the fetched records
+		return slices.Clone(data), nil
+	}
+	return data, nil
+}
+
+// nullIsTombstone reports whether a zero value was read or encoded as a JSON null that stands for a tombstone.
+func (o *Output) nullIsTombstone(c *fanout.FanOut, b *graph.Branch, isForwarded bool, encoded []byte) bool {
+	isNull := string(encoded) == "null"
+	switch {
+	case isForwarded: // the source has read null as a tombstone; if the type holds null, that stays
+		return string(c.Original) == "null" && !isNull
+	case b.Step.Kind == definition.KindSource: // an operation has computed the value from a tombstone
+		return isNull && c.Original == nil
+	}
+
+	// A later step does not have the source's record, so only the type can show that the value stems from a tombstone.
+	return isNull && b.Step.TombstoneTypes[o.Codec.ValueType]
+}

@@ -1,0 +1,66 @@
+package tableops
+
+import (
+	"fmt"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/program"
+	"github.com/kafkafence/persistence/stream/internal/publish"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
+	"github.com/kafkafence/persistence/stream/internal/usertopic"
+)
+
+// This file lets the engine count the rows of a table's topic that could not be decoded, and bring them back.
+
+// rowReader returns call.Spec.RowReader for a step that reads the topic. apply passes a change on.
+func (t *tableTopic) rowReader(s *graph.Step, apply func(*call.Key, untyped.Row) error) *call.RowReader {
+	return &call.RowReader{
+		KeyOf: t.RowKeyOf,
+		Decode: func(record *kgo.Record, isStored bool) (cause, err error) {
+			_, err = t.Read(record)
+			if usertopic.IsNotRecordsFault(err) {
+				return nil, err
+			}
+			if err != nil && isStored && t.IsUpgradable(record) {
+				return nil, nil
+			}
+			return err, nil
+		},
+		Apply: func(k *call.Key, record *kgo.Record) error {
+			r, err := t.Read(record)
+			if err != nil {
+				return err
+			}
+			return apply(k, r)
+		},
+		Remove: func(k *call.Key, record *kgo.Record) error { return t.remove(s, k, record, apply) },
+	}
+}
+
+// remove implements call.RowReader.Remove.
+func (t *tableTopic) remove(s *graph.Step, k *call.Key, record *kgo.Record, apply func(*call.Key, untyped.Row) error) error {
+	deletion, cause := t.Read(record)
+	switch {
+	case cause == nil: // the failure has passed since the scan
+		k.Skip()
+		return nil
+	case usertopic.IsNotRecordsFault(cause):
+		return cause
+	case !s.Job.Config.DeadLetters:
+		return fmt.Errorf("%w; to set the record aside and delete its row, set Config.DeadLetters", cause)
+	}
+
+	if deletion.Key != nil {
+		if err := apply(k, deletion); err != nil {
+			return err
+		}
+	}
+
+	policy := program.Poison(s.Job, func(*kgo.Record) []kgo.RecordHeader { return publish.AddressOfRow(s) })
+	k.Emit(policy.DeadLetterRecord(record, k.Key(), &failure.Cause{Err: cause, Attempts: 1}))
+	return t.NoteOutcome(k, record, true)
+}

@@ -1,0 +1,127 @@
+package tableops
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/engine"
+	"github.com/kafkafence/persistence/internal/engine/served"
+	"github.com/kafkafence/persistence/stream/internal/coding"
+	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/member"
+	"github.com/kafkafence/persistence/stream/internal/rows"
+	"github.com/kafkafence/persistence/stream/internal/untyped"
+)
+
+// Serve is Serve without its types.
+func (t Table) Serve() {
+	j := t.usage.Consume("Serve")
+	switch {
+	case t.step == nil:
+		j.Failf("Serve: no step stores the rows of a FromTable; read topic %s with a flow.View", t.topic.Name)
+	case t.step.QueriedRow == nil:
+		j.Failf("Serve: step %q drops the rows of old windows, which its table keeps; write the table with To, "+
+			"and read that topic with a flow.View", t.step.Name)
+	}
+}
+
+// On is ServedTable.On without its types. m is a member of the job j.
+func (t Table) On(j *graph.Job, m *member.Member) TableReader {
+	running := t.runningStep(j, m)
+
+	// A type whose usual form would merge some keys appears in its stored form.
+	text := coding.StoredKey(t.Keys.GoType)
+	if coding.CheckNaturalKey(t.Keys.GoType) == nil {
+		text = coding.NaturalKey(t.Keys.GoType)
+	}
+
+	queried := &served.Table{
+		Module:     running.Module,
+		Flow:       running.Flow,
+		RowOf:      t.queryRow,
+		RowOfWaits: t.step.Kind == definition.KindTop,
+		ParseKey:   func(key string) (string, error) { return t.Keys.Parse(text, key) },
+		FormatKey:  func(stored string) (string, error) { return t.Keys.Format(text, stored) },
+	}
+	return TableReader{queried, t.Keys, t.step}
+}
+
+// TableReader is a TableReader without its types.
+type TableReader struct {
+	Table *served.Table
+	keys  *untyped.KeyType
+	step  *graph.Step
+}
+
+func (r TableReader) Get(ctx context.Context, key any) (served.Row, error) {
+	stored, err := r.keys.Encode(key)
+	if err != nil {
+		return served.Row{}, fmt.Errorf("stream: %w", err)
+	}
+
+	row, err := r.Table.Get(ctx, string(stored))
+	if !errors.Is(err, flow.ErrElsewhere) {
+		return row, err
+	}
+
+	// If the key's partition is unknown, a member that has all of them can still rule it out.
+	found, searched, findErr := r.Table.Find(ctx, string(stored))
+	hasSearchedAll := len(searched) > 0 && len(searched) == r.Table.Module.Placement().Partitions()
+	if findErr == nil && !found.Exists && hasSearchedAll {
+		return served.Row{Key: string(stored), Partition: -1, Offset: -1}, nil
+	}
+	return row, err
+}
+
+func (r TableReader) Locate(ctx context.Context, key any) (persistence.Location, error) {
+	stored, err := r.keys.Encode(key)
+	if err != nil {
+		return persistence.Location{}, fmt.Errorf("stream: %w", err)
+	}
+
+	module := r.Table.Module
+	location, err := module.Locate(ctx, stored)
+	assumesPartitioner := len(r.step.InputLinks()) == 0 && r.step.PartitionerFunc == nil
+	if err != nil || !assumesPartitioner {
+		return location, err
+	}
+
+	// The module does not sample the keys of this step's records, so it has not noticed another partitioner.
+	if err := module.Placement().Verify(ctx); err != nil {
+		unknown := persistence.Location{Topic: location.Topic, Partition: -1}
+		return unknown, fmt.Errorf("stream: the partition of key %.100q is not known: %w", stored, err)
+	}
+	return location, nil
+}
+
+// runningStep returns a member's part of the step that stores the table. It panics if there is none.
+func (t Table) runningStep(j *graph.Job, m *member.Member) *member.Step {
+	if t.usage == nil || j != t.usage.Job {
+		panic("stream: ServedTable.On was given nil, a member of another Job, or a zero ServedTable; " +
+			"use the results of Table.Serve and NewMember of one Job")
+	}
+
+	if t.step != nil && t.step.QueriedRow != nil {
+		for _, s := range m.Steps() {
+			if s.Name == t.step.Name {
+				return s
+			}
+		}
+	}
+	panic("stream: ServedTable.On was given a member that cannot serve the table; call Table.Serve before NewMember, which checks it")
+}
+
+// queryRow implements served.Table.RowOf.
+func (t Table) queryRow(ctx context.Context, f *engine.Flow, a engine.Answer) (value any, present bool, err error) {
+	value, present, err = t.step.QueriedRow(ctx, f, a)
+	if err != nil || !present {
+		return nil, false, err
+	}
+
+	mapped, err := t.mapping.applyAll(untyped.Row{Key: []byte(a.Key), Value: value})
+	return mapped.Value, mapped.Kind == rows.Present, err
+}
