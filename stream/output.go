@@ -69,7 +69,10 @@ func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
 //
 // Records of over about 1 MB before compression need kgo.ProducerBatchMaxBytes, here and between steps.
 func (s Stream[T]) ToWith(topic string, config Output[T]) {
-	o := &streams.Output{Topic: topic, Codec: coding.Erase(config.Codec), Verbatim: config.Verbatim, TextKey: config.TextKey, EncodedKey: config.EncodedKey.key}
+	o := &streams.Output{
+		Topic: topic, Codec: coding.Erase(config.Codec),
+		Verbatim: config.Verbatim, TextKey: config.TextKey, EncodedKey: config.EncodedKey.key,
+	}
 	if config.Key != nil {
 		o.Key = func(value any) []byte { return config.Key(coding.As[T](value)) }
 	}

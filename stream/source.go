@@ -87,7 +87,10 @@ type Source[T any] struct {
 
 // From returns the events of a topic. It may have any partition count and partitioner.
 func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
-	s := &usertopic.Source{Topic: topic, Codec: coding.Erase(config.Codec), Wait: config.Wait, Grace: config.Grace, MaxClockSkew: config.MaxClockSkew, IdleTimeout: config.IdleTimeout}
+	s := &usertopic.Source{
+		Topic: topic, Codec: coding.Erase(config.Codec),
+		Wait: config.Wait, Grace: config.Grace, MaxClockSkew: config.MaxClockSkew, IdleTimeout: config.IdleTimeout,
+	}
 	s.HasArrivalTime = config.ArrivalTime
 	if tombstone := config.Tombstone; tombstone != nil {
 		s.Tombstone = func(key []byte) (any, error) { return tombstone(key) }

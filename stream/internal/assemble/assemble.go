@@ -25,6 +25,7 @@ import (
 func Specs(j *graph.Job) (steps []*graph.Step, specs []call.Spec, err error) {
 	mistakes := slices.Concat(j.Mistakes, checkGraph(j))
 	steps = j.ActiveSteps()
+	// A graph with mistakes can lack the functions and codecs that Build relies on.
 	if len(mistakes) == 0 {
 		for _, s := range steps {
 			spec, err := s.Build(s.Step, definition.Format(j.Config.Format).OrNewest())
@@ -46,7 +47,8 @@ func Specs(j *graph.Job) (steps []*graph.Step, specs []call.Spec, err error) {
 	return steps, specs, nil
 }
 
-// ForMember returns all that deploying and running the job may know of it.
+// ForMember returns what packages member and deploy need to know of the job. They get data and functions, and
+// never see the graph. Each call creates a monitor of misreads, because several members can share a job.
 func ForMember(j *graph.Job, description definition.Description) member.Job {
 	steps := make(map[string]*graph.Step)
 	traits := make(map[string]definition.Traits)

@@ -56,8 +56,8 @@ func readsAsTable(j *graph.Job, topic string) bool {
 	return slices.ContainsFunc(j.TableTopics, func(t *usertopic.Table) bool { return t.Name == topic && !t.IsOutput })
 }
 
-// awaitedFeedback returns a topic whose time the step would wait for, although its own results lead there. With an idle timeout,
-// that time advances by itself.
+// awaitedFeedback finds a deadlock: a topic whose time the step waits for, although the step's own results
+// lead to that topic. A source with an idle timeout is safe, because its time advances by itself.
 func awaitedFeedback(s *graph.Step) (topic string, found bool) {
 	if !eventtime.WaitsForTime(s) {
 		return "", false

@@ -23,7 +23,7 @@ func logWarnings(j *graph.Job, log *slog.Logger) {
 
 	for _, s := range j.Steps {
 		logResultDelay(s, log)
-		for _, t := range s.JsonTypes {
+		for _, t := range s.JSONTypes {
 			if err := jsoncompat.Check(t); err != nil {
 				log.Warn(jsoncompat.Warning, "step", s.Name, "error", err)
 			}

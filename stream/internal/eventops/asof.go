@@ -38,7 +38,7 @@ type asOfStep struct {
 	advisedRise time.Duration // of Source.Wait or Source.Grace, in the last warning
 }
 
-// AsOf is AsOf without its types.
+// AsOf is stream.AsOf without its types.
 func AsOf(name string, events, table streams.Keyed, types untyped.JoinTypes, deleted func(any) bool) streams.Stream {
 	j := events.Usage.Consume("AsOf")
 	j.ConsumeAlso(table.Usage, "AsOf")
@@ -49,8 +49,8 @@ func AsOf(name string, events, table streams.Keyed, types untyped.JoinTypes, del
 	a := &asOfStep{joinSides: joinSides{events.Link(s, graph.LeftSide, true), table.Link(s, graph.RightSide, true), s, types.Pair}, deleted: deleted}
 	for i, in := range s.Inputs {
 		sender := s.Senders[i]
-		// Rows from a fold replace each other in the order of their emission, because the result of a delayed event has an old
-		// time but the fold's newest state.
+		// Rows from a fold replace each other in the order of their emission, because the result of a delayed
+		// event has an old time but the fold's newest state.
 		if !s.Intakes[in.Topic].IsTable || sender.FollowsFold {
 			continue
 		}
@@ -67,6 +67,7 @@ func AsOf(name string, events, table streams.Keyed, types untyped.JoinTypes, del
 	return stream
 }
 
+// build implements graph.Step.Build.
 func (a *asOfStep) build(layout definition.Step, _ definition.Format) (call.Spec, error) {
 	op, table, err := windowing.AsOf(graph.RightSide, 0)
 	if err != nil {
@@ -99,7 +100,8 @@ func (a *asOfStep) build(layout definition.Step, _ definition.Format) (call.Spec
 	return program.Complete(a.step, p, layout)
 }
 
-// foldEvent pairs an event with its key's row. Only the newest row is stored, so a delayed event is late if that may not be its own.
+// foldEvent pairs an event with its key's row. Only the newest row is stored, so a delayed event is late if
+// the row may have changed since the event's time.
 func (a *asOfStep) foldEvent(table *windowing.Table, k *call.Key, record *kgo.Record, arrived eventtime.Arrival) error {
 	if arrived.IsBehind() && a.mayHaveChangedAfter(table, k, arrived.Own) {
 		return eventtime.ErrLate
@@ -117,7 +119,8 @@ func (a *asOfStep) foldEvent(table *windowing.Table, k *call.Key, record *kgo.Re
 
 // foldRow stores a row or its deletion, unless the key has had a newer one.
 func (a *asOfStep) foldRow(ctx context.Context, table *windowing.Table, k *call.Key, record *kgo.Record, arrived eventtime.Arrival) error {
-	// A delayed row that keeps its own time can lose to the stored one. At its place, which is the step's present, it replaces that.
+	// A delayed row that keeps its own time can lose to the stored row. Any other row applies from its place,
+	// which is the step's present, and so always replaces the stored row.
 	isReplay := arrived.Redriven
 	keepsOwnTime := arrived.IsBehind() && (isReplay || slices.Contains(a.timedTables, record.Topic))
 	at := arrived.Place
@@ -154,14 +157,16 @@ func (a *asOfStep) foldRow(ctx context.Context, table *windowing.Table, k *call.
 func (a *asOfStep) mayHaveChangedAfter(table *windowing.Table, k *call.Key, at int64) bool {
 	changed := table.LastChange(k)
 
-	// A key without a row may have had one. Its deletion is sure to be stored only from KeptFrom on, since when all owners have kept those.
+	// A key without a row may have had a row that was deleted. Only from KeptFrom on have all owners of the
+	// partition stored their deletions, so an earlier deletion may have left no trace.
 	knowsLaterDeletions := table.KeepsDeletions && at+1 >= k.KeptFrom()
 	mayBeDeleted := changed < 0 && a.deleted != nil && !knowsLaterDeletions
 	return changed > at || mayBeDeleted
 }
 
-// warnOfDelay logs that some events have not met a row: every ten minutes, and whenever the last advice does not cover the
-// row. It advises twice the delay, so that an unsorted table causes few warnings.
+// warnOfDelay logs that a delayed row has missed some events. It logs every ten minutes, and whenever the
+// last advice would not have covered the row. It advises twice the delay, so that an unsorted table causes
+// few warnings.
 func (a *asOfStep) warnOfDelay(ctx context.Context, link string, row eventtime.Arrival) {
 	p := ownerctx.Handle[persistence.Partition](ctx) // nil in a test driver
 	sources := a.step.OriginsByInput()[link]

@@ -16,8 +16,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// This file ends the deletions of an AsOf after eventtime.DeletionMemory. A tick searches for them, because those of releases up to 0.6 have no
-// timers. Nor may they get any: those releases fail at a named timer, and would let an expiry delete a row that has come back.
+// This file ends the deletions of an AsOf after eventtime.DeletionMemory. A tick searches for them, because
+// those of releases up to 0.6 have no timers. Nor may they get any: those releases fail at a named timer, and
+// would let an expiry delete a row that has come back.
 
 const (
 	// sweepInterval is the time between two ticks. Most of them end at the first key.
@@ -40,7 +41,8 @@ var (
 	errSweepLimit  = errors.New("the search has reached a limit")
 )
 
-// tick forgets a partition's old deletions. It searches the keys once for each eventtime.DeletionMemory of event time.
+// tick forgets a partition's old deletions. It searches the keys once for each eventtime.DeletionMemory of
+// event time.
 func (s *deletionSweep) tick(_ context.Context, t call.Tick) error {
 	stored, _ := s.next.Load(t.Partition())
 	due, _ := stored.(int64)
@@ -76,8 +78,8 @@ func (s *deletionSweep) tick(_ context.Context, t call.Tick) error {
 		return err
 	}
 
-	// A search that was cut short without deleting anything also counts as done. Repeating it would delay the events at each tick, and
-	// might never get further.
+	// A search that was cut short without deleting anything also counts as done. Repeating it would delay the
+	// events at each tick, and might never get further.
 	s.next.Store(t.Partition(), now+eventtime.DeletionMemory.Milliseconds())
 	return nil
 }
@@ -85,13 +87,14 @@ func (s *deletionSweep) tick(_ context.Context, t call.Tick) error {
 // mayBeForgotten reports whether a deletion of a time can be gone when the step's clock shows now.
 func mayBeForgotten(at, now int64) bool { return at < now-eventtime.DeletionMemory.Milliseconds() }
 
-// mayHaveForgotten reports whether the key can have had a deletion after a record's own time, which is no longer stored.
+// mayHaveForgotten reports whether the key can have had a deletion after a record's own time, which is no
+// longer stored.
 func mayHaveForgotten(table *windowing.Table, k *call.Key, arrived eventtime.Arrival) bool {
 	return table.KeepsDeletions && mayBeForgotten(arrived.Own, arrived.Place) && table.LastChange(k) < 0
 }
 
-// warnOfForgetting logs the first record for which mayHaveForgotten holds. If such records were late instead, a load that is not
-// sorted by time would lose most of them.
+// warnOfForgetting logs the first record for which mayHaveForgotten holds. If such records were late instead,
+// a load that is not sorted by time would lose most of them.
 func (a *asOfStep) warnOfForgetting(ctx context.Context, k *call.Key, arrived eventtime.Arrival) {
 	p := ownerctx.Handle[persistence.Partition](ctx)
 	if p == nil { // a test driver forgets nothing

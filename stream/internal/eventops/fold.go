@@ -23,12 +23,13 @@ import (
 // FoldStep is what the calls of a fold share.
 type FoldStep struct {
 	*graph.Step
-	// TimerDelay is added to the stored timers. It makes them wait for the grace period if neither a link nor the time
-	// order does.
+	// TimerDelay is added to the stored timers. It makes them wait for the grace period if neither a link nor
+	// the time order does.
 	TimerDelay time.Duration
 	pastExpiry pastExpiry
 }
 
+// Emit publishes a result of the fold. The result has the time of the event or timer that has caused it.
 func (s *FoldStep) Emit(k *call.Key, result untyped.Event, cause eventtime.Arrival) error {
 	result.Time = untyped.UTC(cause.Own)
 	return publish.Result(s.Step, k, result, cause, result.Time)
@@ -65,8 +66,9 @@ func setFold(s *graph.Step, readers map[string]untyped.Reader, f FoldFuncs) {
 			"order of their arrival", s.Name)
 	}
 
-	// The events do not wait for the grace period, so the timers must. The definition keeps that period in Windows, and TimerOffset
-	// reads it from there, so that stored timers keep their meaning when Source.Grace changes.
+	// The events do not wait for the grace period, so the timers must. The definition keeps that period in
+	// Windows, and TimerOffset reads it from there, so that stored timers keep their meaning when
+	// Source.Grace changes.
 	if !s.InOrder && s.Grace() > 0 {
 		s.Windows = fmt.Sprintf("grace(%v)", s.Grace())
 	}
@@ -82,6 +84,7 @@ func setFold(s *graph.Step, readers map[string]untyped.Reader, f FoldFuncs) {
 		p.Spec.CallsServices = s.Workers > 0
 		if f.Timer != nil {
 			p.Spec.Timer = func(ctx context.Context, k *call.Key, name string) error {
+				// The stored timer includes the delay, which the user's function must not see.
 				due := k.EventTime().Add(-shared.TimerDelay).UnixMilli()
 				err := f.Timer(ctx, shared, k, eventtime.Arrival{Own: due, Place: due}, name)
 				shared.logPastExpiry(ctx)

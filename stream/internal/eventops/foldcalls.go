@@ -15,18 +15,21 @@ import (
 
 // This file lets a fold call other services.
 
-// cancelGrace is how long a call may go on after its partition was revoked. Most requests end by then, and need not be repeated.
+// cancelGrace is how long a call may go on after its partition was revoked. Most requests end by then, and
+// need not be repeated.
 const cancelGrace = time.Second
 
 var errPartitionMoved = errors.New("stream: the call was canceled, because its partition is being released")
 
-// CallContext is the context of one call of a fold or timer. It is created on first use, because most folds need none.
+// CallContext is the context of one call of a fold or timer. It is created on first use, because most folds
+// need none.
 type CallContext struct {
 	Parent context.Context
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 }
 
+// Get returns the call's context, which is canceled shortly after the partition is revoked.
 func (c *CallContext) Get() context.Context {
 	if c.ctx != nil {
 		return c.ctx
@@ -39,6 +42,8 @@ func (c *CallContext) Get() context.Context {
 	return c.ctx
 }
 
+// cancelAfterRevocation cancels a call that is still running cancelGrace after its partition was revoked, so
+// that a slow service cannot hold up the rebalance. It returns as soon as the call ends.
 func cancelAfterRevocation(ctx context.Context, cancel context.CancelCauseFunc, revoked <-chan struct{}) {
 	select {
 	case <-revoked:
@@ -53,8 +58,8 @@ func cancelAfterRevocation(ctx context.Context, cancel context.CancelCauseFunc, 
 	}
 }
 
-// End returns the result of a call that has returned err. A canceled call is left to the next owner even without an error, because
-// the fold may have taken the cancellation for the service's answer.
+// End returns the result of a call that has returned err. A canceled call is left to the next owner even
+// without an error, because the fold may have taken the cancellation for the service's answer.
 func (c *CallContext) End(err error) error {
 	if c.ctx == nil {
 		return err
@@ -68,8 +73,9 @@ func (c *CallContext) End(err error) error {
 	return err
 }
 
-// connectFold is streams.Keyed.Connect for a fold. A source becomes idle only once all of its events are processed, so if the fold read that itself,
-// a failing call would stop all timers.
+// connectFold is Keyed.Connect for a fold. A fold with Workers and timers always gets a link. A source
+// becomes idle only once all of its events are processed, so if the fold read the source itself, one failing
+// call would stop all timers.
 func connectFold(s *graph.Step, in streams.Keyed, hasTimer bool) map[string]untyped.Reader {
 	needsLink := s.Workers > 0 && hasTimer
 	switch {

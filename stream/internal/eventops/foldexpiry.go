@@ -15,7 +15,8 @@ import (
 
 // This file checks the calls of Key.ExpireAt.
 
-// pastExpiry remembers a fold's first expiry that had already passed, until it is logged. A Key has no logger to do that itself.
+// pastExpiry remembers a fold's first expiry that had already passed, until it is logged. A Key has no logger
+// to do that itself.
 type pastExpiry struct {
 	isSeen   atomic.Bool
 	unlogged atomic.Pointer[expiryCall]
@@ -24,7 +25,8 @@ type pastExpiry struct {
 // expiryCall has the argument of ExpireAt, and the result of Key.Time in that call.
 type expiryCall struct{ at, now time.Time }
 
-// CheckExpiry fails if the fold cannot have an expiry, and notes one that has passed.
+// CheckExpiry fails if the fold cannot have an expiry. It also notes the first expiry that is already in the
+// past, for logPastExpiry.
 func (s *FoldStep) CheckExpiry(at time.Time, a eventtime.Arrival) error {
 	if s.EmitsRows {
 		return errors.New("stream: ExpireAt: the fold takes the rows of a table, which have no event time; call Delete when a row is deleted")
@@ -37,7 +39,8 @@ func (s *FoldStep) CheckExpiry(at time.Time, a eventtime.Arrival) error {
 	return nil
 }
 
-// logPastExpiry follows each call of the fold or its timer function.
+// logPastExpiry logs the expiry that CheckExpiry has noted, once. It runs after each call of the fold or its
+// timer function, so the usual path must be cheap.
 func (s *FoldStep) logPastExpiry(ctx context.Context) {
 	if s.pastExpiry.unlogged.Load() == nil { // unlike Swap, this writes nothing
 		return

@@ -20,8 +20,10 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Join is Join, LeftJoin or OuterJoin without its types. kind is the word for joinKind in the stored definition.
-func Join(name, operation string, left, right streams.Keyed, types untyped.JoinTypes, within Within, kind string, joinKind windowing.JoinKind) streams.Stream {
+// Join is stream.Join, LeftJoin or OuterJoin without its types. kind is the word for joinKind in the stored
+// definition.
+func Join(name, operation string, left, right streams.Keyed, types untyped.JoinTypes, within Within,
+	kind string, joinKind windowing.JoinKind) streams.Stream {
 	u := left.Usage.Consume(operation).NewUsage(operation)
 	u.Job.ConsumeAlso(right.Usage, operation)
 	s := graph.NewKeyedStep(u.Job, name, definition.KindJoin, types.Key)
@@ -57,7 +59,8 @@ func Join(name, operation string, left, right streams.Keyed, types untyped.JoinT
 		p.Spec.DelayCoversAdmitted = true // in the links, a delayed event's pairs get linkTime, and not that event's place
 		p.Time.KeepsClosed = joinSpec.Linger > 0
 
-		// An inner join finds the same pairs in any order, but the event that comes second decides whether they are late for later steps.
+		// An inner join finds the same pairs in any order, but the event that comes second decides whether
+		// they are late for later steps.
 		p.Time.DependsOnOrder = joinKind != windowing.InnerJoin || len(s.Links) > 0
 
 		p.Fold = func(_ context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
@@ -81,7 +84,8 @@ func Join(name, operation string, left, right streams.Keyed, types untyped.JoinT
 // Within mirrors stream.Within, which documents the fields.
 type Within struct{ Before, After time.Duration }
 
-// linger returns how much longer a join keeps its events for delayed partners. That at most doubles a large state.
+// linger returns how much longer a join keeps its events for delayed partners. The period is the width of the
+// range, but between a minute and an hour, so it at most doubles a large state.
 func (w Within) linger() time.Duration { return min(max(w.Before+w.After, time.Minute), time.Hour) }
 
 // unmatchedWait returns how long a join waits before it emits an event without a partner.
@@ -102,7 +106,8 @@ type joinSides struct {
 	pair        untyped.PairFunc
 }
 
-// pairOf returns the result for two records, of which one may be nil. It has the later time, and the left one's headers if any.
+// pairOf returns the result for two records, one of which may be nil. The result has the later of their
+// times. It has the headers of the left record, or of the right record if there is no left one.
 func (j joinSides) pairOf(left, right *kgo.Record) (pair untyped.Event, err error) {
 	var l, r untyped.PairSide
 	if right != nil {
@@ -125,7 +130,8 @@ func (j joinSides) pairOf(left, right *kgo.Record) (pair untyped.Event, err erro
 	return untyped.WithValue(pair, j.pair(l, r)), nil
 }
 
-// checkReadable fails if an event that has just arrived cannot be decoded. That is its own fault now, but not once it is stored.
+// checkReadable fails if an event that has just arrived cannot be decoded. On arrival, the event can still
+// become a dead letter. Once it is stored, the same failure would stop the job; see readStored.
 func (j joinSides) checkReadable(k *call.Key, record *kgo.Record) error {
 	read := j.left[record.Topic]
 	if read == nil {
@@ -135,8 +141,8 @@ func (j joinSides) checkReadable(k *call.Key, record *kgo.Record) error {
 	return err
 }
 
-// readStored returns the event in a record that a step has stored, possibly under an earlier version of the job. Its error makes
-// no dead letter.
+// readStored returns the event in a record that a step has stored, possibly under an earlier version of the
+// job. Its error makes no dead letter.
 func readStored(readers map[string]untyped.Reader, record *kgo.Record) (e untyped.Event, err error) {
 	read := readers[record.Topic]
 	if read == nil {

@@ -64,12 +64,14 @@ func CompleteAggregate(s *graph.Step, in streams.Keyed, windows windowing.Window
 type newWindowsFunc func(windowing.Windows, definition.Format) (windowing.Operation, windowing.Fold, error)
 
 // newAggregate completes an aggregation that has a codec, Add and Output.
-func newAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Pointer], readers map[string]untyped.Reader, eventType reflect.Type) newWindowsFunc {
+func newAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Pointer], readers map[string]untyped.Reader,
+	eventType reflect.Type) newWindowsFunc {
 	partial.ImmutableEvents = codecs.ReferencesOf(eventType) == nil
 
 	// To undo a failed add, the step reads the aggregate's earlier events again.
 	partial.Reread = func(record *kgo.Record, at int64) (windowing.Event, error) {
-		// The first add did not see the library's own headers either: those of a replay, and of a time that release 0.5 has moved.
+		// The first add did not see the library's own headers either: those of a replay, and of a time that
+		// release 0.5 has moved.
 		if eventtime.RedriveHeader(record) != nil || eventtime.ShiftOf(s, record) != 0 {
 			record.Headers = eventtime.UserHeaders(record.Headers)
 		}

@@ -20,6 +20,8 @@ func ShiftOf(s *graph.Step, record *kgo.Record) (shift int64) {
 	return shift
 }
 
+// RedriveHeader returns the comma-separated groups for which an operator has replayed a record, or nil for an
+// ordinary record.
 func RedriveHeader(record *kgo.Record) []byte {
 	return format.LastHeader(record.Headers, format.StreamRedrive)
 }
@@ -30,14 +32,15 @@ func IsForOthers(s *graph.Step, record *kgo.Record) bool {
 	return readers != nil && !slices.Contains(strings.Split(string(readers), ","), s.Group)
 }
 
-// UserHeaders returns a record's headers without those that an arrival holds.
+// UserHeaders returns a copy of a record's headers without the job's own, whose contents are in the Arrival.
 func UserHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool {
 		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == call.ArrivalHeader
 	})
 }
 
-// AdvanceKey is the key of the records that only move a source's time.
+// AdvanceKey is the key of the records with which a test driver moves a source's time. They carry no event.
 const AdvanceKey = "\x00advance\x00"
 
+// IsAdvance reports whether a record has AdvanceKey.
 func IsAdvance(record *kgo.Record) bool { return string(record.Key) == AdvanceKey }

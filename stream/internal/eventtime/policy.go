@@ -18,8 +18,8 @@ type Needs struct {
 	LinkDelay time.Duration // how far its results can be behind its clock
 
 	KeepsClosed bool // see timing.Arrival
-	// DependsOnOrder says that its fold judges a delayed event by a key's state, so the order of the inputs can change the results.
-	// It requires KeepsClosed wherever events can be delayed.
+	// DependsOnOrder says that its fold judges a delayed event by a key's state, so the order of the inputs
+	// can change the results. It requires KeepsClosed wherever events can be delayed.
 	DependsOnOrder bool
 
 	Keep time.Duration // if it is set, the operation's timers only drop state; see timing.Expiring
@@ -40,13 +40,15 @@ func Policy(s *graph.Step, needs Needs, layout definition.Step) (timing.Policy, 
 	return timing.Step(timeInput(s), mode(s, needs, layout), linkDelay, isAdmitted)
 }
 
-// mode chooses when the step folds an event: at once, or when its time has come. layout can differ from the step after a deploy.
+// mode chooses when the step folds an event: at once, or when its time has come. layout can differ from the
+// step after a deploy.
 func mode(s *graph.Step, needs Needs, layout definition.Step) timing.Mode {
 	switch {
 	case needs.Keep > 0:
 		return timing.Expiring{Keep: needs.Keep}
 	case layout.InOrder:
-		// The layout stays in order after the user has added AnyOrder. A join goes on sorting, because its order is not the user's choice.
+		// The layout stays in order after the user has added AnyOrder. A join goes on sorting, because its
+		// order is not the user's choice.
 		return timing.Sorted{Draining: !s.InOrder && s.Kind != definition.KindJoin, KeepsClosed: needs.KeepsClosed}
 	case needs.DependsOnOrder && holdsDelayed(s, layout): // only delayed events wait, so that replays agree on them
 		return timing.Holding{}
@@ -56,8 +58,9 @@ func mode(s *graph.Step, needs Needs, layout definition.Step) timing.Mode {
 	return timing.Arrival{InTimers: layout.TimerOffset(), KeepsClosed: needs.KeepsClosed}
 }
 
-// KeepsDeadlines reports whether the step is a fold with timers behind Source.ArrivalTime, or passes single events on to one.
-// Keeping a deadline moves all earlier events of the key, so no source may have event times of its own.
+// KeepsDeadlines reports whether the step is a fold with timers behind Source.ArrivalTime, or passes single
+// events on to one. Keeping a deadline moves all earlier events of the key, so no source may have event times
+// of its own.
 func KeepsDeadlines(s *graph.Step) bool {
 	passesEvents := s.Kind == definition.KindSource || s.Kind == definition.KindFold || s.Kind == definition.KindLookup || s.Kind == definition.KindAsOf
 	hasOnlyArrivalTime := s.Origins.HaveArrivalTime && !s.Origins.LackArrivalTime
@@ -67,7 +70,8 @@ func KeepsDeadlines(s *graph.Step) bool {
 	return s.HasTimer || slices.ContainsFunc(s.Links, func(link string) bool { return KeepsDeadlines(s.Receivers[link].Step) })
 }
 
-// admits implements timing.Admits. A record for other steps gets no place, so that it is skipped at once instead of being stored.
+// admits implements timing.Admits. A record for other steps gets no place, so that it is skipped at once
+// instead of being stored.
 func admits(s *graph.Step, record *kgo.Record, own, place int64) bool {
 	a := Arrival{Own: own, Place: place, Redriven: RedriveHeader(record) != nil}
 	return !IsForOthers(s, record) && !isLate(s.Intakes[record.Topic], a)

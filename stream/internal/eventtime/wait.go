@@ -11,18 +11,19 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/usertopic"
 )
 
-// This file decides where a job waits for events that are out of order. Only the steps that read a source do, because the time
-// of their links includes that wait.
+// This file decides where a job waits for events that are out of order. Only the steps that read a source do,
+// because the time of their links includes that wait.
 
-// dependsOnTime reports whether the step's own results are worth a wait that the user has not asked for. A fold of one input
-// without timers closes nothing, and takes a delayed event after the others.
+// dependsOnTime reports whether the step's own results are worth a wait that the user has not asked for. A
+// fold of one input without timers closes nothing, and takes a delayed event after the others.
 func dependsOnTime(s *graph.Step) bool {
 	switch s.Kind {
 	case definition.KindSource, definition.KindUpdatingCount, definition.KindUpdatingAggregate:
 		return false
 	case definition.KindFold:
 		mergesInputs := s.InOrder && countEventInputs(s) > 1
-		// A step with AnyOrder cannot store events. In one log, a wait would let them overtake the timers that they otherwise follow.
+		// A step with AnyOrder cannot store events. In one log, a wait would let them overtake the timers
+		// that they otherwise follow.
 		timersFollowLog := !s.InOrder && len(s.Direct) == 1
 		return mergesInputs || (s.HasTimer && !timersFollowLog)
 	}
@@ -81,8 +82,8 @@ func timeInput(s *graph.Step) timing.Input {
 		return waitingFor(wait)
 	}
 
-	// From here on, the step waits only for the sake of later steps. One in time order must get a fold's results in the order of
-	// their emission, so that fold has to sort its events.
+	// From here on, the step waits only for the sake of later steps. One in time order must get a fold's
+	// results in the order of their emission, so that fold has to sort its events.
 	mustSort := s.InOrder && s.TiesFixed
 	keepsLogOrder := !mustSort && len(s.Inputs) == 1
 	links := waitingLinks(s)
@@ -99,12 +100,14 @@ func timeInput(s *graph.Step) timing.Input {
 	return waitingFor(wait)
 }
 
-// hidesPartitionsFromUpdatingWindows reports whether the time of s reaches updating windows through a step that announces only the
-// lowest time of several partitions. The windows then cannot see that one of those is in the future, and no longer holds them open.
+// hidesPartitionsFromUpdatingWindows reports whether the time of s reaches updating windows through a step
+// that announces only the lowest time of several partitions. The windows then cannot see that one partition's
+// time is in the future, and that this partition no longer holds them open.
 func hidesPartitionsFromUpdatingWindows(s *graph.Step) bool {
 	leadsToWindows := make(map[*graph.Step]bool)
 	isHidden := make(map[*graph.Step]bool)
-	// Receivers come after their senders, so one pass backward is enough. A sender is hidden if a step lies between it and the windows.
+	// Receivers come after their senders, so one pass backward is enough. A sender is hidden if a step lies
+	// between it and the windows.
 	for _, later := range slices.Backward(s.Job.Steps) {
 		for _, sender := range later.Senders {
 			if !sender.EmitsRows {
@@ -128,7 +131,8 @@ func LeadsToTimers(s *graph.Step) bool {
 	return leads[s]
 }
 
-// LiveAge returns how old the step's newest event can be without a backlog, because earlier steps hold their results back.
+// LiveAge returns how old the step's newest event can be without a backlog, because earlier steps hold their
+// results back.
 func LiveAge(s *graph.Step) (age time.Duration) {
 	delays := make(map[*graph.Step]time.Duration) // how far the time of a step's links can be behind the present
 	for _, each := range s.Job.Steps {

@@ -23,10 +23,12 @@ type MissedFunc func(consumers []string) call.Missed
 func (c *FanOut) NoteOutcome(n *Node, err error) {
 	o := outcome{err: err}
 	if err != nil {
-		// The limit compares failures with successes. Counting begins at the first failure, so a healthy operation costs nothing.
+		// The limit compares failures with successes. Counting begins at the first failure, so a healthy
+		// operation costs nothing.
 		n.Operation.CompareAndSwap(nil, new(strings.Join(n.Consumers, ", ")))
 
-		// A consumer gets one dead letter, however many of its operations fail, because a replay passes through all of them.
+		// A consumer gets one dead letter, however many of its operations fail, because a replay passes
+		// through all of them.
 		o.consumers = Without(n.Consumers, c.Excluded)
 		c.Excluded = slices.Concat(c.Excluded, o.consumers)
 	}
@@ -51,6 +53,8 @@ func (c *FanOut) Deliveries(missed MissedFunc) []call.Delivery {
 	consumers := c.root.Consumers
 	for i, topic := range consumers {
 		records := c.recordsFor(topic)
+		// A consumer that has failed can have records from before the failure, as behind a FlatMap. They are
+		// dropped, because a replay writes them.
 		if len(records) > 0 && !slices.Contains(c.Excluded, topic) {
 			c.delivered = append(c.delivered, call.Delivery{Records: records, Missed: missed, Consumers: consumers[i : i+1]})
 		}
@@ -74,7 +78,7 @@ func (c *FanOut) describeMissed(consumers []string) call.Missed {
 	return c.describer.DescribeMissed(c.Result, consumers)
 }
 
-// Without returns those names that others lacks.
+// Without returns a new slice with the names that are not in others.
 func Without(names, others []string) []string {
 	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(others, name) })
 }

@@ -82,7 +82,8 @@ func emptied[T any](items []T) []T {
 	return items[:0]
 }
 
-// NewLinkRecord returns a blank record for c.records.
+// NewLinkRecord returns a blank record for c.Records. To save an allocation, it prefers a record that
+// EmitInRun has freed.
 func (c *FanOut) NewLinkRecord() *kgo.Record {
 	last := len(c.spare) - 1
 	if last < 0 {
@@ -94,7 +95,9 @@ func (c *FanOut) NewLinkRecord() *kgo.Record {
 	return r
 }
 
-// EmitInRun moves c.records to the call's run, if that takes them. No consumer may have missed the event.
+// EmitInRun tries to move c.Records to the call's run, in which consecutive events share one buffer for each
+// link. If the engine declines, the records stay in c.Records, and the caller must emit them. Call EmitInRun
+// only if no consumer has missed the event.
 func (c *FanOut) EmitInRun(k *call.Key, links []string, hasDeadLetters bool) {
 	consumers := c.root.Consumers
 	if hasDeadLetters && len(consumers) > 1 {

@@ -8,7 +8,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// ApplyFunc passes what it makes of an event to next.push, or to c.records.
+// ApplyFunc passes what it makes of an event to next.Push, or to c.Records.
 type ApplyFunc func(c *FanOut, e untyped.Event, next *Node) error
 
 // Node is one stateless operation in the tree behind a step. The zero value is a root, which stands for the
@@ -28,7 +28,8 @@ func (n *Node) Follow(previous *Node, apply ApplyFunc) {
 	n.apply = apply
 }
 
-// Subscribe passes the events of n to an operation that writes them to a topic.
+// Subscribe adds a consumer behind n: write gets each event, and adds its records for the topic. Every node
+// up to the root notes the consumer, so that a failed operation knows who has missed the event.
 func (n *Node) Subscribe(topic string, write ApplyFunc) {
 	for n := (&Node{previous: n, apply: write}); n != nil; n = n.previous {
 		if n.Consumers == nil && n.previous != nil { // a node is computed only from its first consumer on
@@ -40,7 +41,8 @@ func (n *Node) Subscribe(topic string, write ApplyFunc) {
 	}
 }
 
-// Push passes an event to the operations that follow n. With dead letters, it records their errors instead of returning them.
+// Push passes an event to the operations that follow n. With dead letters, it records their errors instead of
+// returning them.
 func (n *Node) Push(c *FanOut, e untyped.Event) error {
 	for _, next := range n.next {
 		if len(c.Excluded) > 0 && len(Without(next.Consumers, c.Excluded)) == 0 { // none of its consumers is left

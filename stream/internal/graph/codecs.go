@@ -18,7 +18,8 @@ type CodecUses struct {
 	stored  []*coding.Codec // of links and states
 }
 
-// GuardBranches makes the codecs refuse a value whose branch of a union the job could change.
+// GuardBranches pairs each codec that decodes with each codec that encodes. A codec then refuses a value if
+// passing it through the job could change which branch of a union the value has.
 func (u *CodecUses) GuardBranches() {
 	for _, decoder := range slices.Concat(u.topics, u.stored) {
 		for _, encoder := range u.outputs {
@@ -42,6 +43,7 @@ func (j *Job) Bind(codec *coding.Codec, topic string, isKey bool) *coding.Codec 
 	return bound
 }
 
+// CheckCodec records the mistake, if any, that was made when the codec was created.
 func (j *Job) CheckCodec(place string, codec *coding.Codec) {
 	if err := codecs.Mistake(codec.Info); err != nil {
 		j.Failf("%s: %v", place, err)
@@ -58,18 +60,20 @@ func (j *Job) NaturalKey(t reflect.Type, operation, remedy string) *coding.Codec
 	return &codec
 }
 
+// MessageAsJSON is the text of both the mistake and the warning; see Job.CheckMessages.
 const MessageAsJSON = "the default codec writes a Protobuf message with encoding/json, which Protobuf's parsers may not read; " +
 	"Map the values to the type that the topic should have, and pass its codec to To"
 
-// CheckMessages refuses an output that would misstate a Protobuf message. With a codec of the user's, the program may be running
-// already, so it only gets a warning.
+// CheckMessages refuses an output that would write a Protobuf message with encoding/json. If the message has
+// a codec of the user's own, the program may be running already, so package assemble only logs a warning.
 func (j *Job) CheckMessages(topic string, codec *coding.Codec) {
 	if message := codec.MessageAsJSON(); message != nil && message.HasSchema() {
 		j.Failf("To %s: %v: %s", topic, codec.ValueType, MessageAsJSON)
 	}
 }
 
-// WatchOutput notes a codec that encodes an output, and reports the fields that its readers may miss. codec is a result of bind, and may be nil.
+// WatchOutput notes a codec that encodes an output, and reports the fields that its readers may miss. codec
+// is a result of bind, and may be nil.
 func (j *Job) WatchOutput(topic string, codec *coding.Codec) {
 	if codec != nil {
 		j.Uses.outputs = append(j.Uses.outputs, codec)
@@ -91,7 +95,7 @@ func EncodingOf(s *Step, codec *coding.Codec, remedy string) *definition.Encodin
 
 	// JSON has no schema, so the definition lists its fields instead, by which a deploy can check a changed type.
 	if e.Codec == coding.PlainJSON.ID() {
-		s.JsonTypes = append(s.JsonTypes, codec.ValueType)
+		s.JSONTypes = append(s.JSONTypes, codec.ValueType)
 		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)
 		e.Numbers = shape.Numbers(codec.ValueType)
 		var err error

@@ -80,8 +80,10 @@ func (s *Step) ReadSource(in usertopic.Direct) {
 	}
 }
 
-// AddLink returns the topic that carries a sender's events to one side of s.
+// AddLink connects a sender to one side of s, and returns the link's topic. s inherits what the sender knows
+// about the sources upstream.
 func (s *Step) AddLink(sender *Step, side string, values *definition.Encoding) (topic string) {
+	// A step that replaces another step writes the old step's links, so that the receivers keep their inputs.
 	topic = s.Job.qualify(s.Name, side, cmp.Or(sender.Replaces, sender.Name))
 	if !slices.Contains(sender.Links, topic) { // several branches of one sender share a link
 		sender.Links = append(sender.Links, topic)
@@ -110,8 +112,9 @@ func (s *Step) AddLink(sender *Step, side string, values *definition.Encoding) (
 	return topic
 }
 
-// fixTieOrder makes the step's results of the same time have the same order in every replay. A result takes its place from
-// the event that caused it. For a pair that is the event that came second, so a join must then run in time order.
+// fixTieOrder makes the step emit results of the same time in the same order in every replay. A result
+// inherits its position from the event that caused it, so the requirement spreads upstream. The cause of a
+// pair is the event that came second, so a join must then run in time order.
 func (s *Step) fixTieOrder() {
 	inheritsOrder := s.Kind == definition.KindJoin || s.Kind == definition.KindFold || s.Kind == definition.KindLookup
 	if s.TiesFixed || s.EmitsRows || !inheritsOrder {

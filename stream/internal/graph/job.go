@@ -75,12 +75,15 @@ func (j *Job) Failf(format string, args ...any) {
 	}
 }
 
+// checkName records a mistake unless the name of a job or step can be a part of a topic's name.
 func (j *Job) checkName(what, name string) {
 	if !validName.MatchString(name) {
 		j.Failf("%s name %q: must have 1 to 60 ASCII letters, digits, '-' or '_'", what, name)
 	}
 }
 
+// CheckTopic records a mistake if the name of one of the user's topics is invalid, or is reserved for the
+// job's internal topics.
 func (j *Job) CheckTopic(operation, topic string) {
 	if !validTopic.MatchString(topic) {
 		j.Failf("%s: topic %q: must have 1 to 249 ASCII letters, digits, '.', '-' or '_'", operation, topic)
@@ -101,13 +104,18 @@ func (j *Job) ActiveSteps() []*Step {
 	return slices.DeleteFunc(slices.Clone(j.Steps), func(s *Step) bool { return s.Kind == definition.KindSource && len(s.Links)+len(s.Outputs) == 0 })
 }
 
+// IsFeedback reports whether Config.Feedback lists the topic.
 func (j *Job) IsFeedback(topic string) bool { return slices.Contains(j.Config.Feedback, topic) }
 
-// The names of jobs and steps have no dots, so the derived names cannot collide.
+// qualify derives the name of a group or internal topic. The names of jobs and steps have no dots, so derived
+// names cannot collide.
 func (j *Job) qualify(parts ...string) string { return j.Name + "." + strings.Join(parts, ".") }
 
+// IsInternal reports whether the topic's name is reserved for the job.
 func (j *Job) IsInternal(topic string) bool { return definition.IsReserved(j.Name, topic) }
 
+// LateTopic returns the name of the topic for late records.
 func (j *Job) LateTopic() string { return j.qualify("late") }
 
+// DeadLetterTopic returns the name of the topic for dead letters.
 func (j *Job) DeadLetterTopic() string { return j.qualify("dead-letters") }

@@ -21,9 +21,11 @@ import (
 // Step is one flow of a job, with the stateless operations that follow it.
 type Step struct {
 	definition.Step
-	Job             *Job
+	Job *Job
+
+	// These connect the step to its inputs and receivers.
 	Direct          []usertopic.Direct    // the user's topics that the step reads; it then reads no link
-	Source          *usertopic.Source     // the first of those, or nil; see streams.checkReadableTogether for what they share
+	Source          *usertopic.Source     // the first of Direct, or nil; see streams.checkReadableTogether for what they share
 	PartitionerFunc kgo.PartitionerHasher // not nil after CoPartitioned
 	Senders         []*Step               // of the links in Inputs
 	Intakes         map[string]*Intake    // by input
@@ -32,17 +34,19 @@ type Step struct {
 	TopicRows       map[string]string     // the name of a table's topic, by the link in Inputs that has its changes under their keys
 	MovingRows      []string              // the inputs that are, or directly follow, a table's topic with TableTopic.NewestWins
 	ReplacedSource  string                // the topic that the step in Replaces reads
-	Results         *Branch               // before any stateless operation
-	ResultType      reflect.Type
-	StateCodec      *coding.Codec      // of a fold or aggregate
-	JsonTypes       []reflect.Type     // of the state and the incoming links, where those are JSON
-	FinalWindows    *windowing.Windows // of a count or aggregate
-	DropPeriod      int64              // of updating windows; see demand.Step.Period
-	MapsRows        bool               // the function of a MapTable gets its rows
-	HasTimer        bool               // it is a fold with a timer function
-	Workers         int                // see Workers; 0 without that option
-	ResultDelay     time.Duration      // how long after its own time a result can come: an unmatched event, or a session
-	TiesFixed       bool               // see fixTieOrder
+
+	// These describe the step's operation.
+	Results      *Branch // before any stateless operation
+	ResultType   reflect.Type
+	StateCodec   *coding.Codec      // of a fold or aggregate
+	JSONTypes    []reflect.Type     // of the state and the incoming links, where those are JSON
+	FinalWindows *windowing.Windows // of a count or aggregate
+	DropPeriod   int64              // of updating windows; see demand.Step.Period
+	MapsRows     bool               // the function of a MapTable gets its rows
+	HasTimer     bool               // it is a fold with a timer function
+	Workers      int                // see stream.Workers; 0 without that option
+	ResultDelay  time.Duration      // how long after its own time a result can come: an unmatched event, or a session
+	TiesFixed    bool               // see fixTieOrder
 
 	QueriedRow QueriedRowFunc // nil unless the step stores its whole table
 
@@ -52,12 +56,14 @@ type Step struct {
 	MappedOutputs map[string]*definition.Encoding
 	RowsStreams   []RowsStream
 
+	// These sum up what lies upstream; see AddLink.
 	Origins        Origins
 	FollowsFold    bool                  // it is a fold, or one leads to it
 	TombstoneTypes map[reflect.Type]bool // of the sources with a Source.Tombstone that lead to the step
 
-	// Build returns a new spec. layout is Step, apart from the changes of definition.Description.WithStoredLayout.
-	// The format decides only how state is stored. A member adds the ledger and the packs, which the test driver lacks.
+	// Build returns a new spec. layout is Step, apart from the changes of
+	// definition.Description.WithStoredLayout. The format decides only how state is stored. A member adds the
+	// ledger and the packs, which the test driver lacks.
 	Build func(layout definition.Step, format definition.Format) (call.Spec, error)
 
 	Groupings map[string]misread.Grouping // by link, if the step computes the link's keys from a topic's records
@@ -80,6 +86,8 @@ type RowsStream struct {
 // SourcePrefix starts the name of a source's step.
 const SourcePrefix = "source-"
 
+// NewStep adds a step without inputs. The caller must have added the step's senders before, and must set
+// Build.
 func (j *Job) NewStep(name, kind string) *Step {
 	s := &Step{Job: j, Step: definition.Step{Name: name, Kind: kind, Group: j.qualify(name), StateTopic: j.qualify(name, "state")}}
 	s.Intakes = make(map[string]*Intake)
@@ -106,6 +114,7 @@ func NewKeyedStep(j *Job, name, kind string, key reflect.Type) *Step {
 	return s
 }
 
+// SetKey notes the type of the step's keys, and records a mistake if that type cannot be a key.
 func (s *Step) SetKey(t reflect.Type) {
 	s.Results.KeyType = t
 	var err error
@@ -114,26 +123,30 @@ func (s *Step) SetKey(t reflect.Type) {
 	}
 }
 
+// IsInnerJoin reports whether the step is a join of events that emits only complete pairs.
 func (s *Step) IsInnerJoin() bool {
 	return s.Kind == definition.KindJoin && strings.HasPrefix(s.Windows, "inner")
 }
 
+// HasUpdatingWindows reports whether the step is an UpdatingCount or UpdatingAggregate.
 func (s *Step) HasUpdatingWindows() bool {
 	return s.Kind == definition.KindUpdatingCount || s.Kind == definition.KindUpdatingAggregate
 }
 
-// HasRowsStream reports whether a consumer of the step's table reads Table.Rows.
+// HasRowsStream reports whether a consumer of the step's table reads Table.Rows. Every other consumer is in
+// TableOutputs or TableLinks, so comparing the counts is enough.
 func (s *Step) HasRowsStream() bool {
 	return len(s.Results.Consumers) != len(s.TableOutputs)+len(s.TableLinks)
 }
 
-// TakesSequences reports whether the step's links say from which key of a fold an event stems. A lookup only passes that on.
+// TakesSequences reports whether the events in the step's input links say which key of a fold has emitted
+// them. A Latest needs this to keep the results of one key in their order. A Lookup only passes it on.
 func (s *Step) TakesSequences() bool {
 	return s.FollowsFold && (s.Kind == definition.KindLatest || s.Kind == definition.KindLookup)
 }
 
-// Grace returns how far the step's events can be behind its clock. A link has no such events, because its sender holds
-// the time back by the source's grace period.
+// Grace returns how far the step's events can be behind its clock. A link has no such events, because its
+// sender holds the time back by the source's grace period.
 func (s *Step) Grace() time.Duration {
 	if s.Source == nil {
 		return 0

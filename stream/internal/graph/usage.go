@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// Usage tracks whether a stream is consumed.
+// Usage tracks whether a stream or table is consumed, so that the job can refuse a result that the user has
+// forgotten.
 type Usage struct {
 	Job      *Job
 	Origin   string // the operation that made the stream, and where it was called
@@ -38,6 +39,7 @@ func isOwnFunction(name string) bool {
 
 // Consume marks a stream as consumed by an operation, and returns its job.
 func (u *Usage) Consume(operation string) *Job {
+	// A zero value belongs to no job, so there is nowhere to record the mistake.
 	if u == nil {
 		panic("stream: " + operation + " was given a zero Stream or Keyed; use the result of From or of another operation")
 	}

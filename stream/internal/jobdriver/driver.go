@@ -70,7 +70,8 @@ func (d *Driver) newStepDriver(s *graph.Step, spec call.Spec) (*testdriver.Drive
 	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
 	spec = ForTestDriver(spec)
 
-	// A record from AdvanceTo only moves the time. It has no value, so neither the codec nor the user's functions may get it.
+	// A record from AdvanceTo only moves the time. It has no value, so neither the codec nor the user's
+	// functions may get it.
 	if s.Source != nil {
 		fold := spec.Fold
 		spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {
@@ -134,6 +135,7 @@ func (d *Driver) AdvanceTo(t time.Time) error {
 	return d.advance(t)
 }
 
+// advance sends each source a record that carries only the time t.
 func (d *Driver) advance(t time.Time) error {
 	var records []*kgo.Record
 	for topic := range d.sources() {
@@ -159,7 +161,8 @@ func (d *Driver) EndInput() error {
 	return nil
 }
 
-// DecodeOutput returns nil for a tombstone, unless the codec has a value for that which is not a pointer.
+// DecodeOutput decodes the value of an output record. For a tombstone it returns nil, unless the type is not
+// a pointer and the codec can decode a missing value.
 func DecodeOutput(codec *coding.Codec, data []byte) (any, error) {
 	if data == nil && codec.ValueType.Kind() == reflect.Pointer {
 		return nil, nil
@@ -171,7 +174,8 @@ func DecodeOutput(codec *coding.Codec, data []byte) (any, error) {
 	return value, err
 }
 
-// TableTopic returns the table of these types that the job reads from a topic or writes to it. The error lists the job's others.
+// TableTopic returns the table of these types that the job reads from a topic or writes to it. The error
+// lists the job's others.
 func (d *Driver) TableTopic(name string, isOutput bool, key, value reflect.Type) (*usertopic.Table, error) {
 	var others []string
 	for _, t := range d.Job.TableTopics {
@@ -197,6 +201,7 @@ func (d *Driver) DeadLetters() (causes []*flow.FoldError) {
 	return causes
 }
 
+// Take returns the unread records of a topic, and marks them as read.
 func (d *Driver) Take(topic string) []*kgo.Record {
 	defer delete(d.Unread, topic)
 	return d.Unread[topic]
@@ -215,6 +220,7 @@ func (d *Driver) sources() map[string]*usertopic.Source {
 	return sources
 }
 
+// Source returns the source that reads a topic. The error lists the job's sources.
 func (d *Driver) Source(topic string) (*usertopic.Source, error) {
 	sources := d.sources()
 	if sources[topic] == nil {

@@ -53,8 +53,8 @@ func (d *Driver) runCycles(sent recordsByTopic) error {
 	}
 }
 
-// advanceByTimers advances from one timer to the next until shortly before end, so that what a timer feeds back has returned before
-// later ones fire.
+// advanceByTimers advances from one timer to the next until shortly before end, so that what a timer feeds
+// back has returned before later ones fire.
 func (d *Driver) advanceByTimers(end time.Time) error {
 	pause := time.Millisecond
 	for d.err == nil {
@@ -66,7 +66,8 @@ func (d *Driver) advanceByTimers(end time.Time) error {
 			return nil
 		}
 
-		// A timer that has not fired at its time waits for a source's wait, or for the steps before it.
+		// A timer that has not fired at its time is held back by a source's wait, or by the steps upstream.
+		// The driver then advances in doubling pauses until the timer fires.
 		next := untyped.UTC(due)
 		if next.After(d.latest) {
 			pause = time.Millisecond
@@ -82,8 +83,8 @@ func (d *Driver) advanceByTimers(end time.Time) error {
 	return d.err
 }
 
-// addArrivalAdvances does for the sources with Source.ArrivalTime what the wall clock would: it moves them all to the latest time, and
-// far enough beyond that for each step to take its waiting events.
+// addArrivalAdvances does for the sources with Source.ArrivalTime what the wall clock would: it moves them
+// all to the latest time, and far enough beyond that for each step to take its waiting events.
 func (d *Driver) addArrivalAdvances(sent recordsByTopic) {
 	for _, records := range sent {
 		for _, r := range records {
@@ -110,8 +111,8 @@ func (d *Driver) addArrivalAdvances(sent recordsByTopic) {
 	}
 }
 
-// run gives each step its new records, and returns those that the job feeds back. One pass is enough, because senders come before
-// their receivers.
+// run gives each step its new records, and returns those that the job feeds back. One pass is enough, because
+// senders come before their receivers.
 func (d *Driver) run(sent recordsByTopic, end bool) (returning recordsByTopic, _ error) {
 	began := time.Now().Truncate(time.Millisecond)
 	returning = make(recordsByTopic)
@@ -153,8 +154,8 @@ func (d *Driver) takeInputs(s *graph.Step, sent recordsByTopic) (records []*kgo.
 	return records
 }
 
-// feedBack returns an output as a record of its source. If its timestamp is a reading of the machine's clock since began, it stands for the
-// time of writing, which is the driver's.
+// feedBack returns an output as a record of its source. If its timestamp is a reading of the machine's clock
+// since began, it stands for the time of writing, which is the driver's.
 func (d *Driver) feedBack(output *kgo.Record, began time.Time) *kgo.Record {
 	if !output.Timestamp.Before(began) && !output.Timestamp.After(time.Now()) {
 		output.Timestamp = wait.Later(d.latest, d.Now)

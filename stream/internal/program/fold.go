@@ -25,7 +25,9 @@ import (
 // RecordFold processes a record that is not late. It may return eventtime.ErrLate or windowing.ErrPartlyClosed.
 type RecordFold func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error
 
-// engineFold adds the checks of keys and of lateness to an operation's fold.
+// engineFold returns the function that the engine calls for each record. It wraps the operation's fold in the
+// checks of keys and of lateness. The wrappers are chosen once, here, so a step pays only for those that it
+// needs.
 func engineFold(s *graph.Step, fold RecordFold) func(context.Context, *call.Key, *kgo.Record) error {
 	var schemaIDs *splitkeys.SchemaIDs
 	readsTableTopic := s.Source != nil && s.ReadsOnlyRows() // its keys are not decoded yet
@@ -48,7 +50,8 @@ func engineFold(s *graph.Step, fold RecordFold) func(context.Context, *call.Key,
 	}
 }
 
-// emitEachUpdate keeps the events of a call from sharing an update of their row, because a consumer of Table.Rows gets every change.
+// emitEachUpdate keeps the events of a call from sharing an update of their row, because a consumer of
+// Table.Rows gets every change.
 func emitEachUpdate(fold RecordFold) RecordFold {
 	return func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
 		if err := fold(ctx, k, record, a); err != nil {
@@ -86,7 +89,8 @@ func foldRecord(s *graph.Step, ctx context.Context, k *call.Key, record *kgo.Rec
 		a.Sequence = string(format.LastHeader(record.Headers, format.StreamSequence))
 	}
 
-	// A stored event may have been admitted by other rules: those of release 0.5, or those before its source got a Grace.
+	// A stored event may have been admitted by other rules: those of release 0.5, or those before its source
+	// got a Grace.
 	if !times.Late && !eventtime.WindowHasClosed(s, a) {
 		if a.Redriven || shift != 0 || a.TimeRange.Exists() || s.TakesSequences() { // it has headers of the job, which the user's functions must not see
 			record = new(*record)
@@ -130,7 +134,8 @@ func skipsCopy(s *graph.Step, ctx context.Context, record *kgo.Record) (bool, er
 // EventFold processes an event that no filter has dropped.
 type EventFold func(context.Context, *call.Key, *kgo.Record, untyped.Event, eventtime.Arrival) error
 
-// ReadEvents returns a RecordFold that passes the events which no filter drops to fold.
+// ReadEvents returns a RecordFold that decodes each record with the reader of its topic, and passes the event
+// to fold unless a filter drops it.
 func ReadEvents(s *graph.Step, readers map[string]untyped.Reader, fold EventFold) RecordFold {
 	var splits *splitkeys.Detector
 	if s.Source != nil && s.PartitionerFunc == nil { // a link or CoPartitioned ensures that each key has one partition

@@ -17,8 +17,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// checkPlacement implements call.Spec.CheckEvent: it fails for an arriving record that contradicts CoPartitioned, and otherwise returns
-// its value if that was decoded. The engine retries a transient error, and ends the flow on any other, even with dead letters.
+// checkPlacement implements call.Spec.CheckEvent. It fails for an arriving record that contradicts
+// CoPartitioned. Otherwise it returns the record's value, if the value has been decoded. The engine retries a
+// transient error, and ends the flow on any other error, even with dead letters.
 func checkPlacement(s *graph.Step, record *kgo.Record, at int64, decoded any, partitions int) (any, error) {
 	in := untyped.Input{Record: record, At: untyped.UTC(at), Decoded: decoded}
 	problem, err := misplacement(s, &in, partitions)
@@ -31,8 +32,9 @@ func checkPlacement(s *graph.Step, record *kgo.Record, at int64, decoded any, pa
 	return in.Decoded, nil // the fold gets any other error too
 }
 
-// misplacement says how a record contradicts CoPartitioned, or returns "". One that yields no event contradicts nothing. The
-// error is from the user's functions. It sets in.decoded if it needs the value.
+// misplacement says how a record contradicts CoPartitioned, or returns "". A record that yields no event
+// contradicts nothing. The error comes from the user's functions. If misplacement needs the value, it sets
+// in.Decoded.
 func misplacement(s *graph.Step, in *untyped.Input, partitions int) (problem string, err error) {
 	record := in.Record
 	stream := s.DirectOf(record.Topic)
@@ -41,7 +43,8 @@ func misplacement(s *graph.Step, in *untyped.Input, partitions int) (problem str
 		expected = s.PartitionerFunc(record.Key, partitions)
 	}
 
-	// Only a key from By needs the event to be checked. The step folds neither a replay for other steps nor a test driver's AdvanceTo.
+	// Only a key from By needs the event to be checked. The step folds neither a replay for other steps nor a
+	// test driver's AdvanceTo.
 	complies := expected == int(record.Partition) && !stream.ComputesKey
 	if complies || eventtime.IsForOthers(s, record) || eventtime.IsAdvance(record) {
 		return "", nil
@@ -89,7 +92,8 @@ func guessCause(record *kgo.Record, partitions int) string {
 	return cause
 }
 
-// SampleMisplacement is like misplacement for a record that the step has not read. It ignores errors, which the step will report.
+// SampleMisplacement is like misplacement for a record that the step has not read. It ignores errors, which
+// the step will report.
 func SampleMisplacement(s *graph.Step, record *kgo.Record, partitions int) (problem string) {
 	_ = usercode.Guard(func() error {
 		at, decoded, err := TimeOf(s, record)

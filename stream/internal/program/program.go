@@ -53,6 +53,8 @@ func Complete(s *graph.Step, p Program, layout definition.Step) (_ call.Spec, er
 	return spec, nil
 }
 
+// AsFoldError implements call.Spec.AsError. It gives the engine's failures the public type that users can
+// match.
 func AsFoldError(f *failure.Failure) error { return (*flow.FoldError)(f) }
 
 // JobWording returns the facts that all messages about a job need.
@@ -104,6 +106,7 @@ func configureFailures(s *graph.Step, spec *call.Spec) {
 	spec.Poison = Poison(s.Job, func(*kgo.Record) []kgo.RecordHeader { return address })
 
 	dropsState := spec.Time.Expiry() > 0 // without such a timer, later steps would keep a window's row for ever
+	// A timer that drops state must not become a dead letter.
 	if !dropsState {
 		spec.TimerPoison = spec.Poison
 	}
@@ -166,8 +169,9 @@ func configureOutputs(s *graph.Step, spec *call.Spec) {
 // PlaceholderKey is the key of records that get no state. Dead letters show it.
 var PlaceholderKey = []byte(call.PlaceholderKey)
 
-// keyOf returns the key of a source's record. One key for all records keeps the outputs of a source's step in their order.
-// All readers of a source must agree on its time, so a record without a key must move it too.
+// keyOf returns the key under which the engine folds a source's record. The step of a source uses one key for
+// all records, which keeps its outputs in order. A record without a key gets the placeholder instead of
+// failing here: it must still advance the time, because all readers of a source have to agree on that time.
 func keyOf(s *graph.Step, record *kgo.Record) []byte {
 	if s.Kind == definition.KindSource || len(record.Key) == 0 {
 		return PlaceholderKey
@@ -183,8 +187,8 @@ func TimeOf(s *graph.Step, record *kgo.Record) (at time.Time, decoded any, err e
 	return s.DirectOf(record.Topic).Source.Timestamp(record)
 }
 
-// isRowUpdate implements call.Spec.IsRowUpdate: a transaction keeps only the first and the last such output of each row.
-// The mark of a final row does not replace its last value.
+// isRowUpdate implements call.Spec.IsRowUpdate: a transaction keeps only the first and the last such output
+// of each row. The mark of a final row does not replace its last value.
 func isRowUpdate(s *graph.Step, output *kgo.Record) bool {
 	if slices.Contains(s.TableLinks, output.Topic) {
 		return !format.IsWatermarkRecord(output) && !rows.IsFinal(output.Value)
@@ -192,5 +196,8 @@ func isRowUpdate(s *graph.Step, output *kgo.Record) bool {
 	return slices.Contains(s.TableOutputs, output.Topic)
 }
 
-// NoState stores what flow.Bytes stores for an empty state. With a state of that type, Emit would copy each value.
-var NoState = flow.NewCodec(flow.Bytes().ID(), 1, func(struct{}) ([]byte, error) { return nil, nil }, func([]byte) (struct{}, error) { return struct{}{}, nil })
+// NoState is the codec of a step without state. It stores the same bytes as flow.Bytes does for an empty
+// state. It has another type, because Emit copies each value if the state is a []byte.
+var NoState = flow.NewCodec(flow.Bytes().ID(), 1,
+	func(struct{}) ([]byte, error) { return nil, nil },
+	func([]byte) (struct{}, error) { return struct{}{}, nil })

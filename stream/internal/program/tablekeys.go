@@ -19,8 +19,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/splitkeys"
 )
 
-// watchSplitKeys adds the checks for a key in two partitions of a table's topic that need no stored row. A reader samples the keys,
-// which works however far apart their records are. The step where they meet remembers deletions, whichever members have read them.
+// watchSplitKeys adds the checks for a key in two partitions of a table's topic that need no stored row. A
+// reader samples the keys, which works however far apart their records are. The step where they meet
+// remembers deletions, whichever members have read them.
 func watchSplitKeys(s *graph.Step, fold RecordFold) RecordFold {
 	switch {
 	case s.Source != nil && s.ReadsOnlyRows() && len(s.MovingRows) == 0:
@@ -35,8 +36,9 @@ func watchSplitKeys(s *graph.Step, fold RecordFold) RecordFold {
 		}
 
 	case len(s.TopicRows) > 0:
-		// Each message names the partition that it is from. The fold compares that with a stored row, but a deleted row leaves none.
-		// A deletion is remembered only once the fold has applied it, and a conflict fails the call because a row would be wrong.
+		// Each message names the partition that it is from. The fold compares that with a stored row, but a
+		// deleted row leaves none. A deletion is remembered only once the fold has applied it, and a conflict
+		// fails the call because a row would be wrong.
 		deletions := make(map[string]*rows.Deletions)
 		for link := range s.TopicRows {
 			if slices.Contains(s.MovingRows, link) {
@@ -61,7 +63,8 @@ func watchSplitKeys(s *graph.Step, fold RecordFold) RecordFold {
 	return fold
 }
 
-// ignoreOrigins lets a step take the changes that the old reader has left in a link, whichever partitions they are from.
+// ignoreOrigins lets a step take the changes that the old reader has left in a link, whichever partitions
+// they are from.
 func ignoreOrigins(link string, fold RecordFold) RecordFold {
 	return func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
 		if record.Topic == link {
@@ -85,8 +88,8 @@ const reusedKeyWarning = "a deletion has removed another row than it names, so t
 const infiniteKeyWarning = "a key seems to have an infinite date from Debezium's snapshot; changes of that row have another number for it, " +
 	"so the job would keep the old row; use a finite date such as 9999-12-31 in primary keys, and start over with new topics"
 
-// watchCapturedKeys warns of keys that do not identify one row of a database. It is for a step that reads a table's topic. The evidence
-// of a reused key is in memory, so a failure would not outlast a restart.
+// watchCapturedKeys warns of keys that do not identify one row of a database. It is for a step that reads a
+// table's topic. The evidence of a reused key is in memory, so a failure would not outlast a restart.
 func watchCapturedKeys(s *graph.Step, fold RecordFold) RecordFold {
 	watcher, canWatch := s.Source.Codec.Info.(reuseWatcher)
 	if !canWatch {

@@ -11,8 +11,8 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Result emits the records for a result. cause is the arrival of the event that has led to it, and timestamp the time of
-// the records.
+// Result emits the records for a result. cause is the arrival of the event that has led to it, and timestamp
+// the time of the records.
 func Result(s *graph.Step, k *call.Key, result untyped.Event, cause eventtime.Arrival, timestamp time.Time) error {
 	pairsReplay := cause.Redriven && s.Kind == definition.KindAsOf
 	cause.Redriven = cause.Redriven && s.Kind == definition.KindLookup && !s.EmitsRows // only a lookup passes the event itself on
@@ -39,7 +39,8 @@ func Result(s *graph.Step, k *call.Key, result untyped.Event, cause eventtime.Ar
 	return nil
 }
 
-// NewFanOut returns a fanout.FanOut that excludes the links for which an arrival is late. timestamp is the time of its records.
+// NewFanOut returns a fanout.FanOut that excludes the links for which an arrival is late. timestamp is the
+// time of its records.
 func NewFanOut(s *graph.Step, a eventtime.Arrival, timestamp time.Time) *fanout.FanOut {
 	c := BlankFanOut(s)
 	c.Timestamp = timestamp
@@ -56,5 +57,6 @@ func BlankFanOut(s *graph.Step) *fanout.FanOut {
 	return fanout.Get(&s.Results.Node, stepDescriber{s}, isolatesConsumers(s))
 }
 
-// isolatesConsumers reports whether a result can become a dead letter for some consumers. None may miss a change of a table.
+// isolatesConsumers reports whether a result can become a dead letter for some consumers. None may miss a
+// change of a table.
 func isolatesConsumers(s *graph.Step) bool { return s.Job.Config.DeadLetters && !s.EmitsRows }

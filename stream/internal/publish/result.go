@@ -11,12 +11,14 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 
-// This file stores a step's result in a dead letter or late record, and reads it back. The user has given no codec for that.
+// This file stores a step's result in a dead letter or late record, and reads it back. The user has given no
+// codec for that.
 
 // fieldsCodec is the ID of the encoding of a Pair, Windowed or Row whose parts need codecs of their own.
 const fieldsCodec = "fields"
 
-// codecFor returns JSON if that restores the type, or else a codec that the job has for it, or nil.
+// codecFor returns a codec whose encoding restores values of a type. It prefers JSON, and otherwise searches
+// the codecs that the user has given to the job. It returns nil if no codec fits.
 func codecFor(j *graph.Job, t reflect.Type) *coding.Codec {
 	if codec := coding.Default(t); codec.Restores() {
 		return codec

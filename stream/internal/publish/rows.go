@@ -15,12 +15,14 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Row passes a change to all consumers of the step's table. An error must fail the call, so that they all have the same rows.
+// Row passes a change to all consumers of the step's table. An error must fail the call, so that they all
+// have the same rows.
 func Row(s *graph.Step, k *call.Key, r untyped.Row) error {
 	c := NewFanOut(s, eventtime.Arrival{}, time.Time{})
 	defer c.Recycle()
 	c.Row = r
 	if k.IsRewrite {
+		// The consumers of Table.Rows would take a rewrite for a new event.
 		c.Excluded = rowsConsumers(s)
 	}
 	if err := s.Results.Push(c, untyped.Event{Value: &c.Row}); err != nil {
@@ -37,7 +39,8 @@ func Row(s *graph.Step, k *call.Key, r untyped.Row) error {
 	return nil
 }
 
-// Resend implements call.BackfillSettings.Resend.
+// Resend implements call.BackfillSettings.Resend. It returns the records that send a key's stored row to the
+// given outputs and links.
 func Resend(s *graph.Step, k *call.Key, topics []string) ([]*kgo.Record, error) {
 	value, present, err := s.StoredRow(k)
 	if err != nil || !present {
@@ -50,13 +53,15 @@ func Resend(s *graph.Step, k *call.Key, topics []string) ([]*kgo.Record, error) 
 	c.Row = untyped.Row{Key: k.Key(), Value: value}
 
 	err = s.Results.Push(c, untyped.Event{Value: &c.Row})
+	// A new Revision can change the values of rows. Any other backfill changes only their form.
 	if !k.Backfill().IsRevision {
 		markRewrites(s, k, c.Records)
 	}
 	return slices.Clone(c.Records), err
 }
 
-// MarkRewrite tells the receiver of a link's record that the record is a rewrite. For a new consumer, every row is a change.
+// MarkRewrite tells the receiver of a link's record that the record is a rewrite, which changes only the form
+// of a row. A link that the deploy has added gets no mark, because every row is new to its receiver.
 func MarkRewrite(k *call.Key, record *kgo.Record) {
 	if !slices.Contains(k.Backfill().Added, record.Topic) {
 		record.Headers = append(record.Headers, kgo.RecordHeader{Key: format.StreamRewrite})

@@ -100,7 +100,8 @@ func replay(j *graph.Job, record *kgo.Record, log *slog.Logger) ([]call.Delivery
 
 // readRedriven returns the source's event or the step's result in a replayed record.
 func readRedriven(s *graph.Step, record *kgo.Record) (e untyped.Event, err error) {
-	// A result has its event time. A source's record has its original timestamp, from which the source finds the time again.
+	// A result has its event time. A source's record has its original timestamp, from which the source finds
+	// the time again.
 	timeHeader := format.FlowEventTime
 	if s.Kind == definition.KindSource {
 		timeHeader = format.StreamTimestamp
@@ -122,7 +123,8 @@ func readRedriven(s *graph.Step, record *kgo.Record) (e untyped.Event, err error
 	return untyped.Event{Value: value, Key: record.Key, Time: untyped.UTC(millis), Headers: headers}, err
 }
 
-// stampRedriven gives a record the headers of a link. Its receiver finds its place, and sorts it after the other events there.
+// stampRedriven gives a record the headers of a link. Its receiver finds its place, and sorts it after the
+// other events there.
 func stampRedriven(r *kgo.Record, offset int64, index int) {
 	at := r.Timestamp.UnixMilli()
 	order := format.RedrivenOrder(offset, index)

@@ -17,7 +17,8 @@ type linkSampler struct {
 	*misread.GroupSampler
 }
 
-// sampleGroupings gives the step's spec its samplers. They belong to the spec, because several members can share a job.
+// sampleGroupings gives the step's spec its samplers. They belong to the spec, because several members can
+// share a job.
 func sampleGroupings(s *graph.Step, spec *call.Spec, monitor *misread.Monitor) {
 	var samplers []linkSampler
 	for _, link := range s.Links {

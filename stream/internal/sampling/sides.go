@@ -16,8 +16,8 @@ import (
 
 // This file shows keys to the monitor of misreads.
 
-// compareSides makes the spec of a step with several sides show their keys to a monitor. Only strings need that, because a key
-// of any other type fails to decode in the wrong encoding.
+// compareSides makes the spec of a step with several sides show their keys to a monitor. Only strings need
+// that, because a key of any other type fails to decode in the wrong encoding.
 func compareSides(s *graph.Step, spec *call.Spec, monitor *misread.Monitor) {
 	hasOwnKeys := s.Kind == definition.KindTableJoin // both sides have the left table's keys
 	if s.Key != "string" || hasOwnKeys {
@@ -48,7 +48,8 @@ type keyObserver struct {
 	side *misread.KeySide
 }
 
-// keyObservers adds a comparison for each pair of the step's sides. The merged streams of one side need not match each other.
+// keyObservers adds a comparison for each pair of the step's sides. The merged streams of one side need not
+// match each other.
 func keyObservers(s *graph.Step, monitor *misread.Monitor) (observers []keyObserver) {
 	links := make(map[string][]string) // by side
 	origins := make(map[string]string) // by side
@@ -75,7 +76,8 @@ func keyObservers(s *graph.Step, monitor *misread.Monitor) (observers []keyObser
 	return observers
 }
 
-// firstTopic returns the user's topic that the step's keys most likely come from. Results have the keys of their left side.
+// firstTopic returns the user's topic that the step's keys most likely come from. Results have the keys of
+// their left side.
 func firstTopic(s *graph.Step) string {
 	if s.Source != nil {
 		return s.Source.Topic

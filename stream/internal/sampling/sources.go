@@ -19,8 +19,8 @@ func Attach(s *graph.Step, spec *call.Spec, monitor *misread.Monitor) {
 	compareSides(s, spec, monitor)
 }
 
-// sampleSources makes the step's spec show samples of the user's topics to a monitor. It takes events on arrival, because
-// with a wrong time they may never be folded.
+// sampleSources makes the step's spec show samples of the user's topics to a monitor. It samples an event
+// when the engine asks for its time, because an event whose time is misread may never reach the fold.
 func sampleSources(s *graph.Step, spec *call.Spec, monitor *misread.Monitor) {
 	for _, in := range s.Direct {
 		codec := in.Source.Codec

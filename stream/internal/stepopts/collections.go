@@ -13,7 +13,8 @@ import (
 
 // This file gives a fold's collections the checks that its state has.
 
-// AddCollections describes the step's collections, and returns those for its spec. The engine reports invalid ones.
+// AddCollections describes a fold's collections in the step's definition, and returns their declarations for
+// the step's spec. It leaves invalid collections for the engine to report.
 func AddCollections(s *graph.Step, collections []flow.Collection) []call.Collection {
 	declared := DeclareAll(collections)
 	s.Collections = make(map[string]*definition.Encoding)
@@ -27,15 +28,15 @@ func AddCollections(s *graph.Step, collections []flow.Collection) []call.Collect
 		e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codecs.MaxReadableVersion(codec), Key: d.KeyType()}
 		s.Collections[d.Name()] = e
 
-		// The job teaches this instance the earlier schemas in its stored definition, so the engine must decode with it, and
-		// not with the map's own codec.
+		// The job teaches this instance the earlier schemas in its stored definition, so the engine must
+		// decode with it, and not with the map's own codec.
 		e.SetSchema(codec)
 		if e.Schema != "" {
 			declared[i].Codec = codec
 		}
 
-		// JSON has no schema, so the definition lists its fields instead. As for a state, the engine gets a codec that refuses
-		// a value that decoding would not restore.
+		// JSON has no schema, so the definition lists its fields instead. As for a state, the engine gets a
+		// codec that refuses a value that decoding would not restore.
 		_, stored := exactjson.For(d.ValueType())
 		if exact, isJSON := codecs.WithJSON(codec, stored); isJSON {
 			e.Upgrades = codecs.HasUpgrades(codec)
@@ -47,6 +48,7 @@ func AddCollections(s *graph.Step, collections []flow.Collection) []call.Collect
 	return declared
 }
 
+// DeclareAll converts collections to the form that a spec takes.
 func DeclareAll(collections []flow.Collection) (declared []call.Collection) {
 	for _, c := range collections {
 		declared = append(declared, collection.Declare(c))

@@ -23,7 +23,8 @@ type Options struct {
 // Check records a nil option as a mistake of the named step.
 func (o Options) Check(j *graph.Job, step string) { j.Require(!o.HasNil, "step "+step, "an option") }
 
-// SetState describes the step's state. isOption tells whether codec is that of the options.
+// SetState applies the options to a step, and describes the step's state. isOption tells whether codec comes
+// from the option StateCodec, or is the default.
 func SetState(s *graph.Step, o Options, codec *coding.Codec, isOption bool) {
 	o.Check(s.Job, s.Name)
 	SetRevision(s, o)
@@ -32,7 +33,8 @@ func SetState(s *graph.Step, o Options, codec *coding.Codec, isOption bool) {
 		s.Job.Failf("step %q: StateCodec: got a codec for %v, but the state is a %v", s.Name, o.CodecType, codec.ValueType)
 	}
 
-	// stream.applyOptions has passed only the form for storage. A registry's codec gets its form for the user's topics back.
+	// stream.applyOptions has passed only the form for storage. A registry's codec gets its form for the
+	// user's topics back.
 	codec = codec.Behind(o.Codec)
 	s.Job.KnownCodecs = append(s.Job.KnownCodecs, codec)
 	s.StateCodec = codec

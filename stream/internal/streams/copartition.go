@@ -17,7 +17,8 @@ import (
 
 // This file lets a step read co-partitioned sources without links, and checks that they are.
 
-// CoPartitioned is CoPartitioned without its types. A step that can read the sources itself never calls the result's link.
+// CoPartitioned is stream.CoPartitioned without its types. A step that can read the sources itself never
+// calls the result's link.
 func (in Keyed) CoPartitioned(partitioner kgo.PartitionerHasher) Keyed {
 	j := in.Usage.Consume("CoPartitioned")
 	u := j.NewUsage("CoPartitioned")
@@ -59,8 +60,8 @@ func checkReadableTogether(inputs []usertopic.Direct) error {
 	return nil
 }
 
-// partitionerName returns Step.Partitioner, which depends only on where the function places some keys. It is stored, so
-// those keys must not change.
+// partitionerName returns the value of Step.Partitioner. Functions cannot be compared, so it identifies a
+// partitioner by where it places 64 fixed keys. The result is stored, so those keys must never change.
 func partitionerName(partitioner placement.Func) string {
 	fingerprint := func(place placement.Func) uint32 {
 		hash := fnv.New32a()

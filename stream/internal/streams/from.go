@@ -21,7 +21,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/usertopic"
 )
 
-// From is From without its type. The source's step runs only if it gets a link or an output.
+// From is stream.From without its type. The source's step runs only if it gets a link or an output.
 func From(j *graph.Job, source *usertopic.Source, t reflect.Type) Stream {
 	topic := source.Topic
 	j.CheckTopic("From", topic)
@@ -59,13 +59,15 @@ func From(j *graph.Job, source *usertopic.Source, t reflect.Type) Stream {
 			return forward(s, k, record, a)
 		}
 
-		// It forwards each event at once, so the events in its links are as far out of order as the grace period allows.
+		// It forwards each event at once, so the events in its links are as far out of order as the grace
+		// period allows.
 		return program.Complete(s, program.Program{Spec: spec, Time: eventtime.Needs{LinkDelay: source.Grace}, Fold: fold}, layout)
 	}
 	return Stream{Usage: j.NewUsage("From"), Branches: []*graph.Branch{s.Results}, Codec: source.Codec, direct: s.Direct}
 }
 
-// arrivalIdleTimeout is the shortest that the engine allows. It checks twice a second, so the time is up to 1.5 s behind the clock.
+// arrivalIdleTimeout is the shortest that the engine allows. It checks twice a second, so the time is up to
+// 1.5 s behind the clock.
 const arrivalIdleTimeout = time.Second
 
 // useArrivalTime completes a source with Source.ArrivalTime.
@@ -84,7 +86,8 @@ func forward(s *graph.Step, k *call.Key, record *kgo.Record, a eventtime.Arrival
 	defer c.Recycle()
 	c.Original = record.Value
 
-	// The links for which the event is late share one late record. If no other consumer remains, the value is not even decoded.
+	// The links for which the event is late share one late record. If no other consumer remains, the value is
+	// not even decoded.
 	if c.Excluded != nil {
 		k.Deliver(publish.LateEvent(s, a, c.Excluded))
 		if len(c.Excluded) == len(s.Results.Consumers) {
@@ -102,7 +105,8 @@ func forward(s *graph.Step, k *call.Key, record *kgo.Record, a eventtime.Arrival
 		c.EmitInRun(k, s.Links, s.Job.Config.DeadLetters)
 	}
 
-	// EmitInRun may have taken the records. With dead letters, an error here is one of decoding, so all consumers miss the event.
+	// EmitInRun may have taken the records. With dead letters, an error here is one of decoding, so all
+	// consumers miss the event.
 	if !s.Job.Config.DeadLetters {
 		k.Emit(c.Records...)
 		return err

@@ -21,7 +21,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/usertopic"
 )
 
-// Keyed is a Keyed without its types.
+// Keyed is a stream.Keyed without its types.
 type Keyed struct {
 	Usage       *graph.Usage
 	Codec       *coding.Codec         // of the stream
@@ -37,11 +37,13 @@ type Keyed struct {
 // KeyFunc returns the encoded key of an event.
 type KeyFunc = func(untyped.Event) ([]byte, error)
 
+// By is stream.By without its types.
 func (s Stream) By(keyType reflect.Type, hasFunction bool, keyOf KeyFunc) Keyed {
 	return s.bySource("By", hasFunction, func(*usertopic.Source) KeyFunc { return keyOf }).withSampledKeys(keyType)
 }
 
-// bySource is by with a function for each source. The source is nil for the results of other steps.
+// bySource is like By, but lets the key function depend on the source. keyFuncFor gets nil for a step that
+// reads no source.
 func (s Stream) bySource(operation string, hasFunction bool, keyFuncFor func(*usertopic.Source) KeyFunc) Keyed {
 	j := s.Usage.Consume(operation)
 	j.Require(hasFunction, operation, "the function")
@@ -66,8 +68,10 @@ func recordKey(e untyped.Event) ([]byte, error) {
 	return e.Key, nil
 }
 
-// ByRecordKey is ByRecordKey without its type. Merged sources need a link, because each may have a key in another partition.
-// So does a topic that is fed back, because the job may not have the partitioner of its other producers.
+// ByRecordKey is stream.ByRecordKey without its type. The next step can usually read the source itself, with
+// two exceptions. Merged sources need a link, because each source may have the same key in a different
+// partition. A topic that is fed back needs a link, because the job may not use the same partitioner as the
+// topic's other producers.
 func (s Stream) ByRecordKey() Keyed {
 	j := s.Usage.Consume("ByRecordKey")
 	link := linker(s, func(*usertopic.Source) KeyFunc { return recordKey })
@@ -85,6 +89,7 @@ func (s Stream) ByRecordKey() Keyed {
 	return grouped.withKeyCodec(keyCodec)
 }
 
+// ByDecodedKey is stream.ByDecodedKey without its types. A nil codec reads the keys as text.
 func (s Stream) ByDecodedKey(t *untyped.KeyType, codec *coding.Codec) Keyed {
 	j := s.Usage.Consume("ByDecodedKey")
 	if slices.ContainsFunc(s.Branches, func(b *graph.Branch) bool { return b.KeyType != nil }) {
@@ -114,7 +119,8 @@ func decodedKey(t *untyped.KeyType, codec *coding.Codec) KeyFunc {
 			return nil, flow.ErrNoKey
 		}
 
-		// Only the last error advises a change: a transient or fatal error, or an unknown schema ID, does not show that the type is wrong.
+		// Only the last error advises a change: a transient or fatal error, or an unknown schema ID, does not
+		// show that the type is wrong.
 		key, err := codec.Decode(e.Key, codec.Newest)
 		if failure.SparesRecord(err) {
 			return nil, err
@@ -130,7 +136,8 @@ func decodedKey(t *untyped.KeyType, codec *coding.Codec) KeyFunc {
 	}
 }
 
-// withKeyCodec passes a codec, which may be nil, on to the results of the steps that read in. Of two sides, the left one counts.
+// withKeyCodec passes a codec, which may be nil, on to the results of the steps that read in. Of two sides,
+// the left one counts.
 func (in Keyed) withKeyCodec(codec *coding.Codec) Keyed {
 	link := in.Link
 	in.KeyCodec = codec
@@ -141,7 +148,8 @@ func (in Keyed) withKeyCodec(codec *coding.Codec) Keyed {
 	return in
 }
 
-// Both is Both without its types. It prepares both ways to read the sides: from their sources, and through links.
+// Both is stream.Both without its types. It prepares both ways to read the sides: from their sources, and
+// through links.
 func Both(left, right Keyed, t reflect.Type, pair untyped.PairFunc) Keyed {
 	j := left.Usage.Consume("Both")
 	j.ConsumeAlso(right.Usage, "Both")

@@ -20,13 +20,14 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/usertopic"
 )
 
-// Connect makes in the only input of a step: through links, or else by letting the step read the sources itself.
+// Connect makes in the only input of a step, and returns a reader for each input topic. The step reads the
+// sources itself if they are already partitioned by the key. Otherwise links repartition the events.
 func (in Keyed) Connect(to *graph.Step, withValues bool) map[string]untyped.Reader {
 	if !in.SkipsLink {
 		return in.Link(to, "in", withValues)
 	}
 
-	to.Results.KeyCodec = in.KeyCodec // in.link would have passed it on
+	to.Results.KeyCodec = in.KeyCodec // in.Link would have passed it on
 	if in.Partitioner != nil {
 		to.PartitionerFunc = in.Partitioner
 		to.Partitioner = partitionerName(in.Partitioner)
@@ -40,10 +41,12 @@ func (in Keyed) Connect(to *graph.Step, withValues bool) map[string]untyped.Read
 	return readers
 }
 
-// linker returns the function Keyed.Link. It gives each branch of s a link to the step, and writes the branch's events there.
+// linker returns the function Keyed.Link. It gives each branch of s a link to the step, and writes the
+// branch's events there.
 func linker(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*graph.Step, string, bool) map[string]untyped.Reader {
 	return func(to *graph.Step, side string, withValues bool) map[string]untyped.Reader {
 		whole := coding.NewLink(s.Codec)
+		// A count needs only the keys, so its links normally carry no values.
 		var values coding.Link
 		var encoding *definition.Encoding
 		if withValues {
@@ -58,7 +61,8 @@ func linker(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*graph.St
 			readers[topic] = linkReader(values.WithTombstones(tombstoneFunc(b.Step, s.Codec.ValueType)))
 
 			b.Subscribe(topic, func(c *fanout.FanOut, e untyped.Event, _ *fanout.Node) (err error) {
-				// The link can reuse the source's bytes only if no operation has replaced the value, and its codec reads them alike.
+				// The link can reuse the source's bytes only if no operation has replaced the value, and its
+				// codec reads them alike.
 				var original []byte
 				if s.Codec.DecodesLike(b.SourceCodec) {
 					original = c.Original
@@ -72,8 +76,8 @@ func linker(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*graph.St
 				} else if err == nil {
 					record.Value, err = values.Forward(e.Value, original, c.Canonical)
 
-					// Invalid UTF-8 from the producer must not fail an event whose next step might never look at it. EncodeVerbatim
-					// keeps that text, and returns any other error unchanged.
+					// Invalid UTF-8 from the producer must not fail an event whose next step might never look
+					// at it. EncodeVerbatim keeps that text, and returns any other error unchanged.
 					if err != nil && exactjson.HasInvalidText(c.Original) {
 						record.Value, err = values.EncodeVerbatim(e.Value, err)
 					}
@@ -82,7 +86,9 @@ func linker(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*graph.St
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
 				}
 
-				// By these headers, a Latest keeps the order of one key's results of a fold, and the receiver knows a replay.
+				// These headers let a Latest keep the results of one key of a fold in order, let a fold keep
+				// its deadlines, and mark a replay. Other consumers share e.Headers, so Clip makes append
+				// copy them.
 				if to.TakesSequences() {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamSequence, Value: sequenceOf(b.Step, c, e)})
 				}
@@ -123,7 +129,8 @@ func linkReader(values coding.Link) untyped.Reader {
 			return err
 		}
 
-		// If an earlier deploy has written or accepted the value, a failure is the fault of this one, and not of the event.
+		// If an earlier deploy has written or accepted the value, a failure is the fault of this one, and not
+		// of the event.
 		isFromEarlierDeploy := values.HasOtherVersion(in.Value) || (in.Call != nil && in.Call.WaitedBeforeTakeover())
 		if isFromEarlierDeploy {
 			err = failure.ReadState(decode)

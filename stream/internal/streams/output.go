@@ -16,13 +16,13 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// OutputKey is an OutputKey without its type.
+// OutputKey is a stream.OutputKey without its type.
 type OutputKey struct {
 	Codec *coding.Codec
 	Of    func(value any) any // nil for the key of the step
 }
 
-// Output is an Output without its value type.
+// Output is a stream.Output without its value type.
 type Output struct {
 	Topic   string
 	Codec   *coding.Codec
@@ -36,7 +36,7 @@ type Output struct {
 	EncodedKey *OutputKey
 }
 
-// To is ToWith without its type. The step of each branch writes its own part of the topic.
+// To is stream.Stream.ToWith without its type. The step of each branch writes its own part of the topic.
 func (s Stream) To(o *Output) {
 	j := s.Usage.Consume("To")
 	j.CheckTopic("To", o.Topic)
@@ -80,14 +80,16 @@ func (o *Output) check(j *graph.Job, s Stream) {
 	}
 }
 
-// forwardsByDefault reports whether all values are records in one format of the schema registry, and WithCodec has asked for no
-// other. With other codecs, programs rely on their type to rename fields and to leave some out.
+// forwardsByDefault reports whether an output without a codec writes the source's bytes. It does if all
+// values are unchanged records in one format of the schema registry, and WithCodec has not chosen another
+// codec. With other codecs, programs rely on their Go type to rename fields and to leave fields out.
 func (s Stream) forwardsByDefault() bool {
 	differs := func(b *graph.Branch) bool { return b.SourceCodec == nil || b.SourceCodec.ID() != s.Codec.ID() }
 	return s.Codec.HasSchema() && s.Codec == s.Branches[0].SourceCodec && !slices.ContainsFunc(s.Branches, differs)
 }
 
-// keyFunc returns what TextKey, EncodedKey or the key codec of b make of an event's key, or nil if it stays.
+// keyFunc returns the function that encodes the records' keys for one branch, or nil if Event.Key is written
+// as it is. EncodedKey and TextKey take precedence over the codec with which the branch's keys were read.
 func (o *Output) keyFunc(j *graph.Job, b *graph.Branch) func(untyped.Event) ([]byte, error) {
 	stepKey := b.KeyType
 	key := OutputKey{Codec: j.Bind(b.KeyCodec, o.Topic, true)}
@@ -124,7 +126,7 @@ func (o *Output) keyFunc(j *graph.Job, b *graph.Branch) func(untyped.Event) ([]b
 	}
 }
 
-// recordKey returns the key to write. program.keyOf is a result of keyFunc.
+// recordKey returns the key to write. keyOf is a result of keyFunc.
 func (o *Output) recordKey(keyOf func(untyped.Event) ([]byte, error), e untyped.Event) ([]byte, error) {
 	if o.Key != nil {
 		if own := o.Key(e.Value); own != nil {
@@ -137,7 +139,8 @@ func (o *Output) recordKey(keyOf func(untyped.Event) ([]byte, error), e untyped.
 	return keyOf(e)
 }
 
-// write adds the record for an event of the branch b to c.records. program.keyOf is a result of keyFunc.
+// write adds the record for an event of the branch b to c.Records. keyOf is a result of keyFunc. The record
+// outlives the call, so it gets copies of the bytes that the user's functions return.
 func (o *Output) write(c *fanout.FanOut, b *graph.Branch, keyOf func(untyped.Event) ([]byte, error), e untyped.Event) error {
 	value, err := o.encode(c, b, e.Value)
 	if err != nil {
@@ -168,16 +171,22 @@ func (o *Output) write(c *fanout.FanOut, b *graph.Branch, keyOf func(untyped.Eve
 	return nil
 }
 
-// encode returns the record's value for a value of the branch b.
+// encode returns the bytes that the output writes for a value of the branch b, or nil for a tombstone.
 func (o *Output) encode(c *fanout.FanOut, b *graph.Branch, value any) ([]byte, error) {
+	// The source's bytes keep the fields that the Go type lacks. They belong to the fetched records, so they
+	// are copied.
 	if o.Verbatim {
 		return slices.Clone(c.Original), nil
 	}
 	if o.forwards {
+		// The user has not asked for these bytes, so their schema ID must mean the same in the output.
 		return slices.Clone(c.Original), b.SourceCodec.CheckForwarding(c.Original)
 	}
 
-	// Behind a Source.Tombstone, a zero value from that function and a nil pointer from a later operation are written as tombstones.
+	// Source.Tombstone turns a tombstone into a value, and the output must turn it back, or a compacted topic
+	// would never delete the key. Only a zero value downstream of a source with that function qualifies. Two
+	// cases are clear without encoding: the unchanged result of Source.Tombstone, and a nil pointer that a
+	// later operation has returned.
 	isForwarded := b.SourceCodec != nil
 	v := reflect.ValueOf(value)
 	mayBeTombstone := len(b.Step.TombstoneTypes) > 0 && (!v.IsValid() || v.IsZero())
@@ -187,12 +196,15 @@ func (o *Output) encode(c *fanout.FanOut, b *graph.Branch, value any) ([]byte, e
 	}
 
 	data, err := o.Codec.Encode(value)
-	if err != nil && isForwarded { // the source's JSON may have half a surrogate pair, as in a truncated emoji, which an output keeps
+	// The source's JSON may have half a surrogate pair, as in a truncated emoji. Encode refuses that text,
+	// but an event that the job only passes on should keep it. EncodeHalves allows it.
+	if err != nil && isForwarded {
 		data, err = o.Codec.EncodeHalves(value, err)
 	}
 	switch {
 	case err != nil:
 		return nil, err
+	// For any other zero value, such as a nil map, the encoding decides.
 	case mayBeTombstone && o.nullIsTombstone(c, b, isForwarded, data):
 		return nil, nil
 	case b.Step.Kind == definition.KindSource && !o.Codec.OwnsEncoded(): // a codec may return a part of the fetched records
@@ -211,6 +223,7 @@ func (o *Output) nullIsTombstone(c *fanout.FanOut, b *graph.Branch, isForwarded 
 		return isNull && c.Original == nil
 	}
 
-	// A later step does not have the source's record, so only the type can show that the value stems from a tombstone.
+	// A later step does not have the source's record, so only the type can show that the value stems from a
+	// tombstone.
 	return isNull && b.Step.TombstoneTypes[o.Codec.ValueType]
 }

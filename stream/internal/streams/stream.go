@@ -13,7 +13,7 @@ import (
 
 // This file has the streams and their stateless operations.
 
-// Stream is a Stream without its type.
+// Stream is a stream.Stream without its type.
 type Stream struct {
 	Usage    *graph.Usage
 	Branches []*graph.Branch
@@ -75,7 +75,8 @@ func (s Stream) Derive(operation string, hasFunction bool, t reflect.Type, apply
 	return derived
 }
 
-// DeriveOne is like derive, for an operation with at most one result per event.
+// DeriveOne is like Derive, for an operation with at most one result per event. Each event then still stands
+// for one record, so a step that reads the source itself can apply f too.
 func (s Stream) DeriveOne(operation string, hasFunction bool, t reflect.Type, f func(untyped.Event) (value any, keep bool, err error)) Stream {
 	derived := s.Derive(operation, hasFunction, t, func(c *fanout.FanOut, e untyped.Event, next *fanout.Node) error {
 		value, keep, err := f(e)
@@ -91,6 +92,7 @@ func (s Stream) DeriveOne(operation string, hasFunction bool, t reflect.Type, f 
 	return derived
 }
 
+// Merge is stream.Merge without its type. It adds no step: each branch stays in the step that computes it.
 func (s Stream) Merge(others []Stream) Stream {
 	j := s.Usage.Consume("Merge")
 	merged := Stream{Usage: j.NewUsage("Merge"), Branches: s.Branches, Codec: s.Codec, direct: s.direct, isMerged: true}
@@ -102,6 +104,7 @@ func (s Stream) Merge(others []Stream) Stream {
 	return merged
 }
 
+// WithCodec is stream.Stream.WithCodec without its type.
 func (s Stream) WithCodec(codec *coding.Codec) Stream {
 	j := s.Usage.Consume("WithCodec")
 	j.Require(codec != nil, "WithCodec", "the codec")

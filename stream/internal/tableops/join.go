@@ -36,11 +36,12 @@ const (
 	rewritePageTimer = "rewrite page"
 )
 
-// replacingIDs is the lowest subscription ID of a join's first step with NewestWins. Those of the step that it replaces are all lower.
+// replacingIDs is the lowest subscription ID of a join's first step with NewestWins. Those of the step that
+// it replaces are all lower.
 const replacingIDs = 1 << 56
 
-// Join adds the three steps of a JoinTables. The first subscribes each left row to its foreign key, the second answers with the
-// right row, and the last joins the two.
+// Join adds the three steps of a JoinTables. The first subscribes each left row to its foreign key, the
+// second answers with the right row, and the last joins the two.
 func (op *Operation) Join(right Table, join func(left any, right untyped.PairSide) (any, bool)) Table {
 	j := op.job
 	j.ConsumeAlso(right.usage, op.function)
@@ -83,8 +84,9 @@ type tableJoin struct {
 	subscriptions, leftRows, answers string // links
 }
 
-// addFirst adds the first step. It reads a topic itself, except with a KeyCodec, whose failure in call.Spec.Key could not be retried,
-// and with NewestWins.
+// addFirst adds the first step. If the left table comes from a topic, the step reads that topic itself, which
+// saves a link. It cannot do so with NewestWins, or with a KeyCodec, whose failure in call.Spec.Key could not
+// be retried.
 func (t *tableJoin) addFirst() {
 	topic := t.in.topic
 	couldReadTopic := topic != nil && topic.HasNaturalKeys
@@ -92,12 +94,14 @@ func (t *tableJoin) addFirst() {
 		t.first = newPart(t.job, t.name, "-rows", definition.KindTableRows, t.in.Keys)
 		topic.connect(t.first)
 		t.in.mapping.describe(t.first, topic.Name)
-		setRowFold(t.first, call.Spec{Codec: rowState, Key: topic.stateKey, TableSettings: call.TableSettings{RowReader: topic.rowReader(t.first, t.sendRow)}}, t.foldTopicRow)
+		spec := call.Spec{Codec: rowState, Key: topic.stateKey}
+		spec.RowReader = topic.rowReader(t.first, t.sendRow)
+		setRowFold(t.first, spec, t.foldTopicRow)
 		return
 	}
 
 	sender := t.in.senderFor(t.name, "-left")
-	if couldReadTopic { // a step cannot replace its input, so a new one takes the place of that above
+	if couldReadTopic { // a step cannot replace its input, so a new one replaces the step that read the topic
 		t.first = newPart(t.job, t.name, "-newest-rows", definition.KindTableRows, t.in.Keys)
 		t.first.Replaces = t.name + "-rows"
 		t.first.ReplacedSource = topic.Name
@@ -121,6 +125,8 @@ func (t *tableJoin) foldTopicRow(k *call.Key, record *kgo.Record) error {
 	return t.sendRow(k, r)
 }
 
+// sendRow passes on a row of the left table's topic. No sender precedes this step, so the step applies
+// MapTable itself.
 func (t *tableJoin) sendRow(k *call.Key, r untyped.Row) error {
 	r, err := t.in.mapping.applyAll(r)
 	if err != nil {
@@ -133,6 +139,7 @@ func (t *tableJoin) sendRow(k *call.Key, r untyped.Row) error {
 	return err
 }
 
+// foldLinkedRow is the fold of a first step that gets the left table through a link.
 func (t *tableJoin) foldLinkedRow(k *call.Key, change rows.Message) error {
 	m, err := t.placeEncoded(k.Key(), change)
 	if err == nil {
@@ -141,7 +148,8 @@ func (t *tableJoin) foldLinkedRow(k *call.Key, change rows.Message) error {
 	return err
 }
 
-// sendLeft moves a left row's subscription to its foreign key m.Ref, and sends the row to the last step. The ID 0 means no subscription.
+// sendLeft moves a left row's subscription to its foreign key m.Ref, and sends the row to the last step. The
+// ID 0 means no subscription.
 func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	old := k.State.(*rows.Stored).Message
 	unused := 1 + rand.Uint64N(replacingIDs-1) // a counter would restart after a deletion
@@ -160,7 +168,8 @@ func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	sendMessage(k, t.leftRows, k.KeyString(), rows.Message{Kind: m.Kind, Origin: m.Origin, ID: now.ID, Value: m.Value})
 }
 
-// foldMatch is the fold of the second step, whose keys are the foreign keys. It takes a subscription or a change of the right row.
+// foldMatch is the fold of the second step, whose keys are the foreign keys. It takes a subscription or a
+// change of the right row.
 func (t *tableJoin) foldMatch(k *call.Key, record *kgo.Record) error {
 	m, err := rows.ParseMessage(record.Value)
 	if err != nil {
@@ -182,7 +191,8 @@ func (t *tableJoin) foldMatch(k *call.Key, record *kgo.Record) error {
 			return err
 		}
 
-		// The pages start over, and still owe some subscribers an earlier change.
+		// The pages start over. If some subscribers are still owed an earlier change, the new answers must
+		// count as changes too.
 		k.IsRewrite = k.IsRewrite && !k.HasTimer(pageTimer)
 		if k.HasTimer(rewritePageTimer) {
 			k.CancelTimer(rewritePageTimer)
@@ -192,6 +202,7 @@ func (t *tableJoin) foldMatch(k *call.Key, record *kgo.Record) error {
 		}
 	}
 
+	// A foreign key with neither a right row nor subscribers must leave no state behind.
 	if parent.Right.Value == "" && subscribers.Of(k).Len() == 0 {
 		k.Delete()
 	}
@@ -236,7 +247,8 @@ func (t *tableJoin) answerPage(k *call.Key) error {
 	return nil
 }
 
-// foldJoined is the fold of the last step. It takes a left row or an answer, in either order, and emits the result if that changes.
+// foldJoined is the fold of the last step. It takes a left row or an answer, in either order, and emits the
+// result if that changes.
 func (t *tableJoin) foldJoined(k *call.Key, record *kgo.Record) error {
 	m, err := rows.ParseMessage(record.Value)
 	if err != nil {
@@ -276,8 +288,8 @@ func (t *tableJoin) joinAgain(k *call.Key) (err error) {
 	return err
 }
 
-// deleteUnreadableResult is joinAgain for a row that awaits its answer. No step could use a result of a form that the codec does not
-// read, so that result is deleted until the answer arrives.
+// deleteUnreadableResult is joinAgain for a row that awaits its answer. No step could use a result of a form
+// that the codec does not read, so that result is deleted until the answer arrives.
 func (t *tableJoin) deleteUnreadableResult(k *call.Key) error {
 	_, err := t.result.values.Decode(k.State.(*rows.Joined).Result)
 	if err == nil || failure.SparesRecord(err) {
@@ -324,7 +336,9 @@ func (t *tableJoin) joinEncoded(left, right string) (value any, present bool, er
 	return value, present, nil
 }
 
-// closeReplaced closes the subscriptions that the replaced first step has opened for the left row of a new one. No other step would.
+// closeReplaced takes a subscription from the new first step of a join. It closes the subscriptions that the
+// replaced first step has opened for the same left row. The replaced step no longer runs, so nothing else
+// would close them.
 func (t *tableJoin) closeReplaced(k *call.Key, opened rows.Message) error {
 	first, _ := rows.SubscriberEntry(rows.Message{Ref: opened.Ref})
 	end, _ := rows.SubscriberEntry(rows.Message{Ref: opened.Ref, ID: replacingIDs})

@@ -25,7 +25,7 @@ import (
 
 var latestState = tableState("table-latest", rows.Latest.Encode, rows.ParseLatest)
 
-// Latest is Latest without its types.
+// Latest is stream.Latest without its types.
 func Latest(name string, in streams.Keyed, keys *untyped.KeyType, valueType reflect.Type, isDeleted func(any) bool) Table {
 	s := graph.NewKeyedStep(in.Usage.Consume("Latest"), name, definition.KindLatest, keys.GoType)
 	readers := in.Connect(s, true)
@@ -57,7 +57,8 @@ func (l *latestStep) fold(_ context.Context, k *call.Key, record *kgo.Record, e 
 	stored := k.State.(*rows.Latest)
 	version, replaces := stored.Next(a.Own, a.Sequence, time.Now().UnixMilli())
 
-	// A replay has lost its place among the events of its time, and in its sequence.
+	// A replayed event has lost its position among the events of the same time, and among the results of a
+	// fold. It may therefore replace the row only if it is certainly newer.
 	isKnownNewest := a.Own > stored.Time && a.Sequence == "" && !l.mayHaveForgotten(k, a)
 	if l.result.step.Origins.HaveArrivalTime && k.Exists() { // the time of a replay is that of its second arrival
 		isKnownNewest = false
@@ -96,7 +97,8 @@ func (l *latestStep) keep(k *call.Key, next rows.Latest) {
 	case next == *stored:
 		k.Unchanged()
 	case next.Value == "" && l.keepsDeletions:
-		// A deletion that is itself delayed gets the whole period too, because it shows that such old events are still coming.
+		// A deletion that is itself delayed gets the whole period too, because it shows that such old events
+		// are still coming.
 		stepTime := k.Now().Add(eventtime.DeletionMemory).UnixMilli()
 		k.ExpireAt(untyped.UTC(max(next.CredibleTime(), stepTime)))
 	case next.Value == "": // no older event can follow, so the deletion need not be remembered
@@ -112,8 +114,8 @@ func (l *latestStep) mayHaveForgotten(k *call.Key, a eventtime.Arrival) bool {
 	return l.keepsDeletions && !k.Exists() && a.Own < k.Now().UnixMilli()
 }
 
-// warnOfRevivals logs the first event that may have brought a deleted row back. If such events were late instead, a load that is
-// not sorted by time would lose most of its rows.
+// warnOfRevivals logs the first event that may have brought a deleted row back. If such events were late
+// instead, a load that is not sorted by time would lose most of its rows.
 func (l *latestStep) warnOfRevivals(fold program.RecordFold) program.RecordFold {
 	var once sync.Once
 	return func(ctx context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {

@@ -27,11 +27,12 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/usertopic"
 )
 
-// lookupPersistInterval is how long a lookup may leave its copy of a row unwritten. No result waits for that write, and a transaction
-// for each change of a busy table would slow down the transactions that results do wait for.
+// lookupPersistInterval is how long a lookup may leave its copy of a row unwritten. No result waits for that
+// write, and a transaction for each change of a busy table would slow down the transactions that results do
+// wait for.
 const lookupPersistInterval = 500 * time.Millisecond
 
-// Lookup is Lookup without its types. The step's state is its copy of each key's row.
+// Lookup is stream.Lookup without its types. The step's state is its copy of each key's row.
 func Lookup(name string, events streams.Keyed, t Table, types untyped.JoinTypes) streams.Stream {
 	j := events.Usage.Consume("Lookup")
 	j.ConsumeAlso(t.usage, "Lookup")
@@ -87,8 +88,9 @@ func storeRow(k *call.Key, record *kgo.Record) error {
 
 // lookupRows decodes the rows that a Lookup has stored. It is safe for concurrent use.
 //
-// A FromTable can gain a field in a rolling restart, so no backfill finds the stored rows that have a bad value in that field.
-// With dead letters, such a row counts as missing, as it would if the job read its record now.
+// A FromTable can gain a field in a rolling restart, so no backfill finds the stored rows that have a bad
+// value in that field. With dead letters, such a row counts as missing, as it would if the job read its
+// record now.
 type lookupRows struct {
 	table          Table
 	hasDeadLetters bool
@@ -126,6 +128,8 @@ func (l *lookupRows) isBadRecord(stored string, cause error) bool {
 	return l.table.rowSource() == definition.TopicRecords && l.table.values.HasNewestVersion(stored)
 }
 
+// warn logs a row that is treated as missing. Every event of the key meets the same row, so the warnings are
+// throttled.
 func (l *lookupRows) warn(ctx context.Context, key string, cause error) {
 	p := ownerctx.Handle[persistence.Partition](ctx) // a test driver has none
 	if p != nil && l.warned.Due(time.Now()) {

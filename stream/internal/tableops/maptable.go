@@ -18,7 +18,7 @@ type mapping struct {
 	branches map[*graph.Step]*graph.Branch // by sender, so that f runs once for all consumers
 }
 
-// MapRows is MapTable without its types.
+// MapRows is stream.MapTable without its types.
 func (t Table) MapRows(hasFunction bool, valueType reflect.Type, f func(key, value any) (any, bool)) Table {
 	j := t.usage.Consume("MapTable")
 	j.Require(hasFunction, "MapTable", "the function")
@@ -81,13 +81,15 @@ func (m *mapping) apply(r untyped.Row) (untyped.Row, error) {
 	var keep bool
 	r.Value, keep = m.f(r.TypedKey, r.Value)
 	r.Encoded, r.EncodedBy = "", nil // those were the bytes of the old value
+	// MapTable has no state, so it cannot know whether the key had a row before, and always sends a deletion.
 	if !keep {
 		r.Kind = rows.Deleted
 	}
 	return r, nil
 }
 
-// describe notes m, which may be nil, in the definition of a step that gets its results from a topic, or writes them there.
+// describe notes m, which may be nil, in the definition of a step that gets its results from a topic, or
+// writes them there.
 func (m *mapping) describe(s *graph.Step, topic string) {
 	if m == nil {
 		return

@@ -17,11 +17,13 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// This file implements TableTopic.NewestWins. Two steps then take the place of the topic's reader: a new one reads the topic from its
-// start, and the second keeps the newest record of each key. It writes the links of the old reader, so the later steps keep their
-// state. Once the topic is read, they have had every key again, whatever they had made of its records before.
+// This file implements TableTopic.NewestWins. Two steps then take the place of the topic's reader: a new one
+// reads the topic from its start, and the second keeps the newest record of each key. It writes the links of
+// the old reader, so the later steps keep their state. Once the topic is read, they have had every key again,
+// whatever they had made of its records before.
 
-// addNewest adds those two steps, and returns the second. name and operation are those that the plain reader has.
+// addNewest adds the new reader and the step that keeps the newest records, and returns the second step. name
+// and operation are the ones that the reader would have without NewestWins.
 func (t *tableTopic) addNewest(j *graph.Job, name, operation string) *graph.Step {
 	newStep := func(suffix, kind string) *graph.Step {
 		s := j.NewStep(name+suffix, kind)
@@ -44,8 +46,8 @@ func (t *tableTopic) addNewest(j *graph.Job, name, operation string) *graph.Step
 	return newest
 }
 
-// rereadRemedy says how to make a codec read the records from before its upgrades, which name no version. It returns "" if the
-// codec is known to read them, as those do that convert each record by its schema.
+// rereadRemedy says how to make a codec read the records from before its upgrades, which name no version. It
+// returns "" if the codec is known to read them, as those do that convert each record by its schema.
 func rereadRemedy(codec *coding.Codec) string {
 	switch {
 	case codec.Newest == 1 || !coding.HasUpgrades(codec):
@@ -77,6 +79,8 @@ func (t *tableTopic) foldNewest(s *graph.Step, k *call.Key, record *kgo.Record) 
 	return t.emitNewest(s, k)
 }
 
+// emitNewest emits the key's stored row or deletion. It passes the stored bytes along, so that links need not
+// encode the value again.
 func (t *tableTopic) emitNewest(s *graph.Step, k *call.Key) error {
 	now := k.State.(*rows.Stored).Message
 	return computeOrPostpone(k, func() error {

@@ -13,8 +13,8 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Operation is what Regroup, Top and JoinTables share. Each begins with a step that finds the group or foreign key of each row.
-// Total has only their last step.
+// Operation is what Regroup, Top and JoinTables share. Each begins with a step that finds the group or
+// foreign key of each row. Total has only their last step.
 type Operation struct {
 	job            *graph.Job
 	function, name string
@@ -86,7 +86,8 @@ func (op *Operation) placeEncoded(key []byte, m rows.Message) (rows.Message, err
 	return op.place(&untyped.Row{Kind: m.Kind, Origin: m.Origin, Key: key, Value: value, Encoded: m.Value, EncodedBy: op.in.values})
 }
 
-// storedRowError adds the remedy to the error for a row that a Regroup or JoinTables has stored, and can no longer decode.
+// storedRowError adds the remedy to the error for a row that a Regroup or JoinTables has stored, and can no
+// longer decode.
 func storedRowError(err error) error {
 	if failure.SparesRecord(err) {
 		return err

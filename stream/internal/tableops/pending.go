@@ -16,18 +16,21 @@ import (
 
 // This file has the two rules for the changes of tables during a backfill.
 //
-// A backfill that changes only the form of a row causes a rewrite. That reaches all topics and later steps of a table, but no consumer of
-// Table.Rows, which would take it for an event.
+// A backfill that changes only the form of a row causes a rewrite. That reaches all topics and later steps of
+// a table, but no consumer of Table.Rows, which would take it for an event.
 //
-// Until the backfills of earlier steps have ended, a step can get rows in their old form. If a function fails then, the key's result
-// becomes pending. The key's next change or the step's own backfill computes the result, and only a failure in that backfill stops the job.
+// Until the backfills of earlier steps have ended, a step can get rows in their old form. If a function fails
+// then, the key's result becomes pending. The key's next change or the step's own backfill computes the
+// result, and only a failure in that backfill stops the job.
 
-// A key with a pending result has one of these timers, which never fire. Unlike a field, a timer fits the state of every step.
+// A key with a pending result has one of these timers, which never fire. Unlike a field, a timer fits the
+// state of every step.
 const (
 	pendingChange  = "pending change"
 	pendingRewrite = "pending rewrite"
 )
 
+// pendingUntil is so far in the future that the timers never fire.
 var pendingUntil = time.Date(9000, 1, 1, 0, 0, 0, 0, time.UTC)
 
 // noteCause sets k.IsRewrite for a record of a link.
@@ -41,14 +44,17 @@ func setRewrite(k *call.Key, isRewrite bool) {
 	k.IsRewrite = isRewrite && !k.Backfill().IsRevision && !k.HasTimer(pendingChange)
 }
 
-// checkRewrite makes the call a change unless it leaves the row's values as they are. A deploy can change a function together with a
-// field, and the consumers of Table.Rows must not keep the earlier function's results.
+// checkRewrite makes the call a change unless it leaves the row's values as they are. A deploy can change a
+// function together with a field, and the consumers of Table.Rows must not keep the earlier function's
+// results.
 func checkRewrite(k *call.Key, values *coding.Rows, old, now string) {
 	k.IsRewrite = k.IsRewrite && values.DiffersOnlyInForm(old, now)
 }
 
 func isPending(k *call.Key) bool { return k.HasTimer(pendingChange) || k.HasTimer(pendingRewrite) }
 
+// setPending marks the key's result as pending. The timer's name remembers whether the consumers are owed a
+// change or only a rewrite.
 func setPending(k *call.Key) {
 	if k.IsRewrite {
 		k.SetTimer(pendingRewrite, pendingUntil)
@@ -64,9 +70,11 @@ func clearPending(k *call.Key) {
 	}
 }
 
-// computeOrPostpone calls compute, which must have no effect if it fails. A failure that an old row may have caused makes the result pending.
+// computeOrPostpone calls compute, which must have no effect if it fails. A failure that an old row may have
+// caused makes the result pending.
 func computeOrPostpone(k *call.Key, compute func() error) error {
 	backfill := k.Backfill()
+	// Without a backfill of this step, nothing would ever compute a pending result.
 	if !backfill.Recomputes {
 		return compute()
 	}
@@ -82,7 +90,8 @@ func computeOrPostpone(k *call.Key, compute func() error) error {
 	return err
 }
 
-// computePending returns call.BackfillSettings.Recompute for a step whose other results stay as they are.
+// computePending returns call.BackfillSettings.Recompute for a step that computes only its pending results
+// again.
 func computePending(compute func(*call.Key) error) func(*call.Key) error {
 	return func(k *call.Key) error {
 		if !isPending(k) {
@@ -93,11 +102,13 @@ func computePending(compute func(*call.Key) error) func(*call.Key) error {
 	}
 }
 
-// placeFunc is the fold of an operation's first step, which finds the group or foreign key of a row. It has no effect if it fails.
+// placeFunc is the fold of an operation's first step, which finds the group or foreign key of a row. It has
+// no effect if it fails.
 type placeFunc func(k *call.Key, change rows.Message) error
 
-// setPlaceFold completes such a step. It keeps only a part of each row, so it stores a change as a whole while that is pending.
-// placeAgain recomputes a key without a pending change, and is nil unless the operation is a Regroup.
+// setPlaceFold completes the first step of an operation. That step normally keeps only a part of each row, so
+// it stores the whole change while the change is pending. placeAgain recomputes a key without a pending
+// change, and is nil unless the operation is a Regroup.
 func setPlaceFold(s *graph.Step, place placeFunc, placeAgain func(*call.Key) error) {
 	placeEncoded := func(k *call.Key, encoded []byte) error {
 		change, err := rows.ParseMessage(encoded)

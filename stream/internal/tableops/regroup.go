@@ -20,7 +20,8 @@ var groupState = tableState("table-group", rows.Group.Encode, rows.ParseGroup)
 
 // Regroup adds the steps of a Regroup: one that remembers each row and its group, and one that sums up each group.
 func (op *Operation) Regroup(add rows.AddFunc) Table {
-	// If the first step read a topic itself, no step would see that a key is in two partitions, and it would count twice.
+	// If the first step read a topic itself, no step would see that a key is in two partitions, and it would
+	// count twice.
 	sender := op.in.senderFor(op.name, "-table")
 	first := newPart(op.job, op.name, "-rows", definition.KindTableRows, op.in.Keys)
 	op.in.link(sender, first, "in", true)
@@ -64,9 +65,11 @@ func (g *regrouping) foldRow(k *call.Key, change rows.Message) error {
 	return g.replaceRow(k, change)
 }
 
-// addAgain implements call.BackfillSettings.Recompute. It sends an outdated row to its group, which may be another one now.
+// addAgain implements call.BackfillSettings.Recompute. It sends an outdated row to its group, which may be
+// another one now.
 func (g *regrouping) addAgain(k *call.Key) error {
 	stored := k.State.(*rows.Stored).Message
+	// The row is in no sum, or a change has already added it under this deploy.
 	if stored.Ref == "" || stored.ID == k.Recomputed() {
 		k.Skip()
 		return nil
@@ -78,7 +81,8 @@ func (g *regrouping) addAgain(k *call.Key) error {
 func (g *regrouping) replaceRow(k *call.Key, change rows.Message) error {
 	sampling.RowGroup(k, change)
 
-	if change.Ref == "" { // only the origin of a row in no group is needed
+	// A row in no group never has to be subtracted, so only its origin is kept.
+	if change.Ref == "" {
 		change.Value = ""
 	} else {
 		change.ID = k.Recomputed()
@@ -111,7 +115,8 @@ func (g *regrouping) foldDelta(k *call.Key, record *kgo.Record) error {
 		return err
 	}
 
-	// This member has taken its partition just before a deploy. It would count the row as outdated, and nothing would send it again.
+	// This member has taken its partition just before a deploy. It would count the row as outdated, and
+	// nothing would send it again.
 	if max(delta.OldStamp, delta.NewStamp) > k.Recomputed() {
 		return failure.Fatal(errors.New("stream: another version of the job computes the sums again; run only that version"))
 	}
@@ -123,8 +128,8 @@ func (g *regrouping) foldDelta(k *call.Key, record *kgo.Record) error {
 		return err
 	}
 
-	// A delta with only outdated rows adds nothing. It still needs the running sum from above, whose Finish emits the new sum once the
-	// last outdated row has left.
+	// A delta with only outdated rows adds nothing. It still needs the running sum from above, whose Finish
+	// emits the new sum once the last outdated row has left.
 	delta = group.CountOutdated(delta)
 	if delta.Old == "" && delta.New == "" {
 		return nil
@@ -139,7 +144,7 @@ func (g *regrouping) foldDelta(k *call.Key, record *kgo.Record) error {
 	return err
 }
 
-// sum applies a delta to the sum of a group from which its old row has been counted out.
+// sum applies a delta to the sum of a group. others is the group without the delta's old row.
 func (g *regrouping) sum(sum any, others rows.Group, delta rows.Delta) (any, error) {
 	old, oldErr := g.in.values.Decode(delta.Old)
 	now, newErr := g.in.values.Decode(delta.New)
@@ -167,7 +172,8 @@ func (g *regrouping) sum(sum any, others rows.Group, delta rows.Delta) (any, err
 
 func hasRows(k *call.Key) bool { return k.State.(*rows.Group).Rows > 0 }
 
-// holdGroupSum implements sumKind.hold. A change of a held sum is pending, so that the complete sum is not taken for a rewrite.
+// holdGroupSum implements sumKind.hold. A change of a held sum is pending, so that the complete sum is not
+// taken for a rewrite.
 func holdGroupSum(k *call.Key, sumBefore string) (shown string, stays bool) {
 	group := k.State.(*rows.Group)
 	wasHeld := group.IsHeld
@@ -182,6 +188,8 @@ func holdGroupSum(k *call.Key, sumBefore string) (shown string, stays bool) {
 	return shown, stays
 }
 
+// storeGroupSum implements sumKind.store. An empty group is kept while it still counts outdated rows, because
+// their deltas are yet to arrive.
 func storeGroupSum(k *call.Key, sum string) {
 	group := k.State.(*rows.Group)
 	group.Sum = sum

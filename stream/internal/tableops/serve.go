@@ -17,7 +17,8 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Serve is Serve without its types.
+// Serve is stream.Table.Serve without its types. Queries read the state that the step has anyway, so Serve
+// only checks that this state has the whole table.
 func (t Table) Serve() {
 	j := t.usage.Consume("Serve")
 	switch {
@@ -29,7 +30,7 @@ func (t Table) Serve() {
 	}
 }
 
-// On is ServedTable.On without its types. m is a member of the job j.
+// On is stream.ServedTable.On without its types. m is a member of the job j.
 func (t Table) On(j *graph.Job, m *member.Member) TableReader {
 	running := t.runningStep(j, m)
 
@@ -50,13 +51,14 @@ func (t Table) On(j *graph.Job, m *member.Member) TableReader {
 	return TableReader{queried, t.Keys, t.step}
 }
 
-// TableReader is a TableReader without its types.
+// TableReader is a stream.TableReader without its types.
 type TableReader struct {
 	Table *served.Table
 	keys  *untyped.KeyType
 	step  *graph.Step
 }
 
+// Get is stream.TableReader.Get without its types.
 func (r TableReader) Get(ctx context.Context, key any) (served.Row, error) {
 	stored, err := r.keys.Encode(key)
 	if err != nil {
@@ -77,6 +79,7 @@ func (r TableReader) Get(ctx context.Context, key any) (served.Row, error) {
 	return row, err
 }
 
+// Locate is stream.TableReader.Locate without its types.
 func (r TableReader) Locate(ctx context.Context, key any) (persistence.Location, error) {
 	stored, err := r.keys.Encode(key)
 	if err != nil {
@@ -115,7 +118,8 @@ func (t Table) runningStep(j *graph.Job, m *member.Member) *member.Step {
 	panic("stream: ServedTable.On was given a member that cannot serve the table; call Table.Serve before NewMember, which checks it")
 }
 
-// queryRow implements served.Table.RowOf.
+// queryRow implements served.Table.RowOf. The results of MapTable are not stored, so each query maps the
+// stored row again.
 func (t Table) queryRow(ctx context.Context, f *engine.Flow, a engine.Answer) (value any, present bool, err error) {
 	value, present, err = t.step.QueriedRow(ctx, f, a)
 	if err != nil || !present {

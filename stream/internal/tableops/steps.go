@@ -19,10 +19,12 @@ import (
 
 // This file has what the steps of all operations on tables share.
 
+// tableState returns the codec for the state of a step. The ID is stored, so it must not change.
 func tableState[S any](id string, encode func(S) []byte, parse func([]byte) (S, error)) codecs.Untyped {
 	return codecs.Erase(flow.NewCodec(id, 1, func(state S) ([]byte, error) { return encode(state), nil }, parse))
 }
 
+// rowState is the state of a step that remembers one message for each key.
 var rowState = tableState("table-row", rows.Stored.Encode, rows.ParseStored)
 
 // newPart adds a step that prepares the rows for the last step of the named operation.
@@ -41,6 +43,7 @@ func setRowFold(s *graph.Step, spec call.Spec, fold func(*call.Key, *kgo.Record)
 	spec.KeepsEvent = true // these folds assign to no field of their records, so they need no copies
 	spec.StaysEncoded = spec.Codec == rowState || spec.Codec == parentState || spec.Codec == joinedState
 
+	// A backfill has no record from which noteCause could tell whether the call is a rewrite.
 	if recompute := spec.Recompute; recompute != nil {
 		spec.Recompute = func(k *call.Key) error {
 			setRewrite(k, true)
@@ -66,6 +69,7 @@ func awaitTable(s *graph.Step) {
 
 // send emits a copy of an encoded message to the next step of an operation.
 func send(k *call.Key, link, key string, message []byte) {
+	// Only a rewrite needs a header, and with it a record of its own.
 	if !k.IsRewrite {
 		k.Send(link, key, message)
 		return
@@ -82,7 +86,8 @@ func sendMessage(k *call.Key, link, key string, m rows.Message) {
 	send(k, link, key, m.Append(buffer[:0]))
 }
 
-// keepRow replaces a state of rowState. The zero value deletes it.
+// keepRow replaces a state of rowState. The zero message deletes the state, and an equal message saves the
+// write.
 func keepRow(k *call.Key, m rows.Message) {
 	switch stored := k.State.(*rows.Stored); {
 	case m == stored.Message && stored.Pending == "":

@@ -72,6 +72,8 @@ func (s *runningSum) Finish(k *call.Key) error {
 	var encoded string
 	var err error
 	switch {
+	// While a backfill holds the sum, the consumers keep the row that they have, and the new sum is only
+	// stored.
 	case !stays:
 		encoded, err = kind.result.update(k, shown, s.value, kind.isPresent(k) && !s.isDeleted)
 	case kind.isPresent(k):

@@ -20,7 +20,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Table is a Table without its types. It comes from either a topic or a step.
+// Table is a stream.Table without its types. It comes from either a topic or a step.
 type Table struct {
 	usage    *graph.Usage
 	Keys     *untyped.KeyType
@@ -41,6 +41,7 @@ func ResultTable(s *graph.Step, operation string, keys *untyped.KeyType, t refle
 	return Table{usage: s.Job.NewUsage(operation), Keys: keys, values: coding.NewRows(codec), step: s}
 }
 
+// WithCodec is stream.Table.WithCodec without its types.
 func (t Table) WithCodec(codec *coding.Codec) Table {
 	j := t.usage.Consume("WithCodec")
 	j.Require(codec != nil, "WithCodec", "the codec")
@@ -52,7 +53,7 @@ func (t Table) WithCodec(codec *coding.Codec) Table {
 	return t
 }
 
-// Changes is Rows without its types. typed makes a Row of a change.
+// Changes is stream.Table.Rows without its types. typed makes a Row of a change.
 func (t Table) Changes(rowType reflect.Type, typed func(*untyped.Row) any) streams.Stream {
 	j := t.usage.Consume("Rows")
 	s := t.sharedSender()
@@ -90,7 +91,8 @@ func (t Table) addRowLink(sender, to *graph.Step, side string) (topic string) {
 	return topic
 }
 
-// link makes a sender of the table write its changes to one side of a step. Only a step that forgets final rows is told of them.
+// link makes a sender write the table's changes to one side of a step, and returns the link. With withFinal,
+// the link also announces each row that will never change again, so that the step can forget the row.
 func (t Table) link(sender, to *graph.Step, side string, withFinal bool) (topic string) {
 	topic = t.addRowLink(sender, to, side)
 	t.mapping.describe(to, topic)
@@ -117,7 +119,8 @@ func (t Table) link(sender, to *graph.Step, side string, withFinal bool) (topic 
 	return topic
 }
 
-// update emits the row of the call's key, unless it is the same as last. It returns the encoded row that the consumers now have.
+// update emits the row of the call's key, unless it is the same as last. It returns the encoded row that the
+// consumers now have.
 func (t Table) update(k *call.Key, last string, value any, present bool) (string, error) {
 	r := untyped.Row{Kind: rows.Deleted}
 	if present {
@@ -133,7 +136,8 @@ func (t Table) update(k *call.Key, last string, value any, present bool) (string
 	return m.Value, publish.Row(t.step, k, r)
 }
 
-// storesRows says that the step of t keeps each row in its key's state, from which encoded returns it.
+// storesRows declares that the step of t keeps each row in its key's state, where backfills and queries can
+// read it. encoded extracts the row from a state, and returns "" if there is no row.
 func (t Table) storesRows(encoded func(state codecs.Pointer) string) {
 	keepsRowsInStates(t.step, func(state codecs.Pointer) (any, bool, error) {
 		stored := encoded(state)

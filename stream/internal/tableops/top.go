@@ -100,7 +100,8 @@ func (r *ranking) foldRow(k *call.Key, change rows.Message) error {
 	return nil
 }
 
-// withPlace returns a change with the row's group, and with its place instead of its value. A row in no group has neither.
+// withPlace returns a change with the row's group, and with its place instead of its value. A row in no group
+// has neither.
 func (r *ranking) withPlace(encodedKey []byte, change rows.Message) (rows.Message, error) {
 	placed := change
 	placed.Value = ""
@@ -212,12 +213,13 @@ func (r *ranking) storedList(k *call.Key) (list any, present bool, err error) {
 	return list, len(first) > 0, err
 }
 
-// queriedList is the graph.QueriedRowFunc of the last step. Each attempt is one read, so that the list is that of one commit.
+// queriedList is the graph.QueriedRowFunc of the last step. Each attempt is one read, so that the list is
+// that of one commit.
 func (r *ranking) queriedList(ctx context.Context, f *engine.Flow, a engine.Answer) (list any, present bool, err error) {
 	ctx = entries.InPartition(ctx, a.Partition)
 
-	// rows.First needs one entry beyond the list to know that it is complete, and more if long places begin alike. The cap on n keeps
-	// the limit from overflowing.
+	// rows.First needs one entry beyond the list to know that it is complete, and more if long places begin
+	// alike. The cap on n keeps the limit from overflowing.
 	for limit := min(r.n, math.MaxInt/4) + 1; ; limit *= 2 {
 		read, err := f.ReadEntries(ctx, a.Key, entries.Query{Name: rankedName, Limit: limit})
 		if err != nil {
@@ -253,7 +255,8 @@ func (r *ranking) decodeList(first []rows.Ranked) (_ any, err error) {
 	return r.newList(list), nil
 }
 
-// markFinal notes that a row will not change again. A final row below n others can never be in the list, so it is dropped.
+// markFinal notes that a row will not change again. A final row below n others can never be in the list, so
+// it is dropped.
 func (r *ranking) markFinal(k *call.Key, place string) error {
 	final := finalRows.Of(k)
 	final.Put(rows.EntryKey(place), rows.Ranked{Place: place}.EntryValue())

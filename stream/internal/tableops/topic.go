@@ -50,6 +50,8 @@ func newTableTopic(j *graph.Job, operation, name string, keys *untyped.KeyType, 
 	return t
 }
 
+// FromTable is stream.FromTable without its types. It adds no step, because the table's consumers add their
+// own readers; see senderFor and sharedSender.
 func FromTable(j *graph.Job, name string, keys *untyped.KeyType, valueType reflect.Type, keyCodec, codec *coding.Codec, newestWins bool) Table {
 	topic := newTableTopic(j, "FromTable", name, keys, keyCodec, cmp.Or(codec, coding.Default(valueType)))
 	topic.NewestWins = newestWins
@@ -135,7 +137,8 @@ func (t *tableTopic) connect(s *graph.Step) {
 	}
 }
 
-// take is read for a step. With dead letters, it delivers the error instead of returning it.
+// take returns the change in a record for the step s. With dead letters, a record that cannot be decoded
+// becomes a dead letter, and take returns the deletion from usertopic.Table.Read without an error.
 func (t *tableTopic) take(s *graph.Step, k *call.Key, record *kgo.Record) (untyped.Row, error) {
 	r, err := t.Read(record)
 	if usertopic.IsNotRecordsFault(err) {
@@ -154,7 +157,8 @@ func (t *tableTopic) take(s *graph.Step, k *call.Key, record *kgo.Record) (untyp
 		return r, err
 	}
 
-	// Deliveries count toward persistence.DeadLetterLimit. Successes matter only after a failure, so the first one starts the count.
+	// Deliveries count toward persistence.DeadLetterLimit. Successes matter only after a failure, so the
+	// first one starts the count.
 	if err != nil {
 		s.Results.Operation.CompareAndSwap(nil, new("table "+t.Name))
 	}
@@ -165,7 +169,8 @@ func (t *tableTopic) take(s *graph.Step, k *call.Key, record *kgo.Record) (untyp
 	return r, nil
 }
 
-// stateKey implements call.Spec.Key for a step with state. Its fold reports a key that cannot be decoded.
+// stateKey implements call.Spec.Key for a step with state. It cannot return an error, so a key that cannot be
+// decoded gets the placeholder, and the step's fold reports the failure.
 func (t *tableTopic) stateKey(record *kgo.Record) []byte {
 	r, err := t.ReadKey(record)
 	if err != nil {
@@ -174,7 +179,7 @@ func (t *tableTopic) stateKey(record *kgo.Record) []byte {
 	return r.Key
 }
 
-// To is ToWith without its types. Both codecs may be nil.
+// To is stream.Table.ToWith without its types. Both codecs may be nil.
 func (t Table) To(name string, keyCodec, codec *coding.Codec) {
 	j := t.usage.Consume("To")
 	codec = cmp.Or(codec, t.values.Codec)
@@ -209,7 +214,8 @@ func (t Table) To(name string, keyCodec, codec *coding.Codec) {
 	})
 }
 
-// outputEncoding describes the fields that a codec writes to a table's topic. No step reads them back, so any type is allowed.
+// outputEncoding describes the fields that a codec writes to a table's topic. No step reads them back, so any
+// type is allowed.
 func outputEncoding(codec *coding.Codec) *definition.Encoding {
 	codec = codec.ForStorage()
 	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}

@@ -22,8 +22,8 @@ func BeginOnEvents(in streams.Keyed, function, name string, hasFunctions bool, o
 	return Table{usage: in.Usage}.Begin(function, name, hasFunctions, options)
 }
 
-// Total adds the step of a Total. Its state is each key's encoded aggregate, so an add that fails cannot leave a trace there.
-// add returns errDeleteKey to delete its key.
+// Total adds the step of a Total. Its state is each key's encoded aggregate, so an add that fails cannot
+// leave a trace there. add returns errDeleteKey to delete its key.
 func (op *Operation) Total(in streams.Keyed, errDeleteKey error, add func(sum any, e untyped.Event) (any, error)) Table {
 	result := op.newResult(definition.KindTotal, in.Codec)
 	result.keyCodec = in.KeyCodec
@@ -48,7 +48,8 @@ func (op *Operation) Total(in streams.Keyed, errDeleteKey error, add func(sum an
 	}
 
 	s.Build = func(layout definition.Step, _ definition.Format) (call.Spec, error) {
-		return program.Complete(s, program.Program{Spec: call.Spec{Codec: rowState, FoldPromises: foldsInGroups}, Fold: program.ReadEvents(s, readers, fold)}, layout)
+		spec := call.Spec{Codec: rowState, FoldPromises: foldsInGroups}
+		return program.Complete(s, program.Program{Spec: spec, Fold: program.ReadEvents(s, readers, fold)}, layout)
 	}
 	return result
 }

@@ -26,8 +26,8 @@ func BeginUpdatingCount(name string, in streams.Keyed, key reflect.Type) *graph.
 	return graph.NewKeyedStep(in.Usage.Consume("UpdatingCount"), name, definition.KindUpdatingCount, key)
 }
 
-// BeginUpdatingAggregate adds the step of a stream.UpdatingAggregate. The caller applies the options, which needs the type
-// of the state, and then completes the step.
+// BeginUpdatingAggregate adds the step of a stream.UpdatingAggregate. The caller applies the options, which
+// needs the type of the state, and then completes the step.
 func BeginUpdatingAggregate(name string, in streams.Keyed, key reflect.Type, hasFunction bool) *graph.Step {
 	j := in.Usage.Consume("UpdatingAggregate")
 	j.Require(hasFunction, "UpdatingAggregate "+name, "the function add")
@@ -51,7 +51,8 @@ func (u UpdatingStep) Count(in streams.Keyed) {
 // Aggregate takes an aggregation that has a codec, Add and Merge.
 //
 //go:noinline
-func (u UpdatingStep) Aggregate(in streams.Keyed, partial windowing.Aggregation[codecs.Pointer], eventType reflect.Type, valueOf func(codecs.Pointer) any) {
+func (u UpdatingStep) Aggregate(in streams.Keyed, partial windowing.Aggregation[codecs.Pointer], eventType reflect.Type,
+	valueOf func(codecs.Pointer) any) {
 	s := u.Step
 	if partial.Merge == nil && u.Windows.AreSessions() {
 		s.Job.Failf("step %q: merge is nil, but a delayed event can connect two sessions; pass a function that combines their aggregates", s.Name)
@@ -95,7 +96,8 @@ func (u UpdatingStep) complete(in streams.Keyed, withValues bool, newWindows fun
 	}
 }
 
-// asTable makes an aggregation emit the step's rows. A dropped window's row is marked as final, so that a Regroup can forget it.
+// asTable makes an aggregation emit the step's rows. A dropped window's row is marked as final, so that a
+// Regroup can forget it.
 func asTable[A any](u UpdatingStep, a windowing.Aggregation[A], valueOf func(A) any) windowing.Aggregation[A] {
 	emit := func(k *call.Key, r windowing.Result[A], kind rows.Kind, value any) error {
 		key, err := u.RowKey(k.KeyString(), r.Start, r.End)

@@ -8,7 +8,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 )
 
-// Event is an Event of any type. A nil Value stands for the zero value.
+// Event is a stream.Event of any type. A nil Value stands for the zero value.
 type Event struct {
 	Value   any
 	Key     []byte
@@ -16,6 +16,7 @@ type Event struct {
 	Headers []kgo.RecordHeader
 }
 
+// WithValue returns a copy of e with another value.
 func WithValue(e Event, value any) Event { return Event{value, e.Key, e.Time, e.Headers} }
 
 // Input is a record with what is known about it.
@@ -29,4 +30,5 @@ type Input struct {
 // Reader turns a record into an event, unless a filter drops it.
 type Reader func(in Input) (e Event, keep bool, err error)
 
+// UTC converts Unix milliseconds to a time in UTC, so that results do not depend on the member's time zone.
 func UTC(millis int64) time.Time { return time.UnixMilli(millis).UTC() }

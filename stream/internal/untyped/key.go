@@ -7,14 +7,16 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/coding"
 )
 
-// KeyType is package keys for one type.
+// KeyType encodes and decodes the keys of one Go type, in the form in which steps store them; see package
+// keys.
 type KeyType struct {
 	GoType reflect.Type
 	Encode func(any) ([]byte, error)
 	Decode func([]byte) (any, error)
 }
 
-// Parse returns the stored form of a key that is in the form of a codec. It accepts the stored form of a key that the codec cannot write.
+// Parse returns the stored form of a key that is in the form of a codec. It accepts the stored form of a key
+// that the codec cannot write.
 func (t *KeyType) Parse(codec *coding.Codec, text string) (string, error) {
 	key, err := codec.Decode([]byte(text), codec.Newest)
 	if err != nil && t.isUnwritable(codec, text) {
@@ -27,7 +29,8 @@ func (t *KeyType) Parse(codec *coding.Codec, text string) (string, error) {
 	return string(stored), err
 }
 
-// isUnwritable reports whether text is the stored form of a key that a codec cannot write, as JSON cannot a string that is not UTF-8.
+// isUnwritable reports whether text is the stored form of a key that the codec cannot write. For example,
+// JSON cannot write a string that is not UTF-8.
 func (t *KeyType) isUnwritable(codec *coding.Codec, text string) bool {
 	key, err := t.Decode([]byte(text))
 	if err != nil {
@@ -47,6 +50,7 @@ func (t *KeyType) Format(codec *coding.Codec, stored string) (string, error) {
 
 	text, err := codec.Encode(key)
 	if err != nil { // one such key must not make its page fail
+		// Parse accepts the stored form too.
 		return stored, nil
 	}
 	return string(text), nil

@@ -5,7 +5,8 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/rows"
 )
 
-// Row is a change of a table within a step. It needs only one form of its key, and remembers what its consumers derive.
+// Row is a change of a table on its way through a step. Its creator sets either Key or TypedKey. The row
+// caches the other form of the key and the encoded value, so that several consumers do not repeat that work.
 type Row struct {
 	Kind     rows.Kind
 	Origin   rows.Origin
@@ -18,6 +19,7 @@ type Row struct {
 	EncodedBy *coding.Rows
 }
 
+// EncodeKey sets r.Key from r.TypedKey, unless it is set already.
 func (r *Row) EncodeKey(t *KeyType) (err error) {
 	if r.Key == nil {
 		r.Key, err = t.Encode(r.TypedKey)
@@ -25,6 +27,7 @@ func (r *Row) EncodeKey(t *KeyType) (err error) {
 	return err
 }
 
+// DecodeKey sets r.TypedKey from r.Key, unless it is set already.
 func (r *Row) DecodeKey(t *KeyType) (err error) {
 	if r.TypedKey == nil {
 		r.TypedKey, err = t.Decode(r.Key)

@@ -21,7 +21,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Source is a Source without its value type.
+// Source is a stream.Source without its value type.
 type Source struct {
 	Topic                     string
 	Codec                     *coding.Codec
@@ -56,6 +56,7 @@ func (s *Source) AddKeyCodec(codec *coding.Codec) {
 	}
 }
 
+// KeyReaders describes the source's key codecs for the monitor of misreads.
 func (s *Source) KeyReaders() (readers []misread.KeyReader) {
 	for _, codec := range s.KeyCodecs {
 		readers = append(readers, misread.KeyReader{Type: codec.ValueType, Document: codec.KeyDocument})
@@ -69,7 +70,8 @@ type canonicalValue struct {
 	canonical exactjson.Canonical
 }
 
-// Timestamp returns the time of a record, and its value if that had to be decoded.
+// Timestamp returns the event time of a record. If Source.Time needs the decoded value, Timestamp returns
+// that value too. The caller passes it on in Input.Decoded, so that the record is decoded only once.
 func (s *Source) Timestamp(record *kgo.Record) (at time.Time, decoded any, err error) {
 	if s.HasArrivalTime {
 		return time.Now(), nil, nil
@@ -106,14 +108,16 @@ func (s *Source) isTombstone(record *kgo.Record) bool {
 	return record.Value == nil || isNull
 }
 
-// tombstoneTime is timestamp for a tombstone, in which Source.Time may find no time. The record's timestamp is only an estimate:
-// after a load of old events, it is far ahead of their times.
+// tombstoneTime is timestamp for a tombstone, in which Source.Time may find no time. The record's timestamp
+// is only an estimate: after a load of old events, it is far ahead of their times.
 func (s *Source) tombstoneTime(record *kgo.Record, e untyped.Event) (at time.Time, decoded any, err error) {
 	err = usercode.Guard(func() (err error) {
 		at, err = s.TimeOf(e)
 		return err
 	})
 	hasTime := err == nil && at.UnixMilli() > 0
+	// A transient or fatal error does not show that the tombstone lacks a time, so it must not lead to an
+	// estimate.
 	if hasTime || failure.SparesRecord(err) {
 		return at, e.Value, err
 	}

@@ -32,8 +32,9 @@ type Table struct {
 	NewestWins     bool
 }
 
-// Read returns the change in a record. With an error, that is a deletion, which has no key if that is at fault,
-// or if the row must stay.
+// Read returns the change in a record. If the record cannot be decoded, Read returns the error together with
+// a deletion of the row, which the caller applies if the job has dead letters. The deletion has no key if the
+// key itself is at fault, or if the row must stay.
 func (t *Table) Read(record *kgo.Record) (untyped.Row, error) {
 	r, err := t.ReadKey(record)
 	if err != nil || record.Value == nil {
@@ -79,7 +80,7 @@ func (t *Table) Read(record *kgo.Record) (untyped.Row, error) {
 	return r, nil
 }
 
-// ReadKey returns the deletion of a record's row.
+// ReadKey decodes only the key of a record. It returns a deletion of that key, to which Read adds the value.
 func (t *Table) ReadKey(record *kgo.Record) (untyped.Row, error) {
 	r := untyped.Row{Kind: rows.Deleted, Origin: rows.OriginOf(record.Partition)}
 	if t.NewestWins {
@@ -94,7 +95,8 @@ func (t *Table) ReadKey(record *kgo.Record) (untyped.Row, error) {
 		return err
 	})
 
-	// Only the last error advises a change: a transient or fatal error, or an unknown schema ID, does not show that the type is wrong.
+	// Only the last error advises a change: a transient or fatal error, or an unknown schema ID, does not
+	// show that the type is wrong.
 	if failure.SparesRecord(err) {
 		return r, err
 	}
@@ -107,11 +109,14 @@ func (t *Table) ReadKey(record *kgo.Record) (untyped.Row, error) {
 	}
 
 	err = r.EncodeKey(t.Keys)
-	r.TypedKey = nil // equal keys must also be written alike, but a time has kept its zone
+	// Consumers decode the key again from its stored form, so that equal keys are also written alike. For
+	// example, a time from the codec still has its zone.
+	r.TypedKey = nil
 	return r, err
 }
 
-// keylessError returns the error for a record of a table that has no key. Only its value shows whether it is Debezium's TRUNCATE.
+// keylessError returns the error for a record of a table that has no key. Only its value shows whether it is
+// Debezium's TRUNCATE.
 func (t *Table) keylessError(record *kgo.Record) error {
 	codec := t.Values.Codec
 	if codec.HasSchema() && record.Value != nil { // a codec of the user's may have side effects
@@ -135,7 +140,8 @@ func (t *Table) keylessError(record *kgo.Record) error {
 	return errors.New(problem + "produce it with one, or use From, By and Latest")
 }
 
-// Record returns the record for a change. An empty encoding is not nil there, because that would mean no key or a tombstone.
+// Record returns the record that writes a change to the topic. An empty key or value is never nil in the
+// record, because Kafka takes nil for a missing key or a tombstone.
 func (t *Table) Record(r *untyped.Row) (*kgo.Record, error) {
 	if err := r.DecodeKey(t.Keys); err != nil {
 		return nil, err
@@ -155,6 +161,7 @@ func (t *Table) Record(r *untyped.Row) (*kgo.Record, error) {
 	}
 
 	codec := t.Values.Codec
+	// The step may have encoded the row with this codec already.
 	record.Value = r.EncodedBy.Unwrap(codec, r.Encoded)
 	if record.Value == nil {
 		record.Value, err = codec.Encode(r.Value)
@@ -171,8 +178,9 @@ func (t *Table) Record(r *untyped.Row) (*kgo.Record, error) {
 	return record, nil
 }
 
-// IsUpgradable reports whether a record decodes as an earlier version of the codec. A stored copy has the version under which the job
-// read the record, and passes the upgrades. The topic does not show that version, so a row is removed only if no version decodes.
+// IsUpgradable reports whether a record decodes as an earlier version of the codec. A stored copy has the
+// version under which the job read the record, and passes the upgrades. The topic does not show that version,
+// so a row is removed only if no version decodes.
 func (t *Table) IsUpgradable(record *kgo.Record) bool {
 	codec := t.Values.Codec
 	for version := 1; version < codec.Newest; version++ {
@@ -187,7 +195,8 @@ func (t *Table) IsUpgradable(record *kgo.Record) bool {
 	return false
 }
 
-// RowKeyOf implements call.RowReader.KeyOf. A key can have several encodings, so its bytes count only if it cannot be decoded.
+// RowKeyOf implements call.RowReader.KeyOf. A key can have several encodings, so its bytes count only if it
+// cannot be decoded.
 func (t *Table) RowKeyOf(record *kgo.Record) (string, error) {
 	r, err := t.ReadKey(record)
 	switch {
@@ -204,6 +213,7 @@ func (t *Table) RowKeyOf(record *kgo.Record) (string, error) {
 // NoteOutcome tells the engine whether a record leaves its row missing.
 func (t *Table) NoteOutcome(k *call.Key, record *kgo.Record, isMissing bool) error {
 	rows := k.MissingRows()
+	// Usually no row is missing, and the key need not be decoded again.
 	if !isMissing && rows.IsEmpty() {
 		return nil
 	}
