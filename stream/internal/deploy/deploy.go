@@ -218,7 +218,7 @@ func (d *Deployment) inspect(ctx context.Context) (findings, error) {
 
 	found := findings{partitions: partitions, ids: ids, stored: stored, format: stored.Format}
 	if stored.Revision == 0 && d.job.RestoreDefinition { // without that setting, checkLosses admits only a new job
-		found.format, err = d.inferFormat(ctx, found)
+		found.format, err = newLossCheck(d).inferFormat(ctx, found)
 	}
 	return found, err
 }
@@ -273,7 +273,7 @@ func (d *Deployment) nextDefinition(ctx context.Context, found findings) (defini
 	if err := d.checkInputs(ctx, found); err != nil {
 		return next, err
 	}
-	if err := d.checkLosses(ctx, found); err != nil {
+	if err := newLossCheck(d).checkLosses(ctx, found); err != nil {
 		return next, err
 	}
 	if err := d.checkSenders(ctx, found); err != nil {
@@ -298,5 +298,5 @@ func (d *Deployment) nextDefinition(ctx context.Context, found findings) (defini
 	if err != nil {
 		return next, err
 	}
-	return next, d.checkTables(ctx, found, next.Readers)
+	return next, newLossCheck(d).checkTables(ctx, found, next.Readers)
 }

@@ -3,6 +3,8 @@ package deploy
 import (
 	"context"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 	"github.com/kafkafence/persistence/stream/internal/definition"
@@ -13,27 +15,38 @@ import (
 // SeeRecovery refers to the manual in an error.
 const SeeRecovery = `see "Recovering a job" in docs/jobs/running.md`
 
+// lossCheck compares a job with what its earlier runs have left in the cluster. It changes nothing.
+type lossCheck struct {
+	client             *kgo.Client
+	description        definition.Description
+	restoresDefinition bool // see Job.RestoreDefinition
+}
+
+func newLossCheck(d *Deployment) lossCheck {
+	return lossCheck{client: d.client, description: d.description, restoresDefinition: d.job.RestoreDefinition}
+}
+
 // checkLosses fails if the cluster lacks something that an earlier run has left. Each finding is tolerated briefly,
 // because another member may just have created the topics, stored its definition and begun.
-func (d *Deployment) checkLosses(ctx context.Context, found findings) error {
-	written, groups, err := d.undescribed(ctx, found)
+func (c lossCheck) checkLosses(ctx context.Context, found findings) error {
+	written, groups, err := c.undescribed(ctx, found)
 	if err != nil {
 		return err
 	}
 	hasRun := len(written)+len(groups) > 0
-	if hasRun && !d.job.RestoreDefinition {
+	if hasRun && !c.restoresDefinition {
 		return admin.Waitf(propagation, "the topics %q and the groups %q have records or offsets that the stored definition does not "+
 			"describe; if only topic %s was lost, start the unchanged job once with Config.RestoreDefinition; "+
 			"otherwise use new names, or delete those topics and groups to start over",
-			written, groups, definition.TopicOf(d.description.Job))
+			written, groups, definition.TopicOf(c.description.Job))
 	}
 
-	for _, s := range d.description.Steps {
+	for _, s := range c.description.Steps {
 		if s.Kind == definition.KindSource { // its state topic only repeats its offsets
 			continue
 		}
 
-		remedy := d.description.RenameRemedy(s.Name)
+		remedy := c.description.RenameRemedy(s.Name)
 		for _, topic := range s.OwnTopics() {
 			was, recorded := found.stored.TopicIDs[topic]
 			id, exists := found.ids[topic]
@@ -44,7 +57,7 @@ func (d *Deployment) checkLosses(ctx context.Context, found findings) error {
 			case isDeleted:
 				return admin.Waitf(propagation, "step %q: topic %s was deleted, so state or events are lost; %s, or %s",
 					s.Name, topic, remedy, SeeRecovery)
-			case isReplaced && !d.job.RestoreDefinition:
+			case isReplaced && !c.restoresDefinition:
 				return admin.Waitf(propagation, "step %q: topic %s was replaced (its ID was %s and is %s); if it is a complete copy, start once with "+
 					"Config.RestoreDefinition; otherwise %s", s.Name, topic, was, id, remedy)
 			}
@@ -54,15 +67,15 @@ func (d *Deployment) checkLosses(ctx context.Context, found findings) error {
 }
 
 // undescribed returns the topics with records and the groups with offsets among those of the steps that the stored definition lacks.
-func (d *Deployment) undescribed(ctx context.Context, found findings) (topics, groups []string, err error) {
-	for _, s := range d.description.Steps {
+func (c lossCheck) undescribed(ctx context.Context, found findings) (topics, groups []string, err error) {
+	for _, s := range c.description.Steps {
 		mayBeReturning := s.Kind == definition.KindSource && !s.EmitsRows && found.stored.Revision > 0 // a removed source resumes at its offsets
 		if found.stored.Description.Has(s.Name) || mayBeReturning {
 			continue
 		}
 
 		topics = append(topics, found.existing(s.OwnTopics())...)
-		committed, err := admin.Committed(ctx, d.client, s.Group)
+		committed, err := admin.Committed(ctx, c.client, s.Group)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -71,21 +84,21 @@ func (d *Deployment) undescribed(ctx context.Context, found findings) (topics, g
 		}
 	}
 
-	topics, err = admin.Written(ctx, d.client, topics...)
+	topics, err = admin.Written(ctx, c.client, topics...)
 	return topics, groups, err
 }
 
 // inferFormat returns the format of a job that has no definition, or 0 if it has never run. Each transaction of format 2 ends
 // with a position that says so.
-func (d *Deployment) inferFormat(ctx context.Context, found findings) (definition.Format, error) {
-	written, groups, err := d.undescribed(ctx, found)
+func (c lossCheck) inferFormat(ctx context.Context, found findings) (definition.Format, error) {
+	written, groups, err := c.undescribed(ctx, found)
 	if err != nil || len(written)+len(groups) == 0 {
 		return 0, err
 	}
 
-	for _, s := range d.description.Steps {
+	for _, s := range c.description.Steps {
 		for p := range found.partitions[s.StateTopic] {
-			_, position, err := admin.LastPosition(ctx, d.client, s.StateTopic, p)
+			_, position, err := admin.LastPosition(ctx, c.client, s.StateTopic, p)
 			if err != nil {
 				return 0, err
 			}
@@ -98,14 +111,14 @@ func (d *Deployment) inferFormat(ctx context.Context, found findings) (definitio
 }
 
 // checkTables fails if a new AsOf or Latest would miss rows that an earlier run may have consumed.
-func (d *Deployment) checkTables(ctx context.Context, found findings, readers map[string]definition.ReaderOrigin) error {
+func (c lossCheck) checkTables(ctx context.Context, found findings, readers map[string]definition.ReaderOrigin) error {
 	stored := found.stored
-	for _, s := range d.description.Steps {
+	for _, s := range c.description.Steps {
 		if stored.Revision == 0 || stored.Description.Has(s.Name) { // only a step that is added to an existing job can have missed rows
 			continue
 		}
 
-		for _, sender := range d.description.TableSteps(s) {
+		for _, sender := range c.description.TableSteps(s) {
 			// A source's step that was removed and returns, or whose group has offsets, does not read its topic from the start either.
 			_, returning := stored.OriginOf(sender, found.ids)
 			hasRun := stored.Description.Has(sender.Name) || returning || readers[sender.Name].Inherited != 0
@@ -113,7 +126,7 @@ func (d *Deployment) checkTables(ctx context.Context, found findings, readers ma
 				continue
 			}
 
-			written, err := admin.Written(ctx, d.client, sender.InputTopics()...)
+			written, err := admin.Written(ctx, c.client, sender.InputTopics()...)
 			if err != nil {
 				return err
 			}
@@ -121,7 +134,7 @@ func (d *Deployment) checkTables(ctx context.Context, found findings, readers ma
 				return admin.Waitf(propagation, "%s is new, so its table would lack the rows that step %q has already read from topic %s; keep "+
 					"the step's name if it had one, or take the table from a new Fold that reads the topic itself, "+
 					"through ByRecordKey, or %s",
-					s.Title(), sender.Name, written[0], d.description.NewJobRemedy())
+					s.Title(), sender.Name, written[0], c.description.NewJobRemedy())
 			}
 		}
 	}
