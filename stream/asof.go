@@ -5,24 +5,36 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/eventops"
 )
 
-// AsOf adds a step that pairs each event with the row that its key had in table at the event's time: the last with a time
-// of at most the event's. Right is nil if there was none. deleted reports whether a row removes its key, and may be nil.
-// Results have the event's time and headers. For name, see [Fold].
+// AsOf adds a step that pairs each event with the row that was valid for its key at the event's time, such as
+// an order with the price at the time of the order. The valid row is the last row in table whose time is not
+// after the event's time. If there is no valid row, Right is nil. Results have the event's time and headers.
 //
-// An event that is delayed beyond [Source.Wait] is late if its row was replaced meanwhile, or may have been deleted. A source's
-// row is late if its key has had a newer one. Any other delayed row applies to the events that are not joined yet, and the step logs that.
+// deleted reports whether a row deletes its key, and may be nil. See [Fold] for the rules for name.
 //
-// For both comparisons, the step remembers a deletion until its time has passed that by at least a day, as [Latest] does. An earlier
-// event that comes afterwards finds no row, and an earlier row brings the key back. The step logs the first record that is so old.
+// An event waits until event time has passed it on both sides. If a side can be quiet, such as a table that
+// rarely changes, set [Source.IdleTimeout] on its source. To cancel a row that was written with a timestamp in
+// the future, write the correct row with the same key and time.
 //
-// A step's result is also late as a row if its key has a newer one, unless it derives from a [Fold]: then the last one emitted wins.
+// # Delayed events and rows
 //
-// An event waits until the time of both sides has passed it. So a side that can be quiet, such as a table that rarely changes, needs [Source.IdleTimeout].
-// To cancel a row whose timestamp is in the future, write the correct row with the same key and time.
+// An event that is delayed beyond [Source.Wait] is late if its row has been replaced in the meantime, or may
+// have been deleted.
 //
-// The step searches each partition for old deletions ten minutes after a takeover, and then once in each day of event time. The partition's events
-// wait meanwhile, for at most five seconds. If a local store cannot be read in that time, the deletions of its last keys stay.
-// A [TestDriver] forgets none.
+// A delayed row is late if its key already has a newer row, whether the row comes from a source or from another
+// step. The exception is rows that derive from a [Fold], where the row that was emitted last wins. A delayed
+// row that is not late applies only to the events that have not been joined yet, and the step logs this.
+//
+// # Old deletions
+//
+// To recognize late events and rows, the step remembers each deletion for at least a day of event time, as
+// [Latest] does. Once a deletion is forgotten, an event from before the deletion finds no row, and a row from
+// before the deletion brings the key back. The step logs the first record that is old enough for this to
+// happen.
+//
+// The step searches each partition for deletions to forget ten minutes after a takeover, and then once per day
+// of event time. The search delays the partition's events by at most five seconds. If a local store cannot be
+// read completely in that time, the deletions of the remaining keys are kept. A [TestDriver] never forgets
+// deletions.
 func AsOf[K comparable, L, R any](name string, events Keyed[K, L], table Keyed[K, R], deleted func(R) bool) Stream[Pair[L, R]] {
 	var isDeleted func(any) bool
 	if deleted != nil {

@@ -1,14 +1,21 @@
 package stream
 
-// Workers lets a member run a [Fold] for up to n keys at once, for a fold that waits for another service. It requires [AnyOrder].
-// n can be changed in a rolling deploy. The calls of one key never overlap. The results of different keys commit as they come, in any order.
+// Workers lets each member run a [Fold] for up to n keys concurrently. Use it for a fold that calls another
+// service. Workers requires [AnyOrder]. Calls for the same key never overlap, and the results of different keys
+// are committed as they finish, in any order. You can change n in a rolling deploy.
 //
-// Pass [Key.Context] to each request. If the service fails, wrap [persistence.ErrTransient] in the error. The call is then undone and
-// repeated with backoff, which holds up only its key. A crash or a rebalance can repeat a call too, so the request must be idempotent.
+// Pass [Key.Context] to each request. If the service fails, return an error that wraps
+// [persistence.ErrTransient]. The step then undoes the call and retries it with backoff, which delays only the
+// call's key. A crash or a rebalance can also repeat a call, so the request must be idempotent.
 //
-// A key keeps its worker while it waits, and up to a quarter of the workers are reserved for other partitions. So other keys wait
-// too once most workers are taken, or once 10,000 events of a partition wait. To keep services apart, give each its own Fold.
+// # Slow services
 //
-// A result has the time of its event. So a later step that waits for time, such as a window or a Fold with timers or without AnyOrder, waits
-// for every unfinished call. To free it from that, pass the results through a topic of [Config.Feedback] with [Source.ArrivalTime].
+// A key occupies a worker for as long as the key waits, and up to a quarter of the workers are reserved for
+// other partitions. A slow service therefore delays other keys too once most workers are occupied, or once
+// 10,000 events are waiting in a partition. To isolate services from each other, call each service in its own
+// Fold.
+//
+// Because a result has the time of its event, a downstream step that waits for time also waits for every
+// unfinished call. Examples are a window, and a Fold that has timers or lacks AnyOrder. To avoid this wait,
+// write the results to a [Config.Feedback] topic, and read them back with [Source.ArrivalTime].
 func Workers(n int) StepOption { return func(o *stepOptions) { o.set.Workers = &n } }

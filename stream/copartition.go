@@ -2,23 +2,32 @@ package stream
 
 import "github.com/twmb/franz-go/pkg/kgo"
 
-// CoPartitioned declares that the partitions of the sources group the events already, so that a [Fold], [Count] or [Aggregate]
-// reads those topics itself. That saves writing each event to an internal topic, and gives each key the same results. A later
-// step may see those of different keys and the same time in another order, on which all replays still agree.
+// CoPartitioned declares that the source topics are already partitioned by the grouping key. A [Fold], [Count]
+// or [Aggregate] then reads the sources directly, which saves repartitioning each event through an internal
+// topic. Joins always use internal topics.
 //
-// The topics must have the same partition count, and keep it. Each event's key must be its record's key (see [Event.Key]), and
-// partitioner must return the record's partition. It is [persistence.Murmur2], also for nil, [persistence.CRC32],
-// [persistence.FNV1a], or another pure function. Only Filter, Map, TryMap, Merge and Both may lie between the sources
-// and the step, and the sources need the same Wait, Grace, MaxClockSkew and IdleTimeout.
+// Each key gets the same results as without CoPartitioned. A downstream step may see results that have the same
+// time but different keys in a different order, but that order is still the same in every replay.
 //
-// With several sources, a step without [AnyOrder] stores each event until all of them have passed its time, even if they set no
-// Wait. Its last events therefore need later ones, or [Source.IdleTimeout].
+// If there are several sources, a step without [AnyOrder] stores each event until all sources have passed the
+// event's time, even if the sources set no Wait. The newest events are therefore not processed until later
+// events arrive or [Source.IdleTimeout] expires.
 //
-// A new step starts only if the newest records of each partition comply. From then on, an event that does not comply stops the
-// job before it takes effect, even with [Config.DeadLetters]. Other partitions may have emitted results without it by then.
-// The job must then start over under a new name, without CoPartitioned.
+// # Requirements
 //
-// Adding or removing CoPartitioned, or changing partitioner, needs a new name for the step. Joins always use internal topics.
+//   - All source topics have the same partition count, and the count never changes.
+//   - Each event's grouping key is its record's key; see [Event.Key].
+//   - partitioner returns the partition that each record is in. Pass [persistence.Murmur2],
+//     [persistence.CRC32], [persistence.FNV1a], or another pure function. nil means Murmur2.
+//   - The only operations between the sources and the step are Filter, Map, TryMap, Merge and Both.
+//   - All sources have the same Wait, Grace, MaxClockSkew and IdleTimeout.
+//
+// A new step starts only if the newest records of each partition meet these requirements. If an event violates
+// them later, the job stops before the event takes effect, even with [Config.DeadLetters]. By then, other
+// partitions may have emitted results that lack the event, so you must start the job over under a new name,
+// without CoPartitioned.
+//
+// To add or remove CoPartitioned, or to change partitioner, give the step a new name.
 func CoPartitioned[K comparable, T any](in Keyed[K, T], partitioner kgo.PartitionerHasher) Keyed[K, T] {
 	return Keyed[K, T]{keyed: in.keyed.CoPartitioned(partitioner)}
 }

@@ -14,7 +14,10 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 )
 
-// Description lists the steps of a job and what they use in Kafka. It can be encoded as JSON.
+// Description lists the steps of a job and the Kafka resources that they use. It can be encoded as JSON.
+//
+// [Job.Describe] describes the job in your program. [ReadDescription] returns the stored description, which the
+// job keeps in Kafka.
 type Description struct {
 	Job             string
 	Steps           []Step // senders come before their receivers
@@ -22,7 +25,8 @@ type Description struct {
 	DeadLetterTopic string `json:",omitempty"` // empty without [Config.DeadLetters]
 	Bounded         bool   `json:",omitempty"` // see [Config.Bounded]; in a stored description, whether it was ever set
 
-	// These are from [Config]. A stored description has only LinkRetention, from the member that has started last.
+	// LinkRetention, Partitions and Replication are copied from [Config]. A stored description has only
+	// LinkRetention, as set by the member that started most recently.
 	LinkRetention time.Duration `json:",omitempty"`
 	Partitions    int32         `json:",omitempty"`
 	Replication   int16         `json:",omitempty"`
@@ -30,43 +34,49 @@ type Description struct {
 
 // Step describes one step of a job, together with the stateless operations that follow it.
 //
-// An operation on tables can have several steps, whose names begin with its own, such as NAME-rows. [Job.Describe] lists them.
+// A table operation can consist of several steps. Their names begin with the operation's name, as in NAME-rows.
+// [Job.Describe] lists all of the steps.
 type Step struct {
-	Name       string // for a source, "source-" and its topic, with '_' for '.'
-	Kind       string // "source", "fold", "count", "aggregate", "join", "as-of join", or one of those for tables in docs/internals/format.md
+	Name       string // for a source, "source-" followed by the topic, with each '.' replaced by '_'
+	Kind       string // "source", "fold", "count", "aggregate", "join", "as-of join", or a kind of table step from docs/internals/format.md
 	Group      string // the consumer group, and the prefix of the transactional IDs
 	StateTopic string
 	Inputs     []Input
-	Links      []string  `json:",omitempty"` // the internal topics that it writes for later steps
+	Links      []string  `json:",omitempty"` // the internal topics that the step writes for downstream steps
 	Outputs    []string  `json:",omitempty"` // the topics of [Stream.To]
 	Key        string    `json:",omitempty"` // the structure of the key type
-	State      *Encoding `json:",omitempty"` // of a fold's state or an aggregate
+	State      *Encoding `json:",omitempty"` // the encoding of a fold's state or of an aggregate
 	Windows    string    `json:",omitempty"` // the windows, or a join's kind and bounds
-	InOrder    bool      `json:",omitempty"` // events wait until their time has come
+	InOrder    bool      `json:",omitempty"` // whether the step holds events back to process them in time order
 
-	// Partitioner is empty without [CoPartitioned]. It is "Murmur2", "CRC32", "FNV1a", or "custom-" and a hash of some results.
+	// Partitioner identifies the partitioner that was passed to [CoPartitioned], and is empty for other steps.
+	// It is "Murmur2", "CRC32", "FNV1a", or "custom-" followed by a hash of some of the partitioner's results.
 	Partitioner string `json:",omitempty"`
 
-	// Collections has a fold's maps by name. A stored description also has removed ones, because their entries remain.
+	// Collections describes a fold's maps, by name. A stored description also lists maps that were removed from
+	// the job, because their entries are still stored.
 	Collections map[string]*Encoding `json:",omitempty"`
 
-	// These tell tools what the step waits for. In a stored description, they are those of the member that has started last.
-	// Releases up to 0.5 store neither.
-	IdleTimeout  *time.Duration `json:",omitempty"` // of its sources, or 0 for none; nil if it reads links, or if unknown
-	WaitsForTime bool           `json:",omitempty"` // some results of new events come only when the time of all its inputs advances
+	// IdleTimeout and WaitsForTime tell tools what the step waits for. A stored description has the values of
+	// the member that started most recently. Releases up to 0.5 store neither field.
+	IdleTimeout  *time.Duration `json:",omitempty"` // the sources' IdleTimeout, or 0 if unset; nil if unknown or if the step reads links
+	WaitsForTime bool           `json:",omitempty"` // whether some results of new events wait for time to advance on all inputs
 
-	PartOf       string   `json:",omitempty"` // the name of the operation on tables for whose last step it prepares the rows
-	Replaces     string   `json:",omitempty"` // with [TableTopic.NewestWins], the step whose place it takes, and whose links it writes
-	EmitsRows    bool     `json:",omitempty"` // its results are a table, or derive from [Table.Rows]
-	TableOutputs []string `json:",omitempty"` // those of the Outputs that [Table.To] writes
+	PartOf       string   `json:",omitempty"` // if the step prepares rows for a table operation's last step, that operation's name
+	Replaces     string   `json:",omitempty"` // with [TableTopic.NewestWins], the step that this step replaces, and whose links it writes
+	EmitsRows    bool     `json:",omitempty"` // whether the step's results are a table, or derive from [Table.Rows]
+	TableOutputs []string `json:",omitempty"` // the topics in Outputs that [Table.To] writes
 
-	// TableKeys identifies the KeyCodec of each of the TableOutputs that has one. It cannot change.
+	// TableKeys identifies the KeyCodec of each topic in TableOutputs that has a KeyCodec. A deploy cannot
+	// change it.
 	TableKeys map[string]string `json:",omitempty"`
 
-	// MapTables has the number of [MapTable] operations before each input or output of a table that has any. It cannot change.
+	// MapTables is the number of [MapTable] operations before each table input or output. Topics without a
+	// MapTable are omitted. A deploy cannot change the numbers.
 	MapTables map[string]int `json:",omitempty"`
 
-	// Ranking has the n of a [Top] and the kind of its scores, as in "top 5 by integer". It cannot change.
+	// Ranking gives the n of a [Top] and the kind of its scores, as in "top 5 by integer". A deploy cannot
+	// change it.
 	Ranking string `json:",omitempty"`
 
 	Revision int `json:",omitempty"` // see [Revision]
@@ -75,15 +85,15 @@ type Step struct {
 // Input is a topic that a step consumes.
 type Input struct {
 	Topic  string
-	From   string    `json:",omitempty"` // the step that writes it; empty for a source's topic
-	Values *Encoding `json:",omitempty"` // nil for a source's topic, and if the step needs only keys
+	From   string    `json:",omitempty"` // the step that writes the topic; empty for a source topic
+	Values *Encoding `json:",omitempty"` // the encoding of the values; nil for a source topic, or if the step needs only keys
 
-	IsTable     bool `json:",omitempty"` // it carries the rows of a table, which have no event time
-	AwaitsTable bool `json:",omitempty"` // its records wait until the step's table has the rows that were written before them
+	IsTable     bool `json:",omitempty"` // whether the topic carries the rows of a table, which have no event time
+	AwaitsTable bool `json:",omitempty"` // whether each record waits until the step's table has all rows written before it
 
-	// These describe the codecs of a [FromTable]'s topic. Release 0.6 stores neither.
+	// KeyCodec and IsDebezium describe the codecs of a [FromTable] topic. Release 0.6 stores neither field.
 	KeyCodec   string `json:",omitempty"` // identifies the KeyCodec, or is "the default". A change is logged
-	IsDebezium bool   `json:",omitempty"` // the Codec is from package stream/debezium. It cannot change
+	IsDebezium bool   `json:",omitempty"` // whether the Codec is from package stream/debezium. A deploy cannot change this
 }
 
 // Encoding describes how stored values are serialized.
@@ -97,16 +107,18 @@ type Encoding struct {
 	Earlier  map[int]map[string]string `json:",omitempty"` // in a stored description, the Fields of earlier versions
 	Key      string                    `json:",omitempty"` // for a collection, the kind of its keys: "string", "int" or "uint"
 
-	// Parts has the encoding of each field if Codec is "parts", or of the items of a "list"; see [Stream.WithCodec].
+	// Parts holds the encoding of each field if Codec is "parts", or the encoding of the items if Codec is
+	// "list"; see [Stream.WithCodec].
 	Parts map[string]*Encoding `json:",omitempty"`
 
-	Schema  string   `json:",omitempty"` // what an Avro or Protobuf codec of the module registry writes
+	Schema  string   `json:",omitempty"` // the schema that an Avro or Protobuf codec from the registry module writes
 	Schemas []string `json:",omitempty"` // in a stored description, each Schema so far, oldest first
 
-	Numbers []string `json:",omitempty"` // the paths in Fields that have a json.Number; in a stored description, also those that had one
+	Numbers []string `json:",omitempty"` // the paths in Fields that have a json.Number; in a stored description, also paths that used to
 }
 
-// Describe validates the job and describes it, without connecting. The error lists all mistakes in the definition.
+// Describe validates the job and returns its description, without connecting to Kafka. If the job is invalid,
+// the error lists every mistake in its definition.
 func (j *Job) Describe() (Description, error) {
 	d, err := assemble.Describe(&j.graph)
 	if err != nil {
@@ -118,8 +130,9 @@ func (j *Job) Describe() (Description, error) {
 // ErrNoDescription means that a job has never run in the cluster, or that its topic JOB.definition was deleted.
 var ErrNoDescription = errors.New("the cluster has no definition of the job")
 
-// ReadDescription returns the description that a job has stored, or [ErrNoDescription]. It blocks until the brokers respond
-// or ctx is canceled, and needs Read on the topic JOB.definition. The client need not be a consumer.
+// ReadDescription returns the description that a job has stored in Kafka, or [ErrNoDescription] if there is
+// none. It blocks until the brokers respond or ctx is canceled. The client needs the Read ACL on the topic
+// JOB.definition, and does not have to be a consumer.
 func ReadDescription(ctx context.Context, client *kgo.Client, job string) (Description, error) {
 	stored, err := deploy.ReadDefinition(ctx, client, job)
 	if err == nil && stored.Revision == 0 {
@@ -142,8 +155,8 @@ func mirror[To any](from any) (to To) {
 // Topic is a topic that a job uses.
 type Topic struct {
 	Name string
-	// Role is "source" or "output" for a topic that must exist. The job creates the others: "link", "state", "late",
-	// "dead-letters" and "definition".
+	// Role is the purpose of the topic. You must create the topics whose role is "source" or "output". The job
+	// creates the topics whose role is "link", "state", "late", "dead-letters" or "definition".
 	Role string
 }
 
@@ -164,12 +177,12 @@ func (d Description) Groups() (groups []string) {
 type ACL struct {
 	Resource   string // "topic", "group" or "transactional-id"
 	Name       string
-	Prefixed   bool     // it covers all names that start with Name
+	Prefixed   bool     // whether the ACL covers all names that start with Name
 	Operations []string // as kafka-acls.sh names them, such as "Read"
 }
 
-// ACLs returns the permissions with which the job runs and manages its own topics. [Description.Plan] says which are optional,
-// and recommends some more.
+// ACLs returns the permissions that the job needs to run and to manage its internal topics. [Description.Plan]
+// says which of these permissions are optional, and recommends a few more.
 func (d Description) ACLs() []ACL {
 	return mirror[[]ACL](mirror[definition.Description](d).ACLs())
 }

@@ -1,69 +1,99 @@
-// Package stream builds typed jobs of several steps, with exactly-once results. Live traffic, a backlog and every replay
-// give the same results, except as described under Tables and Time, and at [Source.IdleTimeout], [Source.ArrivalTime], [Source.MaxClockSkew] and [AnyOrder].
+// Package stream builds typed stream-processing jobs that have several steps and produce exactly-once results.
 //
-// A [Job] reads topics with [From], transforms the events with [Stream.Filter], [Map], [TryMap], [FlatMap] and [Merge],
-// and writes them with [Stream.To]. A step keeps state per key: group a stream with [By] or [ByRecordKey], and pass it to
-// [Fold], [Count], [Aggregate], [Join] or [AsOf]. Each step is a flow with its own consumer group, and a source is a step too.
-// The job creates the topics between the steps, and runs all steps together. docs/jobs/first-job.md is the guide, and
-// docs/guides/time.md has a table of what each kind of step waits for.
+// A [Job] reads topics with [From], transforms the events with [Stream.Filter], [Map], [TryMap], [FlatMap] and
+// [Merge], and writes them with [Stream.To]. To keep state per key, group a stream with [By] or [ByRecordKey],
+// and pass it to [Fold], [Count], [Aggregate], [Join] or [AsOf].
+//
+// Each stateful operation adds a step to the job, and a source is a step too. Every step runs as a flow with
+// its own consumer group. The job creates the internal topics between the steps, which are called links. A
+// [Member] is one running instance of the job, and runs all steps together. To get started, read
+// docs/jobs/first-job.md.
+//
+// A job produces the same results whether it processes live traffic, works through a backlog or replays its
+// input. The exceptions are described below under Tables and Time, and at [Source.IdleTimeout],
+// [Source.ArrivalTime], [Source.MaxClockSkew] and [AnyOrder].
 //
 // # Tables
 //
-// A [Table] has the current row of each key, and needs no settings about time. [FromTable], [Latest], [Total], [UpdatingCount] and
-// [UpdatingAggregate] make one. [MapTable], [Regroup], [Top], [JoinTables] and [OuterJoinTables] derive others. [Lookup] enriches events
-// from a table, and [Table.To] writes it.
+// A [Table] holds the current value of each key, which is called its row. Tables need no time settings. Create
+// a table with [FromTable], [Latest], [Total], [UpdatingCount] or [UpdatingAggregate], and derive other tables
+// from it with [MapTable], [Regroup], [Top], [JoinTables] and [OuterJoinTables]. [Lookup] enriches events with
+// a table's rows, and [Table.To] writes a table to a topic.
 //
-// Once its inputs rest, a table equals its SQL query. Until then, its rows change independently of each other, so sums are partial
-// during the first load, and the versions in between can differ in a replay. A step emits no row that is unchanged, deletes none
-// that is absent, and keeps nothing lasting of deleted rows and empty groups. MapTable has no step, and can do the first two. A table cannot
-// skip a change, so a function that fails for a row stops the job, even with [Config.DeadLetters].
+// Tables are eventually consistent. Once the job has caught up with its inputs, a table contains the rows that
+// the equivalent SQL query would return. Until then, rows are updated independently of each other, so you may
+// see intermediate results, such as a partial sum during the initial load. The intermediate results can differ
+// in a replay.
+//
+// Stateful operations suppress redundant updates: they do not emit a row whose value is unchanged, or a
+// tombstone for a key that does not exist. They also clean up the state of deleted rows and empty groups.
+// MapTable is stateless, so it may emit redundant updates and tombstones.
+//
+// A table cannot skip a change. If one of your functions fails on a row, the job therefore stops, even with
+// [Config.DeadLetters].
 //
 // # Your functions
 //
-// Functions must be deterministic and safe for concurrent use, and may be called again for the same event after a
-// failure. They must not modify an event or what it points to, because other consumers of the stream see it too. A panic
-// counts as an error.
+// The functions that you pass to a job must be deterministic and safe for concurrent use. After a failure, they
+// may be called again for the same event. They must not modify an event or anything it points to, because the
+// stream's other consumers share the event. A panic is treated as an error.
 //
 // # Time
 //
-// An event counts at its own time, or it is late. Results wait for events that are out of order, for [Source.Wait] or by
-// default for five seconds. An event that is delayed by more is late only for a step that has closed what it would change,
-// or can no longer tell. So an open window takes it, and so does a fold without timers, after the events that it has folded
-// already. [Fold], [Count], [Join] and [AsOf] say what they close. [Source.Grace] makes all such events late instead.
+// Events can arrive out of order, so steps wait before they emit results. They wait for [Source.Wait], or for
+// five seconds by default. docs/guides/time.md lists what each kind of step waits for.
 //
-// The default wait also ends on the wall clock, so a delayed event can be late in one run and count in another. With Wait or
-// Grace, replays agree, unless a record was from the future or [Source.IdleTimeout] is set.
+// A delay never changes an event's time: either the event counts at its own time, or the step rejects the event
+// as late. An event that is delayed beyond the wait is not necessarily late. It is late only if the step has
+// already finalized a result that the event would change, or if the step no longer has the state to rule that
+// out. For example, a window accepts the event as long as the window is open, and a fold without timers
+// processes the event after the events that it has already folded. [Fold], [Count], [Join] and [AsOf] each
+// document when an event is late. To make every event that is delayed beyond the wait late, use [Source.Grace]
+// instead.
+//
+// The default wait also expires by the wall clock, so the same delayed event can be late in one run and count
+// in another. If you set Wait or Grace, every replay gives the same results, unless a record was dated in the
+// future or [Source.IdleTimeout] is set.
 //
 // # Order
 //
-// Each key of a Fold, Aggregate or AsOf sees its events and timers in time order, apart from events that are delayed beyond
-// the wait. At the same time, timers come first, and then the events of steps and sources in the order in which they were merged.
-// The results of one key keep the order in which they were emitted, unless their step has AnyOrder. Without that option,
-// such a step keeps each event until its time has come; [Fold] has one exception.
+// A Fold, Aggregate or AsOf processes each key's events and timers in time order, except for events that are
+// delayed beyond the wait. To do so, the step holds each event back until event time reaches the event.
+// [AnyOrder] turns this off, and [Fold] describes one other exception.
+//
+// When times are equal, timers come first. Events follow in the order in which their steps and sources were
+// merged. The results of one key stay in the order in which they were emitted, unless the step that emitted
+// them has AnyOrder.
 //
 // # Bad records
 //
-// A record that cannot be decoded, has an invalid time or makes a function fail stops the job, unless
-// [Config.DeadLetters] is set. Then only the steps and outputs behind the failed operation miss it. A call whose error
-// matches [persistence.ErrTransient] is retried until it succeeds.
+// By default, the job stops if a record cannot be decoded, has an invalid time, or makes one of your functions
+// fail. With [Config.DeadLetters], the job writes the record to the topic JOB.dead-letters and continues, and
+// only the steps and outputs downstream of the failed operation miss the record. If a function's error matches
+// [persistence.ErrTransient], the call is retried until it succeeds.
 //
-// An event that comes too late for a step is written to the topic JOB.late, even if a filter would have dropped it.
-// The outputs of stateless operations still get it.
+// An event that is late for a step is written to the topic JOB.late, even if a filter would have dropped the
+// event. The outputs of stateless operations still receive the event.
 //
-// So for each step and output that an event is routed to, it either takes effect or is in one of those two topics. Their
-// records say which steps and outputs have missed them, and "fencectl redrive" passes them only to those.
-// [Config.DeadLetters] says which steps can still take such a record.
+// For each step and output that an event is routed to, the event therefore either takes effect or ends up in
+// one of these two topics. Each record in these topics lists the steps and outputs that missed it, and
+// "fencectl redrive" replays the record only to the listed steps and outputs. [Config.DeadLetters] explains
+// when a step can still accept a replayed record.
 //
 // # Values
 //
-// With the default codec or [flow.JSON], a value arrives unchanged, or the event fails with an error that gives its type and a remedy.
+// With the default codec or [flow.JSON], a value passes through the job unchanged. If that is not possible, the
+// event fails with an error that names the value's type and suggests a remedy.
 //
-// A type that contains an interface or an unexported field is refused between steps and as a state, because JSON would not restore it.
-// The job does not start, and its error names the field. Use a concrete type, or json.RawMessage for arbitrary JSON. Export an
-// unexported field, or tag it `json:"-"` if it need not survive. A source can still decode such a type, if you Map it to another one before the next step.
+// JSON cannot restore an interface or an unexported field, so a type that contains either cannot be passed
+// between steps or used as state. The job refuses to start, with an error that names the field. Replace an
+// interface with a concrete type, or with json.RawMessage for arbitrary JSON. Export an unexported field, or
+// tag it `json:"-"` if its value does not need to be preserved. A source can still decode these types, as long
+// as you Map the values to a different type before the next step.
 //
-// [Source.Codec] and [Stream.WithCodec] have the rules for unusual JSON and types. Keys from a schema registry and Java's binary integers
-// need [ByDecodedKey], which also says how outputs write such keys.
+// See [Source.Codec] and [Stream.WithCodec] for how unusual JSON and unusual types are handled. To group by
+// keys from a schema registry or by Java's binary integers, use [ByDecodedKey], which also documents how
+// outputs write these keys.
 //
 // # Testing
 //

@@ -18,11 +18,13 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Key gives a fold or timer access to one key. Its state has the type S, and its results the type U. It must not be used
-// after the call returns, or by other goroutines.
+// Key gives the fold function or timer function of a [Fold] access to one key. S is the type of the key's
+// state, and U is the type of the results. Do not use a Key after the function returns, or from another
+// goroutine.
 type Key[K comparable, S, U any] struct {
 	Key K
-	// State is the zero value if the key has none. Its value when the call returns is the new state.
+	// State is the key's current state, or the zero value if the key has no state. Whatever State holds when
+	// the function returns becomes the new state.
 	State S
 
 	_       [0]*U // prevents conversions to a Key with other results
@@ -36,22 +38,29 @@ type Key[K comparable, S, U any] struct {
 
 type anyKey = flow.AnyKey
 
-// Emit adds a result with the time of the event or timer. The following stateless operations run before it returns, so value
-// may be changed afterwards. If one of them fails, so does the call, unless [Config.DeadLetters] is set: then only the
-// consumers behind that operation miss the result.
+// Emit emits a result, which gets the time of the current event or timer. The downstream stateless operations
+// run before Emit returns, so you may modify value afterward.
+//
+// If one of the stateless operations fails, the current call of the fold fails too. With [Config.DeadLetters],
+// the call does not fail, and only the consumers downstream of the failed operation miss the result.
 func (k *Key[K, S, U]) Emit(value U, headers ...kgo.RecordHeader) {
 	if k.err == nil {
 		k.err = k.step.Emit(k.key, untyped.Event{Value: value, Key: k.key.Key(), Headers: headers}, k.arrival)
 	}
 }
 
-// Time returns the time of the current event, or the due time of the current timer. For an event that is delayed
-// beyond [Source.Wait], it returns the later time at which the step takes it. [Event.Time] and the results keep the event's own.
-// [Source.ArrivalTime] describes its value after an outage.
+// Time returns the time of the current event, or the due time of the current timer.
+//
+// If the event was delayed beyond [Source.Wait], Time returns the later time at which the step processes the
+// event. [Event.Time] and the emitted results still have the event's original time. With [Source.ArrivalTime],
+// see that field for what Time returns after an outage.
 func (k *Key[K, S, U]) Time() time.Time { return untyped.UTC(k.arrival.Place) }
 
-// Context returns the context for requests to other services; see [Workers]. It is canceled when the call returns, and a second after
-// the member has begun to release the partition or to stop. A call that ends after that has no effect, and the next owner repeats it.
+// Context returns the context to use for requests to other services; see [Workers].
+//
+// The context is canceled when your function returns, or one second after the member begins to release the
+// partition or to shut down. If the function is still running at that point, the call has no effect, and the
+// partition's next owner repeats the call.
 func (k *Key[K, S, U]) Context() context.Context { return k.context.Get() }
 
 // Exists reports whether the key had a state when the call began.
@@ -60,8 +69,9 @@ func (k *Key[K, S, U]) Exists() bool { return k.key.Exists() }
 // Delete removes the key's state, timers and collections when the call returns.
 func (k *Key[K, S, U]) Delete() { k.key.Delete() }
 
-// SetTimer schedules the fold's timer function at an event time, and replaces a timer of the same name. A time
-// before [Key.Time] counts as that time. The call fails if the fold has no timer function.
+// SetTimer schedules a call of the fold's timer function at the given event time. It replaces the key's
+// existing timer of the same name, if any. A time before [Key.Time] is treated as Key.Time. If the fold has no
+// timer function, the current call of the fold fails.
 func (k *Key[K, S, U]) SetTimer(name string, at time.Time) {
 	if !k.step.HasTimer && k.err == nil {
 		k.err = fmt.Errorf("stream: SetTimer(%q): the fold has no timer function; pass one to Fold", name)
@@ -77,18 +87,23 @@ func (k *Key[K, S, U]) storedTime(at time.Time) time.Time {
 	return at.Add(k.step.TimerDelay)
 }
 
-// CancelTimer removes a timer, if there is one.
+// CancelTimer removes the key's timer with the given name. It does nothing if the timer does not exist.
 func (k *Key[K, S, U]) CancelTimer(name string) { k.key.CancelTimer(name) }
 
-// ExpireAt deletes the key at an event time. A later call replaces the time, and the zero time cancels the expiry. It needs no
-// timer function. Without one, a fold of one input has no default wait, so the key can expire before an earlier event that is out
-// of order has arrived; set [Source.Wait] for such events.
+// ExpireAt schedules the deletion of the key at the given event time. Calling ExpireAt again replaces the time,
+// and passing the zero time cancels the expiry.
 //
-// Count a time to live from [Key.Time]. An earlier time counts as that one, so the key expires at once, and the step logs the
-// first such call. A time that is counted from [Event.Time] can have passed if the event is delayed.
+// Compute a time to live from [Key.Time], as in k.ExpireAt(k.Time().Add(ttl)). If you compute it from
+// [Event.Time] and the event was delayed, the time may already have passed. A time before Key.Time is treated
+// as Key.Time, so the key expires immediately. The step logs the first time this happens.
 //
-// With [AnyOrder], the earlier steps learn from a member's first call that they must pass on every time. If the fold has had
-// other events before, an expiry within two seconds of that call can come that much later.
+// ExpireAt does not need a timer function. However, a fold with one input and no timer function has no default
+// wait, so a key can expire before an earlier, out-of-order event has arrived. Set [Source.Wait] if events can
+// be out of order.
+//
+// With [AnyOrder], upstream steps start to forward every advance of event time only after a member's first call
+// of ExpireAt. If the fold has processed other events before, an expiry that is due within two seconds of that
+// first call can be delayed by up to two seconds.
 func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 	if !at.IsZero() {
 		k.err = cmp.Or(k.err, k.step.CheckExpiry(at, k.arrival))
@@ -97,21 +112,33 @@ func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 	k.key.ExpireAt(at)
 }
 
-// Fold adds a step that keeps a state for each key, and returns the results that it emits. Each key sees its events and
-// timers in the order of their times, and timers first at the same time. timer may be nil if fold sets none.
+// Fold adds a step that keeps state for each key, and returns the stream of results that the step emits. The
+// step calls fold for each event, and timer for each timer that is due. timer may be nil if fold sets no
+// timers. Each key's events and timers are processed in time order. If a timer and an event have the same time,
+// the timer comes first.
 //
-// An event that is delayed beyond [Source.Wait] comes after those that were folded already, and the step logs the first one. With
-// a timer function, an event is late if it exceeds the wait by over a minute. By default, a fold of one input without a
-// timer function does not wait for disorder within a partition, so set Wait if it depends on that order.
+// name identifies the step's state and consumer group. It must be unique within the job, must follow the same
+// rules as a job's name (see [NewJob]), and must not start with "source-".
 //
-// Without [AnyOrder], the step keeps each event until its time has come. The exception is a fold without a timer function
-// that itself reads a single source with neither Wait nor Grace, and leads to no other step in time order. It takes each
-// event at once, in the order of the log.
+// To call another service, see [Workers]. For wall-clock deadlines, see [Source.ArrivalTime].
 //
-// To call another service, see [Workers]. For deadlines by the wall clock, see [Source.ArrivalTime].
+// # When events are processed
 //
-// name identifies the step's state and consumer group. It must be unique in the job, has the same limits as the
-// job's, and must not start with "source-".
+// Without [AnyOrder], the step holds each event back until event time reaches the event. As an exception, the
+// step processes events immediately, in log order, if all of the following are true:
+//
+//   - The fold has no timer function.
+//   - The fold reads a single source directly, and the source sets neither Wait nor Grace.
+//   - No downstream step runs in time order.
+//
+// By default, a fold with one input and no timer function does not wait for events that are out of order within
+// a partition. Set [Source.Wait] if your fold needs these events to be sorted.
+//
+// # Delayed events
+//
+// An event that is delayed beyond Source.Wait is processed out of order, after the events that have already
+// been folded. The step logs the first time this happens. If the fold has a timer function, an event that
+// exceeds the wait by more than a minute is late instead.
 func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *Key[K, S, U], e Event[T]) error,
 	timer func(k *Key[K, S, U], name string) error, options ...StepOption) Stream[U] {
 	s := eventops.BeginFold(name, in.keyed, reflect.TypeFor[K](), fold != nil)

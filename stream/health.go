@@ -9,66 +9,85 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/misread"
 )
 
-// Health is the status of a member of a job at one moment. It can be encoded as JSON, in which errors appear as strings.
+// Health is the status of one member of a job at a point in time. It can be encoded as JSON, with errors
+// encoded as strings.
 type Health struct {
-	// Starting says what the member is doing or waiting for before its steps run, and is empty afterwards. It holds no
-	// addresses or messages of the brokers.
+	// Starting describes what the member is doing or waiting for during startup. It is empty once the steps are
+	// running, and never contains broker addresses or messages from the brokers.
 	Starting string `json:",omitempty"`
-	// Outage is nil unless the member waits for the cluster before its steps run. After that, the steps report their own.
+	// Outage is set while the member is waiting for the cluster during startup, and is nil otherwise. Once the
+	// steps are running, each step reports its own outages.
 	Outage *persistence.OutageInfo `json:",omitempty"`
 	// Stopped means that the member has shut down, after Run or Close.
 	Stopped bool `json:",omitempty"`
 	// Err is the error that ended or is ending Run.
 	Err error `json:",omitempty"`
-	// Purge is why the last attempt to delete processed records from the links has failed. It does not affect Ready or Alive.
+	// Purge is the error of the most recent attempt to delete processed records from the links, if that attempt
+	// failed. It does not affect Ready or Alive.
 	Purge error `json:",omitempty"`
-	// Misreads has what this member seems to read wrongly from the job's sources and tables, and then what the readers of its
-	// outputs may miss. It does not affect Ready or Alive.
+	// Misreads lists the data that this member appears to read incorrectly from the job's sources and tables,
+	// followed by the data that readers of the job's outputs may miss. It does not affect Ready or Alive.
 	Misreads []Misread `json:",omitempty"`
-	// Steps has the order of [Member.Steps].
+	// Steps holds the status of each step, in the same order as [Member.Steps].
 	Steps []StepHealth
 }
 
-// Misread says that records are decoded without an error, but probably not as their producer meant them. A member finds that in
-// samples, logs a warning with the remedy, and processes the records as usual. It reports these mistakes:
+// Misread reports records that decode without an error, but probably not to the values that their producer
+// intended. A member detects misreads by sampling records. It logs a warning that suggests a remedy, and keeps
+// processing the records as usual.
 //
-//   - A field has another spelling or is not exported, or an object has none of its struct's fields.
-//   - None of the first 100 samples has a required field. The report names a similar member, such as "amount_cents" for Cents.
-//   - A key of [By] or [Regroup], or a part of that key, is "" or 0 because a required field is null or missing.
-//   - Only the JSON or only the type has an envelope, such as that of Kafka Connect, Debezium or CloudEvents.
-//   - A field holds Debezium's placeholder for an unchanged value, or the type reads Debezium's deletions as empty rows.
-//   - With package debezium, a field has no column, unless it has omitempty or omitzero.
-//   - With package debezium, a string gets the base64 of a column of bytes.
-//   - Event times would be recent in another unit, as when seconds are read as milliseconds.
-//   - A key lacks a field of its struct, or the two sides of a step have their string keys in different encodings.
+// A member reports the following mistakes. A field counts as required unless it is a pointer or an interface,
+// or its tag has omitempty or omitzero.
+//
+//   - A field is spelled differently in the JSON or is not exported, or a JSON object has none of its struct's
+//     fields.
+//   - A required field is absent from all of the first 100 samples. The report suggests a similar name from the
+//     JSON, such as "amount_cents" for Cents.
+//   - A key of [By] or [Regroup], or a part of that key, is "" or 0 because a required field is null or
+//     missing.
+//   - The JSON has an envelope and the Go type does not, or the reverse. Kafka Connect, Debezium and
+//     CloudEvents use envelopes, for example.
+//   - A field holds Debezium's placeholder for an unchanged value, or the type reads Debezium's deletions as
+//     empty rows.
+//   - With package debezium, a field without omitempty or omitzero has no matching column.
+//   - With package debezium, a string field receives a binary column in base64.
+//   - Event times appear to use the wrong unit, because they would be recent in another unit. For example,
+//     seconds are read as milliseconds.
+//   - A record's key lacks a field of the key struct, or the two sides of a step encode their string keys
+//     differently.
 //   - In an output with a JSON Schema, a field is not written under the name of its property.
 //
-// A field is required unless it is a pointer or an interface, or its tag has omitempty or omitzero.
-//
-// A report appears within about five seconds of a sample that shows the mistake.
-// It ends once samples fit again, which for some mistakes takes five minutes. The report of an empty key stays until the member stops.
+// A report appears within about five seconds of a sample that shows the mistake. It is cleared once the samples
+// look correct again, which takes five minutes for some mistakes. The report of an empty key remains until the
+// member stops.
 //
 // # Limits
 //
-// A member samples the first 16 records of each topic in each second, fewer if they are large, and about one in 8,000 of the
-// others. So it can miss a rare kind of record. It compares the keys of two sides only once it has processed a record of each.
-// It does not check fields with your own codec, or inside a type with UnmarshalJSON.
+// Each second, a member samples the first 16 records of each topic (fewer if they are large), and about one in
+// 8,000 of the remaining records. It can therefore miss a rare kind of record. It compares the keys of a step's
+// two sides only after it has processed a record from each side. It does not check fields that are decoded by
+// your own codec or by an UnmarshalJSON method.
 //
-// Once a sample has had a field, records may lack it. A producer that later gives the field a wholly different name is therefore noticed
-// only if the field is a grouping key. A CloudEvent's payload type that has only such fields as ID and Type is not noticed.
+// Once a field has appeared in a sample, later records are allowed to omit the field. If a producer then gives
+// the field a completely different name, the member notices only if the field is a grouping key. The member
+// also overlooks a CloudEvents envelope if your payload type has only fields that the envelope has too, such as
+// ID and Type.
 //
-// A member checks the keys that By computes from the events of [From], and that Regroup computes from the rows of [FromTable]. It names
-// each missing field that was empty in exactly the samples with an empty key.
+// The check for empty keys covers the keys that By computes from the events of [From], and the keys that
+// Regroup computes from the rows of [FromTable]. The report names each missing field that was empty in all
+// samples with an empty key, and in no other samples.
 //
-// A topic may have several kinds of events. Once a sample has fitted, the member therefore reports only an unusually long run of
-// samples that do not. If your kind is rare, give its struct a field that all kinds have.
+// A topic may contain several kinds of events. Once one sample has matched your type, the member therefore
+// reports only an unusually long run of samples that do not match. If the kind that you read is rare, give its
+// struct a field that all kinds have.
 type Misread struct {
 	Topic string
-	// Field is a Go field such as "main.Payment.AmountCents", "main.Payment.*" for a whole struct, "Source.Time" or "Record.Timestamp".
-	// A field of a key starts with "key ", and "Record.Key" stands for keys that never match.
-	// A field that leaves a grouping key empty starts with "group ".
+	// Field identifies what is misread. It is a Go field such as "main.Payment.AmountCents", a whole struct
+	// such as "main.Payment.*", "Source.Time", "Record.Timestamp", or "Record.Key" for keys that never match. A
+	// field of a key has the prefix "key ". A field that leaves a grouping key empty has the prefix "group ".
 	Field string
-	// Problem says what is wrong and what to do. It can quote a time and the names in a document, but no other values.
+	// Problem describes what is wrong and how to fix it. It may quote a time or a document's field names, but
+	// no other data from the records.
 	Problem string
 }
 
@@ -85,21 +104,25 @@ type StepHealth struct {
 	Health persistence.Health
 	// Finished means that the step's bounded run has finished in all members.
 	Finished bool `json:",omitempty"`
-	// Backfill is nil unless the step applies a deploy to its stored rows in this member. It does not affect Ready or Alive.
+	// Backfill is the progress of the step's backfill in this member, or nil if there is no backfill. It does
+	// not affect Ready or Alive.
 	Backfill *BackfillHealth `json:",omitempty"`
 }
 
-// BackfillHealth is the progress of a backfill: a pass over the rows that a step has stored, after a deploy that has added a consumer of its
-// table, a field or a [Revision]. It begins once those of the earlier steps have ended, and the step goes on processing meanwhile.
-// To wait for all members and later steps, use [Member.CatchUp].
+// BackfillHealth is the progress of a backfill. A backfill is a pass over a step's stored rows, which runs
+// after a deploy adds a consumer of the step's table, a field or a [Revision]. It begins once the backfills of
+// the upstream steps have finished, and the step keeps processing its input in the meantime.
+//
+// To wait until all members and downstream steps have finished, use [Member.CatchUp].
 type BackfillHealth struct {
-	Recomputes bool     `json:",omitempty"` // the results are computed again
+	Recomputes bool     `json:",omitempty"` // whether the backfill recomputes the step's results
 	Topics     []string `json:",omitempty"` // the links and outputs that get each row
 
-	// These count only this member's partitions that have not finished, so Keys and TotalKeys fall when one does.
+	// Partitions is the number of this member's partitions that have not finished the backfill. Keys and
+	// TotalKeys cover only these partitions, so both decrease when a partition finishes.
 	Partitions int
 	Keys       int64 // the number of keys that are done
-	TotalKeys  int64 // an estimate of the number of all keys, at least Keys
+	TotalKeys  int64 // the estimated total number of keys; never less than Keys
 }
 
 // Health returns the member's status. It does not block or send requests.
@@ -141,7 +164,8 @@ func (h Health) Ready() error {
 	return h.check(persistence.Health.Ready)
 }
 
-// Alive returns nil unless Run has failed or a step needs a restart of the process; see [persistence.Health.Alive].
+// Alive returns an error if Run has failed or a step needs the process to be restarted, and nil otherwise; see
+// [persistence.Health.Alive].
 func (h Health) Alive() error { return h.check(persistence.Health.Alive) }
 
 func (h Health) check(probe func(persistence.Health) error) error {

@@ -8,99 +8,137 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 
-// Job is the definition of a job. Build it in one goroutine. Mistakes are collected, and reported by [Job.Run] and
-// [Job.Describe] before anything connects. A complete Job is safe for concurrent use, and may run several times.
+// Job is the definition of a job. Create it with [NewJob], and add its operations from a single goroutine. The
+// job collects any mistakes in the definition, and [Job.Run] and [Job.Describe] report them before connecting
+// to Kafka.
+//
+// Once it is fully built, a Job is safe for concurrent use and may be run several times.
 type Job struct {
 	graph graph.Job
 }
 
-// Config holds the settings of a whole job. All are optional.
+// Config holds the settings that apply to a whole job. All fields are optional.
 type Config struct {
-	// DeadLetters writes a record that cannot be decoded or whose function fails to the topic JOB.dead-letters, in the
-	// format of [flow.DeadLetters], and continues. By default it stops the job. For tables, see [FromTable].
+	// DeadLetters keeps the job running when a record cannot be decoded or makes one of your functions fail.
+	// The job writes the record to the topic JOB.dead-letters, in the format of [flow.DeadLetters]. By default,
+	// a bad record stops the job. For tables, see [FromTable].
 	//
-	// A dead letter or late record that "fencectl redrive" replays comes after newer ones, so a consumer takes it only if that gives a
-	// correct result. Otherwise the record is late.
+	// You can replay dead letters and late records with "fencectl redrive". A replayed record arrives after
+	// newer records, so a step or output accepts it only if the result will still be correct. Otherwise the
+	// record is reported as late. The rules are:
 	//
-	//   - A Fold, a Total, a Lookup and an output that is not compacted always take it. A Lookup uses the current row.
-	//   - The command withholds a record that would return to a compacted source, or reach a compacted output directly or through lookups and joins.
-	//     It also withholds a compacted source's event from a Fold.
-	//   - A window takes it if it is still open or, for an updating one, has not been dropped.
-	//   - A session takes it if it cannot belong to a closed one. With [Source.Grace], the step must not have passed its time either.
-	//   - A join takes it if it cannot have missed a partner, and the time for an unmatched result of either has not passed.
-	//   - An AsOf takes it if the key's row has not changed since. A row must also be newer than any deletion that may be forgotten.
-	//   - Latest takes it if it is newer than its row and than any deletion that may be forgotten, and is not a result of a Fold.
-	//   - The command refuses a record of a FromTable, because it could replace a newer row. Write the current row to the topic instead.
+	//   - A Fold, a Total, a Lookup and an output that is not compacted always accept the record. A Lookup uses
+	//     the current row.
+	//   - A window accepts the record while the window is open. An updating window accepts the record until the
+	//     window's state is dropped.
+	//   - A session accepts the record if the record cannot belong to a closed session. With [Source.Grace],
+	//     the step must also not have passed the record's time.
+	//   - A join accepts the record if the record cannot have missed a partner, and the time to emit the record
+	//     or a partner as unmatched has not passed.
+	//   - An AsOf accepts the record if the key's row has not changed since the record's time. A replayed row
+	//     must also be newer than any deletion that the step may have forgotten.
+	//   - A Latest accepts the record if the record is newer than the current row, is newer than any deletion
+	//     that the step may have forgotten, and is not a result of a Fold.
 	//
-	// The result of a replayed event can itself be late for a later step. A failed timer and a result that could not be encoded cannot be replayed.
+	// The result of a replayed event can itself be late for a downstream step.
+	//
+	// Some records are not replayed:
+	//
+	//   - The command withholds a record that would return to a compacted source, or that would reach a
+	//     compacted output, either directly or through lookups and joins. It also withholds the events of a
+	//     compacted source from a Fold.
+	//   - The command refuses a record of a FromTable, because the record could replace a newer row. Write the
+	//     current row to the topic instead.
+	//   - A failed timer and a result that could not be encoded cannot be replayed.
 	DeadLetters bool
 
-	// Bounded processes the sources up to their present end, closes all windows, and returns from Run. The end is final;
-	// see [flow.Spec.Bounded]. Once the run has begun, adding a To or a step behind an existing one is refused. A finished
-	// run leaves its topics and groups for you to delete.
+	// Bounded runs the job as a batch: the job processes the sources up to their current end and closes all
+	// windows, and then Run returns. The end is final; see [flow.Spec.Bounded]. Once the run has begun, the job
+	// refuses a deploy that adds a To or a step downstream of an existing step. When the run has finished,
+	// delete its topics and groups yourself.
 	Bounded bool
 
-	// Partitions is the partition count of the internal topics that the job creates. The default is the highest count
-	// among the sources. Existing topics keep theirs.
+	// Partitions is the partition count of the internal topics that the job creates. The default is the highest
+	// partition count among the sources. Topics that already exist keep their partition count.
 	Partitions int32
 
-	// Replication is the replication factor of the internal topics. The default is the cluster's.
+	// Replication is the replication factor of the internal topics. By default, the cluster chooses it.
 	Replication int16
 
-	// LinkRetention lets Kafka delete a link's records this long after they were written, whatever their event times. Set it if the
-	// cluster forbids unlimited retention, or if the job may not delete records. It must be at least an hour. By default, links have
-	// unlimited retention, and only the job deletes their records, once it has processed them.
+	// LinkRetention limits the retention of links, the internal topics between steps. Kafka may delete a record
+	// this long after the record was written, regardless of its event time. Set LinkRetention if your cluster
+	// forbids unlimited retention, or if the job is not allowed to delete records. It must be at least an hour.
+	// By default, links have unlimited retention, and the job itself deletes records once it has processed
+	// them.
 	//
-	// New links get this retention.ms. Existing links keep their setting, which must not be shorter. The job still deletes processed
-	// records if the cluster allows that.
+	// Choose a retention that is longer than the job will ever be stopped or lagging. If a step needs a record
+	// that has expired, the job stops, and later starts fail with [persistence.OffsetBelowInput].
 	//
-	// Choose more than the longest time for which the job may be stopped or behind. A step that needs an expired record
-	// stops the job, and later starts fail with [persistence.OffsetBelowInput].
+	// New links get this value as their retention.ms. Existing links keep their retention.ms, which must not be
+	// shorter than LinkRetention. The job still deletes processed records if the cluster allows it.
 	LinkRetention time.Duration
 
-	// Persist is how often each step writes changed state; see [flow.Spec.Persist]. An interval also delays event time
-	// by as much in each step. By default, a [Lookup] that no step follows writes its copy of the table twice a second.
+	// Persist controls how often each step writes changed state; see [flow.Spec.Persist]. If you set an
+	// interval, each step also delays event time by that interval. By default, a [Lookup] with no downstream
+	// step writes its copy of the table twice a second.
 	Persist flow.Persist
 
-	// Format is the format of the job's internal topics. Format 2 is faster, and releases up to 0.5 read only format 1.
-	// With 0, an existing job keeps its format, and a new one gets 2. With 1, a new job gets 1. With 2, an existing job
-	// also switches, once all its members have stopped, and keeps its state. A job cannot return to format 1, and a
-	// bounded run cannot switch.
+	// Format selects the format of the job's internal topics. Format 2 is faster, but releases up to 0.5 can
+	// read only format 1.
+	//
+	//   - With 0, a new job uses format 2, and an existing job keeps its format.
+	//   - With 1, a new job uses format 1.
+	//   - With 2, a new job uses format 2. An existing job switches to format 2 once all of its members have
+	//     stopped, and keeps its state.
+	//
+	// A job cannot switch back to format 1, and a bounded run cannot switch at all.
 	Format int
 
-	// Removed names the steps that an earlier version of the job had. Their state, open windows and unprocessed events
-	// are abandoned, and their names cannot be used again. Without an entry, Run refuses a job that lacks a step.
-	// The entry is needed for one deploy. Only a source can return after its removal, and it resumes at its old offsets.
-	// An operation on tables can have several steps, but needs only its own name here.
+	// Removed lists the steps that you have removed since an earlier version of the job. Run refuses to start
+	// if a step is missing and is not listed here. An entry is needed for only one deploy. For a table
+	// operation that consists of several steps, list only the operation's name.
+	//
+	// The state, open windows and unprocessed events of a removed step are abandoned, and its name cannot be
+	// reused. The exception is a source, which you can add back later, and which then resumes at its old
+	// offsets.
 	Removed []string
 
-	// Feedback names the topics that the job both writes and reads. It refuses any other such cycle. A record that returns is an event
-	// or a row like any other, so the job's functions must end the cycle. Its default timestamp is the time of writing, and not that
-	// of its cause, which could be late by then.
+	// Feedback lists the topics that the job both writes and reads. The job refuses a cycle through any topic
+	// that is not listed. Feedback cannot be combined with Bounded.
 	//
-	// The job reads every record that it feeds back. kgo.ConsumeStartOffset can skip only the records that the topic had before the deploy.
+	// A record that is fed back is an ordinary event or row, so your functions must make sure that the cycle
+	// ends. By default, the record's timestamp is the time at which the record is written. The time of the
+	// event that caused the record is not used, because it could make the record late.
 	//
-	// A step on the cycle must not wait for time that only its own results would advance. So unless all of its folds have [AnyOrder] and no
-	// timers, give the topic's source an [Source.ArrivalTime] or an IdleTimeout. Feedback does not work with Bounded.
+	// A step on the cycle must not wait for event time that only its own results would advance. Set
+	// [Source.ArrivalTime] or IdleTimeout on the source that reads the topic. You do not need either if all
+	// folds on the cycle have [AnyOrder] and no timers.
+	//
+	// The job reads every record that it feeds back. kgo.ConsumeStartOffset can skip only the records that were
+	// in the topic before the deploy.
 	Feedback []string
 
-	// RestoreDefinition makes Run accept existing state that the topic JOB.definition does not describe, and links and
-	// state topics that were replaced, without checking that they fit. Set it for one start of the unchanged job, after
-	// that topic was lost or the others were restored from copies. That is the last version whose steps have run, because the
-	// backfills of a deploy are restored from their commits.
+	// RestoreDefinition recovers a job after the topic JOB.definition was lost, or after links or state topics
+	// were restored from copies. It makes Run accept existing state that JOB.definition does not describe, as
+	// well as links and state topics that were replaced, without checking that they fit the job.
 	//
-	// A step is still refused if it may have sent events to a link since its copy was taken. That check uses the members' clocks. So
-	// if a step stopped sooner after a takeover than its last two owners' clocks differ, even a complete state can be refused.
+	// Set it for a single start of the unchanged job. Use the most recent version of the job whose steps have
+	// run, because a deploy's backfills are restored from the steps' commits.
+	//
+	// Run still refuses a step that may have sent events to a link since the copy of its state was taken. This
+	// check relies on the members' clocks. It can refuse even a complete copy if the time between the step's
+	// last takeover and its stop was shorter than the clock difference between its last two owners.
 	RestoreDefinition bool
 
-	// StepOptions returns further options for the module of one step. Use it for what modules cannot share, such as
-	// [persistence.LocalStore] or a kgo hook that registers metrics. A step that gets [persistence.Kafka] options here
-	// shares no connections with the others.
+	// StepOptions returns additional options for the module that runs the named step. Use it for anything that
+	// modules cannot share, such as a [persistence.LocalStore] or a kgo hook that registers metrics. If you
+	// return [persistence.Kafka] options for a step, that step does not share connections with the other steps.
 	StepOptions func(step string) []persistence.Option
 }
 
-// NewJob returns an empty job. Its name is the prefix of its consumer groups, transactional IDs and internal topics, and
-// must be unique in the cluster. It may have up to 60 ASCII letters, digits, '-' and '_'.
+// NewJob returns an empty job. name is used as the prefix of the job's consumer groups, transactional IDs and
+// internal topics, and must be unique in the cluster. It may consist of up to 60 ASCII letters, digits, '-' and
+// '_'.
 func NewJob(name string, config Config) *Job {
 	return &Job{graph: graph.NewJob(name, graph.Config(config))}
 }

@@ -9,31 +9,36 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Within bounds a join. A left event at time t pairs with each right event of its key from t-Before to t+After, both
-// inclusive.
+// Within is the time range of a join. A left event at time t is paired with every right event that has the same
+// key and a time from t-Before to t+After, inclusive.
 type Within struct{ Before, After time.Duration }
 
-// Join adds a step that emits each pair of events within the bounds, with the later of their times and the left one's
-// headers. Each event is stored until no partner can arrive. For name, see [Fold].
+// Join adds a step that emits a pair for every left and right event that have the same key and lie within the
+// given time range. A pair has the later of the two events' times, and the headers of the left event. The step
+// stores each event until no more partners can arrive. See [Fold] for the rules for name.
 //
-// An event that is delayed beyond [Source.Wait] gets all of its pairs, or is late. For such events, the join keeps the others
-// longer by Before plus After, but by at least a minute and at most an hour.
+// An event that is delayed beyond [Source.Wait] is either paired with all of its partners or reported as late.
+// To be able to pair delayed events, the join keeps its stored events for some extra time: Before plus After,
+// but at least a minute and at most an hour.
 //
-// A join whose results reach a step that runs in time order does so too, which is slower but fixes the order of its pairs.
+// If a downstream step runs in time order, the join runs in time order too. This is slower, but makes the order
+// of the pairs deterministic.
 func Join[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
 	pairs := eventops.Join(name, "Join", left.keyed, right.keyed, joinTypesOf[K, L, R](), eventops.Within(within), "inner", windowing.InnerJoin)
 	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
-// LeftJoin is like [Join], but also emits each left event without a partner, with a nil Right. It does so once the time of both sides
-// has passed the event's range. Later steps wait for those results, and so are behind by After.
-// A delayed partner of such an event is late.
+// LeftJoin is like [Join], but also emits each left event that has no partner, in a pair whose Right is nil. It
+// emits an unmatched event once event time on both sides has passed the end of the event's range. A partner
+// that arrives after that point is late.
+//
+// Downstream steps wait for the unmatched events, so they lag by within.After.
 func LeftJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
 	pairs := eventops.Join(name, "LeftJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), eventops.Within(within), "left", windowing.LeftJoin)
 	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
-// OuterJoin is like [LeftJoin] for both sides.
+// OuterJoin is like [LeftJoin], but emits the unmatched events of both sides.
 func OuterJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
 	pairs := eventops.Join(name, "OuterJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), eventops.Within(within), "outer", windowing.OuterJoin)
 	return Stream[Pair[L, R]]{untyped: pairs}

@@ -22,8 +22,9 @@ func (j *Job) Run(ctx context.Context, opts ...persistence.Option) error {
 	return m.Run(ctx)
 }
 
-// Member runs all steps of a job in this process. Members in other processes share the partitions of each step. Its
-// methods are safe for concurrent use.
+// Member is one instance of a job, and runs all of the job's steps in this process. The partitions of each step
+// are divided between this member and the members in other processes. The methods of Member are safe for
+// concurrent use.
 type Member struct {
 	job      *graph.Job
 	declared definition.Description
@@ -32,7 +33,8 @@ type Member struct {
 	missedFields *misread.Outputs
 }
 
-// MemberStep is a member's part of one step. Use its module to observe it, but do not run or close it.
+// MemberStep is one step as it runs in a member. You can use Module to observe the step, but do not run or
+// close the module.
 type MemberStep struct {
 	Step
 	Module  *persistence.Module
@@ -45,11 +47,16 @@ func (s MemberStep) Stats() flow.Stats {
 	return flow.Stats(stats.Export(current, flow.Durations(current.Calls)))
 }
 
-// NewMember validates the job and creates a module for each step, without connecting. opts apply to all of them, and must
-// name the brokers. The job sets the consumer groups, topics and transactional IDs itself, and adds the attributes "job"
-// and "step" to the logger. kgo.RecordPartitioner applies only to the outputs, and kgo.ConsumeStartOffset and
-// [persistence.InputPartitioner] only to the sources. [persistence.CreateSnapshotTopic] has no effect; see
-// [Config.Replication]. For a local store, see [Config.StepOptions].
+// NewMember validates the job and creates a module for each step, without connecting to Kafka. opts apply to
+// every module, and must specify the brokers. The job sets the consumer groups, topics and transactional IDs
+// itself, and adds the attributes "job" and "step" to the logger.
+//
+// Some options work differently in a job:
+//
+//   - kgo.RecordPartitioner applies only to the outputs.
+//   - kgo.ConsumeStartOffset and [persistence.InputPartitioner] apply only to the sources.
+//   - [persistence.CreateSnapshotTopic] has no effect; see [Config.Replication].
+//   - Local stores are set per step; see [Config.StepOptions].
 func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	description, err := assemble.Describe(&j.graph)
 	if err != nil {
@@ -66,7 +73,7 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 // Description returns the result of [Job.Describe].
 func (m *Member) Description() Description { return mirror[Description](m.declared) }
 
-// Steps returns the steps, senders before their receivers.
+// Steps returns the member's steps, with upstream steps before downstream steps.
 func (m *Member) Steps() []MemberStep {
 	described := m.Description().Steps
 	steps := make([]MemberStep, len(described))
@@ -76,24 +83,31 @@ func (m *Member) Steps() []MemberStep {
 	return steps
 }
 
-// Run checks the job against its stored definition, creates its internal topics and runs all steps. It blocks until ctx is
-// canceled, Close is called or a step fails, and then shuts all steps down gracefully and closes the member.
+// Run checks the job against its stored definition, creates the internal topics, and runs all steps. It blocks
+// until ctx is canceled, Close is called or a step fails. It then shuts all steps down gracefully and closes
+// the member. Run can be called only once, and not after Close.
 //
-// A transient fault of the cluster is no failure; see [persistence.OutageTimeout].
+// Run logs and returns the first failure. A transient cluster fault does not count as a failure; see
+// [persistence.OutageTimeout]. After ctx is canceled or Close is called, Run returns nil, unless a step could
+// not flush.
 //
-// It logs and returns the first failure. After cancellation or Close it returns nil, unless a step could not flush. With
-// [Config.Bounded], it returns nil only once all steps have finished in all members; if it is stopped before, the error
-// matches ctx's error or [persistence.ErrClosed]. Run can be called only once, and not after Close.
+// With [Config.Bounded], Run returns nil only once all steps have finished in all members. If the member is
+// stopped earlier, the error matches the error of ctx or [persistence.ErrClosed].
 func (m *Member) Run(ctx context.Context) error { return m.running.Run(ctx) }
 
-// CatchUp blocks until the whole job, in all of its members, has processed what its sources had at the call, and has finished its backfills;
-// see [BackfillHealth]. The outputs of those records are then committed. It does not wait for results that wait for event time, nor for
-// the other results of their steps. It can take a few seconds even if little is left, and longer with [Config.Persist].
+// CatchUp blocks until the whole job, across all members, has processed the records that were in its sources
+// when CatchUp was called, and has finished its backfills (see [BackfillHealth]). When CatchUp returns nil, the
+// outputs of these records are committed. However, if a step holds some results back for event time, CatchUp
+// does not wait for any results of that step.
 //
-// Call it on another goroutine than Run, at any time. It retries failed requests. It fails when ctx ends, or with
-// [persistence.ErrClosed] when the member stops.
+// You can call CatchUp at any time, from a different goroutine than Run. It can take a few seconds even if
+// there is little left to process, and longer with [Config.Persist].
+//
+// CatchUp retries failed requests. It returns an error if ctx is done, and [persistence.ErrClosed] if the
+// member stops.
 func (m *Member) CatchUp(ctx context.Context) error { return m.running.CatchUp(ctx) }
 
-// Close stops the member gracefully, and blocks until it has. It returns the errors of [persistence.Module.Close]. Call it
-// for a member that never runs. It may be called more than once, but not by the job's functions.
+// Close shuts the member down gracefully, and blocks until the member has stopped. It returns any errors from
+// [persistence.Module.Close]. If you create a member but never run it, you must call Close. Close may be called
+// more than once, but not from the job's functions.
 func (m *Member) Close() error { return m.running.Close() }

@@ -12,21 +12,23 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/stepopts"
 )
 
-// StepOption configures a step with state, such as a [Fold] or an [Aggregate].
+// StepOption configures a stateful step, such as a [Fold] or an [Aggregate].
 type StepOption func(*stepOptions)
 
 // stepOptions hides the fields that the options set from the users of StepOption.
 type stepOptions struct{ set stepopts.Options }
 
-// AnyOrder passes events to a step as they arrive, instead of keeping each until its time has come. That saves the delay, and the
-// memory or writes for the waiting events. Results are then the same in every replay only if they do not depend on the order, as
-// with a sum or a maximum.
+// AnyOrder makes a step process events as they arrive, instead of holding them back to sort them by time. This
+// avoids the delay, as well as the memory or writes needed for the waiting events. In exchange, replays give
+// the same results only if your function does not depend on the order of the events, as with a sum or a
+// maximum.
 //
-// Windows and timers still wait for [Source.Wait], so later events can come before a timer. The default wait does not apply
-// to a Fold that itself reads a single source: its timers fire between the events, in the order of the log.
+// Windows and timers still wait for [Source.Wait], so a timer can fire after events that have a later time. The
+// default wait does not apply to a Fold that reads a single source directly. Its timers fire between the
+// events, in log order.
 //
-// AnyOrder can be added in a rolling deploy; events that the step has stored by then still wait for their time. It
-// cannot be removed from a Fold with timers that itself reads a source with [Source.Grace].
+// You can add AnyOrder in a rolling deploy. Events that the step has already stored still wait for their time.
+// You cannot remove AnyOrder from a Fold with timers that directly reads a source with [Source.Grace].
 func AnyOrder() StepOption { return func(o *stepOptions) { o.set.AnyOrder = true } }
 
 // StateCodec sets the codec of a fold's state, of an aggregate or [Total], or of the results of [JoinTables]. The default is JSON, version 1.
@@ -37,21 +39,31 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 	}
 }
 
-// Revision numbers the functions of a [Regroup] or [JoinTables]. A deploy that changes n makes the step compute its stored results
-// again, and so does a deploy that changes their fields or codec version. A rollback is such a change too. The default is 0.
-// Stop all members for such a deploy; see [Member.CatchUp] for its end.
+// Revision sets a version number for the functions of a [Regroup] or [JoinTables]. Change n when you change the
+// functions, and the step recomputes its stored results. The default is 0. The step also recomputes its results
+// when their fields or codec version change. A rollback counts as a change too.
 //
-// The step keeps its topics, and later steps follow. A row keeps its old value until its new one is complete. So the sums of a Regroup stand
-// still meanwhile, and a [Lookup] behind the step waits.
+// Stop all members before you deploy any of these changes. To wait until the results are recomputed, use
+// [Member.CatchUp].
 //
-// The results pass each [MapTable] behind the step again. A computed input table is sent to the step again, so all of the step's functions
-// may change, and also that of a MapTable before it. A [FromTable] is not read again. For such an input, give the step a new name if group
-// admits more rows, or if foreignKey or a MapTable before the step changes.
+// The step keeps its topics, and downstream steps receive the new results, which pass through each downstream
+// [MapTable] again. A row keeps its old value until the new value is complete. In the meantime, the sums of a
+// Regroup are therefore not updated, and a downstream [Lookup] waits.
 //
-// The job refuses another revision in a bounded run, and for a Regroup directly behind updating windows.
+// # What you can change
+//
+// If the step's input is a computed table, the table is sent to the step again. You may then change all of the
+// step's functions, and the function of a MapTable before the step.
+//
+// If the input is a [FromTable], the topic is not read again. Give the step a new name instead if you change
+// foreignKey or a MapTable before the step, or if you change group so that it admits more rows.
+//
+// The job refuses a change of revision in a bounded run, and for a Regroup directly downstream of updating
+// windows.
 func Revision(n int) StepOption { return func(o *stepOptions) { o.set.Revision = &n } }
 
-// Collections gives each key of a fold these maps beside its state. Pass the [Key] to [flow.Map.Of].
+// Collections gives each key of a fold the given maps, in addition to its state. To access a key's map, pass
+// the [Key] to [flow.Map.Of].
 func Collections(maps ...flow.Collection) StepOption {
 	return func(o *stepOptions) { o.set.Collections = append(o.set.Collections, maps...) }
 }

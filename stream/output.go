@@ -11,43 +11,49 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Output says how to write a topic. All fields are optional. The job copies what the functions return.
+// Output configures how [Stream.ToWith] writes a topic. All fields are optional. The job copies the values that
+// the functions return.
 type Output[T any] struct {
-	// Codec encodes the values. The default is that of the stream; see [Stream.WithCodec].
+	// Codec encodes the values. The default is the stream's codec; see [Stream.WithCodec].
 	Codec flow.Codec[T]
 
-	// Verbatim writes the values of the sources' records byte for byte, with the fields that T lacks. Only [Stream.Filter] and
-	// [Merge] may lie in between, and Codec must be nil. If that holds, it is the default for the codecs of a schema registry.
+	// Verbatim writes each source record's value byte for byte, including any fields that T does not declare.
+	// Codec must be nil, and only [Stream.Filter] and [Merge] may lie between the sources and the output. Under
+	// these conditions, values that were read with a schema registry codec are written verbatim by default.
 	Verbatim bool
 
-	// Key returns a record's key. If it or its result is nil, the key is [Event.Key]. For a step's result, that is the
-	// encoded key of the step, in which an empty string is "\x00empty\x00". But a key that comes from [ByDecodedKey]
-	// or a [TableTopic.KeyCodec] is written with that codec.
+	// Key returns the key of the output record. If Key is nil or returns nil, the record gets [Event.Key]. For
+	// the result of a step, Event.Key is the step's encoded key, in which an empty string is written as
+	// "\x00empty\x00". As an exception, a key that was read with [ByDecodedKey] or a [TableTopic.KeyCodec] is
+	// written with the same codec.
 	Key func(T) []byte
 
-	// TextKey writes the key of a step as its text, like the default of [TableTopic.KeyCodec]: a UUID in its usual form, and an
-	// empty string as an empty key. The key of a source's record stays as it is.
+	// TextKey writes a step's key in text form, as described for the default of [TableTopic.KeyCodec]. For
+	// example, a UUID is written in its usual notation, and an empty string as an empty key. The key of a
+	// source record is left unchanged.
 	TextKey bool
 
 	// EncodedKey writes keys with a codec; see [EncodeKey]. Set at most one of Key, TextKey and EncodedKey.
 	EncodedKey OutputKey[T]
 
-	// Time returns a record's timestamp, or the zero time for the time of writing. The default is the event's time, except in [Config.Feedback]. Kafka's
-	// retention counts from the timestamp, so set Time if results can be older than that.
+	// Time returns the timestamp of the output record. Return the zero time to use the time of writing. The
+	// default is the event's time, except for a [Config.Feedback] topic. Kafka measures retention from the
+	// timestamp, so set Time if results can be older than the topic's retention.
 	Time func(Event[T]) time.Time
 
-	// Headers returns all headers of a record. The default is the event's.
+	// Headers returns all headers of the output record. By default, the record gets the event's headers.
 	Headers func(Event[T]) []kgo.RecordHeader
 }
 
-// OutputKey is a result of [EncodeKey].
+// OutputKey encodes the keys of an output. Create it with [EncodeKey].
 type OutputKey[T any] struct {
 	_   [0]*T // prevents conversions to an OutputKey for other values
 	key *streams.OutputKey
 }
 
-// EncodeKey returns an [Output.EncodedKey] that encodes the results of key with codec. If key is nil, it encodes the key of the
-// step or table that the events come from, which must be a K.
+// EncodeKey returns a value for [Output.EncodedKey]. The output calls key for each event, and encodes the
+// result with codec. If key is nil, the output encodes the key of the step or table that the events come from,
+// which must have the type K.
 func EncodeKey[T, K any](codec flow.Codec[K], key func(T) K) OutputKey[T] {
 	erased := &streams.OutputKey{Codec: coding.Erase(codec)}
 	if key != nil {
@@ -56,18 +62,20 @@ func EncodeKey[T, K any](codec flow.Codec[K], key func(T) K) OutputKey[T] {
 	return OutputKey[T]{key: erased}
 }
 
-// To is short for [Stream.ToWith] with a codec and a key function, which may both be nil.
+// To writes the events to a topic. It is short for [Stream.ToWith] with a codec and a key function. Pass nil
+// for either to use the default.
 func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
 	s.ToWith(topic, Output[T]{Codec: codec, Key: key})
 }
 
-// ToWith writes the events to a topic, which must exist. A nil value that stands for a tombstone is written as one; see
-// [Source.Tombstone].
+// ToWith writes the events to a topic, which must already exist. A nil value that represents a tombstone is
+// written as a tombstone; see [Source.Tombstone].
 //
-// The topic is not a link and carries no watermarks, so in a backlog its records can be hours out of time order. Keep the
-// steps that need event time in one job.
+// Unlike the links between steps, an output topic carries no watermarks, and while the job works through a
+// backlog, its records can be hours out of time order. Keep all steps that need event time in the same job.
 //
-// Records of over about 1 MB before compression need kgo.ProducerBatchMaxBytes, here and between steps.
+// To write records larger than about 1 MB before compression, raise kgo.ProducerBatchMaxBytes. The same limit
+// applies to the records between steps.
 func (s Stream[T]) ToWith(topic string, config Output[T]) {
 	o := &streams.Output{
 		Topic: topic, Codec: coding.Erase(config.Codec),

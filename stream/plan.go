@@ -2,7 +2,8 @@ package stream
 
 import "github.com/kafkafence/persistence/stream/internal/definition"
 
-// Plan lists what to create before a job's first start, if the job may not create topics. "fencectl plan" prints it as JSON.
+// Plan lists the topics and ACLs to create before a job's first start, for clusters where the job is not
+// allowed to create topics. "fencectl plan" prints the plan as JSON.
 type Plan struct {
 	Topics []PlannedTopic `json:"topics"` // the internal topics, sorted by name; sources and outputs are not included
 	ACLs   []PlannedACL   `json:"acls"`
@@ -15,22 +16,26 @@ type PlannedTopic struct {
 	Step     string `json:"step"`     // the step that reads this link or state topic; empty for other roles
 	Optional bool   `json:"optional"` // only "fencectl redrive" needs the topic
 
-	// Partitions is the partition count. If it is 0, use the highest count among the source topics in PartitionsLike.
-	// All topics of a Step need the same count, so a link that is added to an existing step gets that step's count instead.
+	// Partitions is the partition count. If it is 0, use the highest partition count among the source topics in
+	// PartitionsLike. All topics of a Step need the same partition count, so if you add a link to an existing
+	// step, use the step's existing count instead.
 	Partitions     int32    `json:"partitions"`
 	PartitionsLike []string `json:"partitions_like"`
 
 	Replication int16 `json:"replication"` // -1 is the cluster's default
 
-	// Required has the settings without which Kafka could delete records that are needed. A longer retention is accepted too.
+	// Required holds the topic settings that keep Kafka from deleting records that the job needs. The job also
+	// accepts a longer retention.
 	Required map[string]string `json:"required"`
 
-	// Recommended has the settings that you can omit if the cluster rejects them. They assume Kafka's defaults. If a source
-	// has a higher max.message.bytes, raise the recommended value by the same amount.
+	// Recommended holds the topic settings that you can omit if the cluster rejects them. The values assume
+	// Kafka's defaults. If a source's max.message.bytes is higher than the default, raise the recommended value
+	// by the same amount.
 	Recommended map[string]string `json:"recommended"`
 }
 
-// PlannedACL allows a job one operation. Resource, Name and Prefixed are as in [ACL].
+// PlannedACL is a job's permission for one operation. Resource, Name and Prefixed have the same meaning as in
+// [ACL].
 type PlannedACL struct {
 	Resource  string `json:"resource"`
 	Name      string `json:"name"`
@@ -40,8 +45,9 @@ type PlannedACL struct {
 	Purpose   string `json:"purpose"`  // what the job does with an optional ACL
 }
 
-// Plan returns the job's internal topics and its ACLs, without connecting. The job creates its missing topics from the same list.
-// Call it on the result of [Job.Describe], because a stored description lacks Partitions and Replication.
+// Plan returns the job's internal topics and ACLs, without connecting to Kafka. The job uses the same list to
+// create its missing topics. Call Plan on the result of [Job.Describe], because a stored description lacks
+// Partitions and Replication.
 func (d Description) Plan() Plan {
 	internal := mirror[definition.Description](d)
 

@@ -16,18 +16,21 @@ type ServedTable[K comparable, V any] struct {
 	table tableops.Table
 }
 
-// Serve lets the step that stores the table answer queries. It counts as a consumer, but stores nothing and adds no step or topic, so
-// a rolling restart can add it.
+// Serve makes the table's rows available to queries, which are answered by the step that already stores the
+// table. Serve counts as a consumer of the table. It stores nothing and adds no step or topic, so you can add
+// it in a rolling restart.
 //
-// The table must come from [Total], [Latest], [Regroup], [JoinTables], [OuterJoinTables] or [Top]. The function of a [MapTable] in between
-// runs for each query. No step has all rows of a [FromTable] or of updating windows, so read the topic of those with a [flow.View].
+// The table must come from [Total], [Latest], [Regroup], [JoinTables], [OuterJoinTables] or [Top], optionally
+// through a [MapTable], whose function then runs for each query. You cannot serve a [FromTable] or a table of
+// updating windows, because no step stores all of their rows. Read the table's topic with a [flow.View]
+// instead.
 func (t Table[K, V]) Serve() ServedTable[K, V] {
 	t.table.Serve()
 	return ServedTable[K, V]{table: t.table}
 }
 
-// On returns the table as one member has it. It does not block, and may be called before the member runs. It panics if the member
-// is not from the table's [Job], or was created before the table.
+// On returns a reader for the part of the table that m holds. It does not block, and may be called before m
+// runs. It panics if m belongs to a different [Job], or was created before the ServedTable.
 func (s ServedTable[K, V]) On(m *Member) TableReader[K, V] {
 	if m == nil { // refused below, like a member of another job
 		m = new(Member)
@@ -38,29 +41,34 @@ func (s ServedTable[K, V]) On(m *Member) TableReader[K, V] {
 
 // TableReader reads the committed rows of a table in one member. Its methods are safe for concurrent use.
 //
-// To let any member answer for any key over HTTP, make it the Table of a handler of package flow/answers. A key in a URL or a page then has
-// the default form of [TableTopic.KeyCodec], such as 42 or {"Shop":"a","Day":3}. The empty string is in pages, but has no URL. For a [Top], a
-// handler waits for a group's uncommitted changes even with LastCommitted.
+// To let any member answer HTTP queries for any key, use the TableReader as the Table of a handler from package
+// flow/answers. In URLs and pages of results, keys then have the default form that [TableTopic.KeyCodec]
+// describes, such as 42 or {"Shop":"a","Day":3}. A row whose key is the empty string appears in pages, but has
+// no URL of its own. For a [Top], the handler waits for a group's uncommitted changes even if LastCommitted is
+// set.
 type TableReader[K comparable, V any] struct {
 	served.Typed[V]
 	reader tableops.TableReader
 }
 
-// Get returns a copy of a key's row as the answer's State. It blocks like [flow.Flow.Get], at most until ctx ends. Do not call it
-// from the job's functions.
+// Get returns an answer whose State is a copy of the key's row. It blocks like [flow.Flow.Get], at most until
+// ctx is done. Do not call Get from the job's functions.
 //
-// The error matches [flow.ErrElsewhere] if this member does not serve the key's partition; see [TableReader.Locate]. A step that reads its
-// source itself, as behind [ByRecordKey], may have a key in any partition. So there it can also mean that no member has the key.
+// If this member does not serve the key's partition, the error matches [flow.ErrElsewhere]. Use
+// [TableReader.Locate] to find the right member. If the step reads its source directly, as with [ByRecordKey],
+// a key may be in any partition, so ErrElsewhere can also mean that no member has the key.
 func (r TableReader[K, V]) Get(ctx context.Context, key K) (flow.Answer[V], error) {
 	row, err := r.reader.Get(ctx, key)
 	//lint:ignore SA1019 the field is how Exists gets its result
 	return flow.Answer[V]{Key: row.Key, State: coding.As[V](row.State), There: row.Exists, Partition: row.Partition, Offset: row.Offset}, err
 }
 
-// Locate returns the member that owns a key's partition. It blocks and fails like [persistence.Module.Locate].
+// Locate returns the member that owns the key's partition. It blocks and fails in the same cases as
+// [persistence.Module.Locate].
 //
-// Behind [ByRecordKey], it also calls [persistence.Placement.Verify]. So the error matches [persistence.ErrPartitioner] if the source's producers
-// do not place the keys as [persistence.InputPartitioner] declares. Ask each member then, as the handlers do.
+// If the step's input is grouped with [ByRecordKey], Locate also calls [persistence.Placement.Verify]. The
+// error then matches [persistence.ErrPartitioner] if the source's producers do not partition the keys as
+// [persistence.InputPartitioner] declares. In that case, ask every member for the key, as the HTTP handlers do.
 func (r TableReader[K, V]) Locate(ctx context.Context, key K) (persistence.Location, error) {
 	return r.reader.Locate(ctx, key)
 }

@@ -11,81 +11,111 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/usertopic"
 )
 
-// Source says how to read a topic. All fields are optional.
+// Source configures how [From] reads a topic. All fields are optional.
 type Source[T any] struct {
-	// Codec decodes the records' values, as its newest version. It also encodes them between steps, unless
-	// [Stream.WithCodec] replaces it. The default is JSON, which is read as follows:
+	// Codec decodes the record values, which it treats as having the codec's newest version. It also encodes
+	// the values between steps, unless you replace it with [Stream.WithCodec]. The default is JSON, with these
+	// rules:
 	//
-	//   - It skips a byte order mark. Among field names that differ only in case, it prefers the exact one.
-	//   - A field of null counts as omitted. A record of null needs a pointer, map or slice type, or [Source.Tombstone].
-	//   - An integer in an any becomes a json.Number if a float64 would change it.
-	//   - A string keeps bytes that are not UTF-8 up to the first step with state. Writing them to a state, a later link or an output fails.
-	//     The exception is an unpaired surrogate, as in a truncated emoji, which can pass through Filter and Merge to an output.
+	//   - A byte order mark is skipped. If several field names differ only in case, an exact match is
+	//     preferred.
+	//   - A field that is null is treated as omitted. If a record's whole value is null, T must be a pointer,
+	//     map or slice, or [Source.Tombstone] must be set.
+	//   - An integer that is decoded into an interface becomes a json.Number if a float64 would change its
+	//     value.
+	//   - Invalid UTF-8 in a string is preserved as far as the first stateful step, but writing the string to a
+	//     state, a later link or an output fails. The exception is an unpaired surrogate, as in a truncated
+	//     emoji, which can pass through Filter and Merge to an output.
 	Codec flow.Codec[T]
 
-	// Tombstone returns the value for a record that has none. By default such a record is passed to Codec, and JSON
-	// fails to decode it. If the value is the zero value, [Stream.To] writes a tombstone again. It then also does so for each
-	// nil pointer that a later operation returns. A record of JSON null also counts as having no value, unless T can hold null.
-	// The value reaches the next step even if Codec cannot carry it. That step then calls Tombstone again.
+	// Tombstone returns the event value to use for a tombstone, which is a record without a value. A record
+	// whose value is JSON null also counts as a tombstone, unless T can hold null. By default, tombstones are
+	// passed to Codec, and the JSON codec fails to decode them.
+	//
+	// If Tombstone returns the zero value, [Stream.To] writes the event as a tombstone again. To then also
+	// writes a tombstone for each nil pointer that a downstream operation returns.
+	//
+	// The value reaches the next step even if Codec cannot represent it. In that case, the next step calls
+	// Tombstone again.
 	Tombstone func(key []byte) (T, error)
 
-	// Time returns an event's time, which must be in 1970 or later. The default is the record's timestamp, which is the
-	// Time of its argument.
+	// Time returns an event's time, which must be in 1970 or later. The default is the record's timestamp,
+	// which the function receives in the Time field of its argument.
 	//
-	// If Time fails or panics on a result of Tombstone, or returns the Unix time 0 or less, that event has its record's timestamp.
-	// It then does not advance its partition's time, so a step in time order holds it until other events or IdleTimeout do.
-	// It also deletes a row that is written later with an earlier time, so prefer [FromTable] if timestamps are far from event times.
+	// For an event that comes from Tombstone, the job falls back to the record's timestamp if Time fails,
+	// panics, or returns a Unix time of 0 or less. The tombstone then does not advance its partition's event
+	// time, so a step that runs in time order holds the tombstone back until other events or IdleTimeout
+	// advance the time. The tombstone also deletes a row that is written after it with an earlier event time.
+	// If your record timestamps are far from the event times, prefer [FromTable].
 	Time func(Event[T]) (time.Time, error)
 
-	// Wait is how long results wait, in event time, for events that are behind the newest one of their partition. An older
-	// event still counts, unless a step has closed what it would change; see "Time" in the package documentation. An event that
-	// is ahead of the member's clock waits for its time, and closes nothing. Wait can be changed in a rolling deploy.
+	// Wait is how long results wait for out-of-order events. It is measured in event time, from the newest
+	// event in the partition. An event that is delayed by more than Wait still counts, unless a step has
+	// already finalized a result that the event would change; see "Time" in the package documentation. An event
+	// that is dated ahead of the member's clock is held back until its time, and does not close anything early.
+	// You can change Wait in a rolling deploy.
 	//
-	// By default, windows, joins, timers and folds of several inputs wait for five seconds, or until that much time has
-	// passed on the wall clock and the partition is read to its end. A timestamp in the future then closes windows.
+	// By default, windows, joins, timers and folds with several inputs wait for five seconds of event time. The
+	// default wait also ends once five seconds have passed on the wall clock and the partition has been read to
+	// its end. With the default wait, a timestamp in the future does close windows.
 	//
-	// A record from the future no longer looks wrong if the job reads it later, from a backlog. With IdleTimeout, a record that is more
-	// than Wait ahead of its partition therefore moves the partition's time only once the backlog is processed, or if no other record
-	// advances the time for that long. That fails if such records span a whole Wait, with no correctly dated one among them.
+	// A record that was dated in the future no longer looks wrong if the job reads it later, from a backlog.
+	// With IdleTimeout, the job therefore distrusts a record that is more than Wait ahead of its partition. The
+	// record advances the partition's time only once the backlog has been processed, or if no other record
+	// advances the time for a whole Wait. This protection fails if wrongly dated records span a whole Wait with
+	// no correctly dated record among them.
 	Wait time.Duration
 
-	// Grace is a wait that also makes every older event late, even for a window that is still open. Prefer Wait, and do not
-	// set both. One can replace the other in a rolling deploy.
+	// Grace is like Wait, but every event that is delayed by more than Grace is late, even if its window is
+	// still open. Prefer Wait, and do not set both. You can switch between Wait and Grace in a rolling deploy.
 	Grace time.Duration
 
-	// MaxClockSkew is how far an event's time may be in the future. A later event is a bad record, and moves no clock.
+	// MaxClockSkew limits how far in the future an event's time may be. An event beyond the limit is a bad
+	// record, and does not advance event time.
 	//
-	// With Time, it is measured from the record's timestamp, so that every run accepts the same events, and the default is
-	// one minute. For a record without a timestamp, and without Time, it is measured from this member's clock. Without
-	// Time, the default is no limit.
+	// If Time is set, the default is one minute. The limit is measured from the record's timestamp, so that
+	// every run accepts the same events, or from this member's clock if the record has no timestamp.
+	//
+	// If Time is not set, there is no limit by default, and a limit that you set is measured from this member's
+	// clock.
 	MaxClockSkew time.Duration
 
-	// IdleTimeout lets the time of a quiet partition follow the wall clock; see [flow.Spec.IdleTimeout]. Results then
-	// depend on when events arrive. By default, one quiet partition delays all later results until its next event,
-	// except those that a [Fold] with [AnyOrder] emits for its events.
+	// IdleTimeout lets the event time of a quiet partition advance with the wall clock; see
+	// [flow.Spec.IdleTimeout]. Results then depend on when events arrive.
+	//
+	// By default, a single quiet partition delays all later results until the partition gets its next event.
+	// Results that a [Fold] with [AnyOrder] emits for its events are not delayed.
 	IdleTimeout time.Duration
 
-	// ArrivalTime gives each event the time at which it reached its topic, whatever its timestamp. No event is then late or from the future,
-	// and timers and windows follow the wall clock within two seconds, also when nothing arrives. Use it for deadlines, and for a topic of
-	// [Config.Feedback]. Set none of Time, Wait, Grace, MaxClockSkew and IdleTimeout with it.
+	// ArrivalTime sets each event's time to the moment at which the event reached its topic, regardless of the
+	// record's timestamp. No event is then late or dated in the future, and timers and windows follow the wall
+	// clock to within two seconds, even when no events arrive. Use ArrivalTime for deadlines and for
+	// [Config.Feedback] topics. It cannot be combined with Time, Wait, Grace, MaxClockSkew or IdleTimeout.
 	//
-	// The job takes that time from its own clock. It looks up the end of each partition twice a second, so the time is at most two seconds
-	// late, even under backpressure and behind an open transaction. Records that precede the job's first start arrive at that start.
-	// An event that is replayed after a takeover can get a later time, so that it reopens no window.
+	// The job measures arrivals with its own clock, by looking up the end of each partition twice a second. An
+	// event's time is at most two seconds after its actual arrival, even under backpressure or behind an open
+	// transaction. Records from before the job's first start are treated as if they arrived at that start. An
+	// event that is redelivered after a takeover can get a later time, so that it does not reopen a window.
+	// While the job works through a backlog, [Key.Time] is in the past, so to pause before a retry, count from
+	// time.Now.
 	//
-	// During an outage, such as a downtime or a lost network, the job cannot observe the topic. It then reads the backlog twice, first
-	// to check the records' timestamps against the outage and the order of the log. Records with right timestamps keep them. Where timestamps
-	// contradict each other, an event meets each deadline of a [Fold] that it may have met, and [Key.Time] returns its latest possible
-	// arrival. docs/jobs/applications.md has the limits. In a backlog, Key.Time is in the past, so count the pause before a retry from time.Now.
+	// The job cannot observe arrivals during an outage, for example while it is down or disconnected.
+	// Afterward, it reads the backlog twice. The first pass checks that the records' timestamps agree with the
+	// outage and with the order of the log. Records with correct timestamps keep them. Where timestamps
+	// contradict each other, a [Fold] treats an event as having met every deadline that the event could have
+	// met, and Key.Time returns the latest possible arrival. See docs/jobs/applications.md for the limits.
 	//
-	// A step that also reads a source without this setting still waits for that one's time. A job's time never goes back, so if a wrong
-	// timestamp has moved it into the future, run "fencectl reset-time" before you add this setting.
+	// A step that also reads a source without ArrivalTime still waits for the event time of that source. A
+	// job's time never moves backward, so if a wrong timestamp has moved it into the future, run "fencectl
+	// reset-time" before you add ArrivalTime.
 	//
-	// While a later step waits for this time, each partition commits about twice a second, also without events.
+	// While a downstream step waits for this source's time, each partition commits about twice a second, even
+	// if there are no events.
 	ArrivalTime bool
 }
 
-// From returns the events of a topic. It may have any partition count and partitioner.
+// From reads a topic as a stream of events. The topic may have any partition count, and its producers may use
+// any partitioner.
 func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 	s := &usertopic.Source{
 		Topic: topic, Codec: coding.Erase(config.Codec),

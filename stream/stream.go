@@ -16,38 +16,45 @@ import (
 // Event is a value with its metadata. Stateless operations keep the metadata.
 type Event[T any] struct {
 	Value T
-	// Key is the source record's key. From the first step with state on, it is that step's key: the bytes of a
-	// string, or an integer in decimal. docs/internals/format.md has the other types.
+	// Key is the key of the source record. From the first stateful step onward, it is the step's grouping key
+	// instead. A string key is encoded as its bytes, and an integer in decimal. For other key types, see
+	// docs/internals/format.md.
 	Key []byte
-	// Time is the event's own time, in whole milliseconds and in UTC. A delay never changes it; compare [Key.Time].
+	// Time is the event time, in whole milliseconds and in UTC. Unlike [Key.Time], it never changes because the
+	// event was delayed.
 	Time time.Time
-	// Headers are those of the source record. The results of a step have none, except where its function says so.
+	// Headers holds the headers of the source record. The results of a step have no headers, unless the
+	// operation's documentation says otherwise.
 	Headers []kgo.RecordHeader
 }
 
-// Stream is a sequence of events in a job. Each stream must have a consumer, and may have several.
+// Stream is a sequence of events in a job. Every stream must be consumed by at least one operation or output,
+// and may have several consumers.
 type Stream[T any] struct {
 	_       [0]*T // prevents conversions to a Stream of another type
 	untyped streams.Stream
 }
 
-// Filter returns the events whose value keep accepts. To read keys or headers, or to fail, use [FlatMap].
+// Filter returns a stream of the events for which keep returns true. If you need to read an event's key or
+// headers, or to return an error, use [FlatMap].
 func (s Stream[T]) Filter(keep func(T) bool) Stream[T] {
 	return Stream[T]{untyped: s.untyped.DeriveOne("Filter", keep != nil, reflect.TypeFor[T](), func(e untyped.Event) (any, bool, error) {
 		return e.Value, keep(coding.As[T](e.Value)), nil
 	})}
 }
 
-// Map replaces each event's value. f can run once for each consumer, and holds up its whole partition, so call other services in a
-// [Fold] with [Workers] instead.
+// Map returns a stream in which each event's value is replaced by the result of f.
+//
+// Do not call other services from f, because f blocks its whole partition and may run once for each consumer of
+// the stream. Use a [Fold] with [Workers] instead.
 func Map[T, U any](s Stream[T], f func(T) U) Stream[U] {
 	return Stream[U]{untyped: s.untyped.DeriveOne("Map", f != nil, reflect.TypeFor[U](), func(e untyped.Event) (any, bool, error) {
 		return f(coding.As[T](e.Value)), true, nil
 	})}
 }
 
-// TryMap is like [Map], but f can read the event's key, time and headers, and can fail. It is no place to call another service
-// either; see [Workers].
+// TryMap is like [Map], but f can also read the event's key, time and headers, and can return an error. As with
+// Map, do not call other services from f; see [Workers].
 func TryMap[T, U any](s Stream[T], f func(Event[T]) (U, error)) Stream[U] {
 	return Stream[U]{untyped: s.untyped.DeriveOne("TryMap", f != nil, reflect.TypeFor[U](), func(e untyped.Event) (any, bool, error) {
 		value, err := f(typedEvent[T](e))
@@ -55,7 +62,7 @@ func TryMap[T, U any](s Stream[T], f func(Event[T]) (U, error)) Stream[U] {
 	})}
 }
 
-// FlatMap replaces each event with any number of events, in order.
+// FlatMap replaces each event with zero or more events: one for each value that f returns, in order.
 func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
 	return Stream[U]{untyped: s.untyped.Derive("FlatMap", f != nil, reflect.TypeFor[U](), func(c *fanout.FanOut, e untyped.Event, next *fanout.Node) error {
 		values, err := f(typedEvent[T](e))
@@ -66,7 +73,8 @@ func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
 	})}
 }
 
-// Merge returns the events of all given streams; one that is given twice counts twice. It has the codec of the first.
+// Merge returns a stream with the events of all the given streams. If you pass the same stream twice, its
+// events appear twice. The result uses the codec of the first stream.
 func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
 	var rest []streams.Stream
 	for _, s := range others {
@@ -75,26 +83,33 @@ func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
 	return Stream[T]{untyped: first.untyped.Merge(rest)}
 }
 
-// WithCodec returns the same events with another codec for their way to the next step. A stream has the codec of its
-// source until an operation changes the type, and JSON from then on.
+// WithCodec returns a stream of the same events that uses codec to encode them on their way to the next step.
+// By default, a stream uses the codec of its source until an operation changes the value type, and uses JSON
+// from then on.
 //
-// Where JSON cannot store the new type, or a codec is from the schema registry, the codecs of the operation's inputs are used.
-// A [Pair], [Windowed], [Row] or list of [Top] uses the codec of each part. A value that is taken out of one keeps its codec; if several
-// parts have its type, it gets the codec of the first.
+// # Inherited codecs
 //
-// An output uses such an inherited codec only if it is from the schema registry, and writes a Pair, Windowed, Row or list as JSON. If that
-// would turn a Protobuf message into JSON, the job logs a warning, or refuses to start if the message's codec is from the schema registry.
+// An operation's result inherits the codecs of the operation's inputs if JSON cannot store the new type, or if
+// one of the codecs is a schema registry codec. In a [Pair], [Windowed], [Row] or list from [Top], each part is
+// then encoded with its own codec. If you extract a part, the value keeps the part's codec. If several parts
+// have the value's type, the value gets the codec of the first of these parts.
 //
-// In JSON, some types have rules of their own:
+// An output uses an inherited codec only if it is a schema registry codec, and writes a Pair, Windowed, Row or
+// list as JSON. If this would write a Protobuf message as JSON, the job logs a warning. If the message has a
+// schema registry codec, the job refuses to start instead.
 //
-//   - A value with its own JSON methods is read back from each link, state and collection, and compared, with its Equal method if it
-//     has one. Floats may differ by 1e-9, or in their 13th digit.
-//   - A value with only UnmarshalJSON crosses a link as the source's bytes, if only Filter and Merge lie in between.
-//   - A json.RawMessage keeps its bytes, apart from the white space around it in a source, and nil stays nil. An output writes nil as null,
-//     unless the field has omitempty. In the key of an output, and inside a type with its own MarshalJSON,
-//     it is compacted and escaped as by encoding/json.
-//   - A time.Time keeps its offset, but not the name of its zone.
-//   - A nil pointer crosses a link with any codec.
+// # Special types in JSON
+//
+//   - If a value has its own JSON methods, the job checks that the value survives encoding for each link, state
+//     and collection. The job decodes the value again and compares it with the original, using the value's
+//     Equal method if there is one. Floats may differ by 1e-9, or in their 13th digit.
+//   - A value that has UnmarshalJSON but no MarshalJSON is sent over a link as the source record's original
+//     bytes, provided that only Filter and Merge lie between the source and the link.
+//   - A json.RawMessage keeps its exact bytes, except for surrounding white space in a source, and nil stays
+//     nil. An output writes nil as null, unless the field has omitempty. In an output's key, and inside a type
+//     with its own MarshalJSON, a RawMessage is compacted and escaped as in encoding/json.
+//   - A time.Time keeps its UTC offset, but loses the name of its zone.
+//   - A nil pointer can be sent over a link with any codec.
 func (s Stream[T]) WithCodec(codec flow.Codec[T]) Stream[T] {
 	return Stream[T]{untyped: s.untyped.WithCodec(coding.Erase(codec))}
 }

@@ -13,104 +13,139 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Table has at most one value for each key, and is kept up to date. It must have a consumer, and may have several. For the types
-// of keys, see [By], and for what a table promises, "Tables" in the package documentation.
+// Table holds at most one value for each key, called the key's row, and is updated as its inputs change. Every
+// table must have at least one consumer, and may have several. See [By] for the allowed key types, and "Tables"
+// in the package documentation for the guarantees.
 type Table[K comparable, V any] struct {
 	_     [0]*Row[K, V] // prevents conversions to a Table of other types
 	table tableops.Table
 }
 
-// Row is a change of a table.
+// Row is a change to a table: either a key's new value or the key's deletion.
 type Row[K comparable, V any] struct {
 	Key   K  `stream:"key"`
 	Value *V // nil if the row was deleted
 }
 
-// TableTopic says how a table is read from a topic, or written to one. All fields are optional.
+// TableTopic configures how a table is read from or written to a topic. All fields are optional.
 type TableTopic[K comparable, V any] struct {
-	// Codec is that of the values, and never sees a tombstone. The default is JSON for reading, and the table's for writing.
+	// Codec encodes and decodes the values, and is never called for a tombstone. The default is JSON when
+	// reading, and the table's own codec when writing.
 	Codec flow.Codec[V]
 
-	// KeyCodec is that of the records' keys, and must always encode a key in the same way. By default, a key is the text of a
-	// type with MarshalText and UnmarshalText, the bytes of a string, an integer in decimal, or else JSON without unknown fields.
-	// A table whose keys were read with a codec, here or in [ByDecodedKey], is written with that codec by default.
+	// KeyCodec encodes and decodes the record keys. It must always encode the same key to the same bytes.
+	//
+	// By default, a type with MarshalText and UnmarshalText uses its text form, a string uses its bytes, and an
+	// integer is written in decimal. Any other type uses JSON, and unknown fields are rejected. If a table's
+	// keys were read with a codec, either here or in [ByDecodedKey], they are written with the same codec by
+	// default.
 	KeyCodec flow.Codec[K]
 
-	// NewestWins lets a key have records in several partitions, as after the topic has gained some. Its row is then the last record of the
-	// partition that has its newest timestamp, so the producers' clocks must agree. It costs each operation one more step, which
-	// stores every row, and every deleted key for good. It has no effect on writing.
+	// NewestWins allows a key to have records in several partitions, which happens, for example, after you add
+	// partitions to the topic. The job picks the partition in which the key has its newest timestamp, and uses
+	// the key's last record in that partition as the row. The producers' clocks must therefore agree.
+	// NewestWins adds a step to each operation that reads the table. The extra step stores every row, and
+	// remembers every deleted key forever. NewestWins has no effect on writing.
 	//
-	// An existing job can set it once all its members have stopped. The job keeps its state, and reads the topic again, so the table goes
-	// through its earlier values and [Table.Rows] repeats them. It cannot be removed afterwards. A record that names no version counts
-	// as the Codec's newest, so the job refuses that switch if the Codec has upgrades, unless it is JSON and V has an UnmarshalJSON.
-	// That method must then read every form that the topic has, and the Codec needs a further version whose upgrade returns its
-	// input. A new step or job needs such a method too, but nothing checks that.
+	// To turn NewestWins on in an existing job, stop all members first. The job keeps its state and rereads the
+	// topic, so the table goes through its earlier values again, and [Table.Rows] repeats them. You cannot turn
+	// NewestWins off afterward.
 	//
-	// Compaction works within a partition. Once a key's tombstone has expired in its new partition, a new reader finds the row in the
-	// old one again. So write tombstones to the old partition too, or give the topic a long delete.retention.ms. Likewise, a row that is
-	// missing because of a record in one partition is still counted after it is written to another.
+	// If Codec has upgrades, the job refuses to turn NewestWins on, because an old record that carries no
+	// version would be decoded as the newest version. The exception is a JSON codec where V has an
+	// UnmarshalJSON method. The method must read every form of record in the topic, and Codec needs one more
+	// version, whose upgrade returns its input unchanged. A new step or job that reads the topic needs the same
+	// method. This is checked only for a new step in a job that already reads the topic as a table.
+	//
+	// Kafka compacts each partition separately. If a moved key is deleted and the tombstone expires from the
+	// new partition, a new reader finds the key's old row in the old partition. To prevent this, write
+	// tombstones to the old partition too, or give the topic a long delete.retention.ms. Similarly, if a row is
+	// missing because of a bad record in one partition, it is still counted as missing after you write the row
+	// to another partition.
 	NewestWins bool
 }
 
-// FromTable reads a topic as a table, always from its start. A key's last record is its row, whatever the timestamps, and a
-// tombstone deletes it. So does JSON null, unless V can hold that. The topic may have any partitioner, but a key must stay in
-// one partition: an operation that finds it in a second one stops the job, unless [TableTopic.NewestWins] is set.
+// FromTable reads a topic as a table, always from the beginning of the topic. Each key's last record is its
+// row, regardless of timestamps. A tombstone deletes the row. A value of JSON null also deletes the row, unless
+// V can hold null.
 //
-// A record that has no key or cannot be decoded stops the job. With [Config.DeadLetters] it becomes a dead letter instead, and if
-// its key can be decoded, it deletes that row, which would be out of date. The row counts in [persistence.PartitionHealth.MissingRows]
-// until its key gets a newer record, or a member that can decode it takes the partition over.
-//
-// Each operation reads the topic itself, so one that is added later gets all rows. [From] may read the same topic.
+// Each operation on the table reads the topic independently, so an operation that you add later gets all rows.
+// You may also read the same topic as a stream with [From].
 //
 // # Moved keys
 //
-// Without NewestWins, a moved key can go unnoticed. A step remembers at most 65,536 deletions, in memory, and a [Table.To] or [Table.Rows]
-// directly on FromTable only warns. "fencectl repartition" does not help, because it leaves the topic's records where they are.
+// The producers may use any partitioner, but all records of a key must be in the same partition, unless you set
+// [TableTopic.NewestWins]. Without NewestWins, an operation that finds a key in a second partition stops the
+// job.
+//
+// A moved key can also go unnoticed, because a step remembers at most 65,536 deletions, and only in memory. A
+// [Table.To] or [Table.Rows] that is called directly on the result of FromTable only logs a warning. "fencectl
+// repartition" does not repair moved keys, because it does not move the topic's records.
 //
 // # Missing rows
 //
-// A record with an unknown schema ID leaves its row as it was. Each operation that reads the topic counts a missing row, and writes a dead letter.
+// By default, a record that has no key or cannot be decoded stops the job. With [Config.DeadLetters], the
+// record becomes a dead letter instead. If its key can be decoded, the key's row is deleted, because the row
+// would be out of date. As an exception, a record with an unknown schema ID leaves the row unchanged.
 //
-// At each takeover, a member reads the partition from its first missing row, so delete a row that will never be readable. Each row
-// returns once, and a [Lookup] waits for that, unless the partition's previous owner is still in the group, as in a rolling deploy.
-// A row that is written again to another partition stays counted until its key gets a tombstone in the first one. Give that an older
-// timestamp than the row, or it deletes the row.
+// Each operation that reads the topic writes its own dead letter, and counts the row in
+// [persistence.PartitionHealth.MissingRows]. The row is counted until its key gets a newer record, or until a
+// member that can decode the record takes over the partition.
+//
+// At every takeover, the new owner rereads the partition from the first missing row, so you should delete rows
+// that will never be readable. Each row that can now be decoded is restored once. A [Lookup] waits until the
+// rows are restored, unless the partition's previous owner is still in the group, as in a rolling deploy.
+//
+// If you write a missing row again but to a different partition, the row is counted as missing until its key
+// gets a tombstone in the original partition. Give the tombstone an older timestamp than the new row, or the
+// tombstone will delete the new row.
 func FromTable[K comparable, V any](j *Job, topic string, config TableTopic[K, V]) Table[K, V] {
 	t := tableops.FromTable(&j.graph, topic, keyTypeOf[K](), reflect.TypeFor[V](), coding.Erase(config.KeyCodec), coding.Erase(config.Codec), config.NewestWins)
 	return Table[K, V]{table: t}
 }
 
-// To is short for [Table.ToWith] with a codec, which may be nil.
+// To writes the table's changes to a topic. It is short for [Table.ToWith] with a value codec. Pass nil to use
+// the table's codec.
 func (t Table[K, V]) To(topic string, codec flow.Codec[V]) {
 	t.table.To(topic, nil, coding.Erase(codec))
 }
 
-// ToTopic is short for [Table.ToWith] with the default codecs.
+// ToTopic writes the table's changes to a topic. It is short for [Table.ToWith] with the default codecs.
 func (t Table[K, V]) ToTopic(topic string) {
 	t.table.To(topic, nil, nil)
 }
 
-// ToWith writes the table's changes to a topic, which must exist and should be compacted. A deletion is a tombstone, and records
-// have the time of writing. [FromTable] and a [flow.View] can read the topic. A kgo.RecordPartitioner must place its records by key.
+// ToWith writes the table's changes to a topic, which must already exist and should be compacted. Deletions are
+// written as tombstones, and each record's timestamp is the time of writing. You can read the topic with
+// [FromTable] or a [flow.View]. If you set a kgo.RecordPartitioner, it must partition the topic's records by
+// key.
 //
-// A transaction writes at most two updates of a row that a step computes. To see each update, use [Table.Rows].
+// For a table that a step computes, each transaction writes at most two updates per row. If you need every
+// update, use [Table.Rows].
 func (t Table[K, V]) ToWith(topic string, config TableTopic[K, V]) {
 	t.table.To(topic, coding.Erase(config.KeyCodec), coding.Erase(config.Codec))
 }
 
-// WithCodec returns the same table with another codec, in which later operations get and store its values. Otherwise a table
-// has the codec of its topic, of the events of [Latest], or of its step's [StateCodec].
+// WithCodec returns the same table with a different codec, which downstream operations use to receive and store
+// the table's values. By default, a table uses the codec of its topic, the codec of the events passed to
+// [Latest], or the [StateCodec] of its step.
 //
-// By default, the rows of a topic are stored with all their bytes, so a field that you add to V later is found in them. An Avro row then
-// also carries its writer's schema. Call WithCodec to store only the fields of V. With Avro, [Table.To] writes only those in any case.
+// Rows that are read from a topic are by default stored with all of their original bytes, so if you add a field
+// to V later, its value can be read from the stored rows. A stored Avro row also includes its writer's schema.
+// Call WithCodec to store only the fields of V. With Avro, [Table.To] always writes only the fields of V.
 func (t Table[K, V]) WithCodec(codec flow.Codec[V]) Table[K, V] {
 	return Table[K, V]{table: t.table.WithCodec(coding.Erase(codec))}
 }
 
-// Rows returns the table's changes, in order for each key. They have no event time, so [Event.Time] means nothing, and outputs
-// get the time of writing. They may pass through the stateless operations, [Latest], [Lookup], [Total], and a [Fold] without timers
-// or expiry, which takes them as they arrive. A failure there stops the job, even with [Config.DeadLetters]. Only directly behind
-// Latest, [Total] or an updating window does it make a dead letter of the event, which then changes the table for no consumer.
+// Rows returns the table's changes as a stream. The changes of each key are in order. They have no event time,
+// so [Event.Time] is meaningless, and output records get the time of writing.
+//
+// You can pass the stream to the stateless operations, to [Latest], [Lookup] and [Total], and to a [Fold]
+// without timers or expiry. The fold processes the changes as they arrive.
+//
+// If one of these operations fails on a change, the job stops, even with [Config.DeadLetters]. The exception is
+// a failure directly downstream of a Latest, a Total or an updating window. With DeadLetters, the event that
+// caused the change then becomes a dead letter, and none of the table's consumers sees the change.
 func (t Table[K, V]) Rows() Stream[Row[K, V]] {
 	return Stream[Row[K, V]]{untyped: t.table.Changes(reflect.TypeFor[Row[K, V]](), func(r *untyped.Row) any { return typedRow[K, V](r) })}
 }
@@ -123,16 +158,26 @@ func typedRow[K comparable, V any](r *untyped.Row) Row[K, V] {
 	return typed
 }
 
-// Latest adds a step that returns the table of each key's newest event. deleted reports whether an event removes its key, and may be
-// nil. For name, see [Fold].
+// Latest adds a step that keeps the newest event of each key, and returns these events as a table. deleted
+// reports whether an event deletes its key, and may be nil. See [Fold] for the rules for name.
 //
-// An event changes its row at once, unless the key has had a newer one. At the same time, the last to arrive wins. Changes from
-// [Table.Rows], and the results of one key of a Fold, replace each other in their order, whatever their times. An event that is over
-// a minute in the future also yields to one that happens after it was read, so a wrong clock does not freeze a row.
+// An event updates its key's row immediately, unless the key has already had a newer event. If two events have
+// the same time, the event that arrives last wins.
 //
-// The step remembers a deletion until event time has advanced by a day and the source's wait, as [UpdatingCount] keeps a window.
-// An event that is delayed by more can bring a deleted row back, and the step logs the first that may have. An event that
-// "fencectl redrive" replays is late, unless it is known to be the newest.
+// # Exceptions to time order
+//
+// Changes from [Table.Rows], and the results that a Fold emits for one key, replace each other in the order in
+// which they were emitted, regardless of their times.
+//
+// An event that is dated more than a minute in the future is also replaced by any event that happens after the
+// job read the future-dated event. This keeps a wrong clock from freezing a row.
+//
+// # Delayed events
+//
+// The step remembers a deletion until event time has advanced by a day plus the source's wait, in the same way
+// that [UpdatingCount] keeps a window. An event that is delayed for longer can bring a deleted row back. The
+// step logs the first event that may have done so. An event that "fencectl redrive" replays is late, unless the
+// step knows that it is the key's newest event.
 func Latest[K comparable, V any](name string, in Keyed[K, V], deleted func(V) bool) Table[K, V] {
 	var isDeleted func(any) bool
 	if deleted != nil {
@@ -141,36 +186,51 @@ func Latest[K comparable, V any](name string, in Keyed[K, V], deleted func(V) bo
 	return Table[K, V]{table: tableops.Latest(name, in.keyed, keyTypeOf[K](), reflect.TypeFor[V](), isDeleted)}
 }
 
-// Lookup adds a step that pairs each event with a copy of the current row of its key. Right is nil if there is none. Results have
-// the event's time and headers, and later steps order them as they would the events. For name, see [Fold].
+// Lookup adds a step that pairs each event with a copy of the table's current row for the event's key. If the
+// key has no row, Right is nil. Results have the event's time and headers, and downstream steps order the
+// results as they would order the events. See [Fold] for the rules for name.
 //
-// An event waits until the table has all that was committed to its topics before the event was written, except what an earlier step
-// holds back for event time. So the table is loaded first, and an open transaction in such a topic delays the events. An event
-// may also see a newer row, so a replay can give other results; use [AsOf] if it must not. A later change of the row changes no
-// result; use [JoinTables] for that.
+// Each event waits until the table reflects everything that was committed to the table's input topics before
+// the event was written, except for data that an upstream step holds back for event time. The table is
+// therefore loaded before the first event is processed, and an open transaction in one of the table's input
+// topics delays the events. The steps upstream of the table commit within 50 ms, regardless of [Config.Persist]
+// and the interval options.
 //
-// The step stores each row until it is deleted, also that of a window which takes no more events.
+// An event may also see a row that was written after the event, so a replay can give different results. If you
+// need reproducible results, use [AsOf]. A result is not updated when its row changes later. If you need
+// updates, use [JoinTables].
 //
-// If compaction removes a row before the job has read it, events wait for its replacement after a long load. They can still miss the row in a
-// bounded run, or while the job barely keeps up, so set the topic's min.compaction.lag.ms above the time of a load.
+// The step stores each row until the row is deleted, including the rows of windows that no longer accept
+// events.
 //
-// The steps that lead to the table commit within 50 ms, whatever [Config.Persist] and the options about intervals say.
+// # Compaction during a load
+//
+// Compaction can remove a row before the job has read it. After a long load, events therefore wait for the
+// record that replaced the row. Events can still miss the row in a bounded run, or while the job is barely
+// keeping up. To prevent this, set the topic's min.compaction.lag.ms higher than the time it takes to load the
+// table.
 func Lookup[K comparable, E, V any](name string, events Keyed[K, E], table Table[K, V]) Stream[Pair[E, V]] {
 	return Stream[Pair[E, V]]{untyped: tableops.Lookup(name, events.keyed, table.table, joinTypesOf[K, E, V]())}
 }
 
-// Regroup returns the table of each group's sum. group returns false for a row that is in none. add gets the sign +1 for a row that
-// enters the group, and -1 for one that leaves; a changed row does both in one update. A sum starts with the zero value, and a
-// group without rows is deleted. [StateCodec] sets the codec of the sums. For name, see [Fold].
+// Regroup groups the rows of t and returns a table with the sum of each group, like SQL's GROUP BY.
+// [StateCodec] sets the codec of the sums. See [Fold] for the rules for name.
 //
-// add may modify the sum in place, but not the row, and the sign -1 must undo the sign +1. So for a maximum, use [Top].
-// The step also tries add on pairs of a group's rows of up to 4 KiB, and stops the job if one leaves a trace. Rounding, the
-// order in a slice, entries with a count of zero and unexported fields are no trace.
+// group returns a row's group, or false to leave the row out. add returns the updated sum. It is called with
+// the sign +1 when a row enters the group, and with -1 when a row leaves. When a row changes, the old value
+// leaves and the new value enters in a single update. A sum starts from the zero value, and a group is deleted
+// when its last row leaves. add may modify the sum in place, but must not modify the row.
 //
-// The operation stores each group, and each row that can still change. When an updating window takes no more events, its row is
-// forgotten and stays in the sum.
+// A call with -1 must undo the call with +1. A maximum cannot be undone, so use [Top] for a maximum. The step
+// checks this rule by also calling add on pairs of a group's rows of up to 4 KiB, and stops the job if adding
+// and removing a row changes the sum. The check ignores rounding, the order of a slice, entries with a count of
+// zero, and unexported fields.
 //
-// A deploy that adds a field to the sums computes them again. If you change what add returns, raise the step's [Revision].
+// Regroup stores each group, and each row that can still change. Once an updating window no longer accepts
+// events, Regroup frees the window's row, but the row's value remains part of the sum.
+//
+// If a deploy adds a field to the sums, the job recomputes them. If you change what add returns, raise the
+// step's [Revision].
 func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K, V) (G, bool), add func(sum A, row V, sign int) A,
 	options ...StepOption) Table[G, A] {
 	op := t.table.Begin("Regroup", name, group != nil && add != nil, readOptions(options))
@@ -178,18 +238,28 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 	return Table[G, A]{table: op.Regroup(func(sum, row any, sign int) any { return add(coding.As[A](sum), coding.As[V](row), sign) })}
 }
 
-// JoinTables returns the table of each left row joined with the right row that foreignKey names. It has the keys of left, and
-// follows the changes of both. join gets nil if there is no such row, or if foreignKey returns false. It returns false to leave
-// the row out, as an inner join does. To join by primary key, return that from foreignKey. [StateCodec] sets the codec of the
-// results. For name, see [Fold].
+// JoinTables joins each row of left with the row of right that it refers to. The resulting table has the keys
+// of left, and is updated when either table changes. [StateCodec] sets the codec of the results. See [Fold] for
+// the rules for name.
 //
-// The operation stores each right row, and each left row in one record with its right row and its result. They stay until they are
-// deleted, also those of windows which take no more events.
+// foreignKey returns the key of the right row, or false if the left row does not refer to a right row. To join
+// by primary key, return the left row's own key.
 //
-// A deploy that adds a field to the results computes them again. If you change what join returns, raise the step's [Revision].
+// join builds the result. It receives nil if the right row does not exist, or if foreignKey returned false. If
+// join returns false, the row is left out of the result, as in an inner join.
 //
-// Each change of a row's foreign key waits for the matching right row. If over 64 changes of one row wait at once, or 128 KiB of
-// them, its result skips some. A [Lookup] can then see an earlier result until the join has caught up.
+// JoinTables stores each right row. It also stores each left row, together with the matching right row and the
+// result, in a single record. Rows are stored until they are deleted, including the rows of windows that no
+// longer accept events.
+//
+// If a deploy adds a field to the results, the job recomputes them. If you change what join returns, raise the
+// step's [Revision].
+//
+// # Rapidly changing foreign keys
+//
+// Whenever a row's foreign key changes, the change waits for the matching right row. If more than 64 changes or
+// 128 KiB of changes are waiting for the same left row, the result skips some of the changes. A [Lookup] can
+// then see an earlier result until the join has caught up.
 func JoinTables[K, F comparable, L, R, U any](name string, left Table[K, L], right Table[F, R], foreignKey func(K, L) (F, bool),
 	join func(L, *R) (U, bool), options ...StepOption) Table[K, U] {
 	op := left.table.Begin("JoinTables", name, foreignKey != nil && join != nil, readOptions(options))

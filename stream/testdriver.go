@@ -16,27 +16,37 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// TestDriver unit tests a job without Kafka. It runs each step as a [flow.TestDriver] would, on one partition and on the caller's
-// goroutine, and each call returns when all steps have processed its effects. States and the events between steps pass
-// through their codecs. An error that would end [Job.Run] stops the driver, and every later call returns it.
+// TestDriver runs a job in a unit test, without Kafka. Like a [flow.TestDriver], it runs each step on a single
+// partition, on the caller's goroutine. Each call returns once all steps have processed the call's effects.
+// State and the events between steps are encoded and decoded with their real codecs. An error that would end
+// [Job.Run] stops the driver, and every later call returns the same error.
 //
-// With its one partition, the driver can order events of the same time differently from a cluster. Give events distinct
-// times if the expected result depends on their order.
+// A TestDriver needs no cleanup, and is not safe for concurrent use.
 //
-// The default wait of a source ends with each call, so send events that are out of order in one call. A [Source.Wait] ends only
-// when later events or [TestDriver.AdvanceTo] have passed it. The driver's clock is in the year 2200, so no earlier event
-// counts as one from the future.
+// # Time and order
 //
-// With [Source.ArrivalTime], a record's timestamp stands for its arrival, but that time never goes back. If a step runs in time order, it also
-// advances by a few milliseconds in each call, so that the newest events do not wait. The records of [Config.Feedback] return within the
-// same call, at the latest time so far. A cycle that has not ended after 1,000 rounds is an error.
+// Because the driver has only one partition, it may order events that have the same time differently than a
+// cluster would. If the expected result depends on the order, give the events distinct times.
 //
-// A TestDriver needs no cleanup and is not safe for concurrent use. It ignores [Source.IdleTimeout].
+// A source's default wait expires at the end of each call, so send out-of-order events together in one call. An
+// explicit [Source.Wait] expires only when later events or [TestDriver.AdvanceTo] move event time past it. The
+// driver ignores [Source.IdleTimeout]. Its wall clock is set to the year 2200, so no event before then counts
+// as dated in the future.
+//
+// # Arrival time and feedback
+//
+// With [Source.ArrivalTime], the driver uses a record's timestamp as its arrival time, except that arrival time
+// never moves backward. If a step runs in time order, each call also advances the time by a few milliseconds,
+// so that the newest events are not held back.
+//
+// Records that the job writes to a [Config.Feedback] topic are read back within the same call, with the latest
+// time so far. The call fails if a cycle has not ended after 1,000 rounds.
 type TestDriver struct {
 	driver jobdriver.Driver
 }
 
-// NewTestDriver returns a driver with no state. It fails if the job's definition has mistakes.
+// NewTestDriver returns a driver that runs j, starting with empty state. It returns an error if the job's
+// definition is invalid.
 func NewTestDriver(j *Job) (*TestDriver, error) {
 	d := new(TestDriver)
 	if err := d.driver.Start(&j.graph); err != nil {
@@ -45,7 +55,7 @@ func NewTestDriver(j *Job) (*TestDriver, error) {
 	return d, nil
 }
 
-// Send is short for [SendEvents] with events that have only a value.
+// Send sends values to a source topic. It is short for [SendEvents] with events that have only a Value.
 func Send[T any](d *TestDriver, topic string, values ...T) error {
 	events := make([]Event[T], len(values))
 	for i, value := range values {
@@ -54,8 +64,9 @@ func Send[T any](d *TestDriver, topic string, values ...T) error {
 	return SendEvents(d, topic, events...)
 }
 
-// SendEvents encodes events with the codec of a source, and passes them to [TestDriver.SendRecords]. An event's Time is the
-// timestamp of its record. If it is zero and the source has a [Source.Time], the timestamp is the result of that.
+// SendEvents encodes events with the codec of the topic's source, and passes the records to
+// [TestDriver.SendRecords]. Each event's Time becomes the record's timestamp. If an event's Time is zero and
+// the source has a [Source.Time] function, the result of that function is used instead.
 func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 	s, err := d.driver.Source(topic)
 	if err != nil {
@@ -100,15 +111,18 @@ func SendRows[K comparable, V any](d *TestDriver, topic string, changes ...Row[K
 	return d.SendRecords(records...)
 }
 
-// SendRecords appends copies of records to the sources that their Topic names, in order. Use it for tombstones and for values
-// that cannot be decoded. A zero Timestamp means the time of the last [TestDriver.AdvanceTo], or else midnight UTC on
-// 1 January 2000. If a record is nil or not for a source, nothing is sent and the driver keeps running.
+// SendRecords appends a copy of each record, in order, to the source that the record's Topic names. Use it to
+// send tombstones, or values that cannot be decoded.
+//
+// A record with a zero Timestamp gets the time of the last [TestDriver.AdvanceTo], or midnight UTC on 1 January
+// 2000 if AdvanceTo has not been called. If any record is nil or its Topic is not a source, none of the records
+// are sent, and the driver remains usable.
 func (d *TestDriver) SendRecords(records ...*kgo.Record) error {
 	return d.driver.SendRecords(records...)
 }
 
-// AdvanceTo moves the time of every source forward to t, as an event would. Results still wait for [Source.Wait] or
-// [Source.Grace], and for up to two milliseconds in each step.
+// AdvanceTo moves the event time of every source forward to t, as if an event with that time had arrived.
+// Results still wait for [Source.Wait] or [Source.Grace], plus up to two milliseconds per step.
 func (d *TestDriver) AdvanceTo(t time.Time) error {
 	return d.driver.AdvanceTo(t)
 }
@@ -118,8 +132,9 @@ func (d *TestDriver) EndInput() error {
 	return d.driver.EndInput()
 }
 
-// Results returns the events that the job has written to a topic since the last call, oldest first. It decodes them with
-// the codec of the first [Stream.To] for that topic and type, and fails if there is none. A tombstone has the zero value.
+// Results returns the events that the job has written to a topic since the last call, oldest first. It decodes
+// them with the codec of the first [Stream.To] that writes the type T to the topic, and returns an error if the
+// job has no matching To. A tombstone is returned as an event with the zero value.
 func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) {
 	d.driver.Misreads.Conclude() // logs the misreads, which may explain unexpected results
 	i := slices.IndexFunc(d.driver.Job.OutputCodecs[topic], func(c *coding.Codec) bool { return c.ValueType == reflect.TypeFor[T]() })
@@ -163,13 +178,14 @@ func (d *TestDriver) Late() []*kgo.Record {
 	return d.driver.Late()
 }
 
-// DeadLetters returns the causes of the dead letters since the last call, oldest first.
+// DeadLetters returns the error that caused each dead letter written since the last call, oldest first.
 func (d *TestDriver) DeadLetters() (causes []*flow.FoldError) {
 	return d.driver.DeadLetters()
 }
 
-// Misreads returns what [Health.Misreads] would have after the records so far, if all of them were samples. The driver also
-// warns of each one in the default logger of log/slog, when results are read, the input ends or a step fails.
+// Misreads returns what [Health.Misreads] would report if every record sent so far had been sampled. The driver
+// also logs a warning for each misread to the default slog logger when you read results, when the input ends,
+// or when a step fails.
 func (d *TestDriver) Misreads() []Misread {
 	d.driver.Misreads.Conclude()
 	return misreadsOf(d.driver.Misreads, d.driver.Job.MissedFields)

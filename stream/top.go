@@ -9,21 +9,31 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Top returns the table of each group's n rows with the highest scores, the highest first. With n = 1, that is the maximum. n must
-// be positive. group returns false for a row that is in none, and a group without rows is deleted. Neither function may modify the
-// row. No [Row.Value] in a list is nil. A list has the codec that a [Row] would have; see [Stream.WithCodec]. For name, see [Fold].
+// Top groups the rows of t, and returns a table that lists the n highest-scoring rows of each group, highest
+// first. n must be positive. Use n = 1 to get the maximum. See [Fold] for the rules for name.
 //
-// Scores are ordered as by [cmp.Compare], so NaN is the lowest. Among equal scores, the lowest key comes first. Keys are compared
-// by value, and structs field by field.
+// group returns a row's group, or false to leave the row out. A group is deleted when its last row leaves.
+// score returns a row's score. Neither function may modify the row. If either function fails, the job stops,
+// even with [Config.DeadLetters].
 //
-// A change of a row updates its list at once, so lists are partial during the first load. A list is emitted only if it changes. It
-// must fit into a record, or the job stops. So does a failure of either function, even with [Config.DeadLetters].
+// Scores are compared with [cmp.Compare], so NaN is the lowest score. Among rows with equal scores, the lowest
+// key comes first. Keys are compared by value, and struct keys field by field.
 //
-// The operation stores each row that is in a group, in a record of its own. The cost of a change grows with the logarithm of the
-// group's size, and with n if it changes the list. Of the rows of windows that take no more events, a group keeps only the n highest.
+// A change to a row updates the group's list immediately, so lists are partial during the initial load. A list
+// is emitted only if it has changed, and never contains a nil [Row.Value]. It is encoded with the codec that a
+// [Row] would have; see [Stream.WithCodec]. If a list does not fit into one record, the job stops.
 //
-// Stored rows are not ranked again, so a change of n, or of what group or score return, needs a new name. The job refuses another
-// n, and a change of the scores between integers, floats and strings.
+// # Cost
+//
+// Top stores each row that belongs to a group in a separate record. The cost of a change grows with the
+// logarithm of the group's size, and also with n if the list changes. Among the rows of windows that no longer
+// accept events, each group keeps only the n highest.
+//
+// # Changing a Top
+//
+// Stored rows are never ranked again, so give the operation a new name if you change n, or change what group or
+// score returns. Under the old name, the job refuses a different n, and a change of the score type between
+// integers, floats and strings.
 func Top[K, G comparable, V any, S cmp.Ordered](name string, t Table[K, V], n int, group func(K, V) (G, bool), score func(V) S) Table[G, []Row[K, V]] {
 	op := t.table.Begin("Top", name, group != nil && score != nil, stepopts.Options{})
 	op.SetTypes(keyTypeOf[G](), eraseRef(group), reflect.TypeFor[[]Row[K, V]](), nil)

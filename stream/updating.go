@@ -12,33 +12,48 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/tableops"
 )
 
-// WindowKey identifies the row of one key in one window. Its times are in UTC, also for the calendar windows of another zone.
+// WindowKey identifies the row of one key in one window. Start and End are in UTC, even for calendar windows in
+// another time zone.
 type WindowKey[K comparable] struct {
 	Key K `stream:"key"`
 	// End is exclusive, except for a session, which ends at its last event.
 	Start, End time.Time
 }
 
-// UpdatingCount adds a step that returns the table of the number of events of each key and window. An event updates its rows at
-// once, so a quiet partition delays nothing. One that extends or connects sessions deletes their rows, and adds that of the new
-// session. For name, see [Fold].
+// UpdatingCount adds a step that counts the events of each key and window, and returns the counts as a table.
+// Each event updates its rows immediately, so a quiet partition does not delay the results. When an event
+// extends a session or connects sessions, the rows of the old sessions are deleted, and a row for the new
+// session is added. See [Fold] for the rules for name.
 //
-// A window takes events until event time has passed its end by the windows' grace period, for which 0 means a day. For a session,
-// add the gap. The step then drops the window's state, and its row stays as it is. An event is late if one of its windows was
-// dropped, or if it may belong to a dropped session. It still counts in its other hopping windows, and cannot be replayed then. The
-// grace period can be changed in a rolling deploy, which brings no window back. To load history that is not roughly in time order,
-// make it as long as that history.
+// The link to this step carries each event's value, so that a late event can be written to JOB.late in full. To
+// save this traffic, [Map] the events to their keys first.
 //
-// Windows stay longer while a partition of a source is behind. If one is quiet, or has had a timestamp in the future, they stay
-// for up to two more days, and until the job has caught up. So replays can differ in the events beyond the grace period that they
-// still take. Time never passes the newest event, except with [Source.IdleTimeout]. A [Source.Grace] still makes all older
-// events late.
+// # Grace period
 //
-// A timestamp in the future gets its own row. If the windows are behind another step, such as a [Lookup], it does not move its partition's
-// time either, so any step in time order behind that source holds the event until then. A bounded run drops all windows at its end.
-// Results that an earlier step holds back for a quiet partition are delayed like any event, and can be late.
+// A window accepts events until event time passes the window's end plus the grace period of windows. For a
+// session, the gap is added too. A grace period of 0 means one day. After that, the step drops the window's
+// state, and the window's row keeps its last value. A bounded run drops all windows when it ends.
 //
-// The link to this step carries each event's value, so that a late one is whole in JOB.late. To save that traffic, [Map] the events to their keys first.
+// An event is late if one of its windows has been dropped, or if it may belong to a dropped session. With
+// hopping windows, a late event still counts in its remaining windows, and in that case cannot be replayed. If
+// the source sets [Source.Grace], all events that are delayed beyond Grace are late as well.
+//
+// You can change the grace period in a rolling deploy, but dropped windows do not come back. To load historical
+// data that is not roughly in time order, make the grace period as long as the period that the data covers.
+//
+// # Lagging partitions and wrong timestamps
+//
+// Windows are kept longer while a source partition is lagging. If a partition is quiet, or has had a timestamp
+// in the future, windows are kept for up to two more days, and until the job has caught up. An event beyond the
+// grace period may therefore be accepted in one replay and be late in another. Event time never advances past
+// the newest event, unless [Source.IdleTimeout] is set.
+//
+// An event that is dated in the future gets its own row. If the windows are downstream of another step, such as
+// a [Lookup], the event also does not advance its partition's time. Every step that runs in time order
+// downstream of the same source then holds the event back until its time.
+//
+// If an upstream step holds results back because of a quiet partition, these results are treated like any other
+// delayed events, and can be late.
 func UpdatingCount[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Table[WindowKey[K], int64] {
 	s := tableops.BeginUpdatingCount(name, in.keyed, reflect.TypeFor[K]())
 	u := tableops.UpdatingStep{Step: s, Windows: windowing.Windows(windows), RowKey: newWindowKey[K]}
@@ -46,16 +61,20 @@ func UpdatingCount[K comparable, T any](name string, in Keyed[K, T], windows win
 	return newTable[WindowKey[K], int64](s, "UpdatingCount", nil)
 }
 
-// UpdatingAggregate is like [UpdatingCount], but computes any value. add returns the aggregate with the event added. A window starts
-// with the zero value, and gets its events as they arrive, whatever their times. merge returns the aggregate of two sessions that
-// an event connects, and gets the earlier one first. It may be nil for other windows. Both may modify the aggregates in place, and
-// must copy shared data, as for [Aggregate].
+// UpdatingAggregate is like [UpdatingCount], but computes an aggregate of your choice. Each window starts from
+// the zero value, and receives its events in the order of their arrival, regardless of their times.
 //
-// [StateCodec] sets the codec of the aggregates and of the table. An event that leaves the aggregate as it is causes no
-// update. Each event encodes the whole aggregate, so prefer Aggregate for one that collects thousands of events.
+// add returns the aggregate with the event added. When an event connects two sessions, merge returns their
+// combined aggregate, and receives the earlier session's aggregate first. For windows other than sessions,
+// merge may be nil. Both functions may modify the aggregates in place, and must copy shared data as described
+// at [Aggregate].
 //
-// With [Config.DeadLetters], an event for which add or merge fails, or whose update cannot be written, becomes a dead letter and
-// changes no row. Events that arrive together can share an update, as with [Total].
+// [StateCodec] sets the codec of the aggregates and of the table. If an event leaves the aggregate unchanged,
+// no update is emitted. The step encodes the whole aggregate for each event, so prefer Aggregate if an
+// aggregate collects thousands of events.
+//
+// With [Config.DeadLetters], an event becomes a dead letter and changes no row if add or merge fails, or if the
+// update cannot be written. As with [Total], events that arrive together can be combined into one update.
 func UpdatingAggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	merge func(A, A) A, options ...StepOption) Table[WindowKey[K], A] {
 	s := tableops.BeginUpdatingAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)

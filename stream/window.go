@@ -15,20 +15,22 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/untyped"
 )
 
-// Windowed is the final result of one key in one window. Its event has the time of the window's last millisecond.
+// Windowed is the final result of one key in one window. Its event time is the last millisecond of the window.
 type Windowed[K comparable, A any] struct {
-	// Key is the step's key. A job's JSON has {"base64":"..."} for a string in it that is not valid UTF-8.
+	// Key is the step's grouping key. If the key contains a string that is not valid UTF-8, the job writes that
+	// string in JSON as {"base64":"..."}.
 	Key K `stream:"key"`
 	// End is exclusive, except for a session, which ends at its last event.
 	Start, End time.Time
 	Value      A
 }
 
-// Count adds a step that counts the events of each key and window, and emits each count when its window closes. The
-// windows' grace period must be 0, because [Source.Wait] applies. For name, see [Fold].
+// Count adds a step that counts the events of each key and window, and emits each count when its window closes.
+// For counts that are updated immediately, use [UpdatingCount]. See [Fold] for the rules for name.
 //
-// An event that is delayed beyond that wait is late if one of its windows has closed, or if it may belong to a closed session.
-// A key remembers its last session for one more gap. For counts that wait for nothing, see [UpdatingCount].
+// The grace period of windows must be 0, because [Source.Wait] determines how long a window waits for delayed
+// events. An event that is delayed beyond the wait is late if one of its windows has closed, or if it may
+// belong to a closed session. The step remembers each key's last session for the length of one more gap.
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
 	s := eventops.BeginCount(name, in.keyed, reflect.TypeFor[K]())
 	output := func(k *call.Key, r windowing.Result[int64], at int64) error {
@@ -43,16 +45,18 @@ func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Wind
 	return Stream[Windowed[K, int64]]{untyped: counts}
 }
 
-// Aggregate is like [Count], but computes any value. add returns the aggregate with the event added, and may modify it in
-// place. A window starts with the zero value, and gets its events in the order of their times, unless they are delayed beyond the wait.
-// [AnyOrder] is not allowed for sessions.
+// Aggregate is like [Count], but computes an aggregate of your choice. Each window starts from the zero value.
+// add returns the aggregate with the event added, and may modify the aggregate in place. A window receives its
+// events in time order, except for events that are delayed beyond the wait. [AnyOrder] is not allowed with
+// sessions.
 //
-// The aggregate can stay in memory between events, so add must copy shared data, such as a map of defaults,
-// that it or anything else modifies later.
+// The aggregate may stay in memory between events. Before add puts shared data into the aggregate, such as a
+// map of defaults, it must copy the data if add or any other code will modify the data later.
 //
-// With [Config.DeadLetters], a failed add leaves no trace. To undo it, the step may read and add earlier events again. An event
-// after which the aggregate cannot be stored becomes a dead letter too, but a large aggregate is checked only now and then, so
-// that event may pass if a later one repairs the aggregate.
+// With [Config.DeadLetters], a failed call of add has no effect on the aggregate. To undo the call, the step
+// may reread earlier events and add them again. An event also becomes a dead letter if the resulting aggregate
+// cannot be stored. Large aggregates are checked only occasionally, however, so the event may be accepted if a
+// later event makes the aggregate storable again.
 func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	options ...StepOption) Stream[Windowed[K, A]] {
 	s := eventops.BeginAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)

@@ -43,7 +43,7 @@ func checkGraph(j *graph.Job) (mistakes []error) {
 			mistakes = append(mistakes, err)
 		}
 		if len(s.Inputs) > maxInputs {
-			failf("step %q receives events from %d steps and sources; the limit is %d, so merge some of them in an earlier step", s.Name, len(s.Inputs), maxInputs)
+			failf("step %q receives events from %d steps and sources; the limit is %d, so merge some of the inputs in an upstream step", s.Name, len(s.Inputs), maxInputs)
 		}
 	}
 
@@ -60,7 +60,7 @@ func checkGraph(j *graph.Job) (mistakes []error) {
 
 	for _, t := range j.TableTopics {
 		if t.IsOutput && len(j.OutputCodecs[t.Name]) > 1 {
-			failf("topic %s gets a table and another output, which could replace its rows; give each its own topic", t.Name)
+			failf("topic %s gets a table and another output, which could replace the table's rows; give each its own topic", t.Name)
 		}
 	}
 	return append(mistakes, checkFeedback(j)...)

@@ -26,10 +26,10 @@ func checkFeedback(j *graph.Job) (mistakes []error) {
 			}
 			if readsAsTable(j, topic) {
 				failf("the job writes topic %s, which it also reads as a table; use the table directly, or Latest, "+
-					"or if you mean that cycle, list the topic in Config.Feedback", topic)
+					"or if the cycle is intended, list the topic in Config.Feedback", topic)
 			} else {
 				failf("step %q writes topic %s, which the job also reads; use the stream directly, "+
-					"or if you mean a cycle, list the topic in Config.Feedback", s.Name, topic)
+					"or if you intend a cycle, list the topic in Config.Feedback", s.Name, topic)
 			}
 		}
 	}

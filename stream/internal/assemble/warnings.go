@@ -36,7 +36,7 @@ func logWarnings(j *graph.Job, log *slog.Logger) {
 		}
 		for _, link := range s.Links {
 			if in := s.Receivers[link]; in.IsTable {
-				log.Warn("a fold with AnyOrder is the table of an AsOf, which keeps the result with the newest time and not the last one; "+
+				log.Warn("a fold with AnyOrder is the table of an AsOf, which keeps the result with the newest time rather than the result that was emitted last; "+
 					"if a result depends on earlier events, as a running total does, remove AnyOrder", "step", s.Name, "as_of", in.Step.Name)
 			}
 		}
@@ -61,9 +61,9 @@ func logResultDelay(s *graph.Step, log *slog.Logger) {
 	case s.Kind == definition.KindJoin && later == nil:
 		log.Info("events without a partner are emitted only after a wait for the range of their join")
 	case s.Kind == definition.KindJoin:
-		log.Info("later steps wait for the range of a join, because events without a partner are emitted only then; "+
-			"if they need only the pairs, use Join", "later_steps", later)
+		log.Info("later steps wait for the range of a join, because events without a partner are emitted only after the range has passed; "+
+			"if the downstream steps need only matched pairs, use Join", "later_steps", later)
 	case later != nil:
-		log.Info("later steps wait for the gap of the sessions, because a session is emitted only then", "later_steps", later)
+		log.Info("later steps wait for the gap of the sessions, because a session is emitted only after its gap has passed", "later_steps", later)
 	}
 }

@@ -69,7 +69,7 @@ func (l Link) WithTombstones(tombstone func(key []byte) (any, error)) Link {
 
 func (l Link) decodeTombstone(key []byte) (any, error) {
 	if l.tombstone == nil {
-		return nil, errors.New("stream: the event is a tombstone, but its source no longer has a Source.Tombstone for this type; restore that")
+		return nil, errors.New("stream: the event is a tombstone, but its source no longer has a Source.Tombstone for this type; set Source.Tombstone again")
 	}
 	return l.tombstone(key)
 }

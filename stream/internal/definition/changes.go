@@ -161,7 +161,7 @@ func (c *comparison) step(old, now Step) Step {
 	}
 	c.requireSame("CoPartitioned", cmp.Or(old.Partitioner, "none"), cmp.Or(now.Partitioner, "none"))
 	if old.InOrder && !now.InOrder {
-		c.refusef("it no longer takes events in time order, but stored ones may be waiting for their time")
+		c.refusef("it no longer takes events in time order, but stored events may still be waiting for their time")
 	}
 
 	// Unlike an event, a state is written back, so it loses the fields that its type lacks.

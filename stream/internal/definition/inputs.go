@@ -56,7 +56,7 @@ func (d Definition) obstacleToInputs(old, now Step) string {
 	case old.ReadsOnlyRows() || slices.ContainsFunc(gained, isTable):
 		return "only events can be added, and only to a step that reads events"
 	case slices.ContainsFunc(lost, isOriginal):
-		return "a step must keep the inputs that it began with, and can gain others only through Merge"
+		return "a step must keep the inputs that it began with, and further inputs can be added only through Merge"
 	case len(gained) > 0 && len(lost) > 0: // a renamed sender may start over, and its events would count twice
 		return "one deploy cannot both add and remove inputs"
 	case d.Description.Bounded:

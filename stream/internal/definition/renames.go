@@ -80,7 +80,7 @@ func (d Description) withLostHistory(renamed []Step) string {
 
 	cost := withExpiredHistory(startOver)
 	if titles := historyTitles(startEmpty); titles != "" {
-		cost += fmt.Sprintf("; %s would then lose all history, and get only later events; to process all that the sources still have, %s",
+		cost += fmt.Sprintf("; %s would then lose all history, and get only later events; to process every record that is still in the sources, %s",
 			titles, d.NewJobRemedy())
 	}
 	return cost
@@ -150,7 +150,7 @@ func (d Description) outputRemedy(s Step, topic string) string {
 func (d Description) missedRowsRemedy(s Step) string {
 	switch {
 	case s.tables.CanResend:
-		return "only a consumer of the table itself gets them, and none of Table.Rows, so write the table to a new topic with To, " +
+		return "existing rows are sent to a new consumer of the table itself, but not to a consumer of Table.Rows, so write the table to a new topic with To, " +
 			"and read that in a second job; or " + d.NewJobRemedy()
 	case s.Kind == KindSource || s.Replaces != "":
 		return "read the table's topic in a second job, or " + d.NewJobRemedy()

@@ -142,7 +142,7 @@ func setEntry[V any](m *map[string]V, key string, value V) {
 func (c *rowChanges) explainNewStep(s Step) {
 	hasRun := func(in Input) bool { return c.stored.Description.Has(in.From) }
 	if s.Kind == KindTotal && slices.ContainsFunc(s.Inputs, hasRun) {
-		c.notify(s, newField{}, "the new Total counts only the events from now on; to count all that the sources still have, "+c.now.NewJobRemedy())
+		c.notify(s, newField{}, "the new Total counts only the events from now on; to count every event that is still in the sources, "+c.now.NewJobRemedy())
 	}
 }
 
@@ -278,7 +278,7 @@ func (c *rowChanges) resendAround(last Step) {
 		selection = "foreignKey has changed"
 	}
 	c.notify(last, newField{}, fmt.Sprintf("the results are computed again from the rows that the step has stored, and its input is not read "+
-		"again; that is right unless %s, or a MapTable before the step has changed; in those cases, %s", selection, c.now.RenameRemedy(last.Name)))
+		"again; the results are correct unless %s, or a MapTable before the step has changed; in those cases, %s", selection, c.now.RenameRemedy(last.Name)))
 }
 
 // resendMapped sends a step's rows again to all consumers behind a MapTable.
@@ -436,7 +436,7 @@ func (c *rowChanges) compareRowsMapTables(s Step) {
 		latest, leadsToLatest := c.now.latestBehind(link)
 		if now := s.tables.RowsMapTables[link]; isRecorded && leadsToLatest && now != before {
 			c.refusef("the number of MapTable operations before Table.Rows changed from %d to %d, but step %q would keep the rows that it has; "+
-				"to affect only later changes, use Map or Filter behind Rows; otherwise %s", before, now, latest.Name, c.now.RenameRemedy(latest.Name))
+				"to affect only later changes, use Map or Filter after Rows; otherwise %s", before, now, latest.Name, c.now.RenameRemedy(latest.Name))
 		}
 	}
 }

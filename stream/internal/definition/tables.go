@@ -26,10 +26,10 @@ func (d Description) checkTableReader(s Step, now Description) error {
 	// Both codecs store JSON, so the encodings of the links do not show a swap.
 	switch {
 	case wasDebezium && !in.IsDebezium:
-		return fmt.Errorf("step %q no longer reads topic %s with debezium.Table, and another codec would take change events for rows; "+
+		return fmt.Errorf("step %q no longer reads topic %s with debezium.Table, and another codec would mistake Debezium's change events for rows; "+
 			"keep debezium.Table, and pass it an upgrade if the row's type has changed, or %s", s.Name, in.Topic, now.RenameRemedy(s.Name))
 	case !wasDebezium && in.IsDebezium:
-		return fmt.Errorf("step %q now reads topic %s with debezium.Table, but the rows so far were read with another codec, "+
+		return fmt.Errorf("step %q now reads topic %s with debezium.Table, but the existing rows were read with another codec, "+
 			"and would not be converted; undo the change, or %s", s.Name, in.Topic, now.RenameRemedy(s.Name))
 	case readsAgain && in.rereadRemedy != "":
 		return fmt.Errorf("TableTopic.NewestWins makes step %q read topic %s again, but its codec has upgrades, which old records "+

@@ -49,7 +49,7 @@ func (d *Deployment) warnOfForeignRows(ctx context.Context, stored definition.De
 		}
 		for _, topic := range written {
 			d.log.Warn("a new step writes its table to a topic that has records, and never deletes a row that it has not written; "+
-				"if some are out of date, give the step another new name and a new topic, or write tombstones for them", "step", s.Name, "topic", topic)
+				"if some existing rows are out of date, give the step another new name and a new topic, or write tombstones for the outdated rows", "step", s.Name, "topic", topic)
 		}
 	}
 	return nil

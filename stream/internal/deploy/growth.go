@@ -141,7 +141,7 @@ func (d *Deployment) growStep(ctx context.Context, s definition.Step, count int3
 	case d.job.Description.Bounded:
 		return admin.Refusef("partitions were added to topic %s after the bounded run began; %s", s.SourceTopic(), d.description.NewJobRemedy())
 	case s.Kind == definition.KindTableRows:
-		return admin.Refusef("topic %s now has %d partitions, but each key of a table must stay in one; %s", s.SourceTopic(), count, rows.SplitKeyRemedy)
+		return admin.Refusef("topic %s now has %d partitions, but each key of a table must stay in one partition; %s", s.SourceTopic(), count, rows.SplitKeyRemedy)
 	case s.Kind != definition.KindSource:
 		return admin.Refusef("%w: topic %s now has %d partitions, and the step reads it through ByRecordKey, "+
 			"so the state of its keys must move; stop all members, "+

@@ -69,7 +69,7 @@ func (d *Deployment) checkLostInput(ctx context.Context, old definition.Step, lo
 // because another member may just have added the input.
 func (d *Deployment) checkGainedInput(ctx context.Context, found findings, s definition.Step, link string) error {
 	if found.stored.WasAdded(link) && found.partitions[link] == 0 {
-		return admin.Waitf(propagation, "step %q has read topic %s before, and that topic was deleted, so new events would be taken for replays; "+
+		return admin.Waitf(propagation, "step %q has read topic %s before, and that topic was deleted, so new events would be mistaken for replays; "+
 			"send the events from a source topic or step with another name", s.Name, link)
 	}
 
@@ -104,7 +104,7 @@ func (d *Deployment) reportInputs(stored definition.Description) {
 			}
 		}
 		for _, in := range old.InputsBeyond(s) {
-			d.log.Warn("a step loses an input, and abandons the events of that input that it has not processed; "+
+			d.log.Warn("a step loses an input, and abandons the unprocessed events of that input; "+
 				"keep the link if the input may return, and otherwise delete it", "step", s.Name, "link", in.Topic)
 		}
 	}

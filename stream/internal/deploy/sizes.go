@@ -47,7 +47,7 @@ func (d *Deployment) raiseSizes(ctx context.Context, needed map[string]int32) (m
 		size := sizes[topic] // 0 if the brokers do not show it
 		if size > 0 && size < needed[topic] {
 			if err := admin.SetMaxMessageBytes(ctx, d.client, topic, needed[topic]); err != nil {
-				d.log.Warn("an internal topic does not take the largest records that the sources take; "+
+				d.log.Warn("an internal topic has a lower record size limit than the sources; "+
 					"raise its max.message.bytes or allow AlterConfigs on it, and restart",
 					"topic", topic, "max_message_bytes", size, "needed", needed[topic], "error", err)
 				continue // the result keeps the topic's real limit

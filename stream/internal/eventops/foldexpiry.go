@@ -55,6 +55,6 @@ func (s *FoldStep) logPastExpiry(ctx context.Context) {
 		log = p.Logger()
 	}
 	log.Warn("a fold has called ExpireAt with a time that has already passed, so the key's state ends at once; "+
-		"count from Key.Time, because the Event.Time of a delayed event is earlier, or call Delete if that is meant",
+		"count from Key.Time, because the Event.Time of a delayed event is earlier, or call Delete if you want to delete the key now",
 		"expiry", first.at.UTC(), "key_time", first.now)
 }

@@ -46,7 +46,7 @@ func (d *Driver) runCycles(sent recordsByTopic) error {
 
 		if round == maxRounds || returning.count() > limit {
 			d.err = fmt.Errorf("stream: job %q: a cycle does not end: after %d rounds, %d more records return to %q; "+
-				"let a function drop them at some point", d.Job.Name, round, returning.count(), slices.Sorted(maps.Keys(returning)))
+				"one of the job's functions must eventually drop the records", d.Job.Name, round, returning.count(), slices.Sorted(maps.Keys(returning)))
 			return d.err
 		}
 		sent = returning

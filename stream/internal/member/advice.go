@@ -36,7 +36,7 @@ func (j *Job) explain(s definition.Step, err error) error {
 	case isRecord && !j.hasDeadLetters() && !failure.IsFatal(err):
 		err = withDeadLetterAdvice(err)
 	case errors.Is(err, kerr.OffsetOutOfRange) && s.SourceTopic() == "" && j.Description.LinkRetention > 0:
-		err = fmt.Errorf("%w; unprocessed records may have outlasted Config.LinkRetention (%v); %s", err, j.Description.LinkRetention, deploy.SeeRecovery)
+		err = fmt.Errorf("%w; unprocessed records may have expired after Config.LinkRetention (%v); %s", err, j.Description.LinkRetention, deploy.SeeRecovery)
 	}
 	return fmt.Errorf("step %q: %w", s.Name, explainMismatch(s, err))
 }

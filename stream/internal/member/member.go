@@ -115,7 +115,7 @@ func New(job Job, opts []persistence.Option) (*Member, error) {
 	opts = slices.Concat([]persistence.Option{persistence.MemoryBudget(0)}, opts) // one budget for all steps
 	common := persistence.Resolve(opts...)
 	if common.Store != nil {
-		return nil, job.wrap(errors.New("LocalStore: steps cannot share a store; return one for each step from Config.StepOptions"))
+		return nil, job.wrap(errors.New("LocalStore: steps cannot share a store; return a separate store for each step from Config.StepOptions"))
 	}
 
 	filter := new(repeats.Filter)

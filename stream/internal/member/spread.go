@@ -85,7 +85,7 @@ func (m *Member) watchShare(ctx context.Context) {
 		checks++
 
 		if checks >= lastingChecks && current.isExcessive() {
-			m.log.Warn("the job's partitions are spread unevenly, because under KIP-848 the brokers assign each step alone; "+
+			m.log.Warn("the job's partitions are spread unevenly, because under KIP-848 the brokers assign each step independently; "+
 				"remove kgo.ServerSideBalancer to use the classic protocol, or give each step at least as many partitions as there are members",
 				"owned", current.owned, "partitions", current.partitions, "members", current.members)
 			return

@@ -62,7 +62,7 @@ func (f *field) absence(unread []string) string {
 	if i := slices.IndexFunc(unread, f.isSimilarTo); i >= 0 {
 		remedy = fmt.Sprintf("if their %.100q is meant, give the field the tag `json:%.100q`", unread[i], f.tagFor(unread[i]))
 	} else if len(unread) > 0 {
-		remedy = fmt.Sprintf("if one of their members %s is meant, give the field a tag with that name", list(unread))
+		remedy = fmt.Sprintf("if the value is in one of the JSON fields %s, give the field a tag with that name", list(unread))
 	}
 	return fmt.Sprintf("%s stays empty, because none of at least %d sampled documents has %q; %s; %s",
 		f.label, manySamples, f.JSONName, remedy, declareOptional)

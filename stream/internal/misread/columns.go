@@ -88,6 +88,6 @@ func memberSpellings(name string) (spellings [][]byte) {
 // missingColumn returns the problem of a field without a column. New steps read the old records again, so they need both names.
 func (f *field) missingColumn(observation string) string {
 	return fmt.Sprintf("%s stays empty, because records %s %q; if the column is new or was dropped, give the field's tag the option \"omitzero\"; "+
-		"if it has another name, declare such a field for each name that it has had, use the one that is set, "+
+		"if the column was renamed, declare a field with omitzero for each name that the column has had, use whichever field is set, "+
 		"run the job under a new name, and give each table that it writes a new topic", f.label, observation, f.JSONName)
 }

@@ -136,7 +136,7 @@ func (f *field) misspelling(member string) string {
 // mismatch judges an object that has only the unread members.
 func (n *node) mismatch(unread []string) sign {
 	if len(n.fields) == 0 {
-		return sign{suspect, fmt.Sprintf("%s stays empty, because it has no exported fields; export those that documents have: %s", n.name, list(unread))}
+		return sign{suspect, fmt.Sprintf("%s stays empty, because it has no exported fields; export the fields that the documents have: %s", n.name, list(unread))}
 	}
 
 	var required []string
@@ -149,7 +149,7 @@ func (n *node) mismatch(unread []string) sign {
 		return sign{verdict: fits}
 	}
 	return sign{suspect, fmt.Sprintf("%s stays empty, because documents have none of its fields %s, but %s; "+
-		"give each field a tag with its name there, as in `json:%.40q`, or make it a pointer if it is optional", n.name, list(required), list(unread), unread[0])}
+		"give each field a tag with its name in the JSON, as in `json:%.40q`, or make it a pointer if it is optional", n.name, list(required), list(unread), unread[0])}
 }
 
 // list quotes names for a problem, and limits its length.

@@ -176,6 +176,6 @@ func logDisorder(s *graph.Step, ctx context.Context, record *kgo.Record, a event
 
 	delay := untyped.UTC(a.Place).Sub(untyped.UTC(a.Own))
 	sources := s.OriginsByInput()[record.Topic]
-	p.Logger().Warn("a fold has taken a delayed event out of time order; to sort such events, "+sources.AdviseRise(sources.RiseFor(delay)),
+	p.Logger().Warn("a fold has taken a delayed event out of time order; to process delayed events in order, "+sources.AdviseRise(sources.RiseFor(delay)),
 		"input", record.Topic, "offset", record.Offset, "event_time", untyped.UTC(a.Own), "behind", delay)
 }

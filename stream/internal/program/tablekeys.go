@@ -85,7 +85,7 @@ const reusedKeyWarning = "a deletion has removed another row than it names, so t
 	"a transaction has moved a row to a key that was still in use, as a deferrable primary key allows; " +
 	"have the table's rows sent again, with an incremental snapshot or by updating them, and in future move rows only to unused keys"
 
-const infiniteKeyWarning = "a key seems to have an infinite date from Debezium's snapshot; changes of that row have another number for it, " +
+const infiniteKeyWarning = "a key seems to have an infinite date from Debezium's snapshot; Debezium encodes the date as a different number in later changes of the row, " +
 	"so the job would keep the old row; use a finite date such as 9999-12-31 in primary keys, and start over with new topics"
 
 // watchCapturedKeys warns of keys that do not identify one row of a database. It is for a step that reads a

@@ -57,7 +57,7 @@ func replay(j *graph.Job, record *kgo.Record, log *slog.Logger) ([]call.Delivery
 	named := strings.Split(string(format.LastHeader(record.Headers, format.StreamConsumers)), ",")
 	i := slices.IndexFunc(j.Steps, func(s *graph.Step) bool { return s.Group == group })
 	if i < 0 || len(fanout.Without(named, j.Steps[i].Results.Consumers)) > 0 {
-		log.Warn("a replayed record names outputs or links that the job no longer has, and reaches only the others", "offset", record.Offset, "sender", group, "consumers", named)
+		log.Warn("a replayed record names outputs or links that the job no longer has, and is delivered only to the outputs and links that still exist", "offset", record.Offset, "sender", group, "consumers", named)
 	}
 	if i < 0 {
 		return nil, nil

@@ -37,13 +37,13 @@ func OriginOf(partition int32) Origin { return Origin(partition) + 1 }
 
 // SplitKeyRemedy says why a key can be in two partitions of a table's topic, and what to do.
 const SplitKeyRemedy = "a key moves when its encoding or schema ID, the partitioner or the partition count changes; " +
-	"set TableTopic.NewestWins, so that the record with the newer timestamp counts"
+	"set TableTopic.NewestWins, so that the record with the newer timestamp wins"
 
 // SplitKeyError reports a key in two partitions of a table's topic. The caller adds the name of that topic.
 type SplitKeyError struct{ a, b Origin }
 
 func (e SplitKeyError) Error() string {
-	return fmt.Sprintf("the key has records in partitions %d and %d, so none of them is the last; %s",
+	return fmt.Sprintf("the key has records in partitions %d and %d, so the job cannot tell which record is the latest; %s",
 		min(e.a, e.b)-1, max(e.a, e.b)-1, SplitKeyRemedy)
 }
 

@@ -25,8 +25,8 @@ type SchemaIDs struct {
 	warned atomic.Bool
 }
 
-const schemaIDWarning = "a step's keys seem to have different schema IDs of a registry, or only some have one, so equal keys do not meet; " +
-	"decode them with ByDecodedKey or TableTopic.KeyCodec, and run the job under a new name, which repeats its outputs, " +
+const schemaIDWarning = "a step's keys seem to have different schema IDs of a registry, or only some have one, so equal keys are treated as different keys; " +
+	"decode the keys with ByDecodedKey or TableTopic.KeyCodec, and run the job under a new name, which repeats its outputs, " +
 	"and give each table that it writes a new topic"
 
 // NewSchemaIDs returns a detector for a step that reads these topics.

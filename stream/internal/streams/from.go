@@ -74,7 +74,7 @@ const arrivalIdleTimeout = time.Second
 func useArrivalTime(j *graph.Job, s *usertopic.Source) {
 	hasOtherSettings := s.TimeOf != nil || s.Wait != 0 || s.Grace != 0 || s.MaxClockSkew != 0 || s.IdleTimeout != 0
 	if hasOtherSettings {
-		j.Failf("From %s: ArrivalTime replaces Time, Wait, Grace, MaxClockSkew and IdleTimeout; remove those", s.Topic)
+		j.Failf("From %s: ArrivalTime replaces Time, Wait, Grace, MaxClockSkew and IdleTimeout; remove those settings", s.Topic)
 	}
 	s.IdleTimeout = arrivalIdleTimeout
 }

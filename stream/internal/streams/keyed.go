@@ -93,7 +93,7 @@ func (s Stream) ByRecordKey() Keyed {
 func (s Stream) ByDecodedKey(t *untyped.KeyType, codec *coding.Codec) Keyed {
 	j := s.Usage.Consume("ByDecodedKey")
 	if slices.ContainsFunc(s.Branches, func(b *graph.Branch) bool { return b.KeyType != nil }) {
-		j.Failf("ByDecodedKey: the result of %s has the keys of a step or table, and not those of a source's records; use By", s.Usage.Origin)
+		j.Failf("ByDecodedKey: the result of %s has the keys of a step or table, not the keys of source records; use By", s.Usage.Origin)
 	}
 	if codec == nil {
 		codec = j.NaturalKey(t.GoType, "ByDecodedKey", "pass a codec")

@@ -76,7 +76,7 @@ func (o *Output) check(j *graph.Job, s Stream) {
 		j.Failf("To %s: set only one of Codec and Verbatim", o.Topic)
 	}
 	if o.Verbatim && slices.ContainsFunc(s.Branches, func(b *graph.Branch) bool { return b.SourceCodec == nil }) {
-		j.Failf("To %s: Verbatim: the values are not those of a source's records; use only Filter and Merge after From, or remove Verbatim", o.Topic)
+		j.Failf("To %s: Verbatim: the values do not come unchanged from a source; use only Filter and Merge after From, or remove Verbatim", o.Topic)
 	}
 }
 

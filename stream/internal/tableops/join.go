@@ -120,7 +120,7 @@ func (t *tableJoin) foldTopicRow(k *call.Key, record *kgo.Record) error {
 		return err
 	}
 	if string(r.Key) != k.KeyString() { // the row would be stored under the placeholder
-		return fmt.Errorf("stream: decoding the key %.100q has given two results; if that can fail at times, do it in a TableTopic.KeyCodec", record.Key)
+		return fmt.Errorf("stream: decoding the key %.100q has given two results; if decoding can fail intermittently, decode the key in a TableTopic.KeyCodec", record.Key)
 	}
 	return t.sendRow(k, r)
 }

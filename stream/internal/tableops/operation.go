@@ -92,5 +92,5 @@ func storedRowError(err error) error {
 	if failure.SparesRecord(err) {
 		return err
 	}
-	return fmt.Errorf("%w; if a field that a FromTable has gained is at fault, raise the step's stream.Revision, which checks all rows again", err)
+	return fmt.Errorf("%w; if the cause is a field that was added to a FromTable, raise the step's stream.Revision, which checks all rows again", err)
 }
