@@ -174,6 +174,7 @@ func liveCollectionRecords(c *persistencetest.Cluster) int {
 // Random scripts run through failed folds, rejected records, crashes and rebalances. Even seeds use a store whose
 // cache holds hardly any key.
 func TestRandomProgramsWithCollections(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	tier.Explore(t)
 	for seed := *modelSeed; seed < *modelSeed+faketest.Seeds(*modelPrograms); seed++ {

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -201,6 +202,7 @@ func TestEntriesFollowTheirCodecVersions(t *testing.T) {
 }
 
 func TestAPartitionWithUnusableEntriesOrKeysIsRefused(t *testing.T) {
+	tier.Long(t)
 	inMemoryAndStored(t, func(t *testing.T, c *persistencetest.Cluster, local func() []persistence.Option) {
 		run := func(spec flow.Spec[int], event string) {
 			m := c.Start(service(spec, local()...))
@@ -237,6 +239,7 @@ func TestAPartitionWithUnusableEntriesOrKeysIsRefused(t *testing.T) {
 }
 
 func TestOneChangedEntryOfTenThousandWritesLittle(t *testing.T) {
+	tier.Long(t)
 	inMemoryAndStored(t, func(t *testing.T, c *persistencetest.Cluster, local func() []persistence.Option) {
 		m := c.Start(service(numbersSpec(nil), local()...))
 		c.Produce(events("k=fill 10000")...)
@@ -258,6 +261,7 @@ func TestOneChangedEntryOfTenThousandWritesLittle(t *testing.T) {
 }
 
 func TestALargeKeyIsDeletedInSmallStepsAcrossACrash(t *testing.T) {
+	tier.Long(t)
 	inMemoryAndStored(t, func(t *testing.T, c *persistencetest.Cluster, local func() []persistence.Option) {
 		const entries = 20_000
 		var largest peak

@@ -17,11 +17,13 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
 // Near the size limit, a dead letter's error text is truncated, and then parts of the event are omitted.
 func TestADeadLetterCanAlwaysBeWritten(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		event   *kgo.Record
 		omitted string
@@ -340,6 +342,7 @@ func TestAnErrorWhoseErrorMethodPanicsBecomesADeadLetter(t *testing.T) {
 
 // Other partitions are processed while an event waits in a long backoff.
 func TestARetryBlocksNoOtherPartition(t *testing.T) {
+	tier.Long(t)
 	var tried chan struct{} // created inside the bubble
 	failing := func(key []byte) error {
 		if string(key) == "bad" {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -58,6 +59,7 @@ func failingIn(place string) (runner, []persistence.Option) {
 }
 
 func TestARunOfDeadLettersIsLimitedAndReported(t *testing.T) {
+	tier.Long(t)
 	for _, place := range []string{"fold", "key", "part", "timer", "output", "transform", "output of a transform"} {
 		t.Run(place, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -143,6 +144,7 @@ func TestInputsAreMergedByTheExtractedTime(t *testing.T) {
 }
 
 func TestAnEmptyInputDelaysTimersUntilItIsIdle(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		c.CreateInput("quiet")
 		c.Produce(events("k=1", "k=70")...)

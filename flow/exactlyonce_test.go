@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -129,6 +130,7 @@ func TestARevokeNeedsNoSlot(t *testing.T) {
 
 // If several timers are due together, the first may delete the key, or cancel or move the others.
 func TestADueTimerIsRecheckedBeforeItFires(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		first func(k *flow.Key[string])
 		want  string
@@ -170,6 +172,7 @@ func TestADueTimerIsRecheckedBeforeItFires(t *testing.T) {
 // If a member crashes while a slow key holds back the committed offset, other keys' events are redelivered. They
 // are not folded again, whatever has happened to their keys.
 func TestAReplayAfterACrashSkipsCommittedEvents(t *testing.T) {
+	tier.Long(t)
 	for name, last := range map[string]func(k *flow.Key[string]){
 		"of deleted keys":               func(k *flow.Key[string]) { k.Delete() },
 		"of keys that expire meanwhile": func(k *flow.Key[string]) { k.ExpireAt(time.Now().Add(time.Minute)) },
@@ -240,6 +243,7 @@ func TestASkippedEventIsNotFoldedAgain(t *testing.T) {
 // A value that a tick moves from the states to an output is in exactly one of the two, despite concurrent folds and
 // crashes.
 func TestATickIsAllOrNothing(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(8) {
 		persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 			c.CreateTopic("out")
@@ -426,6 +430,7 @@ func TestANilOutputFailsItsEvent(t *testing.T) {
 
 // If every event of a key is rejected, finding that out takes a bounded number of folds per event.
 func TestManyRejectedEventsNeedALinearNumberOfFolds(t *testing.T) {
+	tier.Long(t)
 	for name, of := range map[string]struct {
 		key    string
 		output []byte

@@ -18,12 +18,14 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
 // With each persist policy, every event is folded once across restarts, the committed offset reaches the end, and
 // the state matches a model.
 func TestEachPolicyPersistsEverythingOnce(t *testing.T) {
+	tier.Long(t)
 	for name, policy := range map[string]flow.Persist{
 		"each event": flow.EveryEvent(), "every three": flow.EveryN(3), "every 20 ms": flow.Every(20 * time.Millisecond), "every hour": flow.Every(time.Hour),
 	} {
@@ -191,6 +193,7 @@ func TestOnlyTheCommittedOffsetWaitsForTheSlowestKey(t *testing.T) {
 
 // While a transaction is slow, the buffered outputs are bounded, even if all belong to one key.
 func TestFoldsWaitForASlowTransaction(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		const events = 4000
 		value, held := make([]byte, 64<<10), make(heldOutputs)

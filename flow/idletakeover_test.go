@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -17,6 +18,7 @@ func idleMinuteCounts() flow.Spec[map[string]int] {
 }
 
 func TestTakeoversContinueTheIdleTimeout(t *testing.T) {
+	tier.Long(t)
 	for name, end := range map[string]func(*persistencetest.Member) error{
 		"kill":     func(m *persistencetest.Member) error { m.Crash(); return nil },
 		"handover": (*persistencetest.Member).Stop,

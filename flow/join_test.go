@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -49,6 +50,7 @@ func admin(t *testing.T, c *persistencetest.Cluster) *kadm.Client {
 // A profile that was produced before an order is in the state when the order is folded, with or without
 // transactions.
 func TestEventsOfSeveralInputsAreMergedByTimestamp(t *testing.T) {
+	tier.Long(t)
 	for name, transactions := range map[string]bool{"without transactions": false, "written in transactions": true} {
 		t.Run(name, func(t *testing.T) {
 			persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
@@ -205,6 +207,7 @@ func TestAPartitionMissingFromOneInputIsRefused(t *testing.T) {
 // One rolling deployment adds an input and another removes it. Members join and leave at random, and each event
 // counts once. Keys are deleted and recreated, and one key holds back the input's offset during the removal.
 func TestAnInputIsAddedAndRemovedWhileTheServiceRuns(t *testing.T) {
+	tier.Long(t)
 	kinds := map[string][]kgo.Opt{
 		"members of this release":                                nil,
 		"members of the previous release, with another balancer": {kgo.Balancers(kgo.CooperativeStickyBalancer())},

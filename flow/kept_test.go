@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -60,6 +61,7 @@ func (k *keptRecords) requireUnchanged(t *testing.T, want int) {
 }
 
 func TestAKeptKeyNeitherShowsNorChangesAnotherKey(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		type keptKey struct {
 			*flow.Key[string]
@@ -105,6 +107,7 @@ func TestAKeptKeyNeitherShowsNorChangesAnotherKey(t *testing.T) {
 }
 
 func TestTheKeptRecordsOfATransformDoNotChange(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		var records keptRecords
 		f := c.Start(transform(flow.Transform{Workers: 2, Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {

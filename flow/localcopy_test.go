@@ -20,6 +20,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -134,6 +135,7 @@ func (p *peak) observe(n int) int {
 }
 
 func TestATakeoverATimerAndAPageReadFewRows(t *testing.T) {
+	tier.Long(t)
 	storeTest(t, 2, func(c *persistencetest.Cluster) {
 		const keys = 4000
 		ctx, s, first := context.Background(), newTestStore(64<<10), time.Now().Add(time.Minute)
@@ -183,6 +185,7 @@ func TestATakeoverATimerAndAPageReadFewRows(t *testing.T) {
 }
 
 func TestMemoryStaysWithinTheBudgetOfAStore(t *testing.T) {
+	tier.Long(t)
 	const keys, budget = 1500, 128 << 10
 	for name, c := range map[string]struct {
 		persist flow.Persist
@@ -306,6 +309,7 @@ func TestAReturningOwnerFoldsOnTheOtherOwnersState(t *testing.T) {
 
 // Each event moves or cancels its key's timer. The calls must be those of a sequential run.
 func TestStoredTimersFireInStreamOrder(t *testing.T) {
+	tier.Long(t)
 	for seed, c := range []struct {
 		budget  int64
 		workers int
@@ -535,6 +539,7 @@ func TestATickThatChangesTooMuchFails(t *testing.T) {
 }
 
 func TestAStoreErrorCausesNoDeadLetter(t *testing.T) {
+	tier.Long(t)
 	errDisk := errors.New("input/output error")
 	for _, reader := range []string{"event", "timer", "tick"} {
 		for _, failure := range []error{errDisk, store.ErrDamaged} {

@@ -363,6 +363,7 @@ func goLiteral(v reflect.Value, indent string) string {
 
 // Each of these programs tests one guarantee.
 func TestSmallPrograms(t *testing.T) {
+	tier.Long(t)
 	for name, p := range map[string]program{
 		"a member stops in the backoff of a retry": {Retries: 3, Backoff: 1500, Steps: []step{
 			model.Do("start"), model.Send(task{N: 1, Key: "a", Fail: 1, Emit: 1}), model.Send(task{N: 2, Key: "a", Emit: 1}), model.Pause(1000), model.Do("stop")}},
@@ -417,6 +418,7 @@ func TestSmallPrograms(t *testing.T) {
 }
 
 func TestRandomPrograms(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	tier.Explore(t)
 	runRandomPrograms(t, model.Random)
@@ -424,6 +426,7 @@ func TestRandomPrograms(t *testing.T) {
 
 // The cache holds at most a few keys and one timer per partition, so nearly every step loads or evicts.
 func TestRandomProgramsOverAStore(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	tier.Explore(t)
 	runRandomPrograms(t, func(seed uint64) model.Program {
@@ -437,6 +440,7 @@ func TestRandomProgramsOverAStore(t *testing.T) {
 }
 
 func TestRandomProgramsWhoseStatesRecur(t *testing.T) {
+	tier.Long(t)
 	tier.Explore(t)
 	runRandomPrograms(t, model.Recurring)
 }

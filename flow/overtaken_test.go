@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -114,6 +115,7 @@ func (h *heldOffset) replayAfter(downtime time.Duration) {
 // The state points to the open invoice in a collection, and a second input moves that pointer. Spec.Key maps several record
 // keys to the state. The snapshot covers all of these events, including a charge that was skipped before the state existed.
 func TestAReplayMovesNoChargeToALaterInvoice(t *testing.T) {
+	tier.Long(t)
 	withHeldOffset(t, func(t *testing.T, h *heldOffset) {
 		invoices := flow.NewMap[string]("invoices", flow.JSON[string](1))
 		h.start(flow.Spec[string]{
@@ -150,6 +152,7 @@ func TestAReplayMovesNoChargeToALaterInvoice(t *testing.T) {
 // A fold reads another key's state, which a later event changes. An event with a committed outcome is not folded again, even if
 // its key has no state. A skipped event commits nothing, so it is folded again unless its key was written afterwards.
 func TestAReplayRepeatsALookupOnlyIfNothingOfItHasCommitted(t *testing.T) {
+	tier.Long(t)
 	withHeldOffset(t, func(t *testing.T, h *heldOffset) {
 		h.start(flow.Spec[string]{
 			Poison: flow.DeadLetters("dead"),
@@ -204,6 +207,7 @@ func rekeyVisits() flow.Spec[string] {
 // A later event with the same new key is forwarded while the offset is held. The rejected event gets exactly one dead letter,
 // whether or not the next owner accepts its time. Neither the dead letter nor its report shows the forwarding lane.
 func TestARekeyKeepsTheDeadLetterOfAnOvertakenEvent(t *testing.T) {
+	tier.Long(t)
 	for name, test := range map[string]struct {
 		downtime                     time.Duration
 		skewFromRecord, keyFailsOnce bool
@@ -242,6 +246,7 @@ func TestARekeyKeepsTheDeadLetterOfAnOvertakenEvent(t *testing.T) {
 
 // An event without a new key has no lane. Its dead letter waits for the offset, and every owner rejects the event.
 func TestARekeyKeepsTheDeadLetterOfAFutureEventWithoutANewKey(t *testing.T) {
+	tier.Long(t)
 	withHeldOffset(t, func(t *testing.T, h *heldOffset) {
 		h.start(rekeyVisits())
 

@@ -137,6 +137,7 @@ func TestKeysThatAreReadAheadAreNeverStale(t *testing.T) {
 }
 
 func TestAPollLargerThanTheCacheReadsEachKeyOnce(t *testing.T) {
+	tier.Long(t)
 	const keys, budget = 1000, 256 << 10
 	for _, stateBytes := range []int{10, 1000} {
 		t.Run(fmt.Sprint(stateBytes), func(t *testing.T) {

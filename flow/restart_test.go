@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -48,6 +49,7 @@ func deleteGroups(t *testing.T, c *persistencetest.Cluster) {
 // Each fold must see the highest timestamp up to its event. The service fails in a slow fold, so that
 // other keys have committed later events than the offset it restarts from.
 func TestStreamTimeDoesNotDependOnRestarts(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(20) {
 		bubble(t, func(c *persistencetest.Cluster) {
 			r := rand.New(rand.NewPCG(seed, 0))

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // history records the state that each fold of an event started from. That state depends only on the preceding
@@ -44,6 +45,7 @@ func (h *history) note(event string, state int) {
 
 // A failed transaction is either retried unchanged, or the ownership ends and its in-memory state is discarded.
 func TestFoldsNeverSeeAbortedChanges(t *testing.T) {
+	tier.Long(t)
 	const events, keys = 120, 5
 	type fixture struct {
 		*kit.Env

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -40,6 +41,7 @@ func countingInPlace(beforeEncode func(countsByKey)) flow.Spec[countsByKey] {
 }
 
 func TestTheCallsOfASlowCodecOverlap(t *testing.T) {
+	tier.Long(t)
 	const keys, encodeTime = 320, time.Second
 	inMemoryAndStored(t, func(t *testing.T, c *persistencetest.Cluster, local func() []persistence.Option) {
 		spec := countingInPlace(func(countsByKey) { time.Sleep(encodeTime) })

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -89,6 +90,7 @@ func TestTheDriverAgreesWithTheModel(t *testing.T) {
 // and timers are due between them, so that a real service and the driver must give identical results.
 // Ticks are left to the model, because a real service's ticks depend on when it joins the group.
 func TestTheDriverAgreesWithARealService(t *testing.T) {
+	tier.Long(t)
 	for seed := *modelSeed; seed < *modelSeed+faketest.Seeds(*modelPrograms); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()

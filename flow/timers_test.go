@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -127,6 +128,7 @@ func TestSkipDiscardsChangesToTheState(t *testing.T) {
 
 // The empty string is a valid timer name.
 func TestATimerMayHaveNoName(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		var mu sync.Mutex
 		var called []string
@@ -298,6 +300,7 @@ func TestAnAbandonedCallReleasesItsSlot(t *testing.T) {
 
 // A fold that never returns is reported. Other keys continue, and the partition can be revoked.
 func TestAStuckFoldBlocksNoOtherKey(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		stuck := make(chan persistence.HandlerStuckError, 10)
 		unblock := make(chan struct{})
@@ -330,6 +333,7 @@ func TestAStuckFoldBlocksNoOtherKey(t *testing.T) {
 
 // A key with a continuous stream of events is always busy. Its changes must still be committed.
 func TestAKeyThatIsAlwaysBusyIsCommitted(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		persist flow.Persist
 		behind  int

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -85,6 +86,7 @@ func keepTombstonesFor(t *testing.T, c *persistencetest.Cluster, retention time.
 }
 
 func TestATombstoneThatTheOffsetHasNotPassedDoesNotExpire(t *testing.T) {
+	tier.Long(t)
 	for name, options := range map[string][]persistence.Option{
 		"in memory":   nil,
 		"local store": {persistence.LocalStore(store.Memory(0))},
@@ -145,6 +147,7 @@ func TestNoTombstoneIsRenewedDuringARecovery(t *testing.T) {
 }
 
 func TestAnExpiredTombstoneIsAMismatch(t *testing.T) {
+	tier.Long(t)
 	outputsAfter := map[persistence.Choice]int{persistence.Accept: 7, persistence.Rebuild: 9}
 	for choice, outputs := range outputsAfter {
 		for name, options := range map[string][]persistence.Option{
@@ -217,6 +220,7 @@ func TestALongStopIsNoMismatchIfTheDeletedKeysExistAgain(t *testing.T) {
 }
 
 func TestATombstoneThatExpiresAfterTheTakeoverIsAMismatch(t *testing.T) {
+	tier.Long(t)
 	withStuckKey(t, func(s *stuckService) {
 		s.isRepaired.Store(true)
 		var isDelayed atomic.Bool
@@ -264,6 +268,7 @@ func (s *stuckService) process(t *testing.T, event string) {
 }
 
 func TestACommitWithoutCountsIsAMismatchOnlyIfATombstoneIsCertainlyLost(t *testing.T) {
+	tier.Long(t)
 	for lastEvent, isLost := range map[string]bool{"back=delete": true, "gone=3": false} {
 		withStuckKey(t, func(s *stuckService) {
 			s.process(t, lastEvent)
@@ -295,6 +300,7 @@ func TestACommitWithoutCountsIsAMismatchOnlyIfATombstoneIsCertainlyLost(t *testi
 }
 
 func TestTheSnapshotsCountTheTombstonesIfTheOffsetHasExpired(t *testing.T) {
+	tier.Long(t)
 	for name, test := range map[string]struct {
 		lastEvent string
 		downtime  time.Duration

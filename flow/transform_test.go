@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -306,6 +307,7 @@ func TestAStatelessModuleHasNoSnapshots(t *testing.T) {
 // While a transaction of the largest size is in flight, the events of the next one are fetched and
 // transformed.
 func TestATransformContinuesWhileATransactionIsInFlight(t *testing.T) {
+	tier.Long(t)
 	bubble(t, func(c *persistencetest.Cluster) {
 		const events = 120
 		value, held := make([]byte, 512<<10), make(heldOutputs)

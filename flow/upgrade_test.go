@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -119,6 +120,7 @@ func (i *instance) at(stage persistence.Stage) (ids []int32) {
 // Two members are replaced one at a time, through both steps and a rollback, while events arrive. Every owner can
 // read its states.
 func TestANewVersionIsDeployedInTwoSteps(t *testing.T) {
+	tier.Long(t)
 	deploy(t, 4, func(d *deployment) {
 		members := []*instance{d.inMinutes(), d.inMinutes()}
 		for _, step := range []struct {
@@ -146,6 +148,7 @@ func TestANewVersionIsDeployedInTwoSteps(t *testing.T) {
 // Once all members read the newer version, both releases can run together, crash, and write states that only the
 // newer version can represent.
 func TestReleasesSideBySide(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(5) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			deploy(t, 4, func(d *deployment) {
@@ -233,6 +236,7 @@ func TestAnOlderReleaseRefusesOnlyPartitionsWithNewerStates(t *testing.T) {
 
 // A state that was read in the newer version is written in it, even after an event that had no effect or failed.
 func TestAStateKeepsItsVersionOverEventsWithoutEffect(t *testing.T) {
+	tier.Long(t)
 	for _, between := range []string{"skip", "fail", "cannot be encoded", "cannot be deleted"} {
 		t.Run(between, func(t *testing.T) {
 			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {

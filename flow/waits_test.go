@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -84,6 +85,7 @@ func (s hookedStore) Get(key []byte) ([]byte, bool, error) {
 
 // Each service blocks at the event whose key is "block", or at an earlier failure. Other keys follow.
 func TestAStallIsReportedWithItsReason(t *testing.T) {
+	tier.Long(t)
 	errBad := errors.New("bad event")
 	at := func(e *kgo.Record, block func()) {
 		if string(e.Key) == "block" {
@@ -171,6 +173,7 @@ func TestAStallIsReportedWithItsReason(t *testing.T) {
 }
 
 func TestIntendedWaitingIsNoStall(t *testing.T) {
+	tier.Long(t)
 	failOnce := func() func(*kgo.Record) error {
 		var failed atomic.Bool
 		return func(*kgo.Record) error {
@@ -283,6 +286,7 @@ func TestALongRunOfDueTimersIsNoStall(t *testing.T) {
 
 // Event time jumps, and each key's timer then sets another that is due at once, for longer than any allowance.
 func TestTimersThatCatchUpAreAStallOnlyIfTheirTimeDoesNotAdvance(t *testing.T) {
+	tier.Long(t)
 	for name, test := range map[string]struct {
 		keys         int
 		call, period time.Duration

@@ -9,12 +9,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 // These tests provoke the messages for sources without Grace, and follow their remedies.
 
 func TestAdviceToSetOrRaiseWait(t *testing.T) {
+	tier.Long(t)
 	for verb, wait := range map[string]time.Duration{"set": 0, "raise": time.Second} {
 		atSite(t, 1, func(s *site) {
 			m := s.start(twoCounts(stream.Config{}, stream.Source[string]{Wait: wait})).ready()
@@ -139,6 +141,7 @@ func TestAdviceForAFoldThatTakesAnEventOutOfOrder(t *testing.T) {
 }
 
 func TestAdviceForADelayedRow(t *testing.T) {
+	tier.Long(t)
 	run := func(s *site, wait time.Duration, firstRow string) {
 		j := stream.NewJob("j", stream.Config{Bounded: true})
 		clicks := stream.From(j, "clicks", stream.Source[string]{Grace: time.Second})
@@ -167,6 +170,7 @@ func TestAdviceForADelayedRow(t *testing.T) {
 }
 
 func TestAdviceNamesIdleTimeoutOnlyForASourceWithoutIt(t *testing.T) {
+	tier.Long(t)
 	for quiet, busy := range map[string]string{"visits": "clicks", "clicks": "visits"} {
 		atSite(t, 1, func(s *site) {
 			j := stream.NewJob("j", stream.Config{})

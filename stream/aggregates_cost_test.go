@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -91,6 +92,7 @@ func (s *site) deadNumbers() (all []string) {
 }
 
 func TestAGrowingAggregateCostsLinearWork(t *testing.T) {
+	tier.Long(t)
 	for _, windows := range []window.Windows{window.Tumbling(time.Hour, 0), window.Hopping(2*time.Hour, time.Hour, 0), window.Sessions(time.Minute, 0)} {
 		for i, config := range []stream.Config{{Format: 2}, {Format: 1, DeadLetters: true}, withLocalStores(stream.Config{Format: 2, DeadLetters: true}, true)} {
 			t.Run(fmt.Sprint(windows, i), func(t *testing.T) {
@@ -123,6 +125,7 @@ func TestAGrowingAggregateCostsLinearWork(t *testing.T) {
 }
 
 func TestALargeAggregateThatBecomesInvalidCostsOnlyTheEventAtFault(t *testing.T) {
+	tier.Long(t)
 	for format := 1; format <= 2; format++ {
 		for _, bad := range []int{100, 990} { // a later event finds the first, and the end of the window the second
 			t.Run(fmt.Sprint(format, " ", bad), func(t *testing.T) {
@@ -160,6 +163,7 @@ func TestAnEventThatFailsOnlyWhenItIsAddedAgainIsNotLost(t *testing.T) {
 
 // In format 2, this aggregate also outgrows the key's state.
 func TestACommitFindsTheEventThatHasMadeAnAggregateTooLargeOrInvalid(t *testing.T) {
+	tier.Long(t)
 	for format := 1; format <= 2; format++ {
 		for _, poison := range []string{strings.Repeat("x", 2*largeRecord), "\xff"} {
 			atSite(t, 1, func(s *site) {

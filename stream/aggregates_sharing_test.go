@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -20,6 +21,7 @@ type sharingSums struct {
 
 // Job format 1 keeps each aggregate in the collection, and format 2 keeps a small one in the key's state.
 func TestAnAggregateThatSharesMemoryIsTheSameInTheStateAndInTheCollection(t *testing.T) {
+	tier.Long(t)
 	template := sharingSums{Left: []int{0}, Right: []int{0}, Next: &sharingSums{Left: []int{0}}}
 	for name, c := range map[string]struct {
 		add  func(sharingSums, stream.Event[int]) (sharingSums, error)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -43,6 +44,7 @@ func (s *site) lastWindowState() (state string) {
 }
 
 func TestTheNewestWindowSurvivesChangesOfFormatAndType(t *testing.T) {
+	tier.Long(t)
 	for _, local := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			config := withLocalStores(stream.Config{Format: 1, DeadLetters: local}, local)

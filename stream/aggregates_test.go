@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -31,6 +32,7 @@ func aggregateSeries[T, A any](s *site, config stream.Config, n int, convert fun
 }
 
 func TestAnAggregateStaysDecodedBetweenCommits(t *testing.T) {
+	tier.Long(t)
 	const events = 1000
 	for _, windows := range []window.Windows{window.Tumbling(time.Hour, 0), window.Sessions(time.Minute, 0)} {
 		for variant := range 4 {

@@ -18,6 +18,7 @@ import (
 // These tests count the offsets that announcements take, in virtual time. A square is one record from each partition to each.
 
 func TestAStartDoesNotAnnounceTimeZeroFromEachPartitionToEach(t *testing.T) {
+	tier.Long(t)
 	const partitions = 16
 	atSite(t, partitions, func(s *site) {
 		for p := range int32(partitions) {
@@ -65,6 +66,7 @@ func TestAddedPartitionsAnnounceTimeZeroToAllReceivers(t *testing.T) {
 }
 
 func TestAnIdleJobAnnouncesOnceOnEachLinkInHalfAMinute(t *testing.T) {
+	tier.Long(t)
 	const partitions, links, rounds = 8, 2, 4
 	const idleTimeout, wait, size = 5 * time.Second, time.Second, 2 * time.Second
 	atSite(t, partitions, func(s *site) {

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -100,6 +101,7 @@ func requestJob() *stream.Job {
 
 // "uncertain" may have arrived before the reminder, so the request that waits ahead of it is also folded before the reminder.
 func TestADeadlineCountsFromTheArrivalOfAnEventThatWasMoved(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		j := requestJob()
 		m := s.startPrompt(j)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -98,6 +99,7 @@ func TestAnOutageWithRightTimestampsKeepsMissedDeadlines(t *testing.T) {
 
 // The fast clock's only timestamp is inside the outage, so only the order of the log contradicts it.
 func TestASingleFastTimestampFiresNoOtherDeadline(t *testing.T) {
+	tier.Long(t)
 	for _, key := range []func(stream.Stream[string]) stream.Keyed[string, string]{byValue, stream.ByRecordKey[string]} {
 		atSite(t, 1, func(s *site) {
 			j := deadlineJob(stream.Source[string]{ArrivalTime: true}, key)
@@ -146,6 +148,7 @@ func TestArrivalTimeLooksUpOnlyTheEndOfABusyInput(t *testing.T) {
 }
 
 func TestARestartDuringABacklogKeepsItsWindows(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
 		visits := stream.Map(stream.From(j, "visits", stream.Source[string]{ArrivalTime: true}), func(visit string) string {

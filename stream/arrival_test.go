@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -43,6 +44,7 @@ func (s *site) startPrompt(j *stream.Job) *siteMember {
 }
 
 func TestTimersOfArrivalTimeFireByTheWallClock(t *testing.T) {
+	tier.Long(t)
 	arrival := stream.Source[string]{ArrivalTime: true}
 	for name, j := range map[string]*stream.Job{
 		"in time order":  deadlineJob(arrival, byValue),
@@ -70,6 +72,7 @@ func TestTimersOfArrivalTimeFireByTheWallClock(t *testing.T) {
 }
 
 func TestADeadlineOfArrivalTimeSurvivesARestart(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		j := deadlineJob(stream.Source[string]{ArrivalTime: true}, byValue)
 		m := s.startPrompt(j)
@@ -86,6 +89,7 @@ func TestADeadlineOfArrivalTimeSurvivesARestart(t *testing.T) {
 }
 
 func TestAnOutageOfTheJobMissesNoDeadlineThatWasMet(t *testing.T) {
+	tier.Long(t)
 	for _, key := range []func(stream.Stream[string]) stream.Keyed[string, string]{byValue, stream.ByRecordKey[string]} {
 		atSite(t, 2, func(s *site) {
 			j := deadlineJob(stream.Source[string]{ArrivalTime: true}, key)
@@ -168,6 +172,7 @@ func TestArrivalTimeReplacesTheOtherSettings(t *testing.T) {
 }
 
 func TestTheWarningAboutAWatermarkOffersArrivalTimeForTimers(t *testing.T) {
+	tier.Long(t)
 	for hasTimers, j := range map[bool]*stream.Job{true: deadlineJob(stream.Source[string]{}, byValue), false: siteJob(stream.Config{}, "minutes")} {
 		atSite(t, 2, func(s *site) {
 			s.start(j).ready()

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -30,6 +31,7 @@ func (s *site) sendRow(minute int, key, value string) {
 }
 
 func TestAnAsOfForgetsADeletionAfterADay(t *testing.T) {
+	tier.Long(t)
 	for name, config := range map[string]stream.Config{
 		"in memory":   {Format: 2},
 		"local store": withLocalStores(stream.Config{Format: 1, DeadLetters: true}, true),

@@ -83,6 +83,7 @@ func (m *siteMember) awaitBackfill(step string) (progress *stream.BackfillHealth
 }
 
 func TestABackfillRepeatsNoRowAfterAStopOrACrash(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		crashes bool
 		format  int
@@ -156,6 +157,7 @@ func lookUpQuestions[V any](d draft, table stream.Table[string, V]) {
 }
 
 func TestALookupWaitsForABackfillAndIsNotStuck(t *testing.T) {
+	tier.Long(t)
 	const progressTimeout = 2 * time.Second
 	slowLengths := func(d draft) {
 		add := func(sum int, word string, sign int) int { return sum + sign*slowPriceOf(word).Tax }
@@ -199,6 +201,7 @@ func TestALookupWaitsForABackfillAndIsNotStuck(t *testing.T) {
 }
 
 func TestABackfillEmitsNoPartialSum(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		plain, taxed func(draft)
 		config       stream.Config
@@ -239,6 +242,7 @@ func sumAll[A anyAmount](d draft, in stream.Table[string, A]) {
 }
 
 func TestCatchUpCanBeCalledBeforeRun(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		s.fillVisits()
@@ -259,6 +263,7 @@ func TestCatchUpCanBeCalledBeforeRun(t *testing.T) {
 }
 
 func TestCatchUpEndsWithItsContextOrItsMember(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		s.fillVisits()
@@ -287,6 +292,7 @@ func TestCatchUpEndsWithItsContextOrItsMember(t *testing.T) {
 }
 
 func TestCatchUpWaitsForTheLastPageOfAJoinsAnswers(t *testing.T) {
+	tier.Long(t)
 	const size = 300 << 10 // so that a page has few answers
 	atSite(t, 1, func(s *site) {
 		s.changeTable(0, "1=a 2=a 3=a 4=a 5=a 6=a 7=a 8=a 9=a")
@@ -310,6 +316,7 @@ func TestCatchUpWaitsForTheLastPageOfAJoinsAnswers(t *testing.T) {
 }
 
 func TestARestoredDefinitionKeepsItsBackfills(t *testing.T) {
+	tier.Long(t)
 	sums := func(factor int, topics ...string) func(draft) {
 		return func(d draft) {
 			add := func(sum int, word string, sign int) int { return sum + sign*factor*len(word) }
@@ -346,6 +353,7 @@ func TestARestoredDefinitionKeepsItsBackfills(t *testing.T) {
 }
 
 func TestARestoredDefinitionFinishesARunningBackfill(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		s.fillVisits()
 		s.load(stream.Config{}, writeJoined)
@@ -360,6 +368,7 @@ func TestARestoredDefinitionFinishesARunningBackfill(t *testing.T) {
 }
 
 func TestOnlyABackfillGivesTheDefinitionFormat3(t *testing.T) {
+	tier.Long(t)
 	type formats struct{ Format, JobFormat int }
 	job := func(revision int, total func(draft)) func(draft) {
 		return func(d draft) {

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -73,6 +74,7 @@ func (m *siteMember) waitingForTable() (waiting persistence.PartitionHealth) {
 }
 
 func TestBarrierLoadsAWholeTableWhateverItsTimestamps(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 2, func(s *site, config stream.Config) {
 		for key, at := range map[string]time.Time{"a": time.UnixMilli(-1), "b": time.UnixMilli(5), "c": time.Now().AddDate(100, 0, 0)} {
 			row := clickRow(0, key, "1")
@@ -99,6 +101,7 @@ func TestBarrierLoadsAWholeTableWhateverItsTimestamps(t *testing.T) {
 }
 
 func TestBarrierWaitsForARowBehindAnOpenTransaction(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 2, func(s *site, config stream.Config) {
 		m := s.start(clickLookupJob(config), persistence.ProgressTimeout(10*time.Second)).ready()
 		open := s.Foreign("open")
@@ -151,6 +154,7 @@ func TestBarrierPassesTheEmptiedEndsOfATable(t *testing.T) {
 }
 
 func TestBarrierIsPromptAndCostsLittleWhileIdle(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 3, func(s *site) {
 		network := s.NewNetwork()
 		network.SetRoundTrip(2 * time.Millisecond)
@@ -198,6 +202,7 @@ func TestBarrierIsPromptAndCostsLittleWhileIdle(t *testing.T) {
 }
 
 func TestALookupWritesABusyRowRarelyAndStillSeesItsLastChange(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 1, func(s *site, config stream.Config) {
 		s.start(clickLookupJob(config)).ready()
 		for i := range 100 {
@@ -211,6 +216,7 @@ func TestALookupWritesABusyRowRarelyAndStillSeesItsLastChange(t *testing.T) {
 }
 
 func TestBarrierDoesNotTakeALongLoadForAProblem(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 1, func(s *site, config stream.Config) {
 		slow := flow.NewCodec("slow", 1, func(v string) ([]byte, error) { return []byte(v), nil }, func(data []byte) (string, error) {
 			time.Sleep(5 * time.Second) // makes the load long
@@ -234,6 +240,7 @@ func TestBarrierDoesNotTakeALongLoadForAProblem(t *testing.T) {
 }
 
 func TestBarrierCoversThePagesOfAJoinThroughATakeover(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 1, func(s *site, config stream.Config) {
 		const orders = 60
 		padding := strings.Repeat(" ", 450<<10) // so that a page has few rows
@@ -310,6 +317,7 @@ func TestBarrierEndsWithABoundedTableThatHasGrown(t *testing.T) {
 }
 
 func TestBarrierAllowsChainedLookupsOfOneSourceInTwoMembers(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 2, func(s *site, config stream.Config) {
 		j := stream.NewJob("j", config)
 		never := func(string) bool { return false }

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -44,6 +45,7 @@ func (s *site) visitNow(keys ...string) {
 }
 
 func TestAServiceThatIsDownHoldsUpOnlyItsKeys(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		var isUp atomic.Bool
 		var running, peak atomic.Int64
@@ -84,6 +86,7 @@ func TestAServiceThatIsDownHoldsUpOnlyItsKeys(t *testing.T) {
 }
 
 func TestACallIsCanceledWhenItsPartitionMoves(t *testing.T) {
+	tier.Long(t)
 	for name, onCancel := range map[string]func(context.Context) (string, error){
 		"the fold fails":   func(ctx context.Context) (string, error) { return "", ctx.Err() },
 		"the fold panics":  func(context.Context) (string, error) { panic("no response") },

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -29,6 +30,7 @@ func totalOfEvents[A anyAmount](d draft) {
 }
 
 func TestChangesThatNeedOnlyARollingRestart(t *testing.T) {
+	tier.Long(t)
 	rolling := func(build func(draft)) []deploy { return []deploy{{build: build, isRolling: true}} }
 
 	testJobChanges(t, map[string]jobChange{
@@ -45,6 +47,7 @@ func TestChangesThatNeedOnlyARollingRestart(t *testing.T) {
 }
 
 func TestNewConsumersOfAComputedTableGetAllRows(t *testing.T) {
+	tier.Long(t)
 	senders := map[string]func(draft) wordTable{
 		"Total":           func(d draft) wordTable { return asWords(d.total(d.events())) },
 		"Latest":          draft.newest,
@@ -72,6 +75,7 @@ func TestNewConsumersOfAComputedTableGetAllRows(t *testing.T) {
 }
 
 func TestRemovingAnOutputAndAStepAndRestoringTheOutput(t *testing.T) {
+	tier.Long(t)
 	job := func(hasCopy, hasSum bool) func(draft) {
 		return func(d draft) {
 			words := d.newest()
@@ -98,6 +102,7 @@ func TestRemovingAnOutputAndAStepAndRestoringTheOutput(t *testing.T) {
 const fromStoredRows = "the results are computed again from the rows that the step has stored"
 
 func TestARevisionComputesTheResultsAgain(t *testing.T) {
+	tier.Long(t)
 	addSquare := func(sum int, word string, sign int) int { return sum + sign*len(word)*len(word) }
 	byLength := func(_, word string) (string, bool) { return strings.Repeat("a", len(word)%3), len(word) > 1 }
 	revised := stream.Revision(1)
@@ -192,6 +197,7 @@ func writeMappedPrices[A anyAmount](d draft) {
 }
 
 func TestABackfillFillsInANewField(t *testing.T) {
+	tier.Long(t)
 	change := func(plain, taxed func(draft)) jobChange {
 		return jobChange{first: plain, deploys: []deploy{{build: taxed}}}
 	}
@@ -215,6 +221,7 @@ func TestABackfillFillsInANewField(t *testing.T) {
 }
 
 func TestANewFieldOfATotalStartsFromZero(t *testing.T) {
+	tier.Long(t)
 	plain := func(d draft) { totalPrices[plainAmount](d, priceOf).ToTopic(d.topic("out")) }
 	taxed := func(codec flow.Codec[taxedAmount]) func(draft) {
 		return func(d draft) { totalPrices[taxedAmount](d, priceOf, stream.StateCodec(codec)).ToTopic(d.topic("out")) }
@@ -247,6 +254,7 @@ func grossOfDailyPrices[A anyAmount](d draft) {
 }
 
 func TestLaterStepsFollowAFieldThatStartsFromZero(t *testing.T) {
+	tier.Long(t)
 	change := func(plain, taxed func(draft)) jobChange {
 		return jobChange{first: plain, deploys: []deploy{{build: taxed, notice: "the field starts from zero"}}}
 	}
@@ -258,6 +266,7 @@ func TestLaterStepsFollowAFieldThatStartsFromZero(t *testing.T) {
 }
 
 func TestAReplacedStepGetsAllRows(t *testing.T) {
+	tier.Long(t)
 	sum, out := []string{"sum"}, []string{"out"}
 	refusedAndReplaced := func(first func(draft), refusal string, build func(draft)) jobChange {
 		return jobChange{first: first, deploys: []deploy{{build: build, refusal: refusal}, {renamed: sum, newTopics: out}}}
@@ -307,6 +316,7 @@ func encodeDecimal(n int) ([]byte, error)    { return []byte(strconv.Itoa(n)), n
 func decodeDecimal(data []byte) (int, error) { return strconv.Atoi(string(data)) }
 
 func TestAReplacedStepBehindEventsGetsOnlyTheLaterOnes(t *testing.T) {
+	tier.Long(t)
 	counts := func(key func(string) string, size time.Duration) func(draft) {
 		return func(d draft) {
 			windows := stream.UpdatingCount(d.step("count"), stream.By(d.events(), key), window.Tumbling(size, 0))

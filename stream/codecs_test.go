@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -321,6 +322,7 @@ func TestATombstonesTimestampMakesNoEventLate(t *testing.T) {
 }
 
 func TestATombstoneWithoutATimeIsFoldedWhenItsPartitionIsIdle(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 1, func(s *site, config stream.Config) {
 		j := stream.NewJob("j", config)
 		in := stream.From(j, "visits", stream.Source[int64]{

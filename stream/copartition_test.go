@@ -112,6 +112,7 @@ func TestSourcesThatAreNotCoPartitionedStopTheJob(t *testing.T) {
 }
 
 func TestChangingCoPartitionedNeedsANewStep(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		s.sendPair(persistence.CRC32, 0)
 		m := s.start(pairedJob{name: "j", step: "first"}.job())

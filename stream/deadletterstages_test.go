@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -50,6 +51,7 @@ func jobFailingByValue(direct, hasTime bool) *stream.Job {
 }
 
 func TestOnlyEventsThatReachAnOperationCountForItsDeadLetterLimit(t *testing.T) {
+	tier.Long(t)
 	const rounds = 15
 	filtered := func(*kgo.Record) {}
 	late := func(r *kgo.Record) { r.Timestamp = r.Timestamp.Add(-time.Hour) }

@@ -41,6 +41,7 @@ func TestAJobStoresItsDescriptionOnce(t *testing.T) {
 }
 
 func TestAddingAndRemovingAStep(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		one, two := siteJob(stream.Config{}, "sum"), siteJob(stream.Config{}, "sum", "minutes")

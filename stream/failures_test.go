@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -69,6 +70,7 @@ func labeled(label string, check func(string) error) func(*wordKey, stream.Event
 func acceptAll(string) error { return nil }
 
 func TestAConsumerFailsAloneAndGetsItsReplay(t *testing.T) {
+	tier.Long(t)
 	directAndLinked(t, func(t *testing.T, keyed keyFunc) {
 		atSite(t, 1, func(s *site) {
 			var fixed atomic.Bool
@@ -115,6 +117,7 @@ var opaqueCodec = flow.NewCodec("opaque", 1, func(o opaque) ([]byte, error) { re
 	func(data []byte) (opaque, error) { return opaque{strings.Trim(string(data), `"`)}, nil })
 
 func TestAResultSurvivesAFailureBehindItsStep(t *testing.T) {
+	tier.Long(t)
 	type input = stream.Keyed[string, opaque]
 	bothSides := func(p stream.Pair[opaque, opaque]) string { return p.Left.text + p.Right.text }
 	minutes := window.Tumbling(time.Minute, 0)
@@ -169,6 +172,7 @@ func TestAResultSurvivesAFailureBehindItsStep(t *testing.T) {
 }
 
 func TestATransientErrorIsRetriedAndReported(t *testing.T) {
+	tier.Long(t)
 	for _, where := range []string{"Time", "TryMap", "Fold", "Encode", "result"} {
 		for _, deadLetters := range []bool{false, true} {
 			t.Run(fmt.Sprint(where, " ", deadLetters), func(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -40,6 +41,7 @@ func endingCycles() map[string]*stream.Job {
 }
 
 func TestAJobReadsWhatItFeedsBack(t *testing.T) {
+	tier.Long(t)
 	for name, j := range endingCycles() {
 		t.Run(name, func(t *testing.T) {
 			atSite(t, 2, func(s *site) {
@@ -113,6 +115,7 @@ func TestTheTestDriverFollowsACycle(t *testing.T) {
 }
 
 func TestTheTestDriverReportsACycleThatDoesNotEnd(t *testing.T) {
+	tier.Long(t)
 	for _, copies := range []int{1, 300} {
 		d := driverOf(t, growingJob(feedsClicksBack, stream.Source[string]{}, 1<<30, copies, stream.AnyOrder()))
 		err := stream.Send(d, "visits", "a")

@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -73,6 +74,7 @@ func (s *site) startFan(steps, members int, hooks ...kgo.Hook) {
 }
 
 func TestAMembersConnectionsDoNotGrowWithItsPartitions(t *testing.T) {
+	tier.Long(t)
 	peak := make(map[int32]int)
 	for _, partitions := range []int32{6, 24} {
 		atSite(t, partitions, func(s *site) {
@@ -85,6 +87,7 @@ func TestAMembersConnectionsDoNotGrowWithItsPartitions(t *testing.T) {
 }
 
 func TestStepsWithoutPartitionsKeepOnlyTheirGroupsConnections(t *testing.T) {
+	tier.Long(t)
 	const steps, members = 3, 4
 	atSite(t, 1, func(s *site) {
 		var connections connectionCount
@@ -112,6 +115,7 @@ func (c slowWriter) Write(b []byte) (int, error) {
 
 // The branches start their traffic after the requests have become slow, so they also look their coordinators up then.
 func TestASlowRequestOfOneStepDelaysNoBusyNeighbor(t *testing.T) {
+	tier.Long(t)
 	for _, key := range []kmsg.Key{kmsg.Produce, kmsg.TxnOffsetCommit, kmsg.EndTxn} {
 		t.Run(key.Name(), func(t *testing.T) {
 			atSite(t, 2, func(s *site) { s.runBesideSlowBranch(key) })

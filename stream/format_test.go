@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -79,6 +80,7 @@ func TestANewJobGetsFormat2AndCannotReturn(t *testing.T) {
 }
 
 func TestAJobKeepsItsFormatEvenWithoutDefinitionAndOffsets(t *testing.T) {
+	tier.Long(t)
 	atSiteWithEachFormat(t, 1, func(s *site, jobFormat int) {
 		s.runOnce(stream.Config{Format: jobFormat})
 		s.start(siteJob(stream.Config{}, "sum")).ready().stop()
@@ -118,6 +120,7 @@ func TestAPartitionOfFormat2IsRefusedUnderADefinitionOfFormat1(t *testing.T) {
 }
 
 func TestASwitchKeepsStateWaitingEventsAndSourceOffsets(t *testing.T) {
+	tier.Long(t)
 	job := func(jobFormat int) *stream.Job {
 		j := stream.NewJob("j", stream.Config{Format: jobFormat})
 		events := stream.Merge(stream.From(j, "visits", stream.Source[string]{}), stream.From(j, "clicks", stream.Source[string]{}))

@@ -92,6 +92,7 @@ func (s *site) linkedWords(topic string) (words []string) {
 var withoutCompression = persistence.Kafka(uncompressed)
 
 func TestAFailingEventOfAGroupCostsOnlyItself(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	good := inTurns(10, "a", "b", "c", "d")
 	bad := []string{"a.error", "b.panic", "c.large", "a.large"}
@@ -159,6 +160,7 @@ func TestATransientErrorInAGroupIsRetried(t *testing.T) {
 
 // An event that is behind its link's time joins no group. A punctual one is late only if the windows have stopped waiting for its source.
 func TestALateEventOfAGroupCostsOnlyItselfAndCountsOnce(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		s.setMaxMessageBytes("2000", "out")
 		j := stream.NewJob("j", stream.Config{DeadLetters: true})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -30,6 +31,7 @@ func (s *site) awaitUpdates(c *updateCounter, beyond int) time.Duration {
 }
 
 func TestOnlyABusyBacklogIsHeld(t *testing.T) {
+	tier.Long(t)
 	const prompt = 100 * time.Millisecond
 	for _, name := range []string{"Total", "UpdatingCount", "Regroup"} {
 		t.Run(name, func(t *testing.T) {
@@ -80,6 +82,7 @@ func TestAHoldJoinsTheEventsOfSeveralTransactions(t *testing.T) {
 }
 
 func TestHeldRecordsStayWithinTheMemoryBudget(t *testing.T) {
+	tier.Long(t)
 	const budgetBytes, bytesPerSend = 2 << 20, 200_000
 	for name, eventBytes := range map[string]int{"packs": 1000, "events that are too large for a pack": 10_000} {
 		t.Run(name, func(t *testing.T) {

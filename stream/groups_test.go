@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -112,6 +113,7 @@ func (m *siteMember) callsOf(step string) (calls uint64) {
 }
 
 func TestABacklogIsFoldedInGroupsAndCountedInEvents(t *testing.T) {
+	tier.Long(t)
 	const perKey = 300 // more than a group takes
 	for name, table := range countingTables {
 		for _, withExtras := range []bool{false, true} {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -17,6 +18,7 @@ var fromTheEnd = persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd(
 
 // The old partition passes the window at once, long before a consumer would notice the new one.
 func TestAddedPartitionsLoseNoEvent(t *testing.T) {
+	tier.Long(t)
 	for _, when := range []string{"running", "two members", "server-side groups", "restarted", "stopped", "stopped and expired"} {
 		t.Run(when, func(t *testing.T) {
 			atSite(t, 1, func(s *site) {

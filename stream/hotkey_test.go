@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -44,6 +45,7 @@ func timeouts(in stream.Keyed[string, int], options ...stream.StepOption) {
 
 // Allocated bytes stand in for time, because the structures of a key are copied on write.
 func TestAHotKeyHasLinearCost(t *testing.T) {
+	tier.Long(t)
 	for name, build := range map[string]func(stream.Keyed[string, int]){
 		"timers": func(in stream.Keyed[string, int]) { timeouts(in) },
 		"windows": func(in stream.Keyed[string, int]) {
@@ -74,6 +76,7 @@ func TestAHotKeyHasLinearCost(t *testing.T) {
 }
 
 func TestTimerRecordsLiftTheLimitOnAKeysTimers(t *testing.T) {
+	tier.Long(t)
 	for _, local := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			start := func(options ...stream.StepOption) *siteMember {

@@ -27,6 +27,7 @@ func (s *site) offsetsIn(topic string) (sum int64) {
 }
 
 func TestAnIdleLinkGrowsNoFasterThanItsPartitions(t *testing.T) {
+	tier.Long(t)
 	written := make(map[int32]int64)
 	for _, partitions := range []int32{4, 16} {
 		atSite(t, partitions, func(s *site) {
@@ -120,6 +121,7 @@ func longJob(steps int) *stream.Job {
 }
 
 func TestTwentyStepsHoldFewConnections(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 4, func(s *site) {
 		var want []string
 		for minute := range 2 { // the second member has state to recover

@@ -6,10 +6,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestTakeoversContinueTheIdleTimeoutOfAJob(t *testing.T) {
+	tier.Long(t)
 	newJob := func() *stream.Job {
 		j := stream.NewJob("j", stream.Config{})
 		words := stream.From(j, "visits", stream.Source[string]{Wait: time.Second, IdleTimeout: time.Minute})

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -54,6 +55,7 @@ func inBothFormats(t *testing.T, test func(*site, stream.Config)) {
 }
 
 func TestATotalGainsLosesAndRegainsAnInput(t *testing.T) {
+	tier.Long(t)
 	inBothFormats(t, func(s *site, config stream.Config) {
 		one, two := mergedTotal(config, "visits"), mergedTotal(config, "clicks", "visits")
 		s.send("visits", 0, 30, "a", "a", "b")
@@ -76,6 +78,7 @@ func TestATotalGainsLosesAndRegainsAnInput(t *testing.T) {
 }
 
 func TestAnInputReturnsOnlyIfNoEventCanRepeatOrBeSkipped(t *testing.T) {
+	tier.Long(t)
 	inBothFormats(t, func(s *site, config stream.Config) {
 		one, two := mergedTotal(config, "visits"), mergedTotal(config, "visits", "clicks")
 		s.send("visits", 0, 0, "a")
@@ -99,6 +102,7 @@ func TestAnInputReturnsOnlyIfNoEventCanRepeatOrBeSkipped(t *testing.T) {
 }
 
 func TestAnAddedInputReopensNoWindow(t *testing.T) {
+	tier.Long(t)
 	inBothFormats(t, func(s *site, config stream.Config) {
 		minutes := func(topics ...string) *stream.Job {
 			j, words := mergedJob(config, topics...)
@@ -124,6 +128,7 @@ func TestAnAddedInputReopensNoWindow(t *testing.T) {
 }
 
 func TestARollbackAbandonsTheWaitingEventsOfAnAddedInput(t *testing.T) {
+	tier.Long(t)
 	inBothFormats(t, func(s *site, config stream.Config) {
 		echo := func(k *stream.Key[string, int, string], e stream.Event[string]) error {
 			k.Emit(e.Value)

@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -37,6 +38,7 @@ const (
 // One part of a member misbehaves for the events of two sick partitions, or of a job's sick branch, while more such events arrive.
 // An unrelated partition must keep two thirds of the rate that it has alone.
 func TestOneSickPartDoesNotSlowAnUnrelatedPartition(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	all := []ailment{slowPart, hungPart, retryingPart}
 	blocking := all[:2] // for the parts whose errors are never retried

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/pack"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -68,6 +69,7 @@ func (s *site) repeatedPack(key string, events int) *kgo.Record {
 }
 
 func TestADamagedPackOrLedgerStopsItsStep(t *testing.T) {
+	tier.Long(t)
 	flipBit := func(r *kgo.Record) { r.Value[len(r.Value)/2] ^= 1 }
 	for name, c := range map[string]struct {
 		damage  func(s *site)
@@ -190,6 +192,7 @@ func TestABadEventCostsNoOtherOfItsPack(t *testing.T) {
 }
 
 func TestWaitingEventsStayWithinTheMemoryBudget(t *testing.T) {
+	tier.Long(t)
 	const events, eventBytes, budgetBytes = 3000, 1000, 2 << 20
 	atSite(t, 2, func(s *site) {
 		b := budget.New(budgetBytes)
@@ -228,6 +231,7 @@ func stuckJob() (_ *stream.Job, release func()) {
 }
 
 func TestTheEventsThatPassAStuckKeyDoNotEnlargeTheLedger(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		job, release := stuckJob()
 		defer release()

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
@@ -61,6 +62,7 @@ func TestLinkRetentionIsTheLeastThatALinkMayHave(t *testing.T) {
 }
 
 func TestLinkRetentionStopsAStepThatHasNotReadAnExpiredEvent(t *testing.T) {
+	tier.Long(t)
 	config := stream.Config{LinkRetention: time.Hour}
 	j := mergedTotal(config, "visits", "clicks")
 	for name, earlier := range map[string]*stream.Job{"a new step": nil, "a new input": mergedTotal(config, "visits"), "a known input": j} {
@@ -91,6 +93,7 @@ func TestLinkRetentionStopsAStepThatHasNotReadAnExpiredEvent(t *testing.T) {
 
 // The visit waits for the time of the clicks: at first only in memory and in its link, and later in the step's state.
 func TestLinkRetentionNeverSkipsAWaitingEvent(t *testing.T) {
+	tier.Long(t)
 	j, words := mergedJob(stream.Config{LinkRetention: time.Hour}, "visits", "clicks")
 	stream.Fold("n", words, func(k *stream.Key[string, int, string], e stream.Event[string]) error {
 		if e.Value == "a" {
@@ -121,6 +124,7 @@ func TestLinkRetentionNeverSkipsAWaitingEvent(t *testing.T) {
 }
 
 func TestLinkRetentionMayDeleteAllProcessedAnnouncements(t *testing.T) {
+	tier.Long(t)
 	inBothFormats(t, func(s *site, config stream.Config) {
 		config.LinkRetention = time.Hour
 		j := siteJob(config, "minutes")
@@ -149,6 +153,7 @@ func TestLinkRetentionMayDeleteAllProcessedAnnouncements(t *testing.T) {
 }
 
 func TestLinkRetentionMayEmptyTheLinkOfAQuietTable(t *testing.T) {
+	tier.Long(t)
 	inBothFormats(t, func(s *site, config stream.Config) {
 		config.LinkRetention = time.Hour
 		j := mergedTotal(config, "visits")
@@ -204,6 +209,7 @@ func (s *site) hideFromConsumers(topic string) *atomic.Bool {
 }
 
 func TestLinkRetentionStopsARunningLookupThatHasMissedARow(t *testing.T) {
+	tier.Long(t)
 	const rows = "j.lookup.right.lookup-table"
 	for _, mergeWait := range []time.Duration{0, time.Second} {
 		t.Run("MergeWait "+mergeWait.String(), func(t *testing.T) {
@@ -246,6 +252,7 @@ func TestLinkRetentionDoesNotApplyToReplayedRecords(t *testing.T) {
 }
 
 func TestAnUnlimitedLinkMayBeEmptiedBeforeItsStepHasReadIt(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		one, two := mergedTotal(stream.Config{}, "visits"), mergedTotal(stream.Config{}, "visits", "clicks")
 		s.send("visits", 0, 0, "a")

@@ -106,6 +106,7 @@ func (s *site) outputDelays(run func()) (delays []time.Duration) {
 }
 
 func TestSteadyTrafficCommitsInRounds(t *testing.T) {
+	tier.Long(t)
 	const steps, seconds = 3, 3
 	for _, partitions := range []int32{3, 12} {
 		atSite(t, partitions, func(s *site) {
@@ -125,6 +126,7 @@ func TestSteadyTrafficCommitsInRounds(t *testing.T) {
 }
 
 func TestTransactionIntervalSetsThePaceOfAJob(t *testing.T) {
+	tier.Long(t)
 	for interval, want := range map[time.Duration][2]int{0: {300, 1000}, 500 * time.Millisecond: {4, 20}} {
 		atSite(t, 2, func(s *site) {
 			m := s.startLive(countingChain(1, stream.Source[int]{}, stream.AnyOrder()), persistence.TransactionInterval(interval))
@@ -140,6 +142,7 @@ func TestTransactionIntervalSetsThePaceOfAJob(t *testing.T) {
 }
 
 func TestAnEventAfterAPauseWaitsForNoRound(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 4, func(s *site) {
 		s.startLive(countingChain(2, stream.Source[int]{}, stream.AnyOrder()))
 		s.sendSteadily(100, 2*time.Second)
@@ -157,6 +160,7 @@ func TestAnEventAfterAPauseWaitsForNoRound(t *testing.T) {
 }
 
 func TestAWindowClosesAsSoonAsItsWaitEnds(t *testing.T) {
+	tier.Long(t)
 	const wait = time.Second
 	count := func(name string, events stream.Stream[int], windows window.Windows) stream.Stream[int] {
 		counts := stream.Count(name, stream.By(events, func(n int) int { return n % 5 }), windows)
@@ -218,6 +222,7 @@ func deduplication(eventsWithoutExpiry int) *stream.Job {
 
 // The one key is in one member, so the other learns of its expiries only from the commits.
 func TestAnExpiryIsNotDelayedWhicheverMemberOwnsTheStep(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	for _, eventsWithoutExpiry := range []int{0, 150} {
 		atSite(t, 2, func(s *site) {
@@ -249,6 +254,7 @@ func TestAnExpiryIsNotDelayedWhicheverMemberOwnsTheStep(t *testing.T) {
 }
 
 func TestAnIdleJobWritesLittleAndWakesOnTime(t *testing.T) {
+	tier.Long(t)
 	const partitions, idleTimeout, wait = 8, 5 * time.Second, time.Second
 	atSite(t, partitions, func(s *site) {
 		m := s.startLive(countingChain(2, stream.Source[int]{Wait: wait, IdleTimeout: idleTimeout}))
@@ -274,6 +280,7 @@ func TestAnIdleJobWritesLittleAndWakesOnTime(t *testing.T) {
 }
 
 func TestATimerOfAnIdleJobFiresOnTime(t *testing.T) {
+	tier.Long(t)
 	const idleTimeout, delay = 4 * time.Second, 47 * time.Second
 	atSite(t, 3, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
@@ -300,6 +307,7 @@ func TestATimerOfAnIdleJobFiresOnTime(t *testing.T) {
 }
 
 func TestRareAnnouncementsKeepTheHealthOfLaterStepsCurrent(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		m := s.startLive(countingChain(3, stream.Source[int]{}, stream.AnyOrder()))
 
@@ -360,6 +368,7 @@ func TestALongerWaitDoesNotMultiplyTheLedgers(t *testing.T) {
 
 // Polling is paused at MaxInFlight all the time, and each transaction has only announcements. A busy loop would stop virtual time.
 func TestASlowFilterThatDropsABacklogAnnouncesItsTime(t *testing.T) {
+	tier.Long(t)
 	const events = 25_000
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
@@ -383,6 +392,7 @@ func TestASlowFilterThatDropsABacklogAnnouncesItsTime(t *testing.T) {
 }
 
 func TestAnIdleJobWithWindowsCommitsRarely(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
 		keyed := stream.By(stream.From(j, "visits", stream.Source[int]{Wait: time.Second, IdleTimeout: 5 * time.Second}), func(n int) int { return n })
@@ -399,6 +409,7 @@ func TestAnIdleJobWithWindowsCommitsRarely(t *testing.T) {
 }
 
 func TestSparseEventsPayNothingForALongIdleTimeout(t *testing.T) {
+	tier.Long(t)
 	transactions := func(idleTimeout time.Duration) (count int) {
 		atSite(t, 1, func(s *site) {
 			m := s.startLive(countingChain(1, stream.Source[int]{IdleTimeout: idleTimeout}))
@@ -414,6 +425,7 @@ func TestSparseEventsPayNothingForALongIdleTimeout(t *testing.T) {
 }
 
 func TestLaterStepsFollowTheRoundsOfTheirSender(t *testing.T) {
+	tier.Long(t)
 	const interval = 200 * time.Millisecond
 	atSite(t, 3, func(s *site) {
 		s.startLive(countingChain(3, stream.Source[int]{}, stream.AnyOrder()), persistence.TransactionInterval(interval))
@@ -424,6 +436,7 @@ func TestLaterStepsFollowTheRoundsOfTheirSender(t *testing.T) {
 }
 
 func TestALookupDoesNotWaitForTheLongIntervalOfItsTable(t *testing.T) {
+	tier.Long(t)
 	const interval = time.Second
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})

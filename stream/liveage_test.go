@@ -10,10 +10,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestBusyLiveEventsAreNoBacklogAfterAWait(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		var mu sync.Mutex
 		var delays []time.Duration // from the second step to the third

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -39,6 +40,7 @@ func broadJob(steps int) *stream.Job {
 }
 
 func TestBusyStepsShareABudgetOfTransactions(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		m := s.startLive(broadJob(20))
 		require.InDelta(t, 200, m.perSecond(kmsg.EndTxn, 100), 30)
@@ -53,6 +55,7 @@ func TestBusyStepsShareABudgetOfTransactions(t *testing.T) {
 }
 
 func TestTenStepsOrATransactionIntervalKeepTheirPace(t *testing.T) {
+	tier.Long(t)
 	for steps, opts := range map[int][]persistence.Option{10: nil, 16: {persistence.TransactionInterval(50 * time.Millisecond)}} {
 		atSite(t, 1, func(s *site) {
 			m := s.startLive(broadJob(steps), opts...)
@@ -62,6 +65,7 @@ func TestTenStepsOrATransactionIntervalKeepTheirPace(t *testing.T) {
 }
 
 func TestASourceIsNotCountedForEachFetch(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		partitions int32
 		options    []stream.StepOption
@@ -79,6 +83,7 @@ func TestASourceIsNotCountedForEachFetch(t *testing.T) {
 }
 
 func TestALookupChecksItsTableAboutOnceForEachArrival(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 6, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
 		events := stream.By(stream.From(j, "visits", stream.Source[int]{}), func(n int) int { return n })
@@ -105,6 +110,7 @@ func TestALookupChecksItsTableAboutOnceForEachArrival(t *testing.T) {
 
 // The source has just been counted, so its next events are delivered without a count.
 func TestAPartitionThatIsAddedDuringLiveTrafficLosesNoEvent(t *testing.T) {
+	tier.Long(t)
 	for _, partitions := range []int32{1, 2} {
 		atSite(t, partitions, func(s *site) {
 			s.startLive(siteJob(stream.Config{}, "minutes"), persistence.Kafka(kgo.FetchMaxWait(100*time.Millisecond)))

@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -62,6 +63,7 @@ func (s *site) refuses(j *stream.Job, message string) {
 }
 
 func TestALostTopicIsNotCreatedAgain(t *testing.T) {
+	tier.Long(t)
 	for _, lost := range []string{siteLink, "j.sum.state"} {
 		atSite(t, 1, func(s *site) {
 			s.runOnce(stream.Config{})
@@ -97,6 +99,7 @@ func TestAStateTopicCanBeRestoredFromABackup(t *testing.T) {
 }
 
 func TestAJobWithoutTopicsStartsOverOnlyWithoutItsGroups(t *testing.T) {
+	tier.Long(t)
 	for _, bounded := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			config := stream.Config{Bounded: bounded}
@@ -175,6 +178,7 @@ func TestAStepWithALinkIsNotRebuilt(t *testing.T) {
 }
 
 func TestRecoveryFromExpiredOffsets(t *testing.T) {
+	tier.Long(t)
 	for _, retained := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			s.runOnce(stream.Config{})

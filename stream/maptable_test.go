@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -121,6 +122,7 @@ func TestAFailureOfMapTableIsADeadLetterOnlyForAnEvent(t *testing.T) {
 }
 
 func TestADeployCannotAddAMapTable(t *testing.T) {
+	tier.Long(t)
 	for _, name := range []string{"copy", "regroup", "left side"} {
 		atSite(t, 1, func(s *site) {
 			use := tableUses[name]

@@ -69,6 +69,7 @@ func TestTheStartRetriesTransientErrors(t *testing.T) {
 
 // Each start gets further than the one before, and continues what that one has left.
 func TestAMemberCanStopAtAnyMoment(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	for _, bounded := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
@@ -117,6 +118,7 @@ func TestRunReportsOnlyTheStepThatFailed(t *testing.T) {
 }
 
 func TestABoundedRunEndsInAllMembersAndStaysEnded(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	atSite(t, 2, func(s *site) {
 		s.send("visits", 0, 0, "a", "b")
@@ -134,6 +136,7 @@ func TestABoundedRunEndsInAllMembersAndStaysEnded(t *testing.T) {
 }
 
 func TestOptionsForSourcesAndOutputsDoNotApplyToLinks(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	last := kgo.BasicConsistentPartitioner(func(string) func(*kgo.Record, int) int { return func(_ *kgo.Record, n int) int { return n - 1 } })
 	for name, partitioner := range map[string]kgo.Partitioner{"manual": kgo.ManualPartitioner(), "round robin": kgo.RoundRobinPartitioner(), "last": last} {
@@ -209,6 +212,7 @@ func TestMembersThatStartAtOnceAgreeOnThePartitionCount(t *testing.T) {
 }
 
 func TestASourceCanGrowUnlessAStepKeepsItsKeys(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	atSite(t, 1, func(s *site) {
 		j := siteJob(stream.Config{}, "minutes")

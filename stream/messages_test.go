@@ -81,6 +81,7 @@ func TestAdviceForAQuietPartition(t *testing.T) {
 }
 
 func TestAdviceForAFastClock(t *testing.T) {
+	tier.Long(t)
 	for advice, hasTime := range map[string]bool{
 		"set Config.DeadLetters, and Source.MaxClockSkew of visits to at most a positive Source.Grace": false,
 		"message.timestamp.type=LogAppendTime":                                                         true,
@@ -183,6 +184,7 @@ func echoJob(config stream.Config, source stream.Source[string], check func(stri
 func neverFail(string) error { return nil }
 
 func TestAdviceForAFoldBehindAQuietPartition(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		m := s.start(echoJob(stream.Config{}, stream.Source[string]{}, neverFail)).ready()
 		s.send("visits", 0, 0, "a")

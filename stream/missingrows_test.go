@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -56,6 +57,7 @@ func holdTakeovers(network *kit.Network, step string) *kit.Fault {
 }
 
 func TestMissingRowsReturnOnceAMemberCanDecodeThem(t *testing.T) {
+	tier.Long(t)
 	onDisk := func(string) []persistence.Option {
 		return []persistence.Option{persistence.LocalStore(store.Memory(0))}
 	}
@@ -99,6 +101,7 @@ func TestMissingRowsReturnOnceAMemberCanDecodeThem(t *testing.T) {
 }
 
 func TestManyMissingRowsReturnInSeveralTransactions(t *testing.T) {
+	tier.Long(t)
 	const count = 2500
 	atSite(t, 1, func(s *site) {
 		var records []*kgo.Record
@@ -134,6 +137,7 @@ func countRowsJob(config stream.Config, topic stream.TableTopic[string, string],
 
 // The rows alternate, so the ranges in the commit metadata cannot tell them apart.
 func TestEachMissingRowReturnsOnce(t *testing.T) {
+	tier.Long(t)
 	const count = 2100 // more than one transaction returns
 	configs := map[string]stream.Config{
 		"in memory": {},
@@ -181,6 +185,7 @@ func TestEachMissingRowReturnsOnce(t *testing.T) {
 }
 
 func TestALookupWaitsForTheRowsThatReturn(t *testing.T) {
+	tier.Long(t)
 	lookup := func(codec flow.Codec[string]) *stream.Job {
 		j := stream.NewJob("j", stream.Config{DeadLetters: true})
 		table := stream.FromTable(j, "visits", stream.TableTopic[string, string]{Codec: codec})
@@ -241,6 +246,7 @@ func TestAnIntegerOfStoredRowsBecomesAFloatWithoutAnUpgrade(t *testing.T) {
 }
 
 func TestAfterACrashLookupsWaitForTheMissingRowsOfAnotherMember(t *testing.T) {
+	tier.Long(t)
 	const keys = 12
 	lookupJob := func(refused string) *stream.Job {
 		j := stream.NewJob("j", stream.Config{DeadLetters: true})

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -113,6 +114,7 @@ func (s *site) changeTable(partition int32, changes string) {
 var newestWins = stream.TableTopic[string, string]{NewestWins: true}
 
 func TestAJobGoesOnAfterPartitionsWereAddedToItsTable(t *testing.T) {
+	tier.Long(t)
 	for name, use := range tableUses {
 		t.Run(name, func(t *testing.T) {
 			atSite(t, 1, func(s *site) {
@@ -180,6 +182,7 @@ func TestNewestWinsRemembersADeletionAcrossRestarts(t *testing.T) {
 }
 
 func TestNewestWinsRefusesToStartBesideMembersWithoutIt(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		use := tableUses["regroup"]
 		s.start(use.job(stream.Config{}, stream.TableTopic[string, string]{})).ready()

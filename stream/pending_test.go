@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -26,6 +27,7 @@ func writeChangesOfAllOperations[A anyAmount](d draft) {
 }
 
 func TestANewFieldRepeatsNoEventBehindRowsAndLosesNone(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		s.CreateTopic("events", 1, nil)
 		s.fillVisits()
@@ -100,6 +102,7 @@ func writeRatios[A anyAmount](d draft, price func(string) taxedAmount) {
 }
 
 func TestOnlyARowInItsNewFormCanFailANewFunction(t *testing.T) {
+	tier.Long(t)
 	for name, price := range map[string]func(string) taxedAmount{"taxed": slowPriceOf, "a bug leaves the tax out": laterPriceOf} {
 		t.Run(name, func(t *testing.T) {
 			atSite(t, 1, func(s *site) {
@@ -134,6 +137,7 @@ func writeUsesOfAmounts[A anyAmount](d draft) {
 }
 
 func TestAStoredRowWithABadNewColumnBecomesAMissingRow(t *testing.T) {
+	tier.Long(t)
 	for _, config := range []stream.Config{{DeadLetters: true}, {}} {
 		atSite(t, 1, func(s *site) {
 			write := func(key, tax string) {
@@ -164,6 +168,7 @@ func TestAStoredRowWithABadNewColumnBecomesAMissingRow(t *testing.T) {
 }
 
 func TestARetryingEventDoesNotHoldUpALaterBackfill(t *testing.T) {
+	tier.Long(t)
 	write := func(revision int) func(draft) {
 		return func(d draft) {
 			words := stream.By(stream.From(d.Job, "visits", stream.Source[string]{}), firstLetter)

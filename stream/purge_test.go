@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
@@ -65,6 +66,7 @@ func siteACLs(t *testing.T) []stream.ACL {
 }
 
 func TestTheListedACLsSufficeAndEachIsNeeded(t *testing.T) {
+	tier.Long(t)
 	run := func(s *site, user persistence.Option) error {
 		for i := range int32(2) {
 			s.send("visits", i, 0, "a")
@@ -183,6 +185,7 @@ func TestABoundedRunKeepsItsEndAndItsUnprocessedRecordsThroughAPurge(t *testing.
 
 // Source partition 1 is quiet, so the purge must leave its time for the next owner.
 func TestThePurgeOfFormat2IsBoundedInBytes(t *testing.T) {
+	tier.Long(t)
 	const eventBytes, keptBytes = 8000, 4 << 20
 	j := stream.NewJob("j", stream.Config{Partitions: 1})
 	all := stream.By(stream.From(j, "visits", stream.Source[string]{}), func(value string) string { return value[:1] })
@@ -217,6 +220,7 @@ func TestThePurgeOfFormat2IsBoundedInBytes(t *testing.T) {
 
 // The purger runs without the job, whose idle time would be costly to simulate.
 func TestBackupsAreStillComparedAfterAQuietLinkWasPurged(t *testing.T) {
+	tier.Long(t)
 	for i, kind := range []string{readsSource, readsTable} {
 		t.Run(kind, func(t *testing.T) {
 			withRelay(t, kind, 1+i, func(r *relay) {

@@ -59,6 +59,7 @@ func withLocalStores(config stream.Config, enabled bool) stream.Config {
 }
 
 func TestRandomJobsMatchTheModelInTheTestDriver(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	forRandomSeeds(t, 120, func(t *testing.T, seed uint64) {
 		j := newRandomJob(seed, stream.Config{DeadLetters: seed%2 == 1}, 1+int(seed%5), 1, 1)
@@ -67,6 +68,7 @@ func TestRandomJobsMatchTheModelInTheTestDriver(t *testing.T) {
 }
 
 func TestRandomJobsGiveTheSameResultsWithoutLinks(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	forRandomSeeds(t, 40, func(t *testing.T, seed uint64) {
 		plan := randomPlan{seed: seed, config: stream.Config{DeadLetters: seed%2 == 1}, operations: 1 + int(seed%3), partitions: [2]int32{1, 1}, coPartitioned: true}
@@ -120,6 +122,7 @@ func driveRandomJob(t *testing.T, j *randomJob) map[string][]string {
 }
 
 func TestRandomJobsMatchTheModelOnACluster(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	forRandomSeeds(t, 3, func(t *testing.T, seed uint64) {
 		backlog := runRandomJob(t, seed, false, seed%2 == 1)
@@ -194,6 +197,7 @@ func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map
 }
 
 func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	var seen situations
 	defer seen.check(t)

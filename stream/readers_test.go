@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -30,6 +31,7 @@ func (s *site) setSourceOffset(at int64) {
 }
 
 func TestASourceWithOnlyOutputsSurvivesExpiredOffsets(t *testing.T) {
+	tier.Long(t)
 	for _, option := range []persistence.Option{nil, fromTheEnd, persistence.SharedTransactions(persistence.ShareAlways)} {
 		atSite(t, 2, func(s *site) {
 			m := s.start(copyJob(), option).ready()
@@ -48,6 +50,7 @@ func TestASourceWithOnlyOutputsSurvivesExpiredOffsets(t *testing.T) {
 
 // Neither the late event nor the watermarks change a state.
 func TestExpiredOffsetsKeepTheTimeAndRepeatNoLateRecord(t *testing.T) {
+	tier.Long(t)
 	stores := func(string) []persistence.Option {
 		return []persistence.Option{persistence.LocalStore(store.Memory(1 << 20))}
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -45,6 +46,7 @@ func TestARecheckKeepsARowThatAnUpgradeConverts(t *testing.T) {
 }
 
 func TestAFieldThatReturnsAfterARollbackIsCheckedAgain(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		config := stream.Config{DeadLetters: true}
 		s.CreateTopic("amounts", 1, nil)
@@ -109,6 +111,7 @@ func TestALookupWithDeadLettersTreatsABadStoredRowAsMissing(t *testing.T) {
 }
 
 func TestARevisionRemovesABadRowThatADeployWithoutABackfillHasMet(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		config := stream.Config{DeadLetters: true}
 		taxed := func(revision int) func(draft) {

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -37,6 +38,7 @@ func storingJob[S any](inCollection bool, codec flow.Codec[S], field func(*S) *i
 }
 
 func TestTheAdvisedCodecVersionsKeepTheState(t *testing.T) {
+	tier.Long(t)
 	type first struct{ N, Unused int }
 	type smaller struct{ N int }
 	type renamed struct{ Count int }

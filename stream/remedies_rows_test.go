@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -16,6 +17,7 @@ import (
 func asNewJob(newTopics ...string) deploy { return deploy{job: "k", newTopics: newTopics} }
 
 func TestRemediesForASumBehindUpdatingWindows(t *testing.T) {
+	tier.Long(t)
 	const (
 		obstacle       = "because it forgets the rows of windows that take no more events"
 		notRecomputed  = "the results are not computed again, so they are right only if the codec's upgrade"
@@ -47,6 +49,7 @@ func TestRemediesForASumBehindUpdatingWindows(t *testing.T) {
 }
 
 func TestRemediesForASumOfABoundedRun(t *testing.T) {
+	tier.Long(t)
 	bounded := stream.Config{Bounded: true}
 	taxed := func(options ...stream.StepOption) func(draft) {
 		return func(d draft) { sumPrices[taxedAmount](d, priceOf, options...).ToTopic(d.topic("out")) }
@@ -73,6 +76,7 @@ func TestRemediesForASumOfABoundedRun(t *testing.T) {
 }
 
 func TestANewFieldOfASumInTwoDeploysIsBackfilledInTheSecond(t *testing.T) {
+	tier.Long(t)
 	taxed := func(codec flow.Codec[taxedAmount]) func(draft) {
 		return func(d draft) { sumPrices[taxedAmount](d, priceOf, stream.StateCodec(codec)).ToTopic(d.topic("out")) }
 	}
@@ -133,6 +137,7 @@ func writeGrossOfDays[A anyAmount](d draft, prices stream.Table[stream.WindowKey
 }
 
 func TestRemediesForAFieldThatTheStoredRowsLack(t *testing.T) {
+	tier.Long(t)
 	const (
 		lacking = "the rows that the step has stored lack the field; if its functions use it"
 		lost    = `the rows that step "gross" reads have gained field $.Tax, but it has stored only the fields that they had`
@@ -173,6 +178,7 @@ func TestRemediesForAFieldThatTheStoredRowsLack(t *testing.T) {
 }
 
 func TestRemediesInTheNoticesOfADeploy(t *testing.T) {
+	tier.Long(t)
 	onlyB := func(_, word string) (string, bool) { return word[:1], word[0] == 'b' }
 
 	testJobChanges(t, map[string]jobChange{
@@ -228,6 +234,7 @@ func (d draft) latestOfRows(changes stream.Stream[wordRow], topic string) {
 }
 
 func TestRemediesForAMapTableBeforeRowsAndLatest(t *testing.T) {
+	tier.Long(t)
 	plain := func(d draft) { d.latestOfRows(d.newest().Rows(), "out") }
 	mapped := deploy{
 		build:   func(d draft) { d.latestOfRows(stream.MapTable(d.newest(), onlyLong).Rows(), "out") },
@@ -244,6 +251,7 @@ func TestRemediesForAMapTableBeforeRowsAndLatest(t *testing.T) {
 }
 
 func TestRemediesForAConsumerThatWouldMissRows(t *testing.T) {
+	tier.Long(t)
 	const missed = "would miss the rows that step"
 	withRows := func(d draft) {
 		words := d.newest()
@@ -287,6 +295,7 @@ func TestRemediesForAConsumerThatWouldMissRows(t *testing.T) {
 }
 
 func TestRemediesForAChangedOutput(t *testing.T) {
+	tier.Long(t)
 	const newTopic = "undo the change, or write the table to a new topic, which gets all of its rows"
 	out := []string{"out"}
 	quotedKeys := stream.TableTopic[string, string]{KeyCodec: flow.JSON[string](1)}
@@ -308,6 +317,7 @@ func TestRemediesForAChangedOutput(t *testing.T) {
 }
 
 func TestRemediesForAReusedTableTopic(t *testing.T) {
+	tier.Long(t)
 	sum := []string{"sum"}
 	addDouble := func(sum int, word string, sign int) int { return sum + 2*sign*len(word) }
 	doubled := func(options ...stream.StepOption) func(draft) {

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/debezium"
 )
@@ -91,6 +92,7 @@ func (a *eitherAmount) UnmarshalJSON(data []byte) error {
 }
 
 func TestNewestWinsIsRefusedUntilTheTypeReadsEachFormOfItsTopic(t *testing.T) {
+	tier.Long(t)
 	rename := func(data []byte) ([]byte, error) {
 		return bytes.Replace(data, []byte(`"N"`), []byte(`"Total"`), 1), nil
 	}
@@ -109,6 +111,7 @@ func TestNewestWinsIsRefusedUntilTheTypeReadsEachFormOfItsTopic(t *testing.T) {
 }
 
 func TestAnIntegerBecomesAJSONNumberWithoutAnUpgrade(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		integers := pairsJob(stream.TableTopic[string, plainAmount]{}, plainAmount.get)
 		s.putRows(`k={"N":1}`, `m={"N":2}`)
@@ -124,6 +127,7 @@ func TestAnIntegerBecomesAJSONNumberWithoutAnUpgrade(t *testing.T) {
 }
 
 func TestTheRowTypeOfDebeziumChangesWithAnUpgrade(t *testing.T) {
+	tier.Long(t)
 	type first struct {
 		N    int
 		Note string
@@ -199,6 +203,7 @@ func sumAmountsOf[V any](step, output string, codec flow.Codec[V], amount func(V
 }
 
 func TestANewReaderOfATableWithUpgradesIsRefusedIfItsTopicHasRecords(t *testing.T) {
+	tier.Long(t)
 	rename := func(data []byte) ([]byte, error) {
 		return bytes.Replace(data, []byte(`"N"`), []byte(`"Total"`), 1), nil
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -271,6 +272,7 @@ func runIncident(t *testing.T, seed uint64, remedy func(*incident), want map[str
 var remedySeeds = flag.Uint64("remedy-seeds", 2, "the number of random jobs on which each remedy is tested")
 
 func TestRemediesWorkForRandomJobs(t *testing.T) {
+	tier.Long(t)
 	for seed := range *remedySeeds {
 		if seed > 0 && testing.Short() {
 			break

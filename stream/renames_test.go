@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -25,6 +26,7 @@ func asOfJob(job, step, fold string, removed ...string) *stream.Job {
 }
 
 func TestANewAsOfGetsItsRowsOrIsRefused(t *testing.T) {
+	tier.Long(t)
 	for remedy, j := range map[string]*stream.Job{
 		"keep the step's name":                   asOfJob("j", "first", ""),
 		"a new Fold that reads the topic itself": asOfJob("j", "second", "rows", "first", "source-clicks"),

@@ -195,6 +195,7 @@ func onLostState(choice persistence.Choice) []persistence.Option {
 }
 
 func TestAnOldBackupIsRefusedUntilItsRemedyIsFollowed(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 2, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
@@ -222,6 +223,7 @@ func TestAnOldBackupIsRefusedUntilItsRemedyIsFollowed(t *testing.T) {
 }
 
 func TestAJobWithAnOldBackupRunsUnderANewName(t *testing.T) {
+	tier.Long(t)
 	withRelay(t, readsLink, 2, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
@@ -235,6 +237,7 @@ func TestAJobWithAnOldBackupRunsUnderANewName(t *testing.T) {
 }
 
 func TestAnOldBackupIsRefusedWhateverTheGroupHas(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 1, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
@@ -257,6 +260,7 @@ func TestAnOldBackupIsRefusedWhateverTheGroupHas(t *testing.T) {
 }
 
 func TestOnePartitionThatIsBehindIsRefused(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 2, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
@@ -270,6 +274,7 @@ func TestOnePartitionThatIsBehindIsRefused(t *testing.T) {
 }
 
 func TestLostSnapshotsAreNotReplayedIntoALink(t *testing.T) {
+	tier.Long(t)
 	for _, keepsSome := range []bool{false, true} {
 		withRelay(t, readsLink, 2, func(r *relay) {
 			r.process("counted", 0, 1)
@@ -288,6 +293,7 @@ func TestLostSnapshotsAreNotReplayedIntoALink(t *testing.T) {
 }
 
 func TestAnOldBackupIsRefusedAfterThePurgeOfItsEvents(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 1, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
@@ -306,6 +312,7 @@ func TestAnOldBackupIsRefusedAfterThePurgeOfItsEvents(t *testing.T) {
 }
 
 func TestABackupOfRelease06IsComparedToo(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 2, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := fromRelease06(r.backup())
@@ -330,6 +337,7 @@ func TestABackupOfRelease06IsComparedToo(t *testing.T) {
 }
 
 func TestARestoreThatRepeatsNothingIsAccepted(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 1, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
@@ -358,6 +366,7 @@ func TestARestoreThatRepeatsNothingIsAccepted(t *testing.T) {
 }
 
 func TestARestoreOfAllStepsIsAccepted(t *testing.T) {
+	tier.Long(t)
 	forEachSender(t, 2, func(r *relay) {
 		r.process("counted", 0, 1)
 		r.process("counted", 1)

@@ -112,6 +112,7 @@ func TestThePreviousVersionUndoesADeployOfAnotherForm(t *testing.T) {
 }
 
 func TestARollbackPassesAJoinedRowThatAwaitsItsAnswer(t *testing.T) {
+	tier.Long(t)
 	job := func(version int) func(draft) {
 		return func(d draft) {
 			slowClicks := stream.MapTable(d.clicks(), func(_, word string) (string, bool) {
@@ -142,6 +143,7 @@ func TestARollbackPassesAJoinedRowThatAwaitsItsAnswer(t *testing.T) {
 }
 
 func TestAnotherFormReachesTheStoredRows(t *testing.T) {
+	tier.Long(t)
 	rename := func(data []byte) ([]byte, error) { return []byte(strings.Replace(string(data), "N", "Cents", 1)), nil }
 	renaming := flow.JSON[centsAmount](2, rename)
 	older := func(a centsAmount) ([]byte, error) { return fmt.Appendf(nil, `{"N":%d}`, a.Cents), nil }

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/pack"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -89,6 +90,7 @@ func sendThroughSource(t *testing.T, config stream.Config, partitions int32, asB
 }
 
 func TestRunsAndPacksChangeNothingThatASourceWrites(t *testing.T) {
+	tier.Long(t)
 	for _, partitions := range []int32{1, 2} {
 		for _, deadLetters := range []bool{false, true} {
 			want := sendThroughSource(t, stream.Config{Format: 1, DeadLetters: deadLetters}, partitions, false)

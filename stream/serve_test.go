@@ -126,6 +126,7 @@ func (s *site) writtenRows(topic string) map[string]string {
 }
 
 func TestServedTablesEqualTheWrittenOnes(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(2) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			atSite(t, 2, func(s *site) { compareServedKinds(s, rand.New(rand.NewPCG(seed, 0))) })
@@ -262,6 +263,7 @@ func servedKeyTypes() *servingJob {
 }
 
 func TestKeysOfServedTables(t *testing.T) {
+	tier.Long(t)
 	tier.NewestGo(t)
 	atSite(t, 2, func(s *site) {
 		g := s.serveOnTwo(servedKeyTypes)
@@ -315,6 +317,7 @@ func TestKeysOfServedTables(t *testing.T) {
 }
 
 func TestServingAStepThatReadsItsSource(t *testing.T) {
+	tier.Long(t)
 	for name, test := range map[string]struct {
 		producer      kgo.PartitionerHasher
 		coPartitioned bool
@@ -432,6 +435,7 @@ func repeat(interval time.Duration, do func()) (stop func()) {
 }
 
 func TestNoServedRowIsAbsentDuringARebalance(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	atSite(t, 2, func(s *site) {
 		g := &servingGroup{site: s}
@@ -492,6 +496,7 @@ func (h *servingHost) countRefusals(table string, want map[string]string) (refus
 }
 
 func TestARollingRestartAddsServe(t *testing.T) {
+	tier.Long(t)
 	newJob := func(serves bool) *servingJob {
 		j := newServingJob()
 		totals := stream.Total("totals", j.linked("visits"), addNumber)
@@ -697,6 +702,7 @@ func TestATableHasNoEntries(t *testing.T) {
 
 // Each list of a busy Top waits for a commit, so a page must not read them one after the other.
 func TestAPageOfABusyTopWaitsForFewCommits(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	const groups = 30
 	const commitTime = 250 * time.Millisecond

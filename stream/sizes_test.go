@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -54,6 +55,7 @@ func largeRecordJob() *stream.Job {
 }
 
 func TestInternalTopicsTakeWhatTheSourcesTake(t *testing.T) {
+	tier.Long(t)
 	d, err := largeRecordJob().Describe()
 	require.NoError(t, err)
 	acls := append(d.ACLs(), stream.ACL{Resource: "topic", Name: "visits", Operations: []string{"DescribeConfigs"}})

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -61,6 +62,7 @@ func (s *site) expectShares(members []*siteMember, want ...int) {
 }
 
 func TestTheStepsOfAJobSpreadOverItsMembers(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		steps                int
 		sources, others      int32 // the partitions of the source, and of each other step
@@ -102,6 +104,7 @@ func TestTheStepsOfAJobSpreadOverItsMembers(t *testing.T) {
 }
 
 func TestARestartedStaticMemberKeepsItsSteps(t *testing.T) {
+	tier.Long(t)
 	// Each step has an instance ID of its own, so the leaders cannot recognize a member by that.
 	job := func(instance int) *stream.Job {
 		return jobOfSteps(stream.Config{StepOptions: func(step string) []persistence.Option {
@@ -131,6 +134,7 @@ func TestARestartedStaticMemberKeepsItsSteps(t *testing.T) {
 }
 
 func TestTheStepsSpreadAfterADeployThatAddsAStepAndPartitions(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		extended := func() *stream.Job {
 			j := jobOfSteps(stream.Config{}, 5)
@@ -154,6 +158,7 @@ func TestTheStepsSpreadAfterADeployThatAddsAStepAndPartitions(t *testing.T) {
 }
 
 func TestAnUnevenJobIsReportedUnderServerSideAssignment(t *testing.T) {
+	tier.Long(t)
 	const warning = "the job's partitions are spread unevenly"
 	serverSide := persistence.Kafka(kgo.ServerSideBalancer())
 

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -260,6 +261,7 @@ func TestRowsFeedOnlyStepsThatNeedNoTime(t *testing.T) {
 }
 
 func TestALaterConsumerOfATableGetsAllRowsOrIsRefused(t *testing.T) {
+	tier.Long(t)
 	job := func(more func(topic, joined wordTable), removed ...string) *stream.Job {
 		j := stream.NewJob("j", stream.Config{Removed: removed})
 		topic := wordTableOf(j, "visits")
@@ -299,6 +301,7 @@ func TestALaterConsumerOfATableGetsAllRowsOrIsRefused(t *testing.T) {
 }
 
 func TestAKeyInTwoPartitionsOfATableStopsTheJob(t *testing.T) {
+	tier.Long(t)
 	for _, build := range []func(*stream.Job, wordTable){
 		func(j *stream.Job, in wordTable) {
 			stream.Lookup("s", stream.ByRecordKey(wordsOf(j, "clicks", 0)), in).To("out", nil, nil)
@@ -391,6 +394,7 @@ func lookupAs[V any](codec flow.Codec[V]) *stream.Job {
 }
 
 func TestStoredRowsFollowTheirType(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 1, func(s *site) {
 		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`{"A":1,"B":2}`)})
 		rename := func(data []byte) ([]byte, error) { return []byte(strings.ReplaceAll(string(data), "B", "C")), nil }

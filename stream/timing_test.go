@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
@@ -28,6 +29,7 @@ var updateTiming = flag.Bool("timing.update", false, "write testdata/timing.gold
 // Stored timers, snapshots and links depend on how each step treats time, so a change of this file can break a running job. It
 // lists each treatment once, and ends with a hash of which step has which.
 func TestTheTimeOfEachStepStaysTheSame(t *testing.T) {
+	tier.Long(t)
 	uses := map[string]int{}
 	assignment := sha256.New()
 	for _, plan := range allTimingPlans() {

@@ -9,11 +9,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 // A step that reads its source directly recognizes a replay by its tombstones. A step behind a link has a ledger instead.
 func TestAJobRepeatsNoEventOfAKeyWhoseTombstoneHasExpired(t *testing.T) {
+	tier.Long(t)
 	for name, hasLink := range map[string]bool{"direct": false, "behind a link": true} {
 		t.Run(name, func(t *testing.T) {
 			var isRepaired atomic.Bool

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -82,6 +83,7 @@ func (s *site) awaitOutputWith(word string) {
 }
 
 func TestAStateThatCannotBeReadStopsTheJobWithoutADeadLetter(t *testing.T) {
+	tier.Long(t)
 	test := func(name string, fail func() error) func(*testing.T) {
 		return func(t *testing.T) { atSite(t, 1, func(s *site) { s.meetUnreadableState(name, fail) }) }
 	}
@@ -116,6 +118,7 @@ func (s *site) meetUnreadableState(name string, fail func() error) {
 
 // The job has accepted such an event, and its window may close before a dead letter could be replayed.
 func TestAWaitingEventThatADeployCannotReadStopsTheJob(t *testing.T) {
+	tier.Long(t)
 	job := func(codec flow.Codec[string]) *stream.Job {
 		j := stream.NewJob("j", stream.Config{DeadLetters: true})
 		words := underOneKey(wordsOf(j, "visits", 0).WithCodec(codec))

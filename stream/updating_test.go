@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -226,6 +227,7 @@ func (s *site) awaitKeysWithState(step, want string) {
 }
 
 func TestADroppedWindowNeverStartsAgain(t *testing.T) {
+	tier.Long(t)
 	directAndLinked(t, func(t *testing.T, keyed keyFunc) {
 		atSiteWithEachFormat(t, 1, func(s *site, jobFormat int) {
 			config := withLocalStores(stream.Config{Format: jobFormat}, jobFormat == 2)
@@ -273,6 +275,7 @@ func TestAnEventCountsOnceInItsOpenHoppingWindows(t *testing.T) {
 }
 
 func TestUpdatingWindowsExpireBesideAnEmptyPartition(t *testing.T) {
+	tier.Long(t)
 	atSiteWithEachFormat(t, 2, func(s *site, jobFormat int) {
 		newJob := func() *stream.Job {
 			j := stream.NewJob("j", stream.Config{Format: jobFormat})
@@ -304,6 +307,7 @@ func TestUpdatingWindowsExpireBesideAnEmptyPartition(t *testing.T) {
 }
 
 func TestUpdatingWindowsWaitForASenderThatIsBehind(t *testing.T) {
+	tier.Long(t)
 	atSite(t, 2, func(s *site) {
 		released := make(chan struct{})
 		release := sync.OnceFunc(func() { close(released) })
@@ -354,6 +358,7 @@ func TestAnEventFromTheFutureDropsNoUpdatingWindow(t *testing.T) {
 
 // The lookup announces only the time of the slower partition, so the count cannot see that the other one is in the future.
 func TestAnEventFromTheFutureDropsNoUpdatingWindowBehindALookup(t *testing.T) {
+	tier.Long(t)
 	inEachJobFormat(t, 2, func(s *site, config stream.Config) {
 		j := stream.NewJob("j", config)
 		found := stream.Lookup("lookup", visitsByValue(j), clickTable(j))
@@ -374,6 +379,7 @@ func TestAnEventFromTheFutureDropsNoUpdatingWindowBehindALookup(t *testing.T) {
 }
 
 func TestABoundedRollUpCombinesUpdatesAndKeepsNoWindow(t *testing.T) {
+	tier.Long(t)
 	atSiteWithEachFormat(t, 2, func(s *site, jobFormat int) {
 		j := stream.NewJob("j", withLocalStores(stream.Config{Format: jobFormat, Bounded: true}, jobFormat == 1))
 		hours := stream.UpdatingCount("hours", throughLink(stream.From(j, "visits", noSettings)), window.Tumbling(time.Hour, 0))

@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -33,6 +34,7 @@ func (s *site) runUntilOutputs(j *stream.Job, want ...string) stream.Description
 }
 
 func TestAnEventIsLateIfAnEarlierOwnerMayHaveDeletedItsPartner(t *testing.T) {
+	tier.Long(t)
 	job := func(source stream.Source[string]) *stream.Job {
 		j := stream.NewJob("j", stream.Config{})
 		visits := stream.By(stream.From(j, "visits", source), firstLetter)
@@ -70,6 +72,7 @@ func TestAnEventIsLateIfAnEarlierOwnerMayHaveDeletedItsPartner(t *testing.T) {
 }
 
 func TestAnEventIsLateIfAnEarlierOwnerMayHaveClosedItsSession(t *testing.T) {
+	tier.Long(t)
 	job := func(source stream.Source[string]) *stream.Job {
 		j := stream.NewJob("j", stream.Config{})
 		visits := stream.By(stream.From(j, "visits", source), firstLetter)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -65,6 +66,7 @@ func TestTheTestDriverEndsOnlyTheDefaultWaitWithEachCall(t *testing.T) {
 }
 
 func TestSettleIncludesTheDefaultWait(t *testing.T) {
+	tier.Long(t)
 	for name, source := range map[string]stream.Source[string]{"default": noSettings, "Wait": shortWait, "IdleTimeout": waitAndIdle} {
 		for kind, addStep := range minuteSteps {
 			t.Run(name+"/"+kind, func(t *testing.T) {
@@ -119,6 +121,7 @@ func TestATakeoverNeitherForgetsNorRepeatsTheDefaultWait(t *testing.T) {
 }
 
 func TestExpiredOffsetsDoNotRepeatTheDefaultWait(t *testing.T) {
+	tier.Long(t)
 	directAndLinked(t, func(t *testing.T, keyed keyFunc) {
 		atSite(t, 1, func(s *site) {
 			s.visit("a1 a60")
@@ -194,6 +197,7 @@ func TestAQuietPartitionIsWaitedForBeyondTheDefaultWait(t *testing.T) {
 }
 
 func TestAFoldOfOneSourceDoesNotShareTheWaitOfAWindow(t *testing.T) {
+	tier.Long(t)
 	type words = stream.Stream[string]
 	total := func(in stream.Keyed[string, string], options ...stream.StepOption) words {
 		totals := stream.Fold("total", in, concatenate, nil, options...)
@@ -263,6 +267,7 @@ func TestAWindowDoesNotWaitForTheRangeOfAnInnerJoin(t *testing.T) {
 }
 
 func TestATimestampInTheFutureClosesWindowsUnlessWaitIsSet(t *testing.T) {
+	tier.Long(t)
 	directAndLinked(t, func(t *testing.T, keyed keyFunc) {
 		const script = "a1 f7000 a2 a70" // the wall clock is at 3600
 		atSite(t, 1, func(s *site) {
@@ -286,6 +291,7 @@ func TestATimestampInTheFutureClosesWindowsUnlessWaitIsSet(t *testing.T) {
 }
 
 func TestChangingBetweenWaitGraceAndTheDefaultReopensNoWindow(t *testing.T) {
+	tier.Long(t)
 	settings := map[string]stream.Source[string]{"default": noSettings, "Wait": {Wait: 20 * time.Second}, "Grace": {Grace: 10 * time.Second}}
 	// The first setting determines the stored layout. Together, the series have each change.
 	for _, series := range []string{"default Wait Grace default", "Grace Wait default Grace"} {
@@ -356,6 +362,7 @@ func TestLongWaitsAreLoggedAtTheStart(t *testing.T) {
 }
 
 func TestWindowsCloseOnABusyPartitionWhoseTimeStands(t *testing.T) {
+	tier.Long(t)
 	for last, source := range map[string]stream.Source[string]{"a60": noSettings, "a120": waitAndIdle} {
 		atSite(t, 1, func(s *site) {
 			j := stream.NewJob("j", stream.Config{})
@@ -392,6 +399,7 @@ func TestTheDefaultWaitKeepsTheOrderOfATotalThatIsATable(t *testing.T) {
 }
 
 func TestAFastClockInABacklogMakesNoEventLate(t *testing.T) {
+	tier.Long(t)
 	source := stream.Source[string]{Wait: time.Minute, IdleTimeout: time.Minute}
 	for _, script := range []string{"a1 f400 a20 f420 a50 f450 a70", "f400 f420 a1 a20 f450 a50 a70"} {
 		directAndLinked(t, func(t *testing.T, keyed keyFunc) {

@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/debezium"
 )
@@ -80,6 +81,7 @@ func TestAWidenedPrimaryKeyStaysInItsPartitionWithTheGuidesSettings(t *testing.T
 }
 
 func TestAJobFollowsMovedKeysOfDebeziumAfterTheRemedy(t *testing.T) {
+	tier.Long(t)
 	for name, moved := range map[string]keyFormat{"a wider column": keyWithSchema("int64"), "no schema": keyWithoutSchema} {
 		t.Run(name, func(t *testing.T) {
 			atSite(t, 3, func(s *site) {

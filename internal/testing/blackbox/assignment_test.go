@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func partitionsServedBy(members ...*kit.Member) (served []int32) {
@@ -45,6 +46,7 @@ func (e joinEnv) startMixed(balancer kgo.Opt) (members []*kit.Member) {
 }
 
 func TestRangeServesThePrimaryInputWhileAnInputIsAdded(t *testing.T) {
+	tier.Long(t)
 	withJoin(t, 6, func(t *testing.T, e joinEnv) {
 		members := e.startMixed(kgo.Balancers(kgo.RangeBalancer()))
 		require.ElementsMatch(t, []int32{0, 1, 2, 3, 4, 5}, partitionsServedBy(members...))
@@ -55,6 +57,7 @@ func TestRangeServesThePrimaryInputWhileAnInputIsAdded(t *testing.T) {
 }
 
 func TestAMemberIsNotReadyWhileTheBrokerSplitsItsInputs(t *testing.T) {
+	tier.Long(t)
 	withJoin(t, 6, func(t *testing.T, e joinEnv) {
 		members := e.startMixed(kgo.ServerSideBalancer())
 		all := partitionsServedBy(members...)

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // backlogRun has a backlog in partition 0. Partition 1 is on the same broker.
@@ -117,6 +118,7 @@ func TestALargeAbortedTransactionIsSkippedWithoutRepeatedBackoffs(t *testing.T) 
 
 // The budget leaves room for both partitions in a response, because kfake, unlike Kafka, does not let them take turns.
 func TestABacklogDelaysAnotherPartitionByAtMostTwoPolls(t *testing.T) {
+	tier.Long(t)
 	for _, millis := range []time.Duration{20, 40, 80, 400} {
 		_, latency := backlogRun{perBatch: millis * time.Millisecond, budget: 1 << 20, trickle: true}.run(t)
 		require.LessOrEqual(t, latency, 501*time.Millisecond) // timestamps are rounded down

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 const (
@@ -30,6 +31,7 @@ const (
 
 // A member's work resumes after the loss of a broker that has one role, and after its return to that role.
 func TestAMemberFollowsEachRoleOfALostBroker(t *testing.T) {
+	tier.Long(t)
 	losses := []struct {
 		name        string
 		state       kit.BrokerState

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 const limitSettings = "max.connections.per.ip, max.connections and max.connection.creation.rate"
@@ -61,6 +62,7 @@ func (l *connectionLimit) dialer(c *sickCluster, limited string, turnAway func()
 }
 
 func TestAllClientsBackOffFromALimitOnConnections(t *testing.T) {
+	tier.Long(t)
 	for name, turnAway := range turnAways {
 		t.Run(name, func(t *testing.T) {
 			inSickCluster(t, func(c *sickCluster) {

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests diagnose faults that only an in-process cluster can inject: missing and unusual responses.
@@ -65,6 +66,7 @@ func leaderless(w *kit.Env, c *kfake.Cluster) {
 }
 
 func TestRecoveryNamesATransactionThatNoCoordinatorKnows(t *testing.T) {
+	tier.Long(t)
 	w, c := realTimeEnv(t, scenario.HangingPartitions())
 	hideTransactions(c)
 	scenario.HangingEndings(scenario.On(w), func(partition int32) {

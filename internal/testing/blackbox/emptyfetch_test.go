@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // recoverWithEmptyFetches recovers 5 keys, which takes several fetches. A fetch for which empty returns true gets the
@@ -67,6 +68,7 @@ func TestRecoveryIsCompleteDespiteEmptyFetches(t *testing.T) {
 }
 
 func TestRecoveryFailsIfFetchesStayEmpty(t *testing.T) {
+	tier.Long(t)
 	for _, from := range []int64{0, 4} {
 		_, err := recoverWithEmptyFetches(t, func(offset int64) bool { return offset >= from })
 		var stalled *persistence.RecoveryStalledError

@@ -24,6 +24,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // fencedStore is another system with the results of one partition, fenced as the comment of RunFrom describes.
@@ -254,6 +255,7 @@ func awaitReadyAndStop(w *kit.Env, m *loadingMember) {
 }
 
 func TestRunFromFailsIfTheInputLacksAStoredPosition(t *testing.T) {
+	tier.Long(t)
 	for mismatch, damage := range map[persistence.Mismatch]func(w *kit.Env, at *persistence.Position){
 		persistence.OffsetBelowInput: func(w *kit.Env, at *persistence.Position) { w.DeleteRecords(at.Topic, 0, 2); at.Offset = 1 },
 		persistence.OffsetAboveInput: func(_ *kit.Env, at *persistence.Position) { at.Offset = 4 },

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests inject error responses, which needs an in-process cluster.
@@ -136,6 +137,7 @@ func TestRunEndsWhenTheCoordinatorKeepsRejectingTheGeneration(t *testing.T) {
 // A batch writes a snapshot and outputs to four partitions, and Produce fails for one of them. For every
 // error and partition, the batch is visible exactly once or not at all.
 func TestABatchIsAtomicUnderEveryProduceError(t *testing.T) {
+	tier.Long(t)
 	const once, always = 1, -1
 	cases := []struct {
 		err   *kerr.Error
@@ -200,6 +202,7 @@ func TestABatchIsAtomicUnderEveryProduceError(t *testing.T) {
 // The transaction coordinator may respond to any request that it is busy, loading or not the coordinator.
 // A write retries those errors.
 func TestAWriteRetriesABusyCoordinator(t *testing.T) {
+	tier.Long(t)
 	for version := range 3 {
 		keys := []kmsg.Key{kmsg.TxnOffsetCommit, kmsg.EndTxn}
 		if version < 2 {
@@ -371,6 +374,7 @@ func TestPartitionsAreLostAfterAHeartbeatMembershipError(t *testing.T) {
 
 // A fenced partition is not reacquired during a revocation, under any protocol.
 func TestAFencedPartitionIsNotReacquiredDuringARevocation(t *testing.T) {
+	tier.Long(t)
 	for name, kafka := range scenario.Protocols() {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, 8, func(w *kit.Env, c *kfake.Cluster) {
@@ -384,6 +388,7 @@ func TestAFencedPartitionIsNotReacquiredDuringARevocation(t *testing.T) {
 
 // A member with a fenced partition does not fail while it waits minutes for its assignment.
 func TestAFencedOwnerWaitsForItsAssignment(t *testing.T) {
+	tier.Long(t)
 	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		scenario.BecameEager.ReacquireWhile(scenario.On(w), func(*kit.Owner) { time.Sleep(3 * time.Minute) })
 	})
@@ -392,6 +397,7 @@ func TestAFencedOwnerWaitsForItsAssignment(t *testing.T) {
 // A member with a fenced partition does not fail while its JoinGroup is blocked, even beyond the session
 // timeout.
 func TestAFencedOwnerSurvivesABlockedJoinGroup(t *testing.T) {
+	tier.Long(t)
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		n := w.NewNetwork()
 		a := w.StartKafka(false, []kgo.Opt{n.Opt()})

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // fetchCounter counts the fetch responses that carry records, and their bytes.
@@ -63,6 +64,7 @@ func readBacklog(t *testing.T, mebibytes int, opts ...kgo.Opt) (fetches *fetchCo
 }
 
 func TestABacklogIsFetchedOnceAndInFewRoundTrips(t *testing.T) {
+	tier.Long(t)
 	const mebibytes = 64
 	fetches, largestPoll := readBacklog(t, mebibytes)
 	require.LessOrEqual(t, fetches.responses.Load(), int64(4+mebibytes/8))

@@ -263,6 +263,7 @@ func TestAFailedRunIsNotAlive(t *testing.T) {
 // A handler that stops polling while records wait is reported once. The member is not alive until the
 // handler polls again.
 func TestAStuckHandlerIsReported(t *testing.T) {
+	tier.Long(t)
 	healthTest(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		w.Put("a", "1")

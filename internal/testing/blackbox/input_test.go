@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // A fetch error that occurs only a few times is retried.
@@ -46,6 +47,7 @@ func TestATransientFetchErrorIsRetried(t *testing.T) {
 
 // A transient error never ends Run, but the partition is not ready while it cannot be read.
 func TestAnInputThatCannotBeReadForLongIsNotServed(t *testing.T) {
+	tier.Long(t)
 	for _, err := range []*kerr.Error{kerr.UnknownServerError, kerr.NotLeaderForPartition} {
 		t.Run(err.Message, func(t *testing.T) {
 			inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {
@@ -74,6 +76,7 @@ func TestAnInputThatCannotBeReadForLongIsNotServed(t *testing.T) {
 // A stopped broker sends no responses. Either its partitions have no leader, or only this member cannot
 // reach it.
 func TestAnInputWhoseLeaderIsGoneIsNotServed(t *testing.T) {
+	tier.Long(t)
 	for name, dialDelay := range map[string]time.Duration{"ForAll": 0, "ForThisMember": 0, "DialTimesOut": 10*time.Second + time.Millisecond, "DialTimesOutSlowly": 21 * time.Second} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // joinTable is the secondary input. Its name sorts after that of the primary input.
@@ -80,6 +81,7 @@ func TestJoinWaitsForCommittedRecordsOnASlowLink(t *testing.T) {
 
 // The primary input fills its buffer and is paused while it waits, and is resumed afterwards.
 func TestJoinWaitsThroughEmptyFetchesUnderBackpressure(t *testing.T) {
+	tier.Long(t)
 	withJoin(t, 1, func(t *testing.T, e joinEnv) {
 		e.write(joinTable, 2, 1, 2*time.Hour)
 		e.write(e.Input, 44, 900_000, time.Hour)

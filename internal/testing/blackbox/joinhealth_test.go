@@ -10,9 +10,11 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestJoinReportsAnOpenTransactionAndEachExpiry(t *testing.T) {
+	tier.Long(t)
 	withJoin(t, 1, func(t *testing.T, e joinEnv) {
 		log, expired := e.LogRecorder(), make(chan persistence.MergeWaitInfo, 10)
 		m := e.start(persistence.MergeWait(40*time.Second), persistence.Logger(log.Logger()),

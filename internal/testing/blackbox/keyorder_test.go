@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // orderTest runs test with and without a local store, on one polled record for each of the keys.
@@ -138,6 +139,7 @@ func TestARecordThatALiteralHasOvertakenFails(t *testing.T) {
 }
 
 func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
+	tier.Long(t)
 	value := []byte("v")
 	for name, program := range map[string]func(p poller, r []*kgo.Record) []error{
 		"several writes from one Recover": func(p poller, r []*kgo.Record) []error {

@@ -340,6 +340,7 @@ func (c *sickCluster) requireNoRepeatsWithinAMinute() {
 
 // The job has two steps with two partitions each.
 func TestAnOutageRepeatsNoWarningWithinAMinute(t *testing.T) {
+	tier.Long(t)
 	for name, begin := range map[string]func(*sickCluster) (heal func()){
 		"coordinators load": partialOutages["the transaction coordinator is loading"],
 		"too few replicas":  partialOutages["too few replicas"],

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests change the leader during a recovery. The new leader's log may have been truncated and have
@@ -212,6 +213,7 @@ func TestAFailedLeaderEpochLookupIsRetried(t *testing.T) {
 
 // No records are delivered from a leader that has not confirmed the epoch's end.
 func TestALeaderEpochLookupThatKeepsFailingIsAStall(t *testing.T) {
+	tier.Long(t)
 	l := &leaderChange{T: t, moves: 1, epochEnd: func(*leaderChange, int) (int64, *kerr.Error) { return -1, kerr.UnknownServerError }}
 	l.run()
 	d := l.requireStalled()

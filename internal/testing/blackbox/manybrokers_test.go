@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests count round trips in virtual time, where only the network takes time. kfake's coordinator is
@@ -52,6 +53,7 @@ func (w wideCluster) spread(topic string, partitions int32) {
 func (w wideCluster) distant() kgo.Opt { return w.Distant(wideRoundTrip) }
 
 func TestRoundTripsDoNotGrowWithBrokers(t *testing.T) {
+	tier.Long(t)
 	sizes := []int{1, 2, 6, 24}
 	if testing.Short() {
 		sizes = sizes[:2]

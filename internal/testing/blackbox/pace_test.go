@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // pacedService copies the events of a module to the topic out.
@@ -118,6 +119,7 @@ func (m *pacedMember) requireAllCommitted() {
 }
 
 func TestTransactionIntervalPacesSteadyTrafficOnly(t *testing.T) {
+	tier.Long(t)
 	const interval = 200 * time.Millisecond
 	for name, service := range pacedServices {
 		t.Run(name, func(t *testing.T) {
@@ -141,6 +143,7 @@ func TestTransactionIntervalPacesSteadyTrafficOnly(t *testing.T) {
 }
 
 func TestByDefaultOnlyFlowsAndTransformsArePaced(t *testing.T) {
+	tier.Long(t)
 	for name, transactions := range map[string]int{"flow": 25, "transform": 25, "Submit": 50} {
 		t.Run(name, func(t *testing.T) {
 			withPacedMember(t, pacedServices[name], nil, func(m *pacedMember) {

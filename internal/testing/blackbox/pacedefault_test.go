@@ -77,6 +77,7 @@ func TestTheDefaultPaceLimitsHeavyTrafficAndKeepsTheLatencyOfLightTraffic(t *tes
 }
 
 func TestTheDefaultPaceDoesNotSlowABacklog(t *testing.T) {
+	tier.Long(t)
 	const eventsPerPartition, maxInFlight = 1500, 20
 	services := map[string]pacedService{
 		"flow": func(ctx context.Context, m *persistence.Module, out string) error {

@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 const (
@@ -126,6 +127,7 @@ func (p *pool) billUnlessContained(r *kgo.Record) []persistence.Snapshot {
 }
 
 func TestAPoolThatFindsAStateThroughAnother(t *testing.T) {
+	tier.Long(t)
 	const events = "slow ann=charge ann=close"
 	const twoInputs = "other:slow other:ann=charge ann=close"
 	want := map[string]string{"invoice/ann": "1", "open/ann": "1"}
@@ -203,6 +205,7 @@ func poolSubscriptions(key string, writesUnchanged bool) poolProgram {
 }
 
 func TestAPoolThatIgnoresARecordOfAnotherInput(t *testing.T) {
+	tier.Long(t)
 	for key, events := range map[string]string{
 		"ann":       "other:slow other:ann=cancel ann=subscribed",
 		"state/ann": "slow ann=cancel other:ann=subscribed",
@@ -249,6 +252,7 @@ func TestAWriteDoesNotCoverABufferedRecordOfAnotherInput(t *testing.T) {
 }
 
 func TestAPoolThatSharesAState(t *testing.T) {
+	tier.Long(t)
 	total := func(p *pool, r *kgo.Record) []persistence.Snapshot { return p.countIn(r, "total") }
 
 	poolTest(t, "fails with both keys", "ann bob", func(t *testing.T, p *pool, r []*kgo.Record) {

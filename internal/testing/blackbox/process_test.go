@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestProcessPassesAKeyInOrderAndOtherRecordsAtOnce(t *testing.T) {
@@ -239,6 +240,7 @@ func TestASlowKeyTakesOnlyOneOfTheCalls(t *testing.T) {
 }
 
 func TestASickPartitionLeavesCallsToTheOthers(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		const limit = 10
 		var healthy callLog
@@ -276,6 +278,7 @@ func TestASickPartitionLeavesCallsToTheOthers(t *testing.T) {
 }
 
 func TestProcessKeepsTheRecordsOfAllPartitionsWithinTheBudget(t *testing.T) {
+	tier.Long(t)
 	const partitions, budgetBytes, records, recordBytes = 16, 4 << 20, 400, 4 << 10
 	processTest(t, partitions, func(t *testing.T, w *kit.Env) {
 		producer := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(16<<10), kgo.ProducerBatchCompression(kgo.NoCompression()))

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func countBySubmit(m *persistence.Module, r *kgo.Record) error {
@@ -21,6 +22,7 @@ func countBySubmit(m *persistence.Module, r *kgo.Record) error {
 }
 
 func TestAKeyThatHoldsItsPartitionBackInWriteIsNamedWithinAMinute(t *testing.T) {
+	tier.Long(t)
 	const records = 80
 	for name, c := range map[string]struct {
 		keys           string
@@ -62,6 +64,7 @@ func TestAKeyThatHoldsItsPartitionBackInWriteIsNamedWithinAMinute(t *testing.T) 
 
 // Time is virtual, so any pause between two calls is a wait for a timer.
 func TestAHotKeyThatSubmitsNeverWaitsForACommitInABacklog(t *testing.T) {
+	tier.Long(t)
 	const records = 20_000
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, strings.Repeat("busy ", records))

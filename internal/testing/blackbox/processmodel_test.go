@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -82,6 +83,7 @@ func (p *actionProgram) process(m *persistence.Module, r *kgo.Record) error {
 
 // Members of a random function fail, stop, join and lose their connections. Each key's outputs must be those of a sequential run.
 func TestRandomRunsOfProcessAgreeWithASequentialRun(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(20) {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			processTest(t, 2, func(t *testing.T, w *kit.Env) { runRandomActions(t, w, rand.New(rand.NewPCG(seed, 0))) })

@@ -33,6 +33,7 @@ var (
 // Each record has a random script of reads and writes. Members process one partition in turn, and stop, crash or lose responses.
 // A seed fixes the program and the faults, but not the scheduling of goroutines, so use -count to repeat a failure.
 func TestRandomProgramsOfProcessAreExactlyOnce(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 
 	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates} {

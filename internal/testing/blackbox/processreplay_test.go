@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // failAtFirstRecord runs a member whose call for offset 0 fails after the other records have had their time. The committed
@@ -50,6 +51,7 @@ func offsetOutput(r *kgo.Record) []*kgo.Record {
 }
 
 func TestAReplayCountsOnceWithoutContains(t *testing.T) {
+	tier.Long(t)
 	for name, next := range map[string]func(state persistence.Snapshot, r *kgo.Record) persistence.Snapshot{
 		"Update": func(state persistence.Snapshot, r *kgo.Record) persistence.Snapshot {
 			return state.Update(r, plusOne(state))

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // This file tests functions of Process that use other states than the one with their record's key.
@@ -215,6 +216,7 @@ func TestFlushedOutputsAreNotRepeated(t *testing.T) {
 
 // Each record counts in the states that its value names. The first record is overtaken, and processed only by the second owner.
 func TestAnOvertakenRecordStillUpdatesASharedState(t *testing.T) {
+	tier.Long(t)
 	for name, commands := range map[string][]string{
 		"a total":                        {"a a s", "b b s"},
 		"its own state":                  {"s s", "b b s"},
@@ -316,6 +318,7 @@ func TestAWriteOutsideACallCannotOverwriteANewerState(t *testing.T) {
 
 // Every second record waits for the first one, which gives the longest possible progress list.
 func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
+	tier.Long(t)
 	const pairs = 5500
 	for name, c := range map[string]struct {
 		prefixFrom           int64 // the offset from which the records use a prefix

@@ -228,6 +228,7 @@ func TestJoinIsUnreadyOnlyIfPartitionersDiffer(t *testing.T) {
 }
 
 func TestNoFalsePartitionerAlarm(t *testing.T) {
+	tier.Long(t)
 	for name, setup := range map[string]func(*queryService) kgo.PartitionerHasher{
 		"records from before partitions were added": func(*queryService) kgo.PartitionerHasher {
 			return func(key []byte, _ int) int { return persistence.Murmur2(key, 2) }

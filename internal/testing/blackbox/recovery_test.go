@@ -129,6 +129,7 @@ func TestRecoveryOverACompactionGap(t *testing.T) {
 // The log ends below the recovery's target, which only a truncation can cause. However the broker
 // responds, the recovery must fail instead of hanging or resetting its position.
 func TestRecoveryFailsWhenTheLogEndsBelowItsTarget(t *testing.T) {
+	tier.Long(t)
 	const limit = 3 * time.Minute
 	for name, c := range map[string]struct {
 		fault *kerr.Error
@@ -179,6 +180,7 @@ func TestRecoveryFailsWhenTheLogEndsBelowItsTarget(t *testing.T) {
 // A deposed leader reports an outdated log end. The takeover has seen a higher one, so the recovery must
 // either read up to that or report a truncation.
 func TestRecoveryDoesNotEndBelowTheLogEndOfItsTakeover(t *testing.T) {
+	tier.Long(t)
 	const limit = 3 * time.Minute
 	for name, temporary := range map[string]bool{"temporarily": true, "permanently": false} {
 		t.Run(name, func(t *testing.T) {
@@ -277,6 +279,7 @@ func TestAnOwnersRecoveryFailsIfTheTopicWasRecreated(t *testing.T) {
 // Transient fetch errors are retried from the same position, so every record is delivered once and in
 // order.
 func TestRecoveryRetriesTransientFetchErrors(t *testing.T) {
+	tier.Long(t)
 	for _, err := range []*kerr.Error{
 		kerr.OffsetOutOfRange, kerr.NotLeaderForPartition, kerr.FencedLeaderEpoch, kerr.UnknownTopicOrPartition, kerr.UnknownTopicID,
 		kerr.LeaderNotAvailable, kerr.OffsetNotAvailable, kerr.KafkaStorageError, kerr.RequestTimedOut, kerr.UnknownServerError,
@@ -357,6 +360,7 @@ func TestRecoveryTimesOutListingTheInputsEnd(t *testing.T) {
 }
 
 func TestRecoveryContinuesWithTheNewLeader(t *testing.T) {
+	tier.Long(t)
 	w, c := realTimeEnv(t, 1)
 	w.Seed()
 	w.PutLarge(24)
@@ -436,6 +440,7 @@ func TestSlowRecoveryProgressIsNotAStall(t *testing.T) {
 // The callback takes ten times the stall timeout for each record, while several fetches wait. That time
 // does not count, so a fetch that fails once can still be retried.
 func TestASlowRecoveryCallbackIsNotAStall(t *testing.T) {
+	tier.Long(t)
 	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		w.PutLarge(24)
@@ -464,6 +469,7 @@ func TestASlowRecoveryCallbackIsNotAStall(t *testing.T) {
 
 // The error reports the stall even if lookups fail during its diagnosis.
 func TestAFailingLookUpDoesNotHideAStall(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		keys   []kmsg.Key
 		silent bool // no answer at all
@@ -795,6 +801,7 @@ func seeded(t *testing.T, flag string, seed uint64) *rand.Rand {
 // prefix is deleted, and the last transactions end during the recovery. The recovered state must equal the
 // model's.
 func TestRecoveryOfARandomHistoryAgreesWithAModel(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	rng := seeded(t, "model.seed", *modelSeed)
 	w, c := realTimeEnv(t, 1)

@@ -20,6 +20,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // Runs the scenarios on in-process clusters. Below transaction.version 2 it runs one half, and package
 // integration runs the other on real Kafka.
 func TestScenariosInProcess(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	for version, scenarios := range map[int][]scenario.Scenario{0: scenario.Half(0), 2: scenario.All()} {
 		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {

@@ -18,11 +18,13 @@ import (
 	"github.com/kafkafence/persistence/internal/state/extension"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // The broker does not answer a request of one step, on a connection that another step has used before.
 // Closing the first step closes that connection.
 func TestAStepOutlivesAnotherThatClosesDuringARequest(t *testing.T) {
+	tier.Long(t)
 	for _, version := range []int{1, 2} {
 		for _, key := range []kmsg.Key{kmsg.TxnOffsetCommit, kmsg.Produce, kmsg.EndTxn} {
 			t.Run(fmt.Sprintf("version %d/%s", version, key.Name()), func(t *testing.T) {

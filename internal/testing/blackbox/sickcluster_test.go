@@ -27,6 +27,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/status"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
@@ -46,6 +47,7 @@ var partialOutages = map[string]func(*sickCluster) (heal func()){
 }
 
 func TestAServiceOutlivesAPartialOutage(t *testing.T) {
+	tier.Long(t)
 	for fault, begin := range partialOutages {
 		for name, service := range copyingServices {
 			if testing.Short() && name != "Apply" {
@@ -72,6 +74,7 @@ func TestAServiceOutlivesAPartialOutage(t *testing.T) {
 }
 
 func TestAJobOutlivesAPartialOutage(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s, member := c.startJob(stream.Config{})
 		c.feed(10 * time.Second)
@@ -110,6 +113,7 @@ func TestALeaderThatIsDownDelaysOnlyTheTakeoverOfItsPartition(t *testing.T) {
 
 // Each takeover in a long outage succeeds in its first steps, and the next request can take long to fail.
 func TestAnOutageStaysReportedAcrossTakeovers(t *testing.T) {
+	tier.Long(t)
 	write := func(c *sickCluster, _ *runningService) { c.Produce(1, "last") }
 	rebalance := func(c *sickCluster, s *runningService) {
 		require.NoError(c, c.fake.MoveTopicPartition(c.State, 1, c.sick))
@@ -146,6 +150,7 @@ func TestAnOutageStaysReportedAcrossTakeovers(t *testing.T) {
 
 // The loop is sequential, so it would serve no partition if it kept waiting for the writes of the sick one.
 func TestAnOutageIsReportedWhileOtherPartitionsGoOn(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s := c.start(copyingServices["Apply"])
 		c.feed(10 * time.Second)
@@ -207,6 +212,7 @@ func TestAWriteThatTimesOutEndsItsOwnershipAndNamesTheCause(t *testing.T) {
 }
 
 func TestAStartWaitsForAnOutage(t *testing.T) {
+	tier.Long(t)
 	faults := map[string]func(*sickCluster) func(){
 		"the topics have no leader": func(c *sickCluster) func() { return c.answer(kerr.LeaderNotAvailable, c.State, kmsg.Metadata) },
 		"the snapshots' leader is down": func(c *sickCluster) func() {
@@ -251,6 +257,7 @@ func TestAStartWaitsForAnOutage(t *testing.T) {
 }
 
 func TestAStartWithoutAnyAnswerWaitsOnlyWithOutageTimeout(t *testing.T) {
+	tier.Long(t)
 	starts := map[string]func(*sickCluster, ...persistence.Option) *runningService{
 		"module": func(c *sickCluster, opts ...persistence.Option) *runningService {
 			return c.start(copyingServices["flow"], opts...)
@@ -300,6 +307,7 @@ func TestAStartFailsAtOnceIfOnlyTheSeedAnswers(t *testing.T) {
 }
 
 func TestOutageTimeoutEndsRun(t *testing.T) {
+	tier.Long(t)
 	faults := map[string]func(*sickCluster) func(){
 		"too few replicas":     partialOutages["too few replicas"],
 		"a leader is down":     partialOutages["a leader is down"],
@@ -329,6 +337,7 @@ func TestOutageTimeoutEndsRun(t *testing.T) {
 
 // Each takeover of a step commits a position, which succeeds although the output is still unavailable.
 func TestOutageTimeoutEndsAJob(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s, _ := c.startJob(stream.Config{}, persistence.OutageTimeout(150*time.Second))
 		c.feed(10 * time.Second)
@@ -343,6 +352,7 @@ func TestOutageTimeoutEndsAJob(t *testing.T) {
 
 // A takeover does not fence its own member's shared producer, so it sees only that the offset commit stays pending.
 func TestATakeoverWaitsForTheCoordinatorOfItsSharedProducer(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s := c.start(copyingServices["flow"], persistence.SharedTransactions(persistence.ShareAlways))
 		c.feed(30 * time.Second)
@@ -375,6 +385,7 @@ func namesSharedProducer(request kmsg.Request) bool {
 }
 
 func TestSeparateOutagesDoNotAddUp(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s := c.start(copyingServices["flow"], persistence.OutageTimeout(100*time.Second))
 		c.feed(10 * time.Second)
@@ -388,6 +399,7 @@ func TestSeparateOutagesDoNotAddUp(t *testing.T) {
 }
 
 func TestABoundedRunEndsAfterAnOutageOfTenMinutes(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		c.feed(10 * time.Second)
 		defer c.setBrokers(kit.Killed, c.sick)()
@@ -422,6 +434,7 @@ func TestALastingErrorAfterAnOutageEndsRun(t *testing.T) {
 
 // A job's takeover reads the definition, and must retry that like the module's own requests.
 func TestAJobsTakeoverSurvivesServerErrors(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s, member := c.startJob(stream.Config{})
 		c.feed(10 * time.Second)
@@ -477,6 +490,7 @@ func (c *sickCluster) limitProduceRate(bytesPerSecond int) {
 }
 
 func TestABacklogGetsThroughAQuota(t *testing.T) {
+	tier.Long(t)
 	const (
 		events     = 1000 // in each partition
 		eventBytes = 10_000
@@ -522,6 +536,7 @@ func TestABacklogGetsThroughAQuota(t *testing.T) {
 
 // The first start creates the topics in several attempts, and the outage comes between two of them.
 func TestAJobsFirstStartOutlivesAnOutage(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		heal := c.answer(kerr.OffsetNotAvailable, "", kmsg.ListOffsets)
 		s, _ := c.startJob(stream.Config{})
@@ -542,6 +557,7 @@ func TestAJobsStartNamesAnUnreachableBroker(t *testing.T) {
 }
 
 func TestOneBrokersInvalidCertificateIsAnOutageOfThatBroker(t *testing.T) {
+	tier.Long(t)
 	for name, healthyFor := range map[string]time.Duration{"while running": 10 * time.Second, "from the start": 0} {
 		t.Run(name, func(t *testing.T) {
 			inSickCluster(t, func(c *sickCluster) {
@@ -588,6 +604,7 @@ func TestACertificateThatBecomesInvalidIsNamed(t *testing.T) {
 
 // A broker that has just restarted can lack the input in its metadata, and kgo reports the same if it cannot look up a topic ID.
 func TestAServiceOutlivesACoordinatorThatDoesNotKnowItsInput(t *testing.T) {
+	tier.Long(t)
 	faults := map[string]func(*sickCluster) (heal func()){
 		"in the commit": func(c *sickCluster) func() { return c.answer(kerr.UnknownTopicOrPartition, "", kmsg.TxnOffsetCommit) },
 		"in the check for a newer owner": func(c *sickCluster) func() {
@@ -617,6 +634,7 @@ func TestAServiceOutlivesACoordinatorThatDoesNotKnowItsInput(t *testing.T) {
 }
 
 func TestAnInputThatIsDeletedDuringAnOutageEndsRun(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s := c.start(copyingServices["flow"])
 		c.feed(10 * time.Second)
@@ -632,6 +650,7 @@ func TestAnInputThatIsDeletedDuringAnOutageEndsRun(t *testing.T) {
 
 // The write releases the partition, so no fetch notices the deletion.
 func TestAnInputThatIsDeletedDuringAWriteEndsRun(t *testing.T) {
+	tier.Long(t)
 	for name, service := range copyingServices {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -651,6 +670,7 @@ func TestAnInputThatIsDeletedDuringAWriteEndsRun(t *testing.T) {
 }
 
 func TestAReleasedPartitionWaitsForACoordinatorThatDoesNotKnowAnExistingInput(t *testing.T) {
+	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
 		s := c.start(copyingServices["flow"])
 		c.feed(10 * time.Second)

@@ -211,6 +211,7 @@ func (s *tally) requireFlowRefusal(text string, opts []persistence.Option) error
 }
 
 func TestOnlyAFlowRecoversCollections(t *testing.T) {
+	tier.Long(t)
 	runWithEachStore(t, "a flow", func(s *tally, opts ...persistence.Option) {
 		s.writeCollections(itemEntry("a", []byte("1")), itemsCleanup(), headOfK())
 		_, owners := startManaged(s.Env, opts...)
@@ -282,6 +283,7 @@ func TestATableOmitsCollections(t *testing.T) {
 }
 
 func TestARebuildDeletesCollections(t *testing.T) {
+	tier.Long(t)
 	rebuild := persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild)
 	fill := func(s *tally, entries int) {
 		records := []persistence.Snapshot{itemsCleanup(), futureRecord(), headOfK()}
@@ -344,6 +346,7 @@ func TestARebuildDeletesCollections(t *testing.T) {
 }
 
 func TestReconciliationWithCollections(t *testing.T) {
+	tier.Long(t)
 	for name, last := range map[string][]persistence.Snapshot{
 		"only tombstones of entries": {itemEntry("a", nil)},
 		"ends with an entry":         {headOfK(), itemEntry("b", []byte("1"))},
@@ -395,6 +398,7 @@ func TestReconciliationWithCollections(t *testing.T) {
 
 // The model: a partition is in format 2, and only a flow can own it, from its first entry until the next rebuild.
 func TestSnapshotFormatInRandomHistories(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	for seed := range faketest.Seeds(5) {
 		runWithEachStore(t, fmt.Sprint("seed ", seed), func(s *tally, opts ...persistence.Option) {

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // stallTest runs test in virtual time under both transaction protocols, with topics of one partition.
@@ -84,6 +85,7 @@ func awaitReady(w *kit.Env, m *persistence.Module) {
 }
 
 func TestABlockedHandlerIsAStallWithoutHandlerTimeout(t *testing.T) {
+	tier.Long(t)
 	stallTest(t, func(t *testing.T, w *kit.Env, log *kit.LogRecorder, opts []persistence.Option) {
 		resume := make(chan struct{})
 		m := w.Handle(advanceAll(func(ctx context.Context, _ *persistence.Partition, _ *kgo.Record) error {
@@ -133,6 +135,7 @@ func TestInputThatIsNotFetchedIsAStall(t *testing.T) {
 
 // Finding a leader takes a metadata request to any broker. With one broker silent, several in a row can time out.
 func TestAnIdlePartitionIsNoStallWhileItsKnownLeaderAnswers(t *testing.T) {
+	tier.Long(t)
 	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		m := w.Handle(advanceAll(ignoreRecord), nil).Module
 		awaitReady(w, m)
@@ -198,6 +201,7 @@ func TestAForgottenDoneIsAStall(t *testing.T) {
 }
 
 func TestIntendedWaitsAreNotAStall(t *testing.T) {
+	tier.Long(t)
 	t.Run("slow records and a long commit interval", func(t *testing.T) {
 		stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
 			m := w.Handle(advanceAll(func(context.Context, *persistence.Partition, *kgo.Record) error {
@@ -314,6 +318,7 @@ func TestNewInputDoesNotHideAStallOfTheCommits(t *testing.T) {
 }
 
 func TestWaitingForTheLoopIsNotAStallUnlessTheLoopPassesARecord(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const partitions, events = 3, 20
@@ -344,6 +349,7 @@ func TestWaitingForTheLoopIsNotAStallUnlessTheLoopPassesARecord(t *testing.T) {
 }
 
 func TestALargePollHasALongerAllowance(t *testing.T) {
+	tier.Long(t)
 	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
 		w.Produce(0, slices.Repeat([]string{"k"}, 4000)...)
 		m := w.Handle(advanceAll(func(_ context.Context, p *persistence.Partition, _ *kgo.Record) error {
@@ -369,6 +375,7 @@ func TestLongFetchesDuringALongCommitIntervalAreNotAStall(t *testing.T) {
 }
 
 func TestAHandlerThatKeepsRetakingItsPartitionIsAStall(t *testing.T) {
+	tier.Long(t)
 	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
 		var repaired atomic.Bool
 		m := w.Handle(advanceAll(func(context.Context, *persistence.Partition, *kgo.Record) error {
@@ -410,6 +417,7 @@ func TestAHookThatBlocksTheWatchdogIsReported(t *testing.T) {
 
 // The module commits an idle offset again every ten minutes, so that it does not expire.
 func TestRefreshingTheOffsetDoesNotMakeAHungHandlerReady(t *testing.T) {
+	tier.Long(t)
 	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
 		resume := make(chan struct{})
 		defer close(resume)

@@ -300,6 +300,7 @@ func TestPartitionsMoveToWarmMembers(t *testing.T) {
 }
 
 func TestOwnersServeUntilANewMemberIsWarm(t *testing.T) {
+	tier.Long(t)
 	standbyTest(t, 2, func(t *testing.T, g *standbyGroup) {
 		a := g.start(nil)
 		g.balance(a)
@@ -320,6 +321,7 @@ func TestOwnersServeUntilANewMemberIsWarm(t *testing.T) {
 }
 
 func TestASlowMemberReceivesItsPartitionsAfterTheTimeLimit(t *testing.T) {
+	tier.Long(t)
 	standbyTest(t, 2, func(t *testing.T, g *standbyGroup) {
 		a := g.start(nil)
 		g.balance(a)
@@ -412,6 +414,7 @@ func TestAnOwnerWithoutItsCopyYieldsToAStandby(t *testing.T) {
 }
 
 func TestAStaticMemberWithoutHandoverKeepsItsPartitions(t *testing.T) {
+	tier.Long(t)
 	standbyTest(t, 2, func(t *testing.T, g *standbyGroup) {
 		disks := []store.Store{store.Memory(1 << 20), store.Memory(1 << 20)}
 		start := func(i int) *standbyMember {
@@ -432,6 +435,7 @@ func TestAStaticMemberWithoutHandoverKeepsItsPartitions(t *testing.T) {
 }
 
 func TestHowLongAStopWaits(t *testing.T) {
+	tier.Long(t)
 	const limit = 10 * time.Second
 	closeWith := func(ctx context.Context, cancel context.CancelFunc, m *standbyMember) error {
 		defer cancel()
@@ -529,6 +533,7 @@ func TestPollReturnsRecordsDuringAHandover(t *testing.T) {
 
 // A member without Standbys offers the same protocols as release eb5b0df.
 func TestAGroupWithAMemberWithoutStandbysFallsBack(t *testing.T) {
+	tier.Long(t)
 	standbyTest(t, 6, func(t *testing.T, g *standbyGroup) {
 		old := g.start(nil, persistence.Standbys(0))
 		g.balance(old)
@@ -554,6 +559,7 @@ func TestAGroupWithAMemberWithoutStandbysFallsBack(t *testing.T) {
 }
 
 func TestStandbysAreInAnotherRack(t *testing.T) {
+	tier.Long(t)
 	standbyTest(t, 4, func(t *testing.T, g *standbyGroup) {
 		var members []*standbyMember
 		for _, rack := range []string{"a", "a", "b", "b"} {
@@ -567,6 +573,7 @@ func TestStandbysAreInAnotherRack(t *testing.T) {
 }
 
 func TestUnderKIP848AMemberWarmsUpBeforeItJoins(t *testing.T) {
+	tier.Long(t)
 	standbyTest(t, 2, func(t *testing.T, g *standbyGroup) {
 		serverSide, all := []kgo.Opt{kgo.ServerSideBalancer()}, persistence.Standbys(persistence.AllMembers)
 		joined := func(m *standbyMember) bool { return m.Module.Health().Joined }

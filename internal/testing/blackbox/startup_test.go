@@ -19,11 +19,13 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // The limits leave room for the connections that kgo opens to randomly chosen brokers, and for lookups that wait for
 // another partition's request.
 func TestRoundTripsOfAStartDoNotGrowWithBrokersOrPartitions(t *testing.T) {
+	tier.Long(t)
 	const firstStartLimit, restartLimit, takeoverLimit = 36, 30, 22
 	for _, size := range []struct{ brokers, partitions int }{{1, 2}, {6, 2}, {12, 8}} {
 		t.Run(fmt.Sprintf("%d brokers/%d partitions", size.brokers, size.partitions), func(t *testing.T) {
@@ -106,6 +108,7 @@ func TestAMemberThatMayNotCreateTopicsWaitsForANewSnapshotTopic(t *testing.T) {
 // kgo gives up on a request whose dial has failed if it then picks the same broker again. Concurrent lookups
 // share its rotation, so that can happen although other brokers are up.
 func TestAMemberStartsWhileOneSeedBrokerIsDown(t *testing.T) {
+	tier.Long(t)
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		const down = "localhost:1"
 		dial := func(ctx context.Context, network, address string) (net.Conn, error) {

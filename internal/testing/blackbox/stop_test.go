@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -49,6 +50,7 @@ func closingAtTheStop(loop copyingService) copyingService {
 
 // kgo repeats a heartbeat for the whole session timeout, even if all brokers refuse connections.
 func TestAMemberThatAllBrokersRefuseSaysSoAndStopsAtOnce(t *testing.T) {
+	tier.Long(t)
 	protocols := map[string][]kgo.Opt{"classic": nil, "KIP-848": {kgo.ServerSideBalancer()}}
 	for protocol, opts := range protocols {
 		for name, service := range copyingServices {
@@ -79,6 +81,7 @@ func TestAMemberThatAllBrokersRefuseSaysSoAndStopsAtOnce(t *testing.T) {
 }
 
 func TestAStopIsQuickAndCleanRightAfterAllBrokersHaveStopped(t *testing.T) {
+	tier.Long(t)
 	for name, turnAway := range map[string]func() (net.Conn, error){
 		"refused":                  nil,
 		"closed by a proxy":        func() (net.Conn, error) { return deafConn(true), nil },
@@ -132,6 +135,7 @@ func TestAMemberKeepsItsPartitionsIfAllBrokersRefuseItBriefly(t *testing.T) {
 }
 
 func TestAStopInAnOutageFitsTheDefaultGracePeriod(t *testing.T) {
+	tier.Long(t)
 	services := map[string]func(*sickCluster) *runningService{
 		"Process":     func(c *sickCluster) *runningService { return c.start(copyingServices["Process"]) },
 		"a poll loop": func(c *sickCluster) *runningService { return c.start(closingAtTheStop(copyingServices["Apply"])) },

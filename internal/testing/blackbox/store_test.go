@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -115,6 +116,7 @@ func TestATakeoverReadsOnlyRecordsMissingFromTheStore(t *testing.T) {
 }
 
 func TestACopyThatMayBeWrongIsDiscarded(t *testing.T) {
+	tier.Long(t)
 	accept := []persistence.Option{persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Accept), persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept)}
 	for name, c := range map[string]struct {
 		change func(w *kit.Env, s *faultyStore, compact func())

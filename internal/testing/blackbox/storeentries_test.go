@@ -14,12 +14,14 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
 
 // Each event adds as many entries as its value says. The log then loses those of the first one, but not the snapshot.
 func TestTheLengthOfAMapOmitsEntriesThatTheLogHasLost(t *testing.T) {
+	tier.Long(t)
 	for _, remaining := range []int{0, 2, 1100} {
 		for _, stored := range []bool{false, true} {
 			t.Run(fmt.Sprint(remaining, " remain, local store ", stored), func(t *testing.T) {

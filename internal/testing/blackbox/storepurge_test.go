@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // lookUp returns the values that Module.Recover finds for the keys in an ownership.
@@ -43,6 +44,7 @@ func TestAPurgeEndsTheOwnershipAndIsReported(t *testing.T) {
 // A takeover cannot tell that only some snapshots were deleted, so the owner must not lose them. Each write takes
 // two offsets, and the copy has read those of the first two.
 func TestARunningOwnerKeepsStateThatTheLogHasLost(t *testing.T) {
+	tier.Long(t)
 	for name, logStart := range map[string]int64{"read": 2, "all that were read": 4, "unread": 8, "all but a marker": 9} {
 		for storage, stored := range map[string]bool{"in memory": false, "in a store": true} {
 			t.Run(name+"/"+storage, func(t *testing.T) {

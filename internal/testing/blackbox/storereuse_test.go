@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -83,6 +84,7 @@ func (s *scanCounter) Scan(from, to []byte, each func(key, value []byte) bool) e
 }
 
 func TestAStoredViewDoesNotScanAllRowsWhenSomeExpire(t *testing.T) {
+	tier.Long(t)
 	withStoredViews(t, 1, func(f *viewFixture) {
 		const rows = 12_000
 		var records []*kgo.Record

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // stuckRun forwards a backlog in partition 0, after other partitions have filled their buffers. Only round trips take time,
@@ -31,6 +32,7 @@ type stuckRun struct {
 // The runs are compared by memory. With the same memory, their times differ up to threefold with the goroutines' order, which decides
 // how the outputs are split into transactions, and whether the input is paused and misses a fetch.
 func TestAHealthyPartitionKeepsItsRateBesideStuckOnes(t *testing.T) {
+	tier.Long(t)
 	runs := []stuckRun{
 		{program: "flow"},
 		{program: "flow", hungOutput: true},

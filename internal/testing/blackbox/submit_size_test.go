@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func setMaxMessageBytes(w *kit.Env, topic, limit string) {
@@ -157,6 +158,7 @@ func TestSubmitRejectsNothingByALimitThatItCannotConfirm(t *testing.T) {
 }
 
 func TestSubmitWaitsOnceForBrokersThatDoNotAnswer(t *testing.T) {
+	tier.Long(t)
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		outputs := []string{"a", "b", "c"}
 		for _, topic := range append(outputs, "unused") {
@@ -185,6 +187,7 @@ func TestSubmitWaitsOnceForBrokersThatDoNotAnswer(t *testing.T) {
 }
 
 func TestSubmitRequestsADeniedLimitAgainOnlyInTheBackground(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w, cluster := virtualEnv(t)

@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -397,6 +398,7 @@ func TestSubmitFailsInsideAFlow(t *testing.T) {
 }
 
 func TestSubmitBlocksWhileTooManyBytesAreUncommitted(t *testing.T) {
+	tier.Long(t)
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		const records = 100
 		w.Produce(0, slices.Repeat([]string{"k"}, records)...)
@@ -640,6 +642,7 @@ func (db heldWritesDB) Write(ops []store.Op) error {
 }
 
 func TestALoopThatIsBlockedInSubmitCanBeStopped(t *testing.T) {
+	tier.Long(t)
 	for _, cause := range []string{"brokers", "store"} {
 		t.Run(cause, func(t *testing.T) {
 			pollTest(t, func(t *testing.T, w *kit.Env) {

@@ -25,6 +25,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // tally is a one-partition service that counts events per key and emits each event to "out". Events
@@ -116,6 +117,7 @@ func (s *tally) requireMismatch(err error, want persistence.Mismatch, topic stri
 }
 
 func TestPrimaryInputIsNeverGuessed(t *testing.T) {
+	tier.Long(t)
 	runTally(t, "derived from the snapshots", func(s *tally) {
 		s.addRefunds()
 		s.DeleteGroup()
@@ -146,6 +148,7 @@ func TestPrimaryInputIsNeverGuessed(t *testing.T) {
 }
 
 func TestMismatchesAreDetectedPerInput(t *testing.T) {
+	tier.Long(t)
 	failIfMissing := persistence.OnMismatch(persistence.OffsetMissing, persistence.Fail)
 	for lost, kept := range map[string]string{"sales": "refunds", "refunds": "sales"} {
 		runTally(t, "only "+lost+" rewinds", func(s *tally) {
@@ -214,6 +217,7 @@ func TestMismatchesAreDetectedPerInput(t *testing.T) {
 }
 
 func TestEventsThatAnOldServiceFoldedAreNotCountedAgain(t *testing.T) {
+	tier.Long(t)
 	for name, offsets := range map[string]func(*tally){
 		"unchanged offset": func(*tally) {},
 		"deleted offset":   func(s *tally) { s.DeleteGroup() },
@@ -243,6 +247,7 @@ func TestEventsThatAnOldServiceFoldedAreNotCountedAgain(t *testing.T) {
 }
 
 func TestRebuildDeletesInBoundedTransactions(t *testing.T) {
+	tier.Long(t)
 	rebuild := persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild)
 	fill := func(s *tally) {
 		var rows []*kgo.Record
@@ -285,6 +290,7 @@ func TestRebuildDeletesInBoundedTransactions(t *testing.T) {
 
 // The mirror lags by a random amount in each topic. The choices come from the manual.
 func TestFailoverProcedure(t *testing.T) {
+	tier.Long(t)
 	page, err := os.ReadFile("../../../docs/operate/failover.md")
 	require.NoError(t, err)
 	values := regexp.MustCompile("`((?:,?\\w+=(?:Rebuild|Accept))+)`").FindAllStringSubmatch(string(page), -1)

@@ -10,11 +10,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
 // A loop leaves one record unfinished, and deletes the keys of the later ones.
 func TestALoopsTombstoneIsRenewedUntilItsKeyIsWrittenAgain(t *testing.T) {
+	tier.Long(t)
 	loop := func(ctx context.Context, opts ...persistence.Option) error {
 		quiet := persistence.Kafka(kgo.HeartbeatInterval(time.Minute), kgo.SessionTimeout(4*time.Minute)) // fewer requests in the long waits
 		m, err := persistence.New(append(opts, quiet)...)

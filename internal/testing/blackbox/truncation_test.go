@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 var restartSeed = flag.Uint64("restart.seed", 0, "seed of the run with many restarts that looks for false truncations; 0 picks one")
@@ -23,6 +24,7 @@ var restartSeed = flag.Uint64("restart.seed", 0, "seed of the run with many rest
 // truncation. This must hold after aborted transactions, producer replacements, offset-only commits,
 // outputs, compaction and foreign writes, and when any of them is in flight at a restart.
 func TestOrdinaryRunsAreNeverTakenForATruncation(t *testing.T) {
+	tier.Long(t)
 	rng := seeded(t, "restart.seed", *restartSeed)
 	w, c := realTimeEnv(t, 1)
 	output := w.Input + "-output"

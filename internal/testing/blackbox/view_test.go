@@ -193,6 +193,7 @@ func viewBrokers() map[string][]kfake.Opt {
 }
 
 func TestViewEqualsItsTopicAfterRandomEvents(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	for name, opts := range viewBrokers() {
 		for seed := range faketest.Seeds(6) {
@@ -463,6 +464,7 @@ func TestViewRetriesFromItsFirstRequest(t *testing.T) {
 }
 
 func TestViewReportsStalenessAndLag(t *testing.T) {
+	tier.Long(t)
 	withViewFixture(t, 1, func(f *viewFixture) {
 		v := f.start(flow.ViewConfig[int]{MaxStaleness: 10 * time.Second})
 		for range 60 {

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -170,6 +171,7 @@ func (w *collectionWriter) check(v *runningView) {
 }
 
 func TestViewEntriesAgreeWithAModel(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			withViewFixture(t, 3, func(f *viewFixture) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // jobs is a handler's background work, oldest first.
@@ -60,6 +61,7 @@ func (j *jobs) handler(watched chan struct{}) persistence.Handler {
 // A handler that keeps polling is reported as stuck if its background work is overdue, once for each job.
 // The member is alive again when no job is overdue.
 func TestOverdueBackgroundWorkIsReported(t *testing.T) {
+	tier.Long(t)
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		logs, watched := w.LogRecorder(), make(chan struct{})
 		reports := make(chan persistence.HandlerStuckError, 10)

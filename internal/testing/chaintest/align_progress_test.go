@@ -16,12 +16,14 @@ import (
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/randomrun"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
 // Partitions of two inputs are dense, sparse, empty, end early or lie far off, and members come and go. All events
 // must be committed in time, and the windows must count each one once.
 func TestAlignedInputsAlwaysMakeProgress(t *testing.T) {
+	tier.Long(t)
 	for seed := range faketest.Seeds(3) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
@@ -94,6 +96,7 @@ func TestAlignedInputsAlwaysMakeProgress(t *testing.T) {
 
 // Partition 0 is sparse, so it is held for most of the time that the slow partition 1 needs.
 func TestAHeldPartitionCommitsAndIsNotStalled(t *testing.T) {
+	tier.Long(t)
 	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
 		c.SetInputs("in")
 		c.CreateTopic("link")

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -156,6 +157,7 @@ func alignForward(t *testing.T, link string, cost func(*kgo.Record) time.Duratio
 // Each case runs a backlog of n events for each partition, ten to a window, and one that is five times as long. Without
 // alignment, the second peak is about five times the first.
 func TestStateDoesNotGrowWithTheBacklog(t *testing.T) {
+	tier.Long(t)
 	const every = 100 * time.Millisecond
 	windows := func(t *testing.T, c *persistencetest.Cluster, open *alignGauge, inputs ...string) {
 		c.Start(alignService(alignFlow(t, alignWindows(t, open)), alignStep("windows", inputs...)...))

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -205,6 +206,7 @@ func TestLatenessGetsTheCauseThatFits(t *testing.T) {
 }
 
 func TestAHeldBackWatermarkIsReportedWithoutTrafficAndAnIdleServiceIsNot(t *testing.T) {
+	tier.Long(t)
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.SetInputs("busy", "quiet")
 		start := time.Now().Add(-time.Hour).UTC()
@@ -261,6 +263,7 @@ func TestALinkShowsWhatItWaitsForUntilItEnds(t *testing.T) {
 }
 
 func TestAQuietInputIsReportedOnlyOnceItDelaysATimer(t *testing.T) {
+	tier.Long(t)
 	for _, hadEvent := range []bool{true, false} {
 		persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 			c.SetInputs("busy", "quiet")

@@ -176,6 +176,7 @@ func (b orderBacklog) spec(r *rand.Rand) flow.Spec[orderState] {
 }
 
 func TestTheOutputsOfARandomBacklogAreInTimeOrder(t *testing.T) {
+	tier.Long(t)
 	tier.Race(t)
 	for seed := range faketest.Seeds(30) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -277,6 +278,7 @@ func runRejecting(t *testing.T, c *persistencetest.Cluster, spec flow.Spec[order
 
 // A state without outputs can be written, and rejected, after later outputs have committed. Its replay then begins before them.
 func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
+	tier.Long(t)
 	const tickEvery = 30 * time.Second
 	const justBeforeTick = tickEvery - 500*time.Millisecond
 	cases := map[string]struct {
@@ -351,6 +353,7 @@ func TestATickWaitsForTheReplayOfARejectedKey(t *testing.T) {
 
 // The replay lacks the rejected event, so it can emit where the first run did not. Later outputs have committed by then.
 func TestAReplayThatEmitsBeforeCommittedOutputsIsLogged(t *testing.T) {
+	tier.Long(t)
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.Produce(
 			orderEvent("rejected", "bad state", 3000),
@@ -478,6 +481,7 @@ func orderBlocking(workers int) flow.Spec[int] {
 }
 
 func TestWorkersStillRunBlockingFoldsInParallel(t *testing.T) {
+	tier.Long(t)
 	const events, workers, delay = 3000, 8, 10 * time.Millisecond
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("out")
@@ -582,6 +586,7 @@ func TestAQueryWaitsIdlyForOutputsThatAreHeldBack(t *testing.T) {
 
 // The slow key cannot catch up in time, so the outputs that are ahead of it are left to the next owner.
 func TestAReleaseKeepsTheOrderOfOutputs(t *testing.T) {
+	tier.Long(t)
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("out")
 		var events []*kgo.Record
@@ -608,6 +613,7 @@ func TestAReleaseKeepsTheOrderOfOutputs(t *testing.T) {
 
 // More keys have a due timer than one transaction takes.
 func TestManyKeysCloseInTimeOrder(t *testing.T) {
+	tier.Long(t)
 	const keys = 13_000
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("out")
@@ -656,6 +662,7 @@ func TestADetachedCallHoldsNoOtherOutput(t *testing.T) {
 
 // One key's recent steps were small, so the others may run far ahead, and their outputs surround the burst.
 func TestOrderIsGivenUpWithAWarningBeforeMemoryRunsOut(t *testing.T) {
+	tier.Long(t)
 	const small, large = 1500, 300
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("out")

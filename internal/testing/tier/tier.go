@@ -10,7 +10,8 @@ import (
 	"testing"
 )
 
-// Long skips the test with -short, unless LONG_TESTS is 1. It is for a test that takes seconds or needs a server.
+// Long skips the test with -short, unless LONG_TESTS is 1. It is for a test that takes over a third of a second of CPU time, or
+// needs a server.
 //
 // The race detector and the releases' tests use -short for its fewer seeds, and set LONG_TESTS. A test that is too slow
 // for them too calls [testing.Short] instead.
