@@ -463,8 +463,8 @@ type Lag struct {
 	End       int64 // high watermark
 
 	// Correction is the amount that Behind adds to the distance from Done to End. It is nonzero only for an
-	// owned partition of a link in job format 2. In a link, one offset can hold many events, and Done stays
-	// behind the events that are queued in memory.
+	// owned partition of a link (a topic between the steps of a job) in job format 2. In a link, one offset can
+	// hold many events, and Done stays behind the events that are queued in memory.
 	Correction int64 `json:",omitempty"`
 }
 
@@ -699,7 +699,7 @@ type CopyHealth struct {
 	Position  int64         // the next offset to read
 	End       int64         // the last high watermark seen
 	Behind    time.Duration // how long ago the copy last had every committed snapshot; -1 if it has not caught up yet
-	Keys      int64         // keys with a state; an estimate above 20,000
+	Keys      int64         // keys with a state; estimated if there are more than 20,000
 	Discards  int           // times that this process has discarded the copy
 	Err       error         // the error of the last request, which is retried
 }

@@ -124,8 +124,9 @@ func (p *Partition) Revoked() <-chan struct{} { return p.own.TakeoverCtx.Done() 
 // ID returns the partition number, which is the same in all inputs and in the snapshot topic.
 func (p *Partition) ID() int32 { return p.id }
 
-// Topic returns the name of the input topic. With several inputs, it returns the primary input, to
-// which Snapshot.SourceOffset refers.
+// Topic returns the name of the input topic. With several inputs, it returns the primary input, to which
+// Snapshot.SourceOffset refers. The primary input is the topic that the service started with. If the service
+// started with several topics, it is the topic whose name sorts first.
 func (p *Partition) Topic() string { return p.inputs.Primary.Topic.Name }
 
 // Input describes one input topic of a [Partition].

@@ -33,10 +33,11 @@ import (
 // Instead of [Module.Write], fn can commit its batch with [Module.Apply] or [Module.Submit]. Always pass the
 // record's Context to the module's methods. fn may retain the record.
 //
-// With this pattern, each record takes effect exactly once, whichever states fn uses. Every commit lists the
-// finished records, and the partition's next owner skips them. A record that was not listed yet is redelivered,
-// and [Snapshot.Contains] then reports which states the record has already written. If two calls would
-// overwrite each other's update, one of the batches is rejected before any part of it commits.
+// With this pattern, each record takes effect exactly once, even if fn uses states whose keys differ from the
+// record's key. Every commit lists the finished records, and the partition's next owner skips them. A record
+// that was not listed yet is redelivered, and [Snapshot.Contains] then reports which states the record has
+// already written. If two calls would overwrite each other's update, one of the batches is rejected before any
+// part of it commits.
 //
 // # Concurrency
 //
@@ -89,8 +90,9 @@ import (
 //
 // With a higher limit, records with different keys read and update the shared state in any order, and their
 // calls can conflict. A batch fails with [ErrKeyOrder] if another call is updating one of the batch's states,
-// or has written the state since fn read it. Because conflicts may not appear until the service is under load,
-// Process then also rejects a batch if none of the state keys that it updates includes the record's key.
+// or has written the state since fn read it. Conflicts may not appear until the service is under load. With a
+// limit above 1, Process therefore rejects a batch even without a conflict if none of the state keys that the
+// batch updates includes the record's key.
 //
 // # Redelivered records
 //

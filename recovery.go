@@ -79,7 +79,8 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 // bytes. The fields LogOffset and Timestamp are not set.
 //
 // The result reflects all acknowledged writes of this ownership. It also reflects batches passed to
-// [Module.Submit], which may not have committed yet; see [Module.Flush]. Any other result is committed.
+// [Module.Submit], which may not have committed yet; see [Module.Flush]. A snapshot that does not come from
+// Submit is always committed.
 //
 // Process the records of each key in order, one at a time; see [ErrKeyOrder]. Call Recover even if you are only
 // going to delete the key. If you write a key without recovering it, a replay repeats the write, and then also
@@ -130,9 +131,9 @@ func (p *Partition) loadForLookups(each func(replica.Row) error, forget func()) 
 }
 
 // Recover reads all committed snapshots of the partition, including the snapshots written through this handle.
-// It passes them to each, one at a time and oldest first, so a later snapshot of a key replaces an earlier
-// snapshot. The callback may retain the snapshot and its bytes, which are copies unless [UncopiedSnapshots] is
-// set.
+// It calls the function each with one snapshot at a time, oldest first, so a later snapshot of a key replaces
+// an earlier snapshot. The callback may retain the snapshot and its bytes, which are copies unless
+// [UncopiedSnapshots] is set.
 //
 // A snapshot with a nil Value is a tombstone, and means that the key was deleted. As with any other key, the
 // events up to the tombstone's SourceOffset may still be redelivered.

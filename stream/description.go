@@ -114,7 +114,7 @@ type Encoding struct {
 	Schema  string   `json:",omitempty"` // the schema that an Avro or Protobuf codec from the registry module writes
 	Schemas []string `json:",omitempty"` // in a stored description, each Schema so far, oldest first
 
-	Numbers []string `json:",omitempty"` // the paths in Fields that have a json.Number; in a stored description, also paths that used to
+	Numbers []string `json:",omitempty"` // the paths in Fields that have a json.Number; in a stored description, also paths that had a json.Number earlier
 }
 
 // Describe validates the job and returns its description, without connecting to Kafka. If the job is invalid,

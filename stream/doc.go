@@ -25,12 +25,12 @@
 // see intermediate results, such as a partial sum during the initial load. The intermediate results can differ
 // in a replay.
 //
-// Stateful operations suppress redundant updates: they do not emit a row whose value is unchanged, or a
+// Stateful table operations suppress redundant updates: they do not emit a row whose value is unchanged, or a
 // tombstone for a key that does not exist. They also clean up the state of deleted rows and empty groups.
 // MapTable is stateless, so it may emit redundant updates and tombstones.
 //
 // A table cannot skip a change. If one of your functions fails on a row, the job therefore stops, even with
-// [Config.DeadLetters].
+// [Config.DeadLetters]. [Table.Rows] describes the exception.
 //
 // # Your functions
 //
@@ -39,6 +39,10 @@
 // stream's other consumers share the event. A panic is treated as an error.
 //
 // # Time
+//
+// Steps measure progress in event time. Each source partition's time is the highest event time read from the
+// partition so far. A step's event time, also called its watermark, is the lowest time among its upstream
+// partitions.
 //
 // Events can arrive out of order, so steps wait before they emit results. They wait for [Source.Wait], or for
 // five seconds by default. docs/guides/time.md lists what each kind of step waits for.

@@ -38,8 +38,9 @@ type Key[K comparable, S, U any] struct {
 
 type anyKey = flow.AnyKey
 
-// Emit emits a result, which gets the time of the current event or timer. The downstream stateless operations
-// run before Emit returns, so you may modify value afterward.
+// Emit emits a result, which gets the time of the current event or timer. The result has only the given
+// headers, so pass [Event.Headers] to keep the event's headers. The downstream stateless operations run before
+// Emit returns, so you may modify value afterward.
 //
 // If one of the stateless operations fails, the current call of the fold fails too. With [Config.DeadLetters],
 // the call does not fail, and only the consumers downstream of the failed operation miss the result.
@@ -59,8 +60,8 @@ func (k *Key[K, S, U]) Time() time.Time { return untyped.UTC(k.arrival.Place) }
 // Context returns the context to use for requests to other services; see [Workers].
 //
 // The context is canceled when your function returns, or one second after the member begins to release the
-// partition or to shut down. If the function is still running at that point, the call has no effect, and the
-// partition's next owner repeats the call.
+// partition or to shut down. If the context is canceled while the function is still running, the call has no
+// effect, and the partition's next owner repeats the call.
 func (k *Key[K, S, U]) Context() context.Context { return k.context.Get() }
 
 // Exists reports whether the key had a state when the call began.
@@ -119,6 +120,9 @@ func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 //
 // name identifies the step's state and consumer group. It must be unique within the job, must follow the same
 // rules as a job's name (see [NewJob]), and must not start with "source-".
+//
+// If a call fails, neither its state changes nor its results are committed; see "Bad records" in the package
+// documentation.
 //
 // To call another service, see [Workers]. For wall-clock deadlines, see [Source.ArrivalTime].
 //

@@ -33,8 +33,10 @@ type Config struct {
 	//     window's state is dropped.
 	//   - A session accepts the record if the record cannot belong to a closed session. With [Source.Grace],
 	//     the step must also not have passed the record's time.
-	//   - A join accepts the record if the record cannot have missed a partner, and the time to emit the record
-	//     or a partner as unmatched has not passed.
+	//   - A join accepts the record if the step still stores the other side's events for the record's whole
+	//     time range; see [Join]. A LeftJoin or OuterJoin also reports the record as late if a partner may
+	//     already have been emitted as unmatched, or if the record has no partner and its own unmatched result
+	//     is overdue.
 	//   - An AsOf accepts the record if the key's row has not changed since the record's time. A replayed row
 	//     must also be newer than any deletion that the step may have forgotten.
 	//   - A Latest accepts the record if the record is newer than the current row, is newer than any deletion

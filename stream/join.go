@@ -28,9 +28,9 @@ func Join[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, 
 	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
-// LeftJoin is like [Join], but also emits each left event that has no partner, in a pair whose Right is nil. It
-// emits an unmatched event once event time on both sides has passed the end of the event's range. A partner
-// that arrives after that point is late.
+// LeftJoin is like [Join], but also emits each left event that has no partner, in a pair whose Right is nil.
+// The pair has the event's own time and headers. LeftJoin emits an unmatched event once event time on both
+// sides has passed the end of the event's range. A partner that arrives after that point is late.
 //
 // Downstream steps wait for the unmatched events, so they lag by within.After.
 func LeftJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
@@ -38,7 +38,8 @@ func LeftJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed
 	return Stream[Pair[L, R]]{untyped: pairs}
 }
 
-// OuterJoin is like [LeftJoin], but emits the unmatched events of both sides.
+// OuterJoin is like [LeftJoin], but emits the unmatched events of both sides. Downstream steps lag by the
+// longer of within.Before and within.After.
 func OuterJoin[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
 	pairs := eventops.Join(name, "OuterJoin", left.keyed, right.keyed, joinTypesOf[K, L, R](), eventops.Within(within), "outer", windowing.OuterJoin)
 	return Stream[Pair[L, R]]{untyped: pairs}

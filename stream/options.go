@@ -24,8 +24,8 @@ type stepOptions struct{ set stepopts.Options }
 // maximum.
 //
 // Windows and timers still wait for [Source.Wait], so a timer can fire after events that have a later time. The
-// default wait does not apply to a Fold that reads a single source directly. Its timers fire between the
-// events, in log order.
+// default wait does not apply to a Fold that reads a single source directly. The timers of that Fold fire
+// between the events, in log order.
 //
 // You can add AnyOrder in a rolling deploy. Events that the step has already stored still wait for their time.
 // You cannot remove AnyOrder from a Fold with timers that directly reads a source with [Source.Grace].

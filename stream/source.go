@@ -32,8 +32,8 @@ type Source[T any] struct {
 	// whose value is JSON null also counts as a tombstone, unless T can hold null. By default, tombstones are
 	// passed to Codec, and the JSON codec fails to decode them.
 	//
-	// If Tombstone returns the zero value, [Stream.To] writes the event as a tombstone again. To then also
-	// writes a tombstone for each nil pointer that a downstream operation returns.
+	// If Tombstone returns the zero value, [Stream.To] writes the event as a tombstone again. In that case,
+	// Stream.To also writes a tombstone for each nil pointer that a downstream operation returns.
 	//
 	// The value reaches the next step even if Codec cannot represent it. In that case, the next step calls
 	// Tombstone again.

@@ -23,8 +23,14 @@ type Event[T any] struct {
 	// Time is the event time, in whole milliseconds and in UTC. Unlike [Key.Time], it never changes because the
 	// event was delayed.
 	Time time.Time
-	// Headers holds the headers of the source record. The results of a step have no headers, unless the
-	// operation's documentation says otherwise.
+	// Headers holds the headers of the source record. For the result of a step, the headers depend on the
+	// operation:
+	//
+	//   - A result of a [Fold] has only the headers that were passed to [Key.Emit].
+	//   - A result of [Lookup] or [AsOf] has the headers of the event, not of the row.
+	//   - A result of [Join], [LeftJoin] or [OuterJoin] has the headers of the left event, or of the right
+	//     event if Left is nil.
+	//   - The results of windows and the changes from [Table.Rows] have no headers.
 	Headers []kgo.RecordHeader
 }
 

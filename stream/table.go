@@ -55,7 +55,8 @@ type TableTopic[K comparable, V any] struct {
 	// version would be decoded as the newest version. The exception is a JSON codec where V has an
 	// UnmarshalJSON method. The method must read every form of record in the topic, and Codec needs one more
 	// version, whose upgrade returns its input unchanged. A new step or job that reads the topic needs the same
-	// method. This is checked only for a new step in a job that already reads the topic as a table.
+	// method. The job checks for the method only if you add a step to a job that already reads the topic as a
+	// table.
 	//
 	// Kafka compacts each partition separately. If a moved key is deleted and the tombstone expires from the
 	// new partition, a new reader finds the key's old row in the old partition. To prevent this, write

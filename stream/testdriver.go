@@ -29,9 +29,9 @@ import (
 // cluster would. If the expected result depends on the order, give the events distinct times.
 //
 // A source's default wait expires at the end of each call, so send out-of-order events together in one call. An
-// explicit [Source.Wait] expires only when later events or [TestDriver.AdvanceTo] move event time past it. The
-// driver ignores [Source.IdleTimeout]. Its wall clock is set to the year 2200, so no event before then counts
-// as dated in the future.
+// explicit [Source.Wait] expires only when later events or [TestDriver.AdvanceTo] advance event time beyond the
+// end of the wait. The driver ignores [Source.IdleTimeout]. Its wall clock is set to the year 2200, so no event
+// before then counts as dated in the future.
 //
 // # Arrival time and feedback
 //

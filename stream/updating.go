@@ -30,9 +30,10 @@ type WindowKey[K comparable] struct {
 //
 // # Grace period
 //
-// A window accepts events until event time passes the window's end plus the grace period of windows. For a
-// session, the gap is added too. A grace period of 0 means one day. After that, the step drops the window's
-// state, and the window's row keeps its last value. A bounded run drops all windows when it ends.
+// A window accepts events until event time passes the window's end plus the grace period that is set in the
+// windows argument. For a session, the gap is added too. A grace period of 0 means one day. After that, the
+// step drops the window's state, and the window's row keeps its last value. A bounded run drops all windows
+// when it ends.
 //
 // An event is late if one of its windows has been dropped, or if it may belong to a dropped session. With
 // hopping windows, a late event still counts in its remaining windows, and in that case cannot be replayed. If

@@ -28,9 +28,10 @@ type Windowed[K comparable, A any] struct {
 // Count adds a step that counts the events of each key and window, and emits each count when its window closes.
 // For counts that are updated immediately, use [UpdatingCount]. See [Fold] for the rules for name.
 //
-// The grace period of windows must be 0, because [Source.Wait] determines how long a window waits for delayed
-// events. An event that is delayed beyond the wait is late if one of its windows has closed, or if it may
-// belong to a closed session. The step remembers each key's last session for the length of one more gap.
+// The windows argument must have a grace period of 0, because [Source.Wait] determines how long a window waits
+// for delayed events. An event that is delayed beyond the wait is late if one of its windows has closed, or if
+// it may belong to a closed session. After a key's last session has closed, the step remembers the session for
+// the length of the session gap.
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
 	s := eventops.BeginCount(name, in.keyed, reflect.TypeFor[K]())
 	output := func(k *call.Key, r windowing.Result[int64], at int64) error {
