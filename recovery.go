@@ -41,10 +41,13 @@ import (
 //
 // Here the recovery waits until the transaction at 41 has ended, and then delivers the snapshot at 42.
 //
-// Both public methods lead to recoverToHighWatermark:
+// Without a local store, both public methods lead to recoverToHighWatermark:
 //
 //	Module.Recover      looks one key up in the tracker's cache, which loadForLookups fills
 //	Partition.Recover   passes every snapshot to the caller, through recoverAll
+//
+// The tracker holds an ownership's polled records and latest snapshots. It is set up by trackerConfig in poll.go,
+// and its lookup is in internal/state/pollloop/lookup.go.
 //
 // internal/state/restore sends the requests, as set up by readerConfig, and internal/state/recovery makes the
 // final checks. With a local store, both methods instead wait for the partition's copy (internal/state/replica)
@@ -66,7 +69,7 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 
 	reader := p.recovery.NewReader() // set up by readerConfig, with the stall deadline
 	if err := reader.CaptureHighWatermark(ctx); err != nil {
-		return *reader.Publish(err), err
+		return *reader.Publish(err), err // Publish makes the failure visible in Module.Health
 	}
 	return p.recovery.Drain(ctx, reader, withCollections, each, forget)
 }
@@ -123,6 +126,7 @@ func (p *Partition) loadForLookups(each func(replica.Row) error, forget func()) 
 		return errNoState
 	}
 
+	// With a local store, Load waits for the local copy instead of calling this function.
 	return p.recovery.Load(func() error {
 		const withCollections = false // only flows have collections, and a flow cannot call Module.Recover
 		_, err := p.recoverToHighWatermark(p.own.HandlerCtx, withCollections, each, forget)

@@ -434,8 +434,8 @@ func (b *CallBatch) noteWritten(change *Change) {
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
 	change.access.wasNamedImplicitly = change.isNamedImplicitly
-	containsRecord := change.cause != nil && b.call != nil
-	if containsRecord {
+	containsRecord := change.cause != nil
+	if containsRecord && b.call != nil {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)
 		c.states.updatedState = c.states.updatedState || change.basis != nil
 	}

@@ -133,8 +133,8 @@ func (b *CallBatch) factsLocked() batchFacts {
 		change := &b.Changes[i]
 		isOwnKey := b.call.isOwnKey(change.Key)
 		facts.writesOwnOnly = facts.writesOwnOnly && isOwnKey
-		isForOtherRecord := change.writer != b.call || change.access == nil
-		if isForOtherRecord {
+		isNotTrackedByCall := change.writer != b.call || change.access == nil
+		if isNotTrackedByCall {
 			hasOtherRecords = true
 			continue
 		}

@@ -46,7 +46,7 @@ func engineFold(s *graph.Step, fold RecordFold) func(context.Context, *call.Key,
 		if schemaIDs != nil {
 			schemaIDs.Observe(ctx, record)
 		}
-		return foldRecord(s, ctx, k, record, fold)
+		return foldRecord(ctx, s, k, record, fold)
 	}
 }
 
@@ -62,8 +62,8 @@ func emitEachUpdate(fold RecordFold) RecordFold {
 }
 
 // foldRecord passes a record to fold, unless it is late or meant for other steps.
-func foldRecord(s *graph.Step, ctx context.Context, k *call.Key, record *kgo.Record, fold RecordFold) error {
-	skips, err := skipsCopy(s, ctx, record)
+func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Record, fold RecordFold) error {
+	skips, err := skipsCopy(ctx, s, record)
 	if err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func foldRecord(s *graph.Step, ctx context.Context, k *call.Key, record *kgo.Rec
 }
 
 // skipsCopy reports whether a record was replayed for other steps, and this step must skip it; see package copies.
-func skipsCopy(s *graph.Step, ctx context.Context, record *kgo.Record) (bool, error) {
+func skipsCopy(ctx context.Context, s *graph.Step, record *kgo.Record) (bool, error) {
 	switch {
 	case !eventtime.IsForOthers(s, record):
 		return false, nil
@@ -161,14 +161,14 @@ func ReadEvents(s *graph.Step, readers map[string]untyped.Reader, fold EventFold
 			splits.Observe(ctx, record)
 		}
 		if reportsDisorder && a.IsBehind() && !a.Redriven {
-			disorder.Do(func() { logDisorder(s, ctx, record, a) })
+			disorder.Do(func() { logDisorder(ctx, s, record, a) })
 		}
 		return fold(ctx, k, record, e, a)
 	}
 }
 
 // logDisorder reports an event that a fold in time order takes after it has passed the event's time.
-func logDisorder(s *graph.Step, ctx context.Context, record *kgo.Record, a eventtime.Arrival) {
+func logDisorder(ctx context.Context, s *graph.Step, record *kgo.Record, a eventtime.Arrival) {
 	p := ownerctx.Handle[persistence.Partition](ctx)
 	if p == nil { // in a test driver
 		return
