@@ -43,13 +43,14 @@ func New(bytes int) *Budget {
 	return &Budget{FetchBytes: 2 * part, Fetched: Pool{capacity: 5 * part}, Work: Pool{capacity: 9 * part}}
 }
 
-// FetchShare returns the memory for the next fetch of one input, and for those of all inputs of its module, of which
-// backlogs count in Backlogs.
+// FetchShare returns the memory for the next fetch of one input, and the total for all inputs of its module.
+// The module has the given number of inputs, of which backlogs have more records waiting at the brokers.
 //
-// Each input gets an equal share, because all may receive records at once. Those with a backlog may divide all of FetchBytes
-// instead. An input that gets stuck keeps its last fetches, so for that the budget must have room, and eight fetches of
-// that size must have been consumed recently, and by a single input. Even an input that gets stuck consumes a few, which
-// must not add up to larger fetches for the next one.
+// Each input gets at least an equal share of FetchBytes, because all inputs may receive records concurrently.
+// The inputs with a backlog may divide all of FetchBytes among themselves instead. An input that gets stuck
+// keeps its last fetches, so a fetch grows only if the budget has room, and a single input has recently
+// consumed eight fetches of that size. The total of all inputs is not enough: even an input that gets stuck
+// consumes a few fetches, and these must not add up to larger fetches for the next input.
 func (b *Budget) FetchShare(inputs, backlogs int) (input, module int) {
 	inputs = max(inputs, 1)
 	equal := b.FetchBytes / max(int(b.Fetched.accounts.Load()), inputs)

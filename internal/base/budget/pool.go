@@ -115,6 +115,9 @@ func (a *Account) PoolExcess() int {
 	return max(-a.pool.free(), 0)
 }
 
+// setLocked records the buffer's size, and returns its limit. The limit is the sum of a base, which every
+// account gets, and a credit, which an account earns by having released memory recently. A stuck buffer
+// therefore cannot take much of the pool.
 func (a *Account) setLocked(bytes int) int {
 	if a.closed {
 		bytes = 0
@@ -135,6 +138,8 @@ func (a *Account) setLocked(bytes int) int {
 	a.resizeLocked(bytes, onCredit)
 
 	limit := base + credit
+
+	// Full skips this computation until the buffer has used a 64th of its remaining room.
 	a.nextCheck = bytes + (limit-bytes)/64
 	return limit
 }

@@ -158,6 +158,8 @@ func (s *Share) MakeRoom() {
 	if s.left || p.recent.Load() <= p.part(recentPart) {
 		return
 	}
+
+	// Freeing one step more than necessary amortizes the search for the oldest items.
 	target := p.part(recentPart) - p.step()
 	for candidates := slices.Clone(*p.shares.Load()); ; {
 		oldest := int64(Empty)
@@ -167,6 +169,9 @@ func (s *Share) MakeRoom() {
 		if oldest == Empty {
 			return
 		}
+
+		// Each round evicts the items with the oldest stamp. A cache that still has that stamp afterwards was
+		// locked or has stopped early, so it is left out of the later rounds.
 		remaining := candidates[:0]
 		for _, c := range candidates {
 			if c.oldest.Load() <= oldest {

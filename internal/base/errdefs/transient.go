@@ -109,7 +109,9 @@ func needsOperator(err error) bool {
 		errors.Is(err, kgo.ErrClientClosed)
 }
 
-// classifyCode starts from Kafka's own flag. That only says whether the same request can be sent again unchanged.
+// classifyCode returns the class of a Kafka error code. Kafka's Retriable flag only says whether the same
+// request can be sent again unchanged, so it decides only for the codes that are not listed here. For example,
+// an unknown topic is retriable, but needs an operator if it lasts.
 func classifyCode(code *kerr.Error) Class {
 	switch {
 	case IsUnknownTopic(code), IsAny(code, kerr.UnstableOffsetCommit, kerr.CorruptMessage):

@@ -40,6 +40,8 @@ type run struct {
 	successes int64    // since the last failure
 }
 
+// fail adds a failure to the run, and decides whether the run is general, which means that it is not caused by
+// a few bad keys.
 func (r *run) fail(now time.Time, at Origin, err error) {
 	if r.failures == 0 {
 		r.since, r.newest = now, now
@@ -58,6 +60,8 @@ func (r *run) fail(now time.Time, at Origin, err error) {
 		r.keys = append(r.keys, at.Key)
 	}
 
+	// A run that was reported stays general. If outcomes are counted in the order of the input, bad keys
+	// cannot have run ahead of the others, so every run is general.
 	wasReported := r.isReported() && r.failures > reportAt
 	r.general = wasReported || !at.Unordered || r.isGeneral()
 }

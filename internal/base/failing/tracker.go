@@ -51,7 +51,9 @@ type Tracker struct {
 	nextUnknownLog time.Time
 }
 
-// Count records a success if cause is nil, and otherwise a dead letter. It returns an error if that exceeds the limit.
+// Count records a success if cause is nil, and otherwise a dead letter. While nearly all outcomes of the
+// subject are dead letters, it logs a warning at intervals, and returns an error once that run of failures
+// exceeds t.Limit.
 func (t *Tracker) Count(s Subject, at Origin, cause error) error {
 	if t == nil {
 		return nil
@@ -81,7 +83,9 @@ func (t *Tracker) Count(s Subject, at Origin, cause error) error {
 // HasRuns reports whether a success would matter to Count.
 func (t *Tracker) HasRuns() bool { return t != nil && t.hasRuns.Load() }
 
-// update returns a copy of the run that a failure belongs to.
+// update applies an outcome to the subject's run, which is a series of failures with few successes in between.
+// A success, for which cause is nil, may end the run, and has zero results. A failure extends the run or
+// starts a new one. update then returns a copy of the run, and whether a warning is due.
 func (t *Tracker) update(s Subject, at Origin, cause error) (_ run, mustLog bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -96,6 +100,8 @@ func (t *Tracker) update(s Subject, at Origin, cause error) (_ run, mustLog bool
 	if t.runs == nil {
 		t.runs = make(map[Subject]*run)
 	}
+
+	// Successes that were counted ahead of their turn may have ended the previous run before this failure.
 	if r == nil || r.countGrouped(at) {
 		r = new(run)
 		t.runs[s] = r

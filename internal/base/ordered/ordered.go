@@ -159,7 +159,9 @@ func writable[V any](n *node[V], b Batch) *node[V] {
 	return &clone
 }
 
-// insert returns a node that the caller may modify.
+// insert sets a key's value in the subtree n, and increments *count if the key is new. It returns the new root
+// of the subtree, which the caller may modify. Nodes on the path are copied unless the batch b has created
+// them.
 func insert[V any](n *node[V], b Batch, key searchKey, value V, count *int) *node[V] {
 	if n == nil {
 		*count++
@@ -190,7 +192,8 @@ func insert[V any](n *node[V], b Batch, key searchKey, value V, count *int) *nod
 	return n
 }
 
-// remove requires that the key exists.
+// remove returns the subtree n without the key, which must exist. Nodes on the path are copied unless the
+// batch b has created them.
 func remove[V any](n *node[V], b Batch, key string) *node[V] {
 	if key == n.key {
 		return join(b, n.left, n.right)

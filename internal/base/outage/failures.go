@@ -30,8 +30,12 @@ type series struct {
 // NewFailures returns the Failures of a loop that begins now.
 func NewFailures() Failures { return Failures{countedTo: time.Now()} }
 
-// Add records the error of an attempt. wasCutShort says that the loop's deadline has passed. Add reports whether the error
-// tells anything about the cause.
+// Add records the error of an attempt, and counts the attempt's time toward the transient errors or the
+// others. It reports whether the error tells anything about the cause.
+//
+// wasCutShort says that the loop's deadline has passed, which interrupts an attempt at an arbitrary step. The
+// error is then kept only if it has a Kafka error code or is the first. Otherwise the time counts toward the
+// previous error.
 func (f *Failures) Add(err error, wasCutShort bool) (isInformative bool) {
 	_, hasCode := errors.AsType[*kerr.Error](err)
 	isInformative = !wasCutShort || hasCode || f.latest == nil

@@ -52,8 +52,11 @@ const (
 	admissionJitter = 500 * time.Millisecond
 )
 
-// Retry calls try with backoff until it succeeds, the start must fail, or ctx ends. try must return the errors of requests, or
-// mark others with their class.
+// Retry calls try with backoff until it succeeds, the start must fail, or ctx ends. try must return the errors
+// of requests, or mark others with their class.
+//
+// A rejection fails the start immediately. Transient errors are retried for as long as tolerate allows, and
+// the remaining Suspect errors until they have lasted for SuspectTimeout.
 func (s *Start) Retry(ctx context.Context, try func() error) error {
 	firstBegan := time.Now()
 	var suspectSince time.Time
@@ -87,10 +90,13 @@ func (s *Start) Retry(ctx context.Context, try func() error) error {
 	return ctx.Err()
 }
 
-// tolerate takes the transient error of a request that began at the given time. It returns an error if that ends the start.
-// firstBegan is the time of the request's first attempt.
+// tolerate reports a transient error as an outage, and returns nil if the start should keep waiting. It
+// returns an error if the outage has lasted for s.Timeout, or if no broker has ever answered, which suggests a
+// wrong address. began and firstBegan are the starts of the request's latest and first attempts.
 func (s *Start) tolerate(ctx context.Context, firstBegan, began time.Time, err error) error {
 	_, isResponse := errors.AsType[*kerr.Error](err)
+
+	// A broker at its limit on new connections closes them without answering, so it gets some time.
 	awaitsAdmission := errdefs.IsTurnedAway(err) && time.Since(firstBegan) < admissionTimeout
 	mayBeWrongAddress := s.HasReachedCluster != nil && !isResponse && !awaitsAdmission
 	if mayBeWrongAddress && !s.HasReachedCluster(ctx) {

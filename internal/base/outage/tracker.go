@@ -67,8 +67,9 @@ type Tracker struct {
 	endedAfter  time.Duration // the length of a logged outage whose end has not been logged yet
 }
 
-// Fail records that an attempt of an operation, which began at the given time, has failed. It ignores an error that is not
-// transient.
+// Fail records that an attempt of an operation, which began at the given time, has failed. It ignores an error
+// that is not transient. A transient error begins an outage, or continues the current one even if it was
+// suspended.
 func (t *Tracker) Fail(operation string, began time.Time, err error) {
 	if !errdefs.IsTransient(err) {
 		return
@@ -130,6 +131,8 @@ func (t *Tracker) End() {
 	t.endLocked()
 }
 
+// suspendLocked stops the outage's clock after a success, but remembers the outage. The current period is
+// added to its length, unless Presume began the period and nothing has failed since.
 func (t *Tracker) suspendLocked() {
 	if t.since.IsZero() {
 		return
@@ -167,6 +170,7 @@ func (t *Tracker) Current() (_ Report, ok bool) {
 	return t.currentLocked()
 }
 
+// currentLocked is Current for a caller that holds mu.
 func (t *Tracker) currentLocked() (_ Report, ok bool) {
 	if t.since.IsZero() {
 		return Report{}, false

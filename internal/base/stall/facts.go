@@ -49,7 +49,9 @@ type Facts struct {
 	CopyBlocked      bool      // the local copy cannot read the committed snapshots back
 }
 
-// Sample returns the partition's progress, and everything that it is waiting for.
+// Sample returns the partition's progress, and everything that it is waiting for. Each wait says how long it
+// may last before it counts toward a stall. A partition without pending input cannot be stalled, so Sample
+// adds no waits for it.
 func (f Facts) Sample(now time.Time) Sample {
 	s := f.Inputs
 	if !s.Pending {
@@ -71,6 +73,9 @@ func (f Facts) Sample(now time.Time) Sample {
 			allowed = 0 // the handler is waiting for the library
 		}
 		add(Wait{Reason: Handler, Allowed: allowed}, "the handler to finish offset %d of %s", f.UnfinishedOffset, f.UnfinishedTopic)
+
+		// While the poll loop keeps finishing earlier records, this partition's record only waits for its
+		// turn. That time does not count as the partition's own work.
 		if now.Sub(f.QueueMoved) < allowed {
 			add(Wait{Reason: Handler, Allowed: allowed, Since: f.QueueMoved}, "the poll loop to finish earlier records")
 		} else if !f.LoopRecovering {
@@ -108,7 +113,9 @@ func (f Facts) progress(waits []Wait, now time.Time) Progress {
 	return f.Flow.Progress
 }
 
-// budget covers the longest way to a commit: a tick or a backoff, the event's own call, and both intervals.
+// budget returns how long the partition may work without progress. That is the longest way of an event to its
+// commit: a tick or a backoff before it, the event's own call, the Persist interval and the commit interval.
+// The sum saturates instead of overflowing.
 func (f Facts) budget() (total time.Duration) {
 	before := f.HandlerAllowance
 	for _, w := range f.Flow.Waits {

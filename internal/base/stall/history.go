@@ -48,8 +48,12 @@ func (h *History) moveTo(committed int64) {
 	}
 }
 
-// Observe takes the next sample, which is nil while o is not serving. It returns the new result of Current, and whether
-// to log it. One goroutine calls it, several times per timeout while the partition is assigned.
+// Observe takes the next sample, which is nil while o is not serving. It returns the new result of Current,
+// and whether to log it. One goroutine calls it, several times per timeout while the partition is assigned.
+//
+// A partition is stalled if the ownership's Detector says so, or if the time spent without progress, across
+// calls and ownerships, exceeds the budget by timeout. The second rule catches a handler that keeps starting
+// over, for example by asking for a new takeover (a retake).
 func (h *History) Observe(o *Ownership, s *Sample, now time.Time, timeout time.Duration) (r *Report, notify bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -86,18 +90,21 @@ func (h *History) Observe(o *Ownership, s *Sample, now time.Time, timeout time.D
 		handler := fmt.Sprintf("the handler, which has asked for %d takeovers (%.200v)", e.retakes, e.retakeErr)
 		r = newReport(Sample{Waits: []Wait{{Reason: Handler, For: handler}}}, e.spent)
 	case overBudget && last != nil && elapsed > 0:
+		// No input is pending, as between two ownerships, but there has been no progress either.
 		r = new(*last)
 	}
 	if r != nil {
 		r.owner = o
 		if overBudget {
+			// The budget spans ownerships, so the report also applies to the next one; see ReportFor.
 			r.sharedUntil = now.Add(timeout)
 		}
 	}
 	return r, h.publish(r, now)
 }
 
-// noteProgress forgets the effort if a sample shows progress, or that there is no input.
+// noteProgress resets h.effort, the time and the takeovers spent since the last progress, if a sample shows
+// progress or that there is no input.
 func (h *History) noteProgress(o *Ownership, s *Sample, now time.Time, timeout time.Duration) {
 	if o.served.IsZero() {
 		o.served = now
@@ -113,7 +120,9 @@ func (h *History) noteProgress(o *Ownership, s *Sample, now time.Time, timeout t
 	}
 }
 
-// ReportFor returns the result of Current if it applies to an ownership, and otherwise nil.
+// ReportFor returns the current stall report if it applies to the ownership o, and otherwise nil. A report
+// applies to the ownership that it was made for until that has ended. A report about an exceeded budget also
+// applies to any ownership until its sharedUntil.
 func (h *History) ReportFor(o *Ownership, ended bool) *Report {
 	r := h.Current()
 	if r == nil {

@@ -43,6 +43,9 @@ func (m *Monitor) publish(r *Report, now time.Time) (notify bool) {
 	return notify
 }
 
+// newReport describes a stall that has lasted for idle, from the waits in a sample. If a wait is overdue, the
+// report is not marked as Consuming, because more than the application's unfinished records holds the offset
+// back.
 func newReport(s Sample, idle time.Duration) *Report {
 	if len(s.Waits) == 0 {
 		s.Waits = []Wait{{Reason: Unknown, For: "an unknown cause; take a goroutine dump (SIGQUIT or net/http/pprof) and report it"}}

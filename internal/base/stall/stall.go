@@ -80,6 +80,8 @@ func (d *Detector) Observe(s Sample, now time.Time, timeout time.Duration) (idle
 	case d.since.IsZero() || offsetsShowProgress || s.Progress == Advanced:
 		d.since, d.counted = now, 0
 	default:
+		// Of the time since the previous sample, count only the part after the last allowance has expired. An
+		// overdue wait prevents progress by itself, so the other waits then allow nothing.
 		from := d.sampled
 		overdue := slices.ContainsFunc(s.Waits, func(w Wait) bool { return w.Overdue })
 		for _, w := range s.Waits {

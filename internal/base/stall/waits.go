@@ -102,8 +102,11 @@ func PersistWait(interval time.Duration) *Wait {
 	return &Wait{Reason: Commit, For: fmt.Sprintf("the Persist interval of %v", interval), Allowed: interval, Since: time.Now()}
 }
 
-// List returns the current waits except Persist and Pace. allowance is owned.Partition.HandlerAllowance, and forSlot is the
-// result of slots.Slots.Wait.
+// List returns the current waits except Persist and Pace. allowance is owned.Partition.HandlerAllowance, and
+// forSlot is the result of slots.Slots.Wait.
+//
+// A wait for user code whose start is known, such as a retry, may last for at least allowance. For due timers,
+// the allowance begins again whenever they are seen to near their end.
 func (s *Waits) List(allowance time.Duration, forSlot *Wait) (waits []Wait) {
 	all := []*Wait{s.NextCall.Load(), s.Polling.Load(), s.Loop.Load(), s.Order.Load(), s.Cleanup.Load(), forSlot}
 	s.mu.Lock()

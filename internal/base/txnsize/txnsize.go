@@ -94,13 +94,16 @@ func (l *Limit) Grow(bytes int, took time.Duration) {
 	l.grow(bytes, took)
 }
 
-// grow judges by two transactions, because a quota does not delay the request that exceeds it, but the following ones.
+// grow raises the limit toward the size that would take l.target, if the last two transactions were both fast.
+// It judges by two transactions, because a quota does not delay the request that exceeds it, but the following
+// requests. The caller holds mu.
 func (l *Limit) grow(bytes int, took time.Duration) {
 	took = max(took, l.previous.took)
 	if took > l.target {
 		return
 	}
 
+	// If the previous transaction was much smaller, no quota can have shown yet, so the limit grows less.
 	growth := maxGrowth
 	if l.previous.bytes < l.last.bytes/(2*maxGrowth) {
 		growth = maxFirstGrowth

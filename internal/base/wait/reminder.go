@@ -18,7 +18,8 @@ const (
 	longestPause = time.Hour
 )
 
-// Due reports whether to log now.
+// Due reports whether to log now. If so, it starts the next pause, which is twice as long as the last, up to
+// longestPause. After a long silence, the pauses begin again at firstPause.
 func (r *Reminder) Due(now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -28,7 +28,8 @@ func (c *Cleaner) Add(garbage []Garbage) { c.queue = append(c.queue, garbage...)
 // Len returns the number of queued collections.
 func (c *Cleaner) Len() int { return len(c.queue) }
 
-// Resume queues the cleanup records in the Store.
+// Resume queues the dropped collections whose cleanup is unfinished. Each of them still has a cleanup record
+// in the Store.
 func (c *Cleaner) Resume() error {
 	from := []byte(format.CleanupPrefix)
 	end := format.PrefixEnd(from)
@@ -53,8 +54,9 @@ func (c *Cleaner) Resume() error {
 // maxCleanupBytes limits the keys of one result of Next.
 const maxCleanupBytes = 4 << 20
 
-// Next returns up to limit tombstones: those of a collection's entries, and then that of its cleanup record.
-// They must commit before those of the next call.
+// Next returns up to limit tombstones for the queued collections: first for a collection's entries, and then
+// for its cleanup record, at which point the collection leaves the queue. The tombstones must commit before
+// the tombstones of the next call.
 func (c *Cleaner) Next(limit int) (tombstones []persistence.Snapshot, err error) {
 	bytes := 0
 	full := func() bool { return len(tombstones) >= limit || bytes >= maxCleanupBytes }

@@ -41,7 +41,8 @@ func (r *Cursor) NextSubkey() (string, bool, error) {
 	return r.from.Key, v.data != nil, err
 }
 
-// advance moves to the next entry. At the end, the result has no data.
+// advance moves to the next entry that is not deleted, and leaves its subkey in r.from.Key. At the end of the
+// range, the result has no data.
 func (r *Cursor) advance() (change, error) {
 	c := r.editor.set.find(r.name)
 	if c == nil || c.Len == 0 {
@@ -97,7 +98,8 @@ func (r *Cursor) seek(c *collection) (subkey string, v change, ok bool, err erro
 	return subkey, v, ok, nil
 }
 
-// seekStored is seek for the Store alone. It reads in chunks that double in size.
+// seekStored returns the first subkey from r.from on that the Store has, ignoring uncommitted changes. It
+// buffers the rows in r.stored, and reads them in chunks that double in size.
 func (r *Cursor) seekStored(c *collection) (subkey string, v value, ok bool, err error) {
 	id := c.id(r.editor.key)
 	if r.generation != c.Generation { // this is the first read, or the collection was replaced since the last

@@ -15,8 +15,10 @@ type Encoder interface {
 	Encode() (data []byte, tag string, err error)
 }
 
-// Borrow returns an entry for an update. If it has a Decoded value, the caller may modify that, and the row's bytes may
-// be outdated. Unless Keep or Defer follows, an entry that was stored by Keep returns to its bytes.
+// Borrow returns an entry for an update. If it also returns a Decoded value, the caller may modify that value
+// in place, and the row's bytes may be outdated. The caller completes the update with Keep or Defer. Without
+// either call, an entry that was stored by Keep falls back to its bytes, because Borrow has advanced the
+// revision of the Decoded value.
 func (e *Editor) Borrow(name, subkey string) (Row, *Decoded, error) {
 	c := e.set.find(name)
 	if c == nil {

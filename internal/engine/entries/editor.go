@@ -103,8 +103,10 @@ func (v *change) row(subkey string) (Row, bool, error) {
 	return Row{subkey, present.data, present.tag}, present.data != nil, err
 }
 
-// lookUp returns the newest value of a subkey, and whether it is in c.changed.
+// lookUp returns the newest value of a subkey, and whether it is in c.changed. If the entry does not exist,
+// the value has no data.
 func (e *Editor) lookUp(c *collection, subkey string) (v change, changed bool, err error) {
+	// An empty collection has no older value to find, and no entry is below c.Low.
 	if v, ok := c.changed.Get(subkey); ok || c.Len == 0 || subkey < c.Low {
 		return v, ok, nil
 	}
@@ -136,7 +138,9 @@ func valueOf(row replica.Row) value {
 // Put sets an entry, and takes ownership of its bytes. A nil Value deletes the entry, if there is one.
 func (e *Editor) Put(name string, r Row) error { return e.put(name, r, nil) }
 
-// put sets an entry, or deletes it if r.Value is nil. d is the decoded form of the value, and may be nil.
+// put sets an entry, or deletes it if r.Value is nil. d is the decoded form of the value, and may be nil. It
+// also updates the collection's length and lower bound, and the editor's counters. Deleting an absent entry
+// does not count as a change.
 func (e *Editor) put(name string, r Row, d *Decoded) error {
 	deletes := r.Value == nil
 	if deletes && e.Len(name) == 0 {

@@ -19,8 +19,8 @@ type Loader struct {
 // Used reports whether Add was called.
 func (l *Loader) Used() bool { return l.entries != nil }
 
-// Add applies a record that is not a key's snapshot, and takes ownership of its value. The error matches
-// format.ErrUnknownKind.
+// Add applies a recovered entry, a cleanup record, or a tombstone for either, and takes ownership of the
+// record's value. If the record's key cannot be parsed, the error matches format.ErrUnknownKind.
 func (l *Loader) Add(kind format.Kind, s persistence.Snapshot) error {
 	id, subkey, err := format.ParseKey(kind, s.Key)
 	if err != nil {

@@ -214,8 +214,9 @@ func (w *Write) Encode() error {
 // maxStoredLow limits the bytes of format.Collection.Low in a header. A prefix is still a lower bound.
 const maxStoredLow = 48
 
-// Take returns the records for the changes since the last Take. It returns nil for a nil set. stored says
-// whether the flow has a Store. Take calls no codec, so Write.Encode must follow.
+// Take returns the records for the changes since the last Take, along with the snapshot's header and the set
+// that replaces s. Empty collections are left out of both. It returns nil for a nil set. stored says whether
+// the flow has a Store. Take calls no codec, so Write.Encode must follow.
 func (s *Set) Take(key string, stored bool) *Write {
 	if s == nil {
 		return nil
@@ -262,7 +263,9 @@ func record(key, value []byte, headers []kgo.RecordHeader) persistence.Snapshot 
 	return persistence.Snapshot{Key: key, Value: value, SourceOffset: format.Unknown, Headers: headers}
 }
 
-// addChanges adds a record for each changed entry, and moves the changes down in c.
+// addChanges adds a record to w for each changed entry of c, and empties c.changed. With a Store, the changes
+// move to a new layer of c.inFlight, where reads find them until they have committed. Without a Store, they
+// are merged into c.base. Entries whose encoding was deferred are noted for Write.Encode.
 func (w *Write) addChanges(key string, c *collection, stored bool) {
 	id, batch := c.id(key), ordered.NewBatch()
 	below := &c.base

@@ -60,11 +60,12 @@ func (p Policy) DeadLetters(err error) bool {
 // SparesRecord reports whether err is transient or fatal. Neither is the fault of a record, which must not be set aside for it.
 func SparesRecord(err error) bool { return IsTransient(err) || IsFatal(err) }
 
-// Attempt calls try until it succeeds or the retries are exhausted. pause waits before each retry,
-// and returns false to stop early; attempts is then at most p.Retries. Each pause is reported to waits.
+// Attempt calls try until it succeeds or the retries are exhausted, and returns the number of attempts and the
+// last error. The backoff doubles with each retry. pause waits before a retry, and returns false to stop
+// early; attempts is then at most p.Retries. Each pause is reported to waits.
 //
-// If onTransient is not nil, transient errors are passed to it with the number of calls so far. They are retried without a
-// limit, and do not count as attempts.
+// If onTransient is not nil, transient errors are passed to it with the number of calls so far. They are
+// retried without a limit, and do not count as attempts.
 func (p Policy) Attempt(waits *stall.Waits, pause func(time.Duration) bool, onTransient func(calls int, err error), try func() error) (attempts int, err error) {
 	backoff := p.backoff
 	transientBackoff := wait.Backoff{First: minTransientBackoff, Max: maxTransientBackoff}

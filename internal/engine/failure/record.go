@@ -45,6 +45,8 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 		r.Headers = withoutJobHeaders(r.Headers)
 	}
 
+	// If the dead letter was rejected before, Cause.Smaller has chosen which of the event's fields to leave
+	// out.
 	if cause.omitted > 0 {
 		r.Headers = p.identityInPack(event)
 		r.Value = nil

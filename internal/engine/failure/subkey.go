@@ -10,7 +10,8 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// FormatSubkey returns an entry's subkey for an error message. keyType is that of format.EntryTag, or empty if it is unknown.
+// FormatSubkey returns a readable form of an entry's subkey for an error message, and truncates a long subkey.
+// keyType is the entry's format.EntryTag.KeyType, or empty if that is unknown.
 func FormatSubkey(keyType, subkey string) string {
 	if decimal, ok := (format.Entry{Subkey: subkey, Tag: format.EntryTag{KeyType: keyType}}).IntegerSubkey(); ok {
 		return decimal

@@ -179,7 +179,8 @@ func (c *Cache) Measured(e *keystate.Entry, stateBytes int) {
 	it.stateBytes = int32(stateBytes)
 }
 
-// EndWrite reverses Cache.BeginWrite, and frees the written entries of collections, which may be nil.
+// EndWrite reverses Cache.BeginWrite once the key's transaction has committed or was rejected. If written is
+// not nil, EndWrite also frees the collection entries in it, which can now be read from the local store.
 func (c *Cache) EndWrite(e *keystate.Entry, committed bool, written *entries.Write) {
 	it := c.item(e)
 	it.writes--

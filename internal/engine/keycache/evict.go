@@ -21,7 +21,8 @@ func (c *Cache) Join() {
 // Leave returns the cache's share.
 func (c *Cache) Leave() { c.share.Leave() }
 
-// report publishes the lookups and the memory in use, and adopts the current limits.
+// report publishes the cache's hits and misses to the lease, and its memory use to the member's pool. It
+// adopts the clock and the limits that the pool returns, and resizes the timer window to fit them.
 func (c *Cache) report() {
 	if c.hits+c.misses > 0 {
 		c.Lease.CountLookups(c.hits, c.misses)
@@ -105,7 +106,8 @@ func (c *Cache) evictUnpinned() {
 	}
 }
 
-// tryEvict evicts an item unless it is pinned. If it waits for a commit, it is counted in flushingBytes.
+// tryEvict evicts an item unless the partition or an uncommitted write still needs it, and reports whether it
+// did. If a commit will free the item, its size is added to flushingBytes.
 func (c *Cache) tryEvict(it *cacheItem) bool {
 	pinned, flushing := c.Owner.Pins(it.key, &it.entry)
 	heldOnlyByWrite := !pinned && it.writes > 0

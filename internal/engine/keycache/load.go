@@ -26,8 +26,10 @@ func (c *Cache) LoadKey(t *call.Task, upcoming iter.Seq[*call.Task]) core.Load {
 	return l
 }
 
-// LoadTimers plans to read the keys of the due timers in the window, or to refill the window. It returns nil if the first of
-// those keys is cached.
+// LoadTimers plans the next read for the due timers of keys that are not cached. If the timer window has the
+// earliest timer, LoadTimers takes due timers from the window and returns a load of their keys. Otherwise it
+// returns a load that refills the window from the local store. If the earliest timer's key turns out to be
+// cached, LoadTimers only removes that timer from the window, and returns nil.
 func (c *Cache) LoadTimers(now int64) core.Load {
 	window := c.Store.Timers.Window
 	first, ok := window.Peek()
@@ -108,7 +110,8 @@ type keyLoad struct {
 
 func (l *keyLoad) Wait() *stall.Wait { return stall.WaitStoredKey }
 
-// Read reads the rows. It runs without the partition's lock, so it changes nothing in the cache.
+// Read fills l.rows from the local store, with the row of l.first at the front, or sets l.err. It runs without
+// the partition's lock, so it changes nothing in the cache.
 func (l *keyLoad) Read(ctx context.Context) {
 	slices.SortFunc(l.keys, bytes.Compare)
 	l.keys = slices.CompactFunc(l.keys, bytes.Equal)
@@ -146,7 +149,9 @@ func (l *keyLoad) readFirst() (replica.Row, error) {
 	return row, err
 }
 
-// Install adds the first row, and the others while there is room. The timers of the keys that it leaves out return to the window.
+// Install adds the rows of Read to the cache: always the row for the next call, and the others while there is
+// room. The timers of the keys that it leaves out return to the timer window. Install then adjusts the size of
+// the next read-ahead, and trims the cache.
 func (l *keyLoad) Install() error {
 	if l.err != nil {
 		return l.err

@@ -31,7 +31,8 @@ const (
 	minReaderTime = time.Millisecond
 )
 
-// missingKeys returns the keys of the first queued events that are not cached, at most limit and with repetitions.
+// missingKeys returns up to limit uncached keys of the first queued events. A key may occur more than once. It
+// moves r.unseen past the events that it has examined, so that they do not start another search.
 func (r *readAhead) missingKeys(events iter.Seq[*call.Task], limit int, cached func(key []byte) bool) (keys [][]byte) {
 	examined := 0
 	hitsInARow := 0

@@ -43,7 +43,9 @@ func divide(keys [][]byte, first []byte, n int) []readPart {
 	return parts
 }
 
-// readMany reads the keys for up to maxAheadTime. If the store is slow, it divides them among the slots.
+// readMany reads as many of l.keys into l.rows as maxAheadTime and l.room allow. If the store has been slow,
+// it divides the keys among concurrent readers, each of which needs one of the member's worker slots. It
+// measures l.timePerKey for the next load.
 func (l *keyLoad) readMany(ctx context.Context) (err error) {
 	expectedTime := l.timePerKey * time.Duration(len(l.keys))
 	readers := min(int(expectedTime/minReaderTime), len(l.keys), l.c.Slots.Size())

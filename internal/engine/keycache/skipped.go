@@ -52,7 +52,8 @@ func (s *skippedOffsets) take(key string) (o skippedKey, ok bool) {
 	return o, ok
 }
 
-// advance records a commit of all positions below before, and drops the keys that it covers.
+// advance records that all positions below before have committed, and forgets the keys whose last event is
+// among them. done has the last committed offset of each input.
 func (s *skippedOffsets) advance(before int64, done []int64) {
 	if before <= s.before {
 		return

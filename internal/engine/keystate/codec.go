@@ -145,8 +145,8 @@ func (sc *Codec) Decode(key string, e *Entry, preserveBytes bool) error {
 	return nil
 }
 
-// EntryFromSnapshot converts a recovered snapshot, which must not be a tombstone, without decoding
-// the state.
+// EntryFromSnapshot converts a recovered snapshot, which must not be a tombstone, without decoding the state.
+// If c cannot read the snapshot's codec tag, the entry is marked so that Entry.CheckReadable fails.
 func EntryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *Entry, timers []timer.Timer, err error) {
 	tag := ""
 	var sequence *link.Sequence

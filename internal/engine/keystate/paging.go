@@ -101,8 +101,9 @@ func (s *Store) countChange() {
 // DropIndex frees the index that CollectKeys has built. It must not overlap with that.
 func (s *Store) DropIndex() { s.index = nil }
 
-// CollectKeys adds the first keys to a page. If there is no index, it calls sort, during which the keys may change. Calls of
-// CollectKeys must not overlap.
+// CollectKeys offers the page up to p.Size of the store's keys, starting with the first key above p.After. If
+// the store has no sorted index of its keys, CollectKeys builds the index by calling sort, during which the
+// keys may change. Calls of CollectKeys must not overlap.
 func (s *Store) CollectKeys(p *PageBuilder, partition int, sort func([]string)) {
 	index := s.index
 	if index == nil {

@@ -63,7 +63,9 @@ type Report struct {
 	Worst        Event // the event with that cause that is furthest behind
 }
 
-// Report returns nil unless too many of the recent events are late. now is that of the last call of Add.
+// Report sums up the recent periods, and returns nil unless too many of their events are late. It looks back
+// for shortestSpan, and further while it has seen fewer than enoughEvents. now must be the time that was last
+// passed to Add.
 func (h *History) Report(now time.Time) *Report {
 	var events, late int64
 	var sum Tally

@@ -112,7 +112,9 @@ func New(stored Stored, topics []string, done []int64) *Ledger {
 	return l
 }
 
-// Read adds the next record of an input. It returns nil if that has no events, and fails if the stored ledger contradicts it.
+// Read adds the next record of the input with the given index. events is the number of events in the record.
+// The result tracks which of them are settled, and is nil for a record without events. Read fails if the
+// record contradicts the ledger that the previous owner has stored.
 func (l *Ledger) Read(index int, at Mark, events int) (*Record, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -151,7 +153,8 @@ func (l *Ledger) Event(r *Record, index int, key []byte, position int64) Event {
 	return Event{record: r, index: index, position: position, keyHash: maphash.Bytes(l.seed, key)}
 }
 
-// Offer copies events before the core gets them. Their positions must rise.
+// Offer registers events that are about to be passed to the core, so that Settle can find them. It copies the
+// events, whose positions must be ascending.
 func (l *Ledger) Offer(events []Event) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -203,8 +206,11 @@ func (c *Coverage) Reopen(key string, from int64) {
 	c.OpenFrom[key] = from
 }
 
-// Settle marks the events of a transaction, and returns the last record of each input that its offsets may pass. If
-// Committed has not followed the previous call, it first takes the marks of that one back.
+// Settle marks the offered events that a transaction covers as settled. For each input, it returns the last
+// record that the committed offset may pass, which is the record before the first open event.
+//
+// The marks are provisional until Committed. If Committed has not followed the previous Settle, the events of
+// that call are reopened first.
 func (l *Ledger) Settle(c Coverage) []Mark {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -273,7 +279,9 @@ func (l *Ledger) LastListed(index int) int64 {
 	return l.inputs[index].end - 1
 }
 
-// describe lists the open events before in.end. Those that have not been read again yet are in inherited.
+// describe returns the stored form of an input, which lists the open (not yet settled) events before in.end.
+// For the records that this owner has not read yet, it copies the spans from inherited, which the previous
+// owner has stored.
 func (in *input) describe(inherited Link) Link {
 	link := Link{End: in.end, Written: inherited.Written}
 	if in.last.Offset+1 >= in.end { // otherwise a record that has not been read again may be newer

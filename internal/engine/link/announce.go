@@ -80,9 +80,12 @@ func NewAnnouncer(targets []Target, partition int32) *Announcer {
 	return &Announcer{targets: targets, partition: int(partition), sent: make([]announcement, len(targets)), previous: make([]announcement, len(targets))}
 }
 
-// Next returns the watermark records that are due, and the longest time until Next must be called again. IsNarrow says
-// where each one goes. A time that has advanced is due once interval has passed since the last announcement, if it is
-// awaited. With an interval of 0, every advance is due. partitions is the source's partition count.
+// Next returns the watermark records that are due, and the longest time until Next must be called again.
+// IsNarrow says where each one goes. A time that has advanced is due once interval has passed since the last
+// announcement, if it is awaited. With an interval of 0, every advance is due. partitions is the source's
+// partition count.
+//
+// Next assumes that the records get written. If they do not, call Withdraw.
 func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval time.Duration) (records []*kgo.Record, wait time.Duration) {
 	copy(a.previous, a.sent)
 	wait = RepeatInterval
@@ -134,7 +137,9 @@ func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval tim
 // Withdraw forgets the records that the last call of Next returned, because they were not written.
 func (a *Announcer) Withdraw() { copy(a.sent, a.previous) }
 
-// time returns the earliest source time that the link can still get, which is at least the announced one.
+// time returns the time that the sender can announce: the earliest source time that a later event in the link
+// can have. The result is never below announced. heldByTimer reports whether a pending timer, rather than the
+// inputs, holds the time back.
 func (t *Target) time(p Progress, announced int64) (at int64, heldByTimer bool) {
 	inputs := t.inputTime(p)
 	if t.Rekeyed {
@@ -160,7 +165,8 @@ func (t *Target) time(p Progress, announced int64) (at int64, heldByTimer bool) 
 	return max(min(clock, timer, format.EndOfTime-1)-t.Delay, announced), ended || timer < clock
 }
 
-// inputTime returns the lowest time of the inputs that have one. It returns 0 if only those have ended.
+// inputTime returns the lowest time of the target's inputs, apart from UntimedInputs. It returns 0 if the
+// timed inputs have all ended, but an untimed input has not.
 func (t *Target) inputTime(p Progress) int64 {
 	lowest := int64(math.MaxInt64)
 	allEnded := true

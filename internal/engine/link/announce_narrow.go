@@ -24,7 +24,9 @@ func (a *Announcer) IsNarrow(topic string) bool {
 	return a.sent[i].isNarrow
 }
 
-// address completes next, which follows last, with the partitions that get it.
+// address decides whether the announcement next goes to all partitions of the link, or is narrow and goes only
+// to partition 0. It returns next with isNarrow and renewed set. last is the previous announcement. isPaced is
+// false if the receivers must get every advance, as after a change of the partition count.
 func (a *Announcer) address(t *Target, last, next announcement, isPaced bool) announcement {
 	next.renewed = next.at
 

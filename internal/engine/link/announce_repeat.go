@@ -21,7 +21,9 @@ const (
 	TurnSize = 4
 )
 
-// mustRepeat reports whether to repeat an announcement that is at least RepeatInterval old.
+// mustRepeat reports whether to repeat an announcement that is at least RepeatInterval old. While the
+// receivers can still read the announcement, a repetition mainly shows that the sender is running. Partition 0
+// of the sender therefore repeats its time at every interval, and the other partitions take turns.
 func (a *Announcer) mustRepeat(t *Target, sent announcement, partitions int, now time.Time) bool {
 	turns := int64((partitions + TurnSize - 1) / TurnSize)
 	switch {

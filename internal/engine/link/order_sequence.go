@@ -21,9 +21,12 @@ type Sequence struct {
 	cause Order
 }
 
-// Continue makes the stamped outputs of a call sort after those of previous, which may be nil, and returns the new
-// sequence. A call without outputs for links leaves previous as it is, unless always is set. That is for an event, which must sort
-// before a timer that it has made due.
+// Continue makes a call's outputs for links sort after the key's earlier outputs at the same clock, and
+// rewrites their order headers in place if necessary. previous, which may be nil, describes the earlier
+// outputs, and cause is the order of the call. Continue returns the key's new sequence.
+//
+// A call without outputs for links leaves previous as it is, unless always is set. Set always for an event,
+// which must sort before a timer that it has made due.
 func (o *Outputs) Continue(previous *Sequence, clock int64, cause Order, outputs []*kgo.Record, always bool) *Sequence {
 	from, to := int64(math.MaxInt64), int64(-1)
 	for _, r := range outputs {

@@ -68,7 +68,9 @@ func (o *Outputs) Stamp(r *kgo.Record, c Call, index int) (*kgo.Record, error) {
 	return r, nil
 }
 
-// Times returns the times that Stamp gives an output. It does not use c.Order.
+// Times returns the event time and the source time that Stamp gives an output. The event time is the output's
+// own timestamp if it has one, and otherwise the time of the call. Times fails if that timestamp is out of
+// range or too old. It does not use c.Order.
 func (o *Outputs) Times(r *kgo.Record, c Call) (times format.Rekeyed, _ error) {
 	at := c.Time
 	if !r.Timestamp.IsZero() && !r.Timestamp.Equal(c.Inherited) {

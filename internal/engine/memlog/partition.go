@@ -50,8 +50,9 @@ func (l *Log) Open(now *time.Time) *Partition {
 	return p
 }
 
-// inheritMetadata passes on only how long the inputs have been quiet. Without a watermark no window has closed, so only the present
-// grace period applies.
+// inheritMetadata returns the commit metadata of a new ownership. From the previous ownership, it inherits
+// only since when the inputs have been quiet. It inherits no watermark, so no window counts as closed, and
+// only the present grace period applies.
 func (p *Partition) inheritMetadata() *flowmeta.Fields {
 	fields := flowmeta.New(len(p.inputs), func() {})
 	fields.SetGrace(format.Grace{})

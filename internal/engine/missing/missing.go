@@ -30,10 +30,12 @@ type Set struct {
 	unwritten map[int64]bool // by offset: true if its entry has yet to be written, and false if it has yet to be deleted
 }
 
-// NewSet returns the set of the given rows, and takes ownership of the map. listed has the offsets of the stored entries.
+// NewSet returns a set of missing rows, and takes ownership of offsets, which maps each row's key to the
+// offset of its undecodable record. listed has the offsets that already have an entry in the snapshot topic.
+// The first TakeEntries returns the difference between the two.
 //
-// The set calls publish with each later change, and holds its lock meanwhile. That declares the entries to be exact, so first
-// commit those from TakeEntries.
+// The set calls publish after each later change, with its lock held. Publishing declares the stored entries to
+// be exact, so commit the result of TakeEntries first.
 func NewSet(offsets map[string]int64, listed []int64, publish func(format.MissingRows)) *Set {
 	s := &Set{publish: publish, offsets: offsets, unwritten: make(map[int64]bool)}
 	s.count.Store(int64(len(offsets)))
@@ -56,7 +58,9 @@ func NewSet(offsets map[string]int64, listed []int64, publish func(format.Missin
 // IsEmpty reports whether no row is missing. It is cheap enough for every record.
 func (s *Set) IsEmpty() bool { return s.count.Load() == 0 }
 
-// Note takes the outcome of a record. A replay of a record that is older than the missing one changes nothing.
+// Note records whether the record at an offset leaves its key's row missing, because it could not be decoded.
+// If that changes the set, Note queues the entries for TakeEntries and publishes the new summary. A replayed
+// record that is older than the key's undecodable record changes nothing.
 func (s *Set) Note(key string, offset int64, isMissing bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -138,7 +142,9 @@ func (s *Set) publishLocked() {
 	s.publish(format.MissingRows{Count: len(s.offsets), Ranges: s.ranges, IsListed: true, MayReturn: s.mayReturn})
 }
 
-// withOffset returns ranges that also cover an offset. If there would be too many, it joins the two that are nearest to each other.
+// withOffset returns sorted ranges that also cover an offset, and does not modify its argument. It merges the
+// two nearest ranges if they touch, or if there would be more than format.MaxMissingRanges. The result may
+// therefore cover offsets that were never added.
 func withOffset(ranges []format.OffsetRange, offset int64) []format.OffsetRange {
 	i, _ := slices.BinarySearchFunc(ranges, offset, func(r format.OffsetRange, offset int64) int { return cmp.Compare(r.Last, offset) })
 	if i < len(ranges) && ranges[i].First <= offset {

@@ -41,7 +41,10 @@ func (s *Scan) First() (offset int64, ok bool) {
 	return s.stored.Ranges[0].First, true
 }
 
-// Add takes the next record. It calls isReadable only for one whose row may be missing or is checked again, and returns its error.
+// Add examines the next record, which supersedes all earlier records of its key. If an earlier owner may have
+// failed to decode the record, Add notes its row as missing, and calls isReadable to learn whether the row can
+// now be restored. After Recheck it also calls isReadable for all other records, and notes the unreadable ones
+// as broken. Errors come from isReadable.
 func (s *Scan) Add(key string, offset int64, isReadable func() (bool, error)) error {
 	delete(s.offsets, key)
 	delete(s.readable, key)

@@ -110,7 +110,8 @@ func cutField(b []byte) (field, rest []byte, ok bool) {
 	return b[n:end:end], b[end:], true
 }
 
-// checkFrame returns the size of the frame that b starts with.
+// checkFrame validates the frame that b starts with, and returns its size. ok is false if the frame is
+// truncated or malformed.
 func checkFrame(b []byte) (size int, ok bool) {
 	if len(b) < orderStart {
 		return 0, false

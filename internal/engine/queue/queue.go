@@ -109,7 +109,8 @@ func (q *Queue) Advance(clock int64, now time.Time) {
 	}
 }
 
-// Add takes ownership of some events of one record.
+// Add queues some events of one record, and takes ownership of the slice. The whole record counts toward Bytes
+// until the last of these events has left.
 func (q *Queue) Add(from Origin, events []Event) {
 	if len(events) == 0 {
 		return
@@ -144,7 +145,9 @@ func (q *Queue) HasNext() bool { return q.hasDue() || q.bytes > q.limit || q.isO
 // hasDue counts the time 0 as 1, because a clock of 0 has not started.
 func (q *Queue) hasDue() bool { return max(q.Earliest(), 1) <= q.clock }
 
-// Next removes the earliest event if that is due, and otherwise spills one. It requires HasNext.
+// Next removes and returns the earliest event if it is due. Otherwise it returns an event to spill, which the
+// core then stores with its key. That event comes from the oldest record if the record has waited too long,
+// and from the newest record if the queue is only over its limit. Next requires HasNext.
 func (q *Queue) Next() (e Event, from Origin, isDue bool) {
 	isDue = q.hasDue()
 	var b *batch
@@ -171,6 +174,7 @@ func (q *Queue) Next() (e Event, from Origin, isDue bool) {
 	return e, from, isDue
 }
 
+// remove drops a batch whose last event has left, and trims the empty batches from both ends of byArrival.
 func (q *Queue) remove(b *batch) {
 	heap.Remove(&q.byTime, b.index)
 	q.bytes -= b.bytes
@@ -238,6 +242,8 @@ type batches []*batch
 
 func (h batches) Len() int { return len(h) }
 
+// Less orders two batches by their first events: by time, then by the rank of the input, then by link.Order,
+// and finally by offset.
 func (h batches) Less(i, j int) bool {
 	a, b := h[i], h[j]
 	switch {

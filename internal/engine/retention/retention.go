@@ -48,7 +48,10 @@ func NewMonitor(ignored []string) *Monitor {
 	return &Monitor{ignored: ignored, lock: make(chan struct{}, 1), topics: make(map[string]*topic)}
 }
 
-// Check reports the findings for records that are about to be written. client may be nil.
+// Check takes records that are about to be written, and calls report for each topic whose oldest record has
+// already used nine tenths of the topic's retention. For each topic, it asks the brokers for the retention and
+// reports at most once per interval. If client is nil or the request fails, it assumes Kafka's default
+// retention.
 func (m *Monitor) Check(ctx context.Context, client *kgo.Client, records []*kgo.Record, report func(Finding)) {
 	now := time.Now()
 	oldest := m.oldestBefore(now.Add(-minAge), records)
@@ -100,7 +103,8 @@ func describe(ctx context.Context, client *kgo.Client, name string) (map[string]
 	return wire.SettingsOf(ctx, client, name)
 }
 
-// retentionOf returns how long a topic keeps a record after the producer's timestamp, or a negative number.
+// retentionOf returns how long a topic with the given settings keeps a record after the producer's timestamp.
+// The result is negative if that timestamp never causes a deletion.
 func retentionOf(configs map[string]string) (millis int64) {
 	if policy, known := configs["cleanup.policy"]; known && !strings.Contains(policy, "delete") {
 		return -1

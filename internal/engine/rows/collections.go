@@ -144,7 +144,8 @@ func (c *Collections) Range(id format.CollectionID, from, to string, limit int) 
 	return found
 }
 
-// Trim is like [Table.Trim].
+// Trim drops a partition's headers and entries below an offset. During a reload, it applies to the reloaded
+// records instead of the visible ones.
 func (c *Collections) Trim(partition int32, offset int64) {
 	p := c.target(partition, false)
 	if p == nil {
@@ -170,7 +171,8 @@ func (c *Collections) BeginReload(partition int32) {
 	set(&c.staged, partition, newCollectionPartition())
 }
 
-// EndReload is like [Table.EndReload].
+// EndReload replaces a partition's headers and entries with the records that have arrived since BeginReload.
+// It does nothing if the partition is not being reloaded.
 func (c *Collections) EndReload(partition int32) {
 	p := c.staged[partition]
 	if p == nil {

@@ -203,7 +203,9 @@ func (t *Table[S]) removeIf(partition int32, match func(string, Record[S]) bool)
 	}
 }
 
-// replace sets a key's record in a partition to the given one, or to none.
+// replace sets a key's record in one partition, or removes the record if no replacement is given. It then
+// updates the visible row if the winner among the key's partitions has changed. A key that is left with only
+// tombstones is noted for ExpireTombstones.
 func (t *Table[S]) replace(key string, partition int32, replacement ...Record[S]) {
 	records := append(make([]Record[S], 0, 2), t.candidates[key]...) // on the stack
 	if r, ok := t.visible[key]; ok && len(records) == 0 {
@@ -231,7 +233,8 @@ func (t *Table[S]) replace(key string, partition int32, replacement ...Record[S]
 	}
 }
 
-// applyWinner updates a key's visible row after its winning record has changed.
+// applyWinner updates a key's visible row after its winning record has changed. If the record is undecodable,
+// the previous row stays visible, and the key waits for a correction or for Skip.
 func (t *Table[S]) applyWinner(key string, r Record[S]) {
 	delete(t.undecided, key)
 	delete(t.skipped, key)

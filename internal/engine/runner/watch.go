@@ -127,8 +127,9 @@ func (x *watch) oldestLocked() (slow, stuck activity) {
 	return slow, stuck
 }
 
-// GiveUpOn frees the slot of the call that began at since, if it is still running, and no longer waits for it. It takes the
-// runner's lock.
+// GiveUpOn frees the slot of the call that began at since, if it is still running, and no longer waits for it.
+// It takes the runner's lock. The watchdog calls it for a call that it has found stuck. The call itself keeps
+// running.
 func (r *Runner) GiveUpOn(since time.Time) {
 	r.Lock()
 	defer r.Unlock()

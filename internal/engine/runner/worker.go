@@ -32,8 +32,9 @@ func (w *worker) run() {
 	wait.OnGoexit(w.runBursts, w.onGoexit)
 }
 
-// runBursts runs bursts until the partition needs no leader. It also ends if no slot is free, and another worker of the partition
-// already waits for one.
+// runBursts runs bursts of calls, and offers its slot to other partitions after each burst. It returns when no
+// call can begin, or another worker is about to take the next call. It also returns if no slot is free, and
+// another worker of the partition already waits for a slot.
 func (w *worker) runBursts() {
 	r := w.r
 	w.awaitTurn()
@@ -113,7 +114,9 @@ func (w *worker) relock() {
 	w.r.Lock()
 }
 
-// burst runs calls up to the limits of a burst, or until another worker has become the leader.
+// burst makes the worker the leader, which is the worker that takes the partition's next call. It runs calls,
+// and the reads from the local store that they need, until none is ready, the burst has reached its limits, or
+// another worker has become the leader. It then resigns and reports its progress.
 func (w *worker) burst() {
 	r := w.r
 	w.startOverrunTimer()
@@ -168,7 +171,8 @@ func (w *worker) mayLead() bool {
 	return w.hasSlot && !w.overran && !anotherLeads
 }
 
-// runCall runs a call without the lock, and returns the time from began to its end.
+// runCall runs a call without the lock, and returns the time from began to its end. It records the call's
+// duration in the metrics and in r.slowness, which decides whether later calls run concurrently.
 func (w *worker) runCall(s *core.ScheduledCall, began time.Time) (end time.Duration) {
 	r := w.r
 	w.current = s
@@ -279,8 +283,9 @@ func (w *worker) overrun() {
 	r.reportProgress()
 }
 
-// Pause implements call.Host. Other partitions can use the slot meanwhile, but the call still counts against
-// Spec.Workers in its own, so that an outage does not use up the retries of all keys at once.
+// Pause implements call.Host. It sleeps for the backoff before a retry, and returns false if the ownership
+// ends first. Other partitions can use the slot meanwhile, but the call still counts against Spec.Workers in
+// its own partition, so that an outage does not use up the retries of all keys concurrently.
 func (w *worker) Pause(d time.Duration) (proceed bool) {
 	r := w.r
 

@@ -55,7 +55,8 @@ func Seal[V any](t *Table) Typed[V] { return Typed[V]{t} }
 // Open reverses Seal.
 func Open[V any](t Of[V]) *Table { return t.open(nil) }
 
-// rowOf converts the result of a query of the flow.
+// rowOf converts the answer and the error of a flow's query to a table's row. A key can have a state but no
+// row, in which case Row.Exists is false.
 func (t *Table) rowOf(ctx context.Context, f *engine.Flow, a engine.Answer, err error) (Row, error) {
 	row := Row{Key: a.Key, Partition: a.Partition, Offset: a.Offset}
 	if err != nil || !a.Exists {
@@ -102,7 +103,10 @@ func (t *Table) Find(ctx context.Context, key string) (_ Row, searched []int32, 
 	return row, searched, err
 }
 
-// After is like flow.Flow.After. It reads on until it has n rows, because a short page means the end.
+// After lists up to n rows whose keys follow key, and returns the partitions that it reads, like
+// flow.Flow.After. Callers take a short page for the end, so After reads past the keys that have a state but
+// no row until it has n rows. The listing fails with core.ErrElsewhere if the member's partitions change
+// meanwhile.
 func (t *Table) After(ctx context.Context, key string, n int) (rows iter.Seq2[Row, error], partitions []int32) {
 	f := t.Flow()
 	_, partitions = f.After(ctx, key, 0)
@@ -145,7 +149,8 @@ func (t *Table) After(ctx context.Context, key string, n int) (rows iter.Seq2[Ro
 // maxScan limits the keys that After lists at once. It lists more each time, because many may have no row.
 const maxScan = 4096
 
-// rowsOf calls rowOf for each state of a listing. The caller must stop after an error.
+// rowsOf converts each state of a listing to a row. If reading a row can wait for a commit, it reads the rows
+// in concurrent batches, so that they share the wait. The caller must stop after an error.
 func (t *Table) rowsOf(ctx context.Context, f *engine.Flow, states iter.Seq2[engine.Answer, error]) iter.Seq2[Row, error] {
 	return func(yield func(Row, error) bool) {
 		var batch []engine.Answer

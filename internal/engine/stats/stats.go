@@ -140,8 +140,9 @@ func (r *Registry) count(e *failure.Failure) {
 	r.deadLetters[cause]++
 }
 
-// causeOf returns the one of deadLetterCauses under which a failure counts. Several can apply, so the order matters. The first two
-// are not failures of a call. The others are: "timer" has all those of timers, even panics, and the rest are those of events.
+// causeOf returns the label from deadLetterCauses under which a failure counts. Several labels can apply, so
+// the order matters. "no key" and "refused" come first, because they are not failures of a call. "timer"
+// covers all other failures of timers, including panics, which leaves "panic" and "error" for events.
 func causeOf(e *failure.Failure) string {
 	_, panics := errors.AsType[*usercode.PanicError](e.Err)
 	_, refused := errors.AsType[failure.UnwritableError](e.Err)

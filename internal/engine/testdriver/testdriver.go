@@ -53,7 +53,8 @@ type Driver struct {
 	ended     bool                // EndInput was called
 }
 
-// New returns a driver with no state. It calls newSpec for each ownership.
+// New returns a driver with no state. It calls newSpec for each ownership. If config names no inputs, they are
+// the topics in the spec's Folds and Rekey, or else a single topic named "input".
 func New(newSpec func() call.Spec, config Config) (*Driver, error) {
 	spec := newSpec()
 	inputs := config.Inputs
@@ -183,6 +184,8 @@ func (d *Driver) Restart() error {
 	return d.err
 }
 
+// restart replaces the engine with a new one that recovers from the committed snapshots, as after a takeover.
+// It then processes the uncommitted events and the due timers.
 func (d *Driver) restart() (err error) {
 	d.spec = d.newSpec()
 	d.partition = d.Log.Open(&d.now)
@@ -223,7 +226,8 @@ func (b *stepBudget) spend(before, after int) bool {
 	return b.remaining >= 0
 }
 
-// settle folds the undelivered events and fires the due timers, until none is left.
+// settle folds the undelivered events and fires the due timers, until none is left. It fails if they use up
+// their budget of steps, because a cycle would otherwise hang the test.
 func (d *Driver) settle() error {
 	sent := d.partition.Undelivered() // the events after these are outputs to an input topic
 	budget := stepBudget{remaining: d.MaxSteps + len(d.stored)}

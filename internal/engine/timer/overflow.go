@@ -45,7 +45,9 @@ func (t Timer) isNamed() bool { return t.Name != Expiry && t.Name != Waiting }
 
 func unnamed(list []Timer) []Timer { return slices.DeleteFunc(slices.Clone(list), Timer.isNamed) }
 
-// Update applies changes as With does, and returns the key's new list.
+// Update sets each timer in changes, or removes it if its time is 0. Named timers go to the collection, where
+// each has one entry by due time and one by name. Update returns the key's new list, which has only the Expiry
+// and Waiting timers and the earliest named timer.
 func (o *Overflow) Update(list, changes []Timer) ([]Timer, error) {
 	if o.editor.Len(o.name) == 0 { // the overflow is new, and takes over the listed timers
 		changes = slices.Concat(list, changes)

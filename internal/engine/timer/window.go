@@ -114,7 +114,8 @@ func (x *Window) BeginRefill(now int64) (after Stored, catchUp bool) {
 	return x.cursor, catchUp
 }
 
-// EndRefill adds the timers that were read. atEnd says that the index has no later ones.
+// EndRefill adds up to Size of the timers that were read from the local store's index, and moves the cursor to
+// where the next refill continues. atEnd says that the index has no later timers.
 func (x *Window) EndRefill(read []replica.Timer, atEnd bool) {
 	x.refilling = false
 	n := 0

@@ -259,7 +259,8 @@ func (d *driver) firstUnfinished() *job {
 	return d.jobs[d.ready]
 }
 
-// countOutcome returns an error if a job's dead letter would exceed persistence.DeadLetterLimit.
+// countOutcome counts a finished job as a success or a dead letter. It returns an error if the dead letter
+// would exceed persistence.DeadLetterLimit.
 func (d *driver) countOutcome(j *job) error {
 	if d.failing == nil {
 		return nil // there are no dead letters to limit
@@ -276,7 +277,12 @@ func (d *driver) countOutcome(j *job) error {
 	return nil
 }
 
-// nextTransaction returns what to commit now. That is nothing while records wait for the member's next round.
+// nextTransaction returns the jobs and the watermark records to commit now. A transaction with records usually
+// waits for the member's next round, in which its partitions commit together. nextTransaction then returns
+// nothing, and sets d.roundDue to wake the loop.
+//
+// A transaction does not wait if the partition is being released, the batch is full, polling is paused, or the
+// run is bounded.
 func (d *driver) nextTransaction(isReleasing bool) (jobs []*job, watermarks []*kgo.Record) {
 	now := time.Now()
 	isAwaited := isReleasing || d.isBatchFull() || d.pauseReason() != nil || d.bounded != nil
@@ -344,8 +350,9 @@ func (d *driver) batchSize() int {
 	return d.ready
 }
 
-// commit commits the outputs and offsets of jobs, followed by watermark records. If outputs are
-// rejected, it applies Poison to their events and retries.
+// commit commits the outputs and offsets of jobs, followed by watermark records. If outputs are rejected, it
+// applies Poison to their events and retries. After the commit it reports the dead letters, and fails if the
+// rejections exceed persistence.DeadLetterLimit.
 func (d *driver) commit(ctx context.Context, jobs []*job, watermarks []*kgo.Record) error {
 	b := persistence.Batch{FurtherThrough: d.lastEvents(jobs)}
 	for {

@@ -73,7 +73,9 @@ func (s *scheduler) resume(firstUnfinished *job) {
 	}
 }
 
-// claim ends the wait of the starting worker. It returns the lane to process, or nil if none can run any more.
+// claim is called by the one worker that was waiting for a slot. It removes the next lane that can run from
+// the queue and returns it, or nil if no lane can run any more. If a further lane can run, claim starts
+// another worker.
 func (s *scheduler) claim() *lane {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -91,7 +93,8 @@ func (s *scheduler) claim() *lane {
 	return l
 }
 
-// release gives a claimed lane back, without its first n jobs. It reports whether the caller is now the starting worker.
+// release gives a claimed lane back without its first n jobs, which are finished. A lane that has more jobs
+// goes to the end of the queue. If release returns true, the caller must wait for a slot and call claim again.
 func (s *scheduler) release(l *lane, n int) (proceed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -85,7 +85,8 @@ func (d *driver) assignTimes(jobs []job, records []*kgo.Record) error {
 	return nil
 }
 
-// callFor moves the clock by an event, and describes its call.
+// callFor applies an event to the clock of its input, and returns the times and the order that the event's
+// outputs for links derive from. It fails if the event has no valid time, or its input has ended.
 func (d *driver) callFor(input int, event *kgo.Record, now time.Time) (link.Call, error) {
 	times, err := transformTimes.TimesOf(event, now)
 	switch {
@@ -133,7 +134,8 @@ func (d *driver) announcements(jobs []*job) []*kgo.Record {
 	return d.links.Next(progress, outputs, d.p.Placement(), d.t.machine.Now())
 }
 
-// userEvent returns the job's event as Each sees it.
+// userEvent returns the job's event as Each sees it. An event from a link is copied, so that it has its event
+// time as its timestamp, and lacks the link's headers.
 func (j *job) userEvent() *kgo.Record {
 	header := format.RekeyedHeader(j.event)
 	if header == nil {

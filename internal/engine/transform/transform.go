@@ -85,6 +85,8 @@ func (t *Transformer) Handle(ctx context.Context, handle *persistence.Partition)
 	return t.transient.Retake(ctx, p, t.handle(ctx, p))
 }
 
+// handle sets up the driver of one ownership with its workers and its polling goroutine, and runs it. It
+// returns the error that has ended the ownership, after the workers and the polling have stopped.
 func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	ctx = ownerctx.Managed(ctx)
 	if err := failure.CheckDeadLettersNotConsumed(p, t.spec.Poison); err != nil {

@@ -33,7 +33,8 @@ func decodeRow(ctx context.Context, v *core, cfg *Config, key string, value []by
 	return state, err
 }
 
-// decodeOnce is one attempt of decodeRow. A record with a codec tag is a flow's state, for which a codec may have another form.
+// decodeOnce decodes a record's value without retrying, and converts a panic of the codec to an error. A
+// record with a codec tag was stored by a flow, so it is decoded with Config.StateCodec if that is set.
 func decodeOnce(v *core, cfg *Config, key string, value []byte, headers []kgo.RecordHeader) (state codecs.Pointer, err error) {
 	tag := codecs.TagIn(headers)
 	codec := cfg.Codec

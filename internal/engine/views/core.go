@@ -53,7 +53,9 @@ func newCore(cfg Config, errs ...error) (*core, error) {
 
 func (v *core) log() *slog.Logger { return cmp.Or(v.logger, slog.Default()).With("topic", v.topic) }
 
-// run calls follow, unless it has been called before. follow must return when failureCtx ends.
+// run calls follow, and publishes the result through v.err and v.done. If a callback has failed the view, that
+// failure replaces the error of follow. follow must return when failureCtx ends. A view runs only once, so a
+// second call fails.
 func (v *core) run(follow func() error) error {
 	v.mu.Lock()
 	alreadyRun := !v.startedAt.IsZero()

@@ -17,7 +17,8 @@ import (
 // generation of each collection. Entries of that generation count in any partition, because a repartition moves a
 // key's records in several transactions.
 
-// collectionNamed looks for a collection in a snapshot's headers.
+// collectionNamed looks for a collection in the headers of a key's snapshot. It returns the ID of the
+// collection's current generation, and a lower bound of its subkeys.
 func collectionNamed(headers []kgo.RecordHeader, key, name string) (id format.CollectionID, low string, ok bool, err error) {
 	all, err := format.CollectionsOf(headers)
 	if err != nil {
@@ -86,7 +87,8 @@ func (v *Stored) Entries(ctx context.Context, key string, q entries.Query) (foun
 	return found, nil
 }
 
-// scanEntries is like rows.Collections.Range, for a store.
+// scanEntries reads up to limit entries of a collection from a store, with subkeys in [from, to) and in order.
+// An empty to means no upper bound. If several partitions have an entry, latestRow chooses among them.
 func scanEntries(r *replica.Reader, id format.CollectionID, from, to string, limit int) (found []entries.Row, err error) {
 	prefix := id.EntryKey("")
 	end := format.PrefixEnd(prefix)

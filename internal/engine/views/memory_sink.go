@@ -22,6 +22,8 @@ type memorySink struct {
 	ctx context.Context
 }
 
+// Apply updates the view with a partition's snapshots and collection entries, and ignores its other records.
+// It fails if a record has an unknown kind, or the view is stopping.
 func (v memorySink) Apply(partition int32, records []*kgo.Record) error {
 	if err := replica.CheckKinds(partition, records); err != nil {
 		return err

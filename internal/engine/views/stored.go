@@ -191,8 +191,10 @@ type unavailableError struct{ error }
 
 func (e unavailableError) Unwrap() []error { return []error{e.error, usercode.ErrViewUnavailable} }
 
-// read calls attempt once the copy is complete, and again if the copy was discarded meanwhile or attempt
-// returns errUndecided.
+// read calls attempt once the local copy has finished loading. If the copy was discarded meanwhile, or attempt
+// returns errUndecided, read waits for the view to advance and tries again. It gives up when ctx ends or the
+// view stops. All its errors match usercode.ErrViewUnavailable, so that they do not turn an event into a dead
+// letter.
 func (v *Stored) read(ctx context.Context, attempt func(*replica.Reader) error) (err error) {
 	defer func() {
 		if err != nil {

@@ -76,8 +76,10 @@ func (u *undecodableRows) inspect(partition int32, row *replica.Row) {
 	u.written[partition] = append(u.written[partition], string(row.Key))
 }
 
-// advance checks the rows that a partition's progress makes final or changes. It returns false if it could
-// not finish, because the view or its store has failed or a copy was discarded.
+// advance records a partition's progress, and applies Config.Undecodable to the rows that have become final,
+// which means that their partition was read to its end without a correction. It also rechecks the keys with an
+// undecodable row that have changed since their last check. It returns false if it could not finish, because
+// the view or its store has failed or a copy was discarded.
 func (u *undecodableRows) advance(copies *replica.Set, partition int32, p follow.Progress) bool {
 	u.lock <- struct{}{}
 	defer func() { <-u.lock }()
@@ -111,7 +113,9 @@ func (u *undecodableRows) advance(copies *replica.Set, partition int32, p follow
 	return u.view.failureCtx.Err() == nil
 }
 
-// recordProgress records a partition's progress, and which watched keys it may have changed.
+// recordProgress updates up to which offset a partition's rows are final, and forgets that offset while the
+// partition is loading or removed. It also queues the keys in u.watched, which have an undecodable row, for
+// another check if their rows may have changed. The caller holds u.lock.
 func (u *undecodableRows) recordProgress(partition int32, p follow.Progress) {
 	u.writtenMu.Lock()
 	written := u.written[partition]
@@ -146,7 +150,9 @@ func (u *undecodableRows) recordProgress(partition int32, p follow.Progress) {
 	f.advance(p.Next, p.End)
 }
 
-// check passes a key to Config.Undecodable if its latest row is undecodable, final and not skipped yet.
+// check passes a key to Config.Undecodable if its latest row is undecodable, was not skipped before, and is
+// final: its partition was read to the end without a correction. It records the outcome in u.watched, so that
+// the key is checked again when it changes. The caller holds u.lock.
 func (u *undecodableRows) check(r *replica.Reader, key string) error {
 	if u.view.failureCtx.Err() != nil {
 		return context.Cause(u.view.failureCtx)

@@ -25,7 +25,9 @@ const manyUnknown = 20
 
 func hasUnknownSchema(decodeErr error) bool { return errors.Is(decodeErr, errdefs.ErrUnknownSchema) }
 
-// checkUnknownSchemas fails if a view in memory would skip many rows and have none, as when it starts without a permission.
+// checkUnknownSchemas fails if a view in memory has no readable row, and many rows with an unknown schema ID.
+// That happens when the view starts without permission to read the schemas, and skipping the rows would leave
+// it empty. key is one of the affected keys.
 func checkUnknownSchemas(table *rows.Table[codecs.Pointer], undecodable map[string]rows.Record[codecs.Pointer]) (key string, _ error) {
 	if table.Len() > 0 {
 		return "", nil
@@ -52,7 +54,9 @@ type retriableError struct {
 
 func (e retriableError) Unwrap() error { return e.error }
 
-// keepForRetry returns the error to store for a record, which may be nil.
+// keepForRetry attaches a copy of the record to an error about an unknown schema ID, so that
+// retryUnknownSchemas can decode the record again. It returns decodeErr unchanged if it is nil or another
+// error, or if the ID is implausible.
 func keepForRetry(decodeErr error, r *kgo.Record) error {
 	if !hasUnknownSchema(decodeErr) || !codecs.HasPlausibleID(r.Value) {
 		return decodeErr
@@ -72,8 +76,9 @@ const (
 	idsPerRetry = 4
 )
 
-// retryUnknownSchemas applies a partition's skipped rows whose schemas the registry has by now. It must not run concurrently with
-// Apply for that partition.
+// retryUnknownSchemas applies a partition's skipped rows whose schemas the registry has by now. It must not
+// run concurrently with Apply for that partition. It tries at most once per retryUnknownEvery, and stops after
+// idsPerRetry IDs that are still unknown, so that junk with many IDs does not delay the partition.
 func (v memorySink) retryUnknownSchemas(partition int32) {
 	var skipped map[string]rows.Record[codecs.Pointer]
 	v.mu.Lock()

@@ -41,6 +41,8 @@ func Add(editor *entries.Editor, key string, event Event, rank int) error {
 		first += "\x01" // sorts after the parts of the other event, which continue with a zero byte
 	}
 
+	// A large event is split into several entries, because a single entry could exceed the limit on a record's
+	// size.
 	data := encodeRecord(event.Record, key)
 	for part := 0; len(data) > 0; part++ {
 		n := min(len(data), maxPartBytes)
@@ -120,6 +122,7 @@ func Contains(editor *entries.Editor, key string, limit int, matches func(*kgo.R
 	cursor := editor.Range(format.WaitingCollection, "", "")
 	row, ok, err := cursor.Next()
 	for ; ok && limit > 0; limit-- {
+		// A large event is stored in several adjacent entries, which are joined here.
 		var data []byte
 		first := row.Subkey
 		for part := 0; ok && isPart(row.Subkey, first, part); part++ {

@@ -89,8 +89,10 @@ func (e *Expiry) Observe(t, wall int64) {
 	}
 }
 
-// Overdue returns a time that was observed a whole patience ago and would move the cutoff, or else 0. The caller passes it to Advance
-// once all events that exist by now are processed. Overdue then notes the newest time as the next one.
+// Overdue lets state expire although the watermark is stalled. It notes the newest observed event time in
+// e.stored. Once e.patience has passed on the wall clock, it returns that time if it would still move the
+// cutoff. Otherwise it returns 0. The caller passes the result to Advance once all events that exist by now
+// are processed.
 func (e *Expiry) Overdue(wall int64) int64 {
 	s := &e.stored
 	movesCutoff := func(t int64) bool { return t-e.period > e.cutoff }

@@ -21,7 +21,9 @@ func NewJumpFilter(wait time.Duration, now time.Time) JumpFilter {
 	return JumpFilter{wait: wait.Milliseconds(), lastEvent: now}
 }
 
-// Next returns the time of the input after an event that is read now.
+// Next returns the time of the input after an event that is read now. An event that jumps ahead by more than
+// the wait may come from a fast clock, so it does not move the time immediately. The jump counts once the
+// events that are ahead span a whole wait, and no other event has advanced the input in between.
 func (f *JumpFilter) Next(inputTime, eventTime int64, now time.Time) int64 {
 	// In live traffic, the reader has seen the pause that explains a jump.
 	allowed := f.wait + max(now.Sub(f.lastEvent), 0).Milliseconds()

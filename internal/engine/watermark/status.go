@@ -135,7 +135,9 @@ func (s Status) Blocked() bool {
 	}
 }
 
-// Verdict judges the status.
+// Verdict classifies a watermark that has been stalled for at least Patience. It is HeldBack if the slowest
+// input has blocked timers for that long, and Idle if results wait only because no events arrive. Any other
+// watermark is Fine.
 func (s Status) Verdict() Verdict {
 	slowest, patience := s.Slowest(), Patience
 	if !slowest.Link { // the idle timeout may still advance it; a link's sender has its own

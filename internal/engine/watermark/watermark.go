@@ -165,8 +165,10 @@ func (c *Clock) Rekeyed(i int, r format.Rekeyed) int64 {
 // maxSources limits the memory that announcements can claim.
 const maxSources = 16
 
-// Announce records the progress of a source partition. Partitions that have announced nothing hold the input's
-// time where it is.
+// Announce records the time that a source partition has announced in input i, and raises the input to the
+// lowest time of all its source partitions. A partition that has announced nothing holds the input's time
+// where it is. The first announcement marks the input as rekeyed. Announce fails if the input would have more
+// than maxSources.
 func (c *Clock) Announce(i int, w format.Watermark) error {
 	in := &c.inputs[i]
 	times, known := in.sources[w.Source]
@@ -206,8 +208,10 @@ func (c *Clock) Advance(i int, w format.Watermark) {
 	}
 }
 
-// Admit checks a source before Announce, and returns another source that excludes it, or "". Several services may rekey to
-// one topic. An input has only one source once it has had an announcement with fromLinks, which means not from a Rekey.
+// Admit checks, before Announce, whether a source may write to input i. It returns the name of a conflicting
+// source, or "". Several services may rekey to one topic, but a topic that a sender lists in its Links must
+// have only that sender. fromLinks says that the announcement comes from Links instead of a Rekey, which the
+// input then remembers.
 func (c *Clock) Admit(i int, source string, fromLinks bool) (other string) {
 	in := &c.inputs[i]
 	in.fromLinks = in.fromLinks || fromLinks
