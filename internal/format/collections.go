@@ -50,6 +50,7 @@ func KindOf(hs []kgo.RecordHeader) Kind {
 		case string(KindCleanup), string(kindPosition):
 			return KindCleanup
 		case "":
+			// A header without a value is an unknown kind, and must not be mistaken for KindSnapshot.
 			return "(empty)"
 		default:
 			return Kind(value)

@@ -65,13 +65,17 @@ func (g Grace) NextKeptFrom(watermark int64) int64 {
 	return min(g.KeptFrom, watermark+1) // an operator may have reset the time
 }
 
-// WithPeriod returns the Grace of the next owner. committed is the lowest committed time of the inputs, and watermark the
-// highest one by which timers may have fired.
+// WithPeriod returns the Grace of the partition's next owner, whose grace period is period. committed is the
+// lowest committed time of the inputs, and watermark the highest time by which timers may have fired.
 func (g Grace) WithPeriod(period, committed, watermark int64) Grace {
 	next := Grace{Period: period, Expiry: g.Expiry}
+
+	// The bound from an earlier raise of the period matters only until the ordinary cutoff has passed it.
 	if g.Closed > max(committed-g.Period, 0) {
 		next.Closed, next.Earlier = g.Closed, g.Earlier
 	}
+
+	// A longer period must not reopen the windows that may have closed under the shorter one.
 	if closed := watermark - g.Period; period > g.Period && closed > 0 {
 		if next.Closed == 0 || g.Period < next.Earlier {
 			next.Earlier = g.Period

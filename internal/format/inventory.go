@@ -51,6 +51,7 @@ func (e Entry) IntegerSubkey() (decimal string, ok bool) {
 	}
 	switch n := binary.BigEndian.Uint64([]byte(e.Subkey)); e.Tag.KeyType {
 	case "int":
+		// The sign bit is stored inverted, so that the subkeys sort in numeric order.
 		return strconv.FormatInt(int64(n^1<<63), 10), true
 	case "uint":
 		return strconv.FormatUint(n, 10), true

@@ -205,9 +205,14 @@ const metadataV1 = "persistence:1"
 func (m Metadata) String() string {
 	b := make([]byte, 0, 128)
 	b = append(b, metadataV1...)
+
+	// The largest offset makes releases that do not know the field "rebuilding" refuse the partition.
 	if m.Rebuilding {
 		m.End = math.MaxInt64
 	}
+
+	// A sentinel fills the fields "first", "end" and "in" with values that earlier releases refuse. The real
+	// end and input are then written under other names.
 	endField, inputField := ";end=", ";in="
 	if m.hasSentinel() {
 		b = m.appendSentinel(b)
@@ -461,6 +466,9 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 		m.Grace.KeptFrom = keptFrom
 		m.Grace.Expiry = expiry
 	}
+
+	// Instead of a topic, the field "first" may hold a sentinel, which names a format that earlier releases
+	// must refuse; see appendSentinel.
 	switch m.Primary {
 	case jobSentinel:
 		m.JobFormat2 = true

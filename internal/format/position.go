@@ -36,6 +36,8 @@ func PositionHeaders(commit Metadata, written time.Time) []kgo.RecordHeader {
 	commit.Input, commit.Snapshots = "", ""
 	commit.Needs = TimeNeed{} // no takeover inherits it
 
+	// Earlier releases do not know kindPosition, so they refuse the partition even after its offset has
+	// expired.
 	kind := KindCleanup
 	if commit.JobFormat2 {
 		kind = kindPosition

@@ -85,6 +85,8 @@ func ParseWriters(value []byte, topic string, buffer []Writer) (Writers, bool) {
 	return Writers{}, false
 }
 
+// parseWriterFields parses "SOURCE,FLOOR,ID:OFFSET,...", which AppendWriters writes after a topic's name. It
+// appends the recent writers to buffer. It returns false if FLOOR is missing or a writer is malformed.
 func parseWriterFields(fields []byte, buffer []Writer) (Writers, bool) {
 	source, fields, hasFloor := bytes.Cut(fields, []byte(","))
 	if !hasFloor {

@@ -127,7 +127,9 @@ func (b *Barrier) join(wake func()) *round {
 	return b.next
 }
 
-// Run serves the gates until ctx ends. It retries all failures, and sends nothing unless a gate has asked for a round.
+// Run serves the gates until ctx ends. It retries all failures, and sends nothing unless a gate has asked for a
+// round. Each partition's Gate holds events back until a round has completed. A round waits until the upstream
+// steps have passed on all rows that were committed before it began, and then wakes the gates that joined it.
 func (b *Barrier) Run(ctx context.Context, cluster Cluster) {
 	f := newFollower(b.plan, cluster, func(p progress) { b.status.Store(&p) })
 	for {

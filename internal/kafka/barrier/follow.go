@@ -60,7 +60,9 @@ func (f *follower) catchUp(ctx context.Context) (Offsets, error) {
 	}
 }
 
-// follow returns ends of Plan.Rows that cover all rows which were committed before the call.
+// follow returns end offsets of the topics in Plan.Rows that cover all table rows committed before the call. It
+// visits the upstream steps in order: it waits until a step has processed its inputs, and then lists the ends
+// of the step's output topics (its links) again, because the step may have added to them.
 func (f *follower) follow(ctx context.Context) (Offsets, error) {
 	f.report(progress{movedAt: time.Now()})
 	ends := make(Offsets)
@@ -100,7 +102,8 @@ func (f *follower) list(ctx context.Context, topics []string, ends Offsets) erro
 	})
 }
 
-// await blocks until a step has processed its inputs up to ends.
+// await polls the committed offsets of an upstream step until the step has processed its inputs up to ends. It
+// publishes the progress for Gate.Wait, and fails only if ctx ends.
 func (f *follower) await(ctx context.Context, p *position, ends Offsets) error {
 	began := time.Now()
 	movedAt, scannedAt := began, began
@@ -125,6 +128,8 @@ func (f *follower) await(ctx context.Context, p *position, ends Offsets) error {
 		if moved {
 			movedAt = time.Now()
 		}
+
+		// A step that seems stalled may have only compacted offsets left, which it will never commit.
 		var scanErr error
 		if isScanDue(movedAt, scannedAt, time.Now()) {
 			scanErr = f.skipEmpty(ctx, p, ends)

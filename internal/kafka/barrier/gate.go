@@ -60,7 +60,8 @@ func (in gateInput) isHeld() bool { return in.waits && in.needed > in.cleared }
 // NeedsRows reports whether events wait only for the partition to poll more rows.
 func (g *Gate) NeedsRows() bool { return g.round != nil && g.reading.remaining > 0 }
 
-// Update clears the events whose rows have been polled, and joins a round if others wait.
+// Update releases the held events once the table rows that precede them have been polled. If other events are
+// still held, it joins the barrier's next round, which finds the offsets up to which rows must be polled.
 func (g *Gate) Update(now time.Time) {
 	if g.round != nil {
 		g.finishRound(now)
@@ -69,6 +70,7 @@ func (g *Gate) Update(now time.Time) {
 		return
 	}
 
+	// The round begins after this point, so it covers every event that is known to exist now.
 	for i := range g.inputs {
 		g.inputs[i].covered = g.inputs[i].written
 	}
@@ -77,7 +79,9 @@ func (g *Gate) Update(now time.Time) {
 	g.reading = progress{}
 }
 
-// finishRound leaves the round if it is complete, and the rows have been polled up to its ends.
+// finishRound releases the events that the gate's round covers, and leaves the round. The round must be
+// complete, and the table's rows must have been polled up to the end offsets that it found. While rows remain,
+// finishRound only records the progress for Wait.
 func (g *Gate) finishRound(now time.Time) {
 	ends := g.round.ends.Load()
 	if ends == nil {

@@ -81,7 +81,8 @@ func (p *position) keysLeft(at Partition) int64 {
 	return 1
 }
 
-// observeBackfill takes the commit of a partition's primary input, and reports whether its backfill has made progress.
+// observeBackfill records how many keys a partition's backfill has yet to visit, according to the commit of the
+// partition's primary input. It reports whether that number has changed since the last call.
 func (p *position) observeBackfill(at Partition, primary Commit) (moved bool) {
 	awaited := p.awaitedBackfill()
 	if awaited == 0 {
@@ -91,6 +92,7 @@ func (p *position) observeBackfill(at Partition, primary Commit) (moved bool) {
 	m, _ := format.ParseMetadata(primary.Metadata)
 	var left int64
 	if m.Backfill.Done < awaited {
+		// At least 1, because 0 would mean that the backfill is complete.
 		left = max(m.Backfill.TotalKeys-m.Backfill.Keys, 1)
 	}
 
@@ -110,11 +112,14 @@ func (p *position) remaining(ends Offsets) (topic string, offsets int64) {
 	return topic, offsets
 }
 
-// observe takes the group's commits, and reports whether a partition that was behind has made progress. isTakingOver is the
-// result of Step.IsTakingOver from before the commits were fetched.
+// observe updates the position from the commits of the step's group, and reports whether a partition that was
+// behind ends has made progress. isTakingOver is the result of Step.IsTakingOver from before the commits were
+// fetched.
 func (p *position) observe(commits map[Partition]Commit, ends Offsets, isTakingOver bool) (moved bool) {
 	for _, at := range p.behind(ends) {
 		primary := primaryOf(commits, at)
+
+		// A step with Pages may work on one record for many transactions, so any new commit is progress.
 		hasPaged := p.Pages && commits[primary] != p.commits[primary]
 		processed := processedBy(commits, at)
 		hasBackfilled := p.observeBackfill(at, commits[primary])
@@ -127,7 +132,8 @@ func (p *position) observe(commits map[Partition]Commit, ends Offsets, isTakingO
 	return moved
 }
 
-// observeRows notes whether a partition's missing rows may still return.
+// observeRows records the number of missing rows in a partition's commit, which are the table rows that an
+// owner could not decode. If an owner may still bring them back, it makes the current round wait for them.
 func (p *position) observeRows(at Partition, commit Commit, isTakingOver bool) {
 	m, _ := format.ParseMetadata(commit.Metadata)
 	delete(p.missing, at)

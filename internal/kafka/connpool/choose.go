@@ -48,8 +48,12 @@ func nextUsual(usual, took, stuckAfter time.Duration) time.Duration {
 	return usual + (took-usual)/32
 }
 
-// choose returns the index of the first free connection, unless width connections before it are busy without being stuck. If
-// the request must wait, it returns -1, and the time after which one of those is stuck. That is 0 if only a release can help.
+// choose picks a connection for a request. busySince has the time at which each connection became busy, or zero
+// if it is free. A connection that has been busy for stuckAfter is stuck.
+//
+// choose returns the index of the first free connection, unless width connections before it are busy without
+// being stuck. If the request must wait, choose returns -1, and the time until the next busy connection counts
+// as stuck. That time is 0 if no connection is free, because only a release can help then.
 func choose(busySince []time.Time, now time.Time, width int, stuckAfter time.Duration) (index int, retryIn time.Duration) {
 	retryIn = stuckAfter
 	moving := 0

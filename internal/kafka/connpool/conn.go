@@ -129,6 +129,8 @@ func (c *client) OnBrokerDisconnect(_ kgo.BrokerMetadata, conn net.Conn) {
 	delete(c.open, conn)
 }
 
+// OnBrokerE2E implements kgo.HookBrokerE2E. It updates the pool's estimate of the round trip, and counts the
+// failed writes whose request may still reach the broker; see Conn.FailedWrites.
 func (c *client) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
 	if e2e.Err() == nil {
 		c.pool.noteRoundTrip(e2e.DurationE2E())

@@ -136,7 +136,9 @@ func (b *broker) free(index int) {
 // limitCheckInterval is how often a waiter checks whether the brokers accept connections again.
 const limitCheckInterval = time.Second
 
-// serveLocked gives the waiters the connections that they may have now.
+// serveLocked hands free connections to the broker's waiting calls of Get, and adapts b.width, the number of
+// connections that may be busy. If a waiter could be served later without any release, it sets a timer to try
+// again.
 func (p *Pool) serveLocked(b *broker) {
 	if b.timer != nil {
 		b.timer.Stop()
@@ -146,6 +148,8 @@ func (p *Pool) serveLocked(b *broker) {
 	now := time.Now()
 	for len(b.waiters) > 0 {
 		index, retryIn := choose(b.busySince[:], now, b.width, stuckTime(p.RoundTrip()))
+
+		// While a broker turns new connections away, the pool keeps to its first MinClients clients.
 		if index >= MinClients && p.IsAtLimit != nil && p.IsAtLimit() {
 			index = -1
 			retryIn = limitCheckInterval
@@ -206,8 +210,8 @@ func (p *Pool) clientLocked(index int) (*client, error) {
 	return p.clients[index], nil
 }
 
-// Prepare creates the clients for n concurrent requests, as far as the pool would, and passes each new one to connect. That must
-// send only quick requests, and not block.
+// Prepare creates the clients for n concurrent requests, but at most MinClients, and passes each new client to
+// connect. connect runs under the pool's lock. It must not block, and must send only quick requests.
 func (p *Pool) Prepare(n int, connect func(*kgo.Client)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

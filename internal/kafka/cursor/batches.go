@@ -84,8 +84,9 @@ func headers(data []byte) iter.Seq[header] {
 	}
 }
 
-// split returns the next part to decode, with at least one batch if data has any. rest is empty or
-// begins with a complete batch. Old message formats are not split.
+// split cuts fetched record batches into the part to decode next, of about partBytes after decompression, and
+// the rest. part has at least one batch if data has any. rest is empty or begins with a complete batch. Old
+// message formats are not split.
 func split(data []byte) (part, rest []byte) {
 	var end, decodedSize int
 	for decodedSize < partBytes {

@@ -26,7 +26,8 @@ type bufferSet struct {
 // because many hold a single record.
 const arenaRecords = 1024
 
-// GetRecords implements kgo.PoolRecords.
+// GetRecords implements kgo.PoolRecords. It cuts n records from an arena, a reusable slice that several batches
+// share. The arena stays borrowed until the function that finishPart returns is called.
 func (b *buffers) GetRecords(n int) []kgo.Record {
 	b.mu.Lock()
 	defer b.mu.Unlock()

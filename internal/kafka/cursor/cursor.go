@@ -200,6 +200,8 @@ func (c *Cursor) invalidateLeader(err error) {
 	}
 }
 
+// fetch decodes the next records from position on. It decodes a large response in several parts, one per call,
+// and keeps the undecoded rest in c.rest.
 func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 	rp, err := c.responseAt(ctx, position)
 	if err != nil {

@@ -138,7 +138,9 @@ func (c *Cursor) proveEmptyTail(ctx context.Context, rp *response) error {
 	return err
 }
 
-// tallyUpTo continues the tally until it reaches offset, a fetch adds nothing, or the time slice is used up.
+// tallyUpTo adds the sizes and timestamps of the log's batches to c.tally, continuing where the last call
+// stopped. It stops at offset, when a fetch adds nothing, or after tallyTimeSlice, so the tally may be
+// incomplete even without an error.
 func (c *Cursor) tallyUpTo(ctx context.Context, offset int64) error {
 	t := &c.tally
 	began := time.Now()

@@ -100,6 +100,7 @@ func Poll(ctx context.Context, wants []Want, maxWait time.Duration) ([]Polled, e
 		case advanced || caughtUp:
 			p.response = &response{FetchResponseTopicPartition: rp, leader: first.leader, epoch: w.Cursor.epoch, position: w.Position}
 		case !redirected:
+			// The partition has records but got none, so earlier partitions may have used up the response.
 			p.CrowdedOut = hasBatches && i > 0
 		}
 		hasBatches = hasBatches || advanced

@@ -27,13 +27,16 @@ type Finder struct {
 	Prefix    string // the service's TransactionalIDPrefix
 }
 
-// Find returns the transactions that hang in any of the partitions, each with its parts in other
-// partitions too. unchecked has the partitions that could not be inspected, and an error means that
-// there may be more transactions. Find changes nothing.
+// Find returns the service's transactions that hang in any of the partitions: the coordinator has ended them,
+// but their markers are missing. Each transaction also lists its open records (its Parts) in other partitions.
+// unchecked has the partitions that could not be inspected, and an error means that there may be more
+// transactions. Find changes nothing.
 func (f Finder) Find(ctx context.Context, partitions []Partition) (found []Transaction, unchecked map[Partition]error, err error) {
 	open, unchecked := f.openParts(ctx, partitions)
 	ids := make(map[int64]string)
 	unlisted, listErr := f.identify(ctx, open, ids)
+
+	// A producer ID that no coordinator lists may have been replaced. The coordinators' log can still name it.
 	if listErr == nil {
 		listErr = new(formerProducers).search(ctx, f, unlisted, ids)
 	}
@@ -50,8 +53,9 @@ func (f Finder) openParts(ctx context.Context, partitions []Partition) (open []P
 	return openParts(ctx, f.Client, f.Client, partitions)
 }
 
-// identify asks the coordinators about the parts' producers that are not in ids yet, and adds the
-// transactional IDs that belong to the service. It returns the producers that no coordinator listed.
+// identify asks the coordinators for the transactional IDs of the producers that have the open records. It adds
+// the service's own IDs to ids, which is keyed by producer ID, and skips producers that already have an ID
+// there. It returns the producers that no coordinator listed.
 func (f Finder) identify(ctx context.Context, open []Part, ids map[int64]string) (unlisted []int64, err error) {
 	for _, p := range open {
 		if ids[p.producer] == "" && !slices.Contains(unlisted, p.producer) {
@@ -77,9 +81,10 @@ func (f Finder) identify(ctx context.Context, open []Part, ids map[int64]string)
 	return unlisted, nil
 }
 
-// confirm selects the parts that hang: they were open both before and after their coordinator
-// reported that it has no marker to write for them. ids has the service's transactional IDs by producer
-// ID; the parts of other producers are ignored.
+// confirm returns the hanging transactions among open, in which each Part is one producer's open records in one
+// partition. A part hangs if it was open both before and after its coordinator reported that it has no marker
+// to write for it. ids has the service's transactional IDs by producer ID; the parts of other producers are
+// ignored.
 func (f Finder) confirm(ctx context.Context, open []Part, ids map[int64]string) (found []Transaction, err error) {
 	open = slices.DeleteFunc(slices.Clone(open), func(p Part) bool { return ids[p.producer] == "" })
 	if len(open) == 0 {
@@ -129,7 +134,9 @@ func (f Finder) confirm(ctx context.Context, open []Part, ids map[int64]string) 
 	return found, nil
 }
 
-// explain adds the outcomes, and the parts in the transaction's other partitions.
+// explain reads the coordinator's log to find out whether the open records of t were committed or aborted, and
+// returns t with these outcomes. If the log names further partitions, it also adds the open records there to
+// t.Parts. Failures are stored in t.logErr and t.partsErr.
 func (f Finder) explain(ctx context.Context, t Transaction) Transaction {
 	searched := partitionsOf(t.Parts)
 	for len(t.Parts) > 0 {
@@ -162,7 +169,9 @@ func (f Finder) explain(ctx context.Context, t Transaction) Transaction {
 	return t
 }
 
-// refresh looks for a transaction's parts again. It keeps the known parts if that fails.
+// refresh looks up again in which of the partitions t hangs, and returns t with the new Parts, or with none if
+// it no longer hangs. A failure is stored in t.partsErr. If a failed lookup finds nothing, the known parts are
+// kept.
 func (f Finder) refresh(ctx context.Context, t Transaction, partitions []Partition) Transaction {
 	open, failed := f.openParts(ctx, partitions)
 	found, err := f.confirm(ctx, open, map[int64]string{t.ProducerID: t.ID})

@@ -107,8 +107,9 @@ func (g *Guard) WatchOffsets(ctx context.Context) {
 	}
 }
 
-// Inspect repairs the watched partitions. It asks coordinators only about transactions that were
-// already open at the previous call, and sends nothing if no partition is watched.
+// Inspect completes the service's hanging transactions in the partitions that were passed to Watch. It asks
+// coordinators only about transactions that were already open at the previous call. It sends nothing if no
+// partition is watched and no failed repair is outstanding.
 func (g *Guard) Inspect(ctx context.Context) {
 	g.mu.Lock()
 	partitions := slices.Collect(maps.Keys(g.watched))
@@ -152,9 +153,11 @@ func (g *Guard) Inspect(ctx context.Context) {
 	}
 }
 
-// identify returns the service's transactional IDs among the parts' producers. After an error there
-// may be more.
+// identify finds out which of the open transactions belong to this service. Each Part is one producer's open
+// records in one partition. The result maps each producer ID to its transactional ID, or to "" if the producer
+// is not known to be the service's. After an error, the result is usable but may be incomplete.
 func (g *Guard) identify(ctx context.Context, parts []Part) (map[int64]string, error) {
+	// This member's own producers are known from Register, and need no request.
 	ids := make(map[int64]string)
 	g.mu.Lock()
 	for _, p := range parts {
@@ -163,6 +166,10 @@ func (g *Guard) identify(ctx context.Context, parts []Part) (map[int64]string, e
 	g.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
+
+	// Ask the coordinators about the other producers. Coordinators list only current producer IDs, and a
+	// transactional ID gets a new producer ID when its epochs run out. The IDs that no coordinator lists are
+	// therefore searched for in the coordinators' log.
 	unlisted, err := g.finder.identify(ctx, parts, ids)
 	if len(unlisted) > 0 {
 		err = g.former.search(ctx, g.finder, unlisted, ids)
@@ -263,7 +270,9 @@ func (g *Guard) isDenied(p Partition) bool {
 	return time.Since(g.denied[p.Topic]) < deniedInterval
 }
 
-// openParts leaves out the partitions that this client cannot inspect.
+// openParts returns the open transactions in the partitions, and the errors of the lookups that may succeed
+// later. It sends its request to to. A topic that this client cannot inspect is not an error: it is logged
+// once, and skipped for deniedInterval.
 func (g *Guard) openParts(ctx context.Context, to kmsg.Requestor, partitions []Partition) ([]Part, map[Partition]error) {
 	open, failed := openParts(ctx, g.finder.Client, to, slices.DeleteFunc(slices.Clone(partitions), g.isDenied))
 	for p, err := range failed {
@@ -285,7 +294,8 @@ func (g *Guard) openParts(ctx context.Context, to kmsg.Requestor, partitions []P
 	return open, failed
 }
 
-// repair completes the transactions of the suspects that hang. ids is as in Finder.confirm.
+// repair checks which of the open transactions in suspects hang, and completes those. ids has the service's
+// transactional IDs by producer ID; other producers are ignored. Only one repair runs at a time.
 func (g *Guard) repair(ctx context.Context, suspects []Part, ids map[int64]string) error {
 	if len(suspects) == 0 {
 		return nil
@@ -303,6 +313,9 @@ func (g *Guard) repair(ctx context.Context, suspects []Part, ids map[int64]strin
 	return err
 }
 
+// complete writes the missing markers of a hanging transaction, or only reports it if DetectOnly is set. A
+// failure is logged, and stored for Err and ProducersToReplace. Each attempt reads the coordinator's log, so
+// calls within retryInterval of a failure normally just return the stored error.
 func (g *Guard) complete(ctx context.Context, t Transaction) error {
 	g.mu.Lock()
 	previous := g.failures[t.ProducerID]

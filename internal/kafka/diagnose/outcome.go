@@ -70,8 +70,9 @@ func (h *history) gap() {
 	h.previous = nil
 }
 
-// add takes the next log entry of the transactional ID. An entry that ends a transaction has the next
-// epoch if the producer was fenced, or uses transaction.version 2.
+// add updates the history with the transactional ID's next entry in the coordinator's log. It records each
+// commit or abort under the epoch in which the transaction wrote its records. The entry that ends a transaction
+// has the epoch after that if the producer was fenced, or uses transaction.version 2.
 func (h *history) add(v *kmsg.TxnMetadataValue) {
 	current := h.epoch(v.ProducerID, v.ProducerEpoch)
 	previous := h.previous
@@ -102,8 +103,12 @@ func (h *history) add(v *kmsg.TxnMetadataValue) {
 	}
 }
 
-// commit takes a PrepareCommit entry, or a CompleteCommit entry in its place, which has no partitions.
+// commit records a committed transaction of the epoch. v is its PrepareCommit entry or, if that is missing from
+// the log, its CompleteCommit entry, which names no partitions.
 func (e *epochHistory) commit(v *kmsg.TxnMetadataValue) {
+	// The library gives up an epoch after aborting a transaction that may have written records. A gap in the
+	// log before a commit therefore hides only empty transactions and other commits, whose partitions are
+	// unknown.
 	mayHaveMissedCommit := e.incomplete && !e.single
 	if v.State == kmsg.TransactionStateCompleteCommit || mayHaveMissedCommit {
 		e.commitsAny = true
@@ -127,8 +132,9 @@ func (e *epochHistory) decide(o outcomes, v *kmsg.TxnMetadataValue) {
 	}
 }
 
-// outcome returns the marker that a part needs, or Unknown. fitsAbort reports whether the part may
-// belong to an abort that the log shows.
+// outcome returns the marker that the open records of p need. They may belong to any transaction that had their
+// epochs and their partition, so the result is Unknown unless the coordinator's log proves that all these
+// transactions ended alike. fitsAbort reports whether the records may belong to an abort that the log shows.
 func (h *history) outcome(p Part) (_ Outcome, fitsAbort bool) {
 	var possible outcomes
 	proven := true

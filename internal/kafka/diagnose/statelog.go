@@ -81,8 +81,9 @@ type formerProducers struct {
 	foreign map[int64]bool   // the other producers of the last successful search
 }
 
-// search adds the producers that belong to the service to ids. It finds none if the client may not read
-// the log, or the cluster has none. After an error, the next call continues the search.
+// search looks for producer IDs in the coordinators' log. For each producer that belongs to the service, it
+// adds the transactional ID to ids. It finds none if the client may not read the log, or the cluster has none.
+// After an error, the next call continues the search.
 func (s *formerProducers) search(ctx context.Context, f Finder, producers []int64, ids map[int64]string) error {
 	// One read serves all producers. It is skipped if each is known, so that a long transaction of another service causes no more reads.
 	var err error
@@ -111,6 +112,9 @@ func (s *formerProducers) search(ctx context.Context, f Finder, producers []int6
 	return fmt.Errorf("searching %s for producer IDs %v: %w", StateTopic, producers, err)
 }
 
+// read scans the unread records of the coordinators' log, and adds to s.ids every producer ID that they show
+// for the service's transactional IDs. After a transient failure it still reads the other partitions, and then
+// returns the first error.
 func (s *formerProducers) read(ctx context.Context, f Finder) (err error) {
 	described, _, err := wire.Describe(ctx, f.Client, StateTopic, 0)
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {

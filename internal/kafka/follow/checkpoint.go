@@ -93,7 +93,8 @@ const (
 // assumedRetention applies to a load if delete.retention.ms cannot be read.
 const assumedRetention = 2 * time.Minute
 
-// Check decides whether a copy is still valid. It gives a reason with Discard.
+// Check decides whether the local copy of a partition, which c describes, still matches the log that the leader
+// has reported in o. It returns what the copy needs, and a reason if that is Discard.
 func Check(c Checkpoint, o Observation) (action Action, reason string) {
 	switch {
 	case c.Identity != o.Identity:
@@ -172,7 +173,10 @@ type milestone struct {
 	sent   time.Time // zero: no offset is awaited
 }
 
-// advance notes a response's end offset, and moves reached forward if position allows it.
+// advance maintains *reached, the time before which the reader has every record. position is the reader's next
+// offset, and end is the end offset reported for a request that was sent at sent. While the reader is behind, m
+// keeps one earlier end offset until the reader passes it, so that *reached advances even if the reader never
+// quite catches up.
 func (m *milestone) advance(reached *time.Time, position, end int64, sent time.Time) {
 	switch {
 	case position >= end:

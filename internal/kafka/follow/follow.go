@@ -173,8 +173,10 @@ func (f *follower) run(ctx context.Context) error {
 	return err
 }
 
-// adopt makes the partitions match a layout and the selection.
+// adopt switches to the topic metadata in next. It starts and stops following partitions to match the current
+// selection, and gives each partition its leader. The fetch loops must be stopped.
 func (f *follower) adopt(next layout) {
+	// A topic cannot lose partitions, so a lower count reveals a recreated topic even without topic IDs.
 	recreated := next.Identity != f.layout.Identity || len(next.leaders) < len(f.layout.leaders)
 	if recreated {
 		f.tasks.Wait() // every copy is about to be discarded
@@ -195,8 +197,9 @@ func (f *follower) adopt(next layout) {
 	f.checkReady()
 }
 
-// dropPartitions stops following the partitions that are not wanted. If the topic was recreated, it discards the
-// copies of the others.
+// dropPartitions stops following the partitions that are not wanted. If the topic was recreated, it discards
+// the copies of the others. An unwanted partition whose task is still running is put in f.retiring, and dropped
+// by a later call.
 func (f *follower) dropPartitions(wanted map[int32]int64, recreated bool) {
 	f.retiring = nil
 	for id, p := range f.partitions {

@@ -141,8 +141,9 @@ func (l *fetchLoop) round(ctx context.Context) {
 	}, releaseLoan)
 }
 
-// recipients returns the partitions that get the result or the error of a finished fetch, and their indexes in it.
-// It marks those that were crowded out, which get nothing.
+// recipients returns the partitions that get the result or the error of a finished fetch, and their indexes in
+// the fetch. A partition that got no records because others filled the response is left out, and marked as
+// crowdedOut so that the next fetch treats it as a backlog.
 func (p *poll) recipients() (active []*partition, indexes []int) {
 	for i, d := range p.demands {
 		// A partition may have failed or been discarded since the request was sent ahead.
@@ -252,7 +253,9 @@ func (l *fetchLoop) fetch(ctx context.Context) *poll {
 	return p
 }
 
-// requestLoan makes l.requested match the demands. A request that still does keeps its place in the queue.
+// requestLoan asks the shared memory budget for a loan, the bytes with which to fetch backlogs, if any
+// partition in demands has a backlog. It stores the request in l.requested, and does not wait. An earlier
+// request that still fits the demands keeps its place in the budget's queue; any other is withdrawn.
 func (l *fetchLoop) requestLoan(demands []demand) {
 	needed := slices.ContainsFunc(demands, hasBacklog)
 	takeover := slices.ContainsFunc(demands, isTakeover)
@@ -268,7 +271,9 @@ func (l *fetchLoop) requestLoan(demands []demand) {
 	}
 }
 
-// adapt learns from a response how large the next fetches and loans should be.
+// adapt sizes the next fetches after a fetch has ended. The limit l.bytes shrinks after a failure, and grows
+// after a timely response. l.batch tracks the largest recent batch, which is the least memory to request for a
+// backlog.
 func (l *fetchLoop) adapt(p *poll) {
 	if p.err != nil {
 		l.bytes = min(max(l.bytes/4, minPollBytes), l.maxBytes)
@@ -330,7 +335,9 @@ func (l *fetchLoop) readAhead(ctx context.Context, current *poll, applied []int)
 	}
 }
 
-// send starts a fetch, with the requested loan if that has been granted. It returns nil if no partition gets any bytes.
+// send starts a fetch in the background. Its size is the loop's own allowance, plus the loan from the shared
+// memory budget if l.requested has been granted. The result then owns the loan. send returns nil if no
+// partition gets any bytes.
 func (l *fetchLoop) send(ctx context.Context, demands []demand, wait time.Duration) *poll {
 	p := &poll{sent: time.Now(), done: make(chan struct{})}
 	var lent int64
@@ -350,6 +357,8 @@ func (l *fetchLoop) send(ctx context.Context, demands []demand, wait time.Durati
 		defer close(p.done)
 		p.results, p.err = cursor.Poll(ctx, p.wants, wait)
 		p.received = time.Now()
+
+		// A leader sends its first batch whatever the limit is, so the response may exceed the loan.
 		if p.loan != nil {
 			var bytes int64
 			for _, r := range p.results {

@@ -157,7 +157,9 @@ func (f *follower) newCursor(id int32) *cursor.Cursor {
 	return cursor.New(f.Client, wire.Topic{Name: f.Topic, ID: f.layout.TopicID}, id, ownFetchBytes)
 }
 
-// takeRoute makes the partition use its route. list is the lister for the route's leader.
+// takeRoute applies p.route, which has the leader and the validation number that the follower last assigned to
+// the partition. If either has changed, the local copy must be validated before the next fetch. list looks up
+// offsets for the route's leader.
 func (p *partition) takeRoute(list wire.Lister) {
 	p.list = list
 	if p.route.leader == p.leader && p.route.validation == p.requested {
@@ -293,7 +295,9 @@ func (p *partition) hasPriority() bool {
 	return p.prepared && p.Next < p.validation.End && time.Now().Before(p.priorityUntil)
 }
 
-// readHistory looks up the current history, if the topic has one.
+// readHistory updates p.history, if Config.History is set. The history is a value that changes whenever the
+// topic's writer discards its state. It is stored with the number of fetch responses so far, so that
+// refreshForGap can tell whether the lookup came after a response.
 func (p *partition) readHistory(ctx context.Context) error {
 	if p.f.History == nil {
 		return nil
@@ -450,7 +454,8 @@ func (p *partition) enforce(o Observation) bool {
 	return true
 }
 
-// consume applies the partition's share of a response.
+// consume applies the partition's share of a fetch response to the local copy. It validates the copy first if
+// necessary, and advances a load that has reached its target. sent and received are the times of the fetch.
 func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, received time.Time) error {
 	if polled.Err != nil {
 		return polled.Err
@@ -615,7 +620,9 @@ func (p *partition) count(b cursor.Batch) {
 	p.recount.next = b.Next
 }
 
-// advanceLoad moves a load that has reached its target to the next phase.
+// advanceLoad finishes a load that has reached its target offset. A load that may have missed a tombstone
+// (Unverified) is first recounted in a second pass over the log. Compaction removes a row before its tombstone,
+// so no deletion was missed if the count is unchanged. Otherwise the copy is discarded.
 func (p *partition) advanceLoad() {
 	if !p.incomplete() || p.Next < p.target || p.f.ctx.Err() != nil {
 		return
@@ -654,7 +661,9 @@ func (p *partition) finishLoad() {
 	p.f.checkReady()
 }
 
-// endAttempt reports the outcome of a request, and schedules the retry of a failed one.
+// endAttempt reports the outcome of a request, and schedules the retry of a failed one. It stops the whole
+// follower if a batch is too large to decompress or, before Sink.Ready, if the brokers reject the request or
+// the load has stalled for StallTimeout.
 func (p *partition) endAttempt(ctx context.Context, err error) {
 	if ctx.Err() != nil {
 		return

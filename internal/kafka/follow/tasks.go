@@ -61,7 +61,9 @@ func takeSlot(ctx context.Context, slots chan<- struct{}) bool {
 	}
 }
 
-// awaitTasks waits for the running tasks to end, and returns the number that it has left behind.
+// awaitTasks waits for the running tasks to end, and returns how many are still running. A task calls the sink
+// and may hang, so awaitTasks checks every taskWait whether it holds up an idle partition or a restart of the
+// loop, and stops waiting if so. It also returns when the follower stops.
 func (l *fetchLoop) awaitTasks(ctx context.Context, ended <-chan struct{}, running int) int {
 	tick := time.NewTicker(taskWait)
 	defer tick.Stop()

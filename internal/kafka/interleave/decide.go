@@ -67,19 +67,23 @@ type decision struct {
 	scan   time.Time // when to scan; zero: not needed
 }
 
-// decide is the merge rule. newest is the latest arrival among the buffered records of the other inputs. The passing
-// of time alone never ends a wait: only the position or an answer from the leader does.
+// decide is the merge rule. It says whether an input without buffered records, whose progress is c, holds up
+// the other inputs, and when to query its leader next. newest is the sequence number of the latest arrival
+// among the buffered records of the other inputs. The passing of time alone never ends a wait: only the
+// position or an answer from the leader does.
 func decide(c progress, newest int, now time.Time) decision {
 	t := c.target
 	d := decision{wait: true, reason: Fetch, lookup: c.lookedUp.Add(refreshInterval)}
 	switch {
 	case t.covers < newest:
+		// Only a log end that is looked up after those records arrived covers all that was written before them.
 		d.reason, d.lookup = LogEnd, now
 	case c.position >= t.end:
 		return decision{}
 	case t.expired:
 		return decision{reason: Transaction}
 	case c.position < t.stable:
+		// The rest may be aborted or compacted records, which the consumer skips silently. A scan detects that.
 		if !c.scanning {
 			d.scan = wait.Later(c.progressed, c.scanned).Add(c.scanDelay)
 		}
@@ -105,7 +109,8 @@ func (c *progress) advance(to int64, now time.Time) bool {
 	return true
 }
 
-// apply records the answer to a query.
+// apply records the leader's answer to a query, and adjusts the delay before the next query. The answer to a
+// QueryEnd sets a new target offset, for which the input waits at most limit behind an open transaction.
 func (c *progress) apply(q Query, a Answer, limit time.Duration, now time.Time) {
 	if q.Kind == QueryScan {
 		c.scanning, c.scanned, c.scanErr, c.scanDelay = false, now, a.Err, min(2*c.scanDelay, maxScanDelay)
@@ -129,6 +134,9 @@ func (c *progress) apply(q Query, a Answer, limit time.Duration, now time.Time) 
 		c.progressed = now // the transaction has ended, and the wait for its records begins
 	}
 	t.end, t.stable = min(t.end, a.End), a.Stable // the end is lower after a truncation
+
+	// The wait expires only if a lookup that began after the deadline finds the input still blocked at the same
+	// position.
 	t.expired = !q.issued.Before(t.deadline) && q.From == c.position && c.position >= t.stable
 }
 

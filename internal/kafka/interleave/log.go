@@ -70,6 +70,8 @@ func (l *Log) scan(ctx context.Context, from, to int64) (int64, error) {
 		case errors.Is(err, cursor.ErrNoProgress):
 			return from, nil
 		case errors.Is(err, cursor.ErrEmptyResponse):
+			// The next scan reuses the cursor, which keeps its progress in proving that the rest of the log is
+			// empty.
 			l.unfinished = c
 		case errors.Is(err, kerr.OffsetOutOfRange):
 			// Retention has deleted the range. If the consumer had not passed it, the consumer reports the loss.

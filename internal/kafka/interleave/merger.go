@@ -162,6 +162,7 @@ func (m *Merger) Answer(q Query, a Answer, now time.Time) {
 
 // Next releases the records whose order is settled, or says what they wait for.
 func (m *Merger) Next(now time.Time) (s Step) {
+	// Nothing is released, and no input holds up another, unless an input in mode Free has records.
 	newest, free := 0, false
 	for i := range m.inputs {
 		if in := &m.inputs[i]; m.offers(i) {
@@ -176,6 +177,8 @@ func (m *Merger) Next(now time.Time) (s Step) {
 	if !free {
 		return s
 	}
+
+	// An input without buffered records may still deliver an earlier record, so it can hold up the others.
 	var expired []Wait
 	for i := range m.inputs {
 		if !m.Empty(i) || m.limit == 0 || m.inputs[i].mode == Stopped {
@@ -198,6 +201,8 @@ func (m *Merger) Next(now time.Time) (s Step) {
 	if len(s.Waits) > 0 {
 		return s
 	}
+
+	// An expired wait for a transaction is reported once, together with the records that it has held up.
 	for _, w := range expired {
 		in := &m.inputs[w.Input]
 		in.target.reported, in.since = true, time.Time{}

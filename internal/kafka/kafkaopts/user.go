@@ -78,6 +78,8 @@ const maxInputs = 8
 // Read extracts the settings that the library needs from opts. Its error lists all options that are
 // missing or unsupported.
 func Read(opts []kgo.Opt) (User, error) {
+	// The user's options override these. An "unset" placeholder that survives shows that the user has not set
+	// the option.
 	defaults := []kgo.Opt{
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.AutoCommitInterval(unsetInterval),

@@ -46,6 +46,8 @@ func IsRejection(err error) bool {
 	return errdefs.IsAny(err, kerr.PolicyViolation, kerr.InvalidConfig, kerr.InvalidRequest, kerr.UnknownServerError)
 }
 
+// create creates a topic with its required and recommended settings. If the brokers reject that, it tries
+// subsets of the recommended settings. The result says which of them were accepted.
 func create(ctx context.Context, adm *kadm.Client, spec Spec) (Result, error) {
 	// A dry run reveals the cluster's defaults, if this client has the DescribeConfigs ACL on the topic. A policy may reject it
 	// for lack of a recommended setting, so a rejection is not final.

@@ -64,7 +64,9 @@ func (t *Tracker) Advance(to Position) {
 	t.advanceLocked(to)
 }
 
-// Finish marks the events in [from, to) as processed, whether or not the earlier ones are.
+// Finish marks the events in [from, to) as processed, whether or not the earlier ones are. If earlier events
+// are unprocessed, the range is kept until the committable offset reaches it, and is also collected for
+// TakeFinished if that is enabled.
 func (t *Tracker) Finish(from int64, to Position) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -76,7 +76,9 @@ func (m *Monitor) PartitionOf(key []byte) int {
 // IgnoreRecords makes ObserveRecords do nothing.
 func (m *Monitor) IgnoreRecords() { m.disabled.Store(true) }
 
-// ObserveRecords samples a batch of input records.
+// ObserveRecords checks whether input records are in the partitions that the assumed partitioner gives their
+// keys, and updates the result of Mismatch. Of each input, it checks the first sampleHead records of the batch,
+// and then one in every sampleStride.
 func (m *Monitor) ObserveRecords(records []*kgo.Record) {
 	n := m.cfg.Partitions()
 	if n < 2 || len(records) == 0 || m.disabled.Load() {
@@ -104,7 +106,9 @@ func (m *Monitor) ObserveRecords(records []*kgo.Record) {
 	}
 }
 
-// ObserveStates checks keys that have a state in a partition.
+// ObserveStates checks whether the assumed partitioner puts keys into the partition that has their state, and
+// updates the result of Mismatch. The keys count as a sample of the snapshot topic, which follows the inputs in
+// m.sources.
 func (m *Monitor) ObserveStates(partition int32, keys iter.Seq[string]) {
 	n, snapshots := m.cfg.Partitions(), len(m.cfg.Inputs)
 	if n < 2 {
@@ -193,7 +197,12 @@ func (m *Monitor) evaluate(s *source, n int) {
 	}
 }
 
-// describe returns the most serious finding, or nil.
+// describe returns the most serious finding about the placement of keys in n partitions, or nil. sources has
+// the samples of the inputs, followed by the sample of the snapshot topic.
+//
+// The most serious finding is two inputs with different partitioners that were seen to put one key in different
+// partitions. Next come different partitioners without such a key, and last any topic that does not fit the
+// assumed partitioner.
 func describe(sources []source, n int) error {
 	inputs := sources[:len(sources)-1]
 	var unproven error

@@ -95,7 +95,9 @@ func (m *Mismatch) Remedy() string {
 	return fmt.Sprintf("set persistence.InputPartitioner(persistence.%s)", m.Fits.Symbol)
 }
 
-// Mismatch returns nil if no key is misplaced, too few are to tell why, or added partitions explain them.
+// Mismatch explains the keys that were found outside the partition that assumed gives them among n. The result
+// names the known partitioner that fits these keys, if any does. It is nil if no key is misplaced, too few are
+// to tell why, or added partitions explain them.
 func (s *Sample) Mismatch(assumed Func, n int) *Mismatch {
 	if !significant(len(s.misplaced), n) {
 		return nil

@@ -62,6 +62,8 @@ func (t *Tail) Read(ctx context.Context) ([]map[string]bool, error) {
 	return keys, cmp.Or(errs...)
 }
 
+// read returns the keys of the last records before end in partition id. It skips the records that an earlier
+// call has read, and advances t.next if it succeeds.
 func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, error) {
 	start, _, err := t.list(ctx, t.topic.Name, id, wire.LogStart, false)
 	if err != nil {

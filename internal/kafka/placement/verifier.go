@@ -46,6 +46,8 @@ func (v *Verifier) Verify(ctx context.Context) error {
 	return err
 }
 
+// sample reads the newest keys of the snapshot topic, and passes them to the monitor. Only one sample runs at a
+// time.
 func (v *Verifier) sample(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
@@ -56,6 +58,8 @@ func (v *Verifier) sample(ctx context.Context) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+
+	// A sample that began after this call and has succeeded meanwhile serves this call too.
 	if v.done > before {
 		return nil
 	}

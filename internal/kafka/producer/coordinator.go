@@ -59,7 +59,8 @@ func (p retryPolicy) pause(key int16, tries int, elapsed time.Duration) (time.Du
 	return backoff, isInTime && int64(tries) <= p.retries
 }
 
-// Request implements kmsg.Requestor. The request is not written after it has returned.
+// Request implements kmsg.Requestor. It sends req to its coordinator, and retries within the limits of the
+// user's kgo options. The request is never written to a connection after Request has returned.
 func (r *coordinatorRequestor) Request(ctx context.Context, req kmsg.Request) (kmsg.Response, error) {
 	began := time.Now()
 	for tries := 1; ; tries++ {
@@ -86,6 +87,9 @@ func withContextCause(ctx context.Context, err error) error {
 	return errdefs.WithCause(context.Cause(ctx), errdefs.Detach(err))
 }
 
+// try sends req once: a TxnOffsetCommit to the group's coordinator, and any other request to the transaction's.
+// It counts a failed request that may still reach the broker in r.unanswered. If the broker fails or is not the
+// coordinator, try drops it from the cache, so that the next attempt looks the coordinator up again.
 func (r *coordinatorRequestor) try(ctx context.Context, req kmsg.Request) (kmsg.Response, error) {
 	kind, name := wire.TransactionCoordinator, r.transactionalID
 	if commit, ok := req.(*kmsg.TxnOffsetCommitRequest); ok {

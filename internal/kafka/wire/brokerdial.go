@@ -96,6 +96,8 @@ func (c *watchedClient) dial(ctx context.Context, network, address string) (net.
 		return nil, c.watch.blameCertificate(to, err)
 	}
 
+	// kgo's handshake follows the dial. Until OnBrokerConnect ends the wait, an interruption closes the
+	// connection.
 	conn = hashable(conn)
 	keepOpen := context.AfterFunc(attempt, func() { _ = conn.Close() })
 	c.waits.Store(conn, func() {
@@ -123,8 +125,11 @@ func (w *BrokerWatch) blameCertificate(to endpoint, err error) error {
 	return errdefs.Mark(errdefs.Transient, &net.OpError{Op: "dial", Net: to.Network(), Addr: to, Err: err})
 }
 
-// dialWithinLimit fails at once while the member backs off from an address. Waiting would also hold up the client's requests on
-// its other connections to the broker.
+// dialWithinLimit dials an address, and tracks whether its broker has reached a limit on connections. If it
+// has, the errors of the dial and of the new connection name that limit.
+//
+// The dial fails immediately while the member backs off from the address. Waiting would also hold up the
+// client's requests on its other connections to the broker.
 func (c *watchedClient) dialWithinLimit(ctx context.Context, network string, to endpoint) (net.Conn, error) {
 	limits := &c.watch.limits
 	if !limits.admit(to) {

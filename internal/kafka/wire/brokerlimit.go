@@ -56,7 +56,8 @@ type limitState struct {
 
 func (s *limitState) isReached(now time.Time) bool { return now.Sub(s.evidentAt) < limitMaxAge }
 
-// admit reports whether an attempt may begin now, and counts it.
+// admit reports whether an attempt to connect may begin now. While attempts are paced because the broker is at
+// its connection limit, each admitted attempt doubles the pause before the next, up to longestLimitPause.
 func (s *limitState) admit(now time.Time) bool {
 	if s.pause == 0 || !s.isReached(now) {
 		return true
@@ -70,8 +71,10 @@ func (s *limitState) admit(now time.Time) bool {
 	return true
 }
 
-// turnAway notes a connection that was turned away after the given time. A response from before the trouble began is no
-// evidence of a limit, because the broker may have been lost since.
+// turnAway records that the broker closed or ignored a new connection, in an attempt that lasted for took. If
+// the broker has kept responding on other connections, it is assumed to be at its connection limit, and further
+// attempts are paced. A response from before the failures began is no evidence of a limit, because the broker
+// may have been lost since.
 func (s *limitState) turnAway(now time.Time, took time.Duration) {
 	respondedBetweenFailures := !s.failedAt.IsZero() && s.respondedAt.After(s.failedAt)
 	respondedDuringSilence := took >= time.Second && now.Sub(s.respondedAt) < took/2

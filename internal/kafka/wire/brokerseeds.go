@@ -157,8 +157,12 @@ func (c *watchedClient) reportFailedSeed(seed endpoint) {
 	switch {
 	case !list.includes(seed):
 	case !slices.Equal(list.endpoints, s.user):
+		// A replacement has failed in turn. Go back to the user's seeds, whose names may now lead to other
+		// brokers.
 		c.watch.replaceSeeds(list, s.user...)
 	case s.hasFailed.CompareAndSwap(false, true):
+		// One of the user's seeds has failed. Search for an address that answers; hasFailed allows one such
+		// search at a time.
 		go func() {
 			defer s.hasFailed.Store(false)
 			c.watch.searchSeed(c.kafka.Context(), list, seed)
@@ -166,7 +170,9 @@ func (c *watchedClient) reportFailedSeed(seed endpoint) {
 	}
 }
 
-// searchSeed waits for its turn, and replaces list if it finds an address that answers before ctx ends.
+// searchSeed looks for an address that answers, because suspect, a seed broker in list, is slow or has failed.
+// If it finds one before ctx ends, that address replaces list as the only seed of all clients. Searches run one
+// at a time, searchPause apart, and none begins once list has been replaced.
 func (w *BrokerWatch) searchSeed(ctx context.Context, list *seedList, suspect endpoint) {
 	s := &w.seeds
 	select {

@@ -60,6 +60,7 @@ func (c *Coordinators) Find(ctx context.Context, kind CoordinatorType, name stri
 
 	broker, err := c.lookups[kind](ctx, name)
 	if err != nil {
+		// Make the next lookup start with another broker.
 		c.isDoubted.Store(true)
 		return 0, err
 	}

@@ -138,7 +138,9 @@ func (t *LeaderCache) UnknownFor(topic string) time.Duration {
 	return a.last.Sub(a.since)
 }
 
-// trackAbsence updates the topic's absence with the result of a lookup. The caller holds t.mu.
+// trackAbsence records since when lookups have reported a topic as unknown, for UnknownFor. err is the result
+// of the latest lookup. A success clears the record, and an unrelated error leaves it unchanged. The caller
+// holds t.mu.
 func (t *LeaderCache) trackAbsence(topic string, err error) {
 	now := time.Now()
 	switch {
@@ -175,6 +177,8 @@ func (t *LeaderCache) fetch(topic string, lookup *leaderLookup) {
 	}
 }
 
+// newLeaders converts a topic's metadata. Available lists the partitions that have a leader. If any leader is
+// in the given rack, it lists only the partitions with a leader there.
 func newLeaders(topic string, d kmsg.MetadataResponseTopic, brokers []kmsg.MetadataResponseBroker, rack string) *Leaders {
 	l := &Leaders{
 		Topic:       Topic{Name: topic, ID: d.TopicID},

@@ -61,7 +61,9 @@ type hashedChange struct {
 
 type columnHash struct{ name, value uint64 }
 
-// observe takes a record, whose change may be nil.
+// observe reports whether a record deletes a different row than the one that the same database transaction has
+// just inserted under its key, as a deferrable primary key allows. It reports only the first such deletion of a
+// transaction. c is nil for a record that is neither an insertion nor a deletion.
 func (w *reuseWatch) observe(key []byte, c *Change) bool {
 	keyHash := maphash.Bytes(w.seed, key)
 	slot := &w.insertions[keyHash%uint64(len(w.insertions))]
@@ -78,6 +80,7 @@ func (w *reuseWatch) observe(key []byte, c *Change) bool {
 
 	hashed := w.hash(keyHash, c)
 	if !c.IsDeletion {
+		// If keys of one transaction share a slot, the first keeps it. A sample suffices for one report.
 		if other := slot.Load(); other == nil || other.transaction != hashed.transaction {
 			slot.Store(hashed)
 		}
@@ -109,7 +112,9 @@ func (c *hashedChange) follows(earlier *hashedChange) bool {
 	return earlier != nil && c.transaction == earlier.transaction && (c.lsn == 0 || c.lsn > earlier.lsn)
 }
 
-// namesOtherRow reports whether the deletion c, which has the given columns, differs from an insertion in one that it really has.
+// namesOtherRow reports whether the deletion c, which has the given columns, differs from an insertion in a
+// column whose value comes from the database. Debezium may fill the other columns, with the same values in each
+// deletion. A value of unknown origin therefore counts only if the previous deletion had a different one.
 func (c *hashedChange) namesOtherRow(inserted, previousDeletion *hashedChange, columns []Column) bool {
 	for i, column := range columns {
 		isReal := column.Origin == FromDatabase

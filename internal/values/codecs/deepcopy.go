@@ -11,6 +11,8 @@ func CanDetach(t reflect.Type) bool {
 	return !MayChangeInEncoding(t) && hasOnlyPointersAndSlices(t, make(map[reflect.Type]bool))
 }
 
+// hasOnlyPointersAndSlices reports whether all references in t are pointers and slices that reflection can set,
+// which Detach needs in order to copy them. seen ends the recursion of a type that contains itself.
 func hasOnlyPointersAndSlices(t reflect.Type, seen map[reflect.Type]bool) bool {
 	if seen[t] || isMadeOfValues(t, isTextScalar) {
 		return true

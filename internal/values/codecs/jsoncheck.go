@@ -84,6 +84,8 @@ func (seen visited) check(v value, path string) error {
 	return nil
 }
 
+// checkStruct returns an error if JSON would lose all data of the struct v, or of a struct within it. A struct
+// of which at least one field is stored may drop others. path names v in the error.
 func (seen visited) checkStruct(v value, path string) error {
 	stored, dropped := fields(v)
 	for _, f := range stored {

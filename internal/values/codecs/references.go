@@ -19,6 +19,9 @@ func ReferencesOf(t reflect.Type) *References {
 	return referencesOf(t, make(map[reflect.Type]*References))
 }
 
+// referencesOf describes where the values of t have pointers, slices and maps. It returns nil for a type that
+// consists only of plain values. A type is added to known before its elements and fields, so that it may
+// contain itself.
 func referencesOf(t reflect.Type, known map[reflect.Type]*References) *References {
 	if known[t] != nil || isMadeOfValues(t, isTextScalar) {
 		return known[t]
@@ -53,7 +56,8 @@ type region struct{ start, size uintptr }
 // maxReferenceDepth is the depth at which a value is assumed to contain itself.
 const maxReferenceDepth = 1000
 
-// appendRegions returns false if v is too deep.
+// appendRegions appends the memory that each pointer, slice and map in v refers to, at any depth. It returns
+// false if it reaches maxReferenceDepth, at which v is assumed to contain itself.
 func (r *References) appendRegions(all []region, v reflect.Value, depth int) (_ []region, ok bool) {
 	ok = depth < maxReferenceDepth
 	if r == nil || !ok {

@@ -69,6 +69,8 @@ func isTextScalar(t reflect.Type) bool {
 // Times, UUIDs and decimals are not such parts; see isTextScalar.
 func MayChangeInEncoding(t reflect.Type) bool { return mayChange(t, make(map[reflect.Type]bool)) }
 
+// mayChange implements MayChangeInEncoding: it reports whether a codec may drop or convert a part of t. seen
+// ends the recursion of a type that contains itself.
 func mayChange(t reflect.Type, seen map[reflect.Type]bool) bool {
 	if seen[t] || isTextScalar(t) {
 		return false

@@ -35,7 +35,9 @@ type comparison struct {
 	onlyNumbers bool
 }
 
-// compare returns the first change. before must be addressable exactly if it was for json.Marshal.
+// compare returns the first difference between a value before it was encoded and after it was decoded again, or
+// nil. before must be addressable exactly if it was for json.Marshal, because that decides whether a marshal
+// method with a pointer receiver applies.
 func (c comparison) compare(before, after reflect.Value) *change {
 	n := nodeOf(before.Type())
 	if c.onlyNumbers && (before.IsZero() || after.IsZero() || n.marshalsItself(before)) {
@@ -125,6 +127,7 @@ func (c comparison) compareInterfaces(before, after reflect.Value) *change {
 	return changed
 }
 
+// compareElements returns the first difference between a slice, array or map and its decoded copy, or nil.
 func (c comparison) compareElements(before, after reflect.Value) *change {
 	if before.Len() != after.Len() {
 		return c.require(false, before, after)
@@ -154,6 +157,8 @@ func (c comparison) compareElements(before, after reflect.Value) *change {
 	return nil
 }
 
+// compareFields returns the first difference between a struct, whose type n describes, and its decoded copy, or
+// nil.
 func (c comparison) compareFields(before, after reflect.Value, n *node) *change {
 	// Unexported fields are caches, or up to the marshal method, unless the type seems to lack one of its own.
 	lacksMarshaler := (n.unmarshals || n.isOpaque) && !n.marshalsItself(before)

@@ -95,10 +95,16 @@ func (e External) unmarshalUnusual(data []byte, target any) error {
 	if e.root.refusesNull(data) {
 		return fmt.Errorf("%w, which a %[2]v cannot hold; read a *%[2]v instead, or set Source.Tombstone", ErrNull, e.root.Type)
 	}
+
+	// Look for what json.Unmarshal gets wrong: invalid text, binary keys, large integers in interfaces, and
+	// names that differ only in letter case. Without any of these, its result stands.
 	found := scan(data, e.root)
 	if len(found.edits) == 0 && !found.hasLargeInteger {
 		return err
 	}
+
+	// Decode a corrected document, in which placeholders stand for the invalid text and the binary keys.
+	// afterUnmarshal then replaces the placeholders with the original bytes.
 	data, err = found.apply()
 	if err != nil {
 		return err
@@ -228,9 +234,13 @@ func (s Stored) Unmarshal(data []byte, target any) error {
 // unmarshalUnusual decodes a document on which package quickjson has given up.
 func (s Stored) unmarshalUnusual(data []byte, target any) error {
 	err := json.Unmarshal(data, target)
+
+	// A binary key is stored as an object, which json.Unmarshal cannot decode into a string.
 	if err != nil && bytes.Contains(data, []byte(binaryKeyStart)) {
 		return External{root: s.root}.Unmarshal(data, target)
 	}
+
+	// json.Unmarshal has replaced the invalid text, whereas External keeps its bytes.
 	if err == nil && !isValidText(data) {
 		if exact := reflect.New(s.root.Type); (External{root: s.root}).Unmarshal(data, exact.Interface()) == nil { // or else a method has written it
 			reflect.ValueOf(target).Elem().Set(exact.Elem())
@@ -301,6 +311,8 @@ func (n *node) marshal(value any, encode func(any) ([]byte, error)) ([]byte, err
 		return data, err
 	}
 
+	// The encoder has replaced invalid text. Encode a copy with placeholders for the invalid strings in keys,
+	// and then turn the placeholders into {"base64":...} objects.
 	marked := beforeMarshal.copyOf(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value))).Interface()
 	if path, found := findLostText(reflect.ValueOf(marked)); found {
 		return nil, fmt.Errorf("at $%s: %w", path, ErrInvalidUTF8)

@@ -57,7 +57,9 @@ func markBinaryKeys(v reflect.Value, inKey bool) any {
 	return nil
 }
 
-// restoreLeaf undoes markBinaryKeys, and Decoder.UseNumber except for large integers.
+// restoreLeaf returns the replacement for a decoded string or interface, or nil to keep it. A placeholder from
+// mark becomes the original bytes. A json.Number becomes the float64 that json.Unmarshal would have stored,
+// unless it is too large for that.
 func restoreLeaf(v reflect.Value, _ bool) any {
 	if v.Kind() == reflect.String {
 		if encoded, ok := strings.CutPrefix(v.String(), keyMarker); ok {
@@ -80,7 +82,9 @@ func (r replacer) copyOf(v reflect.Value, n *node) reflect.Value {
 	return copied
 }
 
-// replace changes v, but no memory that v refers to.
+// replace applies r.leaf to the strings and interfaces in v, whose type n describes. It changes v, but no
+// memory that v refers to: it copies pointers' targets, maps and slices first. inKey says that v is part of a
+// field that holds a key.
 func (r replacer) replace(v reflect.Value, n *node, inKey bool) {
 	if r.skips(n) || v.IsZero() {
 		return

@@ -85,6 +85,8 @@ func nodeOf(t reflect.Type) *node {
 // graph holds the nodes of a type and of its parts while they are built. It ends the recursion of a type that contains itself.
 type graph map[reflect.Type]*node
 
+// add returns the node that describes t, and builds it and the nodes of its parts if g lacks them. A node
+// enters g before its parts, so that a type may contain itself.
 func (g graph) add(t reflect.Type) *node {
 	if n := g[t]; n != nil {
 		return n

@@ -86,7 +86,9 @@ func mayChangeRawIn(value any) bool {
 	return mayChangeRaw(v, nodeOf(v.Type()))
 }
 
-// mayChangeRaw is a quick test that spares a value the walk through its document, if all of its messages are compact.
+// mayChangeRaw reports whether v may have a json.RawMessage whose bytes encoding/json does not preserve: a
+// message that is empty or null, or has white space or characters that get escaped. If v has none, the caller
+// can skip the slower walk through the encoded document.
 func mayChangeRaw(v reflect.Value, n *node) bool {
 	if n.Type == rawType {
 		raw := v.Bytes()
@@ -129,8 +131,9 @@ type rawWalker struct {
 	isStored  bool
 }
 
-// walk reads the part of the document that stands for v. If a flow.Upgrade has changed it, the two may not correspond.
-// isPointedTo says that a pointer leads directly to v.
+// walk reads the part of the document that stands for v, and corrects each json.RawMessage in it: in v if
+// w.isReading is set, and otherwise by adding an edit of the document. If a flow.Upgrade has changed the
+// document, the two may not correspond. isPointedTo says that a pointer leads directly to v.
 func (w *rawWalker) walk(v reflect.Value, n *node, isPointedTo bool) {
 	first := w.next()
 	if !v.IsValid() {
@@ -150,6 +153,8 @@ func (w *rawWalker) walk(v reflect.Value, n *node, isPointedTo bool) {
 	case kind == reflect.Interface && !v.IsNil():
 		w.walk(v.Elem(), nodeOf(v.Elem().Type()), false)
 	case kind == reflect.Pointer:
+		// json.Unmarshal turns null into a nil pointer. The fence marker shows that the pointer led to a
+		// message.
 		isDropped := w.isReading && v.IsNil() && n.pointsToRaw() && w.followsFence()
 		if isDropped && v.CanSet() {
 			v.Set(reflect.New(n.elem.Type))
@@ -221,7 +226,12 @@ func (w *rawWalker) walkFields(v reflect.Value, n *node) {
 	w.at++
 }
 
-// write replaces the next value of the document with the message for which it was written.
+// write adds an edit that replaces the next value of the document with raw, the json.RawMessage for which the
+// value was written. isPointedTo says that a pointer leads directly to the message.
+//
+// In a stored document, fence, a special run of white space, marks what json.Unmarshal would not restore. One
+// fence precedes a nil message. Two surround a message that has white space at an end, or is null behind a
+// pointer.
 func (w *rawWalker) write(raw []byte, isPointedTo bool) {
 	start := w.at
 	w.skip()
@@ -261,7 +271,9 @@ func (w *rawWalker) writePromoted(v reflect.Value) {
 	}
 }
 
-// read sets a message to the next value of the document, if that follows a fence.
+// read consumes the next value of the document, and restores the json.RawMessage v if write has marked the
+// value with fence, a special run of white space. The bytes between two fences are the exact message, and null
+// after a single fence stands for nil.
 func (w *rawWalker) read(v reflect.Value) {
 	isFenced := w.followsFence()
 	start := w.startOfWhiteSpace()
@@ -300,6 +312,8 @@ func keysByName(v reflect.Value) map[string]reflect.Value {
 	return keys
 }
 
+// nameOfKey returns the member name that encoding/json writes for a map key. ok is false if the name is
+// unknown.
 func nameOfKey(key reflect.Value) (name string, ok bool) {
 	if key.Kind() == reflect.String {
 		return key.String(), true

@@ -31,7 +31,8 @@ func losesText(v reflect.Value) bool {
 	return found
 }
 
-// findLostText is like losesText, and also returns the path from v to such text.
+// findLostText reports whether v has invalid UTF-8 that JSON would replace, and returns the path from v to that
+// text.
 func findLostText(v reflect.Value) (path string, found bool) {
 	if !v.IsValid() { // behind a nil pointer or interface
 		return "", false

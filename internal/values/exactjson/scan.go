@@ -64,7 +64,10 @@ func (s *scanner) next() byte {
 	}
 }
 
-// value reads a value that is decoded into n, or that is ignored if n is nil.
+// value reads a value that is decoded into n, or that is ignored if n is nil. It adds edits that get invalid
+// text and binary keys past json.Unmarshal as placeholders, and notes large integers in interfaces. It refuses
+// invalid text that a type's own method would replace. inKey says that the value is part of a key, where an
+// object can stand for a binary string.
 func (s *scanner) value(n *node, inKey bool) {
 	for n != nil && n.Kind() == reflect.Pointer {
 		n = n.elem
@@ -129,7 +132,9 @@ func (s *scanner) text() (quoted []byte, isSimple bool) {
 	return rest[:i+1], bits < utf8.RuneSelf
 }
 
-// object reads a struct, and blanks the members that match a field in another letter case beside its exact name.
+// object reads a JSON object that is decoded into the struct n. json.Unmarshal ignores letter case, so a member
+// "ID" could overwrite the value of the member "id". If a member has a field's exact name, object therefore
+// adds edits that blank the members which match the field only in another case.
 func (s *scanner) object(n *node, inKey bool) {
 	type member struct{ field, start, end int }
 	inexact := make([]member, 0, 16)

@@ -20,6 +20,8 @@ func Check(t reflect.Type) error { return visited{}.check(t, t.String()) }
 
 type visited map[reflect.Type]bool
 
+// check returns an error if the JSON of t, or of a type within it, depends on the version of Go. path names t
+// in the error. A type with its own marshal method is not inspected.
 func (seen visited) check(t reflect.Type, path string) error {
 	if seen[t] {
 		return nil
@@ -54,6 +56,8 @@ func (seen visited) check(t reflect.Type, path string) error {
 	return nil
 }
 
+// checkField returns an error if versions of Go encode a struct field differently, because of its tag or its
+// type.
 func (seen visited) checkField(f reflect.StructField, path string) error {
 	if jsontype.IsIgnored(f) {
 		return nil

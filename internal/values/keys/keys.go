@@ -81,6 +81,8 @@ func encodeString(s string) ([]byte, error) {
 	return []byte(s), nil
 }
 
+// appendValue appends the encoding of a key, or of a part of one. A struct or array becomes a list such as
+// ["a",1]. A time is written in UTC, so that equal instants are the same key.
 func appendValue(b []byte, v reflect.Value) (_ []byte, err error) {
 	switch {
 	case v.Type() == timeType:

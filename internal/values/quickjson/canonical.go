@@ -19,7 +19,9 @@ type rewriter struct {
 
 func (r *rewriter) giveUp() { r.hasGivenUp = true }
 
-// replace puts text in the place of the document's bytes from start to the parser's position.
+// replace puts text in the place of the document's bytes from start to the parser's position. It edits only the
+// canonical form, a copy of the document as json.Marshal would write it, and does nothing once the parser has
+// given up on that form.
 func (p *parser) replace(start int, text []byte) {
 	if p.hasGivenUp {
 		return
@@ -44,7 +46,9 @@ func (p *parser) canonical() []byte {
 	return append(p.edited, p.data[p.copied:]...)
 }
 
-// respell follows a float or a time, which begins at start and has been stored in v.
+// respell rewrites the float or time that was just read into v, so that the document's canonical form spells it
+// as json.Marshal would. The literal begins at start. If v cannot be encoded, the parser gives up on the
+// canonical form.
 func (p *parser) respell(c *Codec, v reflect.Value, start int) {
 	literal := p.data[start:p.at]
 	if p.hasGivenUp || (c.kind == reflect.Float64 && isShortestFloat(literal)) {

@@ -30,6 +30,8 @@ func mix(sum, part uint64) uint64 {
 	return x ^ x>>31
 }
 
+// addTo returns the checksum sum with the contents of v mixed in. depth counts the pointers, slices and maps
+// that lead to v.
 func (c *Codec) addTo(sum uint64, v reflect.Value, depth int) uint64 {
 	if depth > 2*maxDepth { // no decoded value is so deep, so a function has made it contain itself
 		return mix(sum, math.MaxUint64)
@@ -74,6 +76,8 @@ func (c *Codec) addFieldsTo(sum uint64, v reflect.Value, depth int) uint64 {
 	return sum
 }
 
+// addElementsTo mixes the contents of a non-nil pointer, slice or map into sum. It begins with a number above
+// 0, because 0 stands for nil.
 func (c *Codec) addElementsTo(sum uint64, v reflect.Value, depth int) uint64 {
 	if c.kind == reflect.Pointer {
 		return c.elem.addTo(mix(sum, 1), v.Elem(), depth)

@@ -26,7 +26,8 @@ func (c *Codec) Encode(value any) []byte {
 	return append([]byte(nil), data...)
 }
 
-// appendValue calls itself directly, because recursion through a second function would move b to the heap.
+// appendValue appends the JSON of a scalar or struct. ok is false if the value must be left to encoding/json.
+// It calls itself directly, because recursion through a second function would move b to the heap.
 func (c *Codec) appendValue(b []byte, v reflect.Value) (_ []byte, ok bool) {
 	if c.kind != reflect.Struct || c.isTime {
 		return c.appendScalar(b, v)

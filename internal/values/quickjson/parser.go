@@ -29,6 +29,8 @@ func (p *parser) peek() byte {
 	return p.peekAfterSpace()
 }
 
+// peekAfterSpace skips white space, and removes it from the document's canonical form. It returns the next byte
+// without consuming it, or 0 at the end.
 func (p *parser) peekAfterSpace() byte {
 	start := p.at
 	for p.at < len(p.data) && isSpace(p.data[p.at]) {
@@ -223,7 +225,9 @@ func (p *parser) quoted() (content []byte, hasEscapes, ok bool) {
 	return nil, false, false
 }
 
-// appendUnescaped requires that a byte follows each backslash that starts an escape.
+// appendUnescaped appends the content of a JSON string to text, with its escapes resolved. It returns false for
+// an invalid escape or a surrogate, which are left to encoding/json. A byte must follow each backslash that
+// starts an escape.
 func appendUnescaped(text, escaped []byte) ([]byte, bool) {
 	for {
 		plain, rest, found := bytes.Cut(escaped, []byte{'\\'})

@@ -76,6 +76,9 @@ func (c *Codec) DecodeCanonical(data []byte, target any) (canonical []byte, ok b
 	return p.canonical(), true
 }
 
+// decode reports whether it has parsed the whole document into target, which must point to a zero value of the
+// codec's type. It returns false for a nil codec and for the document null. After a failure, target is as it
+// was, so that the caller can pass it to encoding/json.
 func (c *Codec) decode(p *parser, target any) bool {
 	pointer := reflect.ValueOf(target)
 	if c == nil || pointer.Kind() != reflect.Pointer || pointer.IsNil() {
@@ -121,8 +124,12 @@ func (all *codecs) add(t reflect.Type) *Codec {
 	return c
 }
 
-// complete gives c the codecs of its fields or elements, and reports whether its type is supported.
+// complete gives the new codec c the codecs of its fields or elements, and reports whether this package can
+// decode its type. It also sets c.isFlat, which says that Encode supports the type too: the type has no
+// pointer, slice or map, and no method or tag option that Encode does not know.
 func (all *codecs) complete(c *Codec) bool {
+	// time.Time has its own JSON methods, so the next check would reject it. This package handles times
+	// specially.
 	if c.isTime {
 		c.isFlat = true
 		return true
@@ -131,6 +138,8 @@ func (all *codecs) complete(c *Codec) bool {
 		return false
 	}
 
+	// The type is flat until something below shows otherwise. A marshal method affects only the encoding, so a
+	// type that has one can still be decoded.
 	c.isFlat = true
 	if marshalsItself(c.typ) {
 		all.noteOwnEncoding(c)
@@ -148,6 +157,8 @@ func (all *codecs) complete(c *Codec) bool {
 		c.elem = all.add(c.typ.Elem())
 		return c.elem != nil
 	}
+
+	// Of the remaining kinds, only integers and floats are supported.
 	zero := reflect.Zero(c.typ)
 	return zero.CanInt() || zero.CanUint() || zero.CanFloat()
 }

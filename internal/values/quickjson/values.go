@@ -10,7 +10,9 @@ import (
 
 // This file stores the values of a document. Each method returns false to give up.
 
-// value reads the next value into v, which is zero.
+// value reads the next value into v, which is zero. It returns false if the document must be left to
+// encoding/json. giveUp, in contrast, lets decoding go on, and abandons only the canonical form: the document
+// as json.Marshal would write it.
 func (p *parser) value(c *Codec, v reflect.Value) bool {
 	if p.peek() == 'n' {
 		if c.elem == nil { // the zero value of such a type is not written as null
@@ -71,10 +73,14 @@ func setNumber(v reflect.Value, literal []byte) bool {
 	return err == nil
 }
 
+// fields reads an object into the struct v, and skips unknown members. It fails if a field occurs twice. If the
+// members are not those that json.Marshal would write, in that order, decoding goes on but the parser gives up
+// on the document's canonical form.
 func (p *parser) fields(c *Codec, v reflect.Value) bool {
 	var seen uint64
 	next := 0
 	ok := p.list('{', '}', func() bool {
+		// Skip white space, and try the next field in declaration order before searching for the name.
 		p.peek()
 		i := next
 		isExpected := next < len(c.fields) && p.word(c.fields[next].label)
@@ -107,7 +113,9 @@ func (p *parser) fields(c *Codec, v reflect.Value) bool {
 	return ok
 }
 
-// otherField reads the name of a member that does not have the label of the field next, and returns its field or -1.
+// otherField reads the name of a member that is not the expected c.fields[next].label, and returns the index of
+// its field, or -1. The document keeps its canonical form only if json.Marshal could have written the member
+// here: its name is exact, it is in order, and all skipped fields have omitempty.
 func (p *parser) otherField(c *Codec, next int) (i int, ok bool) {
 	start := p.at
 	name, ok := p.name()
@@ -124,6 +132,8 @@ func (p *parser) otherField(c *Codec, next int) (i int, ok bool) {
 	return i, true
 }
 
+// slice reads an array into the nil slice v. As in encoding/json, an empty array gives an empty slice that is
+// not nil.
 func (p *parser) slice(c *Codec, v reflect.Value) bool {
 	ok := p.list('[', ']', func() bool {
 		n := v.Len()
@@ -137,11 +147,15 @@ func (p *parser) slice(c *Codec, v reflect.Value) bool {
 	return ok
 }
 
+// entries reads an object into a new map, which it stores in v.
 func (p *parser) entries(c *Codec, v reflect.Value) bool {
 	v.Set(reflect.MakeMap(c.typ))
 	key, elem := reflect.New(c.typ.Key()).Elem(), reflect.New(c.elem.typ).Elem()
 	return p.list('{', '}', func() bool {
 		name, ok := p.name()
+
+		// json.Marshal sorts a map's keys, so another order has no canonical form. key still holds the previous
+		// name.
 		if !p.hasGivenUp && !followsInMap(name, key.String()) {
 			p.giveUp()
 		}

@@ -117,6 +117,8 @@ func (kinds kindsByPath) addFields(path string, t reflect.Type, parents []reflec
 	return first
 }
 
+// addField records the JSON kinds of a field of the struct at structPath, and fails if JSON would not restore
+// the field. The fields of an inlined struct are recorded directly below structPath.
 func (kinds kindsByPath) addField(structPath string, f reflect.StructField, parents []reflect.Type) error {
 	if jsontype.IsExcluded(f) {
 		return nil
@@ -134,6 +136,8 @@ func (kinds kindsByPath) addField(structPath string, f reflect.StructField, pare
 	}
 
 	err := kinds.add(path, f.Type, parents)
+
+	// With the option "string", a json.Number no longer accepts a number without quotes.
 	needsQuotes := slices.Contains(jsontype.TagOf(f).Options, "string")
 	if kinds[path] == number && needsQuotes {
 		kinds[path] = "string"
