@@ -31,8 +31,9 @@ func (r *Run) NewPartition(inputs *consumer.Inputs, log *slog.Logger, commitSoon
 	return &Partition{run: r, inputs: inputs.All, log: log, commitSoon: commitSoon}
 }
 
-// Begin inherits or captures the ends, and makes the inputs stop there. The takeover calls it before its commit.
-// previous is the zero value after a rebuild.
+// Begin determines the offset at which each input of the bounded run ends, and makes the input stop there. The
+// ends come from previous, the metadata of the last commit, or else from the input logs; see plan. previous is
+// the zero value after a rebuild. The takeover calls Begin before its own commit.
 func (p *Partition) Begin(previous format.Metadata, inputs []Input) error {
 	state, err := plan(previous, inputs, p.run.links)
 	if err != nil {

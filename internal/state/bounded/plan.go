@@ -38,7 +38,11 @@ func CheckUnbounded(previous format.Metadata, hasCommit bool, inputs []Input) er
 	return nil
 }
 
-// plan returns the state with which an ownership begins. inputs has the primary input first.
+// plan returns the stage of the bounded run with which an ownership begins, and the offset at which each input
+// ends. inputs has the primary input first.
+//
+// An end that the previous commit has recorded is kept. Otherwise an ordinary input ends at its current log end,
+// and the end of a link (a topic that an upstream step writes) is unknown until its senders announce it.
 func plan(previous format.Metadata, inputs []Input, links []string) (format.BoundedRun, error) {
 	var run format.BoundedRun
 	if previous.Bounded != nil {
@@ -66,6 +70,8 @@ func plan(previous format.Metadata, inputs []Input, links []string) (format.Boun
 		}
 
 		run.Ends = append(run.Ends, end)
+
+		// Whatever stage was inherited, the partition is not finished while an input resumes before its end.
 		if !passed(in.Resume, end) {
 			run.Stage = format.Running
 		}

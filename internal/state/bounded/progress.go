@@ -50,7 +50,9 @@ type progress struct {
 	waitingFor           string // what the first unfinished partition has yet to do
 }
 
-// summarize takes all inputs, the primary one first.
+// summarize adds up the progress of all partitions, and names the first thing that the run is waiting for.
+// inputs has the primary input first, because its commits record the ends of all inputs. Where an end is not
+// known yet, the remaining offsets are counted up to the log end.
 func summarize(inputs []inputProgress) progress {
 	p := progress{partitions: len(inputs[0].commits)}
 	for _, in := range inputs {

@@ -75,6 +75,9 @@ func (r *Run) Await(ctx context.Context) (complete bool) {
 
 // checkComplete reports whether the member may stop. Its own takeovers must have succeeded, because one of them may
 // rebuild a partition that an earlier run has finished.
+//
+// In addition, partition 0 must have committed the stage Complete, and no partition of the group may be running.
+// A failed lookup counts as not complete. Before it returns true, checkComplete warns about empty inputs.
 func (r *Run) checkComplete(ctx context.Context) bool {
 	owned, known := r.member.Partitions()
 	if !known || slices.ContainsFunc(owned, func(p *Partition) bool { return !p.isDone() }) {

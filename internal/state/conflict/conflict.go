@@ -67,6 +67,7 @@ func (d *Detector) Close(h *Handle) {
 // maxIdleStates is the largest size for which an empty map is kept. A Go map never releases its buckets.
 const maxIdleStates = 4096
 
+// releaseLocked ends one use of a state, by a handle or a write, and forgets the state after its last use.
 func (d *Detector) releaseLocked(s *state) {
 	s.users--
 	if s.users > 0 {
@@ -74,6 +75,8 @@ func (d *Detector) releaseLocked(s *state) {
 	}
 
 	delete(d.states, s.key)
+
+	// A Go map never releases its buckets, so drop an empty map that was once large.
 	if len(d.states) == 0 && d.peak > maxIdleStates {
 		d.states = nil
 		d.peak = 0

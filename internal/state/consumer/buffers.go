@@ -61,7 +61,8 @@ func (b *memberBuffers) markCaughtUp() {
 	b.caughtUp = time.Now()
 }
 
-// replace changes one input's contribution.
+// replace updates the totals, and the budget's count of backlogs, when one input's usage has changed from old to
+// current. It wakes awaitDemand, whose delay depends on the totals.
 func (b *memberBuffers) replace(old, current bufferUsage) {
 	if old == current {
 		return
@@ -87,7 +88,9 @@ func (b *memberBuffers) usage() bufferUsage {
 	return b.total
 }
 
-// awaitDemand blocks until the pollDelay has passed or ctx ends.
+// awaitDemand delays the next poll so that full buffers can drain, which is cheaper than pausing their inputs.
+// It recomputes the delay whenever the buffers' usage changes, and returns once the delay has passed or ctx
+// ends.
 func (b *memberBuffers) awaitDemand(ctx context.Context) {
 	for began := time.Now(); ctx.Err() == nil; {
 		b.mu.Lock()

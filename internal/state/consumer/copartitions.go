@@ -68,6 +68,7 @@ func (c *Copartitions) Remove(inputs []*topics.InputTopic, removed map[string][]
 		}
 	}
 
+	// kgo keeps consuming the inputs that stay assigned, so the next ownership has to seek back.
 	for _, id := range ended {
 		for topic, offset := range c.assigned[id] {
 			if offset != offsets.NoPosition {

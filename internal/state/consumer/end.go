@@ -50,7 +50,11 @@ func (in *InputPartition) StopsAt() (end format.InputEnd, reached bool) {
 	return in.mu.end.InputEnd, in.mu.end.reached
 }
 
-// cutLocked returns the fetched records that precede the end, and whether no more will follow. The caller holds in.mu.
+// cutLocked returns the fetched records that precede the input's end in a bounded run, and whether no more will
+// follow. records must not be empty. The caller holds in.mu.
+//
+// For a link (an input that an upstream step writes), cutLocked also sets the end, once watermark records show
+// that all senders have ended. A watermark record in any other input ends reading with an error.
 func (in *InputPartition) cutLocked(records []*kgo.Record) (before []*kgo.Record, last bool) {
 	end := &in.mu.end
 	if !end.bounded {
@@ -142,6 +146,9 @@ func (in *InputPartition) CheckEnd(ctx context.Context, log *interleave.Log) (bl
 	if err != nil {
 		return offsets.NoPosition
 	}
+
+	// The log has no committed record from position up to empty. If that covers the rest, the end is marked as
+	// reached below.
 	switch empty := log.Run(ctx, interleave.Query{Kind: interleave.QueryScan, From: position, To: min(stable, end)}).Next; {
 	case empty < end && empty >= stable:
 		return stable

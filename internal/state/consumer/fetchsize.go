@@ -91,7 +91,8 @@ type fetchSizer struct {
 	largest     int     // the largest size that was set; 0 if the user has chosen the size
 }
 
-// OnFetchBatchRead implements kgo.HookFetchBatchRead.
+// OnFetchBatchRead implements kgo.HookFetchBatchRead. It measures each batch on the wire and in memory, for
+// resize. If the records that wait for a poll exceed their memory limit, it shrinks the next fetch immediately.
 func (p *Poller) OnFetchBatchRead(broker kgo.BrokerMetadata, _ string, _ int32, m kgo.FetchBatchMetrics) {
 	memory := int64(m.UncompressedBytes + m.NumRecords*offsets.RecordOverhead)
 	size := int64(m.CompressedBytes + batchHeaderBytes)
@@ -137,7 +138,9 @@ func (d limitedDecompressor) Decompress(src []byte, codec kgo.CompressionCodecTy
 	return d.Decompressor.Decompress(src, codec)
 }
 
-// resize sets the size of the next fetches.
+// resize sets the size of the next fetches, and the memory at which their decoding stops. It first updates two
+// estimates: the memory that a fetched byte takes once decoded (expansion), and the size of a large batch. Both
+// rise immediately but fall slowly, because partitions differ.
 func (s *fetchSizer) resize(cl *kgo.Client, limits fetchLimits) {
 	if s.decoded.Load() >= defaultFetchBytes/2 { // a few records say little
 		sample := float64(s.decoded.Swap(0)) / float64(max(s.fetched.Swap(0), 1))

@@ -36,8 +36,9 @@ func NewCounter(count func(context.Context) error, mayDefer bool) *Counter {
 	return &Counter{count: count, mayDefer: mayDefer, turn: make(chan struct{}, 1)}
 }
 
-// AfterFetch implements Poller.AfterFetch. It leaves the count to Cover if the fetch belongs to live traffic. In a backlog, a count
-// here overlaps the processing, whereas one in Cover would hold up a transaction.
+// AfterFetch implements Poller.AfterFetch. It counts the input's partitions, to detect added ones. For live
+// traffic it may leave that to Cover, if the last count is recent. In a backlog it always counts, because a
+// count here overlaps the processing, whereas a count in Cover would hold up a transaction.
 func (c *Counter) AfterFetch(ctx context.Context, fetches kgo.Fetches) error {
 	c.mu.Lock()
 	defers := c.mayDefer && time.Since(c.countedAt) < maxCountAge && !leavesBacklog(fetches)
@@ -59,7 +60,9 @@ func (c *Counter) Inherit() {
 	c.deferred++
 }
 
-// Cover blocks until a count covers all records that were delivered before the call. Concurrent calls share their counts.
+// Cover blocks until the input's partitions have been counted after the fetch of every record delivered so far.
+// That count includes all partitions that existed when the records were written. Concurrent calls share their
+// counts.
 func (c *Counter) Cover(ctx context.Context) error {
 	needed, covered := c.progress()
 	if covered >= needed {
@@ -73,14 +76,17 @@ func (c *Counter) Cover(ctx context.Context) error {
 		return ctx.Err()
 	}
 
+	// Another call may have counted while this call waited for its turn.
 	if _, covered := c.progress(); covered >= needed {
 		return nil
 	}
 	return c.Count(ctx)
 }
 
-// Count counts the partitions now.
+// Count counts the input's partitions now, and notes that Cover need not count again for the fetches delivered
+// so far.
 func (c *Counter) Count(ctx context.Context) error {
+	// Read this first, because a count says nothing about fetches that arrive after it has begun.
 	deferred, _ := c.progress()
 	if err := c.count(ctx); err != nil {
 		return err

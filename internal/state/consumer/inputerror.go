@@ -25,7 +25,8 @@ const (
 	streakGap = 20 * time.Second
 )
 
-// OnBrokerConnect implements kgo.HookBrokerConnect. kgo does not report an unreachable leader as a fetch error.
+// OnBrokerConnect implements kgo.HookBrokerConnect. It records a failed connection in each input that the broker
+// leads, because kgo does not report an unreachable leader as a fetch error.
 func (p *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
 	if err == nil || errors.Is(err, context.Canceled) {
 		return

@@ -246,6 +246,9 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 	if err != nil && in.mu.err == nil && !in.mu.end.reached {
 		in.handleErrorLocked(err, time.Now())
 	}
+
+	// Apply backpressure to a full buffer. A pause discards what kgo has prefetched, so a small buffer first
+	// gets one chance to drain, unless its last pause was long.
 	if limit := in.chargeLocked(); in.mu.bytes >= limit && in.mu.pausedAt == 0 {
 		if limit == maxBufferedBytes || in.mu.slow || in.mu.draining {
 			in.pauseLocked(limit)

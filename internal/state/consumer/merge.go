@@ -203,6 +203,8 @@ func (m *mergeState) describe(w interleave.Wait) MergeWaitInfo {
 	return MergeWaitInfo{Topic: in.Topic.Name, Partition: in.ID, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
 }
 
+// reportMergeExpiry reports that the merge has stopped waiting for an input that an open transaction blocks.
+// Every expiry is counted and passed to OnMergeExpiry, but at most one is logged per mergeLogInterval.
 func (ins *Inputs) reportMergeExpiry(w MergeWaitInfo) {
 	m := &ins.merge
 	m.mu.Lock()

@@ -172,8 +172,12 @@ func (o *Outstanding) trimLocked() {
 	}
 }
 
-// release returns as many of the held records as the limits allow, with their contexts set. taken
-// replaces the held records unless it is nil.
+// release returns the next records for Poll, at most max and as many as the limits allow. They come from the
+// held records, which were taken from the inputs but not returned yet. taken replaces the held records unless it
+// is nil.
+//
+// Each returned record gets a Context with the range of offsets that finishing it completes. If backpressure is
+// on, the record also counts as outstanding from now on.
 func (o *Outstanding) release(taken []*kgo.Record, max int) []*kgo.Record {
 	o.mu.Lock()
 	defer o.mu.Unlock()

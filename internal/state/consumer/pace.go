@@ -26,7 +26,8 @@ func (ins *Inputs) Pace(maxRecords int, hold func(topic string, now time.Time) o
 // WakePoll implements owned.Partition.WakePoll.
 func (ins *Inputs) WakePoll() { wait.Notify(ins.wake) }
 
-// apply passes the current holds to the merger. It returns the wait of a held input that has records, or nil.
+// apply asks the pacer which inputs to hold back, and sets their modes in the merger. If a held input has
+// records, apply returns what that input waits for, and otherwise nil. p may be nil.
 func (p *pacer) apply(m *mergeState, now time.Time) (held *stall.Wait) {
 	if p == nil {
 		return nil

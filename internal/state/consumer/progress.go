@@ -177,7 +177,8 @@ func (in *InputPartition) CheckLeader(ctx context.Context) {
 	in.mu.leaderCheck = check
 }
 
-// askLeader returns the updated check.
+// askLeader asks the partition's leader whether it has committed records from check.position on, and returns
+// check updated with the answer or the error. check.found keeps the time at which the records were first seen.
 func (in *InputPartition) askLeader(ctx context.Context, check leaderCheck) leaderCheck {
 	if in.leaderLog == nil {
 		in.leaderLog = in.Topic.MergeLog(in.ID)

@@ -41,7 +41,8 @@ func (m *mergeState) noteEvents(input int, records []*kgo.Record) {
 	}
 }
 
-// applyGate stops the inputs that the gate holds, and reports whether there are any. The caller holds m.mu.
+// applyGate tells the gate, which makes events wait until their tables have been read, how far each input has
+// come. It stops the inputs that must still wait, and reports whether there are any. The caller holds m.mu.
 func (m *mergeState) applyGate(now time.Time) (holds bool) {
 	if m.gate == nil {
 		return false
@@ -81,6 +82,8 @@ func stallWaitOf(w *barrier.Wait, now time.Time) stall.Wait {
 // loggedTableWait is the time from which a wait for a table is logged.
 const loggedTableWait = 5 * time.Second
 
+// logTableWait logs that events have waited for a table for at least loggedTableWait. The barrier limits how
+// often that is reported.
 func (ins *Inputs) logTableWait() {
 	w := ins.TableWait()
 	if w == nil || w.Waited < loggedTableWait {

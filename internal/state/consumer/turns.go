@@ -43,7 +43,11 @@ type LoopQueue struct {
 	positions map[*Outstanding]queuePosition
 }
 
-// Sample looks at all current ownerships. It does not block.
+// Sample updates MovedAt for all current ownerships, and forgets the others. It does not block.
+//
+// A turn is a place in the order in which the poll loop has received records. An ownership has moved up in the
+// queue if, since the last sample, the loop has finished a record whose turn precedes the ownership's oldest
+// outstanding record.
 func (q *LoopQueue) Sample(all []*Outstanding, now time.Time) {
 	positions := make(map[*Outstanding]queuePosition, len(all))
 	earliestFinished := int64(math.MaxInt64)

@@ -6,6 +6,9 @@ type UnfinishedCursor struct{ skipped int64 }
 
 // HasUnfinishedBefore reports whether the program has yet to finish a record of an input below offset. A submitted record
 // counts as finished. The result is false without backpressure.
+//
+// The call advances cursor past finished records and records of other inputs, so that the next call does not
+// visit them again.
 func (o *Outstanding) HasUnfinishedBefore(input int, offset int64, cursor *UnfinishedCursor) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -9,8 +9,9 @@ func (f *Fields) Backfill() format.Backfill {
 	return f.current.backfill
 }
 
-// SetBackfill sets that field, and withdraws a staged value. The pages that it covers must have committed. It requests a transaction
-// if a backfill begins or ends, because lookups and tools watch for that.
+// SetBackfill sets the backfill progress that later commits record, and withdraws any value from StageBackfill.
+// The pages of output that b covers must have committed. SetBackfill requests a transaction if a backfill begins
+// or ends, because lookups and tools watch for that.
 func (f *Fields) SetBackfill(b format.Backfill) {
 	f.mu.Lock()
 	before := f.current.backfill

@@ -174,6 +174,9 @@ func (f *Fields) Snapshot(hasOutputs bool) Snapshot {
 
 	s := f.current
 	s.inputs = slices.Clone(s.inputs)
+
+	// Staged progress must commit together with its page of outputs. After a crash, an earlier commit would skip
+	// the page, and a later commit would repeat it.
 	if hasOutputs && f.staged != nil {
 		s.backfill = *f.staged
 		s.isStaged = true

@@ -192,6 +192,9 @@ func (a *Assignments[H]) Forget(p H) bool {
 
 // CountFence records that p was fenced and returns the updated count. served is false for a fence
 // during the takeover, which is counted as part of the previous fence if there is one.
+//
+// The count restarts in a new generation, and when a served partition is fenced more than sessionTimeout after
+// the previous fence.
 func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time.Time, sessionTimeout time.Duration) fenceCount {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -137,6 +137,9 @@ func Plan(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(stri
 }
 
 // assignSticky is the AssignFunc that uses kgo's sticky balancer.
+//
+// It presents the partition numbers as the partitions of a single made-up topic, so that each number gets one
+// owner for all real topics.
 func assignSticky(count int32, subscribers []Subscriber) map[string][]int32 {
 	sticky := kgo.StickyBalancer()
 	var members []kmsg.JoinGroupResponseMember
@@ -168,8 +171,9 @@ func assignSticky(count int32, subscribers []Subscriber) map[string][]int32 {
 	return assigned
 }
 
-// dropIncomplete removes from a member's plan the numbers that it cannot get for all of its topics
-// yet.
+// dropIncomplete removes from a member's plan the partition numbers that it cannot get for all of its topics
+// yet, because a member processes a partition number only once it has that partition of every input. topics has
+// the partition counts.
 func dropIncomplete(planned map[string][]int32, subscribed []string, topics map[string]int32) {
 	plannedTopics := make(map[int32]int)
 	for _, ids := range planned {

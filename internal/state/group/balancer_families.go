@@ -24,7 +24,8 @@ type family struct {
 // count returns the largest partition count of the family's topics.
 func (f family) count() int32 { return slices.Max(slices.Collect(maps.Values(f.topics))) }
 
-// families groups the members that subscribe to at least one topic. counts has each topic's
+// families divides the members into families: sets that are connected, directly or through other members, by
+// subscriptions to the same topic. Members without a subscription are left out. counts has each topic's
 // partition count.
 func families(c *kgo.ConsumerBalancer, counts map[string]int32) (all []family) {
 	parent := make(map[string]string) // union-find over topics

@@ -33,7 +33,8 @@ func (r alignedRange) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kg
 	return c, c.MemberTopics(), nil
 }
 
-// Balance is called by kgo. Each member of a family gets a range of numbers.
+// Balance is called by kgo. Within each family (members with overlapping subscriptions), it gives each member a
+// contiguous range of partition numbers, which is the same for all topics.
 func (alignedRange) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	plan := c.NewPlan()
 	for _, f := range families(c, topics) {

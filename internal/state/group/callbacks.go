@@ -47,6 +47,8 @@ func (c *Callbacks) Lost(ctx context.Context, cl *kgo.Client, lost map[string][]
 
 // forget removes partitions from known, and returns those to report to the user.
 func (c *Callbacks) forget(removed map[string][]int32) map[string][]int32 {
+	// Under KIP-848, kgo may revoke an assignment from a leaving member that the callbacks have not seen yet.
+	// Report the partitions that the user knows instead.
 	if c.leaving.Load() {
 		all := c.known
 		c.known = make(map[string][]int32)

@@ -57,7 +57,9 @@ func (c *connections) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Duration
 	c.open[conn] = true
 }
 
-// noteRefusal ignores timeouts, after which the member keeps its partitions for its whole session, and seeds, whose IDs are negative.
+// noteRefusal records when a broker first refused a connection, as evidence that the member is cut off. It
+// ignores timeouts, after which the member keeps its partitions for its whole session, and seed brokers, whose
+// IDs are negative.
 func (c *connections) noteRefusal(broker int32, err error) {
 	netErr, isNetErr := errors.AsType[net.Error](err)
 	isTimeout := isNetErr && netErr.Timeout()
@@ -84,7 +86,8 @@ func (c *connections) noteRefusal(broker int32, err error) {
 	}
 }
 
-// noteResult records the end of a request.
+// noteResult records the end of a request. Any response shows that the member is not cut off, and so clears the
+// refusals. A failure counts only if its connection may have carried the heartbeats.
 func (c *connections) noteResult(key kmsg.Key, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -12,11 +12,12 @@ import (
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 )
 
-// MarkersTakeNoOffset returns the value of facts.MarkersTakeNoOffset, for an inspection or a takeover. It reads the last offset of
-// the snapshot log, if the other facts call for that.
+// MarkersTakeNoOffset reports whether the snapshot log proves that this cluster's transaction markers occupy no
+// offset. An inspection or a takeover stores the result in facts.MarkersTakeNoOffset. The log's last offset is
+// read only if the other facts call for that.
 //
-// A log that ends with a record of a committed transaction is the proof. In Apache Kafka such a log does not exist: a transaction
-// counts as committed only once its marker follows it.
+// A log that ends with a record of a committed transaction is the proof. In Apache Kafka that cannot happen: a
+// transaction counts as committed only once its marker follows it.
 func MarkersTakeNoOffset(ctx context.Context, cl *kgo.Client, snapshots wire.Topic, facts reconcile.Facts) (bool, error) {
 	if !facts.NeedsMarkerCheck() {
 		return false, nil

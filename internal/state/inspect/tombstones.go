@@ -13,6 +13,9 @@ import (
 )
 
 // ReadTombstones answers a query of reconcile.Decide, for an inspection or a takeover. retention is the topic's delete.retention.ms.
+//
+// It reads the queried range of the snapshot log, and collects the tombstones that a replay from query.Resume
+// needs.
 func ReadTombstones(ctx context.Context, reader *restore.Reader, query reconcile.TombstoneQuery, retention time.Duration) (*reconcile.FoundTombstones, error) {
 	found := &reconcile.FoundTombstones{Query: query, Set: tombstones.NewSet(query.Secondary)}
 	if query.From >= query.To {
@@ -27,6 +30,8 @@ func ReadTombstones(ctx context.Context, reader *restore.Reader, query reconcile
 			return nil
 		}
 
+		// Release 0.8 committed no counts of tombstones to compare with. Note whether the last transaction has a
+		// snapshot that may have replaced a tombstone, which would then be missing without having expired.
 		if beginsTransaction {
 			found.MayBeReplaced = false
 		}

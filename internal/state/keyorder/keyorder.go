@@ -185,6 +185,9 @@ func (c *Checker) BeginRead(key []byte) *Read {
 // Meet notes that the program uses the result of a read for a record. It ignores the read of another Checker.
 // contained means that the record is unfinished, and that the state's source offset is not below it.
 // tested means that the program is asking whether that is so.
+//
+// If a later record has already been written to the state, Meet marks the record as late. If that loses the
+// record, CheckFinish, CheckThrough and BeginWrite report it.
 func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
 	if r.checker != c {
 		return
@@ -283,7 +286,12 @@ func (c *Checker) CheckFinish(record *Record, key []byte) error {
 	return nil
 }
 
-// BeginWrite checks a batch before it is submitted. Unless it fails, the caller must call End.
+// BeginWrite checks a batch of snapshots before it is submitted. It rejects the whole batch, with an error that
+// matches ErrRule, if a snapshot is based on an outdated read or its record was overtaken by a later record.
+//
+// Otherwise BeginWrite sets Basis, Unchanged and Untested in each change, and registers a claim for each key: a
+// note of this write, against which later reads and writes of the key are checked. The caller must then call End
+// on the result.
 func (c *Checker) BeginWrite(changes []Change) (*Write, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -298,6 +306,7 @@ func (c *Checker) BeginWrite(changes []Change) (*Write, error) {
 		}
 	}
 
+	// Forget old claims when that is due, so that the Checker's memory stays bounded.
 	c.rotate()
 	w := &Write{checker: c}
 	w.claims = w.first[:] // saves an allocation
@@ -308,6 +317,8 @@ func (c *Checker) BeginWrite(changes []Change) (*Write, error) {
 	for i := range changes {
 		cl, change := &w.claims[i], &changes[i]
 		cl.write = w
+
+		// Link to the key's previous claim, which counts again if this write fails.
 		cl.before = change.last
 		// change.last saves a lookup. But check has set it only if there is a basis, and before the batch's earlier
 		// changes were added.
@@ -319,8 +330,9 @@ func (c *Checker) BeginWrite(changes []Change) (*Write, error) {
 	return w, nil
 }
 
-// End must be called before the writer learns the result. failed means that the write has not committed and
-// never will. w may be nil.
+// End records the outcome of a write. It must be called before the writer learns the result, or the writer's
+// next read would seem to have missed the write. failed means that the write has not committed and never will. w
+// may be nil.
 func (w *Write) End(failed bool) {
 	if w == nil {
 		return
@@ -345,7 +357,8 @@ func (w *Write) End(failed bool) {
 	}
 }
 
-// check sets the results in a change, and returns the violation that it would commit.
+// check returns an error if a change is based on an outdated read, or if its record was overtaken and is lost.
+// It also fills in the change's result fields, such as Basis, the read from which the snapshot was computed.
 func (c *Checker) check(change *Change) error {
 	eventMark := change.Event.find(string(change.Key))
 	change.Untested = change.Event.untestedReads(eventMark)
@@ -569,7 +582,10 @@ func (c *Checker) lastClaim(key string) *claim {
 	return cl
 }
 
-// rotate forgets the claims from before the last rotation, once no record of that time is unfinished.
+// rotate bounds the Checker's memory. The newest write (claim) of each key is kept in one of two maps, and a
+// rotation drops the older map. A rotation is due once minKeys keys have been written and all records polled
+// before the last rotation are finished. At maxKeys it is due regardless, which can hide a violation but never
+// causes a false error.
 func (c *Checker) rotate() {
 	n := len(c.current)
 	isFirst := c.passed == nil // the first rotation creates the maps and the horizon
@@ -641,6 +657,8 @@ func (m *mark) isLost(ownKey bool) bool {
 	return m.skipped || overtakenBySameKey
 }
 
+// overtakenError describes the loss of r, which a later record has overtaken at the state key m.key. ownKey
+// means that this key is also the key of r.
 func overtakenError(r *Record, m *mark, ownKey bool) error {
 	advice := ""
 	if !ownKey { // under another key, only the answer of Contains can have lost the record; see isLost

@@ -16,7 +16,9 @@ func (c *Checker) AppendIgnored(keys []string, record *Record) []string {
 	return keys
 }
 
-// untestedReads returns Change.Untested. written is the record's mark of the changed key. Both r and written may be nil.
+// untestedReads returns the record's reads of states that an earlier owner wrote for this record or a later one,
+// and that the program has not tested with Contains. It returns nil if an earlier owner also wrote the changed
+// key in this way. written is the record's mark of the changed key. Both r and written may be nil.
 func (r *Record) untestedReads(written *mark) (reads []*Read) {
 	rewritesState := written != nil && written.inherited // as an idempotent program does in a replay
 	if r == nil || rewritesState {

@@ -21,7 +21,8 @@ type commitLookup struct {
 	failures     outage.Failures
 }
 
-// try makes one attempt. It returns an error only if attempts have failed for RecoveryStallTimeout, and not because of an outage.
+// try makes one attempt to fetch the partition's last commit. found is false if the attempt has failed. try
+// returns an error only if attempts have failed for RecoveryStallTimeout, and not because of an outage.
 func (l *commitLookup) try(shutdown context.Context) (last wire.Commit, found bool, _ error) {
 	began := time.Now()
 	last, err := l.fetch(shutdown)

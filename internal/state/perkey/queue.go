@@ -56,7 +56,8 @@ const (
 	finished
 )
 
-// Add appends a task. One with an empty key waits for no other.
+// Add appends a task, which becomes ready once the previous task with the same key is finished. A task with an
+// empty key is ready immediately.
 func (q *Queue) Add(task *Task, key string, bytes int) {
 	q.added++
 	task.number = q.added
@@ -96,12 +97,16 @@ func (q *Queue) CanStart() bool {
 	}
 
 	next := q.ready[0]
+
+	// The oldest task may start despite the limit, because the results that use the memory are waiting for it.
 	if q.resultBytes > q.MaxResultBytes && !q.IsOldest(next) {
 		return false
 	}
 	if !q.IsWithinSpan(next) {
 		return false
 	}
+
+	// Drain and Stop limit which tasks may still start.
 	return !q.isLimited || next.number <= q.lastToStart
 }
 

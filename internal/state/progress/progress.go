@@ -23,7 +23,10 @@ type Takeover struct {
 	HasSnapshots bool
 }
 
-// Inherit returns the list with which an ownership begins.
+// Inherit returns the progress list with which an ownership begins. The list says which records from the resume
+// offset on were begun or finished. The last commit's list is used only if it starts at that offset and lies
+// within the input log. Otherwise the list is empty, and UnlistedEnd marks the records that may have been
+// processed without being listed.
 func Inherit(t Takeover) format.Progress {
 	list, ok := format.ParseProgress(t.Committed)
 	listedEnd := max(list.EndOf(format.RecordBegun), list.EndOf(format.RecordFinished))

@@ -131,6 +131,9 @@ func Decide(f Facts, choice func(Mismatch) Choice) Plan {
 func IsSourceAbove(source, inputEnd int64) bool { return source > 0 && source >= inputEnd }
 
 // report records a mismatch of an input and returns the choice for it.
+//
+// It also notes whether snapshots were lost, and for the choice Resume, marks the inputs that must resume from
+// the snapshots.
 func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 	choice := r.choice(m)
 	if r.Positions != nil && r.Positions.HasNoState {

@@ -51,6 +51,9 @@ type Sender struct {
 }
 
 // AddStored reads the next record of the state partition, the newest first. It reports whether it needs more.
+//
+// The newest position record, which ends a transaction, says where the partition resumes. Older records are read
+// only for their times: an earlier position has a later time if its owner's clock was ahead.
 func (s *Sender) AddStored(r *kgo.Record) bool {
 	s.hasRecords = true
 	if s.visited == 0 && !format.IsPosition(r.Key) {
@@ -145,6 +148,10 @@ type announcement struct {
 }
 
 // NewSent returns an empty summary for checking the given senders. producers has the partition of each known producer ID.
+//
+// The summary's horizon is the time back to which the links must be read: the oldest transaction from which a
+// sender resumes, less a tolerance for clocks. If the time of one of those transactions is uncertain, the links
+// are read in full.
 func NewSent(senders []Sender, producers map[int64]int32) *Sent {
 	horizon := farFuture
 	for _, s := range senders {
@@ -192,6 +199,8 @@ func (l *Sent) addEvent(event format.Receipt) {
 	l.events[sender] = later(l.events[sender], event.Written)
 }
 
+// addAnnouncement remembers a watermark record if it is the newest one of its sending partition. written is when
+// the record was written. A malformed record is ignored.
 func (l *Sent) addAnnouncement(r *kgo.Record, written time.Time) {
 	w, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
 	if err != nil {

@@ -88,6 +88,9 @@ func (r *reconciler) newTombstoneQuery(needed format.NeededTombstones) *Tombston
 }
 
 // lacksTombstones reports whether the log has fewer tombstones for an input's replay than the last commit has counted.
+//
+// If the replay skips finished records by the commit's progress list, only the tombstones of begun records are
+// needed. Otherwise all tombstones from the committed offset on are compared.
 func (r *reconciler) lacksTombstones(input int, committed format.TombstoneCount) bool {
 	if r.Resume[input].Offset > committed.Offset {
 		return false // the operator has chosen to skip events, so the count includes tombstones that are no longer needed

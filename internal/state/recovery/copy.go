@@ -29,6 +29,7 @@ func (p *Partition) AcquireCopy(copies *replica.Set, history string) {
 	p.own.Lease.Store(lease)
 	context.AfterFunc(p.own.Ctx, func() { lease.Release(context.Cause(p.own.Ctx)) })
 
+	// Release the lease of TombstonesInCopy only now, so that the copy keeps the needed tombstones throughout.
 	if earlier := p.takeoverLease.Swap(nil); earlier != nil {
 		earlier.Release(errdefs.ErrClosed)
 	}

@@ -68,6 +68,9 @@ func (s *Set) change(id int32, do func(c *localCopy) error) error {
 }
 
 // Apply implements follow.Sink. It only collects store operations, which the next Progress writes with their checkpoint.
+//
+// If the records begin a rebuild, Apply ends the copy's open leases, because the state that they have read is
+// being deleted.
 func (s sink) Apply(id int32, records []*kgo.Record) error {
 	if s.cfg.All {
 		if err := CheckKinds(id, records); err != nil {

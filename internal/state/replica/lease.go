@@ -101,7 +101,8 @@ func (s *Set) endLeases(c *localCopy, why string) {
 	notifyEnded(ended)
 }
 
-// endLeasesLocked returns the leases that it has ended. Pass them to notifyEnded after unlocking.
+// endLeasesLocked makes the reads of a copy's open leases fail with ErrDiscarded, and returns the leases that it
+// has ended. Pass them to notifyEnded after unlocking.
 func (s *Set) endLeasesLocked(c *localCopy, why string) (ended []*Lease) {
 	for l := range c.leases {
 		if !l.open {
@@ -123,6 +124,9 @@ func notifyEnded(leases []*Lease) {
 
 // check returns the error of a read whose access to the store has returned err. It runs after the read,
 // because leases end before their rows are deleted.
+//
+// If the Lease has ended, check returns the reason even for a successful read, and reports a discarded copy to
+// OnDiscard. Otherwise a non-nil err fails the whole store.
 func (l *Lease) check(err error) error {
 	if l.ended.Load() == nil {
 		err = l.set.fail(err) // ends the Lease if the store is damaged
@@ -156,6 +160,9 @@ func (l *Lease) Sync(ctx context.Context, knownEnd int64, progress func(s Status
 
 // tryOpenLocked opens the Lease if its copy has passed the validation with the given number, and has reached both
 // knownEnd and the high watermark of that validation. target is -1 before the validation.
+//
+// A validation is a check of the copy against the partition's leader, which Sync requests. Only an open Lease
+// may read.
 func (l *Lease) tryOpenLocked(validation, knownEnd int64) (target int64, done bool) {
 	p := &l.copy.progress
 	validated := p.Validation.Number >= validation && !p.Validation.At.IsZero()
@@ -173,6 +180,7 @@ func (l *Lease) tryOpenLocked(validation, knownEnd int64) (target int64, done bo
 		return target, false
 	}
 
+	// The log may have lost entries of collections that the existing snapshots still count; see Recount.
 	if p.LogStart > 0 {
 		l.recountBelow.Store(p.Next)
 		l.logStart.Store(p.LogStart)

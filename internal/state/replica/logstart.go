@@ -13,7 +13,10 @@ import "errors"
 //
 // The stored checkpoint keeps the previous log start until the rows are gone, so a restart repeats the trim.
 
-// Trim implements follow.Sink. It never asks for a reload, because the rows know their offsets.
+// Trim implements follow.Sink. It deletes the rows below a log start that has risen, except that an owner who is
+// reading the copy keeps the rows until its Lease ends. If the log has lost all snapshots, Trim ends the Lease.
+//
+// Trim always returns true, meaning that no reload is needed, because each row stores its log offset.
 func (s sink) Trim(id int32, logStart int64) bool {
 	_ = s.change(id, func(c *localCopy) error { // an error stops the follower
 		l := s.openLease(c)
@@ -44,8 +47,12 @@ func (s sink) Trim(id int32, logStart int64) bool {
 
 var errAwaitsWrite = errors.New("the log start has passed the local copy, which is waiting for the outcome of a write")
 
-// Bridge implements follow.Owned. It stores the owner's writes that have not been read back as rows below the
-// log start. Those that are still in the log are replaced when they are read.
+// Bridge implements follow.Owned. It is called when records were deleted from the log before the copy could read
+// them. If this member owns the partition, it wrote those records itself, and still has them in the Lease's
+// overlay: the committed writes that have not been read back. Bridge fills the gap from the overlay.
+//
+// If bridged is true, reading continues at logStart. Otherwise the copy is discarded. errAwaitsWrite postpones
+// the decision, because the follower calls Bridge again after an error.
 func (s sink) Bridge(id int32, logStart int64) (bridged bool, err error) {
 	awaitsWrite := false
 	err = s.change(id, func(c *localCopy) error {
@@ -56,6 +63,7 @@ func (s sink) Bridge(id int32, logStart int64) (bridged bool, err error) {
 
 		// Without a write above the log start, the copy is discarded, so that a takeover reports the loss. A
 		// transaction in flight may yet turn out to be such a write.
+		// Ask writing first: in the other order, both calls could miss a transaction that commits in between.
 		writing := l.writing()
 		bridged = l.wroteAbove(logStart)
 		if !bridged {
@@ -63,6 +71,9 @@ func (s sink) Bridge(id int32, logStart int64) (bridged bool, err error) {
 			return nil
 		}
 
+		// The overlay does not know the log offsets of its rows, so store them all just below the log start. A
+		// row that is still in the log is replaced when it is read, and the others are trimmed after the Lease
+		// ends.
 		for _, row := range l.overlay.rows() {
 			row.Offset = logStart - 1
 			if err := c.writer.put(&row); err != nil {
@@ -83,6 +94,9 @@ const viewTrimDivisor = 8
 
 // trim deletes the rows below logStart, unless an open Lease needs them or a view can wait. The caller holds
 // c.writing, and no operation is pending.
+//
+// A trim reads all rows, so a view, whose Reader hides the rows below the log start anyway, waits until the log
+// start has risen by a fraction of the log's length.
 func (s *Set) trim(c *localCopy, logStart int64) error {
 	risen := logStart - c.saved.LogStart
 	viewCanWait := s.cfg.All && risen < (c.saved.Next-logStart)/viewTrimDivisor

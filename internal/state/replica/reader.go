@@ -231,8 +231,10 @@ func CheckKinds(partition int32, records []*kgo.Record) error {
 	return nil
 }
 
-// applyForView is like apply, but keeps only the headers that a view reads, and no cleanup records or waiting
-// events. The tombstones of a rebuild are ordinary ones here, because a view shows the rows that the log has.
+// applyForView adds the store operations for the newest record of each key in a view's copy, and passes each
+// snapshot to inspect first. Unlike apply, it keeps only the headers that a view reads, and no cleanup records
+// or waiting events. The tombstones of a rebuild are ordinary ones here, because a view shows the rows that the
+// log has.
 func (w *writer) applyForView(records []*kgo.Record, inspect func(int32, *Row)) error {
 	newest := make(map[string]*kgo.Record, len(records))
 	for _, r := range records {
@@ -292,9 +294,9 @@ type aging struct {
 	since   time.Time // when the copy was at next
 }
 
-// expireForView returns the decision for a sweep of a copy that is at position. A tombstone that hides a
-// row is retained. Any other is dropped once all partitions have been read for tombstoneGrace past its
-// arrival.
+// expireForView returns the function that decides which tombstones a sweep removes from a view's copy, which has
+// been read up to position. A tombstone stays if it hides a row of its key in another partition. Any other
+// tombstone is dropped once all partitions have been read for tombstoneGrace past its arrival.
 func (s *Set) expireForView(w *writer, position int64) func(*Row) fate {
 	r := s.Reader()
 
@@ -306,6 +308,9 @@ func (s *Set) expireForView(w *writer, position int64) func(*Row) fate {
 		}
 	}
 	s.mu.Unlock()
+
+	// Tombstones age in batches: the offsets below the position noted last time expire now, and the current
+	// position starts its grace period.
 	if asOf.After(w.aging.since.Add(tombstoneGrace)) {
 		w.aging = aging{expired: w.aging.next, next: position, since: time.Now()}
 	}

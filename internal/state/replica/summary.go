@@ -107,8 +107,8 @@ func (s *Summary) addCodec(headers []kgo.RecordHeader) {
 	}
 }
 
-// addSharedSources compares the source offsets of two different keys. An event has one key, so an
-// offset that both have came from a commit.
+// addSharedSources raises CommittedSources to the source offsets that the headers of two different keys have in
+// common. An event has only one key, so an offset that both keys have came from a commit.
 func (s *Summary) addSharedSources(one, other []byte) {
 	for topic, offset := range format.Sources(one) {
 		for otherTopic, otherOffset := range format.Sources(other) {

@@ -380,7 +380,8 @@ func (r *Reader) readBounds(ctx context.Context, knownEnd int64) (wire.Bounds, e
 	return b, r.shortLogError(ctx, b.End)
 }
 
-// setRange fixes the offsets to read in a log with the bounds b. target is as for run.
+// setRange fixes the offsets to read in a log with the bounds b. The read ends at target, or at the log's end if
+// target is offsets.NoPosition. A positive TailOffsets limits the read to that many offsets before its end.
 func (r *Reader) setRange(b wire.Bounds, target int64) {
 	if target == offsets.NoPosition {
 		target = b.End

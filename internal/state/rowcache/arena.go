@@ -90,6 +90,9 @@ func (a *arena) add(key, value []byte, deleted bool) ref {
 // sharedPart is the inverse of the largest part of a chunk that one record takes, and so of the part that can be wasted.
 const sharedPart = 8
 
+// allocate reserves size bytes for a record, and returns their address. Small records share a chunk. A large
+// record gets its own chunk, so that little of a shared chunk is wasted. A later record always has a higher
+// address.
 func (a *arena) allocate(size int) ref {
 	if size > a.chunkSize/sharedPart {
 		a.next = 0 // free needs a new address, which is above that of this record

@@ -64,7 +64,8 @@ func (g *generation) find(key []byte, hash uint32) record {
 	return g.chunks.at(s.at)
 }
 
-// apply takes a Put or a Delete.
+// apply makes a Put or a Delete the newest write of its key. A Delete is stored as a record too, because it must
+// hide the key's value in older generations and in the backend.
 func (g *generation) apply(op store.Op) {
 	deleted := op.Kind == store.Delete
 	if deleted {
@@ -83,6 +84,8 @@ func (g *generation) apply(op store.Op) {
 		g.rewrites++
 		previous := g.chunks.at(s.at)
 		g.rowBytes += len(op.Value) - previous.valueLen()
+
+		// The records of an open view must not change, so overwrite in place only if there is no view.
 		if previous.fits(op.Value) && g.views.Load() == 0 {
 			previous.overwrite(op.Value, deleted)
 			return
@@ -94,6 +97,7 @@ func (g *generation) apply(op store.Op) {
 	g.records++
 }
 
+// growTable doubles the hash table, and reinserts the used slots (those whose hash is not 0) by linear probing.
 func (g *generation) growTable() {
 	grown := make([]slot, 2*len(g.slots))
 	mask := uint32(len(grown) - 1)

@@ -26,7 +26,9 @@ func (c *Cache) Get(key []byte) (value []byte, found bool, err error) {
 	return value, found, nil
 }
 
-// GetMany implements store.MultiGetter.
+// GetMany implements store.MultiGetter. It works through the keys a page at a time, and asks the backend only
+// for the keys that are not cached. Cached results are passed between the backend's results, so that each is
+// called in the order of keys.
 func (c *Cache) GetMany(keys [][]byte, each func(value []byte, found bool) bool) error {
 	for len(keys) > 0 {
 		p := c.lookUp(keys)
@@ -65,7 +67,9 @@ type result struct {
 // pageBytes ends a page, so that little is copied for a caller that stops early.
 const pageBytes = 256 << 10
 
-// lookUp returns a page of at least one key.
+// lookUp looks the first keys up in the cache, and lists those that must be read from the backend. It copies the
+// cached values, so that they can be used without the lock, and stops once they fill pageBytes. The page covers
+// at least one key.
 func (c *Cache) lookUp(keys [][]byte) page {
 	p := page{results: make([]result, 0, len(keys)), values: []byte{}, missing: make([][]byte, 0, len(keys))}
 

@@ -14,7 +14,9 @@ type run []ref
 // runGrowth is the least ratio of a run's length to that of the next newer run.
 const runGrowth = 4
 
-// withRun returns runs, which are oldest first, with the given newer records added. It reorders those, and does not modify runs.
+// withRun sorts newer records into a run (a list in key order), and returns runs, which are oldest first, with
+// that run added. To keep the runs few, it merges them until each is at least runGrowth times as long as the
+// next. It reorders unsorted, and does not modify runs.
 func (c chunks) withRun(runs []run, unsorted []ref) []run {
 	if len(unsorted) == 0 {
 		return runs
@@ -36,6 +38,7 @@ func (c chunks) sorted(refs []ref) run {
 	return slices.CompactFunc(refs, func(a, b ref) bool { return c.compare(a, b) == 0 })
 }
 
+// merged merges two sorted runs into a new run. For a key that both have, it keeps the newer record.
 func (c chunks) merged(older, newer run) run {
 	all := make(run, 0, len(older)+len(newer))
 	for len(older) > 0 && len(newer) > 0 {
@@ -72,6 +75,7 @@ func newCursor(c chunks, runs []run) cursor {
 	return cur
 }
 
+// advance moves c.current to the newest record of the next key, or to nil at the end.
 func (c *cursor) advance() {
 	var lowest record
 	for i, r := range c.runs {

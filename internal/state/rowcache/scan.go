@@ -20,12 +20,16 @@ func (c *Cache) Scan(from, to []byte, each func(key, value []byte) bool) error {
 	}
 }
 
-// scanWith closes the view. It calls nothing and reports outdated if the backend may have writes that are newer than the view. That
-// takes a drain between the opening of the view and the backend's first row.
+// scanWith makes one attempt of Scan: it merges young, the cached rows of the view v, with the backend's rows,
+// and closes v. If a batch was written to the backend after the view was opened, the two may show different
+// moments. scanWith then reports outdated without calling each.
 func (c *Cache) scanWith(v view, young cursor, from, to []byte, each func(key, value []byte) bool) (outdated bool, err error) {
 	defer v.close()
 
 	m := merge{young: young, each: each, more: true}
+
+	// The backend fixes its contents at some moment before its first row, so check at that row, or after an
+	// empty scan.
 	started := false
 	start := func() bool {
 		if !started {
@@ -49,7 +53,9 @@ type merge struct {
 	more  bool // each has not returned false
 }
 
-// passStored takes the backend's next row.
+// passStored passes the backend's next row to m.each, after the cached (young) rows with lower keys. A cached
+// row with the same key is newer, and replaces the backend's row. The result is false once m.each has stopped
+// the scan.
 func (m *merge) passStored(key, value []byte) (more bool) {
 	m.passYoungBelow(key)
 

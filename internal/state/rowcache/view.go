@@ -16,7 +16,9 @@ type view struct {
 	batches    int64 // Cache.batches at that moment
 }
 
-// openView sorts the records that no earlier view has sorted. Writes and reads of single keys continue meanwhile.
+// openView returns a sorted, unchanging view of the young generation, which holds the writes that the backend
+// lacks. The caller must close the view. openView sorts only the records that no earlier view has sorted. Writes
+// and reads of single keys continue meanwhile.
 func (c *Cache) openView() view {
 	c.sorting.Lock()
 	defer c.sorting.Unlock()

@@ -54,7 +54,9 @@ func (c *Cache) Flush() error {
 
 // The caller of the remaining methods holds c.writing.
 
-// flushIfDue starts a flush if a write must not join the young generation.
+// flushIfDue passes the cached writes (the young generation) to the backend and starts a flush, if adding write
+// would exceed the memory limit or MaxUnflushed. needed is the memory for write. A load is a series of writes
+// that hardly ever replace a row, as in a restore.
 func (c *Cache) flushIfDue(write Batch, needed demand, limit int64) error {
 	together := c.young.demand().plus(needed)
 	isFull := !together.fits(limit)
@@ -73,7 +75,8 @@ func (c *Cache) flushIfDue(write Batch, needed demand, limit int64) error {
 	return err
 }
 
-// startFlush waits for the previous flush first, which bounds what a crash loses when the disk is slow.
+// startFlush passes the cached writes to the backend, and begins to make them durable. It waits for the previous
+// flush first, which bounds what a crash loses when the disk is slow.
 func (c *Cache) startFlush() error {
 	if err := c.awaitFlush(); err != nil {
 		return err
@@ -87,7 +90,9 @@ func (c *Cache) startFlush() error {
 	return nil
 }
 
-// drain stores the young generation, and makes it an old one. After an error it is still the young one.
+// drain writes the young generation, which holds all writes since the last drain, to the backend in one sorted
+// batch. The generation then becomes an old one, which only answers reads. After an error it is still the young
+// one.
 func (c *Cache) drain() error {
 	drained := c.young
 	if drained.rows == 0 {
@@ -131,6 +136,8 @@ func (c *Cache) store(batch Batch) error {
 }
 
 // makeRoom frees memory until the given bytes fit into the limit, or only the young generation is left.
+//
+// The backlog is the memory of the batches that the backend may not have flushed. Freeing it waits for a flush.
 func (c *Cache) makeRoom(bytes int64) error {
 	available := c.limit() - bytes
 

@@ -89,6 +89,9 @@ type partition struct {
 	best    int64 // the highest position of a staying member's copy
 }
 
+// newAssignment indexes the members' reports for Assign. For each partition, it finds the present owner and the
+// position of the best copy among the members that stay. If several members claim a partition, the claim of the
+// newest generation counts.
 func newAssignment(count int32, members []Member) *assignment {
 	a := &assignment{generation: -1, allLeaving: !slices.ContainsFunc(members, func(m Member) bool { return !m.Leaving })}
 	for id := range count {
@@ -222,6 +225,8 @@ func (a *assignment) placeUrgent() {
 			p.setTarget(p.owner)
 		}
 	}
+
+	// Place the partitions with the fewest candidates first, so that the others can even out the load.
 	slices.SortStableFunc(urgent, func(x, y choice) int { return cmp.Compare(len(x.successors), len(y.successors)) })
 	for _, p := range urgent {
 		p.next = slices.MinFunc(p.successors, func(x, y *member) int {
@@ -308,6 +313,9 @@ func (a *assignment) placeStandbys() {
 		return filter(a.staying, func(m *member) bool { return m != p.target })
 	}
 	follows := func(p *partition, m *member) bool { return m.copies[p.id].Has(Standby | Warm) }
+
+	// The first pass places only members that already follow the partition, so that new copies do not use up
+	// their share. The second pass fills the remaining places.
 	for _, onlyFollowers := range []bool{true, false} {
 		for _, p := range a.partitions {
 			if len(p.standbys) == wanted {

@@ -62,6 +62,10 @@ func (b *balancer) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kgo.G
 
 // Balance implements kgo.ConsumerBalancerBalance. It never fails, because an error would revoke all members'
 // partitions.
+//
+// It divides the partitions with Assign, and attaches each member's Orders, such as the standbys to keep, as
+// user data. With many standbys the orders are abridged, because the coordinator stores the whole group in one
+// record.
 func (b *balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	b.pending.Store(nil)
 	orders := make(map[string]Orders)
@@ -150,6 +154,9 @@ type syncAssignments []kmsg.SyncGroupRequestGroupAssignment
 
 func (s syncAssignments) IntoSyncAssignment() []kmsg.SyncGroupRequestGroupAssignment { return s }
 
+// ParseSyncAssignment implements kgo.GroupBalancer. Besides returning the assigned partitions, it applies the
+// leader's Orders from the user data, which say which other partitions to follow. If the orders are unreadable,
+// the member still accepts its partitions.
 func (b *balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, error) {
 	b.m.recordBytes.Store(0)
 	assigned, err := kgo.ParseConsumerSyncAssignment(assignment)

@@ -101,9 +101,13 @@ func (m *Manager) Run(ctx context.Context) {
 	}
 }
 
-// updateLocked shows the tracker the copies, and makes them follow the partitions that it selects.
+// updateLocked passes the status of the local copies to the tracker, and makes the store follow the partitions
+// that the tracker selects. It also warns about copies that have not caught up within WarmUpTimeout, and wakes
+// the callers of await.
 func (m *Manager) updateLocked() {
 	t, now := m.tracker, time.Now()
+
+	// This member follows all partitions, instead of those that the group's leader assigns.
 	if m.cfg.Partitions != nil {
 		if count := m.cfg.Partitions(); count != len(t.orders.Standby) {
 			all := make([]int32, count)

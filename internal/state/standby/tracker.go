@@ -99,6 +99,9 @@ func newTracker(limits Limits, process int64) *tracker {
 }
 
 // observe records the state of the copies, and starts the warm-ups that the concurrency limit allows.
+//
+// A copy is warm if it is so close to the log's end that a takeover would not wait for it. A warm-up reads the
+// log until then.
 func (t *tracker) observe(now time.Time, all []replica.Status) {
 	t.now = now
 	t.status = make(map[int32]replica.Status, len(all))
@@ -110,6 +113,8 @@ func (t *tracker) observe(now time.Time, all []replica.Status) {
 	for id, c := range t.copies {
 		s := t.statusOf(id)
 		warm := IsWarm(s, now)
+
+		// The limit does not delay the copy of an owned or promised partition, or a copy that is warm already.
 		if !c.followed && (c.role <= rolePromised || s.Leased || warm) {
 			c.follow(now, s)
 		}
@@ -142,6 +147,8 @@ func (t *tracker) observe(now time.Time, all []replica.Status) {
 		}
 	}
 
+	// Start further warm-ups, incoming partitions first. None starts just after a copy was promoted to an
+	// owner's copy, because the large fetches would delay that takeover.
 	for _, id := range slices.Concat(t.orders.Incoming, t.orders.Standby) {
 		if c := t.copies[id]; !c.followed && free > 0 && now.Sub(t.promotedAt) >= promotionWait {
 			c.follow(now, t.statusOf(id))
@@ -180,6 +187,8 @@ func (t *tracker) cold() []int32 {
 }
 
 // report returns the user data for a JoinGroup request that is about to be sent.
+//
+// It also remembers the report as sent, so that accept can tell what the leader knows.
 func (t *tracker) report() Report {
 	r := Report{Process: t.process, Time: t.now, Standbys: t.Standbys, Leaving: t.leaving, ReadsRuns: true}
 	ids := slices.AppendSeq(slices.Collect(maps.Keys(t.status)), maps.Keys(t.copies))
@@ -259,6 +268,9 @@ func (t *tracker) acceptWithoutOrders(now time.Time, owned, standby []int32) {
 	t.negotiates, t.rounds = false, 0
 }
 
+// setRoles records a new assignment, and gives each of its partitions a role: owned, promised, incoming or
+// standby. A partition in several lists gets the first of these roles, which is the most urgent. Copies without
+// a role are no longer tracked.
 func (t *tracker) setRoles(now time.Time, owned []int32, o Orders) {
 	copies := make(map[int32]*trackedCopy)
 	for r, ids := range [...][]int32{roleOwned: owned, rolePromised: o.Promised, roleIncoming: o.Incoming, roleStandby: o.Standby} {
@@ -275,6 +287,9 @@ func (t *tracker) setRoles(now time.Time, owned []int32, o Orders) {
 			}
 			if c.role != role(r) {
 				c.role, c.since = role(r), now
+
+				// A partition that moves here after the warm-up's time limit stays overdue, or it would return
+				// to its previous owner.
 				c.overdue = c.overdue && c.role <= rolePromised
 			}
 			c.readySince, c.reported = time.Time{}, 0
@@ -304,6 +319,8 @@ func (t *tracker) takeRebalance() (reason string) {
 	return reason
 }
 
+// rebalanceReason returns why this member needs a rebalance, or "". The leader learns about copies only in a
+// rebalance, so a change of a copy is a reason if it could move a partition and has not been reported.
 func (t *tracker) rebalanceReason() string {
 	switch {
 	case t.orders.SecondRound:

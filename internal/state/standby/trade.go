@@ -65,6 +65,10 @@ func (m *member) hasCompleteCopy(p *partition) bool {
 }
 
 // findCycle returns the shortest cycle that relieves m of one of its restores, or nil. No partition is in it twice.
+//
+// restores has the partitions that m would have to read from the start, and spare has each member's complete
+// copies. The search is breadth-first: m takes a partition of which it has a copy, that partition's holder does
+// the same, and so on, until a member is reached that can take one of restores.
 func findCycle(d duty, m *member, restores []*partition, spare map[*member][]*partition) []trade {
 	gives := map[*member]trade{m: {}} // how a member that was reached gives up a partition, on the way to m
 	traded := make(map[*partition]bool)

@@ -181,6 +181,10 @@ func (o Orders) Encode() []byte {
 			runs = extend(runs, id, 0)
 		}
 	}
+
+	// A process that predates abridged orders may inherit them, and would see no standbys. Abridged orders
+	// therefore always announce a second round, which makes that process rejoin. The last flag has the true
+	// value.
 	flags := packFlags(o.SecondRound || o.Abridged, o.Alone, o.Leaving, o.AllLeaving, o.Members > 0, o.Abridged, o.Abridged && o.SecondRound)
 	b := kbin.AppendUint32(kbin.AppendInt64([]byte{userDataVersion, flags}, o.Process), o.Layout)
 	for _, ids := range [][]int32{o.Promised, o.Incoming, listed} {
@@ -214,6 +218,8 @@ func ParseOrders(data []byte) (Orders, error) {
 	if o.Abridged {
 		p.require(len(o.Standby) == 0)
 		p.eachInRuns(false, func(id int32, _ CopyFlags) { o.Standby = append(o.Standby, id) })
+
+		// Abridged orders always set the ordinary flag, for older releases; see Encode.
 		o.SecondRound = abridgedSecondRound
 	}
 	if err := p.finish(); err != nil {
@@ -290,7 +296,9 @@ func (p *parser) eachPartition(readRest func(id int32)) {
 	}
 }
 
-// eachInRuns reads the result of appendRuns.
+// eachInRuns decodes the result of appendRuns, and calls each for every partition. A run is a range of
+// consecutive partitions, encoded as its distance from the previous run and its length. maxRunEnd keeps
+// malformed data from expanding to gigabytes.
 func (p *parser) eachInRuns(withFlags bool, each func(id int32, flags CopyFlags)) {
 	count, end := p.Varint(), int64(0)
 	for p.require(count >= 0); count > 0 && p.Ok() && !p.invalid; count-- {

@@ -103,6 +103,7 @@ type offsetCounter struct {
 	total  int64
 }
 
+// add changes the number of occurrences of an offset by delta. Offsets below c.start are not counted.
 func (c *offsetCounter) add(offset, delta int64) {
 	if offset < c.start {
 		return

@@ -68,7 +68,9 @@ func (s *Set) sourceOf(t *Tombstone, input int) int64 {
 	return format.SourceOf(t.Headers, s.secondary[input-1])
 }
 
-// Add takes a committed tombstone, which replaces an earlier one of its key. It copies the bytes that it keeps.
+// Add records a committed tombstone, which replaces an earlier tombstone of its key. The new tombstone is kept
+// only if a replay from next, which has an offset for each input, would need it. Add copies the bytes that it
+// keeps.
 func (s *Set) Add(t Tombstone, next []int64) {
 	s.Forget(t.Key)
 	if !s.IsNeeded(&t, next) {
@@ -138,7 +140,8 @@ func (s *Set) firstNeeded(next []int64) int {
 
 func (s *Set) isCurrent(t *Tombstone) bool { return s.byKey[string(t.Key)] == t }
 
-// Prune frees the tombstones before the first that is needed. The offsets must have committed.
+// Prune frees the oldest tombstones, up to the first that a replay from next would need. next has an offset for
+// each input, and those offsets must have committed.
 func (s *Set) Prune(next []int64) {
 	n := s.firstNeeded(next)
 	for _, t := range s.queue[:n] {

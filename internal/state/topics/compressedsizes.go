@@ -85,6 +85,7 @@ func countBytes(r *kgo.Record) (counts byteCounts) {
 	return counts
 }
 
+// add counts how often each byte value occurs in data.
 func (c *byteCounts) add(data []byte) {
 	// With a single table, each increment in a run of equal bytes would wait for the previous one.
 	var tables [4]byteCounts

@@ -140,6 +140,8 @@ func CheckPrimary(inputs []wire.Topic, summary restore.Summary, unproven bool) e
 	return unknownPrimary(candidates)
 }
 
+// unknownPrimary returns the error for snapshots that do not confirm a primary input. candidates has the inputs
+// to which their offsets could belong.
 func unknownPrimary(candidates []wire.Topic) error {
 	const operation = "persistence: determining the primary input: "
 	if len(candidates) == 0 {

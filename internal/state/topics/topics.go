@@ -188,6 +188,9 @@ func (s *Set) describeNow(ctx context.Context, retry Retry, topic string) (kadm.
 	return d, nil
 }
 
+// describeOnce requests a topic's metadata once. A failed request or a transient error of the topic is returned
+// as the error, so that the caller retries. Other errors of the topic, such as a missing ACL, are in the
+// result's Err.
 func (s *Set) describeOnce(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	all, err := s.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // bypasses kgo's cache
 	d, isListed := all[topic]

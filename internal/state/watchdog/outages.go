@@ -72,6 +72,9 @@ func (w *Outages) Review(timeout time.Duration) error {
 	return nil
 }
 
+// reviewGroup checks the member's contact with the group coordinator. It ends all ownerships if the membership
+// is presumed lost, records an outage while the coordinator is silent, and ends the outage once the session
+// works again.
 func (w *Outages) reviewGroup(owned []*ownership.Ownership) {
 	w.Group.OutageSince(time.Now()) // records an outage for writes that time out after it
 	if w.Group.PresumedLost() {
