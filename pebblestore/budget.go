@@ -35,6 +35,8 @@ type reservation struct {
 // reservationSteps is the number of steps in which a reservation can take the whole cache. Each step locks all of its shards.
 const reservationSteps = 128
 
+// resize sets how much memory is withheld from the block cache. It rounds the amount up to a whole step,
+// because every change locks all shards of the cache.
 func (r *reservation) resize(bytes int64) {
 	step := r.cache.MaxSize() / reservationSteps
 	bytes = (bytes + step - 1) / step * step

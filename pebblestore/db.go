@@ -27,6 +27,8 @@ type db struct {
 	rows   *rowcache.Cache // all reads and writes of engine go through it
 }
 
+// startEngine opens Pebble and puts an empty row cache in front of it. It sets d.engine and d.rows even if it
+// fails, and the engine must be closed either way.
 func (d *db) startEngine() error {
 	budget := d.cfg.budget
 	e := openEngine(lockedFS{d.cfg.fs, d.dir}, d.dir.data, d.cache, uint64(budget.memTable()))

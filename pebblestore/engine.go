@@ -227,6 +227,8 @@ const (
 	opHeaderBytes    = 11
 )
 
+// Write applies a batch atomically. The batch is not durable until it is flushed. If compactions have fallen
+// behind, Write first waits for them.
 func (e *engine) Write(b rowcache.Batch) error {
 	if backlog := e.backlog.Load(); backlog != nil {
 		e.await(*backlog)
@@ -253,7 +255,8 @@ func (e *engine) Write(b rowcache.Batch) error {
 	})
 }
 
-// StartFlush does not touch the disk if nothing was written since the last flush began.
+// StartFlush begins to flush the memtables, and returns a function that waits for the flush. It does not touch
+// the disk if nothing was written since the last flush began.
 func (e *engine) StartFlush() (await func() error) {
 	_ = e.use(func() (err error) { // await returns the error
 		if e.written {

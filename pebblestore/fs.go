@@ -69,7 +69,8 @@ func (f *failure) change(do func() error) error {
 	return nil
 }
 
-// openForWriting returns the guarded result of open, or a file that discards writes.
+// openForWriting returns the guarded result of open, or a file that discards writes. It never returns an
+// error, because Pebble would exit, panic or retry forever. The error is recorded in g.failure instead.
 func (g guardedFS) openForWriting(open func() (vfs.File, error)) (vfs.File, error) {
 	var file vfs.File
 	_ = g.failure.change(func() error {

@@ -12,7 +12,8 @@ import (
 // far larger than the block that it saves. With rows of 100 bytes, they take a fifth of the cache at this limit.
 const filteredBytesPerCacheByte = 16
 
-// GetMany uses one iterator, which keeps its place in each level's files and indexes from one key to the next.
+// GetMany calls each with the value of every key in turn, until each returns false. It uses a single iterator,
+// which keeps its place in each level's files and indexes from one key to the next.
 func (e *engine) GetMany(keys [][]byte, each func(value []byte, found bool) bool) error {
 	return e.use(func() error {
 		resumeReadahead := e.readahead.suspend()

@@ -46,6 +46,8 @@ type config struct {
 	lockWait time.Duration // long enough for a killed predecessor to exit
 }
 
+// Open implements store.Store. Damaged data does not make it fail: it returns a DB whose methods report
+// store.ErrDamaged until the caller clears it.
 func (c *config) Open(ctx context.Context) (store.DB, error) {
 	if c.dir == "" {
 		return nil, errors.New("pebblestore: the directory name is empty; name a directory for the store")

@@ -22,7 +22,9 @@ type batchSize struct {
 	timeoutAt time.Time
 }
 
-// succeeded raises the size after a batch with the given number of events has committed.
+// succeeded raises the size, at most to twice its value, after a batch with the given number of events has
+// committed. After a recent timeout, the size grows only as far as fits into the timeout. After a deadlock, it
+// stays within a ceiling that doubles with each deadlockMemory.
 func (b *batchSize) succeeded(now time.Time, events int, took time.Duration) {
 	next := min(2*b.size, b.maxSize)
 	remembersTimeout := now.Sub(b.timeoutAt) < timeoutMemory*b.timeout
@@ -40,7 +42,8 @@ func (b *batchSize) succeeded(now time.Time, events int, took time.Duration) {
 	b.size = next
 }
 
-// failed lowers the size after a batch with the given number of events has failed.
+// failed lowers the size after a batch with the given number of events has failed. It remembers a timeout or
+// deadlock, so that succeeded raises the size more slowly afterward.
 func (b *batchSize) failed(now time.Time, events int, took time.Duration, err error) {
 	b.size = max(events/2, 1)
 	if isTimeout(err) {

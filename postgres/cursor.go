@@ -47,7 +47,8 @@ type scan struct {
 	floors []int64 // the floor of each of xids
 }
 
-// scan returns the start of the next read.
+// scan returns where the next read starts: at the cursor's floor, or further back if a transaction that was
+// inserting rows below the floor has ended by then.
 func (c *cursor) scan() scan {
 	s := scan{from: c.floor}
 	for _, in := range c.inserters {
@@ -73,7 +74,9 @@ func (s scan) isContradicted(rows []*row, ended []int64) bool {
 	return s.from > math.MinInt64 && len(rows) > 0 && rows[0].seq <= s.from
 }
 
-// advance raises the floor, given the current inserters. The returned scan must be the next one.
+// advance raises the floor, the seq at which reads start, to the last row that was read. current has the
+// transactions that are inserting into the outbox. They may still commit lower rows, so each gets a floor of
+// its own. The next read must use the returned scan.
 func (c *cursor) advance(current map[string]inserter) scan {
 	// The next read must still cover the old floor, and the rows of the inserters that are gone.
 	from := c.floor
@@ -120,6 +123,8 @@ func (c *cursor) read(ctx context.Context, db *database, want selection) (outbox
 		return outboxState{}, err
 	}
 
+	// An occasional sweep reads from the very start, to find rows that a manual change has put below the
+	// floor.
 	began := time.Now()
 	isSweep := !began.Before(c.nextSweep)
 	start := planned

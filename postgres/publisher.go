@@ -47,7 +47,9 @@ type publisher struct {
 	orderLoggedAt time.Time // when reportBrokenOrder last logged
 }
 
-// recover reads the series and its receipts.
+// recover waits for the database, and then loads the receipts from the snapshot topic. A receipt lists the
+// rows that one Kafka transaction has published. recover also loads the series, which ties the receipts to one
+// outbox.
 func (o *publisher) recover(ctx context.Context) error {
 	lastDeleted, err := o.inspectDatabase(ctx)
 	if err != nil {

@@ -90,7 +90,7 @@ func (s series) encode() []byte {
 	return append(value, 0)
 }
 
-// parseSeries returns the zero series for a tombstone.
+// parseSeries decodes the snapshot that is stored under seriesKey. It returns the zero series for a tombstone.
 func parseSeries(value []byte) (series, error) {
 	if value == nil {
 		return series{}, nil

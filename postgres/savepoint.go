@@ -18,7 +18,9 @@ func mayUseSavepoint(sql string) bool {
 	return strings.Contains(sql, "savepoint") || strings.Contains(sql, "rollback")
 }
 
-// before returns the connection for one of Apply's statements. If that may use a savepoint, it first empties the buffer of outputs.
+// before returns the connection for one of Apply's statements. If the statement may use a savepoint, before
+// first writes the buffered outputs, so that a rollback undoes exactly the outputs emitted after the
+// savepoint. It saves any failure in t.err.
 func (t *Tx) before(ctx context.Context, sql string) *pgx.Conn {
 	conn := t.open()
 	t.batch = nil
@@ -57,7 +59,8 @@ func (t *Tx) checkTag(tag pgconn.CommandTag) {
 	}
 }
 
-// buffer returns the batch that takes the next output.
+// buffer returns the batch that takes the next output. While the transaction is in a failed state, outputs are
+// held separately until Apply has rolled back to a savepoint.
 func (t *Tx) buffer() *pgx.Batch {
 	conn := t.conn.PgConn()
 	if conn.TxStatus() == txFailed || t.seen.hasFailed() {

@@ -83,7 +83,9 @@ func (w *writer) claimAndWrite(ctx context.Context) error {
 	}
 }
 
-// writeNext tries to write one batch of the pending events.
+// writeNext tries to write one batch of the pending events. It adapts the batch size to the outcome, and
+// passes a single bad event to reject. A nil result does not mean that the batch was written: after a failure
+// that one of the events may have caused, the next call tries a smaller batch.
 func (w *writer) writeNext(ctx context.Context) error {
 	w.db.setOldest(w.pending[0].Timestamp)
 	batch := w.pending[:min(len(w.pending), w.batch.size)]

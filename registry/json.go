@@ -64,6 +64,9 @@ func (f jsonFormat) Identity() string {
 	return fmt.Sprint(kinds)
 }
 
+// Fit implements serde.Format. It fails if the last of the schemas contradicts the Go type, or if the field
+// names differ so much that readers would find none of the values. JSON needs no index, so the first result is
+// always nil.
 func (f jsonFormat) Fit(schemas []sr.Schema) ([]byte, error) {
 	if schemas == nil {
 		return nil, nil

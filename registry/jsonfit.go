@@ -40,6 +40,9 @@ func (f *jsonFit) checkAt(step string, t reflect.Type, s *jsonSchema) error {
 	return err
 }
 
+// check fails if the JSON that is written for t contradicts the schema s. It accepts a type whose JSON is
+// unknown, such as a type with its own marshaler. Each pair is checked only once, because types and schemas
+// can be recursive.
 func (f *jsonFit) check(t reflect.Type, s *jsonSchema) error {
 	if s == nil || f.seen[jsonPair{t, s}] {
 		return nil
@@ -71,6 +74,8 @@ func (f *jsonFit) check(t reflect.Type, s *jsonSchema) error {
 	return nil
 }
 
+// checkFields fails if the struct t may omit a property that s requires, or if a field does not fit its
+// property.
 func (f *jsonFit) checkFields(t reflect.Type, s *jsonSchema) error {
 	fields, found := f.fields[t]
 	if !found {

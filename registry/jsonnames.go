@@ -54,7 +54,9 @@ type jsonNames struct {
 	fields map[reflect.Type][]*jsonPlace
 }
 
-// newPlace returns a place with all that it contains. containers are the slices and maps around it, up to the nearest struct.
+// newPlace returns the node for one position of type t in a JSON document, with nodes for its fields or
+// elements, and adds them to n.places. containers are the slices and maps around the position, up to the
+// nearest struct.
 func (n *jsonNames) newPlace(t reflect.Type, containers ...reflect.Type) *jsonPlace {
 	t = jsontype.Indirect(t)
 	p := &jsonPlace{goType: t, applied: map[*jsonSchema]bool{}, listed: map[string]bool{}}
@@ -86,7 +88,8 @@ func (n *jsonNames) fieldsOf(t reflect.Type) []*jsonPlace {
 	return places
 }
 
-// apply adds a schema to a place, and its parts to the places within.
+// apply records what a schema says about this position in the document, and recurses into the fields and
+// elements. It marks the position as open if the schema may describe more properties than it lists by name.
 func (p *jsonPlace) apply(s *jsonSchema) {
 	if s == nil || p.applied[s] {
 		return
@@ -115,6 +118,8 @@ func (p *jsonPlace) apply(s *jsonSchema) {
 	}
 }
 
+// applyProperties adds the property names that s declares or requires to p.listed, and applies the schema of
+// each property to its field. A field without a schema under its exact name is matched regardless of case.
 func (p *jsonPlace) applyProperties(s *jsonSchema) {
 	for _, required := range s.required {
 		if name, ok := required.(string); ok {
@@ -163,6 +168,9 @@ func (p *jsonPlace) isVisible(visited map[*jsonPlace]bool) bool {
 // maxQuotedNames limits the properties in a message.
 const maxQuotedNames = 10
 
+// findings returns the problems that readers of the schema would have with this struct: a field that is
+// spelled differently from its property, a field that is written as a string where the schema has another
+// type, or no matching property at all.
 func (p *jsonPlace) findings() (findings []serde.Finding) {
 	names := slices.Sorted(maps.Keys(p.listed))
 	unwritten := map[string]string{} // the properties that no field has exactly, by their spelling

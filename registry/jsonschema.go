@@ -46,6 +46,8 @@ type jsonSchemaParser struct {
 // uninterpretedKeywords can describe properties too.
 var uninterpretedKeywords = []string{"patternProperties", "dependencies", "dependentSchemas", "$dynamicRef", "$recursiveRef"}
 
+// parse converts a decoded JSON value into a schema. A nil result allows everything. Each object is registered
+// before its contents are parsed, because references can form cycles.
 func (p jsonSchemaParser) parse(node any) *jsonSchema {
 	if node == false {
 		return &jsonSchema{allowsNothing: true}
@@ -62,6 +64,7 @@ func (p jsonSchemaParser) parse(node any) *jsonSchema {
 	s := &jsonSchema{types: object["type"], required: asList(object["required"])}
 	p.parsed[address] = s
 
+	// In a tuple, "items" does not describe all elements.
 	if object["prefixItems"] == nil {
 		s.items = p.parse(object["items"])
 	}
@@ -80,6 +83,8 @@ func (p jsonSchemaParser) addProperties(s *jsonSchema, object map[string]any) {
 			s.properties[name] = p.parse(property)
 		}
 	}
+
+	// With patterns, the schema of an undeclared property depends on its name.
 	if object["patternProperties"] == nil {
 		s.others = p.parse(object["additionalProperties"])
 	}
@@ -88,6 +93,8 @@ func (p jsonSchemaParser) addProperties(s *jsonSchema, object map[string]any) {
 	s.isIncomplete = slices.ContainsFunc(uninterpretedKeywords, func(keyword string) bool { return object[keyword] != nil })
 }
 
+// addParts adds the subschemas of object to s. A subschema that every value other than null must match goes
+// into s.parts. A subschema that applies only to some values goes into s.alternatives.
 func (p jsonSchemaParser) addParts(s *jsonSchema, object map[string]any) {
 	for _, part := range asList(object["allOf"]) {
 		s.parts = append(s.parts, p.parse(part))

@@ -102,6 +102,8 @@ type format struct {
 	own      *reader // of schema
 }
 
+// newFormat parses a schema and binds goType to it. If either step fails, the result has only its mistake
+// field set, which the codec reports when it is used.
 func newFormat(text string, goType reflect.Type, isUnchecked bool) *format {
 	f := new(format)
 	if err := f.parse(text); err != nil {

@@ -17,7 +17,9 @@ import (
 
 // This file finds the key and the row in Debezium's records, for package debezium.
 
-// setDebezium completes a new format. The reader of its own schema stays as it is, because it reads only what the job has encoded.
+// setDebezium makes a new format read Debezium's keys or rows, and sets f.mistake if the schema cannot
+// describe a row. The reader of the format's own schema stays as it is, because it reads only what the job has
+// encoded.
 func (f *format) setDebezium(part serde.DebeziumPart) {
 	f.debezium = part
 	if f.mistake != nil || part != serde.DebeziumRow {
@@ -122,6 +124,8 @@ type changeReader struct {
 	rows       serde.Reader
 }
 
+// newChangeReader returns a reader for Debezium's values with the schema writer, which is either the envelope
+// of a change event or a bare row.
 func (f *format) newChangeReader(writer *schema.Type) (serde.Reader, error) {
 	row := recordIn(writer)
 	if row == nil {
@@ -180,6 +184,8 @@ func (r *changeReader) extractRow(out []byte, in *wire.Input) []byte {
 	return out
 }
 
+// extractAfter reads the envelope of a change event, and appends the row after the change to out. If the event
+// yields no row, as with a deletion, it passes the error of cdc.CheckOperation to in.Fail.
 func extractAfter(out []byte, in *wire.Input, envelope *schema.Type) []byte {
 	var operation string
 	var hasRow bool

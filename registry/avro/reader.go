@@ -33,7 +33,9 @@ func (f *format) Reader(schemas []sr.Schema) (serde.Reader, error) {
 	return f.newTopicReader(writer, isBytes(writer))
 }
 
-// newTopicReader is told whether a value is bytes without their length.
+// newTopicReader returns the reader for a topic's records with the schema writer. isBytes says that a value is
+// raw bytes without a length. If the codec's schema would drop some of the data, the reader also keeps the
+// writer's schema, so that a table can store it with the original row.
 func (f *format) newTopicReader(writer *schema.Type, isBytes bool) (serde.Reader, error) {
 	r := &topicReader{reader: f.newReader(writer, false), isBytes: isBytes}
 	if r.Misspelled != nil {

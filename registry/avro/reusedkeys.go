@@ -8,7 +8,8 @@ import (
 
 // This file reads Debezium's records for cdc.WatchReusedKeys.
 
-// Change implements serde.ChangeReader.
+// Change returns the row and the log position of a Debezium insertion or deletion. It returns nil for any
+// other record, and for a payload without Debezium's envelope. It implements serde.ChangeReader.
 func (r *changeReader) Change(payload []byte) *cdc.Change {
 	if !r.isEnvelope {
 		return nil
@@ -73,7 +74,8 @@ func isPlaceholder(t *schema.Type, value []byte) (found bool) {
 	return found
 }
 
-// readPosition returns those two fields of a cdc.Change.
+// readPosition reads the "source" record of a Debezium change, and returns the encoded transaction ID and the
+// log sequence number. Without a log sequence number, the rest of the record stands in for the transaction ID.
 func readPosition(in *wire.Input, source *schema.Type) (transaction []byte, lsn uint64) {
 	var whole []byte
 	in.Record(len(source.Fields), func(i int) {

@@ -42,7 +42,9 @@ func embeddedPrefix(text string) []byte {
 	return append(binary.AppendUvarint([]byte{kindEmbedded}, uint64(compressed.Len())), compressed.Bytes()...)
 }
 
-// cutPrefix splits a stored value. compressed is the part of an embedded prefix that has the schema.
+// cutPrefix splits a stored value into the prefix that identifies its schema, and the Avro payload. The prefix
+// holds either a hash of the schema or the compressed schema itself, which is then also returned as
+// compressed.
 func cutPrefix(data []byte) (prefix, compressed, payload []byte, _ error) {
 	if len(data) > hashSize && data[0] == kindNamed {
 		return data[:1+hashSize], nil, data[1+hashSize:], nil
@@ -79,6 +81,8 @@ func (s *storage) Compare(writer, reader string) (lost string, _ error) {
 	return findings.Lost, findings.Refusal()
 }
 
+// Learn registers a schema from the job's definition, so that values which name it by its hash can be read. If
+// mayRead is false, decoding those values fails with a transient error instead.
 func (s *storage) Learn(text string, mayRead bool) {
 	prefix := string(namedPrefix(text))
 	if !mayRead {
@@ -92,6 +96,8 @@ func (s *storage) Learn(text string, mayRead bool) {
 	}
 }
 
+// remember creates the reader for values that were stored with the schema text, and caches it under their
+// prefix. It fails if the codec's schema seems to misspell one of the stored fields.
 func (s *storage) remember(prefix, text string) (*reader, error) {
 	writer, err := schema.Parse(text)
 	if err != nil {
@@ -117,7 +123,8 @@ func cannotReadStored(err error) error {
 	return serde.Setupf("the Avro schema cannot read data stored with an earlier schema: %w; undo the change", err)
 }
 
-// CheckState implements serde.StateChecker.
+// CheckState fails if the codec's schema cannot read a stored state, or would drop a part of it although
+// mayErase is false. It implements serde.StateChecker.
 func (s *storage) CheckState(data []byte, mayErase bool) error {
 	prefix, compressed, _, err := cutPrefix(data)
 	if err != nil {
@@ -158,6 +165,8 @@ func (s *storage) Unmarshal(data []byte) (any, error) {
 	return value, err
 }
 
+// readerOf returns the reader for a stored value, given the results of cutPrefix. An embedded schema is parsed
+// on first use. A schema that is only named by its hash must be the codec's own, or have been passed to Learn.
 func (s *storage) readerOf(prefix, compressed []byte) (*reader, error) {
 	if bytes.Equal(prefix, s.named) || bytes.Equal(prefix, s.embedded) {
 		return s.own, nil

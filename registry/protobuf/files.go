@@ -114,6 +114,9 @@ func (f *files) add(file *descriptorpb.FileDescriptorProto) {
 	f.addScope(file.GetPackage(), &descriptorpb.DescriptorProto{NestedType: file.MessageType, EnumType: file.EnumType}, nil, nil)
 }
 
+// addScope registers the enums and messages in a file or message, recursively. inText and inDescriptor are the
+// index paths of the scope. They can differ, because a map's entry type counts as a message in a descriptor,
+// but does not appear in the .proto text.
 func (f *files) addScope(name string, scope *descriptorpb.DescriptorProto, inText, inDescriptor []int) {
 	for _, enum := range scope.EnumType {
 		f.enums[qualify(name, enum.GetName())] = true

@@ -128,6 +128,8 @@ func (m messageCheck) check(data []byte, depth int) error {
 	return nil
 }
 
+// check fails if the reader's field cannot hold a written value. value is a nested message, a single scalar,
+// or a packed list of integers.
 func (f fieldCheck) check(value []byte, depth int) error {
 	if f.inner != nil {
 		return f.inner.check(value, depth+1)

@@ -221,7 +221,9 @@ func (r *reader) Unframe(payload []byte) ([]byte, error) {
 	return message, nil
 }
 
-// cutIndex returns the message in a payload, if it has the codec's type.
+// cutIndex removes the index that says which of the schema's messages a payload holds, and fails if that is
+// not the codec's message. Producers count the messages either in the .proto text or in its descriptor, where
+// map entries count too. If an index is valid in both, the text decides.
 func (r *reader) cutIndex(payload []byte) ([]byte, error) {
 	index, message, err := serde.CutIndex(payload)
 	if err != nil || string(index) == r.position.inText {

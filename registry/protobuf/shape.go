@@ -34,6 +34,8 @@ func (f field) String() string {
 	return text
 }
 
+// shapeOf collects the fields of the message root and of every message that it can contain. It skips types
+// that the files do not define.
 func (f *files) shapeOf(root string) shape {
 	s := shape{Root: root, Messages: map[string][]field{}}
 	for pending := []string{root}; len(pending) > 0; pending = pending[1:] {
@@ -53,6 +55,8 @@ func (f *files) shapeOf(root string) shape {
 	return s
 }
 
+// describe converts the descriptor of a field of message. The files are not linked, so a descriptor may not
+// say whether a named type is an enum or a message. Kind stays empty if the type is from a missing import.
 func (f *files) describe(message string, d *descriptorpb.FieldDescriptorProto) field {
 	described := field{
 		Number:   d.GetNumber(),
@@ -127,12 +131,17 @@ type comparison struct {
 	narrows bool
 }
 
+// messages fails if the message named reader would misread the message named writer. It returns the checks for
+// fields that may hold only some of the written values. It sets c.narrows if a field is narrower than the
+// writer's, and c.unknown to the first field that only the writer has.
 func (c *comparison) messages(writer, reader string) (messageCheck, error) {
 	written, read := c.writer.Messages[writer], c.reader.Messages[reader]
 	check := c.checks[[2]string{writer, reader}]
 	if written == nil || read == nil || check != nil {
 		return check, nil
 	}
+
+	// The check is registered before it is filled, because a message can contain itself.
 	check = messageCheck{}
 	c.checks[[2]string{writer, reader}] = check
 

@@ -30,7 +30,10 @@ func (e *LostBranches) Error() string { return e.Err.Error() }
 // encodedBranches has the kinds of the lossy branches that the program encodes.
 type encodedBranches struct{ written, stored sync.Map }
 
-// excuse takes the results of decoding. It returns the value of LostBranches that the program cannot change.
+// excuse passes on the results of decoding, but drops a LostBranches error if it is harmless, and returns the
+// decoded value instead. The error says that encoding the value again would change a union's branch. That
+// matters only if the program writes that kind of branch to an output, or stores it and would read back a
+// different value.
 func (c *shared) excuse(value any, err error) (any, error) {
 	if err == nil {
 		return value, nil

@@ -12,6 +12,8 @@ type cache[K comparable, V any] struct {
 	flights flights[K, V]
 }
 
+// get returns the cached value of key, or calls request for it. Concurrent callers share a request, and errors
+// are not cached.
 func (c *cache[K, V]) get(key K, request func(K) (V, error)) (V, error) {
 	if known, found := c.results.Load(key); found {
 		return known.(V), nil

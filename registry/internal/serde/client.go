@@ -54,7 +54,9 @@ const requestTimeout = 10 * time.Second
 // errNoAnswer is for a successful response that lacks what each registry sends.
 var errNoAnswer = errors.New("the response has no result")
 
-// request returns an error that is either transient or matches ErrSetup. isAnswer tells a result from other JSON.
+// request calls send with a timeout. Any error that it returns is either transient or matches ErrSetup, and
+// includes what as a description of the request. isAnswer tells a real result from unrelated JSON that
+// happened to decode.
 func request[T any](what string, isAnswer func(T) bool, send func(context.Context) (T, error)) (T, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()
@@ -69,6 +71,8 @@ func request[T any](what string, isAnswer func(T) bool, send func(context.Contex
 	return result, err
 }
 
+// classify turns the error of a registry request into a transient error if a retry may succeed, and otherwise
+// into an ErrSetup with advice. what describes the request.
 func classify(what string, err error) error {
 	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return Setupf("%s: %w; check the URL and sr.DialTLSConfig", what, err)

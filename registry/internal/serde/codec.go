@@ -126,6 +126,8 @@ func New[T any](r *Registry, format Format, o Options, storage func() codecs.Inf
 	return &Codec[T]{source: newShared(r, format, o, storage).sourceFor(""), target: target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
 }
 
+// newShared creates the part of a codec that does not depend on its type parameter. An invalid setup is saved
+// in the mistake field, and reported when the codec is used.
 func newShared(r *Registry, format Format, o Options, storage func() codecs.Info) *shared {
 	own, err := format.Own()
 	c := &shared{registry: r, format: format, options: o, storage: storage, own: own}
@@ -157,6 +159,8 @@ func (c *Codec[T]) Decode(data []byte, _ int) (T, error) {
 // Identity implements the method that codecs.Identity looks for. It covers all that decides which schema ID the codec writes.
 func (c *Codec[T]) Identity() string { return c.identity(c.target) }
 
+// identity returns a text that covers everything that decides which schema ID the codec writes for t. Jobs
+// store the text, so it must not change between releases.
 func (c *shared) identity(t target) string {
 	if c.mistake != nil {
 		return c.ID()
@@ -285,6 +289,9 @@ func (c *source) open(data []byte) (Reader, []byte, error) {
 	return v.reader, payload, err
 }
 
+// findReader fetches the schema with an ID, and creates its reader. If the codec cannot read the schema, the
+// reason is in the verdict, which is cached because a schema never changes. A failed lookup is returned as the
+// error, so that it is tried again.
 func (c *source) findReader(id int) (v verdict, _ error) {
 	if c.registry.isOffline {
 		if id != 0 {

@@ -35,8 +35,10 @@ func subjectOfTopic(topic string, isKey bool) string {
 // subjectChoice has the subjects that can decide on the context of a topic's IDs. Either may be empty.
 type subjectChoice struct{ option, ofTopic string }
 
-// subjectToRead prefers the option. But one codec can serve a source and an output in another context, so an option with the
-// subject of another topic does not apply to a topic that has its own.
+// subjectToRead returns the subject under which a source looks up schema IDs. It prefers the option
+// registry.Subject to the topic's own subject. However, one codec can serve both a source and an output in
+// another schema context. If the option names another topic's subject, the source therefore uses its own
+// subject, provided that it exists.
 func (r *Registry) subjectToRead(choice subjectChoice) (string, error) {
 	name := strings.TrimPrefix(choice.option, contextOf(choice.option))
 	isOfATopic := strings.HasSuffix(name, "-value") || strings.HasSuffix(name, "-key")

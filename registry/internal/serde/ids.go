@@ -30,6 +30,8 @@ func (r *Registry) schemaByID(subject string, id int, use sr.SchemaRuleMode) (ru
 	return schema, schema.checkRules(id, use)
 }
 
+// lookUpID fetches the schema with an ID. It briefly remembers IDs that the registry lacks, and limits the
+// rate of requests after many failures, because each record without a frame can seem to have another ID.
 func (r *Registry) lookUpID(key schemaID) (ruledSchema, error) {
 	if !r.unknown.admit(key, r.highestID) {
 		return ruledSchema{}, unknownIDError(key.id)
@@ -49,7 +51,8 @@ func unknownIDError(id int) error {
 		"or the producer writes no schema ID or puts it in a header, which is not supported", errdefs.ErrUnknownSchema, id)
 }
 
-// findID names the subject, so that the registry searches the contexts that have it, as it does for Confluent's deserializers.
+// findID fetches the schema with an ID. Where possible, the request names the subject, so that the registry
+// searches the schema contexts that have the subject, as it does for Confluent's deserializers.
 func (r *Registry) findID(key schemaID) (ruledSchema, error) {
 	if contextOf(key.subject) != "" {
 		return r.fetchID(key.subject, key.id)

@@ -45,6 +45,8 @@ func (s *stored[T]) CodecMistake() error            { return s.codec.mistake }
 func (s *stored[T]) ForStorage() codecs.Info        { return s.codec.storage() }
 func (s *stored[T]) Encode(value T) ([]byte, error) { return s.Marshal(value) }
 
+// Decode reads a stored value. If the codec checks states, Decode refuses a value that would lose data when it
+// is written back, unless the codec's version has been raised since the value was stored.
 func (s *stored[T]) Decode(data []byte, version int) (value T, err error) {
 	if s.checker != nil && !IsFramed(data) {
 		if err := s.checker.CheckState(data, version < s.Version()); err != nil {

@@ -22,7 +22,10 @@ type target struct {
 
 const registerRemedy = "register the schema, pass registry.Register() to the codec, or name another subject with registry.Subject"
 
-// findHeader returns the bytes that come before each value.
+// findHeader chooses the schema to write with, and returns the bytes that precede each value: the schema ID
+// and any index. Without the option registry.Schema, it takes the first version of the subject that fits
+// exactly, or else the first that fits loosely. If none fits, it registers the codec's own schema, provided
+// that registry.Register is set.
 func (c *shared) findHeader(t target) ([]byte, error) {
 	switch {
 	case c.registry.isOffline:
@@ -92,6 +95,8 @@ func (c *shared) fit(schemas []sr.Schema) (index []byte, _ error) {
 	return c.format.Fit(schemas)
 }
 
+// exactHeader is findHeader for a given schema text. It looks the schema up in the subject, and registers it
+// if it is missing and registry.Register is set.
 func (c *shared) exactHeader(subject string, schema sr.Schema) ([]byte, error) {
 	schema.Type = c.own.Type
 	schemas, err := c.registry.withReferences(subject, schema, map[version]bool{})

@@ -46,8 +46,9 @@ func (c *ceiling) isValid() bool { return c != nil && time.Since(c.found).Abs() 
 
 func (c *ceiling) excludes(id int) bool { return c.isKnown && id-c.highestID > idHeadroom }
 
-// admit reports whether to ask for an ID. It returns false only if the registry has just said that it lacks the ID, or has
-// listed only far lower ones. Beyond the limit, it first waits for the next period.
+// admit reports whether to ask the registry for an ID. It returns false if the registry has just said that it
+// lacks the ID. After unknownPerPeriod failed lookups, it also returns false for an ID far above the
+// registry's highest, and sleeps until the next period before it admits any other ID.
 func (u *unknownIDs) admit(key schemaID, highestID func() (int, error)) bool {
 	hasFailed, wait := u.check(key)
 	if hasFailed || wait == 0 {
@@ -87,6 +88,8 @@ func (u *unknownIDs) add(key schemaID) {
 	u.failed[key] = true
 }
 
+// currentCeiling returns the registry's highest schema ID, which is marked as unknown if highestID fails.
+// Finding the ID requires listing all schemas, so the longer that took, the longer the result is cached.
 func (u *unknownIDs) currentCeiling(highestID func() (int, error)) *ceiling {
 	if c := u.ceiling.Load(); c.isValid() {
 		return c

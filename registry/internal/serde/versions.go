@@ -29,6 +29,8 @@ func (r *Registry) schemaByVersion(subject string, number int) (sr.SubjectSchema
 	return r.versions.get(version{subject, number}, r.lookUpVersion)
 }
 
+// lookUpVersion returns a version of a subject, even if it is soft-deleted. It counts the fetches of each
+// subject, because after singleFetches of them, listedVersions gets all versions with one listing instead.
 func (r *Registry) lookUpVersion(v version) (sr.SubjectSchema, error) {
 	if schema, found := r.listedVersions(v.subject)[v.number]; found && isVersion(schema) {
 		return schema, nil

@@ -138,6 +138,7 @@ func Grow(ctx context.Context, cl *kgo.Client, topic string, partitions int32) e
 
 // Written returns those of the given existing topics that have ever had a record.
 func Written(ctx context.Context, cl *kgo.Client, topics ...string) ([]string, error) {
+	// Without any topics, kadm would list all of them.
 	if len(topics) == 0 {
 		return nil, nil
 	}

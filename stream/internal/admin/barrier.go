@@ -28,7 +28,8 @@ func NewBarrierCluster(cl *kgo.Client, partitions map[string]int32, mayGrow, isL
 	return &barrierCluster{client: cl, partitions: maps.Clone(partitions), mayGrow: mayGrow, isLink: isLink, logs: make(map[barrier.Partition]*interleave.Log)}
 }
 
-// Ends counts the partitions while it lists the known ones, so it takes one round trip unless some were added.
+// Ends returns the end offset of every partition of the topics. It checks for added partitions concurrently
+// with listing the known partitions, so it usually takes one round trip.
 func (c *barrierCluster) Ends(ctx context.Context, topics []string) (barrier.Offsets, error) {
 	known := make(map[string]int32)
 	for _, topic := range topics {

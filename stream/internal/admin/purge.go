@@ -74,7 +74,9 @@ func (p *Purger) cutOf(ctx context.Context, cl *kgo.Client, at linkPartition, li
 	return max(bySize, byAge), nil
 }
 
-// cutBySize returns the first offset that a new owner may read back.
+// cutBySize returns the first offset to keep so that a new owner can still read back the most recent processed
+// records. For a link with packs (records that hold several events), it also reads the newly committed
+// records, and keeps track of their size in p.gauges.
 func (p *Purger) cutBySize(ctx context.Context, cl *kgo.Client, at linkPartition, link Link, committed int64) (int64, error) {
 	byOffsets := committed - format.RecallOffsets
 

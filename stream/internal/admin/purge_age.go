@@ -28,7 +28,9 @@ type period struct {
 	cut       int64 // the result of the earlier periods, which stays in case a deletion fails
 }
 
-// cutByAge returns the first offset to keep. The records before the offset from are deleted anyway.
+// cutByAge returns the first offset to keep when a partition is purged by age. Once per AgePeriod, it moves
+// this offset past the last event that was already committed when the period began, and may write a receipt to
+// the link (see leaveSuccessor). It does not search below from, because those records are deleted anyway.
 func (p *Purger) cutByAge(ctx context.Context, cl *kgo.Client, at linkPartition, link Link, from, committed int64) (int64, error) {
 	if p.periods == nil {
 		p.periods = make(map[linkPartition]period)
@@ -81,7 +83,9 @@ func lastEvent(ctx context.Context, cl *kgo.Client, at linkPartition, from, to i
 	return last, newest, err
 }
 
-// leaveSuccessor reports whether a record will remain after the event at an offset. The check of restored state needs that record.
+// leaveSuccessor reports whether a record will remain once the event at offset is deleted. The check of
+// restored state needs that record. In a table's link, leaveSuccessor writes the receipt for this purpose. In
+// any other link, it only looks for a later record.
 func leaveSuccessor(ctx context.Context, cl *kgo.Client, at linkPartition, link Link, offset int64, receipt format.Receipt) (found bool, err error) {
 	if link.Untimed { // a quiet table's sender writes nothing
 		err = cl.ProduceSync(ctx, receipt.Record(at.topic, at.id)).FirstErr()

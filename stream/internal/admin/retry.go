@@ -41,8 +41,9 @@ func IsFinal(err error) bool {
 	return errdefs.IsRejection(err)
 }
 
-// Await calls try until its result is not from [Waitf], or the same one has outlasted its patience. Before each pause it calls
-// report with the text of that error. If ctx ends, it returns its error.
+// Await calls try until it returns anything other than an error from [Waitf], and returns that result. It also
+// gives up once errors with the same text have lasted for the duration that was passed to Waitf. Before each
+// pause, it calls report with the error's text. If ctx ends, Await returns the error of ctx.
 func Await(ctx context.Context, try func() error, report func(reason string)) error {
 	waited := make(map[string]time.Duration) // by reason
 	previous := time.Now()

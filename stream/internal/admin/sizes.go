@@ -12,7 +12,8 @@ import (
 
 const maxMessageBytes = "max.message.bytes"
 
-// MaxMessageBytes returns that setting of the topics. It is missing where the ACLs or the brokers do not show it.
+// MaxMessageBytes returns the max.message.bytes of each topic. It omits a topic if the ACLs or the brokers do
+// not show the setting.
 func MaxMessageBytes(ctx context.Context, cl *kgo.Client, topics ...string) (map[string]int32, error) {
 	sizes := make(map[string]int32)
 	all, err := readSettings(ctx, cl, topics)

@@ -62,8 +62,10 @@ func (t *Tails) ReadableSince(link string) time.Time {
 	return time.Now()
 }
 
-// Check begins a new tail for each link that has outgrown its own or lost a part of it, or of which a receiver has taken
-// a partition over, because reading back can time out. It forgets the links whose lookup fails.
+// Check updates the tail of each link: the most recent records, which a receiver can read back quickly. It
+// begins a new, empty tail if the old tail has grown too long or has lost records. It also does so after a
+// takeover in the receiver's group, because the new owner's attempt to read back can time out. If the lookup
+// of a link fails, Check forgets the link's tail.
 func (t *Tails) Check(ctx context.Context, cl *kgo.Client, byTopic map[string]Link) {
 	var links, groups []string
 	for topic, link := range byTopic {

@@ -48,6 +48,8 @@ func parseJSON(data []byte) (value any, ok bool) {
 	return value, err == nil && json.Valid(data)
 }
 
+// decodeToJSON decodes a stored row and returns it as a generic JSON value, so that the rows of any codec can
+// be compared field by field. ok is false if user code fails or panics.
 func (r *Rows) decodeToJSON(encoded string) (_ any, ok bool) {
 	var data []byte
 	err := usercode.Guard(func() error {
@@ -66,6 +68,9 @@ func (r *Rows) decodeToJSON(encoded string) (_ any, ok bool) {
 // comparison compares two results of parseJSON.
 type comparison struct{ zeroIsNew bool }
 
+// agree reports whether two results of parseJSON are equal in all fields that both have. A value whose JSON
+// type has changed counts as equal, except for a change to or from null. With zeroIsNew, an old value of zero
+// agrees with anything.
 func (c comparison) agree(old, now any) bool {
 	if c.zeroIsNew && isZero(old) {
 		return true

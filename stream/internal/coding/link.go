@@ -56,8 +56,10 @@ func NewLink(codec *Codec) Link {
 	return l
 }
 
-// Encode returns the value of a link's record. original is nil, or the source's bytes from which the link's codec, or
-// one that DecodesLike it, has decoded the value.
+// Encode returns the value of a link's record. original is nil, or the source's bytes from which the link's
+// codec, or one that DecodesLike it, has decoded the value. The result is usually the codec's version followed
+// by the encoded value. A zero byte in front says that the codec returned nil, so that Decode can tell nil
+// from empty.
 func (l Link) Encode(value any, original []byte) (data []byte, err error) {
 	switch {
 	case l.codec == nil:

@@ -122,7 +122,8 @@ func partsOf(t reflect.Type, inputs []*Codec) (parts []Part) {
 	return parts
 }
 
-// compose returns the codec of a type with these parts. It is JSON, but its links encode each part by itself if JSON does not suit them.
+// compose returns the codec of a composite type, such as a Pair, whose fields are described by parts. The
+// codec writes JSON. If JSON does not suit the fields, links encode each field with its own codec instead.
 func compose(t reflect.Type, parts []Part) *Codec {
 	c := &Codec{Info: fixedID("parts"), ValueType: t, Newest: 1, Parts: parts}
 	c.Encode = c.encodeParts

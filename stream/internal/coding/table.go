@@ -125,7 +125,8 @@ func (r *Rows) Same(a, b string) bool {
 	return r.DecodeAlike(a, b)
 }
 
-// DecodeAlike is like Same, but also for the bytes of a topic, which may have fields that the type lacks. Either may be "".
+// DecodeAlike reports whether two encoded rows decode to equal values. Unlike Same, it also works for the
+// bytes of a topic, which may have fields that the type lacks. The empty string is only like itself.
 func (r *Rows) DecodeAlike(a, b string) bool {
 	if a == b || a == "" || b == "" {
 		return a == b
@@ -194,7 +195,8 @@ func binaryIntegerError(t reflect.Type, size int) error {
 	return fmt.Errorf("it is not text, and looks like a key of Java's %s, whose codec is %s", serializer, misread.JavaIntegerCodec(t.Name(), size))
 }
 
-// StoredKey returns package keys as a codec. Its ID has the structure of the type, so a deploy cannot change that.
+// StoredKey returns a codec that encodes values of t as package keys does. The codec's ID includes the
+// structure of the type, so a deploy that changes the structure is refused.
 func StoredKey(t reflect.Type) *Codec {
 	structure, _ := keys.Describe(t) // a step reports a type that cannot be its key
 	return &Codec{
@@ -271,7 +273,8 @@ func parseScalar(data []byte, key reflect.Value) error {
 	return nil
 }
 
-// jsonKey refuses unknown fields, because keys that differ only in those would become one row.
+// jsonKey returns the codec for keys that are written as JSON. It refuses unknown fields, because keys that
+// differ only in those fields would become one row.
 func jsonKey(t reflect.Type) *Codec {
 	plain := Default(t)
 	return &Codec{ValueType: t, Newest: 1, Encode: plain.Encode, Decode: func(data []byte, _ int) (any, error) {

@@ -20,7 +20,8 @@ func (c *Codec) isNil(value any) bool {
 	return value == nil || (c.ValueType.Kind() == reflect.Pointer && reflect.ValueOf(value).IsNil())
 }
 
-// carries reports whether a value is known to survive the codec. It then needs no mark, which releases up to 0.5 could not read.
+// carries reports whether a value is known to be unchanged after encoding and decoding. If so, a link need not
+// replace the value with a mark, such as nilMark, which releases up to 0.5 could not read.
 func (c *Codec) carries(value any) bool {
 	if c.HasSchema() {
 		return false // those releases have no such codec, so a mark is always safe

@@ -58,6 +58,8 @@ func Configure(spec *call.Spec, client func() *kgo.Client) {
 
 func isCopy(r *kgo.Record) bool { return format.LastHeader(r.Headers, format.StreamRedrive) != nil }
 
+// policyOf returns whether a source topic is compacted, and caches the answer for policyMaxAge. If the ACLs or
+// the brokers do not show the setting, the result has isHidden set, and there is no error.
 func policyOf(ctx context.Context, topic string) (policy, error) {
 	p := ownerctx.Handle[policies](ctx)
 	if p == nil { // a test driver compacts nothing
@@ -78,7 +80,9 @@ func policyOf(ctx context.Context, topic string) (policy, error) {
 	return current, nil
 }
 
-// IsRow reports whether a table must take a copy as the row of its key. Its errors are transient.
+// IsRow reports whether a table must take a redriven copy of a record as the row of its key. That is the case
+// in a compacted topic, where the copy replaces the original. If the topic's cleanup policy cannot be read,
+// IsRow checks whether the original is gone. Its errors are transient.
 func IsRow(ctx context.Context, copied *kgo.Record) (bool, error) {
 	source, err := policyOf(ctx, copied.Topic)
 	isRow := source.isCompacted

@@ -22,7 +22,8 @@ type Backfill struct {
 // Last returns the highest of the numbers.
 func (b Backfill) Last() int { return b.LastFor(slices.Collect(maps.Keys(b.Resent)), math.MaxInt) }
 
-// LastFor returns the highest number that concerns the rows in some topics, and is at most limit.
+// LastFor returns the number of the latest deploy, up to limit, that asked the step to recompute its rows or
+// to send them to one of the topics. It returns 0 if there is none.
 func (b Backfill) LastFor(topics []string, limit int) (last int) {
 	deploys := []int{b.Recomputed}
 	for _, topic := range topics {

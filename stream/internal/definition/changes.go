@@ -144,7 +144,8 @@ func (c *comparison) requireSame(what string, old, now any) {
 	}
 }
 
-// step compares two versions of a step. After a change of the kind, it reports no other difference.
+// step compares two versions of a step. After a change of the kind, it reports no other difference. It records
+// refusals in c, and returns the step to store, whose encodings also cover what earlier versions have written.
 func (c *comparison) step(old, now Step) Step {
 	c.requireSame("kind", old.Kind, now.Kind)
 	if old.Kind != now.Kind {
@@ -216,7 +217,9 @@ func (d Description) OutdatedBy(other Description) (outdated []Step) {
 	return outdated
 }
 
-// canRunBeside is the test of OutdatedBy for one step. Events need only be readable, whereas states are also written back.
+// canRunBeside reports whether version s of a step can keep running while another version is deployed. It only
+// has to be able to read the other version's events. States are also written back, so it must preserve all of
+// their fields.
 func (s Step) canRunBeside(other Step) bool {
 	sameLinks := slices.Equal(sorted(s.Links), sorted(other.Links)) && slices.Equal(sorted(s.InputLinks()), sorted(other.InputLinks()))
 	sameOutputs := slices.Equal(sorted(s.Outputs), sorted(other.Outputs))

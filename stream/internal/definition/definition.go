@@ -122,8 +122,10 @@ func (d Definition) OriginOf(s Step, ids map[string]string) (ReaderOrigin, bool)
 	return origin, recorded && exists && id == origin.StateTopicID
 }
 
-// InferOrigin returns the counts for a step that has no record. committed lists the partitions for which its group has
-// offsets, hasSent says whether its links have had records, and partitions has the count of each topic.
+// InferOrigin works out how many source partitions a step may already have read (Inherited), or else starts
+// with (Initial), when the definition does not record this. committed lists the partitions for which the
+// step's group has offsets, hasSent says whether its links have had records, and partitions has the count of
+// each topic.
 func (d Definition) InferOrigin(s Step, committed []int32, hasSent bool, partitions map[string]int32) ReaderOrigin {
 	// Empty links show that a known step has read nothing only if it had the same ones before.
 	old, known := d.Description.Step(s.Name)

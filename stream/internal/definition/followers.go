@@ -10,7 +10,10 @@ import (
 
 // This file extends the backfills of a deploy to the steps before and behind those that have changed.
 
-// completeBackfills runs after all steps have been compared.
+// completeBackfills extends a deploy's backfills to the steps around those that have changed. Upstream, the
+// readers of topics check their rows again. Downstream, each step that may still receive rows in their old
+// form recomputes its results. It also marks the backfills that a new Revision has caused, and must run after
+// all steps have been compared.
 func (c *rowChanges) completeBackfills() {
 	for _, s := range c.now.Steps {
 		c.recheckTopics(s)

@@ -21,7 +21,9 @@ func (d Definition) WasAdded(link string) bool {
 	return found
 }
 
-// inputs compares the inputs of two versions of a step. It updates the encodings in merged.Inputs for the links that return.
+// inputs records a refusal if a step cannot continue with its new inputs. If a link was removed earlier and is
+// now added again, inputs also checks the link's encoding against the stored encoding, and updates it in
+// merged.Inputs.
 func (c *comparison) inputs(stored Definition, old Step, merged *Step) {
 	if old.Kind != merged.Kind {
 		return // that refusal says enough
@@ -97,7 +99,9 @@ func (s Step) isAsOfTable(in Input) bool {
 	return s.Kind == KindAsOf && strings.HasPrefix(in.Topic, s.Group+"."+RightSide)
 }
 
-// addedInputs returns Definition.AddedInputs for the definition that follows d.
+// addedInputs returns the links that this deploy or an earlier one has added to existing steps, each with its
+// latest encoding. A link that was removed again keeps its entry, because it may return with unprocessed
+// events.
 func (d Definition) addedInputs(next Description) (added map[string]*Encoding) {
 	for _, s := range next.Steps {
 		old, known := d.Description.Step(s.Name)

@@ -16,7 +16,9 @@ type Traits struct {
 	Windows func(grace time.Duration) string
 }
 
-// WithStoredLayout returns the description under which d continues from stored. traits is by the steps' names.
+// WithStoredLayout returns a copy of d in which existing steps keep the settings that their stored state
+// depends on: the grace period in Windows, and processing in time order. It fails if a fold's stored timers
+// would fire at wrong times. traits is keyed by step name.
 func (d Description) WithStoredLayout(stored Description, traits map[string]Traits) (Description, error) {
 	d = d.Clone()
 	for i := range d.Steps {

@@ -23,7 +23,8 @@ func (f newField) needsBackfill() bool { return f.exists() && !f.isRollingRename
 // isZero reports whether the field is just missing from the stored values, without a statement of what it should be.
 func (f newField) isZero() bool { return f.exists() && !f.isUpgraded && !f.hasDefault }
 
-// findNewField compares the values that two versions write. Either may be nil.
+// findNewField returns a field that now writes but the values written by old lack. It returns the zero
+// newField if there is none, or if either encoding is nil.
 func findNewField(old, now *Encoding) newField {
 	if old == nil || now == nil || old.Codec != now.Codec {
 		return newField{}
@@ -33,6 +34,7 @@ func findNewField(old, now *Encoding) newField {
 		return findNewFieldInParts(old, now)
 	}
 	if now.evolving != nil && old.Schema != "" && old.Schema != now.Schema {
+		// The schemas are swapped on purpose: a field is new if the old schema would drop it from a new value.
 		lost, _ := now.evolving.Compare(now.Schema, old.Schema) // evolveSchemas reports the errors that matter
 		return newField{name: lost, hasDefault: true}
 	}
@@ -54,7 +56,9 @@ func isUpgraded(old, now *Encoding) bool {
 	return old != nil && now != nil && now.Upgrades && now.Version > old.Version
 }
 
-// findNewFieldInParts returns the field about which the least is stated, so that the upgrade of one part hides nothing in another.
+// findNewFieldInParts is findNewField for a composite value, such as a Pair. It prefers a field that has
+// neither an upgrade nor a default, and then a field that needs a backfill, so that a harmless change in one
+// part cannot hide a problem in another.
 func findNewFieldInParts(old, now *Encoding) (found newField) {
 	for _, name := range slices.Sorted(maps.Keys(now.Parts)) {
 		f := findNewField(old.Parts[name], now.Parts[name])

@@ -61,7 +61,8 @@ func (d Description) PlannedTopics() (planned []PlannedTopic) {
 	return planned
 }
 
-// planTopic leaves out the recommended settings. reader is the zero Step for a topic that no step reads.
+// planTopic returns the partition count, replication and required settings of an internal topic. The caller
+// adds the recommended settings. reader is the step that reads the topic, or the zero Step if there is none.
 func (d Description) planTopic(topic Topic, reader Step) PlannedTopic {
 	t := PlannedTopic{
 		Name:           topic.Name,

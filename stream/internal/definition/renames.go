@@ -63,7 +63,8 @@ func withExpiredHistory(steps []Step) string {
 	return fmt.Sprintf(" (%s would lose the history that the sources no longer have)", titles)
 }
 
-// withLostHistory completes a remedy that gives these steps new names.
+// withLostHistory returns the text to append to advice that renames these steps. The text says which history
+// the steps would lose.
 func (d Description) withLostHistory(renamed []Step) string {
 	// A step gets the earlier events only if all its senders start over too. Senders come first, so one pass finds them all.
 	var startOver, startEmpty []Step

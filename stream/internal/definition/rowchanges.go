@@ -47,7 +47,8 @@ type rowChanges struct {
 	replaced map[string]bool // the links and state topics whose rows all get another form from the backfills
 }
 
-// planRowChanges completes next, whose description is that of now.
+// planRowChanges decides what deploying now means for the rows that the job has stored or written. It adds the
+// required backfills to next, whose description must be now. The result holds the refusals and notices.
 func (d Definition) planRowChanges(now Description, next *Definition) *rowChanges {
 	c := &rowChanges{stored: d, now: now, next: next, deploy: d.LastBackfill + 1}
 	next.keepBackfills(d)
@@ -99,7 +100,8 @@ func (c *rowChanges) resend(sender Step, topic string) bool {
 	return true
 }
 
-// record stores what the next deploy compares with.
+// record saves the row encodings and MapTable counts of a step in the next definition, so that the following
+// deploy can detect changes to them.
 func (c *rowChanges) record(s Step) {
 	for topic, encoding := range s.tables.MappedOutputs {
 		setEntry(&c.next.RowEncodings, topic, encoding)
@@ -155,7 +157,9 @@ func (c *rowChanges) serveNewConsumers(old, s Step) {
 	}
 }
 
-// compareResults deals with another form of what a step computes, and with another Revision.
+// compareResults handles a change to the encoding of a step's results, or to its Revision. It requests
+// backfills that recompute the results and rewrite the output topics. If the step cannot recompute,
+// keepResults decides instead.
 func (c *rowChanges) compareResults(old, s Step) {
 	field := findNewField(old.State, s.State)
 	if field.isRollingRename && len(s.TableOutputs) > 0 && s.tables.CanResend {
@@ -180,7 +184,9 @@ func (c *rowChanges) compareResults(old, s Step) {
 	}
 }
 
-// keepResults is compareResults for a step that cannot compute its results again.
+// keepResults is compareResults for a step that cannot compute its results again. It refuses a new Revision or
+// a new field that would stay zero if the step is a Regroup or JoinTables. Any other new field gets at most a
+// notice.
 func (c *rowChanges) keepResults(old, s Step, field newField) {
 	// A backfill needs a stop, so it is left out where flow.WriteOlder or a schema lets both versions run side by side.
 	if !old.State.preserves(s.State) {
@@ -249,8 +255,10 @@ func (c *rowChanges) recompute(last Step) {
 	}
 }
 
-// resendAround covers the functions that choose and map the rows of a changed operation. The operation gets its input tables again
-// if their steps have them, and its results pass each MapTable again.
+// resendAround requests that rows be resent into and out of a changed operation, whose final step is last,
+// because the functions that select and map those rows may have changed too. The operation receives its input
+// tables again, and its results pass through each MapTable again. If a sender cannot resend its rows,
+// resendAround adds a notice.
 func (c *rowChanges) resendAround(last Step) {
 	c.resendMapped(last)
 
@@ -295,10 +303,14 @@ func (c *rowChanges) resendMapped(sender Step) {
 	}
 }
 
-// compareInput deals with another form of the rows that a step gets and stores.
+// compareInput handles a change to the encoding of the rows that a step receives and stores. If the sender
+// computes those rows and can resend them, a backfill replaces them. Otherwise keepInput decides what a new
+// field means for the stored rows.
 func (c *rowChanges) compareInput(s Step, old, in Input) {
 	sender, _ := c.now.Step(in.From)
 	source := s.tables.Inputs[in.Topic]
+
+	// This input does not bring a table into the operation, but it may connect two steps within it.
 	if source == 0 {
 		c.followPart(sender, s, in.Topic)
 		return
@@ -382,7 +394,10 @@ func (c *rowChanges) changesResults(last Step) bool {
 	return old.Revision != last.Revision || isOtherForm(old.State, last.State)
 }
 
-// loseField deals with a field of a link that no step can supply for the stored rows. isNew is false if an earlier deploy has added it.
+// loseField handles a field that the rows of a link have gained, but that no step can supply for the stored
+// rows. It adds a notice if an upgrade fills in the field, or if a default does and the results are not being
+// changed. A field that is not used yet is also saved in LostFields, so that later deploys check it again,
+// with isNew false. In all other cases, loseField refuses the deploy.
 func (c *rowChanges) loseField(s Step, link string, field newField, isNew bool) {
 	last, _ := c.now.Step(s.Operation())
 	const lost = "the rows that step %q reads have gained %s, but it has stored only the fields that they had; "

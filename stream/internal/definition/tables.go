@@ -66,7 +66,8 @@ func (d Description) earlierReader(reader Step, now Description) (_ Step, found 
 // KeyCodecChange is a step that reads the keys of a table's topic with another codec than before.
 type KeyCodecChange struct{ Step, Topic, From, To string }
 
-// ChangedKeyCodecs returns the changes in now. They are allowed, because the earlier codec may have given the same keys, or none.
+// ChangedKeyCodecs returns the tables whose KeyCodec differs between d and now. The change is allowed, because
+// the earlier codec may have produced the same keys, or none at all.
 func (d Description) ChangedKeyCodecs(now Description) (changes []KeyCodecChange) {
 	for _, s := range now.Steps {
 		old, found := d.earlierReader(s, now)

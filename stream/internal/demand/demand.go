@@ -57,7 +57,9 @@ func NewLink(receiver *Step) Link {
 	return l
 }
 
-// add adds a step and those after it. isShifted says that a step on the way can hold the time back by any amount.
+// add registers s and all steps downstream of it as waiters for the link's time. margin is the delay in
+// milliseconds that the steps on the way add. isShifted says that one of those steps can hold the time back by
+// any amount, so that s may wait for any time, and not only for multiples of its period.
 func (l *Link) add(s *Step, margin int64, isShifted bool) {
 	w := waiter{step: s, period: s.Period, margin: margin}
 	if isShifted {
@@ -79,7 +81,9 @@ func (l *Link) add(s *Step, margin int64, isShifted bool) {
 // Needs returns what a step's partitions have declared. A result that is older than maxAge is due for renewal. It must not block.
 type Needs func(step string, maxAge time.Duration) Need
 
-// IsAwaited implements link.Target.IsAwaited.
+// IsAwaited reports whether an advance of the link's time must be announced immediately, because a downstream
+// step may be waiting for it. A sender that is not idle also announces once per rarePeriod, so that downstream
+// steps can drop old state. It implements link.Target.IsAwaited.
 func (l Link) IsAwaited(a link.Advance, needs Needs) bool {
 	isIdle := a.IdleTimeout >= minIdleTimeout
 	if !isIdle && crosses(a, rarePeriod, 0) {

@@ -20,7 +20,8 @@ type Need struct {
 	Age time.Duration
 }
 
-// sumUp returns the need of a step with the given partitions.
+// sumUp combines the event times that a step's partitions are waiting for into the Need of the whole step. If
+// nothing is known, or if any partition needs every advance of the time, it returns the zero Need.
 func sumUp(partitions []format.TimeNeed) Need {
 	if len(partitions) == 0 {
 		return Need{}
@@ -91,6 +92,7 @@ func (w *Watcher) Run(ctx context.Context, fetch func(context.Context) map[strin
 	}
 }
 
+// store replaces the cached needs of all steps with the result of a read that began at fetched.
 func (w *Watcher) store(declared map[string][]format.TimeNeed, fetched time.Time) {
 	byStep := make(map[string]Need)
 	for step, partitions := range declared {

@@ -68,7 +68,8 @@ type senderCheck struct {
 	isReplaced bool             // the state topic is not the one in the stored definition
 }
 
-// run checks the partitions that isSuspect selects by their number and the metadata of their commit.
+// run fails if a partition's stored state is older than the events that the partition has sent to its links.
+// It checks only the partitions that isSuspect selects by their number and the metadata of their commit.
 func (c senderCheck) run(ctx context.Context, isSuspect func(partition int32, metadata string) bool) error {
 	count := c.partitions[c.step.StateTopic]
 	links := slices.DeleteFunc(slices.Clone(c.step.Links), func(link string) bool { return c.partitions[link] == 0 })
@@ -155,7 +156,9 @@ func (c senderCheck) readSenders(ctx context.Context, commits map[int32]kadm.Off
 	return all, nil
 }
 
-// readLinks reads the links back as far as the suspects need.
+// readLinks returns what the step has sent to its links. It reads each link backward until it can judge the
+// suspects, which are the partitions whose state may be outdated. If a suspect has lost its log, readLinks
+// first waits for open transactions, which can hide committed records.
 func (c senderCheck) readLinks(ctx context.Context, suspects []reconcile.Sender, links []string) (*reconcile.Sent, error) {
 	producers, err := admin.Producers(ctx, c.d.client, c.step.Group, c.partitions[c.step.StateTopic])
 	if err != nil {

@@ -50,7 +50,9 @@ func (d *Deployment) prepareTopics(ctx context.Context, partitions map[string]in
 	return d.createMissing(ctx, missing, partitions)
 }
 
-// checkSettings refuses all existing topics from which Kafka could delete records that the job needs.
+// checkSettings refuses all existing topics from which Kafka could delete records that the job needs. It saves
+// the topics whose settings the ACLs hide in d.unverified. If one of those must be compacted, it checks
+// instead that no records have been deleted from the topic's start.
 func (d *Deployment) checkSettings(ctx context.Context, partitions map[string]int32) error {
 	planned := make(map[string]definition.PlannedTopic)
 	for _, t := range d.description.PlannedTopics() {

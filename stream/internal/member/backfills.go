@@ -21,7 +21,8 @@ func (m *Member) backfillOf(step string) definition.Backfill {
 	return m.deployment.Prepared().Backfills[step]
 }
 
-// configureBackfill completes call.BackfillSettings.
+// configureBackfill gives a step's flow the callbacks with which it looks up its requested backfills, and
+// waits for the backfills of upstream steps.
 func (m *Member) configureBackfill(spec *call.Spec, s definition.Step) {
 	spec.BackfillPlan = func() call.BackfillPlan {
 		b := m.backfillOf(s.Name)

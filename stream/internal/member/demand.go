@@ -61,7 +61,8 @@ func (m *Member) configureDemand(spec *call.Spec, layout definition.Step) {
 	spec.QuietAfter = own.QuietAfter(idleTimeouts)
 }
 
-// fetchNeeds is the argument of demand.Watcher.Run.
+// fetchNeeds reads from the commit metadata which event times each partition is waiting for, and returns them
+// by step name. It is the argument of demand.Watcher.Run.
 func (m *Member) fetchNeeds(ctx context.Context) map[string][]format.TimeNeed {
 	var steps []*Step
 	var groups []string

@@ -8,7 +8,9 @@ import (
 
 // This file finds the required fields that a document lacks. A history reports a field only if none of many documents has had it.
 
-// addAbsentFields follows addValue for the same value. It reports whether an absent field has an unread member with a similar name.
+// addAbsentFields records in e the required fields of n that a JSON value lacks. Call it after addValue for
+// the same value, because it skips the fields that already have an entry. It reports whether a member that no
+// field reads has a name similar to an absent field.
 func (e evidence) addAbsentFields(n *node, value any) (hasSimilar bool) {
 	visit := func(n *node, value any) {
 		if n != nil && e.addAbsentFields(n, value) {

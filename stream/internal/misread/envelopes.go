@@ -14,7 +14,9 @@ import (
 // payloadNames are the members in which Kafka Connect, Debezium, CloudEvents and EventBridge put their payloads.
 var payloadNames = []string{"payload", "after", "data", "detail"}
 
-// envelope judges whether the struct's fields are inside one of the unread members. If not, the sign has no problem.
+// envelope checks whether the struct's fields stay empty because the document wraps them in an envelope, such
+// as "payload". unread names the JSON members that no field reads, and read has the values of the other
+// members by field label. If there is no envelope, the result has an empty problem.
 func (n *node) envelope(members object, unread []string, read map[string]any) sign {
 	var path []string
 	var most int

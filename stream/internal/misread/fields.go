@@ -133,7 +133,7 @@ func (f *field) misspelling(member string) string {
 	return fmt.Sprintf("%s stays empty, because documents call it %q; give it the tag `json:%q`", f.label, member, tag)
 }
 
-// mismatch judges an object that has only the unread members.
+// mismatch judges a JSON object of which the struct reads no member at all. unread names the object's members.
 func (n *node) mismatch(unread []string) sign {
 	if len(n.fields) == 0 {
 		return sign{suspect, fmt.Sprintf("%s stays empty, because it has no exported fields; export the fields that the documents have: %s", n.name, list(unread))}

@@ -42,7 +42,8 @@ type origin struct {
 	path string // as in "main.Order.Customer.ID"
 }
 
-// GroupSampler adds a sampler.
+// GroupSampler creates and registers a sampler that detects records which are grouped under an empty key
+// because a field is null or missing.
 func (m *Monitor) GroupSampler(grouping Grouping) *GroupSampler {
 	s := &GroupSampler{
 		monitor: m, grouping: grouping, root: nodeOf(grouping.Type),
@@ -73,7 +74,9 @@ func (s *GroupSampler) Wants(key []byte) bool {
 	return s.root.isStruct() && s.allowanceFor(key).Load() > 0
 }
 
-// Examine takes a wanted key, with the value from which the job has computed it.
+// Examine checks whether a part of a sampled key is empty because a field is missing from value, from which
+// the job computed the key. The key function is opaque, so every field of the same kind is a possible origin.
+// A field is ruled out for good once it is empty while the key's part is not, or the other way around.
 func (s *GroupSampler) Examine(key, value []byte) {
 	parts := s.partsOf(key)
 	fields := s.fieldsOf(value)
@@ -110,6 +113,8 @@ func (s *GroupSampler) partsOf(key []byte) []reflect.Value {
 	return keys.Parts(decoded)
 }
 
+// fieldsOf returns the string and integer fields of a value, from which a key may have been computed. It
+// returns nil if the value is not a JSON object, or is certainly misread.
 func (s *GroupSampler) fieldsOf(value []byte) []scalarField {
 	members, isObject := parse(s.grouping.Document(value)).(object)
 	if !isObject {

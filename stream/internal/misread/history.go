@@ -54,7 +54,8 @@ type history struct {
 	hasFitted bool
 }
 
-// add takes the sign of one record.
+// add updates the history with one record's verdict. It counts consecutive suspect records as a run, which a
+// record that fits ends. isMisread draws the conclusion.
 func (h *history) add(s sign, now time.Time) {
 	switch s.verdict {
 	case intended:

@@ -17,7 +17,8 @@ type KeyReader struct {
 	Document func(key []byte) []byte
 }
 
-// addKey adds the evidence of a key that is decoded into n. Its places differ from those of a value, which may have the same type.
+// addKey records in e whether a record's JSON key fits the struct n. The entries get the prefix "key ",
+// because the record's value may have the same type and must be judged separately.
 func (e evidence) addKey(n *node, key []byte) {
 	if !n.isStruct() {
 		return

@@ -56,7 +56,9 @@ func (m *Monitor) MatchKeys(step, leftTopic, rightTopic string) (left, right *Ke
 	return &match.sides[0], &match.sides[1]
 }
 
-// Observe takes a key that is not empty, and the offset of its record. It only reads, except for a sample.
+// Observe samples the keys of one side of a step, to detect that their encoding can never match the keys of
+// the other side. key must not be empty, and offset belongs to its record. For a key that is not sampled,
+// Observe takes no lock and writes nothing.
 func (s *KeySide) Observe(key string, offset int64) {
 	if s.match.isSettled.Load() {
 		return
@@ -89,7 +91,8 @@ func firstByteClass(b byte) uint32 {
 	return 16
 }
 
-// add judges the sides again if a form is new.
+// add records a form of key that was seen on this side, and compares the two sides if the form is new. Once
+// any of their forms can match, the check ends for good. Until then, keys on both sides raise a suspicion.
 func (s *KeySide) add(form keyForm) {
 	match := s.match
 	m := match.monitor

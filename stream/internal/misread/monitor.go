@@ -100,7 +100,7 @@ func (m *Monitor) Conclude() {
 	m.publishAndUnlock(time.Now().Add(patience))
 }
 
-// onTick renews the samplers' allowances and the findings.
+// onTick gives each sampler a new allowance of records to examine, and publishes the current findings.
 func (m *Monitor) onTick() {
 	m.mu.Lock()
 	if m.timer == nil { // Conclude came too late to stop it
@@ -140,6 +140,8 @@ func (m *Monitor) publishAndUnlock(at time.Time) {
 	}
 }
 
+// findingsAt returns, in sorted order, the problems that will count as misreads at the given time if no
+// further record arrives. m.mu must be held.
 func (m *Monitor) findingsAt(at time.Time) (findings []Finding) {
 	for topic, places := range m.topics {
 		for place, h := range places {
@@ -197,7 +199,8 @@ func (s *Sampler) renew() {
 	}
 }
 
-// Sampler adds a sampler.
+// Sampler creates and registers a sampler, which examines some of the records that reader decodes from its
+// topic.
 func (m *Monitor) Sampler(reader Reader) *Sampler {
 	s := &Sampler{monitor: m, reader: reader, root: nodeOf(reader.Type), hadPlaceholder: make(map[string]bool)}
 	for _, key := range reader.Keys {
@@ -229,7 +232,9 @@ func (s *Sampler) isSample(record *kgo.Record) bool {
 	return s.allowance.Load() > 0 || record.Offset%sampleStride == 0
 }
 
-// Examine takes a wanted record with its event time, which is zero if it has none.
+// Examine checks a record that the sampler has asked for, adds the signs of misread fields, keys and times to
+// the topic's history, and charges the work to the sampler's allowance. at is the event time, or zero if there
+// is none.
 func (s *Sampler) Examine(record *kgo.Record, at time.Time) {
 	now := time.Now()
 	isSample := s.isSample(record)
@@ -271,6 +276,7 @@ func (s *Sampler) Examine(record *kgo.Record, at time.Time) {
 		}
 		places[place].add(sign, now)
 
+		// The first suspicion gets extra samples, because a single record that fits can refute it.
 		if sign.verdict == suspect && !s.hasSearched {
 			s.hasSearched = true
 			s.allowance.Add(searchSamples)

@@ -43,7 +43,9 @@ func conversionOf(number json.Number) string {
 	return "time.Unix, time.UnixMilli or time.UnixMicro, or with time.Unix(86400*n, 0) if it counts days"
 }
 
-// causesOf lists the mistakes that a factor corrects. Each must be able to give a time as precise as at.
+// causesOf lists the mix-ups of time units that would make at wrong by the given factor. It omits a unit that
+// is too coarse to have produced at. Without a Source.Time function (hasFunction), the time is the record's
+// timestamp, which is always read as milliseconds.
 func causesOf(factor float64, at time.Time, hasFunction bool) string {
 	var causes []string
 	for _, meant := range timeUnits {
@@ -62,7 +64,9 @@ func causesOf(factor float64, at time.Time, hasFunction bool) string {
 	return strings.Join(causes, ", or ")
 }
 
-// addTime adds the evidence of an event's time. written is the timestamp of its record.
+// addTime records in e whether the event time at seems to have been read in the wrong unit. It suspects this
+// if another unit would give a recent time, or a time close to written, the record's timestamp. hasFunction
+// says that at comes from Source.Time.
 func (e evidence) addTime(at, written, now time.Time, hasFunction bool) {
 	place, remedy := "Record.Timestamp", "have the producer write milliseconds, or set Source.Time"
 	if hasFunction {

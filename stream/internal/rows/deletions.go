@@ -25,7 +25,9 @@ func NewDeletions() *Deletions {
 	return &Deletions{slotSeed: maphash.MakeSeed(), keySeed: maphash.MakeSeed()}
 }
 
-// Observe takes an encoded Message, and fails if its key was deleted in another partition.
+// Observe takes an encoded Message, and fails if its key was deleted in another partition. It remembers
+// deletions in a hash table of fixed size, where they can overwrite each other, so it does not detect every
+// case.
 func (d *Deletions) Observe(key, message []byte) error {
 	// Only the first two fields are needed, so the value is not copied.
 	p := parser{rest: message}

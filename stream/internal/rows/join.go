@@ -130,7 +130,9 @@ func (j *Joined) SetLeft(m Message) (_ Pair, changed bool, err error) {
 	return pair, changed, nil
 }
 
-// SetAnswer is like SetLeft for an answer, which can come before its left row.
+// SetAnswer stores an answer, which carries the right row for one of the left row's subscriptions to a foreign
+// key. The answer can arrive before its left row. SetAnswer returns the rows to join, if they may have
+// changed.
 func (j *Joined) SetAnswer(m Message) (_ Pair, changed bool) {
 	switch i := j.indexOfAnswer(m.ID); {
 	case i < 0: // the answer to its opening
@@ -143,6 +145,8 @@ func (j *Joined) SetAnswer(m Message) (_ Pair, changed bool) {
 		j.Unsettled ^= m.ID
 	}
 
+	// In a backlog, the answers can be arbitrarily far ahead of the left rows, so only the newest closed
+	// answers are kept.
 	for exceedsLimits(j.Answers, Deleted) {
 		oldest := slices.IndexFunc(j.Answers, isClosed)
 		j.Answers = slices.Delete(j.Answers, oldest, oldest+1)
@@ -157,7 +161,9 @@ func (j *Joined) indexOfAnswer(id uint64) int {
 	return slices.IndexFunc(j.Answers, func(answer Message) bool { return answer.ID == id })
 }
 
-// advance returns the newest complete pair, and whether it is that of the given subscription. It forgets what is older.
+// advance returns the newest left row whose answer has arrived, paired with that answer, and reports whether
+// the pair belongs to the subscription id. It drops older left rows. Once the current left row has its answer,
+// it also drops the closed answers, provided that none still awaits its left row.
 func (j *Joined) advance(id uint64) (Pair, bool) {
 	if pair, complete := j.pairOf(j.Left); complete {
 		j.Earlier = nil

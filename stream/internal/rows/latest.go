@@ -23,7 +23,9 @@ func SequenceOf(step string, key []byte) []byte {
 	return hash.Sum(nil)
 }
 
-// Next returns the version after an event, and whether that event replaces the one of v.
+// Next returns a key's version after an event with the time at, and whether the event replaces the key's
+// current row. wall is the wall clock. Events that share a nonempty sequence arrive in their true order, so
+// the later arrival wins regardless of its time.
 func (v Version) Next(at int64, sequence string, wall int64) (next Version, replaces bool) {
 	next = Version{Time: max(at, 0), Sequence: sequence}
 	if at > wall+maxLead {

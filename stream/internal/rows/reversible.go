@@ -77,7 +77,9 @@ func (c comparison) near(a, b, tolerance float64) bool {
 	return !differ
 }
 
-// alikeFields leaves unexported fields to a method Equal, because they can hold caches, or several forms of one number.
+// alikeFields compares the exported fields of two structs. It skips unexported fields, because they can hold
+// caches, or several forms of one number. A struct without exported fields is compared by its Equal method,
+// and counts as alike if it has none.
 func (c comparison) alikeFields(a, b reflect.Value, depth int) bool {
 	isOpaque := true
 	for i := range a.NumField() {
@@ -109,7 +111,8 @@ func (c comparison) hasEntriesOf(a, b reflect.Value, depth int) bool {
 	return true
 }
 
-// alikeElements ignores the order, and vacant elements.
+// alikeElements reports whether two slices or arrays have matching elements, in any order. An element needs no
+// match if it is empty or its count is back at zero (see isVacant).
 func (c comparison) alikeElements(a, b reflect.Value, depth int) bool {
 	var unmatched []reflect.Value
 	for i := range b.Len() {

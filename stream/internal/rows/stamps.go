@@ -44,8 +44,9 @@ func (g *Group) CountOutdated(d Delta) Delta {
 	return d
 }
 
-// Hold ends a series of deltas, before which Group.Sum was the given one. It returns the row that the table has, and whether that
-// must stay.
+// Hold decides whether the table keeps its earlier row after a series of deltas, and saves that row in g if
+// so. The row stays while a backfill still has outdated rows to add again, so that no reader sees a partial
+// sum. sumBefore is Group.Sum before the deltas, and shown is the row that the table currently has.
 func (g *Group) Hold(sumBefore string) (shown string, stays bool) {
 	shown = sumBefore
 	if g.IsHeld {

@@ -34,7 +34,9 @@ func NewSchemaIDs(inputs []string) *SchemaIDs {
 	return &SchemaIDs{inputs: inputs, first: make([]atomic.Pointer[[]byte], len(inputs))}
 }
 
-// Observe takes a record, and the context of its call.
+// Observe logs a warning, once, if the schema ID in the record's key differs from the ID in the first key of
+// any input. If an input's first key has no ID, its later keys are skipped, because some binary keys only look
+// as if they had an ID. ctx is the context of the record's call.
 func (d *SchemaIDs) Observe(ctx context.Context, record *kgo.Record) {
 	input := slices.Index(d.inputs, record.Topic)
 	if input < 0 || len(record.Key) == 0 {

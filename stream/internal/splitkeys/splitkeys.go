@@ -39,7 +39,9 @@ const ByRecordKey = "a key has events in two partitions, so ByRecordKey splits i
 // New returns a detector for one step.
 func New(warning string) *Detector { return &Detector{warning: warning, seed: maphash.MakeSeed()} }
 
-// Observe takes a record that no filter has dropped, and the context of its call.
+// Observe logs a warning, once, if the record's key has also been seen in another partition. Each slot
+// remembers only the key with the lowest hash, so that all partitions sample the same keys. Pass a record that
+// no filter has dropped, and the context of its call.
 func (d *Detector) Observe(ctx context.Context, record *kgo.Record) {
 	hash := maphash.Bytes(d.seed, record.Key)
 	slot := &d.slots[hash%uint64(len(d.slots))]

@@ -108,6 +108,8 @@ func container(t *schema.Type, element *node) *node {
 	return &node{schema: t, layout: &schema.Type{Kind: t.Kind, Element: element.layout}, parts: []*node{element}}
 }
 
+// bindRecord matches the fields of a struct with the fields of a record, and reports a field that only one of
+// them has. It registers the node before it binds the fields, because a record can contain itself.
 func (b *binder) bindRecord(goType reflect.Type, record *schema.Type, path string) *node {
 	if n, isBound := b.bound[use{goType, record}]; isBound {
 		return n
@@ -150,7 +152,8 @@ func (b *binder) bindField(goField reflect.StructField, t *schema.Type, path str
 	return b.bind(goField.Type, t, path)
 }
 
-// bindUnion is told whether the Go type has a value that stands for null.
+// bindUnion returns the node for a Go type that holds a union, and reports a type that cannot hold it.
+// holdsNull says whether the Go type has a value that stands for null.
 func (b *binder) bindUnion(goType reflect.Type, union *schema.Type, path string, holdsNull bool) *node {
 	if isUnionStruct(indirect(goType), union) {
 		return b.bindUnionStruct(indirect(goType), union, path)

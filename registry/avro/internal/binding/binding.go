@@ -104,6 +104,8 @@ func newLayoutCodec(root *node) (*codec, error) {
 	return &codec{avro: parsed, root: root, branches: newBranchCheck(root.layout, parsed)}, nil
 }
 
+// append appends the encoding of *pointer to prefix. If c.root is set, the Avro library encodes with an
+// internal variant of the schema (see layout.go), so the bytes are converted to the real schema afterward.
 func (c *codec) append(prefix []byte, pointer any) ([]byte, error) {
 	if c.root == nil {
 		return c.avro.AppendEncode(prefix, pointer)
@@ -117,6 +119,9 @@ func (c *codec) append(prefix []byte, pointer any) ([]byte, error) {
 	return append(prefix, data...), err
 }
 
+// decode decodes all of data into a new value of goType. If c.root is set, it first converts data to the
+// internal variant of the schema (see layout.go). It returns a *serde.LostBranches if encoding the value again
+// would change the branch of a union.
 func (c *codec) decode(data []byte, goType reflect.Type) (_ any, err error) {
 	if c.root != nil {
 		data, err = wire.Conversion(c.root.toLayout).Apply(data)

@@ -27,7 +27,8 @@ type branchCheck struct {
 	hasRivals bool     // see limitAttempts
 }
 
-// newBranchCheck returns nil if no union of a schema has several branches besides null.
+// newBranchCheck returns a check that the values of t keep their union branches when they are decoded and
+// encoded again. It returns nil if no union has several branches besides null.
 func newBranchCheck(t *schema.Type, codec *avro.Schema) *branchCheck {
 	var kinds []string
 	for _, part := range t.All() {
@@ -47,7 +48,8 @@ func newBranchCheck(t *schema.Type, codec *avro.Schema) *branchCheck {
 	return &branchCheck{schema: t, codec: codec, kinds: kinds, hasRivals: t.Contains(hasRivals)}
 }
 
-// check takes a value, and a pointer to the result of decoding it.
+// check encodes a decoded value again, and returns a *serde.LostBranches if a union ends up in another branch
+// than in data, or if encoding would take too long. decoded points to the result of decoding data.
 func (c *branchCheck) check(data []byte, decoded reflect.Value) error {
 	lost := &serde.LostBranches{Value: decoded.Elem().Interface()}
 	if c.hasRivals {

@@ -55,7 +55,8 @@ func (n *node) toLayout(out []byte, in *wire.Input) []byte {
 	return n.convertParts(out, in, (*node).toLayout)
 }
 
-// toVariant takes the marked variant of a branch that has one.
+// toVariant converts a union's value from the schema to the layout, the internal schema that the Avro library
+// decodes. If the branch has a variant that is marked with the record's name, toVariant chooses that variant.
 func (n *node) toVariant(out []byte, in *wire.Input) []byte {
 	branch, ok := in.Index(len(n.parts))
 	if !ok {
@@ -72,6 +73,8 @@ func (n *node) toVariant(out []byte, in *wire.Input) []byte {
 	return n.parts[branch].toLayout(out, in)
 }
 
+// toUnionStruct converts a union's value into a record with a nullable field for each branch, of which only
+// the value's branch is set. The Avro library can decode that record into the union's Go struct.
 func (n *node) toUnionStruct(out []byte, in *wire.Input) []byte {
 	branch, ok := in.Index(len(n.parts))
 	if !ok {
@@ -108,6 +111,8 @@ func (n *node) fromLayout(out []byte, in *wire.Input) []byte {
 	return n.convertParts(out, in, (*node).fromLayout)
 }
 
+// fromVariant reverses toVariant: it restores the branch's index in the real schema, and drops the mark that
+// names the record. It fails if the mark does not fit any record of the union.
 func (n *node) fromVariant(out []byte, in *wire.Input) []byte {
 	i, ok := in.Index(len(n.variants))
 	if !ok {
@@ -126,6 +131,8 @@ func (n *node) fromVariant(out []byte, in *wire.Input) []byte {
 	return n.parts[v.branch].fromLayout(wire.AppendIndex(out, v.branch), in)
 }
 
+// fromUnionStruct reverses toUnionStruct. Exactly one field of the struct must be set, except that a struct
+// with no field set stands for null if the union allows null.
 func (n *node) fromUnionStruct(out []byte, in *wire.Input) []byte {
 	null := n.schema.NullBranch()
 	if null >= 0 && !readIsSet(in) {

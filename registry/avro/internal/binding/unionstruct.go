@@ -89,6 +89,8 @@ const unionStructName = "#union"
 
 func isUnionStructLayout(t *schema.Type) bool { return strings.HasPrefix(t.Name, unionStructName) }
 
+// bindUnionStruct binds a union to a struct that has one field for each branch other than null. The Avro
+// library has no such structs, so the node's layout presents the union to it as a record of nullable fields.
 func (b *binder) bindUnionStruct(goType reflect.Type, union *schema.Type, path string) *node {
 	b.hasUnionStruct = true
 	record := &schema.Type{Kind: schema.Record, Name: b.newName(unionStructName)}

@@ -32,7 +32,10 @@ func (b *binder) bindUntyped(t *schema.Type) *node {
 	return &node{schema: t, layout: t}
 }
 
-// bindUntypedRecord keeps the record's name, because a program may choose its branch with a map from that name to its value.
+// bindUntypedRecord returns the node for a record that is decoded into a map. The node also has a marked
+// variant, whose extra first field holds the record's name and so tells similar records in a union apart. The
+// unmarked layout keeps the record's name, because a program may choose its branch with a map from that name
+// to its value.
 func (b *binder) bindUntypedRecord(record *schema.Type) *node {
 	if n, isBound := b.bound[use{nil, record}]; isBound {
 		return n
@@ -56,6 +59,9 @@ func (b *binder) bindUntypedRecord(record *schema.Type) *node {
 	return n
 }
 
+// addMarkedVariants adds a branch to the union's layout for each record, in which the record carries its name
+// under markKey. This keeps records with the same fields apart. The new branches come first, because encoding
+// takes the first branch that accepts a map. They are followed by a branch that catches a wrong name.
 func (b *binder) addMarkedVariants(union *node) *node {
 	alternatives := union.schema.Alternatives()
 	hasKind := func(kind schema.Kind) bool {

@@ -17,6 +17,8 @@ const (
 	maxDecimalSize = 32 << 10
 )
 
+// planDecimal returns the conversion between two decimal types. If the reader cannot hold every value of the
+// writer, it notes the types as incompatible, but still converts the values that fit.
 func (p *planner) planDecimal(w, r *schema.Type, path string) wire.Conversion {
 	if w.Scale > maxScale || w.Scale < -maxScale {
 		return p.refuse(fmt.Errorf("%s is written as a decimal whose scale is invalid or beyond %d", path, maxScale))

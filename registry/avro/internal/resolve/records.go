@@ -23,6 +23,9 @@ type recordConversion struct {
 	defaults [][]byte          // for each of the reader's fields that is absent
 }
 
+// planRecord returns the conversion from the writer's record w to the reader's record r. It matches fields by
+// name or alias, skips the fields that only w has, and fills in defaults for the fields that only r has. It
+// also notes lost fields and likely renames.
 func (p *planner) planRecord(w, r *schema.Type, path string) wire.Conversion {
 	c := &recordConversion{sources: slices.Repeat([]int{absent}, len(r.Fields)), defaults: make([][]byte, len(r.Fields))}
 	targets := indexFields(r)
@@ -124,6 +127,7 @@ func (c *recordConversion) convertAndRearrange(out []byte, in *wire.Input) []byt
 	return append(out[:start], out[second:]...)
 }
 
+// encodeDefault returns the Avro encoding of a field's default, and fails if the field has none.
 func encodeDefault(field schema.Field, path string) ([]byte, error) {
 	if field.Default == nil {
 		return nil, fmt.Errorf(`field %s.%s was not written (add a "default" to it)`, path, field.Name)
@@ -134,6 +138,8 @@ func encodeDefault(field schema.Field, path string) ([]byte, error) {
 		return wire.AppendIndex(nil, null), nil
 	}
 
+	// The Avro library fills in the default of a missing field, and a record with one field is encoded just
+	// like that field.
 	holder := &schema.Type{Kind: schema.Record, Name: "#default", Fields: []schema.Field{field}}
 	parsed, err := avro.Parse(holder.TextWithDefaults(), avro.WithLaxNames(nil))
 	if err != nil {
@@ -142,7 +148,9 @@ func encodeDefault(field schema.Field, path string) ([]byte, error) {
 	return parsed.Encode(map[string]any{})
 }
 
-// noteRenames looks at the writer's fields that a record does not read, and at its own that the writer lacks.
+// noteRenames sets p.Renamed if the reader's record r both ignores a field of the writer (unread) and has a
+// field that the writer lacks (added). If their names are nearly equal, it also sets p.Misspelled. Fields that
+// r declares as dropped do not count.
 func (p *planner) noteRenames(r *schema.Type, unread, added []string, path string) {
 	if len(added) == 0 {
 		return

@@ -72,7 +72,8 @@ func (c Columns) remedy(declared *schema.Type) string {
 	return fmt.Sprintf("declare the column as %.1000s, and give its field the type %s", declared.Text(), c.GoType(declared))
 }
 
-// declaration returns the type that reads a column by its meaning.
+// declaration returns the type that error messages recommend for a column written as t. The type preserves
+// what the values mean, such as a time or a decimal. With hasTimesAsText, dates and timestamps become strings.
 func declaration(t *schema.Type, hasTimesAsText bool) *schema.Type {
 	isTime := isInstant(t) || isTimestampText(t)
 

@@ -34,6 +34,8 @@ type Resolution struct {
 // New compares two schemas, in time proportional to their size. The defaults of the reader must be valid.
 func New(writer, reader *schema.Type) *Resolution { return new(planner).resolve(writer, reader) }
 
+// resolve plans how to read the writer's values with the reader's schema. If both encode values alike, the
+// conversion is skipped. Values are then only checked, and only if decoding them could use excessive memory.
 func (p *planner) resolve(writer, reader *schema.Type) *Resolution {
 	p.planned = map[pair]*wire.Conversion{}
 	convert := p.plan(writer, reader, cmp.Or(schema.ShortName(writer.Name), "the value"))

@@ -9,7 +9,9 @@ import (
 	"github.com/kafkafence/persistence/registry/avro/internal/wire"
 )
 
-// planScalar requires types for which canRead holds.
+// planScalar returns the conversion between two scalar types, for which canRead must hold. It rescales
+// decimals, converts time units and promotes numbers. A change of unit is converted, but also noted as
+// incompatible, so that a program cannot make that change to its own schema.
 func (p *planner) planScalar(w, r *schema.Type, path string) wire.Conversion {
 	from, to, err := units(w, r, path)
 	switch {

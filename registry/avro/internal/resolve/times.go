@@ -63,6 +63,9 @@ func instantText(t *schema.Type, n int64) string {
 	return time.Unix(n/perSecond, n%perSecond*unit).UTC().Format(time.RFC3339Nano)
 }
 
+// planTextToTimestamp returns a conversion from RFC 3339 text to a timestamp in the unit of r. It notes the
+// types as incompatible, because some texts cannot be converted, and notes a loss if the unit is coarser than
+// microseconds.
 func (p *planner) planTextToTimestamp(_, r *schema.Type, path string) wire.Conversion {
 	p.noteIncompatible(fmt.Errorf("%s is written as string, whose values do not all fit %s", path, meaning(r)))
 	unit := unitOf(r)
@@ -98,7 +101,8 @@ func (p *planner) checkInstant(w, r *schema.Type, path string, convert wire.Conv
 	})
 }
 
-// checkDuration refuses an interval of more than 292 years.
+// checkDuration wraps convert so that it refuses an interval of more than 292 years, the limit of a
+// time.Duration. from and to are the sizes of the writer's and the reader's unit.
 func (p *planner) checkDuration(r *schema.Type, from, to int64, path string, convert wire.Conversion) wire.Conversion {
 	unit := unitOf(r) * from / to // of the number that is written
 	usual := p.columns.GoType(declaration(p.column, false))

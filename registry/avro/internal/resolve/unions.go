@@ -10,6 +10,8 @@ import (
 
 // This file converts unions and enums, whose values begin with an index.
 
+// planUnion returns the conversion from the writer's union w to r, which need not be a union. Each branch is
+// planned separately, so a branch that r cannot read fails only the values that use it.
 func (p *planner) planUnion(w, r *schema.Type, path string) wire.Conversion {
 	options := make([]wire.Conversion, len(w.Branches))
 	if r.Kind != schema.Union {
@@ -79,6 +81,8 @@ func choose(options []wire.Conversion) wire.Conversion {
 	}
 }
 
+// planEnum returns a conversion that maps the writer's symbols to the reader's by name. An unknown symbol
+// becomes the reader's default. Without a default, only the values with that symbol fail.
 func (p *planner) planEnum(w, r *schema.Type, path string) wire.Conversion {
 	indexes := map[string]int{}
 	for i, symbol := range r.Symbols {

@@ -14,6 +14,8 @@ func Difference(own, other *Type) error {
 // matcher has the codec's records that have been compared. A name has one definition, so each needs only one comparison.
 type matcher map[*Type]bool
 
+// difference returns an error for the first place where two types differ, or nil. m holds the types that have
+// been visited, because a type can contain itself.
 func (m matcher) difference(own, other *Type, path string) error {
 	if own.Describe() != other.Describe() {
 		return fmt.Errorf("at %s it has %.200s, but the codec's schema has %.200s", path, other.Describe(), own.Describe())

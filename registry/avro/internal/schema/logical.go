@@ -7,6 +7,8 @@ import (
 
 // This file finds the logical types. Like Avro, it ignores one that is unknown or does not suit its kind.
 
+// setMeaning reads the logical type and the Kafka Connect attributes of t from its JSON object. It ignores a
+// logical type that is unknown or does not suit the kind of t.
 func (t *Type) setMeaning(o object) {
 	t.ConnectName, _ = o["connect.name"].(string)
 	if t.IsDecimal() {

@@ -100,6 +100,8 @@ func (p *parser) parseUnion(branches []any, namespace string, target **Type) err
 	return nil
 }
 
+// parseObject is parse for a type that is declared as a JSON object. A "type" that Avro does not define is a
+// reference to a named type.
 func (p *parser) parseObject(o object, namespace string, target **Type) error {
 	name, isName := o["type"].(string)
 	if !isName { // some generators wrap a type in a second object
@@ -147,7 +149,8 @@ func kindOf(name string) Kind {
 // maxNameSize limits a namespace too, which each of its types repeats.
 const maxNameSize = 1024
 
-// define completes a named type.
+// define reads the name, symbols and fields of a named type, and registers the name. If the name is already
+// defined, *target gets the first definition, and Parse later checks that both are equal.
 func (p *parser) define(t *Type, o object, enclosing string, target **Type) error {
 	t.Name = fullName(o, enclosing)
 	t.Aliases = stringsOf(o["aliases"])

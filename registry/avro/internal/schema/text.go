@@ -64,6 +64,8 @@ func (w textWriter) node(t *Type, namespace string) any {
 	return o
 }
 
+// addMeaning adds the logical type and the Kafka Connect attributes of t to its JSON object. It reverses
+// setMeaning.
 func addMeaning(o object, t *Type) {
 	if t.ConnectName != "" {
 		o["connect.name"] = t.ConnectName
