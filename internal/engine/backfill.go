@@ -32,7 +32,9 @@ type backfill struct {
 	topics               []string // the consumers that get each row
 }
 
-// resumeBackfill continues where the last commit stands.
+// resumeBackfill compares the deploys that have asked for a backfill with the progress in the last commit. If
+// work remains, it sets d.backfill and tells the calls that a backfill is running; the loop visits the keys
+// later. Otherwise it marks those deploys as done in the commit metadata.
 func (d *driver) resumeBackfill() {
 	spec := &d.f.spec
 	if spec.BackfillPlan == nil {
@@ -95,7 +97,9 @@ func (d *driver) firstPageDue(ctx context.Context) <-chan time.Time {
 	return due
 }
 
-// nextPageDue is firstPageDue after a tick that began at the given time. If events are waiting, they get as much time as it took.
+// nextPageDue returns a channel that delivers when the next page of keys may be visited, or nil if no backfill
+// is running. began is the start of the previous tick. A tick pauses all events, so waiting events first get as
+// much time as that tick took, up to maxPageTime.
 func (d *driver) nextPageDue(began time.Time) <-chan time.Time {
 	if !d.isBackfilling() {
 		return nil
@@ -109,7 +113,9 @@ func (d *driver) nextPageDue(began time.Time) <-chan time.Time {
 	return time.After(min(time.Since(began), maxPageTime))
 }
 
-// backfillPage is the tick that visits the next keys.
+// backfillPage is the tick that visits the next page of stored keys, and commits their outputs together with
+// the backfill's progress. If no key is left, it marks the backfill as complete. It first commits all earlier
+// changes, so that a resent row never follows a newer version of that row.
 func (d *driver) backfillPage(ctx context.Context) error {
 	defer d.waits.Begin(stall.WaitBackfill)()
 	if err := d.commitBeforeTick(ctx, false); err != nil {
@@ -193,7 +199,8 @@ func (d *driver) visitPage(t *tickCall, keys []keystate.PageKey) (visited int, _
 	return visited, nil
 }
 
-// backfillKey visits one key, and returns the size of the outputs.
+// backfillKey recomputes a key's row if the deploy requires that, and resends the row to the topics that need
+// it. It returns the size of the outputs of both steps.
 func (d *driver) backfillKey(t *tickCall, k *call.Key) (bytes int, err error) {
 	spec := &d.f.spec
 	if !k.Exists() { // it was deleted, which all consumers have been told
@@ -235,7 +242,8 @@ type BackfillStatus struct {
 	TotalKeys  int64
 }
 
-// Backfill returns nil unless a partition has a running backfill. It does not block.
+// Backfill sums up the running backfills of this member's partitions, or returns nil if there are none. It does
+// not block.
 func (f *Flow) Backfill() *BackfillStatus {
 	var status BackfillStatus
 	for _, d := range f.serving.all() {

@@ -30,7 +30,8 @@ func (d *driver) pollLimit() *stall.Wait {
 	return d.storage.pollLimit()
 }
 
-// inFlightLimit returns the limit that the unfinished events have reached, or nil.
+// inFlightLimit returns the limit that the queued and running events have reached, or nil. It also reports the
+// memory of those events to the member's budget, which all partitions share.
 func (d *driver) inFlightLimit() *stall.Wait {
 	events, bytes := d.core.Status().Unfinished()
 	memberFull := d.load.Full(bytes + events*limits.EventOverhead)

@@ -103,8 +103,9 @@ func (d *driver) advanceBounded(state *loopState) (finished bool) {
 	return true
 }
 
-// drainInputs returns the end offset of each input whose committed offset has reached it, and format.Unknown for the others.
-// If one of those has no more events to fetch, it makes all changes due.
+// drainInputs returns the end offset of each input whose committed offset has reached that end, and
+// format.Unknown for each unfinished input. If an unfinished input has no more events to fetch, drainInputs
+// makes all changes due, so that the input's offset can reach the end.
 func (d *driver) drainInputs() (ends []int64) {
 	ends = make([]int64, len(d.store.Inputs.All))
 	for i := range ends {

@@ -15,7 +15,9 @@ import (
 
 // This file combines the updates of a table's row within a transaction; see call.FoldPromises.IsRowUpdate.
 
-// applyCombined commits a batch without its needless updates. A persistence.RefusedError has the indexes of the given outputs.
+// applyCombined commits a batch without the intermediate updates of each table row; see combineUpdates. If the
+// shortened batch is refused, it sends the full batch, so the indexes in a persistence.RefusedError always
+// refer to b.Outputs.
 func (c *commit) applyCombined(ctx context.Context, b persistence.Batch) error {
 	isUpdate := c.d.f.spec.IsRowUpdate
 	if isUpdate == nil || slices.ContainsFunc(b.Outputs, format.IsRewrite) { // a rewrite must not take the place of a change

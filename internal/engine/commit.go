@@ -41,7 +41,9 @@ func (c *commit) chooseOffsets() {
 	}
 }
 
-// prepareCommit is newCommit with the driver's own records: announcements, and optionally the cleanup of dropped collections.
+// prepareCommit returns the commit for a collected transaction, and adds the watermark records that are due. If
+// cleansUp is set, it also adds tombstones for some entries of dropped collections, which may read the local
+// store.
 func (d *driver) prepareCommit(t *core.Transaction, cleansUp bool) (*commit, error) {
 	c := d.newCommit(t)
 	if cleansUp && d.cleaner.Len() > 0 {
@@ -118,7 +120,9 @@ func (c *commit) encode(ctx context.Context) error {
 	return err
 }
 
-// send makes one attempt to commit.
+// send makes one attempt to commit the transaction's records and offsets, together with the ledger if the
+// ledger has changed. The size and duration of a successful attempt adjust the size limit of later
+// transactions. If the transaction has no records, send only advances the offsets.
 func (c *commit) send(ctx context.Context) error {
 	if err := c.confirmSenders(ctx); err != nil {
 		return err
@@ -145,7 +149,12 @@ func (c *commit) send(ctx context.Context) error {
 	return nil
 }
 
-// finish tells the parts that the transaction has committed, and reports its dead letters.
+// finish does the bookkeeping after a successful commit. The core frees the committed changes and answers
+// waiting queries, the dispatcher forgets the committed events, and the dropped collections are queued for
+// deletion. finish then reports the dead letters and releases the transaction's memory for reuse.
+//
+// It returns an error if the rejected writes exceed persistence.DeadLetterLimit. The dead letters are reported
+// even then, because they have committed.
 func (c *commit) finish() error {
 	d := c.d
 	d.runner.Do(func() { d.core.Committed(c.Transaction, c.offsets.Done) })

@@ -192,7 +192,8 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 // wake makes the loop plan again. It does not block.
 func (d *driver) wake() { wait.Notify(d.progress) }
 
-// receive dispatches the events of a poll.
+// receive dispatches the events of a poll. If the poll says that the partition is being released, receive
+// begins the handover instead, and returns nil so that the loop can commit the remaining changes.
 func (d *driver) receive(state *loopState, got owned.PollResult) error {
 	if owned.IsReleased(got.Err) {
 		d.release(state, got.Err)
@@ -239,7 +240,9 @@ func (a *action) reviewWithin(delay time.Duration) {
 	a.reviewAfter = min(cmp.Or(a.reviewAfter, delay), delay)
 }
 
-// plan asks the core what to do. Once a released partition is fully committed, it returns the reason for the release.
+// plan decides whether the loop starts a tick, commits or waits, and whether polling must pause. It has already
+// paused the calls for a tick that it returns, or collected the changes for a commit, so carryOut must follow.
+// Once a released partition is fully committed, plan returns the reason for the release as its error.
 func (d *driver) plan(state *loopState) (next action, err error) {
 	d.runner.Lock()
 	defer d.runner.Unlock()
@@ -286,7 +289,8 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	return next, err
 }
 
-// carryOut starts a tick or a commit.
+// carryOut starts the tick or commit that plan has chosen, if any, on another goroutine. The result arrives on
+// state.busy. A transaction without records runs on the caller's goroutine instead.
 func (d *driver) carryOut(ctx context.Context, state *loopState, next action) error {
 	d.logLostOrder(next.lostOrder)
 	start := func(do func() error, callback blame) {

@@ -33,8 +33,9 @@ func (c *commit) reviseAnnouncements() {
 	}
 }
 
-// confirmSenders makes sure that a time is announced with all partitions that existed when its events were written. Otherwise the
-// receivers would not wait for an added one.
+// confirmSenders checks the input's partition count before a transaction announces a time to its links, and
+// rebuilds the watermark records if the count has changed. An announcement must count every partition that
+// existed when its events were written. Otherwise the receivers would not wait for a newly added partition.
 func (c *commit) confirmSenders(ctx context.Context) error {
 	hasAnnouncements := c.senders > 0 && len(c.Outputs) > 0
 	mayAnnounceInEvents := c.senders == 1 && !c.Empty()
@@ -84,7 +85,9 @@ func (c *commit) apply(ctx context.Context, b persistence.Batch) error {
 	})
 }
 
-// applyUnbundled passes a batch to apply with a record for each event of its bundles. If one is refused, the error names its bundle.
+// applyUnbundled expands each bundle (an output that holds several events) into one record per event, and
+// passes the batch to apply. It translates the indexes in a persistence.RefusedError back to b.Outputs, so a
+// refused event is reported as its bundle.
 func applyUnbundled(b persistence.Batch, apply func(persistence.Batch) error) error {
 	var origins []int
 	b.Outputs, origins = pack.Unbundle(b.Outputs)
@@ -100,7 +103,9 @@ func applyUnbundled(b persistence.Batch, apply func(persistence.Batch) error) er
 	return err
 }
 
-// applyPacked commits a batch with packs, if the links carry them. A persistence.RefusedError has the indexes of the given outputs.
+// applyPacked commits a batch. If the links carry packs (records that hold many events), it packs the outputs
+// first, and if a pack is refused, it tries again with one record per event. The indexes in a
+// persistence.RefusedError refer to b.Outputs.
 func (d *driver) applyPacked(ctx context.Context, b persistence.Batch) error {
 	if d.packer == nil {
 		return applyUnbundled(b, func(b persistence.Batch) error { return d.p.Apply(ctx, b) })

@@ -40,7 +40,12 @@ const (
 	maxReturningBytes = 1 << 20
 )
 
-// findMissingRows blocks while it reads the table's topic from the first record whose row may be missing.
+// findMissingRows runs at a takeover, and finds out which of the table rows that earlier owners could not
+// decode are readable now. After a change of the rows' type, it also finds the rows that are no longer
+// readable. It leaves both kinds in d.returning for returnRows, and commits any corrections to the stored list
+// of missing rows.
+//
+// It blocks while it reads the table's topic from the first record whose row may be missing.
 func (d *driver) findMissingRows(ctx context.Context) error {
 	if d.f.spec.RowReader == nil {
 		return nil
@@ -92,7 +97,9 @@ func (d *driver) findMissingRows(ctx context.Context) error {
 	return nil
 }
 
-// takeMissingRowEntries returns the records that bring the stored list up to date. They must commit in the next transaction.
+// takeMissingRowEntries returns the records that bring the stored list of undecodable rows up to date: an empty
+// entry for each newly missing row, and a tombstone for each row that has left the list. Each change is
+// returned only once, so the records must commit in the next transaction.
 func (d *driver) takeMissingRowEntries() (records []persistence.Snapshot) {
 	if d.env.MissingRows == nil {
 		return nil
@@ -155,7 +162,9 @@ func (d *driver) planReturn(state *loopState) {
 	state.tickDue = state.tickDue || state.returnsRows
 }
 
-// returnRows is the tick that applies the next records again.
+// returnRows is the tick that restores or removes the next rows that findMissingRows has listed. It reads their
+// records from the table's topic again, and commits the effects in one transaction. After the last row, it
+// calls finishReturn.
 func (d *driver) returnRows(ctx context.Context) error {
 	defer d.waits.Begin(stall.WaitMissingRows)()
 
@@ -193,7 +202,11 @@ func (d *driver) returnRows(ctx context.Context) error {
 	return nil
 }
 
-// returnRow applies the record of a row. That is nil if compaction has removed it, because the row has a newer one.
+// returnRow restores a missing row from its record, or removes the row if the record can no longer be decoded
+// (row.IsBroken). A record that the poll will redeliver is left to the fold.
+//
+// record is nil if compaction has removed it. The row then has a newer record, so it only leaves the list of
+// missing rows.
 func (d *driver) returnRow(t *tickCall, row missing.Row, record *kgo.Record) error {
 	if record == nil {
 		if !row.IsBroken {
@@ -221,7 +234,9 @@ func (d *driver) returnRow(t *tickCall, row missing.Row, record *kgo.Record) err
 	})
 }
 
-// readReturning returns the records for the next transaction by their offsets, and the number of rows that it covers.
+// readReturning reads the records of the first count rows in d.returning, as many as fit into one transaction,
+// and returns the records by offset. A row whose record compaction has removed is counted, but is not in the
+// map.
 func (d *driver) readReturning(ctx context.Context) (records map[int64]*kgo.Record, count int, err error) {
 	rows := d.returning.rows
 	records = make(map[int64]*kgo.Record)
@@ -243,7 +258,9 @@ func (d *driver) readReturning(ctx context.Context) (records map[int64]*kgo.Reco
 	return records, count, err
 }
 
-// finishReturn stores which rows remain missing, once the others have committed. That lets lookups continue.
+// finishReturn logs how many undecodable rows were restored and how many remain missing, and publishes the
+// missing rows in the commit metadata, which lets waiting lookups continue. The restored rows must have
+// committed.
 func (d *driver) finishReturn() {
 	if returned := d.returning.returned; returned > 0 {
 		d.p.Logger().Info("rows that could not be decoded have returned", "rows", returned)

@@ -70,7 +70,8 @@ func (d *driver) publishWaits(next action) {
 	}
 }
 
-// reportWaits lets the module's stall detection read the partition's waits.
+// reportWaits registers the callback through which the module's stall detection learns what the partition is
+// waiting for, and whether the partition has made progress since the previous check.
 func (d *driver) reportWaits() {
 	var eventsBefore, timersBefore int64
 	d.p.ReportWaits(func() stall.Flow {

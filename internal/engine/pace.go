@@ -17,7 +17,10 @@ func (d *driver) isCommitAwaited(state *loopState) bool {
 	return d.core.Status().NeedsCommit() || state.tickDue || d.pollLimit() != nil || d.pollWaitsForCommit()
 }
 
-// untilCommit returns how long a transaction that is not awaited must wait, if the result is positive. The caller holds the lock.
+// untilCommit returns how long to delay a transaction for which isCommitAwaited is false. Zero or less means no
+// delay. The transaction first waits until ledgerBudget allows another write of the ledger. untilCommit then
+// joins the member's next round of commits (see persistence.TransactionInterval), and returns the time until
+// that round. The caller holds the lock.
 func (d *driver) untilCommit(state *loopState, now time.Time) time.Duration {
 	status := d.core.Status()
 	switch {
@@ -48,7 +51,10 @@ func (d *driver) ledgerCredit(now time.Time) int {
 	return 0
 }
 
-// pace leaves watermark records to the next round, if a transaction has nothing else. It ends the round of one that is not empty.
+// pace applies the member's rounds of commits (see persistence.TransactionInterval) to a prepared transaction.
+// If the transaction may wait and has only watermark records, pace removes those records until the round
+// begins. A transaction that does write uses up the partition's round, so the next transaction must join a new
+// round.
 func (d *driver) pace(state *loopState, c *commit, mayWait bool) {
 	if mayWait && c.HasOnlyAnnouncements() {
 		now := time.Now()

@@ -9,7 +9,8 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 )
 
-// All implements flow.Flow.All.
+// All yields the committed states of this member's partitions, one partition after another, and stops at the
+// first error. It implements flow.Flow.All.
 func (f *Flow) All(ctx context.Context) iter.Seq2[Answer, error] {
 	return func(yield func(Answer, error) bool) {
 		for _, d := range f.serving.all() {
@@ -28,7 +29,9 @@ func (f *Flow) All(ctx context.Context) iter.Seq2[Answer, error] {
 	}
 }
 
-// After implements flow.Flow.After.
+// After yields the committed states of the first n keys above key, in key order, and returns the sorted
+// partitions that it searches. It yields more than n states only if several partitions have the last key. It
+// implements flow.Flow.After.
 func (f *Flow) After(ctx context.Context, key string, n int) (states iter.Seq2[Answer, error], partitions []int32) {
 	serving := f.serving.all()
 	for _, d := range serving {
@@ -117,7 +120,9 @@ func getAll(ctx context.Context, keys int, submit func(i int) pendingQuery) iter
 	}
 }
 
-// fillPage adds the first keys of the partitions to a page.
+// fillPage adds the lowest keys above page.After to the page, from all given partitions. A partition in memory
+// adds its keys directly. A partition with a local store returns a cursor instead, and the cursors are merged
+// at the end.
 func fillPage(ctx context.Context, page *keystate.PageBuilder, drivers []*driver) error {
 	var cursors []*keycache.KeyCursor
 	for i, d := range drivers {

@@ -85,7 +85,10 @@ type memoryStorage struct {
 	indexing    sync.Mutex         // held while the key index is built or read; acquired before the runner's lock
 }
 
-// open reads the snapshots. It fails if the codec cannot read the version of a key's latest one.
+// open recovers the partition's keys from the snapshot topic into memory, and reports whether the partition has
+// used collections. It also recovers the ledger, the list of missing rows and the stored grace period, and
+// queues the entries of dropped collections for deletion. It fails if the codec cannot read the version of a
+// key's latest snapshot.
 func (m *memoryStorage) open(ctx context.Context) (hasCollections bool, err error) {
 	spec := &m.d.f.spec
 	r := keystate.NewRestorer(m.d.store)
@@ -199,6 +202,8 @@ func (m *memoryStorage) keyBatches(context.Context) iter.Seq2[[]string, error] {
 	}
 }
 
+// addToPage adds the partition's lowest keys above page.After to the page, marked with the index i. All keys
+// are in memory, so it returns no cursor.
 func (m *memoryStorage) addToPage(_ context.Context, page *keystate.PageBuilder, i, _ int) (*keycache.KeyCursor, error) {
 	m.indexing.Lock()
 	defer m.indexing.Unlock()

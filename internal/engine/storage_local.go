@@ -34,7 +34,8 @@ type localStorage struct {
 	keys  *keycache.Cache
 }
 
-// open checks the local copy as a recovery checks the snapshots, and creates an empty cache.
+// open opens the partition's copy in the local store, and fails if the flow's codecs cannot read the copy. It
+// loads the ledger, gives the calls and the cleaner access to the store, and creates an empty cache of keys.
 func (l *localStorage) open(ctx context.Context) (hasCollections bool, err error) {
 	d := l.d
 	l.lease, err = d.p.OpenCopy(ctx)
@@ -139,6 +140,8 @@ func (l *localStorage) checkStoredEntries(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
+// missingRows reads the stored list of table rows that could not be decoded, and returns the input offsets of
+// their records in ascending order.
 func (l *localStorage) missingRows() (offsets []int64, _ error) {
 	from := []byte(format.MissingRowPrefix)
 	end := format.PrefixEnd(from)

@@ -88,7 +88,9 @@ const (
 	alsoWithoutState
 )
 
-// visit visits a key in the cache, or else in its row. A row stays in memory only if it is changed.
+// visit runs a tick's visitor on the key of a stored row. It uses the cached state if there is one, because the
+// row may be older. Otherwise it loads the row, which stays in memory only if the visitor changes the key. It
+// fails with ErrTickTooLarge once the tick's changes exceed maxTickBytes.
 func (l *localStorage) visit(t *tickCall, row replica.Row, visitor func(k *call.Key) error, scope visitScope) (err error) {
 	if err := l.lease.Recount(&row); err != nil { // may read the store, so it precedes the lock
 		return t.fail(err)

@@ -20,7 +20,8 @@ import (
 	"github.com/kafkafence/persistence/internal/values/jsoncompat"
 )
 
-// takeOver checks the flow against a partition's inputs, recovers its state, and connects the parts of its driver. No call runs yet.
+// takeOver checks the flow against a partition's inputs, recovers the partition's state, and returns a driver
+// with its core, runner and dispatcher connected. Nothing is polled or folded yet.
 func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err error) {
 	spec := &f.spec
 	if err := spec.CheckInputs(p); err != nil {

@@ -163,7 +163,11 @@ func (d *driver) tickFailure(cause *failure.Cause) *failure.Failure {
 	return &failure.Failure{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: cause.Attempts, Err: cause.Err}
 }
 
-// tickOnce makes one attempt to run and commit a tick. If that fails and is undoable, its changes are rolled back.
+// tickOnce makes one attempt to run a tick and to commit its changes atomically.
+//
+// tickErr is the tick's own failure: an error or panic of run, or a record that cannot be written. The changes
+// are then rolled back if undoable is set. fatalErr is a failure of the store or the commit, which ends the
+// ownership. At most one of the two errors is set.
 func (d *driver) tickOnce(ctx context.Context, undoable bool, run func(*tickCall) error) (tickErr, fatalErr error) {
 	tick := &tickCall{d: d, ctx: ctx, pause: d.core.PauseForTick(), undoable: undoable}
 	d.runner.Do(func() { tick.now = tick.pause.BeginAttempt(tick.undoable) })

@@ -25,7 +25,10 @@ type timeNeed struct {
 	declared format.TimeNeed
 }
 
-// update returns the partition's need in a new state.
+// update records the partition's state, and returns which advances of event time the partition needs to hear
+// of. Upstream steps announce other advances only rarely. A step that needs time only for expiries needs no
+// advance until it has had a timer. A partition that has been quiet for QuietAfter needs none before its next
+// timer. Any other partition needs all advances, which is the zero value.
 func (n *timeNeed) update(declares call.NeedSettings, state waitingState, now time.Time) format.TimeNeed {
 	if state != n.last {
 		n.last = state
@@ -45,7 +48,9 @@ func (n *timeNeed) update(declares call.NeedSettings, state waitingState, now ti
 	return format.TimeNeed{}
 }
 
-// declareTimeNeed commits the partition's need if it has changed. The caller holds the lock.
+// declareTimeNeed tells upstream steps which advances of event time the partition is waiting for, so that they
+// can save announcements. It updates the commit metadata only if that need has changed. The caller holds the
+// lock.
 func (d *driver) declareTimeNeed(need *timeNeed, now time.Time) {
 	spec := &d.f.spec
 	if !d.f.DeclaresTimeNeed() {

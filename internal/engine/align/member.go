@@ -77,7 +77,8 @@ func (p *Partition) Leave() (last bool) {
 	return len(m.partitions) == 0
 }
 
-// Report records, for each input, what it has delivered since the last call and its time after that.
+// Report records, for each input, what it has delivered since the last call and its time after that. It wakes
+// the partitions whose held inputs may be able to continue now.
 func (p *Partition) Report(delivered []Size, times []int64) {
 	m := p.member
 	m.mu.Lock()
@@ -129,7 +130,8 @@ func (p *Partition) Holds(input int, now time.Time) (held bool) {
 	return held
 }
 
-// laggard returns the slowest of the inputs that a rule names. The caller holds the member's lock.
+// laggard returns the times of the slowest input that a rule names: in this partition, or with
+// Rule.AllPartitions, in any partition of the member. The caller holds the member's lock.
 func (p *Partition) laggard(rule int) Laggard {
 	m := p.member
 	r := m.rules[rule]

@@ -106,7 +106,13 @@ func (in *Input) BeginScan(offset int64) *Outage {
 // EndScan takes an outage to which all of its records have been added.
 func (in *Input) EndScan(outage *Outage) { in.outage = outage }
 
-// Next returns the times of the next record, which is read now. None of them is before inputTime.
+// Next returns the arrival times of the next record, which is read now, and advances the input past that
+// record. A record normally arrives when the job first saw it. A record from an outage gets a range from the
+// scanned timestamps instead, and a range no wider than precision counts as a known time.
+//
+// No returned time is before inputTime. The estimate is also never before the previous record's estimate, or
+// before the time that an earlier owner may have given to this record. After maxEventsAtOneTime equal
+// estimates, the time advances by a millisecond, so that a step in time order need not store a whole backlog.
 func (in *Input) Next(r Record, inputTime, now int64) Times {
 	in.moveTo(r.Offset)
 	seen := in.seenAt(now)

@@ -46,7 +46,9 @@ const (
 	maxSkews = 1 << 17
 )
 
-// Add takes the next record of the scan, and reports whether the outage may have further records.
+// Add takes the next record of the scan, and reports whether the outage may have further records. A timestamp
+// that is outside the outage or out of order is counted in o.Wrong. Only timestamps that are inside the outage
+// and not stale bound the arrival of other records.
 func (o *Outage) Add(r Record) (more bool) {
 	if r.Offset >= o.Until {
 		return false
@@ -86,6 +88,9 @@ func (o *Outage) raiseHighest(timestamp int64) {
 	o.highest = max(o.highest, timestamp)
 }
 
+// addFloor updates o.floors, which gives the lowest timestamp from each record on. The log is in arrival order,
+// so r replaces the earlier floors that are above its timestamp. If r is less than floorSpacing above the last
+// remaining floor, it extends that floor, which saves memory.
 func (o *Outage) addFloor(r Record) {
 	timestamp := min(r.Timestamp, o.End)
 	last := len(o.floors) - 1
@@ -101,6 +106,9 @@ func (o *Outage) addFloor(r Record) {
 	o.floors = append(o.floors, floor{lastOffset: r.Offset, time: timestamp})
 }
 
+// measureSkew estimates how fast or slow the producer's clock may be for a record's key. It tracks a key from
+// the first timestamp outside the outage, because the key's other timestamps may be just as wrong. Both
+// estimates are the distance between the key's highest timestamp since then and the end of the outage.
 func (o *Outage) measureSkew(r Record) {
 	length := o.End - o.Start
 	isFarOutside := r.Timestamp < o.Start-length || r.Timestamp > o.End+length
@@ -126,7 +134,11 @@ func (o *Outage) measureSkew(r Record) {
 	o.skews[hash] = s
 }
 
-// timesOf returns what the scan says about a record. Input.Next raises those times to the times of the previous record.
+// timesOf returns the range in which a scanned record arrived, from its timestamp, the clock skew of its key
+// and the lowest timestamp of the later records. An unusable timestamp gives the whole outage and no estimate;
+// Input.Next raises the result to the times of the previous record.
+//
+// Records must be passed in log order, because timesOf discards the floors before r.
 func (o *Outage) timesOf(r Record) Times {
 	for len(o.floors) > 0 && o.floors[0].lastOffset < r.Offset {
 		o.floors = o.floors[1:]

@@ -23,7 +23,8 @@ const ArrivalHeader = "stream.arrival"
 // ArrivalRange is the period in which an event arrived, in Unix milliseconds. It is the zero value if the event's time is known.
 type ArrivalRange struct{ Earliest, Latest int64 }
 
-// ArrivalRangeOf returns the range in a record's header.
+// ArrivalRangeOf returns the range in a record's ArrivalHeader, or the zero value if the header is missing or
+// malformed.
 func ArrivalRangeOf(record *kgo.Record) ArrivalRange {
 	first, second, found := bytes.Cut(format.LastHeader(record.Headers, ArrivalHeader), []byte(","))
 	if !found {
@@ -46,7 +47,9 @@ func (r ArrivalRange) Header() kgo.RecordHeader {
 	return kgo.RecordHeader{Key: ArrivalHeader, Value: fmt.Appendf(nil, "%d,%d", r.Earliest, r.Latest)}
 }
 
-// keepDeadline makes the key's waiting events due just before its next timer, if one of them may have arrived before that timer.
+// keepDeadline keeps an event whose arrival time is only an estimate from missing a deadline. If one of the
+// key's waiting events may have arrived before the key's next timer, keepDeadline makes the waiting events due
+// one millisecond before that timer, so that they are folded first.
 func (c *Call) keepDeadline() error {
 	timers := c.currentTimers()
 	timerIsFirst := timer.DueAt(timers, timer.Waiting) != 0 && timers[0].Name != timer.Waiting
@@ -93,11 +96,16 @@ type latestArrivals struct {
 	highest int64
 }
 
-// raise notes an event's latest arrival, which is 0 without a range. It returns the later of the event's time and the key's latest arrival.
+// raise returns a time by which an event and the earlier events of its key had arrived, so that a new deadline
+// does not start too early. latest is the end of the event's ArrivalRange, or 0 if the arrival time is known
+// exactly. raise remembers the highest value of latest for each key, and returns that value or eventTime,
+// whichever is later.
 func (l *latestArrivals) raise(key string, eventTime, latest int64) int64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
+	// Event time has passed every remembered arrival, so no entry can raise a result from this time on. Dropping
+	// the entries of all keys frees their memory.
 	if eventTime > l.highest {
 		l.byKey = nil
 	}

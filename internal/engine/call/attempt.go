@@ -52,7 +52,9 @@ func (c *Call) runWithPolicy(ctx context.Context, policy *failure.Policy, code f
 	return c.countOutcome()
 }
 
-// runAttempts sets c.Attempts and c.err. It returns a failure for which the event or timer is not at fault.
+// runAttempts runs code with the policy's retries, and leaves the number of attempts in c.Attempts and the last
+// error in c.err. It returns an error only if the event or timer is not at fault, such as for a state that
+// cannot be decoded. That error must end the flow instead of causing a dead letter.
 func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code func(k *Key) error) (fatalErr error) {
 	// A provisional cause comes from a rejection by the brokers. The call gets another chance, because it may have another result now.
 	provisional := c.Cause
@@ -168,7 +170,9 @@ func (c *Call) undoAttempt() {
 	}
 }
 
-// newKey sets c.k to the Key that the next attempt passes to user code.
+// newKey resets the call's per-attempt fields, and sets c.k to the Key that the next attempt passes to user
+// code. The Key has a shallow copy of the state. The previous attempt's Key expires, in case user code has kept
+// it.
 func (c *Call) newKey() {
 	env := c.env
 	c.expireKey()
@@ -201,7 +205,8 @@ func (c *Call) newKey() {
 	c.k = k
 }
 
-// setEvent gives a Key the call's clock, and the facts of Scope.task if there is one.
+// setEvent sets the time that Key.Now returns. If an event is being folded, it also copies the event's input,
+// offset and time to the Key, and restarts the numbering of Key.EventID.
 func (c *Call) setEvent(k *Key, clock int64) {
 	k.now = c.now(clock)
 	t := c.scope.task
@@ -219,7 +224,8 @@ func (c *Call) setEvent(k *Key, clock int64) {
 	}
 }
 
-// now returns the value for Key.now.
+// now converts the call's clock to the time that user code gets from Key.Now, in Unix milliseconds. Without a
+// watermark, a result of 0 stands for the wall clock.
 func (c *Call) now(clock int64) int64 {
 	spec := c.env.Spec
 	switch {
@@ -247,8 +253,10 @@ func (c *Call) expireKey() {
 	}
 }
 
-// countOutcome counts the call, its stages and its parts, and fails if that exceeds persistence.DeadLetterLimit. What the brokers reject
-// is counted at the commit, because its call succeeds first.
+// countOutcome counts the call's success or failure toward persistence.DeadLetterLimit, along with the outcome
+// of each stage (see Key.NextStage) and each part (see Key.Try). If the limit is exceeded, it undoes the
+// attempt and returns an error that ends the flow. A record that the brokers reject is counted at the commit
+// instead, because its call succeeds first.
 func (c *Call) countOutcome() error {
 	if _, rejected := c.err.(failure.UnwritableError); rejected {
 		return nil

@@ -41,7 +41,9 @@ func (s *Spec) linkPlace(t *Task) int64 {
 	return max(t.EventTime-t.Waited, t.OwnTime())
 }
 
-// readOwnTime determines the time of an event that has waited once more, because only its place was stored.
+// readOwnTime returns the original time of an event that has waited in its key's state. Only the time at which
+// to fold the event was stored, which can be later, so the original time is extracted from the record again. If
+// Spec.Timestamp fails, the attempt is aborted.
 func (s *Scope) readOwnTime() int64 {
 	t, spec := s.task, s.env.Spec
 	if t.Rekeyed {
@@ -66,8 +68,9 @@ func (s *Scope) readOwnTime() int64 {
 // maxSearchedEvents limits the waiting events among which isSuperseded looks for a newer one.
 const maxSearchedEvents = 1000
 
-// isSuperseded applies EventSettings.NewestWins to an admitted event that has just arrived. The fold would find it late too,
-// but it must not be stored until then, because release 0.4 would apply it after a takeover.
+// isSuperseded reports whether an event that was admitted behind the grace period is late after all, because
+// its key has a newer version of the row; see EventSettings.NewestWins. The fold would find the event late too,
+// but the event must not be stored until then, because release 0.4 would apply it after a takeover.
 func (c *Call) isSuperseded() (bool, error) {
 	t, versions := c.Task, c.env.Spec.NewestWins
 	if !slices.Contains(versions.Inputs, t.Event.Topic) {

@@ -123,7 +123,8 @@ func (c *Call) Checkpoint() *keystate.Checkpoint {
 	return &before
 }
 
-// Run runs the call, including its retries.
+// Run applies the call's event or timer to its key, including any retries, and leaves the outcome in c.Result
+// for the core to store. It first runs any encoding for which a commit or query needs the previous state.
 func (c *Call) Run(ctx context.Context, host Host) {
 	c.runPendingEncoding()
 
@@ -171,7 +172,9 @@ func (c *Call) runPendingEncoding() {
 	}
 }
 
-// rejectKeyless applies Spec.Poison to an event without a key.
+// rejectKeyless makes an event without a key a standalone dead letter, which commits with the input offset
+// instead of a snapshot. It returns an error that ends the flow if Spec.Poison has no topic, if the event is a
+// table's row, or if persistence.DeadLetterLimit is exceeded.
 func (c *Call) rejectKeyless() error {
 	t := c.Task
 	spec := c.env.Spec
@@ -241,7 +244,8 @@ func (c *Call) fold(ctx context.Context) error {
 	return c.apply()
 }
 
-// foldOnce makes one attempt to fold the event.
+// foldOnce makes one attempt to fold the event, and then runs the work that the fold has deferred to the end of
+// the call. The outputs of that work get the event's trace context too.
 func (c *Call) foldOnce(ctx context.Context, k *Key) error {
 	if err := c.foldEvent(ctx, k); err != nil {
 		return err
@@ -255,7 +259,9 @@ func (c *Call) foldOnce(ctx context.Context, k *Key) error {
 	return err
 }
 
-// foldEvent passes Scope.task to the fold.
+// foldEvent passes the current event to the fold of its topic, and gives the outputs the event's trace context.
+// Two kinds of event bypass the fold: an event that a Rekey forwards, and a late event that the engine reports
+// itself.
 func (c *Call) foldEvent(ctx context.Context, k *Key) error {
 	t := c.scope.task
 	if t.Forwarded != nil {
@@ -301,7 +307,9 @@ func (c *Call) userEvent() *kgo.Record {
 	return CloneRecord(event)
 }
 
-// unpackEvent is userEvent for an event in a pack.
+// unpackEvent returns an event from a pack as a record for user code. The next attempt overwrites that record.
+// With rollback, the bytes that user code may modify are copies, because a retry or a dead letter needs the
+// original.
 func (c *Call) unpackEvent(t *Task) *kgo.Record {
 	event := &c.attempt.unpacked
 	t.Frame.Restore(t.Event, event)

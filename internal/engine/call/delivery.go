@@ -86,7 +86,9 @@ func (k *Key) deliverLate(d Delivery) {
 	k.outputs = append(k.outputs, failure.MissedRecord(k.scope.env.Spec.LateTopic, event, address))
 }
 
-// missed returns the event or result that a delivery was about, with its origin.
+// missed returns the record that a delivery's dead letter or late record is about, and the headers that say
+// which consumers have missed it. The record is the undelivered result if there is one, and otherwise the
+// call's event. A transient error in encoding the result fails the attempt.
 func (k *Key) missed(d Delivery) (*kgo.Record, []kgo.RecordHeader) {
 	m := d.Missed(d.Consumers)
 	if failure.IsTransient(m.EncodeErr) { // a retry can keep the result

@@ -114,7 +114,9 @@ func (k *Key) FinishDeferred() error {
 	return deferred.Finish(k)
 }
 
-// takeGroup folds the events of a task that has members, in one attempt.
+// takeGroup folds several events of one key (c.Task and its Group) in one attempt, without retries. If the
+// attempt fails and can be undone, the outcome is Split: the core repeats each event in a call of its own,
+// where Spec.Poison applies. Without rollback, a failure ends the flow.
 func (c *Call) takeGroup(ctx context.Context) error {
 	if err := c.saveState(); err != nil {
 		return err
@@ -151,7 +153,10 @@ func (c *Call) takeGroup(ctx context.Context) error {
 	return c.apply()
 }
 
-// foldGroup passes the events to the fold until one ends the call. Scope.task is the current one, and Result.Members counts them.
+// foldGroup folds c.Task and then the further events in its Group with the same Key, and finally runs the
+// fold's deferred work once. It stops early after an event that is late, deletes the key or has parts (see
+// Key.Try), or when limits.BurstTime is used up. c.Members counts the folded events after the first; the core
+// queues the remaining events again.
 func (c *Call) foldGroup(ctx context.Context, k *Key) error {
 	began := c.env.Clock.Now()
 	current := &c.attempt.member
@@ -190,7 +195,8 @@ func (c *Call) foldGroup(ctx context.Context, k *Key) error {
 	return nil
 }
 
-// countGroup is countOutcome for the events of a group that has succeeded.
+// countGroup counts each event of a successful group as a success for persistence.DeadLetterLimit. A success
+// matters only during a run of failures, so nothing is counted otherwise.
 func (c *Call) countGroup() {
 	if c.env.Spec.Poison.Topic == "" || !c.env.Failing.HasRuns() {
 		return

@@ -17,7 +17,10 @@ import (
 // one. For the core, the second call is a timer: it has no position, and becomes due again if it is undone.
 // An event skips both if it is already due on arrival; see Spec.LookAhead.
 
-// holdIfEarly stores the event that has just arrived, unless it is to be folded now.
+// holdIfEarly stores a newly arrived event with its key if the event must wait for its turn in time order, and
+// reports whether it did. It first marks an event that is behind the grace period as late if a newer version
+// supersedes it. An event that has already failed as a whole is not stored, so that Spec.Poison applies
+// immediately.
 func (c *Call) holdIfEarly() (held bool, err error) {
 	t := c.Task
 	if t.Behind > 0 {
@@ -39,7 +42,8 @@ func (c *Call) holdIfEarly() (held bool, err error) {
 	return true, c.hold()
 }
 
-// hold stores the event with its key, and runs no user code.
+// hold adds the event to its key's waiting events, and makes timer.Waiting due at the earliest of their times.
+// The fold does not run until that timer fires.
 func (c *Call) hold() error {
 	t := c.Task
 	editor := c.journal.Edit(c.Key, c.Collections, c.env.Stored)
@@ -115,7 +119,9 @@ func (k *Key) WaitedBeforeTakeover() bool {
 	return k.call.Timer == timer.Waiting && k.input != nil && k.offset < k.input.Resume
 }
 
-// taskOf rebuilds the task of an event that has waited.
+// taskOf rebuilds the task of an event that has waited in its key's state, and takes the event's trace context
+// and decoded value out of Env.unstored if they are there. The task has no position, because the input offset
+// does not wait for a stored event.
 func (c *Call) taskOf(event waiting.Event) *Task {
 	r := event.Record
 	source := keystate.InputOffset{Offset: r.Offset, Input: int32(c.env.Inputs.Index(r.Topic))}
@@ -176,6 +182,8 @@ type unstoredParts struct {
 // maxUnstoredParts limits a partition's unstoredParts. Further events lose their Context, and are decoded again.
 const maxUnstoredParts = 1 << 15
 
+// put keeps the trace context and the decoded value of an event that is being stored, until the event is
+// folded. It keeps nothing once maxUnstoredParts is reached.
 func (u *unstoredParts) put(t *Task) {
 	if t.Event.Context == nil && t.Decoded == nil {
 		return // Behind alone needs no entry, because Key.Times can compute it again

@@ -161,6 +161,9 @@ func (k *Key) Unchanged() {
 	}
 }
 
+// Emit adds records to the attempt's outputs, and does nothing once the Key has expired. Outputs can inherit a
+// link's headers from the event. A flow without links removes those headers, because they would make a receiver
+// wait for watermark records.
 func (k *Key) Emit(records ...*kgo.Record) {
 	if k.expired() {
 		return

@@ -12,7 +12,9 @@ import (
 
 // This file gives the records that a call emits to links their time and their order.
 
-// StampOutputs replaces the records for links among outputs[from:] with those to write.
+// StampOutputs gives each record for a link in outputs[from:] its event time and its order among the events of
+// that time, and puts the stamped record in the original's place. describe returns the time and order of the
+// emitting call.
 func StampOutputs(links *link.Outputs, outputs []*kgo.Record, from int, describe func() link.Call) error {
 	var c link.Call
 	for i := from; i < len(outputs); i++ {
@@ -43,7 +45,8 @@ func (k *Key) stampFrom(first int) {
 	}
 }
 
-// linkTimes is the part of linkCall that all kinds of calls share.
+// linkTimes returns the event time and the clock with which the call's outputs are stamped for links. linkCall
+// adds their order.
 func (k *Key) linkTimes() link.Call {
 	c := link.Call{Time: k.EventTime().UnixMilli(), Now: k.now}
 	t := k.scope.task

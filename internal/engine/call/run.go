@@ -59,7 +59,9 @@ func (r *Run) count(result *Result) {
 	}
 }
 
-// PrepareNext reports whether RunNext may follow Call.Run or RunNext. If so, Describe names the next event from now on.
+// PrepareNext reports whether the next queued event may share this call, through RunNext. It may not if the
+// previous event has not joined the run, or if the outputs have reached maxRunBytes. After a result of true,
+// Describe names the next event.
 func (c *Call) PrepareNext() bool {
 	r := c.InRun
 	if r == nil || r.HasOutsider || r.Joined > len(r.following) || r.bytes >= maxRunBytes {
@@ -158,7 +160,8 @@ func (r *Run) encodeFrames(k *Key, records []*kgo.Record) bool {
 	return true
 }
 
-// add takes a record if linkIndex is negative, and otherwise its frame.
+// add keeps one output of the run. If the output is for Spec.Links[linkIndex], its encoded frame is copied into
+// that link's bundle. A negative linkIndex stands for an ordinary topic, for which the record itself is kept.
 func (r *Run) add(record *kgo.Record, linkIndex int, frame pack.Frame) {
 	if linkIndex < 0 {
 		r.outputs = append(r.outputs, record)

@@ -49,7 +49,7 @@ func (s *Scope) Edit(m Map) *entries.Editor {
 
 // MayDeferEncoding reports whether an entry may be left without a valid encoding. With rollback it may not, because the call
 // that makes a value invalid or too large must be the one that fails. A value that is modified in place also needs its bytes
-// unless FoldPromises.FailsWithUpdate holds, because a program can wrap the fold and ignore its error.
+// unless Spec.FailsWithUpdate holds, because a program can wrap the fold and ignore its error.
 func (s *Scope) MayDeferEncoding(valueIsPlain bool) bool {
 	return !s.env.RollbackEnabled && s.journal != nil && (valueIsPlain || s.env.Spec.FailsWithUpdate())
 }

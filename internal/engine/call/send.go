@@ -16,7 +16,9 @@ func (k *Key) Send(topic, key string, value []byte) {
 	k.Emit(&kgo.Record{Topic: topic, Key: []byte(key), Value: append([]byte{}, value...)})
 }
 
-// bundle returns the call's next output as a bundle, or nil if the output must be an ordinary record.
+// bundle encodes the call's next output for a link directly in the format of a pack, with its time and order,
+// and returns a record that wraps those bytes. It returns nil if the output must be emitted as an ordinary
+// record.
 func (k *Key) bundle(topic, key string, value []byte) *kgo.Record {
 	if value == nil || k.needsOutputRecords() {
 		return nil

@@ -57,8 +57,11 @@ func (s *Spec) MarkSorted(t *Task) bool {
 	return len(s.Links) == 0 || (len(s.LinkInputs) == 1 && t.LinkOrder().SortsItsOutputs())
 }
 
-// LookAhead sets the clocks of the events of one poll, and marks the events that are in turn. clock is the
-// TimerClock after the poll, so all events up to it have been dispatched. A sorted backlog is then hardly stored.
+// LookAhead finds the events of one poll that Spec.InOrder can fold immediately, because they are due and no
+// later event of the poll must precede them. It marks those events as inTurn, so a sorted backlog is hardly
+// stored. It also sets the clocks of each task.
+//
+// clock is the TimerClock after the poll, so all events up to that time have been dispatched.
 func (s *Spec) LookAhead(tasks []Task, clock int64) {
 	// A follower sums up the later tasks of the keys that share its slot.
 	type follower struct {

@@ -159,7 +159,8 @@ func (s *TableSettings) IsUntimed(topic string) bool { return slices.Contains(s.
 // HasTimedLinks reports whether a later step waits for the flow's time.
 func (s *Spec) HasTimedLinks() bool { return len(s.Links) > len(s.UntimedLinks) }
 
-// checkTables validates the TableSettings, and applies them to Persist.
+// checkTables validates the TableSettings. With IsAwaited, it replaces Persist by EveryEvent, because a barrier
+// waits for the committed offsets.
 func (s *Spec) checkTables(invalid func(string, ...any)) {
 	if len(s.UntimedInputs) > 0 && !s.Time.HasWatermark() {
 		invalid("UntimedInputs %q: requires WatermarkClock", s.UntimedInputs)
@@ -216,7 +217,8 @@ func ReportedKey(key []byte, event *kgo.Record) []byte {
 	return key
 }
 
-// OriginOf returns the origin of a key's event, or of its timer if t is nil.
+// OriginOf returns the key and offset under which the outcome of an event counts toward
+// persistence.DeadLetterLimit. t is nil for a timer.
 func (s *Spec) OriginOf(key string, t *Task) failing.Origin {
 	at := failing.Origin{Unordered: !s.FoldsInRuns, Key: key, Offset: -1}
 	if t != nil && t.HidesKey {

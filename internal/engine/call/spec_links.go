@@ -55,7 +55,8 @@ func LinkTopics(links []string) (all []OutputTopic) {
 	return all
 }
 
-// linkOutputs returns nil if Spec.Links is empty.
+// linkOutputs returns the settings for stamping the records that calls emit to links, or nil if Spec.Links is
+// empty. A link that a Rekey writes is reserved for the forwarded events.
 func (s *Spec) linkOutputs() *link.Outputs {
 	if len(s.Links) == 0 {
 		return nil

@@ -106,8 +106,9 @@ type Alignment struct {
 	module    *persistence.Placement
 }
 
-// Join aligns a partition until Alignment.Leave is called. It returns nil if there is nothing to align.
-// timeOf returns the time of one of p.Inputs after the dispatched events.
+// Join makes a partition's polls hold back any input that is too far ahead in event time, until Alignment.Leave
+// is called. The partitions of one module are compared through a shared align.Member. Join returns nil if there
+// is nothing to align. timeOf returns the time of one of p.Inputs after the dispatched events.
 func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func(input int) int64) *Alignment {
 	var inputs []string
 	for _, in := range p.Inputs() {

@@ -28,7 +28,9 @@ type packedLink struct {
 	open     []*pack.Builder // by partition; nil where no pack has begun
 }
 
-// NewPacker returns nil if there are no links, or if partitions is nil or does not know one of them.
+// NewPacker returns a Packer for the given links. partitions returns a link's partition count, or 0 if the
+// count is unknown. The result is nil, and events are sent unpacked, if there are no links, partitions is nil,
+// or a count is unknown.
 func NewPacker(links []string, partitions func(link string) int) *Packer {
 	if len(links) == 0 || partitions == nil {
 		return nil

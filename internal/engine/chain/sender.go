@@ -49,8 +49,11 @@ func (s *Sender) StopPacing() {
 	}
 }
 
-// Next returns the watermark records to write after a transaction's other outputs, of which there are the given number.
-// placement may be nil.
+// Next returns the watermark records to write at the end of a transaction, and schedules Due for the next
+// announcement. outputs is the number of the transaction's other outputs. placement may be nil.
+//
+// Announcements are normally at least link.MinInterval apart. That interval is waived after enough outputs (see
+// outputsPerAnnouncement), so that in a backlog the receivers do not get too many events ahead of their time.
 func (s *Sender) Next(progress *Progress, outputs int, placement *persistence.Placement, now time.Time) []*kgo.Record {
 	partitions := PartitionCount(placement)
 	interval := link.MinInterval(partitions)

@@ -19,7 +19,9 @@ import (
 
 // This file checks and prepares the links of a sender that takes a partition over.
 
-// PrepareLinks returns the sender of a flow's partition, or nil if it has no links or rekeyed topics.
+// PrepareLinks returns the Sender that announces a partition's time, or nil if the flow has no links or rekeyed
+// topics. It may block while it reads those topics: a flow checks them for another sender and for events that
+// it would send twice, and a job's newly added partition inherits their time.
 func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sender, error) {
 	targets := spec.LinkTargets(p.Inputs())
 	var err error
@@ -73,7 +75,9 @@ func inheritLinkTime(ctx context.Context, p owned.Partition, spec *call.Spec) er
 	return nil
 }
 
-// CheckTargets applies checkTarget to all targets, and sets their field Starts.
+// CheckTargets fails if a link has another sender, or if the partition would send its events to a target a
+// second time; see checkTarget. It sets Target.Starts for each link to which the partition begins to send
+// without a committed time.
 func CheckTargets(ctx context.Context, p owned.Partition, targets []link.Target) error {
 	for i := range targets {
 		t := &targets[i]

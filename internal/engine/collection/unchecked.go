@@ -65,7 +65,8 @@ func (v *uncheckedValue[V]) restore() error {
 	return v.checkpoint() // so that the next failure does not repeat the same updates
 }
 
-// replay computes the kept value from the last bytes.
+// replay rebuilds v.kept.value as it was at this version. It decodes the entry's last encoding, and repeats the
+// updates made since then, oldest first.
 func (v *uncheckedValue[V]) replay() error {
 	var base entries.Row
 	var updates []func(V) (V, error)
@@ -89,7 +90,9 @@ func (v *uncheckedValue[V]) replay() error {
 	return nil
 }
 
-// checkpoint replaces the version's history by its bytes. The kept value must equal it.
+// checkpoint encodes this version, and drops the chain of updates that replay would otherwise have to repeat.
+// v.kept.value must currently hold this version. If the encoding fails, all further uses of the version fail
+// too.
 func (v *uncheckedValue[V]) checkpoint() error {
 	if v.redo == nil {
 		return nil

@@ -56,7 +56,9 @@ func (k *keptValue[V]) decode(row entries.Row) error {
 	})
 }
 
-// BeginUpdate reads an entry of a map that has the given codec.
+// BeginUpdate returns an entry's value for the caller to modify and Store. It reuses the decoded value of an
+// earlier update if that value was kept, and otherwise decodes the entry with codec. It aborts the call if the
+// entry cannot be read.
 func BeginUpdate[V any](a Access, codec codecs.Codec[V], subkey string) Update[V] {
 	row, decoded, err := a.editor.Borrow(a.definition.name, subkey)
 	a.scope.CheckStored(a.definition, err)
@@ -137,7 +139,9 @@ func (u *Update[V]) StoreAndCompare(subkey string, shared bool, baseline *Baseli
 	return isNew || subkey != before.Subkey || !u.haveSameValue(before, after)
 }
 
-// haveSameValue compares two rows. Unlike JSON, another codec may write a map in any order.
+// haveSameValue reports whether two rows encode the same value. Different bytes usually mean different values.
+// But a codec other than JSON may write a map in any order, so rows of equal length whose type may contain a
+// map are decoded and compared.
 func (u *Update[V]) haveSameValue(a, b entries.Row) bool {
 	d, codec := u.access.definition, u.kept.codec
 	switch {
@@ -154,7 +158,8 @@ func (u *Update[V]) haveSameValue(a, b entries.Row) bool {
 
 func (u *Update[V]) isNew() bool { return u.row.Value == nil }
 
-// keep takes Value as that of a subkey. It returns nil unless the entry may stay decoded.
+// keep records u.Value and its subkey for encoding. It returns the handle through which the next update can
+// reuse the decoded value, or nil if reusing the value could give another result than decoding its bytes.
 func (u *Update[V]) keep(subkey string, shared bool) *entries.Decoded {
 	u.kept.value = u.Value
 	u.kept.subkey = subkey
@@ -172,7 +177,8 @@ func (u *Update[V]) keep(subkey string, shared bool) *entries.Decoded {
 	return &u.kept.decoded
 }
 
-// storeEncoded stores the value's bytes and returns their row. It keeps decoded, which may be nil.
+// storeEncoded encodes the value now, stores the bytes in the collection, and returns their row. If decoded is
+// not nil, the entry also keeps the decoded value for its next update. An encoding error aborts the call.
 func (u *Update[V]) storeEncoded(decoded *entries.Decoded) entries.Row {
 	a := u.access
 	data, tag, err := u.kept.Encode()

@@ -49,8 +49,9 @@ func (b *writeBuffer) updateLimit() {
 	}
 }
 
-// addCall adds the result of a call to its key's pending change, and returns that. last is the position of the partition's
-// last event.
+// addCall adds the result of a call to its key's pending change, which it creates if necessary, and returns the
+// change. last is the position of the partition's last event, by which Core.Flush later tells the age of a new
+// change.
 func (b *writeBuffer) addCall(s *ScheduledCall, last int64) *change {
 	if s.change == nil {
 		s.change = b.newChange(s, last)
@@ -181,7 +182,8 @@ func (b *writeBuffer) dropStale() {
 	}
 }
 
-// addBytes accounts for memory that a change holds until it is committed.
+// addBytes accounts for memory that a change holds until it is committed. Once half of the limit is in use, it
+// makes all changes that hold memory due.
 func (b *writeBuffer) addBytes(ch *change, bytes int) {
 	ch.bufferedBytes += bytes
 	b.bufferedBytes += bytes
@@ -247,7 +249,8 @@ func (b *writeBuffer) markInFlight(ch *change) {
 	}
 }
 
-// onCommitted drops committed changes.
+// onCommitted stops tracking committed changes, and returns their memory to the budget. If the remaining
+// changes still take half of the limit, it makes them due.
 func (b *writeBuffer) onCommitted(writes []pendingWrite) {
 	for _, write := range writes {
 		ch := write.change

@@ -98,7 +98,9 @@ func (c *Core) CollectOffset() (*Transaction, error) {
 	return t, nil
 }
 
-// collectChanges returns a transaction with the deferred writes, the standalone dead letters, and what takeChanges adds.
+// collectChanges builds a transaction with its input offset, and marks the core as committing. The transaction
+// has the deferred writes (of keys that were busy at the last collection), the standalone dead letters that its
+// offset passes, and the pending changes that takeChanges selects by outputs, until and limit.
 func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Transaction, error) {
 	if c.err != nil {
 		return nil, c.err
@@ -166,7 +168,9 @@ func (c *Core) takeChanges(t *Transaction, outputs []*change, until int64, limit
 	b.dropStale()
 }
 
-// takeIfFree adds a pending change to a transaction, unless it has to wait. written has the keys of the deferred writes.
+// takeIfFree adds a pending change to a transaction, unless the change has to wait: because its outputs must
+// stay in time order, because the transaction already writes its key (written has those keys), or because the
+// key is in a call. In the last case, takeDeferredWrite collects the change when the call ends.
 func (c *Core) takeIfFree(t *Transaction, ch *change, written map[*keystate.Entry]bool) {
 	switch {
 	case ch.ordered:
@@ -249,9 +253,13 @@ func (c *Core) addOffset(t *Transaction) {
 	c.addCoverage(t)
 }
 
-// holdForPages keeps the offset where it is while a record's pages are incomplete, because a barrier takes the offset as proof that
-// the outputs are written. The timers show that, also after a takeover. No event begins until a transaction has the last page, or a
-// series of such records could hold the offset for ever.
+// holdForPages keeps the offset where it is while a table's record still has outputs to send. A record with
+// many outputs sends them in portions (pages), from a timer that is due immediately, so the timers show
+// unfinished work, also after a takeover. The offset must wait because a barrier takes it as proof that the
+// outputs are written.
+//
+// holdForPages also sets c.paging, so that no event begins until a transaction has the last page. Otherwise a
+// series of these records could hold the offset for ever.
 func (c *Core) holdForPages(t *Transaction) {
 	mayPage := c.spec.Time.HasOnlyRows() && c.spec.Timer != nil
 	c.paging = mayPage && c.EarliestUncollectedTimer() <= call.NoTime
@@ -341,7 +349,9 @@ func (c *Core) Committed(t *Transaction, done []int64) {
 	}
 }
 
-// endWrite releases the key of a committed write. last is the last position that was offered before it was collected.
+// endWrite does the bookkeeping for one key whose write has committed. It tells the cache and the output order,
+// resumes the events that have waited for the commit, and schedules a deleted key's removal from memory. last
+// is the last position that was offered before the write was collected.
 func (c *Core) endWrite(write *pendingWrite, last int64) {
 	ch := write.change
 	written := write.entries

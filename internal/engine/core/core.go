@@ -250,7 +250,8 @@ func (c *Core) advanceSource(s *ScheduledCall) {
 	}
 }
 
-// storeResult gives a key the timers and collections of its call, and adds the call to its pending change.
+// storeResult gives a key the timers and collections of its call, and adds the call to its pending change. It
+// logs the call if a rollback may need it, and makes the change due if Spec.Persist says so.
 func (c *Core) storeResult(s *ScheduledCall) {
 	e := s.Entry
 	if s.Collections != s.Before.Collections {

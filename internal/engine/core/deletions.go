@@ -18,7 +18,10 @@ type passingDeletions struct {
 	atLimit int                    // the number of calls in byCall that have reached the limit
 }
 
-// countPassingDeletions follows each commit.
+// countPassingDeletions runs after each commit, and charges the newly deleted keys to each running call that
+// holds the offset back. Deleted keys stay in memory until the offset passes them, so obstacleTo applies
+// backpressure once a call has reached the limit. With a ledger, deleted keys need not wait for the offset, and
+// nothing is counted.
 func (c *Core) countPassingDeletions() {
 	d := &c.deletions
 	recent := d.recent

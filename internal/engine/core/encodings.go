@@ -42,6 +42,8 @@ func (es *encodings) forQuery(key string, e *keystate.Entry) *call.Encoding {
 }
 
 // forWrite returns what the codecs must do for a change that is being collected, or nil if it is fully encoded.
+// If that work reads memory which the key's next call may modify, it is also registered in es.pending, so that
+// the call runs the encoding first.
 func (es *encodings) forWrite(ch *change, changedEntries *entries.Write) *call.Encoding {
 	e := ch.entry
 	needsState := e.State != nil && ch.encoded.Data == nil
@@ -77,7 +79,8 @@ func (es *encodings) retain(e *keystate.Entry, encoding *call.Encoding) {
 	es.pending[e] = pendingEncoding{encoding, es.pending[e].readers + 1}
 }
 
-// release reverses retain. It does nothing if a call has taken the encoding.
+// release records that a transaction or query no longer needs a key's encoding. After the last reader, the
+// key's next call need not run the encoding. release does nothing if a call has already taken the encoding.
 func (es *encodings) release(e *keystate.Entry, encoding *call.Encoding) {
 	pending := es.pending[e]
 	if pending.encoding != encoding {

@@ -35,7 +35,10 @@ func (c *Core) noteResult(s *ScheduledCall) {
 	}
 }
 
-// keepOrder puts a key back into the sequence after its call has ended.
+// keepOrder keeps the outputs in event-time order after a call has ended. If another key was rolled back during
+// the call, this key's outputs are rolled back too, because the replay must precede them. keepOrder also tells
+// outputOrder when the key's next call is due, which decides whether other keys wait again for a slow key that
+// they had left behind.
 func (c *Core) keepOrder(s *ScheduledCall) {
 	// next is the stamp of the key's next call. It matters only if it may be before this call, or if the key is left behind.
 	next := lastStamp
@@ -168,7 +171,8 @@ type dueTimers struct {
 	lows  int64 // rises whenever the number of due timers reaches a new low, which Status.Progress reports
 }
 
-// count notes the call of a timer or of a waiting event.
+// count takes the call of a timer or of a waiting event, and raises d.lows if the call was progress for stall
+// detection. A timer that only sets further timers at or before its own due time is not progress.
 func (d *dueTimers) count(s *ScheduledCall) {
 	dueAt := s.Clock // a timer's call runs at its due time
 	d.added += s.TimersSetUntil(dueAt)
@@ -182,7 +186,8 @@ func (d *dueTimers) count(s *ScheduledCall) {
 	}
 }
 
-// noteFiredTimer follows the call of a timer or of a waiting event.
+// noteFiredTimer counts the call of a timer or of a waiting event for stall detection. In a flow with links, it
+// also records the timer's due time in the key's change, and makes that change due.
 func (c *Core) noteFiredTimer(s *ScheduledCall) {
 	c.dueTimers.count(s)
 	if c.spec.Time.HasOnlyRows() { // a page is progress, although it sets its timer again

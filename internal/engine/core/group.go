@@ -15,8 +15,9 @@ import (
 // large groups of a few good keys would keep interrupting a run of failures; see package failing.
 const maxFailedGroups = 5
 
-// endGroup follows the call of a task with a group. It returns the events that the call has not folded to the inbox, and leaves the
-// task with the others.
+// endGroup updates the inbox's counters after a call that had a group of events. If the call ended early,
+// endGroup cuts the unfolded events from its task and queues them again. A group that has failed stays whole,
+// because inbox.split queues all of its events.
 func (in *inbox) endGroup(s *ScheduledCall) {
 	t := &s.event
 	in.members -= len(t.Group)
@@ -61,7 +62,9 @@ func (in *inbox) splitAll() {
 	in.put(singles, in.clock, in.last)
 }
 
-// coverGroups extends a coverage that ends at the first new event, because groups that have run can have members beyond that.
+// coverGroups extends the range of positions that a transaction settles in the ledger. That range normally ends
+// at the first queued event, but a group may already have folded later events of its key. coverGroups moves the
+// end past those events, and excludes the events in between that are still queued.
 func (in *inbox) coverGroups(covered *ledger.Coverage) {
 	if len(in.batches) == 0 || covered.End > in.lastMember {
 		return

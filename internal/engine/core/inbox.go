@@ -97,7 +97,8 @@ func (in *inbox) nextIsDelayed() bool {
 // firstBatch returns the next new events that were offered together. There must be one.
 func (in *inbox) firstBatch() []call.Task { return in.batches[0][in.head:] }
 
-// pop removes the result of peek.
+// pop removes the event that peek returns, either from the new events or from its key's queue of delayed
+// events. The event counts as unfinished until finish is called.
 func (in *inbox) pop() {
 	in.queued--
 	if !in.nextIsDelayed() {

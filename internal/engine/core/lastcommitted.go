@@ -62,7 +62,9 @@ func (qs *Queries) LastCommitted(key string) (result QueryResult, known bool) {
 	return s.result(qs.committedOffset), s.known
 }
 
-// ensureTracking starts to maintain Queries.committed if that is wanted and possible, and reports whether it is maintained.
+// ensureTracking reports whether qs.committed holds the committed states of the busy and changed keys, which
+// lets LastCommitted answer without waiting. Tracking costs copies of states, so ensureTracking starts it only
+// once the program uses LastCommitted.
 func (qs *Queries) ensureTracking() bool {
 	c := qs.core
 	if qs.committed != nil {
@@ -88,7 +90,9 @@ func (qs *Queries) ensureTracking() bool {
 	return true
 }
 
-// currentState copies the state of a free key. e may be nil.
+// currentState captures the state of a key that is not in a call, for a query. If only the codec can copy the
+// state, the result has an encoding to run later, because the core never calls a codec. e is nil for an unknown
+// key.
 func (qs *Queries) currentState(key string, e *keystate.Entry) committedState {
 	if e == nil {
 		return committedState{known: true, source: -1}
@@ -126,7 +130,8 @@ func (qs *Queries) beforeCall(key string, e *keystate.Entry) {
 	qs.committed[key] = s
 }
 
-// afterCall drops the committed state of a key unless it has an uncommitted change.
+// afterCall drops the copy of the committed state that beforeCall has kept, if the key has no uncommitted
+// change. Otherwise it marks the copy as changed, so that the copy stays until the change has committed.
 func (qs *Queries) afterCall(key string, e *keystate.Entry) {
 	s, ok := qs.committed[key]
 	if !ok || s.changed {
@@ -141,7 +146,8 @@ func (qs *Queries) afterCall(key string, e *keystate.Entry) {
 	qs.committed[key] = s
 }
 
-// updateCommitted applies the writes of a committed transaction.
+// updateCommitted refreshes the states that LastCommitted returns, after a transaction has committed. A written
+// key needs a separate copy only if it has changed again or is in a call.
 func (qs *Queries) updateCommitted(writes []pendingWrite) {
 	if !qs.ensureTracking() {
 		return

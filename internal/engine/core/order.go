@@ -35,7 +35,7 @@ type outputOrder struct {
 	running *runningCalls
 
 	changes  []*change // the pending changes whose outputs wait for a cut; see listed
-	stale    bool      // changes has items without change.ordered, which compact removes
+	stale    bool      // changes has items without change.ordered, which dropStale removes
 	furthest stamp     // the last output in changes, or firstStamp
 	latest   stamp     // the last output so far, collected or not
 	lead     lead
@@ -74,7 +74,9 @@ func newOutputOrder(running *runningCalls) outputOrder {
 	}
 }
 
-// emitted records that a call has added outputs to its change.
+// emitted records the place in event time (the stamp) of the outputs that a call has added to its change, and
+// makes the change wait until those outputs can commit in order. If the order is already broken, by a replay or
+// by a slow key that others no longer wait for, emitted sets o.lost for the log.
 func (o *outputOrder) emitted(s *ScheduledCall) {
 	ch := s.change
 	at := s.at
@@ -147,7 +149,8 @@ func (o *outputOrder) listed() []*change {
 	return o.changes
 }
 
-// dropStale removes the changes that were unlisted.
+// dropStale removes from o.changes the changes whose outputs no longer wait for their turn to commit, and
+// recomputes o.furthest from the rest. unlist only marks those changes, so that one pass can remove many.
 func (o *outputOrder) dropStale() {
 	if !o.stale {
 		return
@@ -167,7 +170,9 @@ func (o *outputOrder) awaits(at stamp) bool { return len(o.listed()) > 0 && at.b
 // isCutting reports whether a stop is set.
 func (o *outputOrder) isCutting() bool { return o.stop != lastStamp }
 
-// holdsBack reports whether a call must not begin, because it comes after a waiting cut or is too far ahead.
+// holdsBack reports whether the call with the given stamp must wait for earlier calls. It must if it is at or
+// after o.stop, where calls pause so that the earlier outputs can commit. Without a stop, it waits if too many
+// calls with outputs have overtaken the earliest running call; see lead.
 func (o *outputOrder) holdsBack(at stamp) bool {
 	if o.isCutting() {
 		return !at.before(o.stop)
@@ -221,7 +226,10 @@ func (o *outputOrder) cut(in cutInput) (changes []*change, ok bool) {
 	return o.cutPart(in, ahead)
 }
 
-// cutPart is cut when some outputs cannot commit in order yet. ahead says that one of them is beyond the floor.
+// cutPart chooses the changes to commit when only some outputs can commit in time order. ahead says that an
+// output is later than an unfinished call. If no change can commit yet, cutPart may stop later calls so that
+// the earlier calls catch up, and then returns false. At maxCatchUpBytes, it gives up the order and returns all
+// changes.
 func (o *outputOrder) cutPart(in cutInput, ahead bool) (changes []*change, ok bool) {
 	changes, next := o.lastCut(in.floor)
 	switch {
@@ -254,8 +262,10 @@ func (o *outputOrder) cutAll() []*change {
 // hasListedOutputs reports whether the key of a running call has earlier outputs that wait for a cut.
 func hasListedOutputs(s *ScheduledCall) bool { return s.change != nil && s.change.ordered }
 
-// lastCut sorts the changes, and returns those before the last possible cut. The cut after that is possible once no key with
-// earlier outputs is busy, and the floor has reached next.
+// lastCut sorts the waiting changes by their first output, and returns the longest prefix that can commit in
+// time order: none of its keys is in a call, and none of its outputs is after floor or after an output of the
+// remaining changes. floor is the stamp before which all calls have ended. A longer prefix can commit once its
+// keys are free and the floor has reached next.
 func (o *outputOrder) lastCut(floor stamp) (changes []*change, next stamp) {
 	all := o.listed()
 	slices.SortFunc(all, func(a, b *change) int { return a.firstEmission().compare(b.firstEmission()) })
@@ -298,7 +308,11 @@ func (o *outputOrder) resume(now time.Time) {
 	o.stop = lastStamp
 }
 
-// review returns the running calls that have held others back for maxHold. blocksAll reports whether a call blocks all later ones.
+// review returns the running calls that have held others back for maxHold. blocksAll reports whether a call
+// blocks all later ones.
+//
+// It starts and restarts that deadline itself, so it must be called regularly. It also ends the special
+// treatment of replays and slow keys that have caught up. floor is the stamp before which all calls have ended.
 func (o *outputOrder) review(now time.Time, floor stamp, blocksAll func(*ScheduledCall) bool) (slow []*ScheduledCall) {
 	o.lead.age(now, floor)
 	if len(o.behind) == 0 && !o.isLateReplay(floor) { // the floor leaves out the replay of a key that is left behind

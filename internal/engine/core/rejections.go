@@ -78,8 +78,10 @@ func (r *rejections) takeCause(id callID, due, sourceSum int64) *failure.Cause {
 	return rejected.Cause
 }
 
-// takeTimerCause is takeCause for the call of a timer. With onlyByTime, it would never recognize a timer that each replay sets
-// to another time. It then isolates the key, so that the calls which set the timer commit without it.
+// takeTimerCause returns and forgets the cause with which a replayed timer must fail, or returns nil.
+// onlyByTime says that only the due time identifies the rejected call, so a timer that each replay sets to
+// another time would never be recognized. If the timer has moved, takeTimerCause therefore isolates the key, so
+// that the calls which set the timer commit separately from the timer's own call.
 func (r *rejections) takeTimerCause(s *ScheduledCall, onlyByTime bool) *failure.Cause {
 	id := callID{key: s.Key, timer: s.Timer}
 	_, wasRejected := r.calls[id]

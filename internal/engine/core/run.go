@@ -18,7 +18,10 @@ func (c *Core) mayBeginRun(s *ScheduledCall) bool {
 	return !isReplaying && c.inbox.queued > 1
 }
 
-// applyOutcomes is applyOutcome for the events that have joined a call's run, if any, and then for the one that has not.
+// applyOutcomes stores the result of a call that may have folded several consecutive events; see call.Run. The
+// events that have joined the run are stored together as one call. If a further event was folded but could not
+// join, for example because it failed, its result is stored afterwards as a separate call. An error ends the
+// flow.
 func (c *Core) applyOutcomes(s *ScheduledCall) error {
 	run := s.InRun
 	if run == nil || run.Joined == 0 {

@@ -30,7 +30,8 @@ type schedule struct {
 	delaysTick bool // the call is counted in tickState.slowCalls
 }
 
-// init prepares a blank call for a key. ch is the key's pending change, or nil.
+// init prepares a blank call for a key. ch is the key's pending change, or nil. The call takes over any
+// encoding of the key that a commit or query still needs, and must run it before it touches the state.
 func (s *ScheduledCall) init(c *Core, key string, e *keystate.Entry, ch *change, at stamp) {
 	s.Begin(c.Env, c.Store, key, e)
 	s.at = at
@@ -92,6 +93,7 @@ func (r *runningCalls) markStuck(s *ScheduledCall) {
 	r.stuck++
 }
 
+// remove unregisters a call that has ended, so that its key is no longer busy.
 func (r *runningCalls) remove(s *ScheduledCall) {
 	// The last call fills the gap.
 	last := len(r.all) - 1

@@ -44,7 +44,9 @@ type Pause struct{ c *Core }
 // PauseForTick returns the interface for a tick.
 func (c *Core) PauseForTick() Pause { return Pause{c} }
 
-// Request holds back new calls, and reports whether the tick can begin.
+// Request holds back new calls, and reports whether the tick can begin. The caller repeats it until the result
+// is true. If the running calls miss a deadline, other keys continue until those slow calls have ended, and the
+// next attempt waits twice as long.
 func (p Pause) Request(now time.Time) bool {
 	c := p.c
 	t := &c.tick
@@ -99,7 +101,9 @@ func (p Pause) Yield() {
 // IsActive reports whether a tick is using the keys.
 func (p Pause) IsActive() bool { return p.c.tick.running }
 
-// BeginAttempt returns the event time for the visits: that of the next call, which is behind the clock in a backlog.
+// BeginAttempt prepares one attempt of a tick, and returns the event time that its visits see. That is the time
+// of the next call, which is behind the clock in a backlog. With undoable, each visit is logged so that Undo
+// can roll it back.
 func (p Pause) BeginAttempt(undoable bool) (now int64) {
 	c := p.c
 	c.tick.undoable = undoable

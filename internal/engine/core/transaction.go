@@ -284,7 +284,9 @@ func (t *Transaction) CountWrites() error {
 	return counter.Err
 }
 
-// countChange counts the records of one committed change, in the order of its calls.
+// countChange counts the accepted and rejected records of one committed change toward
+// persistence.DeadLetterLimit. It follows the order of the calls, because the limit applies to runs of
+// failures.
 func (t *Transaction) countChange(counter *failure.WriteCounter, ch *change) {
 	succeeded := ch.callCount
 	countedOutputs := 0

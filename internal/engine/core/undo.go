@@ -194,8 +194,9 @@ func (b *writeBuffer) logIfUndoable(s *ScheduledCall, isFirst, always bool) {
 	b.logCall(ch, s, size)
 }
 
-// logUnbufferedCall logs an event whose result is not buffered, if the key has an undo log. If earlier calls
-// are rolled back, the event must be replayed too, and may then have an effect.
+// logUnbufferedCall adds a skipped event to its key's undo log, if the pending change or the change in flight
+// has one. If earlier calls are rolled back, the event must be replayed too, and may then have an effect. The
+// event has not changed the state, so it is logged with the previous call's snapshot size.
 func (b *writeBuffer) logUnbufferedCall(s *ScheduledCall) {
 	ch := s.change
 	if ch == nil || ch.base == nil {

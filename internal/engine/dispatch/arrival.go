@@ -33,7 +33,9 @@ type arrivalCheck struct {
 	outage *arrival.Outage // nil if there is nothing to scan, or if the scan has failed
 }
 
-// resumeArrivals continues from the previous owner. A key can have events of several inputs, so the highest time of any input counts.
+// resumeArrivals restores each input's arrival clock from the commit metadata, so that a redelivered record
+// does not get an earlier time than the previous owner gave it. A key can have events of several inputs, so the
+// highest time that any input has used applies to all inputs.
 func (d *Dispatcher) resumeArrivals() {
 	metadata := d.Partition.Metadata()
 	_, used := metadata.Grace()
@@ -76,7 +78,9 @@ func (d *Dispatcher) needsScan(record *kgo.Record, now time.Time) bool {
 // AwaitsScan reports whether polling must pause until a result of MaintainWatermark has scanned an outage.
 func (d *Dispatcher) AwaitsScan() bool { return d.arrivals.awaitsScan }
 
-// beginArrivalCheck returns nil without Spec.HasArrivalTime.
+// beginArrivalCheck prepares the work for runArrivalCheck, or returns nil without Spec.HasArrivalTime. If
+// polled records are waiting because they arrived during an outage (while the job could not observe the log),
+// the work includes a scan of that outage's timestamps.
 func (d *Dispatcher) beginArrivalCheck() *arrivalCheck {
 	if !d.Spec.HasArrivalTime {
 		return nil
@@ -91,7 +95,11 @@ func (d *Dispatcher) beginArrivalCheck() *arrivalCheck {
 	return check
 }
 
-// runArrivalCheck blocks, and may run concurrently with the other methods. The next check repeats whatever fails.
+// runArrivalCheck looks up the end of each input's log, and notes the time before and after each request, which
+// bounds when records arrived. It then scans the timestamps of check.outage, if there is one. The results stay
+// in check for finishArrivalCheck, and the next check repeats whatever fails.
+//
+// It blocks, and may run concurrently with the other methods.
 func (d *Dispatcher) runArrivalCheck(ctx context.Context, check *arrivalCheck) {
 	for i, in := range d.Inputs.All {
 		asked := d.steadyWall(d.Machine.Now())
@@ -124,6 +132,9 @@ func (d *Dispatcher) scan(ctx context.Context, topic string, outage *arrival.Out
 	return d.Partition.ReadFrom(ctx, topic, outage.From, func(record *kgo.Record) bool { return outage.Add(arrivalRecord(record)) })
 }
 
+// finishArrivalCheck passes the log ends that runArrivalCheck has found to the inputs' arrival clocks. If the
+// check has scanned an outage, the records that waited for the scan can now be dispatched, and wrong timestamps
+// are reported.
 func (d *Dispatcher) finishArrivalCheck(check *arrivalCheck) {
 	for input, end := range check.ends {
 		d.arrivals.inputs[input].Observe(end)
@@ -141,7 +152,10 @@ func arrivalRecord(record *kgo.Record) arrival.Record {
 	return arrival.Record{Offset: record.Offset, Timestamp: record.Timestamp.UnixMilli(), Key: record.Key}
 }
 
-// arrive replaces the time of an event, for which Spec.Timestamp has read the clock. It moves the input, and returns the input's time.
+// arrive replaces an event's time, for which Spec.Timestamp has only read the clock, by the time at which the
+// record reached its log. It advances the input's time, and returns that time. If the arrival is uncertain and
+// timers are deadlines, the event gets a header with the possible range, and the input advances only to the
+// start of that range.
 func (d *Dispatcher) arrive(t *call.Task, latest time.Time) int64 {
 	input := int(t.Source.Input)
 

@@ -62,7 +62,8 @@ func (b *backlog) noteIdle() {
 	}
 }
 
-// takeProgress tells the stall detector whether offered events have committed since the last call. If none are open, the offsets decide.
+// takeProgress tells the stall detector whether events given to the core have committed since the last call. If
+// none has, and none is waiting for its commit, it tells the detector to judge by the offsets.
 func (b *backlog) takeProgress() stall.Progress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -103,6 +104,8 @@ type readRecords struct {
 // recentOffsets is about how many offsets an estimate is based on.
 const recentOffsets = 256
 
+// add counts a record with the given number of events. It maintains the recent ratio of events to offsets, from
+// which estimateUnread estimates the lag of an input with packs.
 func (r *readRecords) add(offset int64, events int) {
 	if r.next == 0 { // the offsets before the first record were not read
 		r.next = offset

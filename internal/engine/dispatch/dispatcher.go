@@ -66,7 +66,8 @@ type Config struct {
 	StoredGrace func() (StoredGrace, error)                                   // examines the snapshots
 }
 
-// New starts the clock at the committed times, and offers it.
+// New returns a dispatcher that continues from the partition's committed times and ledger. It passes the
+// restored clock to Config.Offer before it returns, so timers can become due without a new record.
 func New(config Config) (*Dispatcher, error) {
 	d := &Dispatcher{Config: config, sequencer: newSequencer(config.Inputs), last: keystate.Position{Offset: -1}}
 	if placement := d.Partition.Placement(); placement != nil {
@@ -215,7 +216,10 @@ func (d *Dispatcher) wallClock() (now, latest time.Time) {
 	return now, latest
 }
 
-// place gives an examined record its position, which holds the stream time before it. The task and d.last hold the time after it.
+// place gives an examined record the next position in the partition's sequence, advances the partition's stream
+// time, and restarts the idle timeout of the record's input. t.Position holds the stream time before the
+// record, for a commit that stops short of it. d.last holds the time after the record, and t.StreamTime the
+// time up to which timers are then due.
 func (d *Dispatcher) place(t *call.Task, now time.Time) {
 	// With a watermark, an offset commits with the time of its own input, which can be ahead of the partition's.
 	before := d.streamTime
@@ -249,7 +253,9 @@ func (d *Dispatcher) timerClock() int64 {
 	return policy.TimerClock(d.streamTime)
 }
 
-// publish offers tasks, if any, and the clock. A watermark is declared before any timer can fire by it.
+// publish passes tasks, if any, to the core, together with the time up to which timers are due. It first stores
+// the watermark in the commit metadata, so that a timer's effects commit with the watermark that fired the
+// timer, and the next owner never goes back.
 func (d *Dispatcher) publish(tasks []call.Task) {
 	if d.clock != nil {
 		d.streamTime = d.offeredWatermark()

@@ -23,7 +23,9 @@ func newEnding(c *Config) ending {
 	return ending{config: c, warned: make([]bool, len(c.Inputs.All))}
 }
 
-// observe notes which inputs have ended, before any timer fires by their times.
+// observe keeps the newest event time before the end of time, and tells the calls once the watermark has
+// reached that end. Outside a bounded run, it warns once of each input that has ended. It must run before any
+// timer fires by the clock's new times.
 func (e *ending) observe(clock *inputTimes) {
 	e.raiseNewest(clock.Highest())
 	for i, in := range clock.inputs {

@@ -79,7 +79,10 @@ func (e *expiry) declare(last keystate.Position) int64 {
 	return e.grace.Expiry.Closed
 }
 
-// checkOverdue advances to an overdue time once the inputs are processed. It returns one for which their ends must be noted, or nil.
+// checkOverdue lets state expire when the watermark lags too far behind; watermark.Expiry.Overdue chooses the
+// time. Advancing is safe only after the records already in the logs are processed, so it takes two steps. One
+// call returns a waitEnd, for which the caller looks up the ends of the logs. A later call advances the expiry
+// once the inputs have reached those ends. The result is nil if there is nothing to look up.
 func (e *expiry) checkOverdue(now time.Time) *waitEnd {
 	if e == nil {
 		return nil

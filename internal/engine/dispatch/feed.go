@@ -109,7 +109,8 @@ func (f *feed) charge() {
 	f.queue.SetLimit(f.room)
 }
 
-// offerIsComplete reports whether the next offer takes no further record.
+// offerIsComplete reports whether the next batch of events for the core is full. If the events of a key share a
+// call, the batch may grow beyond the usual size, as far as memory allows, so that each call gets more events.
 func (d *Dispatcher) offerIsComplete() bool {
 	f := d.feed
 	if len(f.entries) < min(feedEvents, d.Spec.MaxInFlight) {
@@ -123,7 +124,8 @@ func (d *Dispatcher) offerIsComplete() bool {
 	return len(f.entries) >= maxGroupedEvents || len(f.tasks) >= maxGroupedTasks || bytes >= f.room
 }
 
-// CanFeed reports whether Feed has anything to do. Polling must then pause.
+// CanFeed reports whether polled records or queued events are ready for Feed. Polling must then pause. It first
+// brings the queue's clock up to date, and if no work is left, notes that for stall detection.
 func (d *Dispatcher) CanFeed() bool {
 	f := d.feed
 	if f == nil {
@@ -143,7 +145,9 @@ func (d *Dispatcher) advanceQueue(now time.Time) {
 	d.feed.queue.Advance(d.Spec.Time.TimerClock(d.clock.Watermark()), now)
 }
 
-// Feed offers the next events of the records that Dispatch has taken, and the clock. It fails like Dispatch.
+// Feed passes the next batch of events to the core, together with the clock. The events come from records that
+// Dispatch has kept: because they waited for the scan of an outage, or because a poll of packs can have more
+// events than the core should hold. After an error, nothing more may be committed.
 func (d *Dispatcher) Feed() error {
 	if records := d.arrivals.postponed; len(records) > 0 {
 		d.arrivals.postponed = nil
@@ -204,7 +208,9 @@ func (d *Dispatcher) offeredWatermark() int64 {
 	return min(d.clock.Watermark(), d.feed.queue.Earliest())
 }
 
-// read passes the open events of a record to the queue, or to the next offer if they need not wait.
+// read registers a polled record, which may be a pack of many events, with the ledger, and advances its input's
+// time. Each event that no earlier owner has committed goes to the queue if it must wait for its turn in time
+// order, and otherwise into the next batch for the core.
 func (d *Dispatcher) read(record *kgo.Record, now, latest time.Time) error {
 	f := d.feed
 	source := d.Inputs.SourceOf(record)
@@ -277,7 +283,9 @@ func damagedRecordError(r *kgo.Record, cause error) error {
 		r.Offset, r.Partition, r.Topic, cause, damageRemedy)
 }
 
-// examinePack is Dispatcher.examine for each event of a pack. Only an unusual event is unpacked into a record for that.
+// examinePack applies the times and announcements of a pack's events to the clock, and passes each event to
+// take. Most events stay encoded. Only an event that needs the full checks of Dispatcher.examine is unpacked
+// into a record, and has its Task set.
 func (d *Dispatcher) examinePack(frames pack.Pack, from *queue.Origin, now, latest time.Time, take func(queue.Event)) error {
 	input := int(from.Input)
 	newest := queue.Event{Time: -1}
@@ -314,7 +322,8 @@ func (d *Dispatcher) examinePack(frames pack.Pack, from *queue.Origin, now, late
 	return nil
 }
 
-// fillTask sets all that an empty task has from its event.
+// fillTask copies an event's record, key, source offset and times into an empty task. The caller assigns the
+// position. An event without its own Task is still in its pack, and therefore comes from a link.
 func fillTask(t *call.Task, e *queue.Event, from *queue.Origin) {
 	if e.Task != nil { // it has been examined in full
 		*t = *e.Task

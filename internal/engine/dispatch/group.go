@@ -93,7 +93,8 @@ func (g *groups) add(task int32, m call.Member) {
 	g.bytes += m.Bytes()
 }
 
-// assign gives the tasks their members, and ends the use of g.
+// assign sets the Group of each task to the later events of its key that have joined it, with one allocation
+// for all groups. It then returns g to its pool, so g must not be used afterwards.
 func (g *groups) assign(tasks []call.Task) {
 	if len(g.members) > 0 {
 		all := make([]call.Member, len(g.members))

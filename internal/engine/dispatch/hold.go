@@ -27,6 +27,8 @@ type hold struct {
 	newest      int64 // about the time of the newest event, in Unix milliseconds
 }
 
+// add counts the records of a poll, for the decision whether to wait for more. Only events in packs can share a
+// call, so other records count only toward the memory.
 func (h *hold) add(records []*kgo.Record, now time.Time) {
 	if h.first.IsZero() {
 		h.first = now
@@ -82,7 +84,8 @@ func (p *pace) observe(now time.Time, age time.Duration) {
 	*p = pace{since: now, age: age, isLive: isLive}
 }
 
-// take adds the records of a poll to those that are unread.
+// take keeps the records of a poll for Feed. If the events of a key can share a call, it also updates the
+// statistics from which HoldsFor decides whether the records are part of a backlog and should wait for more.
 func (d *Dispatcher) take(records []*kgo.Record) {
 	f := d.feed
 	if len(f.unread) == 0 {

@@ -57,7 +57,10 @@ func (j *jumps) declare() {
 	}
 }
 
-// credibleTime returns the time up to which an event may move its input. It leaves one from the future to watermark.Clock.
+// credibleTime returns the time up to which an event may advance its input. After a sudden jump in event time,
+// the result stays below eventTime, so that the jump does not close windows early. The highest time is
+// remembered for finishChecks to apply later. A time in the future is returned unchanged, because
+// watermark.Clock handles it.
 func (j *jumps) credibleTime(input int, eventTime int64, wall time.Time) int64 {
 	if j.inputs == nil || watermark.IsFuture(eventTime, wall.UnixMilli()) {
 		return eventTime
@@ -83,7 +86,9 @@ func (j *jumps) beginChecks() (checks []*jumpCheck) {
 	return checks
 }
 
-// finishChecks trusts the jumps whose inputs are processed, and reports whether that has advanced one.
+// finishChecks accepts a doubted jump in event time once the input is processed up to the log end that was
+// looked up after the jump. No punctual event from before the jump can then be unread. It reports whether it
+// has advanced an input's time.
 func (j *jumps) finishChecks() (advanced bool) {
 	for i := range j.inputs {
 		in := &j.inputs[i]

@@ -27,8 +27,10 @@ type IdleInputs struct {
 	arrival *arrivalCheck
 }
 
-// MaintainWatermark updates Health and logs problems. If inputs may be idle, it returns them for Dispatcher.KeepProcessed, whose result
-// must go to Dispatcher.AdvanceIdle.
+// MaintainWatermark does the periodic work on event time. It updates Health, logs problems, and applies the
+// advances for which the inputs have been processed far enough. If a further check needs the brokers, such as
+// whether an input is idle, it returns true. The caller must then pass check to Dispatcher.KeepProcessed, and
+// that result to Dispatcher.AdvanceIdle.
 func (d *Dispatcher) MaintainWatermark() (check IdleInputs, ok bool) {
 	if d.Spec.Time.HasOnlyRows() { // its clock never advances
 		return check, false
@@ -65,8 +67,11 @@ func (d *Dispatcher) QuietInputs(now time.Time) IdleInputs {
 	return IdleInputs{quiet: d.idle.findQuiet(now)}
 }
 
-// KeepProcessed removes the inputs that have unprocessed records or whose leader does not answer. Silence alone
-// proves nothing: a slow network or an outage looks the same. It also removes links, whose senders decide on idleness.
+// KeepProcessed makes the broker requests for a check from MaintainWatermark. Of the quiet inputs, it keeps
+// only those that are confirmed to be fully processed. Silence alone proves nothing: a slow network or an
+// outage looks the same. It removes links too, whose senders decide on idleness. It also looks up the log ends
+// that the check's other fields need.
+//
 // It blocks, and may run concurrently with the other methods.
 func (d *Dispatcher) KeepProcessed(ctx context.Context, check IdleInputs) IdleInputs {
 	check.quiet.inputs = slices.DeleteFunc(check.quiet.inputs, func(i int) bool {
@@ -89,7 +94,9 @@ func (d *Dispatcher) KeepProcessed(ctx context.Context, check IdleInputs) IdleIn
 	return check
 }
 
-// AdvanceIdle raises the inputs that are still idle, and ends the waits whose inputs are processed.
+// AdvanceIdle applies the result of KeepProcessed, and allows the next check to begin. It advances the time of
+// the inputs that are still idle, ends the waits whose inputs are processed, and passes the new clock to the
+// core.
 func (d *Dispatcher) AdvanceIdle(check IdleInputs) {
 	d.isChecking = false
 	if check.arrival != nil {

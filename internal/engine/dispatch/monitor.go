@@ -145,6 +145,9 @@ func (m *timeMonitor) observe(t *call.Task, now, wall time.Time) {
 // logAppendTime is the timestamp type of a record that the broker has stamped.
 const logAppendTime = 1
 
+// setNewest remembers an event as the newest of its input, so that the report of a late event can name the
+// record that advanced the time. age is how far the event's time is behind the member's clock, and afterStamp
+// how far it is ahead of the record's timestamp, both in milliseconds.
 func (in *monitoredInput) setNewest(t *call.Task, age, afterStamp int64) {
 	previous := in.newest.Time
 	in.newest = lateness.Record{
@@ -179,7 +182,8 @@ func (m *timeMonitor) rememberOrigin(t *call.Task) {
 	}
 }
 
-// warnOfTimeAhead logs an event that has passed the timestamp check, and would have failed it with the other reference.
+// warnOfTimeAhead logs an accepted event whose time is more than MaxClockSkew ahead of the member's clock or of
+// its record's timestamp. Validation compares the time with only one of the two, so the event has passed.
 func (m *timeMonitor) warnOfTimeAhead(t *call.Task, wall time.Time) {
 	log := m.log.With("input", t.Event.Topic, "offset", t.Source.Offset, "event_time", loggedTime(t.EventTime), "record_timestamp", loggedTime(t.Event.Timestamp.UnixMilli()))
 	isInFuture := t.EventTime-wall.UnixMilli() > m.maxSkew

@@ -48,7 +48,9 @@ func (d *Dispatcher) examine(t *call.Task, record *kgo.Record, now, latest time.
 	return true, nil
 }
 
-// settleError retries a transient t.Err. It returns the error unless that is the event's own fault.
+// settleError handles a task whose key or time could not be determined. It retries a transient t.Err, and
+// returns any remaining error that must end the ownership. An error that is the event's own fault stays in
+// t.Err for Spec.Poison, and the result is nil.
 func (d *Dispatcher) settleError(t *call.Task, latest time.Time) error {
 	if failure.IsTransient(t.Err) && d.Retry != nil {
 		*t = d.prepareAgain(*t, latest)
@@ -132,10 +134,12 @@ func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
 	return d.checkEvent(t)
 }
 
-// rejectInLane gives an event with an invalid time the lane that would have forwarded it, and returns the event's error.
+// rejectInLane handles an event of a rekeyed input whose time is invalid, and returns the event's error. It
+// gives the event its lane: the internal state key under which the event would have been forwarded, and whose
+// source offset prevents duplicates.
 //
-// The dead letter must commit no later than the lane's next event. Otherwise a later owner that accepts the time would find the
-// lane past the event, and would drop the event as a replay.
+// The dead letter must commit no later than the lane's next event. Otherwise a later owner that accepts the
+// time would find the lane past the event, and would drop the event as a replay.
 func (d *Dispatcher) rejectInLane(t *call.Task, rekey *call.Rekey, timeErr error) error {
 	if !d.Spec.Poison.DeadLetters(timeErr) {
 		return timeErr
@@ -171,7 +175,8 @@ func (d *Dispatcher) moveInput(t *call.Task, linked format.Rekeyed, latest time.
 	return d.clock.Event(input, t.EventTime)
 }
 
-// prepareRow is prepare for a record of an untimed input.
+// prepareRow sets the key and the clocks of a task for a table's row, which has no event time of its own. It
+// returns why the row cannot be folded, or nil.
 func (d *Dispatcher) prepareRow(t *call.Task) (err error) {
 	d.markUntimed(t)
 	t.Rekeyed = link.IsEvent(t.Event) // prepare learns this from the times, which a row does not have

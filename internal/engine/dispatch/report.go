@@ -23,6 +23,8 @@ type Reporter struct {
 	monitor *timeMonitor // nil unless timestamps are checked
 }
 
+// newReporter returns the Reporter of one partition. With a watermark, it makes a first check of the event time
+// before it registers with Health, so that Health always finds a status. clock and feed may be nil.
 func newReporter(c *Config, clock *inputTimes, feed *feed) *Reporter {
 	r := &Reporter{config: c, clock: clock, feed: feed}
 	spec := c.Spec

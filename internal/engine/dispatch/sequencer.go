@@ -79,7 +79,8 @@ func (s *sequencer) count(through keystate.Position) int {
 	return int(max(through.Offset-first+1, 0))
 }
 
-// markCommitted drops the pending events at or before through.
+// markCommitted drops the pending events at or before through, and remembers the last committed offset of each
+// input. With one input, positions are offsets, so there is nothing to track.
 func (s *sequencer) markCommitted(through keystate.Position) {
 	if !s.MultiInput() {
 		return

@@ -38,7 +38,8 @@ func chooseMergeOrder(c *Config) {
 	}
 }
 
-// committedTimes returns the inputs as the previous owner has left them, and the highest of their times.
+// committedTimes returns the inputs as the previous owner has left them, and the highest of their times. It
+// warns if that time is more than an hour in the future.
 func committedTimes(c *Config) (inputs []watermark.Input, highest int64) {
 	links := c.Spec.AllLinkInputs()
 	for _, in := range c.Inputs.All {

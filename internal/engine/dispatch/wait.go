@@ -25,7 +25,10 @@ type wallClockWait struct {
 // minWaitGain is the number of milliseconds for which it pays to ask the brokers while the events still advance the time.
 const minWaitGain = 1000
 
-// begin returns nil unless the wall clock can close a time that the events have not closed. The caller must note the ends of its logs.
+// begin starts to close the event time that the watermark reached a whole waiting period ago, so that results
+// appear even if no further event comes. The caller must call noteLogEnds on the result, and finish closes the
+// time once the inputs have reached those ends. begin returns nil if an attempt is already pending, or if the
+// events close that time themselves.
 func (w *wallClockWait) begin(now time.Time) *waitEnd {
 	if w == nil {
 		return nil
@@ -60,7 +63,8 @@ func (w *wallClockWait) observe(eventTime int64) {
 	}
 }
 
-// finish closes the pending time if its inputs are processed.
+// finish ends the wait for events before the time that begin has chosen, once the inputs are processed up to
+// the noted ends of their logs. It reports whether it did.
 func (w *wallClockWait) finish() (closed bool) {
 	if w == nil || w.pending == nil {
 		return false
