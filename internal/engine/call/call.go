@@ -315,8 +315,7 @@ func (c *Call) unpackEvent(t *Task) *kgo.Record {
 	t.Frame.Restore(t.Event, event)
 
 	switch {
-	case !c.env.RollbackEnabled:
-	// A failure ends the flow, so the event is not folded again.
+	case !c.env.RollbackEnabled: // a failure ends the flow, so the event is not folded again
 	case c.env.Spec.KeepsValue && len(event.Headers) == 0: // user code can modify only the key
 		event.Key = slices.Clone(event.Key)
 	default:

@@ -177,6 +177,7 @@ func (r *Run) add(record *kgo.Record, linkIndex int, frame pack.Frame) {
 }
 
 // cloneEvent is CloneRecord without allocations of its own for most events. The next attempt overwrites the record, but not its bytes.
+// With sharesValue, the value is not copied, because the fold has promised not to modify it.
 func (r *Run) cloneEvent(event *kgo.Record, sharesValue bool) *kgo.Record {
 	r.event = *event
 	r.event.Key = r.cloneBytes(event.Key)

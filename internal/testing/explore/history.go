@@ -33,6 +33,7 @@ type History struct {
 	Share              []persistence.Sharing // the SharedTransactions mode of each member slot
 	Linger             time.Duration         // TransactionLinger
 	Interval           time.Duration         // TransactionInterval
+	DefaultInterval    bool                  // the members do not set Interval, which then is the default of flows
 	Outstanding        int                   // MaxOutstandingRecords of the members with a poll loop
 	WriteTimeout       time.Duration         // timeout of a poll loop's first attempt at a write
 	Processing         map[int]*Processing   // by slot, the members whose poll loop is replaced by Module.Process
@@ -349,6 +350,10 @@ func (h *History) addSharing(r *rand.Rand) {
 	h.Linger = faketest.Pick(r, 0, 3*time.Millisecond, 30*time.Millisecond, 100*time.Millisecond)
 	if h.Linger < 30*time.Millisecond && h.Seed%3 != 0 { // a further draw would change the histories of all seeds
 		h.Interval = 50 * time.Millisecond
+		if h.Seed%3 == 2 {
+			h.DefaultInterval = true
+			h.Interval = 20 * time.Millisecond
+		}
 	}
 
 	h.AllPartitions = r.IntN(2) == 0

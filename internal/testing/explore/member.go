@@ -212,10 +212,12 @@ func (s *runner) options(slot *slot, l *member) []persistence.Option {
 	if slot.number < len(s.Share) {
 		share = s.Share[slot.number]
 	}
+	if !s.DefaultInterval {
+		more = append(more, persistence.TransactionInterval(s.Interval))
+	}
 	return s.w.Options(kafka, append(more,
 		persistence.SharedTransactions(share),
 		persistence.TransactionLinger(s.Linger),
-		persistence.TransactionInterval(s.Interval),
 		persistence.CommitInterval(s.CommitInterval),
 		persistence.TransactionTimeout(s.TransactionTimeout),
 		persistence.RecoveryStallTimeout(time.Minute),
