@@ -30,8 +30,7 @@ func (j *Job) explain(s definition.Step, err error) error {
 	unwritable, isUnwritable := errors.AsType[failure.UnwritableError](err)
 	switch {
 	case isUnwritable && unwritable.IsState(): // dead letters would take valid events out of the result
-		err = fmt.Errorf("%w; a state or aggregate is one record, so keep a large set in the Collections of a Fold, "+
-			"or raise both max.message.bytes of topic %s and kgo.ProducerBatchMaxBytes", err, s.StateTopic)
+		err = fmt.Errorf("%w; %s, or raise both max.message.bytes of topic %s and kgo.ProducerBatchMaxBytes", err, howToShrinkState(s), s.StateTopic)
 	case isRecord && s.ReadsRowsFrom(failed.Topic): // a table cannot skip a change, and its reader has its own advice
 	case isRecord && !j.hasDeadLetters() && !failure.IsFatal(err):
 		err = withDeadLetterAdvice(err)
@@ -39,6 +38,16 @@ func (j *Job) explain(s definition.Step, err error) error {
 		err = fmt.Errorf("%w; unprocessed records may have expired after Config.LinkRetention (%v); %s", err, j.Description.LinkRetention, deploy.SeeRecovery)
 	}
 	return fmt.Errorf("step %q: %w", s.Name, explainMismatch(s, err))
+}
+
+// howToShrinkState returns the remedy for a state that exceeds the size of a record.
+func howToShrinkState(s definition.Step) string {
+	switch s.Kind {
+	case definition.KindTableJoin, definition.KindTableOuterJoin:
+		return "a join stores both rows and their result in one record, so leave out large fields"
+	default:
+		return "a state or aggregate is one record, so keep a large set in the Collections of a Fold"
+	}
 }
 
 // withDeadLetterAdvice adds a remedy to the error of a record that has stopped the job.

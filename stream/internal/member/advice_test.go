@@ -22,3 +22,11 @@ func TestDeadLettersAreNotAdvisedForAStateThatIsTooLarge(t *testing.T) {
 	require.NotContains(t, explain(failure.RejectedEntry), "Config.DeadLetters")
 	require.Contains(t, explain(failure.RejectedEntry), "max.message.bytes of topic job.sum.state")
 }
+
+func TestAJoinWhoseStateIsTooLargeGetsARemedyForJoins(t *testing.T) {
+	rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Err: kerr.MessageTooLarge}, Output: failure.RejectedEntry}
+	for _, kind := range []string{definition.KindTableJoin, definition.KindTableOuterJoin} {
+		err := new(Job).explain(definition.Step{Kind: kind}, &flow.FoldError{Err: rejected.Reason()})
+		require.ErrorContains(t, err, "leave out large fields")
+	}
+}
