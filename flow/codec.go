@@ -84,8 +84,7 @@ func internalUpgrades(upgrades []Upgrade) []codecs.Upgrade {
 //
 // Otherwise, older must encode a state in the previous version, or return an error if the previous version
 // cannot represent the state. After an error, the state is written in c's version so that no data is lost,
-// and older releases refuse the partition that contains it. If you pass the Encode method of a [JSON] codec as
-// older, a json.RawMessage is written as json.Marshal writes it, and not byte for byte.
+// and older releases refuse the partition that contains it.
 //
 // A key whose snapshot already has c's version is written back in that version.
 func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {

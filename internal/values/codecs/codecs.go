@@ -3,6 +3,7 @@
 package codecs
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"reflect"
@@ -179,7 +180,24 @@ func (b *writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 	if b.older == nil {
 		return b.Codec.Encode(s)
 	}
-	return b.older(s)
+
+	data, err := b.older(s)
+	if err == nil && mayHaveRewrittenRaw(b.Codec, s, data) {
+		return b.Codec.Encode(s) // both versions have the same encoding, and the codec of a state keeps the bytes
+	}
+	return data, err
+}
+
+// mayHaveRewrittenRaw reports whether data is what json.Marshal writes for a state with a json.RawMessage, which it compacts.
+// That is the case if the user has passed a JSON codec's own Encode to WriteOlder.
+func mayHaveRewrittenRaw(c Info, state any, data []byte) bool {
+	b := builtinOf(c)
+	if b == nil || b.jsonType == nil || !exactjson.StandardFor(b.jsonType).HasRaw() {
+		return false
+	}
+
+	standard, err := json.Marshal(state)
+	return err == nil && bytes.Equal(data, standard)
 }
 
 func (b *writeOlderCodec[S]) encodeVersioned(state S, storedVersion int) ([]byte, int, error) {

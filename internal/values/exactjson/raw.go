@@ -25,6 +25,9 @@ type Standard struct{ root *node }
 // StandardFor returns that encoding of a type.
 func StandardFor(t reflect.Type) Standard { return Standard{nodeOf(t)} }
 
+// HasRaw reports whether the type is or contains a json.RawMessage.
+func (s Standard) HasRaw() bool { return s.root.hasRaw }
+
 // Marshal encodes a value of the type.
 func (s Standard) Marshal(value any) ([]byte, error) {
 	data, err := json.Marshal(value)
