@@ -63,6 +63,7 @@ func TestATotalGainsLosesAndRegainsAnInput(t *testing.T) {
 
 		s.send("clicks", 0, 0, "a") // older than the step's watermark
 		s.runUntilSum(two, 4)
+		require.Contains(s, s.storedFormats(), 4, "release 0.8 must refuse the definition")
 		require.ErrorContains(s, s.start(mergedTotal(config, "clicks")).wait(), "must keep the inputs that it began with")
 
 		s.send("clicks", 0, 1, "a", "a")

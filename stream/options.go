@@ -55,8 +55,9 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // If the step's input is a computed table, the table is sent to the step again. You may then change all of the
 // step's functions, and the function of a MapTable before the step.
 //
-// If the input is a [FromTable], the topic is not read again. Give the step a new name instead if you change
-// foreignKey or a MapTable before the step, or if you change group so that it admits more rows.
+// If the input is a [FromTable], the step keeps its stored rows. It first waits while the job searches the topic
+// for rows that can no longer be decoded. Give the step a new name instead if you change foreignKey or a MapTable
+// before the step, or if you change group so that it admits more rows.
 //
 // The job refuses a change of revision in a bounded run, and for a Regroup directly downstream of updating
 // windows.

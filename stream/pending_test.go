@@ -73,6 +73,47 @@ func TestAValueThatChangesWithANewFieldReachesRows(t *testing.T) {
 	})
 }
 
+// writeClickOfTax joins each price to the click whose key is the price's tax.
+func writeClickOfTax[A anyAmount](d draft) {
+	type result struct {
+		Click *string `json:",omitempty"`
+	}
+	byTax := func(_ string, price A) (string, bool) { return fmt.Sprint(widen(price).Tax), true }
+	join := func(_ A, click *string) (result, bool) { return result{click}, true }
+	writeChangedKeys(d, stream.JoinTables("join", sumPrices[A](d, priceOf), d.clicks(), byTax, join), "out")
+}
+
+// writeCountsByTax has a map, whose keys change when the prices gain their tax.
+func writeCountsByTax[A anyAmount](d draft) {
+	add := func(counts map[int]int, price A, sign int) map[int]int {
+		if counts == nil {
+			counts = make(map[int]int)
+		}
+		counts[widen(price).Tax] += sign
+		return counts
+	}
+	writeChangedKeys(d, stream.Regroup("counts", sumPrices[A](d, priceOf), byParity[A], add), "out")
+}
+
+func TestAChangeThatResemblesANewFieldReachesRows(t *testing.T) {
+	tier.Long(t)
+	for name, versions := range map[string][]func(draft){
+		"another foreign key": {writeClickOfTax[plainAmount], writeClickOfTax[taxedAmount]},
+		"other keys of a map": {writeCountsByTax[plainAmount], writeCountsByTax[taxedAmount]},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				s.changeTable(0, "k=a")
+				s.produceAll(rowRecords("clicks", 0, "10=x")...)
+				for i, version := range versions {
+					s.load(stream.Config{}, version)
+					require.Len(s, s.outputs(), i+1)
+				}
+			})
+		})
+	}
+}
+
 // writeRatios has functions that panic if a row has a tax of zero.
 func writeRatios[A anyAmount](d draft, price func(string) taxedAmount) {
 	ratio := func(row A) int {

@@ -29,7 +29,16 @@ type returningRows struct {
 	rows       []missing.Row // those that have yet to return, in order
 	returned   int
 	unreadable int
-	recheck    *failing.Tracker // nil unless a scan is decoding all records
+
+	// Only the scan uses these.
+	failures  []scanFailure
+	lastCause error
+}
+
+// scanFailure is a record that was applied earlier, but that a scan could not decode. A later record may have replaced its row.
+type scanFailure struct {
+	offset        int64
+	readableAfter int // the number of readable records up to the next failure
 }
 
 const (
@@ -60,7 +69,6 @@ func (d *driver) findMissingRows(ctx context.Context) error {
 	scan := missing.NewScan(stored, listed)
 	if d.rechecksRows() {
 		scan.Recheck()
-		d.returning.recheck = d.p.Failing()
 	}
 	next, hasRows := scan.First()
 	for isDone := !hasRows; !isDone; {
@@ -78,6 +86,9 @@ func (d *driver) findMissingRows(ctx context.Context) error {
 	}
 
 	offsets, changed := scan.Result()
+	if err := d.countBrokenRows(changed); err != nil {
+		return fmt.Errorf("flow: checking the stored rows of partition %d: %w", d.p.ID(), err)
+	}
 	d.returning = returningRows{rows: changed, unreadable: scan.Unreadable()}
 	d.env.MissingRows = missing.NewSet(offsets, listed, d.p.Metadata().SetMissingRows)
 
@@ -142,15 +153,45 @@ func (d *driver) scanPortion(ctx context.Context, scan *missing.Scan, from int64
 	return next, err == nil && scanned < scanPortion, err
 }
 
-// isReadable decodes a record for a scan. A recheck fails at persistence.DeadLetterLimit, before a wrong type has removed any row.
+// isReadable decodes a record for a scan, and notes the outcome for countBrokenRows.
 func (d *driver) isReadable(scan *missing.Scan, record *kgo.Record) (bool, error) {
 	isStored := !scan.MayBeMissing(record.Offset)
 	cause, err := d.f.spec.RowReader.Decode(record, isStored)
-	if err == nil && d.returning.recheck != nil {
-		err = d.returning.recheck.Count(failing.Events(record.Topic), failing.Origin{}, cause)
+	if err != nil {
+		return false, err
 	}
-	return cause == nil, err
+
+	found := &d.returning
+	switch {
+	case cause != nil && isStored:
+		found.failures = append(found.failures, scanFailure{offset: record.Offset})
+		found.lastCause = cause
+	case cause == nil && len(found.failures) > 0:
+		found.failures[len(found.failures)-1].readableAfter++
+	}
+	return cause == nil, nil
 }
+
+// countBrokenRows fails at persistence.DeadLetterLimit, before a wrong type has removed any row. changed is the result of the scan.
+// A record that a newer record has replaced does not count, because it becomes no dead letter.
+func (d *driver) countBrokenRows(changed []missing.Row) error {
+	count := func(cause error) error {
+		return d.p.Failing().Count(failing.Events(d.p.Topic()), failing.Origin{}, cause)
+	}
+	for _, failed := range d.returning.failures {
+		if _, isBroken := slices.BinarySearchFunc(changed, failed.offset, compareRowOffset); isBroken {
+			if err := count(d.returning.lastCause); err != nil {
+				return err
+			}
+		}
+		for range failed.readableAfter {
+			_ = count(nil) // a success exceeds no limit
+		}
+	}
+	return nil
+}
+
+func compareRowOffset(row missing.Row, offset int64) int { return cmp.Compare(row.Offset, offset) }
 
 // planReturn makes a tick due if rows have yet to return. No tick may be running.
 func (d *driver) planReturn(state *loopState) {
@@ -243,7 +284,7 @@ func (d *driver) readReturning(ctx context.Context) (records map[int64]*kgo.Reco
 	count = len(rows)
 	bytes := 0
 	err = d.p.ReadFrom(ctx, d.p.Topic(), rows[0].Offset, func(record *kgo.Record) bool {
-		i, isReturning := slices.BinarySearchFunc(rows, record.Offset, func(row missing.Row, offset int64) int { return cmp.Compare(row.Offset, offset) })
+		i, isReturning := slices.BinarySearchFunc(rows, record.Offset, compareRowOffset)
 		if len(records) >= maxReturningRows || bytes >= maxReturningBytes {
 			count = i
 			return false

@@ -131,7 +131,7 @@ type TableSettings struct {
 }
 
 // RowReader lets a takeover bring back the rows whose records could not be decoded; see package missing. An error of KeyOf or
-// IsReadable is not the record's fault, and is retried.
+// Decode is not the record's fault, and is retried.
 type RowReader struct {
 	// KeyOf returns what the records of one row have in common, or "" for a record of no row.
 	KeyOf func(*kgo.Record) (string, error)

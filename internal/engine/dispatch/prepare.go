@@ -182,8 +182,7 @@ func (d *Dispatcher) prepareRow(t *call.Task) (err error) {
 	t.Rekeyed = link.IsEvent(t.Event) // prepare learns this from the times, which a row does not have
 	t.Key, err = d.keyOf(t.Event)
 
-	// An untimed input has no lateness, but a bounded run still ends it. The row keeps its key even then, because a row
-	// without one cannot become a dead letter.
+	// An untimed input has no lateness, but a bounded run still ends it.
 	if d.clock.Time(int(t.Source.Input)) >= format.EndOfTime {
 		return call.ErrAfterEnd
 	}

@@ -4,12 +4,15 @@ import (
 	"bytes"
 	"encoding/binary"
 	"encoding/json"
+	"maps"
 	"math"
 	"reflect"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/kafkafence/persistence/internal/base/usercode"
+	"github.com/kafkafence/persistence/internal/values/shape"
 )
 
 // This file compares a row from before a deploy with the row that replaces it.
@@ -27,12 +30,20 @@ func (r *Rows) DiffersOnlyInForm(old, now string) bool {
 	oldFields, oldIsJSON := parseJSON(withoutVersion(old))
 	newFields, newIsJSON := parseJSON(withoutVersion(now))
 	if oldIsJSON && newIsJSON {
-		return comparison{}.agree(oldFields, newFields)
+		return comparison{kinds: r.kinds()}.agree("$", oldFields, newFields)
 	}
 
 	oldFields, oldIsReadable := r.decodeToJSON(old)
 	newFields, newIsReadable := r.decodeToJSON(now)
-	return oldIsReadable && newIsReadable && comparison{zeroIsNew: true}.agree(oldFields, newFields)
+	return oldIsReadable && newIsReadable && comparison{kinds: r.kinds(), zeroIsNew: true}.agree("$", oldFields, newFields)
+}
+
+// lazyKinds defers shape.Of until a backfill needs the result.
+func lazyKinds(t reflect.Type) func() map[string]string {
+	return sync.OnceValue(func() map[string]string {
+		kinds, _ := shape.Of(t) // with another codec, the type need not suit JSON
+		return kinds
+	})
 }
 
 func withoutVersion(encoded string) []byte {
@@ -66,12 +77,15 @@ func (r *Rows) decodeToJSON(encoded string) (_ any, ok bool) {
 }
 
 // comparison compares two results of parseJSON.
-type comparison struct{ zeroIsNew bool }
+type comparison struct {
+	kinds     map[string]string // by path; see shape.Of
+	zeroIsNew bool
+}
 
 // agree reports whether two results of parseJSON are equal in all fields that both have. A value whose JSON
 // type has changed counts as equal, except for a change to or from null. With zeroIsNew, an old value of zero
 // agrees with anything.
-func (c comparison) agree(old, now any) bool {
+func (c comparison) agree(path string, old, now any) bool {
 	if c.zeroIsNew && isZero(old) {
 		return true
 	}
@@ -80,16 +94,20 @@ func (c comparison) agree(old, now any) bool {
 		return isRetyped
 	}
 
+	elementsAgree := func(old, now any) bool { return c.agree(path+"[]", old, now) }
 	switch old := old.(type) {
 	case map[string]any:
+		if c.kinds[path] == "map" { // its keys are data, not fields
+			return maps.EqualFunc(old, now.(map[string]any), elementsAgree)
+		}
 		for name, value := range now.(map[string]any) {
-			if earlier, isShared := old[name]; isShared && !c.agree(earlier, value) {
+			if earlier, isShared := old[name]; isShared && !c.agree(path+"."+name, earlier, value) {
 				return false
 			}
 		}
 		return true
 	case []any:
-		return slices.EqualFunc(old, now.([]any), c.agree)
+		return slices.EqualFunc(old, now.([]any), elementsAgree)
 	case json.Number:
 		return isSameNumber(old, now.(json.Number))
 	}

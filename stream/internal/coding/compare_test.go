@@ -15,6 +15,8 @@ func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
 		{old: `[{"N":1,"Tax":2}]`, now: `[{"N":1}]`, want: true},
 		{old: `{"N":0.3}`, now: `{"N":0.30000000000000004}`, want: true},
 		{old: `{"N":0}`, now: `{"N":1,"Tax":2}`},
+		{old: `[{"Map":{"a":{"N":1}}}]`, now: `[{"Map":{"a":{"N":1,"Tax":2}}}]`, want: true},
+		{old: `[{"Map":{"a":1}}]`, now: `[{"Map":{"a":1,"b":1}}]`},
 		{old: `{"N":null}`, now: `{"N":1}`},
 		{old: `9007199254740992`, now: `9007199254740993`},
 		{old: `{"N":[1],"Tax":0}`, now: `{"N":[1],"Tax":2}`, zeroIsNew: true, want: true},
@@ -22,6 +24,7 @@ func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
 	} {
 		old, _ := parseJSON([]byte(c.old))
 		now, _ := parseJSON([]byte(c.now))
-		require.Equal(t, c.want, comparison{c.zeroIsNew}.agree(old, now), "%+v", c)
+		kinds := map[string]string{"$[].Map": "map"}
+		require.Equal(t, c.want, comparison{kinds, c.zeroIsNew}.agree("$", old, now), "%+v", c)
 	}
 }

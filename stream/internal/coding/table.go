@@ -23,19 +23,20 @@ type Rows struct {
 	Codec         *Codec
 	link          Link
 	decodesToSame bool
+	kinds         func() map[string]string // see lazyKinds
 }
 
 // NewRows returns the encoding for values that the job computes.
 func NewRows(codec *Codec) *Rows {
 	link := NewLink(codec)
 	isExactType := hasOnlyExactParts(codec.ValueType) && !codecs.MayChangeInEncoding(codec.ValueType)
-	return &Rows{Codec: codec, link: link, decodesToSame: link.ownsEncoded && isExactType}
+	return &Rows{Codec: codec, link: link, decodesToSame: link.ownsEncoded && isExactType, kinds: lazyKinds(codec.ValueType)}
 }
 
 // NewTopicRows returns the encoding for the values of a topic. They keep their bytes, so a field that is added to the type later
 // is also found in the stored rows.
 func NewTopicRows(codec *Codec) *Rows {
-	return &Rows{Codec: codec, link: Link{codec: codec.forTopicRows()}}
+	return &Rows{Codec: codec, link: Link{codec: codec.forTopicRows()}, kinds: lazyKinds(codec.ValueType)}
 }
 
 // Document is Codec.Document for an encoded row. It returns nil for an older version, because an upgrade may rename its fields.
@@ -79,6 +80,25 @@ func (r *Rows) Decode(encoded string) (any, error) {
 func (r *Rows) HasNewestVersion(encoded string) bool {
 	version, _ := binary.Uvarint([]byte(encoded))
 	return version == uint64(r.link.codec.Newest)
+}
+
+// MayUpgrade reports whether the stored copy of a topic's value may be readable through the codec's upgrades. The copy has the version
+// under which the job read the value. The topic does not show that version, so every earlier version is tried.
+func (r *Rows) MayUpgrade(value []byte) bool {
+	for version := 1; version < r.link.codec.Newest; version++ {
+		err := usercode.Guard(func() error {
+			stored, _, err := r.Codec.unframe(value, version)
+			if err != nil || stored == nil { // an earlier type has converted the value, so the copy is unknown
+				return nil
+			}
+			_, err = r.link.codec.Decode(stored, version)
+			return err
+		})
+		if err == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // DecodesToSame reports whether a value is known to be like its decoded copy, so that it need not pass the codec between two uses.

@@ -35,7 +35,7 @@ func sampleDefinition(t *testing.T) Definition {
 
 func TestTheStoredFormat(t *testing.T) {
 	require.JSONEq(t, storedSample, string(sampleDefinition(t).Encode()))
-	for text, want := range map[string]string{`{"Description":7,"Format":4}`: "upgrade the library", `{}`: "is not a definition", `x`: "is not a definition"} {
+	for text, want := range map[string]string{`{"Description":7,"Format":5}`: "upgrade the library", `{}`: "is not a definition", `x`: "is not a definition"} {
 		_, err := parseLines([]byte(storedSample + "\n" + text))
 		require.ErrorContains(t, err, want)
 	}

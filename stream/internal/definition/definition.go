@@ -28,7 +28,7 @@ type Definition struct {
 	// Readers has the steps that read a source, by name. Release 0.4 drops it when it changes the definition.
 	Readers map[string]ReaderOrigin `json:",omitempty"`
 	// AddedInputs has the links that deploys have added to existing steps, each with its last Input.Values. A link keeps its entry, also in
-	// TopicIDs, when it is removed again. Release 0.8 drops the field when it changes the definition.
+	// TopicIDs, when it is removed again.
 	AddedInputs map[string]*Encoding `json:",omitempty"`
 
 	// Backfills has the steps that have to apply a deploy to their stored rows, by name. Those deploys are numbered up to LastBackfill.
@@ -54,7 +54,7 @@ type Definition struct {
 // storedDefinition is the value of a definition's record.
 type storedDefinition struct {
 	Definition
-	JobFormat Format `json:",omitempty"` // replaces Definition.Format if that is formatWithBackfills
+	JobFormat Format `json:",omitempty"` // replaces Definition.Format if that is formatWithBackfills or higher
 }
 
 // Encode returns the value of the definition's record.
@@ -62,6 +62,10 @@ func (d Definition) Encode() []byte {
 	stored := storedDefinition{Definition: d}
 	if d.LastBackfill > 0 {
 		stored.Format = formatWithBackfills
+		stored.JobFormat = d.Format
+	}
+	if len(d.AddedInputs) > 0 {
+		stored.Format = formatWithAddedInputs
 		stored.JobFormat = d.Format
 	}
 
@@ -77,15 +81,15 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 		var stored storedDefinition
 		err := json.Unmarshal(r.Value, &stored) // sets Format even if another field has a new type
 		d := stored.Definition
-		if d.Format == formatWithBackfills {
+		if d.Format >= formatWithBackfills {
 			d.Format = stored.JobFormat
 		}
 		describesJob := d.Description.Job == job && len(d.Description.Steps) > 0
 
 		switch {
-		case stored.Format > formatWithBackfills:
+		case stored.Format > formatWithAddedInputs:
 			return Definition{}, fmt.Errorf("topic %s has a definition in format %d, but this release reads up to format %d; upgrade the library",
-				TopicOf(job), stored.Format, formatWithBackfills)
+				TopicOf(job), stored.Format, formatWithAddedInputs)
 		case err != nil || d.Format < Format1 || d.Format > Format2 || !describesJob:
 			return Definition{}, fmt.Errorf("offset %d of topic %s is not a definition of this job; delete the topic, and start the unchanged "+
 				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job))

@@ -15,12 +15,21 @@ import (
 // form recomputes its results. It also marks the backfills that a new Revision has caused, and must run after
 // all steps have been compared.
 func (c *rowChanges) completeBackfills() {
+	getsOldRows := make(map[string]bool) // by step; senders come first
+	for _, s := range c.now.Steps {
+		bringsOldRows := func(in Input) bool { return getsOldRows[in.From] || c.replacesForm(s, in) }
+		if s.FollowsTables() && slices.ContainsFunc(s.Inputs, bringsOldRows) {
+			getsOldRows[s.Name] = true
+			c.next.askToRecompute(s.Name, c.deploy) // its own backfill computes the results that had to be postponed
+		}
+	}
+
+	// The backfills above decode stored rows too, so the rechecks are decided after them.
 	for _, s := range c.now.Steps {
 		c.recheckTopics(s)
 	}
 
-	getsOldRows := make(map[string]bool) // by step; senders come first
-	isRevised := make(map[string]bool)   // likewise, for a new Revision of the step or an earlier one
+	isRevised := make(map[string]bool) // by step, for a new Revision of the step or an earlier one
 	for _, s := range c.now.Steps {
 		if c.hasNewRevision(s) && c.next.Backfills[s.Name].Last() == c.deploy {
 			c.next.updateBackfill(s.Name, c.deploy, func(b *Backfill) { b.Revised = c.deploy })
@@ -31,11 +40,7 @@ func (c *rowChanges) completeBackfills() {
 		}
 
 		for _, in := range s.Inputs {
-			getsOldRows[s.Name] = getsOldRows[s.Name] || getsOldRows[in.From] || c.replacesForm(s, in)
 			isRevised[s.Name] = isRevised[s.Name] || isRevised[in.From]
-		}
-		if getsOldRows[s.Name] { // its own backfill computes the results that had to be postponed
-			c.next.askToRecompute(s.Name, c.deploy)
 		}
 		c.explainRows(s, isRevised[s.Name])
 	}
@@ -75,37 +80,44 @@ func differsInForm(old, now *Encoding) bool {
 }
 
 // recheckTopics makes the readers of a step's topics look for rows that no longer decode, before a backfill decodes the stored copies.
-// A deploy without a backfill stays a rolling restart, and leaves that check to the next backfill.
+// For a Regroup or JoinTables, a deploy without a backfill stays a rolling restart, and leaves that check to the next backfill.
 func (c *rowChanges) recheckTopics(s Step) {
+	last, _ := c.now.Step(s.Operation())
 	for _, in := range s.Inputs {
-		if s.tables.Inputs[in.Topic] != TopicRecords {
+		if s.tables.Inputs[in.Topic] != TopicRecords || !s.FollowsTables() {
 			continue
 		}
 
 		// The stored encoding keeps a dropped field, so the return of that field would not show as a gain.
-		lacksField := findNewField(in.Values, c.storedValues(s, in)).exists()
-		if lacksField && s.FollowsTables() {
+		if findNewField(in.Values, c.storedValues(s, in)).exists() {
 			setEntry(&c.next.UncheckedRows, in.Topic, true)
 		}
 
-		isUnchecked := c.stored.UncheckedRows[in.Topic] || findNewField(c.storedValues(s, in), in.Values).exists()
+		// The definition does not show every change of a type, so a new Revision always counts.
+		gained := findNewField(c.storedValues(s, in), in.Values)
+		isUnchecked := c.stored.UncheckedRows[in.Topic] || gained.exists() || c.hasNewRevision(s)
+		hasBackfill := c.next.Backfills[last.Name].Last() == c.deploy
+
+		// A Top or OuterJoinTables has no Revision that could start the check later.
+		cannotWait := gained.needsBackfill() && passesRowsOn(last) && last.tables.CanResend
 		switch {
-		case !isUnchecked:
-		case c.next.Backfills[s.Operation()].Last() == c.deploy:
-			c.next.askToRecompute(c.now.readerBefore(in), c.deploy)
-		case s.FollowsTables():
+		case cannotWait || (isUnchecked && hasBackfill):
+			c.recheck(s, in)
+			c.recompute(last)
+		case isUnchecked:
 			setEntry(&c.next.UncheckedRows, in.Topic, true)
 		}
 	}
 }
 
-// readerBefore returns the name of the step that reads the topic whose records a link carries.
-func (d Description) readerBefore(in Input) string {
-	sender, _ := d.Step(in.From)
-	if sender.SourceTopic() == "" { // it is the second step of TableTopic.NewestWins
-		return sender.Inputs[0].From
+// recheck gives a backfill to each step from the reader of a topic up to s. The reader removes the bad rows, and the other steps postpone
+// their failures until it has.
+func (c *rowChanges) recheck(s Step, in Input) {
+	c.next.askToRecompute(s.Name, c.deploy)
+	c.next.askToRecompute(in.From, c.deploy)
+	if sender, _ := c.now.Step(in.From); sender.SourceTopic() == "" { // it is the second step of TableTopic.NewestWins
+		c.next.askToRecompute(sender.Inputs[0].From, c.deploy)
 	}
-	return sender.Name
 }
 
 // explainRows says what a backfill means for the consumers behind a step's Table.Rows.

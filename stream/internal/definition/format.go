@@ -17,6 +17,8 @@ const (
 	// formatWithBackfills is stored in a definition that has had a backfill, so that the releases which would skip that refuse it.
 	// The links and the state keep their format.
 	formatWithBackfills Format = 3
+	// formatWithAddedInputs is like formatWithBackfills, for the releases that would drop Definition.AddedInputs.
+	formatWithAddedInputs Format = 4
 )
 
 // OrNewest returns the format of a new job whose stream.Config.Format is f.

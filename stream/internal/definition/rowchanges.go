@@ -285,7 +285,7 @@ func (c *rowChanges) resendAround(last Step) {
 	if last.Kind == KindTableJoin {
 		selection = "foreignKey has changed"
 	}
-	c.notify(last, newField{}, fmt.Sprintf("the results are computed again from the rows that the step has stored, and its input is not read "+
+	c.notify(last, newField{}, fmt.Sprintf("the results are computed again from the rows that the step has stored, and its input is not applied "+
 		"again; the results are correct unless %s, or a MapTable before the step has changed; in those cases, %s", selection, c.now.RenameRemedy(last.Name)))
 }
 

@@ -159,6 +159,9 @@ func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	now := rows.Resubscribe(old, m.Ref, unused)
 	keepRow(k, now)
 
+	// A move is never a rewrite: the row gets another right row, and the answer also releases the changes that have waited for it.
+	k.IsRewrite = k.IsRewrite && old == now
+
 	if old != now && old.ID != 0 {
 		sendMessage(k, t.subscriptions, old.Ref, rows.Message{Kind: rows.Deleted, ID: old.ID, Ref: k.KeyString()})
 	}

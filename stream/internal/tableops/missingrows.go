@@ -21,11 +21,16 @@ func (t *tableTopic) rowReader(s *graph.Step, apply func(*call.Key, untyped.Row)
 	return &call.RowReader{
 		KeyOf: t.RowKeyOf,
 		Decode: func(record *kgo.Record, isStored bool) (cause, err error) {
-			_, err = t.Read(record)
+			deletion, err := t.Read(record)
 			if usertopic.IsNotRecordsFault(err) {
 				return nil, err
 			}
-			if err != nil && isStored && t.IsUpgradable(record) {
+			if err == nil || !isStored {
+				return err, nil
+			}
+
+			// A deletion without a key would remove nothing; see usertopic.Table.Read.
+			if deletion.Key == nil || t.Values.MayUpgrade(record.Value) {
 				return nil, nil
 			}
 			return err, nil

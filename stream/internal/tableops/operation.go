@@ -81,7 +81,7 @@ func (op *Operation) place(r *untyped.Row) (rows.Message, error) {
 func (op *Operation) placeEncoded(key []byte, m rows.Message) (rows.Message, error) {
 	value, err := op.in.values.Decode(m.Value)
 	if err != nil {
-		return m, err
+		return m, storedRowError(err)
 	}
 	return op.place(&untyped.Row{Kind: m.Kind, Origin: m.Origin, Key: key, Value: value, Encoded: m.Value, EncodedBy: op.in.values})
 }
@@ -92,5 +92,6 @@ func storedRowError(err error) error {
 	if failure.SparesRecord(err) {
 		return err
 	}
-	return fmt.Errorf("%w; if the cause is a field that was added to a FromTable, raise the step's stream.Revision, which checks all rows again", err)
+	return fmt.Errorf("%w; if the type of a FromTable has changed, raise the step's stream.Revision, which checks all rows again; "+
+		"if the error remains, write the row again to its topic, and raise the Revision once more", err)
 }

@@ -178,23 +178,6 @@ func (t *Table) Record(r *untyped.Row) (*kgo.Record, error) {
 	return record, nil
 }
 
-// IsUpgradable reports whether a record decodes as an earlier version of the codec. A stored copy has the
-// version under which the job read the record, and passes the upgrades. The topic does not show that version,
-// so a row is removed only if no version decodes.
-func (t *Table) IsUpgradable(record *kgo.Record) bool {
-	codec := t.Values.Codec
-	for version := 1; version < codec.Newest; version++ {
-		err := usercode.Guard(func() error {
-			_, err := codec.Decode(record.Value, version)
-			return err
-		})
-		if err == nil {
-			return true
-		}
-	}
-	return false
-}
-
 // RowKeyOf implements call.RowReader.KeyOf. A key can have several encodings, so its bytes count only if it
 // cannot be decoded.
 func (t *Table) RowKeyOf(record *kgo.Record) (string, error) {
