@@ -218,6 +218,23 @@ func TestWaitingEventsStayWithinTheMemoryBudget(t *testing.T) {
 	})
 }
 
+func TestAJobContinuesWhileAStuckPartitionHoldsTheMemoryBudget(t *testing.T) {
+	tier.Long(t)
+	const events, eventBytes = 1000, 1000
+	atSite(t, 1, func(s *site) {
+		b := budget.New(budget.MinBytes)
+		b.OpenLoan().Set(budget.MinBytes) // stands for a queue that never shrinks
+
+		s.send("visits", 0, 0, slices.Repeat([]string{strings.Repeat("a", eventBytes)}, events)...)
+		s.send("visits", 0, 1, "a?")
+		s.send("visits", 0, 2, "z")
+
+		job := summingJob(stream.Config{}, func(*stream.Key[string, int, string], string) error { return nil })
+		s.start(job, owned.BudgetOption(b))
+		s.expect(fmt.Sprint("a", events+1))
+	})
+}
+
 // stuckJob returns a summingJob whose key "s" hangs until release is called.
 func stuckJob() (_ *stream.Job, release func()) {
 	released := make(chan struct{})

@@ -91,7 +91,7 @@ type settings struct {
 	links, ticks, cache, heavy       bool
 	failures, knownLimit, hasLedger  bool
 	slowCalls, stuckCalls, takeovers bool
-	groups, toggles                  bool
+	groups, toggles, staysEncoded    bool
 	rarity                           int           // one in so many events or calls has a fault
 	commitTime                       time.Duration // at most
 }
@@ -186,6 +186,7 @@ func newWorld(seed uint64, trace *strings.Builder) *world {
 	w.hasLedger = clock.FollowsEvents() && seed%2 == 0
 	w.groups = w.hasLedger && clock == timing.StreamClock && seed%3 > 0
 	w.toggles = clock != timing.WatermarkClock && seed%5 > 2 // the check of waiting events needs each one's effect
+	w.staysEncoded = seed%7 > 4
 	w.rarity = oneOf(w, 3, 6, 20)
 	w.commitTime = oneOf(w, time.Millisecond, 20*time.Millisecond, 200*time.Millisecond)
 	faults := []behavior{fails, lacksKey, badOutput, badTimer, largeState, largeEvent}
@@ -285,6 +286,7 @@ func (w *world) newSpec() *call.Spec {
 		},
 	}
 	spec.HasLedger = w.hasLedger
+	spec.StaysEncoded = w.staysEncoded
 	if w.clock == timing.WatermarkClock {
 		spec.Time = timing.Flow(w.clock, true, maxJitter*time.Millisecond, 0)
 	}

@@ -201,3 +201,48 @@ func TestAFullTransactionAndAFlushWaitForNoRound(t *testing.T) {
 		require.Len(t, s.sizes(), before+1, "the second batch does not fit into the first one's transaction")
 	})
 }
+
+func TestABoundedRunWaitsForNoRound(t *testing.T) {
+	tier.Long(t)
+	const events, callTime = 30, 50 * time.Millisecond
+	services := map[string]pacedService{
+		"flow": func(ctx context.Context, m *persistence.Module, out string) error {
+			f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Bounded: true, Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error {
+				time.Sleep(callTime)
+				k.Emit(&kgo.Record{Topic: out})
+				return nil
+			}})
+			if err != nil {
+				return err
+			}
+			return f.Run(ctx, m)
+		},
+		"transform": func(ctx context.Context, m *persistence.Module, out string) error {
+			f, err := flow.NewTransform(flow.Transform{Bounded: true, Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) {
+				time.Sleep(callTime)
+				return []*kgo.Record{{Topic: out}}, nil
+			}})
+			if err != nil {
+				return err
+			}
+			return f.Run(ctx, m)
+		},
+	}
+
+	for name, service := range services {
+		t.Run(name, func(t *testing.T) {
+			afterInput := func(ctx context.Context, m *persistence.Module, out string) error {
+				time.Sleep(10 * time.Second)
+				return service(ctx, m, out)
+			}
+			withIdleMember(t, 1, 0, afterInput, []persistence.Option{persistence.TransactionInterval(time.Second)}, func(m *pacedMember) {
+				m.Produce(0, slices.Repeat([]string{"k"}, events)...)
+				mark := m.network.Mark()
+				time.Sleep(30 * time.Second)
+
+				require.Len(t, m.Read(m.out, 0), events)
+				require.GreaterOrEqual(t, m.network.Count(mark, kmsg.EndTxn), events/2)
+			})
+		})
+	}
+}
