@@ -37,6 +37,13 @@ var membershipScenarios = append([]Scenario{
 	{Name: "AFencedPartitionIsNotReacquiredDuringARevocation", Run: fencedBeforeRevocation, Partitions: 4},
 	{Name: "APartitionRevokedWhileBeingRefusedIsNotTakenOverLater", Run: refusedDuringRevocation, Partitions: 2},
 	{Name: "ADelayedStaticJoinDoesNotFenceTheRestartedMember", Run: delayedStaticJoin},
+	{Name: "StaticMembersChangeTheirInputs", Run: staticInputChange(), Partitions: 2, AnyTransactionVersion: true},
+	{Name: "StaticMembersChangeTheirInputsWithRange", Partitions: 2, AnyTransactionVersion: true,
+		Run: staticInputChange(persistence.Kafka(kgo.Balancers(kgo.RangeBalancer())))},
+	{Name: "StaticMembersChangeTheirInputsWithStandbys", Partitions: 2, AnyTransactionVersion: true,
+		Run: staticInputChange(persistence.Standbys(1), persistence.HandoverTimeout(0))},
+	{Name: "StaticMembersChangeTheirInputsWithHandovers", Partitions: 2, AnyTransactionVersion: true,
+		Run: staticInputChange(persistence.Standbys(1))},
 	{Name: "AnOffsetCommitReturnsErrLostIfThePartitionIsLost", Run: lostDuringOffsetCommit},
 	{Name: "OccasionalProducerFencingIsNotAConflict", Run: occasionallyFenced},
 }, directMoveScenarios()...)
@@ -527,6 +534,37 @@ func (w *Env) requireConsistent(moved int32, members ...*kit.Member) {
 		}
 		if o.Resume() > 0 {
 			require.Equal(w, strconv.FormatInt(o.Resume(), 10), o.State["count"], "partition %d: offset and state", id)
+		}
+	}
+}
+
+// A rolling deploy adds an input, and another removes it. Kafka gives each restarted static member the assignment that was
+// made for its previous inputs. Only a real broker shows this, because the in-process cluster rebalances instead.
+func staticInputChange(opts ...persistence.Option) func(*Env) {
+	return func(w *Env) {
+		added := w.Copy()
+		added.Input += "-added"
+		w.CreateTopic(added.Input, w.Partitions, nil)
+		added.Produce(0, "a")
+		added.Produce(1, "b")
+
+		var members [2]*kit.Member
+		serves := func(member int, partition int32) bool {
+			_, err := members[member].Module.Partition(partition)
+			return err == nil
+		}
+
+		for _, w.Secondary = range [][]string{nil, {added.Input}, nil} {
+			for i, instance := range []string{"leader", "follower"} {
+				if members[i] != nil {
+					require.NoError(w, members[i].Stop())
+				}
+				members[i] = w.StartKafka(false, []kgo.Opt{kgo.InstanceID(instance)}, opts...)
+				members[i].Own()
+			}
+			w.Eventually("each member serves a partition", func() bool {
+				return (serves(0, 0) && serves(1, 1)) || (serves(0, 1) && serves(1, 0))
+			})
 		}
 	}
 }
