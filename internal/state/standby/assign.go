@@ -33,9 +33,7 @@ const acceptableLag = 10_000
 func Assign(count int32, members []Member) []Share {
 	a := newAssignment(count, members)
 	a.placeUrgent()
-	if !a.allLeaving {
-		a.balance()
-	}
+	a.balance()
 	a.placeStandbys()
 
 	for _, p := range a.partitions {
@@ -289,6 +287,11 @@ func (a *assignment) balance() {
 	}
 	a.avoidRestores(targetDuty{})
 
+	// Nothing moves while all members are stopping. The targets still matter, because static members that restart inherit
+	// their orders without a rebalance.
+	if a.allLeaving {
+		return
+	}
 	for _, p := range a.partitions {
 		if p.canTake(p.target) {
 			p.next = p.target

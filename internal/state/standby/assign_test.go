@@ -131,6 +131,22 @@ func (s *simulation) remove(m *simulated) {
 	s.members, s.rebalance = slices.DeleteFunc(s.members, func(other *simulated) bool { return other == m }), true
 }
 
+// restartAll stops all members together, and starts them again as static members. Kafka gives each the assignment of its
+// previous process, without a rebalance.
+func (s *simulation) restartAll() {
+	for _, m := range s.members {
+		m.leaving = true
+	}
+	s.assign()
+
+	for _, m := range s.members {
+		previous := m.tracker
+		s.processes++
+		m.tracker = newTracker(s.limits, s.processes)
+		m.accept(s.now, previous.owned, previous.orders, false)
+	}
+}
+
 func (s *simulation) observe(m *simulated) {
 	var all []replica.Status
 	for id, end := range s.ends {
@@ -259,6 +275,10 @@ func TestRandomGroupsConverge(t *testing.T) {
 						clear(m.positions)
 					}
 				}
+				if seed%2 == 1 && r.IntN(3) == 0 {
+					s.assign()
+					s.restartAll()
+				}
 				s.run()
 				s.requireBalanced()
 				require.Zero(t, s.coldMoves)
@@ -271,6 +291,22 @@ func TestRandomGroupsConverge(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestAWarmUpContinuesAfterAllStaticMembersRestart(t *testing.T) {
+	s := newSimulation(t, 4, 1)
+	s.add("", 100_000, map[int32]int64{})
+	s.run()
+	s.add("", 100_000, map[int32]int64{})
+	s.assign()
+
+	s.restartAll()
+	s.run()
+	s.requireBalanced()
+
+	s.restartAll()
+	s.run()
+	require.Zero(t, s.rebalances, "a balanced group restarts without a rebalance")
 }
 
 func TestScalingOutMovesOnlyTheNewMembersShare(t *testing.T) {
