@@ -181,6 +181,21 @@ func TestRelayRefusesSecondGroup(t *testing.T) {
 	})
 }
 
+// On a mirror that lags, the relay has another name and also lacks receipts. Adopting the name must not hide the loss.
+func TestRenamedRelayStillReportsLostReceipts(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.enqueueValues("a")
+		m := f.runRelay()
+		m.awaitRelayed("a")
+
+		f.exec(`UPDATE persistence.relay SET publisher = 'other' || publisher, batch = batch + 1`)
+		f.enqueueValues("b")
+		f.followRelayAdvice(m.awaitRelayMismatch("is published by"))
+		f.followRelayAdvice(f.runRelay().awaitRelayMismatch("Kafka has lost records"))
+		f.runRelay().awaitRelayed("a", "b")
+	})
+}
+
 func TestRelayHoldsUntilSinkReplays(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		sinks := f.withOtherGroup(1)
