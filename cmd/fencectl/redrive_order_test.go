@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -14,15 +15,19 @@ import (
 
 // startKeepingLast runs a job that fails once for the value "old", and passes the other visits to the steps that build adds.
 func (f *jobFixture) startKeepingLast(build func(*stream.Job, stream.Stream[string])) {
-	var hasFailed atomic.Bool
 	job := stream.NewJob("j", stream.Config{DeadLetters: true, Partitions: 1})
-	build(job, stream.TryMap(stream.From(job, "visits", stream.Source[string]{}), func(e stream.Event[string]) (string, error) {
+	build(job, failOnceForOld(stream.From(job, "visits", stream.Source[string]{})))
+	f.start(job)
+}
+
+func failOnceForOld(in stream.Stream[string]) stream.Stream[string] {
+	var hasFailed atomic.Bool
+	return stream.TryMap(in, func(e stream.Event[string]) (string, error) {
 		if e.Value == "old" && !hasFailed.Swap(true) {
 			return "", errBroken
 		}
 		return e.Value, nil
-	}))
-	f.start(job)
+	})
 }
 
 func asTea(in stream.Stream[string]) stream.Keyed[string, string] {
@@ -112,4 +117,99 @@ func TestRedriveSaysThatAFoldGetsEventsOutOfOrder(t *testing.T) {
 			require.Contains(f, f.call(exitOK, redriveLetters+flags), "fold sum of job j gets the replayed events after newer events")
 		}
 	})
+}
+
+// joinWithPayments pairs the visits with the records of the topic "payments".
+func joinWithPayments(job *stream.Job, visits stream.Stream[string]) stream.Stream[string] {
+	payments := stream.From(job, "payments", stream.Source[string]{})
+	pairs := stream.Join("paid", asTea(visits), asTea(payments), stream.Within{Before: time.Hour, After: time.Hour})
+	return stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Left + " " + *p.Right })
+}
+
+// A pair has the time of its later event, so both visits have a pair with the time of the payment.
+func TestRedriveThroughAJoinReplacesNoNewerRow(t *testing.T) {
+	tier.Long(t)
+	for name, tc := range map[string]struct {
+		newMinute int
+		hasLookup bool
+	}{"same time": {1, false}, "later": {2, false}, "through a lookup": {2, true}} {
+		t.Run(name, func(t *testing.T) {
+			withPrices(t, func(f *jobFixture) {
+				f.CreateTopic("payments", 1, nil)
+				f.put("visits", 1, "tea", "old")
+				f.put("visits", tc.newMinute, "tea", "new")
+				f.put("payments", 5, "tea", "cash")
+				f.startKeepingLast(func(job *stream.Job, in stream.Stream[string]) {
+					paid := joinWithPayments(job, in)
+					if tc.hasLookup {
+						priced := stream.Lookup("priced", asTea(paid), stream.FromTable(job, "prices", stream.TableTopic[string, string]{}))
+						paid = stream.Map(priced, func(p stream.Pair[string, string]) string { return *p.Left })
+					}
+					stream.Latest("last", asTea(paid), nil).ToTopic("out")
+				})
+				f.expect("out", "new cash")
+
+				f.call(exitOK, redriveLetters)
+				f.await("the pair", func() bool { return len(f.Read("out", 0))+len(f.Read("j.late", 0)) == 2 })
+				f.expect("out", "new cash")
+			})
+		})
+	}
+}
+
+func TestRedriveThroughAJoinDeliversAllPairsOfTheNewestEvent(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.CreateTopic("payments", 1, nil)
+		f.put("payments", 1, "tea", "cash")
+		f.put("payments", 2, "tea", "card")
+		f.put("visits", 5, "tea", "old")
+		f.startKeepingLast(func(job *stream.Job, in stream.Stream[string]) {
+			stream.Latest("last", asTea(joinWithPayments(job, in)), nil).ToTopic("out")
+		})
+		f.awaitRecords("j.dead-letters", 1)
+
+		f.call(exitOK, redriveLetters)
+		f.await("the last pair", func() bool {
+			rows := f.Read("out", 0)
+			return len(rows) > 0 && string(rows[len(rows)-1].Value) == `"old card"`
+		})
+		require.Empty(f, f.Read("j.late", 0))
+	})
+}
+
+// With ArrivalTime, a replay has the time of its second arrival.
+func TestRedriveWithArrivalTimeReplacesNoNewerRow(t *testing.T) {
+	tier.Long(t)
+	type keyed = stream.Keyed[string, string]
+	right := func(p stream.Pair[string, string]) string { return *p.Right }
+	for name, build := range map[string]func(visits, prices keyed){
+		"AsOf": func(visits, prices keyed) {
+			stream.Map(stream.AsOf("priced", visits, prices, nil), right).To("out", nil, nil)
+		},
+		"Join": func(visits, prices keyed) {
+			pairs := stream.Join("priced", visits, prices, stream.Within{Before: time.Hour, After: time.Hour})
+			stream.Latest("last", asTea(stream.Map(pairs, right)), nil).ToTopic("out")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFixture(t, 1, func(f *jobFixture) {
+				f.CreateTopic("prices", 1, nil)
+				job := stream.NewJob("j", stream.Config{DeadLetters: true})
+				source := stream.Source[string]{ArrivalTime: true}
+				build(asTea(stream.From(job, "visits", source)), asTea(failOnceForOld(stream.From(job, "prices", source))))
+				stop := f.start(job)
+				f.putAhead("prices", 0, "tea", "old")
+				f.putAhead("prices", 0, "tea", "new")
+				f.awaitRecords("j.dead-letters", 1)
+				f.putAhead("visits", 0, "tea", "")
+				f.expect("out", "new")
+				stop()
+
+				f.call(exitOK, redriveLetters)
+				f.start(job)
+				f.awaitRecords("j.late", 1)
+				f.expect("out", "new")
+			})
+		})
+	}
 }

@@ -64,7 +64,7 @@ func OuterJoin(j JoinSpec) (flow.Spec[State], error) { return j.spec(windowing.O
 
 func (j JoinSpec) spec(kind windowing.JoinKind) (flow.Spec[State], error) {
 	definition := windowing.JoinSpec{Kind: kind, Left: j.Left, Right: j.Right, Before: j.Before, After: j.After, Grace: j.Grace}
-	definition.Output = func(k *call.Key, left, right *kgo.Record, at int64) error {
+	definition.Output = func(k *call.Key, left, right *kgo.Record, at int64, _ windowing.PairCause) error {
 		if j.Output != nil {
 			return emitter{k, at}.one(j.Output(left, right))
 		}

@@ -20,7 +20,7 @@ type JoinSpec struct {
 	Left, Right          string // name the sides in the stored definition; equal in a self-join
 	Before, After, Grace time.Duration
 	// Output emits the result for a pair, whose event time is at. One record is nil if the other is unmatched.
-	Output func(k *call.Key, left, right *kgo.Record, at int64) error
+	Output func(k *call.Key, left, right *kgo.Record, at int64, cause PairCause) error
 
 	// Exact makes a fold fail with ErrClosed for an event that might not get all of its results. Grace must be 0.
 	Exact bool
@@ -35,6 +35,16 @@ const (
 	InnerJoin JoinKind = "join"
 	LeftJoin  JoinKind = "leftjoin"
 	OuterJoin JoinKind = "outerjoin"
+)
+
+// PairCause says whether a replay has caused a pair. A pair has the time of its later event, so all earlier partners of
+// one event give pairs with the same time. Only the order of these pairs shows which is the newest, and a replay can change it.
+type PairCause uint8
+
+const (
+	NoReplay        PairCause = iota
+	Replay                    // the replayed event is the newest of its side, up to the pair's time
+	OvertakenReplay           // a newer event of that side may already have had a pair with the same time
 )
 
 // JoinFolds has the fold for each side of a join.
@@ -196,9 +206,9 @@ func (j *joiner) fold(side *joinSide) Fold {
 
 		// Store the event before looking for partners, because in a self-join it pairs with itself.
 		e := j.store(k, side, encodeEvent(event), at, now)
-		matched, err := j.emitPairs(k, side, e)
+		matched, err := j.emitPairs(k, side, e, arrived.IsReplay)
 		if err == nil && j.Left == j.Right { // it is also a right event
-			_, err = j.emitPairs(k, j.right, e)
+			_, err = j.emitPairs(k, j.right, e, arrived.IsReplay)
 		}
 
 		// Mark the event as unmatched for now. A partner that arrives in time removes the mark.
@@ -236,7 +246,7 @@ func (j *joiner) store(k *call.Key, side *joinSide, data []byte, at, now int64) 
 
 // emitPairs emits a pair of the new event e with each partner that the opposite side has stored, and marks
 // those partners as matched. It reports whether there was any pair.
-func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent) (matched bool, err error) {
+func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent, isReplay bool) (matched bool, err error) {
 	other := j.opposite(side)
 	partners := collection.Of(k, other.Map)
 	if partners.Len() == 0 {
@@ -255,8 +265,13 @@ func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent) (matched bo
 			continue
 		}
 
+		cause := NoReplay
+		if isReplay {
+			cause = side.causeOfReplay(k, e, max(left.time(), right.time()))
+		}
+
 		// A pair that becomes a dead letter is still a pair, so neither event is unmatched.
-		emit := func() error { return j.emit(k, left, right) }
+		emit := func() error { return j.emit(k, left, right, cause) }
 		deadLetter := func() *kgo.Record { return failedPair(left, right) }
 		if err := k.Try(emit, deadLetter); err != nil {
 			return false, err
@@ -265,6 +280,16 @@ func (j *joiner) emitPairs(k *call.Key, side *joinSide, e joinEvent) (matched bo
 		matched = true
 	}
 	return matched, nil
+}
+
+// causeOfReplay returns the cause of a pair of the replayed event e, which the side has stored.
+func (s *joinSide) causeOfReplay(k *call.Key, e joinEvent, pairTime int64) PairCause {
+	for key := range collection.Of(k, s.Map).RangeBytes(sortable(e.time()), sortable(pairTime+1)) {
+		if key != e.key {
+			return OvertakenReplay
+		}
+	}
+	return Replay
 }
 
 // inTime reports whether two events that lie within each other's windows also arrived early enough to pair.
@@ -309,7 +334,7 @@ func (j *joiner) emitUnmatched(k *call.Key, side *joinSide, e joinEvent) error {
 	if side == j.right {
 		left, right = right, left
 	}
-	return k.Try(func() error { return j.emit(k, left, right) }, func() *kgo.Record { return storedEvent(e.data, e.time()) })
+	return k.Try(func() error { return j.emit(k, left, right, NoReplay) }, func() *kgo.Record { return storedEvent(e.data, e.time()) })
 }
 
 // rightValueHeader holds the right event's value in the dead letter of a pair.
@@ -326,7 +351,7 @@ func failedPair(left, right joinEvent) *kgo.Record {
 
 // emit decodes two events and passes them to Output, with the time of the later event. For an unmatched result,
 // one of the events is missing and is passed as nil.
-func (j *joiner) emit(k *call.Key, left, right joinEvent) (err error) {
+func (j *joiner) emit(k *call.Key, left, right joinEvent, cause PairCause) (err error) {
 	var events [2]*kgo.Record
 	var at int64
 	for i, e := range [...]joinEvent{left, right} {
@@ -343,7 +368,7 @@ func (j *joiner) emit(k *call.Key, left, right joinEvent) (err error) {
 		events[1] = events[0] // Output can recognize this pair by comparing the pointers
 	}
 
-	if err := j.Output(k, events[0], events[1], at); err != nil {
+	if err := j.Output(k, events[0], events[1], at, cause); err != nil {
 		return fmt.Errorf("window: output for %s: %w", describePair(left, right), err)
 	}
 	return nil

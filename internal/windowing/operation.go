@@ -47,6 +47,8 @@ type Event struct {
 	Time   int64       // decides its windows
 	Now    int64       // decides which of them are closed
 	Value  any         // what the client has decoded, for Aggregation.Add
+
+	IsReplay bool // an operator has replayed it; see PairCause
 }
 
 // ErrClock fails the calls of a spec without WatermarkClock.

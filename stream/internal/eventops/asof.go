@@ -137,6 +137,8 @@ func (a *asOfStep) foldRow(ctx context.Context, table *windowing.Table, k *call.
 	switch {
 	case isReplay && a.mayHaveChangedAfter(table, k, at-1): // a stored row of the same time may be the newer one
 		return eventtime.ErrLate
+	case isReplay && a.hasArrivalTime(record.Topic) && table.LastChange(k) >= 0: // the time of a second arrival does not show which row is newer
+		return eventtime.ErrLate
 	case isReplay && mayHaveForgotten(table, k, arrived): // that deletion may be why the row was late
 		return eventtime.ErrLate
 	case keepsOwnTime && table.LastChange(k) > at:
@@ -151,6 +153,12 @@ func (a *asOfStep) foldRow(ctx context.Context, table *windowing.Table, k *call.
 		a.warnOfDelay(ctx, record.Topic, arrived)
 	}
 	return nil
+}
+
+// hasArrivalTime reports whether an input has events from a source with ArrivalTime.
+func (a *asOfStep) hasArrivalTime(input string) bool {
+	sender := a.step.Senders[slices.Index(a.step.InputTopics(), input)]
+	return sender.Origins.HaveArrivalTime
 }
 
 // mayHaveChangedAfter reports whether the key's row may have been replaced or deleted after a time.

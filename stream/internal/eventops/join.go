@@ -40,13 +40,16 @@ func Join(name, operation string, left, right streams.Keyed, types untyped.JoinT
 			joinSpec.Linger = within.linger()
 		}
 
-		joinSpec.Output = func(k *call.Key, left, right *kgo.Record, at int64) error {
+		joinSpec.Output = func(k *call.Key, left, right *kgo.Record, at int64, cause windowing.PairCause) error {
 			pair, err := sides.pairOf(left, right)
 			if err != nil {
 				return err
 			}
 			linkTime := k.Now().Add(-linkDelay).UnixMilli() // only the pair of a delayed event can be behind it
-			return publish.Result(s, k, pair, eventtime.Arrival{Own: at, LinkPlace: linkTime}, untyped.UTC(at))
+
+			hasNewTime := cause == windowing.Replay && s.Origins.HaveArrivalTime // the time of its second arrival
+			mayBeOutdated := cause == windowing.OvertakenReplay || hasNewTime
+			return publish.Result(s, k, pair, eventtime.Arrival{Own: at, LinkPlace: linkTime, Redriven: mayBeOutdated}, untyped.UTC(at))
 		}
 
 		op, folds, err := windowing.Join(joinSpec)
@@ -70,7 +73,7 @@ func Join(name, operation string, left, right streams.Keyed, types untyped.JoinT
 				}
 			}
 
-			e := windowing.Event{Record: record, Time: a.Own, Now: a.Place}
+			e := windowing.Event{Record: record, Time: a.Own, Now: a.Place, IsReplay: a.Redriven}
 			if sides.left[record.Topic] != nil {
 				return folds.Left(k, e)
 			}

@@ -28,7 +28,7 @@ type FanOut struct {
 	Sequence  string // see eventtime.Arrival
 	TimeRange call.ArrivalRange
 
-	PairsReplay bool // the result is an AsOf's pair for a replayed event, which a Latest must not take for the last of its time
+	PairsReplay bool // the result is a pair for a replayed event, which must not replace a newer row
 
 	Excluded []string // the consumers that get nothing
 	outcomes []outcome

@@ -14,7 +14,7 @@ import (
 // Result emits the records for a result. cause is the arrival of the event that has led to it, and timestamp
 // the time of the records.
 func Result(s *graph.Step, k *call.Key, result untyped.Event, cause eventtime.Arrival, timestamp time.Time) error {
-	pairsReplay := cause.Redriven && s.Kind == definition.KindAsOf
+	pairsReplay := cause.Redriven && (s.Kind == definition.KindAsOf || s.Kind == definition.KindJoin)
 	cause.Redriven = cause.Redriven && s.Kind == definition.KindLookup && !s.EmitsRows // only a lookup passes the event itself on
 	c := NewFanOut(s, cause, timestamp)
 	if !k.DefersDeliveries() { // otherwise the engine still uses c after this returns

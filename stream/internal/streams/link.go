@@ -95,7 +95,7 @@ func linker(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*graph.St
 				if c.TimeRange.Exists() && eventtime.KeepsDeadlines(to) {
 					record.Headers = append(slices.Clip(record.Headers), c.TimeRange.Header())
 				}
-				if c.Redriven || (c.PairsReplay && to.Kind == definition.KindLatest) {
+				if c.Redriven || (c.PairsReplay && mayReplaceRow(to, topic)) {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamRedrive, Value: []byte(to.Group)})
 				}
 
@@ -110,6 +110,16 @@ func linker(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*graph.St
 		}
 		return readers
 	}
+}
+
+// mayReplaceRow reports whether the events of a step's input become rows of a Latest or AsOf, directly or through lookups and joins.
+func mayReplaceRow(s *graph.Step, input string) bool {
+	if s.Kind == definition.KindLatest || s.Intakes[input].IsTable {
+		return true
+	}
+
+	passesOn := s.Kind == definition.KindLookup || s.Kind == definition.KindJoin || s.Kind == definition.KindAsOf
+	return passesOn && slices.ContainsFunc(s.Links, func(link string) bool { return mayReplaceRow(s.Receivers[link].Step, link) })
 }
 
 // sequenceOf returns the value of format.StreamSequence for a result, which is empty if no fold has ordered it.

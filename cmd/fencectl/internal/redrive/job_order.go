@@ -17,7 +17,7 @@ const compareAdvice = "code that keeps only a key's last value must compare time
 type recipient struct {
 	stream.Step
 	input    string
-	isJoined bool // the event has passed a join, so it may no longer be marked as replayed
+	isJoined bool // the event has passed a join, which compares it only with the events of the same key
 }
 
 // recipientsOf returns the recipients of a replay to one of l's consumers or readers.
@@ -79,8 +79,8 @@ func (p *Plan) noteDisorder(l DeadLetter) {
 			case r.Kind == "fold":
 				p.noteOnce("fold %s of job %s gets the replayed events after newer events; %s", r.Name, l.job, compareAdvice)
 			case r.isJoined && r.keepsNewest():
-				p.noteOnce("step %s of job %s gets the replayed events through a join, so they may replace rows that have exactly the same time; "+
-					"if a key can have several events with one timestamp, check its row afterwards", r.Name, l.job)
+				p.noteOnce("step %s of job %s gets the replayed events through a join, and reports a pair as late if it could replace a newer row; "+
+					"if the step has another key than the join, pairs of different keys with exactly the same time can still replace each other", r.Name, l.job)
 			}
 		}
 	}
