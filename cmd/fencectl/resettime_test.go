@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -192,6 +193,55 @@ func TestResetTimeReleasesTheEventsThatWaitBehindTheWrongTime(t *testing.T) {
 			}
 			f.await("the waiting events", func() bool { return len(f.Read("out", 0)) == 5 })
 			require.Contains(f, []string{`"afbcd"`, `"acfbd"`}[:partitions], string(f.Read("out", 0)[4].Value), "b cannot go back behind the step's valid time")
+		})
+	}
+}
+
+// Some brokers leave a gap before a transaction's records. Here, the marker of another transaction makes that gap.
+func TestResetTimeAcceptsAGapInTheOffsetsOfALink(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.stopInTheFuture()
+		f.writeDuringReset(0)
+		f.call(exitOK, resetTime)
+		f.expectRevival()
+	})
+}
+
+func TestResetTimeSkipsNoRecordThatALinkGetsMeanwhile(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.stopInTheFuture()
+		f.writeDuringReset(1)
+		require.Contains(f, f.call(exitIncomplete, resetTime), "has changed during the reset")
+	})
+}
+
+// writeDuringReset opens a transaction in a link. While the reset waits for it, the transaction writes more records and aborts.
+func (f *jobFixture) writeDuringReset(records int) {
+	writer := f.Client(kgo.TransactionalID("other"), kgo.DefaultProduceTopic("j.count.in.source-visits"))
+	require.NoError(f, writer.BeginTransaction())
+	require.NoError(f, writer.ProduceSync(f.Ctx, new(kgo.Record)).FirstErr())
+
+	time.AfterFunc(time.Second, func() {
+		for range records {
+			assert.NoError(f, writer.ProduceSync(f.Ctx, new(kgo.Record)).FirstErr())
+		}
+		assert.NoError(f, writer.EndTransaction(f.Ctx, kgo.TryAbort))
+	})
+}
+
+func TestResetTimeHidesNoLossOfEvents(t *testing.T) {
+	for _, link := range []string{"j.count.in.source-visits", "j.count.in.sum"} { // the primary input and a secondary input
+		withJobFixture(t, 1, func(f *jobFixture) {
+			f.stopInTheFuture()
+			event := f.linkEvents(link)[0]
+			times := format.Rekeyed{EventTime: f.minute(2).UnixMilli(), SourceTime: f.minute(nextYear).UnixMilli()}
+			for _, key := range []string{"expired", "unread"} {
+				f.produce(&kgo.Record{Topic: link, Key: []byte(key), Value: event.Value, Headers: []kgo.RecordHeader{{Key: format.FlowRekeyed, Value: times.Bytes()}}})
+			}
+			f.DeleteRecords(link, 0, f.End(link, 0)-1)
+
+			require.Contains(f, f.call(exitIncomplete, resetTime), "OffsetBelowInput")
+			require.ErrorIs(f, f.resetJob().Run(f.Ctx, f.options()...), persistence.OffsetBelowInput)
 		})
 	}
 }

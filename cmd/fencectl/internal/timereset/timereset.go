@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
 	"github.com/kafkafence/persistence/internal/engine/wording"
@@ -91,6 +92,9 @@ func (p *partition) reset(ctx context.Context) error {
 	}
 	ahead := slices.DeleteFunc(slices.Clone(p.inputs), func(in *input) bool { return !in.ahead })
 	if len(ahead) > 0 && !p.DryRun {
+		if err := p.checkConsistency(ctx); err != nil {
+			return err
+		}
 		if err := p.write(ctx); err != nil {
 			return err
 		}
@@ -160,6 +164,22 @@ func (p *partition) readInput(ctx context.Context, described stream.Input) (in *
 		in.tail = tail
 	}
 	return in, cmp.Or(err, damage)
+}
+
+// checkConsistency fails if a takeover would find a mismatch. The reset moves offsets and appends to the logs, which could hide
+// lost events or lost state from that takeover.
+func (p *partition) checkConsistency(ctx context.Context) error {
+	inspector := persistence.Inspector{
+		Client: p.Client.Kafka, Group: p.step.Group, Input: p.inputs[0].topic.Topic, Snapshots: p.state.Topic, Partitions: []int32{p.id},
+	}
+	found, err := inspector.Inspect(ctx)
+	if err != nil || len(found[0].Errors) == 0 {
+		return err
+	}
+
+	first := found[0].Errors[0]
+	return fmt.Errorf("input %s has the mismatch %s (%w); start the job, follow the advice in its error, and stop it once it is ready",
+		first.Topic, first.Mismatch.String(), first.Mismatch)
 }
 
 // write commits the reset. After an error, the next reset or owner aborts the transaction.
@@ -303,12 +323,25 @@ func (p *partition) replaceTail(ctx context.Context, in *input) error {
 	if err := p.produce(ctx, records...); err != nil {
 		return err
 	}
-	for i, r := range records {
-		if r.Offset != in.end+int64(i) {
-			return errChanged(r.Topic)
+
+	// The offsets cannot show whether another producer has written, because they can have gaps.
+	appended := 0
+	err := p.Client.ReadUncommittedFrom(ctx, in.topic, p.id, in.end, func(r *kgo.Record) {
+		if !r.Attrs.IsControl() {
+			appended++
 		}
+	})
+	if err != nil {
+		return err
 	}
-	in.commit.Offset = in.end + int64(len(barrier))
+	if appended != len(records) {
+		return errChanged(in.topic.Topic)
+	}
+
+	in.commit.Offset = in.end
+	if len(barrier) > 0 {
+		in.commit.Offset = barrier[len(barrier)-1].Offset + 1
+	}
 	in.commit.Epoch = wire.NoEpoch
 	return nil
 }
