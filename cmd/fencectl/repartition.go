@@ -57,7 +57,8 @@ state, and refuses to continue if the keys differ. If it cannot find this record
 searches the input for another record with the state's key. If a state still cannot be
 verified, for example because retention has deleted its records, check your code and
 pass --partitioner to confirm that the keys match. Passing --partitioner always counts
-as this confirmation.
+as this confirmation. A poll loop with a single partition always needs it, because its
+records may read the states of other keys.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	required: []string{"group", "input", "snapshots", "prefix"},

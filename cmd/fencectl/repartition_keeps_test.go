@@ -260,3 +260,15 @@ func TestProcessRepeatsNoFinishedRecordAfterARepartition(t *testing.T) {
 		require.ElementsMatch(f, []string{stays + "=", leaves + "=1"}, []string{<-calls, <-calls})
 	})
 }
+
+// The record of ann may have read the state "rates", which leaves no trace.
+func TestRepartitionOfOnePartitionAsksWhetherALoopSharesState(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.storeCountState([]string{"rates", "ann"}, 2, "", countState("rates", 0, ""), countState("ann", 1, ""))
+		f.expandVisitsTo(2)
+
+		require.Contains(f, f.call(exitProblem, repartitionCount), "reads leave no trace")
+		require.Len(f, f.Read("j.count.state", 0), 2)
+		f.call(exitOK, repartitionCount+" --partitioner murmur2")
+	})
+}

@@ -35,6 +35,7 @@ type stateOrigin struct {
 	firstSource  int64 // the source offset of the oldest snapshot that compaction has kept
 	writer       writer
 	isDeleted    bool
+	isOfLoop     bool
 
 	// mayBeRaised is set for a flow's snapshot behind the committed offset. If a timer or a tick has written the snapshot, its source
 	// offset is the offset of the partition's last committed record, whatever that record's key.
@@ -55,6 +56,7 @@ func (s stateOrigins) add(snapshot *kgo.Record, sourceOffset, resume int64) {
 		sourceOffset: sourceOffset,
 		firstSource:  sourceOffset,
 		isDeleted:    snapshot.Value == nil,
+		isOfLoop:     !isFlow,
 		mayBeRaised:  isFlow && sourceOffset < resume,
 	}
 	if earlier, ok := s[string(snapshot.Key)]; ok {
@@ -125,7 +127,25 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 		keys[v] = append(keys[v], key)
 	}
 	p.reportStateKeys(partition, keys[customKey], keys[untraceable])
+	p.checkSharedReads(states)
 	return nil
+}
+
+// checkSharedReads asks for a confirmation if records may read the states of other keys. That needs a poll loop, and works only in
+// a single partition. With several partitions, the partitioner has already separated the keys.
+func (p *Plan) checkSharedReads(states stateOrigins) {
+	if p.From > 1 || p.cfg.confirmsKeys() || len(p.Problems) > 0 {
+		return
+	}
+
+	for _, state := range states {
+		if state.isOfLoop && !state.isDeleted {
+			p.addProblem("all states of %s are in one partition, where a poll loop can read the state of any key, and reads leave no trace. "+
+				"If each record reads only the state of its own key, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
+				p.cfg.Snapshots, p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
+			return
+		}
+	}
 }
 
 // checkPlacedKeys adds a problem unless the input has a record for each state with the verdict placedByKey. It searches all

@@ -182,7 +182,7 @@ func (p *Plan) checkTargets(ctx context.Context) error {
 	}
 	for id := range targets {
 		if input := p.partitions[id]; int(id) >= p.From && !input.held && input.committed.Offset > 0 && input.committed.Offset != input.start {
-			p.addProblem("partition %d of %s was processed up to offset %d before state was moved there, so its keys restarted with empty state. %s", id, p.cfg.Input, input.committed.Offset, restoreAdvice)
+			p.addProblem("partition %d of %s was processed up to offset %d before state was moved there, so its keys restarted with empty state. %s", id, p.cfg.Input, input.committed.Offset, splitKeyAdvice)
 		}
 		if _, exists := p.snapshots.Partitions[id]; !exists {
 			continue
@@ -206,7 +206,7 @@ func (p *Plan) checkTargets(ctx context.Context) error {
 			return err
 		}
 		for key, kind := range conflicts {
-			p.addProblem("key %s has a snapshot in partition %d of %s and %s in %d, where it restarted with empty state. %s", p.cfg.FormatKey([]byte(key)), p.moves[key].partition, p.cfg.Snapshots, kind, id, restoreAdvice)
+			p.addProblem("key %s has a snapshot in partition %d of %s and %s in %d, where it restarted with empty state. %s", p.cfg.FormatKey([]byte(key)), p.moves[key].partition, p.cfg.Snapshots, kind, id, splitKeyAdvice)
 			break
 		}
 	}
@@ -221,5 +221,5 @@ func isDeletedSince(tombstone *kgo.Record, snapshot snapshotRef) bool {
 	return source >= 0 && !tombstone.Timestamp.Before(snapshot.timestamp)
 }
 
-// restoreAdvice is the remedy for keys that have state in two partitions.
-const restoreAdvice = "Two states of a key cannot be merged: restore the snapshots and group offsets from a backup taken before partitions were added, or copy the input to a new topic and reprocess it from scratch"
+// splitKeyAdvice is the remedy for keys that have state in two partitions.
+const splitKeyAdvice = "Two states of a key cannot be merged: copy the input to a new topic and reprocess it from scratch"
