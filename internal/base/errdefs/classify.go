@@ -70,6 +70,11 @@ func (e *finalError) As(target any) bool {
 	return !asksForCode && errors.As(e.error, target)
 }
 
+// IsDenied reports whether the ACLs forbid a request about a topic, a group or the cluster.
+func IsDenied(err error) bool {
+	return IsAny(err, kerr.TopicAuthorizationFailed, kerr.GroupAuthorizationFailed, kerr.ClusterAuthorizationFailed)
+}
+
 // IsAny reports whether err matches any of the Kafka errors.
 func IsAny(err error, targets ...*kerr.Error) bool {
 	for _, t := range targets {

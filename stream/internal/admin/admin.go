@@ -94,17 +94,12 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, spec newtopic
 func readSettings(ctx context.Context, cl *kgo.Client, topics []string) ([]wire.TopicSettings, error) {
 	all, err := wire.DescribeSettings(ctx, cl, topics)
 	for _, t := range all {
-		if isDenied(t.Err) {
+		if errdefs.IsDenied(t.Err) {
 			return all, t.Err
 		}
 		err = cmp.Or(err, t.Err)
 	}
 	return all, err
-}
-
-// isDenied reports whether the ACLs forbid a request about a topic.
-func isDenied(err error) bool {
-	return errdefs.IsAny(err, kerr.TopicAuthorizationFailed, kerr.ClusterAuthorizationFailed)
 }
 
 // Settings returns the settings by topic, and the topics whose settings the ACLs hide.
@@ -113,7 +108,7 @@ func Settings(ctx context.Context, cl *kgo.Client, topics []string) (settings ma
 
 	settings = make(map[string]map[string]string)
 	for _, t := range all {
-		if isDenied(t.Err) {
+		if errdefs.IsDenied(t.Err) {
 			denied = append(denied, t.Topic)
 			continue
 		}

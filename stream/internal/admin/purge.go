@@ -158,7 +158,7 @@ func (p *Purger) Purge(ctx context.Context, cl *kgo.Client, topic string, link L
 
 // forbidsDeletion reports whether DeleteRecords has failed with err because the cluster denies or lacks that request.
 func forbidsDeletion(ctx context.Context, cl *kgo.Client, err error) bool {
-	if isDenied(err) || errdefs.IsAny(err, kerr.PolicyViolation, kerr.UnsupportedVersion) {
+	if errdefs.IsDenied(err) || errdefs.IsAny(err, kerr.PolicyViolation, kerr.UnsupportedVersion) {
 		return true
 	}
 

@@ -62,6 +62,16 @@ func (p *Plan) readReceipts(ctx context.Context, job string) error {
 	} else if err != nil {
 		return err
 	}
+
+	start, _, err := p.client.OffsetRange(ctx, name, 0)
+	if err != nil {
+		return err
+	}
+	if start > 0 {
+		p.client.Note("the oldest records of topic %s were deleted; if %s still has the records that were replayed before then, and group %s is new "+
+			"or its offsets have expired, they would be replayed again", name, p.cfg.Topic, p.cfg.Group)
+	}
+
 	return p.client.ReadCommittedFrom(ctx, t, 0, 0, func(r *kgo.Record) bool {
 		a := parseAddress(r)
 		p.withheld.add(string(format.LastHeader(r.Headers, format.StreamLetter)), nil, slices.Concat(a.consumers, a.readers)...)

@@ -24,11 +24,12 @@ type Plan struct {
 
 	cfg         Config
 	client      *cluster.Client
-	lastOffsets map[int32]int64    // last offset to process, for each partition with pending dead letters
-	targets     map[string]*target // by topic name
-	topic       kadm.TopicDetail   // the dead-letter topic
-	first       firstListings      // nil without a job's late events
-	checked     map[[2]string]bool // see checkJob
+	lastOffsets map[int32]int64     // last offset to process, for each partition with pending dead letters
+	targets     map[string]*target  // by topic name
+	topic       kadm.TopicDetail    // the dead-letter topic
+	first       firstListings       // nil without a job's late events
+	checked     map[[2]string]bool  // see checkJob
+	duplicates  map[[2]string]error // the results of checkTakers, by job and original topic
 
 	jobs          map[string]*watcher // by name
 	withheld      withheld
@@ -41,7 +42,7 @@ type Plan struct {
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
 // topic. It writes nothing. Failed validations are returned in Plan.Problems, not as an error.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.TopicDetail, partitions []int32) (*Plan, error) {
-	p := &Plan{cfg: cfg, client: client, topic: t, checked: make(map[[2]string]bool),
+	p := &Plan{cfg: cfg, client: client, topic: t, checked: make(map[[2]string]bool), duplicates: make(map[[2]string]error),
 		jobs: make(map[string]*watcher), withheld: make(withheld), redriveTopics: make(map[string]bool),
 		settings: make(map[string]map[string]string), readers: make(map[string][]reader), notes: make(map[string]bool),
 		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}

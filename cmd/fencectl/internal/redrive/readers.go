@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/stream"
@@ -36,7 +37,7 @@ func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
 	}
 
 	listed, err := p.client.Admin.ListGroups(ctx)
-	if err != nil && !isDenied(err) {
+	if err != nil && !errdefs.IsDenied(err) {
 		return nil, fmt.Errorf("listing the groups that may read topic %s: %w", topic, err)
 	}
 	groups := listed.Groups()
@@ -45,7 +46,7 @@ func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
 	var readers []reader
 	for _, group := range groups {
 		response := responses[group]
-		if isDenied(response.Err) || errors.Is(response.Err, kerr.GroupIDNotFound) {
+		if errdefs.IsDenied(response.Err) || errors.Is(response.Err, kerr.GroupIDNotFound) {
 			continue
 		}
 		if response.Err != nil {
@@ -66,10 +67,6 @@ func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
 	return readers, nil
 }
 
-func isDenied(err error) bool {
-	return errors.Is(err, kerr.GroupAuthorizationFailed) || errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.ClusterAuthorizationFailed)
-}
-
 func (p *Plan) describeReader(ctx context.Context, group string, committed kadm.OffsetResponses, topic string) (reader, error) {
 	r := reader{group: group}
 	for _, commit := range committed[topic] {
@@ -86,7 +83,7 @@ func (p *Plan) describeReader(ctx context.Context, group string, committed kadm.
 	// A flow with windows can have the name and the commits of a step, but it has no definition.
 	_, err := stream.ReadDescription(ctx, p.client.Kafka, job)
 	switch {
-	case err == nil, isDenied(err):
+	case err == nil, errdefs.IsDenied(err):
 		r.isStep = true
 	case !errors.Is(err, stream.ErrNoDescription):
 		return reader{}, err
@@ -105,13 +102,34 @@ func (p *Plan) checkDuplicates(ctx context.Context, l DeadLetter) error {
 		return nil
 	}
 
+	route := [2]string{l.job, topic}
+	reason, isKnown := p.duplicates[route]
+	if !isKnown {
+		var err error
+		reason, err = p.checkTakers(ctx, l)
+		if err != nil {
+			return err
+		}
+		p.duplicates[route] = reason
+	}
+
+	if reason != nil {
+		p.withheld.add(l.id(), reason, l.readers...)
+	}
+	return nil
+}
+
+// checkTakers decides for all dead letters with the job and the original topic of l. For a job, it returns the reason to withhold
+// them, or nil. For a flow, it adds a problem instead.
+func (p *Plan) checkTakers(ctx context.Context, l DeadLetter) (reason, _ error) {
+	topic := l.Origin.Topic
 	groups, services, err := p.takersOf(ctx, l)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	settings, err := p.settingsOf(ctx, topic)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	isCompacted := strings.Contains(settings["cleanup.policy"], "compact")
 
@@ -123,9 +141,9 @@ func (p *Plan) checkDuplicates(ctx context.Context, l DeadLetter) error {
 
 	switch {
 	case changesResults && l.job != "":
-		p.withheld.add(l.id(), fmt.Errorf("source %s is also read by the groups %s, which would process the event twice; "+
+		reason = fmt.Errorf("source %s is also read by the groups %s, which would process the event twice; "+
 			"if they are retired or ignore duplicates, or you will correct their results, pass --allow-duplicates and an unused --group",
-			topic, strings.Join(services, ", ")), l.readers...)
+			topic, strings.Join(services, ", "))
 	case changesResults:
 		// A flow's replay has no receipts, so the progress must not pass a record that a later run is to replay.
 		p.addProblemOnce(fmt.Errorf("topic %s is read by the groups %s, so a service that has not failed would process the events twice: "+
@@ -138,7 +156,7 @@ func (p *Plan) checkDuplicates(ctx context.Context, l DeadLetter) error {
 	if l.job == "" && len(services) > 0 && !isCompacted {
 		p.noteOnce("the readers of topic %s get the replayed events after newer events; %s", topic, compareAdvice)
 	}
-	return nil
+	return reason, nil
 }
 
 // takersOf returns the groups that would process a copy of l in its original topic, apart from the steps of l's own job.
