@@ -194,8 +194,8 @@ func (r *randomRun) jumpAheadAndResetTime(round inputRound) {
 			r.compactTopics()
 		}
 
-		r.startAll([]*randomService{s})
 		r.redriveOrRemedy(s.name + ".late")
+		r.startAll([]*randomService{s})
 	}
 	r.awaitNoLag(r.jobs())
 }

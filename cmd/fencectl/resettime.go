@@ -95,7 +95,7 @@ func runResetTime(ctx context.Context, s *session) error {
 	case s.dryRun:
 		s.note("nothing was changed; stop the job, and run this without --dry-run")
 	default:
-		s.note("the time is reset; start the job")
+		s.note("the time is reset; replay any late records with fencectl redrive --topic %s, and then start the job", job.LateTopic)
 	}
 	return nil
 }

@@ -116,6 +116,7 @@ func (f Finding) repair() string {
 			"copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, " +
 			"and set the group's offsets to the first events that are not in the snapshots; " +
 			"the header persistence.kind must stay, because it marks the records of collections; " +
+			"also keep persistence.stream-time, so that closed windows stay closed; " +
 			"this keeps the state and continues with this input's events"
 	}
 

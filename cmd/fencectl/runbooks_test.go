@@ -1,0 +1,293 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// These tests follow docs/operate/runbooks.md step by step, so change them together.
+
+// operatedService is a flow or a loop that writes "KEY COUNT" to the topic "out".
+type operatedService struct {
+	*jobFixture
+	group, state string
+	inputs       []string
+	run          func(context.Context, *persistence.Module) error
+}
+
+func withService(t *testing.T, run func(context.Context, *persistence.Module) error, test func(*operatedService)) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		test(&operatedService{jobFixture: f, group: "g", state: "state", inputs: []string{"visits"}, run: run})
+	})
+}
+
+func countRecord(key []byte, count int) *kgo.Record {
+	return &kgo.Record{Topic: "out", Key: key, Value: fmt.Appendf(nil, "%s %d", key, count)}
+}
+
+// withEachCounter runs a test for a flow, and for a loop whose states have prefixed keys.
+func withEachCounter(t *testing.T, test func(*operatedService)) {
+	tier.Long(t)
+	fold := flowRunner(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
+		k.State++
+		k.Emit(countRecord(r.Key, k.State))
+		return nil
+	}})
+	loop := func(ctx context.Context, m *persistence.Module) error {
+		return m.Process(ctx, func(r *kgo.Record) error {
+			key := fmt.Appendf(nil, "count/%s", r.Key)
+			state, _, err := m.Recover(r.Context, key)
+			if err != nil || state.Contains(r) {
+				return err
+			}
+			state = persistence.Snapshot{Key: key, Value: fmt.Appendf(nil, "%s.", state.Value), SourceOffset: r.Offset}
+			return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: []*kgo.Record{countRecord(r.Key, len(state.Value))}})
+		})
+	}
+
+	t.Run("flow", func(t *testing.T) { withService(t, fold, test) })
+	t.Run("loop", func(t *testing.T) { withService(t, loop, test) })
+}
+
+// minuteCounts counts by minute. Unless topic is "out", it is a link.
+func minuteCounts(t testing.TB, topic string) flow.Spec[window.State] {
+	spec, err := window.Count(window.Tumbling(time.Minute, 0), window.Final, func(w window.Result[int64]) (*kgo.Record, error) {
+		r := countRecord([]byte(w.Key), int(w.Value))
+		r.Topic = topic
+		return r, nil
+	})
+	require.NoError(t, err)
+	if topic != "out" {
+		spec.Links = []string{topic}
+	}
+	return spec
+}
+
+// tryServing runs a member for long enough to process its inputs.
+func (s *operatedService) tryServing(more ...persistence.Option) error {
+	options := append(s.options(), persistence.Kafka(kgo.ConsumerGroup(s.group), kgo.ConsumeTopics(s.inputs...)),
+		persistence.SnapshotTopic(s.state), persistence.CreateSnapshotTopic(-1, nil), persistence.TransactionalIDPrefix(s.group))
+	m, err := persistence.New(append(options, more...)...)
+	require.NoError(s, err)
+
+	ctx, cancel := context.WithCancel(s.Ctx)
+	defer cancel()
+	defer time.AfterFunc(10*time.Second, cancel).Stop()
+	return errors.Join(s.run(ctx, m), m.Close(s.Ctx))
+}
+
+func (s *operatedService) serve(more ...persistence.Option) {
+	s.Helper()
+	require.NoError(s, s.tryServing(more...))
+}
+
+// process writes an event of the key "a" for each minute, and then runs a member.
+func (s *operatedService) process(minutes ...int) {
+	s.Helper()
+	for _, minute := range minutes {
+		s.put(s.inputs[0], minute, "a", "")
+	}
+	s.serve()
+}
+
+func (s *operatedService) resetOffset(to int64) {
+	var offsets kadm.Offsets
+	offsets.AddOffset(s.inputs[0], 0, to, -1)
+	require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, offsets))
+}
+
+func (s *operatedService) deleteOffset() {
+	deleted, err := s.admin.DeleteOffsets(s.Ctx, s.group, kadm.TopicsSet{s.inputs[0]: {0: {}}})
+	require.NoError(s, err)
+	require.NoError(s, deleted.Error())
+}
+
+func (f *jobFixture) deleteAllRecords(topic string) { f.DeleteRecords(topic, 0, f.End(topic, 0)) }
+
+// copySnapshots switches to a new snapshot topic. Of the headers persistence.*, it copies only the kept ones.
+func (s *operatedService) copySnapshots(kept ...string) {
+	snapshots := s.Read(s.state, 0)
+	s.state += "-new"
+	s.CreateTopic(s.state, 1, map[string]string{"cleanup.policy": "compact"})
+
+	for _, r := range snapshots {
+		headers := slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool {
+			isDropped := strings.HasPrefix(h.Key, "persistence.") && !slices.Contains(kept, h.Key)
+			return isDropped || h.Key == "flow.sources" || h.Key == "process.writers"
+		})
+		s.produce(&kgo.Record{Topic: s.state, Key: r.Key, Value: r.Value, Headers: headers})
+	}
+}
+
+func (s *operatedService) moveToAnotherInput() {
+	s.CreateTopic("moved", 1, nil)
+	s.copySnapshots("persistence.kind", "persistence.stream-time")
+	s.inputs = []string{"moved"}
+	s.resetOffset(0)
+}
+
+var rebuild = persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild)
+
+func TestTheRunbookResolvesAMismatch(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		const verify = "verify --group g --input visits --snapshots state"
+		s.process(0)
+		s.visit(0, 0, "a")
+		s.resetOffset(2)
+		require.ErrorIs(s, s.tryServing(), persistence.OffsetAhead)
+		require.Contains(s, s.call(exitProblem, verify), "OffsetAhead")
+
+		s.serve(persistence.OnMismatch(persistence.OffsetAhead, persistence.Resume))
+		s.call(exitOK, verify)
+		s.process(0)
+		s.expect("out", "a 1", "a 2", "a 3")
+	})
+}
+
+func TestTheRunbookRebuildsAPartition(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.process(0, 0)
+		s.deleteOffset()
+		s.serve(rebuild)
+		s.process(0)
+		s.expect("out", "a 1", "a 2", "a 1", "a 2", "a 3")
+	})
+}
+
+func TestTheRunbookRebuildsLostState(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.process(0, 0)
+		s.Recreate(s.state)
+		s.deleteOffset()
+		s.serve(rebuild)
+		s.process(0)
+		s.expect("out", "a 1", "a 2", "a 1", "a 2", "a 3")
+	})
+}
+
+func TestTheRunbookRebuildsAChain(t *testing.T) {
+	tier.Long(t)
+	withService(t, flowRunner(minuteCounts(t, "link")), func(sender *operatedService) {
+		sender.CreateTopic("link", 1, nil)
+		receiver := &operatedService{sender.jobFixture, "next", "next-state", []string{"link"}, flowRunner(minuteCounts(t, "out"))}
+		sender.process(0, 5)
+		receiver.serve()
+
+		sender.deleteOffset()
+		receiver.deleteOffset()
+		require.ErrorContains(sender, sender.tryServing(rebuild), "would count twice")
+		sender.deleteAllRecords("link")
+		sender.serve(rebuild)
+		receiver.serve(rebuild)
+		receiver.expect("out", "a 1", "a 1")
+	})
+}
+
+func TestTheRunbookRestoresABackup(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.process(0)
+		backup := s.Read(s.state, 0)
+		s.process(0)
+
+		s.Recreate(s.state)
+		for _, r := range backup {
+			s.produce(&kgo.Record{Topic: r.Topic, Key: r.Key, Value: r.Value, Headers: r.Headers})
+		}
+		s.deleteOffset()
+		s.process(0)
+		s.expect("out", "a 1", "a 2", "a 2", "a 3")
+	})
+}
+
+func TestTheRunbookMovesStateToAnotherInput(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.process(0, 0)
+		s.moveToAnotherInput()
+		s.serve()
+		s.process(0)
+		s.expect("out", "a 1", "a 2", "a 3")
+		require.Len(s, s.log.Lines("mismatch=OffsetBehind"), 1)
+	})
+}
+
+func TestTheRunbookForAnotherInputReopensNoWindow(t *testing.T) {
+	withService(t, flowRunner(minuteCounts(t, "out")), func(s *operatedService) {
+		s.process(0, 0, 0, 5)
+		s.moveToAnotherInput()
+		s.process(0, 5, 9)
+		s.expect("out", "a 3", "a 2")
+	})
+}
+
+func TestTheRunbookResetsTheTimeOfAFlow(t *testing.T) {
+	tier.Long(t)
+	credulous := minuteCounts(t, "out")
+	credulous.MaxClockSkew = 2 * nextYear * time.Minute
+	withService(t, flowRunner(credulous), func(s *operatedService) {
+		s.process(0, nextYear)
+
+		s.run = flowRunner(minuteCounts(t, "out"))
+		s.copySnapshots("persistence.kind")
+		s.resetOffset(2)
+		s.process(2, 2, 9)
+		s.expect("out", "a 1", "a 2")
+	})
+}
+
+func TestTheRunbookResetsTheTimeOfAJob(t *testing.T) {
+	tier.Long(t)
+	withJobFixture(t, 1, func(f *jobFixture) {
+		counts := func(config stream.Config, source stream.Source[string]) *stream.Job {
+			job := stream.NewJob("j", config)
+			perMinute("count", byValue(stream.From(job, "visits", source))).To("out", nil, nil)
+			return job
+		}
+		f.visit(0, nextYear, "fast")
+		f.visit(0, 1, "late")
+		f.runBriefly(counts(stream.Config{}, stream.Source[string]{}))
+		f.visit(0, nextYear, "unread")
+		f.visit(0, 9, "backlog")
+
+		f.call(exitOK, resetTime)
+		f.call(exitOK, redriveLate)
+		f.start(counts(stream.Config{DeadLetters: true}, stream.Source[string]{MaxClockSkew: time.Minute}))
+		f.expect("out", "count late 1")
+		f.expect("j.dead-letters", "unread")
+	})
+}
+
+func TestTheRunbookErasesReplayedRecords(t *testing.T) {
+	tier.Long(t)
+	withJobFixture(t, 1, func(f *jobFixture) {
+		linked := func(s stream.Stream[string]) stream.Stream[string] { return runningTotal("sum", byValue(s)) }
+		failAndReplay := func(group string) {
+			f.visit(0, 0, "bad")
+			f.runBriefly(checkedJob(false, linked))
+			f.call(exitOK, redriveLetters+" --group "+group)
+			f.runBriefly(checkedJob(true, linked))
+		}
+		failAndReplay("first")
+
+		f.deleteAllRecords("j.redrive")
+		require.Contains(f, f.call(exitOK, redriveLetters+" --group second --dry-run"), "would be replayed again")
+
+		f.deleteAllRecords("j.dead-letters")
+		failAndReplay("second")
+		f.expect("out", "sum bad 1", "sum bad 2")
+	})
+}
