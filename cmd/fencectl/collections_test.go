@@ -202,7 +202,7 @@ func (s *repartitionFixture) fence(partitions int) {
 
 func TestRepartitionIgnoresWatermarkRecords(t *testing.T) {
 	t.Parallel()
-	s := newCollectionsFixture(t, 0, headRecord(keyWith(t, "k", map[int]int32{2: 1})))
+	s := newCollectionsFixture(t, 0, ofFlow(headRecord(keyWith(t, "k", map[int]int32{2: 1}))))
 	s.expand("in", 2)
 	watermarks := func(partition int32, n int, at time.Time) (all []*kgo.Record) {
 		for range n {
