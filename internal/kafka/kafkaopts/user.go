@@ -212,12 +212,20 @@ func newStart(o kgo.Offset) (Start, error) {
 // SeesProducedRecords reports whether a hook or the partitioner may pass produced records to the user's code, which
 // could keep them. The partitioners of kgo that hash keys pass on only the key.
 func (u *User) SeesProducedRecords() bool {
-	for _, hook := range u.Hooks {
+	if HasProduceHook(u.Hooks) {
+		return true
+	}
+	t := reflect.TypeOf(u.Partitioner)
+	return t != reflect.TypeOf(kgo.UniformBytesPartitioner(1, true, true, nil)) && t != reflect.TypeOf(kgo.StickyKeyPartitioner(nil))
+}
+
+// HasProduceHook reports whether any of the hooks receives produced records.
+func HasProduceHook(hooks []kgo.Hook) bool {
+	for _, hook := range hooks {
 		switch hook.(type) {
 		case kgo.HookProduceRecordBuffered, kgo.HookProduceRecordPartitioned, kgo.HookProduceRecordUnbuffered:
 			return true
 		}
 	}
-	t := reflect.TypeOf(u.Partitioner)
-	return t != reflect.TypeOf(kgo.UniformBytesPartitioner(1, true, true, nil)) && t != reflect.TypeOf(kgo.StickyKeyPartitioner(nil))
+	return false
 }

@@ -386,3 +386,18 @@ func TestTheNextOwnerAfterProcessRecoversAtItsTakeover(t *testing.T) {
 		require.NoError(t, second.stop(t))
 	})
 }
+
+// wipingHook clears the values of produced records, as a hook that returns them to a pool may.
+type wipingHook struct{}
+
+func (wipingHook) OnProduceRecordUnbuffered(r *kgo.Record, _ error) { clear(r.Value) }
+
+func TestAProduceHookCannotChangeACommittedState(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a a a")
+		p := startProcessor(w, countRecord, persistence.Kafka(kgo.WithHooks(wipingHook{})))
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 3 })
+		require.NoError(t, p.stop(t))
+		require.Equal(t, map[string]string{"a": "3"}, w.Values(0))
+	})
+}
