@@ -12,20 +12,25 @@ import (
 	"github.com/kafkafence/persistence/internal/state/keyorder"
 )
 
-// This file warns a program that finishes polled records out of order about two ways in which a replay can change its results:
+// This file warns a program that finishes polled records out of order about three ways in which a replay can change its results:
 //
 //   - A newer state: a redelivered record reads a state that already contains it, does not ask Contains, and writes another state.
 //   - An ignored record: a finished record has left a state unchanged, and a record of another input then writes that state.
 //     The state does not contain the ignored record, which a replay would therefore apply after its successor.
+//   - A shared state: redelivered records of several keys find themselves in one state. A later record may have overtaken an
+//     earlier record, which the state then only seems to contain.
 //
-// Neither is refused or corrected, because correct programs make the same calls. For example, a write-behind loop finishes
+// None is refused or corrected, because correct programs make the same calls. For example, a write-behind loop finishes
 // records that it has only buffered. Raising a state's source offsets to cover those records would lose them in a crash.
 
-// maxHazards limits each map of hazards. Forgetting an entry can delay a warning, but never causes one.
+// maxHazards limits hazards.suspects and hazards.ignored. Forgetting an entry can delay a warning, but never causes one.
 const maxHazards = 1024
 
+// maxSkippers limits hazards.skippers. It covers a replay of the default MaxOutstandingRecords with three states each.
+const maxSkippers = 1 << 14
+
 // hazardWarnings limits each warning to one per module.
-type hazardWarnings struct{ newerState, ignoredRecord atomic.Bool }
+type hazardWarnings struct{ newerState, ignoredRecord, sharedState atomic.Bool }
 
 // hazards holds an ownership's candidates for the warnings. The zero value is ready for concurrent use.
 type hazards struct {
@@ -34,7 +39,8 @@ type hazards struct {
 	mu       sync.Mutex
 	suspects map[recordID]suspectWrite // by the record that would confirm the suspicion
 	ignored  map[stateInput]ignoredRecord
-	cursors  []consumer.UnfinishedCursor // for each input
+	skippers map[keyorder.KeyHash]keyorder.KeyHash // for each state key, the key of a redelivered record that the state contains
+	cursors  []consumer.UnfinishedCursor           // for each input
 }
 
 type recordID struct {
@@ -59,7 +65,7 @@ type ignoredRecord struct {
 	offset int64
 }
 
-// watchWrite checks an admitted batch for the two hazards described at the top of this file. It only logs
+// watchWrite checks an admitted batch for the first two hazards described at the top of this file. It only logs
 // warnings. The batch's source offsets must be final.
 func (t *Tracker) watchWrite(changes []keyorder.Change, through Through, get func(int) Snapshot) {
 	for i := range changes {
@@ -135,6 +141,35 @@ func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 			"call Snapshot.Contains on each state that the record reads and that belongs to the record's key, "+
 			"and skip the record if any result is true",
 			"input", topic, "offset", suspect.offset, "read_key", loggedKey(suspect.readKey), "written_key", loggedKey(suspect.writtenKey))
+	}
+}
+
+// watchSkip is called when Contains is true because of an earlier owner's write. It warns if the same state has
+// given that answer for another record key, because the source offset does not show whether both records have written.
+func (t *Tracker) watchSkip(record *keyorder.Record, stateKey []byte) {
+	state := keyorder.HashKey(stateKey)
+	skipper := record.Key
+	if skipper == keyorder.HashKey(nil) { // records without a key have no order
+		skipper = keyorder.KeyHash(record.Offset)
+	}
+
+	h := &t.hazards
+	h.mu.Lock()
+	other, found := h.skippers[state]
+	if h.skippers == nil || len(h.skippers) >= maxSkippers {
+		h.skippers = make(map[keyorder.KeyHash]keyorder.KeyHash)
+	}
+	h.skippers[state] = skipper
+	h.mu.Unlock()
+
+	if !found || other == skipper {
+		return
+	}
+	if warned := t.loop.warned.sharedState.Swap(true); !warned {
+		t.own.Log.Warn("a shared state seems to contain redelivered records of several keys; "+
+			"if the previous owner processed them out of order, the state lacks a record that is now skipped; "+
+			"pass all records that update the state to the same goroutine, and ignore this warning if you already do",
+			"input", record.Topic, "offset", record.Offset, "state_key", loggedKey(string(stateKey)))
 	}
 }
 

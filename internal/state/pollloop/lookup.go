@@ -147,6 +147,9 @@ func (t *Tracker) meet(ctx context.Context, s *Snapshot, tested bool) {
 	source := s.sourceOf(record.Topic, record.Input == primaryInput)
 	contained := record.Offset <= source && !polled.Finished()
 	t.order.Meet(s.read, record, contained, tested)
+	if contained && tested && t.order.IsInherited(s.read, record) {
+		t.watchSkip(record, s.Key)
+	}
 }
 
 // prepareToRecover starts the partition's recovery if necessary, and tells the stall detection that the caller

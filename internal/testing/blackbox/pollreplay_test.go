@@ -18,6 +18,7 @@ import (
 const (
 	newerStateWarning    = "a redelivered record has read a newer state"
 	ignoredRecordWarning = "a finished record could take effect after a takeover"
+	sharedStateWarning   = "a shared state seems to contain redelivered records of several keys"
 )
 
 // pool makes the calls of a worker pool on Module.Poll, in an order that the test chooses.
@@ -155,6 +156,7 @@ func TestAPoolThatFindsAStateThroughAnother(t *testing.T) {
 	poolTest(t, "is right if it asks both", events, func(t *testing.T, p *pool, r []*kgo.Record) {
 		p.run((*pool).billUnlessContained, r[1:]...)
 		require.Equal(t, want, p.replay((*pool).billUnlessContained, 3))
+		require.Empty(t, p.log.Lines(sharedStateWarning))
 		p.requireNoWarning()
 	})
 
@@ -263,9 +265,10 @@ func TestAPoolThatSharesAState(t *testing.T) {
 		require.Regexp(t, `"ann".*"total".*the same goroutine`, err.Error())
 	})
 
-	poolTest(t, "loses a record that was overtaken before a takeover", "ann bob", func(t *testing.T, p *pool, r []*kgo.Record) {
+	poolTest(t, "reports a record that was overtaken before a takeover", "ann bob", func(t *testing.T, p *pool, r []*kgo.Record) {
 		p.run(total, r[1])
 		require.Equal(t, "1", p.replay(total, 2)["total"])
+		require.Len(t, p.log.Lines(sharedStateWarning, "state_key=total"), 1)
 	})
 
 	poolTest(t, "is right if the state's records are in order", "slow ann bob eve", func(t *testing.T, p *pool, r []*kgo.Record) {
@@ -286,6 +289,7 @@ func TestAPoolThatSharesAState(t *testing.T) {
 
 		p.run(guarded, r[2], r[1])
 		require.Equal(t, "3", p.replay(guarded, 3)["total"])
+		require.Empty(t, p.log.Lines(sharedStateWarning))
 		p.requireNoWarning()
 	})
 }
