@@ -55,8 +55,8 @@ import (
 // # The result of fn
 //
 // If fn returns nil, the record is marked as processed. Do not call [Module.Done], and do not set
-// Batch.Through: a batch with Through is rejected. A successful Submit also finishes the record, regardless of
-// what fn returns afterwards, and fn must not write again after it.
+// Batch.Through: a batch with Through is rejected. A submitted batch also finishes the record when it commits,
+// regardless of what fn returns afterwards, and fn must not write again after Submit.
 //
 // If fn returns [ErrNotOwned], the partition has been revoked or lost. Process keeps running, and the record is
 // redelivered to the partition's next owner. Errors during a rebalance or shutdown are not fatal either: the
@@ -77,11 +77,13 @@ import (
 // Any other outputs can be duplicated when a record is redelivered, and Process logs a warning about them.
 //
 // Do not write the snapshot first and send the outputs in a second batch, because a crash between the two
-// batches can lose the outputs. If the snapshot has the record's key, Process rejects the second batch. After
-// an update of any other state, it logs a warning.
+// batches can lose the outputs. If the snapshot has the record's key, Process rejects the second batch, but
+// the snapshot stays committed, so a restart does not send the missing outputs. After an update of any other
+// state, Process logs a warning.
 //
 // A submitted batch without snapshots is held in the background until the partition's earlier records are
-// finished, or until fn calls [Module.Flush]. The next record with the same key waits too.
+// finished, or until fn calls [Module.Flush]. The next record with the same key waits too. If the partition is
+// released first, the batch is dropped and its record is redelivered.
 //
 // # States that several record keys update
 //
@@ -113,9 +115,14 @@ import (
 // update each state only once per record. If Process cannot tell whether a batch is a duplicate, it either
 // rejects the batch or logs a warning.
 //
-// Every snapshot that fn writes counts as containing the record, even a struct literal or a modified result of
-// Recover. To write an intermediate state that does not contain the record yet, call [Snapshot.Update] with a
-// nil event.
+// Build each snapshot with [Snapshot.Update], and pass a nil event for an intermediate state that does not
+// contain the record yet. A struct literal or a modified result of Recover does not name the record. If the
+// snapshot has the record's key, it counts as containing the record anyway. With any other key, Contains stays
+// false, and Process drops a repetition of the batch and logs a warning. Once fn has updated one state twice in
+// this way for one record, Process logs a warning, and no longer recognizes repetitions of these snapshots.
+//
+// Call Recover even for a state that fn only overwrites or deletes. Otherwise a redelivered record can overwrite
+// the state again. Later updates of the state are then lost, or repeated together with their outputs.
 //
 // # Stopping
 //

@@ -7,7 +7,7 @@ import (
 )
 
 // WritersHeader is the snapshot header in which Module.Process stores the Writers of each input, as
-// TOPIC=SOURCE,FLOOR,ID:OFFSET,ID:OFFSET&TOPIC=... The topic of the primary input is Primary, and the IDs are hexadecimal.
+// TOPIC=SOURCE,FLOOR,ID:OFFSET,ID:OFFSET/FINISHED&TOPIC=... The topic of the primary input is Primary, and the IDs are hexadecimal.
 const WritersHeader = "process.writers"
 
 // WriterID identifies a sequence of records that are processed in order: those of one record key, or one record without a key.
@@ -32,6 +32,9 @@ func WriterOfRecord(topic string, offset int64) WriterID {
 type Writer struct {
 	ID     WriterID
 	Offset int64
+	// IsUnnamed means that the record at Offset has written the state, but that the program has not named the record in the
+	// snapshot. The snapshot may therefore be an intermediate step. It is stored as "?" after the offset.
+	IsUnnamed bool
 }
 
 // Writers says which records of one input a state contains. A source offset cannot say that if several record keys write the
@@ -43,6 +46,9 @@ type Writers struct {
 	Floor int64
 	// Recent has the writers above Floor, in the order of their last writes.
 	Recent []Writer
+	// Finished is an encoded Progress, whose finished records the state contains. It includes all records of the
+	// ForgottenWriters, and is empty without that entry.
+	Finished string
 }
 
 // OffsetOf returns the offset of a writer in w.Recent, or Unknown.
@@ -67,6 +73,12 @@ func AppendWriters(value []byte, topic string, w Writers) []byte {
 	for _, writer := range w.Recent {
 		value = strconv.AppendUint(append(value, ','), uint64(writer.ID), 16)
 		value = strconv.AppendInt(append(value, ':'), writer.Offset, 10)
+		if writer.IsUnnamed {
+			value = append(value, '?')
+		}
+	}
+	if w.Finished != "" {
+		value = append(append(value, '/'), w.Finished...)
 	}
 	return value
 }
@@ -85,27 +97,29 @@ func ParseWriters(value []byte, topic string, buffer []Writer) (Writers, bool) {
 	return Writers{}, false
 }
 
-// parseWriterFields parses "SOURCE,FLOOR,ID:OFFSET,...", which AppendWriters writes after a topic's name. It
+// parseWriterFields parses "SOURCE,FLOOR,ID:OFFSET,.../FINISHED", which AppendWriters writes after a topic's name. It
 // appends the recent writers to buffer. It returns false if FLOOR is missing or a writer is malformed.
 func parseWriterFields(fields []byte, buffer []Writer) (Writers, bool) {
+	fields, finished, _ := bytes.Cut(fields, []byte("/"))
 	source, fields, hasFloor := bytes.Cut(fields, []byte(","))
 	if !hasFloor {
 		return Writers{}, false
 	}
 	floor, fields, _ := bytes.Cut(fields, []byte(","))
-	w := Writers{Source: parseOffset(source), Floor: parseOffset(floor), Recent: buffer}
+	w := Writers{Source: parseOffset(source), Floor: parseOffset(floor), Recent: buffer, Finished: string(finished)}
 
 	for len(fields) > 0 {
 		var field []byte
 		field, fields, _ = bytes.Cut(fields, []byte(","))
 		idText, offsetText, _ := bytes.Cut(field, []byte(":"))
+		offsetText, isUnnamed := bytes.CutSuffix(offsetText, []byte("?"))
 
 		id, err := strconv.ParseUint(string(idText), 16, 64)
 		offset := parseOffset(offsetText)
 		if err != nil || offset == Unknown {
 			return Writers{}, false
 		}
-		w.Recent = append(w.Recent, Writer{ID: WriterID(id), Offset: offset})
+		w.Recent = append(w.Recent, Writer{ID: WriterID(id), Offset: offset, IsUnnamed: isUnnamed})
 	}
 	return w, true
 }

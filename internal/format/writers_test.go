@@ -9,7 +9,7 @@ import (
 const storedWriters = "=7,3,af63dc4c8601ec8c:7&refunds=-1,-1"
 
 func TestTheStoredFormOfWriters(t *testing.T) {
-	primary := Writers{Source: 7, Floor: 3, Recent: []Writer{{WriterOfKey([]byte("a")), 7}}}
+	primary := Writers{Source: 7, Floor: 3, Recent: []Writer{{ID: WriterOfKey([]byte("a")), Offset: 7}}}
 	secondary := Writers{Source: Unknown, Floor: Unknown}
 	value := AppendWriters(AppendWriters(nil, Primary, primary), "refunds", secondary)
 	require.Equal(t, storedWriters, string(value))
@@ -36,4 +36,15 @@ func FuzzParseWriters(f *testing.F) {
 		require.True(t, ok)
 		require.Equal(t, writers, again)
 	})
+}
+
+func TestWritersWithAnUnnamedRecordAndFinishedRecords(t *testing.T) {
+	const stored = "=7,3,0:6,a:8?/4,0,SQ"
+	recent := []Writer{{ID: ForgottenWriters, Offset: 6}, {ID: 10, Offset: 8, IsUnnamed: true}}
+	want := Writers{Source: 7, Floor: 3, Recent: recent, Finished: "4,0,SQ"}
+	require.Equal(t, stored, string(AppendWriters(nil, Primary, want)))
+
+	got, ok := ParseWriters([]byte(stored+"&other=1,1"), Primary, nil)
+	require.True(t, ok)
+	require.Equal(t, want, got)
 }

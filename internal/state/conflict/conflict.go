@@ -2,6 +2,7 @@
 //
 // An update is a write that is based on a read of the same state. Any other write is blind. The invariant: no write of another call
 // takes effect between an accepted update and its read. Blind writes may overlap each other, because either order is correct.
+// An exempt write is a blind write whose conflicts are reported, but not refused.
 package conflict
 
 import "sync"
@@ -19,6 +20,7 @@ type state struct {
 	users      int    // the open handles and the writes in flight
 	lastWriter string // the owner of the handle that has begun the latest write
 	counts
+	exempt counts // the exempt writes, which counts does not include
 }
 
 type counts struct {
@@ -32,10 +34,11 @@ type Version uint64
 
 // Handle is one call's access to one state. It must not be copied after Open.
 type Handle struct {
-	owner string
-	state *state
-	own   counts // the part of the state's counts that comes from this handle
-	first state  // backs state for its first user, which saves an allocation
+	owner        string
+	state        *state
+	own          counts  // the part of the state's counts that comes from this handle
+	exemptAtRead Version // state.exempt.ended at the last BeginRead
+	first        state   // backs state for its first user, which saves an allocation
 }
 
 // Open connects a new handle to the state with the given key, until Close. owner names the call in the results of BeginWrite.
@@ -87,6 +90,7 @@ func (d *Detector) releaseLocked(s *state) {
 func (d *Detector) BeginRead(h *Handle) Version {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	h.exemptAtRead = h.state.exempt.ended
 	return h.version()
 }
 
@@ -96,25 +100,49 @@ func (h *Handle) version() Version { return h.state.ended - h.own.ended }
 type Write struct {
 	Handle   *Handle
 	IsUpdate bool
+	IsExempt bool    // its Handle must serve no other write
 	Read     Version // the result of BeginRead, for an update
 }
 
-// BeginWrite accepts a write, or returns false and the owner of the write with which it conflicts. Call EndWrite for an
-// accepted write.
-func (d *Detector) BeginWrite(w Write) (rival string, ok bool) {
+// Verdict is the result of BeginWrite.
+type Verdict uint8
+
+const (
+	Accepted  Verdict = iota
+	Tolerated         // the write is accepted, although an update conflicts with an exempt write
+	Refused
+)
+
+// BeginWrite accepts a write, or returns Refused and the owner of the write with which it conflicts. Call EndWrite
+// unless the write is refused.
+func (d *Detector) BeginWrite(w Write) (rival string, verdict Verdict) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	h := w.Handle
-	if w.conflicts() {
-		return h.state.lastWriter, false
+	missesExempt := h.state.exempt.writesInFlight > 0 || h.state.exempt.ended != h.exemptAtRead
+	switch {
+	case w.conflicts() && !w.IsExempt:
+		return h.state.lastWriter, Refused
+	case w.conflicts(), w.IsUpdate && missesExempt:
+		verdict = Tolerated
 	}
 
 	h.state.users++
-	h.state.lastWriter = h.owner
-	h.state.addInFlight(w, 1)
+	if !w.IsExempt {
+		h.state.lastWriter = h.owner
+	}
+	w.totals().addInFlight(w, 1)
 	h.own.addInFlight(w, 1)
-	return "", true
+	return "", verdict
+}
+
+// totals returns the counts of the state that include w.
+func (w Write) totals() *counts {
+	if w.IsExempt {
+		return &w.Handle.state.exempt
+	}
+	return &w.Handle.state.counts
 }
 
 func (w Write) conflicts() bool {
@@ -134,10 +162,10 @@ func (d *Detector) EndWrite(w Write, failed bool) {
 	defer d.mu.Unlock()
 
 	h := w.Handle
-	h.state.addInFlight(w, -1)
+	w.totals().addInFlight(w, -1)
 	h.own.addInFlight(w, -1)
 	if !failed {
-		h.state.ended++
+		w.totals().ended++
 		h.own.ended++
 	}
 	d.releaseLocked(h.state)

@@ -53,7 +53,8 @@ func TestRandomCallsLoseNoUpdateAndAreRefusedOnlyForAReason(t *testing.T) {
 				calls[i] = nil
 
 			default:
-				_, c.isWriting = d.BeginWrite(c.write)
+				_, verdict := d.BeginWrite(c.write)
+				c.isWriting = verdict == Accepted
 				mayConflict := writers > 0 || (c.write.IsUpdate && c.missedWrite)
 				require.True(t, c.isWriting || mayConflict, "seed %d: a write is refused without a conflict", seed)
 				if c.isWriting {
@@ -69,8 +70,8 @@ func TestBlindWritesOverlapAndLeaveNoMemory(t *testing.T) {
 	writes := []Write{{Handle: new(Handle)}, {Handle: new(Handle)}}
 	for _, w := range writes {
 		d.Open(w.Handle, "state", "call")
-		_, ok := d.BeginWrite(w)
-		require.True(t, ok)
+		_, verdict := d.BeginWrite(w)
+		require.Equal(t, Accepted, verdict)
 		d.Close(w.Handle)
 	}
 
@@ -78,4 +79,19 @@ func TestBlindWritesOverlapAndLeaveNoMemory(t *testing.T) {
 		d.EndWrite(w, false)
 	}
 	require.Empty(t, d.states)
+}
+
+func TestAnExemptWriteAndAnUpdateAreToleratedInEitherOrder(t *testing.T) {
+	for first := range 2 {
+		var d Detector
+		writes := []Write{{Handle: new(Handle), IsExempt: true}, {Handle: new(Handle), IsUpdate: true}}
+		for _, w := range writes {
+			d.Open(w.Handle, "state", "call")
+		}
+
+		_, verdict := d.BeginWrite(writes[first])
+		require.Equal(t, Accepted, verdict)
+		_, verdict = d.BeginWrite(writes[1-first])
+		require.Equal(t, Tolerated, verdict)
+	}
 }

@@ -241,6 +241,17 @@ func (q *Queue) Running() iter.Seq[*Task] {
 	}
 }
 
+// Unfinished returns the waiting, running and held tasks in the order of Add.
+func (q *Queue) Unfinished() iter.Seq[*Task] {
+	return func(yield func(*Task) bool) {
+		for _, task := range q.tasks {
+			if task.state != finished && !yield(task) {
+				return
+			}
+		}
+	}
+}
+
 // byAge is a heap with the oldest task on top.
 type byAge []*Task
 

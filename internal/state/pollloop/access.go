@@ -23,7 +23,8 @@ type stateAccess struct {
 	wasSeen    bool
 	wasWritten bool // a snapshot has committed or may have, or it was left out as a repetition
 
-	wasNamedImplicitly bool // the call's last snapshot of the state contains the record, although the function has not said so
+	omittedEvent bool // the function has built its last snapshot of the state without Update or NewSnapshot
+	wasDenied    bool // since that snapshot, Contains has returned false although the record is an unnamed writer
 
 	firstRead    stateRead // saves an allocation
 	hasFirstRead bool
@@ -210,19 +211,28 @@ func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 // it.
 func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
+	isDenied := false
 	read := s.callRead
 	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
 	switch {
 	case isAsRecovered && read.reader == c:
-		isContained = read.presence != absent
+		isDenied = read.presence >= lastWriter && c.isUnnamedIn(s.Key, &read.provenance)
+		isContained = read.presence != absent && !isDenied
 	case isAsRecovered:
 		// The program has kept the snapshot from a read outside this call, so read.presence is not about this
 		// record.
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
 	}
 
+	if isDenied {
+		c.warnOnce(warnUnnamedWriter)
+	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if isDenied {
+		read.access.wasDenied = true
+	}
 	c.states.askedContains = true
 	c.states.knowsOfReplay = c.states.knowsOfReplay || isContained
 	return isContained

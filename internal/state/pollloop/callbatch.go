@@ -67,7 +67,9 @@ type Change struct {
 	write    conflict.Write // its Handle is nil unless the detector has accepted it
 	previous provenance     // the state before the batch
 
-	isNamedImplicitly bool // see nameEventIfOmitted
+	// See nameEventIfOmitted.
+	omittedEvent bool
+	isUnnamed    bool
 }
 
 var (
@@ -241,16 +243,14 @@ func (b *CallBatch) beginWrite(change *Change) error {
 	}
 
 	write := conflict.Write{IsUpdate: change.basis != nil}
-	switch {
-	case change.access != nil:
+	if change.access != nil {
 		write.Handle = &change.access.handle
-	case write.IsUpdate:
-		// No running call has the state open, so this update needs a temporary handle.
+	} else {
+		// No running call has the state open, so this write needs a temporary handle.
 		write.Handle = new(conflict.Handle)
+		write.IsExempt = !write.IsUpdate // it may be a step of any call; see persistence.ErrKeyOrder
 		conflicts.Open(write.Handle, string(change.Key), "")
 		defer conflicts.Close(write.Handle)
-	default:
-		return nil // a blind write outside any call is the program's responsibility; see persistence.ErrKeyOrder
 	}
 
 	// Tell the detector which version of the state the update is based on.
@@ -261,9 +261,13 @@ func (b *CallBatch) beginWrite(change *Change) error {
 		write.Read = conflicts.BeginRead(write.Handle) // findPrevious detects the writes before this moment
 	}
 
-	rival, ok := conflicts.BeginWrite(write)
-	if !ok {
+	switch rival, verdict := conflicts.BeginWrite(write); verdict {
+	case conflict.Refused:
 		return &conflictError{stateKey: string(change.Key), rival: fmt.Sprintf("record key %.64q", rival)}
+	case conflict.Tolerated:
+		if p := b.dispatcher.processor; p.isFirstWarning(warnOutsideWrite) {
+			p.Log.Warn(warnOutsideWrite, "partition", b.dispatcher.Tracker.own.ID, "state_key", loggedKey(string(change.Key)))
+		}
 	}
 	change.write = write
 	return nil
@@ -351,28 +355,28 @@ func (b *CallBatch) setProvenance() {
 	}
 }
 
-// nameEventIfOmitted marks a snapshot as containing the call's record if the program built the snapshot without
-// Update or NewSnapshot, for example as a struct literal. Otherwise a replay of the record could not be
-// recognized.
+// nameEventIfOmitted attributes a snapshot to the call's record if the program built the snapshot without Update or
+// NewSnapshot, for example as a struct literal. Otherwise a replay of the record could not be recognized.
+//
+// The record's own state then contains the record. In any other state, earlier releases let a function omit the
+// record on purpose, for an intermediate step. The record therefore becomes an "unnamed" writer of that state:
+// Contains stays false, so that the function completes its steps, but a repetition of the snapshot is left out.
 func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	c := b.call
 	if !change.omitsEvent() {
 		return
 	}
+	change.omittedEvent = true
 
-	// A function that has caused warnIntermediateState omits the event on purpose. Earlier releases allowed
-	// this for states other than the record's own, so leave those snapshots alone.
-	if !c.isOwnKey(change.Key) && c.dispatcher.processor.hasWarned(warnIntermediateState) {
+	// If the function omits the record in several steps, its next step would be mistaken for a repetition.
+	isOwnKey := c.isOwnKey(change.Key)
+	if !isOwnKey && c.dispatcher.processor.hasWarned(warnUnnamedSteps) {
 		return
 	}
 
 	change.cause = c
-	change.isNamedImplicitly = true
-
-	// If a record of key A gave its offset to the state of key B, an earlier release would skip the earlier records of B.
-	// A tombstone needs the offset anyway, because it is kept only until that offset is committed.
-	isBlindWriteOfOtherKey := change.basis == nil && !c.isOwnKey(change.Key)
-	if isBlindWriteOfOtherKey && change.Value != nil {
+	if !isOwnKey {
+		change.isUnnamed = c.isOmittedFrom(change)
 		return
 	}
 
@@ -385,6 +389,18 @@ func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	change.Update(&kgo.Record{Context: c.polled, Topic: c.topic(), Offset: offset, Key: change.Key}, change.Value)
 	change.Headers = headers
 	b.IsChanged = true
+}
+
+// isOmittedFrom reports whether the program has named the call's record in a snapshot neither as its event nor
+// through its source offset.
+func (c *Call) isOmittedFrom(change *Change) bool {
+	if !change.omitsEvent() {
+		return false
+	}
+
+	input, offset := c.polled.Position()
+	keepsReadOffset := change.basis != nil && change.basis.source == change.SourceOffset // which may be another record's
+	return keepsReadOffset || offset > change.sourceOf(c.topic(), input == primaryInput)
 }
 
 // identifiesReplay reports whether the written state is sure to show that it contains the record, should the
@@ -433,7 +449,8 @@ func (b *CallBatch) noteWritten(change *Change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
-	change.access.wasNamedImplicitly = change.isNamedImplicitly
+	change.access.omittedEvent = change.omittedEvent
+	change.access.wasDenied = false
 	containsRecord := change.cause != nil
 	if containsRecord && b.call != nil {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)

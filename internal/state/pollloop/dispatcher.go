@@ -56,10 +56,9 @@ type dispatcher struct {
 	hasStarter  bool // a worker is about to take a slot, or waits for one
 	workers     int
 
-	unfinishedWriters map[format.WriterID]struct{} // the unfinished records that a WritersHeader of this ownership names
-	spanWaiters       int                          // the calls that are blocked in requireListing
-	hasExtraWorker    bool                         // see addExtraWorkerLocked
-	oldestHasWritten  bool                         // see hotKeySample.hasWritten
+	spanWaiters      int  // the calls that are blocked in requireListing
+	hasExtraWorker   bool // see addExtraWorkerLocked
+	oldestHasWritten bool // see hotKeySample.hasWritten
 }
 
 // newDispatcher returns the dispatcher of a new ownership, registered with the member's slots and with the
@@ -68,7 +67,6 @@ type dispatcher struct {
 func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {
 	d := &dispatcher{Partition: partition, processor: p, slots: p.Slots.Join(partition.Assigned), changed: make(chan struct{}, 1)}
 
-	d.unfinishedWriters = make(map[format.WriterID]struct{})
 	for _, in := range d.Tracker.own.Inputs.All {
 		d.lastOffsets = append(d.lastOffsets, in.ResumePosition().Offset-1)
 	}
@@ -317,7 +315,7 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	case call.held != nil:
 		d.queue.Hold(&call.task)
 	default:
-		d.finishLocked(call)
+		d.queue.Finish(&call.task)
 	}
 	if call.returned != nil { // the call has outlived its ownership, and the next ownership may be waiting for it
 		close(call.returned)
@@ -338,13 +336,6 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	if d.isDraining {
 		wait.Notify(d.changed)
 	}
-}
-
-// finishLocked marks a call as finished in the queue, which lets the key's next record start. States no longer
-// need to remember the record as a writer.
-func (d *dispatcher) finishLocked(call *Call) {
-	d.queue.Finish(&call.task)
-	delete(d.unfinishedWriters, call.writerID)
 }
 
 // reportError stops the module because a call has failed. It ignores errors that result from a rebalance or a
@@ -378,7 +369,7 @@ func (d *dispatcher) submitDueLocked() {
 			d.queue.Stop() // the ownership accepts no more writes
 			return
 		}
-		d.finishLocked(task.Value.(*Call))
+		d.queue.Finish(task)
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 type replayFacts struct {
 	askedContains bool
 	knowsOfReplay bool // Snapshot.Contains has returned true
-	hasLeftOut    bool // a batch that updates a state was left out, so the function may have counted the record twice
+	hasLeftOut    bool // a batch was left out that had repeatsNamedUpdate, so the function may have counted the record twice
 
 	// containingKey names a state that contained the record before the call wrote anything to it, and that the function has read or that
 	// has the record's key. It is empty if there is no such state.
@@ -30,11 +30,16 @@ type batchFacts struct {
 	hasSnapshots  bool
 	hasOutputs    bool
 	hasUpdate     bool   // it writes a state that the function has read
-	updatesAgain  bool   // the call has written one of those states before
+	updatesAgain  bool   // the call has written one of those states before, with Update or NewSnapshot
 	repeatsWrite  bool   // it writes a state for the first time in this call, but the state contains the record already
 	undecidedKey  string // an updated state of which only the floor says that it contains the record
-	namesLate     bool   // it names the record in a state that the call has written before without naming the record
+	namesLate     bool   // it names the record in its own state, which the call has written before without naming the record
 	writesOwnOnly bool   // it has no snapshot of another key than the record's
+
+	repeatsNamedUpdate bool // it updates a state in which an earlier delivery has named the record
+	repeatsDenied      bool // it omits the record from a state for which stateAccess.wasDenied is set
+	omitsAgain         bool // it updates another key's state without naming the record, as the call has done before
+	undoesLater        bool // it repeats a blind write of a state that another record key has written since
 }
 
 var (
@@ -60,6 +65,8 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	case call.wroteOwnState && !batch.hasSnapshots:
 		// After a crash before this batch, the state would show the record as processed, without its outputs.
 		return false, errOutputsAfterState
+	case batch.repeatsDenied:
+		return true, nil // Contains could not tell the function that this batch has committed
 	case call.askedContains:
 		return false, nil // the function handles replays itself
 	case call.wroteOwnState, call.updatedState && batch.updatesAgain:
@@ -80,7 +87,7 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	// checkReplay only warns, because a function that writes other keys' states in steps can recognize a replay
 	// by their values.
 	followsDoubleCount := call.hasLeftOut && (batch.hasUpdate || batch.hasOutputs)
-	isUnsafe := call.ownStateContains || followsDoubleCount || !batch.hasSnapshots
+	isUnsafe := call.ownStateContains || followsDoubleCount
 	if call.containingKey != "" && isUnsafe {
 		return false, uncheckedError(call.containingKey)
 	}
@@ -101,7 +108,7 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 	batch := b.factsLocked()
 	isRepeated, err = call.isRepeated(batch)
 	if isRepeated {
-		c.states.hasLeftOut = c.states.hasLeftOut || batch.hasUpdate
+		c.states.hasLeftOut = c.states.hasLeftOut || batch.repeatsNamedUpdate
 		b.noteLeftOutLocked()
 	}
 	c.mu.Unlock()
@@ -112,6 +119,10 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 		return false, err
 	case isRepeated:
 		c.warnOnce(warnLeftOut)
+	case batch.omitsAgain:
+		c.warnOnce(warnUnnamedSteps)
+	case batch.undoesLater:
+		c.warnOnce(warnRepeatedOverwrite)
 	case batch.namesLate && call.askedContains:
 		c.warnOnce(warnIntermediateState)
 	case call.updatedState && !batch.hasSnapshots:
@@ -128,6 +139,7 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 func (b *CallBatch) factsLocked() batchFacts {
 	facts := batchFacts{hasSnapshots: len(b.Changes) > 0, hasOutputs: b.HasOutputs, writesOwnOnly: true}
 	hasOtherRecords := false
+	completesState := false // the batch names the record in a state that has it only as an unnamed writer
 
 	for i := range b.Changes {
 		change := &b.Changes[i]
@@ -143,24 +155,37 @@ func (b *CallBatch) factsLocked() batchFacts {
 		isUpdate := change.basis != nil
 		facts.hasUpdate = facts.hasUpdate || isUpdate
 
+		isUnnamed := access.presence >= lastWriter && b.call.isUnnamedIn(change.Key, &change.previous)
+		omitsRecord := b.call.isOmittedFrom(change)
+		facts.repeatsNamedUpdate = facts.repeatsNamedUpdate || (isUpdate && access.presence != absent && !isUnnamed)
+		completesState = completesState || (isUnnamed && change.cause != nil)
+
 		switch {
+		case access.wasDenied && omitsRecord:
+			facts.repeatsDenied = true
+		case access.wasWritten && access.omittedEvent:
+			facts.namesLate = facts.namesLate || (isOwnKey && change.cause != nil)
+			facts.omitsAgain = facts.omitsAgain || (!isOwnKey && isUpdate && omitsRecord)
 		case access.wasWritten:
 			facts.updatesAgain = facts.updatesAgain || isUpdate
-			facts.namesLate = facts.namesLate || (access.wasNamedImplicitly && change.cause != nil)
 		case access.presence == belowFloor && isUpdate && !isOwnKey:
 			facts.undecidedKey = access.key
 		case access.presence == earlierWriter:
 			// Even a blind write must not be repeated here, because it would undo the later write of another
 			// key.
 			facts.repeatsWrite = true
+			facts.undoesLater = facts.undoesLater || !isUpdate
 		case access.presence == lastWriter:
 			// A blind write without outputs may simply be applied again.
 			facts.repeatsWrite = facts.repeatsWrite || isUpdate || isOwnKey || b.HasOutputs
 		}
 	}
 
-	// Leaving the batch out would lose the snapshots of the other records.
-	facts.repeatsWrite = facts.repeatsWrite && !hasOtherRecords
+	// Leaving the batch out would lose the snapshots of the other records, or a step that cannot have committed.
+	if hasOtherRecords || completesState {
+		facts.repeatsWrite = false
+		facts.repeatsDenied = false
+	}
 	return facts
 }
 
@@ -170,6 +195,8 @@ func (b *CallBatch) noteLeftOutLocked() {
 	for i := range b.Changes {
 		if change := &b.Changes[i]; change.writer == b.call && change.access != nil {
 			change.access.wasWritten = true
+			change.access.omittedEvent = change.omitsEvent()
+			change.access.wasDenied = false
 		}
 	}
 }
@@ -190,10 +217,30 @@ const (
 	warnIntermediateState = "a state was written twice for one record, first without Snapshot.Update and then with it; " +
 		"the first snapshot already contains the record, so after a crash between the two writes, " +
 		"the replay can skip the second write; build the intermediate snapshot with Update and a nil event"
+	warnUnnamedWriter = "Snapshot.Contains is false for a record that has already written the state, " +
+		"because the snapshot was built without Snapshot.Update; a repetition of that write is left out, " +
+		"but the function's other effects may count the record twice; " + namingRemedy
+	warnUnnamedSteps = "a state was updated twice for one record without Snapshot.Update, " +
+		"so a replay cannot tell which write has committed, and may repeat or skip a write; " + namingRemedy
+	warnRepeatedOverwrite = "a redelivered record overwrites a state that another record key has written since the record's first delivery, " +
+		"so the later write may be lost, or repeated with its outputs; " +
+		"call Recover before writing the state, and skip the write if Snapshot.Contains is true"
+	warnOutsideWrite = "a state was written outside any call and without Recover while a call was updating it, " +
+		"so one of the two writes may be lost; send the change as an input record, " +
+		"or build it with Recover and Snapshot.Update, so that a conflict fails with ErrKeyOrder"
 	warnSharedState = "a batch updates a state whose key does not include the record's key; " +
 		"Process handles different record keys concurrently, so if other record keys share the state, " +
 		"they reach it in any order, and a conflicting update stops the service; " + sharedStateRemedy
 )
+
+// namingRemedy completes the warnings about snapshots that omit their record.
+const namingRemedy = "build an intermediate snapshot with Update and a nil event, and the final snapshot with Update and the record"
+
+// isFirstWarning reports whether the member has yet to log a message, and notes that it now does.
+func (p *Processor) isFirstWarning(message string) bool {
+	_, found := p.warnings.LoadOrStore(message, nil)
+	return !found
+}
 
 // hasWarned reports whether Call.warnOnce has logged the message on this member.
 func (p *Processor) hasWarned(message string) bool {
@@ -204,7 +251,7 @@ func (p *Processor) hasWarned(message string) bool {
 // warnOnce logs a warning that names the call, unless the member has logged the same message before.
 func (c *Call) warnOnce(message string) {
 	p := c.dispatcher.processor
-	if _, found := p.warnings.LoadOrStore(message, nil); !found {
+	if p.isFirstWarning(message) {
 		p.Log.Warn(message, "call", c.String())
 	}
 }

@@ -2,12 +2,15 @@ package pollloop
 
 import (
 	"bytes"
+	"cmp"
+	"math"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/state/progress"
 )
 
 // This file answers Snapshot.Contains under Process, and stores the information that the answer needs.
@@ -15,13 +18,14 @@ import (
 // The records of one key are processed in order, so a single offset tells which of them a state contains.
 // Records of different keys are processed concurrently, so a state needs one offset for each record key that
 // has written it. These keys are the state's "writers", and are stored in the WritersHeader. To keep the header
-// small, it also has a "floor": an offset up to which the state counts as containing all records.
+// small, it also has a "floor": an offset up to which the state counts as containing all records. A state with
+// many writers also replaces the finished writers with a list of the finished records. Neither shortening loses a
+// record that has written the state, or adds an unfinished record, so the answer does not need the commit's list.
 //
 // Most states are written only by the records of their own key. The source offsets are then sufficient, and the
 // header is omitted.
 
-// maxFinishedWriters is the number of recent writers above which a state forgets the finished ones. The progress list keeps finished
-// records from being redelivered, so those writers matter only if the list is lost.
+// maxFinishedWriters is the number of recent writers above which a state forgets the finished ones.
 const maxFinishedWriters = 8
 
 // provenance is the part of a stored snapshot that says which records it contains. Its bytes are never modified.
@@ -69,8 +73,6 @@ func (t *Tracker) writersOf(key []byte, p *provenance, input int, buffer []forma
 
 	// The header is valid only if it was written together with the state's current source offset.
 	if stored, ok := format.ParseWriters(p.writers, name, buffer); ok && stored.Source == source {
-		// Without the progress list, the records of the forgotten writers are redelivered too.
-		stored.Floor = max(stored.Floor, min(stored.OffsetOf(format.ForgottenWriters), lastUnlisted))
 		return stored
 	}
 
@@ -90,7 +92,7 @@ type presence uint8
 const (
 	// absent means that the state does not contain the record.
 	absent presence = iota
-	// belowFloor means that the state counts as containing all records up to this one, whatever their keys.
+	// belowFloor means that the state counts as containing the record, but does not say whether the record has written it.
 	belowFloor
 	// lastWriter means that the record, or a later record of its key, has written the state.
 	lastWriter
@@ -117,8 +119,21 @@ func (c *Call) presenceIn(key []byte, p *provenance) presence {
 		return earlierWriter
 	case offset <= writers.Floor:
 		return belowFloor
+	case offset <= writers.OffsetOf(format.ForgottenWriters):
+		finished, _ := format.ParseProgress(writers.Finished)
+		if finished.StatusOf(offset) == format.RecordFinished {
+			return belowFloor
+		}
 	}
 	return absent
+}
+
+// isUnnamedIn reports whether the call's record has written a state only with snapshots that omit the record; see
+// nameEventIfOmitted.
+func (c *Call) isUnnamedIn(key []byte, p *provenance) bool {
+	input, offset := c.polled.Position()
+	writers := c.dispatcher.Tracker.writersOf(key, p, input, nil)
+	return slices.Contains(writers.Recent, format.Writer{ID: c.writerID, Offset: offset, IsUnnamed: true})
 }
 
 // setProvenance gives a snapshot the source offsets and the writers that its state has after the write. It reports whether the
@@ -146,9 +161,6 @@ func (d *dispatcher) setProvenance(change *Change) (changed bool) {
 		return changed // the state's own key is its only writer, so the source offsets are sufficient
 	}
 
-	if cause != nil {
-		d.noteWriter(cause)
-	}
 	header := d.nextWriters(change, resetsState)
 	if header == nil {
 		return changed
@@ -159,7 +171,7 @@ func (d *dispatcher) setProvenance(change *Change) (changed bool) {
 
 func isWritersHeader(h kgo.RecordHeader) bool { return h.Key == format.WritersHeader }
 
-// nextWriters computes the WritersHeader for a snapshot whose source offsets are final. For each input, it
+// nextWriters computes the WritersHeader for a snapshot. For each input, it
 // takes the previous state's writers, adds the change's record, and drops the writers that are no longer
 // needed. It returns nil if writersOf would reach the same result without a header.
 //
@@ -181,7 +193,10 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 		switch {
 		case resetsState && hasUnlisted: // the later records of all keys are redelivered
 			writers.Floor = offsets.NoPosition
-			writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset > cause.lastOffsetIn(input) })
+			writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool {
+				isAppliedAgain := w.Offset > cause.lastOffsetIn(input) && !d.hasBegun(w, input)
+				return isAppliedAgain || w.ID == format.ForgottenWriters // that entry extends the floor
+			})
 		case resetsState:
 			writers.Floor = offsets.NoPosition
 		case cause == nil && change.omitsEvent() && source > writers.Source: // the program has set the source offset itself
@@ -189,7 +204,9 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 		}
 		writers.Source = source
 		if cause != nil {
-			writers = withWriter(writers, format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input)}, resetsState)
+			ownInput, _ := cause.polled.Position()
+			next := format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input), IsUnnamed: change.isUnnamed && input == ownInput}
+			writers = withWriter(writers, next, resetsState)
 		}
 
 		// Keep the header small: raise the floor to just before the oldest unfinished record, and drop the
@@ -197,8 +214,15 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 		lastFinished := d.lastFinished(input)
 		writers.Floor = max(writers.Floor, lastFinished)
 		writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset <= writers.Floor })
+		if writers.OffsetOf(format.ForgottenWriters) == format.Unknown {
+			writers.Finished = ""
+		}
 		if len(writers.Recent) > maxFinishedWriters {
-			writers.Recent = d.forgetFinished(writers.Recent, input, ownID, hasUnlisted)
+			highest := slices.MaxFunc(writers.Recent, byOffset).Offset
+			writers.Recent, writers.Finished = forgetFinished(writers, ownID, d.backlogOf(input, highest))
+		}
+		if change.Value == nil {
+			writers.Source = change.coverUnnamed(writers, t.storedName(input))
 		}
 
 		// The header is needed if the source offset alone would give a wrong answer for any input.
@@ -215,11 +239,15 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 }
 
 // withWriter moves or adds next to the end of writers.Recent, which marks it as the state's last writer. The
-// writer keeps a higher offset that it already has, unless mayGoBack is set.
+// writer keeps a higher offset that it already has, and a named record stays named, unless mayGoBack is set.
 func withWriter(writers format.Writers, next format.Writer, mayGoBack bool) format.Writers {
-	if !mayGoBack {
-		next.Offset = max(next.Offset, writers.OffsetOf(next.ID))
+	for _, w := range writers.Recent {
+		isAhead := w.Offset > next.Offset || (w.Offset == next.Offset && !w.IsUnnamed)
+		if w.ID == next.ID && isAhead && !mayGoBack {
+			next = w
+		}
 	}
+
 	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.ID == next.ID })
 	writers.Recent = append(writers.Recent, next)
 	return writers
@@ -236,39 +264,115 @@ func (d *dispatcher) lastFinished(input int) int64 {
 	return d.Tracker.own.Inputs.All[input].Offsets.Committable().Offset - 1
 }
 
-// noteWriter marks a call as an unfinished writer, which forgetFinished keeps in every header. The record can
-// still be redelivered, and must then be recognized.
-func (d *dispatcher) noteWriter(c *Call) {
+// hasBegun reports whether a writer's record is unfinished, and is known to have written a batch. The record must
+// recognize its write if it is redelivered, or it would repeat its outputs.
+func (d *dispatcher) hasBegun(w format.Writer, input int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.unfinishedWriters[c.writerID] = struct{}{}
+
+	for task := range d.queue.Unfinished() {
+		c := task.Value.(*Call)
+		if c.writerID == w.ID && c.lastOffsetIn(input) == w.Offset && c.hasWritten.Load() {
+			return true
+		}
+	}
+	return d.Tracker.inherited[input].StatusOf(w.Offset) == format.RecordBegun
 }
 
-// forgetFinished shortens a list of writers by collapsing the finished writers into a single entry,
-// format.ForgottenWriters, with their highest offset. It keeps the writers that are unfinished or that an
-// earlier owner has begun, and ownID, which is the WriterID of the state's own key.
-func (d *dispatcher) forgetFinished(recent []format.Writer, input int, ownID format.WriterID, hasUnlisted bool) []format.Writer {
+// backlog says which records of one input are not finished.
+type backlog struct {
+	unfinished []format.Writer // one element for each queued record that is not finished
+	lastQueued int64           // no later record counts as finished
+}
+
+// backlogOf returns the current backlog of an input up to the offset last, sorted by offset.
+func (d *dispatcher) backlogOf(input int, last int64) backlog {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	forgotten := format.Writer{ID: format.ForgottenWriters, Offset: offsets.NoPosition}
-	var kept []format.Writer
-	for _, w := range recent {
-		_, isUnfinished := d.unfinishedWriters[w.ID]
-		wasBegun := w.ID != format.ForgottenWriters && d.Tracker.inherited[input].StatusOf(w.Offset) == format.RecordBegun
-		if w.ID == ownID || isUnfinished || wasBegun {
+	if d.isAbandoned { // the queue may have been dropped
+		return backlog{lastQueued: offsets.NoPosition}
+	}
+
+	b := backlog{lastQueued: min(last, d.lastOffsets[input])}
+	for task := range d.queue.Unfinished() {
+		c := task.Value.(*Call)
+		ownInput, offset := c.polled.Position()
+		if ownInput != input {
+			continue
+		}
+		if offset > last && !c.wasBegun { // only a begun record is queued ahead of its turn
+			break
+		}
+		b.unfinished = append(b.unfinished, format.Writer{ID: c.writerID, Offset: offset})
+	}
+
+	slices.SortFunc(b.unfinished, byOffset)
+	return b
+}
+
+func byOffset(a, b format.Writer) int { return cmp.Compare(a.Offset, b.Offset) }
+
+// finishedUpTo returns the finished records up to and including last, which must not be above b.lastQueued.
+func (b backlog) finishedUpTo(last int64) (finished offsets.Ranges) {
+	var from int64
+	for _, record := range b.unfinished {
+		if record.Offset > last {
+			break
+		}
+		if from < record.Offset {
+			finished = append(finished, offsets.Range{From: from, To: offsets.Position{Offset: record.Offset}})
+		}
+		from = record.Offset + 1
+	}
+	return append(finished, offsets.Range{From: from, To: offsets.Position{Offset: last + 1}})
+}
+
+// forgetFinished returns the next values of writers.Recent and writers.Finished. It collapses the writers whose
+// records are all finished into the entry format.ForgottenWriters, and lists the finished records instead. It keeps
+// the last writer, and ownID, which is the WriterID of the state's own key.
+func forgetFinished(writers format.Writers, ownID format.WriterID, b backlog) (kept []format.Writer, finished string) {
+	lastForgotten := offsets.NoPosition
+	for i, w := range writers.Recent {
+		isLast := i == len(writers.Recent)-1
+		isOfWriter := func(record format.Writer) bool { return record.ID == w.ID && record.Offset <= w.Offset }
+		switch {
+		case w.ID == format.ForgottenWriters: // it is added again below
+		case isLast, w.ID == ownID, w.Offset > b.lastQueued, slices.ContainsFunc(b.unfinished, isOfWriter):
 			kept = append(kept, w)
-		} else {
-			forgotten.Offset = max(forgotten.Offset, w.Offset)
+		default:
+			lastForgotten = max(lastForgotten, w.Offset)
 		}
 	}
 
-	// Omit the entry while there are unlisted records. For those records writersOf treats it as a floor, so the
-	// state would seem to contain records that have yet to write it.
-	if hasUnlisted || forgotten.Offset == offsets.NoPosition {
-		return kept
+	forgotten := format.Writer{ID: format.ForgottenWriters, Offset: max(lastForgotten, writers.OffsetOf(format.ForgottenWriters))}
+	if forgotten.Offset == offsets.NoPosition {
+		return kept, ""
 	}
-	return slices.Insert(kept, 0, forgotten)
+
+	// The stored list still counts, because its records are unfinished again if the commit's list was lost.
+	list, _ := format.ParseProgress(writers.Finished)
+	list = progress.Advance(list, writers.Floor+1)
+	list = progress.Mark(list, b.finishedUpTo(lastForgotten), format.RecordFinished)
+	return slices.Insert(kept, 0, forgotten), list.Encode(math.MaxInt)
+}
+
+// coverUnnamed raises a tombstone's source offset in one input to the offsets of its unnamed writers, and returns the
+// result. A tombstone is kept only until its source offsets are committed, and those writers may be redelivered.
+func (s *Snapshot) coverUnnamed(writers format.Writers, storedName string) (source int64) {
+	source = writers.Source
+	for _, w := range writers.Recent {
+		if w.IsUnnamed {
+			source = max(source, w.Offset)
+		}
+	}
+
+	if storedName == format.Primary {
+		s.raiseSourcesTo(source, nil)
+	} else if source > writers.Source {
+		s.raiseSourcesTo(offsets.NoPosition, format.AppendSource(nil, storedName, source))
+	}
+	return source
 }
 
 // lastOffsetIn returns the offset in an input up to which all records of the call's key are processed once this

@@ -70,7 +70,7 @@ func (run *programRun) check() {
 		byRecord[e.Record] = append(byRecord[e.Record], e)
 	}
 
-	if run.layout == sharedStates {
+	if run.layout.isShared() {
 		assert.NoError(run.t, run.checkEachEffectOnce(byRecord))
 		assert.NoError(run.t, run.checkChains(effects, final))
 	} else {

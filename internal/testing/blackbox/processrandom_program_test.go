@@ -28,7 +28,10 @@ const (
 	prefixedState stateLayout = "prefixed" // one state, under a prefix
 	severalStates stateLayout = "several"  // the own state and prefixed states
 	sharedStates  stateLayout = "shared"   // also a total, and the own states of other keys
+	crowdedTotal  stateLayout = "crowded"  // only a total, with more writers than its header names
 )
+
+func (l stateLayout) isShared() bool { return l == sharedStates || l == crowdedTotal }
 
 var scriptKeys = []string{"k0", "k1", "k2", "k3"}
 
@@ -36,6 +39,8 @@ func (l stateLayout) statesOf(key string) []string {
 	switch l {
 	case sharedStates:
 		return append([]string{"a/" + key, "total"}, scriptKeys...)
+	case crowdedTotal:
+		return []string{"total"}
 	case severalStates:
 		return []string{key, "a/" + key, "b/" + key, "c/" + key}
 	case prefixedState:
@@ -115,6 +120,9 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	if r.IntN(10) > 0 {
 		s.key = faketest.Pick(r, scriptKeys...)
 	}
+	if p.layout == crowdedTotal {
+		s.key += "/" + strconv.Itoa(r.IntN(8))
+	}
 	if s.key == "" && !p.hasSharedBatches {
 		return s
 	}
@@ -135,7 +143,7 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 }
 
 // choosesStates reports whether the states that a record writes may depend on the values that it reads.
-func (p programTraits) choosesStates() bool { return p.asksContains && p.layout != sharedStates }
+func (p programTraits) choosesStates() bool { return p.asksContains && !p.layout.isShared() }
 
 func shuffledStates(r *rand.Rand, states []string) []string {
 	states = slices.Clone(states)
@@ -156,7 +164,7 @@ func (p programTraits) randomBatches(r *rand.Rand, key string, states []string) 
 		b := scriptedBatch{method: byApply, updates: slices.Clone(remaining[:size]), mayPass: p.choosesStates() && r.IntN(3) == 0}
 		remaining = remaining[size:]
 
-		if p.layout == sharedStates && !p.hasSharedBatches {
+		if p.layout.isShared() && !p.hasSharedBatches {
 			b.updates = append(b.updates, fmt.Sprintf("step%d/%s", len(batches), key))
 		}
 
@@ -171,7 +179,7 @@ func (p programTraits) randomBatches(r *rand.Rand, key string, states []string) 
 		switch {
 		case len(remaining) == 0 && r.IntN(3) == 0:
 			b.method = bySubmit
-		case p.layout != sharedStates && r.IntN(2) == 0: // the order of shared updates is taken from their outputs
+		case !p.layout.isShared() && r.IntN(2) == 0: // the order of shared updates is taken from their outputs
 			b.method = byWrite
 		}
 

@@ -36,7 +36,7 @@ func TestRandomProgramsOfProcessAreExactlyOnce(t *testing.T) {
 	tier.Long(t)
 	tier.Race(t)
 
-	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates} {
+	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates, crowdedTotal} {
 		for seed := range faketest.Seeds(*programSeeds) {
 			t.Run(fmt.Sprintf("%s/%d", layout, seed), func(t *testing.T) {
 				processTest(t, 1, func(t *testing.T, w *kit.Env) {
@@ -81,7 +81,7 @@ type programRun struct {
 }
 
 func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *programRun {
-	isShared := layout == sharedStates
+	isShared := layout.isShared()
 	hasOneState := layout == ownState || layout == prefixedState
 
 	run := &programRun{t: t, w: w, random: r, store: store.Memory(1 << 20)}
@@ -90,7 +90,7 @@ func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *
 		hasSkewedTimes: r.IntN(3) > 0,
 		hasStore:       r.IntN(3) == 0,
 		isUpgrade:      r.IntN(4) == 0,
-		losesProgress:  hasOneState && r.IntN(3) == 0,
+		losesProgress:  layout == crowdedTotal || (hasOneState && r.IntN(3) == 0),
 	}
 
 	needsContains := isShared || (run.losesProgress && layout == prefixedState)
@@ -102,6 +102,10 @@ func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *
 		hasBlindWrites:   !run.losesProgress && r.IntN(3) > 0,
 		hasSharedBatches: isShared && r.IntN(4) == 0,
 		retriesConflicts: isShared && r.IntN(3) > 0,
+	}
+	if layout == crowdedTotal { // a refusal would end the member before the total has many writers
+		run.hasSharedBatches = false
+		run.retriesConflicts = true
 	}
 	t.Logf("%+v %+v", run.programTraits, run.runConditions)
 
@@ -159,6 +163,10 @@ func (run *programRun) playRound() {
 	if r.IntN(4) > 0 {
 		slow.script = run.scripts[max(0, run.produced+r.IntN(scriptsPerRound)-scriptsPerRound/3)]
 		slow.point = faketest.Pick(r, beforeReads, beforeBatch, afterBatch, afterBatch)
+	}
+
+	if run.layout == crowdedTotal && r.IntN(4) > 0 {
+		slow.script = run.scripts[scriptsPerRound/2] // the writers of several rounds overtake the same record
 	}
 
 	backlog := 1 + r.IntN(scriptsPerRound)
@@ -376,7 +384,7 @@ func isOnlyUnflushed(err error) bool {
 func (run *programRun) checkRefusal(m *programMember, err error) {
 	isAllowed := run.hasSharedBatches && suggestsOneCall(err)
 	if isStateConflict(err) {
-		isAllowed = run.layout == sharedStates && !run.retriesConflicts
+		isAllowed = run.layout.isShared() && !run.retriesConflicts
 	}
 
 	if !isAllowed || m.calls == 1 {

@@ -444,33 +444,6 @@ func TestAFunctionMayRecognizeItsStepsByTheirStates(t *testing.T) {
 	})
 }
 
-func TestAnIntermediateStateWithoutUpdateIsReportedAndThenLeftUnnamed(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		payUpTo := func(lastOffset int64) processFunc {
-			return func(m *persistence.Module, r *kgo.Record) error {
-				state, _, err := m.Recover(r.Context, []byte("payment/a"))
-				if err != nil || state.Contains(r) {
-					return err
-				}
-
-				state.Value = []byte("pending")
-				assert.NoError(t, m.Write(r.Context, state))
-				if r.Offset > lastOffset {
-					return errInjected
-				}
-				return m.Write(r.Context, state.Update(r, []byte("paid")))
-			}
-		}
-
-		produceKeys(w, 0, "a a")
-		first := startProcessor(w, payUpTo(0))
-		require.ErrorIs(t, first.result(t), errInjected)
-		require.True(t, first.log.Has("level=WARN", "Update and a nil event"))
-		processAll(t, w, 2, payUpTo(1))
-		require.Equal(t, map[string]string{"payment/a": "paid"}, w.Values(0))
-	})
-}
-
 // The older record of "a" is too far ahead for its input's list, whereas the newer one would be listed in the other input.
 func TestBlindWritesFromTwoInputsKeepTheirOrderBeyondTheList(t *testing.T) {
 	const pairs = 5000

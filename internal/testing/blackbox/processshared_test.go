@@ -1,0 +1,146 @@
+package blackbox
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+// This file tests states that have several writers under Process.
+
+// countInSum counts a record in the state "sum", and produces its offset. The calls take turns, so they do not conflict.
+func countInSum(m *persistence.Module, r *kgo.Record) error {
+	time.Sleep(time.Duration(r.Offset) * 100 * time.Millisecond)
+	sum, _, err := m.Recover(r.Context, []byte("sum"))
+	if err != nil || sum.Contains(r) {
+		return err
+	}
+
+	snapshots := []persistence.Snapshot{persistence.NewSnapshot(r, r.Key, r.Value), sum.Update(r, plusOne(sum))}
+	return m.Apply(r.Context, persistence.Batch{Snapshots: snapshots, Outputs: offsetOutput(r)})
+}
+
+// leaveUnlistedBacklog leaves a snapshot and a commit without a progress list, as an earlier release does.
+func leaveUnlistedBacklog(w *kit.Env) {
+	processOnlyInAPollLoop(w, 0, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "old") })
+}
+
+func TestASharedStateStaysExactWhenTheListIsLost(t *testing.T) {
+	tier.Long(t)
+	for name, c := range map[string]struct {
+		records   int
+		isUpgrade bool
+	}{
+		"the replay adds one writer too many":   {9, false},
+		"forgotten writers have overtaken one":  {20, false},
+		"writers were forgotten without a list": {20, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, distinctKeys(c.records))
+				if c.isUpgrade {
+					leaveUnlistedBacklog(w)
+				}
+
+				redeliverAll(t, w, countInSum)
+				processAll(t, w, int64(c.records), countInSum)
+				require.Equal(t, strconv.Itoa(c.records), w.Values(0)["sum"])
+				require.Len(t, outputValues(w), c.records)
+			})
+		})
+	}
+}
+
+func TestARepeatedBlindWriteIsReportedAndKeepsABegunWriter(t *testing.T) {
+	for _, isUpgrade := range []bool{false, true} {
+		t.Run(fmt.Sprint("upgrade ", isUpgrade), func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				process := func(m *persistence.Module, r *kgo.Record) error {
+					if string(r.Key) != "reset" {
+						return countInSum(m, r)
+					}
+					assert.NoError(t, countRecord(m, r))
+					return m.Write(r.Context, persistence.NewSnapshot(r, []byte("sum"), []byte("100")))
+				}
+
+				produceKeys(w, 0, "reset a")
+				if isUpgrade {
+					leaveUnlistedBacklog(w)
+				}
+				first := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+					assert.NoError(t, process(m, r))
+					time.Sleep(time.Second)
+					return errInjected
+				})
+				require.ErrorIs(t, first.result(t), errInjected)
+
+				second := processAll(t, w, 2, process)
+				require.Equal(t, []string{"1"}, outputValues(w))
+				require.True(t, second.log.Has("level=WARN", "overwrites a state that another record key has written since"))
+			})
+		})
+	}
+}
+
+func TestACallThatOverwritesABlindWriteOutsideAnyCallIsReported(t *testing.T) {
+	for name, c := range map[string]struct {
+		key        string
+		isReported bool
+	}{"the updated state": {"a", true}, "a state that is only read": {"rate", false}} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "a a")
+				var finished context.Context
+				p := processAll(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
+					if r.Offset == 0 {
+						finished = r.Context
+						return nil
+					}
+
+					_, _, err := m.Recover(r.Context, []byte("rate"))
+					assert.NoError(t, err)
+					state, _, err := m.Recover(r.Context, r.Key)
+					assert.NoError(t, err)
+					assert.NoError(t, m.Write(finished, persistence.NewSnapshot(nil, []byte(c.key), []byte("100"))))
+					return m.Write(r.Context, state.Update(r, plusOne(state)))
+				})
+				require.Equal(t, c.isReported, p.log.Has("level=WARN", "outside any call", "state_key="+c.key))
+			})
+		})
+	}
+}
+
+// The tombstone is kept only until the offset has passed its source offset.
+func TestATombstoneCoversAWriterThatOmittedItsRecord(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		count := func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset == 0 {
+				time.Sleep(time.Second)
+			}
+			state, _, err := m.Recover(r.Context, []byte("ab"))
+			if err != nil || state.Contains(r) {
+				return err
+			}
+			if r.Offset == 0 {
+				return m.Write(r.Context, state.Update(r, nil))
+			}
+			state.Value = plusOne(state)
+			return m.Write(r.Context, state)
+		}
+
+		produceKeys(w, 0, "a b")
+		leaveBegun(t, w, "b", count)
+		processAll(t, w, 2, count)
+		require.Empty(t, w.Values(0))
+	})
+}
