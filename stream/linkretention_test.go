@@ -15,10 +15,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
-	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
 // expireLinks deletes all records of a job's links, as retention does.
@@ -175,19 +173,6 @@ func TestLinkRetentionMayEmptyTheLinkOfAQuietTable(t *testing.T) {
 
 		s.send("visits", 0, 0, "a")
 		s.runUntilSum(j, 3)
-	})
-}
-
-func TestLinkRetentionDoesNotLetALookupPassExpiredRows(t *testing.T) {
-	atSite(t, 1, func(s *site) {
-		s.CreateTopic(siteLink, 1, nil)
-		s.produceAll(&kgo.Record{Topic: siteLink, Value: []byte("row")})
-		s.deleteRecords(s.ends(siteLink))
-
-		cluster := admin.NewBarrierCluster(s.Admin, nil, nil, func(string) bool { return true })
-		next, err := cluster.SkipEmpty(s.Ctx, barrier.Partition{Topic: siteLink}, 0, 1)
-		require.NoError(s, err)
-		require.Zero(s, next)
 	})
 }
 

@@ -56,6 +56,9 @@ func (l *Log) offset(ctx context.Context, at int64, committed bool) (int64, erro
 }
 
 // scan returns an offset up to which the log has no committed record, starting at from.
+//
+// It never passes deleted offsets, because they may have held records that the consumer has not read. It returns
+// kerr.OffsetOutOfRange instead, and the caller waits until the consumer delivers the records or reports their loss.
 func (l *Log) scan(ctx context.Context, from, to int64) (int64, error) {
 	c := l.unfinished
 	l.unfinished = nil
@@ -73,13 +76,6 @@ func (l *Log) scan(ctx context.Context, from, to int64) (int64, error) {
 			// The next scan reuses the cursor, which keeps its progress in proving that the rest of the log is
 			// empty.
 			l.unfinished = c
-		case errors.Is(err, kerr.OffsetOutOfRange):
-			// Retention has deleted the range. If the consumer had not passed it, the consumer reports the loss.
-			start, err := l.offset(ctx, wire.LogStart, false)
-			if err != nil || start <= from {
-				return from, err
-			}
-			return l.scan(ctx, start, to)
 		}
 		if err != nil || len(b.Records) > 0 {
 			return from, err

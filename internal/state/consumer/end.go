@@ -155,13 +155,11 @@ func (in *InputPartition) CheckEnd(ctx context.Context, log *interleave.Log) (bl
 	case empty < end:
 		return offsets.NoPosition
 	}
-	// The scan skips records that retention has deleted. kgo must report their loss.
-	if span, err := in.Topic.Span(ctx, in.ID); err == nil && span.Start <= position {
-		in.mu.Lock()
-		defer in.mu.Unlock()
-		if !in.mu.closed && in.mu.err == nil {
-			in.reachEndLocked()
-		}
+
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if !in.mu.closed && in.mu.err == nil {
+		in.reachEndLocked()
 	}
 	return offsets.NoPosition
 }

@@ -162,3 +162,30 @@ func TestJoinPassesATailOfMarkers(t *testing.T) {
 		require.Equal(t, "te", e.order(e.start().Own(), 2))
 	})
 }
+
+func TestJoinDoesNotPassRecordsThatWereDeletedUnread(t *testing.T) {
+	withJoin(t, 1, func(t *testing.T, e joinEnv) {
+		m := e.start()
+		o := m.Own()
+		m.Module.Client().PauseFetchTopics(joinTable)
+		time.Sleep(time.Second) // the pending fetch ends
+
+		e.write(joinTable, 1, 1, 2*time.Hour)
+		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
+		e.write(e.Input, 1, 1, time.Hour)
+		time.Sleep(5 * time.Second) // the merge scans the table
+
+		m.Module.Client().ResumeFetchTopics(joinTable)
+		require.ErrorIs(t, m.Wait(), persistence.ErrInput)
+		require.Empty(t, o.Waiting())
+	})
+}
+
+func TestJoinPassesRecordsThatWereDeletedBeforeItsStart(t *testing.T) {
+	withJoin(t, 1, func(t *testing.T, e joinEnv) {
+		e.write(joinTable, 1, 1, 2*time.Hour)
+		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
+		e.write(e.Input, 1, 1, time.Hour)
+		require.Equal(t, "e", e.order(e.start().Own(), 1))
+	})
+}

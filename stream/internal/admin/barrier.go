@@ -19,13 +19,12 @@ type barrierCluster struct {
 	client     *kgo.Client
 	partitions map[string]int32
 	mayGrow    func(topic string) bool
-	isLink     func(topic string) bool
 	logs       map[barrier.Partition]*interleave.Log // a scan may continue the previous one
 }
 
 // NewBarrierCluster returns the requests of one barrier. partitions has the present count of each topic.
-func NewBarrierCluster(cl *kgo.Client, partitions map[string]int32, mayGrow, isLink func(topic string) bool) barrier.Cluster {
-	return &barrierCluster{client: cl, partitions: maps.Clone(partitions), mayGrow: mayGrow, isLink: isLink, logs: make(map[barrier.Partition]*interleave.Log)}
+func NewBarrierCluster(cl *kgo.Client, partitions map[string]int32, mayGrow func(topic string) bool) barrier.Cluster {
+	return &barrierCluster{client: cl, partitions: maps.Clone(partitions), mayGrow: mayGrow, logs: make(map[barrier.Partition]*interleave.Log)}
 }
 
 // Ends returns the end offset of every partition of the topics. It checks for added partitions concurrently
@@ -109,14 +108,6 @@ func (c *barrierCluster) SkipEmpty(ctx context.Context, p barrier.Partition, fro
 	}
 
 	answer := log.Run(ctx, interleave.Query{Kind: interleave.QueryScan, From: from, To: min(to, stable)})
-
-	// The scan also passes deleted records. A link's rows may have expired unprocessed, so only the receiver's commit can pass them.
-	if answer.Next > from && c.isLink(p.Topic) {
-		start, err := wire.ListOffset(ctx, c.client, p.Topic, p.ID, wire.LogStart, false)
-		if err != nil || start > max(from, 0) {
-			return from, err
-		}
-	}
 	return answer.Next, answer.Err
 }
 

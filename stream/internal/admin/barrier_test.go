@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
@@ -16,7 +17,7 @@ func TestABarrierSkipsOnlyOffsetsThatCannotHaveARow(t *testing.T) {
 		backend, _ := kit.Virtual(t)
 		env := kit.NewEnv(t, backend, 1)
 		at := barrier.Partition{Topic: env.Input}
-		cluster := NewBarrierCluster(env.Client(), map[string]int32{env.Input: 1}, func(string) bool { return true }, func(string) bool { return false })
+		cluster := NewBarrierCluster(env.Client(), map[string]int32{env.Input: 1}, func(string) bool { return true })
 		isEmpty := func() bool {
 			ends, err := cluster.Ends(env.Ctx, []string{env.Input})
 			require.NoError(t, err)
@@ -34,5 +35,11 @@ func TestABarrierSkipsOnlyOffsetsThatCannotHaveARow(t *testing.T) {
 		require.True(t, isEmpty())
 		env.Produce(0, "row")
 		require.False(t, isEmpty())
+
+		end := env.End(env.Input, 0)
+		env.DeleteRecords(env.Input, 0, end)
+		next, err := cluster.SkipEmpty(env.Ctx, at, 0, end)
+		require.Zero(t, next, "the row was deleted unread")
+		require.ErrorIs(t, err, kerr.OffsetOutOfRange)
 	})
 }

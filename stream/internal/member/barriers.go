@@ -101,5 +101,5 @@ func (m *Member) awaitSendersOf(s definition.Step) func(context.Context) error {
 func (m *Member) newBarrierCluster() barrier.Cluster {
 	isLink := func(topic string) bool { return definition.IsReserved(m.job.Description.Job, topic) }
 	mayGrow := func(topic string) bool { return !m.job.isBounded() && !isLink(topic) }
-	return admin.NewBarrierCluster(m.deployment.Client(), m.deployment.Prepared().Partitions, mayGrow, isLink)
+	return admin.NewBarrierCluster(m.deployment.Client(), m.deployment.Prepared().Partitions, mayGrow)
 }
