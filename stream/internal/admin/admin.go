@@ -89,19 +89,6 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, spec newtopic
 	return nil
 }
 
-// readSettings returns the settings of all topics together with the first error. It prefers a denial by the ACLs, which no
-// retry can cure.
-func readSettings(ctx context.Context, cl *kgo.Client, topics []string) ([]wire.TopicSettings, error) {
-	all, err := wire.DescribeSettings(ctx, cl, topics)
-	for _, t := range all {
-		if errdefs.IsDenied(t.Err) {
-			return all, t.Err
-		}
-		err = cmp.Or(err, t.Err)
-	}
-	return all, err
-}
-
 // Settings returns the settings by topic, and the topics whose settings the ACLs hide.
 func Settings(ctx context.Context, cl *kgo.Client, topics []string) (settings map[string]map[string]string, denied []string, _ error) {
 	all, err := wire.DescribeSettings(ctx, cl, topics)

@@ -8,6 +8,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 const maxMessageBytes = "max.message.bytes"
@@ -16,7 +18,7 @@ const maxMessageBytes = "max.message.bytes"
 // not show the setting.
 func MaxMessageBytes(ctx context.Context, cl *kgo.Client, topics ...string) (map[string]int32, error) {
 	sizes := make(map[string]int32)
-	all, err := readSettings(ctx, cl, topics)
+	all, err := wire.DescribeSettings(ctx, cl, topics)
 	for _, t := range all {
 		if n, invalid := strconv.ParseInt(t.Values[maxMessageBytes], 10, 32); invalid == nil {
 			sizes[t.Topic] = int32(n)
