@@ -88,6 +88,7 @@ func TestMetadataRoundTrip(t *testing.T) {
 	for want, m := range map[string]Metadata{
 		"persistence:1;end=42;own=1h2k9q;txn=7":                   {End: 42, Owner: "1h2k9q", Transaction: "7"},
 		"persistence:1;end=9;own=1h2k9q":                          {End: 9, Owner: "1h2k9q"},
+		"persistence:1;end=9;markers=2":                           {End: 9, Markers: 2},
 		"persistence:1;end=0":                                     {End: 0},
 		"persistence:1;end=9;own=o;in=i;snap=s":                   {End: 9, Owner: "o", Input: "i", Snapshots: "s"},
 		"persistence:1;end=9;further=a,b":                         {End: 9, Secondary: []string{"a", "b"}},

@@ -15,6 +15,8 @@ type Metadata struct {
 	// commit is in effect: a later high watermark below it means that
 	// acknowledged snapshots are gone. Unknown where there is no snapshot topic.
 	End int64
+	// Markers is the number of transaction markers that End counts without having seen their offsets.
+	Markers int64
 	// NoMarkers is set if the owner has found that transaction markers take no offset, so that End counts none.
 	NoMarkers bool
 	// Owner uniquely identifies the ownership that made the commit.
@@ -344,6 +346,10 @@ func (m Metadata) String() string {
 		b = append(b, ";progress="...)
 		b = append(b, m.Progress...)
 	}
+	if m.Markers > 0 {
+		b = append(b, ";markers="...)
+		b = strconv.AppendInt(b, m.Markers, 10)
+	}
 	if m.NoMarkers {
 		b = append(b, ";nomarkers=1"...)
 	}
@@ -441,6 +447,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			}
 		case "rebuilding":
 			m.Rebuilding = true
+		case "markers":
+			m.Markers = max(parseOffset([]byte(value)), 0)
 		case "nomarkers":
 			m.NoMarkers = true
 		case "recover":

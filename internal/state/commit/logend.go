@@ -49,6 +49,7 @@ type txnLogEnd struct {
 	snapshots int              // number of snapshots in the transaction
 	expected  int64            // lower bound of the end after those snapshots
 	recorded  int64            // the end in the commit metadata
+	markers   int64            // the markers that recorded counts, although their offsets have not been seen
 	noMarkers bool             // recorded counts no marker, because markers take no offset
 
 	recordedTooHigh bool   // recorded counts a marker that is missing or takes no offset
@@ -105,6 +106,11 @@ func (l *snapshotLog) followsPendingMarker(session *producerSession) bool {
 func (l *snapshotLog) expect(snapshots int, session *producerSession) txnLogEnd {
 	expected := l.minEnd(session) + int64(snapshots)
 
+	markers := l.minEnd(session) - l.end.Load()
+	if l.marker == markerCounted {
+		markers++ // l.end includes the previous marker
+	}
+
 	recorded := expected
 	if expected == l.cfg.LogStart {
 		// The log has stayed empty since the takeover, which has accepted any loss of snapshots. The next takeover must not
@@ -113,9 +119,10 @@ func (l *snapshotLog) expect(snapshots int, session *producerSession) txnLogEnd 
 	}
 	if session == nil && snapshots > 0 && l.markerSize != noOffset {
 		recorded++ // count the commit marker, which the next owner's InitProducerID waits for
+		markers++
 	}
 
-	return txnLogEnd{session: session, snapshots: snapshots, expected: expected, recorded: recorded, noMarkers: l.markerSize == noOffset}
+	return txnLogEnd{session: session, snapshots: snapshots, expected: expected, recorded: recorded, markers: markers, noMarkers: l.markerSize == noOffset}
 }
 
 // checkEnd compares the offset of a transaction's last snapshot with the known end of the log. It

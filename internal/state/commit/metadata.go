@@ -68,6 +68,7 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 
 		Snapshots:    b.cfg.SnapshotID,
 		End:          a.logEnd.recorded,
+		Markers:      a.logEnd.markers,
 		NoMarkers:    a.logEnd.noMarkers,
 		Format:       a.format,
 		JobFormat2:   b.cfg.JobFormat2,

@@ -24,7 +24,7 @@ func TestNoEndOfAKafkaLogExcusesAMissingOffset(t *testing.T) {
 		}
 		check := func(end int64, ending string) {
 			facts := reconcile.Facts{Snapshots: wire.Span{End: end}}
-			facts.Committed.Metadata = format.Metadata{End: end + 1}.String()
+			facts.Committed.Metadata = format.Metadata{End: end + 1, Markers: 1}.String()
 			require.True(t, facts.NeedsMarkerCheck())
 
 			isExcused, err := MarkersTakeNoOffset(f.Ctx, plain, wire.Topic{Name: "state"}, facts)

@@ -60,19 +60,16 @@ func (f *Facts) NeedsMarkerCheck() bool {
 	if !byLibrary || f.Snapshots.Empty() {
 		return false
 	}
-	return meta.NoMarkers || f.mayLackOnlyMarker(meta)
-}
 
-// mayLackOnlyMarker reports whether the snapshot log is one offset shorter than a commit has recorded, and that offset can be a
-// marker's. An owner counts an offset for each marker until it has seen that markers take none.
-func (f *Facts) mayLackOnlyMarker(meta format.Metadata) bool {
-	return !meta.NoMarkers && meta.End == f.Snapshots.End+1
+	missing := meta.End - f.Snapshots.End
+	mayLackOnlyMarkers := 0 < missing && missing <= meta.Markers
+	return meta.NoMarkers || mayLackOnlyMarkers
 }
 
 // vouchedEnd returns the offset that the snapshot log must reach according to the primary input's commit.
 func (f *Facts) vouchedEnd(meta format.Metadata) int64 {
-	if f.MarkersTakeNoOffset && f.mayLackOnlyMarker(meta) {
-		return meta.End - 1
+	if f.MarkersTakeNoOffset {
+		return meta.End - meta.Markers
 	}
 	return meta.End
 }

@@ -25,7 +25,7 @@ type rule struct {
 var rules = []rule{
 	// The commit and its topics.
 	{"End Input Snapshots", "end logend in input snap", setByCommand, neverReset},
-	{"NoMarkers", "nomarkers", dropped, neverReset}, // the next owner finds it out again
+	{"Markers NoMarkers", "markers nomarkers", dropped, neverReset}, // the end that the command sets counts no unseen marker
 	{"Owner Transaction", "own txn grown", setByCommand, neverReset},
 	{"Format JobFormat2", "format", merged(newestFormat), neverReset},
 
