@@ -20,7 +20,7 @@ func (id Identity) hasTopicID() bool { return id.TopicID != [16]byte{} }
 // Checkpoint describes a copy of one partition.
 type Checkpoint struct {
 	Identity
-	History     string             // changes when the writer discards its state; empty for tables
+	History     string             // changes when the writer discards its state; empty only for views
 	Loading     bool               // the read from the log start is not complete
 	Unverified  bool               // the load may have missed a tombstone, and must be recounted
 	Records     int64              // delivered since the load began
@@ -90,7 +90,10 @@ const (
 	Discard        // load the partition again
 )
 
-// assumedRetention applies to a load if delete.retention.ms cannot be read.
+// assumedRetention replaces a delete.retention.ms that cannot be read, during a load and in the copy of an owner or standby.
+//
+// Some brokers leave a gap before every transaction, so each commit would otherwise discard its owner's copy. An owner
+// already relies on a far longer retention for recoveries and replays, whereas the topic of a view can have any retention.
 const assumedRetention = 2 * time.Minute
 
 // Check decides whether the local copy of a partition, which c describes, still matches the log that the leader
@@ -159,7 +162,8 @@ func divergence(c Checkpoint, o Observation) string {
 // tombstonesRetained reports whether the log must still have every tombstone that the copy has not read. It relies on
 // only half of the retention; the rest is a margin for the brokers' clocks.
 func tombstonesRetained(c Checkpoint, now time.Time) bool {
-	if c.Retention == Unknown && c.Loading {
+	isView := c.History == ""
+	if c.Retention == Unknown && (c.Loading || !isView) {
 		c.Retention = assumedRetention
 	}
 	age := c.age(now)

@@ -21,6 +21,7 @@ func TestCheck(t *testing.T) {
 		batchGone   = func() { r.Last = cursor.Fingerprint{} }
 		noID        = func() { c.Identity, o.Identity = Identity{}, Identity{} }
 		noRetention = func() { c.Retention = Unknown }
+		owned       = func() { c.History, o.History = "h", "h" }
 		rebuilt     = func() { o.History = "other" }
 	)
 	expect := func(want Action, name string, changes ...func()) {
@@ -62,6 +63,8 @@ func TestCheck(t *testing.T) {
 	expect(Recount, "old gap in a load", gap, old, loading)
 	expect(Discard, "gap, other history", gap, rebuilt)
 	expect(Discard, "gap, unknown retention", gap, noRetention)
+	expect(Keep, "recent gap in an owner's copy, unknown retention", gap, noRetention, owned)
+	expect(Discard, "old gap in an owner's copy, unknown retention", gap, old, noRetention, owned)
 	expect(Keep, "gap in a load, unknown retention", gap, noRetention, loading)
 	expect(Discard, "gap, clock went back", gap, func() { o.Time = c.Fresh.Add(-time.Second) })
 }

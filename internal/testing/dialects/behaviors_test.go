@@ -48,6 +48,16 @@ func endlessTombstones() behavior {
 	})
 }
 
+// hiddenSettings denies DescribeConfigs for every topic.
+func hiddenSettings() behavior {
+	return rewrite(func(r *kmsg.DescribeConfigsResponse) {
+		for i := range r.Resources {
+			r.Resources[i].ErrorCode = kerr.TopicAuthorizationFailed.Code
+			r.Resources[i].Configs = nil
+		}
+	})
+}
+
 // opaqueOffsetsTopic lists __consumer_offsets, but cannot describe its producers.
 func opaqueOffsetsTopic() behavior {
 	list := rewrite(func(r *kmsg.MetadataResponse) {

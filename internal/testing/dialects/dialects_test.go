@@ -1,6 +1,7 @@
 package dialects
 
 import (
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -87,8 +88,70 @@ func TestOffsetGapsCauseNoReload(t *testing.T) {
 	}
 }
 
+func TestOffsetGapsCauseNoReloadOfARecentCopyIfSettingsAreHidden(t *testing.T) {
+	emulateForAll(t, "standbys", func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
+		f.options = []persistence.Option{persistence.Standbys(1)}
+		f.start()
+		for range 3 {
+			f.process(2)
+		}
+		require.Empty(f, f.log.Lines("reloading"))
+	})
+}
+
+func TestAnOffsetGapReloadsAnOldCopyIfSettingsAreHidden(t *testing.T) {
+	emulate(t, storedFold, func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
+		f.start()
+		f.process(1)
+		f.stop()
+
+		writer := f.env.Foreign("writer")
+		require.NoError(f, writer.BeginTransaction())
+		require.NoError(f, writer.ProduceSync(f.env.Ctx, &kgo.Record{Topic: snapshotTopic, Key: []byte("unused")}).FirstErr())
+		require.NoError(f, writer.EndTransaction(f.env.Ctx, kgo.TryCommit))
+		time.Sleep(time.Minute)
+
+		f.start()
+		f.process(1)
+		require.Len(f, f.log.Lines("tombstones among them may have expired"), 1)
+	})
+}
+
+func TestACrashIsNoTruncationIfMarkersTakeNoOffset(t *testing.T) {
+	var crashes atomic.Bool
+	loseCorrection := intercept(func(r *kmsg.TxnOffsetCommitRequest, inner broker) kmsg.Response {
+		if crashes.Load() && strings.Contains(*r.Topics[0].Partitions[0].Metadata, "nomarkers") {
+			return nil
+		}
+		return inner(r)
+	})
+
+	emulate(t, fold, func() behavior { return combine(loseCorrection, markersWithoutOffsets()) }, func(f *fixture) {
+		crashes.Store(true)
+		f.start()
+		f.process(1)
+		f.process(1) // this commit counts its own marker and the previous marker
+		f.stop()
+
+		crashes.Store(false)
+		time.Sleep(time.Minute) // the member's session expires
+		f.start()
+		f.process(1)
+	})
+}
+
 func TestALostSnapshotIsReportedIfMarkersTakeNoOffset(t *testing.T) {
-	for name, restartsBeforeLoss := range map[string]bool{"after the writer": false, "after an idle owner": true} {
+	for name, c := range map[string]struct {
+		transactions       int
+		sharing            persistence.Sharing
+		restartsBeforeLoss bool
+	}{
+		"after the writer":                     {3, persistence.ShareNever, false},
+		"after an idle owner":                  {3, persistence.ShareNever, true},
+		"first transaction":                    {1, persistence.ShareNever, false},
+		"first transaction, shared":            {1, persistence.ShareAlways, false},
+		"first transaction, shared, then idle": {1, persistence.ShareAlways, true},
+	} {
 		var isTruncated atomic.Bool
 		const snapshots = 3
 		truncate := func(topic string, end *int64) {
@@ -107,22 +170,25 @@ func TestALostSnapshotIsReportedIfMarkersTakeNoOffset(t *testing.T) {
 			}
 		}))
 
-		emulate(t, fold, func() behavior { return combine(loseLastSnapshot, markersWithoutOffsets()) }, func(f *fixture) {
-			f.start()
-			for range snapshots {
-				f.process(1)
-			}
-			if restartsBeforeLoss {
+		t.Run(name, func(t *testing.T) {
+			emulate(t, fold, func() behavior { return combine(loseLastSnapshot, markersWithoutOffsets()) }, func(f *fixture) {
+				f.options = []persistence.Option{persistence.SharedTransactions(c.sharing)}
 				f.start()
-				f.env.Eventually("the second takeover", func() bool { return len(f.log.Lines("partition taken over")) == 2 })
-			}
-			f.stop()
+				for range c.transactions {
+					f.process(snapshots / c.transactions)
+				}
+				if c.restartsBeforeLoss {
+					f.start()
+					f.env.Eventually("the second takeover", func() bool { return len(f.log.Lines("partition taken over")) == 2 })
+				}
+				f.stop()
 
-			isTruncated.Store(true)
-			f.start()
-			var mismatch *persistence.MismatchError
-			require.ErrorAs(f, f.awaitExit(patience), &mismatch, name)
-			require.Equal(f, persistence.SnapshotsTruncated, mismatch.Mismatch, name)
+				isTruncated.Store(true)
+				f.start()
+				var mismatch *persistence.MismatchError
+				require.ErrorAs(f, f.awaitExit(patience), &mismatch)
+				require.Equal(f, persistence.SnapshotsTruncated, mismatch.Mismatch)
+			})
 		})
 	}
 }

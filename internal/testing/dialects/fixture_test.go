@@ -35,6 +35,7 @@ type fixture struct {
 	log   faketest.Log
 	sent  map[string]int // the number of events of each key
 
+	options            []persistence.Option // for the next member
 	loseCommitResponse atomic.Bool
 
 	stop   func() // stops the member, and waits for it
@@ -68,6 +69,7 @@ func (f *fixture) start(kafka ...kgo.Opt) {
 	f.stop()
 
 	opts := []persistence.Option{persistence.Kafka(f.kafka...), persistence.Kafka(kafka...), persistence.Logger(f.log.Logger())}
+	opts = append(opts, f.options...)
 	if f.hasLocalStore {
 		opts = append(opts, persistence.LocalStore(f.store))
 	}
