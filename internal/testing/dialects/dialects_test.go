@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // emulateForAll calls emulate for each program, in a subtest.
@@ -89,6 +90,7 @@ func TestOffsetGapsCauseNoReload(t *testing.T) {
 }
 
 func TestOffsetGapsCauseNoReloadOfARecentCopyIfSettingsAreHidden(t *testing.T) {
+	tier.Long(t)
 	emulateForAll(t, "standbys", func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
 		f.options = []persistence.Option{persistence.Standbys(1)}
 		f.start()
@@ -141,18 +143,26 @@ func TestACrashIsNoTruncationIfMarkersTakeNoOffset(t *testing.T) {
 }
 
 func TestALostSnapshotIsReportedIfMarkersTakeNoOffset(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		transactions       int
 		sharing            persistence.Sharing
 		restartsBeforeLoss bool
 	}{
-		"after the writer":                     {3, persistence.ShareNever, false},
-		"after an idle owner":                  {3, persistence.ShareNever, true},
-		"first transaction":                    {1, persistence.ShareNever, false},
-		"first transaction, shared":            {1, persistence.ShareAlways, false},
-		"first transaction, shared, then idle": {1, persistence.ShareAlways, true},
+		"after the writer":                    {3, persistence.ShareNever, false},
+		"after an idle owner":                 {3, persistence.ShareNever, true},
+		"first transaction":                   {1, persistence.ShareNever, false},
+		"first shared transaction":            {1, persistence.ShareAlways, false},
+		"first shared transaction, then idle": {1, persistence.ShareAlways, true},
 	} {
-		var isTruncated atomic.Bool
+		var isTruncated, crashes atomic.Bool
+		loseFinalCommit := intercept(func(r *kmsg.TxnOffsetCommitRequest, inner broker) kmsg.Response {
+			if crashes.Load() {
+				return nil
+			}
+			return inner(r)
+		})
+
 		const snapshots = 3
 		truncate := func(topic string, end *int64) {
 			if topic == snapshotTopic && isTruncated.Load() {
@@ -171,7 +181,7 @@ func TestALostSnapshotIsReportedIfMarkersTakeNoOffset(t *testing.T) {
 		}))
 
 		t.Run(name, func(t *testing.T) {
-			emulate(t, fold, func() behavior { return combine(loseLastSnapshot, markersWithoutOffsets()) }, func(f *fixture) {
+			emulate(t, fold, func() behavior { return combine(loseFinalCommit, loseLastSnapshot, markersWithoutOffsets()) }, func(f *fixture) {
 				f.options = []persistence.Option{persistence.SharedTransactions(c.sharing)}
 				f.start()
 				for range c.transactions {
@@ -181,7 +191,10 @@ func TestALostSnapshotIsReportedIfMarkersTakeNoOffset(t *testing.T) {
 					f.start()
 					f.env.Eventually("the second takeover", func() bool { return len(f.log.Lines("partition taken over")) == 2 })
 				}
+				crashes.Store(true)
 				f.stop()
+				crashes.Store(false)
+				time.Sleep(time.Minute) // the member's session expires
 
 				isTruncated.Store(true)
 				f.start()
