@@ -348,7 +348,12 @@ func (p flowPartition) ReadBack(ctx context.Context, topic string, from, to int6
 }
 
 func (p flowPartition) ReadFrom(ctx context.Context, topic string, from int64, visit func(*kgo.Record) bool) error {
-	return cursor.ReadFrom(ctx, p.m.reader, topic, p.id, from, visit)
+	// The handler does not poll meanwhile, and HandlerTimeout must not end a long read that the next owner would only repeat.
+	p.own.MarkProgress()
+	return cursor.ReadFrom(ctx, p.m.reader, topic, p.id, from, func(record *kgo.Record) bool {
+		p.own.MarkProgress()
+		return visit(record)
+	})
 }
 
 func (p flowPartition) Retry(ctx context.Context, operation string, try func(context.Context) error) error {

@@ -137,3 +137,71 @@ func TestAnOutageOfAnEmptyPartitionKeepsMissedDeadlines(t *testing.T) {
 		require.Equal(s, []string{"a", "a"}, s.outputs())
 	})
 }
+
+// The events of a source with one partition announce their own time to the next step.
+func TestAnEstimateInALinkFiresNoDeadline(t *testing.T) {
+	tier.Long(t)
+	for name, c := range map[string]struct {
+		options []stream.StepOption
+		padding int // the bytes in each event's header
+	}{
+		"in any order":     {options: []stream.StepOption{stream.AnyOrder()}},
+		"in several packs": {padding: 100 << 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				j := deadlineJob(stream.Source[string]{ArrivalTime: true}, byValue, c.options...)
+				s.visitNow("busy")
+				s.beginOutage(j)
+
+				s.visitWithSkew(0, "fast", 3*deadlinePeriod)
+				padding := []kgo.RecordHeader{{Key: "padding", Value: make([]byte, c.padding)}}
+				for range 10 {
+					time.Sleep(deadlinePeriod / 2)
+					s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("busy"), Value: []byte(`"busy"`), Headers: padding})
+				}
+
+				s.startPrompt(j)
+				time.Sleep(deadlinePeriod / 2)
+				require.Equal(s, []string{"fast"}, s.outputs())
+			})
+		})
+	}
+}
+
+func TestTheTimeOfASlowKeyDoesNotGoBackWhenAnotherOvertakesIt(t *testing.T) {
+	tier.Long(t)
+	for name, c := range map[string]struct {
+		key     func(stream.Stream[string]) stream.Keyed[string, string]
+		options []stream.StepOption
+	}{
+		"in time order":  {key: byValue},
+		"in any order":   {key: byValue, options: []stream.StepOption{stream.AnyOrder()}},
+		"without a link": {key: stream.ByRecordKey[string]},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				j := stream.NewJob("j", stream.Config{})
+				visits := stream.From(j, "visits", stream.Source[string]{ArrivalTime: true})
+				stream.Fold("times", c.key(visits), func(k deadlineKey, _ stream.Event[string]) error {
+					if k.Key == "slow" {
+						time.Sleep(deadlinePeriod)
+						k.Emit(k.Time().Format(time.RFC3339))
+					}
+					return nil
+				}, func(deadlineKey, string) error { return nil }, c.options...).To("out", nil, nil)
+
+				s.beginOutage(j)
+				s.visitWithSkew(0, "slow", -time.Hour)
+				s.visitNow("slow")
+				time.Sleep(deadlinePeriod)
+
+				s.startPrompt(j)
+				time.Sleep(3 * time.Second)
+				s.visitNow("other")
+				s.awaitRecords("out", 2)
+				require.IsNonDecreasing(s, s.outputs())
+			})
+		})
+	}
+}

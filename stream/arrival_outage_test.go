@@ -174,3 +174,20 @@ func TestARestartDuringABacklogKeepsItsWindows(t *testing.T) {
 		require.Subset(s, []string{"1", "2"}, s.outputs())
 	})
 }
+
+func TestAPartitionAddedDuringAnOutageFiresNoDeadline(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		j := deadlineJob(stream.Source[string]{ArrivalTime: true}, byValue)
+		s.visitNow("busy")
+		s.beginOutage(j)
+		s.grow("visits", 2)
+		for range 6 {
+			time.Sleep(deadlinePeriod / 2)
+			s.visitWithSkew(1, "busy", 0)
+		}
+		s.startPrompt(j)
+		time.Sleep(deadlinePeriod / 2)
+		require.Empty(s, s.outputs())
+	})
+}

@@ -167,8 +167,12 @@ func TestNoEventOfArrivalTimeIsLate(t *testing.T) {
 }
 
 func TestArrivalTimeReplacesTheOtherSettings(t *testing.T) {
-	_, err := deadlineJob(stream.Source[string]{ArrivalTime: true, Wait: time.Second}, byValue).Describe()
-	require.ErrorContains(t, err, "From visits: ArrivalTime replaces")
+	timeOf := func(e stream.Event[string]) (time.Time, error) { return e.Time, nil }
+	for _, source := range []stream.Source[string]{{Time: timeOf}, {Wait: time.Second}, {Grace: time.Second}, {MaxClockSkew: time.Second}, {IdleTimeout: time.Second}} {
+		source.ArrivalTime = true
+		_, err := deadlineJob(source, byValue).Describe()
+		require.ErrorContains(t, err, "From visits: ArrivalTime replaces")
+	}
 }
 
 func TestTheWarningAboutAWatermarkOffersArrivalTimeForTimers(t *testing.T) {

@@ -49,6 +49,10 @@ func TestMistakesInTheDefinition(t *testing.T) {
 			both := stream.Merge(s, stream.From(j, "b", stream.Source[string]{Wait: time.Second}))
 			stream.Count("c", stream.CoPartitioned(stream.ByRecordKey(both), nil), minutes).To("out", nil, nil)
 		},
+		"only one of the sources": func(j *stream.Job, s words) {
+			both := stream.Merge(s, stream.From(j, "b", stream.Source[string]{ArrivalTime: true}))
+			stream.Count("c", stream.CoPartitioned(stream.ByRecordKey(both), nil), minutes).To("out", nil, nil)
+		},
 		"IdleTimeout 1ms": func(j *stream.Job, _ words) {
 			stream.From(j, "b", stream.Source[int]{IdleTimeout: time.Millisecond}).To("out", nil, nil)
 		},

@@ -14,7 +14,7 @@ import (
 // Two kinds of timestamp are known to be wrong, and do not count for the other records. One is outside the period. The other is stale:
 // it is further behind than fast clocks can explain, as after a retry or a buffered upload.
 type Outage struct {
-	From, Until int64 // the first offset, and the offset after the last
+	From, Until int64 // the first offset that is yet to be added, and the offset after the last
 	Start, End  int64
 
 	Wrong       int   // the number of timestamps that are outside the period or out of order
@@ -54,6 +54,7 @@ func (o *Outage) Add(r Record) (more bool) {
 		return false
 	}
 
+	o.From = r.Offset + 1
 	o.measureSkew(r)
 	isInside := o.contains(r.Timestamp)
 	if !isInside || r.Timestamp < o.highest-precision {
@@ -63,7 +64,7 @@ func (o *Outage) Add(r Record) (more bool) {
 		o.raiseHighest(r.Timestamp)
 		o.addFloor(r)
 	}
-	return r.Offset+1 < o.Until
+	return o.From < o.Until
 }
 
 func (o *Outage) contains(timestamp int64) bool {

@@ -1,51 +1,19 @@
 package call
 
 import (
-	"bytes"
 	"fmt"
-	"strconv"
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/entries"
 	"github.com/kafkafence/persistence/internal/engine/timer"
 	"github.com/kafkafence/persistence/internal/engine/waiting"
-	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file keeps an event whose arrival time is only an estimate from missing a deadline. The event precedes its key's timers from
 // its earliest arrival on, and new deadlines count from its latest arrival. Package arrival finds those two times.
-
-// ArrivalHeader is the header in which an event carries its ArrivalRange, through links and while it waits.
-const ArrivalHeader = "stream.arrival"
-
-// ArrivalRange is the period in which an event arrived, in Unix milliseconds. It is the zero value if the event's time is known.
-type ArrivalRange struct{ Earliest, Latest int64 }
-
-// ArrivalRangeOf returns the range in a record's ArrivalHeader, or the zero value if the header is missing or
-// malformed.
-func ArrivalRangeOf(record *kgo.Record) ArrivalRange {
-	first, second, found := bytes.Cut(format.LastHeader(record.Headers, ArrivalHeader), []byte(","))
-	if !found {
-		return ArrivalRange{}
-	}
-
-	earliest, earliestErr := strconv.ParseInt(string(first), 10, 64)
-	latest, latestErr := strconv.ParseInt(string(second), 10, 64)
-	if earliestErr != nil || latestErr != nil {
-		return ArrivalRange{}
-	}
-	return ArrivalRange{earliest, latest}
-}
-
-// Exists reports whether r is not the zero value.
-func (r ArrivalRange) Exists() bool { return r != ArrivalRange{} }
-
-// Header is the inverse of ArrivalRangeOf.
-func (r ArrivalRange) Header() kgo.RecordHeader {
-	return kgo.RecordHeader{Key: ArrivalHeader, Value: fmt.Appendf(nil, "%d,%d", r.Earliest, r.Latest)}
-}
 
 // keepDeadline keeps an event whose arrival time is only an estimate from missing a deadline. If one of the
 // key's waiting events may have arrived before the key's next timer, keepDeadline makes the waiting events due
@@ -59,7 +27,7 @@ func (c *Call) keepDeadline() error {
 
 	deadline := timers[0].At
 	mayBeInTime := func(record *kgo.Record) bool {
-		arrived := ArrivalRangeOf(record)
+		arrived := arrival.RangeOf(record)
 		return arrived.Exists() && arrived.Earliest < deadline
 	}
 
@@ -84,11 +52,11 @@ func (c *Call) keepDeadline() error {
 }
 
 // ArrivedBy returns a time by which the call's event and the key's earlier events had arrived. arrived is the event's range.
-func (k *Key) ArrivedBy(arrived ArrivalRange) int64 {
+func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
 	return k.scope.env.latestArrivals.raise(k.key, k.eventTime, arrived.Latest)
 }
 
-// latestArrivals has the highest ArrivalRange.Latest of each key, until the events have passed them all. A key's events can come from
+// latestArrivals has the highest arrival.Range.Latest of each key, until Env.ForgetArrivals. A key's events can come from
 // several inputs, whose ranges differ. It is safe for concurrent use.
 type latestArrivals struct {
 	mu      sync.Mutex
@@ -97,18 +65,12 @@ type latestArrivals struct {
 }
 
 // raise returns a time by which an event and the earlier events of its key had arrived, so that a new deadline
-// does not start too early. latest is the end of the event's ArrivalRange, or 0 if the arrival time is known
+// does not start too early. latest is the end of the event's arrival.Range, or 0 if the arrival time is known
 // exactly. raise remembers the highest value of latest for each key, and returns that value or eventTime,
 // whichever is later.
 func (l *latestArrivals) raise(key string, eventTime, latest int64) int64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-
-	// Event time has passed every remembered arrival, so no entry can raise a result from this time on. Dropping
-	// the entries of all keys frees their memory.
-	if eventTime > l.highest {
-		l.byKey = nil
-	}
 
 	if latest > l.byKey[key] {
 		if l.byKey == nil {
@@ -118,4 +80,16 @@ func (l *latestArrivals) raise(key string, eventTime, latest int64) int64 {
 		l.highest = max(l.highest, latest)
 	}
 	return max(eventTime, l.byKey[key])
+}
+
+// ForgetArrivals frees the memory behind Key.ArrivedBy once no event can need it. All keys must have folded their events before the
+// time foldedUntil. One key's time does not prove that, because a key can overtake a slow key.
+func (env *Env) ForgetArrivals(foldedUntil int64) {
+	l := &env.latestArrivals
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if foldedUntil > l.highest {
+		l.byKey = nil
+	}
 }

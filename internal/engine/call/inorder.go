@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"sync"
 
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/timer"
@@ -129,8 +130,8 @@ func (c *Call) taskOf(event waiting.Event) *Task {
 	r.Context = unstored.context
 
 	if early := event.Time - c.Clock; early > 0 && c.env.Spec.KeepsDeadlines { // keepDeadline has moved the event before a timer
-		if !ArrivalRangeOf(r).Exists() { // new deadlines must still count from its arrival
-			r.Headers = append(r.Headers, ArrivalRange{Earliest: c.Clock, Latest: event.Time}.Header())
+		if !arrival.RangeOf(r).Exists() { // new deadlines must still count from its arrival
+			r.Headers = append(r.Headers, arrival.Range{Earliest: c.Clock, Latest: event.Time}.Header())
 		}
 		event.Time = c.Clock
 		unstored.behind = max(unstored.behind-early, 0)

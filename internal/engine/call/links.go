@@ -126,7 +126,7 @@ func (c *Call) continueSequence() {
 // checkOvertakenTimers reports a timer that would have fired before the event if its link were a plain input, and that
 // the successful fold postpones or cancels.
 func (c *Call) checkOvertakenTimers() {
-	// With InOrder, an event waits for the earlier timers of its key. Those of timing.Expiring or of an ArrivalRange are meant to stay behind.
+	// With InOrder, an event waits for the earlier timers of its key. Those of timing.Expiring or of an arrival.Range are meant to stay behind.
 	policy := &c.env.Spec.Time
 	if !policy.HasWatermark() || policy.InOrder() || policy.Expiry() > 0 || c.Task.HasRange {
 		return

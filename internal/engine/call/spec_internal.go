@@ -48,7 +48,7 @@ type EventSettings struct {
 	// HasArrivalTime says that Spec.Timestamp reads a clock; see dispatch/arrival.go. An event that would be behind then gets the time of its input.
 	HasArrivalTime bool
 
-	// KeepsDeadlines says that events carry their ArrivalRange, because the timers of this step or a later one are deadlines.
+	// KeepsDeadlines says that events carry their arrival.Range, because the timers of this step or a later one are deadlines.
 	KeepsDeadlines bool
 
 	// CallsServices says that calls can be slow, or fail for a while. Their outputs then wait for no other key's, and calls can be

@@ -36,7 +36,7 @@ type Task struct {
 	inTurn       bool             // with Spec.InOrder: no event that arrives later is to be folded before this one
 	lacksOwnTime bool             // the event has waited, and Behind is not known yet
 	Late         bool             // it is behind the grace period
-	HasRange     bool             // it has an ArrivalRange; not set for an event that has waited
+	HasRange     bool             // it has an arrival.Range; not set for an event that has waited
 	Untimed      bool             // it is from one of Spec.UntimedInputs
 	AnyOrder     bool             // its outputs need no order with those of other keys; see timing.Rows
 }

@@ -23,14 +23,16 @@ type arrivals struct {
 	// postponed is the rest of a poll, from a record that arrived during an outage. Dispatcher.Feed takes it once the outage is scanned.
 	postponed  []*kgo.Record
 	awaitsScan bool
+	scanning   *arrival.Outage // the outage whose scan has begun, or nil; a running check owns it
 }
 
 // arrivalCheck is the part of IdleInputs that observes the logs, and scans an outage.
 type arrivalCheck struct {
 	ends map[int]arrival.LogEnd // by input
 
-	input  int
-	outage *arrival.Outage // nil if there is nothing to scan, or if the scan has failed
+	input     int
+	outage    *arrival.Outage // nil if there is nothing to scan
+	isScanned bool            // the outage has all of its records
 }
 
 // resumeArrivals restores each input's arrival clock from the commit metadata, so that a redelivered record
@@ -90,14 +92,18 @@ func (d *Dispatcher) beginArrivalCheck() *arrivalCheck {
 	if d.arrivals.awaitsScan {
 		first := d.arrivals.postponed[0]
 		check.input = d.Inputs.Index(first.Topic)
-		check.outage = d.arrivals.inputs[check.input].BeginScan(first.Offset)
+		if d.arrivals.scanning == nil {
+			d.arrivals.scanning = d.arrivals.inputs[check.input].BeginScan(first.Offset)
+		}
+		check.outage = d.arrivals.scanning
 	}
 	return check
 }
 
 // runArrivalCheck looks up the end of each input's log, and notes the time before and after each request, which
 // bounds when records arrived. It then scans the timestamps of check.outage, if there is one. The results stay
-// in check for finishArrivalCheck, and the next check repeats whatever fails.
+// in check for finishArrivalCheck, and the next check continues a scan that has failed. Starting over might
+// never end, because a quota fails a fetch again and again.
 //
 // It blocks, and may run concurrently with the other methods.
 func (d *Dispatcher) runArrivalCheck(ctx context.Context, check *arrivalCheck) {
@@ -115,21 +121,23 @@ func (d *Dispatcher) runArrivalCheck(ctx context.Context, check *arrivalCheck) {
 	topic := d.Inputs.All[check.input].Topic
 	if err := d.scan(ctx, topic, check.outage); err != nil {
 		d.Partition.Logger().Debug("cannot read the timestamps of the backlog yet", "input", topic, "error", err)
-		check.outage = nil
+		return
 	}
+	check.isScanned = true
 }
 
-// scan adds the records of an outage to it.
+// scan adds the remaining records of an outage to it, as far as they are readable.
 func (d *Dispatcher) scan(ctx context.Context, topic string, outage *arrival.Outage) error {
 	stable, err := d.Partition.InputEnd(ctx, topic, true)
 	if err != nil {
 		return err
 	}
-	if stable < outage.Until { // the hidden records may be the only proof that a clock is fast
+
+	err = d.Partition.ReadFrom(ctx, topic, outage.From, func(record *kgo.Record) bool { return outage.Add(arrivalRecord(record)) })
+	if err == nil && stable < outage.Until { // the hidden records may be the only proof that a clock is fast
 		return errors.New("an open transaction hides a part of the backlog")
 	}
-
-	return d.Partition.ReadFrom(ctx, topic, outage.From, func(record *kgo.Record) bool { return outage.Add(arrivalRecord(record)) })
+	return err
 }
 
 // finishArrivalCheck passes the log ends that runArrivalCheck has found to the inputs' arrival clocks. If the
@@ -139,11 +147,12 @@ func (d *Dispatcher) finishArrivalCheck(check *arrivalCheck) {
 	for input, end := range check.ends {
 		d.arrivals.inputs[input].Observe(end)
 	}
-	if check.outage == nil {
+	if !check.isScanned {
 		return
 	}
 
 	d.arrivals.inputs[check.input].EndScan(check.outage)
+	d.arrivals.scanning = nil
 	d.arrivals.awaitsScan = false
 	d.Reporter.wrongTimestamps(d.Inputs.All[check.input].Topic, check.outage)
 }
@@ -165,25 +174,25 @@ func (d *Dispatcher) arrive(t *call.Task, latest time.Time) int64 {
 	t.EventTime = times.Estimate
 
 	if times.IsKnown() || !d.Spec.KeepsDeadlines {
-		setArrivalRange(t, call.ArrivalRange{})
+		setArrivalRange(t, arrival.Range{})
 		return d.moveInput(t, format.Rekeyed{}, latest)
 	}
 
 	// The estimate may come from a fast clock, so it must not fire a timer.
-	setArrivalRange(t, call.ArrivalRange{Earliest: times.Earliest, Latest: times.Latest})
+	setArrivalRange(t, arrival.Range{Earliest: times.Earliest, Latest: times.Latest})
 	d.clock.Observe(times.Estimate)
 	d.clock.Raise(input, times.Earliest)
 	return times.Earliest
 }
 
 // setArrivalRange replaces the range in an event's headers. A redriven record can have the range of its first arrival.
-func setArrivalRange(t *call.Task, arrived call.ArrivalRange) {
-	if call.ArrivalRangeOf(t.Event) == arrived {
+func setArrivalRange(t *call.Task, arrived arrival.Range) {
+	if arrival.RangeOf(t.Event) == arrived {
 		return
 	}
 
 	t.Event = new(*t.Event)
-	t.Event.Headers = slices.DeleteFunc(slices.Clone(t.Event.Headers), func(h kgo.RecordHeader) bool { return h.Key == call.ArrivalHeader })
+	t.Event.Headers = slices.DeleteFunc(slices.Clone(t.Event.Headers), func(h kgo.RecordHeader) bool { return h.Key == arrival.RangeHeader })
 	if arrived.Exists() {
 		t.Event.Headers = append(t.Event.Headers, arrived.Header())
 	}

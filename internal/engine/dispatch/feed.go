@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/ledger"
@@ -300,7 +301,7 @@ func (d *Dispatcher) examinePack(frames pack.Pack, from *queue.Origin, now, late
 		e := queue.Event{Time: times.EventTime, Index: int32(index), Start: start}
 		start += int32(len(frame))
 		isBehind := isTimed && d.clock.Rekeyed(input, times) > times.EventTime
-		hasRange := d.Spec.KeepsDeadlines && frame.Header(call.ArrivalHeader) != nil
+		hasRange := d.Spec.KeepsDeadlines && frame.Header(arrival.RangeHeader) != nil
 		if isBehind || hasRange || format.HasKeyPrefix(key) { // it may be late, bypass the queue, or fail with ErrReservedKey
 			t := new(call.Task)
 			if _, err := d.examine(t, frame.Record(from.Record), now, latest); err != nil {

@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/usercode"
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/limits"
@@ -122,7 +123,7 @@ func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
 	} else {
 		t.InputTime = d.moveInput(t, times.Rekeyed, latest)
 	}
-	t.HasRange = d.Spec.KeepsDeadlines && call.ArrivalRangeOf(t.Event).Exists()
+	t.HasRange = d.Spec.KeepsDeadlines && arrival.RangeOf(t.Event).Exists()
 
 	switch {
 	case t.InputTime >= format.EndOfTime:

@@ -5,6 +5,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -36,6 +37,9 @@ func (a *Announcer) AnnounceInEvents(p Progress, outputs []*kgo.Record) {
 			}
 			times, _ := format.ParseRekeyed(format.RekeyedHeader(r))
 			lowest = min(lowest, times.SourceTime)
+			if arrived := arrival.RangeOf(r); arrived.Exists() { // the source time is then an estimate, which must not fire a timer
+				lowest = min(lowest, arrived.Earliest)
+			}
 
 			marked, w := *r, format.Watermark{Source: target.Source, Partitions: 1, Time: lowest}
 			marked.Headers = slices.DeleteFunc(append(make([]kgo.RecordHeader, 0, len(r.Headers)+1), r.Headers...),

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -26,6 +27,14 @@ func TestAnEventAnnouncesTheLowestTimeThatCanStillFollow(t *testing.T) {
 		for range 1 + r.IntN(6) {
 			times = append(times, r.Int64N(20))
 			outputs = append(outputs, Record(&kgo.Record{Topic: "link"}, format.Rekeyed{SourceTime: times[len(times)-1]}, Order{1}), &kgo.Record{Topic: "plain"})
+
+			var arrived arrival.Range
+			if last := len(times) - 1; r.IntN(3) == 0 {
+				times[last] /= 2
+				arrived = arrival.Range{Earliest: times[last], Latest: 20}
+			}
+			event := outputs[len(outputs)-2]
+			event.Headers = append(event.Headers, arrived.Header())
 		}
 		a, p := NewAnnouncer([]Target{{Topic: "link", Source: "in", Inputs: []string{"in"}}}, 0), fixedProgress{r.Int64N(30), r.Int64N(30)}
 		a.AnnounceInEvents(fixedProgress{30, 30}, outputs) // an attempt that was rejected
@@ -35,7 +44,7 @@ func TestAnEventAnnouncesTheLowestTimeThatCanStillFollow(t *testing.T) {
 			ok := err == nil
 			require.True(t, ok)
 			require.Equal(t, format.Watermark{Source: "in", Partitions: 1, Time: min(slices.Min(times[i:]), p.input, p.timer)}, w, "seed %d", seed)
-			require.Len(t, outputs[2*i].Headers, 3)
+			require.Len(t, outputs[2*i].Headers, 4)
 			require.Empty(t, outputs[2*i+1].Headers)
 		}
 	}

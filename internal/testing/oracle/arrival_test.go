@@ -64,11 +64,13 @@ type fleet struct {
 	network *faketest.Breaker
 	isHeld  atomic.Bool
 	sent    map[string]int // by device
+	glitch  time.Duration  // is added to the next right timestamp
 }
 
 // obstacles keep the job from reading or committing for longer than silenceLimit, while the devices go on.
 var obstacles = map[string]func(*fleet){
 	"downtime": func(f *fleet) {
+		f.glitch = obstacleLength - beatInterval // inside the outage, so that only the order of the log contradicts it
 		f.during(func() { require.NoError(f.t, f.member.Stop()) })
 		f.start()
 	},
@@ -235,6 +237,8 @@ func (f *fleet) beat(length time.Duration) {
 			topic := f.sources[i%len(f.sources)]
 			if skew == 0 {
 				topic = faketest.Pick(f.r, f.sources...)
+				skew = f.glitch
+				f.glitch = 0
 			}
 
 			f.sent[device]++

@@ -7,7 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
@@ -35,7 +35,7 @@ func IsForOthers(s *graph.Step, record *kgo.Record) bool {
 // UserHeaders returns a copy of a record's headers without the job's own, whose contents are in the Arrival.
 func UserHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool {
-		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == call.ArrivalHeader
+		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == arrival.RangeHeader
 	})
 }
 

@@ -3,7 +3,7 @@ package eventtime
 import (
 	"time"
 
-	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/windowing"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
@@ -37,7 +37,7 @@ type Arrival struct {
 	LinkPlace  int64  // the place of its results; see call.Times
 	Redriven   bool   // an operator has replayed it
 	Sequence   string // see format.StreamSequence
-	TimeRange  call.ArrivalRange
+	TimeRange  arrival.Range
 }
 
 // IsBehind reports whether the event was delayed beyond the wait, so that the step has already passed its

@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
 	"github.com/kafkafence/persistence/stream/internal/untyped"
@@ -26,7 +27,7 @@ type FanOut struct {
 	IsBehind  bool                // a receiver may find the event late
 	Redriven  bool
 	Sequence  string // see eventtime.Arrival
-	TimeRange call.ArrivalRange
+	TimeRange arrival.Range
 
 	PairsReplay bool // the result is a pair for a replayed event, which must not replace a newer row
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
@@ -83,7 +84,7 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 	shift := eventtime.ShiftOf(s, record) // release 0.5 has moved the times of some events in links
 	a := eventtime.Arrival{Own: times.Own - shift, Place: times.Place, LinkPlace: times.LinkPlace, Redriven: eventtime.RedriveHeader(record) != nil}
 	if s.Origins.HaveArrivalTime {
-		a.TimeRange = call.ArrivalRangeOf(record)
+		a.TimeRange = arrival.RangeOf(record)
 	}
 	if s.TakesSequences() {
 		a.Sequence = string(format.LastHeader(record.Headers, format.StreamSequence))

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/usercode"
-	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/eventtime"
@@ -50,7 +50,7 @@ func misplacement(s *graph.Step, in *untyped.Input, partitions int) (problem str
 		return "", nil
 	}
 
-	if call.ArrivalRangeOf(record).Exists() { // the user's functions must not see that header
+	if arrival.RangeOf(record).Exists() { // the user's functions must not see that header
 		in.Record = new(*record)
 		in.Headers = eventtime.UserHeaders(record.Headers)
 	}
