@@ -3,7 +3,6 @@ package group
 import (
 	"maps"
 	"slices"
-	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -28,7 +27,6 @@ const virtualTopic = "numbers"
 // independently.
 type Balancer struct {
 	kgo.GroupBalancer // kgo's cooperative-sticky balancer, which encodes the member metadata
-	onStale           func()
 
 	// Unassigned, if set before the first rebalance, is called on the leader for each topic with
 	// partitions that stay unassigned because the members with those numbers do not subscribe to it.
@@ -36,16 +34,11 @@ type Balancer struct {
 
 	// Spread, if set before the first rebalance, balances the group together with the others of a job.
 	Spread spread.Step
-
-	mu      sync.Mutex
-	pending *kgo.ConsumerBalancer // the rebalance that this member leads, from MemberBalancer until it is balanced or synced
 }
 
-// NewBalancer returns a Balancer for one client. onStale must trigger a rebalance. It is called when a
-// static member rejoins as the leader and receives an old assignment that no longer fits the topics.
-// kgo detects that only for its own balancers.
-func NewBalancer(onStale func()) *Balancer {
-	return &Balancer{GroupBalancer: kgo.CooperativeStickyBalancer(), onStale: onStale}
+// NewBalancer returns a Balancer for one client.
+func NewBalancer() *Balancer {
+	return &Balancer{GroupBalancer: kgo.CooperativeStickyBalancer()}
 }
 
 // ProtocolName implements kgo.GroupBalancer.
@@ -57,47 +50,12 @@ func (b *Balancer) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kgo.G
 	if err != nil {
 		return nil, nil, err
 	}
-	b.swapPending(c)
 	return c, c.MemberTopics(), nil
-}
-
-func (b *Balancer) swapPending(c *kgo.ConsumerBalancer) (previous *kgo.ConsumerBalancer) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	previous, b.pending = b.pending, c
-	return previous
-}
-
-// ParseSyncAssignment implements kgo.GroupBalancer. If kgo called MemberBalancer but skipped
-// Balance, this member is a static leader that has rejoined (KIP-814), and its assignment is checked
-// against a fresh plan.
-func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, error) {
-	got, err := b.GroupBalancer.ParseSyncAssignment(assignment)
-	c := b.swapPending(nil)
-	if c == nil || err != nil {
-		return got, err
-	}
-	counts := make(map[string]int32)
-	for topic, t := range c.Info().Topics() {
-		counts[topic] = int32(len(t.Partitions))
-	}
-	if len(counts) < len(c.MemberTopics()) {
-		return got, nil // the metadata of some topics is not available yet
-	}
-	want := Plan(c, counts, nil, b.assign).AsMemberIDMap()[c.Info().LeaderID]
-	for _, ids := range want {
-		slices.Sort(ids)
-	}
-	if !maps.EqualFunc(got, want, slices.Equal) {
-		b.onStale()
-	}
-	return got, nil
 }
 
 // Balance implements kgo.ConsumerBalancerBalance. It never fails, because an error would revoke all
 // members' partitions.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
-	b.swapPending(nil)
 	return Plan(c, topics, b.Unassigned, b.assign)
 }
 

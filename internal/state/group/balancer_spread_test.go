@@ -17,7 +17,7 @@ import (
 
 // jobBalancer returns the balancer of a step. Without a key, it behaves like that of release 0.6.
 func jobBalancer(key spread.Key, sizes map[string]int32, step string) *Balancer {
-	b := NewBalancer(func() {})
+	b := NewBalancer()
 	if key != 0 {
 		b.Spread = spread.Step{Job: &spread.Job{Key: key, Sizes: func() map[string]int32 { return sizes }}, Group: step}
 	}

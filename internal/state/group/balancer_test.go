@@ -107,7 +107,7 @@ func (g *group) requireCopartitioned() (of map[string]int) {
 }
 
 func newGroup(t *testing.T, partitions int32, topics ...string) *group {
-	g := &group{t: t, balancer: NewBalancer(func() {}), topics: make(map[string]int32), members: make(map[string]*member)}
+	g := &group{t: t, balancer: NewBalancer(), topics: make(map[string]int32), members: make(map[string]*member)}
 	for _, topic := range topics {
 		g.topics[topic] = partitions
 	}
@@ -195,36 +195,6 @@ func TestDifferentPartitionCountsMoveNoPartition(t *testing.T) {
 	g.rebalanceUntilStable()
 	require.Equal(t, before, g.numbers("profiles"))
 	require.Len(t, g.numbers("orders"), 6)
-}
-
-func TestAStaticLeaderNoticesAnOldAssignment(t *testing.T) {
-	stale := 0
-	b := NewBalancer(func() { stale++ })
-	members := func() []kmsg.JoinGroupResponseMember {
-		return []kmsg.JoinGroupResponseMember{{MemberID: "m", InstanceID: kmsg.StringPtr("one"), ProtocolMetadata: b.JoinGroupMetadata([]string{"orders", "profiles"}, nil, -1)}}
-	}
-	assignment := func(topics ...string) []byte {
-		var a kmsg.ConsumerMemberAssignment
-		for _, topic := range topics {
-			a.Topics = append(a.Topics, kmsg.ConsumerMemberAssignmentTopic{Topic: topic, Partitions: []int32{0, 1}})
-		}
-		return a.AppendTo(nil)
-	}
-	known := map[string]kgo.TopicMetadata{"orders": {Partitions: make([]kgo.PartitionMetadata, 2)}, "profiles": {Partitions: make([]kgo.PartitionMetadata, 2)}}
-	skipped := func(topics ...string) {
-		c, _, err := b.MemberBalancer(members())
-		require.NoError(t, err)
-		c.(kgo.GroupMemberBalancerInfo).SetBalanceInfo(kgo.BalanceInfo{LeaderID: "m", Topics: func() map[string]kgo.TopicMetadata { return known }})
-		_, err = b.ParseSyncAssignment(assignment(topics...))
-		require.NoError(t, err)
-	}
-	skipped("orders", "profiles")
-	require.Zero(t, stale, "the assignment is up to date")
-	skipped("orders")
-	require.Equal(t, 1, stale, "the assignment lacks the added topic")
-	_, err := b.ParseSyncAssignment(assignment("orders"))
-	require.NoError(t, err)
-	require.Equal(t, 1, stale, "only the leader can detect a stale assignment")
 }
 
 // Services with disjoint inputs share a group, and each has members with and without its secondary input.

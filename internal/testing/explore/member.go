@@ -350,10 +350,8 @@ func (s *runner) awaitReady() {
 	}
 }
 
-// forceRebalance makes a static group reassign all partitions once its members have joined. This is needed in
-// two cases. If a static member is evicted while another is briefly away, kfake, unlike Kafka, leaves the
-// first one's partitions unassigned. And if all static members of a classic group restart, each keeps its
-// assignment (KIP-814), so a partition added meanwhile waits for the next rebalance.
+// forceRebalance makes a static group reassign all partitions once its members have joined. If a static member is evicted
+// while another is briefly away, kfake, unlike Kafka, leaves the evicted member's partitions unassigned.
 func (s *runner) forceRebalance() {
 	if !s.Static {
 		return

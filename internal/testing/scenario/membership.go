@@ -44,6 +44,12 @@ var membershipScenarios = append([]Scenario{
 		Run: staticInputChange(persistence.Standbys(1), persistence.HandoverTimeout(0))},
 	{Name: "StaticMembersChangeTheirInputsWithHandovers", Partitions: 2, AnyTransactionVersion: true,
 		Run: staticInputChange(persistence.Standbys(1))},
+	{Name: "StaticMembersFindAddedPartitions", Run: staticGrowth(), Partitions: 2, AnyTransactionVersion: true},
+	{Name: "StaticMembersFindAddedPartitionsWithRange", Partitions: 2, AnyTransactionVersion: true,
+		Run: staticGrowth(persistence.Kafka(kgo.Balancers(kgo.RangeBalancer())))},
+	{Name: "StaticMembersFindAddedPartitionsWithRoundRobin", Partitions: 2, AnyTransactionVersion: true,
+		Run: staticGrowth(persistence.Kafka(kgo.Balancers(kgo.RoundRobinBalancer())))},
+	{Name: "StaticMembersCompleteAMoveThatARestartInterrupts", Run: staticRestartDuringMove, Partitions: 2, AnyTransactionVersion: true},
 	{Name: "AnOffsetCommitReturnsErrLostIfThePartitionIsLost", Run: lostDuringOffsetCommit},
 	{Name: "OccasionalProducerFencingIsNotAConflict", Run: occasionallyFenced},
 }, directMoveScenarios()...)
@@ -567,4 +573,73 @@ func staticInputChange(opts ...persistence.Option) func(*Env) {
 			})
 		}
 	}
+}
+
+// awaitServed waits until each partition below count is served by one of the members.
+func (w *Env) awaitServed(count int32, members ...*kit.Member) {
+	w.Helper()
+	for id := range count {
+		w.Eventually("a member serves partition "+strconv.Itoa(int(id)), func() bool {
+			return slices.ContainsFunc(members, func(m *kit.Member) bool {
+				_, err := m.Module.Partition(id)
+				return err == nil
+			})
+		})
+	}
+}
+
+// A partition is added while all static members are down, so no member sees the partition count change.
+func staticGrowth(opts ...persistence.Option) func(*Env) {
+	return func(w *Env) {
+		count := w.Partitions
+		runMembers := func() {
+			a := w.StartKafka(false, []kgo.Opt{kgo.InstanceID("a")}, opts...)
+			b := w.StartKafka(false, []kgo.Opt{kgo.InstanceID("b")}, opts...)
+			a.Own()
+			b.Own()
+			w.awaitServed(count, a, b)
+			require.NoError(w, a.Stop())
+			require.NoError(w, b.Stop())
+		}
+
+		runMembers()
+		for range 2 { // each member is due one of the new partitions
+			runMembers() // the in-process cluster keeps an assignment only if the members' last requests were their first
+			w.Grow(w.State, 1)
+			w.Grow(w.Input, 1)
+			count++
+			runMembers()
+		}
+	}
+}
+
+// A static member restarts between the two rounds of a cooperative rebalance. The first round has assigned the moving
+// partition to nobody, and only the stopped process knew that it had to start the second round. Only a real broker shows this.
+func staticRestartDuringMove(w *Env) {
+	// The leader consumes another topic, so it has nothing to revoke.
+	other := w.Input + "-other"
+	w.CreateTopic(other, 1, nil)
+	leader := w.Client(kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(other), kgo.HeartbeatInterval(300*time.Millisecond))
+	w.Eventually("the leader has joined", func() bool {
+		_, generation := leader.GroupMetadata()
+		return generation > 0
+	})
+
+	network := w.NewNetwork()
+	first := w.StartKafka(true, []kgo.Opt{kgo.InstanceID("a"), network.Opt()})
+	owners := first.OwnAll(2)
+	recipient := w.Start(false)
+	select {
+	case <-owners[0].Revoked:
+	case <-owners[1].Revoked:
+	case <-w.Ctx.Done():
+		w.Fatal("no partition was revoked")
+	}
+
+	network.All(kmsg.JoinGroup, kit.LoseRequest)
+	owners[0].Release()
+	owners[1].Release()
+	require.NoError(w, first.Stop())
+
+	w.awaitServed(2, recipient, w.StartKafka(false, []kgo.Opt{kgo.InstanceID("a")}))
 }
