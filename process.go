@@ -116,10 +116,12 @@ import (
 // rejects the batch or logs a warning.
 //
 // Build each snapshot with [Snapshot.Update], and pass a nil event for an intermediate state that does not
-// contain the record yet. A struct literal or a modified result of Recover does not name the record. If the
-// snapshot has the record's key, it counts as containing the record anyway. With any other key, Contains stays
-// false, and Process drops a repetition of the batch and logs a warning. Once fn has updated one state twice in
-// this way for one record, Process logs a warning, and no longer recognizes repetitions of these snapshots.
+// contain the record yet. A struct literal or a modified result of Recover counts as containing the record too.
+//
+// There is one exception, for functions that omit Update to write an intermediate state under a key other than
+// the record's. Contains stays false for the rest of the call that has written the state. If the call updates the
+// state again, Process logs a warning, and stores in its commits that the service writes in steps. From then on,
+// snapshots of other keys that are built without Update do not contain their record, so a replay can repeat them.
 //
 // Call Recover even for a state that fn only overwrites or deletes. Otherwise a redelivered record can overwrite
 // the state again. Later updates of the state are then lost, or repeated together with their outputs.
@@ -199,8 +201,7 @@ func (p *Partition) applyForCall(ctx context.Context, b *Batch, method pollloop.
 	} else {
 		err = p.applyPolled(ctx, b)
 	}
-	notWritten := err != nil && !errors.Is(err, ErrUnknownOutcome)
-	checked.End(notWritten)
+	checked.End(err)
 	return err
 }
 
@@ -223,7 +224,7 @@ func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *
 	b.takeChanges(checked)
 
 	err = p.submitPolled(c, event, b)
-	checked.End(err != nil)
+	checked.End(err)
 	return err
 }
 

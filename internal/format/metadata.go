@@ -94,6 +94,9 @@ type Metadata struct {
 	JobFormat2 bool
 	// Progress is the input's progress list, as encoded by Progress.Encode. It is empty unless the owner uses Module.Process.
 	Progress string
+	// WritesInSteps is set once a function of Module.Process has used a snapshot that does not name its record as an
+	// intermediate step; see Writer.IsUnnamed. It is set only in the commit of the primary input.
+	WritesInSteps bool
 }
 
 // CollectionsFormat is the snapshot format that adds collections, and the highest that this release knows.
@@ -350,6 +353,9 @@ func (m Metadata) String() string {
 		b = append(b, ";markers="...)
 		b = strconv.AppendInt(b, m.Markers, 10)
 	}
+	if m.WritesInSteps {
+		b = append(b, ";steps=1"...)
+	}
 	if m.NoMarkers {
 		b = append(b, ";nomarkers=1"...)
 	}
@@ -455,6 +461,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.RecoversKeys = true
 		case "progress":
 			m.Progress = value
+		case "steps":
+			m.WritesInSteps = true
 		case "history":
 			m.History = value
 		case "format":

@@ -224,7 +224,8 @@ func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error
 			var remedy string
 			switch p.ErrorCode {
 			case kerr.OffsetMetadataTooLarge.Code:
-				remedy = "raise the brokers' offset.metadata.max.bytes, or use fewer inputs or shorter topic names"
+				remedy = "raise the brokers' offset.metadata.max.bytes, use fewer inputs or shorter topic names, " +
+					"or lower MaxOutstandingRecords if the service uses Process"
 			case kerr.TopicAuthorizationFailed.Code:
 				remedy = "allow Read on the topic"
 			default:

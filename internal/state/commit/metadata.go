@@ -76,6 +76,8 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 		Tombstones:   a.tombstones,
 		Rebuilding:   a.rebuilding,
 		RecoversKeys: b.cfg.RecoversKeys != nil && b.cfg.RecoversKeys(),
+
+		WritesInSteps: b.cfg.WritesInSteps != nil && b.cfg.WritesInSteps(),
 	}
 	metadata.Secondary, metadata.SecondaryIDs = b.secondaryInputs()
 	a.flowFields.CopyTo(&metadata)

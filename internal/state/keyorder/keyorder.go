@@ -188,9 +188,11 @@ func (c *Checker) BeginRead(key []byte) *Read {
 //
 // If a later record has already been written to the state, Meet marks the record as late. If that loses the
 // record, CheckFinish, CheckThrough and BeginWrite report it.
-func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
+//
+// The result is true if the program now learns, for the first time, that an earlier owner's write contains the record.
+func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) (findsReplay bool) {
 	if r.checker != c {
-		return
+		return false
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -199,7 +201,7 @@ func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
 
 	m := record.markOf(r.key)
 	if m == nil {
-		return // the record has maxMarks, so this key is not followed
+		return false // the record has maxMarks, so this key is not followed
 	}
 	if m.read == nil || m.read.began < r.began {
 		m.read = r
@@ -209,6 +211,7 @@ func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
 	if !m.met && contained {
 		c.markIfLate(record, m)
 	}
+	findsReplay = contained && tested && m.inherited && !m.tested
 	m.met = true
 	m.tested = m.tested || tested
 
@@ -218,6 +221,7 @@ func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
 		}
 		c.noteLoss(record, m)
 	}
+	return findsReplay
 }
 
 // noteUse notes for which record and when a read is used. isPipelined tells a loop from a pool by those times.

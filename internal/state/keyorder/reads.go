@@ -3,16 +3,6 @@ package keyorder
 // Key returns the key that was looked up.
 func (r *Read) Key() string { return r.key }
 
-// IsInherited reports whether the state of a read seemed to contain a record at first sight, because of an earlier
-// owner's write.
-func (c *Checker) IsInherited(r *Read, record *Record) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	m := record.find(r.key)
-	return m != nil && m.inherited
-}
-
 // AppendIgnored appends the keys whose states a record has tested with Contains, and has not written.
 func (c *Checker) AppendIgnored(keys []string, record *Record) []string {
 	c.mu.Lock()

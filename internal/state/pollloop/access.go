@@ -24,7 +24,7 @@ type stateAccess struct {
 	wasWritten bool // a snapshot has committed or may have, or it was left out as a repetition
 
 	omittedEvent bool // the function has built its last snapshot of the state without Update or NewSnapshot
-	wasDenied    bool // since that snapshot, Contains has returned false although the record is an unnamed writer
+	isInDoubt    bool // the write of that snapshot has returned an unknown outcome
 
 	firstRead    stateRead // saves an allocation
 	hasFirstRead bool
@@ -211,29 +211,29 @@ func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 // it.
 func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
-	isDenied := false
+	isUnnamed := false
 	read := s.callRead
 	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
 	switch {
 	case isAsRecovered && read.reader == c:
-		isDenied = read.presence >= lastWriter && c.isUnnamedIn(s.Key, &read.provenance)
-		isContained = read.presence != absent && !isDenied
+		isUnnamed = read.presence >= lastWriter && c.isUnnamedIn(s.Key, &read.provenance)
+		isContained = read.presence != absent
 	case isAsRecovered:
 		// The program has kept the snapshot from a read outside this call, so read.presence is not about this
 		// record.
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
 	}
 
-	if isDenied {
-		c.warnOnce(warnUnnamedWriter)
-	}
-
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	if isDenied {
-		read.access.wasDenied = true
-	}
+	// A function that asks again after its own successful write may be looking for its next step.
+	isBetweenSteps := isUnnamed && read.access.omittedEvent && !read.access.isInDoubt
+	isContained = isContained && !isBetweenSteps
 	c.states.askedContains = true
 	c.states.knowsOfReplay = c.states.knowsOfReplay || isContained
+	c.mu.Unlock()
+
+	if isUnnamed && isContained {
+		c.warnOnce(warnUnnamedWriter)
+	}
 	return isContained
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/conflict"
 	"github.com/kafkafence/persistence/internal/state/keyorder"
@@ -75,8 +76,9 @@ type Change struct {
 var (
 	errThrough = errors.New("Batch.Through is not allowed under Process, because it would finish the records of other keys too; " +
 		"remove Through, since Process finishes each record when the function returns nil")
+	errNotWritten  = errors.New("the batch was not written")
 	errAfterSubmit = errors.New("Submit or Done has finished the record, so its offset could commit without this batch; " +
-		"pass all effects of a record to one call of Submit")
+		"pass all effects of a record to one call of Submit" + repairAdvice)
 )
 
 // Begin checks the batch for conflicts and replays, and adds to each snapshot which records its state contains.
@@ -101,7 +103,7 @@ func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err 
 
 	isRepeated, err := b.check(ctx)
 	if err != nil || isRepeated {
-		b.End(true) // nothing will be written, so undo what check has registered
+		b.End(errNotWritten) // nothing will be written, so undo what check has registered
 		return false, err
 	}
 
@@ -358,9 +360,9 @@ func (b *CallBatch) setProvenance() {
 // nameEventIfOmitted attributes a snapshot to the call's record if the program built the snapshot without Update or
 // NewSnapshot, for example as a struct literal. Otherwise a replay of the record could not be recognized.
 //
-// The record's own state then contains the record. In any other state, earlier releases let a function omit the
-// record on purpose, for an intermediate step. The record therefore becomes an "unnamed" writer of that state:
-// Contains stays false, so that the function completes its steps, but a repetition of the snapshot is left out.
+// The state then contains the record. But earlier releases let a function omit the record from another key's state
+// on purpose, for an intermediate step. The record therefore becomes an "unnamed" writer of that state, which counts
+// only as long as the service is not known to write in steps.
 func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	c := b.call
 	if !change.omitsEvent() {
@@ -368,15 +370,15 @@ func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	}
 	change.omittedEvent = true
 
-	// If the function omits the record in several steps, its next step would be mistaken for a repetition.
 	isOwnKey := c.isOwnKey(change.Key)
-	if !isOwnKey && c.dispatcher.processor.hasWarned(warnUnnamedSteps) {
+	change.isUnnamed = !isOwnKey && c.isOmittedFrom(change)
+	if change.isUnnamed && c.writesInSteps() {
+		c.warnOnce(warnUnnamedSteps)
 		return
 	}
 
 	change.cause = c
 	if !isOwnKey {
-		change.isUnnamed = c.isOmittedFrom(change)
 		return
 	}
 
@@ -422,13 +424,16 @@ func (b *CallBatch) warnIfOutputsCanRepeat() {
 	}
 }
 
-// End reports the result of the write to the conflict detector and to the calls involved. Pass true only if the
-// batch has not committed and never will; an unknown outcome counts as written.
-func (b *CallBatch) End(failed bool) {
+// End reports the result of the write to the conflict detector and to the calls involved. An unknown outcome counts
+// as written. Any other error must mean that the batch has not committed and never will.
+func (b *CallBatch) End(result error) {
+	isInDoubt := b.method != ModuleSubmit && errors.Is(result, errdefs.ErrUnknownOutcome) // Submit waits for no outcome
+	failed := result != nil && !isInDoubt
+
 	for i := range b.Changes {
 		change := &b.Changes[i]
 		if !failed {
-			b.noteWritten(change)
+			b.noteWritten(change, isInDoubt)
 		}
 		if change.write.Handle != nil {
 			b.dispatcher.conflicts.EndWrite(change.write, failed)
@@ -437,7 +442,7 @@ func (b *CallBatch) End(failed bool) {
 }
 
 // noteWritten records that a change has committed or may have, for the checks of the call's later batches.
-func (b *CallBatch) noteWritten(change *Change) {
+func (b *CallBatch) noteWritten(change *Change, isInDoubt bool) {
 	if change.basis != nil {
 		change.basis.wasUsed.Store(true)
 	}
@@ -450,7 +455,7 @@ func (b *CallBatch) noteWritten(change *Change) {
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
 	change.access.omittedEvent = change.omittedEvent
-	change.access.wasDenied = false
+	change.access.isInDoubt = isInDoubt
 	containsRecord := change.cause != nil
 	if containsRecord && b.call != nil {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)

@@ -17,8 +17,8 @@ import (
 //   - A newer state: a redelivered record reads a state that already contains it, does not ask Contains, and writes another state.
 //   - An ignored record: a finished record has left a state unchanged, and a record of another input then writes that state.
 //     The state does not contain the ignored record, which a replay would therefore apply after its successor.
-//   - A shared state: redelivered records of several keys find themselves in one state. A later record may have overtaken an
-//     earlier record, which the state then only seems to contain.
+//   - A shared state: redelivered records find themselves in one state, and do so out of order. A later record may therefore
+//     have overtaken an earlier record under the previous owner too, and the state then only seems to contain the earlier record.
 //
 // None is refused or corrected, because correct programs make the same calls. For example, a write-behind loop finishes
 // records that it has only buffered. Raising a state's source offsets to cover those records would lose them in a crash.
@@ -39,8 +39,8 @@ type hazards struct {
 	mu       sync.Mutex
 	suspects map[recordID]suspectWrite // by the record that would confirm the suspicion
 	ignored  map[stateInput]ignoredRecord
-	skippers map[keyorder.KeyHash]keyorder.KeyHash // for each state key, the key of a redelivered record that the state contains
-	cursors  []consumer.UnfinishedCursor           // for each input
+	skippers map[stateInput]int64        // the offset of the last redelivered record that has found itself in the state
+	cursors  []consumer.UnfinishedCursor // for each input
 }
 
 type recordID struct {
@@ -144,31 +144,27 @@ func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 	}
 }
 
-// watchSkip is called when Contains is true because of an earlier owner's write. It warns if the same state has
-// given that answer for another record key, because the source offset does not show whether both records have written.
+// watchSkip is called when Contains is true because of an earlier owner's write. It warns if a later record has asked
+// the same state first, which cannot happen in a program that keeps the records of each state in order.
 func (t *Tracker) watchSkip(record *keyorder.Record, stateKey []byte) {
-	state := keyorder.HashKey(stateKey)
-	skipper := record.Key
-	if skipper == keyorder.HashKey(nil) { // records without a key have no order
-		skipper = keyorder.KeyHash(record.Offset)
-	}
+	state := stateInput{string(stateKey), record.Input}
 
 	h := &t.hazards
 	h.mu.Lock()
-	other, found := h.skippers[state]
+	isOvertaken := h.skippers[state] > record.Offset
 	if h.skippers == nil || len(h.skippers) >= maxSkippers {
-		h.skippers = make(map[keyorder.KeyHash]keyorder.KeyHash)
+		h.skippers = make(map[stateInput]int64)
 	}
-	h.skippers[state] = skipper
+	h.skippers[state] = record.Offset
 	h.mu.Unlock()
 
-	if !found || other == skipper {
+	if !isOvertaken {
 		return
 	}
 	if warned := t.loop.warned.sharedState.Swap(true); !warned {
-		t.own.Log.Warn("a shared state seems to contain redelivered records of several keys; "+
-			"if the previous owner processed them out of order, the state lacks a record that is now skipped; "+
-			"pass all records that update the state to the same goroutine, and ignore this warning if you already do",
+		t.own.Log.Warn("a shared state seems to contain redelivered records that reach it out of order; "+
+			"if the previous owner processed them out of order too, the state lacks a record that is now skipped; "+
+			"pass all records that update the state to the same goroutine",
 			"input", record.Topic, "offset", record.Offset, "state_key", loggedKey(string(stateKey)))
 	}
 }

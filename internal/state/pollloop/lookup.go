@@ -146,8 +146,7 @@ func (t *Tracker) meet(ctx context.Context, s *Snapshot, tested bool) {
 	// If the state seems to contain an unfinished record, that is either a replay, or a later record has overtaken it.
 	source := s.sourceOf(record.Topic, record.Input == primaryInput)
 	contained := record.Offset <= source && !polled.Finished()
-	t.order.Meet(s.read, record, contained, tested)
-	if contained && tested && t.order.IsInherited(s.read, record) {
+	if findsReplay := t.order.Meet(s.read, record, contained, tested); findsReplay {
 		t.watchSkip(record, s.Key)
 	}
 }

@@ -37,17 +37,19 @@ type batchFacts struct {
 	writesOwnOnly bool   // it has no snapshot of another key than the record's
 
 	repeatsNamedUpdate bool // it updates a state in which an earlier delivery has named the record
-	repeatsDenied      bool // it omits the record from a state for which stateAccess.wasDenied is set
-	omitsAgain         bool // it updates another key's state without naming the record, as the call has done before
+	isNextStep         bool // it updates a state of which an earlier batch of this call has made the record an unnamed writer
 	undoesLater        bool // it repeats a blind write of a state that another record key has written since
 }
 
+// repairAdvice completes the errors that refuse a record's later batch.
+const repairAdvice = "; the record's earlier effects remain, so a restart may skip the record: check whether this batch is then missing"
+
 var (
 	errOutputsAfterState = errors.New("the key's state already contains the record because of an earlier batch, " +
-		"so a crash could lose these outputs; put them into the batch that has the snapshot")
+		"so a crash could lose these outputs; put them into the batch that has the snapshot" + repairAdvice)
 	errSecondWrite = errors.New("the key's state already contains the record because of an earlier batch, " +
 		"so a crash could lose this batch; write all effects in one batch, or ask Snapshot.Contains and, " +
-		"if it returns true, complete the writes that are still missing")
+		"if it returns true, complete the writes that are still missing" + repairAdvice)
 )
 
 // uncheckedError refuses a batch that may repeat a committed write, from a function that has not called
@@ -65,8 +67,6 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	case call.wroteOwnState && !batch.hasSnapshots:
 		// After a crash before this batch, the state would show the record as processed, without its outputs.
 		return false, errOutputsAfterState
-	case batch.repeatsDenied:
-		return true, nil // Contains could not tell the function that this batch has committed
 	case call.askedContains:
 		return false, nil // the function handles replays itself
 	case call.wroteOwnState, call.updatedState && batch.updatesAgain:
@@ -119,7 +119,8 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 		return false, err
 	case isRepeated:
 		c.warnOnce(warnLeftOut)
-	case batch.omitsAgain:
+	case batch.isNextStep:
+		c.dispatcher.Tracker.loop.hasSteps.Store(true) // before the batch is queued, so that its commit has the field
 		c.warnOnce(warnUnnamedSteps)
 	case batch.undoesLater:
 		c.warnOnce(warnRepeatedOverwrite)
@@ -155,17 +156,17 @@ func (b *CallBatch) factsLocked() batchFacts {
 		isUpdate := change.basis != nil
 		facts.hasUpdate = facts.hasUpdate || isUpdate
 
-		isUnnamed := access.presence >= lastWriter && b.call.isUnnamedIn(change.Key, &change.previous)
-		omitsRecord := b.call.isOmittedFrom(change)
+		mayBeWriter := access.presence >= lastWriter || access.wasWritten
+		isUnnamed := mayBeWriter && b.call.isUnnamedIn(change.Key, &change.previous)
 		facts.repeatsNamedUpdate = facts.repeatsNamedUpdate || (isUpdate && access.presence != absent && !isUnnamed)
 		completesState = completesState || (isUnnamed && change.cause != nil)
 
 		switch {
-		case access.wasDenied && omitsRecord:
-			facts.repeatsDenied = true
+		case access.isInDoubt && isUnnamed && isUpdate && !b.call.writesInSteps():
+			facts.repeatsWrite = true // the function retries a write that has committed after all
 		case access.wasWritten && access.omittedEvent:
 			facts.namesLate = facts.namesLate || (isOwnKey && change.cause != nil)
-			facts.omitsAgain = facts.omitsAgain || (!isOwnKey && isUpdate && omitsRecord)
+			facts.isNextStep = facts.isNextStep || (isUnnamed && isUpdate)
 		case access.wasWritten:
 			facts.updatesAgain = facts.updatesAgain || isUpdate
 		case access.presence == belowFloor && isUpdate && !isOwnKey:
@@ -184,7 +185,6 @@ func (b *CallBatch) factsLocked() batchFacts {
 	// Leaving the batch out would lose the snapshots of the other records, or a step that cannot have committed.
 	if hasOtherRecords || completesState {
 		facts.repeatsWrite = false
-		facts.repeatsDenied = false
 	}
 	return facts
 }
@@ -196,7 +196,13 @@ func (b *CallBatch) noteLeftOutLocked() {
 		if change := &b.Changes[i]; change.writer == b.call && change.access != nil {
 			change.access.wasWritten = true
 			change.access.omittedEvent = change.omitsEvent()
-			change.access.wasDenied = false
+			change.access.isInDoubt = false
+
+			// A later batch that was refused in the first delivery must be refused again, and not be left out too.
+			containsRecord := change.cause != nil || change.omitsEvent()
+			if containsRecord && b.call.isOwnKey(change.Key) {
+				b.call.states.wroteOwnState = true
+			}
 		}
 	}
 }
@@ -217,11 +223,11 @@ const (
 	warnIntermediateState = "a state was written twice for one record, first without Snapshot.Update and then with it; " +
 		"the first snapshot already contains the record, so after a crash between the two writes, " +
 		"the replay can skip the second write; build the intermediate snapshot with Update and a nil event"
-	warnUnnamedWriter = "Snapshot.Contains is false for a record that has already written the state, " +
-		"because the snapshot was built without Snapshot.Update; a repetition of that write is left out, " +
-		"but the function's other effects may count the record twice; " + namingRemedy
-	warnUnnamedSteps = "a state was updated twice for one record without Snapshot.Update, " +
-		"so a replay cannot tell which write has committed, and may repeat or skip a write; " + namingRemedy
+	warnUnnamedWriter = "Snapshot.Contains is true because of a snapshot that was built without Snapshot.Update; " +
+		"if the snapshot was an intermediate step, the record's remaining steps may be skipped; " + namingRemedy
+	warnUnnamedSteps = "this service has written a state twice for one record, first without Snapshot.Update; " +
+		"snapshots of other keys than the record's that are built without Update therefore do not contain their record, " +
+		"and a replay or a retry can repeat them; " + namingRemedy
 	warnRepeatedOverwrite = "a redelivered record overwrites a state that another record key has written since the record's first delivery, " +
 		"so the later write may be lost, or repeated with its outputs; " +
 		"call Recover before writing the state, and skip the write if Snapshot.Contains is true"
@@ -240,12 +246,6 @@ const namingRemedy = "build an intermediate snapshot with Update and a nil event
 func (p *Processor) isFirstWarning(message string) bool {
 	_, found := p.warnings.LoadOrStore(message, nil)
 	return !found
-}
-
-// hasWarned reports whether Call.warnOnce has logged the message on this member.
-func (p *Processor) hasWarned(message string) bool {
-	_, found := p.warnings.Load(message)
-	return found
 }
 
 // warnOnce logs a warning that names the call, unless the member has logged the same message before.

@@ -113,6 +113,8 @@ func (c *Call) presenceIn(key []byte, p *provenance) presence {
 
 	hasWritten := offset <= writers.OffsetOf(c.writerID)
 	switch {
+	case hasWritten && c.writesInSteps() && c.isUnnamedIn(key, p):
+		return absent // the function may have further steps to write
 	case hasWritten && writers.Recent[len(writers.Recent)-1].ID == c.writerID:
 		return lastWriter
 	case hasWritten:

@@ -18,7 +18,7 @@ import (
 const (
 	newerStateWarning    = "a redelivered record has read a newer state"
 	ignoredRecordWarning = "a finished record could take effect after a takeover"
-	sharedStateWarning   = "a shared state seems to contain redelivered records of several keys"
+	sharedStateWarning   = "a shared state seems to contain redelivered records"
 )
 
 // pool makes the calls of a worker pool on Module.Poll, in an order that the test chooses.
@@ -267,13 +267,19 @@ func TestAPoolThatSharesAState(t *testing.T) {
 
 	poolTest(t, "reports a record that was overtaken before a takeover", "ann bob", func(t *testing.T, p *pool, r []*kgo.Record) {
 		p.run(total, r[1])
-		require.Equal(t, "1", p.replay(total, 2)["total"])
+		require.NoError(t, p.Close(p.w.Ctx))
+
+		p.poller = newPoller(p.w, nil, persistence.Logger(p.log.Logger()))
+		r = p.take(2)
+		p.run(total, r[1], r[0])
+		require.Equal(t, "1", p.w.Values(0)["total"])
 		require.Len(t, p.log.Lines(sharedStateWarning, "state_key=total"), 1)
 	})
 
 	poolTest(t, "is right if the state's records are in order", "slow ann bob eve", func(t *testing.T, p *pool, r []*kgo.Record) {
 		p.run(total, r[1], r[2])
 		require.Equal(t, "3", p.replay(total, 4)["total"])
+		require.Empty(t, p.log.Lines(sharedStateWarning))
 		p.requireNoWarning()
 	})
 

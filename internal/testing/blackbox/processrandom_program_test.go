@@ -339,6 +339,10 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 
 		var next persistence.Snapshot
 		switch {
+		case !e.IsBlind && c.layout == prefixedState && c.script.id%2 == 0:
+			next = states[e.State]
+			next.Value = value
+			next.Headers = nil
 		case !e.IsBlind:
 			next = states[e.State].Update(c.record, value)
 		case b.isLiteral:

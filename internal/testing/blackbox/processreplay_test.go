@@ -176,6 +176,40 @@ func TestProcessRefusesAWriteThatACrashCouldLose(t *testing.T) {
 	}
 }
 
+func TestARestartDoesNotClearTheRefusalOfASecondBatch(t *testing.T) {
+	for name, c := range map[string]struct {
+		key         string
+		hasSnapshot bool
+	}{"outputs": {"a", false}, "the own state": {"a", true}, "a prefixed state": {"step/a", true}} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				writeTwice := func(asksContains bool) processFunc {
+					return func(m *persistence.Module, r *kgo.Record) error {
+						state, _, err := m.Recover(r.Context, []byte(c.key))
+						assert.NoError(t, err)
+						if !asksContains || !state.Contains(r) {
+							assert.NoError(t, m.Write(r.Context, state.Update(r, []byte("first"))))
+						}
+
+						second := persistence.Batch{Outputs: offsetOutput(r)}
+						if c.hasSnapshot {
+							second.Snapshots = []persistence.Snapshot{state.Update(r, []byte("second"))}
+						}
+						return m.Submit(r, second)
+					}
+				}
+
+				produceKeys(w, 0, "a")
+				for range 2 {
+					require.ErrorContains(t, startProcessor(w, writeTwice(false)).result(t), "already contain")
+				}
+				processAll(t, w, 1, writeTwice(true))
+				require.Equal(t, []string{"0"}, outputValues(w))
+			})
+		})
+	}
+}
+
 func TestAFunctionThatAsksContainsMayWriteInSteps(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a")

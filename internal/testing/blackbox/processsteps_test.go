@@ -1,12 +1,16 @@
 package blackbox
 
 import (
+	"context"
 	"fmt"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -38,7 +42,8 @@ func TestAnIntermediateStateWithoutUpdateIsCompletedInAReplay(t *testing.T) {
 							state.Value = []byte("pending")
 							assert.NoError(t, m.Write(r.Context, state))
 						}
-						if isInterrupted {
+						time.Sleep(time.Second)
+						if isInterrupted && r.Offset == 0 {
 							return nil
 						}
 						return m.Write(r.Context, state.Update(r, []byte("paid")))
@@ -46,8 +51,13 @@ func TestAnIntermediateStateWithoutUpdateIsCompletedInAReplay(t *testing.T) {
 				}
 
 				produceKeys(w, 0, "a")
+				if c.asksContains {
+					produceKeys(w, 0, "b") // this call shows that the function has steps
+				}
 				leaveBegun(t, w, "a", pay(true))
-				produceKeys(w, 0, "b")
+				if !c.asksContains {
+					produceKeys(w, 0, "b")
+				}
 				processAll(t, w, 2, pay(false))
 				require.Equal(t, map[string]string{"payment/a": "paid", "payment/b": "paid"}, w.Values(0))
 			})
@@ -81,6 +91,88 @@ func TestAFinalStateWithoutUpdateIsNotRepeatedAfterContains(t *testing.T) {
 	}
 }
 
+func TestAFinalStateWithoutUpdateKeepsAReplayFromAnotherBranch(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		bookOrReject := func(m *persistence.Module, r *kgo.Record) error {
+			state, isBooked, err := m.Recover(r.Context, []byte("seat/a"))
+			if err != nil || state.Contains(r) {
+				return err
+			}
+			if isBooked {
+				return m.Submit(r, persistence.Batch{Outputs: offsetOutput(r)})
+			}
+			state.Value = r.Value
+			return m.Write(r.Context, state)
+		}
+
+		produceKeys(w, 0, "a a")
+		leaveBegun(t, w, "a", bookOrReject)
+		p := processAll(t, w, 2, bookOrReject)
+		require.Equal(t, []string{"1"}, outputValues(w))
+		require.True(t, p.log.Has("level=WARN", "if the snapshot was an intermediate step"))
+	})
+}
+
+func TestAFunctionMayAskContainsBeforeEachStepWithoutUpdate(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a")
+		processAll(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
+			for range 10 {
+				state, _, err := m.Recover(r.Context, []byte("steps/a"))
+				if err != nil || state.Contains(r) {
+					return err
+				}
+
+				state.Value = plusOne(state)
+				if string(state.Value) == "3" {
+					state = state.Update(r, state.Value)
+				}
+				assert.NoError(t, m.Write(r.Context, state))
+			}
+			return nil
+		})
+		require.Equal(t, map[string]string{"steps/a": "3"}, w.Values(0))
+	})
+}
+
+func TestARetryAfterAnUnknownOutcomeIsNotASecondStep(t *testing.T) {
+	for _, asksContains := range []bool{false, true} {
+		t.Run(fmt.Sprint("Contains ", asksContains), func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				backend, cluster := kit.Virtual(t)
+				w := kit.NewEnv(t, backend, 1)
+				w.Ctx = t.Context()
+
+				produceKeys(w, 0, "a")
+				p := processAll(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
+					count := func(ctx context.Context) error {
+						state, _, err := m.Recover(ctx, []byte("count/a"))
+						if err != nil || (asksContains && state.Contains(r)) {
+							return err
+						}
+						state.Value = plusOne(state)
+						return m.Write(ctx, state)
+					}
+
+					ctx, cancel := context.WithCancel(r.Context)
+					defer cancel()
+					cluster.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+						cluster.DropControl()
+						cancel()
+						cluster.SleepControl(func() { time.Sleep(100 * time.Millisecond) })
+						return nil, nil, false
+					})
+					assert.ErrorIs(t, count(ctx), persistence.ErrUnknownOutcome)
+					return count(r.Context)
+				})
+				require.Equal(t, map[string]string{"count/a": "1"}, w.Values(0))
+				require.False(t, p.log.Has("level=WARN", "twice for one record"))
+			})
+		})
+	}
+}
+
 func TestTwoStepsWithoutUpdateAreReportedAndThenLeftToTheFunction(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		// Each record takes two steps, and finds its next step by the state's value.
@@ -98,7 +190,11 @@ func TestTwoStepsWithoutUpdateAreReportedAndThenLeftToTheFunction(t *testing.T) 
 			}
 		}
 
-		produceKeys(w, 0, "a a")
+		produceKeys(w, 0, "a")
+		processAll(t, w, 1, stepUpTo(2))
+
+		// The next member fails in its first call.
+		produceKeys(w, 0, "a")
 		first := startProcessor(w, stepUpTo(3))
 		require.ErrorIs(t, first.result(t), errInjected)
 		require.True(t, first.log.Has("level=WARN", "Update and a nil event"))
