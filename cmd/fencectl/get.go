@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -88,7 +89,7 @@ func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisito
 			continue
 		}
 		older := found
-		if newest == nil || found.Timestamp.After(newest.Timestamp) {
+		if newest == nil || supersedes(found, newest) {
 			older, newest = newest, found
 		}
 		if older != nil && older.Value != nil { // an older tombstone is normal after a repartition
@@ -104,6 +105,22 @@ func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisito
 		return nil, errProblemFound
 	}
 	return newest, nil
+}
+
+// supersedes compares a key's last records in two partitions. As in a flow.View, this library's tombstone applies only to its own
+// partition: the tombstone that a repartition leaves can be renewed, and is then newer than the moved state.
+func supersedes(r, other *kgo.Record) bool {
+	switch {
+	case r.Value != nil && isLibraryTombstone(other):
+		return true
+	case other.Value != nil && isLibraryTombstone(r):
+		return false
+	}
+	return r.Timestamp.After(other.Timestamp)
+}
+
+func isLibraryTombstone(r *kgo.Record) bool {
+	return r.Value == nil && slices.ContainsFunc(r.Headers, func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) })
 }
 
 func newValueRow(f keyFormat, r *kgo.Record, source, committable int64) valueRow {
