@@ -361,6 +361,8 @@ func (t *takeover) carryOut(facts reconcile.Facts, plan reconcile.Plan) error {
 		}
 	}
 
+	t.inheritBacklogs(facts, plan)
+
 	cfg := t.commitConfig(facts)
 	t.setFence(&cfg)
 	previous := t.inheritMetadata(&cfg, plan)
@@ -378,6 +380,29 @@ func (t *takeover) carryOut(facts reconcile.Facts, plan reconcile.Plan) error {
 	return t.claim(ctx, cfg)
 }
 
+// inheritBacklogs continues the format.Backlog of each input. A new backlog begins if the input does not continue from a commit of
+// this library.
+func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
+	step := ""
+	if facts.Positions != nil {
+		step = t.m.cfg.user.Group
+	}
+
+	for i, input := range facts.Inputs() {
+		in := t.inputs.All[i]
+		backlog := format.Backlog{From: in.ResumePosition().Offset, End: input.InputLog.End}
+
+		committed, hasState := format.ParseMetadata(input.Committed.Metadata)
+		isByLibrary := hasState || committed.Owner != ""
+		if isByLibrary && !plan.Rebuild && backlog.From >= input.Committed.Offset {
+			backlog = committed.Backlog
+		}
+
+		t.flowFields.SetBacklog(i, backlog)
+		in.WatchCopies(backlog, step)
+	}
+}
+
 // beginAt positions an input at resume or, if that offset is negative, according to
 // kgo.ConsumeStartOffset. isConsistent says that no offset was lost, so that an input without an offset is new.
 func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span, isConsistent bool) error {
@@ -390,6 +415,7 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 		if isConsistent {
 			resume.Offset = t.limitStart(resume.Offset, in, log)
 		}
+		t.warnIfNotRebuilt(in, resume.Offset, log)
 	}
 
 	// kgo can seek only after it has fetched the committed offset itself.
@@ -407,6 +433,17 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 
 	in.Begin(resume, log)
 	return nil
+}
+
+// warnIfNotRebuilt reports a start offset that skips events although the operator has asked for a rebuild. A partition that has lost
+// both its offset and its snapshots cannot be told from a partition of a new service, which must start at that offset.
+func (t *takeover) warnIfNotRebuilt(in *consumer.InputPartition, start int64, log wire.Span) {
+	expectsRebuild := t.lastCommit.Offset < 0 && t.m.cfg.choice(OffsetMissing) == Rebuild
+	if expectsRebuild && start > log.Start {
+		t.log.Warn("the partition is not rebuilt, because it has no offset and no snapshots, and starts at kgo.ConsumeStartOffset like a new service; "+
+			"to rebuild it, stop all members, delete its offset again, and start without kgo.ConsumeStartOffset",
+			"input", in.Topic.Name, "offset", start, "skipped", start-log.Start)
+	}
 }
 
 // startPosition is like startOffset, but retries.

@@ -24,6 +24,9 @@ progress are committed in one transaction, so each dead letter is replayed exact
 even if the command is killed or repeated. A record that fails again is left for the
 next run. After a timeout or interrupt, run the command again to resume.
 
+The original record stays in its topic, so a new or rebuilt service reads the event
+twice. The copy gets the header flow.original, which makes that service log a warning.
+
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which
 starts at the earliest dead letter. If two runs use the same group concurrently, the

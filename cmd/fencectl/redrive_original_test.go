@@ -58,7 +58,7 @@ func TestRedriveReadsReferencedEvents(t *testing.T) {
 	for i, again := range append(b.read("orders", 0)[2:], b.read("orders", 1)[2:]...) {
 		require.Equal(t, events[i].Key, again.Key)
 		require.Equal(t, events[i].Value, again.Value)
-		require.Equal(t, events[i].Headers, again.Headers)
+		require.Equal(t, headersOfCopy(events[i]), again.Headers)
 		require.Equal(t, events[i].Timestamp, again.Timestamp)
 	}
 	total, _ := b.redrive(exitOK)

@@ -148,7 +148,7 @@ func TestRedriveWritesEachEventBackOnce(t *testing.T) {
 	for i, original := range []*kgo.Record{events[0], events[2]} {
 		again := events[3+i]
 		require.Equal(t, original.Key, again.Key)
-		require.Equal(t, original.Headers, again.Headers)
+		require.Equal(t, headersOfCopy(original), again.Headers)
 		require.Equal(t, original.Timestamp, again.Timestamp)
 	}
 
@@ -158,6 +158,11 @@ func TestRedriveWritesEachEventBackOnce(t *testing.T) {
 	b.fold("") // the service was repaired
 	text, _ = b.call(exitOK, "get", "b1", "--snapshots", "state")
 	require.Equal(t, "3", text, "one that was folded at once, and two that were replayed")
+}
+
+func headersOfCopy(original *kgo.Record) []kgo.RecordHeader {
+	place := fmt.Appendf(nil, "%s,%d,%d", original.Topic, original.Partition, original.Offset)
+	return append(append([]kgo.RecordHeader{}, original.Headers...), kgo.RecordHeader{Key: "flow.original", Value: place})
 }
 
 // sortedTail sorts the values from index n on. They have different keys, so their order is undefined.

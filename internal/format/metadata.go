@@ -57,6 +57,8 @@ type Metadata struct {
 	Jump int64
 	// ArrivalDelay is the most by which an event's arrival time has exceeded its timestamp, in milliseconds; 0 if unknown.
 	ArrivalDelay int64
+	// Backlog is zero once the committed offset has reached its end.
+	Backlog Backlog
 	// Watermark is the highest watermark by which a flow may have fired timers, in milliseconds since 1970; 0 if
 	// there is none. It can be ahead of the committed offsets. An input that is added later starts at this time.
 	Watermark int64
@@ -295,6 +297,10 @@ func (m Metadata) String() string {
 		b = append(b, ";delay="...)
 		b = strconv.AppendInt(b, m.ArrivalDelay, 10)
 	}
+	if m.Backlog != (Backlog{}) {
+		b = append(b, ";backlog="...)
+		b = append(b, m.Backlog.String()...)
+	}
 	if m.Watermark > 0 {
 		b = append(b, ";watermark="...)
 		b = strconv.AppendInt(b, m.Watermark, 10)
@@ -423,6 +429,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Jump = max(parseOffset([]byte(value)), 0)
 		case "delay":
 			m.ArrivalDelay = max(parseOffset([]byte(value)), 0)
+		case "backlog":
+			m.Backlog = parseBacklog(value)
 		case "watermark":
 			m.Watermark = max(parseOffset([]byte(value)), 0)
 		case "grace":

@@ -26,7 +26,7 @@ const (
 	flowOmitted       = "flow.omitted"
 )
 
-var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted}
+var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted, format.FlowOriginal}
 
 const eventTimeHeader = format.FlowEventTime
 

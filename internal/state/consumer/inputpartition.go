@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -46,6 +47,9 @@ type InputPartition struct {
 		clientOffset    int64            // where kgo starts without a seek; offsets.NoPosition if unknown or outdated
 		resume          offsets.Position // where the ownership starts to read
 		abandonedOffset int64            // clientOffset if it differs from resume, until the first record arrives
+
+		backlog format.Backlog // see WatchCopies
+		step    string
 
 		active        bool  // whether polled records are accepted; changes only between polls
 		nextOffset    int64 // the offset after the last record read
@@ -226,6 +230,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 		in.mu.abandonedOffset, in.mu.allErrors, in.mu.fatalErrors = offsets.NoPosition, errorStreak{}, errorStreak{}
 		records, last := in.cutLocked(records)
 		batch, gaps := offsets.FilterControlRecords(records, &in.mu.nextOffset)
+		in.warnOfCopiesLocked(batch.Records)
 		in.highWatermark.Store(f.HighWatermark)
 		in.mu.hasBacklog = in.mu.nextOffset < f.LastStableOffset
 		if !in.mu.hasBacklog && in.mu.member != nil {

@@ -55,6 +55,13 @@ func (f *Fields) InheritInput(input int, previous format.Metadata, offset, resum
 	}
 }
 
+// SetBacklog sets the Backlog of an input. Call it after InheritInput.
+func (f *Fields) SetBacklog(input int, backlog format.Backlog) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.current.inputs[input].backlog = backlog
+}
+
 // RaiseWatermark sets a lower bound for Watermark.
 func (f *Fields) RaiseWatermark(millis int64) {
 	f.mu.Lock()
@@ -225,4 +232,7 @@ func (s *Snapshot) CopyInputTo(m *format.Metadata, input int, offset int64) {
 	m.QuietSince = s.inputs[input].quietSince.at(offset)
 	m.Jump = s.inputs[input].jump.at(offset)
 	m.ArrivalDelay = s.inputs[input].delay.at(offset)
+	if backlog := s.inputs[input].backlog; offset < backlog.End {
+		m.Backlog = backlog
+	}
 }

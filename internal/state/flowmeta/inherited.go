@@ -1,6 +1,10 @@
 package flowmeta
 
-import "math"
+import (
+	"math"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
 
 // inheritedTime is a time that an input's commits pass on to the next owner, in milliseconds since 1970. 0 means unknown.
 type inheritedTime struct {
@@ -21,8 +25,10 @@ func (t inheritedTime) at(offset int64) int64 {
 	return t.millis
 }
 
-// inputTimes has the times of one input.
+// inputTimes has the times and the backlog of one input.
 type inputTimes struct {
 	resume                  int64 // the offset at which the ownership began
 	quietSince, jump, delay inheritedTime
+
+	backlog format.Backlog
 }

@@ -35,7 +35,8 @@ func IsForOthers(s *graph.Step, record *kgo.Record) bool {
 // UserHeaders returns a copy of a record's headers without the job's own, whose contents are in the Arrival.
 func UserHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool {
-		return h.Key == format.StreamRedrive || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == arrival.RangeHeader
+		marksReplay := h.Key == format.StreamRedrive || h.Key == format.FlowOriginal
+		return marksReplay || h.Key == format.StreamShift || h.Key == format.StreamSequence || h.Key == arrival.RangeHeader
 	})
 }
 

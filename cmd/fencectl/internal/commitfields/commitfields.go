@@ -35,6 +35,7 @@ var rules = []rule{
 	// The partition's own logs, whose records do not move.
 	{"Progress", "progress", merged(ownProgress), neverReset},
 	{"Tombstones.Since Tombstones.From Tombstones.Counts", "tombstones deleted", merged(ownTombstones), neverReset}, // the move adds its own
+	{"Backlog", "backlog", merged(ownBacklog), neverReset},
 	{"Former", "former", merged(ownFormerInputs), neverReset},
 
 	// Without a history, a local copy that has missed the command's deletions is restored.

@@ -37,6 +37,8 @@ func ownProgress(next *format.Metadata, from Commits) { next.Progress = from.Own
 
 func ownTombstones(next *format.Metadata, from Commits) { next.Tombstones = from.Own.Tombstones }
 
+func ownBacklog(next *format.Metadata, from Commits) { next.Backlog = from.Own.Backlog }
+
 func ownFormerInputs(next *format.Metadata, from Commits) { next.Former = from.Own.Former }
 
 func newestFormat(next *format.Metadata, from Commits) {
@@ -173,9 +175,12 @@ func missingRows(m format.Metadata) error {
 		"partition: set NewestWins in the topic's TableTopic instead", m.Missing.Count)
 }
 
+// ErrRebuilding is the only refusal that the service can end by running.
+var ErrRebuilding = errors.New("cannot repartition a service whose rebuild has deleted only some snapshots")
+
 func unfinishedRebuild(m format.Metadata) error {
 	if !m.Rebuilding {
 		return nil
 	}
-	return errors.New("cannot repartition a service whose rebuild has deleted only some snapshots: fix that first, as advised by fencectl verify")
+	return ErrRebuilding
 }

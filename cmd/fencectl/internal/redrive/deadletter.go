@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Headers that flow.DeadLetters writes. The kafka_dlt- names are those of Spring Kafka's
@@ -168,7 +170,7 @@ func (l DeadLetter) replayRecord(to TopicPartition) *kgo.Record {
 func (l DeadLetter) isDeadLetterHeader(h kgo.RecordHeader) bool {
 	isTimerOrStoredEvent := l.OriginalOffset < 0
 	switch h.Key {
-	case headerKey, headerAttempts, headerOmitted:
+	case headerKey, headerAttempts, headerOmitted, format.FlowOriginal:
 		return true
 	case headerTimer:
 		return isTimerOrStoredEvent
@@ -188,6 +190,12 @@ func (c *Config) recordFor(l DeadLetter, to TopicPartition) *kgo.Record {
 	}
 	if l.job != "" {
 		l.addressRecord(r, now)
+	}
+
+	// Whoever reads the topic from its start finds both records. Nobody reads a job's own topics twice.
+	if to.Topic == l.Origin.Topic && !l.isFromLink() {
+		original := format.Original(l.Origin.Topic, l.Origin.Partition, l.OriginalOffset)
+		r.Headers = append(r.Headers, kgo.RecordHeader{Key: format.FlowOriginal, Value: original})
 	}
 	return r
 }

@@ -40,6 +40,10 @@ func replayed(t *testing.T, r *kgo.Record, first firstListings) string {
 				require.Equal(t, l.id(), string(h.Value))
 				continue
 			}
+			if h.Key == "flow.original" {
+				require.Equal(t, r.Topic+",3,1", string(h.Value))
+				continue
+			}
 			text += fmt.Sprintf(" %s=%s", h.Key, h.Value)
 		}
 		all = append(all, text)

@@ -152,7 +152,10 @@ func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 		if p.cfg.Partitioner != "" || t.partitions < 2 {
 			continue
 		}
-		detected, isCertain := p.detectPartitioner(ctx, name, t.partitions)
+
+		fitting, isCertain := p.detectPartitioner(ctx, name, t.partitions)
+		detected := cmp.Or(fitting...)
+		moving := slices.DeleteFunc(fitting, func(candidate string) bool { return t.misplaced[candidate] == 0 })
 		switch n := t.misplaced[cmp.Or(detected, partitioner.Default)]; {
 		case n > 0 && isCertain:
 			problems = append(problems, fmt.Errorf("%d records came from partitions of topic %s where their keys no longer belong, so the service would process them with empty state. Pass --partitioner %s to partition by key, or --partitioner %s to keep the original partitions",
@@ -164,6 +167,10 @@ func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 		case n > 0:
 			p.client.Note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
 				n, name)
+		case len(moving) > 0 && p.mayHaveMovedState(ctx, name): // a refusal would stop most replays to small topics that have never grown
+			p.client.Note("WARNING: the last partition of topic %s has too few keys to show the producers' partitioner, so the records keep their partitions, which is right for %s. "+
+				"If the producers use %s and partitions were added since the failures, the service processes some records with empty state; name the partitioner with --partitioner",
+				name, detected, strings.Join(moving, " or "))
 		}
 	}
 	return problems
@@ -186,11 +193,11 @@ const sampleSize = 1000
 // the wrong one by chance.
 const MinSampleKeys = 10
 
-// detectPartitioner returns the name of the partitioner that fits the latest keys in a topic's last
+// detectPartitioner returns the names of the partitioners that fit the latest keys in a topic's last
 // partition. Only that partition is certain to have been written entirely under the current
 // partition count. The result is empty if no known partitioner fits, or the partition cannot be read.
-// With too few keys, as immediately after an expansion, the result is not certain, and the default is preferred.
-func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions int) (_ string, isCertain bool) {
+// With too few keys, as immediately after an expansion, the result is not certain. The default comes first.
+func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions int) (fitting []string, isCertain bool) {
 	last := int32(partitions - 1)
 	seen := make(map[string]bool)
 	err := p.client.ReadTail(ctx, topic, last, sampleSize, func(r *kgo.Record) {
@@ -199,15 +206,16 @@ func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions i
 		}
 	})
 	if err != nil {
-		return "", false
+		return nil, false
 	}
 	keys := slices.Collect(maps.Keys(seen))
 	candidates := append([]string{partitioner.Default}, slices.Sorted(maps.Keys(partitioner.ByName))...)
 	for _, name := range candidates {
 		partitionFor := partitioner.ByName[name]
-		if !slices.ContainsFunc(keys, func(key string) bool { return partitionFor([]byte(key), partitions) != last }) {
-			return name, len(keys) >= MinSampleKeys
+		fits := !slices.ContainsFunc(keys, func(key string) bool { return partitionFor([]byte(key), partitions) != last })
+		if fits && !slices.Contains(fitting, name) {
+			fitting = append(fitting, name)
 		}
 	}
-	return "", false
+	return fitting, len(fitting) > 0 && len(keys) >= MinSampleKeys
 }
