@@ -70,9 +70,9 @@ func (f *jobFixture) options() []persistence.Option {
 }
 
 // start runs a member, and waits until it is ready.
-func (f *jobFixture) start(job *stream.Job) (stop func()) {
+func (f *jobFixture) start(job *stream.Job, more ...persistence.Option) (stop func()) {
 	f.Helper()
-	m, err := job.NewMember(f.options()...)
+	m, err := job.NewMember(append(f.options(), more...)...)
 	require.NoError(f, err)
 	f.member = m
 	ctx, cancel := context.WithCancel(f.Ctx)

@@ -113,6 +113,9 @@ func (r *randomRun) growAndRepartition(round inputRound) {
 		r.send(inputRound{visits: round.visits[:early]})
 	}
 	for _, s := range slices.Clone(r.services) {
+		if hasBacklog && s.name == "totals" {
+			r.eraseCommitMetadata(s)
+		}
 		if hasBacklog {
 			r.drainBacklog(s)
 		}
@@ -126,6 +129,16 @@ func (r *randomRun) growAndRepartition(round inputRound) {
 
 	r.startAll(r.services)
 	r.send(inputRound{visits: round.visits[early:], prices: round.prices})
+}
+
+// eraseCommitMetadata sets a flow's first offset to its current value, as Kafka's tools do. The drain must resolve that mismatch.
+func (r *randomRun) eraseCommitMetadata(s *randomService) {
+	committed, err := r.admin.FetchOffsets(r.Ctx, s.name)
+	require.NoError(r, err)
+
+	var offsets kadm.Offsets
+	offsets.AddOffset(s.input, 0, committed[s.input][0].At, -1)
+	require.NoError(r, r.admin.CommitAllOffsets(r.Ctx, s.name, offsets))
 }
 
 func (s *randomService) repartitionLine(group string) string {

@@ -97,6 +97,8 @@ func (r *randomRun) play() {
 		r.endRound()
 	}
 
+	require.Empty(r, r.log.Lines(rereadWarning), "no service has started over")
+
 	// What the commands wrote must also be right after compaction, both for a recovery and for a new reader.
 	r.send(r.nextRound())
 	r.stopAll(r.services)

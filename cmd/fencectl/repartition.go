@@ -30,7 +30,7 @@ every expansion is checked before the first move.
 Old partitions must have no unprocessed records for keys that move. A running service
 clears this backlog, because it keeps processing its old partitions. A stopped service
 cannot start before the move; --drain lets it start on the old partitions only, and
-prints the steps to follow.
+prints the steps to follow. --drain also lets the service resolve a mismatch.
 
 Producers take some minutes to discover new partitions (metadata.max.age.ms), so the
 move also requires that:
@@ -57,8 +57,8 @@ state, and refuses to continue if the keys differ. If it cannot find this record
 searches the input for another record with the state's key. If a state still cannot be
 verified, for example because retention has deleted its records, check your code and
 pass --partitioner to confirm that the keys match. Passing --partitioner always counts
-as this confirmation. A poll loop with a single partition always needs it, because its
-records may read the states of other keys.
+as this confirmation. Without it, a poll loop with a single partition gets a warning,
+because its records may read the states of other keys.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	required: []string{"group", "input", "snapshots", "prefix"},
@@ -144,7 +144,7 @@ func runRepartition(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	drains := s.repartition.drain && blocked != nil && blocked.CanDrain()
+	drains := s.repartition.drain && blocked != nil && (blocked.CanDrain() || blocked.DrainsMismatch)
 	switch {
 	case drains && blocked.IsForecast: // the service needs the state of this move to process that backlog
 	case drains:
@@ -245,6 +245,8 @@ func (s *session) reportBlockedMove(plan *repartition.Plan, members int) error {
 		s.note("%s", problem)
 	}
 	switch {
+	case plan.DrainsMismatch:
+		s.note("the service must resolve the mismatch on its old partitions: stop it, run this with --drain and without --dry-run, and follow the printed steps")
 	case !plan.HasBacklog:
 	case plan.DrainUnsafe:
 		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", plan.To, plan.From, repartition.FallbackAdvice(s.input))
@@ -286,6 +288,10 @@ func (s *session) printDrainSteps(plan *repartition.Plan) {
 	row := drainRow{DryRun: s.dryRun, Partitions: plan.From}
 	if plan.InputPartitions()%plan.From != 0 {
 		row.Steps = append(row.Steps, "Stop all producers until the last step. Otherwise their records would reach old partitions that do not have their keys' state.")
+	}
+	if plan.DrainsMismatch {
+		row.Steps = append(row.Steps, fmt.Sprintf("For the next start only, set your choice for each mismatch that fencectl verify reports. "+
+			"For SnapshotsTruncated, follow its repair instead. Change the offsets only of partitions 0 to %d, because the other offsets hold the added partitions.", plan.From-1))
 	}
 	row.Steps = append(row.Steps,
 		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It will not report ready, because partitions %d to %d are refused.", plan.From, plan.InputPartitions()-1),

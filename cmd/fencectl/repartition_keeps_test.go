@@ -262,13 +262,13 @@ func TestProcessRepeatsNoFinishedRecordAfterARepartition(t *testing.T) {
 }
 
 // The record of ann may have read the state "rates", which leaves no trace.
-func TestRepartitionOfOnePartitionAsksWhetherALoopSharesState(t *testing.T) {
+func TestRepartitionOfOnePartitionWarnsThatALoopMayShareState(t *testing.T) {
 	withJobFixture(t, 1, func(f *jobFixture) {
 		f.storeCountState([]string{"rates", "ann"}, 2, "", countState("rates", 0, ""), countState("ann", 1, ""))
 		f.expandVisitsTo(2)
 
-		require.Contains(f, f.call(exitProblem, repartitionCount), "reads leave no trace")
-		require.Len(f, f.Read("j.count.state", 0), 2)
-		f.call(exitOK, repartitionCount+" --partitioner murmur2")
+		require.Regexp(f, "WARNING: .*reads leave no trace", f.call(exitOK, repartitionCount+" --dry-run"))
+		require.NotContains(f, f.call(exitOK, repartitionCount+" --dry-run --partitioner murmur2"), "WARNING")
+		require.Regexp(f, "(?s)WARNING: .*reads leave no trace.*start the service", f.call(exitOK, repartitionCount))
 	})
 }

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -289,5 +291,123 @@ func TestTheRunbookErasesReplayedRecords(t *testing.T) {
 		f.deleteAllRecords("j.dead-letters")
 		failAndReplay("second")
 		f.expect("out", "sum bad 1", "sum bad 2")
+	})
+}
+
+// countUnless runs a flow that writes each key's count. It keeps retrying the stuck events, and the value "delete" deletes the key.
+func countUnless(isStuck func(*kgo.Record) bool) func(context.Context, *persistence.Module) error {
+	return flowRunner(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
+		if isStuck(r) {
+			return persistence.ErrTransient
+		}
+
+		k.State++
+		k.Emit(&kgo.Record{Topic: "out", Value: fmt.Append(nil, k.State)})
+		if string(r.Value) == `"delete"` {
+			k.Delete()
+		}
+		return nil
+	}})
+}
+
+func never(*kgo.Record) bool { return false }
+
+func TestTheRunbookAcceptsExpiredTombstones(t *testing.T) {
+	withService(t, countUnless(func(r *kgo.Record) bool { return string(r.Key) == "stuck" }), func(s *operatedService) {
+		const verify = "verify --group g --input visits --snapshots state"
+		s.process(0)
+		s.visit(0, 0, "stuck")
+		s.put("visits", 0, "gone", "delete")
+		s.serve()
+		s.process(0)
+		s.configure("state", "delete.retention.ms", "60000")
+		time.Sleep(time.Hour)
+		s.cluster.Compact()
+
+		s.run = countUnless(never)
+		require.ErrorContains(s, s.tryServing(), "the offset to resume from is 1")
+		require.Contains(s, s.call(exitProblem, verify), "TombstonesExpired")
+		s.serve(persistence.OnMismatch(persistence.TombstonesExpired, persistence.Accept))
+		s.call(exitOK, verify)
+		s.process(0)
+		s.expect("out", "1", "1", "2", "1", "1", "3") // only the deleted key's event is repeated
+	})
+}
+
+func TestTheRunbookScalesAFlowAndInspectsAKey(t *testing.T) {
+	tier.Long(t)
+	items := flow.NewMap[int, int]("items", flow.JSON[int](1))
+	spec := flow.Spec[int]{Codec: flow.JSON[int](1), Collections: []flow.Collection{items},
+		Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
+			k.State++
+			items.Of(k).Put(k.State, 7)
+			k.Emit(countRecord(r.Key, k.State))
+			return nil
+		}}
+
+	withJobFixture(t, 2, func(f *jobFixture) {
+		var members sync.WaitGroup
+		var want []string
+		for n := 1; n <= 3; n++ { // the last member is one too many
+			spec.Workers = 4 * n
+			s := &operatedService{f, "g", "state", []string{"visits"}, flowRunner(spec)}
+			members.Go(func() {
+				assert.NoError(f, s.tryServing(persistence.TransactionInterval(time.Duration(n)*100*time.Millisecond)))
+			})
+			f.visit(0, 0, "a")
+			f.visit(1, 0, "b")
+			want = append(want, fmt.Sprint("a ", n), fmt.Sprint("b ", n))
+			time.Sleep(2 * time.Second)
+		}
+		members.Wait()
+		f.expect("out", want...)
+
+		require.Regexp(f, "(?s)^3.*items=3", f.call(exitOK, "get b --snapshots state"))
+		require.Regexp(f, "committed .* items=3", f.call(exitOK, "history b --snapshots state"))
+		require.Equal(f, 3, strings.Count(f.call(exitOK, "entries b --snapshots state --collection items"), "items"))
+		f.call(exitOK, "verify --group g --input visits --snapshots state")
+	})
+}
+
+// The commands must cope with a step that has gained an input, and has lost it again.
+func TestTheRunbookAddsAndRemovesAnInputForCorrections(t *testing.T) {
+	tier.Long(t)
+	counts := func(config stream.Config, hasCorrections bool) *stream.Job {
+		job := stream.NewJob("j", config)
+		events := stream.From(job, "visits", stream.Source[string]{})
+		if hasCorrections {
+			events = stream.Merge(events, stream.From(job, "corrections", stream.Source[string]{IdleTimeout: 5 * time.Second}))
+		}
+		perMinute("count", byValue(events)).To("out", nil, nil)
+		return job
+	}
+
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.visit(0, 0, "a")
+		f.visit(0, 5, "a")
+		f.runBriefly(counts(stream.Config{}, false))
+
+		f.CreateTopic("corrections", 2, nil)
+		f.put("corrections", 0, "", "closed")
+		f.put("corrections", 5, "", "a")
+		stop := f.start(counts(stream.Config{}, true))
+		f.awaitRecords("j.late", 1)
+		f.visit(0, 9, "b")
+		f.expect("out", "count a 1", "count a 2")
+		f.call(exitOK, "lag --job j")
+		stop()
+
+		rolledBack := counts(stream.Config{Removed: []string{"source-corrections"}}, false)
+		f.visit(0, nextYear, "fast")
+		f.runBriefly(rolledBack)
+		require.Contains(f, f.call(exitProblem, redriveLate), "0 replayed")
+		f.call(exitOK, resetTime)
+
+		f.visit(0, 20, "c")
+		f.put("corrections", 20, "", "c")
+		f.visit(0, 30, "d")
+		f.start(counts(stream.Config{}, true))
+		f.expect("out", "count a 1", "count a 2", "count b 1", "count c 1")
+		f.awaitRecords("j.late", 2) // the idle timeout has moved the time of the corrections
 	})
 }

@@ -127,22 +127,23 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 		keys[v] = append(keys[v], key)
 	}
 	p.reportStateKeys(partition, keys[customKey], keys[untraceable])
-	p.checkSharedReads(states)
+	p.warnOfSharedReads(states)
 	return nil
 }
 
-// checkSharedReads asks for a confirmation if records may read the states of other keys. That needs a poll loop, and works only in
+// warnOfSharedReads warns if records may read the states of other keys. That needs a poll loop, and works only in
 // a single partition. With several partitions, the partitioner has already separated the keys.
-func (p *Plan) checkSharedReads(states stateOrigins) {
+func (p *Plan) warnOfSharedReads(states stateOrigins) {
 	if p.From > 1 || p.cfg.confirmsKeys() || len(p.Problems) > 0 {
 		return
 	}
 
 	for _, state := range states {
 		if state.isOfLoop && !state.isDeleted {
-			p.addProblem("all states of %s are in one partition, where a poll loop can read the state of any key, and reads leave no trace. "+
-				"If each record reads only the state of its own key, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
-				p.cfg.Snapshots, p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
+			p.client.Note("WARNING: all states of %s are in one partition, where a poll loop can read the state of any key, and reads leave no trace. "+
+				"After the move, a record that reads another key's state may find none, and give wrong results. Check your code before you start the service. "+
+				"If each record reads only the state of its own key, --partitioner %s turns this warning off",
+				p.cfg.Snapshots, p.cfg.partitionerName())
 			return
 		}
 	}

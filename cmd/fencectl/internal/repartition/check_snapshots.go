@@ -13,24 +13,6 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// checkConsistency adds a problem for each mismatch between offsets and snapshots. The move rewrites
-// the commit metadata, which could hide a mismatch from later takeovers.
-func (p *Plan) checkConsistency(ctx context.Context) error {
-	for id := range p.From {
-		if p.partitions[id].held {
-			continue
-		}
-		found, err := p.cfg.Inspect(ctx, int32(id))
-		if err != nil {
-			return err
-		}
-		for _, m := range found.Mismatches {
-			p.addProblem("partition %d of %s is inconsistent with its snapshots (%v); fix that first, as advised by fencectl verify", id, p.cfg.Input, m)
-		}
-	}
-	return nil
-}
-
 // scanSnapshots reads a snapshot partition and adds the keys that must leave it to the plan. It adds
 // a problem if the keys do not fit the partitioner or the input's record keys. It returns the states for checkStateKeys.
 func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (stateOrigins, error) {

@@ -149,10 +149,10 @@ func (m *Mover) metadata(c *claim, inherited format.Metadata, transaction string
 // hold returns the metadata that holds a partition during the move.
 func (m *Mover) hold(c *claim) string { return m.metadata(c, c.beforeMove, "1").Hold(c.countBefore) }
 
-// holdAll commits a hold on every partition, which makes takeovers fail. It returns errTakenOver if
+// holdFrom commits a hold on every partition from first on, which makes takeovers fail. It returns errTakenOver if
 // another process has committed since the plan was made.
-func (m *Mover) holdAll(ctx context.Context) error {
-	for _, c := range m.claims {
+func (m *Mover) holdFrom(ctx context.Context, first int) error {
+	for _, c := range m.claims[first:] {
 		input := &m.plan.partitions[c.partition]
 		c.resume = wire.Commit{Offset: input.resumeOffset(), Epoch: input.committed.Epoch}
 		c.countBefore = m.plan.countBefore(c.partition)

@@ -48,7 +48,7 @@ func (m *Mover) Plan(ctx context.Context) (_ *Plan, err error) {
 // another expansion is pending. After an error, partitions may stay held until a later run completes
 // the move.
 func (m *Mover) Move(ctx context.Context) error {
-	if err := m.holdAll(ctx); err != nil {
+	if err := m.holdFrom(ctx, 0); err != nil {
 		return err
 	}
 	if err := m.expandSnapshotTopic(ctx); err != nil {
@@ -78,7 +78,14 @@ func (m *Mover) moveAll(ctx context.Context) error {
 // PrepareDrain lets the service process the backlog of the old partitions. It returns all state to
 // them and releases them, and leaves the new partitions held.
 func (m *Mover) PrepareDrain(ctx context.Context) error {
-	if err := m.holdAll(ctx); err != nil {
+	if m.plan.DrainsMismatch { // the old partitions must stay as they are; see mismatch.go
+		if err := m.holdFrom(ctx, m.plan.From); err != nil {
+			return err
+		}
+		return m.expandSnapshotTopic(ctx)
+	}
+
+	if err := m.holdFrom(ctx, 0); err != nil {
 		return err
 	}
 	if err := m.expandSnapshotTopic(ctx); err != nil {

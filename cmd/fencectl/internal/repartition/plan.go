@@ -34,6 +34,8 @@ type Plan struct {
 	// DrainUnsafe is set if old partitions have unprocessed records of keys whose state has yet to arrive there.
 	// Running the service would process them with empty state.
 	DrainUnsafe bool
+	// DrainsMismatch is set if all Problems are mismatches, which the service can resolve during a drain.
+	DrainsMismatch bool
 	// IsForecast is set if the state has yet to be moved for an earlier expansion. A forecast cannot be executed.
 	IsForecast bool
 
@@ -286,7 +288,8 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 			return fmt.Errorf("partition %d of %s: %w", id, p.cfg.Input, err)
 		}
 		p.format = max(p.format, meta.Format)
-		if err := commitfields.CheckRepartition(input.committed.Metadata); err != nil {
+		err = commitfields.CheckRepartition(input.committed.Metadata)
+		if err != nil && !errors.Is(err, commitfields.ErrRebuilding) { // checkConsistency reports the rebuild
 			p.addProblem("%v", err)
 			return nil
 		}
@@ -309,7 +312,7 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 		}
 	}
 	if !hasOffsets {
-		p.addProblem("group %s has no offsets for topic %s: check --group; a service that has never run only needs a snapshot topic with %d partitions", p.cfg.Group, p.cfg.Input, p.To)
+		p.addProblem("group %s has no offsets for topic %s: check --group; if the offsets have expired, set them for the old partitions as advised by fencectl verify, and retry; a service that has never run only needs a snapshot topic with %d partitions", p.cfg.Group, p.cfg.Input, p.To)
 	}
 	slices.Sort(counts)
 	p.counts = append(slices.Compact(slices.DeleteFunc(counts, func(n int) bool { return n == 0 || n >= len(p.partitions) })), len(p.partitions))

@@ -1,0 +1,97 @@
+package repartition
+
+import (
+	"context"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file handles mismatches between offsets and snapshots. Only the service can resolve a mismatch, but it cannot start while the
+// snapshot topic lacks partitions. A drain therefore holds only the added partitions, and leaves the commits of the old partitions
+// unchanged, because a new commit could hide the mismatch.
+
+// checkConsistency adds a problem for each mismatch, and decides whether a drain can resolve them.
+func (p *Plan) checkConsistency(ctx context.Context) error {
+	replayFrom := make([]int64, p.From)
+	for id, input := range p.partitions[:p.From] {
+		replayFrom[id] = input.resumeOffset()
+		if input.held {
+			continue
+		}
+
+		found, err := p.cfg.Inspect(ctx, int32(id))
+		if err != nil {
+			return err
+		}
+		for _, m := range found.Mismatches {
+			p.addProblem("partition %d of %s is inconsistent with its snapshots (%s: %v); fix that first, as advised by fencectl verify", id, p.cfg.Input, m.String(), m)
+			replayFrom[id] = min(replayFrom[id], found.Committable)
+		}
+	}
+
+	mismatches := len(p.Problems)
+	if mismatches == 0 || !p.blocksService() {
+		return nil
+	}
+
+	p.checkGroupForDrain()
+	if err := p.checkReplays(ctx, replayFrom); err != nil {
+		return err
+	}
+	p.DrainsMismatch = len(p.Problems) == mismatches
+	return nil
+}
+
+// blocksService reports whether there are added partitions, and the service can take over none of them.
+func (p *Plan) blocksService() bool {
+	for id := p.From; id < len(p.snapshots.Partitions); id++ {
+		if !p.partitions[id].held {
+			return false
+		}
+	}
+	return p.From < len(p.partitions)
+}
+
+// checkGroupForDrain adds a problem if holds would skip records, or if the group may belong to another service. Holds in that group
+// would not keep the right service from starting with state missing.
+func (p *Plan) checkGroupForDrain() {
+	for id, input := range p.partitions {
+		switch {
+		case input.held:
+		case format.TopicIDsDiffer(input.metadata.Snapshots, format.TopicID(p.snapshots.ID)):
+			p.addProblem("group %s has committed partition %d for another snapshot topic than %s: check --group and --snapshots; "+
+				"if the topic was recreated, set the offset to the COMMITTABLE value of fencectl verify, or else to the start", p.cfg.Group, id, p.cfg.Snapshots)
+		case id >= p.From && input.committed.Offset > input.start:
+			p.addProblem("group %s has offset %d for the added partition %d of %s, which the service cannot have processed: check --group, and delete that offset",
+				p.cfg.Group, input.committed.Offset, id, p.cfg.Input)
+		}
+	}
+}
+
+// checkReplays adds a problem if the draining service would process a key whose state has yet to arrive in the partition.
+func (p *Plan) checkReplays(ctx context.Context, replayFrom []int64) error {
+	keysOnlyLeave := true
+	for _, count := range p.counts {
+		keysOnlyLeave = keysOnlyLeave && count%p.From == 0
+	}
+	if keysOnlyLeave {
+		return nil
+	}
+
+	for id, from := range replayFrom {
+		err := p.client.ReadStable(ctx, p.input, int32(id), from, func(r *kgo.Record) bool {
+			if len(r.Key) == 0 || format.IsWatermarkRecord(r) || p.oldPartition(string(r.Key)) == int32(id) {
+				return true
+			}
+			p.addProblem("the service cannot run to resolve the mismatch: partition %d of %s has a record of key %s, whose state is in another partition according to --partitioner %s. %s",
+				id, p.cfg.Input, p.cfg.FormatKey(r.Key), p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
+			return false
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

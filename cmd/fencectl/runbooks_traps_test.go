@@ -1,0 +1,209 @@
+package main
+
+import (
+	"math"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// In these tests, the operator overlooks a precondition of a runbook. The service or the command must say so.
+
+const rereadWarning = "a replayed dead letter and its original"
+
+func TestReprocessingWarnsOfAReplayedDeadLetter(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.CreateTopic("dead", 1, nil)
+		s.failInCounter("failed", "a")
+		s.call(exitOK, "redrive --topic dead")
+		s.startCounter("failed", false, "visits")
+		s.expect("out", "failed 1")
+		require.Empty(s, s.log.Lines(rereadWarning), "the original has failed in this group")
+
+		s.serve()
+		require.Len(s, s.log.Lines(rereadWarning, "offset=1", "original=visits,0,0"), 1, "a new group")
+
+		s.deleteOffset()
+		s.serve(rebuild)
+		require.Len(s, s.log.Lines(rereadWarning), 2, "a rebuild")
+
+		s.DeleteRecords("visits", 0, 1)
+		s.deleteOffset()
+		s.serve(rebuild)
+		require.Len(s, s.log.Lines(rereadWarning), 2, "the original has expired")
+	})
+}
+
+func TestTheNextOwnerWarnsOfAReplayedDeadLetterToo(t *testing.T) {
+	withPrices(t, func(f *jobFixture) {
+		f.failInCounter("failed", "a")
+		f.call(exitOK, "redrive --topic dead")
+
+		s := &operatedService{f, "j.count", "state", []string{"visits"}, countUnless(func(r *kgo.Record) bool { return r.Offset > 0 })}
+		s.serve()
+		offset, _ := f.countCommit()
+		require.EqualValues(f, 1, offset)
+		before := len(f.log.Lines(rereadWarning))
+
+		s.run = countUnless(never)
+		s.serve()
+		require.Len(f, f.log.Lines(rereadWarning), before+1)
+		_, meta := f.countCommit()
+		require.NotContains(f, meta.String(), "backlog")
+	})
+}
+
+func TestARebuiltStepWarnsOfAReplayedDeadLetter(t *testing.T) {
+	tier.Long(t)
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.visit(0, 0, "bad")
+		f.runBriefly(checkedJob(false, directTotal))
+		f.call(exitOK, redriveLetters)
+		f.runBriefly(checkedJob(true, directTotal))
+
+		other := stream.NewJob("other", stream.Config{})
+		directTotal(stream.From(other, "visits", stream.Source[string]{})).To("out", nil, nil)
+		f.runBriefly(other)
+		require.Empty(f, f.log.Lines(rereadWarning), "another job skips the copy")
+
+		_, err := f.admin.DeleteGroup(f.Ctx, "j.direct")
+		require.NoError(f, err)
+		f.start(checkedJob(true, directTotal), rebuild)
+		f.await("the warning", func() bool { return len(f.log.Lines(rereadWarning)) > 0 })
+	})
+}
+
+func TestARebuildThatTheStartOffsetPreventsIsReported(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		const warning = "the partition is not rebuilt"
+		atEnd := persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))
+		s.visit(0, 0, "a")
+		s.serve(atEnd)
+		require.Empty(s, s.log.Lines(warning))
+
+		s.deleteOffset()
+		s.serve(atEnd, rebuild)
+		require.Len(s, s.log.Lines(warning), 1)
+
+		s.deleteOffset()
+		s.serve(rebuild)
+		s.expect("out", "a 1")
+		require.Len(s, s.log.Lines(warning), 1)
+	})
+}
+
+func TestADrainResolvesAMismatchAfterTheInputHasGrown(t *testing.T) {
+	tier.Long(t)
+	leaves := keyAt(t, "leaves", 1, 1)
+	for name, tc := range map[string]struct {
+		damage func(*operatedService)
+		want   []string
+	}{
+		"offset ahead":  {func(s *operatedService) { s.resetOffset(2) }, []string{"1", "2", "3"}},
+		"offset behind": {func(s *operatedService) { s.resetOffset(0) }, []string{"1", "2", "3"}},
+		"offsets expired": {func(s *operatedService) {
+			s.deleteOffset()
+			require.Contains(s, s.call(exitProblem, repartitionCount+" --drain"), "have expired")
+			require.Contains(s, s.call(exitProblem, "verify --group j.count --input visits --snapshots j.count.state"), "set the group's offset to 1")
+			s.resetOffset(1)
+		}, []string{"1", "2", "3"}},
+		"rebuild interrupted": {func(s *operatedService) {
+			s.setCountCommit(0, format.Metadata{End: math.MaxInt64, Rebuilding: true}.String())
+		}, []string{"1", "1", "2", "3"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withService(t, countUnless(never), func(s *operatedService) {
+				s.group, s.state = "j.count", "j.count.state"
+				s.visit(0, 0, leaves)
+				s.serve()
+				s.visit(0, 0, leaves)
+				s.expandVisitsTo(2)
+				s.visit(1, 0, leaves)
+				tc.damage(s)
+
+				require.Contains(s, s.call(exitProblem, repartitionCount), "run this with --drain")
+				for range 2 {
+					require.Contains(s, s.call(exitOK, repartitionCount+" --drain"), "your choice for each mismatch")
+				}
+				require.Contains(s, s.call(exitProblem, repartitionCount), "inconsistent", "the drain hides no mismatch")
+
+				s.serve(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse),
+					persistence.OnMismatch(persistence.OffsetAhead, persistence.Resume))
+				s.call(exitOK, repartitionCount)
+				s.serve()
+				s.expect("out", tc.want...)
+			})
+		})
+	}
+}
+
+func TestADrainForAMismatchSplitsNoKey(t *testing.T) {
+	crosses := keyWith(t, "crosses", map[int]int32{2: 0, 3: 1})
+	for want, damage := range map[string]func(*operatedService){
+		"whose state is in another partition": func(s *operatedService) { s.visit(1, 0, crosses) },
+		"check --group and --snapshots":       func(s *operatedService) { s.setCountCommit(1, format.Metadata{End: 1, Snapshots: "other"}.String()) },
+		"delete that offset": func(s *operatedService) {
+			s.visit(2, 0, "skipped")
+			require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList{{Topic: "visits", Partition: 2, At: 1, LeaderEpoch: -1}}.Offsets()))
+		},
+	} {
+		withJobFixture(t, 2, func(f *jobFixture) {
+			s := &operatedService{f, "j.count", "j.count.state", []string{"visits"}, countUnless(never)}
+			s.visit(0, 0, crosses)
+			s.serve()
+			s.resetOffset(0)
+			s.expandVisitsTo(3)
+			damage(s)
+
+			require.Contains(s, s.call(exitProblem, repartitionCount+" --drain"), want)
+			require.Equal(s, 2, s.PartitionsOf(s.state))
+		})
+	}
+}
+
+func TestRedriveWarnsOfAKeyThatOnlyAnotherPartitionerMoves(t *testing.T) {
+	keys := keysUpTo(100)
+	key := keys[slices.IndexFunc(keys, func(key string) bool {
+		return murmur2([]byte(key), 2) == 0 && partitioner.ByName["fnv1a"]([]byte(key), 2) == 1
+	})]
+
+	withPrices(t, func(f *jobFixture) {
+		f.put("visits", 0, key, "first")
+		f.failInCounter("j.count", key)
+		f.expandVisitsTo(2)
+		f.call(exitOK, repartitionCount+" --partitioner fnv1a")
+
+		require.Regexp(f, "WARNING: .*fnv1a", f.call(exitOK, "redrive --topic dead --dry-run"))
+		require.NotContains(f, f.call(exitOK, "redrive --topic dead --partitioner fnv1a"), "WARNING")
+		f.startCounter("j.count", false, "visits")
+		f.expect("out", "j.count 1", "j.count 2")
+	})
+}
+
+// The old partition's owner renews the tombstone of a moved key, which is then newer than the key's state.
+func TestGetFindsAMovedKeyWhoseTombstoneWasRenewed(t *testing.T) {
+	stays, leaves := keyAt(t, "stays", 0, 0), keyAt(t, "leaves", 1, 1)
+	withService(t, countUnless(func(r *kgo.Record) bool { return string(r.Key) == stays }), func(s *operatedService) {
+		s.group, s.state = "j.count", "j.count.state"
+		s.visit(0, 0, stays)
+		s.visit(0, 0, leaves)
+		s.serve()
+		s.expandVisitsTo(2)
+		s.call(exitOK, repartitionCount)
+
+		time.Sleep(11 * time.Minute)
+		s.serve()
+		require.Regexp(s, "^1fencectl: partition 1,", s.call(exitOK, "get --snapshots j.count.state "+leaves))
+		s.call(exitOK, "entries --snapshots j.count.state "+leaves)
+	})
+}
