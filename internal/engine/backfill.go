@@ -43,6 +43,7 @@ func (d *driver) resumeBackfill() {
 
 	plan := spec.BackfillPlan()
 	d.env.Recomputed = plan.Recomputed
+	d.env.NewFields = plan.NewFields
 	progress := plan.Resume(d.p.Metadata().Backfill())
 	d.backfill.Recomputes = spec.Recompute != nil && plan.Recomputed > progress.Done
 	d.backfill.IsRevision = plan.Revised > progress.Done
@@ -56,7 +57,7 @@ func (d *driver) resumeBackfill() {
 	}
 
 	running := d.backfill.RunningBackfill
-	running.AwaitsEarlier = running.Recomputes && progress.Keys == 0
+	running.AwaitsEarlier = plan.Postpones && running.Recomputes && progress.Keys == 0
 	d.env.SetBackfill(running)
 
 	if progress.Keys == 0 {

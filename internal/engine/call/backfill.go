@@ -31,6 +31,9 @@ type BackfillPlan struct {
 	Resent     map[string]int // by the topic of the consumer
 	Added      map[string]int // likewise, the deploy that has added the consumer
 	Revised    int            // the last deploy with a new stream.Revision
+
+	Postpones bool                // without it, RunningBackfill.AwaitsEarlier is never set
+	NewFields map[string][]string // by state topic or link, the JSON paths that its rows have gained
 }
 
 // RunningBackfill is what the calls of a partition know about its backfill. It is the zero value unless one is running.
@@ -81,6 +84,9 @@ func topicsAfter(deploys map[string]int, done int) (topics []string) {
 
 // Recomputed returns BackfillPlan.Recomputed.
 func (k *Key) Recomputed() uint64 { return uint64(k.scope.env.Recomputed) }
+
+// NewFields returns an entry of BackfillPlan.NewFields. Rewritten rows can still arrive after the partition's own backfill has ended.
+func (k *Key) NewFields(topic string) []string { return k.scope.env.NewFields[topic] }
 
 // Emitted returns the call's outputs so far, which must not be modified.
 func (k *Key) Emitted() []*kgo.Record { return k.outputs }

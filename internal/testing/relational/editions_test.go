@@ -32,6 +32,7 @@ type edition struct {
 	wideVersion     int      // the codec version of that type
 	hasRowsConsumer bool     // Table.Rows writes to rowsTopic
 	isPrivate       bool     // a MapTable with one consumer and no output, so that its function may change with that consumer's revision
+	passesOldRows   bool     // an outer join leaves extraCheck to the later tables
 	isPaced         bool     // the table passes through pace.mapTable
 	moreOutputs     []string // the topics of further To calls
 	lookedUpSince   int      // the length of the history when the table's lookup was added
@@ -44,7 +45,7 @@ type (
 	narrow struct{ Row row }
 	wide   struct {
 		Row   row
-		Added int64
+		Added int64 `json:",omitempty"`
 	}
 )
 
@@ -188,6 +189,7 @@ func (p *plan) addBehind(r *rand.Rand, k kind, in *table) *table {
 	t.wideVersion = 1 + r.IntN(2)
 	t.hasRowsConsumer = k != mapped && r.IntN(4) > 0 // the step of a MapTable may have run, and then refuses that consumer
 	t.isPaced = r.IntN(2) == 0
+	t.passesOldRows = k == outerJoin && p.lastName%2 == 1
 
 	if k == top {
 		t.listLength = 1 + r.IntN(3)

@@ -146,8 +146,10 @@ func (p *plan) buildTable(job *draft, t *table, left, right rows) rows {
 		})
 	case outerJoin:
 		return stream.MapTable(stream.OuterJoinTables(t.name, left, right), func(key string, sides pair) (row, bool) {
-			checkLeft(sides.Left)
-			checkRight(sides.Right)
+			if !t.passesOldRows {
+				checkLeft(sides.Left)
+				checkRight(sides.Right)
+			}
 			return bothSides(key, sides.Left, sides.Right), true
 		})
 	}

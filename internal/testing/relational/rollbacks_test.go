@@ -2,7 +2,7 @@ package relational
 
 import (
 	"fmt"
-	"regexp"
+	"maps"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -45,6 +45,16 @@ func (r *run) rollBack() {
 // extraCheck returns a function that panics if a row of the table lacks the added field, as a division by that field would.
 // The table and the row may be nil.
 func (t *table) extraCheck() func(*row) {
+	if t != nil && t.passesOldRows {
+		checkLeft, checkRight := t.left.extraCheck(), t.right.extraCheck()
+		return func(r *row) {
+			if r != nil {
+				checkLeft(r.Left)
+				checkRight(r.Right)
+			}
+		}
+	}
+
 	isRequired := t != nil && t.hasExtra // a later deploy changes t
 	return func(r *row) {
 		if isRequired && r != nil && r.Extra == 0 {
@@ -55,26 +65,35 @@ func (t *table) extraCheck() func(*row) {
 
 func (t *table) rowsTopic() string { return output(t.name + "-events") }
 
-// extraField matches the added field in a row's text, also within the text of a ranking.
-var extraField = regexp.MustCompile(`,\\*"Extra\\*":-?\d+`)
-
-// checkRowsEvents requires that Rows has delivered the last change of each row. Only the added field may be out of date.
-func (r *run) checkRowsEvents(t *table) {
-	want := texts(r.history.query(t))
-	for key, value := range want {
-		want[key] = extraField.ReplaceAllString(value, "")
+// eventText returns what the consumers behind Rows must know of a row. Extra may be out of date only in a table whose own type gains
+// that field. In the later tables, it is an existing field that becomes or ceases to be empty.
+func (t *table) eventText(r row) string {
+	if t.canGainExtra {
+		r.Extra = 0
 	}
+	return text(r)
+}
 
+func (r *run) wantedEvents(t *table) map[string]string {
+	want := make(map[string]string)
+	for key, value := range r.history.query(t) {
+		want[key] = t.eventText(value)
+	}
+	return want
+}
+
+// checkRowsEvents requires that Rows has delivered the last change of each row.
+func (r *run) checkRowsEvents(t *table) {
 	got := make(map[string]string)
 	for _, record := range r.cluster.Read(t.rowsTopic()) {
 		change := parse[stream.Row[string, row]](record.Value)
 		if change.Value == nil {
 			delete(got, change.Key)
 		} else {
-			got[change.Key] = extraField.ReplaceAllString(text(change.Value), "")
+			got[change.Key] = t.eventText(*change.Value)
 		}
 	}
-	assert.Equal(r.t, want, got, "the events behind Rows of table %s do not lead to its rows", t.name)
+	assert.Equal(r.t, r.wantedEvents(t), got, "the events behind Rows of table %s do not lead to its rows", t.name)
 }
 
 func (r *run) countRowsEvents() map[string]int {
@@ -87,8 +106,14 @@ func (r *run) countRowsEvents() map[string]int {
 	return counts
 }
 
-// changeFieldAtRest requires that a deploy which only adds or drops a field causes no event behind Rows. The job must have caught up.
+// changeFieldAtRest requires that a deploy which only adds or drops a field causes no event behind Rows, unless a table's values
+// depend on that field. The job must have caught up.
 func (r *run) changeFieldAtRest() {
+	wanted := make(map[*table]map[string]string)
+	for _, t := range r.tables {
+		wanted[t] = r.wantedEvents(t)
+	}
+
 	description := r.changeField()
 	if description == "" {
 		return
@@ -99,5 +124,11 @@ func (r *run) changeFieldAtRest() {
 	r.stopOrCrashAll()
 	r.group.Join()
 	r.catchUpAndCheck()
-	require.Equal(r.t, before, r.countRowsEvents(), "the numbers of events behind Rows")
+
+	after := r.countRowsEvents()
+	for _, t := range r.tables {
+		if maps.Equal(wanted[t], r.wantedEvents(t)) {
+			require.Equal(r.t, before[t.name], after[t.name], "the number of events behind Rows of table %s", t.name)
+		}
+	}
 }

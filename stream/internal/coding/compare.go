@@ -2,6 +2,7 @@ package coding
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"encoding/json"
 	"maps"
@@ -9,17 +10,18 @@ import (
 	"reflect"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/kafkafence/persistence/internal/base/usercode"
-	"github.com/kafkafence/persistence/internal/values/shape"
+	"github.com/kafkafence/persistence/internal/values/jsontype"
 )
 
 // This file compares a row from before a deploy with the row that replaces it.
 
-// DiffersOnlyInForm reports whether two results of Encode agree in all fields that both have. It is false if either is "".
-// Only JSON shows which fields a stored row has. With another codec, a field that is zero in the old row counts as new.
-func (r *Rows) DiffersOnlyInForm(old, now string) bool {
+// DiffersOnlyInForm reports whether two results of Encode agree in all fields that the types of both have. It is false if either is "".
+//
+// A stored row does not show whether a field was empty or did not exist, so newFields has the paths that the deploy has added; see
+// shape.Of. The path "$" says that they are unknown, and any field that the old row lacks then counts as new.
+func (r *Rows) DiffersOnlyInForm(old, now string, newFields []string) bool {
 	if old == "" || now == "" {
 		return false
 	}
@@ -27,23 +29,18 @@ func (r *Rows) DiffersOnlyInForm(old, now string) bool {
 		return true
 	}
 
-	oldFields, oldIsJSON := parseJSON(withoutVersion(old))
-	newFields, newIsJSON := parseJSON(withoutVersion(now))
+	c := comparison{newFields: newFields}
+	before, oldIsJSON := parseJSON(withoutVersion(old))
+	after, newIsJSON := parseJSON(withoutVersion(now))
 	if oldIsJSON && newIsJSON {
-		return comparison{kinds: r.kinds()}.agree("$", oldFields, newFields)
+		return c.agree("$", r.Codec.ValueType, before, after)
 	}
 
-	oldFields, oldIsReadable := r.decodeToJSON(old)
-	newFields, newIsReadable := r.decodeToJSON(now)
-	return oldIsReadable && newIsReadable && comparison{kinds: r.kinds(), zeroIsNew: true}.agree("$", oldFields, newFields)
-}
-
-// lazyKinds defers shape.Of until a backfill needs the result.
-func lazyKinds(t reflect.Type) func() map[string]string {
-	return sync.OnceValue(func() map[string]string {
-		kinds, _ := shape.Of(t) // with another codec, the type need not suit JSON
-		return kinds
-	})
+	c.zeroIsNew = true
+	before, oldIsReadable := r.decodeToJSON(old)
+	after, newIsReadable := r.decodeToJSON(now)
+	hasHiddenChange := !c.mayBeNew("$") && reflect.DeepEqual(before, after) // as in an unexported field
+	return oldIsReadable && newIsReadable && !hasHiddenChange && c.agree("$", r.Codec.ValueType, before, after)
 }
 
 func withoutVersion(encoded string) []byte {
@@ -78,15 +75,18 @@ func (r *Rows) decodeToJSON(encoded string) (_ any, ok bool) {
 
 // comparison compares two results of parseJSON.
 type comparison struct {
-	kinds     map[string]string // by path; see shape.Of
-	zeroIsNew bool
+	newFields []string
+	zeroIsNew bool // the old row was decoded, so a field that it lacks appears as zero
 }
 
-// agree reports whether two results of parseJSON are equal in all fields that both have. A value whose JSON
-// type has changed counts as equal, except for a change to or from null. With zeroIsNew, an old value of zero
-// agrees with anything.
-func (c comparison) agree(path string, old, now any) bool {
-	if c.zeroIsNew && isZero(old) {
+func (c comparison) mayBeNew(path string) bool {
+	return slices.Contains(c.newFields, path) || slices.Contains(c.newFields, "$")
+}
+
+// agree reports whether two values at a path differ only in form. t is the present type of that path. A value whose JSON
+// type has changed counts as equal, except for a change to or from null.
+func (c comparison) agree(path string, t reflect.Type, old, now any) bool {
+	if c.zeroIsNew && isZero(old) && c.mayBeNew(path) {
 		return true
 	}
 	if reflect.TypeOf(old) != reflect.TypeOf(now) {
@@ -94,24 +94,69 @@ func (c comparison) agree(path string, old, now any) bool {
 		return isRetyped
 	}
 
-	elementsAgree := func(old, now any) bool { return c.agree(path+"[]", old, now) }
+	t = jsontype.Indirect(t)
+	elementsAgree := func(old, now any) bool { return c.agree(path+"[]", elementOf(t), old, now) }
 	switch old := old.(type) {
 	case map[string]any:
-		if c.kinds[path] == "map" { // its keys are data, not fields
-			return maps.EqualFunc(old, now.(map[string]any), elementsAgree)
+		if t.Kind() == reflect.Struct {
+			return c.fieldsAgree(path, t, old, now.(map[string]any))
 		}
-		for name, value := range now.(map[string]any) {
-			if earlier, isShared := old[name]; isShared && !c.agree(path+"."+name, earlier, value) {
-				return false
-			}
-		}
-		return true
+		return maps.EqualFunc(old, now.(map[string]any), elementsAgree) // the keys of a map or a json.RawMessage are data
 	case []any:
 		return slices.EqualFunc(old, now.([]any), elementsAgree)
 	case json.Number:
 		return isSameNumber(old, now.(json.Number))
 	}
 	return old == now
+}
+
+// fieldsAgree is agree for the struct t.
+func (c comparison) fieldsAgree(path string, t reflect.Type, old, now map[string]any) bool {
+	fields := make(map[string]jsontype.Field)
+	if !jsontype.CallsMarshaler(reflect.PointerTo(t)) {
+		written, _ := jsontype.Resolve(jsontype.Flatten(t, jsontype.IsIgnored))
+		for _, f := range written {
+			fields[f.JSONName] = f
+		}
+	}
+
+	for name, earlier := range old {
+		f, isDeclared := fields[name]
+		value, isShared := now[name]
+		isDropped := !isDeclared && (len(fields) > 0 || c.mayBeNew("$"))
+		if !isShared && !isDropped { // the field has become empty
+			return false
+		}
+		if isShared && !c.agree(path+"."+name, cmp.Or(f.Type, unknownType), earlier, value) {
+			return false
+		}
+	}
+
+	for name := range now {
+		f, isDeclared := fields[name]
+		_, isShared := old[name]
+		mayHaveBeenEmpty := !isDeclared || isOmittable(f)
+		if !isShared && mayHaveBeenEmpty && !c.mayBeNew(path+"."+name) {
+			return false
+		}
+	}
+	return true
+}
+
+// unknownType is the type of the JSON values that a codec or a marshal method writes in its own way.
+var unknownType = reflect.TypeFor[any]()
+
+func elementOf(t reflect.Type) reflect.Type {
+	switch t.Kind() {
+	case reflect.Map, reflect.Slice, reflect.Array:
+		return t.Elem()
+	}
+	return unknownType
+}
+
+func isOmittable(f jsontype.Field) bool {
+	options := jsontype.TagOf(f.StructField).Options
+	return f.BehindPointer || slices.Contains(options, "omitempty") || slices.Contains(options, "omitzero")
 }
 
 func isZero(value any) bool {

@@ -1,22 +1,38 @@
 package coding
 
 import (
+	"encoding/json"
+	"reflect"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
 func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
+	type row struct {
+		N, Tax      int
+		Map         map[string]row
+		Note, Added string `json:",omitempty"`
+		Parent      *row
+		Raw         json.RawMessage
+	}
+
 	for _, c := range []struct {
 		old, now        string
 		zeroIsNew, want bool
 	}{
 		{old: `{"N":1}`, now: `{"N":1,"Tax":2}`, want: true},
-		{old: `[{"N":1,"Tax":2}]`, now: `[{"N":1}]`, want: true},
+		{old: `[{"N":1,"Dropped":2}]`, now: `[{"N":1}]`, want: true},
 		{old: `{"N":0.3}`, now: `{"N":0.30000000000000004}`, want: true},
 		{old: `{"N":0}`, now: `{"N":1,"Tax":2}`},
 		{old: `[{"Map":{"a":{"N":1}}}]`, now: `[{"Map":{"a":{"N":1,"Tax":2}}}]`, want: true},
 		{old: `[{"Map":{"a":1}}]`, now: `[{"Map":{"a":1,"b":1}}]`},
+		{old: `{}`, now: `{"Added":"a"}`, want: true},
+		{old: `{}`, now: `{"Note":"a"}`},
+		{old: `{"Note":"a"}`, now: `{}`},
+		{old: `{"Parent":{"Map":{}}}`, now: `{"Parent":{"Map":{"a":{}}}}`},
+		{old: `{"Raw":{"a":1}}`, now: `{"Raw":{"b":1}}`},
+		{old: `{"N":0}`, now: `{"N":1}`, zeroIsNew: true},
 		{old: `{"N":null}`, now: `{"N":1}`},
 		{old: `9007199254740992`, now: `9007199254740993`},
 		{old: `{"N":[1],"Tax":0}`, now: `{"N":[1],"Tax":2}`, zeroIsNew: true, want: true},
@@ -24,7 +40,10 @@ func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
 	} {
 		old, _ := parseJSON([]byte(c.old))
 		now, _ := parseJSON([]byte(c.now))
-		kinds := map[string]string{"$[].Map": "map"}
-		require.Equal(t, c.want, comparison{kinds, c.zeroIsNew}.agree("$", old, now), "%+v", c)
+		rowType := reflect.TypeFor[row]()
+		if _, isList := old.([]any); isList {
+			rowType = reflect.SliceOf(rowType)
+		}
+		require.Equal(t, c.want, comparison{[]string{"$.Added", "$.Tax"}, c.zeroIsNew}.agree("$", rowType, old, now), "%+v", c)
 	}
 }

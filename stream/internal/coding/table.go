@@ -23,20 +23,19 @@ type Rows struct {
 	Codec         *Codec
 	link          Link
 	decodesToSame bool
-	kinds         func() map[string]string // see lazyKinds
 }
 
 // NewRows returns the encoding for values that the job computes.
 func NewRows(codec *Codec) *Rows {
 	link := NewLink(codec)
 	isExactType := hasOnlyExactParts(codec.ValueType) && !codecs.MayChangeInEncoding(codec.ValueType)
-	return &Rows{Codec: codec, link: link, decodesToSame: link.ownsEncoded && isExactType, kinds: lazyKinds(codec.ValueType)}
+	return &Rows{Codec: codec, link: link, decodesToSame: link.ownsEncoded && isExactType}
 }
 
 // NewTopicRows returns the encoding for the values of a topic. They keep their bytes, so a field that is added to the type later
 // is also found in the stored rows.
 func NewTopicRows(codec *Codec) *Rows {
-	return &Rows{Codec: codec, link: Link{codec: codec.forTopicRows()}, kinds: lazyKinds(codec.ValueType)}
+	return &Rows{Codec: codec, link: Link{codec: codec.forTopicRows()}}
 }
 
 // Document is Codec.Document for an encoded row. It returns nil for an older version, because an upgrade may rename its fields.

@@ -72,14 +72,34 @@ func (d *Definition) markAdded(step, topic string, deploy int) {
 	}
 }
 
+// markRevisions sets Backfill.Revised, given the definition that d replaces.
+func (d *Definition) markRevisions(previous Definition) {
+	for _, s := range d.Description.Steps {
+		b, hasBackfill := d.Backfills[s.Name]
+		if !hasBackfill {
+			continue
+		}
+
+		b.Revised = previous.Backfills[s.Name].Revised
+		if b.Last() > previous.LastBackfill && d.Description.hasOtherRevision(previous.Description, s) {
+			b.Revised = b.Last()
+		}
+		d.Backfills[s.Name] = b
+	}
+}
+
+// hasOtherRevision reports whether the operation of a step had another Revision in the previous description.
+func (d Description) hasOtherRevision(previous Description, s Step) bool {
+	old, isKnown := previous.Step(s.Operation())
+	last, _ := d.Step(s.Operation())
+	return isKnown && old.Revision != last.Revision
+}
+
 // keepBackfills copies the requests of the stored definition that concern the steps and consumers of d.
 func (d *Definition) keepBackfills(stored Definition) {
 	d.LastBackfill = stored.LastBackfill
 	for _, s := range d.Description.Steps {
 		d.askToRecompute(s.Name, stored.Backfills[s.Name].Recomputed)
-		if revised := stored.Backfills[s.Name].Revised; revised > 0 {
-			d.updateBackfill(s.Name, revised, func(b *Backfill) { b.Revised = revised })
-		}
 		for _, topic := range slices.Concat(s.Links, s.TableOutputs) {
 			d.askToResend(s.Name, topic, stored.Backfills[s.Name].Resent[topic])
 			d.markAdded(s.Name, topic, stored.Backfills[s.Name].Added[topic])
@@ -91,6 +111,7 @@ func (d *Definition) keepBackfills(stored Definition) {
 // the consumers, so a partition that has not finished sends its remaining rows to all of them, which changes no table.
 func (d *Definition) RestoreBackfill(s Step, committed format.Backfill) {
 	d.LastBackfill = max(d.LastBackfill, committed.Done)
+	d.Postpones = d.Postpones || committed.Recomputed > 0
 	for _, part := range d.Description.recomputedTogether(s) {
 		d.askToRecompute(part, committed.Recomputed)
 	}

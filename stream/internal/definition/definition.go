@@ -35,6 +35,12 @@ type Definition struct {
 	Backfills    map[string]Backfill `json:",omitempty"`
 	LastBackfill int                 `json:",omitempty"`
 
+	// Postpones says that backfills may store pending results. Release 0.8 can neither read those nor set this field, so its members
+	// can share a backfill that release 0.8 has begun.
+	Postpones bool `json:",omitempty"`
+	// NewFields has the paths that the last backfill has added to the rows in a state topic or link; see rowChanges.recordNewFields.
+	NewFields map[string][]string `json:",omitempty"`
+
 	// These are what the member that has started last has declared, by topic; see Tables. Release 0.7 drops them when it changes the
 	// definition. Unlike Input.Values, RowEncodings forgets a dropped field, so that a deploy notices its return.
 	RowEncodings  map[string]*Encoding `json:",omitempty"`
@@ -94,6 +100,7 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 			return Definition{}, fmt.Errorf("offset %d of topic %s is not a definition of this job; delete the topic, and start the unchanged "+
 				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job))
 		case d.Revision == current.Revision+1:
+			d.markRevisions(current) // release 0.8 does not store those marks
 			current = d
 		}
 	}

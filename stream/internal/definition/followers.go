@@ -2,10 +2,7 @@ package definition
 
 import (
 	"cmp"
-	"fmt"
-	"maps"
 	"slices"
-	"strings"
 )
 
 // This file extends the backfills of a deploy to the steps before and behind those that have changed.
@@ -29,21 +26,8 @@ func (c *rowChanges) completeBackfills() {
 		c.recheckTopics(s)
 	}
 
-	isRevised := make(map[string]bool) // by step, for a new Revision of the step or an earlier one
-	for _, s := range c.now.Steps {
-		if c.hasNewRevision(s) && c.next.Backfills[s.Name].Last() == c.deploy {
-			c.next.updateBackfill(s.Name, c.deploy, func(b *Backfill) { b.Revised = c.deploy })
-			isRevised[s.Name] = true
-		}
-		if !s.FollowsTables() {
-			continue
-		}
-
-		for _, in := range s.Inputs {
-			isRevised[s.Name] = isRevised[s.Name] || isRevised[in.From]
-		}
-		c.explainRows(s, isRevised[s.Name])
-	}
+	c.next.markRevisions(c.stored)
+	c.next.Postpones = c.stored.Postpones || c.next.LastBackfill == c.deploy
 }
 
 // FollowsTables reports whether a step's results depend only on the present rows of the tables in its links.
@@ -52,16 +36,15 @@ func (s Step) FollowsTables() bool {
 	return slices.Contains(kinds, s.Kind) && s.SourceTopic() == ""
 }
 
-func (c *rowChanges) hasNewRevision(s Step) bool {
-	old, isKnown := c.stored.Description.Step(s.Operation())
-	last, _ := c.now.Step(s.Operation())
-	return isKnown && old.Revision != last.Revision
-}
-
-// replacesForm reports whether this deploy replaces the rows of an input with rows of another form.
+// replacesForm reports whether this deploy backfills an input whose rows may still have an earlier form.
 func (c *rowChanges) replacesForm(s Step, in Input) bool {
 	if c.next.Backfills[in.From].LastFor([]string{in.Topic}, c.deploy) != c.deploy {
 		return false
+	}
+
+	// The definition does not show whether the backfill of an earlier deploy has finished.
+	if !c.stored.Description.Has(s.Name) && c.stored.Backfills[in.From].Recomputed > 0 {
+		return true
 	}
 
 	oldSender, _ := c.stored.Description.Step(in.From)
@@ -95,7 +78,7 @@ func (c *rowChanges) recheckTopics(s Step) {
 
 		// The definition does not show every change of a type, so a new Revision always counts.
 		gained := findNewField(c.storedValues(s, in), in.Values)
-		isUnchecked := c.stored.UncheckedRows[in.Topic] || gained.exists() || c.hasNewRevision(s)
+		isUnchecked := c.stored.UncheckedRows[in.Topic] || gained.exists() || c.now.hasOtherRevision(c.stored.Description, s)
 		hasBackfill := c.next.Backfills[last.Name].Last() == c.deploy
 
 		// A Top or OuterJoinTables has no Revision that could start the check later.
@@ -117,18 +100,5 @@ func (c *rowChanges) recheck(s Step, in Input) {
 	c.next.askToRecompute(in.From, c.deploy)
 	if sender, _ := c.now.Step(in.From); sender.SourceTopic() == "" { // it is the second step of TableTopic.NewestWins
 		c.next.askToRecompute(sender.Inputs[0].From, c.deploy)
-	}
-}
-
-// explainRows says what a backfill means for the consumers behind a step's Table.Rows.
-func (c *rowChanges) explainRows(s Step, isRevised bool) {
-	consumers := strings.Join(slices.Sorted(maps.Keys(s.tables.RowsMapTables)), ", ")
-	switch {
-	case consumers == "" || !c.stored.Description.Has(s.Name):
-	case isRevised:
-		c.notify(s, newField{}, fmt.Sprintf("the new Revision sends each changed row through Table.Rows, as a further event for %s", consumers))
-	case c.next.Backfills[s.Name].Recomputed == c.deploy:
-		c.notify(s, newField{}, fmt.Sprintf("the backfill repeats no row through Table.Rows, so these consumers keep the old form of a row "+
-			"until the row next changes: %s", consumers))
 	}
 }

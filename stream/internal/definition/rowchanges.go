@@ -45,6 +45,7 @@ type rowChanges struct {
 	notices []Notice
 
 	replaced map[string]bool // the links and state topics whose rows all get another form from the backfills
+	remapped map[string]bool // the steps behind which the function of a MapTable may have changed
 }
 
 // planRowChanges decides what deploying now means for the rows that the job has stored or written. It adds the
@@ -73,6 +74,8 @@ func (d Definition) planRowChanges(now Description, next *Definition) *rowChange
 	}
 
 	c.completeBackfills()
+	c.recordNewFields()
+	c.explainRows()
 	return c
 }
 
@@ -289,8 +292,9 @@ func (c *rowChanges) resendAround(last Step) {
 		"again; the results are correct unless %s, or a MapTable before the step has changed; in those cases, %s", selection, c.now.RenameRemedy(last.Name)))
 }
 
-// resendMapped sends a step's rows again to all consumers behind a MapTable.
+// resendMapped sends a step's rows again to all consumers behind a MapTable, apart from the consumers of Table.Rows.
 func (c *rowChanges) resendMapped(sender Step) {
+	setEntry(&c.remapped, sender.Name, true)
 	for topic := range sender.tables.MappedOutputs {
 		c.resend(sender, topic)
 	}

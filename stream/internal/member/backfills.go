@@ -26,7 +26,11 @@ func (m *Member) backfillOf(step string) definition.Backfill {
 func (m *Member) configureBackfill(spec *call.Spec, s definition.Step) {
 	spec.BackfillPlan = func() call.BackfillPlan {
 		b := m.backfillOf(s.Name)
-		return call.BackfillPlan{Recomputed: b.Recomputed, Resent: b.Resent, Added: b.Added, Revised: b.Revised}
+		prepared := m.deployment.Prepared()
+		return call.BackfillPlan{
+			Recomputed: b.Recomputed, Resent: b.Resent, Added: b.Added, Revised: b.Revised,
+			Postpones: prepared.Postpones, NewFields: prepared.NewFields,
+		}
 	}
 
 	spec.AwaitEarlierBackfills = func(ctx context.Context) error {
@@ -36,7 +40,14 @@ func (m *Member) configureBackfill(spec *call.Spec, s definition.Step) {
 		}
 
 		own := barrier.Step{Name: s.Name, Group: s.Group, Inputs: s.InputTopics()}
-		return barrier.Await(ctx, append(earlier, own), m.newBarrierCluster())
+		steps := append(earlier, own)
+		if err := barrier.Await(ctx, steps, m.newBarrierCluster()); err != nil || s.Kind != definition.KindTableJoin {
+			return err
+		}
+
+		// A left row that has left its foreign key during that wait never gets that key's right row in the new form. A second
+		// wait lets the move arrive.
+		return barrier.Await(ctx, steps, m.newBarrierCluster())
 	}
 }
 

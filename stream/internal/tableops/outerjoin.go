@@ -68,7 +68,7 @@ func (o *outerTableJoin) fold(k *call.Key, record *kgo.Record) error {
 	}
 
 	*stored = now
-	checkRewrite(k, values, old.Value, now.Value)
+	checkRewrite(k, record.Topic, values, old.Value, now.Value)
 
 	switch {
 	case *sides == rows.Sides{}:

@@ -46,9 +46,9 @@ func setRewrite(k *call.Key, isRewrite bool) {
 
 // checkRewrite makes the call a change unless it leaves the row's values as they are. A deploy can change a
 // function together with a field, and the consumers of Table.Rows must not keep the earlier function's
-// results.
-func checkRewrite(k *call.Key, values *coding.Rows, old, now string) {
-	k.IsRewrite = k.IsRewrite && values.DiffersOnlyInForm(old, now)
+// results. topic is the state topic or link that has the rows.
+func checkRewrite(k *call.Key, topic string, values *coding.Rows, old, now string) {
+	k.IsRewrite = k.IsRewrite && values.DiffersOnlyInForm(old, now, k.NewFields(topic))
 }
 
 func isPending(k *call.Key) bool { return k.HasTimer(pendingChange) || k.HasTimer(pendingRewrite) }

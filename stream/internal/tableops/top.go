@@ -144,7 +144,7 @@ func (r *ranking) foldChange(k *call.Key, record *kgo.Record) error {
 	mayChangeList := k.State.(*rows.Cutoff).Concerns(change)
 	changesList := mayChangeList && !r.repeatsRow(k, change)
 	if changesList && k.IsRewrite {
-		checkRewrite(k, r.in.values, replacedRow(k, change), change.To.Value)
+		checkRewrite(k, record.Topic, r.in.values, replacedRow(k, change), change.To.Value)
 	}
 
 	ranked := rankedRows.Of(k)
