@@ -53,6 +53,7 @@ type InputPartition struct {
 
 		active        bool  // whether polled records are accepted; changes only between polls
 		nextOffset    int64 // the offset after the last record read
+		passedUntil   int64 // the end of the last range that passEmptyLocked has passed
 		batches       []offsets.Batch
 		records       int
 		bytes         int
@@ -222,6 +223,8 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 		in.Topic.Pause(in.ID)
 		return
 	}
+
+	records = in.dropPassedLocked(records)
 	switch {
 	case len(records) == 0: // there is nothing to buffer, but there may be an error to handle below
 	case !in.mu.active:

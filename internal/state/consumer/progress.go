@@ -3,8 +3,11 @@ package consumer
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
@@ -135,6 +138,7 @@ func (s *Sampler) passedInput(polled, committable []int64) (passed int) {
 type leaderCheck struct {
 	position int64     // the input's next offset at the last check
 	empty    int64     // the log has no committed record from position up to this offset
+	deleted  bool      // some offsets below empty were deleted before the scan, so they may have held records
 	readable int64     // the last stable offset, if there may be a record between empty and it; otherwise 0
 	found    time.Time // when readable became positive
 	err      error     // why the last lookup failed, or nil
@@ -163,6 +167,8 @@ func (in *InputPartition) fetchProgress(due time.Time) (position int64, unfetche
 // the buffer is empty, unless the input has reached the end of a bounded run. Sampler.Sample then reports them. kgo
 // says nothing about a partition that it has stopped fetching, or whose responses are empty. CheckLeader blocks until
 // the leader has answered or ctx ends. Calls must not overlap.
+//
+// It also moves the input past the offsets that it finds to be empty; see emptytail.go.
 func (in *InputPartition) CheckLeader(ctx context.Context) {
 	in.mu.Lock()
 	check, position, needless := in.mu.leaderCheck, in.mu.nextOffset, in.mu.records > 0 || in.mu.end.reached
@@ -175,6 +181,9 @@ func (in *InputPartition) CheckLeader(ctx context.Context) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.leaderCheck = check
+	if !check.deleted {
+		in.passEmptyLocked(check.position, check.empty)
+	}
 }
 
 // askLeader asks the partition's leader whether it has committed records from check.position on, and returns
@@ -195,7 +204,17 @@ func (in *InputPartition) askLeader(ctx context.Context, check leaderCheck) lead
 
 	// kgo skips aborted and compacted records silently, so offsets alone do not show that a record is readable.
 	scan := interleave.Query{Kind: interleave.QueryScan, From: max(check.position, check.empty), To: stable}
-	check.empty = in.leaderLog.Run(ctx, scan).Next
+	answer := in.leaderLog.Run(ctx, scan)
+	if errors.Is(answer.Err, kerr.OffsetOutOfRange) {
+		// Deleted records are not readable. If kgo had not passed them, kgo reports their loss.
+		if span, err := in.Topic.Span(ctx, in.ID); err == nil && span.Start > answer.Next {
+			check.deleted = true
+			scan.From = span.Start
+			answer = in.leaderLog.Run(ctx, scan)
+		}
+	}
+
+	check.empty = answer.Next
 	check.readable = 0
 	if check.empty < stable {
 		check.readable = stable

@@ -189,3 +189,38 @@ func TestJoinPassesRecordsThatWereDeletedBeforeItsStart(t *testing.T) {
 		require.Equal(t, "e", e.order(e.start().Own(), 1))
 	})
 }
+
+// The consumer skips the aborted record without reporting its position, and no merge needs the table before the record expires.
+func TestJoinPassesAnEmptyTailThatHasExpired(t *testing.T) {
+	withJoin(t, 1, func(t *testing.T, e joinEnv) {
+		aborted := e.begin("aborted")
+		open := e.begin("open")
+		require.NoError(t, aborted.EndTransaction(e.Ctx, kgo.TryAbort))
+		o := e.start(persistence.ProgressTimeout(10 * time.Second)).Own()
+		time.Sleep(15 * time.Second)
+
+		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
+		e.write(e.Input, 1, 1, time.Hour)
+		require.Equal(t, "e", e.order(o, 1))
+
+		require.NoError(t, open.EndTransaction(e.Ctx, kgo.TryCommit))
+		require.Equal(t, "t", e.order(o, 1))
+	})
+}
+
+func TestJoinDropsMarkersThatArriveAfterTheyWerePassed(t *testing.T) {
+	withJoin(t, 1, func(t *testing.T, e joinEnv) {
+		m := e.start(persistence.ProgressTimeout(10 * time.Second))
+		o := m.Own()
+		time.Sleep(time.Second) // the first fetch begins
+		m.Module.Client().PauseFetchTopics(joinTable)
+		require.NoError(t, e.begin("aborted").EndTransaction(e.Ctx, kgo.TryAbort))
+		time.Sleep(15 * time.Second)
+
+		m.Module.Client().ResumeFetchTopics(joinTable)
+		time.Sleep(time.Second) // the marker arrives alone
+		e.write(joinTable, 1, 1, 2*time.Hour)
+		e.write(e.Input, 1, 1, time.Hour)
+		require.Equal(t, "te", e.order(o, 2))
+	})
+}
