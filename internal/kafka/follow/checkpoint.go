@@ -90,12 +90,6 @@ const (
 	Discard        // load the partition again
 )
 
-// assumedRetention replaces a delete.retention.ms that cannot be read, during a load and in the copy of an owner or standby.
-//
-// Some brokers leave a gap before every transaction, so each commit would otherwise discard its owner's copy. An owner
-// already relies on a far longer retention for recoveries and replays, whereas the topic of a view can have any retention.
-const assumedRetention = 2 * time.Minute
-
 // Check decides whether the local copy of a partition, which c describes, still matches the log that the leader
 // has reported in o. It returns what the copy needs, and a reason if that is Discard.
 func Check(c Checkpoint, o Observation) (action Action, reason string) {
@@ -118,6 +112,8 @@ func Check(c Checkpoint, o Observation) (action Action, reason string) {
 		return Discard, "unread offsets were compacted, and the state may have been rebuilt"
 	case gap && !tombstonesRetained(c, o.Time) && c.Loading:
 		return Recount, ""
+	case gap && c.Retention == Unknown:
+		return Discard, "unread offsets are missing, and tombstones among them may have expired; allow DescribeConfigs on the topic to rule that out"
 	case gap && !tombstonesRetained(c, o.Time):
 		return Discard, "unread offsets were compacted, and tombstones among them may have expired (delete.retention.ms)"
 	case o.LogStart > c.LogStart:
@@ -162,10 +158,10 @@ func divergence(c Checkpoint, o Observation) string {
 // tombstonesRetained reports whether the log must still have every tombstone that the copy has not read. It relies on
 // only half of the retention; the rest is a margin for the brokers' clocks.
 func tombstonesRetained(c Checkpoint, now time.Time) bool {
-	isView := c.History == ""
-	if c.Retention == Unknown && (c.Loading || !isView) {
-		c.Retention = assumedRetention
+	if c.Retention == Unknown {
+		return false
 	}
+
 	age := c.age(now)
 	return age >= 0 && age < c.Retention/2
 }

@@ -63,9 +63,9 @@ func TestCheck(t *testing.T) {
 	expect(Recount, "old gap in a load", gap, old, loading)
 	expect(Discard, "gap, other history", gap, rebuilt)
 	expect(Discard, "gap, unknown retention", gap, noRetention)
-	expect(Keep, "recent gap in an owner's copy, unknown retention", gap, noRetention, owned)
+	expect(Discard, "recent gap in an owner's copy, unknown retention", gap, noRetention, owned)
 	expect(Discard, "old gap in an owner's copy, unknown retention", gap, old, noRetention, owned)
-	expect(Keep, "gap in a load, unknown retention", gap, noRetention, loading)
+	expect(Recount, "gap in a load, unknown retention", gap, noRetention, loading)
 	expect(Discard, "gap, clock went back", gap, func() { o.Time = c.Fresh.Add(-time.Second) })
 }
 

@@ -634,6 +634,8 @@ func (p *partition) advanceLoad() {
 		p.urgent = true
 	case r != nil && r.next < p.Next:
 		// The recount is still running.
+	case r != nil && r.records != p.Records && p.Retention == Unknown:
+		p.discard("the log was compacted during a load, and delete.retention.ms is unknown; allow DescribeConfigs on the topic if this repeats")
 	case r != nil && r.records != p.Records:
 		p.discard("the log was compacted during a load that took over half of delete.retention.ms; raise that setting if this repeats")
 	default:

@@ -128,8 +128,8 @@ func (f *follower) checkSettings(s *settings) error {
 		return fmt.Errorf("the topic has cleanup.policy=%s, so retention would delete idle keys; set it to compact", s.policy)
 	}
 	if s.retention == Unknown {
-		f.Logger.Warn("cannot read the topic's settings, so cleanup.policy is not checked, delete.retention.ms must be at least the assumed retention, "+
-			"and offset gaps can cause reloads; allow DescribeConfigs on the topic", "assumed_retention", assumedRetention)
+		f.Logger.Warn("cannot read the topic's settings, so cleanup.policy is not checked and every offset gap causes a reload; " +
+			"allow DescribeConfigs on the topic")
 	}
 	return nil
 }

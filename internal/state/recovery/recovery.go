@@ -138,7 +138,7 @@ func (p *Partition) Drain(ctx context.Context, r *restore.Reader, withCollection
 		})
 	}
 
-	err := r.DrainVerified(ctx, p.own.Topics.TombstoneRetention, receive, reset)
+	err := r.DrainVerified(ctx, p.own.Topics.ProvenRetention, receive, reset)
 	if err == nil {
 		err = p.checkNotPurged(r.LogStart)
 	}

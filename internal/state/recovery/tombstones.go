@@ -71,7 +71,7 @@ var ErrTombstonesExpired = fmt.Errorf("%w: tombstones expired between the takeov
 // then reports the mismatch, if the replay needs that tombstone.
 func (p *Partition) checkTombstonesRemain(ctx context.Context) error {
 	expected := p.expected.Load()
-	mayHaveExpired := expected != nil && time.Since(expected.since) > p.own.Topics.TombstoneRetention/2
+	mayHaveExpired := expected != nil && time.Since(expected.since) > p.own.Topics.ProvenRetention/2
 	if !mayHaveExpired {
 		p.expected.Store(nil)
 		return nil

@@ -111,6 +111,9 @@ func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, rec
 
 		err = fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; "+
 			"raise delete.retention.ms from %d to over twice that time", r.Info.Took, retention.Milliseconds())
+		if retention == 0 { // stands for an unknown setting too
+			err = fmt.Errorf("%w, or allow DescribeConfigs on the topic if the setting is already higher", err)
+		}
 		if rereads == maxRereads {
 			return r.fatalError(err)
 		}

@@ -245,6 +245,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail,
 	}
 	if retention, ok := newtopic.ParseTombstoneRetention(settings["delete.retention.ms"]); ok {
 		p.TombstoneRetention = retention
+		p.ProvenRetention = retention
 	}
 
 	brokers, err := p.adm.ListBrokers(ctx)

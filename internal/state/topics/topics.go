@@ -64,6 +64,9 @@ type Set struct {
 	// TombstoneRetention is the snapshot topic's delete.retention.ms, or Kafka's default if Preflight
 	// cannot read it.
 	TombstoneRetention time.Duration
+	// ProvenRetention is like TombstoneRetention, but 0 if Preflight cannot read the setting. Use it to decide whether
+	// a check for expired tombstones can be skipped.
+	ProvenRetention time.Duration
 	// PrimaryUnproven is set by Preflight if neither commits nor recent snapshots determined the primary
 	// input.
 	PrimaryUnproven bool
