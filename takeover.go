@@ -497,6 +497,7 @@ func (t *takeover) commitConfig(facts reconcile.Facts) commit.Config {
 		LogStart:        facts.Snapshots.Start,
 		LogEnd:          facts.Snapshots.End,
 		NoMarkers:       facts.MarkersTakeNoOffset,
+		DoubtsMarkers:   facts.Snapshots.Empty() || facts.NeedsMarkerCheck(),
 		CurrentLogStart: t.own.SnapshotLogStart,
 		Rebuild:         len(t.rebuildKeys) > 0,
 	}

@@ -15,9 +15,9 @@ type Metadata struct {
 	// commit is in effect: a later high watermark below it means that
 	// acknowledged snapshots are gone. Unknown where there is no snapshot topic.
 	End int64
-	// Markers is the number of transaction markers that End counts without having seen their offsets.
+	// Markers is the number of transaction markers that End or PrimaryEnd counts, although they may take no offset.
 	Markers int64
-	// NoMarkers is set if the owner has found that transaction markers take no offset, so that End counts none.
+	// NoMarkers is set if transaction markers may take no offset, and End counts none.
 	NoMarkers bool
 	// Owner uniquely identifies the ownership that made the commit.
 	Owner string
@@ -202,7 +202,7 @@ func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 // lost. End is the largest offset, so that no release takes the partition over with this input as
 // its primary one: the snapshots' source offsets refer to another topic.
 func (m Metadata) ForSecondary(primary, inputID string, streamTime int64) Metadata {
-	return Metadata{End: math.MaxInt64, Primary: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), StreamTime: streamTime}
+	return Metadata{End: math.MaxInt64, Primary: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), Markers: m.Markers, StreamTime: streamTime}
 }
 
 const metadataV1 = "persistence:1"

@@ -76,6 +76,8 @@ type Txn struct {
 	// Produce sends the records, waits for their acknowledgements and sets their offsets. See
 	// producer.Producer.Produce for isolateRecords and the errors.
 	Produce func(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error
+	// AmendOffsets replaces the commits that CommitOffsets has added. It may be called once, after Produce.
+	AmendOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
 	// End commits the transaction.
 	End func(ctx context.Context) error
 	// Leave is called after every attempt. If End was not reached, it keeps a shared transaction from
@@ -121,6 +123,7 @@ type Config struct {
 	LogStart       int64 // start offset at the takeover
 	LogEnd         int64 // end offset at the takeover, or format.Unknown without snapshots
 	NoMarkers      bool  // the takeover has found that transaction markers take no offset
+	DoubtsMarkers  bool  // markers may take no offset: the log is empty, or the last commit suggests it
 	Rebuild        bool  // the first writes are the tombstones of a rebuild
 	StoresPosition bool  // each transaction ends with a position record; see format.PositionKey
 	JobFormat2     bool  // see format.Metadata

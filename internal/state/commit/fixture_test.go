@@ -37,6 +37,7 @@ type fakeBroker struct {
 	onMember    func(n int)
 	onOffset    func(ctx context.Context, n int, m wire.Member) error
 	onProduce   func(ctx context.Context, n int, records []*kgo.Record) []error
+	onAmend     func(ctx context.Context, n int, m wire.Member) error
 	onEnd       func(ctx context.Context, n int) (didCommit bool, err error)
 	onRenew     func(ctx context.Context, n int) error
 	onLast      func(ctx context.Context, n int) error
@@ -198,6 +199,23 @@ func (l *fakeBroker) produce(ctx context.Context, made iter.Seq[*kgo.Record], si
 	return nil
 }
 
+func (l *fakeBroker) amendOffsets(ctx context.Context, m wire.Member, commits []wire.Commit) error {
+	defer l.requireSerial()()
+	n := l.countCall("amend", false)
+	if l.onAmend != nil {
+		if err := l.onAmend(ctx, n, m); err != nil {
+			return l.failProducer(err)
+		}
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.mu.txn != nil { // else it was aborted meanwhile
+		l.mu.txn.pos = &commits[0]
+	}
+	return nil
+}
+
 func (l *fakeBroker) endTxn(ctx context.Context) error {
 	defer l.requireSerial()()
 	n := l.countCall("end", true)
@@ -228,6 +246,13 @@ func (l *fakeBroker) endTxn(ctx context.Context) error {
 	return nil
 }
 
+// leaveGap skips an offset of the snapshot log, as some brokers do.
+func (l *fakeBroker) leaveGap() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.mu.end++
+}
+
 // commitTxn appends a transaction to the log. The caller holds the lock.
 func (l *fakeBroker) commitTxn(tx *openTxn) {
 	for _, r := range tx.records {
@@ -248,6 +273,11 @@ func (l *fakeBroker) commitTxn(tx *openTxn) {
 	}
 	if meta.End > l.mu.end && !l.mu.truncated {
 		l.t.Errorf("a commit records log end %d, but the log ends at %d", meta.End, l.mu.end)
+	}
+	for _, r := range tx.records {
+		if r.Topic == "state" && r.Offset >= meta.End {
+			l.t.Errorf("a commit records log end %d, so the loss of its snapshot at offset %d would go unnoticed", meta.End, r.Offset)
+		}
 	}
 }
 
@@ -447,7 +477,7 @@ func newUnstartedFixture(t testing.TB, tweak ...func(*GroupCommit)) *fixture {
 			Interrupt:    func(cause error) error { return cause },
 			RefreshAtEnd: func() bool { return false },
 			Member:       r.fakeBroker.member, CheckOwned: r.open,
-			Txn: Txn{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, End: r.endTxn, Leave: func() {}}, ReplaceProducer: r.renew, StableCommit: r.lastCommit, LatestCommit: r.latest, TxnStatus: r.txnStatus, HasUnansweredRequest: r.hasUnansweredRequest, KnowsAssignment: func() bool { return !r.assignmentUnknown.Load() },
+			Txn: Txn{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, AmendOffsets: r.amendOffsets, End: r.endTxn, Leave: func() {}}, ReplaceProducer: r.renew, StableCommit: r.lastCommit, LatestCommit: r.latest, TxnStatus: r.txnStatus, HasUnansweredRequest: r.hasUnansweredRequest, KnowsAssignment: func() bool { return !r.assignmentUnknown.Load() },
 		},
 		Hooks: hooks, Outage: new(outage.Tracker),
 		EndOwnership: func(err error) {

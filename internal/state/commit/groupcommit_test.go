@@ -1491,8 +1491,7 @@ func TestRecordedLogEndCoversTheSnapshotsAndTheMarker(t *testing.T) {
 		require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}))
 		require.Equal(t, []int64{104, 106, 106}, ends(), "outputs do not move the snapshot log's end")
 
-		// An aborted transaction moves the log end too. The retry learns that from its records' offsets, so the commit
-		// after it records the new end.
+		// An aborted transaction moves the log end too. The retry learns that from its records' offsets, and amends its commit.
 		r.onProduce = func(_ context.Context, n int, _ []*kgo.Record) []error {
 			if n == 3 {
 				return []error{kerr.NotEnoughReplicas}
@@ -1501,7 +1500,7 @@ func TestRecordedLogEndCoversTheSnapshotsAndTheMarker(t *testing.T) {
 		}
 		require.NoError(t, r.write("e"))
 		require.NoError(t, r.write("f"))
-		require.Equal(t, []int64{108, 112}, ends()[3:])
+		require.Equal(t, []int64{109, 112}, ends()[3:])
 		require.EqualValues(t, 112, r.fakeBroker.mu.end)
 
 		names := make(map[string]bool)

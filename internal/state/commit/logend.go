@@ -17,11 +17,13 @@ import (
 )
 
 // Each commit records a lower bound of the snapshot log's end in its metadata, so that a takeover can
-// detect lost snapshots. This file maintains that bound, and compares it with the offsets that new snapshots get:
+// detect lost snapshots. The bound lies above every committed snapshot, including the snapshots of the commit itself.
+// This file maintains that bound, and compares it with the offsets that new snapshots get:
 //
 //	expect       before a transaction: where the log should end after it
 //	checkEnd     after Produce: lower offsets mean that the log was truncated
 //	checkStart   after Produce: a start above all committed snapshots means that it was purged
+//	covers       after Produce: higher offsets mean that the commit must be amended
 //	onCommitted  after EndTxn: raise the bound
 //
 // The difficulty is the commit marker. The brokers write it after EndTxn has returned, and never report its offset.
@@ -36,6 +38,9 @@ type snapshotLog struct {
 	markerSize    markerSize       // as observed by this ownership
 	markerSession *producerSession // writes the pending marker; nil for the partition's own producer
 
+	// doubtsMarkers is set while commits must say how many markers they count; see Config.DoubtsMarkers.
+	doubtsMarkers bool
+
 	// unconfirmed, if not nil, is the offset that must hold a snapshot for the log to be intact. Its lookup
 	// failed, and must succeed before the next transaction.
 	unconfirmed *int64
@@ -49,8 +54,8 @@ type txnLogEnd struct {
 	snapshots int              // number of snapshots in the transaction
 	expected  int64            // lower bound of the end after those snapshots
 	recorded  int64            // the end in the commit metadata
-	markers   int64            // the markers that recorded counts, although their offsets have not been seen
-	noMarkers bool             // recorded counts no marker, because markers take no offset
+	markers   int64            // the markers that recorded counts, although they may take no offset
+	noMarkers bool             // recorded counts no marker, and markers may take no offset
 
 	recordedTooHigh bool   // recorded counts a marker that is missing or takes no offset
 	unconfirmed     *int64 // becomes snapshotLog.unconfirmed if the transaction commits
@@ -79,6 +84,7 @@ const (
 func (l *snapshotLog) init(cfg *Config) {
 	l.cfg = cfg
 	l.end.Store(cfg.LogEnd)
+	l.doubtsMarkers = cfg.DoubtsMarkers
 	if cfg.NoMarkers {
 		l.markerSize = noOffset
 	}
@@ -122,7 +128,31 @@ func (l *snapshotLog) expect(snapshots int, session *producerSession) txnLogEnd 
 		markers++
 	}
 
-	return txnLogEnd{session: session, snapshots: snapshots, expected: expected, recorded: recorded, markers: markers, noMarkers: l.markerSize == noOffset}
+	txn := txnLogEnd{session: session, snapshots: snapshots, expected: expected}
+	l.record(&txn, recorded, markers)
+	return txn
+}
+
+// record sets the log end for a transaction's commit metadata. markers is the number of markers that end counts, although
+// their offsets have not been seen.
+func (l *snapshotLog) record(txn *txnLogEnd, end, markers int64) {
+	txn.recorded = end
+	txn.markers = 0
+	txn.noMarkers = l.markerSize == noOffset
+
+	if l.doubtsMarkers && end > 0 {
+		txn.markers = markers
+		txn.noMarkers = markers == 0 // passes the doubt on to the next owner
+	}
+}
+
+// covers reports whether a takeover would notice the loss of the transaction's last snapshot. The end was recorded before
+// Produce, so it omits aborted records, the marker of another producer, and any offsets that the broker has skipped.
+func (l *snapshotLog) covers(txn txnLogEnd, lastOffset int64) bool {
+	if l.markerSize == oneOffset {
+		return txn.recorded > lastOffset
+	}
+	return txn.recorded-txn.markers > lastOffset
 }
 
 // checkEnd compares the offset of a transaction's last snapshot with the known end of the log. It
@@ -133,6 +163,11 @@ func (l *snapshotLog) checkEnd(ctx context.Context, txn *txnLogEnd, lastOffset i
 	endWithoutMarker := l.end.Load() + int64(txn.snapshots) // if these snapshots directly follow the previous ones
 	if l.marker == markerCounted {
 		endWithoutMarker-- // l.end includes the previous marker
+	}
+
+	hasRoomForMarker := l.marker != noMarker && end > endWithoutMarker
+	if hasRoomForMarker {
+		l.doubtsMarkers = false // if aborted records fill that room, a takeover is too strict, but never too lenient
 	}
 
 	switch {

@@ -77,6 +77,9 @@ func (c *chaos) injectFaults(r *fixture) {
 		}
 	}
 	r.onOffset = func(ctx context.Context, _ int, m wire.Member) error {
+		if c.happens(1) {
+			r.leaveGap()
+		}
 		if err := c.delay(ctx); err != nil {
 			return err
 		}
@@ -95,6 +98,7 @@ func (c *chaos) injectFaults(r *fixture) {
 		}
 		return nil
 	}
+	r.onAmend = r.onOffset
 	r.onProduce = func(ctx context.Context, _ int, rs []*kgo.Record) []error {
 		if err := c.delay(ctx); err != nil {
 			return []error{err}

@@ -39,9 +39,10 @@ type participant struct {
 	produced []*kgo.Record
 }
 
-// action is a participant's next step: produce records, abort, or, if it is the zero value, commit.
+// action is a participant's next step: produce records, amend its offsets, abort, or, if it is the zero value, commit.
 type action struct {
 	records iter.Seq[*kgo.Record]
+	amend   bool // participant.offsets has changed
 	abort   bool // the participant has left, so the transaction must not commit
 }
 
@@ -56,7 +57,7 @@ func (s *SharedCommitter) newTxn(session *producerSession, partition int32, byte
 		actions:    make(chan action, 1),
 		results:    make(chan []error, 1),
 	}
-	return Txn{CommitOffsets: p.commitOffsets, Produce: p.produce, End: p.end, Leave: p.leave}
+	return Txn{CommitOffsets: p.commitOffsets, Produce: p.produce, AmendOffsets: p.amendOffsets, End: p.end, Leave: p.leave}
 }
 
 // commitOffsets queues the participant for the next shared transaction and waits for the result of
@@ -105,6 +106,13 @@ func (p *participant) produce(_ context.Context, records iter.Seq[*kgo.Record], 
 	errs := <-p.results
 	p.inTxn = len(errs) == 0
 	return errs
+}
+
+// amendOffsets hands new commits to the shared transaction, and waits until the coordinator has accepted them.
+func (p *participant) amendOffsets(_ context.Context, _ wire.Member, commits []wire.Commit) error {
+	p.offsets = commits
+	p.actions <- action{amend: true}
+	return p.awaitResult()
 }
 
 // end agrees to the commit and waits for the result of EndTxn, which is sent once all participants have agreed.
@@ -193,6 +201,16 @@ func (ps participants) awaitActions() (producing participants) {
 		}
 	}
 	return producing
+}
+
+// amending returns the participants whose next action is to amend their offsets.
+func (ps participants) amending() (amending participants) {
+	for _, p := range ps {
+		if p.next.amend {
+			amending = append(amending, p)
+		}
+	}
+	return amending
 }
 
 // anyAborted reports whether a participant has left. The transaction already holds that

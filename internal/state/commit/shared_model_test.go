@@ -101,6 +101,9 @@ func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, byInput 
 	refused := p.c.happens(1)
 	if !refused || p.c.pick(2) == 0 { // a rejection can follow an accepted attempt whose response was lost
 		for id, pos := range byInput[0].Partitions {
+			if p.in[id] && p.of[id].amendShared(pos) {
+				continue
+			}
 			p.of[id].beginShared(&openTxn{pos: &pos, member: m}, sharedName)
 			p.in[id] = true
 		}
@@ -121,6 +124,9 @@ func (p *sharedEpoch) Produce(ctx context.Context, records iter.Seq[*kgo.Record]
 		p.t.Error("a shared transaction sent one record per batch")
 	}
 	for r := range records {
+		if p.c.happens(1) {
+			p.of[r.Partition].leaveGap()
+		}
 		at := p.of[r.Partition].produceShared(r)
 		switch {
 		case isInvalid(r) && p.c.pick(2) == 0:
@@ -219,6 +225,20 @@ func (l *fakeBroker) beginShared(tx *openTxn, name string) {
 		l.t.Errorf("a participant's last commit (%q) does not name the shared transactional ID", l.mu.metadata)
 	}
 	l.mu.shared = tx
+}
+
+// amendShared replaces the commit of the open shared transaction, and reports whether pos belongs to that transaction.
+func (l *fakeBroker) amendShared(pos wire.Commit) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.mu.shared == nil || len(l.mu.shared.records) == 0 {
+		return false
+	}
+
+	before, _ := format.ParseMetadata(l.mu.shared.pos.Metadata)
+	after, _ := format.ParseMetadata(pos.Metadata)
+	l.mu.shared.pos = &pos
+	return before.Transaction == after.Transaction
 }
 
 func (l *fakeBroker) produceShared(r *kgo.Record) (offset int64) {

@@ -28,6 +28,7 @@ import (
 //	  read the generation, then check each ownership
 //	  commit their offsets in one request
 //	  produce their records
+//	  amend the offsets whose log end is too low
 //	  end the transaction
 //
 // A GroupCommit sees its part as an ordinary Txn. If one participant fails, the transaction fails
@@ -272,9 +273,21 @@ func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.Can
 		}
 
 		// Each participant that has produced now checks its ownership and its snapshot log, and then agrees to
-		// the commit or leaves.
+		// the commit, amends its offsets or leaves.
 		producing.reply(nil)
 		producing.awaitActions()
+	}
+
+	amending := producing.amending()
+	if len(amending) > 0 && !joined.anyAborted() {
+		if err := session.producer.CommitOffsets(ctx, member, amending.offsetsByInput(s.Inputs())); err != nil {
+			s.replaceProducer(ctx, session, err)
+			joined.reply(opaqueSharedError(err))
+			return
+		}
+
+		amending.reply(nil)
+		amending.awaitActions()
 	}
 
 	s.endTransaction(ctx, session, joined)

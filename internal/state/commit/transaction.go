@@ -38,6 +38,8 @@ type attemptResult struct {
 
 	endsOutage bool // see GroupCommit.wouldEndOutage
 
+	sender wire.Member // the membership with which the offsets were last sent
+
 	// How it ended.
 	outcome       outcome
 	err           error
@@ -90,6 +92,10 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	if a.err != nil {
 		return a
 	}
+	g.amendLogEnd(ctx, &a, txn)
+	if a.err != nil {
+		return a
+	}
 	g.checkProduced(ctx, &a, batch)
 	if a.err != nil {
 		return a
@@ -136,6 +142,8 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 // a failure in a. position may be nil.
 func (g *GroupCommit) sendOffsets(ctx context.Context, a *attemptResult, member wire.Member, records *recordSender, position *position) {
 	send := func(m wire.Member) error {
+		a.sender = m
+
 		// Build the metadata for each send, because it includes the generation.
 		metadata := g.metadata.build(a, m, g.finalCommit)
 		if position != nil {
@@ -219,6 +227,25 @@ func (g *GroupCommit) checkSnapshotLog(ctx context.Context, a *attemptResult, sn
 		if errors.Is(err, ErrPurged) {
 			a.outcome = nonRetriable
 		}
+	}
+}
+
+// amendLogEnd sends the offsets again if the log end in their metadata does not cover the transaction's snapshots. It stores
+// a failure in a.
+func (g *GroupCommit) amendLogEnd(ctx context.Context, a *attemptResult, txn Txn) {
+	if a.logEnd.snapshots == 0 || g.snapshotLog.covers(a.logEnd, a.probeRecord.Offset) {
+		return
+	}
+
+	g.snapshotLog.record(&a.logEnd, a.probeRecord.Offset+1, 0)
+	metadata := g.metadata.build(a, a.sender, g.finalCommit)
+	err := txn.AmendOffsets(ctx, a.sender, g.metadata.offsetCommits(a, metadata))
+	if errdefs.IsMembershipError(err) {
+		// Not wrapped, because a rebalance need not end the ownership. The retry finds out whether the member keeps the partition.
+		err = errdefs.Mark(errdefs.Transient, fmt.Errorf("the group has rebalanced during the transaction: %v", err))
+	}
+	if err != nil {
+		g.failAttempt(a, stageOffsets, err)
 	}
 }
 

@@ -84,10 +84,13 @@ func (o *Ownership) Broker(isLeaving func() bool, onRenewed renewalHook) commit.
 
 // txn runs transactions on the partition's own producer. Each step looks the producer up, because a failure replaces it.
 func (o *Ownership) txn() commit.Txn {
+	commitOffsets := func(ctx context.Context, member wire.Member, commits []wire.Commit) error {
+		return o.producer().CommitOffsets(ctx, member, o.offsetsByInput(commits))
+	}
+
 	return commit.Txn{
-		CommitOffsets: func(ctx context.Context, member wire.Member, commits []wire.Commit) error {
-			return o.producer().CommitOffsets(ctx, member, o.offsetsByInput(commits))
-		},
+		CommitOffsets: commitOffsets,
+		AmendOffsets:  commitOffsets,
 		CommitOffsetsWhile: func(ctx context.Context, member wire.Member, commits []wire.Commit, produce func()) error {
 			return o.producer().CommitOffsetsWhile(ctx, member, o.offsetsByInput(commits), produce)
 		},

@@ -56,22 +56,31 @@ func (f *Facts) Agreement() Agreement { return f.checks()[0].Agreement }
 
 // NeedsMarkerCheck reports whether the caller must look up MarkersTakeNoOffset, because the last commit suggests that it is true.
 func (f *Facts) NeedsMarkerCheck() bool {
-	meta, byLibrary := format.ParseMetadata(f.Committed.Metadata)
-	if !byLibrary || f.Snapshots.Empty() {
+	if f.Snapshots.Empty() {
 		return false
 	}
 
-	missing := meta.End - f.Snapshots.End
-	mayLackOnlyMarkers := 0 < missing && missing <= meta.Markers
-	return meta.NoMarkers || mayLackOnlyMarkers
+	if meta, byLibrary := format.ParseMetadata(f.Committed.Metadata); byLibrary {
+		return meta.NoMarkers || f.mayLackOnlyMarkers(meta.End, meta.Markers)
+	}
+	return slices.ContainsFunc(f.Secondary, func(in InputFacts) bool {
+		meta, _ := format.ParseMetadata(in.Committed.Metadata)
+		return f.mayLackOnlyMarkers(meta.PrimaryEnd, meta.Markers)
+	})
 }
 
-// vouchedEnd returns the offset that the snapshot log must reach according to the primary input's commit.
-func (f *Facts) vouchedEnd(meta format.Metadata) int64 {
+// mayLackOnlyMarkers reports whether the snapshot log falls short of a recorded end by no more than the markers that the end counts.
+func (f *Facts) mayLackOnlyMarkers(end, markers int64) bool {
+	missing := end - f.Snapshots.End
+	return 0 < missing && missing <= markers
+}
+
+// vouchedEnd returns the offset that the snapshot log must reach, given a recorded end and the markers that the end counts.
+func (f *Facts) vouchedEnd(end, markers int64) int64 {
 	if f.MarkersTakeNoOffset {
-		return meta.End - meta.Markers
+		return end - markers
 	}
-	return meta.End
+	return end
 }
 
 // hasNoSnapshots reports whether the partition is known to hold no snapshot.
@@ -100,7 +109,7 @@ type inputCheck struct {
 func (f *Facts) checks() []*inputCheck {
 	primary := f.newCheck(0, f.InputFacts)
 	if primary.byLibrary {
-		primary.VouchedEnd = f.vouchedEnd(primary.meta)
+		primary.VouchedEnd = f.vouchedEnd(primary.meta.End, primary.meta.Markers)
 	}
 	primary.Foreign = f.foreignSnapshots(primary.VouchedEnd)
 
@@ -166,7 +175,7 @@ func (f *Facts) newSecondaryCheck(index int, in InputFacts, primary *inputCheck)
 	snapshotsListInputs := primary.Committable >= 0 && c.Foreign == 0
 	c.added = !c.byLibrary && snapshotsListInputs && c.Committable < 0
 	if c.meta.PrimaryEnd > 0 {
-		c.VouchedEnd = c.meta.PrimaryEnd // a secondary input's commit repeats the end of the snapshot log
+		c.VouchedEnd = f.vouchedEnd(c.meta.PrimaryEnd, c.meta.Markers) // a secondary input's commit repeats the end of the snapshot log
 	}
 	return c
 }

@@ -127,8 +127,8 @@ func TestAServiceWithoutCollectionsKeepsFormat1(t *testing.T) {
 	runTally(t, "two inputs", func(s *tally) {
 		s.addRefunds()
 		sales, refunds, state := format.TopicID(s.Topic("sales").ID), format.TopicID(s.Topic("refunds").ID), format.TopicID(s.Topic(s.State).ID)
-		varying := regexp.MustCompile(`;(end|own|txn|gen|since|markers)=\w+`)
-		require.Equal(s, "persistence:1;end;own;txn;in="+sales+";snap="+state+";gen;since;further=refunds;ids="+refunds+";markers", varying.ReplaceAllString(s.Committed(0).Metadata, ";$1"))
+		varying := regexp.MustCompile(`;(end|own|txn|gen|since)=\w+`)
+		require.Equal(s, "persistence:1;end;own;txn;in="+sales+";snap="+state+";gen;since;further=refunds;ids="+refunds, varying.ReplaceAllString(s.Committed(0).Metadata, ";$1"))
 		records := s.Read(s.State, 0)
 		last := records[len(records)-1]
 		require.Equal(s, "k=9", fmt.Sprintf("%s=%s", last.Key, last.Value))

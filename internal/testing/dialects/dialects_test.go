@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
@@ -89,19 +91,34 @@ func TestOffsetGapsCauseNoReload(t *testing.T) {
 	}
 }
 
-func TestOffsetGapsCauseNoReloadOfARecentCopyIfSettingsAreHidden(t *testing.T) {
-	tier.Long(t)
-	emulateForAll(t, "standbys", func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
-		f.options = []persistence.Option{persistence.Standbys(1)}
-		f.start()
-		for range 3 {
-			f.process(2)
-		}
-		require.Empty(f, f.log.Lines("reloading"))
-	})
+func TestACommitCoversItsSnapshotsDespiteOffsetGaps(t *testing.T) {
+	for _, sharing := range []persistence.Sharing{persistence.ShareNever, persistence.ShareAlways} {
+		var lastSnapshot atomic.Int64
+		noteSnapshot := rewrite(func(r *kmsg.ProduceResponse) {
+			for _, topic := range r.Topics {
+				if topic.Topic == snapshotTopic {
+					lastSnapshot.Store(topic.Partitions[0].BaseOffset)
+				}
+			}
+		})
+
+		emulate(t, fold, func() behavior { return combine(noteSnapshot, offsetGaps()) }, func(f *fixture) {
+			f.options = []persistence.Option{persistence.SharedTransactions(sharing)}
+			f.start()
+			for range 3 {
+				f.process(1)
+				commits, err := kadm.NewClient(f.env.Admin).FetchOffsets(f.env.Ctx, "counter")
+				require.NoError(f, err)
+
+				commit, _ := format.ParseMetadata(commits[inputTopic][0].Metadata)
+				require.Positive(f, lastSnapshot.Load())
+				require.Greater(f, commit.End, lastSnapshot.Load())
+			}
+		})
+	}
 }
 
-func TestAnOffsetGapReloadsAnOldCopyIfSettingsAreHidden(t *testing.T) {
+func TestAnOffsetGapReloadsACopyIfSettingsAreHidden(t *testing.T) {
 	emulate(t, storedFold, func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
 		f.start()
 		f.process(1)
@@ -111,11 +128,10 @@ func TestAnOffsetGapReloadsAnOldCopyIfSettingsAreHidden(t *testing.T) {
 		require.NoError(f, writer.BeginTransaction())
 		require.NoError(f, writer.ProduceSync(f.env.Ctx, &kgo.Record{Topic: snapshotTopic, Key: []byte("unused")}).FirstErr())
 		require.NoError(f, writer.EndTransaction(f.env.Ctx, kgo.TryCommit))
-		time.Sleep(time.Minute)
 
 		f.start()
 		f.process(1)
-		require.Len(f, f.log.Lines("tombstones among them may have expired"), 1)
+		require.NotEmpty(f, f.log.Lines("tombstones among them may have expired"))
 	})
 }
 
