@@ -91,7 +91,7 @@ type partition struct {
 // position of the best copy among the members that stay. If several members claim a partition, the claim of the
 // newest generation counts.
 func newAssignment(count int32, members []Member) *assignment {
-	a := &assignment{generation: -1, allLeaving: !slices.ContainsFunc(members, func(m Member) bool { return !m.Leaving })}
+	a := &assignment{generation: -1, allLeaving: areAllLeaving(members)}
 	for id := range count {
 		a.partitions = append(a.partitions, &partition{id: id})
 	}
@@ -142,6 +142,10 @@ func newAssignment(count int32, members []Member) *assignment {
 		}
 	}
 	return a
+}
+
+func areAllLeaving(members []Member) bool {
+	return !slices.ContainsFunc(members, func(m Member) bool { return !m.Leaving })
 }
 
 func (a *assignment) find(id int32) *partition {

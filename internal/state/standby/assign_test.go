@@ -309,6 +309,14 @@ func TestAWarmUpContinuesAfterAllStaticMembersRestart(t *testing.T) {
 	require.Zero(t, s.rebalances, "a balanced group restarts without a rebalance")
 }
 
+func TestTheLowestNumberOfStandbysApplies(t *testing.T) {
+	members := make([]Member, 4)
+	for i, standbys := range []int32{3, 2, 3, 3} {
+		members[i].Standbys = standbys
+	}
+	require.EqualValues(t, 2, countStandbys(Assign(1, members)))
+}
+
 func TestScalingOutMovesOnlyTheNewMembersShare(t *testing.T) {
 	s := newSimulation(t, 12, 1)
 	for n := range 4 {

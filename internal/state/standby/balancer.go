@@ -98,10 +98,16 @@ func (b *balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo
 // parseMembers returns the input of Assign for the subscribers, in their order.
 func (b *balancer) parseMembers(count int32, subscribers []group.Subscriber) []Member {
 	members := make([]Member, len(subscribers))
-	var staying []spread.Member
 	for i, s := range subscribers {
 		members[i] = b.parseMember(s)
-		if !members[i].Leaving { // the plan is then the same before and after the member has left
+	}
+
+	// The job's plan omits a leaving member, so that the plan is the same after the member has left. If all members are leaving,
+	// the plan includes them all, because static members that restart inherit their orders.
+	allLeaving := areAllLeaving(members)
+	var staying []spread.Member
+	for i, s := range subscribers {
+		if !members[i].Leaving || allLeaving {
 			staying = append(staying, spread.Member{ID: s.MemberID, InstanceID: s.InstanceID, Key: members[i].Key})
 		}
 	}

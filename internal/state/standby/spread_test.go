@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // Release 0.6 parses a report like this code, except that it ignores the key's flag and what follows the copies.
@@ -52,5 +54,28 @@ func TestAnExtraPartitionMovesOnlyToAWarmCopy(t *testing.T) {
 		"a leader without a plan keeps it":     {[]Member{reporting(nil, warm), reporting(first, warm)}, []string{none, owns}},
 	} {
 		require.Equal(t, c.want, describe(Assign(1, c.members)), name)
+	}
+}
+
+// Static members that restart inherit the orders of the last rebalance.
+func TestTheWarmUpOfAnExtraPartitionSurvivesTheStopOfAllMembers(t *testing.T) {
+	g := newWireGroup(t, 2, 1)
+	for i, m := range g.managers {
+		m.cfg.Spread = spread.Step{Group: "step", Job: &spread.Job{Key: spread.Key(i + 1), Sizes: func() map[string]int32 { return nil }}}
+	}
+	owner, recipient := 0, 1
+	if g.managers[0].cfg.Spread.Extra(1, []spread.Member{{ID: "first", Key: 1}, {ID: "second", Key: 2}})["first"] {
+		owner, recipient = 1, 0
+	}
+	g.owned[owner] = map[string][]int32{"in": {0}}
+	g.managers[recipient].Start(noCopies{})
+
+	for _, stopping := range []bool{false, true} {
+		for _, m := range g.managers {
+			m.tracker.leaving = stopping
+		}
+		g.rebalance()
+		require.Equal(t, []int32{0}, g.owned[owner]["in"], "stopping: %v", stopping)
+		require.Equal(t, []int32{0}, g.managers[recipient].tracker.orders.Incoming, "stopping: %v", stopping)
 	}
 }
