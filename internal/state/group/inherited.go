@@ -8,13 +8,16 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/state/spread"
 )
 
 // This file ensures that the restart of a static member leaves no partition unserved.
 //
 // Under the classic protocol, Kafka gives a restarted static member a new member ID and the assignment of its previous
-// process, without a rebalance. That assignment is outdated if the member's inputs have changed, if partitions were added
-// while the leader was down, or if the previous process stopped between the two rounds of a cooperative rebalance.
+// process, without a rebalance. That assignment is outdated if the member's inputs or its job's steps have changed, if partitions
+// were added while the leader was down, or if the previous process stopped between the two rounds of a cooperative rebalance.
 // The check reads the whole group's assignment from the coordinator, so it works with every balancer and every leader.
 
 // CheckInheritedAssignment makes a static member rejoin the group if its assignment is outdated. Call it for each
@@ -38,9 +41,7 @@ func (m *Member) CheckInheritedAssignment(ctx context.Context) {
 }
 
 func (m *Member) hasOutdatedAssignment(ctx context.Context, memberID string) (bool, error) {
-	name := m.cfg.User.Group
-	groups, err := kadm.NewClient(m.reader).DescribeGroups(ctx, name)
-	err = cmp.Or(err, groups[name].Err)
+	group, err := m.describeGroup(ctx)
 	if errors.Is(err, kerr.GroupIDNotFound) {
 		return false, nil // the group has been converted to KIP-848, so the coordinator assigns the partitions
 	}
@@ -53,29 +54,72 @@ func (m *Member) hasOutdatedAssignment(ctx context.Context, memberID string) (bo
 	if err = cmp.Or(err, inputs.Error()); err != nil {
 		return false, err
 	}
-	return isOutdated(groups[name], memberID, inputs.TopicsSet()), nil
+	return isOutdated(group, memberID, inputs.TopicsSet(), m.cfg.Spread), nil
+}
+
+// describeGroup does not use kadm, which decodes no assignments if the user has set kgo.GroupProtocol.
+func (m *Member) describeGroup(ctx context.Context) (*kmsg.DescribeGroupsResponseGroup, error) {
+	request := kmsg.NewPtrDescribeGroupsRequest()
+	request.Groups = []string{m.cfg.User.Group}
+	response, err := request.RequestWith(ctx, m.reader)
+	if err != nil {
+		return nil, err
+	}
+	if len(response.Groups) == 0 {
+		return nil, errors.New("the coordinator has not described the group")
+	}
+	return &response.Groups[0], kerr.ErrorForCode(response.Groups[0].ErrorCode)
+}
+
+// describedMember is a member of the group as the coordinator has stored it.
+type describedMember struct {
+	spread.Member
+	assigned   kadm.TopicsSet
+	joinedWith kadm.TopicsSet // the partitions that the member owned when it last joined
+}
+
+// parseMembers ignores unreadable data. The affected partitions then seem abandoned, which causes a rebalance.
+func parseMembers(group *kmsg.DescribeGroupsResponseGroup) []describedMember {
+	members := make([]describedMember, len(group.Members))
+	for i, stored := range group.Members {
+		var joined kmsg.ConsumerMemberMetadata
+		var assignment kmsg.ConsumerMemberAssignment
+		_ = joined.ReadFrom(stored.ProtocolMetadata)
+		_ = assignment.ReadFrom(stored.MemberAssignment)
+
+		members[i].Member = spread.Member{ID: stored.MemberID, InstanceID: stored.InstanceID, Key: parseKey(joined.UserData)}
+		for _, t := range joined.OwnedPartitions {
+			members[i].joinedWith.Add(t.Topic, t.Partitions...)
+		}
+		for _, t := range assignment.Topics {
+			members[i].assigned.Add(t.Topic, t.Partitions...)
+		}
+	}
+	return members
 }
 
 // isOutdated reports whether the member must start a rebalance. inputs has all partitions of the member's inputs.
-func isOutdated(group kadm.DescribedGroup, memberID string, inputs kadm.TopicsSet) bool {
-	i := slices.IndexFunc(group.Members, func(m kadm.DescribedGroupMember) bool { return m.MemberID == memberID })
-	if group.State != "Stable" || i < 0 {
+func isOutdated(group *kmsg.DescribeGroupsResponseGroup, memberID string, inputs kadm.TopicsSet, step spread.Step) bool {
+	members := parseMembers(group)
+	own := slices.IndexFunc(members, func(m describedMember) bool { return m.ID == memberID })
+	if group.State != "Stable" || own < 0 {
 		return false // a new assignment follows anyway
 	}
+	if hasAbandonedPartition(members, inputs) || !fitsInputs(members[own].assigned, inputs) {
+		return true
+	}
 
-	return hasAbandonedPartition(group, inputs) || !fitsInputs(group.Members[i], inputs)
+	// Other protocols ignore a job's plan, or deviate from the plan until their standbys are warm.
+	mustFollowPlan := step.Job != nil && group.Protocol == ProtocolName
+	return mustFollowPlan && exceedsPlan(members, inputs, step)
 }
 
 // hasAbandonedPartition reports whether a partition of the inputs is neither assigned nor being revoked.
-func hasAbandonedPartition(group kadm.DescribedGroup, inputs kadm.TopicsSet) (found bool) {
-	held := group.AssignedPartitions()
-	for _, member := range group.Members {
-		// A process that has joined with a partition, and must revoke it, starts the second round itself.
-		if joined, ok := member.Join.AsConsumer(); ok {
-			for _, owned := range joined.OwnedPartitions {
-				held.Add(owned.Topic, owned.Partitions...)
-			}
-		}
+func hasAbandonedPartition(members []describedMember, inputs kadm.TopicsSet) (found bool) {
+	held := make(kadm.TopicsSet)
+	for _, m := range members {
+		held.Merge(m.assigned)
+		held.Merge(m.joinedWith) // a process that must revoke a partition starts the second round itself
 	}
 
 	inputs.Each(func(topic string, id int32) { found = found || !held.Lookup(topic, id) })
@@ -83,10 +127,7 @@ func hasAbandonedPartition(group kadm.DescribedGroup, inputs kadm.TopicsSet) (fo
 }
 
 // fitsInputs reports whether a member is assigned only partitions of its inputs, and the same numbers of each input.
-func fitsInputs(member kadm.DescribedGroupMember, inputs kadm.TopicsSet) bool {
-	alone := kadm.DescribedGroup{Members: []kadm.DescribedGroupMember{member}}
-	assigned := alone.AssignedPartitions()
-
+func fitsInputs(assigned, inputs kadm.TopicsSet) bool {
 	fits := true
 	assigned.Each(func(topic string, id int32) {
 		fits = fits && inputs.Lookup(topic, id)
@@ -95,4 +136,27 @@ func fitsInputs(member kadm.DescribedGroupMember, inputs kadm.TopicsSet) bool {
 		}
 	})
 	return fits
+}
+
+// exceedsPlan reports whether a member has an extra partition that the job's plan gives to another member.
+func exceedsPlan(members []describedMember, inputs kadm.TopicsSet, step spread.Step) bool {
+	var planned []spread.Member
+	for _, m := range members {
+		planned = append(planned, m.Member)
+	}
+
+	count := mostPartitions(inputs)
+	getsExtra := step.Extra(int32(count), planned)
+	return slices.ContainsFunc(members, func(m describedMember) bool {
+		hasExtra := mostPartitions(m.assigned) > count/len(members)
+		return hasExtra && !getsExtra[m.ID]
+	})
+}
+
+// mostPartitions returns the largest number of partitions that any one topic has in the set.
+func mostPartitions(topics kadm.TopicsSet) (count int) {
+	for _, ids := range topics {
+		count = max(count, len(ids))
+	}
+	return count
 }
