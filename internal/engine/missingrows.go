@@ -277,26 +277,32 @@ func (d *driver) returnRow(t *tickCall, row missing.Row, record *kgo.Record) err
 
 // readReturning reads the records of the first count rows in d.returning, as many as fit into one transaction,
 // and returns the records by offset. A row whose record compaction has removed is counted, but is not in the
-// map.
+// map. It fails only if it has reached no row, because a long read that starts over might never end.
 func (d *driver) readReturning(ctx context.Context) (records map[int64]*kgo.Record, count int, err error) {
 	rows := d.returning.rows
 	records = make(map[int64]*kgo.Record)
-	count = len(rows)
 	bytes := 0
+	isFull := false
 	err = d.p.ReadFrom(ctx, d.p.Topic(), rows[0].Offset, func(record *kgo.Record) bool {
-		i, isReturning := slices.BinarySearchFunc(rows, record.Offset, compareRowOffset)
-		if len(records) >= maxReturningRows || bytes >= maxReturningBytes {
-			count = i
-			return false
-		}
-
+		var isReturning bool
+		count, isReturning = slices.BinarySearchFunc(rows, record.Offset, compareRowOffset)
 		if isReturning {
 			records[record.Offset] = record
 			bytes += limits.SizeOf(record)
+			count++
 		}
-		return i < len(rows)
+
+		isFull = len(records) >= maxReturningRows || bytes >= maxReturningBytes
+		return count < len(rows) && !isFull
 	})
-	return records, count, err
+
+	switch {
+	case err != nil && count == 0:
+		return nil, 0, err
+	case err != nil || isFull: // the next read begins at the next row
+		return records, count, nil
+	}
+	return records, len(rows), nil
 }
 
 // finishReturn logs how many undecodable rows were restored and how many remain missing, and publishes the

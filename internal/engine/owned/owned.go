@@ -63,9 +63,10 @@ type input interface {
 	// CoverPolled blocks until Placement counts all partitions that existed when the polled records were written.
 	CoverPolled(ctx context.Context) error
 	// ReadBack visits the committed records of an input from offset from to before offset to, the newest first, while
-	// visit returns true. It does not retry, and ends when the release of the partition begins.
+	// visit returns true. It retries only throttled fetches, and ends when the release of the partition begins.
 	ReadBack(ctx context.Context, topic string, from, to int64, visit func(*kgo.Record) bool) error
-	// ReadFrom visits the committed records of an input from an offset to its end, while visit returns true. It does not retry.
+	// ReadFrom visits the committed records of an input from an offset to its end, while visit returns true. It retries only
+	// throttled fetches.
 	ReadFrom(ctx context.Context, topic string, from int64, visit func(*kgo.Record) bool) error
 	// Bounded returns the ownership's part of a bounded run, or nil. endless is set if a module runs without bounds.
 	Bounded() (run *bounded.Partition, endless bool)

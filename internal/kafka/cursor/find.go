@@ -2,17 +2,20 @@ package cursor
 
 import (
 	"context"
+	"errors"
 	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 const findFetchBytes = 1 << 20
 
 // Find reports whether a partition has a committed record that matches. It reads from the log start until the
-// first match or the current last stable offset, and does not retry. The client must not consume.
+// first match or the current last stable offset, and retries only throttled fetches. The client must not consume.
 func Find(ctx context.Context, cl *kgo.Client, topic string, partition int32, match func(*kgo.Record) bool) (found bool, err error) {
 	err = ReadFrom(ctx, cl, topic, partition, 0, func(r *kgo.Record) bool {
 		found = match(r)
@@ -22,7 +25,7 @@ func Find(ctx context.Context, cl *kgo.Client, topic string, partition int32, ma
 }
 
 // ReadFrom visits a partition's committed records from an offset to the current last stable offset, while visit returns true. It leaves
-// out offsets that the log does not have, and does not retry. The client must not consume.
+// out offsets that the log does not have, and retries only throttled fetches. The client must not consume.
 func ReadFrom(ctx context.Context, cl *kgo.Client, topic string, partition int32, from int64, visit func(*kgo.Record) bool) error {
 	log, err := wire.ReadBounds(ctx, wire.NewLister(cl), topic, partition)
 	if err != nil {
@@ -31,6 +34,9 @@ func ReadFrom(ctx context.Context, cl *kgo.Client, topic string, partition int32
 
 	c := New(cl, wire.Topic{Name: topic}, partition, findFetchBytes)
 	for b, err := range c.Range(ctx, max(from, log.Start), log.Stable) {
+		if waitOutQuota(ctx, err) {
+			continue
+		}
 		if err != nil {
 			return err
 		}
@@ -44,7 +50,7 @@ func ReadFrom(ctx context.Context, cl *kgo.Client, topic string, partition int32
 }
 
 // ReadBack visits a partition's committed records from offset from to before offset to, the newest first, while visit
-// returns true. It leaves out offsets that the log does not have, and does not retry. The client must not consume.
+// returns true. It leaves out offsets that the log does not have, and retries only throttled fetches. The client must not consume.
 func ReadBack(ctx context.Context, cl *kgo.Client, topic string, partition int32, from, to int64, visit func(*kgo.Record) bool) error {
 	log, err := wire.ReadBounds(ctx, wire.NewLister(cl), topic, partition)
 	if err != nil {
@@ -80,6 +86,13 @@ func ReadBack(ctx context.Context, cl *kgo.Client, topic string, partition int32
 	return nil
 }
 
+// waitOutQuota pauses after a throttled fetch, and reports whether to repeat the fetch. A quota throttles every long read, so a caller
+// that started over would never reach the end.
+func waitOutQuota(ctx context.Context, err error) bool {
+	const pause = 10 * time.Millisecond // kgo also waits for as long as the broker has asked
+	return errors.Is(err, ErrThrottled) && wait.Sleep(ctx, pause)
+}
+
 // ReadBack holds one range of offsets in memory at a time. The ranges grow between these sizes, while the bytes allow it.
 const (
 	minReadBackOffsets = 16
@@ -98,6 +111,9 @@ type heldRange struct {
 func (c *Cursor) readEnd(ctx context.Context, from, to int64) (heldRange, error) {
 	r := heldRange{start: from}
 	for b, err := range c.Range(ctx, from, to) {
+		if waitOutQuota(ctx, err) {
+			continue
+		}
 		if err != nil {
 			return heldRange{}, err
 		}

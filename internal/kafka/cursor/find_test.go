@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
 func TestReadBackHoldsLittleOfALargeRangeAndSkipsNothing(t *testing.T) {
@@ -28,4 +29,23 @@ func TestReadBackHoldsLittleOfALargeRangeAndSkipsNothing(t *testing.T) {
 		return true
 	}))
 	require.Zero(t, next)
+}
+
+func TestAThrottledFetchDoesNotEndASearch(t *testing.T) {
+	b := newFixture(t)
+	b.write(b.cl, "a")
+	throttle := func(_ *kmsg.FetchRequest, resp *kmsg.FetchResponse) { resp.ThrottleMillis = 1 }
+	visited := 0
+	visit := func(*kgo.Record) bool {
+		visited++
+		return true
+	}
+
+	b.answer(throttle)
+	_, err := Find(b.Ctx, b.cl, b.topic.Name, 0, visit)
+	require.NoError(t, err)
+
+	b.answer(throttle)
+	require.NoError(t, ReadBack(b.Ctx, b.cl, b.topic.Name, 0, 0, 1, visit))
+	require.Equal(t, 2, visited)
 }
