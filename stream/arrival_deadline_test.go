@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -199,6 +200,55 @@ func TestTheTimeOfASlowKeyDoesNotGoBackWhenAnotherOvertakesIt(t *testing.T) {
 				s.startPrompt(j)
 				time.Sleep(3 * time.Second)
 				s.visitNow("other")
+				s.awaitRecords("out", 2)
+				require.IsNonDecreasing(s, s.outputs())
+			})
+		})
+	}
+}
+
+// The first visit may have arrived as late as the end of the outage. The second visit is left to the next owner.
+func TestTheTimeOfAKeyDoesNotGoBackInATakeover(t *testing.T) {
+	tier.Long(t)
+	localStore := func(string) []persistence.Option {
+		return []persistence.Option{persistence.LocalStore(store.Memory(1 << 20))}
+	}
+
+	for name, c := range map[string]struct {
+		key     func(stream.Stream[string]) stream.Keyed[string, string]
+		options []stream.StepOption
+		config  stream.Config
+	}{
+		"in time order":      {key: byValue},
+		"in any order":       {key: byValue, options: []stream.StepOption{stream.AnyOrder()}},
+		"without a link":     {key: stream.ByRecordKey[string]},
+		"with a local store": {key: byValue, config: stream.Config{StepOptions: localStore, DeadLetters: true}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				var isRepaired atomic.Bool
+				j := stream.NewJob("j", c.config)
+				visits := stream.From(j, "visits", stream.Source[string]{ArrivalTime: true})
+				stream.Fold("times", c.key(visits), func(k deadlineKey, _ stream.Event[string]) error {
+					if k.Exists() && !isRepaired.Load() {
+						return persistence.ErrTransient
+					}
+					k.Emit(k.Time().Format(time.RFC3339))
+					return nil
+				}, func(deadlineKey, string) error { return nil }, c.options...).To("out", nil, nil)
+
+				s.beginOutage(j)
+				s.visitWithSkew(0, "slow", -time.Hour)
+				s.visitNow("slow")
+				time.Sleep(deadlinePeriod)
+
+				m := s.startPrompt(j)
+				time.Sleep(3 * time.Second)
+				m.stop()
+				require.Len(s, s.outputs(), 1)
+
+				isRepaired.Store(true)
+				s.startPrompt(j)
 				s.awaitRecords("out", 2)
 				require.IsNonDecreasing(s, s.outputs())
 			})

@@ -3,11 +3,13 @@ package stream_test
 import (
 	"encoding/binary"
 	"hash/crc32"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -25,8 +27,8 @@ func (s *site) beginOutage(j *stream.Job) {
 	m.stop()
 }
 
-// limitFetches makes each fetch of "visits" return a single batch. Before each fetch of a scan, it calls isThrottled.
-func (s *site) limitFetches(isThrottled func() bool) {
+// limitFetches makes each fetch of "visits" return a single batch. Before each fetch of a scan, it calls fails.
+func (s *site) limitFetches(fails func() bool) {
 	id := s.brokers.TopicInfo("visits").TopicID
 	s.brokers.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		s.brokers.KeepControl()
@@ -37,8 +39,10 @@ func (s *site) limitFetches(isThrottled func() bool) {
 
 		fetch.Topics[0].Partitions[0].PartitionMaxBytes = 1
 		isScan := fetch.MaxWaitMillis == 0
-		if isScan && isThrottled() {
-			return fetch.ResponseKind(), nil, true
+		if isScan && fails() {
+			response := fetch.ResponseKind().(*kmsg.FetchResponse)
+			response.ErrorCode = kerr.RequestTimedOut.Code
+			return response, nil, true
 		}
 		return nil, nil, false
 	})
@@ -49,7 +53,7 @@ func TestTheScanOfAnOutageEnds(t *testing.T) {
 	const handlerTimeout = 3 * time.Second
 
 	for name, obstruct := range map[string]func(*site){
-		"under a quota": func(s *site) {
+		"with failing fetches": func(s *site) {
 			var fetches atomic.Int64
 			s.limitFetches(func() bool { return fetches.Add(1)%3 == 0 })
 		},
@@ -83,6 +87,46 @@ func TestTheScanOfAnOutageEnds(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The job observes no log during a scan, so each slow scan leaves a further outage in both inputs.
+func TestAStepWithTwoInputsCatchesUpInSpiteOfSlowScans(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		source := stream.Source[string]{ArrivalTime: true}
+		both := stream.Merge(stream.From(j, "visits", source), stream.From(j, "clicks", source))
+		stream.Fold("echo", stream.CoPartitioned(byValue(both), nil), func(k deadlineKey, _ stream.Event[string]) error {
+			k.Emit(k.Key)
+			return nil
+		}, nil).To("out", nil, nil)
+
+		keepBusy := func(seconds int) {
+			for range seconds {
+				time.Sleep(time.Second)
+				s.visitNow("busy")
+				s.produceAll(&kgo.Record{Topic: "clicks", Key: []byte("busy"), Value: []byte(`"busy"`)})
+			}
+		}
+		s.beginOutage(j)
+		keepBusy(5)
+
+		inputs := [][16]byte{s.brokers.TopicInfo("visits").TopicID, s.brokers.TopicInfo("clicks").TopicID}
+		s.brokers.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			fetch := r.(*kmsg.FetchRequest)
+			isScan := fetch.MaxWaitMillis == 0 && len(fetch.Topics) == 1 && slices.Contains(inputs, fetch.Topics[0].TopicID)
+			if isScan {
+				s.brokers.SleepControl(func() { time.Sleep(2200 * time.Millisecond) })
+			}
+			return nil, nil, false
+		})
+
+		s.startPrompt(j)
+		keepBusy(50)
+		s.visitNow("recent")
+		keepBusy(20)
+		require.Contains(s, s.outputs(), "recent")
+	})
 }
 
 // stampOnAppend gives "visits" the behavior of LogAppendTime, which the in-process cluster ignores as a topic's setting.
@@ -131,6 +175,48 @@ func TestLogAppendTimeOrdersPartitionsAfterAnOutage(t *testing.T) {
 			} else {
 				require.Contains(s, s.logged(), "message.timestamp.type to LogAppendTime")
 			}
+		})
+	}
+}
+
+// compactSecondVisit empties the batch at offset 1, as Kafka's cleaner does to the last batch of a log. The in-process cluster
+// never compacts that batch.
+func (s *site) compactSecondVisit() {
+	const lengthOfEmptyBatch, attributesAt = 49, 21
+	empty := kmsg.RecordBatch{FirstOffset: 1, Length: lengthOfEmptyBatch, Magic: 2, ProducerID: -1}
+	empty.CRC = int32(crc32.Checksum(empty.AppendTo(nil)[attributesAt:], crc32.MakeTable(crc32.Castagnoli)))
+
+	id := s.brokers.TopicInfo("visits").TopicID
+	s.brokers.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		s.brokers.KeepControl()
+		fetch := r.(*kmsg.FetchRequest)
+		if len(fetch.Topics) != 1 || fetch.Topics[0].TopicID != id {
+			return nil, nil, false
+		}
+		if asked := &fetch.Topics[0].Partitions[0]; asked.FetchOffset != 1 {
+			asked.PartitionMaxBytes = 1
+			return nil, nil, false
+		}
+
+		partition := kmsg.NewFetchResponseTopicPartition()
+		partition.HighWatermark, partition.LastStableOffset, partition.RecordBatches = 2, 2, empty.AppendTo(nil)
+		response := fetch.ResponseKind().(*kmsg.FetchResponse)
+		response.Topics = []kmsg.FetchResponseTopic{{TopicID: id, Partitions: []kmsg.FetchResponseTopicPartition{partition}}}
+		return response, nil, true
+	})
+}
+
+// No poll delivers the last offset of the log, so only the periodic check of the leader can show that the input is processed.
+func TestAnInputWhoseTailWasCompactedAwayBecomesIdle(t *testing.T) {
+	tier.Long(t)
+	for _, source := range []stream.Source[string]{{IdleTimeout: time.Second}, {ArrivalTime: true}} {
+		atSite(t, 1, func(s *site) {
+			s.visitNow("silent")
+			s.visitNow("compacted")
+			s.compactSecondVisit()
+
+			s.start(deadlineJob(source, stream.ByRecordKey[string]), persistence.Kafka(kgo.DisableFetchSessions()))
+			s.expect("silent")
 		})
 	}
 }

@@ -227,7 +227,7 @@ func TestAFailureBehindATablesReaderIsNoDeadLetter(t *testing.T) {
 		"in foreignKey": func(in wordTable) {
 			stream.JoinTables("s", in, in, func(_, _ string) (string, bool) { panic("in foreignKey") }, func(string, *string) (int, bool) { return 0, true }).To("out", nil)
 		},
-		"ExpireAt": func(in wordTable) {
+		"ExpireAt: the fold takes the rows of a table": func(in wordTable) {
 			stream.Fold("s", stream.ByRecordKey(in.Rows()), func(k *wordKey, _ stream.Event[wordRow]) error {
 				k.ExpireAt(second(0))
 				return nil

@@ -161,9 +161,6 @@ func (c *commit) finish() error {
 	defer c.Release()
 
 	d.dispatcher.Commits.MarkCommitted(c.Through)
-	if d.f.spec.KeepsDeadlines { // the offset passes waiting events, but each key has a timer for its first
-		d.env.ForgetArrivals(min(c.Through.StreamTime, d.earliestUncollectedTimer()))
-	}
 	d.cleaner.Add(c.Garbage())
 	err := c.CountWrites()
 

@@ -18,6 +18,8 @@ const (
 	FlowOrder = "flow.order"
 	// FlowSequence is a header of snapshots. It says which FlowOrder the key's next outputs of the same time must reach.
 	FlowSequence = "flow.sequence"
+	// FlowArrival is a header of snapshots. It holds the latest possible arrival of the key's events, in Unix milliseconds.
+	FlowArrival = "flow.arrival"
 	// FlowAnnounced is on the events of a source with one partition. It moves the time like a FlowWatermark record
 	// with the same value just before the event.
 	FlowAnnounced = "flow.announced"

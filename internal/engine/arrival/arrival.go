@@ -37,9 +37,10 @@ func (t Times) IsKnown() bool { return t.Earliest == t.Latest }
 
 // Input gives the records of one input their times, in log order. It is not safe for concurrent use.
 type Input struct {
-	after  int64    // the records that are yet to be read were written after this time; 0 before the job's first observation
-	ends   []LogEnd // the observations that no record has passed, by offset
-	outage *Outage  // the scanned outage that is being read, or nil
+	after   int64     // the records that are yet to be read were written after this time; 0 before the job's first observation
+	ends    []LogEnd  // the observations that no record has passed, by offset
+	outage  *Outage   // the scanned outage that is being read, or nil
+	scanned []*Outage // the scanned outages that no record has reached, by offset
 
 	inherited Used  // what earlier owners have used, until the records have passed that time
 	delay     int64 // Used.Delay for this owner's records
@@ -94,17 +95,35 @@ func (in *Input) NeedsScan(offset, now int64) bool {
 	return in.outage == nil && in.after > 0 && in.seenAt(now)-in.after > precision
 }
 
-// BeginScan returns the outage of a record for which NeedsScan is true, or nil until the end of the log has been observed.
-func (in *Input) BeginScan(offset int64) *Outage {
+// BeginScan returns a scan for a record for which NeedsScan is true, or nil until the end of the log has been observed. The scan
+// covers the record's outage, and the outages that follow closely.
+func (in *Input) BeginScan(offset int64) *Scan {
 	in.moveTo(offset)
 	if len(in.ends) == 0 {
 		return nil
 	}
-	return &Outage{From: offset, Until: in.ends[0].Offset, Start: in.after, End: in.ends[0].Answered}
+
+	scan := &Scan{From: offset}
+	after := in.after
+	lastOutageEnd := in.after
+	for i, end := range in.ends {
+		if after-lastOutageEnd > maxScanGap {
+			break
+		}
+
+		isOutage := end.Answered-after > precision && end.Offset > offset
+		if i == 0 || isOutage { // the record waits for its scan, even if a lookup has since shortened its outage
+			scan.Outages = append(scan.Outages, &Outage{From: offset, Until: end.Offset, Start: after, End: end.Answered})
+			lastOutageEnd = end.Answered
+		}
+		offset = max(offset, end.Offset)
+		after = max(after, end.Asked)
+	}
+	return scan
 }
 
-// EndScan takes an outage to which all of its records have been added.
-func (in *Input) EndScan(outage *Outage) { in.outage = outage }
+// EndScan takes a scan that has finished.
+func (in *Input) EndScan(scan *Scan) { in.scanned = scan.Outages }
 
 // Next returns the arrival times of the next record, which is read now, and advances the input past that
 // record. A record normally arrives when the job first saw it. A record from an outage gets a range from the
@@ -166,11 +185,17 @@ func (in *Input) noteUse(r Record, t Times) {
 	}
 }
 
-// moveTo drops the observations and the outage that end before a record.
+// moveTo drops the observations and the outages that end before a record, and finds the record's scanned outage.
 func (in *Input) moveTo(offset int64) {
 	for len(in.ends) > 0 && in.ends[0].Offset <= offset {
 		in.after = max(in.after, in.ends[0].Asked)
 		in.ends = in.ends[1:]
+	}
+
+	for len(in.scanned) > 0 && in.scanned[0].From <= offset {
+		in.outage = in.scanned[0]
+		in.scanned[0] = nil // the slice must not keep the outage alive
+		in.scanned = in.scanned[1:]
 	}
 	if in.outage != nil && in.outage.Until <= offset {
 		in.outage = nil

@@ -45,11 +45,11 @@ func readOutage(t *testing.T, records []Record, used, end int64) (times []Times)
 	require.Nil(t, in.BeginScan(0))
 
 	in.Observe(LogEnd{Offset: int64(len(records)), Asked: end, Answered: end})
-	outage := in.BeginScan(0)
+	scan := in.BeginScan(0)
 	for i, r := range records {
-		require.Equal(t, i < len(records)-1, outage.Add(r))
+		require.Equal(t, i < len(records)-1, scan.Add(r))
 	}
-	in.EndScan(outage)
+	in.EndScan(scan)
 
 	for _, r := range records {
 		require.False(t, in.NeedsScan(r.Offset, end))
@@ -74,11 +74,11 @@ func TestAReplayedBacklogKeepsItsSpacing(t *testing.T) {
 
 	second := Resume(outageStart, first.Used())
 	second.Observe(LogEnd{Offset: 3, Asked: end, Answered: end})
-	outage := second.BeginScan(0)
+	scan := second.BeginScan(0)
 	for _, r := range records {
-		outage.Add(r)
+		scan.Add(r)
 	}
-	second.EndScan(outage)
+	second.EndScan(scan)
 
 	for _, r := range records {
 		require.Equal(t, first.Used(), second.Used())
@@ -158,5 +158,49 @@ func TestAStaleRecordChangesNoTimeOfAnotherRecord(t *testing.T) {
 				require.Equal(t, Times{arrived, arrived, arrived}, times)
 			}
 		}
+	}
+}
+
+func TestAScanOfSeveralOutagesGivesTheSameTimesAsAScanOfEach(t *testing.T) {
+	for seed := range uint64(100) {
+		r := rand.New(rand.NewPCG(seed, 0))
+		var records []Record
+		var ends []LogEnd
+		now := int64(outageStart)
+		for range 20 {
+			now += []int64{500, 3000, 10_000}[r.IntN(3)]
+			for range r.IntN(4) {
+				records = append(records, Record{Offset: int64(len(records)), Timestamp: now - r.Int64N(8000)})
+			}
+			ends = append(ends, LogEnd{Offset: int64(len(records)), Asked: now, Answered: now})
+		}
+
+		read := func(stableOffset func(*Scan) int64) (times []Times, scans int) {
+			in := Resume(outageStart, Used{})
+			for _, end := range ends {
+				in.Observe(end)
+			}
+
+			for _, record := range records {
+				if in.NeedsScan(record.Offset, now) {
+					scan := in.BeginScan(record.Offset)
+					stable := stableOffset(scan)
+					for _, scanned := range records[scan.From:stable] {
+						scan.Add(scanned)
+					}
+					require.False(t, scan.Finish(record.Offset))
+					require.True(t, scan.Finish(stable))
+					in.EndScan(scan)
+					scans++
+				}
+				times = append(times, in.Next(record, 0, now))
+			}
+			return times, scans
+		}
+
+		want, _ := read(func(scan *Scan) int64 { return scan.Outages[0].Until })
+		got, scans := read(func(*Scan) int64 { return int64(len(records)) })
+		require.Equal(t, want, got, "seed %d", seed)
+		require.Equal(t, 1, scans, "seed %d", seed)
 	}
 }

@@ -14,7 +14,7 @@ import (
 // Two kinds of timestamp are known to be wrong, and do not count for the other records. One is outside the period. The other is stale:
 // it is further behind than fast clocks can explain, as after a retry or a buffered upload.
 type Outage struct {
-	From, Until int64 // the first offset that is yet to be added, and the offset after the last
+	From, Until int64 // the first offset, and the offset after the last
 	Start, End  int64
 
 	Wrong       int   // the number of timestamps that are outside the period or out of order
@@ -46,15 +46,9 @@ const (
 	maxSkews = 1 << 17
 )
 
-// Add takes the next record of the scan, and reports whether the outage may have further records. A timestamp
-// that is outside the outage or out of order is counted in o.Wrong. Only timestamps that are inside the outage
-// and not stale bound the arrival of other records.
-func (o *Outage) Add(r Record) (more bool) {
-	if r.Offset >= o.Until {
-		return false
-	}
-
-	o.From = r.Offset + 1
+// add takes the outage's next record. A timestamp that is outside the outage or out of order is counted in o.Wrong. Only
+// timestamps that are inside the outage and not stale bound the arrival of other records.
+func (o *Outage) add(r Record) {
 	o.measureSkew(r)
 	isInside := o.contains(r.Timestamp)
 	if !isInside || r.Timestamp < o.highest-precision {
@@ -64,7 +58,6 @@ func (o *Outage) Add(r Record) (more bool) {
 		o.raiseHighest(r.Timestamp)
 		o.addFloor(r)
 	}
-	return o.From < o.Until
 }
 
 func (o *Outage) contains(timestamp int64) bool {

@@ -2,7 +2,6 @@ package call
 
 import (
 	"fmt"
-	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -51,45 +50,21 @@ func (c *Call) keepDeadline() error {
 	return nil
 }
 
-// ArrivedBy returns a time by which the call's event and the key's earlier events had arrived. arrived is the event's range.
+// ArrivedBy returns a time by which the call's event and the earlier events in the key's state had arrived, so that a new deadline
+// does not start too early. arrived is the event's range. While the result is ahead of the events' times, it commits with the
+// key's state, so neither a takeover nor a rollback can lower it.
 func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
-	return k.scope.env.latestArrivals.raise(k.key, k.eventTime, arrived.Latest)
-}
-
-// latestArrivals has the highest arrival.Range.Latest of each key, until Env.ForgetArrivals. A key's events can come from
-// several inputs, whose ranges differ. It is safe for concurrent use.
-type latestArrivals struct {
-	mu      sync.Mutex
-	byKey   map[string]int64
-	highest int64
-}
-
-// raise returns a time by which an event and the earlier events of its key had arrived, so that a new deadline
-// does not start too early. latest is the end of the event's arrival.Range, or 0 if the arrival time is known
-// exactly. raise remembers the highest value of latest for each key, and returns that value or eventTime,
-// whichever is later.
-func (l *latestArrivals) raise(key string, eventTime, latest int64) int64 {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	if latest > l.byKey[key] {
-		if l.byKey == nil {
-			l.byKey = make(map[string]int64)
-		}
-		l.byKey[key] = latest
-		l.highest = max(l.highest, latest)
+	earlier := k.call.Entry.Carried().LatestArrival
+	isFuture := earlier > 0 && earlier > k.scope.env.Clock.Now().Add(DefaultMaxClockSkew).UnixMilli()
+	if isFuture { // a member had a wrong clock, whose time must not outlast a reset of event time
+		earlier = 0
 	}
-	return max(eventTime, l.byKey[key])
-}
+	latest := max(earlier, arrived.Latest, k.eventTime)
 
-// ForgetArrivals frees the memory behind Key.ArrivedBy once no event can need it. All keys must have folded their events before the
-// time foldedUntil. One key's time does not prove that, because a key can overtake a slow key.
-func (env *Env) ForgetArrivals(foldedUntil int64) {
-	l := &env.latestArrivals
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	if foldedUntil > l.highest {
-		l.byKey = nil
+	k.setsArrival = true
+	k.latestArrival = 0
+	if latest > k.eventTime {
+		k.latestArrival = latest
 	}
+	return latest
 }

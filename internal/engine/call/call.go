@@ -17,7 +17,7 @@ import (
 )
 
 // Call applies one event, timer or visit of a tick to a key. It runs without the partition's lock, and meanwhile has the only
-// access to the entry's state, sequence and collections. It changes nothing else: the core stores the result.
+// access to the entry's state, keystate.Carried and collections. It changes nothing else: the core stores the result.
 type Call struct {
 	// The core sets these fields.
 	Key    string
@@ -373,6 +373,9 @@ func (c *Call) apply() error {
 	}
 
 	c.takeState()
+	if k.setsArrival {
+		c.Entry.SetLatestArrival(k.latestArrival)
+	}
 	if len(k.timers) == 0 && c.Timer == "" { // the common event
 		return nil
 	}
@@ -409,6 +412,7 @@ func (c *Call) takeEntries(editor *entries.Editor, extraBytes int) {
 func (c *Call) removeState() {
 	c.Entry.State = nil
 	c.Entry.Encoded = nil
+	c.Entry.SetLatestArrival(0) // no deadline remains that a later event could move back
 	c.Encoded = keystate.Encoded{}
 	c.Version = 0
 
@@ -445,7 +449,7 @@ func (c *Call) NeedsNoSnapshot() bool {
 	if !c.ReadOnly() {
 		return false
 	}
-	return !spec.Time.InOrder() || (spec.HasLedger && c.Entry.Sequence == nil)
+	return !spec.Time.InOrder() || (spec.HasLedger && c.Entry.Carried().Sequence == nil)
 }
 
 // LeftUnchecked reports whether the call has used Scope.LeaveUnchecked.

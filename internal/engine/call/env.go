@@ -39,12 +39,11 @@ type Env struct {
 	OnLate           func(*Task)              // counts and logs a late event
 	OnOvertakenTimer func(*Task, timer.Timer) // see Call.checkOvertakenTimers
 
-	links          *link.Outputs // nil without Spec.Links
-	backfill       RunningBackfill
-	foldsAtOnce    bool
-	stateIsBytes   bool // the state is a byte slice
-	unstored       unstoredParts
-	latestArrivals latestArrivals
+	links        *link.Outputs // nil without Spec.Links
+	backfill     RunningBackfill
+	foldsAtOnce  bool
+	stateIsBytes bool // the state is a byte slice
+	unstored     unstoredParts
 }
 
 // Complete derives TieRanks and the unexported fields from the others. mergeOrder is the argument of persistence.MergeTieOrder.

@@ -52,6 +52,9 @@ type Attempt struct {
 	skipped      bool
 	unchanged    bool
 
+	setsArrival   bool  // Key.ArrivedBy was called
+	latestArrival int64 // the key's next keystate.Carried.LatestArrival, if setsArrival is true
+
 	member     Task       // the event of a group that is being folded
 	stages     []stages   // how far each event of a group has come
 	unusedKeys []Key      // see defaultNewKey
@@ -87,6 +90,7 @@ func (a *Attempt) reset() {
 	a.deleted = false
 	a.skipped = false
 	a.unchanged = false
+	a.setsArrival = false
 	if a.scratch != nil {
 		a.scratch.cause.Order = nil
 	}

@@ -101,10 +101,10 @@ func (k *Key) timerDue(at time.Time) int64 {
 // after Key.Delete, and the common call stores nothing. That suffices, because with Spec.InOrder all events of a time
 // wait in their key before the first is folded, unless their offsets order them. The exception is timing.Policy.FoldsAtOnce.
 func (c *Call) continueSequence() {
-	e := c.Entry
+	sequence := c.Entry.Carried().Sequence
 	clock := max(c.Clock, 1) // events of time 0 are due at 1
 	nextDue := keystate.FirstDue(c.currentTimers())
-	if e.Sequence == nil && nextDue > clock {
+	if sequence == nil && nextDue > clock {
 		return // the key's only call at this time
 	}
 
@@ -115,12 +115,13 @@ func (c *Call) continueSequence() {
 	// A timer that this event has made due would sort before it, so the event starts a sequence even without outputs.
 	leadsTimer := isEvent && c.env.foldsAtOnce
 	if succeeded && (needsOrder || leadsTimer) {
-		e.Sequence = c.env.links.Continue(e.Sequence, clock, c.k.linkCall().Order, c.Outputs, leadsTimer)
+		sequence = c.env.links.Continue(sequence, clock, c.k.linkCall().Order, c.Outputs, leadsTimer)
 	}
 
-	if e.Sequence != nil && nextDue > e.Sequence.Clock {
-		e.Sequence = nil // the key's last call at that time
+	if sequence != nil && nextDue > sequence.Clock {
+		sequence = nil // the key's last call at that time
 	}
+	c.Entry.SetSequence(sequence)
 }
 
 // checkOvertakenTimers reports a timer that would have fired before the event if its link were a plain input, and that

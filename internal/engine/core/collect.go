@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"math"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -192,11 +193,15 @@ func (c *Core) takeWrite(ch *change) pendingWrite {
 	c.buffer.markInFlight(ch)
 
 	snapshot := c.Store.Snapshot(ch.key, e)
+	carried := e.Carried()
+	if at := carried.LatestArrival; at != 0 {
+		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowArrival, Value: strconv.AppendInt(nil, at, 10)})
+	}
 
 	// The key has another call due at the time of its last outputs. A later owner needs the sequence to continue their order.
 	// Only links carry that order, so a sequence that was restored is dropped once the flow has none.
-	if e.Sequence != nil && len(c.spec.Links) > 0 {
-		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
+	if carried.Sequence != nil && len(c.spec.Links) > 0 {
+		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowSequence, Value: carried.Sequence.Bytes()})
 	}
 
 	collections := c.Store.CollectionsOf(e)

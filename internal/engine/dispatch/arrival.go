@@ -23,7 +23,7 @@ type arrivals struct {
 	// postponed is the rest of a poll, from a record that arrived during an outage. Dispatcher.Feed takes it once the outage is scanned.
 	postponed  []*kgo.Record
 	awaitsScan bool
-	scanning   *arrival.Outage // the outage whose scan has begun, or nil; a running check owns it
+	scanning   *arrival.Scan // the scan that has begun, or nil; a running check owns it
 }
 
 // arrivalCheck is the part of IdleInputs that observes the logs, and scans an outage.
@@ -31,8 +31,8 @@ type arrivalCheck struct {
 	ends map[int]arrival.LogEnd // by input
 
 	input     int
-	outage    *arrival.Outage // nil if there is nothing to scan
-	isScanned bool            // the outage has all of its records
+	scan      *arrival.Scan // nil if there is nothing to scan
+	isScanned bool          // the scan has finished
 }
 
 // resumeArrivals restores each input's arrival clock from the commit metadata, so that a redelivered record
@@ -95,15 +95,15 @@ func (d *Dispatcher) beginArrivalCheck() *arrivalCheck {
 		if d.arrivals.scanning == nil {
 			d.arrivals.scanning = d.arrivals.inputs[check.input].BeginScan(first.Offset)
 		}
-		check.outage = d.arrivals.scanning
+		check.scan = d.arrivals.scanning
 	}
 	return check
 }
 
 // runArrivalCheck looks up the end of each input's log, and notes the time before and after each request, which
-// bounds when records arrived. It then scans the timestamps of check.outage, if there is one. The results stay
+// bounds when records arrived. It then reads the timestamps for check.scan, if there is one. The results stay
 // in check for finishArrivalCheck, and the next check continues a scan that has failed. Starting over might
-// never end, because a quota fails a fetch again and again.
+// never end if fetches fail again and again.
 //
 // It blocks, and may run concurrently with the other methods.
 func (d *Dispatcher) runArrivalCheck(ctx context.Context, check *arrivalCheck) {
@@ -114,27 +114,27 @@ func (d *Dispatcher) runArrivalCheck(ctx context.Context, check *arrivalCheck) {
 			check.ends[i] = arrival.LogEnd{Offset: offset, Asked: asked, Answered: d.steadyWall(d.Machine.Now())}
 		}
 	}
-	if check.outage == nil {
+	if check.scan == nil {
 		return
 	}
 
 	topic := d.Inputs.All[check.input].Topic
-	if err := d.scan(ctx, topic, check.outage); err != nil {
+	if err := d.scan(ctx, topic, check.scan); err != nil {
 		d.Partition.Logger().Debug("cannot read the timestamps of the backlog yet", "input", topic, "error", err)
 		return
 	}
 	check.isScanned = true
 }
 
-// scan adds the remaining records of an outage to it, as far as they are readable.
-func (d *Dispatcher) scan(ctx context.Context, topic string, outage *arrival.Outage) error {
+// scan adds the remaining records to a scan, as far as they are readable.
+func (d *Dispatcher) scan(ctx context.Context, topic string, scan *arrival.Scan) error {
 	stable, err := d.Partition.InputEnd(ctx, topic, true)
 	if err != nil {
 		return err
 	}
 
-	err = d.Partition.ReadFrom(ctx, topic, outage.From, func(record *kgo.Record) bool { return outage.Add(arrivalRecord(record)) })
-	if err == nil && stable < outage.Until { // the hidden records may be the only proof that a clock is fast
+	err = d.Partition.ReadFrom(ctx, topic, scan.From, func(record *kgo.Record) bool { return scan.Add(arrivalRecord(record)) })
+	if err == nil && !scan.Finish(stable) {
 		return errors.New("an open transaction hides a part of the backlog")
 	}
 	return err
@@ -151,10 +151,12 @@ func (d *Dispatcher) finishArrivalCheck(check *arrivalCheck) {
 		return
 	}
 
-	d.arrivals.inputs[check.input].EndScan(check.outage)
+	d.arrivals.inputs[check.input].EndScan(check.scan)
 	d.arrivals.scanning = nil
 	d.arrivals.awaitsScan = false
-	d.Reporter.wrongTimestamps(d.Inputs.All[check.input].Topic, check.outage)
+	for _, outage := range check.scan.Outages {
+		d.Reporter.wrongTimestamps(d.Inputs.All[check.input].Topic, outage)
+	}
 }
 
 func arrivalRecord(record *kgo.Record) arrival.Record {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
+	"strconv"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -149,15 +150,20 @@ func (sc *Codec) Decode(key string, e *Entry, preserveBytes bool) error {
 // If c cannot read the snapshot's codec tag, the entry is marked so that Entry.CheckReadable fails.
 func EntryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *Entry, timers []timer.Timer, err error) {
 	tag := ""
-	var sequence *link.Sequence
+	var carried Carried
 	for _, h := range s.Headers {
 		switch h.Key {
 		case format.FlowCodec:
 			tag = string(h.Value)
 		case format.FlowSequence:
-			sequence, err = link.ParseSequence(h.Value)
+			carried.Sequence, err = link.ParseSequence(h.Value)
 			if err != nil {
 				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: %w", s.LogOffset, s.Key, err)
+			}
+		case format.FlowArrival:
+			carried.LatestArrival, err = strconv.ParseInt(string(h.Value), 10, 64)
+			if err != nil {
+				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: header %s: %w", s.LogOffset, s.Key, format.FlowArrival, err)
 			}
 		case format.FlowTimers:
 			timers, err = timer.Parse(string(h.Value))
@@ -167,15 +173,18 @@ func EntryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *Entry, time
 		}
 	}
 
+	e = &Entry{Source: s.SourceOffset}
+	e.carry(carried)
 	if tag == format.WaitingSuffix { // the key has waiting events, but no state
-		return &Entry{Source: s.SourceOffset, Sequence: sequence}, timers, nil
+		return e, timers, nil
 	}
 
 	version, err := codecs.VersionOf(c, tag)
 	if err != nil { // not an error yet, because a later snapshot may replace this one
 		return &Entry{Source: s.SourceOffset, Encoded: &Encoded{[]byte(tag), unreadableVersion}}, timers, nil
 	}
-	return &Entry{Source: s.SourceOffset, Encoded: &Encoded{s.Value, version}, Sequence: sequence}, timers, nil
+	e.Encoded = &Encoded{s.Value, version}
+	return e, timers, nil
 }
 
 // ParseCollections returns the collections that a snapshot lists, without their entries.

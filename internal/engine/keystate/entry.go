@@ -17,11 +17,39 @@ type Entry struct {
 	State     codecs.Pointer // the decoded state; nil if there is none or it is still encoded
 	Encoded   *Encoded       // replaces State until the next call, as after a recovery or rollback
 	Scheduled timer.Set      // the key's timers
-	Sequence  *link.Sequence // nil unless another call is due at the time of the last outputs
+	carried   *Carried       // immutable, because checkpoints share it; nil stands for the zero value
 
 	// These fields need the partition's lock, so a running call must not use them.
 	collections *entries.Set
 	ChangeSlot  int32 // where the core keeps the key's pending change, or 0; an entry that has a slot must not be copied
+}
+
+// Carried is what a call passes on to its key's next calls, to keep them in time order. Few keys have any of it.
+type Carried struct {
+	Sequence      *link.Sequence // nil unless another call is due at the time of the last outputs
+	LatestArrival int64          // see call.Key.ArrivedBy; 0 once an event has reached that time
+}
+
+// Carried returns what the key's earlier calls have passed on.
+func (e *Entry) Carried() Carried {
+	if e.carried == nil {
+		return Carried{}
+	}
+	return *e.carried
+}
+
+// SetSequence replaces Carried.Sequence.
+func (e *Entry) SetSequence(s *link.Sequence) { e.carry(Carried{s, e.Carried().LatestArrival}) }
+
+// SetLatestArrival replaces Carried.LatestArrival.
+func (e *Entry) SetLatestArrival(at int64) { e.carry(Carried{e.Carried().Sequence, at}) }
+
+func (e *Entry) carry(c Carried) {
+	if c == (Carried{}) {
+		e.carried = nil
+	} else if c != e.Carried() {
+		e.carried = new(c)
+	}
 }
 
 // Encoded is a state's bytes and the codec version that wrote them.
@@ -67,7 +95,7 @@ type Checkpoint struct {
 	Encoded      *Encoded       // the encoded state, if it was not copied
 	Timers       []timer.Timer
 	Collections  *entries.Set
-	sequence     *link.Sequence
+	carried      *Carried
 }
 
 // Exists reports whether the key had a state.

@@ -178,7 +178,7 @@ func (s *Store) Describe(e *Entry, to *Checkpoint) {
 	to.secondary = s.secondary[e]
 	to.NewerVersion = s.newerVersions[e]
 	to.Collections = e.collections
-	to.sequence = e.Sequence
+	to.carried = e.carried
 }
 
 // setTimers replaces a key's timers, which must be sorted.
@@ -193,7 +193,7 @@ func (s *Store) Restore(key string, e *Entry, to *Checkpoint) {
 	e.State = to.State
 	e.Encoded = to.Encoded
 	s.setTimers(key, e, to.Timers)
-	e.Sequence = to.sequence
+	e.carried = to.carried
 	s.SetNewerVersion(e, to.NewerVersion)
 	s.SetSecondary(e, to.secondary)
 	s.SetCollections(e, to.Collections)

@@ -267,6 +267,33 @@ func TestALinkThatIsNotInLinkInputsIsReported(t *testing.T) {
 	})
 }
 
+func TestABoundedRunRefusesHandleAndUnknownLinkInputs(t *testing.T) {
+	boundedBubble(t, 1, func(w *boundedWorld) {
+		w.put(boundedEvents(0, 1)...)
+		refuses := func(message string, run func(context.Context, *persistence.Module) error) {
+			require.ErrorContains(t, w.Start(w.step("", run, boundedIn)).Wait(), message)
+		}
+
+		count, copying := boundedCount(t), boundedCopy("out")
+		f, err := flow.New(count)
+		require.NoError(t, err)
+		transform, err := flow.NewTransform(copying)
+		require.NoError(t, err)
+		for _, handler := range []persistence.Handler{f.Handle, transform.Handle} {
+			refuses("Module.Run was called with Handle", func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, handler) })
+		}
+
+		count.LinkInputs, copying.LinkInputs = boundedLink, boundedLink
+		refuses(`LinkInputs has "link", which is not an input`, boundedFlow(count))
+		refuses(`LinkInputs has "link", which is not an input`, boundedTransform(copying))
+		require.Empty(t, w.results())
+
+		// The refusals have left nothing behind that would keep a corrected program from running.
+		require.NoError(t, w.Start(w.step("", boundedFlow(boundedCount(t)), boundedIn)).Wait())
+		require.Equal(t, []string{"p0:0=1"}, w.results())
+	})
+}
+
 // boundedPeriodic returns a flow whose timer fires every second from a key's first event until the given time after
 // its last one.
 func boundedPeriodic(clock flow.Clock, after time.Duration) flow.Spec[int64] {

@@ -1,0 +1,28 @@
+package call
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/engine/arrival"
+	"github.com/kafkafence/persistence/internal/engine/keystate"
+)
+
+func TestALatestArrivalIsKeptUntilAnEventReachesIt(t *testing.T) {
+	const eventTime = 100
+	for name, c := range map[string]struct{ stored, latest, want, wantStored int64 }{
+		"an estimate":                {stored: 150, latest: 200, want: 200, wantStored: 200},
+		"after an estimate":          {stored: 150, want: 150, wantStored: 150},
+		"reached":                    {stored: eventTime, want: eventTime},
+		"from a member's fast clock": {stored: time.Now().Add(time.Hour).UnixMilli(), want: eventTime},
+	} {
+		entry := new(keystate.Entry)
+		entry.SetLatestArrival(c.stored)
+		k := Key{eventTime: eventTime, Attempt: &Attempt{call: &Call{Entry: entry}, scope: &Scope{env: &Env{Clock: new(MachineClock)}}}}
+
+		require.Equal(t, c.want, k.ArrivedBy(arrival.Range{Latest: c.latest}), name)
+		require.Equal(t, c.wantStored, k.latestArrival, name)
+	}
+}
