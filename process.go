@@ -112,8 +112,8 @@ import (
 // every state that fn reads and that belongs to the record's key.
 //
 // If fn never calls Contains, Process drops a duplicate batch itself and logs a warning. In that case, fn may
-// update each state only once per record. If Process cannot tell whether a batch is a duplicate, it either
-// rejects the batch or logs a warning.
+// not update a state again once the state contains the record. If Process cannot tell whether a batch is a
+// duplicate, it either rejects the batch or logs a warning.
 //
 // Build each snapshot with [Snapshot.Update], and pass a nil event for an intermediate state that does not
 // contain the record yet. A struct literal or a modified result of Recover counts as containing the record too.

@@ -3,6 +3,7 @@ package format
 import (
 	"bytes"
 	"hash/fnv"
+	"iter"
 	"strconv"
 )
 
@@ -61,6 +62,15 @@ func (w Writers) OffsetOf(id WriterID) int64 {
 	return Unknown
 }
 
+// Highest returns the highest offset that the state contains, or Unknown.
+func (w Writers) Highest() int64 {
+	highest := w.Floor
+	for _, writer := range w.Recent {
+		highest = max(highest, writer.Offset)
+	}
+	return highest
+}
+
 // AppendWriters adds the writers of one input to the value of a WritersHeader.
 func AppendWriters(value []byte, topic string, w Writers) []byte {
 	if len(value) > 0 {
@@ -95,6 +105,18 @@ func ParseWriters(value []byte, topic string, buffer []Writer) (Writers, bool) {
 		}
 	}
 	return Writers{}, false
+}
+
+// AllWriters iterates over the topics and their writers in the value of a WritersHeader. It skips malformed sections.
+func AllWriters(value []byte) iter.Seq2[string, Writers] {
+	return func(yield func(string, Writers) bool) {
+		for section := range bytes.SplitSeq(value, []byte("&")) {
+			topic, fields, _ := bytes.Cut(section, []byte("="))
+			if writers, ok := parseWriterFields(fields, nil); ok && !yield(string(topic), writers) {
+				return
+			}
+		}
+	}
 }
 
 // parseWriterFields parses "SOURCE,FLOOR,ID:OFFSET,.../FINISHED", which AppendWriters writes after a topic's name. It

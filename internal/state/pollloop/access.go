@@ -23,8 +23,10 @@ type stateAccess struct {
 	wasSeen    bool
 	wasWritten bool // a snapshot has committed or may have, or it was left out as a repetition
 
-	omittedEvent bool // the function has built its last snapshot of the state without Update or NewSnapshot
-	isInDoubt    bool // the write of that snapshot has returned an unknown outcome
+	// These fields describe the function's last snapshot of the state.
+	omittedEvent bool // it was built without Update or NewSnapshot
+	hasCause     bool // it is attributed to the record, unlike an intermediate step with a nil event
+	isInDoubt    bool // its write has returned an unknown outcome
 
 	firstRead    stateRead // saves an allocation
 	hasFirstRead bool

@@ -69,8 +69,8 @@ type Change struct {
 	previous provenance     // the state before the batch
 
 	// See nameEventIfOmitted.
-	omittedEvent bool
-	isUnnamed    bool
+	omittedEvent bool // the snapshot was built without Update or NewSnapshot
+	isUnnamed    bool // it also has another key than the record's, and its source offset does not name the record
 }
 
 var (
@@ -455,9 +455,9 @@ func (b *CallBatch) noteWritten(change *Change, isInDoubt bool) {
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
 	change.access.omittedEvent = change.omittedEvent
+	change.access.hasCause = change.cause != nil
 	change.access.isInDoubt = isInDoubt
-	containsRecord := change.cause != nil
-	if containsRecord && b.call != nil {
+	if change.access.hasCause && b.call != nil {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)
 		c.states.updatedState = c.states.updatedState || change.basis != nil
 	}

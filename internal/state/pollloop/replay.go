@@ -30,7 +30,7 @@ type batchFacts struct {
 	hasSnapshots  bool
 	hasOutputs    bool
 	hasUpdate     bool   // it writes a state that the function has read
-	updatesAgain  bool   // the call has written one of those states before, with Update or NewSnapshot
+	updatesAgain  bool   // the call has already named its record in one of those states
 	repeatsWrite  bool   // it writes a state for the first time in this call, but the state contains the record already
 	undecidedKey  string // an updated state of which only the floor says that it contains the record
 	namesLate     bool   // it names the record in its own state, which the call has written before without naming the record
@@ -168,7 +168,7 @@ func (b *CallBatch) factsLocked() batchFacts {
 			facts.namesLate = facts.namesLate || (isOwnKey && change.cause != nil)
 			facts.isNextStep = facts.isNextStep || (isUnnamed && isUpdate)
 		case access.wasWritten:
-			facts.updatesAgain = facts.updatesAgain || isUpdate
+			facts.updatesAgain = facts.updatesAgain || (isUpdate && access.hasCause)
 		case access.presence == belowFloor && isUpdate && !isOwnKey:
 			facts.undecidedKey = access.key
 		case access.presence == earlierWriter:
@@ -196,11 +196,11 @@ func (b *CallBatch) noteLeftOutLocked() {
 		if change := &b.Changes[i]; change.writer == b.call && change.access != nil {
 			change.access.wasWritten = true
 			change.access.omittedEvent = change.omitsEvent()
+			change.access.hasCause = change.cause != nil || change.omitsEvent()
 			change.access.isInDoubt = false
 
 			// A later batch that was refused in the first delivery must be refused again, and not be left out too.
-			containsRecord := change.cause != nil || change.omitsEvent()
-			if containsRecord && b.call.isOwnKey(change.Key) {
+			if change.access.hasCause && b.call.isOwnKey(change.Key) {
 				b.call.states.wroteOwnState = true
 			}
 		}
@@ -240,7 +240,8 @@ const (
 )
 
 // namingRemedy completes the warnings about snapshots that omit their record.
-const namingRemedy = "build an intermediate snapshot with Update and a nil event, and the final snapshot with Update and the record"
+const namingRemedy = "build an intermediate snapshot with Update and a nil event, and the final snapshot with Update and the record; " +
+	"ask Snapshot.Contains before the first step"
 
 // isFirstWarning reports whether the member has yet to log a message, and notes that it now does.
 func (p *Processor) isFirstWarning(message string) bool {

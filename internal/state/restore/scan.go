@@ -118,7 +118,30 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	s.Records++
 	s.Committable = max(s.Committable, committable)
 	s.Source = max(s.Source, source)
+	if header := format.LastHeader(user, format.WritersHeader); header != nil {
+		s.addWriters(header, source, user)
+	}
 	return user, source
+}
+
+// addWriters counts the offsets in a snapshot's WritersHeader as source offsets. Process skips the records up to these
+// offsets, which can be above the snapshot's source offsets. Like Process, addWriters ignores a section of the header
+// that was written for another source offset.
+func (s *Summary) addWriters(header []byte, source int64, user []kgo.RecordHeader) {
+	for topic, writers := range format.AllWriters(header) {
+		highest := writers.Highest()
+		isPrimary := topic == format.Primary
+
+		switch {
+		case isPrimary && writers.Source == source:
+			s.Source = max(s.Source, highest)
+		case !isPrimary && writers.Source == format.SourceOf(user, topic) && highest != format.Unknown:
+			if s.Inputs.Sources == nil {
+				s.Inputs.Sources = make(map[string]int64)
+			}
+			s.Inputs.Sources[topic] = max(s.Inputs.Sources[topic], highest)
+		}
+	}
 }
 
 // Scan summarizes the snapshots below target, or below the high watermark if target is

@@ -436,13 +436,43 @@ func TestARecordWithoutEffectsIsNotReplayedAgainstALaterState(t *testing.T) {
 	}
 }
 
+func TestASubmittedBatchFinishesItsRecordAlthoughTheCallFails(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		submit := func(m *persistence.Module, r *kgo.Record) error {
+			latest := persistence.NewSnapshot(r, r.Key, r.Value)
+			return m.Submit(r, persistence.Batch{Snapshots: []persistence.Snapshot{latest}})
+		}
+
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", submit)
+		require.EqualValues(t, 1, w.Committed(0).Offset)
+	})
+}
+
 func TestProcessRefusesThrough(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a")
 		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			assert.ErrorContains(t, m.Submit(r, persistence.Batch{Through: r}), "not allowed under Process")
+			assert.ErrorContains(t, m.Apply(r.Context, persistence.Batch{FurtherThrough: []*kgo.Record{r}}), "not allowed under Process")
 			return m.Apply(r.Context, persistence.Batch{Through: r})
 		})
 		require.ErrorContains(t, p.result(t), "Batch.Through is not allowed under Process")
 		require.Zero(t, w.Committed(0).Offset)
+	})
+}
+
+func TestContainsSkipsFinishedRecordsAfterAnOffsetReset(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		count := func(m *persistence.Module, r *kgo.Record) error {
+			return countUnderKeys(m, r, string(r.Key), "count/"+string(r.Key))
+		}
+
+		produceKeys(w, 0, "a b a")
+		processAll(t, w, 3, count)
+		produceKeys(w, 0, "b")
+		w.SetOffset(0, 0)
+		processAll(t, w, 4, count)
+		require.Equal(t, map[string]string{"a": "2", "b": "2", "count/a": "2", "count/b": "2"}, w.Values(0))
 	})
 }

@@ -61,6 +61,14 @@ func TestASharedStateStaysExactWhenTheListIsLost(t *testing.T) {
 	}
 }
 
+func TestASharedStateBesideAPrivateStateIsReported(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a b")
+		p := processAll(t, w, 2, countInSum)
+		require.Len(t, p.log.Lines("level=WARN", "does not include the record's key", "MaxConcurrentCalls(1)"), 1)
+	})
+}
+
 func TestARepeatedBlindWriteIsReportedAndKeepsABegunWriter(t *testing.T) {
 	for _, isUpgrade := range []bool{false, true} {
 		t.Run(fmt.Sprint("upgrade ", isUpgrade), func(t *testing.T) {

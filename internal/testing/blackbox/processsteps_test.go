@@ -3,6 +3,8 @@ package blackbox
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // This file tests functions of Process that write a prefixed state in steps, or without Update.
@@ -254,4 +257,102 @@ func TestAnIntermediateOwnStateWithoutUpdateIsReported(t *testing.T) {
 		})
 		require.True(t, p.log.Has("level=WARN", "Update and a nil event"))
 	})
+}
+
+func TestAFunctionWithoutContainsMayCompleteTwoStatesInSteps(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a")
+		processAll(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
+			for _, key := range []string{"payment/a", "parcel/a"} {
+				state, _, err := m.Recover(r.Context, []byte(key))
+				assert.NoError(t, err)
+				assert.NoError(t, m.Write(r.Context, state.Update(nil, []byte("pending"))))
+				assert.NoError(t, m.Write(r.Context, state.Update(r, []byte("done"))))
+			}
+			return nil
+		})
+		require.Equal(t, map[string]string{"payment/a": "done", "parcel/a": "done"}, w.Values(0))
+	})
+}
+
+// The partitions can get different owners, so each partition's commit must say that the function has steps.
+func TestAPartitionWithoutProgressCommitsThatTheFunctionHasSteps(t *testing.T) {
+	processTest(t, 2, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "slow")
+		produceKeys(w, 1, "a")
+		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			state, _, err := m.Recover(r.Context, append([]byte("payment/"), r.Key...))
+			assert.NoError(t, err)
+			state.Value = []byte("pending")
+			assert.NoError(t, m.Write(r.Context, state))
+
+			if string(r.Key) == "slow" {
+				<-persistence.Revoked(r.Context)
+				return persistence.ErrNotOwned
+			}
+			time.Sleep(time.Second)
+			return m.Write(r.Context, state.Update(r, []byte("paid")))
+		})
+
+		time.Sleep(10 * time.Second)
+		metadata := w.Committed(0).Metadata
+		assert.Contains(t, metadata, ";steps=1")
+
+		time.Sleep(time.Second)
+		assert.Equal(t, metadata, w.Committed(0).Metadata, "one commit is enough")
+		require.NoError(t, p.stop(t))
+	})
+}
+
+// A state that is built without Update has no source offset, so only its writers refer to the old input.
+func TestAStateWithoutUpdateSkipsNoRecordOfAnotherInput(t *testing.T) {
+	tier.Long(t)
+	for _, isSecondary := range []bool{false, true} {
+		t.Run(fmt.Sprint("secondary ", isSecondary), func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				count := func(m *persistence.Module, r *kgo.Record) error {
+					state, _, err := m.Recover(r.Context, []byte("count/a"))
+					if err != nil || state.Contains(r) {
+						return err
+					}
+					state.Value = plusOne(state)
+					return m.Write(r.Context, state)
+				}
+				run := func() error {
+					p := startProcessor(w, count, persistence.OnMismatch(persistence.OffsetMissing, persistence.Accept))
+					time.Sleep(10 * time.Second)
+					return p.stop(t)
+				}
+				copyStateWithout := func(headerPrefix string) {
+					records := w.Read(w.State, 0)
+					last := records[len(records)-1]
+					headers := slices.DeleteFunc(last.Headers, func(h kgo.RecordHeader) bool { return strings.HasPrefix(h.Key, headerPrefix) })
+
+					w.State += "-copy"
+					w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
+					copied := &kgo.Record{Topic: w.State, Key: last.Key, Value: last.Value, Headers: headers}
+					require.NoError(t, w.Admin.ProduceSync(w.Ctx, copied).FirstErr())
+					w.DeleteGroup()
+				}
+
+				input := w.Input
+				if isSecondary {
+					input = addSecondInput(w)
+				}
+				produceCommands(w, input, "a", "a", "a")
+				require.NoError(t, run())
+
+				w.Recreate(input)
+				produceCommands(w, input, "a")
+				copyStateWithout("persistence.")
+				err := run()
+				require.ErrorIs(t, err, persistence.SourceAboveInput, "the states are %v", w.Values(0))
+				require.ErrorContains(t, err, "drop the header process.writers")
+
+				copyStateWithout("process.writers")
+				require.NoError(t, run())
+				require.Equal(t, map[string]string{"count/a": "4"}, w.Values(0))
+			})
+		})
+	}
 }
