@@ -11,8 +11,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // shortByOne returns a fixture whose snapshot log is one offset shorter than expected. The lookup of the
@@ -86,6 +88,36 @@ func TestOnlyTheFirstCommitsToAnEmptyLogCountTheirMarkers(t *testing.T) {
 				require.False(t, commit.NoMarkers)
 			}
 			require.Zero(t, r.count("amend"))
+		})
+	}
+}
+
+func TestARebalanceBeforeTheAmendmentFailsOnlyAStaleOwner(t *testing.T) {
+	for _, hasMoved := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newFixture(t)
+			r.leaveGap()
+			r.leaveGap()
+			r.onAmend = func(_ context.Context, n int, _ wire.Member) error {
+				if n > 0 {
+					return nil
+				}
+				r.setMember("member", 2)
+				if hasMoved {
+					r.foreignCommit()
+				}
+				return kerr.IllegalGeneration
+			}
+
+			err := r.write("a")
+			if hasMoved {
+				require.ErrorIs(t, err, errdefs.ErrFenced)
+				require.Empty(t, r.committed())
+			} else {
+				require.NoError(t, err)
+				require.Equal(t, []string{"a"}, r.committed())
+				require.Equal(t, 2, r.count("amend"))
+			}
 		})
 	}
 }

@@ -108,6 +108,34 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	})
 }
 
+func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {
+	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
+		in := p.Primary
+		pass := func(from, to int64) {
+			in.mu.Lock()
+			defer in.mu.Unlock()
+			in.passEmptyLocked(from, to)
+		}
+		in.SetFetchedOffset(0)
+		in.Begin(offsets.Position{}, wire.Span{})
+		in.activate(&memberBuffers{budget: budget.New(256 << 20)})
+		in.deliver(fetched([]*kgo.Record{{Offset: 0}}, nil), maxFetchMemory)
+		records, err := in.take()
+		require.NoError(t, err)
+
+		pass(0, 9) // outdated, because a record has arrived since the scan
+		pass(1, 5)
+		require.Zero(t, in.Offsets.Committable().Offset, "the event is unfinished")
+		in.Offsets.Advance(offsets.After(records[0]))
+		require.EqualValues(t, 5, in.Offsets.Committable().Offset)
+
+		in.deliver(fetched([]*kgo.Record{{Offset: 4}, {Offset: 5}}, nil), maxFetchMemory)
+		records, err = in.take()
+		require.ErrorIs(t, err, errdefs.ErrInput)
+		require.Empty(t, records)
+	})
+}
+
 // kgo reports a lasting failure of its metadata requests without a topic, like a fetch that exceeds a size limit.
 func TestAFailureOfMetadataRequestsIsNoErrorOfTheInput(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
