@@ -27,6 +27,7 @@ import (
 //     ownership already knows, because a former leader can report an outdated high watermark.
 //  2. Drain the log. Wait for one of the RecoveryConcurrency slots; the smallest recovery goes first. Fetch
 //     with read_committed from the log start, and deliver each snapshot, until the position reaches the target.
+//     Raise the target if compaction may have replaced an unread snapshot with a concurrent write.
 //     Start over if a tombstone may have been removed before it was read, and fail if the position stops
 //     advancing (see deadline.go). Finally, check that the log was not purged, that the handler can interpret
 //     all records, and that no source offset lies beyond the end of its input.
@@ -144,7 +145,7 @@ func (p *Partition) loadForLookups(each func(replica.Row) error, forget func()) 
 //
 // Recover blocks until it has read up to the high watermark. It waits for other producers' open transactions
 // and retries transient broker errors. [RecoveryConcurrency] and [RecoveryMaxBytes] limit concurrent
-// recoveries.
+// recoveries. If you write during the call, Recover may or may not deliver those snapshots.
 //
 // # Starting over
 //

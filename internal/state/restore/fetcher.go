@@ -62,6 +62,7 @@ type delivery struct {
 	release  func() // returns the records' memory for reuse
 	bytes    int
 	position int64 // the next offset to read; with reset, the log's start offset
+	target   int64 // with records, the offset at which the read ends
 	gap      bool  // some offsets below position were compacted
 	reset    bool
 	done     bool
@@ -279,8 +280,18 @@ func (f *fetcher) advance(ctx context.Context, b cursor.Batch) bool {
 	if f.reader.Keep == KeepCopies {
 		CopyBytes(b.Records)
 	}
+
+	f.extendTarget(b)
 	f.position = min(b.Next, f.target) // the Reader skips the records from the target on
-	return f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, position: f.position, gap: b.Gap})
+	return f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, position: f.position, target: f.target, gap: b.Gap})
+}
+
+// extendTarget keeps a recovery from missing a key that its owner writes concurrently. Compaction may have removed the key's unread
+// snapshot in favor of a snapshot above the target. The cleaner stops at the last stable offset, so the replacement lies below that offset.
+func (f *fetcher) extendTarget(b cursor.Batch) {
+	if f.reader.extendsTarget && b.Gap {
+		f.target = max(f.target, b.LastStableOffset)
+	}
 }
 
 // startOver has the Reader reset the receiver, and moves the position to the first offset of the read that the log
@@ -299,6 +310,6 @@ func (f *fetcher) startOver(ctx context.Context, logStart int64) bool {
 
 // sendStalled ends the read with a diagnosis of why it cannot advance.
 func (f *fetcher) sendStalled(ctx context.Context) {
-	s := f.reader.diagnoseStall(ctx, f.clock, f.position, f.lastBounds, f.lastErr)
+	s := f.reader.diagnoseStall(ctx, f.clock, f.position, f.target, f.lastBounds, f.lastErr)
 	f.send(ctx, delivery{stall: &s})
 }

@@ -64,6 +64,8 @@ type Reader struct {
 	began    time.Time
 	stable   int64 // the last stable offset when the target was captured
 	epoch    int32 // the leader epoch when the target was captured
+
+	extendsTarget bool // a gap raises the target; see fetcher.extendTarget
 }
 
 // KeepMode says whether the receiver may retain the bytes of records after its callback returns.
@@ -87,8 +89,12 @@ const maxRereads = 3
 // DrainVerified reads up to the captured high watermark, and verifies that the receiver saw every
 // deletion. During a read that outlasts retention (delete.retention.ms), the cleaner can remove the
 // tombstone of a row that was already delivered. The row is then gone too, so counting the log's
-// records again reveals it.
+// records again reveals it. A retention of 0 also stands for an unknown setting.
+//
+// The read continues beyond the high watermark if compaction may have replaced an unread snapshot with a newer snapshot.
 func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, receive func(*kgo.Record) error, reset func()) error {
+	r.extendsTarget = true
+
 	restarts := 0 // before the current read, which counts its own from zero
 	for rereads := 0; ; rereads++ {
 		err := r.drain(ctx, receive, reset)
@@ -109,11 +115,7 @@ func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, rec
 			return nil
 		}
 
-		err = fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; "+
-			"raise delete.retention.ms from %d to over twice that time", r.Info.Took, retention.Milliseconds())
-		if retention == 0 { // stands for an unknown setting too
-			err = fmt.Errorf("%w, or allow DescribeConfigs on the topic if the setting is already higher", err)
-		}
+		err = compactedError(r.Info.Took, retention)
 		if rereads == maxRereads {
 			return r.fatalError(err)
 		}
@@ -127,6 +129,15 @@ func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, rec
 			return err
 		}
 	}
+}
+
+// compactedError explains why a read may have missed a tombstone.
+func compactedError(took, retention time.Duration) error {
+	remedy := fmt.Sprintf("raise delete.retention.ms from %d to over twice that time", retention.Milliseconds())
+	if retention == 0 {
+		remedy = "delete.retention.ms is unknown or 0; allow DescribeConfigs on the topic, and keep the setting at over twice that time"
+	}
+	return fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; %s", took, remedy)
 }
 
 // silent returns a new reader that logs nothing and reports no progress. Its receiver must not retain bytes.
@@ -227,8 +238,9 @@ func (r *Reader) readToTarget(ctx context.Context, receive func(*kgo.Record) err
 	defer cancel()
 
 	f := newFetcher(r)
+	capturedTarget := r.Info.Target // deliver changes r.Info concurrently
 	background.Go(func() { f.run(ctx) })
-	background.Go(func() { r.warnIfBlocked(ctx) })
+	background.Go(func() { r.warnIfBlocked(ctx, capturedTarget) })
 
 	progress := time.NewTicker(progressInterval)
 	defer progress.Stop()
@@ -303,6 +315,7 @@ func (r *Reader) Publish(err error) *Progress {
 func (r *Reader) deliver(ctx context.Context, d delivery, receive func(*kgo.Record) error) error {
 	r.sawGap = r.sawGap || d.gap
 	r.Info.Position = d.position
+	r.Info.Target = d.target
 	r.Info.Bytes += int64(d.bytes)
 
 	for _, rec := range d.records {
@@ -354,7 +367,7 @@ func (r *Reader) captureTarget(ctx context.Context, target int64) error {
 		case errdefs.IsNonRetriable(err):
 			return r.fatalError(err)
 		case clock.expired(time.Now()):
-			return r.stalledError(r.diagnoseStall(ctx, clock, r.Info.Position, b, err))
+			return r.stalledError(r.diagnoseStall(ctx, clock, r.Info.Position, r.Info.Target, b, err))
 		}
 	}
 	return context.Cause(ctx)
@@ -419,12 +432,12 @@ func (r *Reader) fatalError(err error) error {
 
 // warnIfBlocked calls Hooks.Blocked if an open transaction holds the last stable offset below the
 // target.
-func (r *Reader) warnIfBlocked(ctx context.Context) {
-	if r.stable >= r.Info.Target {
+func (r *Reader) warnIfBlocked(ctx context.Context, target int64) {
+	if r.stable >= target {
 		return
 	}
 
-	facts := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
+	facts := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, target, r.epoch)
 	if ctx.Err() == nil {
 		r.Hooks.Blocked(r.Log, facts, r.StallTimeout)
 	}
@@ -446,8 +459,8 @@ func (r *Reader) stalledError(s stall) error {
 
 // diagnoseStall finds out why the recovery cannot advance. lastBounds, from the last fetch, are used if the current bounds
 // cannot be looked up.
-func (r *Reader) diagnoseStall(ctx context.Context, clock *stallClock, position int64, lastBounds wire.Bounds, cause error) stall {
-	facts := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
+func (r *Reader) diagnoseStall(ctx context.Context, clock *stallClock, position, target int64, lastBounds wire.Bounds, cause error) stall {
+	facts := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, target, r.epoch)
 	if facts.Bounds.End < 0 && lastBounds.End >= 0 {
 		facts.Bounds = lastBounds
 		facts.Notes = append(facts.Notes, "the log's current bounds (showing those of the last fetch)")

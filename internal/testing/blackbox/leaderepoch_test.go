@@ -245,8 +245,12 @@ func TestRecoveryRestartsIfATombstoneExpiresBeforeItIsRead(t *testing.T) {
 	})
 }
 
-func recoverWhileATombstoneIsRemoved(t *testing.T, then func(*kit.Env, *kfake.Cluster) error) {
+func recoverWhileATombstoneIsRemoved(t *testing.T, then func(*kit.Env, *kfake.Cluster) error, faults ...kfake.Fault) {
 	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
+		for _, fault := range faults {
+			c.Fault(fault)
+		}
+
 		w.State += "-cleaned"
 		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "0"})
 		w.Seed()
