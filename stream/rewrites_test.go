@@ -94,6 +94,18 @@ func TestADeployReportsACodecThatHidesItsNewFieldsFromRows(t *testing.T) {
 	})
 }
 
+// Like Protobuf, these schemas preserve unknown fields, so their comparison shows no new field.
+func TestAFieldThatASchemaAddsWithoutALossRepeatsNoEvent(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		s.changeTable(0, "k=a")
+		s.load(stream.Config{}, writeChangesOfOptionalTax[plainAmount](withSchema[optionalTax]("first")))
+		s.load(stream.Config{}, writeChangesOfOptionalTax[taxedAmount](withSchema[optionalTax]("second")))
+		require.Len(s, s.outputs(), 1)
+		require.Contains(s, s.logged(), "a field that ceases to be zero causes no event for out")
+	})
+}
+
 func TestADeployReportsAMapTableThatRowsDoesNotApplyAgain(t *testing.T) {
 	tier.Long(t)
 	scaled := func(factor int) func(draft) {

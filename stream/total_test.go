@@ -133,3 +133,18 @@ func TestATotalDeletesItsKeyOnlyWithErrDeleteKey(t *testing.T) {
 	require.Equal(t, "k=[a] k k=[b] k=[] k", changeRows[[]string](t, d, "in", "k=delete k=a k=delete k=delete k=b k=nil k=delete"))
 	require.Empty(t, d.DeadLetters())
 }
+
+func TestErrDeleteKeyIsAnOrdinaryErrorBeforeATotal(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{DeadLetters: true})
+	words := stream.TryMap(wordsOf(j, "in", 0), func(e stream.Event[string]) (string, error) {
+		if e.Value == "delete" {
+			return "", stream.ErrDeleteKey
+		}
+		return e.Value, nil
+	})
+	stream.Total("n", stream.ByRecordKey(words), func(n int, _ stream.Event[string]) (int, error) { return n + 1, nil }).ToTopic("out")
+
+	d := driverOf(t, j)
+	require.Equal(t, "k=1 k=2", changeRows[int](t, d, "in", "k=a k=delete k=b"))
+	require.Len(t, d.DeadLetters(), 1)
+}

@@ -33,6 +33,7 @@ func (r *Rows) DiffersOnlyInForm(old, now string, newFields []string) bool {
 	before, oldIsJSON := parseJSON(withoutVersion(old))
 	after, newIsJSON := parseJSON(withoutVersion(now))
 	if oldIsJSON && newIsJSON {
+		c.hasOlderLayout = !r.HasNewestVersion(now)
 		return c.agree("$", r.Codec.ValueType, before, after)
 	}
 
@@ -75,8 +76,15 @@ func (r *Rows) decodeToJSON(encoded string) (_ any, ok bool) {
 
 // comparison compares two results of parseJSON.
 type comparison struct {
-	newFields []string
-	zeroIsNew bool // the old row was decoded, so a field that it lacks appears as zero
+	newFields      []string
+	zeroIsNew      bool     // the old row was decoded, so a field that it lacks appears as zero
+	hasOlderLayout bool     // flow.WriteOlder has written the new row, which can therefore lack fields of its type
+	parents        []parent // the structs that contain the compared values
+}
+
+type parent struct {
+	structType reflect.Type
+	path       string
 }
 
 func (c comparison) mayBeNew(path string) bool {
@@ -89,19 +97,23 @@ func (c comparison) agree(path string, t reflect.Type, old, now any) bool {
 	if c.zeroIsNew && isZero(old) && c.mayBeNew(path) {
 		return true
 	}
+
+	t = jsontype.Indirect(t)
+	if t == reflect.TypeFor[json.RawMessage]() { // its keys and JSON types are data
+		return reflect.DeepEqual(old, now)
+	}
 	if reflect.TypeOf(old) != reflect.TypeOf(now) {
 		isRetyped := old != nil && now != nil
 		return isRetyped
 	}
 
-	t = jsontype.Indirect(t)
 	elementsAgree := func(old, now any) bool { return c.agree(path+"[]", elementOf(t), old, now) }
 	switch old := old.(type) {
 	case map[string]any:
 		if t.Kind() == reflect.Struct {
 			return c.fieldsAgree(path, t, old, now.(map[string]any))
 		}
-		return maps.EqualFunc(old, now.(map[string]any), elementsAgree) // the keys of a map or a json.RawMessage are data
+		return maps.EqualFunc(old, now.(map[string]any), elementsAgree) // the keys of a map are data
 	case []any:
 		return slices.EqualFunc(old, now.([]any), elementsAgree)
 	case json.Number:
@@ -112,22 +124,20 @@ func (c comparison) agree(path string, t reflect.Type, old, now any) bool {
 
 // fieldsAgree is agree for the struct t.
 func (c comparison) fieldsAgree(path string, t reflect.Type, old, now map[string]any) bool {
-	fields := make(map[string]jsontype.Field)
-	if !jsontype.CallsMarshaler(reflect.PointerTo(t)) {
-		written, _ := jsontype.Resolve(jsontype.Flatten(t, jsontype.IsIgnored))
-		for _, f := range written {
-			fields[f.JSONName] = f
-		}
+	// shape.Of lists the fields of a recursive type only at the type's outermost path.
+	if i := slices.IndexFunc(c.parents, func(p parent) bool { return p.structType == t }); i >= 0 {
+		path = c.parents[i].path
+	} else {
+		c.parents = append(c.parents, parent{t, path})
 	}
 
+	fields := declaredFields(t)
 	for name, earlier := range old {
-		f, isDeclared := fields[name]
 		value, isShared := now[name]
-		isDropped := !isDeclared && (len(fields) > 0 || c.mayBeNew("$"))
-		if !isShared && !isDropped { // the field has become empty
+		if !isShared && c.mayHaveBecomeEmpty(fields, name, earlier) {
 			return false
 		}
-		if isShared && !c.agree(path+"."+name, cmp.Or(f.Type, unknownType), earlier, value) {
+		if isShared && !c.agree(path+"."+name, cmp.Or(fields[name].Type, unknownType), earlier, value) {
 			return false
 		}
 	}
@@ -141,6 +151,45 @@ func (c comparison) fieldsAgree(path string, t reflect.Type, old, now map[string
 		}
 	}
 	return true
+}
+
+// declaredFields returns the fields of a struct by their JSON names, or nil if the struct marshals itself.
+func declaredFields(t reflect.Type) map[string]jsontype.Field {
+	if jsontype.CallsMarshaler(reflect.PointerTo(t)) {
+		return nil
+	}
+
+	fields := make(map[string]jsontype.Field)
+	written, _ := jsontype.Resolve(jsontype.Flatten(t, jsontype.IsIgnored))
+	for _, f := range written {
+		fields[f.JSONName] = f
+	}
+	return fields
+}
+
+// mayHaveBecomeEmpty reports whether the new row may lack a field of the old row because the field's value has changed.
+// fields is a result of declaredFields.
+func (c comparison) mayHaveBecomeEmpty(fields map[string]jsontype.Field, name string, earlier any) bool {
+	f, isDeclared := fields[name]
+	switch {
+	case fields == nil: // only another version or schema suggests that the type has dropped the field
+		return !c.mayBeNew("$")
+	case !isDeclared: // the type has dropped the field
+		return false
+	case !isOmittable(f):
+		return !c.hasOlderLayout
+	}
+
+	// A row from before the field became optional can contain the zero value.
+	return f.BehindPointer || !decodesToZero(earlier, f.Type)
+}
+
+// decodesToZero reports whether a result of parseJSON stands for the zero value of t.
+func decodesToZero(value any, t reflect.Type) bool {
+	data, _ := json.Marshal(value) // parsed JSON can always be encoded
+	decoded := reflect.New(t)
+	err := usercode.Guard(func() error { return json.Unmarshal(data, decoded.Interface()) })
+	return err == nil && decoded.Elem().IsZero()
 }
 
 // unknownType is the type of the JSON values that a codec or a marshal method writes in its own way.

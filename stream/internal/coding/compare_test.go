@@ -5,7 +5,10 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/flow"
 )
 
 func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
@@ -13,6 +16,7 @@ func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
 		N, Tax      int
 		Map         map[string]row
 		Note, Added string `json:",omitempty"`
+		Limit       *int   `json:",omitempty"`
 		Parent      *row
 		Raw         json.RawMessage
 	}
@@ -31,6 +35,11 @@ func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
 		{old: `{}`, now: `{"Note":"a"}`},
 		{old: `{"Note":"a"}`, now: `{}`},
 		{old: `{"Parent":{"Map":{}}}`, now: `{"Parent":{"Map":{"a":{}}}}`},
+		{old: `{"Parent":{"Map":{"a":{}}}}`, now: `{"Parent":{"Added":"a","Map":{"a":{"Added":"a"}}}}`, want: true},
+		{old: `{"Parent":{}}`, now: `{"Parent":{"Note":"a"}}`},
+		{old: `{"Note":"","Limit":null}`, now: `{"Tax":2}`, want: true},
+		{old: `{"Limit":0}`, now: `{}`},
+		{old: `{"Raw":{"a":false}}`, now: `{"Raw":{"a":"yes"}}`},
 		{old: `{"Raw":{"a":1}}`, now: `{"Raw":{"b":1}}`},
 		{old: `{"N":0}`, now: `{"N":1}`, zeroIsNew: true},
 		{old: `{"N":null}`, now: `{"N":1}`},
@@ -44,6 +53,20 @@ func TestRowsAgreeInTheFieldsThatBothHave(t *testing.T) {
 		if _, isList := old.([]any); isList {
 			rowType = reflect.SliceOf(rowType)
 		}
-		require.Equal(t, c.want, comparison{[]string{"$.Added", "$.Tax"}, c.zeroIsNew}.agree("$", rowType, old, now), "%+v", c)
+		deploy := comparison{newFields: []string{"$.Added", "$.Tax"}, zeroIsNew: c.zeroIsNew}
+		assert.Equal(t, c.want, deploy.agree("$", rowType, old, now), "%+v", c)
+	}
+}
+
+func TestAReturnToAnOlderLayoutChangesOnlyTheForm(t *testing.T) {
+	type row struct{ N, Tax int }
+	withoutTax := func(r row) ([]byte, error) { return json.Marshal(struct{ N int }{r.N}) }
+	older := NewRows(Erase(flow.WriteOlder(flow.JSON[row](2), withoutTax)))
+
+	const stored = "\x02" + `{"N":1,"Tax":2}`
+	for n, want := range map[int]bool{1: true, 2: false} {
+		now, err := older.Encode(row{N: n})
+		require.NoError(t, err)
+		require.Equal(t, want, older.DiffersOnlyInForm(stored, now, nil), now)
 	}
 }

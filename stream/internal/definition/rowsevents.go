@@ -15,19 +15,19 @@ const unknownFields = "$"
 // recordNewFields sets Definition.NewFields, after all backfills have been planned. A field counts as new only until the next deploy
 // that can change the step's rows, because that deploy may give the field another value.
 func (c *rowChanges) recordNewFields() {
-	isReached := make(map[string]bool) // by step; senders come first
-	for _, s := range c.now.Steps {
+	c.reached = make(map[string]bool)
+	for _, s := range c.now.Steps { // senders come first
 		if !s.FollowsTables() {
 			continue
 		}
 
 		bringsRows := func(in Input) bool {
-			return isReached[in.From] || c.next.Backfills[in.From].Resent[in.Topic] == c.deploy
+			return c.reached[in.From] || c.next.Backfills[in.From].Resent[in.Topic] == c.deploy
 		}
-		isReached[s.Name] = c.recomputes(s) || slices.ContainsFunc(s.Inputs, bringsRows)
+		c.reached[s.Name] = c.recomputes(s) || slices.ContainsFunc(s.Inputs, bringsRows)
 		record := func(topic string, old, now *Encoding) {
 			paths := c.stored.NewFields[topic]
-			if isReached[s.Name] {
+			if c.reached[s.Name] {
 				paths = newPaths(old, now)
 			}
 			if len(paths) > 0 {
@@ -47,7 +47,9 @@ func (c *rowChanges) recordNewFields() {
 
 // newPaths returns the fields that now has and the values of old lack. Either encoding may be nil.
 func newPaths(old, now *Encoding) []string {
-	if !differsInForm(old, now) {
+	// Protobuf preserves unknown fields, so its new fields show only as another schema.
+	hasOtherSchema := anyPart(old, now, func(old, now *Encoding) bool { return old.Schema != "" && old.Schema != now.Schema })
+	if !differsInForm(old, now) && !hasOtherSchema {
 		return nil
 	}
 	if kind := now.Fields["$"]; kind == "" || kind == "custom" { // the codec is not JSON, or the type marshals itself
@@ -67,7 +69,7 @@ func (c *rowChanges) explainRows() {
 	hasUnknownFields := func(topic string) bool { return slices.Contains(c.next.NewFields[topic], unknownFields) }
 	for _, s := range c.now.Steps {
 		isRevised[s.Name] = c.next.Backfills[s.Name].Revised == c.deploy
-		hidesFields[s.Name] = c.recomputes(s) && !isRevised[s.Name] && slices.ContainsFunc(s.OwnTopics(), hasUnknownFields)
+		hidesFields[s.Name] = c.reached[s.Name] && !isRevised[s.Name] && slices.ContainsFunc(s.OwnTopics(), hasUnknownFields)
 		if s.FollowsTables() {
 			for _, in := range s.Inputs {
 				isRevised[s.Name] = isRevised[s.Name] || isRevised[in.From]
