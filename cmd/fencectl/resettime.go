@@ -6,8 +6,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/timereset"
 	"github.com/kafkafence/persistence/internal/engine/wording"
+	"github.com/kafkafence/persistence/stream"
 )
 
 var resetTimeCommand = command{
@@ -30,6 +32,9 @@ Effects of a reset:
 
 With Source.Wait, an event from the future does not advance event time, so there is
 nothing to reset. The event takes effect when its own time is reached.
+
+The command stops at an affected partition that has a mismatch, because a reset could
+hide the mismatch. This check reads the partition's state, also with --dry-run.
 
 Each affected partition's state, and the unprocessed records of its links, are written
 again in one transaction. Choose --timeout and --transaction-timeout to suit their size.
@@ -72,7 +77,7 @@ func runResetTime(ctx context.Context, s *session) error {
 	}
 	reset := make(map[string]bool) // by step
 	r := timereset.Resetter{Client: s.client, Options: s.conn.ClientOptions(s.timeout), TransactionTimeout: s.transactionTimeout,
-		Limit: time.Now().Add(wording.ResetTolerance), DryRun: s.dryRun,
+		Limit: time.Now().Add(wording.ResetTolerance), DryRun: s.dryRun, Inspect: s.inspectStep,
 		OnReset: func(step, topic string, partition int32, was int64) {
 			reset[step] = true
 			row := resetRow{step, partition, newInputTime(topic, was)}
@@ -81,6 +86,9 @@ func runResetTime(ctx context.Context, s *session) error {
 	s.out.header("STEP", "INPUT", "PARTITION", "TIME BEFORE")
 	for _, step := range job.Steps {
 		if err := r.Step(ctx, step); err != nil {
+			if s.dryRun {
+				return fmt.Errorf("%w; nothing was changed", err)
+			}
 			return fmt.Errorf("reset incomplete: %w; run the command again to resume", err)
 		}
 		emitsAtOnce := strings.HasPrefix(step.Kind, "updating-")
@@ -98,4 +106,11 @@ func runResetTime(ctx context.Context, s *session) error {
 		s.note("the time is reset; replay any late records with fencectl redrive --topic %s, and then start the job", job.LateTopic)
 	}
 	return nil
+}
+
+// inspectStep is like inspect, for a step with the given primary input.
+func (s *session) inspectStep(ctx context.Context, step stream.Step, input string, partition int32) (persistence.Inspection, error) {
+	ofStep := s.forStep(step)
+	ofStep.input = input
+	return ofStep.inspect(ctx, partition)
 }

@@ -240,8 +240,14 @@ func TestResetTimeHidesNoLossOfEvents(t *testing.T) {
 			}
 			f.DeleteRecords(link, 0, f.End(link, 0)-1)
 
+			require.Regexp(f, "OffsetBelowInput.*nothing was changed", f.call(exitIncomplete, resetTime+" --dry-run"))
 			require.Contains(f, f.call(exitIncomplete, resetTime), "OffsetBelowInput")
 			require.ErrorIs(f, f.resetJob().Run(f.Ctx, f.options()...), persistence.OffsetBelowInput)
+
+			stop := f.start(f.resetJob(), persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept))
+			require.Contains(f, f.call(exitOK, resetTime+" --dry-run"), "run this without --dry-run")
+			stop()
+			require.Contains(f, f.call(exitOK, resetTime), "the time is reset")
 		})
 	}
 }

@@ -35,6 +35,10 @@ type Resetter struct {
 	Limit              time.Time // later times are reset
 	DryRun             bool      // fence and write nothing
 	OnReset            func(step, topic string, partition int32, was int64)
+
+	// Inspect checks a partition of a step, given its primary input. The job may be running during a dry run, so Inspect must
+	// leave out the false mismatches that a concurrent commit causes.
+	Inspect func(ctx context.Context, step stream.Step, input string, partition int32) (persistence.Inspection, error)
 }
 
 // input is one partition of a step's input.
@@ -91,10 +95,14 @@ func (p *partition) reset(ctx context.Context) error {
 		return err
 	}
 	ahead := slices.DeleteFunc(slices.Clone(p.inputs), func(in *input) bool { return !in.ahead })
-	if len(ahead) > 0 && !p.DryRun {
-		if err := p.checkConsistency(ctx); err != nil {
-			return err
-		}
+	if len(ahead) == 0 {
+		return nil
+	}
+
+	if err := p.checkConsistency(ctx); err != nil {
+		return err
+	}
+	if !p.DryRun {
 		if err := p.write(ctx); err != nil {
 			return err
 		}
@@ -169,15 +177,12 @@ func (p *partition) readInput(ctx context.Context, described stream.Input) (in *
 // checkConsistency fails if a takeover would find a mismatch. The reset moves offsets and appends to the logs, which could hide
 // lost events or lost state from that takeover.
 func (p *partition) checkConsistency(ctx context.Context) error {
-	inspector := persistence.Inspector{
-		Client: p.Client.Kafka, Group: p.step.Group, Input: p.inputs[0].topic.Topic, Snapshots: p.state.Topic, Partitions: []int32{p.id},
-	}
-	found, err := inspector.Inspect(ctx)
-	if err != nil || len(found[0].Errors) == 0 {
+	found, err := p.Inspect(ctx, p.step, p.inputs[0].topic.Topic, p.id)
+	if err != nil || len(found.Errors) == 0 {
 		return err
 	}
 
-	first := found[0].Errors[0]
+	first := found.Errors[0]
 	return fmt.Errorf("input %s has the mismatch %s (%w); start the job, follow the advice in its error, and stop it once it is ready",
 		first.Topic, first.Mismatch.String(), first.Mismatch)
 }
