@@ -149,7 +149,7 @@ func TestRedriveThroughAJoinReplacesNoNewerRow(t *testing.T) {
 				})
 				f.expect("out", "new cash")
 
-				f.call(exitOK, redriveLetters)
+				require.Contains(f, f.call(exitOK, redriveLetters), "check the rows of the replayed keys")
 				f.await("the pair", func() bool { return len(f.Read("out", 0))+len(f.Read("j.late", 0)) == 2 })
 				f.expect("out", "new cash")
 			})

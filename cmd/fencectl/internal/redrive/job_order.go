@@ -79,8 +79,9 @@ func (p *Plan) noteDisorder(l DeadLetter) {
 			case r.Kind == "fold":
 				p.noteOnce("fold %s of job %s gets the replayed events after newer events; %s", r.Name, l.job, compareAdvice)
 			case r.isJoined && r.keepsNewest():
-				p.noteOnce("step %s of job %s gets the replayed events through a join, and reports a pair as late if it could replace a newer row; "+
-					"if the step has another key than the join, pairs of different keys with exactly the same time can still replace each other", r.Name, l.job)
+				p.noteOnce("step %s of job %s gets the replayed events through a join, and cannot always tell that their pairs are old; "+
+					"if a source has ArrivalTime, or several events can have one timestamp, or the step has another key than the join, "+
+					"check the rows of the replayed keys until the join's range has passed", r.Name, l.job)
 			}
 		}
 	}
