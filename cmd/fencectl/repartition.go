@@ -246,6 +246,8 @@ func (s *session) reportBlockedMove(plan *repartition.Plan, members int) error {
 	}
 	switch {
 	case plan.DrainsMismatch:
+		s.note("first check that group %s belongs to the service that writes %s: a wrong name also causes a mismatch, "+
+			"and a drain would then let the service start with state missing", s.group, s.snapshots)
 		s.note("the service must resolve the mismatch on its old partitions: stop it, run this with --drain and without --dry-run, and follow the printed steps")
 	case !plan.HasBacklog:
 	case plan.DrainUnsafe:

@@ -1,14 +1,17 @@
 package main
 
 import (
+	"context"
 	"math"
 	"slices"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
@@ -60,6 +63,60 @@ func TestTheNextOwnerWarnsOfAReplayedDeadLetterToo(t *testing.T) {
 		require.Len(f, f.log.Lines(rereadWarning), before+1)
 		_, meta := f.countCommit()
 		require.NotContains(f, meta.String(), "backlog")
+	})
+}
+
+// forbidBacklogs fails the test if any later commit has the field backlog.
+func (f *jobFixture) forbidBacklogs() {
+	f.cluster.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		for _, topic := range r.(*kmsg.TxnOffsetCommitRequest).Topics {
+			for _, partition := range topic.Partitions {
+				assert.NotContains(f, *partition.Metadata, "backlog")
+			}
+		}
+		return nil, nil, false
+	})
+}
+
+func TestAServiceThatRestartsWithLagStoresNoBacklog(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.CreateTopic("more", 1, nil)
+		s.inputs = append(s.inputs, "more")
+		s.process(0)
+
+		s.forbidBacklogs()
+		s.put("more", 1, "b", "")
+		s.process(1)
+		s.expect("out", "a 1", "a 2", "b 1")
+	})
+
+	withJobFixture(t, 1, func(f *jobFixture) {
+		for minute := range 2 {
+			f.visit(0, minute, "a")
+			m, err := persistence.New(append(f.options(), persistence.Stateless(), persistence.TransactionalIDPrefix("j.count"),
+				persistence.Kafka(kgo.ConsumerGroup("j.count"), kgo.ConsumeTopics("visits")))...)
+			require.NoError(f, err)
+
+			ctx, cancel := context.WithCancel(f.Ctx)
+			time.AfterFunc(10*time.Second, cancel)
+			require.NoError(f, m.Process(ctx, func(*kgo.Record) error { return nil }))
+			require.NoError(f, m.Close(f.Ctx))
+			f.awaitCountOffset(int64(minute + 1))
+			f.forbidBacklogs()
+		}
+	})
+
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.visit(0, 0, "a")
+		f.runBriefly(f.resetJob())
+
+		f.forbidBacklogs()
+		f.visit(0, 2, "b")
+		f.start(f.resetJob())
+		f.expect("out", "count a 1", "count sum a 1 1")
+		for _, r := range f.Read("j.source-visits.state", 0) {
+			require.NotContains(f, format.PositionOf(r), "backlog")
+		}
 	})
 }
 
@@ -152,6 +209,12 @@ func TestADrainForAMismatchSplitsNoKey(t *testing.T) {
 	for want, damage := range map[string]func(*operatedService){
 		"whose state is in another partition": func(s *operatedService) { s.visit(1, 0, crosses) },
 		"check --group and --snapshots":       func(s *operatedService) { s.setCountCommit(1, format.Metadata{End: 1, Snapshots: "other"}.String()) },
+		"belongs to a Stateless service": func(s *operatedService) {
+			for partition := range int32(2) {
+				commit := kadm.Offset{Topic: "visits", Partition: partition, LeaderEpoch: -1, Metadata: format.Metadata{End: format.Unknown, Owner: "o"}.String()}
+				require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList{commit}.Offsets()))
+			}
+		},
 		"delete that offset": func(s *operatedService) {
 			s.visit(2, 0, "skipped")
 			require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList{{Topic: "visits", Partition: 2, At: 1, LeaderEpoch: -1}}.Offsets()))

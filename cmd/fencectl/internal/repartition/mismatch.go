@@ -58,8 +58,13 @@ func (p *Plan) blocksService() bool {
 // would not keep the right service from starting with state missing.
 func (p *Plan) checkGroupForDrain() {
 	for id, input := range p.partitions {
+		isStateless := input.metadata.Owner != "" && input.metadata.End == format.Unknown
 		switch {
 		case input.held:
+		case isStateless:
+			p.addProblem("group %s belongs to a Stateless service, which has no state to move: pass the --group of the service that writes %s",
+				p.cfg.Group, p.cfg.Snapshots)
+			return
 		case format.TopicIDsDiffer(input.metadata.Snapshots, format.TopicID(p.snapshots.ID)):
 			p.addProblem("group %s has committed partition %d for another snapshot topic than %s: check --group and --snapshots; "+
 				"if the topic was recreated, set the offset to the COMMITTABLE value of fencectl verify, or else to the start", p.cfg.Group, id, p.cfg.Snapshots)
