@@ -133,6 +133,7 @@ func invalidOptions() []invalidOption {
 		{"a short handler timeout", []Option{HandlerTimeout(0, Report)}, []string{"HandlerTimeout 0s", "at least 100ms"}},
 		{"an unknown StuckChoice", []Option{HandlerTimeout(time.Second, 7)}, []string{"HandlerTimeout StuckChoice(7)", "EndRun"}},
 		{"no prefix", []Option{TransactionalIDPrefix("")}, []string{`TransactionalIDPrefix ""`, "required"}},
+		{"unused copies", []Option{KeepUnusedCopies(59 * time.Second)}, []string{"KeepUnusedCopies 59s", "at least 1m"}},
 		{"commit interval", []Option{CommitInterval(9 * time.Millisecond)}, []string{"CommitInterval 9ms", "at least 10ms"}},
 		{"transaction interval", []Option{TransactionInterval(2 * time.Second)}, []string{"TransactionInterval 2s", "at most 1s"}},
 		{"writes", []Option{MaxWritesPerTransaction(0)}, []string{"MaxWritesPerTransaction 0", "at least 1"}},

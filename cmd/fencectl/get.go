@@ -88,12 +88,13 @@ func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisito
 		if found == nil {
 			continue
 		}
-		older := found
+
+		hidden := found
 		if newest == nil || supersedes(found, newest) {
-			older, newest = newest, found
+			hidden, newest = newest, found
 		}
-		if older != nil && older.Value != nil { // an older tombstone is normal after a repartition
-			s.note("the key is in partition %d too; the newer one is shown; use --partition to select a partition", older.Partition)
+		if hidden != nil {
+			s.noteHidden(hidden, newest)
 		}
 	}
 	if newest == nil {
@@ -105,6 +106,18 @@ func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisito
 		return nil, errProblemFound
 	}
 	return newest, nil
+}
+
+// noteHidden reports a key's record in another partition than the shown record. It does not report an older tombstone, which is
+// normal after a repartition.
+func (s *session) noteHidden(hidden, shown *kgo.Record) {
+	switch {
+	case hidden.Value != nil:
+		s.note("the key is in partition %d too; the newer one is shown; use --partition to select a partition", hidden.Partition)
+	case hidden.Timestamp.After(shown.Timestamp):
+		s.note("partition %d has a newer tombstone for the key; unless a repartition has moved the key from there, the snapshot that is shown "+
+			"may be outdated; use --partition to select a partition", hidden.Partition)
+	}
 }
 
 // supersedes compares a key's last records in two partitions. As in a flow.View, this library's tombstone applies only to its own

@@ -266,7 +266,10 @@ func TestGetFindsAMovedKeyWhoseTombstoneWasRenewed(t *testing.T) {
 
 		time.Sleep(11 * time.Minute)
 		s.serve()
-		require.Regexp(s, "^1fencectl: partition 1,", s.call(exitOK, "get --snapshots j.count.state "+leaves))
+		output := s.call(exitOK, "get --snapshots j.count.state "+leaves)
+		require.Regexp(s, "(?m)^1fencectl: ", output)
+		require.Contains(s, output, "fencectl: partition 1,")
+		require.Contains(s, output, "partition 0 has a newer tombstone")
 		s.call(exitOK, "entries --snapshots j.count.state "+leaves)
 	})
 }
