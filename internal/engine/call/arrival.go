@@ -51,7 +51,7 @@ func (c *Call) keepDeadline() error {
 }
 
 // ArrivedBy returns a time by which the call's event and the earlier events in the key's state had arrived, so that a new deadline
-// does not start too early. arrived is the event's range. While the result is ahead of the events' times, it commits with the
+// does not start too early. arrived is the event's range. The highest end of these ranges commits with the
 // key's state, so neither a takeover nor a rollback can lower it.
 func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
 	earlier := k.call.Entry.Carried().LatestArrival
@@ -59,12 +59,9 @@ func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
 	if isFuture { // a member had a wrong clock, whose time must not outlast a reset of event time
 		earlier = 0
 	}
-	latest := max(earlier, arrived.Latest, k.eventTime)
 
+	// The estimate is kept even after an event has passed it, because an unsorted fold can still get older events from another partition.
 	k.setsArrival = true
-	k.latestArrival = 0
-	if latest > k.eventTime {
-		k.latestArrival = latest
-	}
-	return latest
+	k.latestArrival = max(earlier, arrived.Latest)
+	return max(k.latestArrival, k.eventTime)
 }

@@ -10,12 +10,13 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 )
 
-func TestALatestArrivalIsKeptUntilAnEventReachesIt(t *testing.T) {
+func TestALatestArrivalIsKeptForTheEventsOfLaggingPartitions(t *testing.T) {
 	const eventTime = 100
 	for name, c := range map[string]struct{ stored, latest, want, wantStored int64 }{
 		"an estimate":                {stored: 150, latest: 200, want: 200, wantStored: 200},
 		"after an estimate":          {stored: 150, want: 150, wantStored: 150},
-		"reached":                    {stored: eventTime, want: eventTime},
+		"passed":                     {stored: eventTime - 1, want: eventTime, wantStored: eventTime - 1},
+		"without an estimate":        {want: eventTime},
 		"from a member's fast clock": {stored: time.Now().Add(time.Hour).UnixMilli(), want: eventTime},
 	} {
 		entry := new(keystate.Entry)

@@ -27,7 +27,7 @@ type Entry struct {
 // Carried is what a call passes on to its key's next calls, to keep them in time order. Few keys have any of it.
 type Carried struct {
 	Sequence      *link.Sequence // nil unless another call is due at the time of the last outputs
-	LatestArrival int64          // see call.Key.ArrivedBy; 0 once an event has reached that time
+	LatestArrival int64          // see call.Key.ArrivedBy; 0 if no arrival was an estimate
 }
 
 // Carried returns what the key's earlier calls have passed on.
