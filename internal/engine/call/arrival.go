@@ -61,7 +61,8 @@ func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
 	}
 
 	// The estimate is kept even after an event has passed it, because an unsorted fold can still get older events from another partition.
+	latest := max(earlier, arrived.Latest)
 	k.setsArrival = true
-	k.latestArrival = max(earlier, arrived.Latest)
-	return max(k.latestArrival, k.eventTime)
+	k.needScratch().latestArrival = latest
+	return max(latest, k.eventTime)
 }

@@ -24,6 +24,6 @@ func TestALatestArrivalIsKeptForTheEventsOfLaggingPartitions(t *testing.T) {
 		k := Key{eventTime: eventTime, Attempt: &Attempt{call: &Call{Entry: entry}, scope: &Scope{env: &Env{Clock: new(MachineClock)}}}}
 
 		require.Equal(t, c.want, k.ArrivedBy(arrival.Range{Latest: c.latest}), name)
-		require.Equal(t, c.wantStored, k.latestArrival, name)
+		require.Equal(t, c.wantStored, k.scratch.latestArrival, name)
 	}
 }

@@ -374,7 +374,7 @@ func (c *Call) apply() error {
 
 	c.takeState()
 	if k.setsArrival {
-		c.Entry.SetLatestArrival(k.latestArrival)
+		c.Entry.SetLatestArrival(k.scratch.latestArrival)
 	}
 	if len(k.timers) == 0 && c.Timer == "" { // the common event
 		return nil

@@ -51,9 +51,7 @@ type Attempt struct {
 	deleted      bool
 	skipped      bool
 	unchanged    bool
-
-	setsArrival   bool  // Key.ArrivedBy was called
-	latestArrival int64 // the key's next keystate.Carried.LatestArrival, if setsArrival is true
+	setsArrival  bool // Key.ArrivedBy was called
 
 	member     Task       // the event of a group that is being folded
 	stages     []stages   // how far each event of a group has come
@@ -71,6 +69,8 @@ type scratch struct {
 	cause  link.Call      // the result of Key.linkCall; it has no order before the attempt's first Send
 	order  [32]byte       // the order of the event that is being sent
 	editor entries.Editor // see Scope.reusedEditor
+
+	latestArrival int64 // the key's next keystate.Carried.LatestArrival, if Attempt.setsArrival is true
 }
 
 func (a *Attempt) needScratch() *scratch {
