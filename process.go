@@ -56,7 +56,8 @@ import (
 //
 // If fn returns nil, the record is marked as processed. Do not call [Module.Done], and do not set
 // Batch.Through: a batch with Through is rejected. A submitted batch also finishes the record when it commits,
-// regardless of what fn returns afterwards, and fn must not write again after Submit.
+// regardless of what fn returns afterwards, and fn must not write again after Submit. A later write is rejected,
+// and a restart does not retry it once the submitted batch has committed.
 //
 // If fn returns [ErrNotOwned], the partition has been revoked or lost. Process keeps running, and the record is
 // redelivered to the partition's next owner. Errors during a rebalance or shutdown are not fatal either: the
@@ -71,7 +72,7 @@ import (
 // Output records are produced exactly once in each of these cases:
 //
 //   - They are passed to Submit.
-//   - Their batch also writes a state that fn has read with [Module.Recover].
+//   - Their batch also writes a state that fn has read with [Module.Recover], and updated with the record.
 //   - Their batch also writes the state of the record's key.
 //
 // Any other outputs can be duplicated when a record is redelivered, and Process logs a warning about them.
@@ -116,12 +117,9 @@ import (
 // duplicate, it either rejects the batch or logs a warning.
 //
 // Build each snapshot with [Snapshot.Update], and pass a nil event for an intermediate state that does not
-// contain the record yet. A struct literal or a modified result of Recover counts as containing the record too.
-//
-// There is one exception, for functions that omit Update to write an intermediate state under a key other than
-// the record's. Contains stays false for the rest of the call that has written the state. If the call updates the
-// state again, Process logs a warning, and stores in its commits that the service writes in steps. From then on,
-// snapshots of other keys that are built without Update do not contain their record, so a replay can repeat them.
+// contain the record yet. A struct literal or a modified result of Recover contains the record only if it has the
+// record's key, or if fn sets its SourceOffset to the offset of a record of the primary input. Otherwise a
+// redelivered record repeats the write, and Process logs a warning when fn first updates a state in this way.
 //
 // Call Recover even for a state that fn only overwrites or deletes. Otherwise a redelivered record can overwrite
 // the state again. Later updates of the state are then lost, or repeated together with their outputs.

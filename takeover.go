@@ -583,7 +583,6 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 	// The list shares the limited space of the commit metadata with the names of the other inputs.
 	cfg.MaxProgressBits = format.MaxProgressBits(otherInputs)
 	t.tracker.InheritProgress(cfg.Progress, cfg.MaxProgressBits)
-	cfg.WritesInSteps = t.tracker.InheritSteps(previous.WritesInSteps)
 }
 
 // beginBounded sets the end offsets of a bounded run, which the claim commits. An unbounded run drops the end

@@ -130,7 +130,7 @@ func (s *operatedService) copySnapshots(kept ...string) {
 	for _, r := range snapshots {
 		headers := slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool {
 			isDropped := strings.HasPrefix(h.Key, "persistence.") && !slices.Contains(kept, h.Key)
-			return isDropped || h.Key == "flow.sources" || h.Key == "process.writers"
+			return isDropped || h.Key == "flow.sources"
 		})
 		s.produce(&kgo.Record{Topic: s.state, Key: r.Key, Value: r.Value, Headers: headers})
 	}

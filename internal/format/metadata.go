@@ -96,9 +96,6 @@ type Metadata struct {
 	JobFormat2 bool
 	// Progress is the input's progress list, as encoded by Progress.Encode. It is empty unless the owner uses Module.Process.
 	Progress string
-	// WritesInSteps is set once a function of Module.Process has used a snapshot that does not name its record as an
-	// intermediate step; see Writer.IsUnnamed. It is set only in the commit of the primary input.
-	WritesInSteps bool
 }
 
 // CollectionsFormat is the snapshot format that adds collections, and the highest that this release knows.
@@ -359,9 +356,6 @@ func (m Metadata) String() string {
 		b = append(b, ";markers="...)
 		b = strconv.AppendInt(b, m.Markers, 10)
 	}
-	if m.WritesInSteps {
-		b = append(b, ";steps=1"...)
-	}
 	if m.NoMarkers {
 		b = append(b, ";nomarkers=1"...)
 	}
@@ -469,8 +463,6 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.RecoversKeys = true
 		case "progress":
 			m.Progress = value
-		case "steps":
-			m.WritesInSteps = true
 		case "history":
 			m.History = value
 		case "format":

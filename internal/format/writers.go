@@ -5,11 +5,24 @@ import (
 	"hash/fnv"
 	"iter"
 	"strconv"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 // WritersHeader is the snapshot header in which Module.Process stores the Writers of each input, as
 // TOPIC=SOURCE,FLOOR,ID:OFFSET,ID:OFFSET/FINISHED&TOPIC=... The topic of the primary input is Primary, and the IDs are hexadecimal.
 const WritersHeader = "process.writers"
+
+// WritersHeaderOf returns the value of a snapshot's WritersHeader, or nil. source is the snapshot's source offset.
+//
+// A snapshot without any source offset contains no record, so its header is ignored. An operator removes the source
+// offsets to use the snapshot with another input, whose records the header does not describe.
+func WritersHeaderOf(source int64, headers []kgo.RecordHeader) []byte {
+	if source < 0 && len(LastHeader(headers, FlowSources)) == 0 {
+		return nil
+	}
+	return LastHeader(headers, WritersHeader)
+}
 
 // WriterID identifies a sequence of records that are processed in order: those of one record key, or one record without a key.
 type WriterID uint64
@@ -33,9 +46,6 @@ func WriterOfRecord(topic string, offset int64) WriterID {
 type Writer struct {
 	ID     WriterID
 	Offset int64
-	// IsUnnamed means that the record at Offset has written the state, but that the program has not named the record in the
-	// snapshot. The snapshot may therefore be an intermediate step. It is stored as "?" after the offset.
-	IsUnnamed bool
 }
 
 // Writers says which records of one input a state contains. A source offset cannot say that if several record keys write the
@@ -83,9 +93,6 @@ func AppendWriters(value []byte, topic string, w Writers) []byte {
 	for _, writer := range w.Recent {
 		value = strconv.AppendUint(append(value, ','), uint64(writer.ID), 16)
 		value = strconv.AppendInt(append(value, ':'), writer.Offset, 10)
-		if writer.IsUnnamed {
-			value = append(value, '?')
-		}
 	}
 	if w.Finished != "" {
 		value = append(append(value, '/'), w.Finished...)
@@ -134,14 +141,13 @@ func parseWriterFields(fields []byte, buffer []Writer) (Writers, bool) {
 		var field []byte
 		field, fields, _ = bytes.Cut(fields, []byte(","))
 		idText, offsetText, _ := bytes.Cut(field, []byte(":"))
-		offsetText, isUnnamed := bytes.CutSuffix(offsetText, []byte("?"))
 
 		id, err := strconv.ParseUint(string(idText), 16, 64)
 		offset := parseOffset(offsetText)
 		if err != nil || offset == Unknown {
 			return Writers{}, false
 		}
-		w.Recent = append(w.Recent, Writer{ID: WriterID(id), Offset: offset, IsUnnamed: isUnnamed})
+		w.Recent = append(w.Recent, Writer{ID: WriterID(id), Offset: offset})
 	}
 	return w, true
 }

@@ -38,9 +38,9 @@ func FuzzParseWriters(f *testing.F) {
 	})
 }
 
-func TestWritersWithAnUnnamedRecordAndFinishedRecords(t *testing.T) {
-	const stored = "=7,3,0:6,a:8?/4,0,SQ"
-	recent := []Writer{{ID: ForgottenWriters, Offset: 6}, {ID: 10, Offset: 8, IsUnnamed: true}}
+func TestWritersWithFinishedRecords(t *testing.T) {
+	const stored = "=7,3,0:6,a:8/4,0,SQ"
+	recent := []Writer{{ID: ForgottenWriters, Offset: 6}, {ID: 10, Offset: 8}}
 	want := Writers{Source: 7, Floor: 3, Recent: recent, Finished: "4,0,SQ"}
 	require.Equal(t, stored, string(AppendWriters(nil, Primary, want)))
 

@@ -148,8 +148,6 @@ type Config struct {
 	Progress []format.Progress
 	// MaxProgressBits limits the size of each progress list in a commit.
 	MaxProgressBits int
-	// WritesInSteps returns format.Metadata.WritesInSteps for each commit. It may be nil, and must not block.
-	WritesInSteps func() bool
 
 	// FlowFields has the part of each commit's metadata that belongs to the engine.
 	FlowFields *flowmeta.Fields

@@ -19,7 +19,6 @@ type metadataBuilder struct {
 	// The values in the last commit.
 	committedFormat int
 	committedStage  format.BoundedStage
-	committedSteps  bool
 }
 
 func (b *metadataBuilder) init(cfg *Config) {
@@ -29,20 +28,12 @@ func (b *metadataBuilder) init(cfg *Config) {
 	b.committedFormat = cfg.Format
 }
 
-// writesInSteps returns the current value of format.Metadata.WritesInSteps.
-func (b *metadataBuilder) writesInSteps() bool {
-	return b.cfg.WritesInSteps != nil && b.cfg.WritesInSteps()
-}
-
 // hasUncommittedChange reports whether a transaction without writes would commit new offsets or progress lists, a new format,
-// new fields of the engine or of Process, or a new stage of a bounded run.
+// new fields of the engine or a new stage of a bounded run.
 func (b *metadataBuilder) hasUncommittedChange() bool {
 	formatChanged := int(b.snapshotFormat.Load()) != b.committedFormat
 	if b.cfg.Offsets.dirty() || b.progress.hasUncommittedChange() || formatChanged || b.cfg.FlowFields.HasUncommittedChange() {
 		return true
-	}
-	if b.writesInSteps() != b.committedSteps {
-		return true // a call in another partition may have set the field, and this partition's next owner needs it too
 	}
 	return b.cfg.Bounded != nil && b.cfg.Bounded().Stage != b.committedStage
 }
@@ -51,7 +42,6 @@ func (b *metadataBuilder) hasUncommittedChange() bool {
 // with.
 func (b *metadataBuilder) onCommitted(a *attemptResult) {
 	b.committedFormat = a.format
-	b.committedSteps = a.hasSteps
 	b.progress.onCommitted(a.progress)
 	b.cfg.FlowFields.MarkCommitted(a.flowFields)
 	if a.bounded != nil {
@@ -86,8 +76,6 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 		Tombstones:   a.tombstones,
 		Rebuilding:   a.rebuilding,
 		RecoversKeys: b.cfg.RecoversKeys != nil && b.cfg.RecoversKeys(),
-
-		WritesInSteps: a.hasSteps,
 	}
 	metadata.Secondary, metadata.SecondaryIDs = b.secondaryInputs()
 	a.flowFields.CopyTo(&metadata)

@@ -27,7 +27,6 @@ type attemptResult struct {
 	sharedID    string             // shared transactional ID named in the commit metadata
 	positions   []offsets.Position // offsets to commit, one per input
 	progress    []format.Progress  // progress lists to commit, one per input; nil unless Config.Progress is set
-	hasSteps    bool               // WritesInSteps in the commit metadata
 	logEnd      txnLogEnd          // where the transaction leaves the snapshot log
 	rebuilding  bool               // the transaction deletes some snapshots for a rebuild, and more must follow
 	rebuilt     bool               // the transaction completes a rebuild
@@ -124,7 +123,6 @@ func (g *GroupCommit) plan(a *attemptResult, batch []*Write, snapshots int, sess
 
 	a.positions = g.Offsets.committableAfter(batch)
 	a.progress = g.metadata.progress.plan(batch, a.positions)
-	a.hasSteps = g.metadata.writesInSteps()
 	if g.Bounded != nil {
 		a.bounded = g.Bounded()
 	}

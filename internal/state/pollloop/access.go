@@ -25,8 +25,7 @@ type stateAccess struct {
 
 	// These fields describe the function's last snapshot of the state.
 	omittedEvent bool // it was built without Update or NewSnapshot
-	hasCause     bool // it is attributed to the record, unlike an intermediate step with a nil event
-	isInDoubt    bool // its write has returned an unknown outcome
+	namesRecord  bool // it contains the record, unlike an intermediate step
 
 	firstRead    stateRead // saves an allocation
 	hasFirstRead bool
@@ -131,9 +130,7 @@ func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool)
 	// The WritersHeader is the library's bookkeeping. Keep it with the read, and hide it from the program.
 	read.provenance = provenanceOf(s)
 	s.callRead = read
-	if read.writers != nil {
-		s.Headers = slices.DeleteFunc(s.Headers, isWritersHeader)
-	}
+	s.Headers = slices.DeleteFunc(s.Headers, isWritersHeader)
 	if len(s.Headers) == 0 {
 		s.Headers = nil
 	}
@@ -213,12 +210,10 @@ func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 // it.
 func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
-	isUnnamed := false
 	read := s.callRead
 	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
 	switch {
 	case isAsRecovered && read.reader == c:
-		isUnnamed = read.presence >= lastWriter && c.isUnnamedIn(s.Key, &read.provenance)
 		isContained = read.presence != absent
 	case isAsRecovered:
 		// The program has kept the snapshot from a read outside this call, so read.presence is not about this
@@ -227,15 +222,8 @@ func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	}
 
 	c.mu.Lock()
-	// A function that asks again after its own successful write may be looking for its next step.
-	isBetweenSteps := isUnnamed && read.access.omittedEvent && !read.access.isInDoubt
-	isContained = isContained && !isBetweenSteps
+	defer c.mu.Unlock()
 	c.states.askedContains = true
 	c.states.knowsOfReplay = c.states.knowsOfReplay || isContained
-	c.mu.Unlock()
-
-	if isUnnamed && isContained {
-		c.warnOnce(warnUnnamedWriter)
-	}
 	return isContained
 }

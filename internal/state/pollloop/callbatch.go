@@ -61,7 +61,7 @@ const (
 type Change struct {
 	Snapshot
 
-	cause    *Call          // the running call whose record the snapshot contains; may be nil
+	cause    *Call          // the running call whose record the snapshot contains, unless isUnnamed; may be nil
 	writer   *Call          // the call on whose behalf the state is written; may be nil
 	access   *stateAccess   // the writer's access to the state; may be nil
 	basis    *stateRead     // the read that the snapshot is based on; nil for a blind write
@@ -357,28 +357,23 @@ func (b *CallBatch) setProvenance() {
 	}
 }
 
-// nameEventIfOmitted attributes a snapshot to the call's record if the program built the snapshot without Update or
-// NewSnapshot, for example as a struct literal. Otherwise a replay of the record could not be recognized.
+// nameEventIfOmitted handles a snapshot that the program has built without Update or NewSnapshot, for example as a
+// struct literal.
 //
-// The state then contains the record. But earlier releases let a function omit the record from another key's state
-// on purpose, for an intermediate step. The record therefore becomes an "unnamed" writer of that state, which counts
-// only as long as the service is not known to write in steps.
+// A snapshot of the record's key gets the record's source offset, so that a replay is recognized. A snapshot of another
+// key contains the record only if the program has set the source offset. Programs omit the record on purpose for an
+// intermediate step, and nothing distinguishes that step from a final snapshot if the call is interrupted.
 func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	c := b.call
 	if !change.omitsEvent() {
 		return
 	}
 	change.omittedEvent = true
-
-	isOwnKey := c.isOwnKey(change.Key)
-	change.isUnnamed = !isOwnKey && c.isOmittedFrom(change)
-	if change.isUnnamed && c.writesInSteps() {
-		c.warnOnce(warnUnnamedSteps)
-		return
-	}
-
 	change.cause = c
-	if !isOwnKey {
+
+	if !c.isOwnKey(change.Key) {
+		change.isUnnamed = c.isOmittedFrom(change)
+		c.warnIfUnnamed(change)
 		return
 	}
 
@@ -393,23 +388,33 @@ func (b *CallBatch) nameEventIfOmitted(change *Change) {
 	b.IsChanged = true
 }
 
-// isOmittedFrom reports whether the program has named the call's record in a snapshot neither as its event nor
-// through its source offset.
+// isOmittedFrom reports whether the program has left the call's record out of a snapshot's source offsets.
 func (c *Call) isOmittedFrom(change *Change) bool {
-	if !change.omitsEvent() {
-		return false
-	}
-
 	input, offset := c.polled.Position()
-	keepsReadOffset := change.basis != nil && change.basis.source == change.SourceOffset // which may be another record's
-	return keepsReadOffset || offset > change.sourceOf(c.topic(), input == primaryInput)
+	source := change.sourceOf(c.topic(), input == primaryInput)
+
+	// The offset that Recover has returned may belong to a later record of another key.
+	keepsReadOffset := change.basis != nil && source == change.basis.sourceOf(c.dispatcher.Tracker.storedName(input))
+	return keepsReadOffset || offset > source
 }
+
+// warnIfUnnamed warns about a write that a replay cannot recognize, because the program has omitted the record. A blind
+// write is usually harmless to repeat, so it is reported only in a replay.
+func (c *Call) warnIfUnnamed(change *Change) {
+	isRisky := change.basis != nil || c.wasBegun
+	if change.isUnnamed && isRisky && c.presenceIn(change.Key, &change.previous) == absent {
+		c.warnOnce(warnUnnamed)
+	}
+}
+
+// namesRecord reports whether the snapshot contains the record of its cause.
+func (change *Change) namesRecord() bool { return change.cause != nil && !change.isUnnamed }
 
 // identifiesReplay reports whether the written state is sure to show that it contains the record, should the
 // record be redelivered. A blind write of another key gives no such guarantee, because a concurrent blind write
 // can replace it.
 func (change *Change) identifiesReplay() bool {
-	return change.cause != nil && (change.basis != nil || change.cause.isOwnKey(change.Key))
+	return change.namesRecord() && (change.basis != nil || change.cause.isOwnKey(change.Key))
 }
 
 // warnIfOutputsCanRepeat warns if a replay could produce the batch's outputs twice. This can happen if the
@@ -433,7 +438,7 @@ func (b *CallBatch) End(result error) {
 	for i := range b.Changes {
 		change := &b.Changes[i]
 		if !failed {
-			b.noteWritten(change, isInDoubt)
+			b.noteWritten(change)
 		}
 		if change.write.Handle != nil {
 			b.dispatcher.conflicts.EndWrite(change.write, failed)
@@ -442,7 +447,7 @@ func (b *CallBatch) End(result error) {
 }
 
 // noteWritten records that a change has committed or may have, for the checks of the call's later batches.
-func (b *CallBatch) noteWritten(change *Change, isInDoubt bool) {
+func (b *CallBatch) noteWritten(change *Change) {
 	if change.basis != nil {
 		change.basis.wasUsed.Store(true)
 	}
@@ -455,9 +460,8 @@ func (b *CallBatch) noteWritten(change *Change, isInDoubt bool) {
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
 	change.access.omittedEvent = change.omittedEvent
-	change.access.hasCause = change.cause != nil
-	change.access.isInDoubt = isInDoubt
-	if change.access.hasCause && b.call != nil {
+	change.access.namesRecord = change.namesRecord()
+	if change.access.namesRecord && b.call != nil {
 		c.states.wroteOwnState = c.states.wroteOwnState || c.isOwnKey(change.Key)
 		c.states.updatedState = c.states.updatedState || change.basis != nil
 	}

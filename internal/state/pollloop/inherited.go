@@ -26,19 +26,6 @@ func (t *Tracker) InheritProgress(lists []format.Progress, maxBits int) {
 	t.maxProgressBits = maxBits
 }
 
-// InheritSteps takes format.Metadata.WritesInSteps from the previous owner's commit, and returns the function that
-// provides the field for this ownership's commits. All partitions share the value, because they run the same function.
-func (t *Tracker) InheritSteps(writesInSteps bool) func() bool {
-	if writesInSteps {
-		t.loop.hasSteps.Store(true)
-	}
-	return t.loop.hasSteps.Load
-}
-
-// writesInSteps reports whether a call of this member or of an earlier owner has written another key's state
-// without naming its record, and has then updated that state again; see nameEventIfOmitted.
-func (c *Call) writesInSteps() bool { return c.dispatcher.Tracker.loop.hasSteps.Load() }
-
 // inheritedStatus returns a record's status in the inherited progress list: whether an earlier owner has begun
 // or finished it.
 func (t *Tracker) inheritedStatus(record *consumer.Polled) format.RecordStatus {

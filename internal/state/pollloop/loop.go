@@ -44,7 +44,6 @@ type Loop struct {
 	overfull     atomic.Bool                     // Submit has stopped waiting for room, so Poll must wait instead
 	recovers     atomic.Bool                     // the loop has called Recover
 	isProcessing atomic.Bool                     // see StartProcessing
-	hasSteps     atomic.Bool                     // see Call.writesInSteps
 	usesContexts atomic.Bool                     // see NoteContextUse
 }
 

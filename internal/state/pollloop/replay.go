@@ -13,7 +13,7 @@ import (
 type replayFacts struct {
 	askedContains bool
 	knowsOfReplay bool // Snapshot.Contains has returned true
-	hasLeftOut    bool // a batch was left out that had repeatsNamedUpdate, so the function may have counted the record twice
+	hasLeftOut    bool // a batch was left out that had repeatsUpdate, so the function may have counted the record twice
 
 	// containingKey names a state that contained the record before the call wrote anything to it, and that the function has read or that
 	// has the record's key. It is empty if there is no such state.
@@ -35,10 +35,8 @@ type batchFacts struct {
 	undecidedKey  string // an updated state of which only the floor says that it contains the record
 	namesLate     bool   // it names the record in its own state, which the call has written before without naming the record
 	writesOwnOnly bool   // it has no snapshot of another key than the record's
-
-	repeatsNamedUpdate bool // it updates a state in which an earlier delivery has named the record
-	isNextStep         bool // it updates a state of which an earlier batch of this call has made the record an unnamed writer
-	undoesLater        bool // it repeats a blind write of a state that another record key has written since
+	repeatsUpdate bool   // it updates a state that contained the record before this call
+	undoesLater   bool   // it repeats a blind write of a state that another record key has written since
 }
 
 // repairAdvice completes the errors that refuse a record's later batch.
@@ -108,7 +106,7 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 	batch := b.factsLocked()
 	isRepeated, err = call.isRepeated(batch)
 	if isRepeated {
-		c.states.hasLeftOut = c.states.hasLeftOut || batch.repeatsNamedUpdate
+		c.states.hasLeftOut = c.states.hasLeftOut || batch.repeatsUpdate
 		b.noteLeftOutLocked()
 	}
 	c.mu.Unlock()
@@ -119,9 +117,6 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 		return false, err
 	case isRepeated:
 		c.warnOnce(warnLeftOut)
-	case batch.isNextStep:
-		c.dispatcher.Tracker.loop.hasSteps.Store(true) // before the batch is queued, so that its commit has the field
-		c.warnOnce(warnUnnamedSteps)
 	case batch.undoesLater:
 		c.warnOnce(warnRepeatedOverwrite)
 	case batch.namesLate && call.askedContains:
@@ -140,7 +135,6 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 func (b *CallBatch) factsLocked() batchFacts {
 	facts := batchFacts{hasSnapshots: len(b.Changes) > 0, hasOutputs: b.HasOutputs, writesOwnOnly: true}
 	hasOtherRecords := false
-	completesState := false // the batch names the record in a state that has it only as an unnamed writer
 
 	for i := range b.Changes {
 		change := &b.Changes[i]
@@ -155,20 +149,13 @@ func (b *CallBatch) factsLocked() batchFacts {
 		access := change.access
 		isUpdate := change.basis != nil
 		facts.hasUpdate = facts.hasUpdate || isUpdate
-
-		mayBeWriter := access.presence >= lastWriter || access.wasWritten
-		isUnnamed := mayBeWriter && b.call.isUnnamedIn(change.Key, &change.previous)
-		facts.repeatsNamedUpdate = facts.repeatsNamedUpdate || (isUpdate && access.presence != absent && !isUnnamed)
-		completesState = completesState || (isUnnamed && change.cause != nil)
+		facts.repeatsUpdate = facts.repeatsUpdate || (isUpdate && access.presence != absent)
 
 		switch {
-		case access.isInDoubt && isUnnamed && isUpdate && !b.call.writesInSteps():
-			facts.repeatsWrite = true // the function retries a write that has committed after all
 		case access.wasWritten && access.omittedEvent:
 			facts.namesLate = facts.namesLate || (isOwnKey && change.cause != nil)
-			facts.isNextStep = facts.isNextStep || (isUnnamed && isUpdate)
 		case access.wasWritten:
-			facts.updatesAgain = facts.updatesAgain || (isUpdate && access.hasCause)
+			facts.updatesAgain = facts.updatesAgain || (isUpdate && access.namesRecord)
 		case access.presence == belowFloor && isUpdate && !isOwnKey:
 			facts.undecidedKey = access.key
 		case access.presence == earlierWriter:
@@ -182,8 +169,8 @@ func (b *CallBatch) factsLocked() batchFacts {
 		}
 	}
 
-	// Leaving the batch out would lose the snapshots of the other records, or a step that cannot have committed.
-	if hasOtherRecords || completesState {
+	// Leaving the batch out would lose the snapshots of the other records.
+	if hasOtherRecords {
 		facts.repeatsWrite = false
 	}
 	return facts
@@ -196,11 +183,10 @@ func (b *CallBatch) noteLeftOutLocked() {
 		if change := &b.Changes[i]; change.writer == b.call && change.access != nil {
 			change.access.wasWritten = true
 			change.access.omittedEvent = change.omitsEvent()
-			change.access.hasCause = change.cause != nil || change.omitsEvent()
-			change.access.isInDoubt = false
+			change.access.namesRecord = change.cause != nil || change.omitsEvent()
 
 			// A later batch that was refused in the first delivery must be refused again, and not be left out too.
-			if change.access.hasCause && b.call.isOwnKey(change.Key) {
+			if change.access.namesRecord && b.call.isOwnKey(change.Key) {
 				b.call.states.wroteOwnState = true
 			}
 		}
@@ -223,11 +209,10 @@ const (
 	warnIntermediateState = "a state was written twice for one record, first without Snapshot.Update and then with it; " +
 		"the first snapshot already contains the record, so after a crash between the two writes, " +
 		"the replay can skip the second write; build the intermediate snapshot with Update and a nil event"
-	warnUnnamedWriter = "Snapshot.Contains is true because of a snapshot that was built without Snapshot.Update; " +
-		"if the snapshot was an intermediate step, the record's remaining steps may be skipped; " + namingRemedy
-	warnUnnamedSteps = "this service has written a state twice for one record, first without Snapshot.Update; " +
-		"snapshots of other keys than the record's that are built without Update therefore do not contain their record, " +
-		"and a replay or a retry can repeat them; " + namingRemedy
+	warnUnnamed = "a snapshot was built without Snapshot.Update, and its key differs from the record's key, so it does not contain the record; " +
+		"a replay or a retry can therefore apply the record twice; " +
+		"build the final snapshot with Update and the record, and an intermediate snapshot with Update and a nil event; " +
+		"ask Snapshot.Contains before the first write"
 	warnRepeatedOverwrite = "a redelivered record overwrites a state that another record key has written since the record's first delivery, " +
 		"so the later write may be lost, or repeated with its outputs; " +
 		"call Recover before writing the state, and skip the write if Snapshot.Contains is true"
@@ -238,10 +223,6 @@ const (
 		"Process handles different record keys concurrently, so if other record keys share the state, " +
 		"they reach it in any order, and a conflicting update stops the service; " + sharedStateRemedy
 )
-
-// namingRemedy completes the warnings about snapshots that omit their record.
-const namingRemedy = "build an intermediate snapshot with Update and a nil event, and the final snapshot with Update and the record; " +
-	"ask Snapshot.Contains before the first step"
 
 // isFirstWarning reports whether the member has yet to log a message, and notes that it now does.
 func (p *Processor) isFirstWarning(message string) bool {

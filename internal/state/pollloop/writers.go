@@ -40,7 +40,7 @@ func provenanceOf(s *Snapshot) provenance {
 	return provenance{
 		source:  max(s.SourceOffset, offsets.NoPosition),
 		sources: bytes.Clone(format.MergeSources(nil, s.Headers)),
-		writers: format.LastHeader(s.Headers, format.WritersHeader),
+		writers: format.WritersHeaderOf(s.SourceOffset, s.Headers),
 	}
 }
 
@@ -113,8 +113,6 @@ func (c *Call) presenceIn(key []byte, p *provenance) presence {
 
 	hasWritten := offset <= writers.OffsetOf(c.writerID)
 	switch {
-	case hasWritten && c.writesInSteps() && c.isUnnamedIn(key, p):
-		return absent // the function may have further steps to write
 	case hasWritten && writers.Recent[len(writers.Recent)-1].ID == c.writerID:
 		return lastWriter
 	case hasWritten:
@@ -128,14 +126,6 @@ func (c *Call) presenceIn(key []byte, p *provenance) presence {
 		}
 	}
 	return absent
-}
-
-// isUnnamedIn reports whether the call's record has written a state only with snapshots that omit the record; see
-// nameEventIfOmitted.
-func (c *Call) isUnnamedIn(key []byte, p *provenance) bool {
-	input, offset := c.polled.Position()
-	writers := c.dispatcher.Tracker.writersOf(key, p, input, nil)
-	return slices.Contains(writers.Recent, format.Writer{ID: c.writerID, Offset: offset, IsUnnamed: true})
 }
 
 // setProvenance gives a snapshot the source offsets and the writers that its state has after the write. It reports whether the
@@ -206,15 +196,21 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 		}
 		writers.Source = source
 		if cause != nil {
-			ownInput, _ := cause.polled.Position()
-			next := format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input), IsUnnamed: change.isUnnamed && input == ownInput}
+			next := format.Writer{ID: cause.writerID, Offset: cause.lastOffsetIn(input)}
+			if change.isUnnamed { // the snapshot contains at most the key's earlier records
+				next.Offset = min(source, cause.earlierOffsets[input])
+			}
 			writers = withWriter(writers, next, resetsState)
 		}
 
 		// Keep the header small: raise the floor to just before the oldest unfinished record, and drop the
 		// writers that the floor now covers.
 		lastFinished := d.lastFinished(input)
-		writers.Floor = max(writers.Floor, lastFinished)
+		floor := lastFinished
+		if !change.namesRecord() { // the state must not contain the omitted records after an offset reset either
+			floor = min(floor, source)
+		}
+		writers.Floor = max(writers.Floor, floor)
 		writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.Offset <= writers.Floor })
 		if writers.OffsetOf(format.ForgottenWriters) == format.Unknown {
 			writers.Finished = ""
@@ -222,9 +218,6 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 		if len(writers.Recent) > maxFinishedWriters {
 			highest := slices.MaxFunc(writers.Recent, byOffset).Offset
 			writers.Recent, writers.Finished = forgetFinished(writers, ownID, d.backlogOf(input, highest))
-		}
-		if change.Value == nil {
-			writers.Source = change.coverUnnamed(writers, t.storedName(input))
 		}
 
 		// The header is needed if the source offset alone would give a wrong answer for any input.
@@ -241,13 +234,10 @@ func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
 }
 
 // withWriter moves or adds next to the end of writers.Recent, which marks it as the state's last writer. The
-// writer keeps a higher offset that it already has, and a named record stays named, unless mayGoBack is set.
+// writer keeps a higher offset that it already has, unless mayGoBack is set.
 func withWriter(writers format.Writers, next format.Writer, mayGoBack bool) format.Writers {
-	for _, w := range writers.Recent {
-		isAhead := w.Offset > next.Offset || (w.Offset == next.Offset && !w.IsUnnamed)
-		if w.ID == next.ID && isAhead && !mayGoBack {
-			next = w
-		}
+	if !mayGoBack {
+		next.Offset = max(next.Offset, writers.OffsetOf(next.ID))
 	}
 
 	writers.Recent = slices.DeleteFunc(writers.Recent, func(w format.Writer) bool { return w.ID == next.ID })
@@ -357,24 +347,6 @@ func forgetFinished(writers format.Writers, ownID format.WriterID, b backlog) (k
 	list = progress.Advance(list, writers.Floor+1)
 	list = progress.Mark(list, b.finishedUpTo(lastForgotten), format.RecordFinished)
 	return slices.Insert(kept, 0, forgotten), list.Encode(math.MaxInt)
-}
-
-// coverUnnamed raises a tombstone's source offset in one input to the offsets of its unnamed writers, and returns the
-// result. A tombstone is kept only until its source offsets are committed, and those writers may be redelivered.
-func (s *Snapshot) coverUnnamed(writers format.Writers, storedName string) (source int64) {
-	source = writers.Source
-	for _, w := range writers.Recent {
-		if w.IsUnnamed {
-			source = max(source, w.Offset)
-		}
-	}
-
-	if storedName == format.Primary {
-		s.raiseSourcesTo(source, nil)
-	} else if source > writers.Source {
-		s.raiseSourcesTo(offsets.NoPosition, format.AppendSource(nil, storedName, source))
-	}
-	return source
 }
 
 // lastOffsetIn returns the offset in an input up to which all records of the call's key are processed once this

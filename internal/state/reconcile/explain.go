@@ -117,7 +117,6 @@ func (f Finding) repair() string {
 			"and set the group's offsets to the first events that are not in the snapshots; " +
 			"the header persistence.kind must stay, because it marks the records of collections; " +
 			"also keep persistence.stream-time, so that closed windows stay closed; " +
-			"if the service uses Process, drop the header process.writers too; " +
 			"this keeps the state and continues with this input's events"
 	}
 

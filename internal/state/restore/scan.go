@@ -118,7 +118,7 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	s.Records++
 	s.Committable = max(s.Committable, committable)
 	s.Source = max(s.Source, source)
-	if header := format.LastHeader(user, format.WritersHeader); header != nil {
+	if header := format.WritersHeaderOf(source, user); header != nil {
 		s.addWriters(header, source, user)
 	}
 	return user, source

@@ -173,7 +173,8 @@ func (p programTraits) randomBatches(r *rand.Rand, key string, states []string) 
 		if canBeBlind && r.IntN(3) == 0 {
 			b.blind = b.updates[0]
 			b.updates = b.updates[1:]
-			b.isLiteral = r.IntN(2) == 0
+			identifiesReplay := b.blind == key || len(b.updates) > 0 // a literal of another key does not contain the record
+			b.isLiteral = r.IntN(2) == 0 && identifiesReplay
 		}
 
 		switch {
@@ -325,9 +326,14 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 
 		isContained := c.asksContains && state.Contains(c.record)
 		c.logf("reads %s=%s, contained: %t", key, state.Value, isContained)
-		if !isContained {
-			states[key] = state
-			values[key] = string(state.Value)
+		if isContained {
+			continue
+		}
+
+		states[key] = state
+		values[key] = string(state.Value)
+		if err := c.writeIntermediate(state); err != nil {
+			return batch, err
 		}
 	}
 
@@ -339,10 +345,6 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 
 		var next persistence.Snapshot
 		switch {
-		case !e.IsBlind && c.layout == prefixedState && c.script.id%2 == 0:
-			next = states[e.State]
-			next.Value = value
-			next.Headers = nil
 		case !e.IsBlind:
 			next = states[e.State].Update(c.record, value)
 		case b.isLiteral:
@@ -361,6 +363,18 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 		batch.Snapshots = append(batch.Snapshots, next)
 	}
 	return batch, nil
+}
+
+// writeIntermediate lets a slow call write a prefixed state back without Update, as a function does that marks a state as pending.
+func (c *scriptCall) writeIntermediate(state persistence.Snapshot) error {
+	isSlow := c.pauses[beforeBatch] > time.Second
+	isPrefixed := !c.layout.isShared() && string(state.Key) != c.script.key
+	if !isSlow || !isPrefixed || !c.asksContains {
+		return nil
+	}
+
+	state.Headers = nil // they have the effect of the previous write
+	return c.module.Write(c.record.Context, state)
 }
 
 func (c *scriptCall) send(b scriptedBatch, batch persistence.Batch) (err error) {

@@ -18,9 +18,9 @@ import (
 
 // This file tests states that have several writers under Process.
 
-// countInSum counts a record in the state "sum", and produces its offset. The calls take turns, so they do not conflict.
+// countInSum counts a record in the state "sum", and produces its offset.
 func countInSum(m *persistence.Module, r *kgo.Record) error {
-	time.Sleep(time.Duration(r.Offset) * 100 * time.Millisecond)
+	time.Sleep(time.Duration(r.Offset) * 100 * time.Millisecond) // the calls take turns, so they do not conflict
 	sum, _, err := m.Recover(r.Context, []byte("sum"))
 	if err != nil || sum.Contains(r) {
 		return err
@@ -87,7 +87,7 @@ func TestARepeatedBlindWriteIsReportedAndKeepsABegunWriter(t *testing.T) {
 				}
 				first := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
 					assert.NoError(t, process(m, r))
-					time.Sleep(time.Second)
+					time.Sleep(time.Second) // both calls write before the first failure stops the member
 					return errInjected
 				})
 				require.ErrorIs(t, first.result(t), errInjected)
@@ -126,29 +126,4 @@ func TestACallThatOverwritesABlindWriteOutsideAnyCallIsReported(t *testing.T) {
 			})
 		})
 	}
-}
-
-// The tombstone is kept only until the offset has passed its source offset.
-func TestATombstoneCoversAWriterThatOmittedItsRecord(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		count := func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset == 0 {
-				time.Sleep(time.Second)
-			}
-			state, _, err := m.Recover(r.Context, []byte("ab"))
-			if err != nil || state.Contains(r) {
-				return err
-			}
-			if r.Offset == 0 {
-				return m.Write(r.Context, state.Update(r, nil))
-			}
-			state.Value = plusOne(state)
-			return m.Write(r.Context, state)
-		}
-
-		produceKeys(w, 0, "a b")
-		leaveBegun(t, w, "b", count)
-		processAll(t, w, 2, count)
-		require.Empty(t, w.Values(0))
-	})
 }

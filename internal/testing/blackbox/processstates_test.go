@@ -137,7 +137,7 @@ func TestABegunRecordPrecedesItsKeysRecordsOfAnotherInput(t *testing.T) {
 	}
 }
 
-func TestAPrefixedStateIsProtectedWithoutContainsOrUpdate(t *testing.T) {
+func TestAPrefixedStateWithASourceOffsetIsProtectedWithoutContains(t *testing.T) {
 	for _, isBlind := range []bool{false, true} {
 		t.Run(fmt.Sprint("blind ", isBlind), func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
@@ -148,7 +148,7 @@ func TestAPrefixedStateIsProtectedWithoutContainsOrUpdate(t *testing.T) {
 						assert.NoError(t, err)
 						assert.Empty(t, state.Headers)
 					}
-					next := persistence.Snapshot{Key: state.Key, Value: plusOne(state)}
+					next := persistence.Snapshot{Key: state.Key, Value: plusOne(state), SourceOffset: r.Offset}
 					return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{next}, Outputs: offsetOutput(r)})
 				}
 
@@ -364,7 +364,7 @@ func TestMaxOutstandingRecordsShortensTheProgressList(t *testing.T) {
 		produceKeys(w, 0, strings.ReplaceAll(distinctKeys(1000), " ", " slow "))
 		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
 			if r.Offset == 0 {
-				time.Sleep(5 * time.Second)
+				time.Sleep(5 * time.Second) // the other keys run as far ahead as they may
 				return errInjected
 			}
 			return m.Submit(r, persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(r, r.Key, nil)}})

@@ -1,18 +1,15 @@
 package blackbox
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -45,8 +42,7 @@ func TestAnIntermediateStateWithoutUpdateIsCompletedInAReplay(t *testing.T) {
 							state.Value = []byte("pending")
 							assert.NoError(t, m.Write(r.Context, state))
 						}
-						time.Sleep(time.Second)
-						if isInterrupted && r.Offset == 0 {
+						if isInterrupted {
 							return nil
 						}
 						return m.Write(r.Context, state.Update(r, []byte("paid")))
@@ -54,13 +50,8 @@ func TestAnIntermediateStateWithoutUpdateIsCompletedInAReplay(t *testing.T) {
 				}
 
 				produceKeys(w, 0, "a")
-				if c.asksContains {
-					produceKeys(w, 0, "b") // this call shows that the function has steps
-				}
 				leaveBegun(t, w, "a", pay(true))
-				if !c.asksContains {
-					produceKeys(w, 0, "b")
-				}
+				produceKeys(w, 0, "b")
 				processAll(t, w, 2, pay(false))
 				require.Equal(t, map[string]string{"payment/a": "paid", "payment/b": "paid"}, w.Values(0))
 			})
@@ -68,51 +59,81 @@ func TestAnIntermediateStateWithoutUpdateIsCompletedInAReplay(t *testing.T) {
 	}
 }
 
-func TestAFinalStateWithoutUpdateIsNotRepeatedAfterContains(t *testing.T) {
-	for _, losesList := range []bool{false, true} {
-		t.Run(fmt.Sprint("loses the list ", losesList), func(t *testing.T) {
+func TestAFinalStateWithoutUpdateIsReportedBeforeAnyReplay(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		count := func(m *persistence.Module, r *kgo.Record) error {
+			state, _, err := m.Recover(r.Context, append([]byte("count/"), r.Key...))
+			if err != nil || state.Contains(r) {
+				return err
+			}
+			state.Value = plusOne(state)
+			return m.Write(r.Context, state)
+		}
+
+		produceKeys(w, 0, "a b b")
+		first := failAtFirstRecord(t, w, count)
+		require.Len(t, first.log.Lines("level=WARN", "does not contain the record"), 1)
+
+		processAll(t, w, 3, count)
+		require.Equal(t, map[string]string{"count/a": "1", "count/b": "2"}, w.Values(0), "finished records are not redelivered")
+	})
+}
+
+func TestAnIdempotentFunctionWithoutUpdateSurvivesOffsetResets(t *testing.T) {
+	for _, isLiteral := range []bool{false, true} {
+		t.Run(fmt.Sprint("literal ", isLiteral), func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				count := func(m *persistence.Module, r *kgo.Record) error {
-					state, _, err := m.Recover(r.Context, append([]byte("count/"), r.Key...))
-					if err != nil || state.Contains(r) {
+				keepLatest := func(m *persistence.Module, r *kgo.Record) error {
+					time.Sleep(time.Duration(r.Offset*r.Offset) * 100 * time.Millisecond) // the calls take turns
+					state, _, err := m.Recover(r.Context, []byte("latest/ab"))
+					if err != nil {
 						return err
 					}
-					state.Value = plusOne(state)
-					return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: offsetOutput(r)})
+					if isLiteral {
+						state = persistence.Snapshot{Key: state.Key}
+					}
+					state.Value = r.Value
+					return m.Write(r.Context, state)
 				}
 
-				produceKeys(w, 0, "a b b")
-				leaveBegun(t, w, "a", count)
-				if losesList {
-					removeProgressLists(w)
+				produceCommands(w, w.Input, "a 0", "a 1", "a 2", "b 3")
+				processAll(t, w, 4, keepLatest)
+				for range 2 { // the second replay finds the headers that the first replay has stored
+					w.SetOffset(0, 1) // a literal has the source offset 0, so it contains the first record
+					processAll(t, w, 4, keepLatest)
 				}
-				processAll(t, w, 3, count)
-				require.Equal(t, map[string]string{"count/a": "1", "count/b": "2"}, w.Values(0))
-				require.ElementsMatch(t, []string{"0", "1", "2"}, outputValues(w))
+				require.Equal(t, map[string]string{"latest/ab": "3"}, w.Values(0))
 			})
 		})
 	}
 }
 
-func TestAFinalStateWithoutUpdateKeepsAReplayFromAnotherBranch(t *testing.T) {
+func TestARepeatedBlindLiteralLetsTheLaterRecordsOfItsKeyApplyAgain(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		bookOrReject := func(m *persistence.Module, r *kgo.Record) error {
-			state, isBooked, err := m.Recover(r.Context, []byte("seat/a"))
-			if err != nil || state.Contains(r) {
-				return err
+		countOrReset := func(m *persistence.Module, r *kgo.Record) error {
+			key := "count/" + string(r.Key)
+			if string(r.Value) == "reset" {
+				return m.Write(r.Context, persistence.Snapshot{Key: []byte(key), Value: []byte("100")})
 			}
-			if isBooked {
-				return m.Submit(r, persistence.Batch{Outputs: offsetOutput(r)})
-			}
-			state.Value = r.Value
-			return m.Write(r.Context, state)
+			return countUnderKeys(m, r, key)
 		}
 
-		produceKeys(w, 0, "a a")
-		leaveBegun(t, w, "a", bookOrReject)
-		p := processAll(t, w, 2, bookOrReject)
-		require.Equal(t, []string{"1"}, outputValues(w))
-		require.True(t, p.log.Has("level=WARN", "if the snapshot was an intermediate step"))
+		produceCommands(w, w.Input, "slow", "a", "a reset", "a")
+		redeliverAll(t, w, countOrReset)
+		processAll(t, w, 4, countOrReset)
+		require.Equal(t, "101", w.Values(0)["count/a"])
+	})
+}
+
+// The literal has the source offset 0 by omission.
+func TestALiteralOfAnotherKeyDoesNotHideTheFirstRecord(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a b")
+		failAtFirstRecord(t, w, func(m *persistence.Module, r *kgo.Record) error {
+			return m.Write(r.Context, persistence.Snapshot{Key: []byte("a"), Value: []byte("100")})
+		})
+		processAll(t, w, 2, countRecord)
+		require.Equal(t, map[string]string{"a": "101"}, w.Values(0))
 	})
 }
 
@@ -138,45 +159,7 @@ func TestAFunctionMayAskContainsBeforeEachStepWithoutUpdate(t *testing.T) {
 	})
 }
 
-func TestARetryAfterAnUnknownOutcomeIsNotASecondStep(t *testing.T) {
-	for _, asksContains := range []bool{false, true} {
-		t.Run(fmt.Sprint("Contains ", asksContains), func(t *testing.T) {
-			t.Parallel()
-			synctest.Test(t, func(t *testing.T) {
-				backend, cluster := kit.Virtual(t)
-				w := kit.NewEnv(t, backend, 1)
-				w.Ctx = t.Context()
-
-				produceKeys(w, 0, "a")
-				p := processAll(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
-					count := func(ctx context.Context) error {
-						state, _, err := m.Recover(ctx, []byte("count/a"))
-						if err != nil || (asksContains && state.Contains(r)) {
-							return err
-						}
-						state.Value = plusOne(state)
-						return m.Write(ctx, state)
-					}
-
-					ctx, cancel := context.WithCancel(r.Context)
-					defer cancel()
-					cluster.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
-						cluster.DropControl()
-						cancel()
-						cluster.SleepControl(func() { time.Sleep(100 * time.Millisecond) })
-						return nil, nil, false
-					})
-					assert.ErrorIs(t, count(ctx), persistence.ErrUnknownOutcome)
-					return count(r.Context)
-				})
-				require.Equal(t, map[string]string{"count/a": "1"}, w.Values(0))
-				require.False(t, p.log.Has("level=WARN", "twice for one record"))
-			})
-		})
-	}
-}
-
-func TestTwoStepsWithoutUpdateAreReportedAndThenLeftToTheFunction(t *testing.T) {
+func TestTwoStepsWithoutUpdateAreReportedAndLeftToTheFunction(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		// Each record takes two steps, and finds its next step by the state's value.
 		stepUpTo := func(limit int) processFunc {
@@ -194,13 +177,11 @@ func TestTwoStepsWithoutUpdateAreReportedAndThenLeftToTheFunction(t *testing.T) 
 		}
 
 		produceKeys(w, 0, "a")
-		processAll(t, w, 1, stepUpTo(2))
-
-		// The next member fails in its first call.
-		produceKeys(w, 0, "a")
-		first := startProcessor(w, stepUpTo(3))
+		first := startProcessor(w, stepUpTo(1))
 		require.ErrorIs(t, first.result(t), errInjected)
 		require.True(t, first.log.Has("level=WARN", "Update and a nil event"))
+
+		produceKeys(w, 0, "a")
 		processAll(t, w, 2, stepUpTo(4))
 		require.Equal(t, map[string]string{"steps/a": "xxxx"}, w.Values(0))
 	})
@@ -275,40 +256,18 @@ func TestAFunctionWithoutContainsMayCompleteTwoStatesInSteps(t *testing.T) {
 	})
 }
 
-// The partitions can get different owners, so each partition's commit must say that the function has steps.
-func TestAPartitionWithoutProgressCommitsThatTheFunctionHasSteps(t *testing.T) {
-	processTest(t, 2, func(t *testing.T, w *kit.Env) {
-		produceKeys(w, 0, "slow")
-		produceKeys(w, 1, "a")
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-			state, _, err := m.Recover(r.Context, append([]byte("payment/"), r.Key...))
-			assert.NoError(t, err)
-			state.Value = []byte("pending")
-			assert.NoError(t, m.Write(r.Context, state))
-
-			if string(r.Key) == "slow" {
-				<-persistence.Revoked(r.Context)
-				return persistence.ErrNotOwned
-			}
-			time.Sleep(time.Second)
-			return m.Write(r.Context, state.Update(r, []byte("paid")))
-		})
-
-		time.Sleep(10 * time.Second)
-		metadata := w.Committed(0).Metadata
-		assert.Contains(t, metadata, ";steps=1")
-
-		time.Sleep(time.Second)
-		assert.Equal(t, metadata, w.Committed(0).Metadata, "one commit is enough")
-		require.NoError(t, p.stop(t))
-	})
-}
-
-// A state that is built without Update has no source offset, so only its writers refer to the old input.
-func TestAStateWithoutUpdateSkipsNoRecordOfAnotherInput(t *testing.T) {
+// The copy lacks the source offsets, as the runbook demands, but keeps the header process.writers.
+func TestACopiedStateSkipsNoRecordOfAnotherInput(t *testing.T) {
 	tier.Long(t)
-	for _, isSecondary := range []bool{false, true} {
-		t.Run(fmt.Sprint("secondary ", isSecondary), func(t *testing.T) {
+	for name, c := range map[string]struct {
+		usesUpdate bool
+		newRecords int
+	}{
+		"without Update":  {false, 4},
+		"a longer input":  {true, 4},
+		"a shorter input": {true, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				count := func(m *persistence.Module, r *kgo.Record) error {
 					state, _, err := m.Recover(r.Context, []byte("count/a"))
@@ -316,43 +275,54 @@ func TestAStateWithoutUpdateSkipsNoRecordOfAnotherInput(t *testing.T) {
 						return err
 					}
 					state.Value = plusOne(state)
+					if c.usesUpdate {
+						state = state.Update(r, state.Value)
+					}
 					return m.Write(r.Context, state)
 				}
-				run := func() error {
-					p := startProcessor(w, count, persistence.OnMismatch(persistence.OffsetMissing, persistence.Accept))
-					time.Sleep(10 * time.Second)
-					return p.stop(t)
+
+				// The state's writer has an offset in the primary input, but the state has no source offset there.
+				second := addSecondInput(w)
+				produceCommands(w, w.Input, "slow", "slow", "slow")
+				produceCommands(w, second, "slow", "a")
+				failAtFirstRecord(t, w, count)
+
+				last := w.Read(w.State, 0)[0]
+				headers := slices.DeleteFunc(last.Headers, func(h kgo.RecordHeader) bool {
+					return h.Key == "flow.sources" || strings.HasPrefix(h.Key, "persistence.")
+				})
+				w.State += "-copy"
+				w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
+				copied := &kgo.Record{Topic: w.State, Key: last.Key, Value: last.Value, Headers: headers}
+				require.NoError(t, w.Admin.ProduceSync(w.Ctx, copied).FirstErr())
+
+				w.DeleteGroup()
+				for _, input := range []string{w.Input, second} {
+					w.Recreate(input)
+					produceCommands(w, input, slices.Repeat([]string{"a"}, c.newRecords)...)
 				}
-				copyStateWithout := func(headerPrefix string) {
-					records := w.Read(w.State, 0)
-					last := records[len(records)-1]
-					headers := slices.DeleteFunc(last.Headers, func(h kgo.RecordHeader) bool { return strings.HasPrefix(h.Key, headerPrefix) })
 
-					w.State += "-copy"
-					w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
-					copied := &kgo.Record{Topic: w.State, Key: last.Key, Value: last.Value, Headers: headers}
-					require.NoError(t, w.Admin.ProduceSync(w.Ctx, copied).FirstErr())
-					w.DeleteGroup()
-				}
-
-				input := w.Input
-				if isSecondary {
-					input = addSecondInput(w)
-				}
-				produceCommands(w, input, "a", "a", "a")
-				require.NoError(t, run())
-
-				w.Recreate(input)
-				produceCommands(w, input, "a")
-				copyStateWithout("persistence.")
-				err := run()
-				require.ErrorIs(t, err, persistence.SourceAboveInput, "the states are %v", w.Values(0))
-				require.ErrorContains(t, err, "drop the header process.writers")
-
-				copyStateWithout("process.writers")
-				require.NoError(t, run())
-				require.Equal(t, map[string]string{"count/a": "4"}, w.Values(0))
+				var calls callLog
+				p := startProcessor(w, calls.around(count), persistence.OnMismatch(persistence.OffsetMissing, persistence.Accept))
+				assert.Eventually(t, func() bool { return len(calls.began()) == 2*c.newRecords }, kit.Timeout, time.Second)
+				require.NoError(t, p.stop(t))
+				require.Equal(t, fmt.Sprint(1+2*c.newRecords), w.Values(0)["count/a"])
 			})
 		})
 	}
+}
+
+func TestAWriterBeyondTheEndOfItsInputIsAMismatch(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		headers := []kgo.RecordHeader{
+			{Key: "persistence.source-offset", Value: []byte("0")},
+			{Key: "process.writers", Value: []byte("=0,-1,a:5")},
+		}
+		state := &kgo.Record{Topic: w.State, Key: []byte("count/a"), Value: []byte("1"), Headers: headers}
+		require.NoError(t, w.Admin.ProduceSync(w.Ctx, state).FirstErr())
+
+		produceKeys(w, 0, "a a")
+		p := startProcessor(w, countRecord, persistence.OnMismatch(persistence.OffsetMissing, persistence.Accept))
+		require.ErrorIs(t, p.result(t), persistence.SourceAboveInput)
+	})
 }

@@ -51,7 +51,6 @@ var rules = []rule{
 	{"Grace.Expiry", "expiry", merged(latestExpiry), neverReset},
 	{"Backfill", "backfill", merged(restartedBackfill), neverReset},
 	{"RecoversKeys", "recover", merged(anyRecoversKeys), neverReset},
-	{"WritesInSteps", "steps", merged(anyWritesInSteps), neverReset},
 
 	// Services whose state cannot move.
 	{"Bounded", "bounded newest stage", refused(boundedRun), neverReset},

@@ -54,12 +54,6 @@ func anyRecoversKeys(next *format.Metadata, from Commits) {
 	}
 }
 
-func anyWritesInSteps(next *format.Metadata, from Commits) {
-	for _, m := range from.Old {
-		next.WritesInSteps = next.WritesInSteps || m.WritesInSteps
-	}
-}
-
 // latestStreamTime keeps the time from going back for any key.
 func latestStreamTime(next *format.Metadata, from Commits) {
 	for _, m := range from.Sources {
