@@ -30,7 +30,7 @@ type Log struct {
 func (l *Log) Run(ctx context.Context, q Query) (a Answer) {
 	switch q.Kind {
 	case QueryScan:
-		a.Next, a.Err = l.scan(ctx, q.From, q.To)
+		a = l.scan(ctx, q.From, q.To)
 	case QueryEnd:
 		a.End, a.Err = l.offset(ctx, wire.LogEnd, false)
 	case QueryBounds:
@@ -55,37 +55,44 @@ func (l *Log) offset(ctx context.Context, at int64, committed bool) (int64, erro
 	return offset, err
 }
 
-// scan returns an offset up to which the log has no committed record, starting at from.
+// scan finds an offset up to which the log has no committed record, starting at from.
 //
 // It never passes deleted offsets, because they may have held records that the consumer has not read. It returns
 // kerr.OffsetOutOfRange instead, and the caller waits until the consumer delivers the records or reports their loss.
-func (l *Log) scan(ctx context.Context, from, to int64) (int64, error) {
+func (l *Log) scan(ctx context.Context, from, to int64) Answer {
 	c := l.unfinished
 	l.unfinished = nil
 	if c == nil {
 		c = cursor.New(l.Client, l.Topic, l.Partition, scanBytes)
 	}
 
+	a := Answer{Next: from, Epoch: wire.NoEpoch}
 	size := int32(scanBytes)
 	c.SetMaxBytes(size)
 	for b, err := range c.Range(ctx, from, to) {
 		switch {
 		case errors.Is(err, cursor.ErrNoProgress):
-			return from, nil
+			return a
 		case errors.Is(err, cursor.ErrEmptyResponse):
 			// The next scan reuses the cursor, which keeps its progress in proving that the rest of the log is
 			// empty.
 			l.unfinished = c
 		}
 		if err != nil || len(b.Records) > 0 {
-			return from, err
+			a.Err = err
+			return a
 		}
 
-		from = b.Next
+		a.Next = b.Next
+		a.Epoch = b.Last.LeaderEpoch
+		if b.Last.Next != b.Next {
+			a.Epoch = b.Epoch // compaction has removed the batch, whose epoch cannot have been higher than the leader's
+		}
+
 		size = min(2*size, 1<<20)
 		c.SetMaxBytes(size)
 	}
-	return from, nil
+	return a
 }
 
 // Listers has one wire.Lister for each leader. A Lister batches lookups and answers when all leaders in the batch

@@ -44,6 +44,7 @@ type Answer struct {
 	End    int64 // high watermark
 	Stable int64 // last stable offset
 	Next   int64 // no committed record lies between Query.From and this offset; valid even with Err
+	Epoch  int32 // the leader epoch to commit with Next; negative if the scan has passed no offset
 	Err    error
 }
 

@@ -9,7 +9,6 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
-	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // kgo skips aborted and compacted records without reporting its position, so a quiet input can stay below the end of its log. Once
@@ -17,25 +16,29 @@ import (
 // committable offset past them while a scan can still prove that they are empty.
 
 // passEmptyLocked moves the input past the offsets in [from, to), which hold no committed record. The caller holds in.mu.
-func (in *InputPartition) passEmptyLocked(from, to int64) {
+func (in *InputPartition) passEmptyLocked(from int64, to offsets.Position) {
 	isReading := in.mu.active && !in.mu.closed && in.mu.err == nil
 	hasEnd := in.mu.end.bounded && in.mu.end.Offset != format.Unknown // CheckEnd moves the input, and no further than its end
-	if !isReading || hasEnd || in.mu.nextOffset != from || to <= from {
+	if !isReading || hasEnd || in.mu.nextOffset != from || to.Offset <= from {
 		return
 	}
 
-	in.Offsets.Finish(from, offsets.Position{Offset: to, Epoch: wire.NoEpoch})
-	in.mu.nextOffset = to
+	in.Offsets.Finish(from, to)
+	in.mu.nextOffset = to.Offset
 	in.mu.passedUntil = to
-	in.mu.leaderCheck.position = to
+	in.mu.leaderCheck.position = to.Offset
 	wait.Notify(in.wake)
 }
 
-// dropPassedLocked removes the transaction markers that passEmptyLocked has passed before kgo fetched them. An event at one of
-// those offsets ends reading. The caller holds in.mu.
+// dropPassedLocked removes the records that passEmptyLocked has passed before kgo fetched them: transaction markers, and events that
+// compaction had removed from the scanned replica. Any other event at a passed offset ends reading. The caller holds in.mu.
 func (in *InputPartition) dropPassedLocked(records []*kgo.Record) []*kgo.Record {
-	for len(records) > 0 && records[0].Offset < in.mu.passedUntil {
-		if !records[0].Attrs.IsControl() {
+	passed := in.mu.passedUntil
+	for len(records) > 0 && records[0].Offset < passed.Offset {
+		// Only a later leader can reuse an offset.
+		epoch := records[0].LeaderEpoch
+		predatesScan := epoch >= 0 && epoch <= passed.Epoch
+		if !predatesScan && !records[0].Attrs.IsControl() {
 			in.mu.err = fmt.Errorf("persistence: %v: %w: offset %d was empty and now has a record, so the log was truncated",
 				in, errdefs.ErrInput, records[0].Offset)
 			return nil

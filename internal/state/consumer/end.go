@@ -11,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
-	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // This file makes an input stop at its end in a bounded run.
@@ -109,11 +108,11 @@ func (e *inputEnd) announce(r *kgo.Record) (ended bool) {
 	return true
 }
 
-// reachEndLocked records that no event is left before the end, so that the committable offset can move there. The
-// caller holds in.mu.
-func (in *InputPartition) reachEndLocked() {
+// reachEndLocked records that no event is left before the end, so that the committable offset can move there. epoch
+// is the leader epoch of a batch that reaches the end or follows it. The caller holds in.mu.
+func (in *InputPartition) reachEndLocked(epoch int32) {
 	if end := in.mu.end.Offset; in.mu.nextOffset < end {
-		in.Offsets.Finish(in.mu.nextOffset, offsets.Position{Offset: end, Epoch: wire.NoEpoch})
+		in.Offsets.Finish(in.mu.nextOffset, offsets.Position{Offset: end, Epoch: epoch})
 		in.mu.nextOffset = end
 	}
 	in.mu.end.reached = true
@@ -149,7 +148,8 @@ func (in *InputPartition) CheckEnd(ctx context.Context, log *interleave.Log) (bl
 
 	// The log has no committed record from position up to empty. If that covers the rest, the end is marked as
 	// reached below.
-	switch empty := log.Run(ctx, interleave.Query{Kind: interleave.QueryScan, From: position, To: min(stable, end)}).Next; {
+	scan := log.Run(ctx, interleave.Query{Kind: interleave.QueryScan, From: position, To: min(stable, end)})
+	switch empty := scan.Next; {
 	case empty < end && empty >= stable:
 		return stable
 	case empty < end:
@@ -159,7 +159,7 @@ func (in *InputPartition) CheckEnd(ctx context.Context, log *interleave.Log) (bl
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if !in.mu.closed && in.mu.err == nil {
-		in.reachEndLocked()
+		in.reachEndLocked(scan.Epoch)
 	}
 	return offsets.NoPosition
 }

@@ -51,9 +51,9 @@ type InputPartition struct {
 		backlog format.Backlog // see WatchCopies
 		step    string
 
-		active        bool  // whether polled records are accepted; changes only between polls
-		nextOffset    int64 // the offset after the last record read
-		passedUntil   int64 // the end of the last range that passEmptyLocked has passed
+		active        bool             // whether polled records are accepted; changes only between polls
+		nextOffset    int64            // the offset after the last record read
+		passedUntil   offsets.Position // the end of the last range that passEmptyLocked has passed
 		batches       []offsets.Batch
 		records       int
 		bytes         int
@@ -231,6 +231,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 		in.mu.clientOffset = offsets.NoPosition // fetching was resumed early: drop the records and seek back later
 	default:
 		in.mu.abandonedOffset, in.mu.allErrors, in.mu.fatalErrors = offsets.NoPosition, errorStreak{}, errorStreak{}
+		epoch := records[len(records)-1].LeaderEpoch
 		records, last := in.cutLocked(records)
 		batch, gaps := offsets.FilterControlRecords(records, &in.mu.nextOffset)
 		in.warnOfCopiesLocked(batch.Records)
@@ -246,7 +247,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 			in.pushLocked(part)
 		}
 		if last {
-			in.reachEndLocked()
+			in.reachEndLocked(epoch)
 		}
 	}
 	// An error counts even before activation. It then concerns the committed offset, which kgo validates

@@ -114,7 +114,7 @@ func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {
 		pass := func(from, to int64) {
 			in.mu.Lock()
 			defer in.mu.Unlock()
-			in.passEmptyLocked(from, to)
+			in.passEmptyLocked(from, offsets.Position{Offset: to, Epoch: 3})
 		}
 		in.SetFetchedOffset(0)
 		in.Begin(offsets.Position{}, wire.Span{})
@@ -129,7 +129,12 @@ func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {
 		in.Offsets.Advance(offsets.After(records[0]))
 		require.EqualValues(t, 5, in.Offsets.Committable().Offset)
 
-		in.deliver(fetched([]*kgo.Record{{Offset: 4}, {Offset: 5}}, nil), maxFetchMemory)
+		in.deliver(fetched([]*kgo.Record{{Offset: 2, LeaderEpoch: 2}, {Offset: 3, LeaderEpoch: 3}}, nil), maxFetchMemory)
+		records, err = in.take()
+		require.NoError(t, err, "the events are from a less compacted replica")
+		require.Empty(t, records)
+
+		in.deliver(fetched([]*kgo.Record{{Offset: 4, LeaderEpoch: 4}, {Offset: 5, LeaderEpoch: 4}}, nil), maxFetchMemory)
 		records, err = in.take()
 		require.ErrorIs(t, err, errdefs.ErrInput)
 		require.Empty(t, records)

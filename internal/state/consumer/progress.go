@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
 
 // Progress is the state of an ownership's inputs, for the detection of stalls.
@@ -138,6 +139,7 @@ func (s *Sampler) passedInput(polled, committable []int64) (passed int) {
 type leaderCheck struct {
 	position int64     // the input's next offset at the last check
 	empty    int64     // the log has no committed record from position up to this offset
+	epoch    int32     // the leader epoch to commit with empty
 	deleted  bool      // some offsets below empty were deleted before the scan, so they may have held records
 	readable int64     // the last stable offset, if there may be a record between empty and it; otherwise 0
 	found    time.Time // when readable became positive
@@ -182,7 +184,7 @@ func (in *InputPartition) CheckLeader(ctx context.Context) {
 	defer in.mu.Unlock()
 	in.mu.leaderCheck = check
 	if !check.deleted {
-		in.passEmptyLocked(check.position, check.empty)
+		in.passEmptyLocked(check.position, offsets.Position{Offset: check.empty, Epoch: check.epoch})
 	}
 }
 
@@ -214,6 +216,9 @@ func (in *InputPartition) askLeader(ctx context.Context, check leaderCheck) lead
 		}
 	}
 
+	if answer.Next > scan.From {
+		check.epoch = answer.Epoch
+	}
 	check.empty = answer.Next
 	check.readable = 0
 	if check.empty < stable {

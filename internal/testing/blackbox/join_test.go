@@ -197,7 +197,7 @@ func TestJoinPassesAnEmptyTailThatHasExpired(t *testing.T) {
 		open := e.begin("open")
 		require.NoError(t, aborted.EndTransaction(e.Ctx, kgo.TryAbort))
 		o := e.start(persistence.ProgressTimeout(10 * time.Second)).Own()
-		time.Sleep(15 * time.Second)
+		time.Sleep(15 * time.Second) // the watchdog scans the table
 
 		require.NoError(t, e.cluster.DeleteRecords(joinTable, 0, 1))
 		e.write(e.Input, 1, 1, time.Hour)
@@ -215,12 +215,28 @@ func TestJoinDropsMarkersThatArriveAfterTheyWerePassed(t *testing.T) {
 		time.Sleep(time.Second) // the first fetch begins
 		m.Module.Client().PauseFetchTopics(joinTable)
 		require.NoError(t, e.begin("aborted").EndTransaction(e.Ctx, kgo.TryAbort))
-		time.Sleep(15 * time.Second)
+		time.Sleep(15 * time.Second) // the watchdog scans the table
 
 		m.Module.Client().ResumeFetchTopics(joinTable)
 		time.Sleep(time.Second) // the marker arrives alone
 		e.write(joinTable, 1, 1, 2*time.Hour)
 		e.write(e.Input, 1, 1, time.Hour)
 		require.Equal(t, "te", e.order(o, 2))
+	})
+}
+
+// Without the leader epoch, the next owner could not detect a truncation below the committed offset.
+func TestAnOffsetPastAnEmptyTailHasALeaderEpoch(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
+		aborted := w.Foreign("aborted")
+		for _, producer := range []*kit.Foreign{aborted, w.Foreign("open", kgo.TransactionTimeout(10*time.Minute))} {
+			require.NoError(w, producer.BeginTransaction())
+			require.NoError(w, producer.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input}).FirstErr())
+		}
+		aborted.End(kgo.TryAbort)
+
+		w.Start(false, persistence.ProgressTimeout(10*time.Second)).Own()
+		w.Eventually("the aborted record is passed", func() bool { return w.Committed(0).Offset == 1 })
+		require.Equal(w, c.PartitionInfo(w.Input, 0).Epoch, w.Committed(0).Epoch)
 	})
 }
