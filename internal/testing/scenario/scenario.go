@@ -92,5 +92,6 @@ func All() []Scenario {
 	all = append(append(all, logEndingScenarios...), sizeScenarios...)
 	all = append(append(all, leaderScenarios...), distantScenarios...)
 	all = append(all, submitScenarios...)
+	all = append(all, amendmentScenarios()...)
 	return all
 }
