@@ -301,6 +301,7 @@ func (t *takeover) decideWithTombstones(facts *reconcile.Facts, query reconcile.
 	if err != nil {
 		return reconcile.Plan{}, err
 	}
+	inCopy.IsCompacted = inLog.IsCompacted
 	inCopy.MayHaveExpired = inLog.MayHaveExpired
 	facts.Tombstones = inCopy
 	return decide(*facts, choice), nil
@@ -631,11 +632,13 @@ func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, 
 
 	// Without counts, the takeover cannot prove that a tombstone is missing, so it only reports the risk.
 	isUncounted := !t.tombstones.Query.HasCounts // release 0.8 made the last commit
-	if isUncounted && t.tombstones.MayHaveExpired {
+	age := time.Since(t.tombstones.Query.Since)
+	retention := t.m.topics.ProvenRetention
+	if isUncounted && t.tombstones.IsCompacted && age > retention {
 		t.log.Error("tombstones that the committed offset has not passed may have expired, so the events of deleted keys may be processed "+
 			"again and repeat their outputs; check the outputs for the events from the resume offset on, and raise the snapshot topic's "+
-			"delete.retention.ms above the longest time that a partition may have no owner",
-			"resume", t.Resume(), "oldest_tombstone", time.Since(t.tombstones.Query.Since).Round(time.Second), "retention", cfg.TombstoneRetention)
+			"delete.retention.ms above the longest time that a partition may have no owner; if the retention is shown as 0s, allow DescribeConfigs on the topic",
+			"resume", t.Resume(), "oldest_tombstone", age.Round(time.Second), "retention", retention)
 	}
 }
 

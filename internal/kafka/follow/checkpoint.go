@@ -86,7 +86,7 @@ type Action int
 const (
 	Keep    Action = iota
 	Trim           // drop the rows below the log start
-	Recount        // trim, finish the load, then confirm that every record of it is still in the log
+	Recount        // trim, finish the load, then verify the load in a second pass
 	Discard        // load the partition again
 )
 

@@ -66,19 +66,20 @@ type route struct {
 type reading struct {
 	Checkpoint
 	cursor           *cursor.Cursor
-	started          bool      // Checkpoint has a position
-	stored           bool      // Checkpoint is from Config.Resume and not validated yet
-	resuming         bool      // see Progress.Resuming
-	prepared         bool      // the partition can be fetched without validation
-	urgent           bool      // the next fetch must not wait
-	priorityUntil    time.Time // see hasPriority
-	confirmed        time.Time // when the log was last known to continue the copy
-	began            time.Time // when the load asked for its target
-	target           int64     // where the load ends
-	end              int64     // the last high watermark seen
-	fresh            milestone // for Checkpoint.Fresh
-	high             milestone // for health.asOf
-	recount          *recount  // set while an Unverified load is read again
+	started          bool             // Checkpoint has a position
+	stored           bool             // Checkpoint is from Config.Resume and not validated yet
+	resuming         bool             // see Progress.Resuming
+	prepared         bool             // the partition can be fetched without validation
+	urgent           bool             // the next fetch must not wait
+	priorityUntil    time.Time        // see hasPriority
+	confirmed        time.Time        // when the log was last known to continue the copy
+	began            time.Time        // when the load asked for its target
+	target           int64            // where the load ends
+	end              int64            // the last high watermark seen
+	fresh            milestone        // for Checkpoint.Fresh
+	high             milestone        // for health.asOf
+	recount          *recount         // set while an Unverified load is read again
+	keys             *cursor.LiveKeys // set during a load that follows a failed recount
 	validation       Validation
 	history          observedHistory // the last result of Config.History
 	historyDue       time.Time       // see historyChanged; zero after a validation
@@ -90,10 +91,6 @@ type observedHistory struct {
 	value     string
 	responses int64 // the value of partition.responses before the lookup
 }
-
-// recount is a second pass over a load. The cleaner removes a row before the tombstone that deletes it, so a load whose
-// records are all still in the log has missed no deletion.
-type recount struct{ next, records int64 }
 
 // health is the part of a partition's state that other goroutines can read, through partition.published.
 type health struct {
@@ -207,8 +204,6 @@ func (p *partition) leave() {
 	delete(p.f.partitions, p.id)
 	p.setReading(false)
 }
-
-func (p *partition) recounting() bool { return p.recount != nil }
 
 // position returns the next offset to fetch.
 func (p *partition) position() int64 {
@@ -439,6 +434,12 @@ func (p *partition) enforce(o Observation) bool {
 		p.discard(reason)
 		return false
 	case Recount:
+		if p.recount != nil {
+			// The gap may hide the tombstone of a key that the recount has already confirmed. The next load only counts its
+			// records, because a broker that leaves a gap before each transaction would always interrupt a comparison of keys.
+			p.discard(p.compactedReason())
+			return false
+		}
 		p.Unverified = true
 	}
 
@@ -493,7 +494,7 @@ func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, rec
 		if err != nil || !p.prepared {
 			return err // nil if the copy was discarded
 		}
-		if !p.cursor.Buffered() {
+		if !p.cursor.Buffered() || p.position() != b.Next { // the position jumps when a recount continues
 			break
 		}
 	}
@@ -559,6 +560,7 @@ func (p *partition) apply(ctx context.Context, b cursor.Batch, sent, received ti
 	}
 
 	if len(b.Records) > 0 {
+		p.trackKeys(b.Records)
 		if err := p.f.Sink.Apply(p.id, b.Records); err != nil {
 			p.f.fail(err)
 			return err
@@ -610,34 +612,26 @@ func (p *partition) refreshForGap(ctx context.Context) error {
 	return nil
 }
 
-// count adds a part to the recount, without the records that lie above those of the load.
-func (p *partition) count(b cursor.Batch) {
-	for _, r := range b.Records {
-		if r.Offset < p.Next {
-			p.recount.records++
-		}
-	}
-	p.recount.next = b.Next
-}
-
 // advanceLoad finishes a load that has reached its target offset. A load that may have missed a tombstone
-// (Unverified) is first recounted in a second pass over the log. Compaction removes a row before its tombstone,
-// so no deletion was missed if the count is unchanged. Otherwise the copy is discarded.
+// (Unverified) must first pass a recount.
 func (p *partition) advanceLoad() {
+	if p.recount != nil && p.keys != nil {
+		p.target = max(p.target, p.recount.stable) // see recounting
+		p.urgent = true
+	}
 	if !p.incomplete() || p.Next < p.target || p.f.ctx.Err() != nil {
 		return
 	}
 
 	switch r := p.recount; {
 	case p.Unverified && r == nil:
-		p.recount = &recount{next: p.LogStart}
+		p.recount = &recount{next: p.LogStart, end: p.Next}
 		p.urgent = true
-	case r != nil && r.next < p.Next:
+	case r != nil && r.next < r.end:
 		// The recount is still running.
-	case r != nil && r.records != p.Records && p.Retention == Unknown:
-		p.discard("the log was compacted during a load, and delete.retention.ms is unknown; allow DescribeConfigs on the topic if this repeats")
-	case r != nil && r.records != p.Records:
-		p.discard("the log was compacted during a load that took over half of delete.retention.ms; raise that setting if this repeats")
+	case r != nil && !p.passesRecount():
+		p.discard(p.compactedReason())
+		p.keys = cursor.NewLiveKeys()
 	default:
 		p.finishLoad()
 	}
@@ -654,6 +648,7 @@ func (p *partition) finishLoad() {
 	p.resuming = false
 	p.Unverified = false
 	p.recount = nil
+	p.keys = nil
 	p.urgent = true
 	p.err = nil
 	p.asOf = p.began // the target covers all that was committed by then
@@ -732,7 +727,7 @@ func (p *partition) publish() {
 		Err:        p.err,
 		Resuming:   p.resuming,
 	}
-	if p.recounting() {
+	if p.recount != nil {
 		progress.Recounted = p.recount.next
 	}
 	p.f.Sink.Progress(p.id, progress)

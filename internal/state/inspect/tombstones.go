@@ -48,6 +48,7 @@ func ReadTombstones(ctx context.Context, reader *restore.Reader, query reconcile
 		return nil, err
 	}
 
+	found.IsCompacted = isCompacted
 	found.MayHaveExpired = isCompacted && time.Since(query.Since) > retention
 	return found, nil
 }

@@ -24,6 +24,9 @@ type FoundTombstones struct {
 	Query TombstoneQuery
 	Set   *tombstones.Set
 
+	// IsCompacted says that the log lacks some offsets of the range.
+	IsCompacted bool
+
 	// MayHaveExpired says that the range is compacted, and older than delete.retention.ms. It matters only for a commit without counts.
 	MayHaveExpired bool
 

@@ -65,7 +65,8 @@ type Reader struct {
 	stable   int64 // the last stable offset when the target was captured
 	epoch    int32 // the leader epoch when the target was captured
 
-	extendsTarget bool // a gap raises the target; see fetcher.extendTarget
+	extendsTarget bool             // a gap raises the target; see fetcher.extendTarget
+	keys          *cursor.LiveKeys // of the delivered records; nil until DrainVerified starts over
 }
 
 // KeepMode says whether the receiver may retain the bytes of records after its callback returns.
@@ -91,9 +92,12 @@ const maxRereads = 3
 // tombstone of a row that was already delivered. The row is then gone too, so counting the log's
 // records again reveals it. A retention of 0 also stands for an unknown setting.
 //
+// Any compaction changes that count. If the read has to start over, it therefore compares the live keys, which takes memory.
+//
 // The read continues beyond the high watermark if compaction may have replaced an unread snapshot with a newer snapshot.
 func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, receive func(*kgo.Record) error, reset func()) error {
 	r.extendsTarget = true
+	defer func() { r.keys = nil }()
 
 	restarts := 0 // before the current read, which counts its own from zero
 	for rereads := 0; ; rereads++ {
@@ -107,12 +111,9 @@ func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, rec
 		if !mayHaveMissedTombstone {
 			return nil
 		}
-		remaining, err := r.recount(ctx)
-		if err != nil {
+		isComplete, err := r.verify(ctx, receive)
+		if err != nil || isComplete {
 			return err
-		}
-		if remaining == r.Info.Records {
-			return nil
 		}
 
 		err = compactedError(r.Info.Took, retention)
@@ -121,6 +122,7 @@ func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, rec
 		}
 		r.Log.Warn("recovery is starting over", "error", err)
 		restarts = r.Info.Restarts + 1
+		r.keys = cursor.NewLiveKeys()
 		reset()
 
 		// The target stays the same, but the log start and the leader epoch may have changed.
@@ -162,11 +164,34 @@ func (r *Reader) ReadTail(ctx context.Context, from, to int64, receive func(*kgo
 	return tail.sawGap || tail.LogStart > from, err
 }
 
-// recount returns how many records the log still has below the target.
-func (r *Reader) recount(ctx context.Context) (int64, error) {
-	silent := r.silent()
-	_, err := silent.Scan(ctx, r.Info.Target)
-	return silent.Info.Records, err
+// verify reads the log a second time, and reports whether the first pass has missed no deletion.
+//
+// Concurrent writes can replace the rows of live keys. When verify compares keys, it therefore passes the records above the target to receive.
+func (r *Reader) verify(ctx context.Context, receive func(*kgo.Record) error) (isComplete bool, err error) {
+	second := r.silent()
+	if r.keys == nil {
+		_, err = second.Scan(ctx, r.Info.Target)
+		return second.Info.Records == r.Info.Records, err
+	}
+
+	second.Keep = r.Keep
+	second.extendsTarget = true
+	hasRestarted := false
+	compare := func(rec *kgo.Record) error {
+		switch {
+		case hasRestarted: // the result is known, and receive must not get a record twice
+			return nil
+		case rec.Offset < r.Info.Target:
+			r.keys.Confirm(rec)
+			return nil
+		}
+
+		r.keys.Replace(rec)
+		return receive(rec)
+	}
+
+	err = second.run(ctx, r.Info.Target, compare, func() { hasRestarted = true })
+	return !hasRestarted && r.keys.AllConfirmed(), err
 }
 
 // run calls receive for each committed record with a key below target, or below the current high
@@ -219,7 +244,7 @@ func (r *Reader) drain(ctx context.Context, receive func(*kgo.Record) error, res
 		}
 		defer r.Pool.put(pooled)
 
-		// A recount or a second read must begin with the original client, because the pool counts the users of its own.
+		// A verification or a second read must begin with the original client, because the pool counts the users of its own.
 		original := r.Client
 		r.Client = pooled
 		defer func() { r.Client = original }()
@@ -264,6 +289,9 @@ func (r *Reader) readToTarget(ctx context.Context, receive func(*kgo.Record) err
 				r.Info.Records = 0
 				r.Info.Tombstones = 0
 				r.Info.Keyless = 0
+				if r.keys != nil {
+					r.keys = cursor.NewLiveKeys()
+				}
 				reset()
 			default:
 				if err := r.deliver(ctx, d, receive); err != nil {
@@ -333,6 +361,9 @@ func (r *Reader) deliver(ctx context.Context, d delivery, receive func(*kgo.Reco
 		r.Info.Records++
 		if rec.Value == nil {
 			r.Info.Tombstones++
+		}
+		if r.keys != nil {
+			r.keys.Read(rec)
 		}
 		if err := receive(rec); err != nil {
 			return err

@@ -52,7 +52,7 @@ func TestRecoveryKeepsAKeyThatIsReplacedAboveItsTarget(t *testing.T) {
 					replace := sync.OnceValue(func() error {
 						snapshot := persistence.Snapshot{Key: []byte("replaced"), Value: []byte("new"), SourceOffset: -1}
 						err := p.Apply(ctx, persistence.Batch{Snapshots: []persistence.Snapshot{snapshot}})
-						time.Sleep(time.Second)
+						time.Sleep(time.Second) // the brokers write the commit marker
 						cluster.Compact()
 						return err
 					})
