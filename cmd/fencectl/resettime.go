@@ -33,8 +33,8 @@ Effects of a reset:
 With Source.Wait, an event from the future does not advance event time, so there is
 nothing to reset. The event takes effect when its own time is reached.
 
-The command stops at an affected partition that has a mismatch, because a reset could
-hide the mismatch. This check reads the partition's state, also with --dry-run.
+The command resets nothing if an affected partition has a mismatch, because a reset
+could hide the mismatch. This check reads the partition's state, also with --dry-run.
 
 Each affected partition's state, and the unprocessed records of its links, are written
 again in one transaction. Choose --timeout and --transaction-timeout to suit their size.
@@ -83,6 +83,16 @@ func runResetTime(ctx context.Context, s *session) error {
 			row := resetRow{step, partition, newInputTime(topic, was)}
 			s.out.row(row, step, topic, partition, row.text())
 		}}
+
+	// The remedy for a refusal is to start the job, which must not run with only some of its steps reset.
+	if !s.dryRun {
+		for _, step := range job.Steps {
+			if err := r.Check(ctx, step); err != nil {
+				return fmt.Errorf("%w; nothing was changed", err)
+			}
+		}
+	}
+
 	s.out.header("STEP", "INPUT", "PARTITION", "TIME BEFORE")
 	for _, step := range job.Steps {
 		if err := r.Step(ctx, step); err != nil {

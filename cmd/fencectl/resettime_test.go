@@ -215,18 +215,24 @@ func TestResetTimeSkipsNoRecordThatALinkGetsMeanwhile(t *testing.T) {
 	})
 }
 
-// writeDuringReset opens a transaction in a link. While the reset waits for it, the transaction writes more records and aborts.
+// writeDuringReset opens two overlapping transactions in a link. The command's check waits for the first. While the reset itself
+// waits for the second, that transaction writes more records and aborts.
 func (f *jobFixture) writeDuringReset(records int) {
-	writer := f.Client(kgo.TransactionalID("other"), kgo.DefaultProduceTopic("j.count.in.source-visits"))
-	require.NoError(f, writer.BeginTransaction())
-	require.NoError(f, writer.ProduceSync(f.Ctx, new(kgo.Record)).FirstErr())
+	open := func(id string, duration time.Duration, records int) {
+		writer := f.Client(kgo.TransactionalID(id), kgo.DefaultProduceTopic("j.count.in.source-visits"))
+		assert.NoError(f, writer.BeginTransaction())
+		assert.NoError(f, writer.ProduceSync(f.Ctx, new(kgo.Record)).FirstErr())
 
-	time.AfterFunc(time.Second, func() {
-		for range records {
-			assert.NoError(f, writer.ProduceSync(f.Ctx, new(kgo.Record)).FirstErr())
-		}
-		assert.NoError(f, writer.EndTransaction(f.Ctx, kgo.TryAbort))
-	})
+		time.AfterFunc(duration, func() {
+			for range records {
+				assert.NoError(f, writer.ProduceSync(f.Ctx, new(kgo.Record)).FirstErr())
+			}
+			assert.NoError(f, writer.EndTransaction(f.Ctx, kgo.TryAbort))
+		})
+	}
+
+	open("first", 2*time.Second, 0)
+	time.AfterFunc(time.Second, func() { open("second", 2*time.Second, records) })
 }
 
 func TestResetTimeHidesNoLossOfEvents(t *testing.T) {
@@ -241,7 +247,9 @@ func TestResetTimeHidesNoLossOfEvents(t *testing.T) {
 			f.DeleteRecords(link, 0, f.End(link, 0)-1)
 
 			require.Regexp(f, "OffsetBelowInput.*nothing was changed", f.call(exitIncomplete, resetTime+" --dry-run"))
-			require.Contains(f, f.call(exitIncomplete, resetTime), "OffsetBelowInput")
+			endOfEarlierStep := f.End("j.sum.state", 0)
+			require.Regexp(f, "OffsetBelowInput.*nothing was changed", f.call(exitIncomplete, resetTime))
+			require.Equal(f, endOfEarlierStep, f.End("j.sum.state", 0))
 			require.ErrorIs(f, f.resetJob().Run(f.Ctx, f.options()...), persistence.OffsetBelowInput)
 
 			stop := f.start(f.resetJob(), persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept))

@@ -51,15 +51,29 @@ type input struct {
 	end    int64           // the log's end, with tail
 }
 
+// Check fails if Step would refuse a partition of the step. It ends the step's open transactions, and changes nothing else.
+// Call it for senders first.
+func (r *Resetter) Check(ctx context.Context, step stream.Step) error {
+	return r.eachPartition(ctx, step, (*partition).prepare)
+}
+
 // Step resets all partitions of a step. Call it for senders first, because it also ends their open transactions.
 func (r *Resetter) Step(ctx context.Context, step stream.Step) error {
+	return r.eachPartition(ctx, step, (*partition).reset)
+}
+
+func (r *Resetter) eachPartition(ctx context.Context, step stream.Step, do func(*partition, context.Context) error) error {
 	state, err := r.Client.Topic(ctx, step.StateTopic)
 	if err != nil {
 		return err
 	}
 	for id := range int32(len(state.Partitions)) {
 		p := &partition{Resetter: r, step: step, state: state, id: id}
-		if err := p.reset(ctx); err != nil {
+		err := do(p, ctx)
+		if p.producer != nil {
+			p.producer.Close()
+		}
+		if err != nil {
 			return fmt.Errorf("partition %d of step %s: %w", id, step.Name, err)
 		}
 	}
@@ -77,7 +91,8 @@ type partition struct {
 
 func wireTopic(t kadm.TopicDetail) wire.Topic { return wire.Topic{Name: t.Topic, ID: t.ID} }
 
-func (p *partition) reset(ctx context.Context) error {
+// prepare fences the last owner, reads the inputs, and fails if the partition needs a reset but cannot have one.
+func (p *partition) prepare(ctx context.Context) error {
 	if !p.DryRun {
 		clients, version, err := p.Client.Producers(ctx, p.Options, p.TransactionTimeout, func() wire.Topic { return wireTopic(p.state) })
 		if err != nil {
@@ -86,7 +101,6 @@ func (p *partition) reset(ctx context.Context) error {
 		if p.producer, err = clients.New(ctx, format.TransactionalID(p.step.Group, p.id), p.id, version); err != nil {
 			return err
 		}
-		defer p.producer.Close()
 		if err := p.fenceShared(ctx); err != nil {
 			return err
 		}
@@ -94,14 +108,25 @@ func (p *partition) reset(ctx context.Context) error {
 	if err := p.readInputs(ctx); err != nil {
 		return err
 	}
-	ahead := slices.DeleteFunc(slices.Clone(p.inputs), func(in *input) bool { return !in.ahead })
+	if len(p.inputsAhead()) == 0 {
+		return nil
+	}
+	return p.checkConsistency(ctx)
+}
+
+func (p *partition) inputsAhead() []*input {
+	return slices.DeleteFunc(slices.Clone(p.inputs), func(in *input) bool { return !in.ahead })
+}
+
+func (p *partition) reset(ctx context.Context) error {
+	if err := p.prepare(ctx); err != nil {
+		return err
+	}
+	ahead := p.inputsAhead()
 	if len(ahead) == 0 {
 		return nil
 	}
 
-	if err := p.checkConsistency(ctx); err != nil {
-		return err
-	}
 	if !p.DryRun {
 		if err := p.write(ctx); err != nil {
 			return err
