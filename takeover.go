@@ -382,16 +382,21 @@ func (t *takeover) carryOut(facts reconcile.Facts, plan reconcile.Plan) error {
 }
 
 // inheritBacklogs continues the format.Backlog of each input. A new backlog begins if the input does not continue from a commit of
-// this library.
+// this library. It also turns on the warnings for a backlog that would give wrong state.
 func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
-	step := ""
+	backlogs := consumer.Backlogs{ByTopic: make(map[string]format.Backlog)}
 	if facts.Positions != nil {
-		step = t.m.cfg.user.Group
+		backlogs.Step = t.m.cfg.user.Group
+	}
+
+	var rebuiltAt int64
+	rebuildsLostState := plan.From == reconcile.FromPolicy && t.expectsRebuild()
+	if (plan.Rebuild || rebuildsLostState) && !plan.HasReplacedInput() {
+		rebuiltAt = t.began.UnixMilli()
 	}
 
 	for i, input := range facts.Inputs() {
-		in := t.inputs.All[i]
-		backlog := format.Backlog{From: in.ResumePosition().Offset, End: input.InputLog.End}
+		backlog := format.Backlog{From: t.inputs.All[i].ResumePosition().Offset, End: input.InputLog.End, RebuiltAt: rebuiltAt}
 
 		committed, hasState := format.ParseMetadata(input.Committed.Metadata)
 		isByLibrary := hasState || committed.Owner != ""
@@ -400,8 +405,25 @@ func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
 		}
 
 		t.flowFields.SetBacklog(i, backlog)
-		in.WatchCopies(backlog, step)
+		backlogs.ByTopic[input.Input] = backlog
 	}
+
+	for _, in := range t.inputs.All {
+		in.WatchCopies(backlogs)
+	}
+
+	keepsState := !facts.Stateless && (facts.Positions == nil || !facts.Positions.HasNoState)
+	mayBeRestored := plan.From == reconcile.FromSnapshots || plan.From == reconcile.FromStart
+	primary := backlogs.ByTopic[facts.Input]
+	isRebuilding := primary.IsRebuild() && t.inputs.All[0].ResumePosition().Offset < primary.End
+	if keepsState && (mayBeRestored || isRebuilding) {
+		t.m.placement.monitor.WatchMovedKeys()
+	}
+}
+
+// expectsRebuild reports whether the operator has asked to rebuild a partition that has no offset.
+func (t *takeover) expectsRebuild() bool {
+	return t.lastCommit.Offset < 0 && t.m.cfg.choice(OffsetMissing) == Rebuild
 }
 
 // beginAt positions an input at resume or, if that offset is negative, according to
@@ -439,8 +461,7 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 // warnIfNotRebuilt reports a start offset that skips events although the operator has asked for a rebuild. A partition that has lost
 // both its offset and its snapshots cannot be told from a partition of a new service, which must start at that offset.
 func (t *takeover) warnIfNotRebuilt(in *consumer.InputPartition, start int64, log wire.Span) {
-	expectsRebuild := t.lastCommit.Offset < 0 && t.m.cfg.choice(OffsetMissing) == Rebuild
-	if expectsRebuild && start > log.Start {
+	if t.expectsRebuild() && start > log.Start {
 		t.log.Warn("the partition is not rebuilt, because it has no offset and no snapshots, and starts at kgo.ConsumeStartOffset like a new service; "+
 			"to rebuild it, stop all members, delete its offset again, and start without kgo.ConsumeStartOffset",
 			"input", in.Topic.Name, "offset", start, "skipped", start-log.Start)

@@ -48,7 +48,7 @@ type Config struct {
 	//
 	//   - The command withholds a record that would return to a compacted source, or that would reach a
 	//     compacted output, either directly or through lookups and joins. It also withholds the events of a
-	//     compacted source from a Fold.
+	//     compacted source from a Fold, and a record that a join would pass to a Latest or to the table of an AsOf.
 	//   - The command refuses a record of a FromTable, because the record could replace a newer row. Write the
 	//     current row to the topic instead.
 	//   - A failed timer and a result that could not be encoded cannot be replayed.

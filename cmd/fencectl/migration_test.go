@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"fmt"
 	"strconv"
 	"testing"
@@ -12,8 +11,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // These tests follow docs/migrate/overview.md step by step, so change them together.
@@ -27,34 +24,24 @@ type migration struct {
 // withEachMigration runs a test for a flow and for a loop, after the old service has counted two events and stopped.
 // A third event is waiting.
 func withEachMigration(t *testing.T, test func(*migration)) {
-	tier.Long(t)
-	fold := flowRunner(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
-		k.State++
-		k.Emit(countRecord(r.Key, k.State))
-		return nil
-	}})
-	loop := func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error {
-			state, _, err := m.Recover(r.Context, r.Key)
-			if err != nil || state.Contains(r) {
-				return err
-			}
-			count, _ := strconv.Atoi(string(state.Value))
-			state = state.Update(r, fmt.Append(nil, count+1))
-			return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: []*kgo.Record{countRecord(r.Key, count+1)}})
-		})
+	process := func(m *persistence.Module, r *kgo.Record) error {
+		state, _, err := m.Recover(r.Context, r.Key)
+		if err != nil || state.Contains(r) {
+			return err
+		}
+		count, _ := strconv.Atoi(string(state.Value))
+		state = state.Update(r, fmt.Append(nil, count+1))
+		return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: []*kgo.Record{countRecord(r.Key, count+1)}})
 	}
 
-	run := func(s *operatedService) {
+	withFlowAndLoop(t, process, func(s *operatedService) {
 		m := &migration{operatedService: s, oldGroup: "old", oldState: s.state}
 		m.CreateTopic(m.oldState, 1, map[string]string{"cleanup.policy": "compact"})
 		m.visit(0, 0, "a")
 		m.processWithOldService()
 		m.visit(0, 0, "a")
 		test(m)
-	}
-	t.Run("flow", func(t *testing.T) { withService(t, fold, run) })
-	t.Run("loop", func(t *testing.T) { withService(t, loop, run) })
+	})
 }
 
 // processWithOldService writes an event, and then runs the old service, which trusts its offset and ignores headers.
@@ -181,5 +168,24 @@ func TestAMigrationStopsAtLostOffsetsOrEvents(t *testing.T) {
 		m.deleteOffset()
 		require.Contains(m, m.verifyOldGroup(exitProblem), "OffsetMissing")
 		require.ErrorIs(m, m.tryServing(requireOffsets), persistence.OffsetMissing)
+	})
+}
+
+func TestAMigrationAcceptsAPartitionThatNeverHadState(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		m := &migration{operatedService: s, oldGroup: "old", oldState: s.state}
+		m.CreateTopic(m.oldState, 1, map[string]string{"cleanup.policy": "compact"})
+		m.visit(0, 0, "ignored")
+		m.importOffset(m.oldGroup, 1)
+		require.Contains(m, m.verifyOldGroup(exitProblem), "SnapshotsEmptied")
+
+		m.importOffset(m.group, m.exportOffset(m.oldGroup))
+		for range 2 { // a restart does not clear the refusal
+			require.ErrorIs(m, m.tryServing(requireOffsets), persistence.SnapshotsEmptied)
+		}
+
+		m.serve(requireOffsets, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+		m.process(0)
+		m.expect("out", "a 1")
 	})
 }

@@ -26,6 +26,8 @@ next run. After a timeout or interrupt, run the command again to resume.
 
 The original record stays in its topic, so a new or rebuilt service reads the event
 twice. The copy gets the header flow.original, which makes that service log a warning.
+If the rebuild came first and has retried the event, the command withholds the old dead
+letter, unless you pass --allow-duplicates.
 
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which
@@ -98,6 +100,7 @@ been updated:
     copy.)
   - It comes from a compacted source and goes to a Fold downstream of By or lookups. The
     Fold could receive it after a newer value.
+  - It goes through a join to a Latest or to the table of an AsOf.
 
 With --now and without --overwrite, a source's event is also withheld from a Latest and
 from the table of an AsOf, because the current time would make it the newest row.

@@ -149,7 +149,7 @@ func TestRedriveThroughAJoinReplacesNoNewerRow(t *testing.T) {
 				})
 				f.expect("out", "new cash")
 
-				require.Contains(f, f.call(exitOK, redriveLetters), "check the rows of the replayed keys")
+				require.Contains(f, f.call(exitOK, redriveLetters+" --overwrite"), "check the rows of the replayed keys")
 				f.await("the pair", func() bool { return len(f.Read("out", 0))+len(f.Read("j.late", 0)) == 2 })
 				f.expect("out", "new cash")
 			})
@@ -168,7 +168,8 @@ func TestRedriveThroughAJoinDeliversAllPairsOfTheNewestEvent(t *testing.T) {
 		})
 		f.awaitRecords("j.dead-letters", 1)
 
-		f.call(exitOK, redriveLetters)
+		f.call(exitProblem, redriveLetters)
+		f.call(exitOK, redriveLetters+" --overwrite --group other")
 		f.await("the last pair", func() bool {
 			rows := f.Read("out", 0)
 			return len(rows) > 0 && string(rows[len(rows)-1].Value) == `"old card"`
@@ -205,10 +206,55 @@ func TestRedriveWithArrivalTimeReplacesNoNewerRow(t *testing.T) {
 				f.expect("out", "new")
 				stop()
 
-				f.call(exitOK, redriveLetters)
+				f.call(exitOK, redriveLetters+" --overwrite")
 				f.start(job)
 				f.awaitRecords("j.late", 1)
 				f.expect("out", "new")
+			})
+		})
+	}
+}
+
+// A join does not store that an event was replayed, so it cannot mark the pair with a later partner.
+func TestRedriveWithholdsAnEventThatAJoinWouldPassToARow(t *testing.T) {
+	tier.Long(t)
+	type keyed = stream.Keyed[string, string]
+	within := stream.Within{Before: time.Hour, After: time.Hour}
+	left := func(pairs stream.Stream[stream.Pair[string, string]]) keyed {
+		return asTea(stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Left }))
+	}
+
+	for name, tc := range map[string]struct {
+		status int
+		build  func(failing, other keyed)
+	}{
+		"Latest": {exitProblem, func(failing, other keyed) {
+			stream.Latest("last", left(stream.Join("paid", failing, other, within)), nil).ToTopic("out")
+		}},
+		"table of an AsOf": {exitProblem, func(failing, other keyed) {
+			stream.AsOf("last", other, left(stream.LeftJoin("paid", failing, other, within)), nil).To("out", nil, nil)
+		}},
+		"event of an AsOf": {exitOK, func(failing, other keyed) {
+			stream.AsOf("last", left(stream.Join("paid", failing, other, within)), other, nil).To("out", nil, nil)
+		}},
+		"row before the join": {exitOK, func(failing, other keyed) {
+			priced := left(stream.AsOf("priced", other, failing, nil))
+			stream.Latest("last", left(stream.Join("paid", priced, other, within)), nil).ToTopic("out")
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFixture(t, 1, func(f *jobFixture) {
+				f.CreateTopic("payments", 1, nil)
+				f.put("visits", 0, "tea", "old")
+				f.startKeepingLast(func(job *stream.Job, in stream.Stream[string]) {
+					tc.build(asTea(in), asTea(stream.From(job, "payments", stream.Source[string]{})))
+				})
+				f.awaitRecords("j.dead-letters", 1)
+
+				f.call(tc.status, redriveLetters+" --dry-run")
+				if tc.status == exitProblem {
+					require.Regexp(f, `newer row of step last.*\n0 replayed`, f.call(exitProblem, redriveLetters))
+				}
 			})
 		})
 	}

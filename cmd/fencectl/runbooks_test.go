@@ -42,8 +42,8 @@ func countRecord(key []byte, count int) *kgo.Record {
 	return &kgo.Record{Topic: "out", Key: key, Value: fmt.Appendf(nil, "%s %d", key, count)}
 }
 
-// withEachCounter runs a test for a flow, and for a loop whose states have prefixed keys.
-func withEachCounter(t *testing.T, test func(*operatedService)) {
+// withFlowAndLoop runs a test for a flow that counts each key's events, and for a loop that does the same with process.
+func withFlowAndLoop(t *testing.T, process func(*persistence.Module, *kgo.Record) error, test func(*operatedService)) {
 	tier.Long(t)
 	fold := flowRunner(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
 		k.State++
@@ -51,19 +51,24 @@ func withEachCounter(t *testing.T, test func(*operatedService)) {
 		return nil
 	}})
 	loop := func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error {
-			key := fmt.Appendf(nil, "count/%s", r.Key)
-			state, _, err := m.Recover(r.Context, key)
-			if err != nil || state.Contains(r) {
-				return err
-			}
-			state = persistence.Snapshot{Key: key, Value: fmt.Appendf(nil, "%s.", state.Value), SourceOffset: r.Offset}
-			return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: []*kgo.Record{countRecord(r.Key, len(state.Value))}})
-		})
+		return m.Process(ctx, func(r *kgo.Record) error { return process(m, r) })
 	}
 
 	t.Run("flow", func(t *testing.T) { withService(t, fold, test) })
 	t.Run("loop", func(t *testing.T) { withService(t, loop, test) })
+}
+
+// withEachCounter runs a test for a flow, and for a loop whose states have prefixed keys.
+func withEachCounter(t *testing.T, test func(*operatedService)) {
+	withFlowAndLoop(t, func(m *persistence.Module, r *kgo.Record) error {
+		key := fmt.Appendf(nil, "count/%s", r.Key)
+		state, _, err := m.Recover(r.Context, key)
+		if err != nil || state.Contains(r) {
+			return err
+		}
+		state = persistence.Snapshot{Key: key, Value: fmt.Appendf(nil, "%s.", state.Value), SourceOffset: r.Offset}
+		return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: []*kgo.Record{countRecord(r.Key, len(state.Value))}})
+	}, test)
 }
 
 // minuteCounts counts by minute. Unless topic is "out", it is a link.
@@ -200,19 +205,34 @@ func TestTheRunbookRebuildsAChain(t *testing.T) {
 	})
 }
 
+// restore follows the runbook for partition 0.
+func (s *operatedService) restore(backup []*kgo.Record, more ...persistence.Option) {
+	s.Recreate(s.state)
+	for _, r := range backup {
+		s.produce(&kgo.Record{Topic: r.Topic, Key: r.Key, Value: r.Value, Headers: r.Headers})
+	}
+	s.resetOffset(0)
+	s.serve(append(more, persistence.OnMismatch(persistence.OffsetBehind, persistence.Resume))...)
+}
+
 func TestTheRunbookRestoresABackup(t *testing.T) {
 	withEachCounter(t, func(s *operatedService) {
 		s.process(0)
 		backup := s.Read(s.state, 0)
 		s.process(0)
 
-		s.Recreate(s.state)
-		for _, r := range backup {
-			s.produce(&kgo.Record{Topic: r.Topic, Key: r.Key, Value: r.Value, Headers: r.Headers})
-		}
-		s.deleteOffset()
+		s.restore(backup)
 		s.process(0)
 		s.expect("out", "a 1", "a 2", "a 2", "a 3")
+	})
+}
+
+func TestTheRunbookRestoresAnEmptyPartitionDespiteTheStartOffset(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.process(0)
+		s.restore(nil, persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd())))
+		s.process(0)
+		s.expect("out", "a 1", "a 1", "a 2")
 	})
 }
 
@@ -321,7 +341,7 @@ func TestTheRunbookAcceptsExpiredTombstones(t *testing.T) {
 		s.serve()
 		s.process(0)
 		s.configure("state", "delete.retention.ms", "60000")
-		time.Sleep(time.Hour)
+		time.Sleep(time.Hour) // lets the tombstone expire
 		s.cluster.Compact()
 
 		s.run = countUnless(never)
@@ -357,7 +377,7 @@ func TestTheRunbookScalesAFlowAndInspectsAKey(t *testing.T) {
 			f.visit(0, 0, "a")
 			f.visit(1, 0, "b")
 			want = append(want, fmt.Sprint("a ", n), fmt.Sprint("b ", n))
-			time.Sleep(2 * time.Second)
+			time.Sleep(2 * time.Second) // the next member joins while the earlier members are running
 		}
 		members.Wait()
 		f.expect("out", want...)

@@ -133,8 +133,7 @@ func TestARebuiltStepWarnsOfAReplayedDeadLetter(t *testing.T) {
 		f.runBriefly(other)
 		require.Empty(f, f.log.Lines(rereadWarning), "another job skips the copy")
 
-		_, err := f.admin.DeleteGroup(f.Ctx, "j.direct")
-		require.NoError(f, err)
+		f.deleteGroupForRebuild("j.direct")
 		f.start(checkedJob(true, directTotal), rebuild)
 		f.await("the warning", func() bool { return len(f.log.Lines(rereadWarning)) > 0 })
 	})
@@ -264,7 +263,7 @@ func TestGetFindsAMovedKeyWhoseTombstoneWasRenewed(t *testing.T) {
 		s.expandVisitsTo(2)
 		s.call(exitOK, repartitionCount)
 
-		time.Sleep(11 * time.Minute)
+		time.Sleep(11 * time.Minute) // makes the tombstone old enough to be renewed
 		s.serve()
 		output := s.call(exitOK, "get --snapshots j.count.state "+leaves)
 		require.Regexp(s, "(?m)^1fencectl: ", output)

@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// FlowOriginal marks a copy that fencectl redrive has appended to the topic of the original record. It holds an Original.
+// FlowOriginal marks a copy that fencectl redrive has appended to a service's input. It holds an Original.
 const FlowOriginal = "flow.original"
 
 // Original returns the value of FlowOriginal. The offset is -1 if it is unknown.
@@ -13,29 +13,44 @@ func Original(topic string, partition int32, offset int64) []byte {
 	return fmt.Appendf(nil, "%s,%d,%d", topic, partition, offset)
 }
 
+// ParseOriginal reverses Original.
+func ParseOriginal(value []byte) (topic string, partition int32, offset int64) {
+	topic, place, _ := strings.Cut(string(value), ",")
+	partitionText, offsetText, _ := strings.Cut(place, ",")
+	return topic, int32(parseOffset([]byte(partitionText))), parseOffset([]byte(offsetText))
+}
+
 // Backlog is the range of offsets that an input partition already had when a service began to read it, or began again, as in a
 // rebuild. A copy in that range makes up for a failure in some earlier reading, so this reading needs only the original.
-type Backlog struct{ From, End int64 }
+type Backlog struct {
+	From, End int64
+	RebuiltAt int64 // when the rebuild began, in milliseconds since 1970; 0 if the reading is not a rebuild
+}
 
-func (b Backlog) String() string { return fmt.Sprintf("%d-%d", b.From, b.End) }
+// IsRebuild reports whether the service processes every event of the range again.
+func (b Backlog) IsRebuild() bool { return b.RebuiltAt > 0 && b.From < b.End }
+
+// MayContain reports whether an offset, which may be Unknown, can be in the range.
+func (b Backlog) MayContain(offset int64) bool {
+	if offset == Unknown {
+		return b.From < b.End
+	}
+	return b.From <= offset && offset < b.End
+}
+
+func (b Backlog) String() string {
+	if b.IsRebuild() {
+		return fmt.Sprintf("%d-%d,%d", b.From, b.End, b.RebuiltAt)
+	}
+	return fmt.Sprintf("%d-%d", b.From, b.End)
+}
 
 func parseBacklog(text string) Backlog {
-	from, end, _ := strings.Cut(text, "-")
-	b := Backlog{parseOffset([]byte(from)), parseOffset([]byte(end))}
+	offsets, rebuiltAt, _ := strings.Cut(text, ",")
+	from, end, _ := strings.Cut(offsets, "-")
+	b := Backlog{parseOffset([]byte(from)), parseOffset([]byte(end)), max(parseOffset([]byte(rebuiltAt)), 0)}
 	if b.From < 0 || b.End <= b.From {
 		return Backlog{}
 	}
 	return b
-}
-
-// MayInclude reports whether the service may read the original of a copy in the backlog of the given partition.
-func (b Backlog) MayInclude(original []byte, topic string, partition int32) bool {
-	place, isSameTopic := strings.CutPrefix(string(original), topic+",")
-	if !isSameTopic {
-		return false // an upstream service has passed the header on
-	}
-
-	number, isSamePartition := strings.CutPrefix(place, fmt.Sprint(partition, ","))
-	offset := parseOffset([]byte(number))
-	return !isSamePartition || offset == Unknown || offset >= b.From
 }

@@ -1,6 +1,12 @@
 package format
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"slices"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
 
 // Headers of a job's dead letters and late records; see docs/internals/format.md.
 const (
@@ -53,6 +59,12 @@ func IsJobHeader(name string) bool {
 		return true
 	}
 	return false
+}
+
+// IsForOtherSteps reports whether a record was replayed, but not for the step with the given group.
+func IsForOtherSteps(r *kgo.Record, group string) bool {
+	readers := LastHeader(r.Headers, StreamRedrive)
+	return readers != nil && !slices.Contains(strings.Split(string(readers), ","), group)
 }
 
 // redrivenOrderTag starts the FlowOrder of an event from the RedriveTopic, and sorts it after the other events of its time.

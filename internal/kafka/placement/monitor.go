@@ -43,6 +43,9 @@ type Monitor struct {
 	disabled atomic.Bool
 	report   atomic.Pointer[error]
 
+	watchesMoved atomic.Bool // see WatchMovedKeys
+	warnOfMoved  sync.Once
+
 	mu      sync.Mutex
 	sources []source // the inputs, then the snapshot topic
 }
@@ -75,6 +78,10 @@ func (m *Monitor) PartitionOf(key []byte) int {
 
 // IgnoreRecords makes ObserveRecords do nothing.
 func (m *Monitor) IgnoreRecords() { m.disabled.Store(true) }
+
+// WatchMovedKeys makes the monitor warn once of misplaced keys that added partitions explain. Call it if the member may be
+// rebuilding or restoring state, which then ends up in the keys' former partitions.
+func (m *Monitor) WatchMovedKeys() { m.watchesMoved.Store(true) }
 
 // ObserveRecords checks whether input records are in the partitions that the assumed partitioner gives their
 // keys, and updates the result of Mismatch. Of each input, it checks the first sampleHead records of the batch,
@@ -175,6 +182,14 @@ func (m *Monitor) evaluate(s *source, n int) {
 	m.mu.Unlock()
 
 	mismatch := evidence.Mismatch(m.cfg.Assumed, n)
+	haveMoved := mismatch == nil && significant(evidence.Misplaced(), n)
+	if haveMoved && m.watchesMoved.Load() {
+		m.warnOfMoved.Do(func() {
+			m.cfg.Log.Warn("the service is reading keys from before partitions were added; if you have rebuilt or restored the state, "+
+				"it is in the wrong partitions: restore a newer backup, or copy the events in order to a new topic, partitioned by key, and process that topic",
+				"topic", s.topic)
+		})
+	}
 
 	m.mu.Lock()
 	defer m.mu.Unlock()

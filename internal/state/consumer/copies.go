@@ -1,42 +1,60 @@
 package consumer
 
 import (
-	"slices"
-	"strings"
-
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// WatchCopies makes the input warn of replayed dead letters whose originals the service reads too. step is the group of a job's
-// step, and empty for other services. Call it before the first Poll.
-func (in *InputPartition) WatchCopies(backlog format.Backlog, step string) {
+// Backlogs has what the inputs of one partition need to recognize a replayed dead letter whose original the service reads too.
+type Backlogs struct {
+	ByTopic map[string]format.Backlog
+	Step    string // the group of a job's step; empty for other services
+}
+
+// mayRepeat reports whether a record in its input's backlog is a copy of an event that the service may also read.
+func (b Backlogs) mayRepeat(r *kgo.Record) bool {
+	if b.Step != "" && format.IsForOtherSteps(r, b.Step) {
+		return false
+	}
+
+	original := format.LastHeader(r.Headers, format.FlowOriginal)
+	if original == nil { // release 0.8 marks only the copies for jobs, and does not name their originals
+		return format.LastHeader(r.Headers, format.StreamRedrive) != nil && b.ByTopic[r.Topic].IsRebuild()
+	}
+
+	topic, partition, offset := format.ParseOriginal(original)
+	if partition != r.Partition { // the backlog of that partition is not known here
+		offset = format.Unknown
+	}
+	isSameReading := b.ByTopic[topic].RebuiltAt == b.ByTopic[r.Topic].RebuiltAt // an input can be added after a rebuild
+	return isSameReading && b.ByTopic[topic].MayContain(offset)
+}
+
+// WatchCopies makes the input warn of replayed dead letters whose originals the service reads too. Call it before the first Poll.
+func (in *InputPartition) WatchCopies(backlogs Backlogs) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.backlog = backlog
-	in.mu.step = step
+	in.mu.backlogs = backlogs
 }
 
 // warnOfCopiesLocked skips no copy, because the original may fail again, or compaction may have removed it. The caller holds in.mu.
 func (in *InputPartition) warnOfCopiesLocked(records []*kgo.Record) {
+	if len(records) == 0 {
+		return
+	}
+
+	end := in.mu.backlogs.ByTopic[records[0].Topic].End
 	for _, r := range records {
-		if r.Offset >= in.mu.backlog.End {
+		if r.Offset >= end {
 			return
 		}
-
-		original := format.LastHeader(r.Headers, format.FlowOriginal)
-		if original == nil || isForOtherSteps(r, in.mu.step) || !in.mu.backlog.MayInclude(original, r.Topic, r.Partition) {
+		if !in.mu.backlogs.mayRepeat(r) {
 			continue
 		}
 		in.log.WarnContext(repeats.Limited, "the service is reading both a replayed dead letter and its original, so the event may count twice; "+
-			"correct the keys of the records with the header "+format.FlowOriginal+", or reprocess a copy of the input without those records",
-			"input", r.Topic, "offset", r.Offset, "original", string(original))
+			"correct the keys of the records with the header "+format.FlowOriginal+" or "+format.StreamRedrive+", or reprocess a copy of the input without those records",
+			"input", r.Topic, "offset", r.Offset, "original", string(format.LastHeader(r.Headers, format.FlowOriginal)))
 	}
-}
-
-func isForOtherSteps(r *kgo.Record, step string) bool {
-	readers := format.LastHeader(r.Headers, format.StreamRedrive)
-	return step != "" && readers != nil && !slices.Contains(strings.Split(string(readers), ","), step)
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -48,8 +47,7 @@ type InputPartition struct {
 		resume          offsets.Position // where the ownership starts to read
 		abandonedOffset int64            // clientOffset if it differs from resume, until the first record arrives
 
-		backlog format.Backlog // see WatchCopies
-		step    string
+		backlogs Backlogs // see WatchCopies
 
 		active        bool             // whether polled records are accepted; changes only between polls
 		nextOffset    int64            // the offset after the last record read

@@ -232,7 +232,7 @@ func (s *Snapshot) CopyInputTo(m *format.Metadata, input int, offset int64) {
 	m.QuietSince = s.inputs[input].quietSince.at(offset)
 	m.Jump = s.inputs[input].jump.at(offset)
 	m.ArrivalDelay = s.inputs[input].delay.at(offset)
-	if backlog := s.inputs[input].backlog; offset < backlog.End {
+	if backlog := s.inputs[input].backlog; offset < backlog.End || backlog.IsRebuild() {
 		m.Backlog = backlog
 	}
 }

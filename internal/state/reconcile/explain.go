@@ -102,7 +102,8 @@ func (f Finding) repair() string {
 		return "start the service with the default choice, which completes the rebuild"
 	case SnapshotsTruncated, SnapshotsEmptied:
 		return "stop all members, recreate the snapshot topic from a backup of its committed records, headers included, and delete the group's offsets; " +
-			"the service then resumes from the offset that the backup covers"
+			"the service then resumes from the offset that the backup covers; start it without kgo.ConsumeStartOffset, " +
+			"which would apply to a partition that is empty in the backup"
 	case TombstonesExpired:
 		return "raise the snapshot topic's delete.retention.ms above the longest downtime, start once with OnMismatch(TombstonesExpired, Accept), " +
 			"and correct the outputs and states of the keys whose events are repeated"

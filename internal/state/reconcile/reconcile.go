@@ -32,6 +32,13 @@ func (p Plan) TrustsCommits() bool {
 	return !p.Rebuild && !slices.ContainsFunc(p.Findings, func(f Finding) bool { return f.Mismatch != TombstonesExpired })
 }
 
+// HasReplacedInput reports whether an input's offsets may now belong to other events than those that the service has read.
+func (p Plan) HasReplacedInput() bool {
+	return slices.ContainsFunc(p.Findings, func(f Finding) bool {
+		return f.Mismatch == InputRecreated || f.Mismatch == OffsetAboveInput || f.Mismatch == SourceAboveInput
+	})
+}
+
 // Outcome says whether a takeover may continue.
 type Outcome int
 

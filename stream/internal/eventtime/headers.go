@@ -3,7 +3,6 @@ package eventtime
 import (
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -28,8 +27,7 @@ func RedriveHeader(record *kgo.Record) []byte {
 
 // IsForOthers reports whether a record was replayed only for other steps.
 func IsForOthers(s *graph.Step, record *kgo.Record) bool {
-	readers := RedriveHeader(record)
-	return readers != nil && !slices.Contains(strings.Split(string(readers), ","), s.Group)
+	return format.IsForOtherSteps(record, s.Group)
 }
 
 // UserHeaders returns a copy of a record's headers without the job's own, whose contents are in the Arrival.

@@ -192,8 +192,10 @@ func (c *Config) recordFor(l DeadLetter, to TopicPartition) *kgo.Record {
 		l.addressRecord(r, now)
 	}
 
-	// Whoever reads the topic from its start finds both records. Nobody reads a job's own topics twice.
-	if to.Topic == l.Origin.Topic && !l.isFromLink() {
+	// A new or rebuilt service reads both the original and this copy, and the header lets that service warn of the duplicate.
+	// A copy in a job's internal topic needs no header, because those topics are never reprocessed.
+	isInternal := l.isFromLink() || len(l.consumers) > 0
+	if !isInternal {
 		original := format.Original(l.Origin.Topic, l.Origin.Partition, l.OriginalOffset)
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: format.FlowOriginal, Value: original})
 	}

@@ -22,10 +22,12 @@ import (
 func (p *Plan) noteListings(ctx context.Context, l DeadLetter) error {
 	if l.isLateEvent() && p.first == nil {
 		p.first = make(firstListings)
+		p.lastLate = make(map[listing]int64)
 		for id := range int32(len(p.topic.Partitions)) {
 			err := p.client.ReadCommittedFrom(ctx, p.topic, id, 0, func(r *kgo.Record) bool {
 				if other, err := parseDeadLetter(r); err == nil {
 					p.first.add(other)
+					p.addLastLate(other)
 				}
 				return true
 			})

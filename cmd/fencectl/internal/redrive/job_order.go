@@ -17,7 +17,7 @@ const compareAdvice = "code that keeps only a key's last value must compare time
 type recipient struct {
 	stream.Step
 	input    string
-	isJoined bool // the event has passed a join, which compares it only with the events of the same key
+	isJoined bool // the event has passed a Join, LeftJoin or OuterJoin
 }
 
 // recipientsOf returns the recipients of a replay to one of l's consumers or readers.
@@ -34,10 +34,12 @@ func recipientsFrom(job stream.Description, name, input string, isJoined bool) (
 		if !receives(step, name) {
 			continue
 		}
-		all = append(all, recipient{step, input, isJoined})
+		r := recipient{step, input, isJoined}
+		all = append(all, r)
 
-		isJoin := step.Kind == "join" || step.Kind == "as-of join"
-		passesOn := isJoin || step.Kind == "lookup" || step.Kind == "source"
+		isJoin := step.Kind == "join"
+		isEventOfAsOf := step.Kind == "as-of join" && !r.keepsNewest()
+		passesOn := isJoin || isEventOfAsOf || step.Kind == "lookup" || step.Kind == "source"
 		if !passesOn {
 			continue
 		}
@@ -52,6 +54,18 @@ func recipientsFrom(job stream.Description, name, input string, isJoined bool) (
 func (r recipient) keepsNewest() bool {
 	isRowOfAsOf := r.Kind == "as-of join" && strings.HasPrefix(r.input, r.Group+".right")
 	return r.Kind == "latest" || isRowOfAsOf
+}
+
+// checkJoins returns the reason not to replay l to one of its consumers or readers, or nil. A join does not store that an event was
+// replayed, so the event's later pairs and its unmatched result look like new results.
+func (l DeadLetter) checkJoins(job stream.Description, name string) error {
+	for _, r := range l.recipientsOf(job, name) {
+		if r.isJoined && r.keepsNewest() {
+			return fmt.Errorf("through a join, the old event of key %.100q could replace a newer row of step %s; "+
+				"write the key's current record to the source again, or, %s", l.Key, r.Name, overwriteAdvice)
+		}
+	}
+	return nil
 }
 
 // checkCurrentTime returns the reason not to replay l with the current time to one of its consumers or readers, or nil.

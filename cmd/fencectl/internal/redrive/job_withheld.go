@@ -19,6 +19,9 @@ import (
 // delivery is a letter's ID with one of its consumers or readers.
 type delivery struct{ letter, name string }
 
+// wholeLetter is the name in the only delivery of a letter that no job has written.
+const wholeLetter = ""
+
 // withheld has the deliveries to omit, each with the reason to report. That is nil for those that were made before.
 type withheld map[delivery]error
 
@@ -34,7 +37,7 @@ func (w withheld) filter(parts []DeadLetter) (kept []DeadLetter, reasons []error
 		}
 		l.consumers = slices.DeleteFunc(l.consumers, isWithheld)
 		l.readers = slices.DeleteFunc(l.readers, isWithheld)
-		if l.job == "" || len(l.consumers)+len(l.readers) > 0 {
+		if (l.job == "" && !isWithheld(wholeLetter)) || len(l.consumers)+len(l.readers) > 0 {
 			kept = append(kept, l)
 		}
 	}
@@ -135,6 +138,10 @@ func (p *Plan) withhold(ctx context.Context, l DeadLetter) error {
 				p.requireKnownPolicy(r.topic)
 				p.withheld.add(l.id(), r.reason, name)
 			}
+		}
+
+		if reason := l.checkJoins(job, name); reason != nil {
+			p.withheld.add(l.id(), reason, name)
 		}
 
 		if !p.cfg.UseCurrentTime {

@@ -28,8 +28,9 @@ type Plan struct {
 	targets     map[string]*target  // by topic name
 	topic       kadm.TopicDetail    // the dead-letter topic
 	first       firstListings       // nil without a job's late events
+	lastLate    map[listing]int64   // the newest timestamp of the late records with each listing; nil like first
 	checked     map[[2]string]bool  // see checkJob
-	duplicates  map[[2]string]error // the results of checkTakers, by job and original topic
+	duplicates  map[[2]string]error // the results of takers.check, by job and original topic
 
 	jobs          map[string]*watcher // by name
 	withheld      withheld
@@ -121,6 +122,9 @@ func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader)
 		return err
 	}
 	if err := p.checkDuplicates(ctx, l); err != nil {
+		return err
+	}
+	if err := p.withholdRebuilt(ctx, l); err != nil {
 		return err
 	}
 	parts, err := p.partsOf(ctx, l, originals, &p.Tally)

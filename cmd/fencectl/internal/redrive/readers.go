@@ -28,6 +28,8 @@ type reader struct {
 	isService bool // this library has committed the offsets
 	hasState  bool
 	isStep    bool // the group is a job's step, which skips the copies that are addressed to other steps
+
+	committed kadm.OffsetResponses // for all of the group's topics
 }
 
 // readersOf returns the readers of a topic that the ACLs reveal, sorted by group. It looks each topic up once.
@@ -68,7 +70,7 @@ func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
 }
 
 func (p *Plan) describeReader(ctx context.Context, group string, committed kadm.OffsetResponses, topic string) (reader, error) {
-	r := reader{group: group}
+	r := reader{group: group, committed: committed}
 	for _, commit := range committed[topic] {
 		meta, hasState := format.ParseMetadata(commit.Metadata)
 		r.hasState = r.hasState || hasState
@@ -103,66 +105,74 @@ func (p *Plan) checkDuplicates(ctx context.Context, l DeadLetter) error {
 	}
 
 	route := [2]string{l.job, topic}
-	reason, isKnown := p.duplicates[route]
-	if !isKnown {
-		var err error
-		reason, err = p.checkTakers(ctx, l)
+	if _, isKnown := p.duplicates[route]; !isKnown {
+		found, err := p.takersOf(ctx, l)
 		if err != nil {
 			return err
 		}
-		p.duplicates[route] = reason
+		p.duplicates[route] = found.check(l)
+		p.noteTakers(l, found)
 	}
 
-	if reason != nil {
+	switch reason := p.duplicates[route]; {
+	case reason == nil:
+	case l.job != "":
 		p.withheld.add(l.id(), reason, l.readers...)
+	default: // a flow's replay has no receipts, so the progress must not pass a record that a later run is to replay
+		p.addProblemOnce(reason)
 	}
 	return nil
 }
 
-// checkTakers decides for all dead letters with the job and the original topic of l. For a job, it returns the reason to withhold
-// them, or nil. For a flow, it adds a problem instead.
-func (p *Plan) checkTakers(ctx context.Context, l DeadLetter) (reason, _ error) {
-	topic := l.Origin.Topic
-	groups, services, err := p.takersOf(ctx, l)
-	if err != nil {
-		return nil, err
+// takers has the groups that would process a copy of a dead letter in its original topic, apart from the steps of the letter's own job.
+type takers struct {
+	groups   []string
+	counting []string // the groups that use this library, unless the topic is compacted
+	intended int      // how many of the groups have missed the original
+}
+
+// check returns the reason not to replay the dead letters with the job and the original topic of l, or nil.
+func (t takers) check(l DeadLetter) error {
+	if len(t.counting) <= t.intended {
+		return nil
 	}
-	settings, err := p.settingsOf(ctx, topic)
+
+	names := strings.Join(t.counting, ", ")
+	if l.job != "" {
+		return fmt.Errorf("source %s is also read by the groups %s, which would process the event twice; "+
+			"if they are retired or ignore duplicates, or you will correct their results, pass --allow-duplicates and an unused --group",
+			l.Origin.Topic, names)
+	}
+	return fmt.Errorf("topic %s is read by the groups %s, so a service that has not failed would process the events twice: "+
+		"create a topic with the same partition count, add it to the inputs of the failed service, and name it with --to; "+
+		"or pass --allow-duplicates if the other services are retired or ignore duplicates", l.Origin.Topic, names)
+}
+
+// noteTakers prints the effects of a replay that do not prevent it.
+func (p *Plan) noteTakers(l DeadLetter, t takers) {
+	topic := l.Origin.Topic
+	if len(t.groups) > t.intended && t.check(l) == nil {
+		p.noteOnce("the groups %s get every record that returns to topic %s, even if they have processed the original", strings.Join(t.groups, ", "), topic)
+	}
+	if l.job == "" && len(t.counting) > 0 {
+		p.noteOnce("the readers of topic %s get the replayed events after newer events; %s", topic, compareAdvice)
+	}
+}
+
+func (p *Plan) takersOf(ctx context.Context, l DeadLetter) (t takers, _ error) {
+	readers, err := p.readersOf(ctx, l.Origin.Topic)
 	if err != nil {
-		return nil, err
+		return t, err
+	}
+	settings, err := p.settingsOf(ctx, l.Origin.Topic)
+	if err != nil {
+		return t, err
 	}
 	isCompacted := strings.Contains(settings["cleanup.policy"], "compact")
 
-	intended := 0
 	if l.job == "" {
-		intended = 1 // the dead letter does not say which of the groups has written it
+		t.intended = 1 // the dead letter does not say which of the groups has written it
 	}
-	changesResults := len(services) > intended && !isCompacted
-
-	switch {
-	case changesResults && l.job != "":
-		reason = fmt.Errorf("source %s is also read by the groups %s, which would process the event twice; "+
-			"if they are retired or ignore duplicates, or you will correct their results, pass --allow-duplicates and an unused --group",
-			topic, strings.Join(services, ", "))
-	case changesResults:
-		// A flow's replay has no receipts, so the progress must not pass a record that a later run is to replay.
-		p.addProblemOnce(fmt.Errorf("topic %s is read by the groups %s, so a service that has not failed would process the events twice: "+
-			"create a topic with the same partition count, add it to the inputs of the failed service, and name it with --to; "+
-			"or pass --allow-duplicates if the other services are retired or ignore duplicates", topic, strings.Join(services, ", ")))
-	case len(groups) > intended:
-		p.noteOnce("the groups %s get every record that returns to topic %s, even if they have processed the original", strings.Join(groups, ", "), topic)
-	}
-
-	if l.job == "" && len(services) > 0 && !isCompacted {
-		p.noteOnce("the readers of topic %s get the replayed events after newer events; %s", topic, compareAdvice)
-	}
-	return reason, nil
-}
-
-// takersOf returns the groups that would process a copy of l in its original topic, apart from the steps of l's own job.
-// services has the groups that use this library.
-func (p *Plan) takersOf(ctx context.Context, l DeadLetter) (groups, services []string, _ error) {
-	readers, err := p.readersOf(ctx, l.Origin.Topic)
 	for _, r := range readers {
 		if l.job != "" {
 			isOwnStep := slices.ContainsFunc(p.jobs[l.job].job.Steps, func(s stream.Step) bool { return s.Group == r.group })
@@ -171,10 +181,10 @@ func (p *Plan) takersOf(ctx context.Context, l DeadLetter) (groups, services []s
 			}
 		}
 
-		groups = append(groups, r.group)
-		if r.isService {
-			services = append(services, r.group)
+		t.groups = append(t.groups, r.group)
+		if r.isService && !isCompacted {
+			t.counting = append(t.counting, r.group)
 		}
 	}
-	return groups, services, err
+	return t, nil
 }

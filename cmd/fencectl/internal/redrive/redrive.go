@@ -30,7 +30,7 @@ type Config struct {
 	UseCurrentTime bool   // replace the original timestamps
 	Overwrite      bool   // replay records even if they can replace or hide newer records
 
-	// AllowDuplicates replays events even if other services would process them twice.
+	// AllowDuplicates replays events even if other services, or a rebuilt service, would process them twice.
 	AllowDuplicates bool
 
 	// Partitioner is a key of partitioner.ByName, or partitioner.Original. If it is empty, records keep their original

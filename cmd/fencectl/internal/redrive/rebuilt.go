@@ -1,0 +1,78 @@
+package redrive
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file withholds the dead letters and late records that a rebuild has made obsolete. A rebuild retries each event that it reads,
+// and writes a new record if the event fails again.
+
+// withholdRebuilt withholds l from the services that have begun a rebuild since they missed its event.
+func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
+	isByFlow := l.job == "" && l.Attempts > 0 // the timestamp of another writer's dead letter need not be the time of the failure
+	returnsToSource := len(l.readers) > 0 && !l.isFromLink()
+	if (!isByFlow && !returnsToSource) || p.cfg.AllowDuplicates {
+		return nil
+	}
+	readers, err := p.readersOf(ctx, cmp.Or(p.cfg.TargetTopic, l.Origin.Topic))
+	if err != nil {
+		return err
+	}
+
+	if isByFlow {
+		if reason := checkAllRebuilt(l, readers); reason != nil {
+			p.withheld.add(l.id(), reason, wholeLetter)
+		}
+		return nil
+	}
+
+	for _, r := range readers {
+		// An event's first late record is replayed on behalf of its later late records.
+		missedAt := max(l.Timestamp.UnixMilli(), p.lastLate[l.listing(r.group)])
+		if reason := r.checkRebuilt(l, missedAt); reason != nil {
+			p.withheld.add(l.id(), reason, r.group)
+		}
+	}
+	return nil
+}
+
+func (p *Plan) addLastLate(l DeadLetter) {
+	if !l.isLateEvent() {
+		return
+	}
+	for _, name := range l.readers {
+		p.lastLate[l.listing(name)] = max(p.lastLate[l.listing(name)], l.Timestamp.UnixMilli())
+	}
+}
+
+// checkAllRebuilt is checkRebuilt for a letter that does not name its service. It returns nil if any service may still need l.
+func checkAllRebuilt(l DeadLetter, readers []reader) (reason error) {
+	for _, r := range readers {
+		if !r.isService {
+			continue
+		}
+		reason = r.checkRebuilt(l, l.Timestamp.UnixMilli())
+		if reason == nil {
+			return nil
+		}
+	}
+	return reason
+}
+
+// checkRebuilt returns the reason not to replay l to a reader that last missed the event at the given time, or nil.
+func (r reader) checkRebuilt(l DeadLetter, missedAt int64) error {
+	meta, _ := format.ParseMetadata(r.committed[l.Origin.Topic][l.Origin.Partition].Metadata)
+	backlog := meta.Backlog
+	isRebuiltSince := backlog.IsRebuild() && backlog.RebuiltAt > missedAt
+	if !isRebuiltSince || !backlog.MayContain(l.OriginalOffset) {
+		return nil
+	}
+	return fmt.Errorf("group %s was rebuilt at %s, after it had missed the event, so a replay would count the event twice; "+
+		"nothing needs to be done, but --allow-duplicates turns this check off", r.group, cli.FormatTime(time.UnixMilli(backlog.RebuiltAt)))
+}
