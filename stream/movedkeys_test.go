@@ -189,3 +189,22 @@ func TestNewestWinsRefusesToStartBesideMembersWithoutIt(t *testing.T) {
 		require.ErrorContains(s, s.start(use.job(stream.Config{}, newestWins)).wait(), "stop")
 	})
 }
+
+func TestABoundedRunCannotGainNewestWins(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		job := func(name string, newestWins bool) *stream.Job {
+			j := stream.NewJob(name, stream.Config{Bounded: true})
+			visits := stream.FromTable(j, "visits", stream.TableTopic[string, string]{NewestWins: newestWins})
+			stream.Regroup("count", visits, byInitial, func(count int, _ string, sign int) int { return count + sign }).ToTopic("out")
+			return j
+		}
+
+		s.changeTable(0, "1=a")
+		require.NoError(s, s.start(job("j", false)).wait())
+		s.refuses(job("j", true), "NewestWins was set after the bounded run began")
+
+		s.changeTable(0, "2=a")
+		require.NoError(s, s.start(job("other", true)).wait())
+		require.Equal(s, map[string]string{"a": "2"}, s.rowsOf("out"))
+	})
+}

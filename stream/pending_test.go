@@ -45,7 +45,7 @@ func TestANewFieldRepeatsNoEventBehindRowsAndLosesNone(t *testing.T) {
 		for topic, count := range before {
 			require.Len(s, s.Read(topic, 0), count+1, topic)
 		}
-		require.Contains(s, s.logged(), "keep the old form of a row until the row next changes: sums")
+		require.Contains(s, s.logged(), "until the row next changes: sums")
 	})
 }
 
@@ -59,20 +59,6 @@ func TestARevisionSendsChangedRowsThroughRowsAndSaysSo(t *testing.T) {
 	})
 }
 
-func TestAValueThatChangesWithANewFieldReachesRows(t *testing.T) {
-	atSite(t, 1, func(s *site) {
-		doubled := func(word string) taxedAmount { return priceOf(word + word) }
-		good := func(d draft) { writeChangedKeys(d, joinPrices[plainAmount](d, priceOf), "out") }
-		bad := func(d draft) { writeChangedKeys(d, joinPrices[taxedAmount](d, doubled), "out") }
-
-		s.changeTable(0, "k=a")
-		for i, version := range []func(draft){good, bad, good} {
-			s.load(stream.Config{}, version)
-			require.Len(s, s.outputs(), i+1)
-		}
-	})
-}
-
 // writeClickOfTax joins each price to the click whose key is the price's tax.
 func writeClickOfTax[A anyAmount](d draft) {
 	type result struct {
@@ -83,35 +69,82 @@ func writeClickOfTax[A anyAmount](d draft) {
 	writeChangedKeys(d, stream.JoinTables("join", sumPrices[A](d, priceOf), d.clicks(), byTax, join), "out")
 }
 
-// writeCountsByTax has a map, whose keys change when the prices gain their tax.
-func writeCountsByTax[A anyAmount](d draft) {
-	add := func(counts map[int]int, price A, sign int) map[int]int {
-		if counts == nil {
-			counts = make(map[int]int)
-		}
-		counts[widen(price).Tax] += sign
-		return counts
-	}
-	writeChangedKeys(d, stream.Regroup("counts", sumPrices[A](d, priceOf), byParity[A], add), "out")
+// taxedPrices has the price of "a", and the other prices once they have a tax.
+func taxedPrices[A anyAmount](d draft) stream.Table[string, A] {
+	return stream.MapTable(sumPrices[A](d, priceOf), func(key string, price A) (A, bool) { return price, key == "a" || widen(price).Tax > 0 })
 }
 
-func TestAChangeThatResemblesANewFieldReachesRows(t *testing.T) {
+func writeUsesOfTaxedPrices[A anyAmount](d draft) {
+	prices := taxedPrices[A](d)
+	toB := func(string, A) (string, bool) { return "b", true }
+	count := func(count int, _ A, sign int) int { return count + sign }
+	hasRight := func(_ A, right *A) (bool, bool) { return right != nil, true }
+
+	writeTableAndValues(d, stream.Regroup("count", prices, toB, count), "counts")
+	writeTableAndValues(d, stream.JoinTables("join", prices, prices, toB, hasRight), "joins")
+	writeTableAndValues(d, stream.Top("top", prices, 2, toB, func(A) int { return 0 }), "tops")
+	writeTableAndValues(d, stream.OuterJoinTables("outer", prices, d.clicks()), "pairs")
+}
+
+func TestARowThatAppearsInABackfillReachesRows(t *testing.T) {
 	tier.Long(t)
-	for name, versions := range map[string][]func(draft){
-		"another foreign key": {writeClickOfTax[plainAmount], writeClickOfTax[taxedAmount]},
-		"other keys of a map": {writeCountsByTax[plainAmount], writeCountsByTax[taxedAmount]},
-	} {
-		t.Run(name, func(t *testing.T) {
-			atSite(t, 1, func(s *site) {
-				s.changeTable(0, "k=a")
-				s.produceAll(rowRecords("clicks", 0, "10=x")...)
-				for i, version := range versions {
-					s.load(stream.Config{}, version)
-					require.Len(s, s.outputs(), i+1)
-				}
-			})
-		})
+	atSite(t, 1, func(s *site) {
+		s.changeTable(0, "1=a 2=b")
+		s.produceAll(rowRecords("clicks", 0, "b=x")...)
+		s.load(stream.Config{}, writeUsesOfTaxedPrices[plainAmount])
+		s.load(stream.Config{}, writeUsesOfTaxedPrices[taxedAmount])
+
+		for topic, key := range map[string]string{"counts": "b", "joins": "a", "tops": "b", "pairs": "b"} {
+			require.JSONEq(s, s.rowsOf(topic)[key], s.rowsOf(topic + "-events")[key], topic)
+		}
+	})
+}
+
+func TestAMoveToAnotherForeignKeyInABackfillReachesRows(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		s.changeTable(0, "k=a")
+		s.produceAll(rowRecords("clicks", 0, "10=x")...)
+		s.load(stream.Config{}, writeClickOfTax[plainAmount])
+		s.load(stream.Config{}, writeClickOfTax[taxedAmount])
+		require.Len(s, s.outputs(), 2)
+	})
+}
+
+// writeOrderedRatios has a join that panics if its right row has a tax of zero.
+func writeOrderedRatios[A anyAmount](d draft) {
+	byValue := func(_, value string) (string, bool) { return value, true }
+	ratio := func(_ string, price *A) (int, bool) {
+		if taxed, _ := any(price).(*taxedAmount); taxed != nil {
+			return 10 / taxed.Tax, true
+		}
+		return 0, true
 	}
+	stream.JoinTables("ratio", wordTableOf(d.Job, "orders"), joinPrices[A](d, slowPriceOf), byValue, ratio).ToTopic(d.topic("out"))
+}
+
+func TestAJoinsBackfillWaitsForARowThatHasLeftAnOldRightRow(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		s.CreateTopic("orders", 1, nil)
+		s.fillVisits()
+		s.produceAll(rowRecords("orders", 0, "k=19")...)
+		s.load(stream.Config{}, writeOrderedRatios[plainAmount])
+		m := s.start(s.jobOf(stream.Config{}, writeOrderedRatios[taxedAmount])).ready()
+		m.awaitBackfill("join")
+
+		// The open transaction keeps the move from the last step, whose copy of row 19 is then never rewritten.
+		open := s.Foreign("open")
+		require.NoError(s, open.BeginTransaction())
+		require.NoError(s, open.ProduceSync(s.Ctx, &kgo.Record{Topic: "j.ratio.left.ratio-rows"}).FirstErr())
+		s.produceAll(rowRecords("orders", 0, "k=00")...)
+		s.await("the end of the first backfill", func() bool { return m.backfillOf("join") == nil })
+		time.Sleep(5 * time.Second) // a backfill that does not wait for the move fails in this time
+		require.NoError(s, open.EndTransaction(s.Ctx, kgo.TryAbort))
+
+		m.caughtUp()
+		require.Equal(s, "1", s.rowsOf("out")["k"])
+	})
 }
 
 // writeRatios has functions that panic if a row has a tax of zero.

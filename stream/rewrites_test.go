@@ -23,87 +23,144 @@ type optionalTax struct {
 	Tax int `json:",omitempty"`
 }
 
-// writeChangesOfOptionalTax has rows that keep their type when the prices gain their tax. codec may be nil.
-func writeChangesOfOptionalTax[A anyAmount](codec flow.Codec[optionalTax]) func(draft) {
-	return func(d draft) {
-		prices := stream.MapTable(sumPrices[A](d, priceOf), func(_ string, price A) (optionalTax, bool) { return optionalTax(widen(price)), true })
-		if codec != nil {
-			prices = prices.WithCodec(codec)
-		}
-		writeChangedKeys(d, stream.Top("top", prices, 1, byParity, func(optionalTax) int { return 0 }), "out")
-	}
-}
+// selfMarshaled writes its own JSON, so a deploy does not see its fields.
+type selfMarshaled struct{ amount optionalTax }
 
-func textualTax(version int) flow.Codec[optionalTax] {
+func (m selfMarshaled) MarshalJSON() ([]byte, error)     { return json.Marshal(m.amount) }
+func (m *selfMarshaled) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, &m.amount) }
+
+func textualTax() flow.Codec[optionalTax] {
 	encode := func(o optionalTax) ([]byte, error) { return fmt.Append(nil, o.N, o.Tax), nil }
 	decode := func(data []byte) (o optionalTax, err error) {
 		_, err = fmt.Sscan(string(data), &o.N, &o.Tax)
 		return o, err
 	}
-	return flow.NewCodec("text", version, encode, decode)
+	return flow.NewCodec("text", 1, encode, decode)
 }
 
-func TestAFieldThatBecomesOrCeasesToBeEmptyReachesRows(t *testing.T) {
+// writeChangesOfConverted ranks sums of the type A as rows of the type V. codec may be nil.
+func writeChangesOfConverted[A anyAmount, V any](convert func(taxedAmount) V, codec flow.Codec[V]) func(d draft, revision int) {
+	return func(d draft, revision int) {
+		sums := sumPrices[A](d, priceOf, stream.Revision(revision))
+		converted := stream.MapTable(sums, func(_ string, sum A) (V, bool) { return convert(widen(sum)), true })
+		if codec != nil {
+			converted = converted.WithCodec(codec)
+		}
+		writeChangedKeys(d, stream.Top("top", converted, 1, byParity, func(V) int { return 0 }), "out")
+	}
+}
+
+func TestOnlyARevisionSendsNewValuesThroughRows(t *testing.T) {
 	tier.Long(t)
-	for name, codec := range map[string]flow.Codec[optionalTax]{"JSON": nil, "another codec": textualTax(1)} {
+	required := func(a taxedAmount) taxedAmount { return a }
+	optional := func(a taxedAmount) optionalTax { return optionalTax(a) }
+	marshaled := func(a taxedAmount) []selfMarshaled { return []selfMarshaled{{optionalTax(a)}} }
+
+	for name, c := range map[string]struct{ plain, taxed func(draft, int) }{
+		"a type that marshals itself": {
+			writeChangesOfConverted[plainAmount](marshaled, nil), writeChangesOfConverted[taxedAmount](marshaled, nil),
+		},
+		"a codec other than JSON": {
+			writeChangesOfConverted[plainAmount](optional, textualTax()), writeChangesOfConverted[taxedAmount](optional, textualTax()),
+		},
+		"a removed omitempty": {
+			writeChangesOfConverted[plainAmount](optional, nil), writeChangesOfConverted[taxedAmount](required, nil),
+		},
+	} {
 		t.Run(name, func(t *testing.T) {
 			atSite(t, 1, func(s *site) {
-				plain, taxed := writeChangesOfOptionalTax[plainAmount](codec), writeChangesOfOptionalTax[taxedAmount](codec)
 				s.changeTable(0, "k=a")
-				for i, version := range []func(draft){plain, taxed, plain} {
-					s.load(stream.Config{}, version)
-					require.Len(s, s.outputs(), i+1)
-				}
+				s.load(stream.Config{}, func(d draft) { c.plain(d, 0) })
+				s.load(stream.Config{}, func(d draft) { c.taxed(d, 0) })
+				require.Len(s, s.outputs(), 1)
+				require.Contains(s, s.logged(), "until the row next changes: out")
+
+				s.load(stream.Config{}, func(d draft) { c.plain(d, 1) })
+				require.Len(s, s.outputs(), 2)
 			})
 		})
 	}
 }
 
-// writeChangesOfConstant has a step whose results all have the same value, and a step that passes those results on.
-func writeChangesOfConstant[V any](value V, options ...stream.StepOption) func(draft) {
+// writeTableAndValues writes a table to a topic, and the values from its Rows to that topic with the suffix "-events".
+func writeTableAndValues[V any](d draft, table stream.Table[string, V], topic string) {
+	table.ToTopic(d.topic(topic))
+	stream.Map(table.Rows(), func(r stream.Row[string, V]) *V { return r.Value }).To(d.topic(topic+"-events"), nil, nil)
+}
+
+func writePricesWithNotes[A anyAmount](d draft) {
+	prices, notes := joinPrices[A](d, slowPriceOf), wordTableOf(d.Job, "notes")
+	byKey := func(key string, _ A) (string, bool) { return key, true }
+	addNote := func(price A, note *string) (A, bool) { return addAmount(price, priceOf(orElse(note, "")), 1), true }
+
+	noted := stream.JoinTables("noted", prices, notes, byKey, addNote)
+	writeTableAndValues(d, noted, "joins")
+	writeTableAndValues(d, sumAmounts(d, noted), "sums")
+	writeTableAndValues(d, stream.OuterJoinTables("outer", prices, notes), "pairs")
+	writeTableAndValues(d, topAmounts(prices), "tops")
+}
+
+func TestRowsGetsTheFinalResultOfALiveChangeThatMeetsAnOldRow(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		s.CreateTopic("notes", 1, nil)
+		s.fillVisits()
+		s.changeTable(0, "19=aaa")
+		s.load(stream.Config{}, writePricesWithNotes[plainAmount])
+
+		// Both changes meet row 19, which the backfill reaches last.
+		m := s.start(s.jobOf(stream.Config{}, writePricesWithNotes[taxedAmount])).ready()
+		m.awaitBackfill("join")
+		s.produceAll(rowRecords("notes", 0, "19=x")...)
+		s.changeTable(0, "01=aa")
+		m.caughtUp().stop()
+
+		counts := make(map[string]int)
+		for topic, key := range map[string]string{"joins": "19", "pairs": "19", "sums": "1", "tops": "1"} {
+			assert.JSONEq(s, s.rowsOf(topic)[key], s.rowsOf(topic + "-events")[key], topic)
+			counts[topic] = len(s.Read(topic+"-events", 0))
+		}
+
+		s.load(stream.Config{}, writePricesWithNotes[plainAmount])
+		for topic, count := range counts {
+			assert.Equal(s, count, len(s.Read(topic+"-events", 0)), "the events of %s after the next backfill", topic)
+		}
+	})
+}
+
+func writeChangesOfRevisedPairs[A anyAmount](revision int) func(draft) {
 	return func(d draft) {
-		joined := stream.JoinTables("join", d.visits(), d.clicks(), byInitial, func(string, *string) (V, bool) { return value, true }, options...)
-		writeChangedKeys(d, stream.Top("top", joined, 1, byParity, func(V) int { return 0 }), "out")
+		join := func(left string, _ *string) (A, bool) { return narrow[A](slowPriceOf(left)), true }
+		joined := stream.JoinTables("join", d.visits(), d.clicks(), byInitial, join, stream.Revision(revision))
+		writeChangedKeys(d, joined, "out")
+		writeChangedKeys(d, stream.OuterJoinTables("outer", joined, d.clicks()), "pairs")
 	}
 }
 
-func TestAnOptionalFieldIsNewOnlyInTheDeployThatAddsIt(t *testing.T) {
+func TestARestoredDefinitionKnowsWhetherItsBackfillIsARevision(t *testing.T) {
 	tier.Long(t)
-	type optionalFee struct {
-		N        int
-		Tax, Fee int `json:",omitempty"`
+	for revision, want := range []int{backfillRows, 2 * backfillRows} {
+		t.Run(fmt.Sprint(revision), func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				s.fillVisits()
+				s.load(stream.Config{}, writeChangesOfRevisedPairs[plainAmount](0))
+
+				taxed := writeChangesOfRevisedPairs[taxedAmount](revision)
+				m := s.start(s.jobOf(stream.Config{}, taxed))
+				m.awaitBackfill("join")
+				m.stop()
+
+				s.deleteTopics("j.definition")
+				m = s.start(s.jobOf(stream.Config{RestoreDefinition: true}, taxed))
+				m.awaitBackfill("join")
+				m.stop()
+				s.load(stream.Config{}, taxed) // this member reads the restored definition from its topic
+
+				assert.Len(s, s.outputs(), want)
+				assert.Equal(s, want, len(s.Read("pairs", 0)))
+			})
+		})
 	}
-
-	atSite(t, 1, func(s *site) {
-		s.changeTable(0, "k=a")
-		s.load(stream.Config{}, writeChangesOfConstant(plainAmount{N: 1}))
-		s.load(stream.Config{}, writeChangesOfConstant(optionalFee{N: 1, Fee: 2}))
-		require.Len(s, s.outputs(), 1)
-
-		s.load(stream.Config{}, writeChangesOfConstant(optionalTax{N: 1, Tax: 2}))
-		require.Len(s, s.outputs(), 2)
-	})
-}
-
-func TestADeployReportsACodecThatHidesItsNewFieldsFromRows(t *testing.T) {
-	tier.Long(t)
-	atSite(t, 1, func(s *site) {
-		s.load(stream.Config{}, writeChangesOfConstant(optionalTax{}, stream.StateCodec(textualTax(1))))
-		s.load(stream.Config{}, writeChangesOfConstant(optionalTax{}, stream.StateCodec(textualTax(2))))
-		require.Contains(s, s.logged(), "a field that ceases to be zero causes no event for out")
-	})
-}
-
-// Like Protobuf, these schemas preserve unknown fields, so their comparison shows no new field.
-func TestAFieldThatASchemaAddsWithoutALossRepeatsNoEvent(t *testing.T) {
-	tier.Long(t)
-	atSite(t, 1, func(s *site) {
-		s.changeTable(0, "k=a")
-		s.load(stream.Config{}, writeChangesOfOptionalTax[plainAmount](withSchema[optionalTax]("first")))
-		s.load(stream.Config{}, writeChangesOfOptionalTax[taxedAmount](withSchema[optionalTax]("second")))
-		require.Len(s, s.outputs(), 1)
-		require.Contains(s, s.logged(), "a field that ceases to be zero causes no event for out")
-	})
 }
 
 func TestADeployReportsAMapTableThatRowsDoesNotApplyAgain(t *testing.T) {
@@ -158,7 +215,6 @@ func (s *site) rewriteDefinitionAsRelease08() {
 
 	var fields map[string]any
 	require.NoError(s, json.Unmarshal(newest, &fields))
-	delete(fields, "NewFields")
 	delete(fields, "Postpones")
 	fields["Revision"] = fields["Revision"].(float64) + 1
 

@@ -2,7 +2,7 @@ package relational
 
 import (
 	"fmt"
-	"maps"
+	"regexp"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -65,19 +65,17 @@ func (t *table) extraCheck() func(*row) {
 
 func (t *table) rowsTopic() string { return output(t.name + "-events") }
 
-// eventText returns what the consumers behind Rows must know of a row. Extra may be out of date only in a table whose own type gains
-// that field. In the later tables, it is an existing field that becomes or ceases to be empty.
-func (t *table) eventText(r row) string {
-	if t.canGainExtra {
-		r.Extra = 0
-	}
-	return text(r)
-}
+// extraField matches row.Extra in the text of a row, also within the quoted text of a ranking.
+var extraField = regexp.MustCompile(`,\\*"Extra\\*":-?\d+`)
+
+// eventText returns what the consumers behind Rows must know of a row. Extra may be out of date, because deploys add and drop that
+// field without a new revision.
+func eventText(r row) string { return extraField.ReplaceAllString(text(r), "") }
 
 func (r *run) wantedEvents(t *table) map[string]string {
 	want := make(map[string]string)
 	for key, value := range r.history.query(t) {
-		want[key] = t.eventText(value)
+		want[key] = eventText(value)
 	}
 	return want
 }
@@ -90,7 +88,7 @@ func (r *run) checkRowsEvents(t *table) {
 		if change.Value == nil {
 			delete(got, change.Key)
 		} else {
-			got[change.Key] = t.eventText(*change.Value)
+			got[change.Key] = eventText(*change.Value)
 		}
 	}
 	assert.Equal(r.t, r.wantedEvents(t), got, "the events behind Rows of table %s do not lead to its rows", t.name)
@@ -106,14 +104,9 @@ func (r *run) countRowsEvents() map[string]int {
 	return counts
 }
 
-// changeFieldAtRest requires that a deploy which only adds or drops a field causes no event behind Rows, unless a table's values
-// depend on that field. The job must have caught up.
+// changeFieldAtRest requires that a deploy which only adds or drops a field causes no event behind Rows.
+// The job must have caught up.
 func (r *run) changeFieldAtRest() {
-	wanted := make(map[*table]map[string]string)
-	for _, t := range r.tables {
-		wanted[t] = r.wantedEvents(t)
-	}
-
 	description := r.changeField()
 	if description == "" {
 		return
@@ -125,10 +118,5 @@ func (r *run) changeFieldAtRest() {
 	r.group.Join()
 	r.catchUpAndCheck()
 
-	after := r.countRowsEvents()
-	for _, t := range r.tables {
-		if maps.Equal(wanted[t], r.wantedEvents(t)) {
-			require.Equal(r.t, before[t.name], after[t.name], "the number of events behind Rows of table %s", t.name)
-		}
-	}
+	require.Equal(r.t, before, r.countRowsEvents(), "the number of events behind Rows of each table")
 }
