@@ -50,6 +50,10 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // [MapTable] again. A row keeps its old value until the new value is complete. In the meantime, the sums of a
 // Regroup are therefore not updated, and a downstream [Lookup] waits.
 //
+// A new revision sends each changed result through [Table.Rows], also downstream. Without a new revision, Rows
+// does not repeat a recomputed row, so change n even if the same deploy changes the fields. A MapTable directly
+// before Rows is applied only to the results that have changed.
+//
 // # What you can change
 //
 // If the step's input is a computed table, the table is sent to the step again. You may then change all of the

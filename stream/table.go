@@ -144,6 +144,8 @@ func (t Table[K, V]) WithCodec(codec flow.Codec[V]) Table[K, V] {
 // You can pass the stream to the stateless operations, to [Latest], [Lookup] and [Total], and to a [Fold]
 // without timers or expiry. The fold processes the changes as they arrive.
 //
+// A deploy that recomputes the table sends the new values through Rows only if it changes a [Revision].
+//
 // If one of these operations fails on a change, the job stops, even with [Config.DeadLetters]. The exception is
 // a failure directly downstream of a Latest, a Total or an updating window. With DeadLetters, the event that
 // caused the change then becomes a dead letter, and none of the table's consumers sees the change.

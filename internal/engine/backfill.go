@@ -43,11 +43,9 @@ func (d *driver) resumeBackfill() {
 
 	plan := spec.BackfillPlan()
 	d.env.Recomputed = plan.Recomputed
-	d.env.NewFields = plan.NewFields
 	progress := plan.Resume(d.p.Metadata().Backfill())
 	d.backfill.Recomputes = spec.Recompute != nil && plan.Recomputed > progress.Done
 	d.backfill.IsRevision = plan.Revised > progress.Done
-	d.backfill.Added = plan.AddedAfter(progress.Done)
 	d.backfill.topics = plan.TopicsAfter(progress.Done)
 
 	removesRows := d.rechecksRows() && len(d.returning.rows) > 0
@@ -77,7 +75,7 @@ func (d *driver) rechecksRows() bool {
 }
 
 func completed(b format.Backfill) format.Backfill {
-	return format.Backfill{Recomputed: b.Recomputed, Resent: b.Resent, Done: max(b.Done, b.Target())}
+	return format.Backfill{Recomputed: b.Recomputed, Resent: b.Resent, Revised: b.Revised, Done: max(b.Done, b.Target())}
 }
 
 func (d *driver) isBackfilling() bool { return d.p.Metadata().Backfill().IsRunning() }
@@ -224,7 +222,10 @@ func (d *driver) backfillKey(t *tickCall, k *call.Key) (bytes int, err error) {
 		if err != nil {
 			return 0, err
 		}
-		t.Emit(resent...) // as outputs of the key, they would make it write a snapshot
+
+		// As outputs of the key, these records would make the key write a snapshot. A tick's outputs are written last, so a
+		// resent row, which may be a rewrite, never overtakes a change from Recompute.
+		t.Emit(resent...)
 		outputs = slices.Concat(outputs, resent)
 	}
 

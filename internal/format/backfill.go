@@ -24,6 +24,7 @@ func IsRewrite(record *kgo.Record) bool {
 type Backfill struct {
 	Recomputed int // the last deploy that asks the step to compute its results again
 	Resent     int // the last deploy that asks it to send its rows to some consumers
+	Revised    int // the last deploy that has changed its stream.Revision
 	Done       int // the deploys up to this one are complete
 
 	// These describe a running backfill.
@@ -41,6 +42,7 @@ func (b Backfill) IsRunning() bool { return b.Done < b.Target() }
 // maxBackfillKey limits the stored Backfill.After, so that the metadata fits. A prefix sorts before its key, so no key is skipped.
 const maxBackfillKey = 512
 
+// String leaves out Revised, which has its own field in the metadata, because release 0.8 accepts no further number here.
 func (b Backfill) String() string {
 	after := base64.RawURLEncoding.EncodeToString([]byte(b.After[:min(len(b.After), maxBackfillKey)]))
 	return fmt.Sprintf("%d,%d,%d,%d,%d,%s", b.Recomputed, b.Resent, b.Done, b.Keys, b.TotalKeys, after)

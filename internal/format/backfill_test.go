@@ -20,3 +20,11 @@ func TestTheStoredFormOfABackfill(t *testing.T) {
 		require.Zero(t, parseBackfill(malformed), malformed)
 	}
 }
+
+func TestARevisionLeavesTheFieldOfItsBackfillUnchanged(t *testing.T) {
+	m := Metadata{End: 1, Backfill: Backfill{Recomputed: 3, Revised: 2, Done: 1}}
+	require.Equal(t, "persistence:1;end=1;backfill=3,0,1,0,0,;revised=2", m.String())
+
+	parsed, _ := ParseMetadata(m.String())
+	require.Equal(t, m, parsed)
+}

@@ -336,6 +336,10 @@ func (m Metadata) String() string {
 		b = append(b, ";backfill="...)
 		b = append(b, m.Backfill.String()...)
 	}
+	if m.Backfill.Revised > 0 {
+		b = append(b, ";revised="...)
+		b = strconv.AppendInt(b, int64(m.Backfill.Revised), 10)
+	}
 	if m.Tombstones.Exist() {
 		b = append(b, ";tombstones="...)
 		b = append(b, m.Tombstones.String()...)
@@ -447,6 +451,10 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			}
 		case "backfill":
 			m.Backfill = parseBackfill(value)
+		case "revised": // this field follows "backfill"
+			if n, err := strconv.ParseInt(value, 10, 32); err == nil {
+				m.Backfill.Revised = max(int(n), 0)
+			}
 		case "tombstones":
 			m.Tombstones = parseNeededTombstones(value)
 		case "deleted": // this field follows "tombstones"

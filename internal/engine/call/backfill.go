@@ -29,18 +29,15 @@ type BackfillSettings struct {
 type BackfillPlan struct {
 	Recomputed int
 	Resent     map[string]int // by the topic of the consumer
-	Added      map[string]int // likewise, the deploy that has added the consumer
 	Revised    int            // the last deploy with a new stream.Revision
 
-	Postpones bool                // without it, RunningBackfill.AwaitsEarlier is never set
-	NewFields map[string][]string // by state topic or link, the JSON paths that its rows have gained
+	Postpones bool // without it, RunningBackfill.AwaitsEarlier is never set
 }
 
 // RunningBackfill is what the calls of a partition know about its backfill. It is the zero value unless one is running.
 type RunningBackfill struct {
 	Recomputes bool
 	IsRevision bool
-	Added      []string // the topics of the new consumers
 
 	// AwaitsEarlier says that rows may still have their old form, and that BackfillSettings.Recompute has yet to visit every key.
 	AwaitsEarlier bool
@@ -54,7 +51,7 @@ func (k *Key) Backfill() *RunningBackfill { return &k.scope.env.backfill }
 
 // Resume returns where a partition stands, given its last commit. A further deploy makes a running backfill start again.
 func (p BackfillPlan) Resume(committed format.Backfill) format.Backfill {
-	next := format.Backfill{Recomputed: p.Recomputed, Done: committed.Done}
+	next := format.Backfill{Recomputed: p.Recomputed, Revised: p.Revised, Done: committed.Done}
 	for _, deploy := range p.Resent {
 		next.Resent = max(next.Resent, deploy)
 	}
@@ -67,13 +64,8 @@ func (p BackfillPlan) Resume(committed format.Backfill) format.Backfill {
 }
 
 // TopicsAfter returns the sorted topics that the deploys after the given one have asked to send the rows to.
-func (p BackfillPlan) TopicsAfter(done int) []string { return topicsAfter(p.Resent, done) }
-
-// AddedAfter is like TopicsAfter, for the consumers that those deploys have added.
-func (p BackfillPlan) AddedAfter(done int) []string { return topicsAfter(p.Added, done) }
-
-func topicsAfter(deploys map[string]int, done int) (topics []string) {
-	for topic, deploy := range deploys {
+func (p BackfillPlan) TopicsAfter(done int) (topics []string) {
+	for topic, deploy := range p.Resent {
 		if deploy > done {
 			topics = append(topics, topic)
 		}
@@ -84,9 +76,6 @@ func topicsAfter(deploys map[string]int, done int) (topics []string) {
 
 // Recomputed returns BackfillPlan.Recomputed.
 func (k *Key) Recomputed() uint64 { return uint64(k.scope.env.Recomputed) }
-
-// NewFields returns an entry of BackfillPlan.NewFields. Rewritten rows can still arrive after the partition's own backfill has ended.
-func (k *Key) NewFields(topic string) []string { return k.scope.env.NewFields[topic] }
 
 // Emitted returns the call's outputs so far, which must not be modified.
 func (k *Key) Emitted() []*kgo.Record { return k.outputs }

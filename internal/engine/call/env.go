@@ -32,8 +32,6 @@ type Env struct {
 	Recomputed  int              // see Key.Recomputed
 	TieRanks    []int            // each input's place among events of the same time
 
-	NewFields map[string][]string // see Key.NewFields
-
 	RollbackEnabled  bool                     // the flow continues after failures, so calls must be undoable
 	OnTransient      func(int, error)         // see failure.Policy.Attempt
 	OnLate           func(*Task)              // counts and logs a late event

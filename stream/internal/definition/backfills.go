@@ -80,7 +80,7 @@ func (d *Definition) markRevisions(previous Definition) {
 			continue
 		}
 
-		b.Revised = previous.Backfills[s.Name].Revised
+		b.Revised = max(b.Revised, previous.Backfills[s.Name].Revised) // a restored definition has no predecessor
 		if b.Last() > previous.LastBackfill && d.Description.hasOtherRevision(previous.Description, s) {
 			b.Revised = b.Last()
 		}
@@ -114,6 +114,9 @@ func (d *Definition) RestoreBackfill(s Step, committed format.Backfill) {
 	d.Postpones = d.Postpones || committed.Recomputed > 0
 	for _, part := range d.Description.recomputedTogether(s) {
 		d.askToRecompute(part, committed.Recomputed)
+		if committed.Revised > 0 {
+			d.updateBackfill(part, committed.Revised, func(b *Backfill) { b.Revised = max(b.Revised, committed.Revised) })
+		}
 	}
 	for _, topic := range s.tables.Resendable {
 		d.askToResend(s.Name, topic, committed.Resent)

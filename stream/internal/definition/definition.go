@@ -38,8 +38,6 @@ type Definition struct {
 	// Postpones says that backfills may store pending results. Release 0.8 can neither read those nor set this field, so its members
 	// can share a backfill that release 0.8 has begun.
 	Postpones bool `json:",omitempty"`
-	// NewFields has the paths that the last backfill has added to the rows in a state topic or link; see rowChanges.recordNewFields.
-	NewFields map[string][]string `json:",omitempty"`
 
 	// These are what the member that has started last has declared, by topic; see Tables. Release 0.7 drops them when it changes the
 	// definition. Unlike Input.Values, RowEncodings forgets a dropped field, so that a deploy notices its return.

@@ -46,7 +46,6 @@ type rowChanges struct {
 
 	replaced map[string]bool // the links and state topics whose rows all get another form from the backfills
 	remapped map[string]bool // the steps behind which the function of a MapTable may have changed
-	reached  map[string]bool // the steps that follow tables, and whose rows the backfills can change
 }
 
 // planRowChanges decides what deploying now means for the rows that the job has stored or written. It adds the
@@ -75,7 +74,6 @@ func (d Definition) planRowChanges(now Description, next *Definition) *rowChange
 	}
 
 	c.completeBackfills()
-	c.recordNewFields()
 	c.explainRows()
 	return c
 }

@@ -70,7 +70,6 @@ type Prepared struct {
 	Backfills    map[string]definition.Backfill // by step
 	LastBackfill int
 	Postpones    bool
-	NewFields    map[string][]string // by topic
 }
 
 // New returns a deployment, which needs [Deployment.Open] before it can send requests.
@@ -189,7 +188,7 @@ func (d *Deployment) Prepare(ctx context.Context, rebuild Rebuild) error {
 	sizes, err := d.raiseSizes(ctx, d.neededSizes)
 	d.prepared.Store(&Prepared{
 		Format: d.format, Partitions: found.partitions, Sizes: sizes, Readers: next.Readers, Unverified: d.unverified,
-		Backfills: next.Backfills, LastBackfill: next.LastBackfill, Postpones: next.Postpones, NewFields: next.NewFields,
+		Backfills: next.Backfills, LastBackfill: next.LastBackfill, Postpones: next.Postpones,
 	})
 	return err
 }

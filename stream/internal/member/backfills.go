@@ -26,11 +26,7 @@ func (m *Member) backfillOf(step string) definition.Backfill {
 func (m *Member) configureBackfill(spec *call.Spec, s definition.Step) {
 	spec.BackfillPlan = func() call.BackfillPlan {
 		b := m.backfillOf(s.Name)
-		prepared := m.deployment.Prepared()
-		return call.BackfillPlan{
-			Recomputed: b.Recomputed, Resent: b.Resent, Added: b.Added, Revised: b.Revised,
-			Postpones: prepared.Postpones, NewFields: prepared.NewFields,
-		}
+		return call.BackfillPlan{Recomputed: b.Recomputed, Resent: b.Resent, Revised: b.Revised, Postpones: m.deployment.Prepared().Postpones}
 	}
 
 	spec.AwaitEarlierBackfills = func(ctx context.Context) error {

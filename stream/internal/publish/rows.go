@@ -30,7 +30,7 @@ func Row(s *graph.Step, k *call.Key, r untyped.Row) error {
 	}
 
 	if k.IsRewrite {
-		markRewrites(s, k, c.Records)
+		markRewrites(s, c.Records)
 	}
 	if s.Kind == definition.KindSource { // only a step without state shares a call among its records
 		c.EmitInRun(k, s.Links, s.Job.Config.DeadLetters)
@@ -55,24 +55,21 @@ func Resend(s *graph.Step, k *call.Key, topics []string) ([]*kgo.Record, error) 
 	err = s.Results.Push(c, untyped.Event{Value: &c.Row})
 	// A new Revision can change the values of rows. Any other backfill changes only their form.
 	if !k.Backfill().IsRevision {
-		markRewrites(s, k, c.Records)
+		markRewrites(s, c.Records)
 	}
 	return slices.Clone(c.Records), err
 }
 
-// MarkRewrite tells the receiver of a link's record that the record is a rewrite, which changes only the form
-// of a row. A link that the deploy has added gets no mark, because every row is new to its receiver.
-func MarkRewrite(k *call.Key, record *kgo.Record) {
-	if !slices.Contains(k.Backfill().Added, record.Topic) {
-		record.Headers = append(record.Headers, kgo.RecordHeader{Key: format.StreamRewrite})
-	}
+// MarkRewrite tells the receiver of a link's record that only a backfill without a new Revision has caused the record.
+func MarkRewrite(record *kgo.Record) {
+	record.Headers = append(record.Headers, kgo.RecordHeader{Key: format.StreamRewrite})
 }
 
 // markRewrites applies MarkRewrite to those records that go to later steps.
-func markRewrites(s *graph.Step, k *call.Key, records []*kgo.Record) {
+func markRewrites(s *graph.Step, records []*kgo.Record) {
 	for _, record := range records {
 		if slices.Contains(s.TableLinks, record.Topic) {
-			MarkRewrite(k, record)
+			MarkRewrite(record)
 		}
 	}
 }

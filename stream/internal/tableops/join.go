@@ -160,7 +160,7 @@ func (t *tableJoin) sendLeft(k *call.Key, m rows.Message) {
 	keepRow(k, now)
 
 	// A move is never a rewrite: the row gets another right row, and the answer also releases the changes that have waited for it.
-	k.IsRewrite = k.IsRewrite && old == now
+	noteMove(k, old.Ref, now.Ref)
 
 	if old != now && old.ID != 0 {
 		sendMessage(k, t.subscriptions, old.Ref, rows.Message{Kind: rows.Deleted, ID: old.ID, Ref: k.KeyString()})
@@ -188,6 +188,7 @@ func (t *tableJoin) foldMatch(k *call.Key, record *kgo.Record) error {
 		}
 		t.subscribe(k, m)
 	} else {
+		notePresence(k, parent.Right.Value, m.Value)
 		changed, err := parent.SetRight(m)
 		if err != nil || !changed {
 			k.Unchanged()
@@ -272,7 +273,10 @@ func (t *tableJoin) foldJoined(k *call.Key, record *kgo.Record) error {
 	if !changed {
 		return err
 	}
-	return t.updateResult(k, pair)
+
+	err = t.updateResult(k, pair)
+	noteProvisional(k) // only now, because a result that appears or disappears makes the call a change
+	return err
 }
 
 // joinAgain implements call.BackfillSettings.Recompute, with the rows that are stored beside the result.

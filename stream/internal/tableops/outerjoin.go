@@ -68,7 +68,8 @@ func (o *outerTableJoin) fold(k *call.Key, record *kgo.Record) error {
 	}
 
 	*stored = now
-	checkRewrite(k, record.Topic, values, old.Value, now.Value)
+	notePresence(k, old.Value, now.Value)
+	noteProvisional(k)
 
 	switch {
 	case *sides == rows.Sides{}:

@@ -8,16 +8,11 @@ import (
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
-	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream/internal/coding"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/rows"
 )
 
-// This file has the two rules for the changes of tables during a backfill.
-//
-// A backfill that changes only the form of a row causes a rewrite. That reaches all topics and later steps of
-// a table, but no consumer of Table.Rows, which would take it for an event.
+// This file keeps the rows that a backfill has yet to reach from failing the job.
 //
 // Until the backfills of earlier steps have ended, a step can get rows in their old form. If a function fails
 // then, the key's result becomes pending. The key's next change or the step's own backfill computes the
@@ -32,24 +27,6 @@ const (
 
 // pendingUntil is so far in the future that the timers never fire.
 var pendingUntil = time.Date(9000, 1, 1, 0, 0, 0, 0, time.UTC)
-
-// noteCause sets k.IsRewrite for a record of a link.
-func noteCause(k *call.Key, record *kgo.Record) {
-	followsChange := k.Deferred != nil && !k.IsRewrite // the records of one call share their result
-	setRewrite(k, format.IsRewrite(record) && !followsChange)
-}
-
-// setRewrite sets k.IsRewrite, unless the key's result also has another cause.
-func setRewrite(k *call.Key, isRewrite bool) {
-	k.IsRewrite = isRewrite && !k.Backfill().IsRevision && !k.HasTimer(pendingChange)
-}
-
-// checkRewrite makes the call a change unless it leaves the row's values as they are. A deploy can change a
-// function together with a field, and the consumers of Table.Rows must not keep the earlier function's
-// results. topic is the state topic or link that has the rows.
-func checkRewrite(k *call.Key, topic string, values *coding.Rows, old, now string) {
-	k.IsRewrite = k.IsRewrite && values.DiffersOnlyInForm(old, now, k.NewFields(topic))
-}
 
 func isPending(k *call.Key) bool { return k.HasTimer(pendingChange) || k.HasTimer(pendingRewrite) }
 

@@ -98,6 +98,7 @@ func (g *regrouping) replaceRow(k *call.Key, change rows.Message) error {
 		return nil
 	}
 
+	noteMove(k, old.Ref, now.Ref)
 	leave, enter := rows.Move(old, now)
 	if leave != (rows.Delta{}) {
 		send(k, g.deltas, old.Ref, leave.Encode())

@@ -47,6 +47,7 @@ func setRowFold(s *graph.Step, spec call.Spec, fold func(*call.Key, *kgo.Record)
 	if recompute := spec.Recompute; recompute != nil {
 		spec.Recompute = func(k *call.Key) error {
 			setRewrite(k, true)
+			clearProvisional(k)
 			return recompute(k)
 		}
 	}
@@ -76,7 +77,7 @@ func send(k *call.Key, link, key string, message []byte) {
 	}
 
 	record := &kgo.Record{Topic: link, Key: []byte(key), Value: append([]byte{}, message...)}
-	publish.MarkRewrite(k, record)
+	publish.MarkRewrite(record)
 	k.Emit(record)
 }
 

@@ -131,7 +131,7 @@ func (t Table) update(k *call.Key, last string, value any, present bool) (string
 		return last, err
 	}
 
-	checkRewrite(k, t.step.StateTopic, t.values, last, m.Value)
+	notePresence(k, last, m.Value)
 	r.Key = k.Key()
 	return m.Value, publish.Row(t.step, k, r)
 }

@@ -143,8 +143,9 @@ func (r *ranking) foldChange(k *call.Key, record *kgo.Record) error {
 	// This is decided first, because repeatsRow compares the change with the entry that is about to be replaced.
 	mayChangeList := k.State.(*rows.Cutoff).Concerns(change)
 	changesList := mayChangeList && !r.repeatsRow(k, change)
-	if changesList && k.IsRewrite {
-		checkRewrite(k, record.Topic, r.in.values, replacedRow(k, change), change.To.Value)
+	if mayChangeList {
+		noteMove(k, change.From, change.To.Place)
+		noteProvisional(k)
 	}
 
 	ranked := rankedRows.Of(k)
@@ -163,23 +164,17 @@ func (r *ranking) foldChange(k *call.Key, record *kgo.Record) error {
 
 // repeatsRow reports whether a change leaves its row with the same place and value.
 func (r *ranking) repeatsRow(k *call.Key, change rows.RankChange) bool {
-	replaced := replacedRow(k, change)
-	return replaced != "" && r.in.values.DecodeAlike(replaced, change.To.Value)
-}
-
-// replacedRow returns the row that a change replaces in its place, or "".
-func replacedRow(k *call.Key, change rows.RankChange) string {
 	if change.From != change.To.Place {
-		return ""
+		return false
 	}
 
 	key := rows.EntryKey(change.From)
 	value, _ := rankedRows.Of(k).Get(key)
 	stored, err := rows.ParseRanked(key, value)
 	if err != nil { // emitList reports a malformed entry
-		return ""
+		return false
 	}
-	return stored.Value
+	return stored.Value != "" && r.in.values.DecodeAlike(stored.Value, change.To.Value)
 }
 
 // emitList emits the group's first rows, and remembers where they end. A group without rows is deleted.

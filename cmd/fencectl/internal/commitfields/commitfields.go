@@ -49,7 +49,7 @@ var rules = []rule{
 	{"Grace.Period Grace.Closed Grace.Earlier", "grace", merged(strictestGrace), WithWatermark},
 	{"Grace.KeptFrom", "kept", merged(latestKeptFrom), neverReset},
 	{"Grace.Expiry", "expiry", merged(latestExpiry), neverReset},
-	{"Backfill", "backfill", merged(restartedBackfill), neverReset},
+	{"Backfill", "backfill revised", merged(restartedBackfill), neverReset},
 	{"RecoversKeys", "recover", merged(anyRecoversKeys), neverReset},
 
 	// Services whose state cannot move.

@@ -73,7 +73,7 @@ func TestEachStoredFieldHasARule(t *testing.T) {
 
 func TestAPartitionWithOneSourceKeepsEachMergedField(t *testing.T) {
 	before := fullMetadata()
-	before.Backfill = format.Backfill{Recomputed: 3, Resent: 2, Done: 3} // a running backfill would start again
+	before.Backfill = format.Backfill{Recomputed: 3, Resent: 2, Revised: 1, Done: 3} // a running backfill would start again
 	after := Repartition(Commits{Own: before, Sources: []format.Metadata{before}, Old: []format.Metadata{before}})
 
 	for _, r := range rules {

@@ -140,6 +140,7 @@ func restartedBackfill(next *format.Metadata, from Commits) {
 	for i, m := range from.Old {
 		next.Backfill.Recomputed = max(next.Backfill.Recomputed, m.Backfill.Recomputed)
 		next.Backfill.Resent = max(next.Backfill.Resent, m.Backfill.Resent)
+		next.Backfill.Revised = max(next.Backfill.Revised, m.Backfill.Revised)
 		if i == 0 || m.Backfill.Done < next.Backfill.Done {
 			next.Backfill.Done = m.Backfill.Done
 		}
