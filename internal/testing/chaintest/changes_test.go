@@ -45,7 +45,7 @@ func TestTimersContinueAfterALinkIsTurnedOff(t *testing.T) {
 		c.Produce(linkEvent("a", 10), linkEvent("b", 20))
 		c.Eventually("the first reminder", func() bool { return len(c.Read("out")) == 1 })
 
-		ctx := t.Context()
+		ctx := context.Background()
 		admin, err := kadm.NewOptClient(c.Kafka()...)
 		require.NoError(t, err)
 		defer admin.Close()
