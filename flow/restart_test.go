@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
+	"github.com/kafkafence/persistence/store"
 )
 
 // clockReporter emits "VALUE@STREAMTIME" for each event.
@@ -188,4 +189,53 @@ func TestRecoveryReleasesTheMemoryOfDeletedKeys(t *testing.T) {
 		cl.Close()
 		require.Less(t, memberHeap(2)-empty, int64(keys*25), "a map slot alone takes 25 bytes")
 	})
+}
+
+// A stored timer outlives its owner, and also a deploy that lacks Spec.Timer.
+func TestAStoredTimerNeedsItsHandlerAndFiresOnce(t *testing.T) {
+	tier.Long(t)
+	withHandler := counter(func(k *flow.Key[int], e *kgo.Record) error {
+		if string(e.Value) == "set" {
+			k.SetTimer("wake", k.Now().Add(time.Minute))
+		}
+		return nil
+	})
+	withHandler.Timer = func(_ context.Context, k *flow.Key[int], name string) error {
+		k.Emit(&kgo.Record{Topic: "out", Value: []byte(name)})
+		return nil
+	}
+
+	for name, clock := range map[string]flow.Clock{"wall": flow.WallClock, "stream": flow.StreamClock, "watermark": flow.WatermarkClock} {
+		for _, hasStore := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s/store=%t", name, hasStore), func(t *testing.T) {
+				bubble(t, func(c *persistencetest.Cluster) {
+					start := func(spec flow.Spec[int], event string) *persistencetest.Member {
+						spec.Clock = clock
+						c.Produce(events(event)...)
+						if hasStore {
+							return c.Start(service(spec, persistence.LocalStore(store.Memory(1<<20))))
+						}
+						return c.Start(service(spec))
+					}
+
+					m := start(withHandler, "a=set")
+					c.Settle(m)
+					m.Crash()
+					require.Empty(t, c.Read("out"))
+					time.Sleep(2 * time.Minute) // the timer becomes due while no member runs
+
+					require.ErrorContains(t, start(counter(nil), "b=1").Wait(), `timer "wake" is due, but Spec.Timer is nil`)
+
+					for range 2 {
+						m = start(withHandler, "a=1")
+						c.Settle(m)
+						c.Eventually("the timer has fired", func() bool { return len(c.Read("out")) > 0 })
+						require.NoError(t, m.Stop())
+					}
+					require.Equal(t, []string{"wake"}, values(c.Read("out")))
+					require.Equal(t, map[string]string{"a": "3", "b": "1"}, c.State())
+				})
+			})
+		}
+	}
 }

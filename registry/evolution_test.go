@@ -107,3 +107,15 @@ func TestAFlowErasesAnAvroFieldOnlyWithAHigherVersion(t *testing.T) {
 		c.Settle(run(orderSchema, 2))
 	})
 }
+
+func TestAStoredAvroTimeMustKeepItsUnit(t *testing.T) {
+	const millis, micros = `{"type":"long","logicalType":"timestamp-millis"}`, `{"type":"long","logicalType":"timestamp-micros"}`
+
+	for _, field := range []string{`at %s`, `at ["null",%s]`, `at {"type":"array","items":%s}`, `at {"type":"map","values":%s}`} {
+		coarse, fine := recordOf(fmt.Sprintf(field, millis)), recordOf(fmt.Sprintf(field, micros))
+		compare := codecs.ForStorage(avro.Codec[any](registry.ForTests(), coarse)).(codecs.Evolving).Compare
+
+		require.ErrorContains(t, errorOf(compare(coarse, fine)), "keep the unit", field)
+		require.ErrorContains(t, errorOf(compare(fine, coarse)), "keep the unit", field)
+	}
+}

@@ -1,0 +1,224 @@
+package stream_test
+
+import (
+	"encoding/json"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
+	"github.com/kafkafence/persistence/internal/testing/kgosamples"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/stream"
+	"github.com/kafkafence/persistence/stream/debezium"
+)
+
+// This file checks that the manual's refusals hold on each path by which an event or an option reaches a step.
+
+// atSiteForEachKeying runs a test for each way of grouping a source's events.
+func atSiteForEachKeying(t *testing.T, name string, test func(s *site, keyed keyFunc)) {
+	for keying, keyed := range map[string]keyFunc{
+		"By":          byValue,
+		"ByRecordKey": stream.ByRecordKey[string],
+		"CoPartitioned": func(in stream.Stream[string]) stream.Keyed[string, string] {
+			return stream.CoPartitioned(byValue(in), nil)
+		},
+	} {
+		t.Run(name+"/"+keying, func(t *testing.T) { atSite(t, 1, func(s *site) { test(s, keyed) }) })
+	}
+}
+
+// minuteCountJob returns a job whose step "count" writes "KEY COUNT" for each minute.
+func minuteCountJob(config stream.Config, source stream.Source[string], keyed keyFunc) *stream.Job {
+	j := stream.NewJob("j", config)
+	writeWindowCounts(stream.Count("count", keyed(stream.From(j, "visits", source)), window.Tumbling(time.Minute, 0)))
+	return j
+}
+
+func TestAnInvalidEventTimeStopsTheJobOrBecomesADeadLetter(t *testing.T) {
+	tier.Long(t)
+	datingBadAt := func(at func() time.Time) stream.Source[string] {
+		return stream.Source[string]{Time: func(e stream.Event[string]) (time.Time, error) {
+			if e.Value == "bad" {
+				return at(), nil
+			}
+			return e.Time, nil
+		}}
+	}
+
+	for name, c := range map[string]struct {
+		source stream.Source[string]
+		minute int // of the bad record's timestamp; the member's clock is at minute 60
+	}{
+		"missing":             {datingBadAt(func() time.Time { return time.Time{} }), 0},
+		"ahead of its record": {datingBadAt(time.Now), 0},
+		"ahead of the clock":  {stream.Source[string]{MaxClockSkew: time.Minute}, 115},
+	} {
+		atSiteForEachKeying(t, name, func(s *site, keyed keyFunc) {
+			s.send("visits", 0, c.minute, "bad")
+			s.send("visits", 0, 1, "a")
+			s.send("visits", 0, 3, "b")
+			require.ErrorIs(s, s.start(minuteCountJob(stream.Config{}, c.source, keyed)).wait(), flow.ErrTimestamp)
+
+			s.start(minuteCountJob(stream.Config{DeadLetters: true}, c.source, keyed))
+			s.expect("a 1")
+			require.Equal(s, []string{"count bad"}, missedBy(s.awaitRecords("j.dead-letters", 1)))
+			require.Empty(s, s.Read("j.late", 0))
+		})
+	}
+}
+
+// The runbook for resetting event time states this limit of MaxClockSkew, and the remedy.
+func TestWaitButNotMaxClockSkewCoversAClockThatSetsBothTimes(t *testing.T) {
+	tier.Long(t)
+	for name, wait := range map[string]time.Duration{"default": 0, "Wait": time.Second} {
+		atSiteForEachKeying(t, name, func(s *site, keyed keyFunc) {
+			source := stream.Source[string]{Time: recordTime, MaxClockSkew: time.Minute, Wait: wait}
+			s.send("visits", 0, 115, "fast")
+			s.send("visits", 0, 1, "a")
+			s.send("visits", 0, 3, "b")
+			s.start(minuteCountJob(stream.Config{DeadLetters: true}, source, keyed)).ready()
+
+			if wait == 0 {
+				s.awaitRecords("j.late", 2)
+			} else {
+				s.expect("a 1")
+			}
+			require.Empty(s, s.Read("j.dead-letters", 0))
+		})
+	}
+}
+
+func TestALossOfStateOrEventsFailsEveryStart(t *testing.T) {
+	tier.Long(t)
+	for message, lose := range map[string]func(s *site){
+		"j.count.state was deleted": func(s *site) { s.deleteTopics("j.count.state") },
+		"SnapshotsEmptied":          func(s *site) { s.deleteRecords(s.ends("j.count.state")) },
+		"OffsetBelowInput": func(s *site) {
+			s.send("visits", 0, 2, "b")
+			s.deleteRecords(s.ends("visits"))
+		},
+		"InputRecreated": func(s *site) {
+			s.deleteTopics("visits")
+			s.CreateTopic("visits", 1, nil)
+			s.producer = nil // it has cached the old topic ID
+		},
+	} {
+		atSiteForEachKeying(t, message, func(s *site, keyed keyFunc) {
+			j := minuteCountJob(stream.Config{DeadLetters: true}, stream.Source[string]{}, keyed)
+			s.send("visits", 0, 0, "a")
+			s.send("visits", 0, 2, "b")
+			m := s.start(j)
+			s.expect("a 1")
+			m.stop()
+
+			lose(s)
+			s.send("visits", 0, 2, "b", "b")
+			s.send("visits", 0, 4, "c") // would close the incomplete window of "b"
+
+			s.refuses(j, message)
+			s.refuses(j, message)
+			s.expect("a 1")
+		})
+	}
+}
+
+func TestEachStepThatWaitsOnACycleNeedsArrivalTime(t *testing.T) {
+	type keyed = stream.Keyed[string, string]
+	onTimer := func(*wordKey, string) error { return nil }
+	within := stream.Within{After: time.Minute}
+
+	for name, feedBack := range map[string]func(back, other keyed){
+		"Count": func(back, other keyed) {
+			stream.Count("step", stream.Both(back, other), window.Tumbling(time.Minute, 0)).To("back", nil, nil)
+		},
+		"LeftJoin":  func(back, other keyed) { stream.LeftJoin("step", other, back, within).To("back", nil, nil) },
+		"OuterJoin": func(back, other keyed) { stream.OuterJoin("step", back, other, within).To("back", nil, nil) },
+		"AsOf":      func(back, other keyed) { stream.AsOf("step", other, back, nil).To("back", nil, nil) },
+		"timers": func(back, other keyed) {
+			ignore := func(*wordKey, stream.Event[stream.Pair[string, string]]) error { return nil }
+			both := stream.CoPartitioned(stream.Both(back, other), nil)
+			stream.Fold("step", both, ignore, onTimer, stream.AnyOrder()).To("back", nil, nil)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			describe := func(source stream.Source[string]) error {
+				j := stream.NewJob("j", stream.Config{Feedback: []string{"back"}})
+				feedBack(byValue(stream.From(j, "back", source)), byValue(stream.From(j, "other", source)))
+				_, err := j.Describe()
+				return err
+			}
+
+			require.ErrorContains(t, describe(stream.Source[string]{}), `step "step" waits for the time of topic back`)
+			require.NoError(t, describe(stream.Source[string]{ArrivalTime: true}))
+		})
+	}
+}
+
+// withStepOption returns a configuration that gives each step the option.
+func withStepOption(option persistence.Option) stream.Config {
+	return stream.Config{StepOptions: func(string) []persistence.Option { return []persistence.Option{option} }}
+}
+
+func TestAJobRejectsTheKgoOptionsThatAModuleRejects(t *testing.T) {
+	tier.Long(t)
+	reasons := map[string]string{"BalanceRacks": "with several inputs"}
+	for _, policy := range kafkaopts.Policies {
+		if policy.Treatment == kafkaopts.Rejected {
+			reasons[policy.Name] = policy.Why
+		}
+	}
+
+	atSite(t, 1, func(s *site) {
+		samples := kgosamples.Given()
+		samples["Balancers"] = []kgo.Opt{kgo.Balancers(kgo.StickyBalancer())}
+		reasons["Balancers"] = "with several inputs"
+
+		for name, reason := range reasons {
+			option := persistence.Kafka(samples[name]...)
+			_, err := siteJob(stream.Config{}, "both").NewMember(s.options(option)...)
+			require.ErrorContains(s, err, reason, "%s for the member", name)
+
+			_, err = siteJob(withStepOption(option), "both").NewMember(s.options()...)
+			require.ErrorContains(s, err, reason, "%s in StepOptions", name)
+		}
+	})
+}
+
+func TestALocalStoreInStepOptionsNeedsDescribeConfigs(t *testing.T) {
+	atSiteForEachKeying(t, "denied", func(s *site, keyed keyFunc) {
+		s.brokers.ControlKey(kmsg.DescribeConfigs.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			s.brokers.KeepControl()
+			response := r.ResponseKind().(*kmsg.DescribeConfigsResponse)
+			for _, asked := range r.(*kmsg.DescribeConfigsRequest).Resources {
+				response.Resources = append(response.Resources, kmsg.DescribeConfigsResponseResource{
+					ResourceType: asked.ResourceType, ResourceName: asked.ResourceName, ErrorCode: kerr.TopicAuthorizationFailed.Code})
+			}
+			return response, nil, true
+		})
+
+		j := minuteCountJob(withLocalStores(stream.Config{}, true), stream.Source[string]{}, keyed)
+		require.ErrorContains(s, s.start(j).wait(), "without LocalStore and Standbys")
+	})
+}
+
+func TestADecimalKeyWithoutItsSchemaIsRefusedOnlyAsANumber(t *testing.T) {
+	type row struct{ Name string }
+	key := []byte(`{"id":"Au4="}`)
+
+	_, err := debezium.Table[int64, row]().KeyCodec.Decode(key, 1)
+	require.ErrorContains(t, err, "decimal.handling.mode")
+	_, err = debezium.Table[json.Number, row]().KeyCodec.Decode(key, 1)
+	require.ErrorContains(t, err, "decimal.handling.mode")
+
+	text, err := debezium.Table[string, row]().KeyCodec.Decode(key, 1)
+	require.NoError(t, err)
+	require.Equal(t, "Au4=", text)
+}
