@@ -174,7 +174,7 @@ func (r *randomRun) repartitionOrReplace(s *randomService, group string) {
 		return
 	}
 
-	require.True(r, strings.HasPrefix(group, "points"), "the state of %s must be movable", group)
+	require.True(r, strings.HasPrefix(group, "points"), "the state of %s must be movable: %s", group, text)
 	require.Equal(r, exitProblem, status)
 	require.Equal(r, before, r.PartitionsOf(group+".state"), "a refusal must change nothing")
 	require.Contains(r, text, repartition.FallbackAdvice(s.input))

@@ -192,6 +192,10 @@ func (r *randomRun) compactTopics() {
 		return !r.hasOpenTransaction(topics.Names())
 	})
 	r.cluster.Compact()
+
+	for _, topic := range topics.Names() {
+		require.NoError(r, fakekafka.RestoreAbortMarkers(r.Ctx, r.cluster, r.Admin, topic))
+	}
 }
 
 // awaitResults waits until every result that is due has arrived, without further input.

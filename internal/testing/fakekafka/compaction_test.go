@@ -46,3 +46,35 @@ func TestAnOpenTransactionReplacesNoCommittedRecord(t *testing.T) {
 		require.False(env, done)
 	}))
 }
+
+func TestARemovedAbortMarkerHidesNoLaterRecord(t *testing.T) {
+	stateAfterCompaction := func(restores bool) (state map[string]string) {
+		synctest.Test(t, func(t *testing.T) {
+			backend, c := kit.Virtual(t)
+			env := kit.NewEnv(t, backend, 1)
+			write := func(cl *kgo.Client, key string, end kgo.TransactionEndTry) {
+				require.NoError(t, cl.BeginTransaction())
+				require.NoError(t, cl.ProduceSync(env.Ctx, &kgo.Record{Topic: env.State, Key: []byte(key), Value: []byte("1")}).FirstErr())
+				require.NoError(t, cl.EndTransaction(env.Ctx, end))
+			}
+
+			writer := env.Client(kgo.TransactionalID("writer"))
+			other := env.Client(kgo.TransactionalID("other"))
+			write(other, "first", kgo.TryCommit)
+			write(writer, "aborted", kgo.TryAbort)
+			write(other, "second", kgo.TryCommit)
+			c.Compact()
+
+			if restores {
+				require.NoError(t, fakekafka.RestoreAbortMarkers(env.Ctx, c, env.Admin, env.State))
+			}
+			require.Equal(t, !restores, fakekafka.LacksAbortMarker(env.Ctx, c, env.Admin, env.State, 0))
+			write(writer, "later", kgo.TryCommit)
+			state = env.Values(0)
+		})
+		return state
+	}
+
+	require.NotContains(t, stateAfterCompaction(false), "later", "kfake no longer needs RestoreAbortMarkers")
+	require.Equal(t, map[string]string{"first": "1", "second": "1", "later": "1"}, stateAfterCompaction(true))
+}

@@ -1,11 +1,12 @@
 // Package fakekafka starts kfake clusters, and corrects the faults of kfake that would make a test see what Kafka
 // never does. Every in-process cluster comes from this package.
 //
-//	conn.go        passes each request and response to the corrections
-//	groups.go      expires the members that Kafka would expire, and no others
-//	offsets.go     reports a pending offset only for its own partition
-//	fetch.go       keeps aborted records hidden in a full fetch response
-//	compaction.go  avoids and detects the faults of the log cleaner
+//	conn.go          passes each request and response to the corrections
+//	groups.go        expires the members that Kafka would expire, and no others
+//	offsets.go       reports a pending offset only for its own partition
+//	fetch.go         keeps aborted records hidden in a full fetch response
+//	compaction.go    keeps the log cleaner away from open transactions
+//	abortmarkers.go  finds and restores the abort markers that the log cleaner has removed
 //
 // The corrections do not apply to TLS connections. Those in groups.go and offsets.go that send requests of their own have
 // no effect on a cluster that requires SASL. A test's control functions and faults see those requests too.
