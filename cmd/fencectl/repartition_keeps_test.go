@@ -272,3 +272,19 @@ func TestRepartitionOfOnePartitionWarnsThatALoopMayShareState(t *testing.T) {
 		require.Regexp(f, "(?s)WARNING: .*reads leave no trace.*start the service", f.call(exitOK, repartitionCount))
 	})
 }
+
+func TestRepartitionRefusesABoundedRun(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		s := &operatedService{f, "j.count", "j.count.state", []string{"visits"}, countUnless(never)}
+		s.process(0)
+		offset, meta := s.countCommit()
+		meta.Bounded = &format.BoundedRun{Ends: []format.InputEnd{{Offset: offset}}}
+		s.setCountCommit(offset, meta.String())
+		s.expandVisitsTo(2)
+
+		for _, flags := range []string{"", " --dry-run", " --drain"} {
+			require.Contains(s, s.call(exitProblem, repartitionCount+flags), "cannot repartition a bounded run")
+		}
+		require.Equal(s, 1, s.PartitionsOf(s.state))
+	})
+}

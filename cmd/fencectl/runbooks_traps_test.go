@@ -214,6 +214,12 @@ func TestADrainForAMismatchSplitsNoKey(t *testing.T) {
 				require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList{commit}.Offsets()))
 			}
 		},
+		"pass --group writer": func(s *operatedService) {
+			committed, err := s.admin.FetchOffsets(s.Ctx, s.group)
+			require.NoError(s, err)
+			require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, "writer", committed.Offsets()))
+			require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList{{Topic: "visits", Partition: 1, LeaderEpoch: -1}}.Offsets()))
+		},
 		"delete that offset": func(s *operatedService) {
 			s.visit(2, 0, "skipped")
 			require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList{{Topic: "visits", Partition: 2, At: 1, LeaderEpoch: -1}}.Offsets()))

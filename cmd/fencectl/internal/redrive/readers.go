@@ -9,11 +9,9 @@ import (
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -38,27 +36,14 @@ func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
 		return readers, nil
 	}
 
-	listed, err := p.client.Admin.ListGroups(ctx)
-	if err != nil && !errdefs.IsDenied(err) {
-		return nil, fmt.Errorf("listing the groups that may read topic %s: %w", topic, err)
+	groups, err := p.client.GroupsOf(ctx, topic)
+	if err != nil {
+		return nil, err
 	}
-	groups := listed.Groups()
-	responses := wire.FetchManyOffsets(ctx, p.client.Kafka, groups...)
 
 	var readers []reader
 	for _, group := range groups {
-		response := responses[group]
-		if errdefs.IsDenied(response.Err) || errors.Is(response.Err, kerr.GroupIDNotFound) {
-			continue
-		}
-		if response.Err != nil {
-			return nil, fmt.Errorf("checking whether group %s reads topic %s: %w", group, topic, response.Err)
-		}
-		if len(response.Fetched[topic]) == 0 {
-			continue
-		}
-
-		r, err := p.describeReader(ctx, group, response.Fetched, topic)
+		r, err := p.describeReader(ctx, group.Group, group.Fetched, topic)
 		if err != nil {
 			return nil, err
 		}

@@ -2,6 +2,7 @@ package repartition
 
 import (
 	"context"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -37,6 +38,9 @@ func (p *Plan) checkConsistency(ctx context.Context) error {
 	}
 
 	p.checkGroupForDrain()
+	if err := p.checkOtherWriters(ctx); err != nil {
+		return err
+	}
 	if err := p.checkReplays(ctx, replayFrom); err != nil {
 		return err
 	}
@@ -73,6 +77,31 @@ func (p *Plan) checkGroupForDrain() {
 				p.cfg.Group, input.committed.Offset, id, p.cfg.Input)
 		}
 	}
+}
+
+// checkOtherWriters adds a problem if the commits of another group name the snapshot topic, and those of the given group do not.
+// A wrong --group also causes a mismatch.
+func (p *Plan) checkOtherWriters(ctx context.Context) error {
+	topicID := format.TopicID(p.snapshots.ID)
+	namesTopic := func(input inputPartition) bool { return input.metadata.Snapshots == topicID }
+	if topicID == "" || slices.ContainsFunc(p.partitions, namesTopic) {
+		return nil
+	}
+
+	groups, err := p.client.GroupsOf(ctx, p.cfg.Input)
+	if err != nil {
+		return err
+	}
+	for _, group := range groups {
+		for _, commit := range group.Fetched[p.cfg.Input] {
+			if meta, _ := format.ParseMetadata(commit.Metadata); meta.Snapshots == topicID {
+				p.addProblem("group %[1]s has committed snapshots to %[2]s, and group %[3]s shows no such commit: pass --group %[1]s, "+
+					"or delete group %[1]s if the service has moved to %[3]s", group.Group, p.cfg.Snapshots, p.cfg.Group)
+				return nil
+			}
+		}
+	}
+	return nil
 }
 
 // checkReplays adds a problem if the draining service would process a key whose state has yet to arrive in the partition.
