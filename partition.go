@@ -349,11 +349,14 @@ func (p flowPartition) ReadBack(ctx context.Context, topic string, from, to int6
 
 func (p flowPartition) ReadFrom(ctx context.Context, topic string, from int64, visit func(*kgo.Record) bool) error {
 	// The handler does not poll meanwhile, and HandlerTimeout must not end a long read that the next owner would only repeat.
-	p.own.MarkProgress()
-	return cursor.ReadFrom(ctx, p.m.reader, topic, p.id, from, func(record *kgo.Record) bool {
+	err := cursor.ReadFrom(ctx, p.m.reader, topic, p.id, from, func(record *kgo.Record) bool {
 		p.own.MarkProgress()
 		return visit(record)
 	})
+	if err == nil { // also without records, because the caller may be waiting for an open transaction
+		p.own.MarkProgress()
+	}
+	return err
 }
 
 func (p flowPartition) Retry(ctx context.Context, operation string, try func(context.Context) error) error {
@@ -365,12 +368,25 @@ func (p flowPartition) Retry(ctx context.Context, operation string, try func(con
 }
 
 func (p flowPartition) FindRecord(ctx context.Context, topic string, partition int32, match func(*kgo.Record) bool) (found bool, err error) {
-	err = p.Retry(ctx, "reading "+topic, func(ctx context.Context) (err error) {
-		found, err = cursor.Find(ctx, p.m.reader, topic, partition, match)
-		if errors.Is(err, kerr.UnknownTopicOrPartition) && wire.IsAbsent(ctx, p.m.reader, topic, partition) {
-			return nil
-		}
-		return err
-	})
+	var next int64
+	visit := func(record *kgo.Record) bool {
+		p.own.MarkProgress()
+		next = record.Offset + 1
+		found = match(record)
+		return !found
+	}
+
+	for isDone := false; !isDone && err == nil; {
+		from := next
+		err = p.Retry(ctx, "reading "+topic, func(ctx context.Context) error {
+			err := cursor.ReadFrom(ctx, p.m.reader, topic, partition, from, visit)
+			isAbsent := errors.Is(err, kerr.UnknownTopicOrPartition) && wire.IsAbsent(ctx, p.m.reader, topic, partition)
+			isDone = err == nil || isAbsent
+			if isDone || next > from { // a read that has made progress continues with a new timeout
+				return nil
+			}
+			return err
+		})
+	}
 	return found, err
 }

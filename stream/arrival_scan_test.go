@@ -129,6 +129,30 @@ func TestAStepWithTwoInputsCatchesUpInSpiteOfSlowScans(t *testing.T) {
 	})
 }
 
+func TestAScanThatKeepsFailingIsReported(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		j := deadlineJob(stream.Source[string]{ArrivalTime: true}, stream.ByRecordKey[string])
+		s.beginOutage(j)
+		s.keepVisiting("busy")
+
+		id := s.brokers.TopicInfo("visits").TopicID
+		s.brokers.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			s.brokers.KeepControl()
+			fetch := r.(*kmsg.FetchRequest)
+			isScan := fetch.MaxWaitMillis == 0 && len(fetch.Topics) == 1 && fetch.Topics[0].TopicID == id
+
+			corrupt := fetch.ResponseKind().(*kmsg.FetchResponse)
+			corrupt.Topics = []kmsg.FetchResponseTopic{{TopicID: id, Partitions: []kmsg.FetchResponseTopicPartition{{ErrorCode: kerr.CorruptMessage.Code}}}}
+			return corrupt, nil, isScan
+		})
+
+		m := s.start(j, persistence.HandlerTimeout(3*time.Second, persistence.EndRun))
+		require.ErrorContains(s, m.wait(), "the timestamps of the backlog")
+		require.Contains(s, s.logged(), kerr.CorruptMessage.Message)
+	})
+}
+
 // stampOnAppend gives "visits" the behavior of LogAppendTime, which the in-process cluster ignores as a topic's setting.
 func (s *site) stampOnAppend() {
 	const checksumAt, attributesAt, firstTimeAt, maxTimeAt = 17, 21, 27, 35

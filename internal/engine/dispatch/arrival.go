@@ -3,12 +3,12 @@ package dispatch
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/engine/arrival"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/format"
@@ -119,25 +119,25 @@ func (d *Dispatcher) runArrivalCheck(ctx context.Context, check *arrivalCheck) {
 	}
 
 	topic := d.Inputs.All[check.input].Topic
-	if err := d.scan(ctx, topic, check.scan); err != nil {
-		d.Partition.Logger().Debug("cannot read the timestamps of the backlog yet", "input", topic, "error", err)
-		return
+	var err error
+	check.isScanned, err = d.scan(ctx, topic, check.scan)
+	if err != nil && ctx.Err() == nil {
+		d.Partition.Logger().WarnContext(repeats.Limited, "reading the timestamps of the backlog failed; retrying", "input", topic, "error", err)
 	}
-	check.isScanned = true
 }
 
-// scan adds the remaining records to a scan, as far as they are readable.
-func (d *Dispatcher) scan(ctx context.Context, topic string, scan *arrival.Scan) error {
+// scan adds the remaining records to a scan. The scan stays unfinished while an open transaction hides a part of the backlog.
+func (d *Dispatcher) scan(ctx context.Context, topic string, scan *arrival.Scan) (isFinished bool, err error) {
 	stable, err := d.Partition.InputEnd(ctx, topic, true)
 	if err != nil {
-		return err
+		return false, err
 	}
 
 	err = d.Partition.ReadFrom(ctx, topic, scan.From, func(record *kgo.Record) bool { return scan.Add(arrivalRecord(record)) })
-	if err == nil && !scan.Finish(stable) {
-		return errors.New("an open transaction hides a part of the backlog")
+	if err != nil {
+		return false, err
 	}
-	return err
+	return scan.Finish(stable), nil
 }
 
 // finishArrivalCheck passes the log ends that runArrivalCheck has found to the inputs' arrival clocks. If the

@@ -116,8 +116,8 @@ type member interface {
 	// Retry repeats try, which sends requests before the first Poll, as a takeover does. It fails at once for a permanent error (see
 	// errdefs.Classify), and otherwise after RecoveryStallTimeout. If the cause is an outage, the ownership has then ended.
 	Retry(ctx context.Context, operation string, try func(context.Context) error) error
-	// FindRecord reports whether a partition of any topic has a committed record that matches. It uses Retry. A missing topic has no
-	// records.
+	// FindRecord reports whether a partition of any topic has a committed record that matches. It passes each record to match once,
+	// and fails as Retry does if it makes no progress. A missing topic has no records.
 	FindRecord(ctx context.Context, topic string, partition int32, match func(*kgo.Record) bool) (bool, error)
 }
 

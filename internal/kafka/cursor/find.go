@@ -14,16 +14,6 @@ import (
 
 const findFetchBytes = 1 << 20
 
-// Find reports whether a partition has a committed record that matches. It reads from the log start until the
-// first match or the current last stable offset, and retries only throttled fetches. The client must not consume.
-func Find(ctx context.Context, cl *kgo.Client, topic string, partition int32, match func(*kgo.Record) bool) (found bool, err error) {
-	err = ReadFrom(ctx, cl, topic, partition, 0, func(r *kgo.Record) bool {
-		found = match(r)
-		return !found
-	})
-	return found, err
-}
-
 // ReadFrom visits a partition's committed records from an offset to the current last stable offset, while visit returns true. It leaves
 // out offsets that the log does not have, and retries only throttled fetches. The client must not consume.
 func ReadFrom(ctx context.Context, cl *kgo.Client, topic string, partition int32, from int64, visit func(*kgo.Record) bool) error {

@@ -42,8 +42,7 @@ func TestAThrottledFetchDoesNotEndASearch(t *testing.T) {
 	}
 
 	b.answer(throttle)
-	_, err := Find(b.Ctx, b.cl, b.topic.Name, 0, visit)
-	require.NoError(t, err)
+	require.NoError(t, ReadFrom(b.Ctx, b.cl, b.topic.Name, 0, 0, visit))
 
 	b.answer(throttle)
 	require.NoError(t, ReadBack(b.Ctx, b.cl, b.topic.Name, 0, 0, 1, visit))
