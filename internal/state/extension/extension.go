@@ -76,9 +76,3 @@ type Settings struct {
 
 // HasJobFormat2 returns format.Metadata.JobFormat2 for the module's commits.
 func (s *Settings) HasJobFormat2() bool { return s.JobFormat != nil && s.JobFormat() == 2 }
-
-// Resolved is what a job can learn about a list of options, even if the list is incomplete.
-type Resolved struct {
-	HasKafkaOptions bool
-	KeepsCopies     bool // LocalStore or Standbys is set
-}

@@ -118,18 +118,6 @@ func TestACommitCoversItsSnapshotsDespiteOffsetGaps(t *testing.T) {
 	}
 }
 
-func TestAJobWithStandbysIsRefusedIfSettingsAreHidden(t *testing.T) {
-	emulate(t, job, func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
-		f.options = []persistence.Option{persistence.Standbys(1)}
-		f.start()
-		require.ErrorContains(f, f.awaitExit(patience), "or run the job without LocalStore and Standbys")
-
-		f.options = nil
-		f.start()
-		f.process(1)
-	})
-}
-
 func TestAnOffsetGapReloadsACopyIfSettingsAreHidden(t *testing.T) {
 	emulate(t, storedFold, func() behavior { return combine(hiddenSettings(), offsetGaps()) }, func(f *fixture) {
 		f.start()

@@ -162,7 +162,7 @@ type PlannedACL struct {
 func (d Description) PlannedACLs() (planned []PlannedACL) {
 	purposes := map[string]string{
 		"Create":          "create missing topics",
-		"DescribeConfigs": "refuse settings with which Kafka could delete state or events, and use local stores or standbys",
+		"DescribeConfigs": "refuse settings with which Kafka could delete state or events",
 		"Alter":           "add partitions to a state topic when its source grows, instead of stopping",
 	}
 	if d.LinkRetention > 0 {

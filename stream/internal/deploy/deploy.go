@@ -44,7 +44,6 @@ type Deployment struct {
 	log     *slog.Logger
 	client  *kgo.Client
 	brokers *wire.BrokerWatch
-	copied  []string // see NoteCopies
 
 	// Only Prepare changes these.
 	description definition.Description // that of job, with the stored layout
@@ -78,9 +77,6 @@ func New(job Job, log *slog.Logger) *Deployment {
 	d.prepared.Store(new(Prepared))
 	return d
 }
-
-// NoteCopies records that the member keeps local copies of a state topic. Call it before Prepare.
-func (d *Deployment) NoteCopies(topic string) { d.copied = append(d.copied, topic) }
 
 // Open creates the client, without connecting. brokers is the watch of other clients with the same options, or nil.
 func (d *Deployment) Open(opts []kgo.Opt, brokers *wire.BrokerWatch) (err error) {

@@ -78,12 +78,6 @@ func (d *Deployment) checkSettings(ctx context.Context, partitions map[string]in
 	}
 
 	for _, name := range denied {
-		// Some brokers leave an offset gap before each transaction, so each commit would cost the owner its copy.
-		if slices.Contains(d.copied, name) {
-			return admin.Refusef("not authorized to read delete.retention.ms of topic %s, so its local copies would reload at every gap in the offsets; "+
-				"allow DescribeConfigs on the topic, or run the job without LocalStore and Standbys", name)
-		}
-
 		if planned[name].Required["cleanup.policy"] != "compact" {
 			continue
 		}

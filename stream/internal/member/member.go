@@ -161,10 +161,10 @@ func (m *Member) addStep(s definition.Step) error {
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
 	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group}
-	hasOwnKafkaOptions := sealed.Open(persistence.Resolve(own...)).HasKafkaOptions
+	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
 
 	// Steps can share their clients only if their Kafka options are the same.
-	if len(m.job.Description.Steps) > 1 && !hasOwnKafkaOptions {
+	if len(m.job.Description.Steps) > 1 && len(ownKafkaOptions) == 0 {
 		settings.Clients = &m.shared
 	}
 	if s.SourceTopic() != "" && !m.job.isBounded() { // a bounded run reads no partition that was added later
@@ -200,13 +200,8 @@ func (m *Member) addStep(s definition.Step) error {
 	if err := checkNoRebuild(s, opts); err != nil {
 		return err
 	}
-
-	resolved := persistence.Resolve(opts...)
-	if sealed.Open(resolved).KeepsCopies {
-		m.deployment.NoteCopies(s.StateTopic)
-	}
 	if len(m.steps) == 1 {
-		return m.deployment.Open(resolved.Kafka, m.shared.Brokers())
+		return m.deployment.Open(persistence.Resolve(opts...).Kafka, m.shared.Brokers())
 	}
 	return nil
 }
