@@ -3,6 +3,7 @@ package pollloop
 import (
 	"bytes"
 	"cmp"
+	"hash/maphash"
 	"math"
 	"slices"
 
@@ -33,7 +34,11 @@ type provenance struct {
 	source  int64  // the source offset of the primary input
 	sources []byte // the value of the FlowSources header
 	writers []byte // the value of the WritersHeader
+
+	valueHash uint64 // reveals a write that names no record, and so changes none of the offsets
 }
+
+var valueSeed = maphash.MakeSeed()
 
 // provenanceOf returns the provenance of a stored snapshot, with which it shares the bytes of the WritersHeader.
 func provenanceOf(s *Snapshot) provenance {
@@ -41,11 +46,14 @@ func provenanceOf(s *Snapshot) provenance {
 		source:  max(s.SourceOffset, offsets.NoPosition),
 		sources: bytes.Clone(format.MergeSources(nil, s.Headers)),
 		writers: format.WritersHeaderOf(s.SourceOffset, s.Headers),
+
+		valueHash: maphash.Bytes(valueSeed, s.Value),
 	}
 }
 
 func (p *provenance) equals(other *provenance) bool {
-	return p.source == other.source && bytes.Equal(p.sources, other.sources) && bytes.Equal(p.writers, other.writers)
+	hasSameRecords := p.source == other.source && bytes.Equal(p.sources, other.sources) && bytes.Equal(p.writers, other.writers)
+	return hasSameRecords && p.valueHash == other.valueHash
 }
 
 // sourceOf returns the source offset of an input. storedName is the result of Tracker.storedName.

@@ -292,17 +292,32 @@ func TestAConflictIsRefusedAndItsRemedyGivesTheRightResult(t *testing.T) {
 }
 
 func TestAWriteOutsideACallCannotOverwriteANewerState(t *testing.T) {
+	checkStaleOutsideWrite(t, "a", countRecord)
+}
+
+func TestAWriteOutsideACallCannotOverwriteANewerValueWithTheSameOffsets(t *testing.T) {
+	checkStaleOutsideWrite(t, "session/a", func(m *persistence.Module, r *kgo.Record) error {
+		state, _, err := m.Recover(r.Context, []byte("session/a"))
+		if err != nil {
+			return err
+		}
+		state.Value = []byte{byte(r.Offset)}
+		return m.Write(r.Context, state)
+	})
+}
+
+func checkStaleOutsideWrite(t *testing.T, stateKey string, process func(*persistence.Module, *kgo.Record) error) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		contexts := make(chan context.Context, 2)
 		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
 			contexts <- r.Context
-			return countRecord(m, r)
+			return process(m, r)
 		})
 		countAndRecover := func(records int64) (context.Context, persistence.Snapshot) {
 			produceKeys(w, 0, "a")
 			w.Eventually("the record is committed", func() bool { return w.Committed(0).Offset == records })
 			ctx := <-contexts
-			state, _, err := p.Recover(ctx, []byte("a"))
+			state, _, err := p.Recover(ctx, []byte(stateKey))
 			require.NoError(t, err)
 			return ctx, state
 		}
