@@ -21,7 +21,7 @@ type Position struct {
 	Topic   string
 	TopicID string // as Kafka's tools print it; empty if unknown
 	Offset  int64  // the next offset to process
-	// LeaderEpoch is the leader epoch of the record before Offset, or -1 if it is unknown.
+	// LeaderEpoch is the leader epoch of the record before Offset, or a later epoch. It is -1 if it is unknown.
 	LeaderEpoch int32
 
 	// Initial is set only in the argument of a PositionLoader. It means that the group has no committed offset for

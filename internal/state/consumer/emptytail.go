@@ -25,9 +25,14 @@ func (in *InputPartition) passEmptyLocked(from int64, to offsets.Position) {
 
 	in.Offsets.Finish(from, to)
 	in.mu.nextOffset = to.Offset
-	in.mu.passedUntil = to
 	in.mu.leaderCheck.position = to.Offset
 	wait.Notify(in.wake)
+
+	// kgo may have yet to fetch an adjoining range, whose offsets a later leader can have reused.
+	if earlier := in.mu.passedUntil; from > 0 && earlier.Offset == from {
+		to.Epoch = min(to.Epoch, earlier.Epoch)
+	}
+	in.mu.passedUntil = to
 }
 
 // dropPassedLocked removes the records that passEmptyLocked has passed before kgo fetched them: transaction markers, and events that

@@ -111,10 +111,11 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {
 	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
 		in := p.Primary
+		epoch := int32(3)
 		pass := func(from, to int64) {
 			in.mu.Lock()
 			defer in.mu.Unlock()
-			in.passEmptyLocked(from, offsets.Position{Offset: to, Epoch: 3})
+			in.passEmptyLocked(from, offsets.Position{Offset: to, Epoch: epoch})
 		}
 		in.SetFetchedOffset(0)
 		in.Begin(offsets.Position{}, wire.Span{})
@@ -134,6 +135,9 @@ func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {
 		require.NoError(t, err, "the events are from a less compacted replica")
 		require.Empty(t, records)
 
+		// A scan of the next leader must not vouch for the offsets of the first scan.
+		epoch++
+		pass(5, 6)
 		in.deliver(fetched([]*kgo.Record{{Offset: 4, LeaderEpoch: 4}, {Offset: 5, LeaderEpoch: 4}}, nil), maxFetchMemory)
 		records, err = in.take()
 		require.ErrorIs(t, err, errdefs.ErrInput)

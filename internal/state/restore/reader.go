@@ -187,11 +187,26 @@ func (r *Reader) verify(ctx context.Context, receive func(*kgo.Record) error) (i
 		}
 
 		r.keys.Replace(rec)
+		r.count(rec)
 		return receive(rec)
 	}
 
 	err = second.run(ctx, r.Info.Target, compare, func() { hasRestarted = true })
-	return !hasRestarted && r.keys.AllConfirmed(), err
+	if err != nil || hasRestarted || !r.keys.AllConfirmed() {
+		return false, err
+	}
+
+	r.Info.Target = second.Info.Target
+	r.Info.Position = second.Info.Position
+	return true, nil
+}
+
+// count adds a delivered record to the progress.
+func (r *Reader) count(rec *kgo.Record) {
+	r.Info.Records++
+	if rec.Value == nil {
+		r.Info.Tombstones++
+	}
 }
 
 // run calls receive for each committed record with a key below target, or below the current high
@@ -358,10 +373,7 @@ func (r *Reader) deliver(ctx context.Context, d delivery, receive func(*kgo.Reco
 			continue
 		}
 
-		r.Info.Records++
-		if rec.Value == nil {
-			r.Info.Tombstones++
-		}
+		r.count(rec)
 		if r.keys != nil {
 			r.keys.Read(rec)
 		}

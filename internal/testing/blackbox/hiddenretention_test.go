@@ -65,10 +65,12 @@ func TestRecoveryWithHiddenRetentionOutlastsCompactions(t *testing.T) {
 				}
 				cluster.Compact()
 
-				reads := 0
+				reads, received := 0, 0
+				var info persistence.RecoveryInfo
 				state := make(map[string]string)
 				receive := func(s persistence.Snapshot) error {
 					state[string(s.Key)] = string(s.Value)
+					received++
 					if string(s.Key) != "last" {
 						return nil
 					}
@@ -85,8 +87,11 @@ func TestRecoveryWithHiddenRetentionOutlastsCompactions(t *testing.T) {
 					cluster.Compact()
 					return err
 				}
-				err := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
-					_, err := p.Recover(ctx, receive, func() { clear(state) })
+				err := w.Handle(func(ctx context.Context, p *persistence.Partition) (err error) {
+					info, err = p.Recover(ctx, receive, func() {
+						clear(state)
+						received = 0
+					})
 					return cmp.Or(err, kit.ErrDone)
 				}, nil).Wait()
 
@@ -96,6 +101,7 @@ func TestRecoveryWithHiddenRetentionOutlastsCompactions(t *testing.T) {
 					return
 				}
 				require.ErrorIs(w, err, kit.ErrDone)
+				require.EqualValues(w, received, info.Records)
 				require.Equal(w, w.Values(0), state)
 			})
 		})
