@@ -148,7 +148,8 @@ func TestAScanThatKeepsFailingIsReported(t *testing.T) {
 		})
 
 		m := s.start(j, persistence.HandlerTimeout(3*time.Second, persistence.EndRun))
-		require.ErrorContains(s, m.wait(), "the timestamps of the backlog")
+		s.keepVisiting("busy") // HandlerTimeout applies only while records wait for a poll
+		require.ErrorContains(s, m.wait(), "is stuck")
 		require.Contains(s, s.logged(), kerr.CorruptMessage.Message)
 	})
 }

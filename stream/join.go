@@ -22,7 +22,8 @@ type Within struct{ Before, After time.Duration }
 // but at least a minute and at most an hour.
 //
 // If a downstream step runs in time order, the join runs in time order too. This is slower, but makes the order
-// of the pairs deterministic.
+// of the pairs deterministic. Events with equal times are paired in an unspecified order, so a downstream
+// [Latest] may keep either pair.
 func Join[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
 	pairs := eventops.Join(name, "Join", left.keyed, right.keyed, joinTypesOf[K, L, R](), eventops.Within(within), "inner", windowing.InnerJoin)
 	return Stream[Pair[L, R]]{untyped: pairs}

@@ -255,3 +255,20 @@ func TestABackfillOfRelease08KeepsItsRevisionAndPostponesNothing(t *testing.T) {
 		}
 	})
 }
+
+// Release 0.8 does not store which results also contain a live change, so any of them may.
+func TestABackfillOfRelease08SendsItsRemainingResultsThroughRows(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		s.fillVisits()
+		s.load(stream.Config{}, writeRevisedPrices[plainAmount](0))
+		m := s.start(s.jobOf(stream.Config{}, writeRevisedPrices[taxedAmount](0)))
+		m.awaitBackfill("join")
+		m.stop()
+		require.Len(s, s.outputs(), backfillRows)
+
+		s.rewriteDefinitionAsRelease08()
+		s.load(stream.Config{}, writeRevisedPrices[taxedAmount](0))
+		require.Greater(s, len(s.outputs()), backfillRows)
+	})
+}
