@@ -43,8 +43,9 @@ func TestRedriveWithholdsAnEventThatARebuildHasRetried(t *testing.T) {
 			s.awaitRecords("dead", 2)
 
 			require.Contains(s, s.call(exitOK, "redrive --topic dead --dry-run --allow-duplicates"), "2 would be replayed")
-			require.Regexp(s, `record 0 .*group g was rebuilt.*\n1 replayed`, s.call(exitProblem, "redrive --topic dead"))
+			require.Regexp(s, `record 0 .*group g was rebuilt.*an unused --group.*\n1 replayed`, s.call(exitProblem, "redrive --topic dead"))
 			require.Len(s, s.Read("visits", 0), 4)
+			require.Contains(s, s.call(exitOK, "redrive --topic dead --allow-duplicates --group unused --max 1"), "1 replayed")
 		})
 	}
 }

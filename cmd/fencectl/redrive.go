@@ -27,7 +27,8 @@ next run. After a timeout or interrupt, run the command again to resume.
 The original record stays in its topic, so a new or rebuilt service reads the event
 twice. The copy gets the header flow.original, which makes that service log a warning.
 If the rebuild came first and has retried the event, the command withholds the old dead
-letter, unless you pass --allow-duplicates.
+letter, unless you pass --allow-duplicates. The runbook for rebuilds lists the cases that
+the command cannot detect.
 
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which

@@ -73,6 +73,17 @@ func (r reader) checkRebuilt(l DeadLetter, missedAt int64) error {
 	if !isRebuiltSince || !backlog.MayContain(l.OriginalOffset) {
 		return nil
 	}
-	return fmt.Errorf("group %s was rebuilt at %s, after it had missed the event, so a replay would count the event twice; "+
-		"nothing needs to be done, but --allow-duplicates turns this check off", r.group, cli.FormatTime(time.UnixMilli(backlog.RebuiltAt)))
+
+	rebuiltAt := cli.FormatTime(time.UnixMilli(backlog.RebuiltAt))
+	override := "pass --allow-duplicates and an unused --group"
+	if l.job == "" { // only a job's replays have receipts
+		override += ", and select the record with --match, because a new group also repeats earlier replays"
+	}
+
+	if l.OriginalOffset == format.Unknown && backlog.From > 0 {
+		return fmt.Errorf("group %s was rebuilt at %s from offset %d, and may have retried the event; if the event is older than that offset, %s",
+			r.group, rebuiltAt, backlog.From, override)
+	}
+	return fmt.Errorf("group %s was rebuilt at %s, after it had missed the event, so a replay would count the event twice, "+
+		"and nothing needs to be done; to replay the event anyway, %s", r.group, rebuiltAt, override)
 }
