@@ -1,6 +1,8 @@
 package main
 
 import (
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -48,6 +50,24 @@ func TestRedriveWithholdsAnEventThatARebuildHasRetried(t *testing.T) {
 			require.Contains(s, s.call(exitOK, "redrive --topic dead --allow-duplicates --group unused --max 1"), "1 replayed")
 		})
 	}
+}
+
+func TestRedriveWarnsOfARebuildIfADeadLetterHasNoTimeOfFailure(t *testing.T) {
+	withFailedCounter(t, func(s *operatedService) {
+		const preview, warning = "redrive --topic own-dead --dry-run", "WARNING: group g was rebuilt"
+
+		// A loop or a sink writes only the standard headers.
+		byFlow := s.Read("dead", 0)[0]
+		headers := slices.DeleteFunc(byFlow.Headers, func(h kgo.RecordHeader) bool { return !strings.HasPrefix(h.Key, "kafka_dlt-") })
+		s.CreateTopic("own-dead", 1, nil)
+		s.produce(&kgo.Record{Topic: "own-dead", Key: byFlow.Key, Value: byFlow.Value, Headers: headers})
+		s.process(0)
+		require.NotContains(s, s.call(exitOK, preview), warning)
+
+		s.deleteOffset()
+		s.serve(rebuild)
+		require.Contains(s, s.call(exitOK, preview), warning)
+	})
 }
 
 func TestRedriveReplaysAnEventOnceThatHasFailedInARebuildToo(t *testing.T) {

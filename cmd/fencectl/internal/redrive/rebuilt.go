@@ -15,9 +15,8 @@ import (
 
 // withholdRebuilt withholds l from the services that have begun a rebuild since they missed its event.
 func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
-	isByFlow := l.job == "" && l.Attempts > 0 // the timestamp of another writer's dead letter need not be the time of the failure
 	returnsToSource := len(l.readers) > 0 && !l.isFromLink()
-	if (!isByFlow && !returnsToSource) || p.cfg.AllowDuplicates {
+	if (l.job != "" && !returnsToSource) || p.cfg.AllowDuplicates {
 		return nil
 	}
 	readers, err := p.readersOf(ctx, cmp.Or(p.cfg.TargetTopic, l.Origin.Topic))
@@ -25,8 +24,11 @@ func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
 		return err
 	}
 
-	if isByFlow {
-		if reason := checkAllRebuilt(l, readers); reason != nil {
+	if l.job == "" {
+		isByFlow := l.Attempts > 0 // the timestamp of another writer's dead letter need not be the time of the failure
+		if !isByFlow {
+			p.warnOfRebuilds(l, readers)
+		} else if reason := checkAllRebuilt(l, readers); reason != nil {
 			p.withheld.add(l.id(), reason, wholeLetter)
 		}
 		return nil
@@ -40,6 +42,22 @@ func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
 		}
 	}
 	return nil
+}
+
+// warnOfRebuilds names the readers whose rebuild has read the event of l, whether before or after l was written.
+func (p *Plan) warnOfRebuilds(l DeadLetter, readers []reader) {
+	for _, r := range readers {
+		if backlog := r.backlogOf(l); backlog.IsRebuild() && backlog.MayContain(l.OriginalOffset) {
+			p.noteOnce("WARNING: group %s was rebuilt, which has retried some of these events. "+
+				"A dead letter from before the rebuild makes its event count twice, so delete those dead letters first, or correct their keys afterwards", r.group)
+		}
+	}
+}
+
+// backlogOf returns the reader's backlog in the original partition of l.
+func (r reader) backlogOf(l DeadLetter) format.Backlog {
+	meta, _ := format.ParseMetadata(r.committed[l.Origin.Topic][l.Origin.Partition].Metadata)
+	return meta.Backlog
 }
 
 func (p *Plan) addLastLate(l DeadLetter) {
@@ -67,8 +85,7 @@ func checkAllRebuilt(l DeadLetter, readers []reader) (reason error) {
 
 // checkRebuilt returns the reason not to replay l to a reader that last missed the event at the given time, or nil.
 func (r reader) checkRebuilt(l DeadLetter, missedAt int64) error {
-	meta, _ := format.ParseMetadata(r.committed[l.Origin.Topic][l.Origin.Partition].Metadata)
-	backlog := meta.Backlog
+	backlog := r.backlogOf(l)
 	isRebuiltSince := backlog.IsRebuild() && backlog.RebuiltAt > missedAt
 	if !isRebuiltSince || !backlog.MayContain(l.OriginalOffset) {
 		return nil
