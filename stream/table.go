@@ -262,7 +262,7 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 //
 // Whenever a row's foreign key changes, the change waits for the matching right row. If more than 64 changes or
 // 128 KiB of changes are waiting for the same left row, the result skips some of the changes. A [Lookup] can
-// then see an earlier result until the join has caught up.
+// then see an earlier result until the join has caught up. [Table.Rows] can skip changes even below these limits.
 func JoinTables[K, F comparable, L, R, U any](name string, left Table[K, L], right Table[F, R], foreignKey func(K, L) (F, bool),
 	join func(L, *R) (U, bool), options ...StepOption) Table[K, U] {
 	op := left.table.Begin("JoinTables", name, foreignKey != nil && join != nil, readOptions(options))
