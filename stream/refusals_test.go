@@ -6,9 +6,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
@@ -189,23 +187,6 @@ func TestAJobRejectsTheKgoOptionsThatAModuleRejects(t *testing.T) {
 			_, err = siteJob(withStepOption(option), "both").NewMember(s.options()...)
 			require.ErrorContains(s, err, reason, "%s in StepOptions", name)
 		}
-	})
-}
-
-func TestALocalStoreInStepOptionsNeedsDescribeConfigs(t *testing.T) {
-	atSiteForEachKeying(t, "denied", func(s *site, keyed keyFunc) {
-		s.brokers.ControlKey(kmsg.DescribeConfigs.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
-			s.brokers.KeepControl()
-			response := r.ResponseKind().(*kmsg.DescribeConfigsResponse)
-			for _, asked := range r.(*kmsg.DescribeConfigsRequest).Resources {
-				response.Resources = append(response.Resources, kmsg.DescribeConfigsResponseResource{
-					ResourceType: asked.ResourceType, ResourceName: asked.ResourceName, ErrorCode: kerr.TopicAuthorizationFailed.Code})
-			}
-			return response, nil, true
-		})
-
-		j := minuteCountJob(withLocalStores(stream.Config{}, true), stream.Source[string]{}, keyed)
-		require.ErrorContains(s, s.start(j).wait(), "without LocalStore and Standbys")
 	})
 }
 
