@@ -101,7 +101,7 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 	if facts.Snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Result{}, err
 	}
-	if facts.MarkersTakeNoOffset, err = MarkersTakeNoOffset(ctx, s.Client, snapshots, facts); err != nil {
+	if err = CheckMarkers(ctx, s.Client, snapshots, &facts); err != nil {
 		return Result{}, err
 	}
 	// Read the input's bounds after the snapshots, so that they include every source offset seen.

@@ -27,9 +27,10 @@ func TestNoEndOfAKafkaLogExcusesAMissingOffset(t *testing.T) {
 			facts.Committed.Metadata = format.Metadata{End: end + 1, Markers: 1}.String()
 			require.True(t, facts.NeedsMarkerCheck())
 
-			isExcused, err := MarkersTakeNoOffset(f.Ctx, plain, wire.Topic{Name: "state"}, facts)
+			err := CheckMarkers(f.Ctx, plain, wire.Topic{Name: "state"}, &facts)
 			require.NoError(t, err, ending)
-			require.False(t, isExcused, ending)
+			require.False(t, facts.MarkersTakeNoOffset, ending)
+			require.Equal(t, ending == "a marker", facts.EndsWithoutRecord, ending)
 		}
 
 		produce(plain)

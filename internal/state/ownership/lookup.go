@@ -45,7 +45,7 @@ func (o *Ownership) LookUpFacts(ctx context.Context, committed wire.Commit) (rec
 		return facts, err
 	}
 
-	facts.MarkersTakeNoOffset, err = inspect.MarkersTakeNoOffset(ctx, o.Topics.Reader, o.Topics.Snapshot, facts)
+	err = inspect.CheckMarkers(ctx, o.Topics.Reader, o.Topics.Snapshot, &facts)
 	return facts, err
 }
 

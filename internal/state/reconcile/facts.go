@@ -25,6 +25,8 @@ type Facts struct {
 
 	// MarkersTakeNoOffset is set if the snapshot log proves that the brokers give transaction markers no offset.
 	MarkersTakeNoOffset bool
+	// EndsWithoutRecord is set if the last offset of the snapshot log has been read, and holds no committed record.
+	EndsWithoutRecord bool
 
 	InputFacts // the primary input
 	Secondary  []InputFacts
@@ -81,6 +83,14 @@ func (f *Facts) vouchedEnd(end, markers int64) int64 {
 		return end - markers
 	}
 	return end
+}
+
+// mayHaveSnapshotsFrom reports whether the snapshot log can have a committed record at or above an offset.
+func (f *Facts) mayHaveSnapshotsFrom(offset int64) bool {
+	if f.EndsWithoutRecord {
+		return offset < f.Snapshots.End-1
+	}
+	return offset < f.Snapshots.End
 }
 
 // hasNoSnapshots reports whether the partition is known to hold no snapshot.

@@ -19,3 +19,16 @@ func TestASecondaryCommitSaysHowManyMarkersItCounts(t *testing.T) {
 	facts.MarkersTakeNoOffset = true
 	require.EqualValues(t, 3, facts.checks()[1].VouchedEnd)
 }
+
+func TestATailIsNotReadAgainIfItIsOnlyAMarker(t *testing.T) {
+	needsTail := func(extraOffsets int64, endsWithoutRecord bool) bool {
+		facts := consistentFacts()
+		facts.Snapshots.End += extraOffsets
+		facts.EndsWithoutRecord = endsWithoutRecord
+		return Decide(facts, func(Mismatch) Choice { return Fail }).NeedTail
+	}
+
+	require.False(t, needsTail(1, true))
+	require.True(t, needsTail(1, false))
+	require.True(t, needsTail(2, true))
+}

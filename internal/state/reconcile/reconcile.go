@@ -119,7 +119,7 @@ func Decide(f Facts, choice func(Mismatch) Choice) Plan {
 	if pending := r.exposedToForeignSnapshots(); pending != nil {
 		// Another program's snapshots would lie above the end that the last commit recorded.
 		tailUnread := f.isUnscanned() && f.Tail == nil
-		if tailUnread && f.Snapshots.End > primary.VouchedEnd {
+		if tailUnread && f.mayHaveSnapshotsFrom(primary.VouchedEnd) {
 			return Plan{NeedTail: true, TailFrom: primary.VouchedEnd}
 		}
 		if pending.Foreign > 0 {
