@@ -94,7 +94,7 @@ func (r reader) checkRebuilt(l DeadLetter, missedAt int64) error {
 	rebuiltAt := cli.FormatTime(time.UnixMilli(backlog.RebuiltAt))
 	override := "pass --allow-duplicates and an unused --group"
 	if l.job == "" { // only a job's replays have receipts
-		override += ", and select the record with --match, because a new group also repeats earlier replays"
+		override += "; a new group also repeats earlier replays, so use --match, and check with --dry-run that no other record matches"
 	}
 
 	if l.OriginalOffset == format.Unknown && backlog.From > 0 {
