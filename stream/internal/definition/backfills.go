@@ -81,6 +81,10 @@ func (d *Definition) markRevisions(previous Definition) {
 		}
 
 		b.Revised = max(b.Revised, previous.Backfills[s.Name].Revised) // a restored definition has no predecessor
+		if d.Postpones && !previous.Postpones {
+			// The backfills of release 0.8 count as revisions, and the lack of Postpones no longer identifies them.
+			b.Revised = max(b.Revised, previous.Backfills[s.Name].Last())
+		}
 		if b.Last() > previous.LastBackfill && d.Description.hasOtherRevision(previous.Description, s) {
 			b.Revised = b.Last()
 		}

@@ -26,8 +26,8 @@ func (c *rowChanges) completeBackfills() {
 		c.recheckTopics(s)
 	}
 
-	c.next.markRevisions(c.stored)
 	c.next.Postpones = c.stored.Postpones || c.next.LastBackfill == c.deploy
+	c.next.markRevisions(c.stored)
 }
 
 // FollowsTables reports whether a step's results depend only on the present rows of the tables in its links.
