@@ -84,6 +84,9 @@ func IsMissingTopic(err error, lasted time.Duration) bool {
 	return IsUnknownTopic(err) && lasted >= TopicPropagation
 }
 
+// ErrConnectionLimit replaces the error of a new connection to a broker that is known to be at its limit on connections.
+var ErrConnectionLimit = errors.New("the broker turns new connections away while others work")
+
 // IsTurnedAway reports whether a broker has accepted a connection and then refused to serve it, as it does at a limit on new
 // connections. A broker that expects TLS or SASL closes connections in the same way.
 func IsTurnedAway(err error) bool {
@@ -93,7 +96,7 @@ func IsTurnedAway(err error) bool {
 	socket, isSocketError := errors.AsType[*net.OpError](err)
 	wasReset := isSocketError && (socket.Op == "read" || socket.Op == "write") && !socket.Timeout()
 
-	return wasClosed || wasReset || isLoginThrottled(err)
+	return wasClosed || wasReset || isLoginThrottled(err) || errors.Is(err, ErrConnectionLimit)
 }
 
 // isLoginThrottled reports whether a login has failed at a limit on new connections. Wrong credentials have the same code, so only

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -10,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
@@ -28,11 +30,9 @@ const (
 
 const limitAdvice = "check the broker's max.connections.per.ip, max.connections and max.connection.creation.rate"
 
-var errConnectionLimit = errors.New("the broker turns new connections away while others work; " + limitAdvice)
-
 // limitError has the type of a refused connection, after which kgo sends a lookup to another broker.
 func limitError(to endpoint) error {
-	return &net.OpError{Op: "dial", Net: "tcp", Addr: to, Err: errConnectionLimit}
+	return &net.OpError{Op: "dial", Net: "tcp", Addr: to, Err: fmt.Errorf("%w; %s", errdefs.ErrConnectionLimit, limitAdvice)}
 }
 
 // Network makes an endpoint a net.Addr.
@@ -41,7 +41,7 @@ func (endpoint) Network() string { return "tcp" }
 // isTurnedAway reports whether a limit can explain the error of a connection that has received nothing yet.
 func isTurnedAway(err error) bool {
 	isClosed := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
-	return isClosed || isTimeout(err) || errors.Is(err, errConnectionLimit)
+	return isClosed || isTimeout(err) || errors.Is(err, errdefs.ErrConnectionLimit)
 }
 
 // limitState decides whether one address is at its limit, and when to try it again.

@@ -133,7 +133,7 @@ func (c *watchedClient) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Durati
 		}
 	case errors.Is(err, kgo.ErrClientClosed), errors.Is(err, context.Canceled), errors.Is(err, errSeedReplaced):
 		// The client itself has ended the attempt.
-	case errors.Is(err, errConnectionLimit):
+	case errors.Is(err, errdefs.ErrConnectionLimit):
 		c.watch.status.noteConnectError("connecting fails", err)
 		c.reportFailedSeed(endpointOf(broker))
 	case errdefs.IsRejection(err), mechanismFailed:
