@@ -4,6 +4,7 @@ GO ?= go
 # Many tests wait for brokers, so more tests (PARALLEL) and packages (PACKAGES) run at once than a small machine has cores.
 PARALLEL ?= 6
 PACKAGES ?= 4
+PACKAGE_TIMEOUT ?= 30m
 
 # go.mod has the oldest supported version of Go. The go command downloads this one as a module.
 NEWEST_GO = go1.27.3
@@ -25,7 +26,7 @@ SLOWEST_PACKAGES = ./internal/testing/blackbox ./stream ./flow ./internal/testin
 build check test test-long newest-go newest-go-values ci nightly lint api race: export GOGC = 400
 
 # lint runs vet. Results are not cached, because some tests build programs whose sources the cache does not track.
-TEST = $(GO) test -vet=off -count=1 -parallel $(PARALLEL) -timeout 30m
+TEST = $(GO) test -vet=off -count=1 -parallel $(PARALLEL) -timeout $(PACKAGE_TIMEOUT)
 RACE_TEST = LONG_TESTS=1 GORACE=atexit_sleep_ms=0 tools/summarize.sh tools/race.sh "$(TEST) -race -short -p 3 $1"
 
 # $(call marked,MARK,PACKAGES[,MODULE]) is the -run pattern of the tests that call tier.MARK.
@@ -218,6 +219,9 @@ nightly-background:
 	@MAKE=$(MAKE) nice -n 19 tools/targets.sh explore api installable
 
 integration-slow postgres-race harness newest-go: export NIGHTLY_TESTS = 1
+
+# Go's timeout limits a whole package. On two slow cores, the largest packages of these targets need more than the usual limit.
+integration-slow race newest-go: export PACKAGE_TIMEOUT = 90m
 
 # The second command takes every package that no other target names, so that none is forgotten.
 .PHONY: integration-slow
