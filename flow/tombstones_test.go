@@ -190,18 +190,31 @@ func TestAnExpiredTombstoneIsAMismatch(t *testing.T) {
 
 func TestALocalCopyRestoresATombstoneThatTheLogHasLost(t *testing.T) {
 	local := persistence.LocalStore(store.Memory(0))
-	withStuckKey(t, func(s *stuckService) {
+	bubble(t, func(c *persistencetest.Cluster) {
+		s := &stuckService{Cluster: c}
+
+		// Unlike Kafka's cleaner, the cleaner of kfake moves the log start to the first remaining batch, and a copy drops
+		// its rows below the log start. This key keeps the log start below the tombstone.
+		s.process(t, "first=1")
+
+		m := s.start(local)
+		s.Produce(events("stuck=1", "gone=1", "gone=delete")...)
+		s.Eventually("the key is deleted", func() bool { return len(s.Read("out")) == 3 })
+		time.Sleep(2 * time.Second) // the copy gets the tombstone with its next fetch, for which Stop does not wait
+		require.NoError(t, m.Stop())
+
+		keepTombstonesFor(t, c, tombstoneRetention)
 		time.Sleep(3 * tombstoneRetention)
 		require.ErrorIs(t, s.start().Wait(), persistence.TombstonesExpired)
 
-		m := s.start(local)
+		m = s.start(local)
 		s.Eventually("the tombstone is in the log again", func() bool { return len(s.Read(s.Snapshots())) == 2 })
 		require.NoError(t, m.Stop())
 
 		s.isRepaired.Store(true)
 		s.Settle(s.start())
-		require.Len(t, s.Read("out"), 5)
-	}, local)
+		require.Len(t, s.Read("out"), 4)
+	})
 }
 
 func TestALongStopIsNoMismatchIfTheDeletedKeysExistAgain(t *testing.T) {
