@@ -7,8 +7,8 @@ replace github.com/kafkafence/persistence => ../..
 replace github.com/kafkafence/persistence/registry => ../../registry
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270101074959-5dce22a4dfe6
-	github.com/kafkafence/persistence/registry v0.0.0-20270101074959-5dce22a4dfe6
+	github.com/kafkafence/persistence v0.0.0-20270101101358-61a71fe40cff
+	github.com/kafkafence/persistence/registry v0.0.0-20270101101358-61a71fe40cff
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/avro v1.11.0
 	github.com/twmb/franz-go v1.22.5
