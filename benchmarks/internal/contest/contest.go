@@ -23,7 +23,7 @@ import (
 
 const (
 	roundTime   = 10 * time.Second // at scale 1, like warmUpLimit
-	warmUpLimit = time.Minute
+	warmUpLimit = 2 * time.Minute
 )
 
 // MinEvents is the least size of a run, at any scale.

@@ -70,7 +70,7 @@ func TestRoundsAlternateAfterTheWarmUpAndTakeEachContestantTenSeconds(t *testing
 }
 
 func TestAWarmUpThatReachesItsLimitIsRecorded(t *testing.T) {
-	got, _ := simulate(t, bench.Env{}, steady(1000), func(n int, _ time.Duration) float64 { return 1600 * float64(n) })
+	got, _ := simulate(t, bench.Env{}, steady(1000), func(n int, _ time.Duration) float64 { return 800 * float64(n) })
 	require.False(t, got[0].PeerRuns.WarmUp.Settled)
 }
 
