@@ -130,18 +130,6 @@ func TestTheNexmarkMeanIsGeometricAndNeedsAllQueries(t *testing.T) {
 	require.Contains(t, string(generated(t, 1, outcomes[1:]...)[pagePath]), "Nexmark ratios is not measured.\n")
 }
 
-func TestFiguresFromUnequalEventsAreMarked(t *testing.T) {
-	page := func(peerEvents int) string {
-		q3 := compared("nexmark-q3", "kafka-streams", 1)
-		q3.OurRuns = &result.Runs{Events: []int{1000}}
-		q3.PeerRuns = &result.Runs{Events: []int{peerEvents}}
-		return string(generated(t, 1, result.Outcome{Network: "local", Step: "nexmark-q3", Compared: []result.Compared{q3}})[pagePath])
-	}
-
-	require.Contains(t, page(2000), "predate that rule")
-	require.NotContains(t, page(1000), "predate that rule")
-}
-
 func TestAScaledRunIsMarked(t *testing.T) {
 	files := generated(t, 0.1)
 	require.Contains(t, string(files[pagePath]), "trial run at 0.1")

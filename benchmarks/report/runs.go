@@ -78,18 +78,6 @@ func (r *report) RoundLengths() string {
 	return fmt.Sprintf("A case had %s rounds, and a turn took %s s.", span(counts), span(seconds))
 }
 
-// HasUnequalEvents reports whether the results are from before the contestants of a Nexmark query got the same events.
-func (r *report) HasUnequalEvents() bool {
-	for _, query := range nexmarkRows {
-		for _, c := range r.Find(query.step).Compared {
-			if c.OurRuns != nil && c.PeerRuns != nil && !slices.Equal(c.OurRuns.Events, c.PeerRuns.Events) {
-				return true
-			}
-		}
-	}
-	return false
-}
-
 // span formats the range of some values as whole numbers.
 func span(all []float64) string {
 	return strings.Join(slices.Compact([]string{fmt.Sprintf("%.0f", slices.Min(all)), fmt.Sprintf("%.0f", slices.Max(all))}), " to ")
