@@ -98,7 +98,7 @@ func isStalledByOutage(err error) bool {
 type RecoveryStalledError struct {
 	Topic     string // snapshot topic
 	Partition int32
-	Target    int64         // high watermark when the recovery began; -1 if unknown
+	Target    int64         // offset at which the recovery would have ended; -1 if unknown
 	Position  int64         // next offset to read; -1 if reading has not started
 	Stalled   time.Duration // time since the last progress
 	Diagnosis Diagnosis

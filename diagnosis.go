@@ -61,8 +61,8 @@ type Diagnosis struct {
 	Topic     string    `json:"topic"`
 	Partition int32     `json:"partition"`
 
-	// Target is the offset up to which the log must be readable: the high watermark when the recovery
-	// began or, for Diagnose, the current one.
+	// Target is the offset up to which the log must be readable: the offset at which the recovery
+	// ends or, for Diagnose, the current high watermark.
 	Target           int64 `json:"target"`
 	LogStart         int64 `json:"log_start"`
 	LastStableOffset int64 `json:"last_stable_offset"`

@@ -1,7 +1,7 @@
 // Package restore reads a partition of the snapshot topic to recover its state.
 //
 // A Reader delivers every snapshot committed below its target, or returns an error. The target is
-// the high watermark when the read starts, and never moves:
+// the high watermark when the read starts. Only a compaction gap can raise the target; see Reader.DrainVerified.
 //
 //	capture the log start offset, high watermark and leader epoch
 //	until the position reaches the target, fetch with read_committed:

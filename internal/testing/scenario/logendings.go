@@ -253,6 +253,21 @@ func (c *endingCell) want() []string {
 	return want
 }
 
+// finalTargets returns the offsets at which a successful recovery may end.
+func (c *endingCell) finalTargets() []int64 {
+	afterMarker := c.target + 1
+	switch {
+	case c.previousOwner:
+		return []int64{afterMarker} // the takeover has waited for the abort marker
+	case c.cleaned && c.ends:
+		// The cleaner runs during the recovery. A gap that is read after the transaction's end raises the target
+		// to the last stable offset.
+		return []int64{c.target, afterMarker}
+	default:
+		return []int64{c.target}
+	}
+}
+
 func everyEnding() (all []Scenario) {
 	for _, e := range logEndings {
 		if e.testedElsewhere != "" {
@@ -381,11 +396,7 @@ func (w *Env) recoverCells(cells []*endingCell) []stalledCell {
 			continue
 		}
 		got := member.done(c)
-		want := c.target
-		if c.previousOwner {
-			want++ // the marker of the abort, which the takeover has waited for
-		}
-		require.Equal(w, want, got.Target, c)
+		require.Contains(w, c.finalTargets(), got.Target, c)
 		require.Equal(w, member.forgetCalls(c), got.Restarts, c)
 	}
 	stuck := slices.DeleteFunc(slices.Clone(cells), func(c *endingCell) bool { return !c.stuck() })
