@@ -580,7 +580,6 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 		return
 	}
 
-	otherInputs := slices.Clone(cfg.FormerInputs)
 	for i, input := range facts.Inputs() {
 		known := progress.Takeover{
 			Resume:       t.inputs.All[i].ResumePosition().Offset,
@@ -596,15 +595,10 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 			known.Committed = committed.Progress
 		}
 		cfg.Progress = append(cfg.Progress, progress.Inherit(known))
-
-		if !isPrimary {
-			otherInputs = append(otherInputs, input.Input)
-		}
 	}
 
-	// The list shares the limited space of the commit metadata with the names of the other inputs.
-	cfg.MaxProgressBits = format.MaxProgressBits(otherInputs)
-	t.tracker.InheritProgress(cfg.Progress, cfg.MaxProgressBits)
+	cfg.MetadataLimit = previous.Limit
+	t.tracker.InheritProgress(cfg.Progress)
 }
 
 // beginBounded sets the end offsets of a bounded run, which the claim commits. An unbounded run drops the end

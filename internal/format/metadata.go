@@ -96,6 +96,18 @@ type Metadata struct {
 	JobFormat2 bool
 	// Progress is the input's progress list, as encoded by Progress.Encode. It is empty unless the owner uses Module.Process.
 	Progress string
+	// Limit is the brokers' offset.metadata.max.bytes for which the progress lists are sized; 0 means DefaultMetadataLimit.
+	// It is set only in the commit of the primary input.
+	Limit int
+}
+
+// DefaultMetadataLimit is the default of the brokers' offset.metadata.max.bytes.
+const DefaultMetadataLimit = 4096
+
+// PadMetadata extends encoded metadata to size bytes with empty fields, which every release skips. size must be at least
+// the length of encoded.
+func PadMetadata(encoded string, size int) string {
+	return encoded + strings.Repeat(";", size-len(encoded))
 }
 
 // CollectionsFormat is the snapshot format that adds collections, and the highest that this release knows.
@@ -356,6 +368,10 @@ func (m Metadata) String() string {
 		b = append(b, ";progress="...)
 		b = append(b, m.Progress...)
 	}
+	if m.Limit > 0 {
+		b = append(b, ";limit="...)
+		b = strconv.AppendInt(b, int64(m.Limit), 10)
+	}
 	if m.Markers > 0 {
 		b = append(b, ";markers="...)
 		b = strconv.AppendInt(b, m.Markers, 10)
@@ -471,6 +487,10 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.RecoversKeys = true
 		case "progress":
 			m.Progress = value
+		case "limit":
+			if n, err := strconv.ParseUint(value, 10, 16); err == nil {
+				m.Limit = int(n)
+			}
 		case "history":
 			m.History = value
 		case "format":

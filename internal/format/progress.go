@@ -71,22 +71,26 @@ func (p *Progress) IsComplete(maxBits int) bool {
 	return maxBits >= 0 && p.UnlistedEnd == 0
 }
 
-// MaxProgressBits returns the total of RunBits that fits in a commit within the brokers' default limit of 4,096 bytes.
+// MaxProgressBits returns the total of RunBits that a list may have if the brokers accept metadataLimit bytes of metadata.
 // otherInputs has the names of the secondary and the former inputs, which the commit stores too.
-func MaxProgressBits(otherInputs []string) int {
+func MaxProgressBits(metadataLimit int, otherInputs []string) int {
 	const (
-		maxMetadataBytes = 4096
 		otherFieldBytes  = 900 // an upper bound for an owner that uses Module.Process
 		topicIDBytes     = 24  // with separators
 		tombstoneBytes   = 40  // an input's TombstoneCount
+		minListBytes     = 48  // enough to list the oldest unfinished record
 		bitsPerCharacter = 6
 	)
 
-	available := maxMetadataBytes - otherFieldBytes
+	available := metadataLimit
 	for _, name := range otherInputs {
 		available -= len(name) + topicIDBytes + tombstoneBytes
 	}
-	return max(available, 0) * bitsPerCharacter
+
+	// The other fields are usually far below their bound, so the list gets a share of a low limit too. If the other
+	// fields then need more than the rest, the commit fails, which is better than omitting a record.
+	listBytes := max(available-otherFieldBytes, available/4, minListBytes)
+	return listBytes * bitsPerCharacter
 }
 
 // nextStatuses has, for each status, the two statuses that the next run can have. One bit selects between them.

@@ -36,7 +36,7 @@ func TestTheLongestProgressListFitsInACommit(t *testing.T) {
 			Secondary:    slices.Repeat([]string{strings.Repeat("t", 249)}, secondary),
 			SecondaryIDs: slices.Repeat([]string{id}, secondary),
 		}
-		m.Progress = list.Encode(MaxProgressBits(m.Secondary))
+		m.Progress = list.Encode(MaxProgressBits(DefaultMetadataLimit, m.Secondary))
 		require.LessOrEqual(t, len(m.String()), 4096)
 	}
 }

@@ -76,7 +76,8 @@ type Txn struct {
 	// Produce sends the records, waits for their acknowledgements and sets their offsets. See
 	// producer.Producer.Produce for isolateRecords and the errors.
 	Produce func(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error
-	// AmendOffsets replaces the commits that CommitOffsets has added. It may be called once, after Produce.
+	// AmendOffsets replaces the commits that CommitOffsets has added. It may be called after Produce, and in a shared
+	// transaction only once. On the partition's own producer, a rejection of oversized metadata leaves the transaction usable.
 	AmendOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
 	// End commits the transaction.
 	End func(ctx context.Context) error
@@ -146,8 +147,8 @@ type Config struct {
 
 	// Progress has each input's progress list at the takeover. It is nil unless the module is driven by Process, and is not modified.
 	Progress []format.Progress
-	// MaxProgressBits limits the size of each progress list in a commit.
-	MaxProgressBits int
+	// MetadataLimit is format.Metadata.Limit of the commit that Progress comes from.
+	MetadataLimit int
 
 	// FlowFields has the part of each commit's metadata that belongs to the engine.
 	FlowFields *flowmeta.Fields

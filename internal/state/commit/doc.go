@@ -17,6 +17,7 @@
 //	    if the generation is rejected, resend with the next one
 //	  Produce the snapshots and outputs                        records.go
 //	  check that the snapshot log has lost nothing             logend.go
+//	  under Process, measure the metadata limit once           metadatalimit.go
 //	  EndTxn
 //	    if that fails, find out whether it committed           resolve.go
 //	complete every write

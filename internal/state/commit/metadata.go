@@ -65,6 +65,7 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 		Input:   b.cfg.InputID,
 		Former:  b.cfg.FormerInputs,
 		Bounded: a.bounded,
+		Limit:   b.progress.limit,
 
 		Snapshots:    b.cfg.SnapshotID,
 		End:          a.logEnd.recorded,
@@ -120,7 +121,7 @@ func (b *metadataBuilder) encodeProgress(a *attemptResult, input int) string {
 	if a.progress == nil {
 		return ""
 	}
-	return a.progress[input].Encode(b.cfg.MaxProgressBits)
+	return a.progress[input].Encode(b.progress.maxBits())
 }
 
 // secondaryInputs returns the names and topic IDs of the secondary inputs.

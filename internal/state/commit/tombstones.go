@@ -23,6 +23,8 @@ type tombstoneKeeper struct {
 	cfg       *Config
 	committed []int64   // the offset of each input in the last commit; nil before the claim
 	failedAt  time.Time // of the last renewal that has failed
+
+	maxProgressBits func() int
 }
 
 // offsetsOf returns the offsets of positions, without their leader epochs.
@@ -59,7 +61,7 @@ func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, lis
 		replay := tombstones.Replay{Input: input, Offset: offset}
 
 		// The next owner skips finished records, but count on that only if the whole list fits into the commit.
-		if lists != nil && lists[input].IsComplete(k.cfg.MaxProgressBits) {
+		if lists != nil && lists[input].IsComplete(k.maxProgressBits()) {
 			replay.List = &lists[input]
 		}
 		needed.Counts = append(needed.Counts, set.Count(replay, changes))

@@ -96,6 +96,10 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	if a.err != nil {
 		return a
 	}
+	g.measureMetadataLimit(ctx, &a, txn)
+	if a.err != nil {
+		return a
+	}
 	g.checkProduced(ctx, &a, batch)
 	if a.err != nil {
 		return a
@@ -238,15 +242,24 @@ func (g *GroupCommit) amendLogEnd(ctx context.Context, a *attemptResult, txn Txn
 	}
 
 	g.snapshotLog.record(&a.logEnd, a.probeRecord.Offset+1, 0)
+	g.amendOffsets(ctx, a, txn)
+}
+
+// amendOffsets sends the offsets again with the current metadata. It stores a failure in a.
+func (g *GroupCommit) amendOffsets(ctx context.Context, a *attemptResult, txn Txn) {
 	metadata := g.metadata.build(a, a.sender, g.finalCommit)
-	err := txn.AmendOffsets(ctx, a.sender, g.metadata.offsetCommits(a, metadata))
+	if err := txn.AmendOffsets(ctx, a.sender, g.metadata.offsetCommits(a, metadata)); err != nil {
+		g.failAmendment(a, err)
+	}
+}
+
+// failAmendment fails the attempt with an error of Txn.AmendOffsets.
+func (g *GroupCommit) failAmendment(a *attemptResult, err error) {
 	if errdefs.IsMembershipError(err) {
 		// Not wrapped, because a rebalance need not end the ownership. The retry finds out whether the member keeps the partition.
 		err = errdefs.Mark(errdefs.Transient, fmt.Errorf("the group has rebalanced during the transaction: %v", err))
 	}
-	if err != nil {
-		g.failAttempt(a, stageOffsets, err)
-	}
+	g.failAttempt(a, stageOffsets, err)
 }
 
 // checkProduced fails the attempt and aborts its transaction if Config.CheckProduced returns an error.

@@ -19,12 +19,9 @@ func (t *Tracker) IsProcessing() bool { return t.loop.isProcessing.Load() }
 // HasCalls reports whether Process has begun to serve the ownership. Every batch must then pass through a CallBatch.
 func (t *Tracker) HasCalls() bool { return t.dispatcher.Load() != nil }
 
-// InheritProgress gives the tracker each input's progress list, and the size that a list can have in a commit. The takeover calls it
-// under Process, and must not modify the lists afterwards.
-func (t *Tracker) InheritProgress(lists []format.Progress, maxBits int) {
-	t.inherited = lists
-	t.maxProgressBits = maxBits
-}
+// InheritProgress gives the tracker each input's progress list. The takeover calls it under Process, and must not modify
+// the lists afterwards.
+func (t *Tracker) InheritProgress(lists []format.Progress) { t.inherited = lists }
 
 // inheritedStatus returns a record's status in the inherited progress list: whether an earlier owner has begun
 // or finished it.

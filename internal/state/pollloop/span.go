@@ -54,7 +54,7 @@ func (d *dispatcher) limitSpan(c *Call) (isWithin bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	d.queue.MaxSpan = max(int64(d.Tracker.maxProgressBits)-spanMargin, 1) // 0 would mean no limit
+	d.queue.MaxSpan = max(int64(d.Tracker.own.Commit.MaxProgressBits())-spanMargin, 1) // 0 would mean no limit
 	return d.queue.IsWithinSpan(&c.task)
 }
 

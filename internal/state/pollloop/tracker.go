@@ -54,11 +54,10 @@ type Tracker struct {
 	hazards   hazards
 	submitter commit.Submitter
 
-	// These fields are used only under Process. The first three are set before the first call, and never change.
-	dispatcher      atomic.Pointer[dispatcher]
-	inherited       []format.Progress // each input's progress list at the takeover
-	maxProgressBits int
-	hotKey          atomic.Pointer[string]
+	// These fields are used only under Process. The first two are set before the first call, and never change.
+	dispatcher atomic.Pointer[dispatcher]
+	inherited  []format.Progress // each input's progress list at the takeover
+	hotKey     atomic.Pointer[string]
 
 	cancelRecords  context.CancelCauseFunc // nil if the records' contexts end with the handler's
 	expectsRecover bool                    // the previous owner's loop used Recover; set by RecoveryHint

@@ -36,11 +36,15 @@ func processTest(t *testing.T, partitions int32, test func(t *testing.T, w *kit.
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		backend, _ := kit.Virtual(t)
-		w := kit.NewEnv(t, backend, partitions)
-		w.Ctx = t.Context()
-		w.CreateTopic("out", 1, nil)
-		test(t, w)
+		test(t, newProcessEnv(t, backend, partitions))
 	})
+}
+
+func newProcessEnv(t *testing.T, backend kit.Backend, partitions int32) *kit.Env {
+	w := kit.NewEnv(t, backend, partitions)
+	w.Ctx = t.Context()
+	w.CreateTopic("out", 1, nil)
+	return w
 }
 
 func startProcessor(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {

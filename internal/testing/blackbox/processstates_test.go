@@ -345,7 +345,7 @@ func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				produceKeys(w, 0, strings.ReplaceAll(distinctKeys(pairs), " ", " slow "))
+				produceLongestList(w, pairs)
 				proceed := make(chan struct{})
 				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
 					switch {
@@ -376,7 +376,7 @@ func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
 
 func TestMaxOutstandingRecordsShortensTheProgressList(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceKeys(w, 0, strings.ReplaceAll(distinctKeys(1000), " ", " slow "))
+		produceLongestList(w, 1000)
 		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
 			if r.Offset == 0 {
 				time.Sleep(5 * time.Second) // the other keys run as far ahead as they may
@@ -480,7 +480,7 @@ func TestBlindWritesFromTwoInputsKeepTheirOrderBeyondTheList(t *testing.T) {
 	const pairs = 5000
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		second := addSecondInput(w)
-		produceKeys(w, 0, strings.ReplaceAll(distinctKeys(pairs), " ", " slow "))
+		produceLongestList(w, pairs)
 		produceCommands(w, w.Input, "a old")
 		produceCommands(w, second, "a new")
 		store := func(m *persistence.Module, r *kgo.Record) error {

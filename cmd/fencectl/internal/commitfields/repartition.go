@@ -35,6 +35,8 @@ func refused(check func(format.Metadata) error) repartitionRule {
 
 func ownProgress(next *format.Metadata, from Commits) { next.Progress = from.Own.Progress }
 
+func ownLimit(next *format.Metadata, from Commits) { next.Limit = from.Own.Limit }
+
 func ownTombstones(next *format.Metadata, from Commits) { next.Tombstones = from.Own.Tombstones }
 
 func ownBacklog(next *format.Metadata, from Commits) { next.Backlog = from.Own.Backlog }

@@ -1,0 +1,179 @@
+package blackbox
+
+import (
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+// This file tests Process on brokers whose offset.metadata.max.bytes is below its default.
+
+// metadataLimit is the brokers' offset.metadata.max.bytes, which kfake lacks.
+type metadataLimit struct {
+	bytes     atomic.Int64
+	nextError atomic.Pointer[kerr.Error] // replaces the error of the next rejection
+}
+
+// reject returns the response to a request that exceeds the limit, or nil.
+func (l *metadataLimit) reject(request *kmsg.TxnOffsetCommitRequest) kmsg.Response {
+	largest := 0
+	for _, topic := range request.Topics {
+		for _, partition := range topic.Partitions {
+			largest = max(largest, len(*partition.Metadata))
+		}
+	}
+	if int64(largest) <= l.bytes.Load() {
+		return nil
+	}
+
+	code := kerr.OffsetMetadataTooLarge.Code
+	if err := l.nextError.Swap(nil); err != nil {
+		code = err.Code
+	}
+
+	response := request.ResponseKind().(*kmsg.TxnOffsetCommitResponse)
+	for _, topic := range request.Topics {
+		rejected := kmsg.TxnOffsetCommitResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID}
+		for _, p := range topic.Partitions {
+			rejected.Partitions = append(rejected.Partitions, kmsg.TxnOffsetCommitResponseTopicPartition{Partition: p.Partition, ErrorCode: code})
+		}
+		response.Topics = append(response.Topics, rejected)
+	}
+	return response
+}
+
+// limitedProcessTest is like processTest with one partition, on brokers that accept the given size of commit metadata.
+func limitedProcessTest(t *testing.T, bytes int64, test func(*testing.T, *kit.Env, *metadataLimit)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		limit := new(metadataLimit)
+		limit.bytes.Store(bytes)
+
+		backend, cluster := kit.Virtual(t)
+		cluster.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			cluster.KeepControl()
+			response := limit.reject(r.(*kmsg.TxnOffsetCommitRequest))
+			return response, nil, response != nil
+		})
+		test(t, newProcessEnv(t, backend, 1), limit)
+	})
+}
+
+// produceLongestList alternates the key "slow" with distinct keys. While the first record is unfinished, every record
+// then needs a run of its own in the progress list.
+func produceLongestList(w *kit.Env, pairs int) {
+	produceKeys(w, 0, strings.ReplaceAll(distinctKeys(pairs), " ", " slow "))
+}
+
+// countExceptSlow counts the records of all keys but "slow" in states with the given prefix.
+func countExceptSlow(prefix string) processFunc {
+	return func(m *persistence.Module, r *kgo.Record) error {
+		if string(r.Key) == "slow" {
+			return nil
+		}
+		return countUnderKeys(m, r, prefix+string(r.Key))
+	}
+}
+
+func TestProcessFitsItsProgressListToALowerMetadataLimit(t *testing.T) {
+	tier.Long(t)
+	const pairs = 1500
+	for _, bytes := range []int64{300, 512, 1024} {
+		for _, prefix := range []string{"", "count/"} {
+			t.Run(fmt.Sprintf("%d bytes, prefix %q", bytes, prefix), func(t *testing.T) {
+				limitedProcessTest(t, bytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+					var calls callLog
+					count := calls.around(countExceptSlow(prefix))
+
+					produceLongestList(w, pairs)
+					failAtFirstRecord(t, w, count)
+					failAtFirstRecord(t, w, count) // this owner inherits the limit
+					finished := w.Values(0)
+					require.NotEmpty(t, finished)
+					if prefix == "" {
+						require.Len(t, finished, pairs, "own keys are not held back")
+					}
+
+					earlierCalls := len(calls.began())
+					processAll(t, w, 2*pairs, count)
+					if prefix != "" {
+						require.Len(t, calls.began()[earlierCalls:], 2*pairs-len(finished), "no finished record is redelivered")
+					}
+					require.Len(t, w.Values(0), pairs)
+					for key, value := range w.Values(0) {
+						require.Equal(t, "1", value, key)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestALoweredMetadataLimitDoesNotCutAnInheritedList(t *testing.T) {
+	const pairs = 300 // their list fits into 512 bytes, but not into the list's share of those
+	limitedProcessTest(t, 4096, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
+		count := countExceptSlow("count/")
+		produceLongestList(w, pairs)
+		failAtFirstRecord(t, w, count)
+
+		limit.bytes.Store(512)
+		failAtFirstRecord(t, w, count)
+
+		var calls callLog
+		processAll(t, w, 2*pairs, calls.around(count))
+		require.Len(t, calls.began(), pairs)
+	})
+}
+
+func TestATakeoverWithEmptyListsFollowsTheMetadataLimit(t *testing.T) {
+	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
+		require.True(t, processAll(t, w, 0, countRecord).log.Has("offset.metadata.max.bytes", "limit=512"))
+		require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+
+		limit.bytes.Store(4096)
+		require.False(t, processAll(t, w, 0, countRecord).log.Has("offset.metadata.max.bytes"))
+		require.NotContains(t, w.Committed(0).Metadata, ";limit=")
+		require.Less(t, len(w.Committed(0).Metadata), 300, "the padding is not committed")
+	})
+}
+
+func TestTheMetadataLimitIsMeasuredDespiteAnError(t *testing.T) {
+	for _, failure := range []*kerr.Error{kerr.IllegalGeneration, kerr.InvalidProducerEpoch, kerr.RequestTimedOut, kerr.InvalidCommitOffsetSize} {
+		t.Run(failure.Message, func(t *testing.T) {
+			limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
+				limit.nextError.Store(failure)
+				produceKeys(w, 0, "a")
+				processAll(t, w, 1, countRecord)
+				require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+			})
+		})
+	}
+}
+
+// A rebuild makes no claim, so its first transaction is the one that deletes snapshots.
+func TestARebuildMeasuresTheMetadataLimit(t *testing.T) {
+	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+		produceKeys(w, 0, "a a")
+		processAll(t, w, 2, countRecord)
+		w.DeleteGroup()
+
+		p := startProcessor(w, countRecord, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild))
+		time.Sleep(10 * time.Second)
+		require.NoError(t, p.stop(t))
+		require.True(t, p.log.Has("deleted all snapshots"))
+		require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+		require.Equal(t, map[string]string{"a": "2"}, w.Values(0))
+	})
+}
