@@ -18,9 +18,12 @@ import (
 // The takeover relies on a transaction that still commits after the coordinator has rejected oversized metadata.
 func TestProcessMeasuresTheMetadataLimitOfABroker(t *testing.T) {
 	tier.Nightly(t)
-	for _, version := range []int{1, 2} {
+	for version, opts := range map[int][]kafkatest.Option{
+		0: {kafkatest.Version("3.9.1")}, // the old group coordinator
+		2: {kafkatest.TransactionVersion(2)},
+	} {
 		t.Run(fmt.Sprint("transaction.version ", version), func(t *testing.T) {
-			c := kafkatest.Start(t, kafkatest.TransactionVersion(version), kafkatest.BrokerConfig("offset.metadata.max.bytes", "512"))
+			c := kafkatest.Start(t, append(opts, kafkatest.BrokerConfig("offset.metadata.max.bytes", "512"))...)
 			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version}, 1)
 
 			// Every second record stays unfinished, so the whole progress list would need about 1,000 bytes.
