@@ -597,7 +597,7 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 		cfg.Progress = append(cfg.Progress, progress.Inherit(known))
 	}
 
-	cfg.MetadataLimit = previous.Limit
+	cfg.ProgressRoom = previous.ProgressRoom
 	t.tracker.InheritProgress(cfg.Progress)
 }
 

@@ -54,7 +54,7 @@ func TestProcessMeasuresTheMetadataLimitOfABroker(t *testing.T) {
 			w.Eventually("the other keys are stored", func() bool { return len(w.Values(0)) == pairs })
 			release()
 			w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 2*pairs })
-			require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+			require.Contains(t, w.Committed(0).Metadata, ";room=")
 			require.NoError(t, module.Close(w.Ctx))
 			require.NoError(t, <-result)
 		})

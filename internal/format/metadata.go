@@ -96,9 +96,9 @@ type Metadata struct {
 	JobFormat2 bool
 	// Progress is the input's progress list, as encoded by Progress.Encode. It is empty unless the owner uses Module.Process.
 	Progress string
-	// Limit is the brokers' offset.metadata.max.bytes for which the progress lists are sized; 0 means DefaultMetadataLimit.
-	// It is set only in the commit of the primary input.
-	Limit int
+	// ProgressRoom is the total of RunBits that each progress list may have; 0 means MaxProgressBits. It is set only in
+	// the commit of the primary input.
+	ProgressRoom int
 }
 
 // DefaultMetadataLimit is the default of the brokers' offset.metadata.max.bytes.
@@ -368,9 +368,9 @@ func (m Metadata) String() string {
 		b = append(b, ";progress="...)
 		b = append(b, m.Progress...)
 	}
-	if m.Limit > 0 {
-		b = append(b, ";limit="...)
-		b = strconv.AppendInt(b, int64(m.Limit), 10)
+	if m.ProgressRoom > 0 {
+		b = append(b, ";room="...)
+		b = strconv.AppendInt(b, int64(m.ProgressRoom), 10)
 	}
 	if m.Markers > 0 {
 		b = append(b, ";markers="...)
@@ -487,9 +487,9 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.RecoversKeys = true
 		case "progress":
 			m.Progress = value
-		case "limit":
+		case "room":
 			if n, err := strconv.ParseUint(value, 10, 16); err == nil {
-				m.Limit = int(n)
+				m.ProgressRoom = int(n)
 			}
 		case "history":
 			m.History = value

@@ -71,26 +71,26 @@ func (p *Progress) IsComplete(maxBits int) bool {
 	return maxBits >= 0 && p.UnlistedEnd == 0
 }
 
-// MaxProgressBits returns the total of RunBits that a list may have if the brokers accept metadataLimit bytes of metadata.
-// otherInputs has the names of the secondary and the former inputs, which the commit stores too.
-func MaxProgressBits(metadataLimit int, otherInputs []string) int {
+// MaxProgressBits is the largest room of a list, as a total of RunBits. It leaves 900 bytes of the brokers' default limit
+// to the other fields.
+const MaxProgressBits = (DefaultMetadataLimit - 900) * bitsPerCharacter
+
+const bitsPerCharacter = 6 // of base64
+
+// ProgressRoom returns the total of RunBits that each list may have. freeBytes is how far the metadata of a commit with
+// empty lists is below the brokers' limit.
+func ProgressRoom(freeBytes, inputs int) int {
 	const (
-		otherFieldBytes  = 900 // an upper bound for an owner that uses Module.Process
-		topicIDBytes     = 24  // with separators
-		tombstoneBytes   = 40  // an input's TombstoneCount
-		minListBytes     = 48  // enough to list the oldest unfinished record
-		bitsPerCharacter = 6
+		tombstoneBytes = 40  // an input's TombstoneCount
+		growthBytes    = 320 // the most by which the other fields grow during an ownership
+		minListBytes   = 22  // enough for records that are processed one at a time
 	)
 
-	available := metadataLimit
-	for _, name := range otherInputs {
-		available -= len(name) + topicIDBytes + tombstoneBytes
-	}
-
-	// The other fields are usually far below their bound, so the list gets a share of a low limit too. If the other
-	// fields then need more than the rest, the commit fails, which is better than omitting a record.
-	listBytes := max(available-otherFieldBytes, available/4, minListBytes)
-	return listBytes * bitsPerCharacter
+	// The other fields rarely grow much, so a list may always use a third of the free bytes. A commit that then
+	// exceeds the limit fails, which is better than omitting a record.
+	available := freeBytes - inputs*tombstoneBytes
+	listBytes := max(available-growthBytes, available/3, minListBytes)
+	return min(listBytes*bitsPerCharacter, MaxProgressBits)
 }
 
 // nextStatuses has, for each status, the two statuses that the next run can have. One bit selects between them.

@@ -36,7 +36,12 @@ func TestTheLongestProgressListFitsInACommit(t *testing.T) {
 			Secondary:    slices.Repeat([]string{strings.Repeat("t", 249)}, secondary),
 			SecondaryIDs: slices.Repeat([]string{id}, secondary),
 		}
-		m.Progress = list.Encode(MaxProgressBits(DefaultMetadataLimit, m.Secondary))
+		claim := Metadata{
+			Owner: id, Transaction: "1", Input: id, Snapshots: id, Generation: 1, Since: large, History: id, Progress: "0,0,",
+			Address: m.Address, Backlog: m.Backlog, Secondary: m.Secondary, SecondaryIDs: m.SecondaryIDs,
+		}
+		m.ProgressRoom = ProgressRoom(DefaultMetadataLimit-len(claim.String()), secondary+1)
+		m.Progress = list.Encode(m.ProgressRoom)
 		require.LessOrEqual(t, len(m.String()), 4096)
 	}
 }

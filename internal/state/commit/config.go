@@ -147,8 +147,8 @@ type Config struct {
 
 	// Progress has each input's progress list at the takeover. It is nil unless the module is driven by Process, and is not modified.
 	Progress []format.Progress
-	// MetadataLimit is format.Metadata.Limit of the commit that Progress comes from.
-	MetadataLimit int
+	// ProgressRoom is format.Metadata.ProgressRoom of the commit that Progress comes from.
+	ProgressRoom int
 
 	// FlowFields has the part of each commit's metadata that belongs to the engine.
 	FlowFields *flowmeta.Fields

@@ -65,7 +65,6 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 		Input:   b.cfg.InputID,
 		Former:  b.cfg.FormerInputs,
 		Bounded: a.bounded,
-		Limit:   b.progress.limit,
 
 		Snapshots:    b.cfg.SnapshotID,
 		End:          a.logEnd.recorded,
@@ -80,6 +79,9 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 	}
 	metadata.Secondary, metadata.SecondaryIDs = b.secondaryInputs()
 	a.flowFields.CopyTo(&metadata)
+	if room := b.progress.maxBits(); room < format.MaxProgressBits {
+		metadata.ProgressRoom = room
+	}
 	if metadata.Missing.Count > 0 {
 		metadata.Member = format.MemberHash(member.ID)
 	}
@@ -115,7 +117,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 	return commits
 }
 
-// encodeProgress returns one input's progress list for the commit metadata, limited to MaxProgressBits. It
+// encodeProgress returns one input's progress list for the commit metadata, limited to its room. It
 // returns "" unless the module is driven by Process.
 func (b *metadataBuilder) encodeProgress(a *attemptResult, input int) string {
 	if a.progress == nil {

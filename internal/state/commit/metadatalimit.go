@@ -13,16 +13,16 @@ import (
 // the setting needs a permission on the cluster that services rarely have, so the ownership's first transaction tries
 // padded metadata instead.
 //
-// The invariant: a partition's limit changes only in a takeover that inherits empty lists. A lower limit could
-// otherwise cut a finished record off a list, and the record would be processed again.
+// The invariant: the room for a partition's lists changes only in a takeover that inherits empty lists. A lower limit or
+// an added input could otherwise cut a finished record off a list, and the record would be processed again.
 
 // MaxProgressBits returns the room for each progress list in a commit. The result is final once the ownership's first
 // transaction has committed. It is safe for concurrent use.
 func (g *GroupCommit) MaxProgressBits() int { return g.metadata.progress.maxBits() }
 
-// measureMetadataLimit sets the limit of the progress lists, if the limit may still change. It stores a failure in a.
+// measureMetadataLimit fits the room for the progress lists to the limit, if the room may still change. It stores a failure in a.
 func (g *GroupCommit) measureMetadataLimit(ctx context.Context, a *attemptResult, txn Txn) {
-	if !g.metadata.progress.mayChangeLimit {
+	if !g.metadata.progress.mayChangeRoom {
 		return
 	}
 
@@ -43,11 +43,12 @@ func (g *GroupCommit) measureMetadataLimit(ctx context.Context, a *attemptResult
 		return
 	}
 	if limit < format.DefaultMetadataLimit {
-		g.Log.Info("the brokers' offset.metadata.max.bytes is below its default, so a function of Process that uses other states "+
-			"than its record's own state runs fewer records concurrently", "limit", limit)
+		g.Log.Info("the brokers' offset.metadata.max.bytes is below its default, so a function of Process that uses states "+
+			"other than its record's own state cannot run as far ahead of an unfinished record", "limit", limit)
 	}
 
-	g.metadata.progress.setLimit(limit)
+	room := format.ProgressRoom(limit-len(unpadded), len(commits))
+	g.metadata.progress.room.Store(int64(room))
 	g.amendOffsets(ctx, a, txn) // removes the padding
 }
 

@@ -18,10 +18,8 @@ type progressKeeper struct {
 	withBegun []format.Progress // known, plus the records that the planned transaction begins
 	committed []format.Progress // in the last commit
 
-	otherInputs    []string     // their names share the commit metadata with the primary input's list
-	limit          int          // format.Metadata.Limit
-	listBits       atomic.Int64 // the room for each list under that limit
-	mayChangeLimit bool         // see metadatalimit.go
+	room          atomic.Int64 // the bits that each list may have in a commit
+	mayChangeRoom bool         // see metadatalimit.go
 }
 
 // init starts from the inherited progress lists, and makes the trackers collect finished records for
@@ -39,26 +37,12 @@ func (k *progressKeeper) init(cfg *Config) {
 		tracker.CollectFinished()
 	}
 
-	k.otherInputs = slices.Clone(cfg.FormerInputs)
-	for _, topic := range cfg.Secondary {
-		k.otherInputs = append(k.otherInputs, topic.Name)
-	}
-	k.setLimit(cmp.Or(cfg.MetadataLimit, format.DefaultMetadataLimit))
-	k.mayChangeLimit = !slices.ContainsFunc(cfg.Progress, func(list format.Progress) bool { return len(list.Runs) > 0 })
-}
-
-// setLimit sizes the lists for brokers that accept the given number of bytes of metadata.
-func (k *progressKeeper) setLimit(bytes int) {
-	k.listBits.Store(int64(format.MaxProgressBits(bytes, k.otherInputs)))
-
-	k.limit = bytes
-	if bytes == format.DefaultMetadataLimit {
-		k.limit = 0 // commits omit the default
-	}
+	k.room.Store(int64(cmp.Or(cfg.ProgressRoom, format.MaxProgressBits)))
+	k.mayChangeRoom = !slices.ContainsFunc(cfg.Progress, func(list format.Progress) bool { return len(list.Runs) > 0 })
 }
 
 // maxBits returns the room for each list in a commit.
-func (k *progressKeeper) maxBits() int { return int(k.listBits.Load()) }
+func (k *progressKeeper) maxBits() int { return int(k.room.Load()) }
 
 // addFinished adds the records that have finished since its last call to the known lists.
 func (k *progressKeeper) addFinished() {
@@ -101,7 +85,7 @@ func (k *progressKeeper) beforeEnd() { copy(k.known, k.withBegun) }
 // onCommitted records that the lists from plan have committed, and forgets the records below the committed
 // offsets.
 func (k *progressKeeper) onCommitted(lists []format.Progress) {
-	k.mayChangeLimit = false
+	k.mayChangeRoom = false
 	k.committed = lists
 	for input := range lists {
 		k.known[input] = progress.Advance(k.known[input], lists[input].Start)

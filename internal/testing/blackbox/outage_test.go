@@ -182,6 +182,6 @@ func TestOversizedMetadataOfOneInputIsNotRetried(t *testing.T) {
 		err := w.StartKafka(false, quietOptions(false)).Wait()
 		require.ErrorIs(t, err, kerr.OffsetMetadataTooLarge)
 		require.ErrorContains(t, err, "offset.metadata.max.bytes")
-		require.ErrorContains(t, err, "lower MaxOutstandingRecords")
+		require.ErrorContains(t, err, "let the members catch up")
 	})
 }

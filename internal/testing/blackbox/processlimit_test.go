@@ -90,7 +90,7 @@ func countExceptSlow(prefix string) processFunc {
 func TestProcessFitsItsProgressListToALowerMetadataLimit(t *testing.T) {
 	tier.Long(t)
 	const pairs = 1500
-	for _, bytes := range []int64{300, 512, 1024} {
+	for _, bytes := range []int64{400, 512, 1024} {
 		for _, prefix := range []string{"", "count/"} {
 			t.Run(fmt.Sprintf("%d bytes, prefix %q", bytes, prefix), func(t *testing.T) {
 				limitedProcessTest(t, bytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
@@ -140,11 +140,11 @@ func TestALoweredMetadataLimitDoesNotCutAnInheritedList(t *testing.T) {
 func TestATakeoverWithEmptyListsFollowsTheMetadataLimit(t *testing.T) {
 	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
 		require.True(t, processAll(t, w, 0, countRecord).log.Has("offset.metadata.max.bytes", "limit=512"))
-		require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+		require.Contains(t, w.Committed(0).Metadata, ";room=")
 
 		limit.bytes.Store(4096)
 		require.False(t, processAll(t, w, 0, countRecord).log.Has("offset.metadata.max.bytes"))
-		require.NotContains(t, w.Committed(0).Metadata, ";limit=")
+		require.NotContains(t, w.Committed(0).Metadata, ";room=")
 		require.Less(t, len(w.Committed(0).Metadata), 300, "the padding is not committed")
 	})
 }
@@ -155,8 +155,8 @@ func TestTheMetadataLimitIsMeasuredDespiteAnError(t *testing.T) {
 			limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
 				limit.nextError.Store(failure)
 				produceKeys(w, 0, "a")
-				processAll(t, w, 1, countRecord)
-				require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+				require.True(t, processAll(t, w, 1, countRecord).log.Has("limit=512"))
+				require.Contains(t, w.Committed(0).Metadata, ";room=")
 			})
 		})
 	}
@@ -173,7 +173,68 @@ func TestARebuildMeasuresTheMetadataLimit(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		require.NoError(t, p.stop(t))
 		require.True(t, p.log.Has("deleted all snapshots"))
-		require.Contains(t, w.Committed(0).Metadata, ";limit=512")
+		require.Contains(t, w.Committed(0).Metadata, ";room=")
 		require.Equal(t, map[string]string{"a": "2"}, w.Values(0))
 	})
+}
+
+func TestAnAddedInputDoesNotCutAnInheritedList(t *testing.T) {
+	tier.Long(t)
+	const pairs = 2000
+	limitedProcessTest(t, 1536, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+		count := countExceptSlow("count/")
+		produceLongestList(w, pairs)
+		failAtFirstRecord(t, w, count)
+
+		addSecondInput(w)
+		failAtFirstRecord(t, w, count)
+		finished := len(w.Values(0))
+		require.Less(t, finished, pairs, "the list is full")
+
+		var calls callLog
+		processAll(t, w, 2*pairs, calls.around(count))
+		require.Equal(t, 2*pairs-finished, len(calls.began()))
+	})
+}
+
+func TestAListThatExceedsALoweredLimitIsRefusedWithAWorkingRemedy(t *testing.T) {
+	const pairs = 700
+	limitedProcessTest(t, 4096, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
+		count := countExceptSlow("count/")
+		produceLongestList(w, pairs)
+		failAtFirstRecord(t, w, count)
+
+		limit.bytes.Store(512)
+		require.ErrorContains(t, startProcessor(w, count).result(t), "undo that change")
+
+		limit.bytes.Store(4096)
+		processAll(t, w, 2*pairs, count)
+
+		limit.bytes.Store(512)
+		produceLongestList(w, pairs)
+		processAll(t, w, 4*pairs, count)
+		require.Equal(t, "2", w.Values(0)["count/k0"])
+	})
+}
+
+// The address leaves only the smallest room, in which a function with prefixed states gets one record at a time.
+func TestAProgressListLeavesRoomForALongAddress(t *testing.T) {
+	const pairs = 300
+	for _, prefix := range []string{"", "count/"} {
+		t.Run(fmt.Sprintf("prefix %q", prefix), func(t *testing.T) {
+			limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+				produceLongestList(w, pairs)
+				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+					if r.Offset == 0 {
+						time.Sleep(5 * time.Second) // the other keys run as far ahead as they may
+					}
+					return countExceptSlow(prefix)(m, r)
+				}, persistence.Address(strings.Repeat("a", 245)+":80"))
+
+				w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 2*pairs })
+				require.NoError(t, p.stop(t))
+				require.Len(t, w.Values(0), pairs)
+			})
+		})
+	}
 }

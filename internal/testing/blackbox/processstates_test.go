@@ -374,22 +374,6 @@ func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
 	}
 }
 
-func TestMaxOutstandingRecordsShortensTheProgressList(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceLongestList(w, 1000)
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset == 0 {
-				time.Sleep(5 * time.Second) // the other keys run as far ahead as they may
-				return errInjected
-			}
-			return m.Submit(r, persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(r, r.Key, nil)}})
-		}, persistence.MaxOutstandingRecords(250))
-
-		require.ErrorIs(t, p.result(t), errInjected)
-		require.Less(t, len(w.Committed(0).Metadata), 512)
-	})
-}
-
 func TestAWriteThroughThePartitionsHandleIdentifiesItsReplay(t *testing.T) {
 	for _, isLiteral := range []bool{false, true} {
 		t.Run(fmt.Sprint("literal ", isLiteral), func(t *testing.T) {

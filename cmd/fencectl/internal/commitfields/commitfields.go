@@ -34,7 +34,7 @@ var rules = []rule{
 
 	// The partition's own logs, whose records do not move.
 	{"Progress", "progress", merged(ownProgress), neverReset},
-	{"Limit", "limit", merged(ownLimit), neverReset},
+	{"ProgressRoom", "room", merged(ownProgressRoom), neverReset},
 	{"Tombstones.Since Tombstones.From Tombstones.Counts", "tombstones deleted", merged(ownTombstones), neverReset}, // the move adds its own
 	{"Backlog", "backlog", merged(ownBacklog), neverReset},
 	{"Former", "former", merged(ownFormerInputs), neverReset},

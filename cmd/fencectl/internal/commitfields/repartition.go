@@ -35,7 +35,7 @@ func refused(check func(format.Metadata) error) repartitionRule {
 
 func ownProgress(next *format.Metadata, from Commits) { next.Progress = from.Own.Progress }
 
-func ownLimit(next *format.Metadata, from Commits) { next.Limit = from.Own.Limit }
+func ownProgressRoom(next *format.Metadata, from Commits) { next.ProgressRoom = from.Own.ProgressRoom }
 
 func ownTombstones(next *format.Metadata, from Commits) { next.Tombstones = from.Own.Tombstones }
 
