@@ -112,9 +112,11 @@ import (
 // After the group's offsets are reset, even finished records are redelivered. To skip them, call Contains on
 // every state that fn reads and that belongs to the record's key.
 //
-// If fn never calls Contains, Process drops a duplicate batch itself and logs a warning. In that case, fn may
-// not update a state again once the state contains the record. If Process cannot tell whether a batch is a
-// duplicate, it either rejects the batch or logs a warning.
+// If fn never calls Contains, Process drops a duplicate batch that writes the state of the record's key, and logs a
+// warning. In that case, fn may not write again once that state contains the record.
+//
+// A function that updates only other states must call Contains. Process cannot tell whether such an update repeats
+// a redelivered record's write or is the record's next step, so it rejects the update until fn calls Contains.
 //
 // Build each snapshot with [Snapshot.Update], and pass a nil event for an intermediate state that does not
 // contain the record yet. A struct literal or a modified result of Recover contains the record only if it has the

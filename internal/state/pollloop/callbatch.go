@@ -438,7 +438,7 @@ func (b *CallBatch) End(result error) {
 	for i := range b.Changes {
 		change := &b.Changes[i]
 		if !failed {
-			b.noteWritten(change)
+			b.noteWritten(change, isInDoubt)
 		}
 		if change.write.Handle != nil {
 			b.dispatcher.conflicts.EndWrite(change.write, failed)
@@ -447,7 +447,7 @@ func (b *CallBatch) End(result error) {
 }
 
 // noteWritten records that a change has committed or may have, for the checks of the call's later batches.
-func (b *CallBatch) noteWritten(change *Change) {
+func (b *CallBatch) noteWritten(change *Change, isInDoubt bool) {
 	if change.basis != nil {
 		change.basis.wasUsed.Store(true)
 	}
@@ -459,6 +459,7 @@ func (b *CallBatch) noteWritten(change *Change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
+	change.access.isInDoubt = isInDoubt
 	change.access.omittedEvent = change.omittedEvent
 	change.access.namesRecord = change.namesRecord()
 	if change.access.namesRecord && b.call != nil {

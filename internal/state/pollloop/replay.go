@@ -13,7 +13,6 @@ import (
 type replayFacts struct {
 	askedContains bool
 	knowsOfReplay bool // Snapshot.Contains has returned true
-	hasLeftOut    bool // a batch was left out that had repeatsUpdate, so the function may have counted the record twice
 
 	// containingKey names a state that contained the record before the call wrote anything to it, and that the function has read or that
 	// has the record's key. It is empty if there is no such state.
@@ -35,7 +34,7 @@ type batchFacts struct {
 	undecidedKey  string // an updated state of which only the floor says that it contains the record
 	namesLate     bool   // it names the record in its own state, which the call has written before without naming the record
 	writesOwnOnly bool   // it has no snapshot of another key than the record's
-	repeatsUpdate bool   // it updates a state that contained the record before this call
+	unclearKey    string // an updated state of another key that the record has written before, so the update may be a repetition
 	undoesLater   bool   // it repeats a blind write of a state that another record key has written since
 }
 
@@ -67,28 +66,28 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 		return false, errOutputsAfterState
 	case call.askedContains:
 		return false, nil // the function handles replays itself
-	case call.wroteOwnState, call.updatedState && batch.updatesAgain:
+	case call.wroteOwnState:
 		// A replay would find the record in the state, and could not tell whether this second batch had
 		// committed.
 		return false, errSecondWrite
 	case batch.undecidedKey != "":
 		// The state does not say whether this particular record has written it.
 		return false, uncheckedError(batch.undecidedKey)
+	case batch.unclearKey != "" && !call.ownStateContains:
+		// The update either repeats the earlier write or is the record's next step. Writing a repetition would
+		// count the record twice, and leaving a step out would lose the step.
+		return false, uncheckedError(batch.unclearKey)
 	case batch.repeatsWrite:
 		return true, nil
 	case call.ownStateContains && batch.writesOwnOnly:
 		return true, nil // no batch may follow the write of the own state, so all batches of the record have committed
-	}
-
-	// If some state contains the record, the batch is ambiguous: it is either the record's next step, or was
-	// computed from a state that already counts the record. The unsafe cases are refused. In the others,
-	// checkReplay only warns, because a function that writes other keys' states in steps can recognize a replay
-	// by their values.
-	followsDoubleCount := call.hasLeftOut && (batch.hasUpdate || batch.hasOutputs)
-	isUnsafe := call.ownStateContains || followsDoubleCount
-	if call.containingKey != "" && isUnsafe {
+	case call.ownStateContains:
+		// The batch may have been computed from a state that already counts the record.
 		return false, uncheckedError(call.containingKey)
 	}
+
+	// If only another key's state contains the record, checkReplay warns instead. A function that writes several
+	// states in steps can recognize a replay by their values.
 	return false, nil
 }
 
@@ -106,7 +105,6 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 	batch := b.factsLocked()
 	isRepeated, err = call.isRepeated(batch)
 	if isRepeated {
-		c.states.hasLeftOut = c.states.hasLeftOut || batch.repeatsUpdate
 		b.noteLeftOutLocked()
 	}
 	c.mu.Unlock()
@@ -121,6 +119,9 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 		c.warnOnce(warnRepeatedOverwrite)
 	case batch.namesLate && call.askedContains:
 		c.warnOnce(warnIntermediateState)
+	case call.updatedState && batch.updatesAgain && !call.askedContains:
+		// This is right if the function asks Contains whenever it finds the state, so it cannot be refused.
+		c.warnOnce(warnSecondUpdate)
 	case call.updatedState && !batch.hasSnapshots:
 		// This is right if the function still sends the outputs when Contains is true, so it cannot be refused.
 		c.warnOnce(warnOutputsAfterState)
@@ -149,7 +150,13 @@ func (b *CallBatch) factsLocked() batchFacts {
 		access := change.access
 		isUpdate := change.basis != nil
 		facts.hasUpdate = facts.hasUpdate || isUpdate
-		facts.repeatsUpdate = facts.repeatsUpdate || (isUpdate && access.presence != absent)
+
+		// An earlier delivery has written the state, or a write has committed whose outcome the function was not told.
+		isRedelivery := !access.wasWritten && access.presence >= lastWriter
+		isRetry := access.isInDoubt && isUpdate && change.basis.presence != absent
+		if isUpdate && !isOwnKey && (isRedelivery || isRetry) {
+			facts.unclearKey = access.key
+		}
 
 		switch {
 		case access.wasWritten && access.omittedEvent:
@@ -203,6 +210,9 @@ const (
 	warnOutputsAfterState = "outputs follow a snapshot of the same record in a separate batch; " +
 		"if the function returns early when Snapshot.Contains is true, a crash between the two batches loses the outputs; " +
 		"put them into the batch that has the snapshot"
+	warnSecondUpdate = "a state was updated twice for one record, and the function has not asked Snapshot.Contains; " +
+		"after a crash between the two writes, the state contains the record but lacks the second write; " +
+		"write all effects in one batch, or ask Snapshot.Contains and, if it returns true, complete the writes that are still missing"
 	warnUnnoticedReplay = "a redelivered record writes again although its earlier write may have committed, " +
 		"so the record may take effect twice; ask Snapshot.Contains for each state that the record writes, " +
 		"and for any state that the function reads to find their keys"

@@ -54,6 +54,7 @@ type programTraits struct {
 	layout           stateLayout
 	distinctValues   uint32
 	asksContains     bool // if false, each record has one batch with fixed states
+	addedContains    bool // the function asks Contains since Process has refused a replay, but keeps its scripts
 	hasReports       bool
 	hasBlindWrites   bool
 	hasSharedBatches bool // a batch may consist of shared states only, which Process may refuse
@@ -324,7 +325,7 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 			return batch, err
 		}
 
-		isContained := c.asksContains && state.Contains(c.record)
+		isContained := (c.asksContains || c.addedContains) && state.Contains(c.record) && !isPending(state)
 		c.logf("reads %s=%s, contained: %t", key, state.Value, isContained)
 		if isContained {
 			continue
@@ -365,12 +366,29 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 	return batch, nil
 }
 
-// writeIntermediate lets a slow call write a prefixed state back without Update, as a function does that marks a state as pending.
+// pendingHeader marks a state that contains its last record, but still lacks that record's final write.
+const pendingHeader = "pending"
+
+func isPending(state persistence.Snapshot) bool {
+	return slices.ContainsFunc(state.Headers, func(h kgo.RecordHeader) bool { return h.Key == pendingHeader })
+}
+
+// writeIntermediate lets a slow call mark a prefixed state as pending. A function that asks Contains writes the state
+// back without Update. Any other function names the record, and adds the pendingHeader.
 func (c *scriptCall) writeIntermediate(state persistence.Snapshot) error {
 	isSlow := c.pauses[beforeBatch] > time.Second
 	isPrefixed := !c.layout.isShared() && string(state.Key) != c.script.key
-	if !isSlow || !isPrefixed || !c.asksContains {
+	if !isSlow || !isPrefixed {
 		return nil
+	}
+
+	if !c.asksContains {
+		if state.Value == nil {
+			return nil // Recover does not return the headers of a tombstone
+		}
+		pending := state.Update(c.record, state.Value)
+		pending.Headers = append(pending.Headers, kgo.RecordHeader{Key: pendingHeader})
+		return c.module.Write(c.record.Context, pending)
 	}
 
 	state.Headers = nil // they have the effect of the previous write

@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -253,6 +254,7 @@ type slowScript struct {
 type programMember struct {
 	*processor
 	network    *kit.Network
+	traits     programTraits
 	calls      int
 	slow       slowScript
 	hasCrashed atomic.Bool
@@ -271,7 +273,7 @@ func (run *programRun) start(calls int, slow slowScript) *programMember {
 	if *programCalls > 0 {
 		calls = *programCalls
 	}
-	m := &programMember{network: run.w.NewNetwork(), calls: calls, slow: slow}
+	m := &programMember{network: run.w.NewNetwork(), traits: run.programTraits, calls: calls, slow: slow}
 	m.network.SetRoundTrip(2 * time.Millisecond)
 
 	opts := []persistence.Option{
@@ -305,7 +307,7 @@ func (run *programRun) call(m *programMember, module *persistence.Module, r *kgo
 	s := run.scripts[id]
 	number := run.history.noteCall(s)
 
-	c := &scriptCall{programTraits: run.programTraits, script: s, number: number, module: module, record: r, pauses: s.pauses}
+	c := &scriptCall{programTraits: m.traits, script: s, number: number, module: module, record: r, pauses: s.pauses}
 	c.logf = func(format string, args ...any) {
 		run.logf("call %d, record %d of %q: %s", number, id, s.key, fmt.Sprintf(format, args...))
 	}
@@ -383,6 +385,13 @@ func isOnlyUnflushed(err error) bool {
 
 // checkRefusal fails the test unless Process may refuse the program with err.
 func (run *programRun) checkRefusal(m *programMember, err error) {
+	needsContains := run.layout != ownState && !run.asksContains && !run.addedContains
+	if needsContains && strings.Contains(err.Error(), "may already contain the record") {
+		run.addedContains = true // follow the error's remedy
+		run.wasRefused = true
+		return
+	}
+
 	isAllowed := run.hasSharedBatches && suggestsOneCall(err)
 	if isStateConflict(err) {
 		isAllowed = run.layout.isShared() && !run.retriesConflicts

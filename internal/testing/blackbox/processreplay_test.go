@@ -177,22 +177,19 @@ func TestProcessRefusesAWriteThatACrashCouldLose(t *testing.T) {
 }
 
 func TestARestartDoesNotClearTheRefusalOfASecondBatch(t *testing.T) {
-	for name, c := range map[string]struct {
-		key         string
-		hasSnapshot bool
-	}{"outputs": {"a", false}, "the own state": {"a", true}, "a prefixed state": {"step/a", true}} {
+	for name, hasSnapshot := range map[string]bool{"outputs": false, "the own state": true} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				writeTwice := func(asksContains bool) processFunc {
 					return func(m *persistence.Module, r *kgo.Record) error {
-						state, _, err := m.Recover(r.Context, []byte(c.key))
+						state, _, err := m.Recover(r.Context, r.Key)
 						assert.NoError(t, err)
 						if !asksContains || !state.Contains(r) {
 							assert.NoError(t, m.Write(r.Context, state.Update(r, []byte("first"))))
 						}
 
 						second := persistence.Batch{Outputs: offsetOutput(r)}
-						if c.hasSnapshot {
+						if hasSnapshot {
 							second.Snapshots = []persistence.Snapshot{state.Update(r, []byte("second"))}
 						}
 						return m.Submit(r, second)

@@ -154,26 +154,16 @@ func TestAPrefixedStateWithASourceOffsetIsProtectedWithoutContains(t *testing.T)
 
 				produceKeys(w, 0, "a b")
 				leaveBegun(t, w, "b", count)
-				p := processAll(t, w, 2, count)
+				if isBlind {
+					require.True(t, processAll(t, w, 2, count).log.Has("left out the write"))
+				} else {
+					require.ErrorContains(t, startProcessor(w, count).result(t), "may already contain the record")
+				}
 				require.Equal(t, map[string]string{"count/a": "1", "count/b": "1"}, w.Values(0))
 				require.ElementsMatch(t, []string{"0", "1"}, outputValues(w))
-				require.True(t, p.log.Has("left out the write"))
 			})
 		})
 	}
-}
-
-func TestASecondUpdateOfAPrefixedStateNeedsContains(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceKeys(w, 0, "a")
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-			state, _, err := m.Recover(r.Context, []byte("step/a"))
-			assert.NoError(t, err)
-			assert.NoError(t, m.Write(r.Context, state.Update(r, []byte("first"))))
-			return m.Write(r.Context, state.Update(r, []byte("second")))
-		})
-		require.ErrorContains(t, p.result(t), "a crash could lose this batch")
-	})
 }
 
 func TestOutputsAfterAPrefixedStateAreReportedAndStillProduced(t *testing.T) {

@@ -1,6 +1,7 @@
 package blackbox
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -57,6 +59,71 @@ func TestAnIntermediateStateWithoutUpdateIsCompletedInAReplay(t *testing.T) {
 			})
 		})
 	}
+}
+
+// payInTwoUpdates names the record in both of its snapshots, and finds its next step by the state's value.
+type payInTwoUpdates struct{ asksContains, isInterrupted bool }
+
+func (p payInTwoUpdates) process(m *persistence.Module, r *kgo.Record) error {
+	state, found, err := m.Recover(r.Context, append([]byte("payment/"), r.Key...))
+	isReplay := p.asksContains && found && state.Contains(r)
+	if err != nil || (isReplay && string(state.Value) == "paid") {
+		return err
+	}
+
+	if !found {
+		err = m.Write(r.Context, state.Update(r, []byte("pending")))
+	}
+	if err != nil || p.isInterrupted {
+		return err
+	}
+	return m.Write(r.Context, state.Update(r, []byte("paid")))
+}
+
+func TestASecondUpdateOfAPrefixedStateIsReportedAndWritten(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a")
+		p := processAll(t, w, 1, payInTwoUpdates{asksContains: true}.process)
+		require.Equal(t, map[string]string{"payment/a": "paid"}, w.Values(0))
+		require.True(t, p.log.Has("level=WARN", "updated twice"))
+	})
+}
+
+func TestAReplayDoesNotLeaveOutTheSecondUpdateOfAPrefixedState(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", payInTwoUpdates{isInterrupted: true}.process)
+		for range 2 { // a restart must not clear the refusal
+			require.ErrorContains(t, startProcessor(w, payInTwoUpdates{}.process).result(t), "may already contain the record")
+		}
+
+		processAll(t, w, 1, payInTwoUpdates{asksContains: true}.process)
+		require.Equal(t, map[string]string{"payment/a": "paid"}, w.Values(0))
+	})
+}
+
+func TestARetryWithoutContainsDoesNotCountTwiceInAPrefixedState(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		network := w.NewNetwork()
+		produceKeys(w, 0, "a")
+		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			count := func(ctx context.Context) error {
+				state, _, err := m.Recover(r.Context, []byte("count/a"))
+				assert.NoError(t, err)
+				return m.Write(ctx, state.Update(r, plusOne(state)))
+			}
+
+			ctx, cancel := context.WithTimeout(r.Context, time.Second)
+			defer cancel()
+			reply := network.Next(kmsg.EndTxn, kit.HoldReply)
+			assert.ErrorIs(t, count(ctx), persistence.ErrUnknownOutcome)
+			reply.Release()
+			return count(r.Context)
+		}, persistence.Kafka(network.Opt()))
+
+		require.ErrorContains(t, p.result(t), "Snapshot.Contains")
+		require.Equal(t, map[string]string{"count/a": "1"}, w.Values(0))
+	})
 }
 
 func TestAFinalStateWithoutUpdateIsReportedBeforeAnyReplay(t *testing.T) {
@@ -207,7 +274,9 @@ func TestOutputsAfterAPrefixedStateInAReplayWithoutContains(t *testing.T) {
 					return m.Write(r.Context, state)
 				}
 				storeAndSend := func(m *persistence.Module, r *kgo.Record) error {
-					assert.NoError(t, store(m, r))
+					if err := store(m, r); err != nil {
+						return err
+					}
 					return m.Submit(r, persistence.Batch{Outputs: offsetOutput(r)})
 				}
 
