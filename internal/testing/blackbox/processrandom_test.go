@@ -40,7 +40,7 @@ func TestRandomProgramsOfProcessAreExactlyOnce(t *testing.T) {
 	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates, crowdedTotal} {
 		for seed := range faketest.Seeds(*programSeeds) {
 			t.Run(fmt.Sprintf("%s/%d", layout, seed), func(t *testing.T) {
-				metadataBytes := []int64{4096, 512}[seed%2]
+				metadataBytes := []int64{4096, 640}[seed%2] // the checks of progress need a list with room for all records
 				limitedProcessTest(t, metadataBytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
 					run := newProgramRun(t, w, rand.New(rand.NewPCG(seed, uint64(i))), layout)
 					run.play()
