@@ -26,11 +26,13 @@ type replayFacts struct {
 
 // batchFacts is what one batch does.
 type batchFacts struct {
+	isSubmitted   bool
 	hasSnapshots  bool
 	hasOutputs    bool
 	hasUpdate     bool   // it writes a state that the function has read
 	updatesAgain  bool   // the call has already named its record in one of those states
-	repeatsWrite  bool   // it writes a state for the first time in this call, but the state contains the record already
+	repeatsOwn    bool   // it is the call's first write of the record's own state, which the record has written before
+	repeatsBlind  bool   // likewise for a blind write of any state, if repeating that write would do harm
 	undecidedKey  string // an updated state of which only the floor says that it contains the record
 	namesLate     bool   // it names the record in its own state, which the call has written before without naming the record
 	writesOwnOnly bool   // it has no snapshot of another key than the record's
@@ -73,21 +75,35 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	case batch.undecidedKey != "":
 		// The state does not say whether this particular record has written it.
 		return false, uncheckedError(batch.undecidedKey)
-	case batch.unclearKey != "" && !call.ownStateContains:
+	case call.ownStateContains && (batch.repeatsOwn || batch.writesOwnOnly):
+		return true, nil // no batch may follow the write of the own state, so all batches of the record have committed
+	case batch.unclearKey != "":
 		// The update either repeats the earlier write or is the record's next step. Writing a repetition would
 		// count the record twice, and leaving a step out would lose the step.
 		return false, uncheckedError(batch.unclearKey)
-	case batch.repeatsWrite:
-		return true, nil
-	case call.ownStateContains && batch.writesOwnOnly:
-		return true, nil // no batch may follow the write of the own state, so all batches of the record have committed
 	case call.ownStateContains:
 		// The batch may have been computed from a state that already counts the record.
 		return false, uncheckedError(call.containingKey)
+	case batch.repeatsBlind && !batch.hasUpdate:
+		return call.isBlindBatchRepeated(batch)
 	}
 
-	// If only another key's state contains the record, checkReplay warns instead. A function that writes several
-	// states in steps can recognize a replay by their values.
+	// Any state that the batch updates lacks this write, so the batch has not committed before. checkReplay still
+	// warns in a replay, because the first delivery may have chosen other states.
+	return false, nil
+}
+
+// isBlindBatchRepeated is isRepeated for a batch that updates no state, and overwrites a state that an earlier delivery
+// of the record has written.
+func (call replayFacts) isBlindBatchRepeated(batch batchFacts) (bool, error) {
+	switch {
+	case call.containingKey == "":
+		return true, nil // the function has read none of its earlier writes, so it starts with its first step again
+	case batch.hasOutputs && !batch.isSubmitted:
+		return false, uncheckedError(call.containingKey) // the function may have skipped to its next step, or not
+	}
+
+	// A submitted batch would have finished the record, and any other batch has no outputs to repeat.
 	return false, nil
 }
 
@@ -135,6 +151,7 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 // replayFacts.isRepeated. The caller holds b.call.mu.
 func (b *CallBatch) factsLocked() batchFacts {
 	facts := batchFacts{hasSnapshots: len(b.Changes) > 0, hasOutputs: b.HasOutputs, writesOwnOnly: true}
+	facts.isSubmitted = b.method == ModuleSubmit
 	hasOtherRecords := false
 
 	for i := range b.Changes {
@@ -157,6 +174,7 @@ func (b *CallBatch) factsLocked() batchFacts {
 		if isUpdate && !isOwnKey && (isRedelivery || isRetry) {
 			facts.unclearKey = access.key
 		}
+		facts.repeatsOwn = facts.repeatsOwn || (isOwnKey && isRedelivery)
 
 		switch {
 		case access.wasWritten && access.omittedEvent:
@@ -168,17 +186,18 @@ func (b *CallBatch) factsLocked() batchFacts {
 		case access.presence == earlierWriter:
 			// Even a blind write must not be repeated here, because it would undo the later write of another
 			// key.
-			facts.repeatsWrite = true
+			facts.repeatsBlind = facts.repeatsBlind || !isUpdate
 			facts.undoesLater = facts.undoesLater || !isUpdate
 		case access.presence == lastWriter:
 			// A blind write without outputs may simply be applied again.
-			facts.repeatsWrite = facts.repeatsWrite || isUpdate || isOwnKey || b.HasOutputs
+			facts.repeatsBlind = facts.repeatsBlind || (!isUpdate && b.HasOutputs)
 		}
 	}
 
 	// Leaving the batch out would lose the snapshots of the other records.
 	if hasOtherRecords {
-		facts.repeatsWrite = false
+		facts.repeatsOwn = false
+		facts.repeatsBlind = false
 	}
 	return facts
 }

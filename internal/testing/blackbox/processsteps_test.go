@@ -102,6 +102,73 @@ func TestAReplayDoesNotLeaveOutTheSecondUpdateOfAPrefixedState(t *testing.T) {
 	})
 }
 
+// The first step updates "order/a". Both steps overwrite "status/a" without reading it.
+func TestAReplayDoesNotLeaveOutAStepThatOverwritesAnEarlierStep(t *testing.T) {
+	for name, c := range map[string]struct{ updatesCharge, submits, isRefused bool }{
+		"with an update": {updatesCharge: true},
+		"submitted":      {submits: true},
+		"neither":        {isRefused: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				order := func(m *persistence.Module, r *kgo.Record) error {
+					state, found, err := m.Recover(r.Context, []byte("order/a"))
+					if err != nil || found {
+						return err
+					}
+					return m.Write(r.Context, state.Update(r, r.Value), persistence.NewSnapshot(r, []byte("status/a"), []byte("pending")))
+				}
+				orderAndPay := func(m *persistence.Module, r *kgo.Record) error {
+					assert.NoError(t, order(m, r))
+					paid := persistence.NewSnapshot(r, []byte("status/a"), []byte("paid"))
+					batch := persistence.Batch{Snapshots: []persistence.Snapshot{paid}, Outputs: offsetOutput(r)}
+					if c.updatesCharge {
+						charge, _, err := m.Recover(r.Context, []byte("charge/a"))
+						assert.NoError(t, err)
+						batch.Snapshots = append(batch.Snapshots, charge.Update(r, r.Value))
+					}
+
+					if c.submits {
+						return m.Submit(r, batch)
+					}
+					return m.Apply(r.Context, batch)
+				}
+
+				produceKeys(w, 0, "a")
+				leaveBegun(t, w, "a", order)
+				if c.isRefused {
+					require.ErrorContains(t, startProcessor(w, orderAndPay).result(t), "may already contain the record")
+					return
+				}
+				processAll(t, w, 1, orderAndPay)
+				require.Equal(t, "paid", w.Values(0)["status/a"])
+				require.Equal(t, []string{"0"}, outputValues(w))
+			})
+		})
+	}
+}
+
+func TestARestartDoesNotClearTheRefusalOfAPrefixedStepAfterTheOwnState(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		pay := func(m *persistence.Module, r *kgo.Record) error {
+			state, found, err := m.Recover(r.Context, []byte("payment/a"))
+			assert.NoError(t, err)
+			if !found {
+				assert.NoError(t, m.Write(r.Context, persistence.NewSnapshot(r, r.Key, r.Value), state.Update(r, []byte("pending"))))
+			}
+
+			_, _, err = m.Recover(r.Context, r.Key)
+			assert.NoError(t, err)
+			return m.Write(r.Context, state.Update(r, []byte("paid")))
+		}
+
+		produceKeys(w, 0, "a")
+		for range 2 {
+			require.ErrorContains(t, startProcessor(w, pay).result(t), "already contain")
+		}
+	})
+}
+
 func TestARetryWithoutContainsDoesNotCountTwiceInAPrefixedState(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		network := w.NewNetwork()
