@@ -112,13 +112,13 @@ import (
 // After the group's offsets are reset, even finished records are redelivered. To skip them, call Contains on
 // every state that fn reads and that belongs to the record's key.
 //
-// Contains is true after the record's first write of a state. If fn writes the state again in a later batch, fn
-// must not skip a redelivered record, but check the state's value and complete the writes that are missing.
+// If fn updates a state with the record in two batches, Contains is true after the first batch. fn must then not
+// skip a redelivered record, but check the state's value and complete the writes that are missing.
 //
-// If fn never calls Contains, Process drops a duplicate batch that writes the state of the record's key, or only
-// overwrites states, and logs a warning. fn may then not write again once the state of its key contains the record.
-// If Process cannot tell whether a batch is a duplicate, it either rejects the batch or logs a warning. In
-// particular, it rejects a redelivered record's batch that updates another state which already contains the record.
+// If fn never calls Contains, Process drops a duplicate batch that writes the state of the record's key, and logs a
+// warning. fn may then not write again once that state contains the record. For other states, Process cannot always
+// tell a duplicate from the record's next step. It rejects a redelivered record's update of a state that already
+// contains the record. For any other doubtful batch, it either returns an error or logs a warning.
 //
 // Build each snapshot with [Snapshot.Update], and pass a nil event for an intermediate state that does not
 // contain the record yet. A struct literal or a modified result of Recover contains the record only if it has the

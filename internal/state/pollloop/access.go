@@ -26,7 +26,6 @@ type stateAccess struct {
 	// These fields describe the function's last snapshot of the state.
 	omittedEvent bool // it was built without Update or NewSnapshot
 	namesRecord  bool // it contains the record, unlike an intermediate step
-	isInDoubt    bool // its write returned ErrUnknownOutcome
 
 	firstRead    stateRead // saves an allocation
 	hasFirstRead bool

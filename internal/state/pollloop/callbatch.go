@@ -459,7 +459,7 @@ func (b *CallBatch) noteWritten(change *Change, isInDoubt bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	change.access.wasWritten = true
-	change.access.isInDoubt = isInDoubt
+	c.states.hasUnknownOutcome = c.states.hasUnknownOutcome || isInDoubt
 	change.access.omittedEvent = change.omittedEvent
 	change.access.namesRecord = change.namesRecord()
 	if change.access.namesRecord && b.call != nil {

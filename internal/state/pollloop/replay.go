@@ -11,8 +11,9 @@ import (
 
 // replayFacts is what a call has learned about its record, and written for it.
 type replayFacts struct {
-	askedContains bool
-	knowsOfReplay bool // Snapshot.Contains has returned true
+	askedContains     bool
+	knowsOfReplay     bool // Snapshot.Contains has returned true
+	hasUnknownOutcome bool // a write of this call has returned ErrUnknownOutcome
 
 	// containingKey names a state that contained the record before the call wrote anything to it, and that the function has read or that
 	// has the record's key. It is empty if there is no such state.
@@ -26,7 +27,8 @@ type replayFacts struct {
 
 // batchFacts is what one batch does.
 type batchFacts struct {
-	isSubmitted   bool
+	isKnownNew    bool // no earlier delivery can have committed it
+	isSingleWrite bool // it has one snapshot and no outputs
 	hasSnapshots  bool
 	hasOutputs    bool
 	hasUpdate     bool   // it writes a state that the function has read
@@ -84,27 +86,15 @@ func (call replayFacts) isRepeated(batch batchFacts) (bool, error) {
 	case call.ownStateContains:
 		// The batch may have been computed from a state that already counts the record.
 		return false, uncheckedError(call.containingKey)
-	case batch.repeatsBlind && !batch.hasUpdate:
-		return call.isBlindBatchRepeated(batch)
+	case batch.isKnownNew || !batch.repeatsBlind:
+		return false, nil // checkReplay still warns in a replay, because the first delivery may have chosen other states
+	case call.containingKey != "" && !batch.isSingleWrite:
+		// The function has read one of its earlier writes, so it may have skipped to its next step.
+		return false, uncheckedError(call.containingKey)
 	}
 
-	// Any state that the batch updates lacks this write, so the batch has not committed before. checkReplay still
-	// warns in a replay, because the first delivery may have chosen other states.
-	return false, nil
-}
-
-// isBlindBatchRepeated is isRepeated for a batch that updates no state, and overwrites a state that an earlier delivery
-// of the record has written.
-func (call replayFacts) isBlindBatchRepeated(batch batchFacts) (bool, error) {
-	switch {
-	case call.containingKey == "":
-		return true, nil // the function has read none of its earlier writes, so it starts with its first step again
-	case batch.hasOutputs && !batch.isSubmitted:
-		return false, uncheckedError(call.containingKey) // the function may have skipped to its next step, or not
-	}
-
-	// A submitted batch would have finished the record, and any other batch has no outputs to repeat.
-	return false, nil
+	// Either no state has shown the function that this is a replay, or another key has since replaced the only write.
+	return true, nil
 }
 
 // checkReplay reports whether the batch must be left out because an earlier owner has committed it, or returns
@@ -151,7 +141,8 @@ func (b *CallBatch) checkReplay() (isRepeated bool, err error) {
 // replayFacts.isRepeated. The caller holds b.call.mu.
 func (b *CallBatch) factsLocked() batchFacts {
 	facts := batchFacts{hasSnapshots: len(b.Changes) > 0, hasOutputs: b.HasOutputs, writesOwnOnly: true}
-	facts.isSubmitted = b.method == ModuleSubmit
+	facts.isSingleWrite = len(b.Changes) == 1 && !b.HasOutputs
+	facts.isKnownNew = b.method == ModuleSubmit && b.call.wasBegun // an earlier Submit would have finished the record
 	hasOtherRecords := false
 
 	for i := range b.Changes {
@@ -167,11 +158,11 @@ func (b *CallBatch) factsLocked() batchFacts {
 		access := change.access
 		isUpdate := change.basis != nil
 		facts.hasUpdate = facts.hasUpdate || isUpdate
+		addsRecord := isUpdate && change.cause != nil && access.presence == absent
+		facts.isKnownNew = facts.isKnownNew || addsRecord
 
-		// An earlier delivery has written the state, or a write has committed whose outcome the function was not told.
 		isRedelivery := !access.wasWritten && access.presence >= lastWriter
-		isRetry := access.isInDoubt && isUpdate && change.basis.presence != absent
-		if isUpdate && !isOwnKey && (isRedelivery || isRetry) {
+		if isUpdate && !isOwnKey && (isRedelivery || b.isUnsafeRetryLocked(change)) {
 			facts.unclearKey = access.key
 		}
 		facts.repeatsOwn = facts.repeatsOwn || (isOwnKey && isRedelivery)
@@ -200,6 +191,18 @@ func (b *CallBatch) factsLocked() batchFacts {
 		facts.repeatsBlind = false
 	}
 	return facts
+}
+
+// isUnsafeRetryLocked reports whether an update may repeat an effect of its own call, which has had an unknown outcome.
+// The caller holds b.call.mu.
+func (b *CallBatch) isUnsafeRetryLocked(update *Change) bool {
+	if !b.call.states.hasUnknownOutcome || !update.access.namesRecord {
+		return false
+	}
+
+	countsAgain := update.basis.presence != absent
+	resendsOutputs := b.HasOutputs && update.basis.wasUsed.Load()
+	return countsAgain || resendsOutputs
 }
 
 // noteLeftOutLocked marks the states of a batch that was left out as written. Otherwise the call's next write

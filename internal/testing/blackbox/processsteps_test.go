@@ -169,28 +169,110 @@ func TestARestartDoesNotClearTheRefusalOfAPrefixedStepAfterTheOwnState(t *testin
 	})
 }
 
-func TestARetryWithoutContainsDoesNotCountTwiceInAPrefixedState(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		network := w.NewNetwork()
-		produceKeys(w, 0, "a")
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-			count := func(ctx context.Context) error {
-				state, _, err := m.Recover(r.Context, []byte("count/a"))
-				assert.NoError(t, err)
-				return m.Write(ctx, state.Update(r, plusOne(state)))
+// The function writes "order/a" unless that state exists, and then overwrites "latest".
+func TestAReplayedOverwriteAfterASkippedStepTakesEffectOnce(t *testing.T) {
+	orderAndOverwrite := func(namesOrder bool, send func(*persistence.Module, *kgo.Record, persistence.Batch) error) processFunc {
+		return func(m *persistence.Module, r *kgo.Record) error {
+			time.Sleep(time.Duration(r.Offset) * time.Second) // the calls take turns
+			latest := persistence.NewSnapshot(r, []byte("latest"), r.Key)
+			order, found, err := m.Recover(r.Context, append([]byte("order/"), r.Key...))
+			if err == nil && !found {
+				next := order.Update(nil, r.Value)
+				if namesOrder {
+					next = order.Update(r, r.Value)
+				}
+				err = m.Write(r.Context, next, latest)
 			}
+			if err != nil {
+				return err
+			}
+			return send(m, r, persistence.Batch{Snapshots: []persistence.Snapshot{latest}})
+		}
+	}
+	apply := func(m *persistence.Module, r *kgo.Record, b persistence.Batch) error { return m.Apply(r.Context, b) }
+	submitOutput := func(m *persistence.Module, r *kgo.Record, b persistence.Batch) error {
+		b.Outputs = offsetOutput(r)
+		return m.Submit(r, b)
+	}
 
-			ctx, cancel := context.WithTimeout(r.Context, time.Second)
-			defer cancel()
-			reply := network.Next(kmsg.EndTxn, kit.HoldReply)
-			assert.ErrorIs(t, count(ctx), persistence.ErrUnknownOutcome)
-			reply.Release()
-			return count(r.Context)
-		}, persistence.Kafka(network.Opt()))
-
-		require.ErrorContains(t, p.result(t), "Snapshot.Contains")
-		require.Equal(t, map[string]string{"count/a": "1"}, w.Values(0))
+	t.Run("a begun record submits", func(t *testing.T) {
+		processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			produceKeys(w, 0, "a")
+			leaveBegun(t, w, "a", orderAndOverwrite(false, apply))
+			processAll(t, w, 1, orderAndOverwrite(false, submitOutput))
+			require.Equal(t, []string{"0"}, outputValues(w))
+		})
 	})
+	t.Run("a finished record submits again", func(t *testing.T) {
+		processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			produceKeys(w, 0, "a")
+			processAll(t, w, 1, orderAndOverwrite(true, submitOutput))
+			w.SetOffset(0, 0)
+			require.ErrorContains(t, startProcessor(w, orderAndOverwrite(true, submitOutput)).result(t), "may already contain the record")
+			require.Equal(t, []string{"0"}, outputValues(w))
+		})
+	})
+	t.Run("another key has written since", func(t *testing.T) {
+		processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			produceKeys(w, 0, "a b")
+			leaveBegun(t, w, "a", orderAndOverwrite(true, apply))
+			processAll(t, w, 2, orderAndOverwrite(true, apply))
+			require.Equal(t, "b", w.Values(0)["latest"])
+		})
+	})
+}
+
+func TestAnOverwriteIdentifiesTheReplayOfAnUpdateThatOmitsTheRecord(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		count := func(m *persistence.Module, r *kgo.Record) error {
+			state, _, err := m.Recover(r.Context, []byte("count/a"))
+			assert.NoError(t, err)
+			snapshots := []persistence.Snapshot{state.Update(nil, plusOne(state)), persistence.NewSnapshot(r, []byte("last/a"), r.Value)}
+			return m.Apply(r.Context, persistence.Batch{Snapshots: snapshots, Outputs: offsetOutput(r)})
+		}
+
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", count)
+		processAll(t, w, 1, count)
+		require.Equal(t, "1", w.Values(0)["count/a"])
+		require.Equal(t, []string{"0"}, outputValues(w))
+	})
+}
+
+// The function counts in two states, and is not told the outcome of its second batch.
+func TestARetryWithoutContainsDoesNotCountTwiceInAPrefixedState(t *testing.T) {
+	for name, rereadKey := range map[string]string{"the same batch": "", "the first state": "first/a", "the second state": "second/a"} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				network := w.NewNetwork()
+				produceKeys(w, 0, "a")
+				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+					count := func(key string) persistence.Batch {
+						state, _, err := m.Recover(r.Context, []byte(key))
+						assert.NoError(t, err)
+						return persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, plusOne(state))}, Outputs: offsetOutput(r)}
+					}
+					assert.NoError(t, m.Apply(r.Context, count("first/a")))
+
+					ctx, cancel := context.WithTimeout(r.Context, time.Second)
+					defer cancel()
+					batch := count("second/a")
+					reply := network.Next(kmsg.EndTxn, kit.HoldReply)
+					assert.ErrorIs(t, m.Apply(ctx, batch), persistence.ErrUnknownOutcome)
+					reply.Release()
+
+					if rereadKey != "" {
+						batch = count(rereadKey)
+					}
+					return m.Apply(r.Context, batch)
+				}, persistence.Kafka(network.Opt()))
+
+				require.ErrorContains(t, p.result(t), "Snapshot.Contains")
+				require.Equal(t, map[string]string{"first/a": "1", "second/a": "1"}, w.Values(0))
+				require.Len(t, outputValues(w), 2)
+			})
+		})
+	}
 }
 
 func TestAFinalStateWithoutUpdateIsReportedBeforeAnyReplay(t *testing.T) {
