@@ -41,7 +41,8 @@ var (
 		// These need a memory budget of their own; see budgetStandIn and ownedStandIn.
 		"TestABacklogDelaysAnotherPartitionByAtMostTwoPolls", "TestAHealthyPartitionKeepsItsRateBesideStuckOnes",
 		"TestALongFetchMaxWaitDoesNotSlowABacklogWithASmallBudget", "TestAnIdlePartitionDoesNotSlowABacklogWithASmallBudget",
-		"TestBarrierCoversThePagesOfAJoinThroughATakeover", "TestWaitingEventsStayWithinTheMemoryBudget"}
+		"TestBarrierCoversThePagesOfAJoinThroughATakeover", "TestWaitingEventsStayWithinTheMemoryBudget",
+		"TestProcessKeepsTheRecordsOfAllPartitionsWithinTheBudget"}
 	// format1Tests are the files whose jobs get format 1: they count the records of links, or let a plain flow take a step over.
 	format1Tests = []string{"stream/purge_test.go", "stream/readers_test.go"}
 
