@@ -175,7 +175,7 @@ var deliberate = []fault{
 		{"process.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
 	}, search{seed: 10, combined: true, match: `Module.Process: .MaxCalls:[^0]`, kind: "LIMIT"}},
 	{"Process repeats the write of a replayed record", []edit{
-		{"internal/state/pollloop/replay.go", "\t\treturn true, nil\n", "\t\treturn false, nil\n"},
+		{"internal/state/pollloop/replay.go", "return true, nil // no batch may follow", "return false, nil // no batch may follow"},
 	}, search{seed: 32, combined: true, match: `OmitsContains:true`, kind: "OUTPUT"}},
 	{"Process commits outputs without a snapshot ahead of their offset", []edit{
 		{"internal/state/pollloop/call.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
