@@ -2,6 +2,7 @@
 package scenario
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
@@ -77,6 +78,20 @@ func Half(which int) (some []Scenario) {
 		if i%2 == which && !s.AnyTransactionVersion {
 			some = append(some, s)
 		}
+	}
+	return some
+}
+
+// Named returns the scenarios with the given names. It fails the test if one does not exist.
+func Named(t *testing.T, names ...string) (some []Scenario) {
+	t.Helper()
+	all := All()
+	for _, name := range names {
+		i := slices.IndexFunc(all, func(s Scenario) bool { return s.Name == name })
+		if i < 0 {
+			t.Fatalf("there is no scenario %s", name)
+		}
+		some = append(some, all[i])
 	}
 	return some
 }

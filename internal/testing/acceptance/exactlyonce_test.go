@@ -1,0 +1,84 @@
+package acceptance
+
+import (
+	"context"
+	"strconv"
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/persistencetest"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// orders has six orders of ann, four of bob and two of dan. These keys cover both of two partitions.
+const orders = "ann:tea bob:tea ann:milk dan:tea bob:milk ann:cake ann:jam bob:pie dan:milk ann:rice bob:jam ann:soup"
+
+func TestALoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
+	countOrders := func(ctx context.Context, module *persistence.Module) error {
+		return module.Process(ctx, func(order *kgo.Record) error {
+			state, _, err := module.Recover(order.Context, order.Key)
+			if err != nil || state.Contains(order) {
+				return err
+			}
+
+			count := plusOne(state)
+			return module.Apply(order.Context, persistence.Batch{
+				Snapshots: []persistence.Snapshot{state.Update(order, count)},
+				Outputs:   []*kgo.Record{{Topic: "counts", Key: order.Key, Value: count}},
+			})
+		})
+	}
+
+	service := persistencetest.Service{Run: withModule(countOrders), Events: records("orders", orders), Outputs: []string{"counts"}}
+	checkExactlyOnce(t, service, map[string]string{"ann": "6", "bob": "4", "dan": "2"})
+}
+
+func TestAFoldIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
+	everyThirdIsFree := newFlow(t, flow.Spec[int]{Fold: func(_ context.Context, k *flow.Key[int], order *kgo.Record) error {
+		k.State++
+		if k.State%3 == 0 {
+			k.Emit(&kgo.Record{Topic: "discounts", Key: order.Key, Value: order.Value})
+		}
+		return nil
+	}})
+
+	service := persistencetest.Service{Run: withModule(everyThirdIsFree.Run), Events: records("orders", orders), Outputs: []string{"discounts"}}
+	checkExactlyOnce(t, service, map[string]string{"ann": "soup", "bob": "pie"})
+}
+
+func TestAJobIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
+	job := stream.NewJob("bank", stream.Config{})
+	payments := stream.From(job, "payments", stream.Source[int]{})
+	stream.Total("sum", stream.By(payments, direction), addUp).ToTopic("sums")
+
+	events := records("payments", "a:100 b:-30 c:20 d:-5 e:7 f:-1 g:300 h:-40 i:3")
+	service := persistencetest.Service{Run: job.Run, Events: events, Outputs: []string{"sums"}}
+	checkExactlyOnce(t, service, map[string]string{"in": "430", "out": "-76"})
+}
+
+func direction(payment int) string {
+	if payment < 0 {
+		return "out"
+	}
+	return "in"
+}
+
+func addUp(sum int, e stream.Event[int]) (int, error) { return sum + e.Value, nil }
+
+func plusOne(state persistence.Snapshot) []byte {
+	n, _ := strconv.Atoi(string(state.Value)) // 0 for a new key
+	return []byte(strconv.Itoa(n + 1))
+}
+
+// newFlow returns a flow that stores its states as JSON.
+func newFlow(t *testing.T, spec flow.Spec[int]) *flow.Flow[int] {
+	spec.Codec = flow.JSON[int](1)
+	f, err := flow.New(spec)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return f
+}
