@@ -1,12 +1,8 @@
-# The environment of .ci/run and .ci/nightly, which source this file.
+# The environment of .ci/run, .ci/full and .ci/nightly, which source this file.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # Fail instead of skipping tests when no real Kafka or PostgreSQL can be started.
 export REQUIRE_KAFKA=1 REQUIRE_POSTGRES=1
-# With -trimpath, copies of the library in different directories share the build cache. No check needs debug information, which
-# costs compile time.
-GOFLAGS="$(go env GOFLAGS) -trimpath -gcflags=all=-dwarf=false"
-export GOFLAGS
 
 # Packages are unpacked here, which installs no service.
 tools=$(mktemp -d)

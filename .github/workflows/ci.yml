@@ -16,8 +16,6 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
-  GOGC: "400"
-  GOFLAGS: -trimpath -gcflags=all=-dwarf=false
   # Fail instead of skipping tests when no real Kafka, PostgreSQL or schema registry can be started.
   REQUIRE_KAFKA: "1"
   REQUIRE_POSTGRES: "1"
@@ -28,20 +26,15 @@ jobs:
   required:
     name: make ${{ matrix.targets }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         include:
-          - targets: test # test-long includes these tests, but this job reports sooner
-          - targets: test-long
-            prometheus: true
-          - targets: newest-go-values # the go command downloads that toolchain
-          - targets: lint api-newest
-          - targets: race-quick
-          - targets: vulncheck
-          - targets: integration postgres
+          - targets: test # full includes these tests, but this job reports sooner
+          - targets: full
             servers: true
+          - targets: vulncheck
     steps:
       - uses: actions/checkout@v4
         with:
@@ -58,12 +51,9 @@ jobs:
           distribution: temurin
           java-version: "17"
           cache: maven
-      - if: matrix.prometheus
-        name: Install Prometheus, which evaluates the dashboard and the alerts
-        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus
       - if: matrix.servers
-        name: Install PostgreSQL and PgBouncer
-        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer
+        name: Install PostgreSQL, PgBouncer and Prometheus
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer prometheus
       - run: make ${{ matrix.targets }}
 
   nightly:

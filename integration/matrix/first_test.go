@@ -13,8 +13,8 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// firstRelease is 0.1, the oldest release whose members may share a group with current ones. The Makefile
-// names it too.
+// firstRelease is 0.1, the oldest release whose members may share a group with current ones. RELEASES in
+// tools/make/settings.mk names it too.
 const firstRelease = "1b02e0b"
 
 // buildFirstRelease builds this package's test binary from firstRelease. That binary can run as a member.

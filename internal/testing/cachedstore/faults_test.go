@@ -12,9 +12,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-var faults = flag.Bool("faults", false, "check that the oracle and the relational model find a planted bug in the cache")
+var _ = flag.Bool("faults", false, "check that the oracle and the relational model find a planted bug in the cache")
 
 const (
 	plantedIn = "../../state/rowcache/generation.go"
@@ -28,9 +29,7 @@ func TestAPlantedBugIsFound(t *testing.T) {
 	code, err := os.ReadFile(source)
 	require.NoError(t, err)
 	require.Equal(t, 1, strings.Count(string(code), correct), "%s has changed; update the planted bug", plantedIn)
-	if !*faults {
-		t.Skip("only with -faults")
-	}
+	tier.OptIn(t, "faults")
 
 	overlay := map[string]string{source: strings.Replace(string(code), correct, "", 1)}
 	for name, args := range map[string][]string{

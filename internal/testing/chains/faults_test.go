@@ -11,9 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-var faults = flag.Bool("faults", false, "check that the random chains find a link that announces too early")
+var _ = flag.Bool("faults", false, "check that the random chains find a link that announces too early")
 
 // The bug is injected with an overlay, so no source changes. Compiling it takes a minute.
 func TestAnEarlyAnnouncementIsFound(t *testing.T) {
@@ -23,9 +24,7 @@ func TestAnEarlyAnnouncementIsFound(t *testing.T) {
 	code, err := os.ReadFile(source)
 	require.NoError(t, err)
 	require.Equal(t, 1, strings.Count(string(code), correct), "the announcer has changed; update the injected bug")
-	if !*faults {
-		t.Skip("only with -faults")
-	}
+	tier.OptIn(t, "faults")
 	binary := faketest.BuildWithOverlay(t, map[string]string{source: strings.Replace(string(code), correct, faulty, 1)})
 	output, _ := exec.Command(binary, "-test.run", "TestRandomChains").CombinedOutput()
 	require.Contains(t, string(output), "late events")

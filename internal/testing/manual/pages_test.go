@@ -204,8 +204,8 @@ func TestEachPageIsInItsIndex(t *testing.T) {
 func TestPagesAndSectionsThatSourcesNameExist(t *testing.T) {
 	t.Chdir(root)
 	reference := regexp.MustCompile(`(?:"([^"\n]+)" in )?\b(docs/[\w/-]+\.md)\b(?:#([\w-]+))?`)
-	files := repositoryFiles(t, ".go", ".md", ".tmpl", ".sh", ".yaml", ".yml", ".json", ".txt", ".java")
-	for _, file := range append(files, "Makefile", ".ci/run", ".ci/nightly") {
+	files := repositoryFiles(t, ".go", ".md", ".tmpl", ".sh", ".yaml", ".yml", ".json", ".txt", ".java", ".mk")
+	for _, file := range append(files, "Makefile", ".ci/run", ".ci/full", ".ci/nightly") {
 		for _, match := range reference.FindAllStringSubmatch(readText(t, file), -1) {
 			title, page, anchor := match[1], match[2], match[3]
 			text, err := os.ReadFile(page)
@@ -227,8 +227,8 @@ func TestPagesAndSectionsThatSourcesNameExist(t *testing.T) {
 // Pages describe the current product. Only those on upgrades and formats name a release's commit.
 func TestReleaseHashesStayOnTheirPages(t *testing.T) {
 	t.Chdir(root)
-	releases := regexp.MustCompile(`(?m)^RELEASES = (.+)$`).FindStringSubmatch(readText(t, "Makefile"))
-	require.NotNil(t, releases, "the Makefile must list the releases")
+	releases := regexp.MustCompile(`(?m)^RELEASES = (.+)$`).FindStringSubmatch(readText(t, "tools/make/settings.mk"))
+	require.NotNil(t, releases, "tools/make/settings.mk must list the releases")
 	for _, page := range repositoryFiles(t, ".md") {
 		if page == "docs/operate/upgrades.md" || page == "docs/internals/format.md" {
 			continue

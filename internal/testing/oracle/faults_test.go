@@ -11,9 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-var faults = flag.Bool("faults", false, "check that the random tables find a planted bug")
+var _ = flag.Bool("faults", false, "check that the random tables find a planted bug")
 
 // With the bug, a rollback replays only the first event of each group. It is injected with an overlay, so no source changes.
 func TestAPlantedBugIsFound(t *testing.T) {
@@ -23,9 +24,7 @@ func TestAPlantedBugIsFound(t *testing.T) {
 	code, err := os.ReadFile(source)
 	require.NoError(t, err)
 	require.Equal(t, 1, strings.Count(string(code), correct), "%s has changed; update the planted bug", source)
-	if !*faults {
-		t.Skip("only with -faults")
-	}
+	tier.OptIn(t, "faults")
 
 	binary := faketest.BuildWithOverlay(t, map[string]string{source: strings.Replace(string(code), correct, faulty, 1)})
 	output, _ := exec.Command(binary, "-test.run", "RandomTables", "-test.failfast", "-test.timeout", "5m").CombinedOutput()

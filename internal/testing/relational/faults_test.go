@@ -11,9 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-var faults = flag.Bool("faults", false, "check that the random jobs find planted bugs")
+var _ = flag.Bool("faults", false, "check that the random jobs find planted bugs")
 
 // The bugs are injected with an overlay, so no source changes. The first two change no final table.
 func TestPlantedBugsAreFound(t *testing.T) {
@@ -58,9 +59,7 @@ func TestPlantedBugsAreFound(t *testing.T) {
 			source := must(filepath.Abs("../../../" + bug.file))
 			code := string(must(os.ReadFile(source)))
 			require.Equal(t, 1, strings.Count(code, bug.correct), "%s has changed; update the planted bug", bug.file)
-			if !*faults {
-				t.Skip("only with -faults")
-			}
+			tier.OptIn(t, "faults")
 
 			binary := faketest.BuildWithOverlay(t, map[string]string{source: strings.Replace(code, bug.correct, bug.faulty, 1)})
 			output, _ := exec.Command(binary, "-test.run", "Random", "-test.failfast", "-test.timeout", "5m").CombinedOutput()

@@ -1,11 +1,13 @@
 // Package tier lets a test say when it runs. A test calls these functions in its first lines. Without such a call, it runs
 // in every go test of its package.
 //
-// [Long] and [Nightly] skip the test in the quicker runs. The other functions do nothing. They add the test to a make
+// [Long], [Nightly] and [OptIn] skip the test in the quicker runs. The other functions do nothing. They add the test to a make
 // target that can afford only a few tests of a package, and tools/marked.sh finds their calls in the source.
+// The tests of package targets fail if no make target runs a test as its marks demand.
 package tier
 
 import (
+	"flag"
 	"os"
 	"testing"
 )
@@ -22,7 +24,7 @@ func Long(t testing.TB) {
 	}
 }
 
-// Nightly skips the test unless NIGHTLY_TESTS is 1. It is for a test that is too slow to run for every change.
+// Nightly skips the test unless NIGHTLY_TESTS is 1. It is for a test that is too slow to run in make full.
 func Nightly(t testing.TB) {
 	t.Helper()
 	if os.Getenv("NIGHTLY_TESTS") != "1" {
@@ -30,8 +32,18 @@ func Nightly(t testing.TB) {
 	}
 }
 
-// Race adds the test to make race-quick. Only the tests of the Makefile's SLOWEST_PACKAGES need it, because that target
-// runs the library's other packages whole.
+// OptIn skips the test unless a flag of its package has been set. It is for a test that runs only on request, such as one
+// that plants a bug.
+func OptIn(t testing.TB, flagName string) {
+	t.Helper()
+	f := flag.Lookup(flagName)
+	if f.Value.String() == f.DefValue {
+		t.Skip("runs only with -" + flagName)
+	}
+}
+
+// Race adds the test to make race-quick. Only the tests of SLOWEST_PACKAGES in tools/make/settings.mk need it, because that
+// target runs the library's other packages whole.
 func Race(testing.TB) {}
 
 // NewestGo adds a test of package stream to make newest-go-values. It is for a test whose result can depend on the version of Go.

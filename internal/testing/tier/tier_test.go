@@ -44,6 +44,18 @@ func TestWhichRunsSkipATest(t *testing.T) {
 	}
 }
 
+var _ = flag.Bool("requested", false, "a flag for the test of OptIn")
+
+func TestOptInNeedsItsFlag(t *testing.T) {
+	for _, requested := range []bool{true, false} {
+		require.NoError(t, flag.Set("requested", strconv.FormatBool(requested)))
+
+		recorder := &skipRecorder{TB: t}
+		OptIn(recorder, "requested")
+		assert.Equal(t, !requested, recorder.skipped)
+	}
+}
+
 func TestTheScriptFindsMarkedTests(t *testing.T) {
 	if _, err := exec.LookPath("bash"); err != nil {
 		t.Skip("tools/marked.sh was NOT tested: install bash")

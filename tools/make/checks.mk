@@ -1,0 +1,124 @@
+# The parts of make check, make ci and make full.
+
+# Tests with real-time deadlines run one target at a time, so that they do not starve each other. CPU-bound work runs
+# beside them at low priority, in the time that they leave unused.
+.PHONY: ci-servers ci-background full-servers full-background
+ci-servers:
+	@MAKE=$(MAKE) tools/targets.sh scenarios postgres
+ci-background:
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest race-acceptance-build
+full-servers:
+	@MAKE=$(MAKE) tools/targets.sh suites postgres
+full-background:
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest previous-modules newest-go-values race-build
+
+# The tests that need only Go.
+
+SHORT_MODULE_TESTS = $(addprefix test-short/,$(LIBRARY_MODULES))
+LONG_MODULE_TESTS = $(addprefix test-long/,$(NESTED_MODULES))
+
+# The root module comes first, because the others use its build.
+.PHONY: test-short test-short-root $(SHORT_MODULE_TESTS)
+test-short:
+	@$(SUMMARIZE) $(MAKE) -k test-short-root $(SHORT_MODULE_TESTS)
+test-short-root:
+	@$(SHORT_TEST) $(SLOWEST_PACKAGES) ./...
+$(SHORT_MODULE_TESTS): test-short/%:
+	@cd $* && $(SHORT_TEST) ./...
+
+.PHONY: test-long test-root test-nested $(LONG_MODULE_TESTS)
+test-long: build
+	@$(SUMMARIZE) $(MAKE) -k -j $(JOBS) test-root test-nested
+	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
+	@echo "the sink and the relay were NOT tested on PostgreSQL so far: make postgres does that"
+test-root:
+	@$(TEST) -p $(PACKAGES) $(SLOWEST_PACKAGES) ./...
+test-nested: $(LONG_MODULE_TESTS)
+$(LONG_MODULE_TESTS): test-long/%:
+	@cd $* && $(TEST) ./...
+
+# Two go commands that run at once would each compile the library.
+.PHONY: build
+build:
+	@$(GO) list -export ./... >/dev/null
+
+# The long tests that make ci has time for.
+SELECTED_PACKAGES = $(addprefix ./internal/testing/,manual targets)
+
+.PHONY: test-selected
+test-selected:
+	@$(SUMMARIZE) $(TEST) -p $(PACKAGES) $(SELECTED_PACKAGES)
+
+# The tests on real servers.
+
+.PHONY: integration which-kafka
+integration: suites
+	@$(MAKE) which-kafka
+which-kafka:
+	@cd integration && $(GO) run ./kafkatest/which
+
+# The scenarios saturate a small machine, so they run before the previous release's services, which must keep up with a steady load.
+.PHONY: scenarios suites
+scenarios:
+	cd integration && $(TEST) .
+suites:
+	cd integration && $(TEST) -p 1 . ./releases
+	@echo "broker failures, ACLs, transaction.version 0 and older releases were NOT tested: make integration-slow does that"
+
+# Without a package argument, go test shows the line that reports skipped tests.
+.PHONY: postgres
+postgres:
+	cd integration/postgres && $(SUMMARIZE) $(TEST) $(RACE)
+	cd integration/pgtest && $(TEST) $(RACE)
+
+# Static checks.
+
+.PHONY: lint gofmt style vet
+lint: gofmt style vet
+	@for module in $(MODULES); do \
+		echo "lint $$module"; (cd $$module && $(GO) tool -modfile="$(CURDIR)/tools/go.mod" staticcheck ./...) || exit 1; \
+	done
+gofmt:
+	@test -z "$$(gofmt -l .)" || { echo "run gofmt -w on these files:"; gofmt -l .; exit 1; }
+style:
+	@$(GO) run ./internal/testing/stylecheck
+vet:
+	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
+
+# Compatibility.
+
+# The previous release has the API of all earlier ones.
+.PHONY: api-newest previous-modules
+api-newest:
+	@GO=$(GO) tools/apicheck.sh $(PREVIOUS_RELEASE)
+previous-modules:
+	@GO=$(GO) tools/previousmodules.sh $(PREVIOUS_RELEASE) $(LIBRARY_MODULES)
+
+# Another toolchain compiles everything again, and these tests are brief, so optimizing would cost more than it saves.
+VALUE_TEST = GOTOOLCHAIN=$(NEWEST_GO) $(SUMMARIZE) $(TEST) -gcflags='all=-N -l -dwarf=false'
+
+.PHONY: newest-go-values
+newest-go-values:
+	@$(VALUE_TEST) ./internal/values/... ./stream/internal/coding
+	@$(VALUE_TEST) -run '$(call marked,NewestGo,./stream)' ./stream
+
+# The race detector. Each target that ends in -build fills the build cache for the target before it.
+
+.PHONY: race-acceptance race-acceptance-build
+race-acceptance:
+	@$(call RACE_TEST) $(ACCEPTANCE_PACKAGES)
+race-acceptance-build:
+	@$(GO) list -race -test -export $(ACCEPTANCE_PACKAGES) >/dev/null
+
+RACE_PACKAGES = . ./flow/... ./internal/... ./status/... ./stream/...
+
+# The short tests of these packages run none of the library, except the oracle's, whose code the random jobs of ./stream run too.
+NOT_IN_RACE_QUICK = $(addprefix ./internal/testing/,buildcost layout manual oracle releasetests stylecheck targets tier)
+FAST_RACE_PACKAGES = $(call without,$(SLOWEST_PACKAGES) $(NOT_IN_RACE_QUICK),$(RACE_PACKAGES))
+
+.PHONY: race-quick race-build
+race-quick:
+	@$(call RACE_TEST,-run $(call marked,Race,$(SLOWEST_PACKAGES))) $(SLOWEST_PACKAGES)
+	@$(call RACE_TEST) $(FAST_RACE_PACKAGES)
+race-build:
+	@$(GO) list -race -test -export $(SLOWEST_PACKAGES) $(FAST_RACE_PACKAGES) >/dev/null

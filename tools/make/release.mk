@@ -1,0 +1,31 @@
+# The steps of a release. CONTRIBUTING.md gives their order.
+
+.PHONY: matrix
+matrix:
+	@cd integration/matrix && $(GO) test -c -o matrix.test . && trap 'rm -f matrix.test' EXIT && \
+		NIGHTLY_TESTS=1 REQUIRE_KAFKA=1 KAFKATEST_BACKEND=java \
+		./matrix.test -test.timeout 2h -test.parallel 12 -page ../../docs/internals/protocol-matrix.md
+
+# SOAK=-help lists the options.
+.PHONY: soak postgres-soak
+soak:
+	cd integration && $(GO) run ./soak $(SOAK)
+postgres-soak:
+	cd integration && $(GO) run ./pgsoak $(SOAK)
+
+.PHONY: bench-headline bench-report
+bench-headline:
+	@cd benchmarks && $(GO) run . -headline $(BENCH)
+bench-report:
+	@cd benchmarks && $(GO) run ./report
+
+# A nested module that needs a change of the root module must require a commit that has it.
+COMMIT = main
+
+.PHONY: pin
+pin:
+	@GO=$(GO) tools/pin.sh $(COMMIT) $(MODULES)
+
+.PHONY: release
+release:
+	@GO=$(GO) tools/release.sh "$(VERSION)" $(MODULES)

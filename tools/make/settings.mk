@@ -1,0 +1,54 @@
+# The settings and commands that the targets share.
+
+MAKEFLAGS += --no-print-directory
+
+GO ?= go
+# Many tests wait for brokers, so more tests (PARALLEL) and packages (PACKAGES) run at once than a small machine has cores.
+PARALLEL ?= 6
+PACKAGES ?= 4
+PACKAGE_TIMEOUT ?= 30m
+# The number of targets that run at once.
+JOBS = 2
+
+# go.mod has the oldest supported version of Go. The go command downloads this one as a module.
+NEWEST_GO = go1.27.3
+
+# Programs that were written against one of RELEASES keep working.
+RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f 44f733c 352364b f996f69b 37f26ca9 fa15c115
+PREVIOUS_RELEASE = $(lastword $(RELEASES))
+
+# The tests of the root module and of NESTED_MODULES need only Go. The other modules also need a real Kafka and PostgreSQL.
+LIBRARY_MODULES = metrics tracing pebblestore postgres registry
+NESTED_MODULES = $(LIBRARY_MODULES) examples/postgres examples/protobuf examples/schemaregistry examples/production
+MODULES = . $(NESTED_MODULES) integration benchmarks
+# Each of PUBLIC_MODULES can be installed alone.
+PUBLIC_MODULES = . $(LIBRARY_MODULES) integration examples/protobuf
+
+# These come first in a run, so that the other packages run beside them.
+SLOWEST_PACKAGES = ./internal/testing/blackbox ./stream ./flow ./internal/testing/chaintest
+
+# The checks spend most of their time compiling. So they share one build, in which this repository's packages have no inlining
+# and no debug information. The test target keeps the default flags, to share the build cache with a plain go run.
+# Do not add -trimpath: with it, the nested modules compile the library a second time.
+CHECKS = check ci full build test-short test-long test-selected lint vet integration suites scenarios postgres \
+	api-newest previous-modules race race-quick race-acceptance
+CHECK_GCFLAGS = '-gcflags=github.com/kafkafence/persistence/...=-l -dwarf=false'
+CHECK_GOFLAGS := $(shell $(GO) env GOFLAGS) $(CHECK_GCFLAGS)
+$(CHECKS): export GOFLAGS = $(CHECK_GOFLAGS)
+
+# Much of the CPU time is garbage collection, in the compiler and in the tests. This setting does not affect the build cache.
+$(CHECKS) test nightly api newest-go newest-go-values: export GOGC = 400
+
+# Only the short tests use Go's cache of results. Some of the others depend on servers, or build programs whose sources the
+# cache does not track.
+GO_TEST = $(GO) test -vet=off -parallel $(PARALLEL) -timeout $(PACKAGE_TIMEOUT) $(TESTFLAGS)
+SHORT_TEST = $(GO_TEST) -short -p $(PACKAGES)
+TEST = $(GO_TEST) -count=1
+RACE_TEST = LONG_TESTS=1 GORACE=atexit_sleep_ms=0 $(SUMMARIZE) tools/race.sh "$(TEST) -race -short -p 3 $1"
+SUMMARIZE = "$(CURDIR)/tools/summarize.sh"
+
+# $(call marked,MARK,PACKAGES[,MODULE]) is the -run pattern of the tests that call tier.MARK.
+marked = $(or $(shell cd $(or $3,.) && GO=$(GO) "$(CURDIR)/tools/marked.sh" $1 $2),$(error cannot select the tests that call tier.$1))
+
+# $(call without,EXCLUDED,PACKAGES[,MODULE]) lists the packages that match only the second patterns.
+without = $(filter-out $(shell $(GO) -C $(or $3,.) list $1),$(shell $(GO) -C $(or $3,.) list $2))
