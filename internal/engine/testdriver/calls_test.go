@@ -1,4 +1,4 @@
-package call_test
+package testdriver_test
 
 import (
 	"context"
