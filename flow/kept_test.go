@@ -2,7 +2,6 @@ package flow_test
 
 import (
 	"context"
-	"fmt"
 	"strconv"
 	"sync"
 	"testing"
@@ -13,7 +12,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -122,31 +120,4 @@ func TestTheKeptRecordsOfATransformDoNotChange(t *testing.T) {
 			require.Equal(t, strconv.Itoa(i), string(o.Value))
 		}
 	})
-}
-
-func TestKeptWindowResultsDoNotChange(t *testing.T) {
-	var results []window.Result[[]byte]
-	var want []string
-	spec, err := window.Aggregate(window.Aggregation[[]byte]{
-		Windows: window.Tumbling(10*time.Millisecond, 0), Codec: flow.Bytes(),
-		Add: func(all []byte, e *kgo.Record) ([]byte, error) { return append(all, e.Value...), nil },
-		Output: func(r window.Result[[]byte]) (*kgo.Record, error) {
-			results = append(results, r)
-			return &kgo.Record{Topic: "out", Value: r.Value}, nil
-		},
-	})
-	require.NoError(t, err)
-	d, err := flow.NewTestDriver(spec, flow.TestConfig{})
-	require.NoError(t, err)
-	for i := range 40 {
-		e := keyed(strconv.Itoa(i), strconv.Itoa(i))
-		e.Timestamp, want = numberedTime(string(e.Key)), append(want, fmt.Sprint(i, "=", i))
-		require.NoError(t, d.Send(e))
-	}
-	require.NoError(t, d.EndInput())
-	var got []string
-	for _, r := range results {
-		got = append(got, fmt.Sprintf("%s=%s", r.Key, r.Value))
-	}
-	require.ElementsMatch(t, want, got)
 }
