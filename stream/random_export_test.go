@@ -7,7 +7,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/stream/internal/graph"
 )
+
+// GraphOf returns the job's steps and their connections.
+func GraphOf(j *Job) *graph.Job { return &j.graph }
 
 // UnreadRecords returns what the job has written to an output, JOB.late or JOB.dead-letters.
 func UnreadRecords(d *TestDriver, topic string) []*kgo.Record { return d.driver.Unread[topic] }

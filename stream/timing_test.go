@@ -1,4 +1,4 @@
-package stream
+package stream_test
 
 import (
 	"crypto/sha256"
@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
@@ -33,7 +34,7 @@ func TestTheTimeOfEachStepStaysTheSame(t *testing.T) {
 	uses := map[string]int{}
 	assignment := sha256.New()
 	for _, plan := range allTimingPlans() {
-		for _, line := range plan.describe(t) {
+		for _, line := range plan.describeSteps(t) {
 			uses[line]++
 			fmt.Fprintln(assignment, plan, line)
 		}
@@ -60,7 +61,7 @@ type timingPlan struct {
 	isBounded, isAnyOrder              bool
 }
 
-var timingSources = map[string]Source[string]{
+var timingSources = map[string]stream.Source[string]{
 	"default":       {},
 	"idle":          {IdleTimeout: time.Minute},
 	"grace":         {Grace: 7 * time.Second},
@@ -104,89 +105,93 @@ func allTimingPlans() (plans []timingPlan) {
 	return plans
 }
 
-func (p timingPlan) job() *Job {
-	j := NewJob("j", Config{Bounded: p.isBounded, DeadLetters: true})
-	keyed := func(topic string) Keyed[string, string] {
-		events := From(j, topic, timingSources[p.source])
+func (p timingPlan) job() *stream.Job {
+	j := stream.NewJob("j", stream.Config{Bounded: p.isBounded, DeadLetters: true})
+	keyed := func(topic string) stream.Keyed[string, string] {
+		events := stream.From(j, topic, timingSources[p.source])
 		switch p.input {
 		case "one log":
-			return ByRecordKey(events)
+			return stream.ByRecordKey(events)
 		case "two logs":
-			both := ByRecordKey(Merge(events, From(j, topic+"2", timingSources[p.source])))
+			both := stream.ByRecordKey(stream.Merge(events, stream.From(j, topic+"2", timingSources[p.source])))
 			if slices.Index(timingOperations, p.operation) >= coPartitionedOperations {
 				return both
 			}
-			return CoPartitioned(both, kgo.SaramaCompatHasher(func([]byte) uint32 { return 0 }))
+			return stream.CoPartitioned(both, kgo.SaramaCompatHasher(func([]byte) uint32 { return 0 }))
 		}
-		return By(events, func(v string) string { return v })
+		return stream.By(events, func(v string) string { return v })
 	}
 
 	results, hasTime := p.addOperation(j, keyed)
-	next := func() Keyed[string, string] { return By(results, func(v string) string { return v }) }
+	next := func() stream.Keyed[string, string] { return stream.By(results, func(v string) string { return v }) }
 	switch {
 	case p.follower == "fold":
-		Fold("next", next(), ignoreEvent, nil).To("out", nil, nil)
+		stream.Fold("next", next(), ignoreEvent, nil).To("out", nil, nil)
 	case p.follower == "count" && hasTime:
-		Count("next", next(), window.Tumbling(time.Minute, 0)).To("out", nil, nil)
+		stream.Count("next", next(), window.Tumbling(time.Minute, 0)).To("out", nil, nil)
 	case p.follower == "updating" && hasTime:
-		UpdatingCount("next", next(), window.Tumbling(time.Minute, 0)).To("out", nil)
+		stream.UpdatingCount("next", next(), window.Tumbling(time.Minute, 0)).To("out", nil)
 	default:
 		results.To("out", nil, nil)
 	}
 	return j
 }
 
-func ignoreEvent(*Key[string, int, string], Event[string]) error { return nil }
+func ignoreEvent(*stream.Key[string, int, string], stream.Event[string]) error { return nil }
 
-func asText[T any](s Stream[T]) Stream[string] { return Map(s, func(T) string { return "" }) }
+func asText[T any](s stream.Stream[T]) stream.Stream[string] {
+	return stream.Map(s, func(T) string { return "" })
+}
 
-func (p timingPlan) addOperation(j *Job, keyed func(topic string) Keyed[string, string]) (results Stream[string], hasTime bool) {
-	var options []StepOption
+func (p timingPlan) addOperation(j *stream.Job, keyed func(topic string) stream.Keyed[string, string]) (results stream.Stream[string], hasTime bool) {
+	var options []stream.StepOption
 	if p.isAnyOrder {
-		options = append(options, AnyOrder())
+		options = append(options, stream.AnyOrder())
 	}
 	minutes := window.Tumbling(time.Minute, 0)
 	isEmpty := func(v string) bool { return v == "" }
-	table := func() Table[string, string] { return FromTable(j, "rows", TableTopic[string, string]{}) }
+	table := func() stream.Table[string, string] {
+		return stream.FromTable(j, "rows", stream.TableTopic[string, string]{})
+	}
 
 	switch p.operation {
 	case "fold":
-		return Fold("s", keyed("a"), ignoreEvent, nil, options...), true
+		return stream.Fold("s", keyed("a"), ignoreEvent, nil, options...), true
 	case "timers":
-		return Fold("s", keyed("a"), ignoreEvent, func(*Key[string, int, string], string) error { return nil }, options...), true
+		return stream.Fold("s", keyed("a"), ignoreEvent, func(*stream.Key[string, int, string], string) error { return nil }, options...), true
 	case "aggregate":
-		return asText(Aggregate("s", keyed("a"), minutes, func(n int, _ Event[string]) (int, error) { return n, nil }, options...)), true
+		return asText(stream.Aggregate("s", keyed("a"), minutes, func(n int, _ stream.Event[string]) (int, error) { return n, nil }, options...)), true
 	case "count":
-		return asText(Count("s", keyed("a"), minutes)), true
+		return asText(stream.Count("s", keyed("a"), minutes)), true
 	case "sessions":
-		return asText(Count("s", keyed("a"), window.Sessions(time.Minute, 0))), true
+		return asText(stream.Count("s", keyed("a"), window.Sessions(time.Minute, 0))), true
 	case "updating":
-		return asText(UpdatingCount("s", keyed("a"), minutes).Rows()), false
+		return asText(stream.UpdatingCount("s", keyed("a"), minutes).Rows()), false
 	case "latest":
-		return asText(Latest("s", keyed("a"), nil).Rows()), false
+		return asText(stream.Latest("s", keyed("a"), nil).Rows()), false
 	case "deletions":
-		return asText(Latest("s", keyed("a"), isEmpty).Rows()), false
+		return asText(stream.Latest("s", keyed("a"), isEmpty).Rows()), false
 	case "join":
-		return asText(Join("s", keyed("a"), keyed("b"), Within{After: time.Minute})), true
+		return asText(stream.Join("s", keyed("a"), keyed("b"), stream.Within{After: time.Minute})), true
 	case "left join":
-		return asText(LeftJoin("s", keyed("a"), keyed("b"), Within{After: time.Minute})), true
+		return asText(stream.LeftJoin("s", keyed("a"), keyed("b"), stream.Within{After: time.Minute})), true
 	case "as of":
-		return asText(AsOf("s", keyed("a"), keyed("b"), isEmpty)), true
+		return asText(stream.AsOf("s", keyed("a"), keyed("b"), isEmpty)), true
 	case "lookup":
-		return asText(Lookup("s", keyed("a"), table())), true
+		return asText(stream.Lookup("s", keyed("a"), table())), true
 	}
 
 	group := func(string, string) (string, bool) { return "", true }
-	return asText(Regroup("s", table(), group, func(n int, _ string, sign int) int { return n + sign }).Rows()), false
+	return asText(stream.Regroup("s", table(), group, func(n int, _ string, sign int) int { return n + sign }).Rows()), false
 }
 
-// describe returns a line for each step of the job: when it is new, in a test driver, and after earlier versions have stored their layouts.
-func (p timingPlan) describe(t *testing.T) (lines []string) {
-	j := p.job()
-	description, err := assemble.Describe(&j.graph)
+// describeSteps returns a line for each step of the job: when it is new, in a test driver, and after earlier versions have stored their layouts.
+func (p timingPlan) describeSteps(t *testing.T) (lines []string) {
+	jobGraph := stream.GraphOf(p.job())
+	description, err := assemble.Describe(jobGraph)
 	require.NoError(t, err, p)
 
-	steps := j.graph.ActiveSteps()
+	steps := jobGraph.ActiveSteps()
 	traits := map[string]definition.Traits{}
 	for _, s := range steps {
 		traits[s.Name] = assemble.Traits(s)
@@ -198,7 +203,7 @@ func (p timingPlan) describe(t *testing.T) (lines []string) {
 	otherOrder.follower = "fold" // it makes a join sort its events
 
 	for _, earlier := range []timingPlan{p, otherGrace, otherOrder} {
-		stored, err := assemble.Describe(&earlier.job().graph)
+		stored, err := assemble.Describe(stream.GraphOf(earlier.job()))
 		require.NoError(t, err, earlier)
 		continued, err := description.WithStoredLayout(stored, traits)
 		if err != nil {
