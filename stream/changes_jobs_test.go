@@ -13,9 +13,6 @@ import (
 
 // This file has the parts of the jobs that the tests of changes deploy.
 
-// taxedAmount is plainAmount with a new field.
-type taxedAmount struct{ N, Tax int }
-
 type anyAmount interface{ plainAmount | taxedAmount }
 
 func widen[A anyAmount](a A) taxedAmount {

@@ -229,19 +229,19 @@ func TestALookupWaitsForTheRowsThatReturn(t *testing.T) {
 
 func TestAnIntegerOfStoredRowsBecomesAFloatWithoutAnUpgrade(t *testing.T) {
 	atSite(t, 1, func(s *site) {
-		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`{"A":4}`)})
+		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`{"N":4}`)})
 		s.send("clicks", 0, 0, "k")
-		m := s.start(lookupAs[struct{ A int }](nil))
+		m := s.start(lookupAs[plainAmount](nil))
 		s.expect("{4}")
-		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("m"), Value: []byte(`{"A":4.5}`)})
+		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("m"), Value: []byte(`{"N":4.5}`)})
 		require.ErrorContains(s, m.wait(), "4.5")
 
 		s.send("clicks", 0, 1, "k", "m")
-		m = s.start(lookupAs[struct{ A float64 }](nil))
+		m = s.start(lookupAs[struct{ N float64 }](nil))
 		s.expect("{4}", "{4}", "{4.5}")
 		m.stop()
 
-		require.ErrorContains(s, s.start(lookupAs[struct{ A int }](nil)).wait(), "changed from float to integer")
+		require.ErrorContains(s, s.start(lookupAs[plainAmount](nil)).wait(), "changed from float to integer")
 	})
 }
 

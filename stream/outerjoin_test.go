@@ -27,14 +27,13 @@ func TestOuterJoinTablesFollowsBothSidesAndRepeatsNothing(t *testing.T) {
 }
 
 func TestAFieldThatTheTypeLacksChangesNoPairOrList(t *testing.T) {
-	type narrow struct{ A int }
 	j := stream.NewJob("j", stream.Config{})
-	table := stream.FromTable(j, "in", stream.TableTopic[string, narrow]{})
+	table := stream.FromTable(j, "in", stream.TableTopic[string, plainAmount]{})
 	stream.OuterJoinTables("join", table, wordTableOf(j, "other")).ToTopic("pairs")
-	stream.Top("top", table, 1, func(string, narrow) (int, bool) { return 0, true }, func(narrow) int { return 0 }).ToTopic("lists")
+	stream.Top("top", table, 1, func(string, plainAmount) (string, bool) { return "all", true }, func(plainAmount) int { return 0 }).ToTopic("lists")
 
 	d := driverOf(t, j)
-	for _, value := range []string{`{"A":1,"B":1}`, `{"A":1,"B":22}`, `{"A":2,"B":22}`} {
+	for _, value := range []string{`{"N":1,"Tax":1}`, `{"N":1,"Tax":22}`, `{"N":2,"Tax":22}`} {
 		require.NoError(t, d.SendRecords(&kgo.Record{Topic: "in", Key: []byte("k"), Value: []byte(value)}))
 	}
 	require.Len(t, stream.UnreadRecords(d, "pairs"), 2)
@@ -60,9 +59,9 @@ func TestPairsAndListsCrossLinksWithTheCodecOfTheirRows(t *testing.T) {
 
 func TestARowWhoseValueIsNilIsNotAbsentBehindALink(t *testing.T) {
 	j := stream.NewJob("j", stream.Config{})
-	table := stream.MapTable(wordTableOf(j, "in"), func(_, _ string) ([]int, bool) { return nil, true })
+	table := stream.MapTable(wordTableOf(j, "in"), func(_, _ string) ([]string, bool) { return nil, true })
 	pairs := behindLink("a", stream.OuterJoinTables("join", table, wordTableOf(j, "other")).Rows())
-	lists := behindLink("b", stream.Top("top", table, 1, func(string, []int) (int, bool) { return 0, true }, func([]int) int { return 0 }).Rows())
+	lists := behindLink("b", stream.Top("top", table, 1, func(string, []string) (int, bool) { return 0, true }, func([]string) int { return 0 }).Rows())
 
 	require.NoError(t, driverOf(t, j).SendRecords(rowRecords("in", 0, "k=a")...))
 	require.NotNil(t, (*pairs)[0].Value.Left)

@@ -59,13 +59,14 @@ func TestARevisionSendsChangedRowsThroughRowsAndSaysSo(t *testing.T) {
 	})
 }
 
+type optionalClick struct {
+	Click *string `json:",omitempty"`
+}
+
 // writeClickOfTax joins each price to the click whose key is the price's tax.
 func writeClickOfTax[A anyAmount](d draft) {
-	type result struct {
-		Click *string `json:",omitempty"`
-	}
 	byTax := func(_ string, price A) (string, bool) { return fmt.Sprint(widen(price).Tax), true }
-	join := func(_ A, click *string) (result, bool) { return result{click}, true }
+	join := func(_ A, click *string) (optionalClick, bool) { return optionalClick{click}, true }
 	writeChangedKeys(d, stream.JoinTables("join", sumPrices[A](d, priceOf), d.clicks(), byTax, join), "out")
 }
 

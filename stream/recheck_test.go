@@ -27,7 +27,6 @@ func amountRow(key, value string) *kgo.Record {
 }
 
 func TestARecheckKeepsARowThatAnUpgradeConverts(t *testing.T) {
-	type textAmount struct{ N string }
 	unquote := func(data []byte) ([]byte, error) { return bytes.ReplaceAll(data, []byte(`"1"`), []byte("1")), nil }
 
 	atSite(t, 1, func(s *site) {

@@ -191,15 +191,14 @@ func TestAJobRejectsTheKgoOptionsThatAModuleRejects(t *testing.T) {
 }
 
 func TestADecimalKeyWithoutItsSchemaIsRefusedOnlyAsANumber(t *testing.T) {
-	type row struct{ Name string }
 	key := []byte(`{"id":"Au4="}`)
 
-	_, err := debezium.Table[int64, row]().KeyCodec.Decode(key, 1)
+	_, err := debezium.Table[int64, team]().KeyCodec.Decode(key, 1)
 	require.ErrorContains(t, err, "decimal.handling.mode")
-	_, err = debezium.Table[json.Number, row]().KeyCodec.Decode(key, 1)
+	_, err = debezium.Table[json.Number, team]().KeyCodec.Decode(key, 1)
 	require.ErrorContains(t, err, "decimal.handling.mode")
 
-	text, err := debezium.Table[string, row]().KeyCodec.Decode(key, 1)
+	text, err := debezium.Table[string, team]().KeyCodec.Decode(key, 1)
 	require.NoError(t, err)
 	require.Equal(t, "Au4=", text)
 }

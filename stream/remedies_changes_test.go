@@ -39,12 +39,9 @@ func storingJob[S any](inCollection bool, codec flow.Codec[S], field func(*S) *i
 
 func TestTheAdvisedCodecVersionsKeepTheState(t *testing.T) {
 	tier.Long(t)
-	type first struct{ N, Unused int }
-	type smaller struct{ N int }
-	type renamed struct{ Count int }
 	keep := func(data []byte) ([]byte, error) { return data, nil }
 	rename := func(data []byte) ([]byte, error) {
-		return bytes.Replace(data, []byte(`"N"`), []byte(`"Count"`), 1), nil
+		return bytes.Replace(data, []byte(`"N"`), []byte(`"C"`), 1), nil
 	}
 	for _, inCollection := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
@@ -56,18 +53,18 @@ func TestTheAdvisedCodecVersionsKeepTheState(t *testing.T) {
 				s.expect(want...)
 				m.stop()
 			}
-			continues(storingJob(inCollection, flow.JSON[first](1), func(f *first) *int { return &f.N }))
+			continues(storingJob(inCollection, flow.JSON[widerState](1), func(s *widerState) *int { return &s.N }))
 
-			n := func(s *smaller) *int { return &s.N }
-			s.refuses(storingJob(inCollection, flow.JSON[smaller](1), n), "raise the codec's version")
-			continues(storingJob(inCollection, flow.JSON[smaller](2), n))
+			n := func(s *plainState) *int { return &s.N }
+			s.refuses(storingJob(inCollection, flow.JSON[plainState](1), n), "raise the codec's version")
+			continues(storingJob(inCollection, flow.JSON[plainState](2), n))
 
-			count := func(r *renamed) *int { return &r.Count }
-			s.refuses(storingJob(inCollection, flow.JSON[renamed](2), count), "pass a higher version and an upgrade")
-			newest := storingJob(inCollection, flow.JSON[renamed](3, keep, rename), count)
+			count := func(s *renamedState) *int { return &s.C }
+			s.refuses(storingJob(inCollection, flow.JSON[renamedState](2), count), "pass a higher version and an upgrade")
+			newest := storingJob(inCollection, flow.JSON[renamedState](3, keep, rename), count)
 			continues(newest)
 
-			s.refuses(storingJob(inCollection, flow.JSON[smaller](2), n), "version fell from 3 to 2; undo the change")
+			s.refuses(storingJob(inCollection, flow.JSON[plainState](2), n), "version fell from 3 to 2; undo the change")
 			continues(newest)
 		})
 	}

@@ -69,13 +69,11 @@ func sumOf(n int) map[string]string { return map[string]string{"all": fmt.Sprint
 func unchanged(data []byte) ([]byte, error) { return data, nil }
 
 type (
-	plainAmount   struct{ N int }
 	renamedAmount struct{ Total int }
 	numberAmount  struct{ N json.Number }
 	eitherAmount  struct{ Total int } // it also reads a plainAmount
 )
 
-func (a plainAmount) get() int   { return a.N }
 func (a renamedAmount) get() int { return a.Total }
 func (a eitherAmount) get() int  { return a.Total }
 
@@ -121,8 +119,7 @@ func TestAnIntegerBecomesAJSONNumberWithoutAnUpgrade(t *testing.T) {
 		require.ErrorContains(s, s.start(integers).wait(), "read it as a json.Number")
 		s.reaches(pairsJob(stream.TableTopic[string, numberAmount]{}, numberAmount.get), sumOf(21))
 
-		type text struct{ N string }
-		s.refuses(pairsJob(stream.TableTopic[string, text]{}, func(text) int { return 0 }), "changed from number to string")
+		s.refuses(pairsJob(stream.TableTopic[string, textAmount]{}, func(textAmount) int { return 0 }), "changed from number to string")
 	})
 }
 

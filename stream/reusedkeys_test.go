@@ -36,7 +36,6 @@ func (s *site) sendKeyChanges(moves [][3]int) {
 }
 
 func TestADeletionAfterItsKeyWasReusedIsReportedAndUnusedKeysAvoidIt(t *testing.T) {
-	type team struct{ Name string }
 	copyRows := func(teams stream.Table[int, team]) { teams.ToTopic("out") }
 	joinRows := func(teams stream.Table[int, team]) {
 		stream.JoinTables("join", teams, teams,

@@ -16,11 +16,6 @@ import (
 
 // These tests change the form of a table's rows, in both directions.
 
-type (
-	centsAmount   struct{ Cents int }
-	retypedAmount struct{ N string }
-)
-
 // amountForm is how one version of a job keeps an amount.
 type amountForm[A any] struct {
 	codec flow.Codec[A]
@@ -68,8 +63,8 @@ func TestThePreviousVersionUndoesADeployOfAnotherForm(t *testing.T) {
 	plain := plainForm(flow.JSON[plainAmount](1), 1).job
 	renamed := amountForm[centsAmount]{flow.JSON[centsAmount](1),
 		func(n int) centsAmount { return centsAmount{2 * n} }, func(a centsAmount) int { return a.Cents }}
-	retyped := amountForm[retypedAmount]{flow.JSON[retypedAmount](1),
-		func(n int) retypedAmount { return retypedAmount{strings.Repeat("xx", n)} }, func(a retypedAmount) int { return len(a.N) }}
+	retyped := amountForm[textAmount]{flow.JSON[textAmount](1),
+		func(n int) textAmount { return textAmount{strings.Repeat("xx", n)} }, func(a textAmount) int { return len(a.N) }}
 
 	for name, c := range map[string]struct {
 		good, bad     func(beforeRead func()) func(draft)

@@ -396,16 +396,18 @@ func lookupAs[V any](codec flow.Codec[V]) *stream.Job {
 func TestStoredRowsFollowTheirType(t *testing.T) {
 	tier.Long(t)
 	atSite(t, 1, func(s *site) {
-		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`{"A":1,"B":2}`)})
-		rename := func(data []byte) ([]byte, error) { return []byte(strings.ReplaceAll(string(data), "B", "C")), nil }
+		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`{"N":1,"Tax":2}`)})
+		rename := func(data []byte) ([]byte, error) {
+			return []byte(strings.ReplaceAll(string(data), "Tax", "Cents")), nil
+		}
 		want := []string{"{1}", "{1 2}", "{2}"}
-		for i, j := range []*stream.Job{lookupAs[struct{ A int }](nil), lookupAs[struct{ A, B int }](nil), lookupAs(flow.JSON[struct{ C int }](2, rename))} {
+		for i, j := range []*stream.Job{lookupAs[plainAmount](nil), lookupAs[taxedAmount](nil), lookupAs(flow.JSON[centsAmount](2, rename))} {
 			s.send("clicks", 0, i, "k")
 			m := s.start(j)
 			s.expect(want[:i+1]...)
 			m.stop()
 		}
-		require.ErrorContains(s, s.start(lookupAs[struct{ A int }](nil)).wait(), "version fell from 2 to 1")
+		require.ErrorContains(s, s.start(lookupAs[plainAmount](nil)).wait(), "version fell from 2 to 1")
 	})
 }
 

@@ -420,15 +420,15 @@ func TestAFunctionAfterRowsCannotChangeAnUpdatingAggregate(t *testing.T) {
 	atSite(t, 1, func(s *site) {
 		j := stream.NewJob("j", stream.Config{})
 		lists := stream.UpdatingAggregate("n", throughLink(stream.From(j, "visits", noSettings)), byMinute,
-			func(list []int, _ stream.Event[string]) ([]int, error) { return append(list, 1), nil }, nil)
+			func(list []string, e stream.Event[string]) ([]string, error) { return append(list, e.Value), nil }, nil)
 		lists.To("out", nil)
-		stream.Map(lists.Rows(), func(r stream.Row[wordWindow, []int]) int {
+		stream.Map(lists.Rows(), func(r stream.Row[wordWindow, []string]) int {
 			clear(*r.Value)
 			return 0
 		}).To("clicks", nil, nil)
 
 		s.send("visits", 0, 0, "a", "a", "a", "a", "a")
 		s.start(j)
-		s.awaitWindowRows("a:0=[1,1,1,1,1]")
+		s.awaitWindowRows(`a:0=["a","a","a","a","a"]`)
 	})
 }

@@ -25,14 +25,8 @@ func countingJob[S any](codec flow.Codec[S], field func(*S) *int) *stream.Job {
 	return j
 }
 
-type (
-	firstState   struct{ N int }
-	widerState   struct{ N, M int }
-	renamedState struct{ C int }
-)
-
 func firstJob() *stream.Job {
-	return countingJob(flow.JSON[firstState](1), func(s *firstState) *int { return &s.N })
+	return countingJob(flow.JSON[plainState](1), func(s *plainState) *int { return &s.N })
 }
 
 func TestAStateNeverReturnsToAMemberThatWouldEraseOrRefuseIt(t *testing.T) {
@@ -58,14 +52,14 @@ func TestARenamedFieldNeedsAnUpgrade(t *testing.T) {
 		return countingJob(codec, func(s *renamedState) *int { return &s.C })
 	}
 	parse := func(data []byte) ([]byte, error) {
-		var old firstState
+		var old plainState
 		if err := json.Unmarshal(data, &old); err != nil {
 			panic(err)
 		}
 		return json.Marshal(renamedState{old.N})
 	}
 	replace := func(data []byte) ([]byte, error) { return bytes.Replace(data, []byte(`"N"`), []byte(`"C"`), 1), nil }
-	older := func(s renamedState) ([]byte, error) { return json.Marshal(firstState{s.C}) }
+	older := func(s renamedState) ([]byte, error) { return json.Marshal(plainState{s.C}) }
 	atSite(t, 1, func(s *site) {
 		var want []string
 		count := func(j *stream.Job) {
