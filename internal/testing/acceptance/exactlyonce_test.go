@@ -2,9 +2,9 @@ package acceptance
 
 import (
 	"context"
-	"strconv"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -17,27 +17,25 @@ import (
 const orders = "ann:tea bob:tea ann:milk dan:tea bob:milk ann:cake ann:jam bob:pie dan:milk ann:rice bob:jam ann:soup"
 
 func TestALoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
-	countOrders := func(ctx context.Context, module *persistence.Module) error {
-		return module.Process(ctx, func(order *kgo.Record) error {
-			state, _, err := module.Recover(order.Context, order.Key)
-			if err != nil || state.Contains(order) {
-				return err
-			}
+	countAndReport := func(module *persistence.Module, order *kgo.Record) error {
+		state, _, err := module.Recover(order.Context, order.Key)
+		if err != nil || state.Contains(order) {
+			return err
+		}
 
-			count := plusOne(state)
-			return module.Apply(order.Context, persistence.Batch{
-				Snapshots: []persistence.Snapshot{state.Update(order, count)},
-				Outputs:   []*kgo.Record{{Topic: "counts", Key: order.Key, Value: count}},
-			})
+		count := plusOne(state)
+		return module.Apply(order.Context, persistence.Batch{
+			Snapshots: []persistence.Snapshot{state.Update(order, count)},
+			Outputs:   []*kgo.Record{{Topic: "counts", Key: order.Key, Value: count}},
 		})
 	}
 
-	service := persistencetest.Service{Run: withModule(countOrders), Events: records("orders", orders), Outputs: []string{"counts"}}
+	service := persistencetest.Service{Run: process(countAndReport), Events: records("orders", orders), Outputs: []string{"counts"}}
 	checkExactlyOnce(t, service, map[string]string{"ann": "6", "bob": "4", "dan": "2"})
 }
 
 func TestAFoldIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
-	everyThirdIsFree := newFlow(t, flow.Spec[int]{Fold: func(_ context.Context, k *flow.Key[int], order *kgo.Record) error {
+	everyThirdIsFree := runFlow(t, flow.Spec[int]{Fold: func(_ context.Context, k *flow.Key[int], order *kgo.Record) error {
 		k.State++
 		if k.State%3 == 0 {
 			k.Emit(&kgo.Record{Topic: "discounts", Key: order.Key, Value: order.Value})
@@ -45,7 +43,7 @@ func TestAFoldIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
 		return nil
 	}})
 
-	service := persistencetest.Service{Run: withModule(everyThirdIsFree.Run), Events: records("orders", orders), Outputs: []string{"discounts"}}
+	service := persistencetest.Service{Run: everyThirdIsFree, Events: records("orders", orders), Outputs: []string{"discounts"}}
 	checkExactlyOnce(t, service, map[string]string{"ann": "soup", "bob": "pie"})
 }
 
@@ -68,17 +66,16 @@ func direction(payment int) string {
 
 func addUp(sum int, e stream.Event[int]) (int, error) { return sum + e.Value, nil }
 
-func plusOne(state persistence.Snapshot) []byte {
-	n, _ := strconv.Atoi(string(state.Value)) // 0 for a new key
-	return []byte(strconv.Itoa(n + 1))
-}
-
-// newFlow returns a flow that stores its states as JSON.
-func newFlow(t *testing.T, spec flow.Spec[int]) *flow.Flow[int] {
-	spec.Codec = flow.JSON[int](1)
-	f, err := flow.New(spec)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return f
+// checkExactlyOnce requires the last value of each key in the service's only output. It then runs the service through the
+// crashes, rebalances and network faults of [persistencetest.Check], none of which may change its state or its output.
+func checkExactlyOnce(t *testing.T, service persistencetest.Service, want map[string]string) {
+	t.Parallel()
+	output := service.Outputs[0]
+	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
+		c.CreateTable(output)
+		c.Produce(service.Events...)
+		c.Settle(c.Start(service.Run))
+		require.Equal(t, want, lastValues(c.Read(output)))
+	})
+	persistencetest.Check(t, service)
 }

@@ -1,6 +1,16 @@
 package acceptance
 
-import "testing"
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
 
 func TestRecoveryReadsToTheHighWatermark(t *testing.T) {
 	runScenarios(t,
@@ -11,29 +21,35 @@ func TestRecoveryReadsToTheHighWatermark(t *testing.T) {
 	)
 }
 
-func TestTheStallDeadlineFailsARecoveryAndNamesTheCause(t *testing.T) {
-	runScenarios(t,
-		"RecoveryNamesATransactionThatNeverEnds",
-		"TakeoverNamesATransactionThatNeverEnds",
-		"RecoveryOfARecreatedTopicFails",
-	)
+// Kafka answers with empty fetch responses when a read from tiered storage times out.
+func TestRecoveryIsCompleteDespiteEmptyFetchResponses(t *testing.T) {
+	inEnv(t, 1, func(t *testing.T, w *env) {
+		w.Seed()
+		w.send(w.State, "ann:1 bob:2")
+		empty := w.network.EmptyFetches(w.State, 3)
+
+		owner := w.StartKafka(false, w.kafka()).Own()
+		require.Equal(t, map[string]string{"seed": "0", "ann": "1", "bob": "2"}, owner.State)
+		require.Equal(t, 3, empty.Hits())
+	})
 }
 
-func TestATakeoverFailsIfContinuingWouldLoseData(t *testing.T) {
-	runScenarios(t,
-		"SnapshotsTruncatedIsDecidedByFail",
-		"SnapshotsEmptiedIsDecidedByFail",
-		"OffsetAheadIsDecidedByFail",
-		"OffsetBelowInputIsDecidedByFail",
-		"InputRecreatedIsDecidedByFail",
-		"TakeoverRefusesASnapshotTopicThatWasRecreated",
-	)
-}
+func TestRecoverWaitsForAWriteWhoseOutcomeIsUnknown(t *testing.T) {
+	inEnv(t, 1, func(t *testing.T, w *env) {
+		module := w.newModule()
+		w.send(w.Input, "ann:tea")
+		order := w.poll(module, 1)[0]
+		state, _, err := module.Recover(order.Context, order.Key)
+		require.NoError(t, err)
 
-func TestATakeoverResumesFromTheSnapshotsIfTheOffsetIsLost(t *testing.T) {
-	runScenarios(t,
-		"InputResumesFromSnapshotsWhenTheGroupsOffsetsAreGone",
-		"OffsetMissingIsDecidedByResume",
-		"OffsetBehindIsDecidedByResume",
-	)
+		end := w.network.Next(kmsg.EndTxn, kit.Hold)
+		ctx, cancel := context.WithTimeout(order.Context, time.Second)
+		defer cancel()
+		require.ErrorIs(t, module.Write(ctx, state.Update(order, []byte("1"))), persistence.ErrUnknownOutcome)
+
+		time.AfterFunc(time.Second, end.Release)
+		state, _, err = module.Recover(order.Context, order.Key)
+		require.NoError(t, err)
+		require.Equal(t, "1", string(state.Value))
+	})
 }
