@@ -15,7 +15,7 @@ import (
 )
 
 var (
-	faults = flag.String("faults", "", "check that the explorer finds the injected bugs whose names contain one of these texts, separated by |; \".\" selects all")
+	faults = flag.String("faults", "", "check that the explorer, or make test, finds the injected bugs whose names contain one of these texts, separated by |; \".\" selects all")
 )
 
 // fault is a bug that is injected into the library to check that the explorer finds it. Add one for each bug that
@@ -25,6 +25,7 @@ type fault struct {
 	name   string
 	edits  []edit
 	search search
+	trial  trial
 }
 
 func allFaults() []fault { return slices.Concat(deliberate, inGroups, revertedFixes) }
@@ -34,15 +35,18 @@ var deliberate = []fault{
 		{"fence.go",
 			"Broker.Member = m.group.Current\n",
 			"Broker.Member = func(at wire.Member) func() wire.Member { return func() wire.Member { return at } }(m.group.Current())\n"},
-	}, search{seed: 1}},
+	}, search{seed: 1},
+		trial{concerns: theFence, foundBy: "TestAValidOwnerKeepsWritingThroughARebalance"}},
 	{"the last committer is not checked", []edit{
 		{"internal/state/commit/fence.go", "\tif f.cfg.IsLastCommitter(last) {\n", "\tif f.cfg.IsLastCommitter(last) || true {\n"},
-	}, search{seed: 145, match: `all its requests are held, for 1m`}},
+	}, search{seed: 145, match: `all its requests are held, for 1m`},
+		trial{concerns: theFence, foundBy: "TestAStaleOwnerWithACurrentGenerationCannotWrite"}},
 	{"a revoked partition is taken over again", []edit{
 		{"internal/state/group/assignments.go",
 			"entry != nil && entry.assigned && entry.Handle == p && !a.mu.ended",
 			"entry != nil && !a.mu.ended"},
-	}, search{seed: 192, match: `(heartbeats|its requests) are held, for 1m`}},
+	}, search{seed: 192, match: `(heartbeats|its requests) are held, for 1m`},
+		trial{concerns: theFence, foundBy: "TestAStaleOwnerWithACurrentGenerationCannotWrite"}},
 	// A closed queue, a canceled context and several checks each stop such a write, so the bug postpones them all.
 	{"a closed handle can write", []edit{
 		{"ownership.go",
@@ -56,181 +60,230 @@ var deliberate = []fault{
 			}
 			drainGroupCommits(ctx, handles, reason)
 			`},
-	}, search{seed: 3, match: `on the core`, kind: "CLOSED"}},
+	}, search{seed: 3, match: `on the core`, kind: "CLOSED"},
+		trial{concerns: theFence, foundBy: "TestAPartitionCannotBeWrittenOnceItIsHandedOver"}},
 	{"a revocation does not wait for the flush", []edit{
 		{"ownership.go",
 			"	m.release(flushCtx, m.unassign(cl, revoked), ErrRevoked)\n",
 			"	go m.release(flushCtx, m.unassign(cl, revoked), ErrRevoked)\n"},
-	}, search{seed: 37, match: `on the core.*"lazy"`}},
+	}, search{seed: 37, match: `on the core.*"lazy"`},
+		trial{concerns: theFence, foundBy: "TestARevocationFlushesUnderEachRebalanceProtocol"}},
 	// After a broken connection the request is sent again, so it is lost for good only when the context ends.
 	{"a lost EndTxn counts as a commit", []edit{
 		{"internal/state/commit/transaction.go",
 			"\tif err := txn.End(ctx); err != nil {\n",
 			"\tif err := txn.End(ctx); err != nil && ctx.Err() == nil {\n"},
-	}, search{seed: 1209, match: `on the core.*EndTxn of member \d is held, for 1m`}},
+	}, search{seed: 1209, match: `on the core.*EndTxn of member \d is held, for 1m`},
+		trial{concerns: theGroupCommit, foundBy: "TestAFailedWriteNeverBecomesVisible"}},
 	{"recovery ends at the last stable offset", []edit{
 		{"internal/state/restore/reader.go", "		target = b.End\n", "		target = b.Stable\n"},
-	}, search{seed: 23, match: `on the core.*holds a transaction open on the snapshot topic, for (1m|\d\d\.\d+s)`}},
+	}, search{seed: 23, match: `on the core.*holds a transaction open on the snapshot topic, for (1m|\d\d\.\d+s)`},
+		trial{concerns: theRecovery, foundBy: "TestRecoveryReadsToTheHighWatermark"}},
 	{"the offset is one event too far", []edit{
 		{"internal/kafka/offsets/offsets.go", "Position{r.Offset + 1, r.LeaderEpoch}", "Position{r.Offset + 2, r.LeaderEpoch}"},
-	}, search{seed: 3, match: `on the core`}},
+	}, search{seed: 3, match: `on the core`},
+		trial{concerns: theGroupCommit, foundBy: "TestTheOffsetOfAPollLoopNeverPassesAnUnfinishedRecord"}},
 	{"the committable offset header is one too high", []edit{
 		{"internal/format/headers.go", "strconv.AppendInt(nil, committable, 10)", "strconv.AppendInt(nil, committable+1, 10)"},
-	}, search{seed: 26, match: `on the core.*deletes the group`}},
+	}, search{seed: 26, match: `on the core.*deletes the group`},
+		trial{concerns: theRecovery, foundBy: "TestATakeoverResumesFromTheSnapshotsIfTheOffsetIsLost"}},
 	{"a producer is not replaced after a failure", []edit{
 		{"internal/state/commit/transaction.go", "\t\tg.producer.replaceReason = a.err\n", "\t\t_ = a.err\n"},
-	}, search{seed: 293, match: `on the core.*Produce of member 0 (is lost|loses)`}},
+	}, search{seed: 293, match: `on the core.*Produce of member 0 (is lost|loses)`},
+		trial{concerns: theGroupCommit, foundBy: "TestSnapshotsOutputsAndTheOffsetCommitTogetherOrNotAtAll"}},
 	{"unanswered requests are ignored below transaction.version 2", []edit{
 		{"internal/state/commit/replace.go",
 			"\tif p.cfg.Broker.HasUnansweredRequest() {\n",
 			"\tif p.cfg.Broker.HasUnansweredRequest() && false {\n"},
-	}, search{seed: 2597, combined: true, match: `version [01], [23] brokers.*EndTxn of member \d arrives late`}},
+	}, search{seed: 2597, combined: true, match: `version [01], [23] brokers.*EndTxn of member \d arrives late`},
+		trial{concerns: theGroupCommit, foundBy: "TestADelayedRequestCannotChangeALaterTransaction"}},
 	{"the offset of a refused write counts", []edit{
 		{"internal/state/commit/transaction.go",
 			"\ta.positions = g.Offsets.committableAfter(batch)\n",
 			"\ta.positions = g.Offsets.committableAfter(batch)\n\tg.Offsets[0].Advance(a.positions[0])\n"},
-	}, search{seed: 712, match: `Produce of member 0 (is|has its response) held, for 1m`}},
+	}, search{seed: 712, match: `Produce of member 0 (is|has its response) held, for 1m`},
+		trial{concerns: theGroupCommit, foundBy: "TestSnapshotsOutputsAndTheOffsetCommitTogetherOrNotAtAll"}},
 	// A participant that leaves also cancels the transaction through its context, so the bug removes both guards.
 	{"a shared transaction commits although a participant aborted", []edit{
 		{"internal/state/commit/participant.go",
 			"func(p *participant) bool { return p.next.abort })",
 			"func(p *participant) bool { return false })"},
 		{"internal/state/commit/shared_txn.go", "context.AfterFunc(p.ctx, cancel)", "context.AfterFunc(p.ctx, func() {})"},
-	}, search{seed: 61, combined: true, match: `\[ShareAlways ShareAlways.*` + purgeRunning}},
+	}, search{seed: 61, combined: true, match: `\[ShareAlways ShareAlways.*` + purgeRunning},
+		trial{concerns: theGroupCommit, foundBy: "TestAnOwnerStopsIfAllItsSnapshotsAreDeleted"}},
 	{"an interrupted retry does not stop later events", []edit{
 		{"internal/engine/core/core.go",
 			"\t\tc.stopped = true\n\t\tif s.isEvent() {\n\t\t\tc.inbox.replay(s.Key, []call.Task{s.event})\n",
 			"\t\tif s.isEvent() {\n\t\t\tc.inbox.addQueue(\"never unparked \" + string(rune(s.event.Position.Offset))).events = []call.Task{s.event}\n"},
-	}, search{seed: 214, match: `a flow.*Retries:[23] Backoff:100`}},
+	}, search{seed: 214, match: `a flow.*Retries:[23] Backoff:100`},
+		trial{concerns: theGroupCommit, foundBy: "TestTheEventsOfAKeyStayInOrderIfAStopInterruptsARetry"}},
 	{"the offset passes the event that ended the flow", []edit{
 		{"internal/engine/core/core.go", "\tc.err = cmp.Or(c.err, err)\n", "\t_ = cmp.Or(c.err, err)\n"},
-	}, search{seed: 378, match: `a flow.*member 0: its handlers fail`}},
+	}, search{seed: 378, match: `a flow.*member 0: its handlers fail`},
+		trial{concerns: theGroupCommit, foundBy: "TestAFailedFoldStopsTheFlowBeforeItsEvent"}},
 	// The loop queues busy keys again, so it must stop at the original length.
 	// The match excludes local stores, which have no such queue.
 	{"a deleted key is forgotten at once", []edit{
 		{"internal/engine/keystate/store.go",
 			"\tfor ; n < len(s.tombstones) && s.tombstones[n].until < before; n++ {\n",
 			"\tdone = []int64{1<<63 - 1}\n\tfor queued := len(s.tombstones); n < queued; n++ {\n"},
-	}, search{seed: 3263, match: `a flow.*LookupTable:\w+}\n{Partitions.*rewinds`}},
+	}, search{seed: 3263, match: `a flow.*LookupTable:\w+}\n{Partitions.*rewinds`},
+		trial{foundBy: "TestTheEventsOfAnExpiredKeyAreNotFoldedAgain"}},
 	{"an expired key's events are folded again", []edit{
 		{"internal/engine/call/call.go", "\t\tc.FatalErr = c.saveState()\n", "\t\tc.FatalErr = c.saveState()\n\t\tc.Entry.Source = -1\n"},
-	}, search{seed: 1397, match: `a flow.*Inputs:0.*Stream:false.*TickEvery:0.*rewinds`}},
+	}, search{seed: 1397, match: `a flow.*Inputs:0.*Stream:false.*TickEvery:0.*rewinds`},
+		trial{foundBy: "TestTheEventsOfAnExpiredKeyAreNotFoldedAgain"}},
 	{"a canceled timer fires", []edit{
 		{"internal/engine/call/timers.go", "timer.Timer{Name: name, At: at}", "timer.Timer{Name: name, At: max(at, 1)}"},
-	}, search{seed: 2, match: `a flow`}},
+	}, search{seed: 2, match: `a flow`},
+		trial{foundBy: "TestATimerSurvivesACrashAndFiresOnceUnlessItIsCanceled"}},
 	{"a timer fires twice", []edit{
 		{"internal/engine/call/timers.go", "\tif fired {\n", "\tif fired && rand.IntN(2) == 0 {\n"},
-	}, search{seed: 2, match: `a flow`}},
+	}, search{seed: 2, match: `a flow`},
+		trial{foundBy: "TestATimerSurvivesACrashAndFiresOnceUnlessItIsCanceled"}},
 	{"a query returns uncommitted state", []edit{
 		{"internal/engine/core/queries.go", "\tcase ch != nil:\n", "\tcase ch != nil && false:\n"},
-	}, search{seed: 16, match: `a flow.* Every:7000`}},
+	}, search{seed: 16, match: `a flow.* Every:7000`},
+		trial{foundBy: "TestAQueryCommitsTheStateThatItReturns"}},
 	{"a query returns state that can be rolled back", []edit{
 		{"internal/engine/core/queries.go", "qs.core.committing || qs.core.tick.running", "qs.core.tick.running"},
-	}, search{seed: 16, match: `a flow.*linger 100ms.* DeadLetters:true`}},
+	}, search{seed: 16, match: `a flow.*linger 100ms.* DeadLetters:true`},
+		trial{foundBy: "TestAQueryWaitsForTheTransactionThatWritesItsKey"}},
 	{"a view reads uncommitted records", []edit{
 		{"internal/kafka/cursor/poll.go", "	r := first.fetchRequest(0)\n", "	r := first.fetchRequest(0)\n	r.IsolationLevel = 0\n"},
-	}, search{seed: 16, match: `a flow.*holds a transaction`}},
+	}, search{seed: 16, match: `a flow.*holds a transaction`},
+		trial{foundBy: "TestAViewHasOnlyCommittedRows"}},
 	{"a view ignores expired tombstones", []edit{
 		{"internal/kafka/follow/checkpoint.go", "age >= 0 && age < c.Retention/2", "age >= 0"},
-	}, search{seed: 17, match: `views are disconnected.*compacted`}},
+	}, search{seed: 17, match: `views are disconnected.*compacted`},
+		trial{foundBy: "TestAViewMissesNoDeletionWhileItIsDisconnected"}},
 	{"a view keeps rows that retention deleted", []edit{
 		{"internal/kafka/follow/checkpoint.go", "		return Trim, \"\"\n", "		return Keep, \"\"\n"},
-	}, search{seed: 28, match: `older half`}},
+	}, search{seed: 28, match: `older half`},
+		trial{foundBy: "TestAViewDropsTheRowsThatRetentionHasDeleted"}},
 	{"an empty fetch response ends a recovery", []edit{
 		{"internal/kafka/cursor/cursor.go", "b.Next, err = c.skipEmpty(ctx, rp, end)", "b.Next = end"},
-	}, search{seed: 17, match: `fetch responses are empty`}},
+	}, search{seed: 17, match: `fetch responses are empty`},
+		trial{concerns: theRecovery, foundBy: "TestRecoveryIsCompleteDespiteEmptyFetchResponses"}},
 	{"MergeWait expires while records are being fetched", []edit{
 		{"internal/kafka/interleave/decide.go", "	case t.expired:\n", "	case t.expired || now.After(t.deadline):\n"},
-	}, search{seed: 30, match: `a join.*Bandwidth:10000 .*Backlog:120`}},
+	}, search{seed: 30, match: `a join.*Bandwidth:10000 .*Backlog:120`},
+		trial{foundBy: "TestSeveralInputsAreMergedByTimestamp"}},
 	{"Get trusts the assumed partitioner", []edit{
 		{"internal/engine/query.go", "err = placement.Verify(ctx)", "err = nil"},
-	}, search{seed: 9, match: `a join.*Partitioner:(CRC|FNV).*Declared:false`}},
+	}, search{seed: 9, match: `a join.*Partitioner:(CRC|FNV).*Declared:false`}, trial{}},
 	{"one missing offset rewinds all inputs", []edit{
 		{"internal/state/reconcile/reconcile.go", "if other == c ||", "if true ||"},
-	}, search{seed: 1, match: `a join.*offsets of one input`}},
+	}, search{seed: 1, match: `a join.*offsets of one input`},
+		trial{concerns: theRecovery, foundBy: "TestALostOffsetOfOneInputDoesNotRewindTheOthers"}},
 	{"only a topic ID identifies the primary input", []edit{
 		{"internal/state/topics/primary.go",
 			"	return slices.DeleteFunc(slices.Clone(inputs), func",
 			"	return inputs[:1]\n	return slices.DeleteFunc(slices.Clone(inputs), func"},
-	}, search{seed: 82, match: `NoTopicIDs:true.*AddedInput:true.*deletes the group`}},
+	}, search{seed: 82, match: `NoTopicIDs:true.*AddedInput:true.*deletes the group`},
+		trial{concerns: theRecovery, foundBy: "TestEachInputResumesFromTheSnapshotsOnBrokersWithoutTopicIDs"}},
 	{"a write that times out in an outage ends Run", []edit{
 		{"internal/state/ownership/producer.go", "o.LoseIfOutage,", "func(time.Time) {},"},
 		{"internal/state/ownership/producer.go", "o.Interrupt,", "func(cause error) error { return cause },"},
-	}, search{seed: 44, match: `all brokers`}},
+	}, search{seed: 44, match: `all brokers`},
+		trial{concerns: theGroupCommit, foundBy: "TestAFlowContinuesAfterAnOutageOfAllBrokers"}},
 	{"Done passes earlier records", []edit{
 		{"internal/kafka/offsets/offsets.go",
 			"	if from <= t.mu.committable.Offset {\n",
 			"	if from <= t.mu.committable.Offset || true {\n"},
-	}, search{seed: 25, match: `poll loop.*5000 outstanding`}},
+	}, search{seed: 25, match: `poll loop.*5000 outstanding`},
+		trial{concerns: theGroupCommit, foundBy: "TestTheOffsetOfAPollLoopNeverPassesAnUnfinishedRecord"}},
 	{"Process finishes a record before its call", []edit{
 		{"internal/state/pollloop/call.go", "\tc.polled.Call.Store(c)\n", "\tc.polled.Call.Store(c)\n\td.Tracker.submitter.Finish(c.polled.Range())\n"},
-	}, search{seed: 23, match: `Module.Process`}},
+	}, search{seed: 23, match: `Module.Process`},
+		trial{concerns: theGroupCommit, foundBy: "TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset"}},
 	{"Process ignores the order of a key", []edit{
 		{"internal/state/perkey/queue.go", "; previous != nil {\n", "; previous != nil && false {\n"},
-	}, search{seed: 13, match: `Module.Process: .MaxCalls:[^1]`, kind: "OVERLAP"}},
+	}, search{seed: 13, match: `Module.Process: .MaxCalls:[^1]`, kind: "OVERLAP"},
+		trial{foundBy: "TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset"}},
 	{"Process overlaps a call of an earlier ownership", []edit{
 		{"internal/state/pollloop/call.go", "previous != nil && !previous.hasReturned() {", "previous != nil && false {"},
-	}, search{seed: 2051, combined: true, match: `Module.Process: .MaxCalls:[^1].*stall`, kind: "OVERLAP"}},
+	}, search{seed: 2051, combined: true, match: `Module.Process: .MaxCalls:[^1].*stall`, kind: "OVERLAP"},
+		trial{concerns: theFence, foundBy: "TestTheCallsOfAKeyDoNotOverlapAcrossARebalance"}},
 	{"Process exceeds MaxConcurrentCalls", []edit{
 		{"process.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
-	}, search{seed: 10, combined: true, match: `Module.Process: .MaxCalls:[^0]`, kind: "LIMIT"}},
+	}, search{seed: 10, combined: true, match: `Module.Process: .MaxCalls:[^0]`, kind: "LIMIT"},
+		trial{foundBy: "TestProcessMakesAtMostMaxConcurrentCalls"}},
 	{"Process repeats the write of a replayed record", []edit{
 		{"internal/state/pollloop/replay.go", "return true, nil // no batch may follow", "return false, nil // no batch may follow"},
-	}, search{seed: 32, combined: true, match: `OmitsContains:true`, kind: "OUTPUT"}},
+	}, search{seed: 32, combined: true, match: `OmitsContains:true`, kind: "OUTPUT"},
+		trial{concerns: theRecovery, foundBy: "TestProcessDoesNotRepeatTheWritesOfRedeliveredRecords"}},
 	{"Process commits outputs without a snapshot ahead of their offset", []edit{
 		{"internal/state/pollloop/call.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
-	}, search{seed: 2521, combined: true, match: `Module.Process.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"}},
+	}, search{seed: 2521, combined: true, match: `Module.Process.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
+		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
 	{"a write overtakes submitted batches", []edit{
 		{"internal/state/commit/queue.go",
 			"	q.mu.pending = append(q.mu.pending, w)\n",
 			"	at := slices.IndexFunc(q.mu.pending, func(w *Write) bool { return w.merged != nil })\n	if at < 0 {\n		at = len(q.mu.pending)\n	}\n	q.mu.pending = slices.Insert(q.mu.pending, at, w)\n"},
-	}, search{seed: 17, combined: true, match: `Module.Poll.*Submits:70`}},
+	}, search{seed: 17, combined: true, match: `Module.Poll.*Submits:70`},
+		trial{concerns: theGroupCommit, foundBy: "TestSubmittedBatchesAndWritesCommitInOrder"}},
 	{"Recover guesses after an unknown outcome", []edit{
 		{"groupcommit.go", "		p.tracker.Doubt()\n", ""},
-	}, search{seed: 14, match: `time out after 1ms`}},
+	}, search{seed: 14, match: `time out after 1ms`},
+		trial{concerns: theRecovery, foundBy: "TestRecoverWaitsForAWriteWhoseOutcomeIsUnknown"}},
 	{"a local checkpoint is written ahead of its rows", []edit{
 		{"internal/state/replica/writer.go",
 			"		err = w.db.Write(append(w.ops, store.Op{Key: checkpointKey(w.id), Value: encoded}))\n",
 			"		_ = w.db.Write([]store.Op{{Key: checkpointKey(w.id), Value: encoded}})\n		err = w.db.Write(w.ops)\n"},
-	}, search{seed: 2614, match: `on the core.*stale.*crashes.*crashes`}},
+	}, search{seed: 2614, match: `on the core.*stale.*crashes.*crashes`},
+		trial{concerns: theRecovery, foundBy: "TestRecoveryFromALocalCopyIsCompleteWheneverTheMemberCrashed"}},
 	{"the cache of rows loses a write that replaces a row in place", []edit{
 		{"internal/state/rowcache/generation.go", "			previous.overwrite(op.Value, deleted)\n", ""},
-	}, search{seed: 2, match: `RowCache:true`}},
+	}, search{seed: 2, match: `RowCache:true`},
+		trial{concerns: theRecovery, foundBy: "TestALocalCopyServesTheLatestState"}},
 	{"a drain of the cache of rows is not atomic", []edit{
 		{"internal/state/rowcache/write.go",
 			"	return c.backend.Write(batch)\n",
 			"	for op := range batch.Ops {\n		_ = c.backend.Write(Batch{Ops: slices.Values([]store.Op{op})})\n	}\n	return nil\n"},
-	}, search{seed: 17, match: `stale.*RowCache:true.*crashes`}},
+	}, search{seed: 17, match: `stale.*RowCache:true.*crashes`},
+		trial{concerns: theRecovery, foundBy: "TestRecoveryFromALocalCopyIsCompleteWheneverTheMemberCrashed"}},
 	{"a local copy misses a tombstone", []edit{
 		{"internal/kafka/follow/checkpoint.go",
 			"	case gap && !tombstonesRetained(c, o.Time):\n",
 			"	case gap && !tombstonesRetained(c, o.Time) && c.History == \"\":\n"},
-	}, search{seed: 974, match: `Disks:\[kept kept kept.*Scratch:true.*it stops.*compacted.*it starts`}},
+	}, search{seed: 974, match: `Disks:\[kept kept kept.*Scratch:true.*it stops.*compacted.*it starts`},
+		trial{concerns: theRecovery, foundBy: "TestRecoveryFromALocalCopyMissesNoDeletion"}},
 	{"a tick's output commits before its states", []edit{
 		{"internal/engine/tick.go",
 			"\t\tc, err := d.collectAll(false)\n",
 			"\t\tvar t *core.Transaction\n\t\tvar err error\n\t\td.runner.Do(func() { t, err = d.core.CollectOffset() })\n\t\tc := d.newCommit(t)\n"},
-	}, search{seed: 304, match: `a flow.*TickEvery:500.*it crashes`}},
+	}, search{seed: 304, match: `a flow.*TickEvery:500.*it crashes`},
+		trial{concerns: theGroupCommit, foundBy: "TestATickCommitsItsOutputsTogetherWithItsStates"}},
 	{"the ledger settles the uncommitted events of a key", []edit{
 		{"internal/engine/ledger/ledger.go", "hasOpenEvents && e.position >= from", "hasOpenEvents && e.position > from"},
-	}, search{seed: 8, jobStep: true, match: `Format:2.*Persist:2s`, kind: "OUTPUT"}},
+	}, search{seed: 8, jobStep: true, match: `Format:2.*Persist:2s`, kind: "OUTPUT"},
+		trial{concerns: theGroupCommit, foundBy: "TestAJobCountsEachEventOnceIfItCrashesAmongEventsThatShareARecord"}},
 	{"the ledger forgets which events of a pack are settled", []edit{
 		{"internal/engine/ledger/ledger.go", "To: r.offset + 1, Settled: r.settled}", "To: r.offset + 1}"},
-	}, search{seed: 1, jobStep: true, match: `Format:2`, kind: "OUTPUT"}},
+	}, search{seed: 1, jobStep: true, match: `Format:2`, kind: "OUTPUT"},
+		trial{concerns: theGroupCommit, foundBy: "TestAJobCountsEachEventOnceIfItCrashesAmongEventsThatShareARecord"}},
 	{"the ledger lets the offset pass a pack with open events", []edit{
 		{"internal/engine/ledger/ledger.go", "\t\tif r.open > 0 {\n\t\t\treturn r.previous", "\t\tif r.open == r.events {\n\t\t\treturn r.previous"},
-	}, search{seed: 1, jobStep: true, match: `Format:2`, kind: "OUTPUT"}},
+	}, search{seed: 1, jobStep: true, match: `Format:2`, kind: "OUTPUT"},
+		trial{concerns: theGroupCommit, foundBy: "TestAJobCountsEachEventOnceIfItCrashesAmongEventsThatShareARecord"}},
 }
 
 // edit replaces the only occurrence of some code in a file, whose path is relative to the module's root.
 type edit struct{ file, correct, faulty string }
 
+// inModule returns the absolute form of a path that is relative to the module's root.
+func inModule(t *testing.T, path string) string {
+	absolute, err := filepath.Abs(filepath.Join("..", "..", "..", path))
+	require.NoError(t, err)
+	return absolute
+}
+
 // edited returns the content of each changed file by its absolute path.
 func edited(t *testing.T, name string, edits []edit) map[string]string {
 	files := make(map[string]string)
 	for _, e := range edits {
-		path, err := filepath.Abs(filepath.Join("..", "..", "..", e.file))
-		require.NoError(t, err)
+		path := inModule(t, e.file)
 		if files[path] == "" {
 			code, err := os.ReadFile(path)
 			require.NoError(t, err)
@@ -258,15 +311,24 @@ func TestInjectedBugsAreFound(t *testing.T) {
 	if *faults == "" {
 		t.Skip("only with -faults: make explore EXPLORE=\"-faults .\"")
 	}
-	names := strings.Split(*faults, "|")
-	selected := func(bug string) bool {
-		return *faults == "." || slices.ContainsFunc(names, func(part string) bool { return strings.Contains(bug, part) })
-	}
 
 	builds := newBugBuilds(t)
+	for _, f := range selectedFaults() {
+		f.checkFound(t, builds)
+	}
+}
+
+// selectedFaults returns the bugs that the flag -faults selects.
+func selectedFaults() (selected []fault) {
+	if *faults == "." {
+		return allFaults()
+	}
+
+	parts := strings.Split(*faults, "|")
 	for _, f := range allFaults() {
-		if selected(f.name) {
-			f.checkFound(t, builds)
+		if slices.ContainsFunc(parts, func(part string) bool { return strings.Contains(f.name, part) }) {
+			selected = append(selected, f)
 		}
 	}
+	return selected
 }

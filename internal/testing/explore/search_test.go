@@ -82,7 +82,7 @@ func (f fault) checkFound(t *testing.T, builds *bugBuilds) {
 // failsAt runs one history with the bug, and reports whether its failure ends the search. It then prints the find, or fails
 // the test if the failure cannot be attributed to the bug.
 func (f fault) failsAt(t *testing.T, builds *bugBuilds, seed uint64, runs int) bool {
-	explorer := builds.command(t, f.name, f.search.args(seed, runs)...)
+	explorer := builds.command(t, explorerBinary, f.name, f.search.args(seed, runs)...)
 	began := time.Now()
 	output, err := explorer.CombinedOutput()
 	if err == nil {

@@ -20,7 +20,7 @@ import (
 // bugVariable is the environment variable that names the active bug.
 const bugVariable = "EXPLORE_BUG"
 
-// bugBuilds builds the explorer with the injected bugs. A build takes about a minute, so the bugs share one, in which
+// bugBuilds builds test binaries with the injected bugs. A build takes about a minute, so the bugs share one, in which
 // each edited function begins with its faulty variants:
 //
 //	if activeBug == "the bug's name" {
@@ -29,13 +29,28 @@ const bugVariable = "EXPLORE_BUG"
 //
 // A bug that edits anything but function bodies and imports gets a build of its own.
 type bugBuilds struct {
-	byBug map[string]*build
+	byBug map[string]*build // includes noBug
 }
 
+// noBug selects the shared build, and activates none of its bugs.
+const noBug = ""
+
 type build struct {
-	overlay map[string]string // the content of each changed file, by its absolute path
-	binary  string            // empty until it is needed
+	overlay  map[string]string     // the content of each changed file, by its absolute path
+	binaries map[testBinary]string // the paths of the binaries that were needed so far
 }
+
+func newBuild(overlay map[string]string) *build {
+	return &build{overlay: overlay, binaries: make(map[testBinary]string)}
+}
+
+// testBinary identifies the tests of one package.
+type testBinary struct {
+	dir  string // relative to the module's root
+	tags string
+}
+
+var explorerBinary = testBinary{dir: "internal/testing/explore", tags: "synctests"}
 
 // newBugBuilds prepares the overlays, and compiles nothing yet. The shared one has all bugs, whichever are selected,
 // so that Go's cache serves the next run.
@@ -47,13 +62,13 @@ func newBugBuilds(t *testing.T) *bugBuilds {
 	require.False(t, t.Failed(), "some bugs do not apply")
 	require.Equal(t, len(allFaults()), len(bugs), "each bug needs a name of its own")
 
-	builds := &bugBuilds{byBug: make(map[string]*build)}
-	shared := &build{overlay: make(map[string]string)}
+	shared := newBuild(make(map[string]string))
+	builds := &bugBuilds{byBug: map[string]*build{noBug: shared}}
 	variants := make(map[string][]variant) // by path
 	for _, bug := range slices.Sorted(maps.Keys(bugs)) {
 		if !editsOnlyBodies(t, bugs[bug]) {
 			t.Log("needs a build of its own:", bug)
-			builds.byBug[bug] = &build{overlay: bugs[bug]}
+			builds.byBug[bug] = newBuild(bugs[bug])
 			continue
 		}
 		builds.byBug[bug] = shared
@@ -69,15 +84,17 @@ func newBugBuilds(t *testing.T) *bugBuilds {
 	return builds
 }
 
-// command returns a command that runs this package's tests with one bug.
-func (b *bugBuilds) command(t *testing.T, bug string, args ...string) *exec.Cmd {
+// command returns a command that runs a package's tests with one bug.
+func (b *bugBuilds) command(t *testing.T, tests testBinary, bug string, args ...string) *exec.Cmd {
+	dir := inModule(t, tests.dir)
 	build := b.byBug[bug]
-	if build.binary == "" {
-		fmt.Printf("building with %d changed files\n", len(build.overlay))
-		build.binary = faketest.BuildWithOverlay(t, build.overlay, "-tags", "synctests")
+	if build.binaries[tests] == "" {
+		fmt.Printf("building the tests in %q with %d changed files\n", tests.dir, len(build.overlay))
+		build.binaries[tests] = faketest.BuildWithOverlay(t, build.overlay, "-tags", tests.tags, dir)
 	}
 
-	cmd := exec.Command(build.binary, args...)
+	cmd := exec.Command(build.binaries[tests], args...)
+	cmd.Dir = dir
 	cmd.Env = append(os.Environ(), bugVariable+"="+bug)
 	return cmd
 }
