@@ -1,10 +1,12 @@
 package acceptance
 
 import (
+	"context"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
@@ -15,10 +17,17 @@ import (
 
 func TestAFailedFoldStopsTheFlowBeforeItsEvent(t *testing.T) {
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
-		c.Produce(records("digits", "a:1 a:2 a:3")...)
-		failing := c.Start(runFlow(t, flow.Spec[int]{Fold: appendDigitButFailOn("2")}))
+		failSlowly := func(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
+			time.Sleep(time.Second)
+			return appendDigitButFailOn("2")(ctx, k, event)
+		}
+		c.Produce(records("digits", "a:1")...)
+		failing := c.Start(runFlow(t, flow.Spec[int]{Fold: failSlowly}))
+		c.Settle(failing)
+
+		c.Produce(records("digits", "a:2 a:3")...)
 		require.ErrorIs(t, failing.Wait(), errBadEvent)
-		require.LessOrEqual(t, c.Committed(0), int64(1))
+		require.EqualValues(t, 1, c.Committed(0))
 
 		c.Settle(c.Start(runFlow(t, flow.Spec[int]{Fold: appendDigit})))
 		require.Equal(t, map[string]string{"a": "123"}, c.State())
