@@ -11,20 +11,17 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 var idleCost = flag.Duration("idlecost", 0, "measure the traffic of an idle job for this much virtual time")
 
-// This benchmark has the form of a test, because virtual time needs a testing.T:
-//
-//	go test ./stream -run TestIdleCost -v -idlecost 10m
+// This benchmark has the form of a test, because virtual time needs a testing.T. Run it with make idle-cost.
 //
 // To see what link tails and turns save, raise the constant TurnSize above the partition counts, which turns both off.
 func TestIdleCost(t *testing.T) {
-	if *idleCost <= 0 {
-		t.Skip("only with -idlecost")
-	}
+	tier.OptIn(t, "idlecost")
 
 	for _, idleTimeout := range []time.Duration{0, 10 * time.Second} {
 		for _, partitions := range []int32{8, 32} {
