@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 
@@ -21,9 +22,31 @@ func run(t *testing.T, dir string, args ...string) {
 	require.NoError(t, err, "%q: %s", args, out)
 }
 
-// checkOut returns a directory with the source of a release. It gives the root module today's dependencies, which are
+// checkout has the source of a release. All tests share it, because Go's cache knows a package by its directory.
+type checkout struct {
+	// Concurrent builds would each compile the library, so they take turns.
+	sync.Mutex
+	dir string // empty until the source is complete
+}
+
+var checkouts sync.Map // of *checkout, by commit
+
+// inCheckout calls build with the directory of a release's source, which no other test uses meanwhile.
+func inCheckout(t *testing.T, commit string, build func(dir string)) {
+	entry, _ := checkouts.LoadOrStore(commit, new(checkout))
+	c := entry.(*checkout)
+	c.Lock()
+	defer c.Unlock()
+
+	if c.dir == "" {
+		c.dir = extractRelease(t, commit)
+	}
+	build(c.dir)
+}
+
+// extractRelease returns a new directory with the source of a release. It gives the root module today's dependencies, which are
 // already downloaded and compiled.
-func checkOut(t *testing.T, commit string) string {
+func extractRelease(t *testing.T, commit string) string {
 	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
 		report := t.Skipf
 		if os.Getenv("REQUIRE_KAFKA") != "" {
@@ -31,38 +54,59 @@ func checkOut(t *testing.T, commit string) string {
 		}
 		report("release %s was NOT tested: it needs git and the full history; run git fetch --unshallow (%v)", commit, err)
 	}
-	dir := t.TempDir()
+
+	dir := filepath.Join(sharedDir, commit)
+	require.NoError(t, os.MkdirAll(dir, 0o700))
 	run(t, "../..", "git", "archive", "--output", filepath.Join(dir, "release.tar"), commit)
 	run(t, dir, "tar", "-xf", "release.tar")
 	run(t, "../..", "cp", "go.mod", "go.sum", dir)
 	return dir
 }
 
+// copyProgram replaces the directory to with one that has the given files of the directory from.
+func copyProgram(t *testing.T, from, to string, files []string) {
+	require.NoError(t, os.RemoveAll(to))
+	require.NoError(t, os.Mkdir(to, 0o700))
+	run(t, from, slices.Concat([]string{"cp"}, files, []string{to})...)
+}
+
+// buildCommands builds commands of the module in dir, and returns the directory of the binaries.
+func buildCommands(t *testing.T, dir string, commands ...string) string {
+	binaries := t.TempDir()
+	run(t, dir, append([]string{"go", "build", "-buildvcs=false", "-o", binaries}, commands...)...)
+	return binaries
+}
+
 // buildRelease builds the given files of testdata, and the release's other commands, and returns the directory of
 // the binaries.
-func buildRelease(t *testing.T, commit string, files []string, commands ...string) string {
-	dir := checkOut(t, commit)
-	require.NoError(t, os.Mkdir(filepath.Join(dir, "service"), 0o700))
-	run(t, "testdata", append(append([]string{"cp"}, files...), filepath.Join(dir, "service"))...)
-	run(t, dir, append([]string{"go", "build", "-trimpath", "-buildvcs=false", "-o", "bin/", "./service"}, commands...)...)
-	return filepath.Join(dir, "bin")
+func buildRelease(t *testing.T, commit string, files []string, commands ...string) (binaries string) {
+	inCheckout(t, commit, func(dir string) {
+		copyProgram(t, "testdata", filepath.Join(dir, "service"), files)
+		binaries = buildCommands(t, dir, append([]string{"./service"}, commands...)...)
+	})
+	return binaries
 }
 
 // buildMember builds the given files of testdata/member with a release, and returns the binary. module is the directory
 // of a nested module that requires all that those files import. It too gets today's dependencies.
-func buildMember(t *testing.T, commit, module string, files ...string) string {
-	nested := filepath.Join(checkOut(t, commit), module)
-	run(t, filepath.Join("../..", module), "cp", "go.mod", "go.sum", nested)
-	require.NoError(t, os.Mkdir(filepath.Join(nested, "member"), 0o700))
-	run(t, "testdata/member", append(append([]string{"cp"}, files...), filepath.Join(nested, "member"))...)
-	run(t, nested, "go", "build", "-trimpath", "-buildvcs=false", "-o", "bin/", "./member")
-	return filepath.Join(nested, "bin", "member")
+func buildMember(t *testing.T, commit, module string, files ...string) (binary string) {
+	inCheckout(t, commit, func(dir string) {
+		nested := filepath.Join(dir, module)
+		run(t, filepath.Join("../..", module), "cp", "go.mod", "go.sum", nested)
+		copyProgram(t, "testdata/member", filepath.Join(nested, "member"), files)
+		binary = filepath.Join(buildCommands(t, nested, "./member"), "member")
+	})
+	return binary
 }
 
 // buildFencectl builds fencectl from the source tree in dir, and returns the binary.
 func buildFencectl(t *testing.T, dir string) string {
-	binary := filepath.Join(t.TempDir(), "fencectl")
-	run(t, dir, "go", "build", "-trimpath", "-buildvcs=false", "-o", binary, "./cmd/fencectl")
+	return filepath.Join(buildCommands(t, dir, "./cmd/fencectl"), "fencectl")
+}
+
+// releasedFencectl builds the fencectl of a release, and returns the binary.
+func releasedFencectl(t *testing.T, commit string) (binary string) {
+	inCheckout(t, commit, func(dir string) { binary = buildFencectl(t, dir) })
 	return binary
 }
 
@@ -73,7 +117,7 @@ func currentMember(t *testing.T) string {
 }
 
 var buildCurrentMember = sync.OnceValue(func() error {
-	out, err := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-o", sharedDir, "./testdata/member").CombinedOutput()
+	out, err := exec.Command("go", "build", "-buildvcs=false", "-o", sharedDir, "./testdata/member").CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("building testdata/member with the current code: %w: %s", err, out)
 	}

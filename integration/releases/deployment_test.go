@@ -68,7 +68,7 @@ func startKafka(t *testing.T) (brokers []string) {
 }
 
 func isJob(program string) bool {
-	return slices.Contains([]string{"job", "disorder", "shop", "visits", "billing", "league"}, program)
+	return slices.Contains([]string{"job", "disorder", "shop", "visits", "billing", "league", "arrivals"}, program)
 }
 
 func newDeploymentOn(t *testing.T, brokers []string, program string) *deployment {

@@ -46,7 +46,7 @@ func TestRelease44f733c(t *testing.T) {
 	testModulesJobsAndSinks(t, old, current)
 	deploy(t, "job", "switch to format 2", func(d *deployment) { testFormatSwitch(d, old, current, "unknown record kind") })
 	deploy(t, "disorder", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
-	testShop(t, version{old, buildFencectl(t, checkOut(t, "44f733c"))}, version{current, buildFencectl(t, "../..")})
+	testShop(t, version{old, releasedFencectl(t, "44f733c")}, version{current, buildFencectl(t, "../..")})
 }
 
 func TestRelease352364b(t *testing.T) {
@@ -79,7 +79,7 @@ func TestReleaseF996f69bWithEarlierJobs(t *testing.T) {
 }
 
 func TestRelease37f26ca9(t *testing.T) {
-	tier.Long(t)
+	tier.Nightly(t)
 	t.Parallel()
 	old := buildMember(t, "37f26ca9", "integration",
 		"main.go", "submit.go", "process.go", "job.go", "postgres.go", "billing.go", "backfills.go", "league.go")
@@ -96,6 +96,36 @@ func TestRelease37f26ca9WithEarlierJobs(t *testing.T) {
 	t.Parallel()
 	old := buildMember(t, "37f26ca9", "integration", "main.go", "job.go", "disorder.go", "shop.go", "visits.go")
 	testEarlierJobsInFormat2(t, old, currentMember(t))
+}
+
+func TestReleaseFa15c115(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	old := buildMember(t, "fa15c115", "integration", "main.go", "submit.go", "process.go", "hotkeys.go", "job.go", "postgres.go",
+		"billing.go", "backfills.go", "league.go", "arrivals.go", "receipt.go")
+	current := currentMember(t)
+	deployBothWays(t, "league", "purge receipts", old, current, handOverReceipts)
+	deployBothWays(t, "invoices", "a progress list", old, current, handOverProgressList)
+	deployBothWays(t, "counter", "writers", old, current, handOverWriters)
+	deployBothWays(t, "arrivals", "arrival times", old, current, handOverArrivalTimes)
+	testProcess(t, old, current)
+	testRevisions(t, old, current)
+	testLeague(t, old, current)
+	testBilling(t, old, current)
+	testModulesJobsAndSinks(t, old, current)
+}
+
+func TestReleaseFa15c115WithEarlierJobs(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	old := buildMember(t, "fa15c115", "integration", "main.go", "job.go", "disorder.go", "shop.go", "visits.go")
+	testEarlierJobsInFormat2(t, old, currentMember(t))
+}
+
+// deployBothWays runs a handover as an upgrade and as a rollback.
+func deployBothWays(t *testing.T, program, what, old, current string, handOver func(d *deployment, from, to string)) {
+	deploy(t, program, "upgrade with "+what, func(d *deployment) { handOver(d, old, current) })
+	deploy(t, program, "rollback with "+what, func(d *deployment) { handOver(d, current, old) })
 }
 
 // testEarlierJobsInFormat2 runs the jobs that were written before there was a job format 2.

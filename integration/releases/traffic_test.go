@@ -35,7 +35,7 @@ type trafficModel struct {
 	hotStateKey func(key string) string
 }
 
-// traffic is a deployment on a real Kafka, with the states that its input must result in.
+// traffic is a deployment with the states that its input must result in.
 type traffic struct {
 	*deployment
 	model     trafficModel
@@ -43,6 +43,7 @@ type traffic struct {
 	lastRound time.Time
 }
 
+// newTraffic starts a real Kafka.
 func newTraffic(t *testing.T, program string, model trafficModel) *traffic {
 	d := newDeploymentOn(t, startKafka(t), program)
 
@@ -51,12 +52,19 @@ func newTraffic(t *testing.T, program string, model trafficModel) *traffic {
 	t.Cleanup(cancel)
 	d.Ctx = ctx
 
+	return trafficOf(d, model)
+}
+
+func trafficOf(d *deployment, model trafficModel) *traffic {
 	return &traffic{deployment: d, model: model, want: map[string]int{}}
 }
 
-func hotKeyOf(partition int32) string {
+func hotKeyOf(partition int32) string { return keyIn(partition, "hot") }
+
+// keyIn returns a key of a partition that begins with prefix.
+func keyIn(partition int32, prefix string) string {
 	for i := 0; ; i++ {
-		if key := fmt.Sprint("hot", i); partitionOf(key) == partition {
+		if key := fmt.Sprint(prefix, i); partitionOf(key) == partition {
 			return key
 		}
 	}
@@ -76,29 +84,31 @@ func (tr *traffic) sums() map[string]int {
 	return sums
 }
 
+// expect adds a key's events to the wanted states, and returns their input records.
+func (tr *traffic) expect(key string, events ...addition) (records []*kgo.Record) {
+	for _, a := range events {
+		records = append(records, &kgo.Record{Topic: tr.Input, Partition: partitionOf(key), Key: []byte(key), Value: []byte(a.value)})
+		tr.want[a.stateKey] += a.amount
+	}
+	return records
+}
+
 // produceRound refills the hot keys' backlogs, and then writes the next round of the other keys.
 func (tr *traffic) produceRound() {
 	tr.Helper()
 	var records []*kgo.Record
-	add := func(key string, a addition) {
-		records = append(records, &kgo.Record{Topic: tr.Input, Partition: partitionOf(key), Key: []byte(key), Value: []byte(a.value)})
-		tr.want[a.stateKey] += a.amount
-	}
-
 	sums := tr.sums()
 	for id := range tr.Partitions {
 		key := hotKeyOf(id)
 		stateKey := tr.model.hotStateKey(key)
 		for tr.want[stateKey] < sums[stateKey]+hotBacklog {
-			add(key, addition{"1", stateKey, 1})
+			records = append(records, tr.expect(key, addition{"1", stateKey, 1})...)
 		}
 	}
 
 	tr.rounds++
 	for _, key := range keys {
-		for _, a := range tr.model.round(key, tr.rounds) {
-			add(key, a)
-		}
+		records = append(records, tr.expect(key, tr.model.round(key, tr.rounds)...)...)
 	}
 
 	require.NoError(tr, tr.Admin.ProduceSync(tr.Ctx, records...).FirstErr())
