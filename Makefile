@@ -3,16 +3,16 @@
 .DEFAULT_GOAL := help
 include tools/make/settings.mk
 
-.PHONY: help test check ci full kafka bench
+.PHONY: help test check ci full test-all kafka bench
 
 help: ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-7s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-9s %s\n", $$1, $$2}' Makefile
 
 ACCEPTANCE_PACKAGES = ./internal/testing/acceptance . ./internal/state/commit ./internal/state/restore ./internal/format
 
 test: ## the acceptance tests and the core's unit tests; needs only Go
 	@$(SUMMARIZE) $(SHORT_TEST) $(ACCEPTANCE_PACKAGES)
-	@echo "These were the acceptance tests and the core's unit tests. 'make test-all' runs everything; see CONTRIBUTING.md."
+	@echo "These were the acceptance tests and the core's unit tests. 'make test-all' runs all of the library's tests."
 
 check: gofmt ## after each edit: gofmt, go vet and the short tests that it affects; ONLY="./flow/..." narrows them
 ifdef ONLY
@@ -26,9 +26,12 @@ ci: test-short ## for each commit: the short tests, lint, the API check, a real 
 	@$(MAKE) -k -j $(JOBS) ci-servers ci-background
 	@MAKE=$(MAKE) tools/targets.sh race-acceptance test-selected which-kafka
 
-full: test-long ## before a change is merged: all of ci, the long tests, the previous release and the newest Go
+full: test-short test-long ## before a change is merged: all of ci, the long tests, the previous release and the newest Go
 	@$(MAKE) -k -j $(JOBS) full-servers full-background
 	@MAKE=$(MAKE) tools/targets.sh race-quick which-kafka
+
+test-all: full ## before a release: full, and the nightly checks; takes hours
+	@$(MAKE) nightly
 
 KAFKA_PORT = 9092
 

@@ -14,7 +14,7 @@ full-background:
 
 # The tests that need only Go.
 
-SHORT_MODULE_TESTS = $(addprefix test-short/,$(LIBRARY_MODULES))
+SHORT_MODULE_TESTS = $(addprefix test-short/,$(NESTED_MODULES))
 LONG_MODULE_TESTS = $(addprefix test-long/,$(NESTED_MODULES))
 
 # The root module comes first, because the others use its build.
@@ -37,10 +37,10 @@ test-nested: $(LONG_MODULE_TESTS)
 $(LONG_MODULE_TESTS): test-long/%:
 	@cd $* && $(TEST) ./...
 
-# Two go commands that run at once would each compile the library.
+# Fills the build cache, because two go commands that run at once would each compile the library.
 .PHONY: build
 build:
-	@$(GO) list -export ./... >/dev/null
+	@$(GO) list -test -export ./... >/dev/null
 
 # The long tests that make ci has time for.
 SELECTED_PACKAGES = $(addprefix ./internal/testing/,manual targets)

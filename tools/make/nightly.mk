@@ -1,8 +1,6 @@
 # make nightly, its parts, and the checks that run only on request. CONTRIBUTING.md says what each checks.
 
-.PHONY: test-all nightly nightly-servers nightly-background
-test-all: full
-	@$(MAKE) nightly
+.PHONY: nightly nightly-servers nightly-background
 nightly:
 	@$(MAKE) -k -j $(JOBS) nightly-servers nightly-background
 nightly-servers:
@@ -29,7 +27,7 @@ bench-short:
 	cd benchmarks && $(TEST) -p 2 ./...
 	@echo "the benchmarks were NOT run with their Java peers: make harness runs them"
 
-# The oldest and the newest version that docs/guides/postgres.md claims.
+# The oldest and the newest version that docs/guides/postgres.md claims. RUN=REGEXP selects the tests of postgres-versions.
 POSTGRES_VERSIONS = 13 18
 
 .PHONY: postgres-race postgres-versions
@@ -79,7 +77,7 @@ newest-dependencies:
 .PHONY: explore
 explore: TEST += -timeout 24h
 explore:
-	@cd internal/testing/explore && $(TEST) -tags synctests -run '$(call marked,Explore,./internal/testing/explore)' -args $(EXPLORE)
+	@cd internal/testing/explore && $(TEST) -tags synctests -args $(EXPLORE)
 	@cd pebblestore && $(TEST) -tags synctests -run '$(call marked,Explore,.,pebblestore)'
 	@$(TEST) -run '$(call marked,Explore,./flow)' ./flow -model.seed=21 -model.programs=80
 	@$(TEST) ./internal/testing/chains -args -seed 7 -seeds 14

@@ -30,8 +30,8 @@ SLOWEST_PACKAGES = ./internal/testing/blackbox ./stream ./flow ./internal/testin
 # The checks spend most of their time compiling. So they share one build, in which this repository's packages have no inlining
 # and no debug information. The test target keeps the default flags, to share the build cache with a plain go run.
 # Do not add -trimpath: with it, the nested modules compile the library a second time.
-CHECKS = check ci full build test-short test-long test-selected lint vet integration suites scenarios postgres \
-	api-newest previous-modules race race-quick race-acceptance
+CHECKS = check ci full build test-short test-long test-root test-nested test-selected lint vet integration suites scenarios postgres \
+	api-newest previous-modules race race-quick race-build race-acceptance race-acceptance-build
 CHECK_GCFLAGS = '-gcflags=github.com/kafkafence/persistence/...=-l -dwarf=false'
 CHECK_GOFLAGS := $(shell $(GO) env GOFLAGS) $(CHECK_GCFLAGS)
 $(CHECKS): export GOFLAGS = $(CHECK_GOFLAGS)

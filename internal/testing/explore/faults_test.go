@@ -308,9 +308,7 @@ func TestInjectedBugsApplyToTheCurrentCode(t *testing.T) {
 // This test compiles the library again and runs many histories, so only -faults runs it.
 func TestInjectedBugsAreFound(t *testing.T) {
 	tier.Explore(t)
-	if *faults == "" {
-		t.Skip("only with -faults: make explore EXPLORE=\"-faults .\"")
-	}
+	tier.OptIn(t, "faults")
 
 	builds := newBugBuilds(t)
 	for _, f := range selectedFaults() {

@@ -2,21 +2,29 @@ package explore
 
 import (
 	"fmt"
+	"os"
+	"path"
 	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// makeTest lists the packages of make test.
-var makeTest = []testBinary{
-	{dir: "internal/testing/acceptance"},
-	{dir: "."},
-	{dir: "internal/state/commit"},
-	{dir: "internal/state/restore"},
-	{dir: "internal/format"},
+// makeTest returns the packages of make test.
+func makeTest(t *testing.T) (all []testBinary) {
+	makefile, err := os.ReadFile("../../../Makefile")
+	require.NoError(t, err)
+	packages := regexp.MustCompile(`(?m)^ACCEPTANCE_PACKAGES = (.+)$`).FindSubmatch(makefile)
+	require.NotNil(t, packages, "the Makefile must list the packages of make test")
+
+	for dir := range strings.FieldsSeq(string(packages[1])) {
+		all = append(all, testBinary{dir: path.Clean(dir)})
+	}
+	return all
 }
 
 // trial says what is expected of make test with an injected bug.
@@ -39,14 +47,12 @@ const (
 //
 //	go test -timeout 30m -run TestMakeTestFindsInjectedBugs -faults .
 func TestMakeTestFindsInjectedBugs(t *testing.T) {
-	if *faults == "" {
-		t.Skip("only with -faults")
-	}
+	tier.OptIn(t, "faults")
 	selected := selectedFaults()
 	require.NotEmpty(t, selected, "-faults selects no bug")
 
 	builds := newBugBuilds(t)
-	for _, tests := range makeTest {
+	for _, tests := range makeTest(t) {
 		output, err := runShort(t, builds, tests, noBug, ".")
 		require.NoError(t, err, "the tests in %q fail without a bug:\n%s", tests.dir, output)
 	}
@@ -84,7 +90,7 @@ func (f fault) findWithMakeTest(t *testing.T, builds *bugBuilds) string {
 // firstFailure runs the tests that match a pattern with the bug, and returns the name of the first that fails, or "". A
 // binary that hangs or crashes without a failed test has not found the bug, because it does not say what is wrong.
 func (f fault) firstFailure(t *testing.T, builds *bugBuilds, pattern string) string {
-	for _, tests := range makeTest {
+	for _, tests := range makeTest(t) {
 		output, err := runShort(t, builds, tests, f.name, pattern)
 		if err == nil {
 			continue

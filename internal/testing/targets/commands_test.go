@@ -24,6 +24,8 @@ type command struct {
 	short    bool
 	nightly  bool
 	args     []string // for the test binary
+
+	inContainers bool // it is integration/docker.sh, which runs only the tests that call tier.Docker
 }
 
 // dryRun returns the go test commands of the targets, and runs none.
@@ -46,9 +48,16 @@ func dryRun(t *testing.T, targets ...string) (commands []command) {
 // testLine matches a shell command of the form [cd DIR &&] [WRAPPER] go test ARGUMENTS.
 var testLine = regexp.MustCompile(`^(?:cd (\S+) && )?(?:.* )?go test (.*)`)
 
+// dockerLine matches a call of integration/docker.sh, and captures its package.
+var dockerLine = regexp.MustCompile(`PACKAGE=(\S+) integration/docker\.sh`)
+
 var withoutQuotes = strings.NewReplacer(`'`, "", `"`, "")
 
 func parseCommand(t *testing.T, line string) (c command, isTest bool) {
+	if match := dockerLine.FindStringSubmatch(line); match != nil {
+		return command{packages: []string{path.Join("integration", match[1])}, inContainers: true}, true
+	}
+
 	match := testLine.FindStringSubmatch(withoutQuotes.Replace(line))
 	if match == nil {
 		return c, false
@@ -91,7 +100,7 @@ func parseCommand(t *testing.T, line string) (c command, isTest bool) {
 func (c command) runsWhole(test test) bool {
 	lacksNightly := test.marks["Nightly"] && !c.nightly
 	lacksFlag := test.flag != "" && !slices.Contains(c.args, "-"+test.flag)
-	return c.selects(test) && !c.short && !lacksNightly && !lacksFlag
+	return c.selects(test) && !c.short && !c.inContainers && !lacksNightly && !lacksFlag
 }
 
 // selects reports whether the command compiles a test and starts it.

@@ -19,7 +19,7 @@ const root = "../../.."
 var completeTargets = []string{"test-all", "planted-bugs", "idle-cost"}
 
 // selectingTargets has the target to which each mark of package tier adds a test.
-var selectingTargets = map[string]string{"Race": "race-quick", "NewestGo": "newest-go-values", "Explore": "explore"}
+var selectingTargets = map[string]string{"Race": "race-quick", "NewestGo": "newest-go-values", "Explore": "explore", "Docker": "nightly"}
 
 func TestEachTestBelongsToATarget(t *testing.T) {
 	requireMake(t)
@@ -37,7 +37,7 @@ func TestEachTestBelongsToATarget(t *testing.T) {
 	for mark, target := range selectingTargets {
 		commands := dryRun(t, target)
 		for _, test := range tests {
-			selects := func(c command) bool { return c.selects(test) }
+			selects := func(c command) bool { return c.selects(test) && c.inContainers == (mark == "Docker") }
 			if test.marks[mark] && !slices.ContainsFunc(commands, selects) {
 				t.Errorf("%s: %s calls tier.%s, but make %s does not run it; add its package there", test.file, test.name, mark, target)
 			}

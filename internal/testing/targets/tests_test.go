@@ -29,14 +29,16 @@ type test struct {
 	flag   string          // that it passes to tier.OptIn
 }
 
-// isIn reports whether a package pattern matches the test's package. As for the go command, "..." ends at a nested module.
+// isIn reports whether a package pattern matches the test's package. As for the go command, "..." ends at a nested module,
+// and at a directory whose name begins with an underscore.
 func (t test) isIn(pattern string) bool {
 	dir := path.Dir(t.file)
 	if path.Base(pattern) != "..." {
 		return dir == pattern
 	}
 	top := path.Dir(pattern)
-	return isWithin(dir, top) && isWithin(top, t.module)
+	isIgnored := strings.Contains("/"+t.file, "/_")
+	return isWithin(dir, top) && isWithin(top, t.module) && !isIgnored
 }
 
 func isWithin(dir, top string) bool {
@@ -68,8 +70,17 @@ func findTests(t *testing.T) (tests []test) {
 			found.marks, found.flag = marksOf(fn)
 			if fn.Recv == nil && testName.MatchString(found.name) {
 				tests = append(tests, found)
-			} else if found.marks["Nightly"] {
-				hasNightlyHelper[path.Dir(file)] = true
+				continue
+			}
+
+			for mark := range found.marks {
+				switch mark {
+				case "Long": // only -short skips such a test
+				case "Nightly":
+					hasNightlyHelper[path.Dir(file)] = true
+				default:
+					t.Errorf("%s: %s calls tier.%s, which has an effect on make targets only in the test function itself", file, found.name, mark)
+				}
 			}
 		}
 	}
