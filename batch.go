@@ -67,7 +67,7 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 
 // Contains reports whether event, a polled record of the snapshot's key, has already been applied to the
 // snapshot. This happens when a record is redelivered after a takeover. If Contains returns true, skip the
-// event.
+// event. The function of [Module.ProcessAtomically] does not need this check.
 //
 // Contains also works on the snapshot that [Module.Recover] returns for a deleted or unknown key. The zero
 // Snapshot contains no event. With several inputs, Contains requires that you create your snapshots with
@@ -134,6 +134,8 @@ type Batch struct {
 
 func (b *Batch) isEmpty() bool { return len(b.Snapshots)+len(b.Outputs) == 0 }
 
+func (b *Batch) hasThrough() bool { return b.Through != nil || len(b.FurtherThrough) > 0 }
+
 func (b *Batch) through() pollloop.Through {
 	return pollloop.Through{Last: b.Through, Further: b.FurtherThrough}
 }
@@ -154,7 +156,7 @@ func (b *Batch) checkPolled(t *pollloop.Tracker) (overtaken *kgo.Record, err err
 		}
 	}
 
-	if b.Through == nil && len(b.FurtherThrough) == 0 {
+	if !b.hasThrough() {
 		return nil, nil
 	}
 	return t.MarkThrough(b.through())
@@ -356,6 +358,15 @@ func (e *RefusedError) add(r RefusedRecord) {
 		r.Limit = sizeErr.Limit
 	}
 	e.Records = append(e.Records, r)
+}
+
+// checkSubmitted validates a batch whose caller does not wait for the commit, and returns the size of its outputs.
+func (p *Partition) checkSubmitted(b *Batch) (outputBytes int, err error) {
+	_, outputBytes, err = p.checkRecords(b, p.m.topics.Limits.SubmittedRecord)
+	if err != nil {
+		return 0, err
+	}
+	return outputBytes, p.checkBrokerLimits(b)
 }
 
 // checkBrokerLimits returns a *RefusedError that lists the records of a valid batch that are sure to exceed

@@ -63,11 +63,11 @@ var (
 	// that uses Module.Recover. Nothing was written or marked as done. The typical cause is a worker pool that
 	// ignores keys: stop the program, and route all records of a key to the same worker.
 	//
-	// Under Module.Process, ErrKeyOrder means that calls for different record keys have written the same state
-	// concurrently. No record is lost. Restart with MaxConcurrentCalls(1), or give each record key its own
-	// state.
+	// Under Module.ProcessAtomically and Module.Process, ErrKeyOrder means that calls for different record keys have
+	// written the same state concurrently or out of order. No record is lost. Restart with MaxConcurrentCalls(1), or
+	// give each record key its own state.
 	//
-	// The module detects two cases:
+	// In a poll loop or a handler, the module detects two cases:
 	//
 	//   - A snapshot is based on a result of Recover, but another record has written the key since. The write
 	//     fails.

@@ -97,7 +97,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 	}
 }
 
-var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; call only one of Process, Run and Module.Poll; inside a handler, use Partition.Poll")
+var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; call only one of ProcessAtomically, Process, Run and Module.Poll; inside a handler, use Partition.Poll")
 
 // Done marks one polled record as processed, like [Partition.Done]. The record's Context selects the
 // partition. If its ownership has ended, the error matches [ErrNotOwned].
@@ -115,7 +115,8 @@ func (m *Module) Done(record *kgo.Record) error {
 var errNilRecord = errors.New("persistence: Done: the record is nil")
 
 // Done marks one polled record as processed. Call it when the record's effects are committed, or if the record
-// has no effects. Done does not block, and calling it again for the same record has no effect.
+// has no effects. Done does not block, and calling it again for the same record has no effect. Under
+// [Module.ProcessAtomically], Done does nothing.
 //
 // Unlike [Partition.Advance], Done accepts records in any order. The committed offset advances only up to the
 // oldest record that is not done. After a takeover, the records above that offset are redelivered even if they
@@ -140,7 +141,8 @@ func (p *Partition) Done(record *kgo.Record) error {
 // Submitting an empty batch is equivalent to calling Done.
 //
 // Submit works under [Module.Process], with [Module.Poll] and in a [Handler]. It copies the batch, including
-// the keys passed to [PlaceBy], so you may reuse the bytes.
+// the keys passed to [PlaceBy], so you may reuse the bytes. Under [Module.ProcessAtomically], Submit only adds the
+// batch to its call, as Apply does.
 //
 // [Module.Recover] returns submitted snapshots immediately, even before they have committed. Call
 // [Module.Flush] before you act on them outside Kafka.
@@ -209,12 +211,17 @@ func (m *Module) Submit(record *kgo.Record, b Batch) error {
 	if record == nil {
 		return errors.New("persistence: Submit: the record is nil")
 	}
+	return m.submitWith(record, func(p *Partition) error { return p.submit(record, &b) })
+}
+
+// submitWith calls submit with the ownership of a polled record, and gives a failure the form that Submit documents.
+func (m *Module) submitWith(record *kgo.Record, submit func(*Partition) error) error {
 	p, err := m.ownershipOf(record.Context)
 	if p == nil {
 		return fmt.Errorf("persistence: Submit: %w", err)
 	}
 	if err == nil {
-		err = p.submit(record, &b)
+		err = submit(p)
 	}
 	if err != nil {
 		return &SubmitError{Topic: record.Topic, Partition: record.Partition, Offset: record.Offset, Err: p.markIfReleased(p.writeError(err))}
@@ -224,6 +231,10 @@ func (m *Module) Submit(record *kgo.Record, b Batch) error {
 
 // submit implements Module.Submit.
 func (p *Partition) submit(record *kgo.Record, b *Batch) error {
+	if p.tracker.IsAtomic() {
+		return p.addToCall(record.Context, b)
+	}
+
 	c, err := p.tracker.CheckSubmit(record, b.isEmpty())
 	if err != nil {
 		return err
@@ -261,11 +272,8 @@ func (p *Partition) submitPolled(c *consumer.Polled, event context.Context, b *B
 // enqueue validates the batch of a polled record, and passes it to the tracker. event is the record's Context.
 func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch, through []offsets.Position) (err error) {
 	submission := commit.Submission{Through: through}
-	_, submission.OutputBytes, err = p.checkRecords(b, p.m.topics.Limits.SubmittedRecord)
+	submission.OutputBytes, err = p.checkSubmitted(b)
 	if err != nil {
-		return err
-	}
-	if err = p.checkBrokerLimits(b); err != nil {
 		return err
 	}
 
@@ -304,6 +312,7 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 //     queued.
 //   - A batch failed to commit. Flush returns a [*SubmitError], which matches [ErrNotOwned] if the partition
 //     has moved or was released during an outage.
+//   - ctx belongs to a call of [Module.ProcessAtomically] that has written. Those writes commit only after the call.
 //   - Another method of the Module, such as Recover or Submit, has already returned ErrNotOwned for this
 //     ownership, which means that a record was dropped.
 //

@@ -690,7 +690,7 @@ func (p *Partition) deleteSnapshots() error {
 				tombstones[i].Headers = []kgo.RecordHeader{k.Kind.Header()}
 			}
 		}
-		return p.Write(p.own.HandlerCtx, tombstones...)
+		return p.admitAndWrite(p.own.HandlerCtx, Batch{Snapshots: tombstones})
 	})
 	if err != nil {
 		return err

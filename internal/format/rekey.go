@@ -40,9 +40,6 @@ const EndOfTime int64 = 253402300800000
 // have no state.
 const RekeyLanePrefix = "flow.rekey/"
 
-// OriginalTopic is the header that names the input from which a dead letter or late event was copied.
-const OriginalTopic = "kafka_dlt-original-topic"
-
 // RekeyedHeader returns the FlowRekeyed header of an event in a link or rekeyed topic, and nil for any other record.
 // A dead letter or late event keeps that header, so that it has its time if it is sent back. There the header precedes
 // OriginalTopic, and counts only in the topic named by it.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Cause records why an event, timer or tick is dead-lettered, and how the record must be
@@ -43,13 +44,10 @@ func (c *Cause) Recurs(outputs []*kgo.Record, writes bool) bool {
 // from the original event.
 var omittableParts = [...]string{"headers", "value", "key"}
 
-// maxErrorText limits the error header. It is enough for a message and the top of a stack trace.
-const maxErrorText = 4 << 10
-
 // text returns the error message, truncated at a UTF-8 boundary if necessary.
 func (c *Cause) text() string {
 	text := c.Err.Error()
-	n := min(len(text), maxErrorText) - c.truncateBy
+	n := min(len(text), format.MaxExceptionMessage) - c.truncateBy
 	if n >= len(text) {
 		return text
 	}

@@ -1,7 +1,6 @@
 package failure
 
 import (
-	"encoding/binary"
 	"math"
 	"slices"
 	"strconv"
@@ -12,21 +11,6 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
 )
-
-// Headers of a dead letter. The kafka_dlt names are those of Spring for Apache Kafka.
-const (
-	originalTopic     = format.OriginalTopic
-	originalPartition = "kafka_dlt-original-partition"
-	originalOffset    = "kafka_dlt-original-offset"
-	originalTimestamp = "kafka_dlt-original-timestamp"
-	exceptionMessage  = "kafka_dlt-exception-message"
-	flowKey           = "flow.key"
-	flowAttempts      = "flow.attempts"
-	flowTimer         = "flow.timer"
-	flowOmitted       = "flow.omitted"
-)
-
-var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted, format.FlowOriginal}
 
 const eventTimeHeader = format.FlowEventTime
 
@@ -40,7 +24,7 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 	}
 
 	// A replayed event may still have the address of its earlier dead letter, which the new one replaces.
-	r.Headers = ownHeaders(event)
+	r.Headers = format.OwnHeaders(event)
 	if p.addresser != nil {
 		r.Headers = withoutJobHeaders(r.Headers)
 	}
@@ -58,18 +42,18 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 	add := func(name string, value []byte) {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: value})
 	}
-	r.Headers = appendOrigin(r.Headers, event)
+	r.Headers = format.AppendOrigin(r.Headers, event)
 	if p.addresser != nil {
 		r.Headers = append(r.Headers, p.addresser.address(event)...)
 	}
-	add(exceptionMessage, []byte(cause.text()))
-	add(flowKey, key)
-	add(flowAttempts, strconv.AppendInt(nil, int64(cause.Attempts), 10))
+	add(format.ExceptionMessage, []byte(cause.text()))
+	add(format.DeadLetterKey, key)
+	add(format.DeadLetterAttempts, strconv.AppendInt(nil, int64(cause.Attempts), 10))
 	if event.Offset < 0 && key != nil { // a timer; a tick has no key
-		add(flowTimer, []byte(cause.Timer))
+		add(format.DeadLetterTimer, []byte(cause.Timer))
 	}
 	if cause.omitted > 0 {
-		add(flowOmitted, []byte(strings.Join(omittableParts[:cause.omitted], ",")))
+		add(format.DeadLetterOmitted, []byte(strings.Join(omittableParts[:cause.omitted], ",")))
 	}
 	return r
 }
@@ -83,19 +67,6 @@ func (p Policy) identityInPack(event *kgo.Record) []kgo.RecordHeader {
 		return nil
 	}
 	return []kgo.RecordHeader{{Key: format.FlowOrder, Value: order}}
-}
-
-// appendOrigin appends the headers that say where an event came from.
-func appendOrigin(headers []kgo.RecordHeader, event *kgo.Record) []kgo.RecordHeader {
-	headers = append(headers,
-		kgo.RecordHeader{Key: originalTopic, Value: []byte(event.Topic)},
-		kgo.RecordHeader{Key: originalPartition, Value: binary.BigEndian.AppendUint32(nil, uint32(event.Partition))})
-	if event.Offset < 0 {
-		return headers
-	}
-	return append(headers,
-		kgo.RecordHeader{Key: originalOffset, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Offset))},
-		kgo.RecordHeader{Key: originalTimestamp, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli()))})
 }
 
 // PartDeadLetter builds the dead letter of a part: a piece of a call that can fail by itself, such as one pair of a join. Its
@@ -112,14 +83,9 @@ func (p Policy) PartDeadLetter(event *kgo.Record, partition int32, key string, c
 // WithoutEmptyTimer removes the timer's name from the dead letter of a part, unless a timer has run that part.
 func WithoutEmptyTimer(r *kgo.Record, cause *Cause) *kgo.Record {
 	if cause.Timer == "" {
-		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == flowTimer })
+		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == format.DeadLetterTimer })
 	}
 	return r
-}
-
-// ownHeaders returns a copy of an event's headers, without those of an earlier dead letter.
-func ownHeaders(event *kgo.Record) []kgo.RecordHeader {
-	return slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool { return slices.Contains(deadLetterHeaders, h.Key) })
 }
 
 // withoutJobHeaders removes, in place, the headers that a job has added.
@@ -130,14 +96,14 @@ func withoutJobHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 // LateRecord returns the record for a late event, whose memory it takes over.
 func LateRecord(topic string, event *kgo.Record, eventTime int64) *kgo.Record {
 	headers := slices.DeleteFunc(event.Headers, func(h kgo.RecordHeader) bool {
-		return h.Key == eventTimeHeader || slices.Contains(deadLetterHeaders, h.Key)
+		return h.Key == eventTimeHeader || format.IsDeadLetterHeader(h)
 	})
-	headers = append(appendOrigin(headers, event), kgo.RecordHeader{Key: eventTimeHeader, Value: strconv.AppendInt(nil, eventTime, 10)})
+	headers = append(format.AppendOrigin(headers, event), kgo.RecordHeader{Key: eventTimeHeader, Value: strconv.AppendInt(nil, eventTime, 10)})
 	return &kgo.Record{Topic: topic, Key: event.Key, Value: event.Value, Headers: headers}
 }
 
 // MissedRecord returns the late record of a job. address says who has missed the event.
 func MissedRecord(topic string, event *kgo.Record, address []kgo.RecordHeader) *kgo.Record {
-	headers := append(appendOrigin(withoutJobHeaders(ownHeaders(event)), event), address...)
+	headers := append(format.AppendOrigin(withoutJobHeaders(format.OwnHeaders(event)), event), address...)
 	return &kgo.Record{Topic: topic, Key: event.Key, Value: event.Value, Headers: headers}
 }

@@ -70,16 +70,28 @@ func (t *Tracker) Advance(to Position) {
 func (t *Tracker) Finish(from int64, to Position) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if isWaiting := t.finishLocked(from, to); isWaiting && t.mu.isCollecting {
+		t.mu.collected = t.mu.collected.Add(Range{from, to})
+	}
+}
+
+// FinishEmpty is like Finish, for offsets that hold no event. It does not collect them, so they take no room in a progress list.
+func (t *Tracker) FinishEmpty(from int64, to Position) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.finishLocked(from, to)
+}
+
+// finishLocked reports whether the range has to wait for earlier events.
+func (t *Tracker) finishLocked(from int64, to Position) (isWaiting bool) {
 	if from <= t.mu.committable.Offset {
 		t.advanceLocked(to)
-		return
+		return false
 	}
 
 	t.mu.finished = append(t.mu.finished, gap{from, to}) // heap.Push would allocate
 	heap.Fix(&t.mu.finished, len(t.mu.finished)-1)
-	if t.mu.isCollecting {
-		t.mu.collected = t.mu.collected.Add(Range{from, to})
-	}
+	return true
 }
 
 // CollectFinished makes the tracker keep the events that finish from now on, until TakeFinished returns them.

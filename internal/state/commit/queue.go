@@ -32,14 +32,14 @@ func (q *Queue) signal() { wait.Notify(q.wake) }
 // Submit queues a write and blocks until it has a result or ctx ends. handler is the context of the
 // ownership's handler. wrap turns the errors that arise here into the caller's error type.
 func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) error) error {
-	w.done = make(chan error, 1)
+	w.done = make(chan struct{})
 	if err := q.push(w); err != nil {
 		return wrap(err)
 	}
 
 	select {
-	case err := <-w.done:
-		return err
+	case <-w.done:
+		return w.result
 	case <-ctx.Done(): // what follows depends on whether a transaction has taken the write
 	}
 
@@ -50,13 +50,14 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 	if handler.Err() != nil {
 		// The handler's context ends with the ownership. GroupCommit is then about to complete the write,
 		// with a more precise result than ErrUnknownOutcome.
-		return <-w.done
+		<-w.done
+		return w.result
 	}
 
 	// A transaction has taken the write. Its result may have arrived just as ctx ended.
 	select {
-	case err := <-w.done:
-		return err
+	case <-w.done:
+		return w.result
 	default:
 		return wrap(fmt.Errorf("%w: context ended while the transaction was in flight: %w", errdefs.ErrUnknownOutcome, context.Cause(ctx)))
 	}

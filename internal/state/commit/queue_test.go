@@ -15,7 +15,7 @@ import (
 
 // sized returns a write with the given number of records and bytes.
 func sized(records, bytes int) *Write {
-	return &Write{Snapshots: make(snapshotSlice, records), Bytes: bytes, done: make(chan error, 1)}
+	return &Write{Snapshots: make(snapshotSlice, records), Bytes: bytes, done: make(chan struct{})}
 }
 
 func TestBatchSize(t *testing.T) {

@@ -163,7 +163,7 @@ func (k *tombstoneKeeper) nextRenewal(now time.Time) *Write {
 	if len(due) == 0 {
 		return nil
 	}
-	return &Write{Snapshots: renewedTombstones(due), Bytes: bytes, done: make(chan error, 1), queuedAt: now}
+	return &Write{Snapshots: renewedTombstones(due), Bytes: bytes, done: make(chan struct{}), queuedAt: now}
 }
 
 // renewedTombstones implements SnapshotList.
@@ -191,7 +191,8 @@ func (g *GroupCommit) renewTombstones(ctx context.Context) {
 
 	g.commit(ctx, []*Write{w})
 	g.producer.abortIfIdle(ctx)
-	err := <-w.done
+	<-w.done
+	err := w.result
 	if err == nil {
 		g.Queue.signal() // more may be due
 		return

@@ -39,10 +39,11 @@ type Write struct {
 	Record offsets.Range
 	Input  int
 
-	done     chan error // buffered; receives the result exactly once
-	queuedAt time.Time  // set by Queue.push
-	queued   bool       // still waiting for a transaction; guarded by Queue.mu
-	merged   *merged    // set instead of done if the write consists of submitted batches
+	done     chan struct{} // closed when result is set
+	result   error
+	queuedAt time.Time // set by Queue.push
+	queued   bool      // still waiting for a transaction; guarded by Queue.mu
+	merged   *merged   // set instead of done if the write consists of submitted batches
 }
 
 // EmptyWrite returns a write without records, which completes after all earlier ones.
@@ -56,7 +57,18 @@ func (w *Write) deliver(err error) {
 	if w.merged != nil {
 		w.merged.submitter.complete(w.merged, err)
 	} else {
-		w.done <- err
+		w.result = err
+		close(w.done)
+	}
+}
+
+// Await blocks until a write that Queue.Submit has left in flight has its result, or ctx ends.
+func (w *Write) Await(ctx context.Context) (hasEnded bool, result error) {
+	select {
+	case <-w.done:
+		return true, w.result
+	case <-ctx.Done():
+		return false, nil
 	}
 }
 

@@ -23,7 +23,7 @@ func (in *InputPartition) passEmptyLocked(from int64, to offsets.Position) {
 		return
 	}
 
-	in.Offsets.Finish(from, to)
+	in.Offsets.FinishEmpty(from, to)
 	in.mu.nextOffset = to.Offset
 	in.mu.leaderCheck.position = to.Offset
 	wait.Notify(in.wake)

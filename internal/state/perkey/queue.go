@@ -15,8 +15,8 @@ import (
 type Queue struct {
 	// MaxResultBytes limits the bytes of AddResult. Above it, only the oldest task starts, because the results wait for that one.
 	MaxResultBytes int
-	// MaxSpan, unless it is 0, keeps a task from starting while its SpanEnd is more than that above the SpanStart of the oldest task.
-	MaxSpan int64
+	// StartsOnlyOldest keeps all tasks but the oldest from starting.
+	StartsOnlyOldest bool
 
 	tasks  []*Task          // in the order of Add; the first is not finished
 	newest map[string]*Task // the last unfinished task of each key
@@ -36,9 +36,6 @@ type Queue struct {
 type Task struct {
 	Value any // the caller's; not a type parameter, which would compile the queue again in each user's package
 
-	// SpanStart and SpanEnd place the task on the scale of Queue.MaxSpan. They must not decrease from one task to the next.
-	SpanStart, SpanEnd int64
-
 	key         string
 	number      int64
 	bytes       int
@@ -46,6 +43,9 @@ type Task struct {
 	state       state
 	next        *Task // of the same key
 }
+
+// IsRunning reports whether Start has returned the task, and the task has not been passed back to the queue.
+func (t *Task) IsRunning() bool { return t.state == running }
 
 type state uint8
 
@@ -98,11 +98,9 @@ func (q *Queue) CanStart() bool {
 
 	next := q.ready[0]
 
-	// The oldest task may start despite the limit, because the results that use the memory are waiting for it.
-	if q.resultBytes > q.MaxResultBytes && !q.IsOldest(next) {
-		return false
-	}
-	if !q.IsWithinSpan(next) {
+	// The oldest task may start despite these limits, because the others are waiting for it.
+	isAtLimit := q.resultBytes > q.MaxResultBytes || q.StartsOnlyOldest
+	if isAtLimit && !q.IsOldest(next) {
 		return false
 	}
 
@@ -110,16 +108,7 @@ func (q *Queue) CanStart() bool {
 	return !q.isLimited || next.number <= q.lastToStart
 }
 
-// IsWithinSpan reports whether MaxSpan allows a task. It always allows the oldest task.
-func (q *Queue) IsWithinSpan(task *Task) bool {
-	oldest := q.Oldest()
-	if q.MaxSpan == 0 || oldest == nil || oldest == task {
-		return true
-	}
-	return task.SpanEnd-oldest.SpanStart <= q.MaxSpan
-}
-
-// Start returns the oldest ready task, or nil. The caller must pass it to Finish, Hold or Abort.
+// Start returns the oldest ready task, or nil. The caller must pass it to Finish, Hold, Requeue or Abort.
 func (q *Queue) Start() *Task {
 	if !q.CanStart() {
 		return nil
@@ -163,6 +152,13 @@ func (q *Queue) Finish(task *Task) {
 func (q *Queue) Hold(task *Task) {
 	task.state = held
 	q.running--
+}
+
+// Requeue makes a running task ready again.
+func (q *Queue) Requeue(task *Task) {
+	task.state = waiting
+	q.running--
+	heap.Push(&q.ready, task)
 }
 
 // Oldest returns the oldest unfinished task, or nil.

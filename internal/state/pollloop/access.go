@@ -2,13 +2,12 @@ package pollloop
 
 import (
 	"context"
-	"slices"
-	"sync/atomic"
 
+	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/conflict"
 )
 
-// This file tracks which states a Call reads and writes. The checks for conflicts (callbatch.go) and for
+// This file tracks which states a Call reads and writes under Process. The checks for conflicts (callbatch.go) and for
 // replays (replay.go) are based on this information.
 
 // stateAccess is what one call has done with one state. Call.mu guards it.
@@ -31,29 +30,45 @@ type stateAccess struct {
 	hasFirstRead bool
 }
 
-// stateRead is one result of Module.Recover under Process.
-type stateRead struct {
-	provenance
-	key      string
-	access   *stateAccess // nil if the read had the context of a finished record
-	reader   *Call        // the owner of access
-	presence presence     // of the reader's record
-	version  conflict.Version
-	wasUsed  atomic.Bool // a write was based on it
-}
-
 // callStates is what a call has done with all states. Call.mu guards it.
 type callStates struct {
 	first    stateAccess // saves the map for a call with one state; unused while its key is empty
 	others   map[string]*stateAccess
 	isClosed bool // the function has returned
 
+	batches int             // the number of batches that have committed, or may have
+	inDoubt []*commit.Write // the batches whose outcome the function has not learned; see retry.go
+
 	replayFacts
 }
 
-// isOwnKey reports whether a state key equals the key of the call's record. A record without a key has no state
-// of its own.
-func (c *Call) isOwnKey(key []byte) bool { return c.key != "" && string(key) == c.key }
+// runGuarded calls the function of Process, whose batches commit while it runs. It finishes the record if the function succeeds.
+func (c *Call) runGuarded() error {
+	c.mu.Lock()
+	c.states = new(callStates)
+	c.mu.Unlock()
+
+	err := c.callFunction()
+	c.closeStates()
+
+	switch {
+	case c.isPostponed.Load() && !isPanic(err):
+		return errPostponed // whatever the function has made of that error
+	case err != nil:
+		return err
+	}
+	return c.finish()
+}
+
+// AttachCall associates a write with the record of the running call that ctx belongs to, if any. The write's
+// transaction then lists the record as begun, which tells the next owner that the record may have had an
+// effect.
+func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
+	if c := t.callOf(ctx); c != nil {
+		w.Input, w.Record = c.polled.Range()
+		c.hasWritten.Store(true)
+	}
+}
 
 // accessLocked returns the call's entry for a state key. On first use, it creates the entry and registers the
 // key with the conflict detector. It returns nil if the program's function has already returned, or if the key
@@ -127,14 +142,7 @@ func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool)
 		return err
 	}
 
-	// The WritersHeader is the library's bookkeeping. Keep it with the read, and hide it from the program.
-	read.provenance = provenanceOf(s)
-	s.callRead = read
-	s.Headers = slices.DeleteFunc(s.Headers, isWritersHeader)
-	if len(s.Headers) == 0 {
-		s.Headers = nil
-	}
-
+	s.attachRead(read)
 	call.noteRead(s.Key, read)
 	return nil
 }
@@ -203,27 +211,10 @@ func (c *Call) seeLocked(access *stateAccess, found presence, wasRead bool) {
 	}
 }
 
-// contains implements Snapshot.Contains for the call's record, and remembers that the function has asked.
-//
-// bySource is the answer according to the snapshot's source offset. That answer can be wrong for a state that
-// several record keys write, so the stored writers decide instead if the snapshot is still as Recover returned
-// it.
-func (c *Call) contains(s *Snapshot, bySource bool) bool {
-	isContained := bySource
-	read := s.callRead
-	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
-	switch {
-	case isAsRecovered && read.reader == c:
-		isContained = read.presence != absent
-	case isAsRecovered:
-		// The program has kept the snapshot from a read outside this call, so read.presence is not about this
-		// record.
-		isContained = c.presenceIn(s.Key, &read.provenance) != absent
-	}
-
+// noteContains records that the function has asked Snapshot.Contains, and the answer.
+func (c *Call) noteContains(isContained bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.states.askedContains = true
 	c.states.knowsOfReplay = c.states.knowsOfReplay || isContained
-	return isContained
 }

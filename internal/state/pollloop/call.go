@@ -1,10 +1,9 @@
 package pollloop
 
 import (
-	"bytes"
 	"context"
+	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,13 +14,11 @@ import (
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/producer"
-	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/perkey"
 )
 
-// Call is one call of the function of Module.Process. Its exported methods are safe for concurrent use.
+// Call is one call of the function of Module.ProcessAtomically or Module.Process. Its exported methods are safe for concurrent use.
 type Call struct {
 	dispatcher *dispatcher
 	task       perkey.Task // its Value is this call
@@ -29,23 +26,30 @@ type Call struct {
 	polled     *consumer.Polled
 	key        string
 	writerID   format.WriterID
-	wasBegun   bool        // an earlier owner may have committed a batch of the record
-	isListed   bool        // the call has started within the room of the progress list; see requireListing
-	hasWritten atomic.Bool // the call has queued a write and waited for its commit
+	wasBegun   bool // an earlier owner may have committed a batch of the record
 
 	// earlierOffsets has, for each input, the offset up to which all records are ahead of this one in the queue, or finished.
 	earlierOffsets []int64
 	oneOffset      [1]int64 // backs earlierOffsets for one input, which saves an allocation
 
-	mu           sync.Mutex  // guards the next four fields
-	since        time.Time   // the call's start, plus its long waits for the library
-	waits        int         // the number of its goroutines that are in a method that may block
-	waitingSince time.Time   // when waits last became positive
-	states       *callStates // nil until the call starts, so that a waiting record stays small
+	mu           sync.Mutex // guards the next three fields, and states
+	since        time.Time  // the call's start, plus its long waits for the library
+	waits        int        // the number of its goroutines that are in a method that may block
+	waitingSince time.Time  // when waits last became positive
 
 	// dispatcher.mu guards these fields.
 	held     *heldBatch
 	returned chan struct{} // nil unless the call has outlived its ownership
+
+	// atomic is set under ProcessAtomically, once the call has started.
+	atomic *AtomicCall
+
+	// The remaining fields are used only under Process.
+	states         *callStates // nil until the call starts, so that a waiting record stays small
+	hasWritten     atomic.Bool // the call has queued a write and waited for its commit
+	isListed       bool        // the call has started within the room of the progress list
+	isPostponed    atomic.Bool // see postpone.go
+	originalRecord *kgo.Record // a copy for the next call, if this one may be postponed; dispatcher.mu guards it
 }
 
 // CallOf returns the running call whose record ctx belongs to, or nil.
@@ -70,6 +74,10 @@ func (c *Call) topic() string {
 	return c.dispatcher.Tracker.own.Inputs.All[input].Topic.Name
 }
 
+// isOwnKey reports whether a state key equals the key of the call's record. A record without a key has no state
+// of its own.
+func (c *Call) isOwnKey(key []byte) bool { return c.key != "" && string(key) == c.key }
+
 // callOf returns the running call that ctx belongs to. It returns nil if there is no such call, or if the call
 // belongs to another ownership.
 func (t *Tracker) callOf(ctx context.Context) *Call {
@@ -77,16 +85,6 @@ func (t *Tracker) callOf(ctx context.Context) *Call {
 		return c
 	}
 	return nil
-}
-
-// AttachCall associates a write with the record of the running call that ctx belongs to, if any. The write's
-// transaction then lists the record as begun, which tells the next owner that the record may have had an
-// effect.
-func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
-	if c := t.callOf(ctx); c != nil {
-		w.Input, w.Record = c.polled.Range()
-		c.hasWritten.Store(true)
-	}
 }
 
 // run calls the program's function, and finishes the record if that succeeds.
@@ -106,20 +104,29 @@ func (c *Call) run() error {
 		}
 	}
 
+	if d.Tracker.IsAtomic() {
+		return c.runAtomically()
+	}
+	return c.runGuarded()
+}
+
+// callFunction passes the record to the program's function, and turns a panic into an error.
+func (c *Call) callFunction() error {
+	d := c.dispatcher
 	record := c.record
 	c.record = nil
-	c.states = new(callStates)
 
 	// CallOf finds the call through the record's context, but only while the function runs.
 	c.polled.Call.Store(c)
 	err := usercode.Guard(func() error { return d.processor.Func(record) })
 	c.polled.Call.Store((*Call)(nil))
-	c.closeStates()
+	return err
+}
 
-	if err != nil {
-		return err
-	}
-	return c.finish()
+// isPanic reports whether the result of callFunction is a panic.
+func isPanic(err error) bool {
+	_, found := errors.AsType[*usercode.PanicError](err)
+	return found
 }
 
 // finish marks the call's record as processed, or returns ErrNotOwned if the ownership accepts no more calls.
@@ -127,11 +134,19 @@ func (c *Call) run() error {
 // Submit or Done has already finished the record.
 func (c *Call) finish() error {
 	t := c.dispatcher.Tracker
-	if reason := t.own.CheckCallable(); reason != nil {
-		return fmt.Errorf("%w: %w", errdefs.ErrNotOwned, reason)
+	if err := t.checkOwned(); err != nil {
+		return err
 	}
 
 	t.finish(c.polled)
+	return nil
+}
+
+// checkOwned returns an error that matches ErrNotOwned if the ownership accepts no more calls.
+func (t *Tracker) checkOwned() error {
+	if reason := t.own.CheckCallable(); reason != nil {
+		return fmt.Errorf("%w: %w", errdefs.ErrNotOwned, reason)
+	}
 	return nil
 }
 
@@ -183,87 +198,16 @@ func (c *Call) busySince() (since time.Time, isBusy bool) {
 	return c.since, c.waits == 0 || time.Since(c.waitingSince) < longWait
 }
 
-// heldBatch is a submitted batch without snapshots that waits for the earlier records of its partition.
-//
-// That keeps such outputs in the order of the input. It also makes them commit together with the offset of their record, so that an owner
-// without the progress list does not repeat them. The key's next record waits too: if its snapshot committed first, the state
-// would contain a record whose outputs a crash can still lose.
-type heldBatch struct {
-	submission commit.Submission
-	outputs    []*kgo.Record
-	events     []context.Context
+// isFirstWarning reports whether the member has yet to log a message, and notes that it now does.
+func (p *Processor) isFirstWarning(message string) bool {
+	_, found := p.warnings.LoadOrStore(message, nil)
+	return !found
 }
 
-// hold delays a submitted batch without snapshots until the partition's earlier records have finished; see
-// heldBatch. It copies the batch, because the program may reuse its memory. If hold returns false, the caller
-// must submit the batch immediately. c may be nil.
-func (c *Call) hold(s commit.Submission, outputs []*kgo.Record, events []context.Context) (isHeld bool) {
-	if c == nil {
-		return false
+// warnOnce logs a warning that names the call, unless the member has logged the same message before.
+func (c *Call) warnOnce(message string) {
+	p := c.dispatcher.processor
+	if p.isFirstWarning(message) {
+		p.Log.Warn(message, "call", c.String())
 	}
-
-	d := c.dispatcher
-	d.mu.Lock()
-	defer d.mu.Unlock()
-
-	// The oldest record has nothing to wait for. It is also too late to hold a batch once the function has
-	// returned, which happens if one of its goroutines submits at that moment.
-	if CallOf(c.polled) == nil || d.queue.IsOldest(&c.task) {
-		return false
-	}
-
-	c.held = &heldBatch{submission: s, events: slices.Clone(events)}
-	for _, r := range outputs {
-		c.held.outputs = append(c.held.outputs, cloneOutput(r))
-	}
-	d.queue.AddResult(&c.task, s.OutputBytes+len(outputs)*recordMemory)
-	return true
-}
-
-// cloneOutput copies an output record, including the bytes that the program may reuse after Submit.
-func cloneOutput(r *kgo.Record) *kgo.Record {
-	output := *r
-	output.Key = bytes.Clone(r.Key)
-	output.Value = bytes.Clone(r.Value)
-	output.Headers = cloneHeaders(r.Headers)
-	producer.CopyPlacement(&output, bytes.Clone)
-	return &output
-}
-
-// hasHeldBatch reports whether the call has a batch that waits for earlier records. c may be nil.
-func (c *Call) hasHeldBatch() bool {
-	if c == nil {
-		return false
-	}
-
-	c.dispatcher.mu.Lock()
-	defer c.dispatcher.mu.Unlock()
-	return c.held != nil
-}
-
-// submitHeld submits the call's held batch ahead of its turn, if it has one, because the call is about to wait for its commit.
-func (c *Call) submitHeld() error {
-	if c == nil {
-		return nil
-	}
-
-	d := c.dispatcher
-	d.mu.Lock()
-	defer d.mu.Unlock()
-
-	if c.held == nil {
-		return nil
-	}
-	return c.submitHeldLocked()
-}
-
-// submitHeldLocked passes the call's held batch, which must exist, to the submitter. The batch stays held if
-// that fails. The caller holds dispatcher.mu.
-func (c *Call) submitHeldLocked() error {
-	b := c.held
-	if err := c.dispatcher.Tracker.submitter.Submit(b.submission, nil, b.outputs, b.events); err != nil {
-		return err
-	}
-	c.held = nil
-	return nil
 }

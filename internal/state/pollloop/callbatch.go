@@ -14,7 +14,6 @@ import (
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/conflict"
-	"github.com/kafkafence/persistence/internal/state/keyorder"
 )
 
 // CallBatch is a batch that is written or submitted under Process. Fill in the result of NewCallBatch, and call Begin. If Begin
@@ -23,6 +22,7 @@ type CallBatch struct {
 	Changes    []Change
 	HasOutputs bool
 	HasThrough bool
+	IsRetry    bool // see ResolveRetry
 
 	IsChanged bool // Begin has changed a snapshot
 
@@ -59,18 +59,13 @@ const (
 
 // Change is one snapshot of a CallBatch.
 type Change struct {
-	Snapshot
+	stateWrite
 
-	cause    *Call          // the running call whose record the snapshot contains, unless isUnnamed; may be nil
-	writer   *Call          // the call on whose behalf the state is written; may be nil
-	access   *stateAccess   // the writer's access to the state; may be nil
-	basis    *stateRead     // the read that the snapshot is based on; nil for a blind write
-	write    conflict.Write // its Handle is nil unless the detector has accepted it
-	previous provenance     // the state before the batch
-
-	// See nameEventIfOmitted.
-	omittedEvent bool // the snapshot was built without Update or NewSnapshot
-	isUnnamed    bool // it also has another key than the record's, and its source offset does not name the record
+	writer       *Call          // the call on whose behalf the state is written; may be nil
+	access       *stateAccess   // the writer's access to the state; may be nil
+	basis        *stateRead     // the read that the snapshot is based on; nil for a blind write
+	write        conflict.Write // its Handle is nil unless the detector has accepted it
+	omittedEvent bool           // the snapshot was built without Update or NewSnapshot
 }
 
 var (
@@ -78,7 +73,7 @@ var (
 		"remove Through, since Process finishes each record when the function returns nil")
 	errNotWritten  = errors.New("the batch was not written")
 	errAfterSubmit = errors.New("Submit or Done has finished the record, so its offset could commit without this batch; " +
-		"pass all effects of a record to one call of Submit" + repairAdvice)
+		atomicRemedy + "pass all effects of a record to one call of Submit" + repairAdvice)
 )
 
 // Begin checks the batch for conflicts and replays, and adds to each snapshot which records its state contains.
@@ -90,6 +85,10 @@ func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err 
 	b.dispatcher = t.dispatcher.Load()
 	if b.method != PartitionApply {
 		b.call = t.callOf(ctx)
+	}
+
+	if err := t.callOf(ctx).failIfPostponed(); err != nil {
+		return false, err
 	}
 
 	switch {
@@ -136,11 +135,15 @@ func (b *CallBatch) check(ctx context.Context) (isRepeated bool, err error) {
 			return false, err
 		}
 	}
+
+	if b.IsRetry {
+		return false, nil // the first attempt has passed the remaining check, and has not committed
+	}
 	return b.checkReplay()
 }
 
 // attribute determines which call makes a change and which read the change is based on, and sets the change's
-// fields cause, writer, access and basis. It may block until the call's record fits into the progress list.
+// fields cause, writer, access and basis. It fails if it has to postpone the call.
 func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 	// A read is no basis for the snapshot if the program has changed the key since.
 	if read := change.callRead; read != nil && read.key == string(change.Key) {
@@ -156,6 +159,9 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 	writer := cmp.Or(change.cause, t.callOf(ctx))
 	if writer == nil {
 		return nil
+	}
+	if err := writer.failIfPostponed(); err != nil {
+		return err
 	}
 
 	// Two kinds of write depend on the progress list. The first is a write of another key's state. The second
@@ -177,11 +183,6 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 	}
 	return nil
 }
-
-// sharedStateRemedy completes the errors about a state that several record keys update.
-const sharedStateRemedy = "keep a separate state per record key by including the record key in the state key, " +
-	"repartition the input by the state key, " +
-	"or set MaxConcurrentCalls(1) if all records that share the state are in one partition"
 
 // checkKeyNames looks for states that several record keys appear to share, judging by whether the state key
 // includes the record key. If the batch updates a shared state, checkKeyNames refuses the batch, or only warns
@@ -217,20 +218,6 @@ func (b *CallBatch) checkKeyNames() error {
 		"Process handles different record keys concurrently, so updates to a shared state would conflict; %s", sharedKey, c.key, sharedStateRemedy)
 }
 
-// conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
-type conflictError struct {
-	stateKey string
-	rival    string // describes the record whose write has come first
-}
-
-func (e *conflictError) Error() string {
-	return fmt.Sprintf("cannot write state key %.64q: the call for %s has written it concurrently, so an update would be lost; "+
-		"no part of this batch was written; %s",
-		e.stateKey, e.rival, sharedStateRemedy)
-}
-
-func (e *conflictError) Unwrap() error { return keyorder.ErrRule }
-
 // beginWrite registers a change with the conflict detector. It returns a conflictError if a concurrent write of
 // the same state means that an update would be lost.
 func (b *CallBatch) beginWrite(change *Change) error {
@@ -265,7 +252,7 @@ func (b *CallBatch) beginWrite(change *Change) error {
 
 	switch rival, verdict := conflicts.BeginWrite(write); verdict {
 	case conflict.Refused:
-		return &conflictError{stateKey: string(change.Key), rival: fmt.Sprintf("record key %.64q", rival)}
+		return &conflictError{stateKey: string(change.Key), cause: concurrentWrite(fmt.Sprintf("record key %.64q", rival)), refused: "batch"}
 	case conflict.Tolerated:
 		if p := b.dispatcher.processor; p.isFirstWarning(warnOutsideWrite) {
 			p.Log.Warn(warnOutsideWrite, "partition", b.dispatcher.Tracker.own.ID, "state_key", loggedKey(string(change.Key)))
@@ -311,7 +298,7 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	// afterwards, the program's copy of the state is newer than the read.
 	hasKeptBasis := change.basis != nil && !change.hasOwnBasis() && !change.basis.wasUsed.Load()
 	if hasKeptBasis && !change.previous.equals(&change.basis.provenance) {
-		return &conflictError{stateKey: string(change.Key), rival: "another record"}
+		return &conflictError{stateKey: string(change.Key), cause: concurrentWrite("another record"), refused: "batch"}
 	}
 
 	// Tell the call whether the state contains its record, in case the call has not seen the state yet.
@@ -348,7 +335,10 @@ func (b *CallBatch) setProvenance() {
 		if b.call != nil {
 			b.nameEventIfOmitted(change)
 		}
-		changed := b.dispatcher.setProvenance(change)
+		isBlind := change.basis == nil && change.cause != nil
+		change.resetsState = isBlind && change.cause.presenceIn(change.Key, &change.previous) != absent
+
+		changed := b.dispatcher.setProvenance(&change.stateWrite)
 		b.IsChanged = b.IsChanged || changed
 
 		if lastOfKey != nil {
@@ -407,9 +397,6 @@ func (c *Call) warnIfUnnamed(change *Change) {
 	}
 }
 
-// namesRecord reports whether the snapshot contains the record of its cause.
-func (change *Change) namesRecord() bool { return change.cause != nil && !change.isUnnamed }
-
 // identifiesReplay reports whether the written state is sure to show that it contains the record, should the
 // record be redelivered. A blind write of another key gives no such guarantee, because a concurrent blind write
 // can replace it.
@@ -443,6 +430,23 @@ func (b *CallBatch) End(result error) {
 		if change.write.Handle != nil {
 			b.dispatcher.conflicts.EndWrite(change.write, failed)
 		}
+	}
+
+	isEmpty := len(b.Changes) == 0 && !b.HasOutputs
+	if b.call != nil && !failed && !isEmpty && !b.IsRetry {
+		b.call.countBatch()
+	}
+}
+
+// countBatch counts a batch that has committed or may have, and warns if it is the call's second.
+func (c *Call) countBatch() {
+	c.mu.Lock()
+	c.states.batches++
+	isSecond := c.states.batches == 2
+	c.mu.Unlock()
+
+	if isSecond {
+		c.warnOnce(warnSecondBatch)
 	}
 }
 

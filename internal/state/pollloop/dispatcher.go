@@ -12,13 +12,13 @@ import (
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/slots"
 	"github.com/kafkafence/persistence/internal/base/stall"
-	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/conflict"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/perkey"
+	"github.com/kafkafence/persistence/internal/state/progress"
 )
 
 const (
@@ -48,7 +48,6 @@ type dispatcher struct {
 	mu          sync.Mutex
 	queue       perkey.Queue
 	lastOffsets []int64 // for each input, the offset up to which all records have been queued or skipped
-	listBits    int64   // the most room that those records can take in a progress list; the scale of the queue's span
 	charged     int     // the size of queue that Account knows
 	isFull      bool    // polling is paused
 	isDraining  bool
@@ -56,8 +55,8 @@ type dispatcher struct {
 	hasStarter  bool // a worker is about to take a slot, or waits for one
 	workers     int
 
-	spanWaiters      int  // the calls that are blocked in requireListing
-	hasExtraWorker   bool // see addExtraWorkerLocked
+	forecasts        []*progress.Forecast // for each input
+	listNeed         listNeed
 	oldestHasWritten bool // see hotKeySample.hasWritten
 }
 
@@ -67,8 +66,12 @@ type dispatcher struct {
 func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {
 	d := &dispatcher{Partition: partition, processor: p, slots: p.Slots.Join(partition.Assigned), changed: make(chan struct{}, 1)}
 
-	for _, in := range d.Tracker.own.Inputs.All {
+	for input, in := range d.Tracker.own.Inputs.All {
 		d.lastOffsets = append(d.lastOffsets, in.ResumePosition().Offset-1)
+		d.forecasts = append(d.forecasts, progress.NewForecast(d.Tracker.inherited[input]))
+	}
+	if !d.Tracker.IsAtomic() {
+		d.listNeed = mayNeedList
 	}
 
 	d.inherited = make(map[string]*Call, len(inherited))
@@ -155,32 +158,32 @@ func (d *dispatcher) add(records []*kgo.Record, begun map[string]*kgo.Record) {
 	for _, r := range records {
 		polled := consumer.PolledFrom(r.Context)
 		input, events := polled.Range()
-		bits := int64(format.RunBits(events.To.Offset - events.From))
 
 		if t.inheritedStatus(polled) == format.RecordFinished {
 			t.finish(polled)
+			d.forecasts[input].Finish(events)
 		} else {
 			if first := begun[string(r.Key)]; first != nil && !moved[first] {
-				d.queueLocked(first, bits)
+				d.queueLocked(first)
 				moved[first] = true
 			}
 			if !moved[r] {
-				d.queueLocked(r, bits)
+				d.queueLocked(r)
 			}
 		}
 
 		d.lastOffsets[input] = r.Offset
-		d.listBits += bits
 	}
 
+	d.limitStartsLocked()
 	d.chargeLocked()
 	d.addWorkerLocked()
 }
 
-// queueLocked adds the call for a record to the queue. bits is the most room that the record can take in a progress list.
-func (d *dispatcher) queueLocked(r *kgo.Record, bits int64) {
+// queueLocked adds the call for a record to the queue.
+func (d *dispatcher) queueLocked(r *kgo.Record) {
 	call := &Call{dispatcher: d, record: r, polled: consumer.PolledFrom(r.Context)}
-	call.task = perkey.Task{Value: call, SpanStart: d.listBits, SpanEnd: d.listBits + bits}
+	call.task.Value = call
 	call.key = string(r.Key) // a copy, because the function may change its record
 	call.wasBegun = d.Tracker.inheritedStatus(call.polled) == format.RecordBegun
 	call.earlierOffsets = append(call.oneOffset[:0], d.lastOffsets...)
@@ -197,7 +200,6 @@ func (d *dispatcher) queueLocked(r *kgo.Record, bits int64) {
 // addWorkerLocked starts a worker if a record is ready to be processed. At most one worker per partition waits
 // for a slot; that worker starts the next worker once it has its slot.
 func (d *dispatcher) addWorkerLocked() {
-	d.addExtraWorkerLocked()
 	if d.hasStarter || !d.queue.CanStart() {
 		return
 	}
@@ -212,15 +214,15 @@ func (d *dispatcher) work() {
 	defer d.removeWorker()
 
 	for call := d.awaitCall(); call != nil; {
-		d.runCall(call, d.slots.Release) // another partition may be waiting for the slot
+		d.runCall(call)
 		call = d.nextCall()
 	}
 }
 
-// runCall runs a call from takeCallLocked, passes the result to endCall, and then calls release. Both happen
+// runCall runs a call from takeCallLocked, passes the result to endCall, and then releases the slot. Both happen
 // even if the program's function ends the goroutine with runtime.Goexit.
-func (d *dispatcher) runCall(call *Call, release func()) {
-	defer release()
+func (d *dispatcher) runCall(call *Call) {
+	defer d.slots.Release() // another partition may be waiting for the slot
 
 	var err error
 	wait.OnGoexit(func() { err = call.run() }, func() { d.endCall(call, wait.ErrExited) })
@@ -287,8 +289,10 @@ func (d *dispatcher) takeCallLocked() *Call {
 	}
 
 	call := task.Value.(*Call)
-	call.since = time.Now()             // no other goroutine uses the call yet
-	call.isListed = d.queue.MaxSpan > 0 // once limitSpan has set a limit, the queue starts no call beyond it
+	call.since = time.Now() // no other goroutine uses the call yet
+	call.isListed = d.listNeed == needsList
+	d.keepRecordIfAheadLocked(call)
+	d.noteStartedLocked(call)
 	return call
 }
 
@@ -296,12 +300,18 @@ func (d *dispatcher) takeCallLocked() *Call {
 // batch, or stays unfinished after an error. It then submits the held batches that have become due, and wakes
 // poll or drain if they may be able to continue.
 func (d *dispatcher) endCall(call *Call, err error) {
-	if err != nil {
+	isPostponed := err == errPostponed && call.isPostponed.Load()
+	if err != nil && !isPostponed {
 		d.reportError(call, err)
 	}
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	if d.listNeed == mayNeedList {
+		d.listNeed = needsNoList
+		d.limitStartsLocked()
+	}
 
 	// An oldest record that had to wait for a commit is one sign of a hot key; see hotkey.go.
 	if call.hasWritten.Load() && d.queue.IsOldest(&call.task) {
@@ -309,13 +319,15 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	}
 
 	switch {
+	case isPostponed:
+		d.callAgainLocked(call)
 	case err != nil:
 		// The record stays unfinished, so no later record of its key may be written.
 		d.queue.Abort(&call.task)
 	case call.held != nil:
 		d.queue.Hold(&call.task)
 	default:
-		d.queue.Finish(&call.task)
+		d.finishLocked(call)
 	}
 	if call.returned != nil { // the call has outlived its ownership, and the next ownership may be waiting for it
 		close(call.returned)
@@ -342,13 +354,12 @@ func (d *dispatcher) endCall(call *Call, err error) {
 // shutdown, since the record is then redelivered to the partition's next owner.
 func (d *dispatcher) reportError(call *Call, err error) {
 	own := d.Tracker.own
-	_, isPanic := errors.AsType[*usercode.PanicError](err)
 	isNotOwned := errors.Is(err, errdefs.ErrNotOwned)
 	reason := own.ReleaseReason()
 	isAboutRelease := reason != nil && (isNotOwned || errors.Is(err, reason))
 
 	switch {
-	case isPanic: // a panic is a bug, whatever has happened to the partition
+	case isPanic(err): // a panic is a bug, whatever has happened to the partition
 	case own.Ctx.Err() != nil: // the record's context has ended, which can cause any error
 		return
 	case isAboutRelease, d.processor.isStopError(err):
@@ -359,17 +370,18 @@ func (d *dispatcher) reportError(call *Call, err error) {
 		err = fmt.Errorf("the function returned ErrNotOwned although the record's partition is still owned, "+
 			"so the error is about another ownership; use the record's own Context: %w", err)
 	}
-	d.processor.fail(fmt.Errorf("persistence: Process: %v failed: %w", call, err))
+	d.processor.fail(fmt.Errorf("persistence: %s: %v failed: %w", d.processor.Method, call, err))
 }
 
 // submitDueLocked submits the held batches whose records are now the oldest.
 func (d *dispatcher) submitDueLocked() {
 	for task := d.queue.Due(); task != nil; task = d.queue.Due() {
-		if err := task.Value.(*Call).submitHeldLocked(); err != nil {
+		call := task.Value.(*Call)
+		if err := call.submitHeldLocked(); err != nil {
 			d.queue.Stop() // the ownership accepts no more writes
 			return
 		}
-		d.queue.Finish(task)
+		d.finishLocked(call)
 	}
 }
 

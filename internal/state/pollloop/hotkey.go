@@ -8,6 +8,7 @@ import (
 )
 
 // This file reports a key that holds its partition back, because each of its records waits for a transaction in Module.Write.
+// That happens only under Process.
 
 const (
 	// sampleInterval is how often a dispatcher looks for a hot key.
@@ -71,7 +72,7 @@ func (d *dispatcher) sampleHotKey(detector *hotKeyDetector) {
 		return
 	}
 
-	const advice = "each record of the key waits for its own transaction in Write or Apply; use Submit instead"
+	const advice = "each record of the key waits for its own transaction in Write or Apply; use Submit instead, or ProcessAtomically"
 	description := fmt.Sprintf("key %.64q holds the partition back with at least %d waiting records: %s", sample.OldestKey, sample.TasksOfKey, advice)
 	t.hotKey.Store(&description)
 

@@ -33,7 +33,10 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 		defer end()
 	}
 
-	if t.IsProcessing() {
+	switch {
+	case t.IsAtomic():
+		return t.recoverAtomically(ctx, s, ready)
+	case t.IsProcessing():
 		return t.recoverForCall(ctx, s, ready)
 	}
 
@@ -56,19 +59,26 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 // lookUp fills s with the newest state of s.Key for the library's own checks. Unlike Recover, it is not
 // recorded as a read by the program.
 func (t *Tracker) lookUp(ctx context.Context, s *Snapshot) error {
-	t.own.ActiveCalls.Add(1)
-	defer t.own.ActiveCalls.Add(-1)
-
-	ready := t.cache.Ready()
-	if !ready {
-		end := t.prepareToRecover(CallOf(ctx))
-		defer end()
-	}
-
-	if err := t.awaitCache(ctx, ready); err != nil {
+	if err := t.awaitLookups(ctx); err != nil {
 		return err
 	}
+
+	t.own.ActiveCalls.Add(1)
+	defer t.own.ActiveCalls.Add(-1)
 	return t.fillNewest(ctx, s)
+}
+
+// awaitLookups starts the partition's recovery if necessary, and blocks until the cache is ready.
+func (t *Tracker) awaitLookups(ctx context.Context) error {
+	if t.cache.Ready() {
+		return nil
+	}
+
+	t.own.ActiveCalls.Add(1)
+	defer t.own.ActiveCalls.Add(-1)
+	end := t.prepareToRecover(CallOf(ctx))
+	defer end()
+	return t.awaitCache(ctx, false)
 }
 
 // awaitCache blocks until the cache is ready, unless isReady says that it already was. A lookup must wait even
@@ -170,7 +180,7 @@ func (t *Tracker) prepareToRecover(call *Call) (end func()) {
 		}
 	}
 
-	if !t.loop.IsStarted() { // under Process, it blocks only the call
+	if !t.loop.IsStarted() { // the function of a Processor blocks only its own call
 		call.BeginWait()
 		return call.EndWait
 	}
@@ -352,9 +362,6 @@ func (t *Tracker) Committed(batch []*commit.Write) {
 		}
 	}
 }
-
-// Doubt makes Recover wait for the outcome of the writes that are in flight.
-func (t *Tracker) Doubt() { t.cache.Doubt() }
 
 // Invalidate makes Recover load the partition again, because the outcome of a transaction has stayed unknown.
 func (t *Tracker) Invalidate() { t.cache.Invalidate() }

@@ -1,10 +1,17 @@
-// Package pollloop serves programs that finish polled records one by one: with Module.Process, in a loop around
-// Module.Poll, or in a handler. Flows track their records themselves.
+// Package pollloop serves programs that finish polled records one by one: with Module.ProcessAtomically or Module.Process,
+// in a loop around Module.Poll, or in a handler. Flows track their records themselves.
 //
 // A [Loop] passes the records of all ownerships to Module.Poll. Each ownership has a [Tracker], which follows a
 // record from the poll to Done (tracker.go), answers Module.Recover (lookup.go), checks writes against those
-// reads (admit.go), and holds submitted batches (submit.go). For Module.Process, a [Processor] does the
-// polling, and runs a [Call] of the program's function for each record.
+// reads (admit.go), and holds submitted batches (submit.go).
+//
+// A [Processor] does the polling itself, and runs a [Call] of the program's function for each record (dispatcher.go).
+// Each snapshot of a call says which records its state contains (writers.go). A call then takes one of two paths, which do not
+// use each other:
+//
+//   - Under ProcessAtomically, it collects its writes (atomic.go), and commits them as one batch (atomic_commit.go).
+//   - Under Process, its batches commit while it runs, so guards check each of them (callbatch.go, access.go, replay.go,
+//     retry.go and postpone.go).
 //
 // # Terms
 //
@@ -44,6 +51,7 @@ type Loop struct {
 	overfull     atomic.Bool                     // Submit has stopped waiting for room, so Poll must wait instead
 	recovers     atomic.Bool                     // the loop has called Recover
 	isProcessing atomic.Bool                     // see StartProcessing
+	isAtomic     atomic.Bool                     // likewise
 	usesContexts atomic.Bool                     // see NoteContextUse
 }
 
@@ -56,8 +64,10 @@ func (l *Loop) Start() {
 // IsStarted reports whether Start has been called.
 func (l *Loop) IsStarted() bool { return l.handoff.Load() != nil }
 
-// StartProcessing declares that the module is driven by a Processor. Call it once, before any tracker exists.
-func (l *Loop) StartProcessing() {
+// StartProcessing declares that the module is driven by a Processor, for ProcessAtomically or for Process. Call it once,
+// before any tracker exists.
+func (l *Loop) StartProcessing(isAtomic bool) {
+	l.isAtomic.Store(isAtomic)
 	l.isProcessing.Store(true)
 	l.NoteContextUse()
 }

@@ -19,11 +19,13 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
-// Processor implements Module.Process for one member. Each ownership has a dispatcher, which polls records into a perkey.Queue
-// and calls Func for them on workers. Set the exported fields before use. It is safe for concurrent use.
+// Processor implements Module.ProcessAtomically and Module.Process for one member. Each ownership has a dispatcher, which polls
+// records into a perkey.Queue and calls Func for them on workers. Set the exported fields before use.
+// It is safe for concurrent use.
 type Processor struct {
+	Method  string // the name of the public method, for errors
 	Func    func(*kgo.Record) error
-	Context context.Context // that of Module.Process
+	Context context.Context // that of the public method
 	Slots   *slots.Pool     // limits the concurrent calls
 	Fail    func(error)     // ends the module
 	Log     *slog.Logger
@@ -59,7 +61,7 @@ type Watchdog interface {
 	ReportWaits(func() stall.Flow)
 }
 
-// Serve is the partition handler of a module that is driven by Process. It runs a call for each record until
+// Serve is the partition handler of a module that is driven by a Processor. It runs a call for each record until
 // the partition is released, and then waits until the calls have returned or the ownership has ended. Calls
 // that are still running are passed on to the member's next ownership of the partition.
 func (p *Processor) Serve(ctx context.Context, partition Partition) error {
@@ -164,7 +166,7 @@ func (p *Processor) AwaitCalls(ctx context.Context) error {
 	if len(hanging) == 0 {
 		return nil
 	}
-	return fmt.Errorf("persistence: Process: %d calls did not return during shutdown, such as %v; "+
+	return fmt.Errorf("persistence: %s: %d calls did not return during shutdown, such as %v; "+
 		"their contexts are canceled and their writes will fail",
-		len(hanging), hanging[0])
+		p.Method, len(hanging), hanging[0])
 }

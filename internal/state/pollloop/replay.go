@@ -42,14 +42,17 @@ type batchFacts struct {
 	undoesLater   bool   // it repeats a blind write of a state that another record key has written since
 }
 
+// atomicRemedy begins the remedies of the errors and warnings about replays.
+const atomicRemedy = "use ProcessAtomically, or "
+
 // repairAdvice completes the errors that refuse a record's later batch.
 const repairAdvice = "; the record's earlier effects remain, so a restart may skip the record: check whether this batch is then missing"
 
 var (
 	errOutputsAfterState = errors.New("the key's state already contains the record because of an earlier batch, " +
-		"so a crash could lose these outputs; put them into the batch that has the snapshot" + repairAdvice)
+		"so a crash could lose these outputs; " + atomicRemedy + "put them into the batch that has the snapshot" + repairAdvice)
 	errSecondWrite = errors.New("the key's state already contains the record because of an earlier batch, " +
-		"so a crash could lose this batch; write all effects in one batch, or ask Snapshot.Contains and, " +
+		"so a crash could lose this batch; " + atomicRemedy + "write all effects in one batch, or ask Snapshot.Contains and, " +
 		"if it returns true, complete the writes that are still missing" + repairAdvice)
 )
 
@@ -57,7 +60,7 @@ var (
 // Snapshot.Contains. key is the state that may contain the record.
 func uncheckedError(key string) error {
 	return fmt.Errorf("the state of key %.64q may already contain the record, so this batch could count a redelivered record twice; "+
-		"ask Snapshot.Contains before writing and, if it returns true, skip the writes that the state shows to be complete", key)
+		atomicRemedy+"ask Snapshot.Contains before writing and, if it returns true, skip the writes that the state shows to be complete", key)
 }
 
 // isRepeated decides what to do with a batch, given what its call has seen and written so far. It returns false
@@ -224,30 +227,32 @@ func (b *CallBatch) noteLeftOutLocked() {
 
 // The warnings about a function. Each is logged once for a member.
 const (
+	warnSecondBatch = "a call has written a second batch, so a crash between its batches leaves the record half done; " +
+		atomicRemedy + "write all effects of a record in one batch"
 	warnLeftOut = "left out the write for a replayed record, because the key's state already contains the record; " +
-		"check Snapshot.Contains and skip the record if it returns true; " +
+		atomicRemedy + "check Snapshot.Contains and skip the record if it returns true; " +
 		"otherwise the function's other effects are based on a state that counts the record twice"
 	warnUnprotectedOutputs = "outputs are committed without a snapshot that contains their record, so a replay can repeat them; " +
-		"add the key's snapshot from Snapshot.Update to the batch that has the outputs, or pass the batch to Submit"
+		atomicRemedy + "add the key's snapshot from Snapshot.Update to the batch that has the outputs, or pass the batch to Submit"
 	warnOutputsAfterState = "outputs follow a snapshot of the same record in a separate batch; " +
 		"if the function returns early when Snapshot.Contains is true, a crash between the two batches loses the outputs; " +
-		"put them into the batch that has the snapshot"
+		atomicRemedy + "put them into the batch that has the snapshot"
 	warnSecondUpdate = "a state was updated twice for one record, and the function has not asked Snapshot.Contains; " +
 		"after a crash between the two writes, the state contains the record but lacks the second write; " +
-		"write all effects in one batch, or ask Snapshot.Contains and, if it returns true, complete the writes that are still missing"
+		atomicRemedy + "write all effects in one batch, or ask Snapshot.Contains and, if it returns true, complete the writes that are still missing"
 	warnUnnoticedReplay = "a redelivered record writes again although its earlier write may have committed, " +
-		"so the record may take effect twice; ask Snapshot.Contains for each state that the record writes, " +
+		"so the record may take effect twice; " + atomicRemedy + "ask Snapshot.Contains for each state that the record writes, " +
 		"and for any state that the function reads to find their keys"
 	warnIntermediateState = "a state was written twice for one record, first without Snapshot.Update and then with it; " +
 		"the first snapshot already contains the record, so after a crash between the two writes, " +
-		"the replay can skip the second write; build the intermediate snapshot with Update and a nil event"
+		"the replay can skip the second write; " + atomicRemedy + "build the intermediate snapshot with Update and a nil event"
 	warnUnnamed = "a snapshot was built without Snapshot.Update, and its key differs from the record's key, so it does not contain the record; " +
 		"a replay or a retry can therefore apply the record twice; " +
-		"build the final snapshot with Update and the record, and an intermediate snapshot with Update and a nil event; " +
+		atomicRemedy + "build the final snapshot with Update and the record, and an intermediate snapshot with Update and a nil event; " +
 		"ask Snapshot.Contains before the first write"
 	warnRepeatedOverwrite = "a redelivered record overwrites a state that another record key has written since the record's first delivery, " +
 		"so the later write may be lost, or repeated with its outputs; " +
-		"call Recover before writing the state, and skip the write if Snapshot.Contains is true"
+		atomicRemedy + "call Recover before writing the state, and skip the write if Snapshot.Contains is true"
 	warnOutsideWrite = "a state was written outside any call and without Recover while a call was updating it, " +
 		"so one of the two writes may be lost; send the change as an input record, " +
 		"or build it with Recover and Snapshot.Update, so that a conflict fails with ErrKeyOrder"
@@ -255,17 +260,3 @@ const (
 		"Process handles different record keys concurrently, so if other record keys share the state, " +
 		"they reach it in any order, and a conflicting update stops the service; " + sharedStateRemedy
 )
-
-// isFirstWarning reports whether the member has yet to log a message, and notes that it now does.
-func (p *Processor) isFirstWarning(message string) bool {
-	_, found := p.warnings.LoadOrStore(message, nil)
-	return !found
-}
-
-// warnOnce logs a warning that names the call, unless the member has logged the same message before.
-func (c *Call) warnOnce(message string) {
-	p := c.dispatcher.processor
-	if p.isFirstWarning(message) {
-		p.Log.Warn(message, "call", c.String())
-	}
-}

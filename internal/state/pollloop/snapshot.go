@@ -30,8 +30,8 @@ type Origin struct {
 	polledBy *Tracker         // nil if the event was not polled
 	sources  *[]byte          // the FlowSources header that Update has set, in case Headers is replaced; may be nil
 	read     *keyorder.Read   // the call of Recover; may be nil
-	callRead *stateRead       // replaces read under Process
-	event    *consumer.Polled // the event's context; nil unless Recover or Process is used
+	callRead *stateRead       // replaces read under a Processor
+	event    *consumer.Polled // the event's context; nil unless Recover or a Processor is used
 	ownKey   bool             // the snapshot's key is that of event
 	updated  bool             // it derives from a read through Update
 }
@@ -94,7 +94,7 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 
 	var sources []byte // the next value of the FlowSources header
 	if t := next.polledBy; t != nil && len(t.own.Inputs.All) > 1 {
-		source, sources = sourcesAfter(event, t.own.Inputs)
+		source, sources = sourcesAfter(event.Topic, event.Offset, t.own.Inputs)
 		next.Topic = t.own.Inputs.Primary.Topic.Name // the topic that source refers to
 	}
 
@@ -115,14 +115,14 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 	}
 }
 
-// sourcesAfter returns a lower bound for the source offsets of any key to which event has been applied. The
-// offsets of the secondary inputs are encoded as the value of a FlowSources header.
-func sourcesAfter(event *kgo.Record, inputs *consumer.Inputs) (primary int64, secondary []byte) {
+// sourcesAfter returns a lower bound for the source offsets of any key to which the given event has been applied.
+// The offsets of the secondary inputs are encoded as the value of a FlowSources header.
+func sourcesAfter(eventTopic string, eventOffset int64, inputs *consumer.Inputs) (primary int64, secondary []byte) {
 	for _, in := range inputs.All {
 		// Every key contains the events below the committable offsets, even if its tombstone was forgotten.
 		offset := in.Offsets.Committable().Offset - 1
-		if in.Topic.Name == event.Topic {
-			offset = max(offset, event.Offset)
+		if in.Topic.Name == eventTopic {
+			offset = max(offset, eventOffset)
 		}
 
 		if in == inputs.Primary {

@@ -86,7 +86,7 @@ func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []co
 	s.Input, s.Record = c.Range()
 
 	// Under Process, a batch with only outputs waits for the partition's earlier records; see heldBatch.
-	isHeld := len(snapshots) == 0 && CallOf(c).hold(s, outputs, events)
+	isHeld := len(snapshots) == 0 && CallOf(c).holdOutputs(s, outputs, events)
 	if !isHeld {
 		if err := t.submitter.Submit(s, snapshots, outputs, events); err != nil {
 			return err
@@ -164,6 +164,11 @@ func (t *Tracker) FailSubmitted(failure error) {
 // for the partition's release in an error that matches ErrNotOwned.
 func (t *Tracker) Flush(ctx context.Context, notOwned func(reason error) error) error {
 	call := CallOf(ctx)
+	if call != nil && call.atomic != nil {
+		if err := call.atomic.checkFlush(); err != nil {
+			return fmt.Errorf("persistence: Flush: %w", err)
+		}
+	}
 
 	// A held batch is about to commit ahead of its record's offset, so only the progress list keeps a replay
 	// from repeating it.

@@ -54,7 +54,7 @@ type Tracker struct {
 	hazards   hazards
 	submitter commit.Submitter
 
-	// These fields are used only under Process. The first two are set before the first call, and never change.
+	// These fields are used only with a Processor. The first two are set before the first call, and never change.
 	dispatcher atomic.Pointer[dispatcher]
 	inherited  []format.Progress // each input's progress list at the takeover
 	hotKey     atomic.Pointer[string]
@@ -148,6 +148,10 @@ func (t *Tracker) Poll(ctx context.Context, max int) ([]*kgo.Record, error) {
 
 // Advance marks r and all earlier records of its input as processed. It implements Partition.Advance.
 func (t *Tracker) Advance(r *kgo.Record) error {
+	if t.IsAtomic() {
+		return fmt.Errorf("persistence: Advance: %w", errAtomicOffsets)
+	}
+
 	in, err := t.own.Inputs.InputOf(r)
 	if err != nil {
 		return fmt.Errorf("persistence: Advance: %w", err)
@@ -178,10 +182,17 @@ func (t *Tracker) Done(record *kgo.Record) error {
 	}
 
 	c, err := t.checkFinish(record)
+	if err == nil {
+		err = CallOf(c).failIfPostponed()
+	}
 	if err != nil {
 		return fmt.Errorf("persistence: Done: %w", err)
 	}
-	t.finish(c)
+
+	// An atomic call finishes its record together with its writes.
+	if !t.IsAtomic() {
+		t.finish(c)
+	}
 	return nil
 }
 

@@ -14,7 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/progress"
 )
 
-// This file answers Snapshot.Contains under Process, and stores the information that the answer needs.
+// This file answers Snapshot.Contains for a Call, and stores the information that the answer needs.
 //
 // The records of one key are processed in order, so a single offset tells which of them a state contains.
 // Records of different keys are processed concurrently, so a state needs one offset for each record key that
@@ -136,9 +136,23 @@ func (c *Call) presenceIn(key []byte, p *provenance) presence {
 	return absent
 }
 
+// stateWrite is a snapshot, with what setProvenance must know about its write.
+type stateWrite struct {
+	Snapshot
+	previous provenance // the state before the write
+	cause    *Call      // the running call whose record the snapshot contains, unless isUnnamed; may be nil
+
+	// The remaining fields are set only under Process.
+	isUnnamed   bool // see nameEventIfOmitted
+	resetsState bool // a redelivered record overwrites the state without reading it, so the state loses the key's later records
+}
+
+// namesRecord reports whether the snapshot contains the record of its cause.
+func (w *stateWrite) namesRecord() bool { return w.cause != nil && !w.isUnnamed }
+
 // setProvenance gives a snapshot the source offsets and the writers that its state has after the write. It reports whether the
 // snapshot has changed.
-func (d *dispatcher) setProvenance(change *Change) (changed bool) {
+func (d *dispatcher) setProvenance(change *stateWrite) (changed bool) {
 	s, previous, cause := &change.Snapshot, &change.previous, change.cause
 	changed = s.restoreSources()
 	if slices.ContainsFunc(s.Headers, isWritersHeader) { // the program has copied it from elsewhere
@@ -146,10 +160,8 @@ func (d *dispatcher) setProvenance(change *Change) (changed bool) {
 		changed = true
 	}
 
-	// If a redelivered record overwrites a state without reading it, the state loses the key's later records. Its offsets must then go
-	// back, so that those records are applied again.
-	resetsState := change.basis == nil && cause != nil && cause.presenceIn(s.Key, previous) != absent
-	if !resetsState {
+	// The offsets of a state that is reset must go back, so that the key's later records are applied again.
+	if !change.resetsState {
 		changed = s.raiseSourcesTo(previous.source, previous.sources) || changed
 	}
 
@@ -161,7 +173,7 @@ func (d *dispatcher) setProvenance(change *Change) (changed bool) {
 		return changed // the state's own key is its only writer, so the source offsets are sufficient
 	}
 
-	header := d.nextWriters(change, resetsState)
+	header := d.nextWriters(change)
 	if header == nil {
 		return changed
 	}
@@ -174,12 +186,9 @@ func isWritersHeader(h kgo.RecordHeader) bool { return h.Key == format.WritersHe
 // nextWriters computes the WritersHeader for a snapshot. For each input, it
 // takes the previous state's writers, adds the change's record, and drops the writers that are no longer
 // needed. It returns nil if writersOf would reach the same result without a header.
-//
-// resetsState is true if a redelivered record overwrites the state without reading it, so that the state no
-// longer contains the later records.
-func (d *dispatcher) nextWriters(change *Change, resetsState bool) []byte {
+func (d *dispatcher) nextWriters(change *stateWrite) []byte {
 	t := d.Tracker
-	cause := change.cause
+	cause, resetsState := change.cause, change.resetsState
 	ownID := format.WriterOfKey(change.Key)
 	hasUnlisted := t.hasUnlistedRecords()
 	isNeeded := hasUnlisted

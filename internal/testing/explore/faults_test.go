@@ -214,7 +214,7 @@ var deliberate = []fault{
 	}, search{seed: 32, combined: true, match: `OmitsContains:true`, kind: "OUTPUT"},
 		trial{concerns: theRecovery, foundBy: "TestProcessDoesNotRepeatTheWritesOfRedeliveredRecords"}},
 	{"Process commits outputs without a snapshot ahead of their offset", []edit{
-		{"internal/state/pollloop/call.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
+		{"internal/state/pollloop/held.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
 	}, search{seed: 2521, combined: true, match: `Module.Process.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
 	{"a write overtakes submitted batches", []edit{
@@ -224,7 +224,7 @@ var deliberate = []fault{
 	}, search{seed: 17, combined: true, match: `Module.Poll.*Submits:70`},
 		trial{concerns: theGroupCommit, foundBy: "TestSubmittedBatchesAndWritesCommitInOrder"}},
 	{"Recover guesses after an unknown outcome", []edit{
-		{"groupcommit.go", "		p.tracker.Doubt()\n", ""},
+		{"groupcommit.go", "		p.tracker.NoteUnknownOutcome(ctx, w)\n", ""},
 	}, search{seed: 14, match: `time out after 1ms`},
 		trial{concerns: theRecovery, foundBy: "TestRecoverWaitsForAWriteWhoseOutcomeIsUnknown"}},
 	{"a local checkpoint is written ahead of its rows", []edit{

@@ -1,0 +1,30 @@
+package pollloop
+
+import (
+	"fmt"
+
+	"github.com/kafkafence/persistence/internal/state/keyorder"
+)
+
+// sharedStateRemedy completes the errors about a state that several record keys update.
+const sharedStateRemedy = "keep a separate state per record key by including the record key in the state key, " +
+	"repartition the input by the state key, " +
+	"or set MaxConcurrentCalls(1) if all records that share the state are in one partition"
+
+// conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
+type conflictError struct {
+	stateKey string
+	cause    string // what another record has done with the state
+	refused  string // "batch" or "call"
+}
+
+// concurrentWrite returns the cause of a conflictError. rival describes the record whose write has come first.
+func concurrentWrite(rival string) string {
+	return "the call for " + rival + " has written it concurrently, so an update would be lost"
+}
+
+func (e *conflictError) Error() string {
+	return fmt.Sprintf("cannot write state key %.64q: %s; no part of this %s was written; %s", e.stateKey, e.cause, e.refused, sharedStateRemedy)
+}
+
+func (e *conflictError) Unwrap() error { return keyorder.ErrRule }

@@ -1,0 +1,113 @@
+package pollloop
+
+import (
+	"bytes"
+	"context"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/kafka/producer"
+	"github.com/kafkafence/persistence/internal/state/commit"
+)
+
+// heldBatch is a submitted batch that waits for the earlier records of its partition. It shares no bytes with the program.
+//
+// A batch without snapshots is always held. That keeps such outputs in the order of the input. It also makes them commit together with the
+// offset of their record, so that an owner without the progress list does not repeat them. The key's next record waits too: if its
+// snapshot committed first, the state would contain a record whose outputs a crash can still lose.
+type heldBatch struct {
+	submission commit.Submission
+	snapshots  []commit.Sized
+	outputs    []*kgo.Record
+	events     []context.Context
+
+	onSubmitted func() // may be nil
+}
+
+// hold delays a batch until the partition's earlier records have finished. If it returns false, the caller must submit the
+// batch immediately.
+func (c *Call) hold(b *heldBatch) (isHeld bool) {
+	d := c.dispatcher
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	// The oldest record has nothing to wait for. It is also too late to hold a batch once the call has ended, which happens
+	// if one of the function's goroutines submits at that moment.
+	if !c.task.IsRunning() || d.queue.IsOldest(&c.task) {
+		return false
+	}
+
+	size := b.submission.OutputBytes + (len(b.outputs)+len(b.snapshots))*recordMemory
+	for i := range b.snapshots {
+		size += b.snapshots[i].Bytes
+	}
+	c.held = b
+	d.queue.AddResult(&c.task, size)
+	return true
+}
+
+// holdOutputs is like hold, for a batch without snapshots that the program still owns. c may be nil.
+func (c *Call) holdOutputs(s commit.Submission, outputs []*kgo.Record, events []context.Context) (isHeld bool) {
+	if c == nil {
+		return false
+	}
+
+	b := &heldBatch{submission: s, events: slices.Clone(events)}
+	for _, r := range outputs {
+		b.outputs = append(b.outputs, cloneRecord(r))
+	}
+	return c.hold(b)
+}
+
+// cloneRecord copies a record, including the bytes that the program may reuse.
+func cloneRecord(r *kgo.Record) *kgo.Record {
+	clone := *r
+	clone.Key = bytes.Clone(r.Key)
+	clone.Value = bytes.Clone(r.Value)
+	clone.Headers = cloneHeaders(r.Headers)
+	producer.CopyPlacement(&clone, bytes.Clone)
+	return &clone
+}
+
+// hasHeldBatch reports whether the call has a batch that waits for earlier records. c may be nil.
+func (c *Call) hasHeldBatch() bool {
+	if c == nil {
+		return false
+	}
+
+	c.dispatcher.mu.Lock()
+	defer c.dispatcher.mu.Unlock()
+	return c.held != nil
+}
+
+// submitHeld submits the call's held batch ahead of its turn, if it has one, because the call is about to wait for its commit.
+func (c *Call) submitHeld() error {
+	if c == nil {
+		return nil
+	}
+
+	d := c.dispatcher
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	if c.held == nil {
+		return nil
+	}
+	return c.submitHeldLocked()
+}
+
+// submitHeldLocked passes the call's held batch, which must exist, to the submitter. The batch stays held if
+// that fails. The caller holds dispatcher.mu.
+func (c *Call) submitHeldLocked() error {
+	b := c.held
+	if err := c.dispatcher.Tracker.submitter.Submit(b.submission, b.snapshots, b.outputs, b.events); err != nil {
+		return err
+	}
+
+	c.held = nil
+	if b.onSubmitted != nil {
+		b.onSubmitted()
+	}
+	return nil
+}

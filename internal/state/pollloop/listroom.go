@@ -1,0 +1,58 @@
+package pollloop
+
+import (
+	"math"
+	"slices"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/progress"
+)
+
+// A commit has limited room for the progress lists. While a list is nearly full, only the partition's oldest unfinished record
+// may start. The limit applies only at the start of a call, so no running call waits for another.
+
+// listNeed says whether the calls of a partition depend on the progress lists.
+type listNeed uint8
+
+const (
+	// needsList always applies under ProcessAtomically. The other values are for Process; see postpone.go.
+	needsList listNeed = iota
+	// mayNeedList applies until a call has returned or has needed the list.
+	mayNeedList
+	// needsNoList means that no call has needed the list so far. A list that does not fit is then cut off.
+	needsNoList
+)
+
+// limitStartsLocked lets only the oldest record start if another start could make a list too large. Call it whenever
+// a forecast or d.listNeed has changed.
+func (d *dispatcher) limitStartsLocked() {
+	room := math.MaxInt
+	switch d.listNeed {
+	case needsList:
+		room = d.Tracker.own.Commit.MaxProgressBits()
+	case mayNeedList:
+		room = format.MaxProgressBits // a lowered limit must not hold up a function that needs no list
+	}
+	d.queue.StartsOnlyOldest = d.isAnyListFullLocked(room)
+}
+
+// isAnyListFullLocked reports whether the start of another record could make a list exceed the given number of bits.
+func (d *dispatcher) isAnyListFullLocked(room int) bool {
+	return slices.ContainsFunc(d.forecasts, func(f *progress.Forecast) bool { return f.Bits()+progress.MaxGrowth > room })
+}
+
+// noteStartedLocked adds a record that has started to its input's forecast.
+func (d *dispatcher) noteStartedLocked(c *Call) {
+	input, record := c.polled.Range()
+	d.forecasts[input].Start(record)
+	d.limitStartsLocked()
+}
+
+// finishLocked removes a call from the queue once its record has been passed to the submitter.
+func (d *dispatcher) finishLocked(c *Call) {
+	d.queue.Finish(&c.task)
+
+	input, record := c.polled.Range()
+	d.forecasts[input].Finish(record)
+	d.limitStartsLocked()
+}

@@ -1,0 +1,60 @@
+package persistence
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/slots"
+	"github.com/kafkafence/persistence/internal/state/pollloop"
+)
+
+// This file holds the consume-transform-produce loop that Module.ProcessAtomically and Module.Process share.
+// Package internal/state/pollloop implements it as a handler that polls its partition and runs a call for each record.
+
+// runProcessor implements the public method with the given name.
+func (m *Module) runProcessor(ctx context.Context, method string, fn func(*kgo.Record) error, isAtomic bool) error {
+	if fn == nil {
+		return fmt.Errorf("persistence: %s: a function is required", method)
+	}
+	if wrap := m.cfg.extension.WrapProcess; wrap != nil {
+		fn = wrap(fn)
+	}
+
+	processor := &pollloop.Processor{
+		Method:  method,
+		Func:    fn,
+		Context: ctx,
+		Slots:   slots.NewSharedPool(m.cfg.maxCalls, "MaxConcurrentCalls", m.assigned.Len),
+		Fail:    m.fail,
+		Log:     m.cfg.logger.With("group", m.cfg.user.Group),
+	}
+	err := m.setHandler(method, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
+	if err != nil {
+		return err
+	}
+	m.loop.StartProcessing(isAtomic)
+	err = m.run(ctx)
+
+	// The module only logs a failure that comes after its shutdown has begun.
+	if failure := processor.Failure(); failure != nil && !errors.Is(err, failure) {
+		err = errors.Join(failure, err)
+	}
+
+	waitCtx, cancel := m.stopDeadline.ForCleanup()
+	defer cancel()
+	return errors.Join(err, processor.AwaitCalls(waitCtx))
+}
+
+func (p *Partition) forProcessor() pollloop.Partition {
+	return pollloop.Partition{
+		Tracker:          p.tracker,
+		Poll:             p.poll,
+		Account:          p.openAccount(),
+		Assigned:         p.m.assigned.Len(),
+		Watchdog:         p.watched,
+		HandlerAllowance: p.m.watchdog.HandlerAllowance(),
+	}
+}
