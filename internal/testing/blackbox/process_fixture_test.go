@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -22,7 +23,7 @@ import (
 // processFunc is the function of Module.Process, with its module.
 type processFunc func(*persistence.Module, *kgo.Record) error
 
-// processor is a module that is driven by Process.
+// processor is a module that is driven by Process or ProcessAtomically.
 type processor struct {
 	*persistence.Module
 	log    faketest.Log
@@ -48,6 +49,18 @@ func newProcessEnv(t *testing.T, backend kit.Backend, partitions int32) *kit.Env
 }
 
 func startProcessor(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
+	return startWith(w, (*persistence.Module).Process, process, opts...)
+}
+
+// startAtomic is like startProcessor, with ProcessAtomically.
+func startAtomic(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
+	return startWith(w, (*persistence.Module).ProcessAtomically, process, opts...)
+}
+
+// processMethod is Module.Process or Module.ProcessAtomically.
+type processMethod func(*persistence.Module, context.Context, func(*kgo.Record) error) error
+
+func startWith(w *kit.Env, method processMethod, process processFunc, opts ...persistence.Option) *processor {
 	p := &processor{ended: make(chan struct{})}
 	opts = append([]persistence.Option{persistence.Logger(p.log.Logger())}, opts...)
 	var err error
@@ -58,12 +71,14 @@ func startProcessor(w *kit.Env, process processFunc, opts ...persistence.Option)
 	p.cancel = cancel
 	go func() {
 		defer close(p.ended)
-		p.err = p.Process(ctx, func(r *kgo.Record) error { return process(p.Module, r) })
+		p.err = method(p.Module, ctx, func(r *kgo.Record) error { return process(p.Module, r) })
 		p.Close(context.Background())
 	}()
 	w.Cleanup(func() { <-p.ended })
 	return p
 }
+
+func (p *processor) hasEnded() bool { return wait.IsClosed(p.ended) }
 
 // result waits for the end of Process.
 func (p *processor) result(t *testing.T) error {
@@ -109,7 +124,7 @@ func plusOne(state persistence.Snapshot) []byte {
 	return []byte(strconv.Itoa(n + 1))
 }
 
-// countRecord is the README's function.
+// countRecord is the example of Process.
 func countRecord(m *persistence.Module, r *kgo.Record) error {
 	state, _, err := m.Recover(r.Context, r.Key)
 	if err != nil || state.Contains(r) {

@@ -241,7 +241,7 @@ func TestAnOverwriteIdentifiesTheReplayOfAnUpdateThatOmitsTheRecord(t *testing.T
 
 // The function counts in two states, and is not told the outcome of its second batch.
 func TestARetryWithoutContainsDoesNotCountTwiceInAPrefixedState(t *testing.T) {
-	for name, rereadKey := range map[string]string{"the same batch": "", "the first state": "first/a", "the second state": "second/a"} {
+	for name, rereadKey := range map[string]string{"the first state": "first/a", "the second state": "second/a"} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				network := w.NewNetwork()
@@ -256,15 +256,11 @@ func TestARetryWithoutContainsDoesNotCountTwiceInAPrefixedState(t *testing.T) {
 
 					ctx, cancel := context.WithTimeout(r.Context, time.Second)
 					defer cancel()
-					batch := count("second/a")
 					reply := network.Next(kmsg.EndTxn, kit.HoldReply)
-					assert.ErrorIs(t, m.Apply(ctx, batch), persistence.ErrUnknownOutcome)
+					assert.ErrorIs(t, m.Apply(ctx, count("second/a")), persistence.ErrUnknownOutcome)
 					reply.Release()
 
-					if rereadKey != "" {
-						batch = count(rereadKey)
-					}
-					return m.Apply(r.Context, batch)
+					return m.Apply(r.Context, count(rereadKey))
 				}, persistence.Kafka(network.Opt()))
 
 				require.ErrorContains(t, p.result(t), "Snapshot.Contains")

@@ -1,0 +1,149 @@
+package blackbox
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// This file tests functions that repeat a write after their own deadline has passed during its commit.
+
+// retryAfterDeadlines calls write until its outcome is known. The reply to its commit arrives during the third attempt.
+func retryAfterDeadlines(network *kit.Network, r *kgo.Record, write func(context.Context) error) (attempts int, err error) {
+	reply := network.Next(kmsg.EndTxn, kit.HoldReply)
+	time.AfterFunc(2500*time.Millisecond, reply.Release)
+
+	for {
+		attempts++
+		ctx, cancel := context.WithTimeout(r.Context, time.Second)
+		err = write(ctx)
+		cancel()
+		if !errors.Is(err, persistence.ErrUnknownOutcome) {
+			return attempts, err
+		}
+	}
+}
+
+func TestARetriedBatchTakesEffectOnce(t *testing.T) {
+	for name, c := range map[string]struct {
+		start        func(*kit.Env, processFunc, ...persistence.Option) *processor
+		stateKey     string
+		asksContains bool
+		attempts     int
+	}{
+		"the own state":                     {startProcessor, "a", true, 3},
+		"the own state without Contains":    {startProcessor, "a", false, 3},
+		"a prefixed state":                  {startProcessor, "n/a", true, 3},
+		"a prefixed state without Contains": {startProcessor, "n/a", false, 3},
+		"only outputs":                      {startProcessor, "", false, 3},
+		"an atomic call":                    {startAtomic, "a", true, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				network := w.NewNetwork()
+				produceKeys(w, 0, "a")
+				p := c.start(w, func(m *persistence.Module, r *kgo.Record) error {
+					batch := persistence.Batch{Outputs: offsetOutput(r)}
+					if c.stateKey != "" {
+						state, _, err := m.Recover(r.Context, []byte(c.stateKey))
+						if err != nil || (c.asksContains && state.Contains(r)) {
+							return err
+						}
+						batch.Snapshots = append(batch.Snapshots, state.Update(r, plusOne(state)))
+					}
+
+					attempts, err := retryAfterDeadlines(network, r, func(ctx context.Context) error { return m.Apply(ctx, batch) })
+					assert.Equal(t, c.attempts, attempts)
+					return err
+				}, persistence.Kafka(network.Opt()))
+
+				w.Eventually("the record is committed", func() bool { return w.Committed(0).Offset == 1 || p.hasEnded() })
+				require.NoError(t, p.stop(t))
+				require.Equal(t, []string{"0"}, outputValues(w))
+				require.False(t, p.log.Has("second batch"))
+			})
+		})
+	}
+}
+
+func TestAnOverwriteMayBeRetriedFromRecoverOn(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		network := w.NewNetwork()
+		produceCommands(w, w.Input, "ann Elm Street")
+		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			attempts, err := retryAfterDeadlines(network, r, func(ctx context.Context) error {
+				state, _, err := m.Recover(r.Context, []byte("address/ann"))
+				return errors.Join(err, m.Write(ctx, state.Update(r, r.Value)))
+			})
+			assert.Equal(t, 2, attempts)
+			return err
+		}, persistence.Kafka(network.Opt()))
+
+		w.Eventually("the record is committed", func() bool { return w.Committed(0).Offset == 1 || p.hasEnded() })
+		require.NoError(t, p.stop(t))
+		require.Equal(t, map[string]string{"address/ann": "Elm Street"}, w.Values(0))
+	})
+}
+
+// The first attempt is in flight at the deadline, and then fails because its topic does not exist yet.
+func TestARetriedBatchIsWrittenIfItsFirstAttemptHasFailed(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a")
+		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			state, _, err := m.Recover(r.Context, r.Key)
+			assert.NoError(t, err)
+			batch := persistence.Batch{
+				Snapshots: []persistence.Snapshot{state.Update(r, plusOne(state))},
+				Outputs:   []*kgo.Record{{Topic: "later", Value: r.Value}},
+			}
+
+			ctx, cancel := context.WithTimeout(r.Context, time.Second)
+			defer cancel()
+			assert.ErrorIs(t, m.Apply(ctx, batch), persistence.ErrUnknownOutcome)
+			_, found, err := m.Recover(r.Context, r.Key) // waits for the outcome
+			assert.NoError(t, err)
+			assert.False(t, found)
+
+			w.CreateTopic("later", 1, nil)
+			time.Sleep(10 * time.Second) // the client caches that the topic is unknown
+			return m.Apply(r.Context, batch)
+		})
+
+		time.Sleep(time.Minute)
+		require.NoError(t, p.stop(t))
+		require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
+		require.Len(t, w.Read("later", 0), 1)
+	})
+}
+
+func TestTheFirstCallWithASecondBatchIsPointedToProcessAtomically(t *testing.T) {
+	for name, c := range map[string]struct {
+		process  processFunc
+		warnings int
+	}{
+		"one batch": {func(m *persistence.Module, r *kgo.Record) error {
+			return errors.Join(m.Write(r.Context), countUnderKeys(m, r, string(r.Key), "spent/"+string(r.Key)))
+		}, 0},
+		"two batches": {func(m *persistence.Module, r *kgo.Record) error {
+			return errors.Join(countRecord(m, r), countUnderKeys(m, r, "spent/"+string(r.Key)))
+		}, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "a b")
+				p := processAll(t, w, 2, c.process)
+				require.Len(t, p.log.Lines("level=WARN", "call="), c.warnings)
+				require.Len(t, p.log.Lines("level=WARN", "second batch", "use ProcessAtomically"), c.warnings)
+			})
+		})
+	}
+}
