@@ -20,13 +20,13 @@
 //
 // # Write and Recover
 //
-// A [Module] is one member of a consumer group. Create it with [New], run it with [Module.Process], and shut it
-// down with [Module.Close]. For each record, [Module.Recover] returns the state of the record's key, and
-// [Module.Write] blocks until the new state is committed:
+// A [Module] is one member of a consumer group. Create it with [New], run it with [Module.ProcessAtomically], and
+// shut it down with [Module.Close]. For each record, [Module.Recover] returns the state of the record's key, and
+// [Module.Write] replaces it. If the function returns nil, everything that it has written commits exactly once:
 //
-//	err := module.Process(ctx, func(record *kgo.Record) error {
+//	err := module.ProcessAtomically(ctx, func(record *kgo.Record) error {
 //		state, _, err := module.Recover(record.Context, record.Key)
-//		if err != nil || state.Contains(record) { // an earlier owner may have applied it
+//		if err != nil {
 //			return err
 //		}
 //		return module.Write(record.Context, state.Update(record, fold(state.Value, record)))
@@ -35,11 +35,11 @@
 // [github.com/kafkafence/persistence/examples/counter] is a whole program, and runs without
 // a broker.
 //
-// Process handles records with the same key in order, and records with different keys concurrently. Concurrent
-// writes share a transaction, which is called a group commit. If a single key receives many records, replace
-// Write with [Module.Submit], which commits in the background.
+// Records with the same key are processed in order, and records with different keys concurrently. The writes of many
+// records share a transaction, which is called a group commit. [Module.DeadLetter] sets a bad record aside.
 //
-// A program that has its own loop calls [Module.Poll] and [Module.Done] instead of Process.
+// To act outside Kafka after the commit, use [Module.Process], under which Write blocks until its transaction has
+// committed. Write also blocks in a handler, and in a program that runs its own loop with [Module.Poll] and [Module.Done].
 //
 // # With a handler per partition
 //

@@ -21,7 +21,7 @@ import (
 
 // This service counts the orders of each product. It runs against an in-process cluster, and stops after
 // the third order.
-func ExampleModule_Process() {
+func ExampleModule_ProcessAtomically() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
 	produce(cluster, "orders", "apple", "pear", "apple")
@@ -42,29 +42,21 @@ func ExampleModule_Process() {
 	defer stop()
 	var processed atomic.Int32 // atomic, because different keys are processed concurrently
 
-	err = module.Process(ctx, func(order *kgo.Record) error {
+	err = module.ProcessAtomically(ctx, func(order *kgo.Record) error {
 		state, found, err := module.Recover(order.Context, order.Key)
 		if err != nil {
 			return err
-		}
-		if state.Contains(order) {
-			return nil // the order was redelivered, and is already counted
 		}
 
 		count := uint64(1)
 		if found {
 			count += binary.BigEndian.Uint64(state.Value)
 		}
-		next := state.Update(order, binary.BigEndian.AppendUint64(nil, count))
-		if err := module.Write(order.Context, next); err != nil {
-			return err
-		}
-
 		fmt.Printf("%s: %d\n", order.Key, count)
 		if processed.Add(1) == 3 {
-			stop()
+			defer stop()
 		}
-		return nil
+		return module.Write(order.Context, state.Update(order, binary.BigEndian.AppendUint64(nil, count)))
 	})
 	if err := errors.Join(err, module.Close(context.Background())); err != nil {
 		fmt.Println(err)
@@ -75,16 +67,81 @@ func ExampleModule_Process() {
 	// apple: 2
 }
 
-// When Write returns nil, the snapshot is committed, and read_committed consumers receive it.
+// A bad record becomes a dead letter, which replaces the call's earlier writes.
+func ExampleModule_DeadLetter() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "orders-dead"))
+	defer cluster.Close()
+	produce(cluster, "orders", "stone", "apple")
+
+	// processOrders creates a module, and runs Module.ProcessAtomically for the given number of orders.
+	processOrders(cluster, 2, func(module *persistence.Module, order *kgo.Record) error {
+		state, _, err := module.Recover(order.Context, order.Key)
+		if err != nil {
+			return err
+		}
+		if err := module.Write(order.Context, state.Update(order, []byte("ordered"))); err != nil {
+			return err
+		}
+
+		if string(order.Key) == "stone" {
+			return module.DeadLetter(order, "orders-dead", errors.New("no such product"))
+		}
+		return nil
+	})
+
+	for _, snapshot := range consume(cluster, "orders-count", 1) {
+		fmt.Printf("%s: %s\n", snapshot.Key, snapshot.Value)
+	}
+	for _, letter := range consume(cluster, "orders-dead", 1) {
+		fmt.Printf("dead letter: %s\n", letter.Key)
+	}
+	// Output:
+	// apple: ordered
+	// dead letter: stone
+}
+
+// Under Process, Write blocks until its transaction has committed, so the function can act on the result.
+func ExampleModule_Process() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
+	defer cluster.Close()
+	produce(cluster, "orders", "apple")
+
+	module := newOrdersModule(cluster)
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+
+	err := module.Process(ctx, func(order *kgo.Record) error {
+		state, _, err := module.Recover(order.Context, order.Key)
+		if err != nil {
+			return err
+		}
+		if !state.Contains(order) { // an earlier owner may have crashed after this write
+			if err := module.Write(order.Context, state.Update(order, []byte("ordered"))); err != nil {
+				return err
+			}
+		}
+
+		fmt.Printf("email: your order of one %s is confirmed\n", order.Key)
+		stop()
+		return nil
+	})
+	if err := errors.Join(err, module.Close(context.Background())); err != nil {
+		fmt.Println(err)
+	}
+	// Output:
+	// email: your order of one apple is confirmed
+}
+
+// Once the snapshot has committed, read_committed consumers receive it.
 func ExampleModule_Write() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
 	produce(cluster, "orders", "apple")
 
-	// processOrders creates a module, and runs Module.Process for the given number of orders.
+	// processOrders creates a module, and runs Module.ProcessAtomically for the given number of orders.
 	processOrders(cluster, 1, func(module *persistence.Module, order *kgo.Record) error {
 		state, _, err := module.Recover(order.Context, order.Key)
-		if err != nil || state.Contains(order) {
+		if err != nil {
 			return err
 		}
 		return module.Write(order.Context, state.Update(order, []byte("ordered")))
@@ -104,7 +161,7 @@ func ExampleModule_Recover() {
 
 	remember := func(module *persistence.Module, order *kgo.Record) error {
 		state, found, err := module.Recover(order.Context, order.Key)
-		if err != nil || state.Contains(order) {
+		if err != nil {
 			return err
 		}
 		fmt.Printf("%s: found=%t, state=%q\n", order.Key, found, state.Value)
@@ -113,25 +170,28 @@ func ExampleModule_Recover() {
 
 	for range 2 {
 		produce(cluster, "orders", "apple")
-		processOrders(cluster, 1, remember) // creates a new module, and runs Module.Process for one order
+		processOrders(cluster, 1, remember) // creates a new module, and runs Module.ProcessAtomically for one order
 	}
 	// Output:
 	// apple: found=false, state=""
 	// apple: found=true, state="ordered"
 }
 
-// Submit does not wait for the commit, so the orders of one hot key can share a transaction. Recover
-// already returns the submitted state.
+// Submit does not wait for the commit, so the orders of one hot key can share a transaction even in a sequential
+// loop. Recover already returns the submitted state.
 func ExampleModule_Submit() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "invoices"))
 	defer cluster.Close()
 	produce(cluster, "orders", "apple", "apple", "apple")
+	module := newOrdersModule(cluster)
 
-	// processOrders creates a module, and runs Module.Process for the given number of orders.
-	processOrders(cluster, 3, func(module *persistence.Module, order *kgo.Record) error {
+	bill := func(order *kgo.Record) error {
 		state, found, err := module.Recover(order.Context, order.Key)
-		if err != nil || state.Contains(order) {
+		if err != nil {
 			return err
+		}
+		if state.Contains(order) { // under Poll, a finished record can be redelivered
+			return module.Done(order)
 		}
 
 		count := uint64(1)
@@ -142,7 +202,22 @@ func ExampleModule_Submit() {
 			Snapshots: []persistence.Snapshot{state.Update(order, binary.BigEndian.AppendUint64(nil, count))},
 			Outputs:   []*kgo.Record{{Topic: "invoices", Value: fmt.Appendf(nil, "invoice %d for %s", count, order.Key)}},
 		})
-	})
+	}
+
+	var err error
+	for billed := 0; billed < 3 && err == nil; {
+		var orders []*kgo.Record
+		orders, err = module.Poll(context.Background())
+		for _, order := range orders {
+			if err = bill(order); err != nil {
+				break
+			}
+			billed++
+		}
+	}
+	if err := errors.Join(err, module.Close(context.Background())); err != nil {
+		fmt.Println(err)
+	}
 
 	// The shutdown has committed everything that was submitted.
 	fmt.Println("committed offset:", committed(cluster))
@@ -394,7 +469,7 @@ func processOrders(cluster *kfake.Cluster, n int32, fn func(*persistence.Module,
 	defer stop()
 
 	var processed atomic.Int32
-	err := module.Process(ctx, func(order *kgo.Record) error {
+	err := module.ProcessAtomically(ctx, func(order *kgo.Record) error {
 		err := fn(module, order)
 		if processed.Add(1) == n {
 			stop()

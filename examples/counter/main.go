@@ -32,12 +32,12 @@ func countOrders(ctx context.Context, brokers kgo.Opt) error {
 	}
 	defer module.Close(context.Background())
 
-	return module.Process(ctx, func(order *kgo.Record) error {
+	return module.ProcessAtomically(ctx, func(order *kgo.Record) error {
 		if len(order.Key) == 0 {
 			return nil // it belongs to no customer
 		}
 		state, _, err := module.Recover(order.Context, order.Key)
-		if err != nil || state.Contains(order) { // an earlier owner may have counted it
+		if err != nil {
 			return err
 		}
 		n, _ := strconv.Atoi(string(state.Value)) // 0 for a new customer
