@@ -11,10 +11,10 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file observes the calls that Module.Process makes, and keeps some of them from returning.
+// This file observes the calls that Module.ProcessAtomically or Module.Process makes, and keeps some of them from returning.
 
-// callInterceptor wraps the function that one member passes to Module.Process. The zero value holds no call.
-// It is safe for concurrent use.
+// callInterceptor wraps the function that one member passes to Module.ProcessAtomically or Module.Process.
+// The zero value holds no call. It is safe for concurrent use.
 type callInterceptor struct {
 	// holdsBlockers holds the calls for blockers. Otherwise those calls return nil. The service never receives a blocker.
 	holdsBlockers bool

@@ -122,9 +122,9 @@ func (s Service) validate() error {
 // committed, and state, collections and outputs must match the runs without faults, with no output lost or
 // duplicated. Output order is ignored, because it is not defined across keys.
 //
-// Two scenarios apply only to a service that uses [persistence.Module.Process]. They crash a member after
-// each event of a key, up to 100 times, and verify that the function recognizes the records that are
-// redelivered.
+// Two scenarios apply only to a service that uses [persistence.Module.ProcessAtomically] or
+// [persistence.Module.Process]. They crash a member after each event of a key, up to 100 times, and verify that
+// no redelivered record takes effect twice.
 //
 // # Jobs
 //
@@ -171,7 +171,7 @@ type Scenario struct {
 	Doc  string // describes the fault, and which services should skip the scenario
 
 	needsState   bool  // the scenario does not apply to stateless services
-	needsProcess bool  // the scenario applies only to services that use Module.Process
+	needsProcess bool  // the scenario applies only to services that use Module.ProcessAtomically or Module.Process
 	hints        hints // optional
 	run          func(r *scenarioRun)
 	// skipStep is set if the scenario aims at one step of a job. It returns why that step is skipped, or "".
@@ -189,7 +189,7 @@ type hints struct {
 }
 
 // Check is like the function [Check], but runs only this scenario. A scenario for
-// [persistence.Module.Process] passes if the service does not use Process.
+// [persistence.Module.ProcessAtomically] and [persistence.Module.Process] passes if the service uses neither.
 func (s Scenario) Check(t *testing.T, service Service) {
 	t.Helper()
 	if s.needsState && service.Stateless {
@@ -349,7 +349,7 @@ type scenarioRun struct {
 	target         target      // the step at which the scenario aims
 	nextEvent      int         // index in service.Events of the next event to produce
 	skipComparison bool        // set by a scenario that expects the service to fail
-	usesProcess    atomic.Bool // a member has called Module.Process
+	usesProcess    atomic.Bool // a member has called Module.ProcessAtomically or Module.Process
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
@@ -406,7 +406,7 @@ func (r *scenarioRun) Settle(members ...*Member) {
 // which a scenario blocks recovery.
 func (r *scenarioRun) start() *Member { return r.startWith(new(callInterceptor)) }
 
-// startWith is like start, with an interceptor for the calls of Module.Process and further options.
+// startWith is like start, with an interceptor for the calls of the service's function and further options.
 func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Option) *Member {
 	wrap := func(fn func(*kgo.Record) error) func(*kgo.Record) error {
 		r.usesProcess.Store(true)

@@ -13,18 +13,19 @@
 //		})
 //	}
 //
-// A flow passes if its only effects are its state and the records that it emits. A handler or a loop around
-// Module.Poll passes if it writes with Submit or Apply, and skips events that their key's snapshot already
-// contains.
+// A flow passes if its only effects are its state and the records that it emits. So does a function under
+// Module.ProcessAtomically. A handler or a loop around Module.Poll passes if it writes with Submit or Apply, and
+// skips events that their key's snapshot already contains.
 //
 // The scenarios detect code that bypasses those mechanisms: outputs sent by a separate producer, state kept
 // in a variable across rebalances, events that are folded twice, and an event that is marked as processed
 // (with Advance or Done) before its write has committed. Check also fails a service that writes nothing, or
 // stores every state as "{}".
 //
-// For a service that uses Module.Process, Check also crashes members while a slow record is holding back the
-// offset, and after a write has committed but before your function returns. To pass, the function must detect
-// a redelivered record by calling Snapshot.Contains on a state that the first delivery wrote.
+// For a service that uses Module.ProcessAtomically or Module.Process, Check also crashes members while a slow
+// record is holding back the offset, and between your function's last write and its return. Under Process, that
+// write has committed, so the function must detect the redelivered record by calling Snapshot.Contains on a state
+// that the first delivery wrote.
 //
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a

@@ -12,7 +12,8 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
-// This file holds the scenarios that crash Module.Process while records with committed writes are above the committed offset.
+// This file holds the scenarios that crash Module.ProcessAtomically or Module.Process while records that have written are
+// above the committed offset.
 //
 // Both scenarios crash after each event of a key. One crash at the end would miss mistakes, because a later write makes a state
 // contain all earlier records.
@@ -20,13 +21,16 @@ import (
 // maxCrashes limits the cost of a scenario with many events.
 const maxCrashes = 100
 
-const redeliveryRule = "a record was redelivered after its write had committed, and changed the result. " +
-	"For a redelivered record, the function must ask Snapshot.Contains of a state that the first delivery wrote. " +
+const redeliveryRule = "a record was redelivered, and changed the result. " +
+	"If the service uses Process, use ProcessAtomically, or ask Snapshot.Contains of a state that the first delivery wrote. " +
 	"In particular, a function that finds a state through a pointer which it also moves must ask Contains of the pointer too"
 
+// atomicRule names the mistake that remains possible under ProcessAtomically.
+const atomicRule = ". Under ProcessAtomically, keep all state in snapshots, and write all outputs through the module"
+
 var redeliveryHints = hints{
-	lostEvent:   redeliveryRule,
-	extraOutput: redeliveryRule + ". Put outputs into the batch that writes the state, or pass them to Submit",
+	lostEvent:   redeliveryRule + atomicRule,
+	extraOutput: redeliveryRule + ". Put outputs into the batch that writes the state, or pass them to Submit" + atomicRule,
 	external:    "a side effect is not idempotent, or " + redeliveryRule,
 }
 
@@ -77,7 +81,7 @@ func (r *scenarioRun) runAndCrash(calls *callInterceptor) {
 	time.Sleep(idlePeriod) // saves most evaluations of isSettled, which sends requests
 
 	isSettled := r.settledCondition([]*Member{m})
-	r.Eventually("a call of Process to return, or all events to be committed", func() bool {
+	r.Eventually("a call of the service's function to return, or all events to be committed", func() bool {
 		return calls.held.Load() > 0 || isSettled()
 	})
 	calls.awaitIdle()

@@ -36,8 +36,8 @@ func Scenarios() []Scenario {
 			Doc:   "The brokers reject a member's records, but accept its offsets. The member shuts down, and another must process the events whose writes failed.",
 			hints: hints{lostEvent: "an event's offset was committed although its write failed. Call Advance or Done only after the write has returned nil, or use Batch.Through"}},
 		{Name: "duplicate delivery", needsState: true, run: (*scenarioRun).duplicateDelivery, skipStep: onlyBetweenLinkAndOutputs,
-			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. Skip it yourself if a flow emits with Key.Unchanged or dead-letters events without a key: no snapshot records those events, so their outputs are produced again. If an event finds its state through a pointer that later events move, such as the number of an open invoice, ask Snapshot.Contains of the pointer too.",
-			hints: hints{extraOutput: "its event was redelivered and not deduplicated. That is expected for outputs emitted with Key.Unchanged and for dead-letter records of events without a key; in those cases, skip this scenario with Service.Skip. Under Process or Poll, ask Snapshot.Contains of every state of the key that the event reads"}},
+			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. Skip it yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if a loop writes only outputs or a dead letter for an event: no snapshot records those events, so their outputs are produced again. If an event finds its state through a pointer that later events move, such as the number of an open invoice, use ProcessAtomically, or ask Snapshot.Contains of the pointer too.",
+			hints: hints{extraOutput: "its event was redelivered and not deduplicated. That is expected for outputs emitted with Key.Unchanged, for dead-letter records of events without a key, and for events for which a loop writes only outputs or a dead letter; in those cases, skip this scenario with Service.Skip. If the service uses Process or Poll, use ProcessAtomically, or ask Snapshot.Contains of every state of the key that the event reads"}},
 		{Name: "hanging transaction", needsState: true, run: (*scenarioRun).hangingTransaction, skipStep: notForSources,
 			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state. Skip this scenario if the service only writes its state and never recovers it."},
 		{Name: "trailing markers", run: (*scenarioRun).trailingMarkers, reference: (*scenarioRun).trailingMarkersReference,
@@ -45,10 +45,10 @@ func Scenarios() []Scenario {
 		{Name: "truncation", needsState: true, run: (*scenarioRun).truncation, skipStep: notForSources,
 			Doc: "The snapshot topic is deleted and recreated. The service must fail with a *persistence.MismatchError. Skip this scenario if the service overrides that with OnMismatch."},
 		{Name: "crash behind a slow record", needsProcess: true, run: (*scenarioRun).crashBehindSlowRecord, reference: (*scenarioRun).slowRecordReference,
-			Doc:   "Only for Module.Process. The first record of each partition stays unfinished while later events commit, and the member crashes after each event of a key. The scenario adds that first record to the input, and does not pass it to the service's function. Events can overtake the record only if MaxConcurrentCalls leaves room for two calls in each partition.",
+			Doc:   "Only for Module.ProcessAtomically and Module.Process. The first record of each partition stays unfinished while later events commit, and the member crashes after each event of a key. The scenario adds that first record to the input, and does not pass it to the service's function. Events can overtake the record only if MaxConcurrentCalls leaves room for two calls in each partition.",
 			hints: redeliveryHints},
 		{Name: "crash before the return", needsProcess: true, run: (*scenarioRun).crashBeforeReturn,
-			Doc:   "Only for Module.Process. For each event, a member crashes after the function's writes have committed and before the call returns.",
+			Doc:   "Only for Module.ProcessAtomically and Module.Process. For each event, a member crashes after the function's last write and before the call returns. Under Process, the writes have committed by then; under ProcessAtomically, they have not.",
 			hints: redeliveryHints},
 	}
 }
