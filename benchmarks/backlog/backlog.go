@@ -23,8 +23,9 @@
 // Where this library may commit only once a second, a second Kafka Streams has that interval, in a JVM of its own. It also commits
 // when a thread runs out of records, so that a run does not end with a wait for the interval.
 //
-// The cases that begin with "process" run the README's function, which waits in Write, under Module.Process. Its peers are the
-// same function in the sequential loop, Process with Submit, and the README's fold. Each key is drawn at random.
+// The cases that begin with "atomic" run the README's function under Module.ProcessAtomically. Its peers are Process with Submit, and
+// the README's fold. Those that begin with "process" run a function that waits in Write under Module.Process, and also in the sequential
+// loop. Each key is drawn at random.
 //
 // The case least-heap runs the running total with smaller heaps for Kafka Streams, whose other settings stay the same.
 package backlog
@@ -55,6 +56,8 @@ type workload struct {
 var workloads = []workload{
 	{"flow-fold-50B-4-partitions", programs.Fold, 1_500_000, countedOrders, settings{}},
 	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders, settings{}},
+	{"atomic-uniform-keys", programs.Atomic, 750_000, uniformOrders, settings{}},
+	{"atomic-zipf-keys", programs.Atomic, 750_000, zipfOrders, settings{}},
 	{"process-uniform-keys", programs.ProcessWrite, 300_000, uniformOrders, settings{}},
 	{"process-zipf-keys", programs.ProcessWrite, 5000, zipfOrders, settings{}},
 	{"job-defaults", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true}},
@@ -125,6 +128,9 @@ func (w workload) contestants(env bench.Env) []contestant {
 func (w workload) runsIn(b bench.Baseline) bool {
 	if w.settings.tables {
 		return b.HasTables
+	}
+	if w.program == programs.Atomic {
+		return b.HasAtomicCalls
 	}
 	return b.HasAllPrograms || w.program != programs.ProcessWrite
 }

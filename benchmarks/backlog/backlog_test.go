@@ -35,6 +35,8 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 			switch c.Name {
 			case "flow-readme-programs":
 				peers = []string{readmeFold}
+			case "atomic-uniform-keys", "atomic-zipf-keys":
+				peers = []string{processSubmit, readmeFold}
 			case "process-uniform-keys", "process-zipf-keys":
 				peers = []string{sequentialLoop, processSubmit, readmeFold}
 			}

@@ -35,28 +35,27 @@ type contestant struct {
 func ownPeers(program string) []contestant {
 	serve := inChild(programs.Child, "", "")
 	fold := contestant{name: readmeFold, program: programs.ReadmeFold, trialEvents: 1_500_000, serve: serve}
+	submit := contestant{name: processSubmit, program: programs.ProcessSubmit, trialEvents: 750_000, serve: serve}
 
 	switch program {
 	case programs.Submit:
 		return []contestant{fold}
 	case programs.ProcessWrite:
-		return []contestant{
-			{name: sequentialLoop, program: programs.Write, trialEvents: 1500, serve: serve},
-			{name: processSubmit, program: programs.ProcessSubmit, trialEvents: 750_000, serve: serve},
-			fold,
-		}
+		return []contestant{{name: sequentialLoop, program: programs.Write, trialEvents: 1500, serve: serve}, submit, fold}
+	case programs.Atomic:
+		return []contestant{submit, fold}
 	}
 	return nil
 }
 
 // needsPromptOffsets reports whether a run could otherwise end with a wait for the default CommitInterval.
 func (c contestant) needsPromptOffsets() bool {
-	return c.program == programs.Write || c.program == programs.ProcessWrite || c.program == programs.ProcessSubmit
+	return c.onlyCounts() && c.program != programs.Submit
 }
 
 func (c contestant) onlyCounts() bool {
 	switch c.program {
-	case programs.Write, programs.Submit, programs.ProcessWrite, programs.ProcessSubmit:
+	case programs.Write, programs.Submit, programs.ProcessWrite, programs.ProcessSubmit, programs.Atomic:
 		return true
 	}
 	return false

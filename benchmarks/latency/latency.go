@@ -7,8 +7,9 @@
 // The cases of a lookup have four partitions and 1,000 customers, whose table is quiet or gets 200 rows a second. They also
 // run a job of one step that writes the same results without a table, and report the difference of the medians.
 //
-// The case latency-process runs the README's function, which waits in Write, under Module.Process and in the sequential loop. Each runs
-// in a new process with default options. The output is the snapshot of the only key.
+// The case latency-process runs a function that waits in Write, under Module.Process and in the sequential loop. The case latency-atomic
+// runs the README's function under Module.ProcessAtomically, beside that of Process. Each runs in a new process with default
+// options. The output is the snapshot of the only key.
 package latency
 
 import (
@@ -35,6 +36,7 @@ const (
 	streams        = "kafka-streams exactly_once_v2, tuned, commits every 5 ms"
 	noLookup       = "without the lookup"
 	sequentialLoop = "sequential loop with Write"
+	processWrite   = "Process with Write"
 )
 
 // workload is the definition of a case.
@@ -46,7 +48,8 @@ type workload struct {
 	isCount       bool               // an output is the number of events so far, and some may be left out
 	isSnapshot    bool               // the output topic is the snapshot topic
 	ours          contestant
-	sequential    contestant // nil unless ours uses Process
+	ownPeerName   string // of another API of this library; may be empty
+	ownPeer       contestant
 	baseline      contestant // nil if the case cannot run in another revision's executable
 	table         *table     // nil without a lookup
 }
@@ -71,19 +74,31 @@ var (
 		baseline:   run.withBaselineJob,
 	}
 	processing = workload{
-		name:       "latency-process",
-		partitions: 1,
-		event:      value,
-		result:     runningTotal.result,
-		isSnapshot: true,
-		ours:       withProgram(programs.ProcessWrite),
-		sequential: withProgram(programs.Write),
+		name:        "latency-process",
+		partitions:  1,
+		event:       value,
+		result:      runningTotal.result,
+		isSnapshot:  true,
+		ours:        withProgram(programs.ProcessWrite),
+		ownPeerName: sequentialLoop,
+		ownPeer:     withProgram(programs.Write),
+	}
+	atomicCalls = workload{
+		name:        "latency-atomic",
+		partitions:  1,
+		event:       value,
+		result:      runningTotal.result,
+		isSnapshot:  true,
+		ours:        withProgram(programs.Atomic),
+		ownPeerName: processWrite,
+		ownPeer:     withProgram(programs.ProcessWrite),
 	}
 )
 
 // Cases returns the cases of this package.
 func Cases() (all []bench.Case) {
-	for _, w := range []workload{copying, runningTotal, processing, lookup("quiet", table{}), lookup("busy", table{rowInterval: 5 * time.Millisecond})} {
+	for _, w := range []workload{copying, runningTotal, processing, atomicCalls,
+		lookup("quiet", table{}), lookup("busy", table{rowInterval: 5 * time.Millisecond})} {
 		all = append(all, bench.Case{Name: w.name, Run: w.compare})
 	}
 	return all
@@ -96,9 +111,9 @@ func (w workload) contestants(env bench.Env) (map[string]contestant, []string) {
 	if env.Java != nil && w.topology != "" {
 		names = append(names, streams)
 	}
-	if w.sequential != nil {
-		all[sequentialLoop] = w.sequential
-		names = append(names, sequentialLoop)
+	if w.ownPeer != nil {
+		all[w.ownPeerName] = w.ownPeer
+		names = append(names, w.ownPeerName)
 	}
 	if w.table != nil {
 		all[noLookup] = withTableJob(tablejobs.WithoutLookup)

@@ -31,6 +31,9 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		if c.Name == processing.name {
 			want = map[string][]string{c.Name + "-p50": {sequentialLoop}, c.Name + "-p99": {sequentialLoop}}
 		}
+		if c.Name == atomicCalls.name {
+			want = map[string][]string{c.Name + "-p50": {processWrite}, c.Name + "-p99": {processWrite}}
+		}
 		require.Equal(t, want, benchtest.Run(t, []bench.Case{c}, 1, 0.001))
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// This file moves partitions on a real Kafka while Module.Process has finished their records out of order.
+// This file moves partitions on a real Kafka while calls have finished their records out of order.
 
 // invoicesModel gives each customer one invoice with two charges in each round. A hot key never closes its invoice.
 var invoicesModel = trafficModel{
@@ -29,8 +29,19 @@ func counterModel(prefix string) trafficModel {
 func TestInvoicesAreExactAfterStopsAndKillsBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
+	stopAndKill(t, "invoices")
+}
+
+func TestAtomicInvoicesAreExactAfterStopsAndKillsBesideAHotKey(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	stopAndKill(t, "atomic-invoices")
+}
+
+// stopAndKill stops a billing program 15 times, and kills it 15 times.
+func stopAndKill(t *testing.T, program string) {
 	current := currentMember(t)
-	tr := newTraffic(t, "invoices", invoicesModel)
+	tr := newTraffic(t, program, invoicesModel)
 
 	for range 15 {
 		stopped := tr.start(current)
@@ -69,6 +80,26 @@ func TestCountsAreExactAfterADeployFrom37f26ca9AndBackBesideAHotKey(t *testing.T
 			tr.replaceMembers(old, (*member).kill)
 			tr.requireExactSums()
 		})
+	}
+}
+
+func TestCountsAreExactAfterADeployFromProcessToAtomicCallsAndBack(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	old := buildMember(t, "fa15c115", "integration", "main.go", "process.go", "hotkeys.go")
+	current := currentMember(t)
+
+	tr := newTraffic(t, "counter", counterModel(""))
+	tr.start(old)
+	tr.start(old)
+	tr.produceUntilBalanced()
+
+	for _, leave := range []func(*member){(*member).stop, (*member).kill} {
+		tr.program = "atomic-counter"
+		tr.replaceMembers(current, leave)
+		tr.program = "counter"
+		tr.replaceMembers(old, leave)
+		tr.requireExactSums()
 	}
 }
 

@@ -31,6 +31,7 @@ const (
 	Write          = "write"
 	ProcessSubmit  = "process-submit"
 	ProcessWrite   = "process-write"
+	Atomic         = "atomic"
 	SumByBidder    = "sum-by-bidder"
 	RunningTotal   = "running-total"
 	RunningMaximum = "running-maximum"
@@ -91,6 +92,8 @@ func (s Spec) run(ctx context.Context) error {
 		return s.count(ctx, manual.Process, manual.Submit)
 	case ProcessWrite:
 		return s.count(ctx, manual.Process, manual.Write)
+	case Atomic:
+		return s.count(ctx, manual.ProcessAtomically, manual.Atomic)
 	case SumByBidder:
 		return s.sumByBidder(ctx)
 	case RunningTotal:

@@ -41,6 +41,7 @@ type Baseline struct {
 	Revision, Executable string
 	HasTables            bool // the executable has the programs of package tablejobs
 	HasAllPrograms       bool // it also has Process, and the programs of the packages localstate and postgres
+	HasAtomicCalls       bool // it also has ProcessAtomically
 }
 
 // Name returns the baseline's name in the results.

@@ -22,10 +22,10 @@ func (f Fold) Run(ctx context.Context, opts ...persistence.Option) error { retur
 // Counter adds an order to its customer's count.
 type Counter func(*persistence.Module, *kgo.Record) error
 
-// Write is the README's [Counter], which waits for the commit.
+// Write is the manual's [Counter] for Process, which waits for the commit.
 func Write(m *persistence.Module, order *kgo.Record) error { return countAndWait(m, order) }
 
-// Submit is the embedding page's [Counter], which does not wait.
+// Submit is like [Write], but does not wait.
 func Submit(m *persistence.Module, order *kgo.Record) error { return count(m, order) }
 
 // InOrder runs the polling page's sequential loop until ctx is canceled, and closes the module.
@@ -45,6 +45,22 @@ func Process(ctx context.Context, m *persistence.Module, counter Counter) (err e
 		return errors.New("this revision of the library has no Module.Process")
 	}
 	return processor.Process(ctx, func(order *kgo.Record) error { return counter(m, order) })
+}
+
+// Atomic is the README's [Counter], for [ProcessAtomically].
+func Atomic(m *persistence.Module, order *kgo.Record) error { return countAtomically(m, order) }
+
+// ProcessAtomically is like [Process], for Module.ProcessAtomically.
+func ProcessAtomically(ctx context.Context, m *persistence.Module, counter Counter) (err error) {
+	defer func() { err = errors.Join(err, m.Close(context.Background())) }()
+
+	processor, ok := any(m).(interface {
+		ProcessAtomically(context.Context, func(*kgo.Record) error) error
+	})
+	if !ok {
+		return errors.New("this revision of the library has no Module.ProcessAtomically")
+	}
+	return processor.ProcessAtomically(ctx, func(order *kgo.Record) error { return counter(m, order) })
 }
 
 // BatchSender is the part of a postgres.Tx that [Apply] uses. A pgx.Tx has it too.

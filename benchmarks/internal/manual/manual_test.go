@@ -10,10 +10,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// processClosure matches the body of a function literal that is passed to Process.
-var processClosure = regexp.MustCompile(`(?ms)^\treturn module\.Process\(ctx, func\(order \*kgo\.Record\) error \{(\n.*?^\t\})\)$`)
+// processClosure matches the body of a function literal that is passed to ProcessAtomically.
+var processClosure = regexp.MustCompile(`(?ms)^\treturn module\.ProcessAtomically\(ctx, func\(order \*kgo\.Record\) error \{(\n.*?^\t\})\)$`)
 
-// functions returns the top-level functions in a Go or Markdown file. A function literal for Process counts as countAndWait.
+// functions returns the top-level functions in a Go or Markdown file. A function literal for ProcessAtomically counts as countAtomically.
 func functions(t *testing.T, path string) []string {
 	text, err := os.ReadFile(path)
 	require.NoError(t, err)
@@ -21,7 +21,7 @@ func functions(t *testing.T, path string) []string {
 	all := regexp.MustCompile(`(?ms)^func .*?^}$`).FindAllString(string(text), -1)
 	if closure := processClosure.FindStringSubmatch(string(text)); closure != nil {
 		body := strings.ReplaceAll(closure[1], "\n\t", "\n")
-		all = append(all, "func countAndWait(module *persistence.Module, order *kgo.Record) error {"+body)
+		all = append(all, "func countAtomically(module *persistence.Module, order *kgo.Record) error {"+body)
 	}
 	return all
 }
@@ -36,7 +36,7 @@ func TestTheProgramsAreThoseOfTheManual(t *testing.T) {
 		copies[name(f)] = f
 	}
 	documented := make(map[string]bool)
-	for _, page := range []string{"README.md", "docs/start/getting-started.md", "docs/loop/embedding.md", "docs/loop/polling.md", "docs/guides/postgres.md"} {
+	for _, page := range []string{"README.md", "docs/start/getting-started.md", "docs/loop/blocking-writes.md", "docs/loop/polling.md", "docs/guides/postgres.md"} {
 		for _, f := range functions(t, filepath.Join("..", "..", "..", page)) {
 			if copied, ok := copies[name(f)]; ok {
 				require.Equal(t, f, copied, "programs.go must have the function %s of %s", name(f), page)

@@ -46,6 +46,18 @@ func (f Fold) run(ctx context.Context, opts ...persistence.Option) error {
 	return errors.Join(customers.Run(ctx, module), module.Close(context.Background()))
 }
 
+func countAtomically(module *persistence.Module, order *kgo.Record) error {
+	if len(order.Key) == 0 {
+		return nil // it belongs to no customer
+	}
+	state, _, err := module.Recover(order.Context, order.Key)
+	if err != nil {
+		return err
+	}
+	n, _ := strconv.Atoi(string(state.Value)) // 0 for a new customer
+	return module.Write(order.Context, state.Update(order, []byte(strconv.Itoa(n+1))))
+}
+
 func countAndWait(module *persistence.Module, order *kgo.Record) error {
 	if len(order.Key) == 0 {
 		return nil // it belongs to no customer

@@ -28,7 +28,8 @@ func Build(ctx context.Context, revision, dir string) (*bench.Baseline, error) {
 
 	// If the revision is wrong, git archive reports it.
 	b := &bench.Baseline{Revision: revision, Executable: in("program"),
-		HasTables: hasTotal(ctx, revision), HasAllPrograms: contains(ctx, revision, release08)}
+		HasTables: declares(ctx, revision, "func Total[", "stream"), HasAllPrograms: contains(ctx, revision, release08),
+		HasAtomicCalls: declares(ctx, revision, "func (m *Module) ProcessAtomically(", "atomic.go")}
 
 	replace := []string{"go", "mod", "edit", "-replace", library + "=" + in("library")}
 	if b.HasAllPrograms {
@@ -69,7 +70,7 @@ func contains(ctx context.Context, revision, commit string) bool {
 	return exec.CommandContext(ctx, "git", "merge-base", "--is-ancestor", "--end-of-options", commit, revision).Run() == nil
 }
 
-// hasTotal reports whether a revision of the working directory's repository has stream.Total, and with it the other operations on tables.
-func hasTotal(ctx context.Context, revision string) bool {
-	return exec.CommandContext(ctx, "git", "grep", "-q", "-F", "-e", "func Total[", revision, "--", ":/stream").Run() == nil
+// declares reports whether a file or directory of a revision has the given text. The path is relative to the repository's root.
+func declares(ctx context.Context, revision, text, path string) bool {
+	return exec.CommandContext(ctx, "git", "grep", "-q", "-F", "-e", text, revision, "--", ":/"+path).Run() == nil
 }
