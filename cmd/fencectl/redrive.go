@@ -17,12 +17,12 @@ import (
 var redriveCommand = command{
 	name:    "redrive",
 	summary: "replay dead letters to their original topics",
-	description: `Replays the dead letters written by flow.DeadLetters, up to the current end of the
-dead-letter topic (DLQ). Each record returns to its original topic and partition with
-its key, value, headers and timestamp; the dead-letter headers are removed. Records and
-progress are committed in one transaction, so each dead letter is replayed exactly once
-even if the command is killed or repeated. A record that fails again is left for the
-next run. After a timeout or interrupt, run the command again to resume.
+	description: `Replays the dead letters written by flow.DeadLetters or Module.DeadLetter, up to the
+current end of the dead-letter topic (DLQ). Each record returns to its original topic
+and partition with its key, value, headers and timestamp; the dead-letter headers are
+removed. Records and progress are committed in one transaction, so each dead letter is
+replayed exactly once even if the command is killed or repeated. A record that fails again
+is left for the next run. After a timeout or interrupt, run the command again to resume.
 
 The original record stays in its topic, so a new or rebuilt service reads the event
 twice. The copy gets the header flow.original, which makes that service log a warning.

@@ -57,7 +57,7 @@ state, and refuses to continue if the keys differ. If it cannot find this record
 searches the input for another record with the state's key. If a state still cannot be
 verified, for example because retention has deleted its records, check your code and
 pass --partitioner to confirm that the keys match. Passing --partitioner always counts
-as this confirmation. Without it, a poll loop with a single partition gets a warning,
+as this confirmation. Without it, a loop with a single partition gets a warning,
 because its records may read the states of other keys.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,

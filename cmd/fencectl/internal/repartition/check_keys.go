@@ -131,7 +131,7 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 	return nil
 }
 
-// warnOfSharedReads warns if records may read the states of other keys. That needs a poll loop, and works only in
+// warnOfSharedReads warns if records may read the states of other keys. That needs a loop, and works only in
 // a single partition. With several partitions, the partitioner has already separated the keys.
 func (p *Plan) warnOfSharedReads(states stateOrigins) {
 	if p.From > 1 || p.cfg.confirmsKeys() || len(p.Problems) > 0 {
@@ -140,7 +140,7 @@ func (p *Plan) warnOfSharedReads(states stateOrigins) {
 
 	for _, state := range states {
 		if state.isOfLoop && !state.isDeleted {
-			p.client.Note("WARNING: all states of %s are in one partition, where a poll loop can read the state of any key, and reads leave no trace. "+
+			p.client.Note("WARNING: all states of %s are in one partition, where a loop can read the state of any key, and reads leave no trace. "+
 				"After the move, a record that reads another key's state may find none, and give wrong results. Check your code before you start the service. "+
 				"If each record reads only the state of its own key, --partitioner %s turns this warning off",
 				p.cfg.Snapshots, p.cfg.partitionerName())
