@@ -16,6 +16,12 @@ import (
 // orders has six orders of ann, four of bob and two of dan. These keys cover both of two partitions.
 const orders = "ann:tea bob:tea ann:milk dan:tea bob:milk ann:cake ann:jam bob:pie dan:milk ann:rice bob:jam ann:soup"
 
+func TestAnAtomicLoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
+	countAndReport := inOrder(countOrder, reportCount)
+	service := persistencetest.Service{Run: processAtomically(countAndReport), Events: records("orders", orders), Outputs: []string{"counts"}}
+	checkExactlyOnce(t, service, map[string]string{"ann": "6", "bob": "4", "dan": "2"})
+}
+
 func TestALoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
 	countAndReport := func(module *persistence.Module, order *kgo.Record) error {
 		state, _, err := module.Recover(order.Context, order.Key)

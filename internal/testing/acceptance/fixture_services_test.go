@@ -18,7 +18,14 @@ import (
 
 type processFunc func(*persistence.Module, *kgo.Record) error
 
-// process returns a service that passes each record to fn.
+// processAtomically returns a service that passes each record to fn with Module.ProcessAtomically.
+func processAtomically(fn processFunc) persistencetest.Run {
+	return withModule(func(ctx context.Context, module *persistence.Module) error {
+		return module.ProcessAtomically(ctx, func(r *kgo.Record) error { return fn(module, r) })
+	})
+}
+
+// process returns a service that passes each record to fn with Module.Process.
 func process(fn processFunc, overrides ...persistence.Option) persistencetest.Run {
 	run := withModule(func(ctx context.Context, module *persistence.Module) error {
 		return module.Process(ctx, func(r *kgo.Record) error { return fn(module, r) })
@@ -28,6 +35,7 @@ func process(fn processFunc, overrides ...persistence.Option) persistencetest.Ru
 	}
 }
 
+// countOrder is the README's function.
 func countOrder(module *persistence.Module, order *kgo.Record) error {
 	state, _, err := module.Recover(order.Context, order.Key)
 	if err != nil {

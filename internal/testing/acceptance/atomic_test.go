@@ -1,0 +1,80 @@
+package acceptance
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/persistencetest"
+)
+
+func TestAFailedCallCommitsNothing(t *testing.T) {
+	failIfBad := func(_ *persistence.Module, order *kgo.Record) error {
+		if string(order.Value) == "bad" {
+			return errBadEvent
+		}
+		return nil
+	}
+	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
+		c.CreateTopic("counts")
+		c.Produce(records("orders", "ann:tea ann:bad ann:milk")...)
+		member := c.Start(processAtomically(inOrder(countOrder, reportCount, failIfBad)))
+		require.ErrorIs(t, member.Wait(), errBadEvent)
+
+		require.Equal(t, map[string]string{"ann": "1"}, c.State())
+		require.Equal(t, "ann:1", listOf(c.Read("counts")))
+		require.EqualValues(t, 1, c.Committed(0))
+	})
+}
+
+func TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem(t *testing.T) {
+	saveLastOrder := func(module *persistence.Module, order *kgo.Record) error {
+		return module.Write(order.Context, persistence.Snapshot{Key: []byte("last/" + string(order.Key)), Value: order.Value})
+	}
+	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
+		var isBetweenWrites atomic.Bool
+		hang := func(_ *persistence.Module, order *kgo.Record) error {
+			time.Sleep(time.Second) // long enough for a commit
+			isBetweenWrites.Store(true)
+			<-order.Context.Done()
+			return context.Cause(order.Context)
+		}
+		c.CreateTopic("counts")
+		c.Produce(records("orders", "ann:tea")...)
+
+		first := c.Start(processAtomically(inOrder(countOrder, hang, saveLastOrder, reportCount)))
+		c.Eventually("the call has made its first write", isBetweenWrites.Load)
+		first.Crash()
+		require.Empty(t, c.State())
+
+		c.Settle(c.Start(processAtomically(inOrder(countOrder, saveLastOrder, reportCount))))
+		require.Equal(t, map[string]string{"ann": "1", "last/ann": "tea"}, c.State())
+		require.Equal(t, "ann:1", listOf(c.Read("counts")))
+	})
+}
+
+// reportCount writes the state of the order's key to the topic "counts".
+func reportCount(module *persistence.Module, order *kgo.Record) error {
+	state, _, err := module.Recover(order.Context, order.Key)
+	if err != nil {
+		return err
+	}
+	return module.Apply(order.Context, persistence.Batch{Outputs: []*kgo.Record{{Topic: "counts", Key: order.Key, Value: state.Value}}})
+}
+
+// inOrder returns a function that calls each of the steps until one fails.
+func inOrder(steps ...processFunc) processFunc {
+	return func(module *persistence.Module, r *kgo.Record) error {
+		for _, step := range steps {
+			if err := step(module, r); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
