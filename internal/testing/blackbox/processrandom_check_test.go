@@ -11,9 +11,11 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file checks the calls and the committed effects of TestRandomProgramsOfProcessAreExactlyOnce.
+// This file checks the calls and the committed effects of processrandom_test.go.
 // A wrong result of Snapshot.Contains shows as a lost or repeated effect.
 
 type pastCall struct {
@@ -70,22 +72,38 @@ func (run *programRun) check() {
 		byRecord[e.Record] = append(byRecord[e.Record], e)
 	}
 
-	if run.layout.isShared() {
+	if !run.hasSerialOrder() {
 		assert.NoError(run.t, run.checkEachEffectOnce(byRecord))
+	}
+	if run.layout.isShared() {
 		assert.NoError(run.t, run.checkChains(effects, final))
-	} else {
+	}
+	if run.hasSerialOrder() {
 		assert.NoError(run.t, run.checkSerialOrders(byRecord, final))
+	}
+	if run.isAtomic {
+		assert.NoError(run.t, run.history.checkOneCallPerRecord(byRecord))
 	}
 
 	if !run.losesProgress {
 		assert.NoError(run.t, run.history.checkBegunComeFirst(effects))
-		assert.NoError(run.t, run.history.checkFinishedStayFinished(effects))
+		assert.NoError(run.t, run.checkFinishedStayFinished(effects))
 	}
 }
 
 // committedEffects returns the effects in the outputs, in their order, followed by the effects in the snapshot headers.
 func (run *programRun) committedEffects() []scriptEffect {
-	encoded := outputValues(run.w)
+	var encoded []string
+	for _, r := range run.w.Read("out", 0) {
+		effect := r.Value
+		for _, header := range r.Headers {
+			if header.Key == format.ExceptionMessage { // a dead letter
+				effect = header.Value
+			}
+		}
+		encoded = append(encoded, string(effect))
+	}
+
 	for _, r := range run.w.Read(run.w.State, 0) {
 		for _, header := range r.Headers {
 			if header.Key == effectHeader {
@@ -101,11 +119,15 @@ func (run *programRun) committedEffects() []scriptEffect {
 	return effects
 }
 
-// simulate applies a record to the states as a serial run would, and returns its effects.
+// simulate applies a record to the states as a serial run would, and returns its observable effects.
 func (p programTraits) simulate(s *recordScript, states map[string]string) (effects []scriptEffect) {
 	seen := ""
 	for _, key := range s.reads {
 		seen += states[key] + ","
+	}
+
+	if s.givesUp {
+		return []scriptEffect{s.deadLetter(seen)}
 	}
 
 	batches := s.branch(seen)
@@ -118,10 +140,12 @@ func (p programTraits) simulate(s *recordScript, states map[string]string) (effe
 		for _, key := range b.updates {
 			values[key] = states[key]
 		}
-		effects = append(effects, p.effectsOf(s, b, seen, values)...)
-	}
-	for _, e := range effects {
-		e.applyTo(states)
+		for _, e := range p.effectsOf(s, b, seen, values) {
+			e.applyTo(states)
+			if p.isObservable(b) {
+				effects = append(effects, e)
+			}
+		}
 	}
 	return effects
 }
@@ -142,29 +166,41 @@ func comparableEffects(effects []scriptEffect) []scriptEffect {
 		effects[i].Call = 0
 	}
 
-	slices.SortFunc(effects, func(a, b scriptEffect) int { return strings.Compare(a.State, b.State) })
+	slices.SortStableFunc(effects, func(a, b scriptEffect) int { return strings.Compare(a.State, b.State) })
 	return slices.CompactFunc(effects, func(a, b scriptEffect) bool { return a == b && a.IsBlind && a.Method == byWrite })
 }
 
-// checkSerialOrders checks that a serial run explains the effects and the final states of each key.
+// checkSerialOrders checks that a serial run explains the effects and the final states of each key, or of all keys
+// together if they share states.
 func (run *programRun) checkSerialOrders(byRecord map[int][]scriptEffect, final map[string]string) error {
-	for _, key := range append([]string{""}, scriptKeys...) {
+	keys := append([]string{""}, scriptKeys...)
+	groupSize := 1
+	if run.layout.isShared() {
+		groupSize = len(keys)
+	}
+
+	for group := range slices.Chunk(keys, groupSize) {
+		var states []string
+		for _, key := range group {
+			states = append(states, run.layout.statesOf(key)...)
+		}
+
 		search := mergeSearch{programTraits: run.programTraits, committed: byRecord, final: maps.Clone(final), tried: make(map[string]bool)}
-		maps.DeleteFunc(search.final, func(state, _ string) bool { return !slices.Contains(run.layout.statesOf(key), state) })
+		maps.DeleteFunc(search.final, func(state, _ string) bool { return !slices.Contains(states, state) })
 		for _, s := range run.scripts {
-			if s.key == key {
+			if slices.Contains(group, s.key) {
 				search.inputs[s.input] = append(search.inputs[s.input], s)
 			}
 		}
 
 		if !search.succeedsFrom([2]int{}, make(map[string]string)) {
-			return fmt.Errorf("no serial order explains key %q; the longest orders end because:\n%s", key, strings.Join(search.obstacles, "\n"))
+			return fmt.Errorf("no serial order explains the keys %q; the longest orders end because:\n%s", group, strings.Join(search.obstacles, "\n"))
 		}
 	}
 	return nil
 }
 
-// mergeSearch looks for a merge of one key's inputs whose serial run gives the committed results.
+// mergeSearch looks for a merge of the inputs whose serial run gives the committed results.
 type mergeSearch struct {
 	programTraits
 	inputs    [2][]*recordScript
@@ -283,9 +319,9 @@ func (h *callHistory) checkBegunComeFirst(effects []scriptEffect) error {
 }
 
 // checkFinishedStayFinished checks that no record is redelivered after its finish has committed. A finish commits with the record's
-// submitted batch, or at the latest with a batch of a call that the same owner began afterwards.
-func (h *callHistory) checkFinishedStayFinished(effects []scriptEffect) error {
-	calls := h.list()
+// submitted or atomic batch, or at the latest with a batch of a call that the same owner began afterwards.
+func (run *programRun) checkFinishedStayFinished(effects []scriptEffect) error {
+	calls := run.history.list()
 	lastCalls := make(map[*recordScript]int)
 	for number, c := range calls {
 		lastCalls[c.script] = number
@@ -294,9 +330,9 @@ func (h *callHistory) checkFinishedStayFinished(effects []scriptEffect) error {
 	for _, e := range effects {
 		writer := calls[e.Call]
 		for number, c := range calls[:e.Call+1] {
-			isSubmitted := number == e.Call && e.Method == bySubmit
+			isSubmitted := number == e.Call && (e.Method == bySubmit || run.isAtomic)
 			isEarlierSuccess := number < e.Call && c.ownership == writer.ownership && c.hasReturned()
-			finishedBefore := c.returned.Before(writer.began) && !c.script.reports // a report may wait in the background
+			finishedBefore := c.returned.Before(writer.began) && !run.mayWaitForTurn(c.script)
 			isCommitted := isSubmitted || (isEarlierSuccess && (finishedBefore || c.hasKeyOf(writer)))
 
 			if last := lastCalls[c.script]; isCommitted && last > number {

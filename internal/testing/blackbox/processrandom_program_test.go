@@ -18,7 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// This file generates and executes the programs of TestRandomProgramsOfProcessAreExactlyOnce.
+// This file generates and executes the programs of processrandom_test.go.
 
 // stateLayout says which states the records of a key use.
 type stateLayout string
@@ -53,12 +53,27 @@ func (l stateLayout) statesOf(key string) []string {
 type programTraits struct {
 	layout           stateLayout
 	distinctValues   uint32
-	asksContains     bool // if false, each record has one batch with fixed states
+	asksContains     bool // if false, each record under Process has one batch with fixed states
 	addedContains    bool // the function asks Contains since Process has refused a replay, but keeps its scripts
 	hasReports       bool
 	hasBlindWrites   bool
 	hasSharedBatches bool // a batch may consist of shared states only, which Process may refuse
 	retriesConflicts bool
+
+	isAtomic       bool // the program uses ProcessAtomically; only then can the remaining fields be set
+	isSerial       bool // all members have MaxConcurrentCalls(1)
+	hasDeadLetters bool
+	hasFixedStates bool // the values that a record reads do not choose the states that it writes
+}
+
+// hasSerialOrder reports whether a serial run must explain all that the records read and write.
+func (p programTraits) hasSerialOrder() bool { return p.isSerial || !p.layout.isShared() }
+
+// mayWaitForTurn reports whether a record's commit may wait for all earlier records. Its key then waits with it.
+func (p programTraits) mayWaitForTurn(s *recordScript) bool {
+	isBlind := func(b scriptedBatch) bool { return b.blind != "" }
+	hasBlindWrite := slices.ContainsFunc(slices.Concat(s.branches[:]...), isBlind)
+	return s.reports || s.givesUp || (p.isAtomic && hasBlindWrite)
 }
 
 // recordScript is what the program does for one record.
@@ -71,6 +86,7 @@ type recordScript struct {
 	reads    []string           // states that the record does not write
 	branches [2][]scriptedBatch // the values of reads choose the branch
 	reports  bool               // a branch without batches submits an output
+	givesUp  bool               // the record becomes a dead letter after its batches
 	pauses   [pausePoints]time.Duration
 }
 
@@ -89,15 +105,24 @@ const (
 	byWrite  batchMethod = "Write"
 	byApply  batchMethod = "Apply"
 	bySubmit batchMethod = "Submit"
+
+	// Only under ProcessAtomically.
+	byWriteThenApply batchMethod = "Write, then Apply" // the outputs follow the states
+	byDeadLetter     batchMethod = "DeadLetter"
 )
 
 type scriptedBatch struct {
 	method    batchMethod
 	updates   []string      // states that are read and then written
 	blind     string        // a state that is written unread, if any
-	isLiteral bool          // the blind snapshot is a struct literal
+	isLiteral bool          // the blind snapshot is a struct literal; under ProcessAtomically, all are
 	mayPass   bool          // some values of a state are left as they are
 	timeout   time.Duration // of a call's first attempt; 0 means none
+
+	// Only under ProcessAtomically.
+	editsState     bool // the snapshots are modified results of Recover
+	usesHandle     bool // Write and Apply are those of Module.Partition
+	usesGoroutines bool // each state is written by a goroutine of its own
 }
 
 // scriptEffect describes one write or report. It commits with its batch: as an output, or under Write as a snapshot header.
@@ -113,8 +138,13 @@ type scriptEffect struct {
 
 const effectHeader = "effect"
 
+// isObservable reports whether a batch's effects can be read from the topics. Under ProcessAtomically, a transaction keeps only
+// the last snapshot of a state, so a batch without outputs shows only in the values that later records find.
+func (p programTraits) isObservable(b scriptedBatch) bool { return !p.isAtomic || b.method != byWrite }
+
 func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	s := &recordScript{id: id, reports: p.hasReports && r.IntN(2) == 0}
+	s.givesUp = p.hasDeadLetters && r.IntN(5) == 0
 	for i := range s.pauses {
 		s.pauses[i] = faketest.Pick[time.Duration](r, 0, 0, 0, 1, 5, 20, 150) * time.Millisecond
 	}
@@ -144,7 +174,12 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 }
 
 // choosesStates reports whether the states that a record writes may depend on the values that it reads.
-func (p programTraits) choosesStates() bool { return p.asksContains && !p.layout.isShared() }
+func (p programTraits) choosesStates() bool {
+	if p.isAtomic {
+		return !p.hasFixedStates
+	}
+	return p.asksContains && !p.layout.isShared()
+}
 
 func shuffledStates(r *rand.Rand, states []string) []string {
 	states = slices.Clone(states)
@@ -152,8 +187,12 @@ func shuffledStates(r *rand.Rand, states []string) []string {
 	return states
 }
 
-// randomBatches returns batches that write each of the states at most once.
+// randomBatches returns the batches of a branch. Under Process, they write each of the states at most once.
 func (p programTraits) randomBatches(r *rand.Rand, key string, states []string) (batches []scriptedBatch) {
+	if p.isAtomic {
+		return p.carelessBatches(r, states)
+	}
+
 	count := min(faketest.Pick(r, 0, 1, 1, 1, 2, 2, 3, 4), len(states))
 	remaining := shuffledStates(r, states)[:count]
 
@@ -230,7 +269,7 @@ func (s *recordScript) report(seen string) scriptEffect {
 	return scriptEffect{Record: s.id, Method: bySubmit, Seen: seen}
 }
 
-// scriptCall is one call of the function of Process.
+// scriptCall is one call of the function of Process or ProcessAtomically.
 type scriptCall struct {
 	programTraits
 	script *recordScript
@@ -284,7 +323,7 @@ func (c *scriptCall) attempt() error {
 	}
 
 	batches := c.script.branch(seen)
-	if len(batches) == 0 && c.script.reports {
+	if len(batches) == 0 && c.script.reports && !c.script.givesUp {
 		output := &kgo.Record{Topic: "out", Value: c.encode(c.script.report(seen))}
 		return c.module.Submit(c.record, persistence.Batch{Outputs: []*kgo.Record{output}})
 	}
@@ -293,6 +332,10 @@ func (c *scriptCall) attempt() error {
 		if err := c.step(b, seen); err != nil {
 			return err
 		}
+	}
+
+	if c.script.givesUp {
+		return c.giveUp(seen)
 	}
 	return nil
 }
@@ -309,7 +352,8 @@ func (c *scriptCall) step(b scriptedBatch, seen string) error {
 	if len(batch.Snapshots) > 0 {
 		err := c.send(b, batch)
 		c.logf("%s of %v, blind %q: %v", b.method, b.updates, b.blind, err)
-		if err != nil || b.method == bySubmit {
+		isFinished := b.method == bySubmit && !c.isAtomic
+		if err != nil || isFinished {
 			return err
 		}
 	}
@@ -346,6 +390,8 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 
 		var next persistence.Snapshot
 		switch {
+		case !e.IsBlind && c.isAtomic:
+			next = c.updateCarelessly(b, states[e.State], value)
 		case !e.IsBlind:
 			next = states[e.State].Update(c.record, value)
 		case b.isLiteral:
@@ -356,9 +402,11 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 			next = persistence.NewSnapshot(nil, []byte(e.State), nil).Update(c.record, value)
 		}
 
-		if b.method == byWrite {
+		switch {
+		case !c.isObservable(b):
+		case b.method == byWrite:
 			next.Headers = append(next.Headers, kgo.RecordHeader{Key: effectHeader, Value: c.encode(e)})
-		} else {
+		default:
 			batch.Outputs = append(batch.Outputs, &kgo.Record{Topic: "out", Value: c.encode(e)})
 		}
 		batch.Snapshots = append(batch.Snapshots, next)
@@ -378,7 +426,7 @@ func isPending(state persistence.Snapshot) bool {
 func (c *scriptCall) writeIntermediate(state persistence.Snapshot) error {
 	isSlow := c.pauses[beforeBatch] > time.Second
 	isPrefixed := !c.layout.isShared() && string(state.Key) != c.script.key
-	if !isSlow || !isPrefixed {
+	if c.isAtomic || !isSlow || !isPrefixed {
 		return nil
 	}
 
@@ -396,6 +444,10 @@ func (c *scriptCall) writeIntermediate(state persistence.Snapshot) error {
 }
 
 func (c *scriptCall) send(b scriptedBatch, batch persistence.Batch) (err error) {
+	if c.isAtomic {
+		return c.sendCarelessly(b, batch)
+	}
+
 	ctx := c.record.Context
 	if b.timeout > 0 && !c.hasTimedOut {
 		var cancel context.CancelFunc

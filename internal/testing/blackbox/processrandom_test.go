@@ -26,7 +26,7 @@ import (
 )
 
 var (
-	programSeeds = flag.Uint64("process.seeds", 15, "the number of random programs of Process for each layout of states")
+	programSeeds = flag.Uint64("process.seeds", 15, "the number of random programs of Process and ProcessAtomically for each layout of states")
 	programCalls = flag.Int("process.calls", 0, "MaxConcurrentCalls of the random programs of Process; 0 varies it")
 	programTrace = flag.Bool("process.trace", false, "log the scripts, calls, faults and effects of the random programs of Process")
 )
@@ -37,12 +37,17 @@ func TestRandomProgramsOfProcessAreExactlyOnce(t *testing.T) {
 	tier.Long(t)
 	tier.Race(t)
 
+	const isAtomic = false
+	testRandomPrograms(t, isAtomic)
+}
+
+func testRandomPrograms(t *testing.T, isAtomic bool) {
 	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates, crowdedTotal} {
 		for seed := range faketest.Seeds(*programSeeds) {
 			t.Run(fmt.Sprintf("%s/%d", layout, seed), func(t *testing.T) {
 				metadataBytes := []int64{4096, 640}[seed%2] // the checks of progress need a list with room for all records
 				limitedProcessTest(t, metadataBytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
-					run := newProgramRun(t, w, rand.New(rand.NewPCG(seed, uint64(i))), layout)
+					run := newProgramRun(t, w, rand.New(rand.NewPCG(seed, uint64(i))), layout, isAtomic)
 					run.play()
 					run.check()
 				})
@@ -82,7 +87,7 @@ type programRun struct {
 	wasRefused bool // the last member ended with a conflict or a refusal
 }
 
-func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *programRun {
+func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout, isAtomic bool) *programRun {
 	isShared := layout.isShared()
 	hasOneState := layout == ownState || layout == prefixedState
 
@@ -108,6 +113,9 @@ func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *
 	if layout == crowdedTotal { // a refusal would end the member before the total has many writers
 		run.hasSharedBatches = false
 		run.retriesConflicts = true
+	}
+	if isAtomic {
+		run.makeAtomic()
 	}
 	t.Logf("%+v %+v", run.programTraits, run.runConditions)
 
@@ -159,6 +167,9 @@ func (run *programRun) playRound() {
 	if followsRemedy := r.IntN(2) == 0; followsRemedy && run.wasRefused {
 		calls = 1
 	}
+	if run.isAtomic && run.layout == crowdedTotal {
+		calls = min(calls, 2) // the slow record takes one, so the others do not conflict
+	}
 
 	// The slow record may be left over from the previous round.
 	var slow slowScript
@@ -171,10 +182,11 @@ func (run *programRun) playRound() {
 		slow.script = run.scripts[scriptsPerRound/2] // the writers of several rounds overtake the same record
 	}
 
+	failing := run.randomFailure()
 	backlog := 1 + r.IntN(scriptsPerRound)
 	run.produce(backlog)
 	earlierCalls := len(run.history.list())
-	m := run.start(calls, slow)
+	m := run.start(calls, slow, failing)
 	run.await(m, "the member makes a call", func() bool { return len(run.history.list()) > earlierCalls })
 
 	for range scriptsPerRound - backlog {
@@ -185,8 +197,7 @@ func (run *programRun) playRound() {
 		time.Sleep(time.Duration(r.IntN(30)) * time.Millisecond)
 	}
 
-	// A report may wait for all earlier records, and its key waits with it.
-	keysAreIndependent := m.calls > 1 && !run.hasReports
+	keysAreIndependent := m.calls > 1 && !slices.ContainsFunc(run.scripts, run.mayWaitForTurn)
 	if waits := r.IntN(2) == 0; waits && keysAreIndependent {
 		run.await(m, "a slow record holds only its own key back", func() bool { return run.haveReturnedBeside(slow.script) })
 	}
@@ -204,7 +215,7 @@ func (run *programRun) playRound() {
 
 // catchUp runs a member without faults until all records are committed, or the member is refused.
 func (run *programRun) catchUp(calls int) {
-	m := run.start(calls, slowScript{})
+	m := run.start(calls, slowScript{}, failingScript{})
 	run.await(m, "all records are processed", func() bool { return run.haveReturnedBeside(nil) })
 	run.await(m, "all records are committed", func() bool {
 		offsets := run.committedOffsets()
@@ -257,6 +268,7 @@ type programMember struct {
 	traits     programTraits
 	calls      int
 	slow       slowScript
+	failing    failingScript
 	hasCrashed atomic.Bool
 }
 
@@ -269,11 +281,14 @@ func (m *programMember) hasEnded() bool {
 	}
 }
 
-func (run *programRun) start(calls int, slow slowScript) *programMember {
+func (run *programRun) start(calls int, slow slowScript, failing failingScript) *programMember {
 	if *programCalls > 0 {
 		calls = *programCalls
 	}
-	m := &programMember{network: run.w.NewNetwork(), traits: run.programTraits, calls: calls, slow: slow}
+	if run.isSerial {
+		calls = 1
+	}
+	m := &programMember{network: run.w.NewNetwork(), traits: run.programTraits, calls: calls, slow: slow, failing: failing}
 	m.network.SetRoundTrip(2 * time.Millisecond)
 
 	opts := []persistence.Option{
@@ -288,12 +303,17 @@ func (run *programRun) start(calls int, slow slowScript) *programMember {
 		opts = append(opts, persistence.LocalStore(run.store))
 	}
 
+	start := startProcessor
+	if run.isAtomic {
+		start = startAtomic
+	}
+
 	run.logf("starting a member with %d calls", calls)
-	m.processor = startProcessor(run.w, func(module *persistence.Module, r *kgo.Record) error { return run.call(m, module, r) }, opts...)
+	m.processor = start(run.w, func(module *persistence.Module, r *kgo.Record) error { return run.call(m, module, r) }, opts...)
 	return m
 }
 
-// call is the function of Process. The history omits what a member does after its crash.
+// call is the function of Process or ProcessAtomically. The history omits what a member does after its crash.
 func (run *programRun) call(m *programMember, module *persistence.Module, r *kgo.Record) error {
 	if m.hasCrashed.Load() {
 		<-r.Context.Done()
@@ -317,6 +337,9 @@ func (run *programRun) call(m *programMember, module *persistence.Module, r *kgo
 
 	c.logf("begins")
 	err = c.run()
+	if err == nil && s == m.failing.script {
+		err = m.failing.fail()
+	}
 	c.logf("returns %v", err)
 
 	if err == nil && !m.hasCrashed.Load() {
@@ -371,7 +394,7 @@ func (run *programRun) stop(m *programMember) {
 	err := m.stop(run.t)
 
 	// A slow record can outlast RevokeTimeout.
-	if err != nil && !isOnlyUnflushed(err) {
+	if err != nil && !isOnlyUnflushed(err) && !m.failing.explains(err) {
 		run.checkRefusal(m, err)
 	}
 	run.logCommits()
@@ -385,14 +408,14 @@ func isOnlyUnflushed(err error) bool {
 
 // checkRefusal fails the test unless Process may refuse the program with err.
 func (run *programRun) checkRefusal(m *programMember, err error) {
-	needsContains := run.layout != ownState && !run.asksContains && !run.addedContains
+	needsContains := !run.isAtomic && run.layout != ownState && !run.asksContains && !run.addedContains
 	if needsContains && strings.Contains(err.Error(), "may already contain the record") {
 		run.addedContains = true // follow the error's remedy
 		run.wasRefused = true
 		return
 	}
 
-	isAllowed := run.hasSharedBatches && suggestsOneCall(err)
+	isAllowed := !run.isAtomic && run.hasSharedBatches && suggestsOneCall(err)
 	if isStateConflict(err) {
 		isAllowed = run.layout.isShared() && !run.retriesConflicts
 	}
