@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func events(n int) (all []*kgo.Record) {
@@ -193,6 +194,7 @@ func withOptions(run Run, own ...persistence.Option) Run {
 }
 
 func TestACorrectFlowPassesUnderKIP848(t *testing.T) {
+	tier.Long(t)
 	s := counter(nil)
 	s.Run = withOptions(s.Run, persistence.Kafka(kgo.ServerSideBalancer()))
 	Check(t, s)
@@ -306,6 +308,7 @@ func TestAServiceThatDeletesAllItsKeysPasses(t *testing.T) {
 
 // The service is correct. Only the scenario "duplicate delivery" repeats its outputs.
 func TestOutputsOfReadOnlyFoldsAreDuplicatedOnlyOnRedelivery(t *testing.T) {
+	tier.Long(t)
 	s := counter(func(f *flow.Spec[int]) {
 		fold := f.Fold
 		f.Fold = func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
@@ -399,6 +402,7 @@ func scenarioFailures(t *testing.T, name string, s Service) (messages []string) 
 
 // Each planted fault is detected by the scenario that targets it.
 func TestPlantedFaultsAreFound(t *testing.T) {
+	tier.Long(t)
 	for name, c := range map[string]struct {
 		scenario string
 		service  func() Service

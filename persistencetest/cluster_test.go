@@ -20,6 +20,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // Otherwise the test would hang until go test times out.
@@ -101,6 +102,7 @@ func TestEventsWithoutAKeyAreInOnePartition(t *testing.T) {
 }
 
 func TestHoursPassWhileAMemberRuns(t *testing.T) {
+	tier.Long(t)
 	Bubble(t, 1, func(c *Cluster) {
 		c.CreateTopic("out")
 		c.CreateTopic("dead")

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -28,6 +29,7 @@ func countdownJob() *stream.Job {
 }
 
 func TestSettleWaitsForEventsThatWaitForTheirArrivalTime(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	Bubble(t, 2, func(c *Cluster) {
 		c.SetInputs("starts", "counts")

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -100,6 +101,7 @@ func jobFailures(t *testing.T, name, step string, s Service) []string {
 }
 
 func TestMistakesInTheLastStepOfAJobAreFound(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	t.Run("state in a variable", func(t *testing.T) {
 		messages := jobFailures(t, "crash after the end", "total", visitsService(func(ctx context.Context, opts ...persistence.Option) error {
@@ -169,6 +171,7 @@ func TestAJobsOutcomeHasAllStepsAndReports(t *testing.T) {
 
 // Each Settle must wait for the watermarks and timers of all steps, also while a crash delays them.
 func TestAJobSettlesAndKeepsItsStoresThroughACrash(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	Bubble(t, 2, func(c *Cluster) {
 		c.SetInputs("visits")

@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -177,6 +178,7 @@ func (d *database) addUpTo(key string, offset int64, amount int) error {
 }
 
 func TestCheckAcceptsThePatternsOfTheManual(t *testing.T) {
+	tier.Long(t)
 	type (
 		Service = persistencetest.Service
 		key     = *flow.Key[int]

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -82,6 +83,7 @@ func TestCorrectJobsWithTablesPass(t *testing.T) {
 }
 
 func TestMistakesInJobsWithTablesAreFound(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	t.Run("members that add differently", func(t *testing.T) {
 		var members atomic.Int64
@@ -117,6 +119,7 @@ func TestTheOutputOfATableIsCompacted(t *testing.T) {
 }
 
 func TestATableFromSetupNeedsNoEvents(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	s := lookupService(visitsPerRegion(regionOrNone).Run)
 	s.Events = slices.Repeat(tableRecords("visits:ann=a"), 6)
@@ -179,6 +182,7 @@ func TestSettleWaitsForTheLastPageOfAJoin(t *testing.T) {
 
 // A lookup stores nothing for an event, so only the ledger of format 2 can tell that it has seen one. In format 1 it is skipped.
 func TestALookupAtTheEndOfAJobPassesDuplicateDelivery(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	scenario := Scenarios()[slices.IndexFunc(Scenarios(), func(s Scenario) bool { return s.Name == "duplicate delivery" })]
 	for _, format := range []int{1, 2} {
