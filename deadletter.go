@@ -26,8 +26,8 @@ import (
 // A replay then reads them from the input.
 func (m *Module) DeadLetter(record *kgo.Record, topic string, cause error) error {
 	switch {
-	case record == nil || cause == nil:
-		return errors.New("persistence: DeadLetter: a record and a cause are required")
+	case record == nil || topic == "" || cause == nil:
+		return errors.New("persistence: DeadLetter: a record, a topic and a cause are required")
 	case m.topics.Consumes(topic):
 		return fmt.Errorf("persistence: DeadLetter: %s is an input, so the record would fail again and again; use another topic", topic)
 	}

@@ -82,7 +82,11 @@ func (p *Partition) submitForCall(c *consumer.Polled, event context.Context, b *
 
 	checked := b.forCall(pollloop.ModuleSubmit)
 	defer checked.Release()
-	mustWrite, err := checked.Begin(c, p.tracker)
+	hasCommitted, err := checked.ResolveRetry(c, p.tracker, b.Outputs)
+	mustWrite := false
+	if err == nil && !hasCommitted {
+		mustWrite, err = checked.Begin(c, p.tracker)
+	}
 	if err != nil {
 		return err
 	}

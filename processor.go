@@ -55,6 +55,18 @@ func (p *Partition) forProcessor() pollloop.Partition {
 		Account:          p.openAccount(),
 		Assigned:         p.m.assigned.Len(),
 		Watchdog:         p.watched,
+		Retake:           p.retake,
 		HandlerAllowance: p.m.watchdog.HandlerAllowance(),
 	}
+}
+
+// retake ends the ownership as [RetakePartition] does.
+func (p *Partition) retake(cause error) {
+	if p.own.ReleaseReason() != nil { // a release that has begun keeps its reason, which decides whether a takeover follows
+		p.own.EndCalls()
+		return
+	}
+
+	p.log.Warn("taking the partition over again, so its unfinished records are redelivered; ProcessAtomically avoids this", "cause", cause)
+	p.own.Terminate(RetakePartition(cause))
 }

@@ -34,6 +34,12 @@ func PlaceBy(r *kgo.Record, key []byte) {
 	r.Context = &routeContext{Context: parent, key: key}
 }
 
+// PlacementOf returns the key that PlaceBy has given r, or nil.
+func PlacementOf(r *kgo.Record) []byte {
+	key, _ := takePlacement(&kgo.Record{Context: r.Context})
+	return key
+}
+
 // CopyPlacement replaces the key that PlaceBy has given r, if any, with the result of clone. Other records that share
 // r's context keep theirs.
 func CopyPlacement(r *kgo.Record, clone func([]byte) []byte) {

@@ -108,7 +108,7 @@ func (q *Queue) CanStart() bool {
 	return !q.isLimited || next.number <= q.lastToStart
 }
 
-// Start returns the oldest ready task, or nil. The caller must pass it to Finish, Hold, Requeue or Abort.
+// Start returns the oldest ready task, or nil. The caller must pass it to Finish, Hold or Abort.
 func (q *Queue) Start() *Task {
 	if !q.CanStart() {
 		return nil
@@ -152,13 +152,6 @@ func (q *Queue) Finish(task *Task) {
 func (q *Queue) Hold(task *Task) {
 	task.state = held
 	q.running--
-}
-
-// Requeue makes a running task ready again.
-func (q *Queue) Requeue(task *Task) {
-	task.state = waiting
-	q.running--
-	heap.Push(&q.ready, task)
 }
 
 // Oldest returns the oldest unfinished task, or nil.

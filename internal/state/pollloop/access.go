@@ -44,17 +44,10 @@ type callStates struct {
 
 // runGuarded calls the function of Process, whose batches commit while it runs. It finishes the record if the function succeeds.
 func (c *Call) runGuarded() error {
-	c.mu.Lock()
 	c.states = new(callStates)
-	c.mu.Unlock()
-
 	err := c.callFunction()
 	c.closeStates()
-
-	switch {
-	case c.isPostponed.Load() && !isPanic(err):
-		return errPostponed // whatever the function has made of that error
-	case err != nil:
+	if err != nil {
 		return err
 	}
 	return c.finish()
@@ -128,7 +121,7 @@ func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool)
 	// meantime. The progress list prevents that replay, so the record must fit into the list.
 	call := CallOf(ctx)
 	if call != nil && !call.isOwnKey(s.Key) {
-		if err := call.requireListing(ctx); err != nil {
+		if err := call.requireListing(); err != nil {
 			return err
 		}
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/conflict"
@@ -26,7 +25,7 @@ type AtomicCall struct {
 	mu            sync.Mutex
 	hasReturned   bool // only the call's goroutine uses the other fields from then on
 	isDeadLetter  bool // the call writes nothing else
-	knowsOfReplay bool // Snapshot.Contains has returned true before the first write
+	askedContains bool
 
 	states  []*usedState          // in the order of their first use
 	byKey   map[string]*usedState // all states but the first
@@ -45,10 +44,11 @@ type usedState struct {
 	handle conflict.Handle
 	found  stateRead // the state at the call's first use
 
-	wasLookedUp bool // found is complete
-	wasRead     bool // by the function, before it has written the state
-	isWritten   bool
-	namesRecord bool // the function has built a snapshot of the state from the record
+	wasLookedUp  bool // found is complete
+	wasRead      bool // by the function, before it has written the state
+	isWritten    bool
+	wasDiscarded bool // a dead letter has replaced the write
+	namesRecord  bool // the function has built a snapshot of the state from the record
 
 	snapshot commit.Sized // the last one that the function has written; it owns its bytes
 }
@@ -208,13 +208,13 @@ func (state *usedState) fillWritten(s *Snapshot) {
 	s.attachRead(read)
 }
 
-// noteContains records an answer of Snapshot.Contains.
-func (a *AtomicCall) noteContains(isContained bool) {
+// noteContains records that the function has asked Snapshot.Contains.
+func (a *AtomicCall) noteContains() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	if isContained && !a.hasReturned && a.isEmptyLocked() {
-		a.knowsOfReplay = true
+	if !a.hasReturned {
+		a.askedContains = true
 	}
 }
 
@@ -272,9 +272,8 @@ func (a *AtomicCall) findPrevious(ctx context.Context, key []byte) (provenance, 
 // setSourcesToRecord replaces the snapshot's source offsets with those of its cause. The program may have left them out, or
 // copied them from another state.
 func (w *stateWrite) setSourcesToRecord() {
-	isSources := func(h kgo.RecordHeader) bool { return h.Key == format.FlowSources }
-	if slices.ContainsFunc(w.Headers, isSources) {
-		w.Headers = slices.DeleteFunc(slices.Clone(w.Headers), isSources)
+	if slices.ContainsFunc(w.Headers, isSourcesHeader) {
+		w.Headers = slices.DeleteFunc(slices.Clone(w.Headers), isSourcesHeader)
 	}
 
 	_, offset := w.cause.polled.Position()
@@ -321,6 +320,7 @@ func (a *AtomicCall) ReplaceWithDeadLetter(ctx context.Context, letter *kgo.Reco
 	}
 
 	for _, state := range a.states {
+		state.wasDiscarded = state.isWritten
 		state.isWritten = false
 	}
 	a.written = 0
@@ -356,11 +356,17 @@ func (a *AtomicCall) checkSizeLocked(size int) error {
 		"raise MaxBytesPerTransaction, or spread the work over several records", size, limit)
 }
 
-// growthLocked returns by how much a batch would raise a.bytes. A snapshot replaces the call's earlier one of its key.
+// growthLocked returns by how much a batch would raise a.bytes. Only the last snapshot of each key counts.
 func (a *AtomicCall) growthLocked(snapshots []Snapshot, outputs []*kgo.Record) (bytes int) {
-	for i := range snapshots {
-		bytes += snapshots[i].size() - a.stateLocked(snapshots[i].Key).snapshot.Bytes
+	counted := make(map[*usedState]bool)
+	for i := range slices.Backward(snapshots) {
+		state := a.stateLocked(snapshots[i].Key)
+		if !counted[state] {
+			counted[state] = true
+			bytes += snapshots[i].size() - state.snapshot.Bytes
+		}
 	}
+
 	for _, output := range outputs {
 		bytes += outputSize(output)
 	}
@@ -410,7 +416,7 @@ func (a *AtomicCall) addSnapshotLocked(s *Snapshot) {
 }
 
 func (a *AtomicCall) addOutputLocked(r *kgo.Record) {
-	a.outputs = append(a.outputs, cloneRecord(r))
+	a.outputs = append(a.outputs, cloneOutput(r))
 	a.bytes += outputSize(r)
 }
 

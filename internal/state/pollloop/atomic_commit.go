@@ -17,6 +17,9 @@ import (
 const warnTookEffect = "skipped a redelivered record, because a state shows that it has already taken effect; " +
 	"this is expected after an offset reset, or after a member that did not use ProcessAtomically"
 
+const warnOvertaken = "a record updates a shared state after a later record, which had committed before MaxConcurrentCalls became 1; " +
+	"no update is lost, but check the state if its value depends on the order of its records"
+
 // runAtomically calls the program's function, and then submits all that it has written as one batch.
 func (c *Call) runAtomically() error {
 	a := newAtomicCall(c)
@@ -57,8 +60,8 @@ func (a *AtomicCall) closeStates() {
 func (a *AtomicCall) hasTakenEffect() bool {
 	c := a.call
 
-	// Process may have left the record half done. A function that has noticed that completes the record itself.
-	if c.wasBegun && a.knowsOfReplay {
+	// Process may have left the record half done. As there, a function that asks Contains decides itself what is missing.
+	if c.wasBegun && a.askedContains {
 		return false
 	}
 
@@ -66,7 +69,7 @@ func (a *AtomicCall) hasTakenEffect() bool {
 		if state.found.presence == belowFloor {
 			// If the state names no writers, a later record of any key raises its floor. A state that the record
 			// only looks up may belong to such a key.
-			return state.isWritten || state.found.key == c.key
+			return state.isWritten || state.wasDiscarded || state.found.key == c.key
 		}
 		return state.found.presence != absent
 	})
@@ -158,9 +161,11 @@ func (a *AtomicCall) beginWrites() error {
 func (a *AtomicCall) beginWrite(state *usedState) (conflictCause string) {
 	d := a.call.dispatcher
 
-	// One call at a time cannot be overtaken. It must be able to complete the records that were, before a restart.
-	if d.slots.Size() > 1 && a.wasOvertaken(state) {
-		return "a later record of another key has written it first, so the records would take effect in the wrong order"
+	if a.wasOvertaken(state) {
+		if d.slots.Size() > 1 {
+			return "a later record of another key has written it first, so the records would take effect in the wrong order"
+		}
+		a.call.warnOnce(warnOvertaken) // one call at a time is the remedy, so it must be able to complete the record
 	}
 
 	if rival, verdict := d.conflicts.BeginWrite(state.write()); verdict == conflict.Refused {

@@ -45,11 +45,9 @@ type Call struct {
 	atomic *AtomicCall
 
 	// The remaining fields are used only under Process.
-	states         *callStates // nil until the call starts, so that a waiting record stays small
-	hasWritten     atomic.Bool // the call has queued a write and waited for its commit
-	isListed       bool        // the call has started within the room of the progress list
-	isPostponed    atomic.Bool // see postpone.go
-	originalRecord *kgo.Record // a copy for the next call, if this one may be postponed; dispatcher.mu guards it
+	states     *callStates // nil until the call starts, so that a waiting record stays small
+	hasWritten atomic.Bool // the call has queued a write and waited for its commit
+	isListed   bool        // the call has started within the room of the progress list
 }
 
 // CallOf returns the running call whose record ctx belongs to, or nil.

@@ -87,10 +87,6 @@ func (b *CallBatch) Begin(ctx context.Context, t *Tracker) (mustWrite bool, err 
 		b.call = t.callOf(ctx)
 	}
 
-	if err := t.callOf(ctx).failIfPostponed(); err != nil {
-		return false, err
-	}
-
 	switch {
 	case b.call != nil && b.HasThrough:
 		return false, errThrough
@@ -143,7 +139,7 @@ func (b *CallBatch) check(ctx context.Context) (isRepeated bool, err error) {
 }
 
 // attribute determines which call makes a change and which read the change is based on, and sets the change's
-// fields cause, writer, access and basis. It fails if it has to postpone the call.
+// fields cause, writer, access and basis. It fails if the call's record does not fit into the progress list.
 func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 	// A read is no basis for the snapshot if the program has changed the key since.
 	if read := change.callRead; read != nil && read.key == string(change.Key) {
@@ -160,16 +156,13 @@ func (b *CallBatch) attribute(ctx context.Context, change *Change) error {
 	if writer == nil {
 		return nil
 	}
-	if err := writer.failIfPostponed(); err != nil {
-		return err
-	}
 
 	// Two kinds of write depend on the progress list. The first is a write of another key's state. The second
 	// is any write with several inputs if states are never looked up: a replay must then repeat all later
 	// records of the key too, which lists that are cut off separately for each input would not ensure.
 	mergesBlindly := len(t.own.Inputs.All) > 1 && !t.cache.Used()
 	if !writer.isOwnKey(change.Key) || mergesBlindly {
-		if err := writer.requireListing(ctx); err != nil {
+		if err := writer.requireListing(); err != nil {
 			return err
 		}
 	}

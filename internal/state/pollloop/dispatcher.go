@@ -70,7 +70,7 @@ func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispat
 		d.lastOffsets = append(d.lastOffsets, in.ResumePosition().Offset-1)
 		d.forecasts = append(d.forecasts, progress.NewForecast(d.Tracker.inherited[input]))
 	}
-	if !d.Tracker.IsAtomic() {
+	if !d.Tracker.IsAtomic() && !p.needsList.Load() {
 		d.listNeed = mayNeedList
 	}
 
@@ -291,7 +291,6 @@ func (d *dispatcher) takeCallLocked() *Call {
 	call := task.Value.(*Call)
 	call.since = time.Now() // no other goroutine uses the call yet
 	call.isListed = d.listNeed == needsList
-	d.keepRecordIfAheadLocked(call)
 	d.noteStartedLocked(call)
 	return call
 }
@@ -300,8 +299,7 @@ func (d *dispatcher) takeCallLocked() *Call {
 // batch, or stays unfinished after an error. It then submits the held batches that have become due, and wakes
 // poll or drain if they may be able to continue.
 func (d *dispatcher) endCall(call *Call, err error) {
-	isPostponed := err == errPostponed && call.isPostponed.Load()
-	if err != nil && !isPostponed {
+	if err != nil {
 		d.reportError(call, err)
 	}
 
@@ -319,8 +317,6 @@ func (d *dispatcher) endCall(call *Call, err error) {
 	}
 
 	switch {
-	case isPostponed:
-		d.callAgainLocked(call)
 	case err != nil:
 		// The record stays unfinished, so no later record of its key may be written.
 		d.queue.Abort(&call.task)

@@ -55,13 +55,13 @@ func (c *Call) holdOutputs(s commit.Submission, outputs []*kgo.Record, events []
 
 	b := &heldBatch{submission: s, events: slices.Clone(events)}
 	for _, r := range outputs {
-		b.outputs = append(b.outputs, cloneRecord(r))
+		b.outputs = append(b.outputs, cloneOutput(r))
 	}
 	return c.hold(b)
 }
 
-// cloneRecord copies a record, including the bytes that the program may reuse.
-func cloneRecord(r *kgo.Record) *kgo.Record {
+// cloneOutput copies an output record, including the bytes that the program may reuse.
+func cloneOutput(r *kgo.Record) *kgo.Record {
 	clone := *r
 	clone.Key = bytes.Clone(r.Key)
 	clone.Value = bytes.Clone(r.Value)

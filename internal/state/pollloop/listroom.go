@@ -15,7 +15,7 @@ import (
 type listNeed uint8
 
 const (
-	// needsList always applies under ProcessAtomically. The other values are for Process; see postpone.go.
+	// needsList always applies under ProcessAtomically. The other values are for Process; see listneed.go.
 	needsList listNeed = iota
 	// mayNeedList applies until a call has returned or has needed the list.
 	mayNeedList

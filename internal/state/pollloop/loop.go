@@ -11,7 +11,7 @@
 //
 //   - Under ProcessAtomically, it collects its writes (atomic.go), and commits them as one batch (atomic_commit.go).
 //   - Under Process, its batches commit while it runs, so guards check each of them (callbatch.go, access.go, replay.go,
-//     retry.go and postpone.go).
+//     retry.go and listneed.go).
 //
 // # Terms
 //

@@ -34,6 +34,8 @@ type Processor struct {
 	warnings sync.Map              // the set of the messages that Call.warnOnce has logged
 	workers  workerPool
 
+	needsList atomic.Bool // a call of Process has needed the progress list; see listneed.go
+
 	mu        sync.Mutex
 	leftovers map[int32]*leftover // of each partition's newest ownership
 }
@@ -51,6 +53,7 @@ type Partition struct {
 	Account  *budget.Account // limits the records that have been polled, from the oldest unfinished one on
 	Assigned int             // the number of the member's partitions
 	Watchdog Watchdog
+	Retake   func(cause error) // makes all further calls fail, so that the next ownership redelivers their records
 
 	HandlerAllowance time.Duration
 }

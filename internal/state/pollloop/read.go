@@ -50,7 +50,7 @@ func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	}
 
 	if c.atomic != nil {
-		c.atomic.noteContains(isContained)
+		c.atomic.noteContains()
 	} else {
 		c.noteContains(isContained)
 	}

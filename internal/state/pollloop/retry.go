@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/state/commit"
 )
 
@@ -44,7 +45,7 @@ func (b *CallBatch) ResolveRetry(ctx context.Context, t *Tracker, outputs []*kgo
 	hasCommitted, err = c.awaitOutcome(ctx, first)
 	if err != nil {
 		t.NoteUnknownOutcome(ctx, first) // for the next retry
-		return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, err)
+		return false, err
 	}
 	b.IsRetry = true
 	return hasCommitted, nil
@@ -64,14 +65,15 @@ func (c *Call) takeInDoubt(matches func(*commit.Write) bool) *commit.Write {
 	return w
 }
 
-// hasSnapshotsOf reports whether the batch has the same keys and values as the snapshots of w.
+// hasSnapshotsOf reports whether the batch has the same snapshots as w, apart from what the library has added.
 func (b *CallBatch) hasSnapshotsOf(w *commit.Write) bool {
 	if w.Snapshots.Len() != len(b.Changes) {
 		return false
 	}
 	for i := range b.Changes {
-		written := w.Snapshots.At(i)
-		if !bytes.Equal(written.Key, b.Changes[i].Key) || !isSameValue(written.Value, b.Changes[i].Value) {
+		written, s := w.Snapshots.At(i), &b.Changes[i]
+		hasSameState := bytes.Equal(written.Key, s.Key) && isSameValue(written.Value, s.Value)
+		if !hasSameState || !slices.EqualFunc(programHeaders(written.Headers), programHeaders(s.Headers), isSameHeader) {
 			return false
 		}
 	}
@@ -83,28 +85,56 @@ func isSameOutput(written, r *kgo.Record) bool {
 	if r == nil {
 		return false
 	}
+
 	hasSameTopic := r.Topic == written.Topic || r.Topic == ""
-	return hasSameTopic && bytes.Equal(written.Key, r.Key) && isSameValue(written.Value, r.Value)
+	hasSamePlace := r.Partition == written.Partition && isSameValue(producer.PlacementOf(r), producer.PlacementOf(written))
+	hasSameContent := isSameValue(r.Key, written.Key) && isSameValue(r.Value, written.Value) && r.Timestamp.Equal(written.Timestamp)
+	return hasSameTopic && hasSamePlace && hasSameContent && slices.EqualFunc(r.Headers, written.Headers, isSameHeader)
 }
+
+// programHeaders returns a copy of a snapshot's headers without those that setProvenance sets.
+func programHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
+	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool { return isWritersHeader(h) || isSourcesHeader(h) })
+}
+
+func isSameHeader(a, b kgo.RecordHeader) bool { return a.Key == b.Key && isSameValue(a.Value, b.Value) }
 
 // isSameValue tells a tombstone from an empty value.
 func isSameValue(a, b []byte) bool { return bytes.Equal(a, b) && (a == nil) == (b == nil) }
+
+// errUndecidable does not match ErrUnknownOutcome, because another retry cannot help.
+var errUndecidable = errors.New("no state shows whether the first attempt of this batch has committed, so a retry could repeat its outputs; " +
+	atomicRemedy + "pass the batch to Submit in the first place")
 
 // awaitOutcome blocks until it is known whether a write of the call has committed.
 func (c *Call) awaitOutcome(ctx context.Context, w *commit.Write) (hasCommitted bool, err error) {
 	hasEnded, result := w.Await(ctx)
 	if !hasEnded {
-		return false, context.Cause(ctx)
+		return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, context.Cause(ctx))
 	}
-	if !errors.Is(result, errdefs.ErrUnknownOutcome) || w.Snapshots.Len() == 0 {
+	if !errors.Is(result, errdefs.ErrUnknownOutcome) {
 		return result == nil, nil
 	}
 
-	// The group commit has not learned the outcome either, so the snapshot log must tell.
-	written := w.Snapshots.At(0)
-	stored := Snapshot{Key: written.Key, SourceOffset: offsets.NoPosition}
-	if err := c.dispatcher.Tracker.lookUp(ctx, &stored); err != nil {
-		return false, err
+	// The group commit has not learned the outcome either, so the states must tell.
+	for i := range w.Snapshots.Len() {
+		written := w.Snapshots.At(i)
+		stored := Snapshot{Key: written.Key, SourceOffset: offsets.NoPosition}
+		if err := c.dispatcher.Tracker.lookUp(ctx, &stored); err != nil {
+			return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, err)
+		}
+		if !isSameValue(stored.Value, written.Value) || stored.SourceOffset != max(written.SourceOffset, offsets.NoPosition) {
+			return false, nil
+		}
 	}
-	return isSameValue(stored.Value, written.Value) && stored.SourceOffset == max(written.SourceOffset, offsets.NoPosition), nil
+
+	// Equal states prove nothing if an earlier batch of the record may have written them. That matters only for outputs.
+	c.mu.Lock()
+	isFirstBatch := c.states.batches == 1 && !c.wasBegun
+	c.mu.Unlock()
+	isProven := isFirstBatch && w.Snapshots.Len() > 0
+	if !isProven && len(w.Outputs) > 0 {
+		return false, errUndecidable
+	}
+	return true, nil
 }

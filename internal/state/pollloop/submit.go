@@ -173,7 +173,7 @@ func (t *Tracker) Flush(ctx context.Context, notOwned func(reason error) error) 
 	// A held batch is about to commit ahead of its record's offset, so only the progress list keeps a replay
 	// from repeating it.
 	if call.hasHeldBatch() {
-		if err := call.requireListing(ctx); err != nil {
+		if err := call.requireListing(); err != nil {
 			return fmt.Errorf("persistence: Flush: %w", err)
 		}
 	}

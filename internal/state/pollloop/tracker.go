@@ -182,9 +182,6 @@ func (t *Tracker) Done(record *kgo.Record) error {
 	}
 
 	c, err := t.checkFinish(record)
-	if err == nil {
-		err = CallOf(c).failIfPostponed()
-	}
 	if err != nil {
 		return fmt.Errorf("persistence: Done: %w", err)
 	}

@@ -181,6 +181,8 @@ func (d *dispatcher) setProvenance(change *stateWrite) (changed bool) {
 	return true
 }
 
+func isSourcesHeader(h kgo.RecordHeader) bool { return h.Key == format.FlowSources }
+
 func isWritersHeader(h kgo.RecordHeader) bool { return h.Key == format.WritersHeader }
 
 // nextWriters computes the WritersHeader for a snapshot. For each input, it

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -183,6 +185,7 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 					for range 100 { // only the last snapshot of a key counts toward the size
 						assert.NoError(t, increment(m, r, "a"))
 					}
+					assert.NoError(t, m.Write(r.Context, slices.Repeat([]persistence.Snapshot{{Key: r.Key, Value: r.Value}}, 100)...))
 					return c.refused(m, r)
 				}, persistence.MaxBytesPerTransaction(2000))
 
@@ -253,7 +256,8 @@ func TestAtomicCallsThatConflictStopAndTheirRemedyIsExact(t *testing.T) {
 					require.ErrorContains(t, err, "MaxConcurrentCalls(1)")
 				}
 
-				runAtomically(t, w, keys, process, persistence.MaxConcurrentCalls(1))
+				p := runAtomically(t, w, keys, process, persistence.MaxConcurrentCalls(1))
+				require.Equal(t, name == "overtaking updates", p.log.Has("after a later record"))
 				states := w.Values(0)
 				require.Equal(t, strconv.Itoa(keys), states["shared"])
 				for i := range keys {
@@ -330,6 +334,11 @@ func TestAnAtomicCallTakesOverARecordThatProcessHasBegun(t *testing.T) {
 			map[string]string{"a": "1"}},
 		"a function that completes it": {
 			func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "a", "spent/a") },
+			map[string]string{"a": "1", "spent/a": "1"}},
+		"a function that asks only its last state": {
+			func(m *persistence.Module, r *kgo.Record) error {
+				return errors.Join(m.Write(r.Context, persistence.NewSnapshot(r, r.Key, []byte("1"))), countUnderKeys(m, r, "spent/a"))
+			},
 			map[string]string{"a": "1", "spent/a": "1"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -418,6 +427,7 @@ func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
 			}
 			assert.NoError(t, emitOffset(m, r))
 			assert.ErrorContains(t, m.DeadLetter(r, w.Input, errInjected), "is an input")
+			assert.ErrorContains(t, m.DeadLetter(r, "", errInjected), "a topic")
 			assert.NoError(t, m.DeadLetter(r, "out", errInjected))
 			assert.ErrorContains(t, increment(m, r, "a"), "return after DeadLetter")
 			return nil
@@ -428,6 +438,27 @@ func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
 		headers := w.Read("out", 0)[0].Headers
 		require.Equal(t, w.Input, string(format.LastHeader(headers, "kafka_dlt-original-topic")))
 		require.Equal(t, errInjected.Error(), string(format.LastHeader(headers, "kafka_dlt-exception-message")))
+	})
+}
+
+func TestAnAppliedRecordBecomesNoDeadLetterAfterAnOffsetReset(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		sell := func(m *persistence.Module, r *kgo.Record) error {
+			err := increment(m, r, "sold")
+			sold, _, _ := m.Recover(r.Context, []byte("sold"))
+			if err != nil || string(sold.Value) != "4" {
+				return err
+			}
+			return m.DeadLetter(r, "out", errors.New("sold out"))
+		}
+		produceKeys(w, 0, "a b c")
+		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
+
+		start := kadm.OffsetsList{{Topic: w.Input, At: 0, LeaderEpoch: -1}}
+		require.NoError(t, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, start.Offsets()))
+		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
+		require.Equal(t, map[string]string{"sold": "3"}, w.Values(0))
+		require.Empty(t, outputValues(w))
 	})
 }
 

@@ -1,10 +1,8 @@
 package blackbox
 
 import (
-	"errors"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -55,14 +53,8 @@ func TestACallThatIsTooFarAheadDoesNotWaitWithTheProgramsLock(t *testing.T) {
 	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
 		produceKeys(w, 0, distinctKeys(records))
 		lock := make(chan struct{}, 1)
-		var postponed atomic.Int64
 
 		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-			if string(r.Value) != string(r.Key) {
-				return errors.New("the record has kept the change of an earlier call")
-			}
-			clear(r.Value)
-
 			time.Sleep(time.Duration(records-r.Offset) * time.Millisecond)
 			select {
 			case lock <- struct{}{}:
@@ -70,13 +62,7 @@ func TestACallThatIsTooFarAheadDoesNotWaitWithTheProgramsLock(t *testing.T) {
 			case <-r.Context.Done():
 				return r.Context.Err()
 			}
-
-			err := countUnderKeys(m, r, string(r.Key), "total")
-			if errors.Is(err, persistence.ErrNotOwned) {
-				postponed.Add(1)
-				return m.Done(r) // even this cannot finish the record
-			}
-			return err
+			return countUnderKeys(m, r, string(r.Key), "total")
 		})
 
 		w.Eventually("all records are committed", func() bool {
@@ -85,8 +71,7 @@ func TestACallThatIsTooFarAheadDoesNotWaitWithTheProgramsLock(t *testing.T) {
 		})
 		require.NoError(t, p.stop(t))
 		require.Equal(t, strconv.Itoa(records), w.Values(0)["total"])
-		require.Positive(t, postponed.Load())
-		require.False(t, p.log.Has("too far ahead"))
+		require.Len(t, p.log.Lines("level=WARN", "taking the partition over again"), 1)
 	})
 }
 

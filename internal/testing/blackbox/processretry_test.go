@@ -75,6 +75,34 @@ func TestARetriedBatchTakesEffectOnce(t *testing.T) {
 	}
 }
 
+func TestOnlyAnEqualBatchCountsAsARetry(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		network := w.NewNetwork()
+		produceKeys(w, 0, "a")
+		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			to := func(name string) persistence.Batch {
+				headers := []kgo.RecordHeader{{Key: "to", Value: []byte(name)}}
+				return persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Value: r.Value, Headers: headers}}}
+			}
+
+			ctx, cancel := context.WithTimeout(r.Context, time.Second)
+			defer cancel()
+			reply := network.Next(kmsg.EndTxn, kit.HoldReply)
+			assert.ErrorIs(t, m.Apply(ctx, to("ann")), persistence.ErrUnknownOutcome)
+			reply.Release()
+			return errors.Join(m.Apply(r.Context, to("bob")), m.Submit(r, to("ann")))
+		}, persistence.Kafka(network.Opt()))
+
+		w.Eventually("the record is committed", func() bool { return w.Committed(0).Offset == 1 || p.hasEnded() })
+		require.NoError(t, p.stop(t))
+		var names []string
+		for _, output := range w.Read("out", 0) {
+			names = append(names, string(output.Headers[0].Value))
+		}
+		require.Equal(t, []string{"ann", "bob"}, names)
+	})
+}
+
 func TestAnOverwriteMayBeRetriedFromRecoverOn(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		network := w.NewNetwork()

@@ -331,7 +331,7 @@ func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
 	}{
 		"own keys":                 {2 * pairs, pairs, pairs},
 		"prefixed keys":            {0, 4500, 4800},
-		"a prefix beyond the list": {10_000, 5000, 5000},
+		"a prefix beyond the list": {10_000, 4500, 5000}, // the takeover cancels the writes in flight
 	} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
@@ -353,6 +353,7 @@ func TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList(t *testing.T) {
 				states := len(w.Values(0))
 				assert.GreaterOrEqual(t, states, c.minStates)
 				assert.LessOrEqual(t, states, c.maxStates)
+				assert.NotContains(t, w.Values(0), "count/k5000", "a record beyond the list has used a prefixed state")
 				assert.Less(t, len(w.Committed(0).Metadata), 4096)
 
 				close(proceed)

@@ -1,0 +1,59 @@
+package pollloop
+
+import (
+	"errors"
+
+	"github.com/kafkafence/persistence/internal/state/progress"
+)
+
+// Under Process, a record that reads and writes only its own state is processed correctly without the progress list. Calls
+// may therefore run further ahead than a list reaches, until one of the member's calls does anything else.
+//
+// A call that is too far ahead at that moment cannot wait for the earlier records, because it may hold a lock that they need.
+// The member takes the partition over again instead, and the new ownership stays within the list from its start.
+
+var errTooFarAhead = errors.New("a record needs another key's state, but is too far ahead of an unfinished record for a commit to list it")
+
+const warnUnlisted = "a record that uses several states or batches is too far ahead of an unfinished record for a commit to list it, " +
+	"so a crash can repeat its effects; " + atomicRemedy + "lower MaxOutstandingRecords"
+
+// requireListing declares that the call depends on the progress list, so that the partition starts no more calls that do not
+// fit. If this call does not fit, requireListing ends the ownership and returns ErrNotOwned. It does not block.
+func (c *Call) requireListing() error {
+	d := c.dispatcher
+	if c.isListed || d.limitByLists(c) {
+		return nil
+	}
+
+	// Ending the ownership would leave such a record half done.
+	hasEffects := c.hasWritten.Load() || c.polled.IsDone()
+	if hasEffects {
+		c.warnOnce(warnUnlisted)
+		return nil
+	}
+
+	d.Retake(errTooFarAhead)
+	return d.Tracker.checkOwned()
+}
+
+// limitByLists keeps the partition's further calls within the room of the lists. It reports whether the lists have room for
+// the record of a running call, and for the earlier records of its key.
+func (d *dispatcher) limitByLists(c *Call) (fits bool) {
+	d.processor.needsList.Store(true)
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.listNeed = needsList
+	d.limitStartsLocked()
+
+	if d.queue.IsOldest(&c.task) {
+		return true
+	}
+	room := d.Tracker.own.Commit.MaxProgressBits() - progress.MaxGrowth/2 // the oldest record may still start
+	for input, forecast := range d.forecasts {
+		if forecast.Bits() > room && forecast.BitsThrough(c.lastOffsetIn(input)) > room {
+			return false
+		}
+	}
+	return true
+}
