@@ -42,6 +42,7 @@ type write struct {
 	partition int32
 	size      int // records that must be in the logs if it succeeds
 	done      bool
+	isAtomic  bool // under Module.ProcessAtomically, success means only that all records or none commit later
 	err       error
 }
 
@@ -88,14 +89,15 @@ func (s *core) drainTime() time.Duration { return 0 }
 
 // counter holds the counts of one ownership, and writes them.
 type counter struct {
-	s      *core
-	p      *persistence.Partition
-	apply  func(context.Context, persistence.Batch) error
-	number int // of the ownership
-	mu     sync.Mutex
-	counts map[string]count
-	dirty  map[string][]int // counts that have not been emitted yet
-	last   *kgo.Record
+	s        *core
+	p        *persistence.Partition
+	apply    func(context.Context, persistence.Batch) error
+	number   int  // of the ownership
+	isAtomic bool // the member calls Module.ProcessAtomically
+	mu       sync.Mutex
+	counts   map[string]count
+	dirty    map[string][]int // counts that have not been emitted yet
+	last     *kgo.Record
 	// replays has the keys whose next write repeats an event, so that Module.Process must leave it out.
 	replays map[string]bool
 }
@@ -103,6 +105,7 @@ type counter struct {
 // recoverCounter reads an ownership's state with read, and checks that it has every acknowledged write.
 func (s *core) recoverCounter(p *persistence.Partition, l *member, read func(each func(persistence.Snapshot) error, forget func()) error) (*counter, error) {
 	g := &counter{s: s, p: p, apply: p.Apply, counts: make(map[string]count), dirty: make(map[string][]int), replays: make(map[string]bool)}
+	g.isAtomic = l.processing.isAtomic()
 	s.mu.Lock()
 	acked := maps.Clone(s.acked)
 	s.mu.Unlock()
@@ -267,11 +270,12 @@ func (g *counter) write(ctx context.Context, keys []string, through *kgo.Record)
 		return nil
 	}
 	s, b := g.s, persistence.Batch{Through: through}
-	w := &write{owner: g.number, partition: g.p.ID()}
+	w := &write{owner: g.number, partition: g.p.ID(), isAtomic: g.isAtomic}
+	writesScratch := s.Stores.Scratch && !g.isAtomic // ProcessAtomically refuses concurrent calls that share the scratch keys
 	s.mu.Lock()
 	number := len(s.writes)
 	s.writes = append(s.writes, w)
-	if s.Stores.Scratch && len(keys) > 0 {
+	if writesScratch && len(keys) > 0 {
 		s.scratch[w.partition]++
 		b.Snapshots = scratchSnapshots(s.scratch[w.partition])
 	}
@@ -299,6 +303,9 @@ func (g *counter) write(ctx context.Context, keys []string, through *kgo.Record)
 	if err != nil {
 		s.logLocked("write %d of ownership %d: %v", number, g.number, err)
 		return err
+	}
+	if g.isAtomic {
+		return nil // nothing is acknowledged yet
 	}
 	for _, snapshot := range b.Snapshots[scratch:] {
 		at := partitionKey{g.p.ID(), string(snapshot.Key)}

@@ -9,7 +9,7 @@ import (
 
 // check compares the logs with the writes that were acknowledged and refused.
 func (s *core) check() {
-	j := &coreChecker{s: s, seen: make([]int, len(s.writes))}
+	j := &coreChecker{s: s, seen: make([]int, len(s.writes)), hasOutput: make([]bool, len(s.writes))}
 	for name := range s.logs {
 		for _, l := range s.tails(name) {
 			if l.gaps && name != s.w.Input {
@@ -25,9 +25,10 @@ func (s *core) check() {
 }
 
 type coreChecker struct {
-	s    *core
-	seen []int // number of records of each write in the logs
-	gaps bool  // compaction may have removed records before they were read
+	s         *core
+	seen      []int  // number of records of each write in the logs
+	hasOutput []bool // for each write, whether an output is in the logs
+	gaps      bool   // compaction may have removed records before they were read
 }
 
 // snapshot is a parsed record of the snapshot topic.
@@ -121,6 +122,7 @@ func (j *coreChecker) outputs(id int32, events map[string][]int64) {
 			continue
 		}
 		j.seen[write]++
+		j.hasOutput[write] = true
 		key := string(r.Key)
 		if n != last[key]+1 {
 			s.reportFault("OUTPUT: %s of partition %d: output %d of write %d, ownership %d, came after output %d", key, id, n, write, owner, last[key])
@@ -159,12 +161,19 @@ func (j *coreChecker) offsets(id int32, events map[string][]int64, snapshots map
 func (j *coreChecker) allWrites() {
 	s := j.s
 	for number, w := range s.writes {
-		switch n := j.seen[number]; {
+		isAcknowledged := w.err == nil && !w.isAtomic
+
+		// A later call's snapshot of the key replaces that of an atomic write if they fall into one transaction.
+		mayLackSnapshot := w.isAtomic && j.hasOutput[number]
+		n := j.seen[number]
+		isComplete := n == w.size || (mayLackSnapshot && n == w.size-1)
+
+		switch {
 		case !w.done:
 			s.reportFault("HANG: write %d of ownership %d never returned", number, w.owner)
 		case w.err != nil && n > 0 && !errors.Is(w.err, persistence.ErrUnknownOutcome):
 			s.reportFault("REFUSED: %d of %d records of write %d are in the logs, although it was refused: %v", n, w.size, number, w.err)
-		case n != w.size && (w.err == nil || n > 0) && !j.gaps:
+		case !isComplete && (isAcknowledged || n > 0) && !j.gaps:
 			s.reportFault("MISSING: %d of %d records of write %d of ownership %d are in the logs: %v", n, w.size, number, w.owner, w.err)
 		}
 	}

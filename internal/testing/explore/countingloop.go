@@ -69,29 +69,72 @@ func (s *counting) poll(parent context.Context, m *persistence.Module, l *member
 	return nil
 }
 
-// processRecords is like poll, with Module.Process.
+// processRecords is like poll, with Module.Process or Module.ProcessAtomically.
 func (s *counting) processRecords(ctx context.Context, m *persistence.Module, l *member) error {
 	loop := &countingLoop{counting: s, module: m, member: l}
-	return s.runProcess(ctx, m, l, func(r *kgo.Record) error { return loop.process(ctx, r) })
+	process := loop.process
+	if l.processing.IsAtomic {
+		process = loop.processAtomically
+	}
+	return s.runProcess(ctx, m, l, func(r *kgo.Record) error { return process(ctx, r) })
+}
+
+// processAtomically writes the state and the output separately. The member stalls or fails between the two.
+func (loop *countingLoop) processAtomically(ctx context.Context, r *kgo.Record) error {
+	state, err := loop.stateOf(r)
+	if err != nil {
+		return err
+	}
+	next, output, err := loop.foldSnapshot(state, r)
+	if err != nil {
+		return err
+	}
+
+	m := loop.module
+	if err := loop.call("Write", r, func() error { return m.Write(r.Context, next...) }); err != nil {
+		return err
+	}
+	if err := loop.disturb(ctx, loop.member); err != nil {
+		return err
+	}
+
+	b := persistence.Batch{Outputs: []*kgo.Record{output}}
+	if loop.choosesSubmit(r) {
+		return loop.call("Submit", r, func() error { return kit.SubmitAndOverwrite(m, r, b) })
+	}
+	return loop.call("Apply", r, func() error { return m.Apply(r.Context, b) })
+}
+
+// stateOf returns the state of a record's key. A read-only event gets an empty state.
+func (loop *countingLoop) stateOf(r *kgo.Record) (state persistence.Snapshot, err error) {
+	if isReadOnly(r) {
+		return persistence.NewSnapshot(nil, r.Key, nil), nil
+	}
+
+	err = loop.call("Recover", r, func() (err error) {
+		state, _, err = loop.module.Recover(r.Context, r.Key)
+		return err
+	})
+	return state, err
+}
+
+// choosesSubmit reports whether a record is among the share of Counting.Submits.
+func (loop *countingLoop) choosesSubmit(r *kgo.Record) bool {
+	return int(r.Offset*37%100) < loop.Counting.Submits
 }
 
 func (loop *countingLoop) process(ctx context.Context, r *kgo.Record) error {
 	if err := loop.disturb(ctx, loop.member); err != nil {
 		return err
 	}
-	m, state := loop.module, persistence.NewSnapshot(nil, r.Key, nil)
-	if !isReadOnly(r) {
-		err := loop.call("Recover", r, func() (err error) {
-			state, _, err = m.Recover(r.Context, r.Key)
-			return err
-		})
-		if err != nil {
-			return err
-		}
+	state, err := loop.stateOf(r)
+	if err != nil {
+		return err
 	}
 
+	m := loop.module
 	processing := loop.member.processing
-	submits := int(r.Offset*37%100) < loop.Counting.Submits || loop.reliesOnHeldBatch(r)
+	submits := loop.choosesSubmit(r) || loop.reliesOnHeldBatch(r)
 	if processing.omitsContains() || !state.Contains(r) {
 		next, output, err := loop.foldSnapshot(state, r)
 		if err != nil {

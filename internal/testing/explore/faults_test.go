@@ -195,7 +195,7 @@ var deliberate = []fault{
 		trial{concerns: theGroupCommit, foundBy: "TestTheOffsetOfAPollLoopNeverPassesAnUnfinishedRecord"}},
 	{"Process finishes a record before its call", []edit{
 		{"internal/state/pollloop/call.go", "\tc.polled.Call.Store(c)\n", "\tc.polled.Call.Store(c)\n\td.Tracker.submitter.Finish(c.polled.Range())\n"},
-	}, search{seed: 23, match: `Module.Process`},
+	}, search{seed: 23, match: `Module.Process:`},
 		trial{concerns: theGroupCommit, foundBy: "TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset"}},
 	{"Process ignores the order of a key", []edit{
 		{"internal/state/perkey/queue.go", "; previous != nil {\n", "; previous != nil && false {\n"},
@@ -206,7 +206,7 @@ var deliberate = []fault{
 	}, search{seed: 2051, combined: true, match: `Module.Process: .MaxCalls:[^1].*stall`, kind: "OVERLAP"},
 		trial{concerns: theFence, foundBy: "TestTheCallsOfAKeyDoNotOverlapAcrossARebalance"}},
 	{"Process exceeds MaxConcurrentCalls", []edit{
-		{"process.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
+		{"processor.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
 	}, search{seed: 10, combined: true, match: `Module.Process: .MaxCalls:[^0]`, kind: "LIMIT"},
 		trial{foundBy: "TestProcessMakesAtMostMaxConcurrentCalls"}},
 	{"Process repeats the write of a replayed record", []edit{
@@ -215,8 +215,22 @@ var deliberate = []fault{
 		trial{concerns: theRecovery, foundBy: "TestProcessDoesNotRepeatTheWritesOfRedeliveredRecords"}},
 	{"Process commits outputs without a snapshot ahead of their offset", []edit{
 		{"internal/state/pollloop/held.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
-	}, search{seed: 2521, combined: true, match: `Module.Process.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
+	}, search{seed: 2521, combined: true, match: `Module.Process:.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
+	{"ProcessAtomically commits the writes of a failed call", []edit{
+		{"internal/state/pollloop/atomic_commit.go", "\tcase err != nil:\n", "\tcase err != nil:\n\t\t_ = a.submit()\n"},
+	}, search{seed: 1923, combined: true, match: `Module.ProcessAtomically.*its handlers fail`, kind: "OUTPUT"},
+		trial{concerns: theGroupCommit, foundBy: "TestAFailedCallCommitsNothing"}},
+	{"ProcessAtomically commits a state before its call has returned", []edit{
+		{"internal/state/pollloop/atomic.go",
+			"\t\ta.addSnapshotLocked(&snapshots[i])\n",
+			`		a.addSnapshotLocked(&snapshots[i])
+			var early commit.Submission
+			early.Input, early.Record = a.call.polled.Range()
+			_ = a.call.dispatcher.Tracker.submitter.Submit(early, a.appendSnapshots(nil), nil, nil)
+			`},
+	}, search{seed: 387, combined: true, match: `Module.ProcessAtomically.*its handlers (fail|stall)`, kind: "OUTPUT"},
+		trial{concerns: theGroupCommit, foundBy: "TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem"}},
 	{"a write overtakes submitted batches", []edit{
 		{"internal/state/commit/queue.go",
 			"	q.mu.pending = append(q.mu.pending, w)\n",
@@ -303,6 +317,14 @@ func edited(t *testing.T, name string, edits []edit) map[string]string {
 
 func TestInjectedBugsApplyToTheCurrentCode(t *testing.T) {
 	newBugBuilds(t)
+}
+
+func TestOnlyTheBugsOfProcessAtomicallyHaveKnownSeedsThatUseIt(t *testing.T) {
+	const method = "ProcessAtomically"
+	for _, f := range allFaults() {
+		history := f.search.history(f.search.seed).String()
+		assert.Equal(t, strings.Contains(f.name, method), strings.Contains(history, method), f.name)
+	}
 }
 
 // This test compiles the library again and runs many histories, so only -faults runs it.

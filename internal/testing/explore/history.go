@@ -36,7 +36,7 @@ type History struct {
 	DefaultInterval    bool                  // the members do not set Interval, which then is the default of flows
 	Outstanding        int                   // MaxOutstandingRecords of the members with a poll loop
 	WriteTimeout       time.Duration         // timeout of a poll loop's first attempt at a write
-	Processing         map[int]*Processing   // by slot, the members whose poll loop is replaced by Module.Process
+	Processing         map[int]*Processing   // by slot, the members whose poll loop is replaced by Module.Process or ProcessAtomically
 	LazyPolls          int                   // number of polls per write in Lazy mode
 
 	Length             time.Duration // time after which all faults end
@@ -195,7 +195,7 @@ func (h History) String() string {
 		fmt.Fprintf(&b, "%d outstanding records, writes time out after %v\n", h.Outstanding, h.WriteTimeout)
 	}
 	for _, slot := range slices.Sorted(maps.Keys(h.Processing)) {
-		fmt.Fprintf(&b, "member %d calls Module.Process: %+v\n", slot, *h.Processing[slot])
+		fmt.Fprintf(&b, "member %d calls %v\n", slot, h.Processing[slot])
 	}
 	if h.Service == onJoin {
 		fmt.Fprintf(&b, "%+v\n", h.Join)

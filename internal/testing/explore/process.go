@@ -3,6 +3,7 @@ package explore
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"sync"
 	"time"
@@ -13,8 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// Processing describes a member that calls Module.Process instead of running its own poll loop.
+// Processing describes a member that calls Module.Process or Module.ProcessAtomically instead of running its own poll loop.
 type Processing struct {
+	IsAtomic      bool          // it calls ProcessAtomically
 	MaxCalls      int           // MaxConcurrentCalls; 0 leaves the default
 	OmitsContains bool          // the function relies on Process to leave out the writes of a replay
 	SlowCall      time.Duration // the time that some calls take, so that others overtake them
@@ -23,15 +25,22 @@ type Processing struct {
 // defaultMaxCalls is the documented default of MaxConcurrentCalls.
 const defaultMaxCalls = 4096
 
-// addProcessing lets half of the members with a poll loop call Module.Process instead.
+// atomicStream selects the random source that decides on ProcessAtomically. With this one, the known seeds of the other injected bugs
+// do not use it.
+const atomicStream = 44
+
+// addProcessing lets half of the members with a poll loop call Module.Process instead. In a third of the histories, they call
+// Module.ProcessAtomically.
 func (h *History) addProcessing() {
+	isAtomic := rand.New(rand.NewPCG(h.Seed, atomicStream)).IntN(3) == 0
 	r := rand.New(rand.NewPCG(h.Seed, 9)) // a source of its own keeps the other draws of a seed
 	h.Processing = make(map[int]*Processing)
 	for slot := range len(h.Members) + 1 { // see extraSlot
 		if h.hasPollLoop(slot) && r.IntN(2) == 0 {
 			h.Processing[slot] = &Processing{
+				IsAtomic:      isAtomic,
 				MaxCalls:      faketest.Pick(r, 1, 2, 4, 0, 0),
-				OmitsContains: r.IntN(3) == 0,
+				OmitsContains: r.IntN(3) == 0 || isAtomic,
 				SlowCall:      faketest.Pick(r, 0, 3*time.Millisecond, 100*time.Millisecond),
 			}
 		}
@@ -56,10 +65,26 @@ func (p *Processing) options() []persistence.Option {
 // omitsContains reports whether the member does not ask Snapshot.Contains. p may be nil.
 func (p *Processing) omitsContains() bool { return p != nil && p.OmitsContains }
 
-// runProcess runs Module.Process for a member, and checks which calls overlap.
+// isAtomic reports whether the member calls Module.ProcessAtomically. p may be nil.
+func (p *Processing) isAtomic() bool { return p != nil && p.IsAtomic }
+
+// String names the method and its parameters.
+func (p *Processing) String() string {
+	if p.IsAtomic {
+		return fmt.Sprintf("Module.ProcessAtomically: {MaxCalls:%d SlowCall:%v}", p.MaxCalls, p.SlowCall)
+	}
+	return fmt.Sprintf("Module.Process: {MaxCalls:%d OmitsContains:%t SlowCall:%v}", p.MaxCalls, p.OmitsContains, p.SlowCall)
+}
+
+// runProcess runs Module.Process or Module.ProcessAtomically for a member, and checks which calls overlap.
 func (s *runner) runProcess(ctx context.Context, m *persistence.Module, l *member, process func(*kgo.Record) error) error {
+	run := m.Process
+	if l.processing.IsAtomic {
+		run = m.ProcessAtomically
+	}
+
 	calls := &runningCalls{runner: s, member: l, byKey: make(map[partitionKey]int)}
-	return m.Process(ctx, func(r *kgo.Record) error {
+	return run(ctx, func(r *kgo.Record) error {
 		at := partitionKey{r.Partition, string(r.Key)}
 		calls.begin(at)
 		defer calls.end(at)
