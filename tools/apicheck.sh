@@ -12,10 +12,7 @@ private='tools|benchmarks|examples/postgres|examples/production'
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-tool=$("$go" tool -modfile=tools/go.mod -n apidiff)
-
-# apidiff lists every internal package on stderr, so stderr is shown only after a failure.
-apidiff() { "$tool" -m "$@" 2>"$work/stderr" || { cat "$work/stderr" >&2; return 1; }; }
+"$go" -C tools build -o "$work/apidiff" ./apidiff
 
 status=0
 for release; do
@@ -34,10 +31,7 @@ for release; do
 		module=$(cd "$work/$release/$directory" && "$go" list -m)
 		changes="- module: removed"
 		if [ -f "$directory/go.mod" ]; then
-			current=$work/${module//\//_}.api
-			[ -f "$current" ] || (cd "$directory" && apidiff -w "$current" "$module")
-			(cd "$work/$release/$directory" && apidiff -w "$work/released.api" "$module")
-			changes=$(apidiff -incompatible "$work/released.api" "$current")
+			changes=$("$work/apidiff" "$work/$release/$directory" "$directory")
 		fi
 		if [ -z "$changes" ]; then
 			echo "api: $module is compatible with $release"

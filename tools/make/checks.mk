@@ -75,7 +75,7 @@ postgres:
 
 .PHONY: lint gofmt style vet
 lint: gofmt style vet
-	@for module in $(MODULES); do \
+	@for module in $(MODULES) tools; do \
 		echo "lint $$module"; (cd $$module && $(GO) tool -modfile="$(CURDIR)/tools/go.mod" staticcheck ./...) || exit 1; \
 	done
 gofmt:
@@ -83,7 +83,7 @@ gofmt:
 style:
 	@$(GO) run ./internal/testing/stylecheck
 vet:
-	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
+	@for module in $(MODULES) tools; do (cd $$module && $(GO) vet ./...) || exit 1; done
 
 # Compatibility.
 
