@@ -39,12 +39,13 @@ import (
 //
 //   - The commit follows the return of fn, so effects outside Kafka can repeat, and [Module.Flush] fails after a write.
 //     To act after the commit, write an output record, or use [Module.Process].
-//   - A state that records with different keys write needs MaxConcurrentCalls(1). With more, calls that write it concurrently
-//     or out of order fail with [ErrKeyOrder]. A call that only reads another key's state may see a later version.
+//   - A state that records with different keys write needs MaxConcurrentCalls(1). With more, calls that use it concurrently
+//     or out of order fail with [ErrKeyOrder]. A call that only looks up another key's state may see an earlier or later
+//     version, which is logged once.
 //   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
 //   - A call that writes only outputs, or writes a state without reading it, commits after the partition's earlier records.
-//   - After an offset reset, a record is skipped if it writes a state that contains it, or reads such a state of its own key.
-//     Any other record takes effect again.
+//   - After an offset reset, a record is skipped if a state that it writes, or the state of its key, shows that it has taken
+//     effect. Any other record takes effect again.
 func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
 	const isAtomic = true
 	return m.runProcessor(ctx, "ProcessAtomically", fn, isAtomic)

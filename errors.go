@@ -64,8 +64,9 @@ var (
 	// ignores keys: stop the program, and route all records of a key to the same worker.
 	//
 	// Under Module.ProcessAtomically and Module.Process, ErrKeyOrder means that calls for different record keys have
-	// written the same state concurrently or out of order. No record is lost. Restart with MaxConcurrentCalls(1), or
-	// give each record key its own state.
+	// used the same state concurrently or out of order. No record is lost. Restart with MaxConcurrentCalls(1), or
+	// give each record key its own state. Later records may have committed first, so rebuild the partition if the
+	// results depend on the order.
 	//
 	// In a poll loop or a handler, the module detects two cases:
 	//

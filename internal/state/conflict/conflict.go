@@ -94,6 +94,13 @@ func (d *Detector) BeginRead(h *Handle) Version {
 	return h.version()
 }
 
+// WriterSince reports whether a write of another call has begun since a read, and returns the owner of the latest write.
+func (d *Detector) WriterSince(h *Handle, read Version) (rival string, found bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return h.state.lastWriter, Write{Handle: h, IsUpdate: true, Read: read}.conflicts()
+}
+
 func (h *Handle) version() Version { return h.state.ended - h.own.ended }
 
 // Write is one write of one state.

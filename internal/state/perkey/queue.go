@@ -44,6 +44,9 @@ type Task struct {
 	next        *Task // of the same key
 }
 
+// IsAfter reports whether t was added after other.
+func (t *Task) IsAfter(other *Task) bool { return t.number > other.number }
+
 // IsRunning reports whether Start has returned the task, and the task has not been passed back to the queue.
 func (t *Task) IsRunning() bool { return t.state == running }
 

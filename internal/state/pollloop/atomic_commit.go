@@ -1,11 +1,9 @@
 package pollloop
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/kafkafence/persistence/internal/state/commit"
-	"github.com/kafkafence/persistence/internal/state/conflict"
 )
 
 // This file commits a call of Module.ProcessAtomically.
@@ -17,9 +15,6 @@ import (
 const warnTookEffect = "skipped a redelivered record, because a state shows that it has already taken effect; " +
 	"this is expected after an offset reset, or after a member that did not use ProcessAtomically"
 
-const warnOvertaken = "a record updates a shared state after a later record, which had committed before MaxConcurrentCalls became 1; " +
-	"no update is lost, but check the state if its value depends on the order of its records"
-
 // runAtomically calls the program's function, and then submits all that it has written as one batch.
 func (c *Call) runAtomically() error {
 	a := newAtomicCall(c)
@@ -27,30 +22,59 @@ func (c *Call) runAtomically() error {
 	defer a.closeStates()
 
 	err := c.callFunction()
-	a.mu.Lock()
-	a.hasReturned = true
-	a.mu.Unlock()
+	if isPanic(err) {
+		return err
+	}
+	if err := a.lookUpOwnStateIfUnlisted(); err != nil {
+		return err
+	}
+	a.markReturned()
 
 	// A replay meets states that already count its record, so the function may fail for that reason alone.
-	hasResult := err != nil || !a.isEmptyLocked()
-	switch {
-	case hasResult && !isPanic(err) && a.hasTakenEffect():
-		c.warnOnce(warnTookEffect)
+	if a.hasTakenEffect() {
+		if err != nil || !a.isEmptyLocked() {
+			c.warnOnce(warnTookEffect)
+		}
 		return c.finish()
-	case err != nil:
+	}
+	if err != nil {
 		return err
-	case !hasResult:
+	}
+
+	if err := a.checkReads(); err != nil {
+		return err
+	}
+	if a.isEmptyLocked() {
 		return c.finish()
 	}
 	return a.submit()
 }
 
-// closeStates unregisters the call's states from the conflict detector.
-func (a *AtomicCall) closeStates() {
+// lookUpOwnStateIfUnlisted adds the state of the record's key to the evidence of hasTakenEffect, if no progress list says
+// whether the record is finished. That state also covers the key's earlier records that have left no other trace.
+func (a *AtomicCall) lookUpOwnStateIfUnlisted() error {
+	c := a.call
+	t := c.dispatcher.Tracker
+	input, offset := c.polled.Position()
+	isUnlisted := offset < t.inherited[input].UnlistedEnd
+	if !isUnlisted || c.key == "" || t.own.Stateless {
+		return nil
+	}
+
+	_, err := a.findPrevious(c.polled, []byte(c.key))
+	return err
+}
+
+// markReturned refuses all further writes. From then on, the call's goroutine needs no lock.
+func (a *AtomicCall) markReturned() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	a.hasReturned = true
+}
 
-	a.hasReturned = true // the function may have ended its goroutine
+// closeStates unregisters the call's states from the conflict detector.
+func (a *AtomicCall) closeStates() {
+	a.markReturned() // the function may have panicked or ended its goroutine
 	for _, state := range a.states {
 		a.call.dispatcher.conflicts.Close(&state.handle)
 	}
@@ -141,57 +165,4 @@ func (a *AtomicCall) appendSnapshots(snapshots []commit.Sized) []commit.Sized {
 func (a *AtomicCall) mustWaitForTurn() bool {
 	isBlind := func(state *usedState) bool { return state.isWritten && !state.wasRead }
 	return a.written == 0 || slices.ContainsFunc(a.states, isBlind)
-}
-
-// beginWrites registers the call's writes with the conflict detector. If it fails, none is registered.
-func (a *AtomicCall) beginWrites() error {
-	for i, state := range a.states {
-		if !state.isWritten {
-			continue
-		}
-		if cause := a.beginWrite(state); cause != "" {
-			a.endWrites(a.states[:i], true)
-			return &conflictError{stateKey: state.found.key, cause: cause, refused: "call"}
-		}
-	}
-	return nil
-}
-
-// beginWrite registers one write, or returns the cause of its conflict.
-func (a *AtomicCall) beginWrite(state *usedState) (conflictCause string) {
-	d := a.call.dispatcher
-
-	if a.wasOvertaken(state) {
-		if d.slots.Size() > 1 {
-			return "a later record of another key has written it first, so the records would take effect in the wrong order"
-		}
-		a.call.warnOnce(warnOvertaken) // one call at a time is the remedy, so it must be able to complete the record
-	}
-
-	if rival, verdict := d.conflicts.BeginWrite(state.write()); verdict == conflict.Refused {
-		return concurrentWrite(fmt.Sprintf("record key %.64q", rival))
-	}
-	return ""
-}
-
-// wasOvertaken reports whether a state contains a later record of the same input, but not the call's record.
-func (a *AtomicCall) wasOvertaken(state *usedState) bool {
-	input, offset := a.call.polled.Position()
-	newest := state.found.sourceOf(a.call.dispatcher.Tracker.storedName(input))
-	return newest >= offset && state.found.presence == absent
-}
-
-// endWrites ends the registered writes of the given states. Call it once lookups find them, or if they have failed.
-func (a *AtomicCall) endWrites(states []*usedState, failed bool) {
-	for _, state := range states {
-		if state.isWritten {
-			a.call.dispatcher.conflicts.EndWrite(state.write(), failed)
-		}
-	}
-}
-
-// write describes the state's write to the conflict detector. Even an overwrite counts as an update, because its headers
-// derive from the previous state.
-func (state *usedState) write() conflict.Write {
-	return conflict.Write{Handle: &state.handle, IsUpdate: true, Read: state.found.version}
 }

@@ -13,6 +13,7 @@ const sharedStateRemedy = "keep a separate state per record key by including the
 
 // conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
 type conflictError struct {
+	action   string // "read" or "write"
 	stateKey string
 	cause    string // what another record has done with the state
 	refused  string // "batch" or "call"
@@ -24,7 +25,7 @@ func concurrentWrite(rival string) string {
 }
 
 func (e *conflictError) Error() string {
-	return fmt.Sprintf("cannot write state key %.64q: %s; no part of this %s was written; %s", e.stateKey, e.cause, e.refused, sharedStateRemedy)
+	return fmt.Sprintf("cannot %s state key %.64q: %s; no part of this %s was written; %s", e.action, e.stateKey, e.cause, e.refused, sharedStateRemedy)
 }
 
 func (e *conflictError) Unwrap() error { return keyorder.ErrRule }

@@ -57,6 +57,7 @@ type dispatcher struct {
 
 	forecasts        []*progress.Forecast // for each input
 	listNeed         listNeed
+	earlyReads       earlyReads
 	oldestHasWritten bool // see hotKeySample.hasWritten
 }
 
@@ -449,6 +450,7 @@ func (d *dispatcher) leaveIfUnusedLocked() {
 	if d.isAbandoned && d.workers == 0 {
 		d.slots.Leave()
 		d.queue = perkey.Queue{} // a leftover call refers to the dispatcher, and must not keep its records
+		d.earlyReads.forget(nil)
 	}
 }
 

@@ -51,6 +51,7 @@ func (d *dispatcher) noteStartedLocked(c *Call) {
 // finishLocked removes a call from the queue once its record has been passed to the submitter.
 func (d *dispatcher) finishLocked(c *Call) {
 	d.queue.Finish(&c.task)
+	d.earlyReads.forget(d.queue.Oldest())
 
 	input, record := c.polled.Range()
 	d.forecasts[input].Finish(record)

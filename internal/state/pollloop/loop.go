@@ -9,7 +9,8 @@
 // Each snapshot of a call says which records its state contains (writers.go). A call then takes one of two paths, which do not
 // use each other:
 //
-//   - Under ProcessAtomically, it collects its writes (atomic.go), and commits them as one batch (atomic_commit.go).
+//   - Under ProcessAtomically, it collects its writes (atomic.go), checks them against other calls (atomic_conflicts.go),
+//     and commits them as one batch (atomic_commit.go).
 //   - Under Process, its batches commit while it runs, so guards check each of them (callbatch.go, access.go, replay.go,
 //     retry.go and listneed.go).
 //

@@ -268,6 +268,55 @@ func TestAtomicCallsThatConflictStopAndTheirRemedyIsExact(t *testing.T) {
 	}
 }
 
+// The transfer is slow, so the withdrawal reads the balance too early. It writes no state.
+func TestAnAtomicCallThatReadsAStateOutOfOrderIsFound(t *testing.T) {
+	for name, c := range map[string]struct {
+		stateKey   string
+		isOpened   bool          // bob has written the state before
+		readerTime time.Duration // how long the withdrawal takes after its read
+		isConflict bool
+	}{
+		"the own state":                      {stateKey: "bob", isConflict: true},
+		"the own state, by a running call":   {stateKey: "bob", readerTime: 2 * time.Second, isConflict: true},
+		"a state that the key has written":   {stateKey: "balance/bob", isOpened: true, isConflict: true},
+		"any other state":                    {stateKey: "balance/bob"},
+		"any other state, by a running call": {stateKey: "balance/bob", readerTime: 2 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				process := func(m *persistence.Module, r *kgo.Record) error {
+					if string(r.Value) == "transfer" {
+						time.Sleep(time.Second)
+						return increment(m, r, c.stateKey)
+					}
+
+					balance, _, err := m.Recover(r.Context, []byte(c.stateKey))
+					switch {
+					case err != nil:
+						return err
+					case string(r.Value) == "open" && c.isOpened:
+						return m.Write(r.Context, balance.Update(r, []byte("0")))
+					case string(r.Value) == "withdraw" && string(balance.Value) != "1":
+						time.Sleep(c.readerTime)
+						return emitOffset(m, r) // a decline
+					}
+					return nil
+				}
+				produceCommands(w, w.Input, "bob open", "ann transfer", "bob withdraw")
+
+				if !c.isConflict {
+					p := runAtomically(t, w, 3, process)
+					require.Len(t, p.log.Lines("level=WARN", "earlier or later version", "MaxConcurrentCalls(1)"), 1)
+					return
+				}
+				require.ErrorIs(t, startAtomic(w, process).result(t), persistence.ErrKeyOrder)
+				runAtomically(t, w, 3, process, persistence.MaxConcurrentCalls(1))
+				require.Empty(t, outputValues(w))
+			})
+		})
+	}
+}
+
 func TestAnAtomicCallMayLookUpAStateThatALaterRecordHasWritten(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		process := func(m *persistence.Module, r *kgo.Record) error {
@@ -441,6 +490,28 @@ func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
 	})
 }
 
+func rewindToStart(w *kit.Env) {
+	start := kadm.OffsetsList{{Topic: w.Input, At: 0, LeaderEpoch: -1}}
+	require.NoError(w, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, start.Offsets()))
+}
+
+func TestTheStateOfItsKeyKeepsADeadLetterFromRepeatingAfterAnOffsetReset(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		process := func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Value) == "bad" {
+				return m.DeadLetter(r, "out", errInjected)
+			}
+			return increment(m, r, "a")
+		}
+		produceCommands(w, w.Input, "a bad", "a good")
+		runAtomically(t, w, 2, process)
+
+		rewindToStart(w)
+		runAtomically(t, w, 2, process)
+		require.Equal(t, []string{"bad"}, outputValues(w))
+	})
+}
+
 func TestAnAppliedRecordBecomesNoDeadLetterAfterAnOffsetReset(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		sell := func(m *persistence.Module, r *kgo.Record) error {
@@ -454,8 +525,7 @@ func TestAnAppliedRecordBecomesNoDeadLetterAfterAnOffsetReset(t *testing.T) {
 		produceKeys(w, 0, "a b c")
 		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
 
-		start := kadm.OffsetsList{{Topic: w.Input, At: 0, LeaderEpoch: -1}}
-		require.NoError(t, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, start.Offsets()))
+		rewindToStart(w)
 		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
 		require.Equal(t, map[string]string{"sold": "3"}, w.Values(0))
 		require.Empty(t, outputValues(w))
