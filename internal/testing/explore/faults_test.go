@@ -218,7 +218,8 @@ var deliberate = []fault{
 	}, search{seed: 2521, combined: true, match: `Module.Process:.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
 	{"ProcessAtomically commits the writes of a failed call", []edit{
-		{"internal/state/pollloop/atomic_commit.go", "\tcase err != nil:\n", "\tcase err != nil:\n\t\t_ = a.submit()\n"},
+		{"internal/state/pollloop/atomic_commit.go",
+			"\t\treturn c.finish()\n\t}\n\tif err != nil {\n", "\t\treturn c.finish()\n\t}\n\tif err != nil {\n\t\t_ = a.submit()\n"},
 	}, search{seed: 1923, combined: true, match: `Module.ProcessAtomically.*its handlers fail`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestAFailedCallCommitsNothing"}},
 	{"ProcessAtomically commits a state before its call has returned", []edit{
