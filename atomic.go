@@ -39,13 +39,13 @@ import (
 //
 //   - The commit follows the return of fn, so effects outside Kafka can repeat, and [Module.Flush] fails after a write.
 //     To act after the commit, write an output record, or use [Module.Process].
-//   - A state that records with different keys write needs MaxConcurrentCalls(1). With more, calls that use it concurrently
-//     or out of order fail with [ErrKeyOrder]. A call that only looks up another key's state may see an earlier or later
-//     version, which is logged once.
+//   - If a record writes a state that belongs to other keys too, set MaxConcurrentCalls(1). With more, calls that use the
+//     state concurrently or out of order fail with [ErrKeyOrder]. A call that only looks up another key's state may see an
+//     earlier or later version, which is logged once.
 //   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
 //   - A call that writes only outputs, or writes a state without reading it, commits after the partition's earlier records.
 //   - After an offset reset, a record is skipped if a state that it writes, or the state of its key, shows that it has taken
-//     effect. Any other record takes effect again.
+//     effect. Any other record is processed again, and meets the newest states.
 func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
 	const isAtomic = true
 	return m.runProcessor(ctx, "ProcessAtomically", fn, isAtomic)
@@ -64,8 +64,12 @@ func (p *Partition) addToCall(ctx context.Context, b *Batch) error {
 	}
 
 	// The size limits apply to the snapshots with the library's headers, so those are added first, in a copy.
-	prepared := make([]pollloop.Snapshot, len(b.Snapshots))
-	checked := Batch{Snapshots: make([]Snapshot, len(b.Snapshots)), Outputs: b.Outputs}
+	prepared := make([]pollloop.Snapshot, 1) // a constant size saves an allocation
+	checked := Batch{Snapshots: make([]Snapshot, 1), Outputs: b.Outputs}
+	if n := len(b.Snapshots); n != 1 {
+		prepared = make([]pollloop.Snapshot, n)
+		checked.Snapshots = make([]Snapshot, n)
+	}
 	for i := range b.Snapshots {
 		b.Snapshots[i].copyTo(&prepared[i])
 		if err := call.Prepare(ctx, &prepared[i]); err != nil {

@@ -60,7 +60,8 @@ func (p *Partition) forProcessor() pollloop.Partition {
 	}
 }
 
-// retake ends the ownership as [RetakePartition] does.
+// retake ends the ownership, so that the member takes the partition over again. That happens at most once for a partition,
+// so it needs neither the pause nor the watchdog's count of a handler's [RetakePartition].
 func (p *Partition) retake(cause error) {
 	if p.own.ReleaseReason() != nil { // a release that has begun keeps its reason, which decides whether a takeover follows
 		p.own.EndCalls()

@@ -88,6 +88,7 @@ var (
 		partitions:  1,
 		event:       value,
 		result:      runningTotal.result,
+		isCount:     true,
 		isSnapshot:  true,
 		ours:        withProgram(programs.Atomic),
 		ownPeerName: processWrite,

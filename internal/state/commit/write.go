@@ -6,6 +6,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
 
@@ -66,10 +67,13 @@ func (w *Write) deliver(err error) {
 func (w *Write) Await(ctx context.Context) (hasEnded bool, result error) {
 	select {
 	case <-w.done:
-		return true, w.result
 	case <-ctx.Done():
+	}
+
+	if !wait.IsClosed(w.done) { // a result counts even if ctx has ended too
 		return false, nil
 	}
+	return true, w.result
 }
 
 // calls returns how many calls of the program the write represents: one, or the number of submitted batches in

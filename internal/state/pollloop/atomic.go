@@ -386,7 +386,7 @@ func outputSize(r *kgo.Record) int {
 func (a *AtomicCall) addEventsLocked(ctx context.Context, events []context.Context) {
 	polled := a.call.polled
 	mayHaveSpan := polled.Hooked() || ctx != context.Context(polled)
-	if mayHaveSpan && a.isEmptyLocked() {
+	if mayHaveSpan && a.isEmpty() {
 		a.events = append(a.events, ctx)
 	}
 	a.events = append(a.events, events...)
@@ -420,14 +420,15 @@ func (a *AtomicCall) addOutputLocked(r *kgo.Record) {
 	a.bytes += outputSize(r)
 }
 
-func (a *AtomicCall) isEmptyLocked() bool { return a.written == 0 && len(a.outputs) == 0 }
+// isEmpty reports whether the call has written nothing. The caller holds a.mu, unless the function has returned.
+func (a *AtomicCall) isEmpty() bool { return a.written == 0 && len(a.outputs) == 0 }
 
 // checkFlush returns an error if the call has written anything, because Flush could not wait for its commit.
 func (a *AtomicCall) checkFlush() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	if a.hasReturned || a.isEmptyLocked() {
+	if a.hasReturned || a.isEmpty() {
 		return nil
 	}
 	return errFlushAfterWrite

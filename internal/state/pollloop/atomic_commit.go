@@ -9,8 +9,8 @@ import (
 // This file commits a call of Module.ProcessAtomically.
 //
 // The invariant: a record has one batch, which commits together with the mark that the record is finished. A finished record is
-// therefore redelivered only if the progress list is missing, and any one state that contains the record then proves that
-// all of its batch has committed.
+// therefore redelivered only if the progress list is missing, and any one state that is known to contain the record then
+// proves that all of its batch has committed.
 
 const warnTookEffect = "skipped a redelivered record, because a state shows that it has already taken effect; " +
 	"this is expected after an offset reset, or after a member that did not use ProcessAtomically"
@@ -19,7 +19,7 @@ const warnTookEffect = "skipped a redelivered record, because a state shows that
 func (c *Call) runAtomically() error {
 	a := newAtomicCall(c)
 	c.atomic = a
-	defer a.closeStates()
+	defer a.release()
 
 	err := c.callFunction()
 	if isPanic(err) {
@@ -32,7 +32,7 @@ func (c *Call) runAtomically() error {
 
 	// A replay meets states that already count its record, so the function may fail for that reason alone.
 	if a.hasTakenEffect() {
-		if err != nil || !a.isEmptyLocked() {
+		if err != nil || !a.isEmpty() {
 			c.warnOnce(warnTookEffect)
 		}
 		return c.finish()
@@ -44,7 +44,7 @@ func (c *Call) runAtomically() error {
 	if err := a.checkReads(); err != nil {
 		return err
 	}
-	if a.isEmptyLocked() {
+	if a.isEmpty() {
 		return c.finish()
 	}
 	return a.submit()
@@ -61,6 +61,8 @@ func (a *AtomicCall) lookUpOwnStateIfUnlisted() error {
 		return nil
 	}
 
+	c.BeginWait()
+	defer c.EndWait()
 	_, err := a.findPrevious(c.polled, []byte(c.key))
 	return err
 }
@@ -72,12 +74,21 @@ func (a *AtomicCall) markReturned() {
 	a.hasReturned = true
 }
 
-// closeStates unregisters the call's states from the conflict detector.
-func (a *AtomicCall) closeStates() {
-	a.markReturned() // the function may have panicked or ended its goroutine
+// release unregisters the call's states from the conflict detector. It also drops the call's copies, because the queue keeps a
+// finished call for as long as an earlier record is unfinished.
+func (a *AtomicCall) release() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	a.hasReturned = true // the function may have panicked or ended its goroutine
 	for _, state := range a.states {
 		a.call.dispatcher.conflicts.Close(&state.handle)
+		state.snapshot = commit.Sized{}
 	}
+	a.states = nil
+	a.byKey = nil
+	a.outputs = nil
+	a.events = nil
 }
 
 // hasTakenEffect reports whether a state shows that an earlier owner has committed the record.
@@ -140,12 +151,13 @@ func (a *AtomicCall) submit() error {
 
 // hold is like Call.hold. The writes stay registered with the conflict detector until they are submitted.
 func (a *AtomicCall) hold(submission commit.Submission) (isHeld bool) {
+	states := a.states // release drops the list
 	return a.call.hold(&heldBatch{
 		submission:  submission,
 		snapshots:   a.appendSnapshots(nil),
 		outputs:     a.outputs,
 		events:      a.events,
-		onSubmitted: func() { a.endWrites(a.states, false) },
+		onSubmitted: func() { a.endWrites(states, false) },
 	})
 }
 

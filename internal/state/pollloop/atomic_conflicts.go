@@ -24,11 +24,7 @@ const (
 
 // conflictAt returns the error that refuses a call.
 func conflictAt(state *usedState, cause string) error {
-	action := "read"
-	if state.isWritten {
-		action = "write"
-	}
-	return &conflictError{action: action, stateKey: state.found.key, cause: cause, refused: "call"}
+	return &conflictError{wasOnlyRead: !state.isWritten, stateKey: state.found.key, cause: cause, refused: "call"}
 }
 
 func (a *AtomicCall) isConcurrent() bool { return a.call.dispatcher.slots.Size() > 1 }

@@ -245,7 +245,7 @@ func (b *CallBatch) beginWrite(change *Change) error {
 
 	switch rival, verdict := conflicts.BeginWrite(write); verdict {
 	case conflict.Refused:
-		return &conflictError{action: "write", stateKey: string(change.Key), cause: concurrentWrite(fmt.Sprintf("record key %.64q", rival)), refused: "batch"}
+		return &conflictError{stateKey: string(change.Key), cause: concurrentWrite(fmt.Sprintf("record key %.64q", rival)), refused: "batch"}
 	case conflict.Tolerated:
 		if p := b.dispatcher.processor; p.isFirstWarning(warnOutsideWrite) {
 			p.Log.Warn(warnOutsideWrite, "partition", b.dispatcher.Tracker.own.ID, "state_key", loggedKey(string(change.Key)))
@@ -291,7 +291,7 @@ func (b *CallBatch) findPrevious(ctx context.Context, change *Change) error {
 	// afterwards, the program's copy of the state is newer than the read.
 	hasKeptBasis := change.basis != nil && !change.hasOwnBasis() && !change.basis.wasUsed.Load()
 	if hasKeptBasis && !change.previous.equals(&change.basis.provenance) {
-		return &conflictError{action: "write", stateKey: string(change.Key), cause: concurrentWrite("another record"), refused: "batch"}
+		return &conflictError{stateKey: string(change.Key), cause: concurrentWrite("another record"), refused: "batch"}
 	}
 
 	// Tell the call whether the state contains its record, in case the call has not seen the state yet.

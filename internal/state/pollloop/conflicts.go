@@ -13,10 +13,10 @@ const sharedStateRemedy = "keep a separate state per record key by including the
 
 // conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
 type conflictError struct {
-	action   string // "read" or "write"
-	stateKey string
-	cause    string // what another record has done with the state
-	refused  string // "batch" or "call"
+	stateKey    string
+	wasOnlyRead bool
+	cause       string // what another record has done with the state
+	refused     string // "batch" or "call"
 }
 
 // concurrentWrite returns the cause of a conflictError. rival describes the record whose write has come first.
@@ -25,7 +25,11 @@ func concurrentWrite(rival string) string {
 }
 
 func (e *conflictError) Error() string {
-	return fmt.Sprintf("cannot %s state key %.64q: %s; no part of this %s was written; %s", e.action, e.stateKey, e.cause, e.refused, sharedStateRemedy)
+	problem := "cannot write state key"
+	if e.wasOnlyRead {
+		problem = "cannot rely on state key"
+	}
+	return fmt.Sprintf("%s %.64q: %s; no part of this %s was written; %s", problem, e.stateKey, e.cause, e.refused, sharedStateRemedy)
 }
 
 func (e *conflictError) Unwrap() error { return keyorder.ErrRule }

@@ -71,7 +71,7 @@ func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispat
 		d.lastOffsets = append(d.lastOffsets, in.ResumePosition().Offset-1)
 		d.forecasts = append(d.forecasts, progress.NewForecast(d.Tracker.inherited[input]))
 	}
-	if !d.Tracker.IsAtomic() && !p.needsList.Load() {
+	if !d.Tracker.IsAtomic() && !p.hasNeededList.Load() {
 		d.listNeed = mayNeedList
 	}
 

@@ -12,6 +12,18 @@ import (
 // A call that is too far ahead at that moment cannot wait for the earlier records, because it may hold a lock that they need.
 // The member takes the partition over again instead, and the new ownership stays within the list from its start.
 
+// listNeed says whether the calls of a partition depend on the progress lists.
+type listNeed uint8
+
+const (
+	// needsList always applies under ProcessAtomically. The other values are for Process.
+	needsList listNeed = iota
+	// mayNeedList applies until a call has returned or has needed the list.
+	mayNeedList
+	// needsNoList means that no call has needed the list so far. A list that does not fit is then cut off.
+	needsNoList
+)
+
 var errTooFarAhead = errors.New("a record needs another key's state, but is too far ahead of an unfinished record for a commit to list it")
 
 const warnUnlisted = "a record that uses several states or batches is too far ahead of an unfinished record for a commit to list it, " +
@@ -39,7 +51,7 @@ func (c *Call) requireListing() error {
 // limitByLists keeps the partition's further calls within the room of the lists. It reports whether the lists have room for
 // the record of a running call, and for the earlier records of its key.
 func (d *dispatcher) limitByLists(c *Call) (fits bool) {
-	d.processor.needsList.Store(true)
+	d.processor.hasNeededList.Store(true)
 
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -11,18 +11,6 @@ import (
 // A commit has limited room for the progress lists. While a list is nearly full, only the partition's oldest unfinished record
 // may start. The limit applies only at the start of a call, so no running call waits for another.
 
-// listNeed says whether the calls of a partition depend on the progress lists.
-type listNeed uint8
-
-const (
-	// needsList always applies under ProcessAtomically. The other values are for Process; see listneed.go.
-	needsList listNeed = iota
-	// mayNeedList applies until a call has returned or has needed the list.
-	mayNeedList
-	// needsNoList means that no call has needed the list so far. A list that does not fit is then cut off.
-	needsNoList
-)
-
 // limitStartsLocked lets only the oldest record start if another start could make a list too large. Call it whenever
 // a forecast or d.listNeed has changed.
 func (d *dispatcher) limitStartsLocked() {

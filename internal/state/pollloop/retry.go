@@ -117,22 +117,27 @@ func (c *Call) awaitOutcome(ctx context.Context, w *commit.Write) (hasCommitted 
 	}
 
 	// The group commit has not learned the outcome either, so the states must tell.
+	containsRecord := false
 	for i := range w.Snapshots.Len() {
 		written := w.Snapshots.At(i)
 		stored := Snapshot{Key: written.Key, SourceOffset: offsets.NoPosition}
 		if err := c.dispatcher.Tracker.lookUp(ctx, &stored); err != nil {
 			return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, err)
 		}
-		if !isSameValue(stored.Value, written.Value) || stored.SourceOffset != max(written.SourceOffset, offsets.NoPosition) {
+
+		found := provenanceOf(&stored)
+		wanted := provenanceOf(&Snapshot{Value: written.Value, SourceOffset: written.SourceOffset, Headers: written.Headers})
+		if !isSameValue(stored.Value, written.Value) || !found.equals(&wanted) {
 			return false, nil
 		}
+		containsRecord = containsRecord || c.presenceIn(written.Key, &found) != absent
 	}
 
-	// Equal states prove nothing if an earlier batch of the record may have written them. That matters only for outputs.
+	// Equal states prove nothing if they may have been the same before this batch. That matters only for outputs.
 	c.mu.Lock()
 	isFirstBatch := c.states.batches == 1 && !c.wasBegun
 	c.mu.Unlock()
-	isProven := isFirstBatch && w.Snapshots.Len() > 0
+	isProven := isFirstBatch && containsRecord
 	if !isProven && len(w.Outputs) > 0 {
 		return false, errUndecidable
 	}

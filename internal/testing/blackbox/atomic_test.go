@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -110,6 +112,7 @@ func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
 }
 
 func TestAnAtomicCallReadsItsOwnWrites(t *testing.T) {
+	tier.Race(t)
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a")
 		runAtomically(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
@@ -198,6 +201,7 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 }
 
 func TestAWriteAfterItsAtomicCallIsRefusedAndLogged(t *testing.T) {
+	tier.Race(t)
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a a")
 		var first *kgo.Record
@@ -219,6 +223,7 @@ func TestAWriteAfterItsAtomicCallIsRefusedAndLogged(t *testing.T) {
 }
 
 func TestAtomicCallsThatConflictStopAndTheirRemedyIsExact(t *testing.T) {
+	tier.Race(t)
 	const keys = 20
 	overwrite := func(m *persistence.Module, r *kgo.Record) error {
 		return m.Write(r.Context, persistence.Snapshot{Key: []byte("shared"), Value: fmt.Append(nil, r.Offset+1)})
@@ -270,6 +275,7 @@ func TestAtomicCallsThatConflictStopAndTheirRemedyIsExact(t *testing.T) {
 
 // The transfer is slow, so the withdrawal reads the balance too early. It writes no state.
 func TestAnAtomicCallThatReadsAStateOutOfOrderIsFound(t *testing.T) {
+	tier.Race(t)
 	for name, c := range map[string]struct {
 		stateKey   string
 		isOpened   bool          // bob has written the state before
@@ -438,6 +444,39 @@ func TestAnAtomicCallMayTouchTenThousandStates(t *testing.T) {
 		for key, value := range values {
 			require.Equal(t, "4", value, key)
 		}
+	})
+}
+
+// This test measures the heap, so it does not run in parallel.
+func TestFinishedAtomicCallsFreeTheirWritesBehindASlowRecord(t *testing.T) {
+	tier.Long(t)
+	const records, outputBytes = 100, 500_000
+	synctest.Test(t, func(t *testing.T) {
+		backend, _ := kit.Virtual(t)
+		w := newProcessEnv(t, backend, 1)
+		produceKeys(w, 0, "slow"+strings.Repeat(" a", records))
+		liveBytes := func() int {
+			runtime.GC()
+			var stats runtime.MemStats
+			runtime.ReadMemStats(&stats)
+			return int(stats.HeapAlloc)
+		}
+		before := liveBytes()
+
+		proceed := make(chan struct{})
+		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset == 0 {
+				<-proceed
+				return nil
+			}
+			zeros := &kgo.Record{Topic: "out", Value: make([]byte, outputBytes)} // the brokers store them compressed
+			return errors.Join(increment(m, r, "a"), m.Apply(r.Context, persistence.Batch{Outputs: []*kgo.Record{zeros}}))
+		})
+		w.Eventually("the other records are committed", func() bool { return w.Values(0)["a"] == strconv.Itoa(records) })
+
+		assert.Less(t, liveBytes()-before, records*outputBytes/2)
+		close(proceed)
+		require.NoError(t, p.stop(t))
 	})
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // This file tests how far calls run ahead of an unfinished record. A low metadata limit keeps the inputs small: a progress
@@ -49,6 +50,7 @@ func TestConsecutiveRecordsPassASlowOneWithoutFillingTheList(t *testing.T) {
 // Each call asks another service, and then updates a total under the program's own lock. The later records answer first,
 // so the lock's holder is further ahead than a list reaches.
 func TestACallThatIsTooFarAheadDoesNotWaitWithTheProgramsLock(t *testing.T) {
+	tier.Race(t)
 	const records = 600
 	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
 		produceKeys(w, 0, distinctKeys(records))

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // This file tests functions that repeat a write after their own deadline has passed during its commit.
@@ -34,6 +35,7 @@ func retryAfterDeadlines(network *kit.Network, r *kgo.Record, write func(context
 }
 
 func TestARetriedBatchTakesEffectOnce(t *testing.T) {
+	tier.Race(t)
 	for name, c := range map[string]struct {
 		start        func(*kit.Env, processFunc, ...persistence.Option) *processor
 		stateKey     string
