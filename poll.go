@@ -97,7 +97,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 	}
 }
 
-var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; call only one of ProcessAtomically, Process, Run and Module.Poll; inside a handler, use Partition.Poll")
+var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; call only one of Process, Run and Module.Poll, or ProcessAtomically instead; inside a handler, use Partition.Poll")
 
 // Done marks one polled record as processed, like [Partition.Done]. The record's Context selects the
 // partition. If its ownership has ended, the error matches [ErrNotOwned].
