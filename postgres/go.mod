@@ -6,7 +6,7 @@ replace github.com/kafkafence/persistence => ..
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20270102031720-25f700201ea9
+	github.com/kafkafence/persistence v0.0.0-20270102033650-587483e50a93
 	github.com/twmb/franz-go v1.22.5
 	github.com/twmb/franz-go/pkg/kadm v1.20.1
 )
