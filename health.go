@@ -52,6 +52,7 @@ func (m *Module) Health() Health {
 		h.HandingOver = h.HandingOver && !ended
 	}
 	h.Partitioner = asTextError(m.placement.monitor.Mismatch())
+	h.OtherCluster = asTextError(m.outages.Brokers.Cluster().OtherCluster())
 
 	if err := h.Ready(); err != nil {
 		h.Missing = err.Error()
@@ -107,6 +108,11 @@ type Health struct {
 	// Outage is set while an outage keeps the member from starting, or from reaching its group coordinator. An
 	// outage that affects a partition is reported in PartitionHealth.Outage.
 	Outage *OutageInfo `json:",omitempty"`
+
+	// OtherCluster is set for a minute after a broker's address or a seed has led to another cluster than the one in
+	// which the member started. The error names the address and both cluster IDs. The member treats that broker as
+	// unreachable, so readiness is affected only if the member needs the broker.
+	OtherCluster error `json:",omitempty"`
 
 	// Partitioner is set if the sampled keys contradict InputPartitioner. The error matches ErrPartitioner, and
 	// names the partitioner that fits the keys. It makes Ready fail only if joins would be wrong: two inputs
@@ -250,7 +256,8 @@ func (m *Module) outageInfo(report outage.Report) *OutageInfo {
 	if !report.IsNoticeable() {
 		return nil
 	}
-	return &OutageInfo{Lasted: report.Lasted, Brokers: m.outages.Brokers.Unreachable(), Err: asTextError(report.Cause())}
+	brokers := m.outages.Brokers
+	return &OutageInfo{Lasted: report.Lasted, Brokers: brokers.Unreachable(), Err: asTextError(brokers.Cluster().Explain(report.Cause()))}
 }
 
 // asError says how long the outage has lasted, and why.

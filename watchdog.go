@@ -146,7 +146,7 @@ func (m *Module) newStart() *outage.Start {
 // outage does not fail a module that is already shutting down, because the shutdown has its own deadline.
 func (m *Module) watchOutages(ctx context.Context) {
 	for wait.Sleep(ctx, time.Second) {
-		err := m.outages.Review(m.outageTimeout())
+		err := m.outages.Brokers.Cluster().Explain(m.outages.Review(m.outageTimeout()))
 		if err != nil && m.shutdownCtx.Err() == nil {
 			m.fail(err)
 			return

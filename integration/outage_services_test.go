@@ -53,6 +53,7 @@ func (p perPartition) covers(other perPartition) bool {
 type outageService struct {
 	*kit.Env
 	name         string
+	kafka        persistence.Option // the seeds, and any further options of the test
 	groups       []string
 	affected     []topicPartition    // the partitions that will depend on the lost broker
 	losesOffsets bool                // one of them has the group's offsets, so the outage concerns both of its partitions
@@ -75,15 +76,16 @@ func newOutageEnv(t *testing.T, c *kafkatest.Cluster) *kit.Env {
 	return w
 }
 
-func newOutageService(t *testing.T, c *kafkatest.Cluster, name string) *outageService {
+func newOutageService(t *testing.T, c *kafkatest.Cluster, name string, opts ...kgo.Opt) *outageService {
 	w := newOutageEnv(t, c)
-	return &outageService{Env: w, name: name, groups: []string{w.Group}, ended: make(chan struct{})}
+	kafka := persistence.Kafka(append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...)}, opts...)...)
+	return &outageService{Env: w, name: name, kafka: kafka, groups: []string{w.Group}, ended: make(chan struct{})}
 }
 
 // newModule returns a module with only the required options.
 func (s *outageService) newModule(state persistence.Option) *persistence.Module {
 	module, err := persistence.New(state, persistence.TransactionalIDPrefix(s.Prefix),
-		persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.ConsumerGroup(s.Group), kgo.ConsumeTopics(s.Input)))
+		s.kafka, persistence.Kafka(kgo.ConsumerGroup(s.Group), kgo.ConsumeTopics(s.Input)))
 	require.NoError(s, err)
 	s.Cleanup(func() { _ = module.Close(context.Background()) }) // start reports the error of a module that has failed
 	s.module = module
@@ -345,8 +347,8 @@ func submitCount(module *persistence.Module, event *kgo.Record) error {
 }
 
 // startProcessing runs Module.Process with a function that waits for each commit.
-func startProcessing(t *testing.T, c *kafkatest.Cluster) *outageService {
-	s := newOutageService(t, c, "the Process service")
+func startProcessing(t *testing.T, c *kafkatest.Cluster, opts ...kgo.Opt) *outageService {
+	s := newOutageService(t, c, "the Process service", opts...)
 	s.createOutput()
 	s.affected = []topicPartition{{s.State, affectedPartition}}
 	module := s.newModule(persistence.SnapshotTopic(s.State))
@@ -368,8 +370,8 @@ func startProcessing(t *testing.T, c *kafkatest.Cluster) *outageService {
 	return s
 }
 
-func startFlow(t *testing.T, c *kafkatest.Cluster) *outageService {
-	s := newOutageService(t, c, "the flow")
+func startFlow(t *testing.T, c *kafkatest.Cluster, opts ...kgo.Opt) *outageService {
+	s := newOutageService(t, c, "the flow", opts...)
 	s.createOutput()
 	s.affected = []topicPartition{{s.output, affectedPartition}} // the other services cover a snapshot topic
 
@@ -386,8 +388,8 @@ func startFlow(t *testing.T, c *kafkatest.Cluster) *outageService {
 }
 
 // startJob runs a job of two steps. The outage affects the state of the second.
-func startJob(t *testing.T, c *kafkatest.Cluster) *outageService {
-	s := newOutageService(t, c, "the job")
+func startJob(t *testing.T, c *kafkatest.Cluster, opts ...kgo.Opt) *outageService {
+	s := newOutageService(t, c, "the job", opts...)
 	s.createOutput()
 
 	job := stream.NewJob(s.Group, stream.Config{})
@@ -405,7 +407,7 @@ func startJob(t *testing.T, c *kafkatest.Cluster) *outageService {
 	s.groups = []string{source.Group, count.Group}
 	s.affected = []topicPartition{{count.StateTopic, affectedPartition}}
 
-	s.start(func(ctx context.Context) error { return job.Run(ctx, persistence.Kafka(kgo.SeedBrokers(s.Brokers...))) })
+	s.start(func(ctx context.Context) error { return job.Run(ctx, s.kafka) })
 	return s
 }
 

@@ -119,6 +119,9 @@ func stepReasons(h persistence.Health) (r reasons) {
 	if len(h.WarmingUp) > 0 {
 		r.addf(waiting, "Warming up the copies of partitions %v.", h.WarmingUp)
 	}
+	if h.OtherCluster != nil {
+		r.addf(waiting, "A broker's address leads to another cluster, so the member does not use it.")
+	}
 	if h.Partitioner != nil {
 		r.addf(waiting, "Keys are in unexpected partitions: %s.", kindOf(h.Partitioner))
 	}

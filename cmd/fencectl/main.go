@@ -120,6 +120,7 @@ func (s *session) run(ctx context.Context, c command) error {
 		s.note("warning: %s", warning)
 	}
 	if !c.offline {
+		defer s.noteOtherCluster()
 		cl, err := s.conn.Connect(ctx, s.timeout)
 		if err != nil {
 			return err
@@ -133,6 +134,14 @@ func (s *session) run(ctx context.Context, c command) error {
 		err = errors.Join(err, fmt.Errorf("writing the output: %w", flushErr))
 	}
 	return err
+}
+
+// noteOtherCluster says if an address has led to another cluster. The error of a request to it only says that the connection
+// was closed.
+func (s *session) noteOtherCluster() {
+	if err := s.conn.OtherCluster(); err != nil {
+		s.note("%v", err)
+	}
 }
 
 // exitStatus maps a subcommand's error to an exit status, and prints the error unless it was already

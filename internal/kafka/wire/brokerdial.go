@@ -81,6 +81,13 @@ func (c *watchedClient) dial(ctx context.Context, network, address string) (net.
 	}
 
 	to := parseEndpoint(address)
+	if err := c.watch.cluster.guard.refusal(to); err != nil {
+		return nil, err
+	}
+	if err := c.watch.logins.admit(time.Now()); err != nil {
+		return nil, err
+	}
+
 	attempt, interrupt := context.WithCancel(context.Background())
 	endWait := c.awaitSeed(to, interrupt)
 

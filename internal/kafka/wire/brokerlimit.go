@@ -98,9 +98,6 @@ type connectionLimits struct {
 	states map[endpoint]*limitState
 }
 
-// LogTo sets the logger for the warning about a limit on connections, unless the watch has one.
-func (w *BrokerWatch) LogTo(log *slog.Logger) { w.limits.log.CompareAndSwap(nil, log) }
-
 // IsAtLimit reports whether some broker has recently turned new connections away while others worked. It does not block.
 func (w *BrokerWatch) IsAtLimit() bool {
 	l := &w.limits

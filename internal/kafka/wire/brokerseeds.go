@@ -187,11 +187,11 @@ func (w *BrokerWatch) searchSeed(ctx context.Context, list *seedList, suspect en
 		return
 	}
 
-	found, listed := s.race(ctx, s.candidates(suspect))
+	found, listed := w.race(ctx, s.candidates(suspect))
 	if found == suspect {
 		// The name leads to several brokers, and the next connection could reach the silent one again.
 		listed = listed[:min(len(listed), searchedBrokers)]
-		if direct, _ := s.race(ctx, listed); direct != (endpoint{}) {
+		if direct, _ := w.race(ctx, listed); direct != (endpoint{}) {
 			found = direct
 		}
 	}
@@ -202,12 +202,13 @@ func (w *BrokerWatch) searchSeed(ctx context.Context, list *seedList, suspect en
 	}
 }
 
-// race asks all candidates for the list of brokers. It returns the first that answers and its list, or zero values.
-func (s *seedChoice) race(ctx context.Context, candidates []endpoint) (first endpoint, listed []endpoint) {
+// race asks all candidates for the list of brokers. It returns the first that answers and its list, or zero values. A broker
+// of another cluster does not answer.
+func (w *BrokerWatch) race(ctx context.Context, candidates []endpoint) (first endpoint, listed []endpoint) {
 	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
 	defer cancel()
 
-	options := append(slices.Clone(s.probeOptions), kgo.WithContext(ctx), kgo.SeedBrokers(addressesOf(candidates)...))
+	options := append(slices.Clone(w.seeds.probeOptions), kgo.WithContext(ctx), kgo.WithHooks(w.cluster), kgo.SeedBrokers(addressesOf(candidates)...))
 	probe, err := kgo.NewClient(options...)
 	if err != nil {
 		return endpoint{}, nil // there is no candidate

@@ -3,10 +3,12 @@ package wire
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -25,13 +27,17 @@ import (
 // So a client that cannot reach a broker keeps reloading the list, until the broker responds or the cluster drops it.
 // In the second case kgo also fails the requests that wait for the broker. While all brokers respond, nothing is sent.
 //
-// A watch from NewBrokerWatch also replaces seeds that do not respond, and backs off from a broker's limit on connections. The
-// zero value does neither. Both are ready for concurrent use.
+// A watch from NewBrokerWatch also keeps its clients in one cluster, replaces seeds that do not respond, and backs off from a
+// broker's limit on connections and from failing logins. The zero value does none of that. Both are ready for concurrent use.
 type BrokerWatch struct {
 	clients sync.Map // the keys are the *watchedClient that have tried to connect and are not closed
 	status  brokerStatus
 	seeds   seedChoice
 	limits  connectionLimits
+	logins  loginBackoff
+	cluster clusterCheck // its guard is nil in the zero value
+
+	isIdentifying atomic.Bool // identify is running
 
 	dial    dialFunc // the user's, including TLS
 	usesTLS bool
@@ -47,7 +53,23 @@ func NewBrokerWatch(settings *kgo.Client, probeOptions []kgo.Opt) *BrokerWatch {
 	w.seeds.probeOptions = probeOptions
 	w.seeds.searching = make(chan struct{}, 1)
 	w.seeds.current.Store(newSeedList(w.seeds.user...))
+
+	w.cluster.guard = new(ClusterGuard)
+	w.cluster.clientID, _ = settings.OptValue(kgo.ClientID).(string)
+	w.cluster.timeout = settings.OptValue(kgo.RequestTimeoutOverhead).(time.Duration)
 	return w
+}
+
+// Cluster returns the guard that keeps the watch's clients in one cluster.
+func (w *BrokerWatch) Cluster() *ClusterGuard { return w.cluster.guard }
+
+// ShareCluster keeps the watch's clients in the same cluster as the others that use guard. Call it before the watch has clients.
+func (w *BrokerWatch) ShareCluster(guard *ClusterGuard) { w.cluster.guard = guard }
+
+// LogTo sets the logger for the warnings about another cluster and about a limit on connections, unless the watch has one.
+func (w *BrokerWatch) LogTo(log *slog.Logger) {
+	w.limits.log.CompareAndSwap(nil, log)
+	w.cluster.guard.logTo(log)
 }
 
 const (
@@ -72,8 +94,8 @@ type watchedClient struct {
 	kafka    *kgo.Client
 	register sync.Once
 
-	// answeredHandshakes has the IDs of the brokers that have answered the last request of a SASL handshake in progress. A client
-	// opens one connection to a broker at a time.
+	// answeredHandshakes has, by broker ID, the kmsg.Key of the last request of a handshake in progress, if the broker has
+	// answered that. A client opens one connection to a broker at a time.
 	answeredHandshakes sync.Map
 
 	// waits has the func() that ends each wait for a seed: by net.Conn for a handshake, and by the seed's ID for a lookup.
@@ -111,21 +133,32 @@ func (c *watchedClient) join() {
 // OnBrokerConnect reacts to the end of an attempt to connect, which includes the handshake.
 func (c *watchedClient) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Duration, conn net.Conn, err error) {
 	c.join()
-	c.endWait(conn)
-
+	lastAnswered, _ := c.answeredHandshakes.LoadAndDelete(broker.NodeID)
 	_, hasCode := errors.AsType[*kerr.Error](err)
-	_, wasAnswered := c.answeredHandshakes.LoadAndDelete(broker.NodeID)
+	gaveUpAfterAnswer := err != nil && conn != nil && lastAnswered != nil && !hasCode
 
 	// A SASL mechanism can return any error, even the timeout of its own request for a token.
-	mechanismFailed := conn != nil && wasAnswered && !hasCode
+	mechanismFailed := gaveUpAfterAnswer && lastAnswered != kmsg.ApiVersions
+
+	if c.watch.cluster.guard != nil && gaveUpAfterAnswer && !mechanismFailed {
+		c.identify(endpointOf(broker))
+	}
+	if c.watch.cluster.guard != nil && err == nil {
+		err = c.watch.cluster.run(endpointOf(broker), conn)
+	}
+	c.endWait(conn)
 
 	// No other response can follow a failed login, so an earlier failure to connect would keep pointing at the network.
-	if hasCode || (mechanismFailed && err != nil) {
+	if hasCode || mechanismFailed {
 		c.watch.status.forgetFailure(broker.NodeID)
 	}
 
+	_, wasPostponed := errors.AsType[*postponedLoginError](err)
 	switch {
+	case wasPostponed:
+		// The attempt that has failed has reported its error.
 	case err == nil:
+		c.watch.logins.noteSuccess()
 		c.watch.status.connectError.Store(nil)
 		c.watch.limits.noteAccepted(endpointOf(broker))
 		if broker.NodeID >= 0 {
@@ -136,7 +169,10 @@ func (c *watchedClient) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Durati
 	case errors.Is(err, errdefs.ErrConnectionLimit):
 		c.watch.status.noteConnectError("connecting fails", err)
 		c.reportFailedSeed(endpointOf(broker))
-	case errdefs.IsRejection(err), mechanismFailed:
+	case mechanismFailed:
+		c.watch.logins.noteFailure(time.Now(), err)
+		fallthrough
+	case errdefs.IsRejection(err):
 		c.watch.status.noteConnectError("connecting fails, so check the settings for TLS and SASL", err)
 	case errdefs.IsInvalidCertificate(err):
 		// The broker is not listed as unreachable, because that would point at the network.
@@ -157,14 +193,28 @@ func (c *watchedClient) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Durati
 	}
 }
 
+// identify finds out in the background whether an address leads to another cluster. A broker that implements KIP-1242 rejects
+// the first request of a client that expects another cluster, before the guard can ask for its ID. kgo names no cluster to a seed.
+func (c *watchedClient) identify(address endpoint) {
+	if !c.watch.isIdentifying.CompareAndSwap(false, true) {
+		return
+	}
+	go func() {
+		defer c.watch.isIdentifying.Store(false)
+		c.watch.race(c.kafka.Context(), []endpoint{address})
+	}()
+}
+
 // OnBrokerE2E notes a response, and reacts to a request that timed out. After any other failure, the next dial shows whether the
 // broker is lost.
 func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
 	err := e2e.Err()
 	isLogin := key == kmsg.SASLHandshake.Int16() || key == kmsg.SASLAuthenticate.Int16()
-	if isLogin && err == nil {
-		c.answeredHandshakes.Store(broker.NodeID, nil)
-	} else if isLogin || key == kmsg.ApiVersions.Int16() { // ApiVersions begins a new connection
+	isFirstRequest := key == kmsg.ApiVersions.Int16()
+	isHandshake := isLogin || isFirstRequest
+	if isHandshake && err == nil {
+		c.answeredHandshakes.Store(broker.NodeID, kmsg.Key(key))
+	} else if isHandshake {
 		c.answeredHandshakes.Delete(broker.NodeID)
 	}
 
@@ -172,9 +222,8 @@ func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kg
 		c.endWait(broker.NodeID)
 	}
 
-	isFirstRequest := key == kmsg.ApiVersions.Int16()
 	switch {
-	case err == nil && !isFirstRequest && !isLogin:
+	case err == nil && !isHandshake:
 		c.watch.limits.noteResponse(endpointOf(broker))
 	case err != nil && isFirstRequest && isTurnedAway(err) && c.kafka.Context().Err() == nil:
 		c.watch.limits.noteFailure(endpointOf(broker), e2e.DurationE2E(), err)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
@@ -62,6 +63,9 @@ type Settings struct {
 
 	// Clients is shared with other modules, which must have the same Kafka options.
 	Clients *clientset.Shared
+
+	// Cluster keeps the module in the same cluster as the other modules of a job's member.
+	Cluster *wire.ClusterGuard
 
 	// Repeats is shared with the other modules of a job's member, so that together they log a warning once.
 	Repeats *repeats.Filter

@@ -2,6 +2,7 @@ package blackbox
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -81,5 +82,35 @@ func TestAWrongPasswordIsAnErrorAtOnce(t *testing.T) {
 		began := time.Now()
 		require.ErrorContains(w, m.Wait(), "SASL_AUTHENTICATION_FAILED")
 		require.Less(w, time.Since(began), 5*time.Second)
+	})
+}
+
+func TestAFailingSourceOfCredentialsIsCalledWithABackoff(t *testing.T) {
+	withPasswords(t, func(w *kit.Env, _ *atomic.Bool) {
+		var isDown atomic.Bool
+		var failedCalls atomic.Int32
+		login := kgo.SASL(scram.Sha256(func(context.Context) (scram.Auth, error) {
+			if isDown.Load() {
+				failedCalls.Add(1)
+				return scram.Auth{}, errors.New("the token endpoint is down")
+			}
+			return scram.Auth{User: "service", Pass: "old"}, nil
+		}))
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt(), login, kgo.SessionTimeout(10 * time.Second)})
+		m.Own()
+
+		isDown.Store(true)
+		n.Disconnect()()
+		time.Sleep(2 * time.Minute)
+		require.LessOrEqual(w, failedCalls.Load(), int32(60))
+		health := m.Module.Health()
+		require.ErrorContains(w, health.Ready(), "the token endpoint is down")
+		require.Empty(w, health.Outage.Brokers, "the brokers are not to blame")
+
+		isDown.Store(false)
+		began := time.Now()
+		m.Own()
+		require.Less(w, time.Since(began), 20*time.Second)
 	})
 }

@@ -26,7 +26,10 @@ import (
 // another partition's request.
 func TestRoundTripsOfAStartDoNotGrowWithBrokersOrPartitions(t *testing.T) {
 	tier.Long(t)
-	const firstStartLimit, restartLimit, takeoverLimit = 36, 30, 22
+
+	// A start opens up to five connections one after another, and each asks for the cluster's ID.
+	const clusterChecks = 5
+	const firstStartLimit, restartLimit, takeoverLimit = 36 + clusterChecks, 30 + clusterChecks, 22
 	for _, size := range []struct{ brokers, partitions int }{{1, 2}, {6, 2}, {12, 8}} {
 		t.Run(fmt.Sprintf("%d brokers/%d partitions", size.brokers, size.partitions), func(t *testing.T) {
 			t.Parallel()

@@ -79,12 +79,14 @@ func New(job Job, log *slog.Logger) *Deployment {
 }
 
 // Open creates the client, without connecting. brokers is the watch of other clients with the same options, or nil.
-func (d *Deployment) Open(opts []kgo.Opt, brokers *wire.BrokerWatch) (err error) {
+// cluster is the guard of all the member's clients.
+func (d *Deployment) Open(opts []kgo.Opt, brokers *wire.BrokerWatch, cluster *wire.ClusterGuard) (err error) {
 	if brokers == nil {
 		brokers, err = kafkaopts.NewBrokerWatch(opts)
 		if err != nil {
 			return err
 		}
+		brokers.ShareCluster(cluster)
 	}
 	brokers.LogTo(d.log)
 	d.brokers = brokers

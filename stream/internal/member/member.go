@@ -27,6 +27,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/spread"
@@ -74,6 +75,7 @@ type Member struct {
 	awaited    map[string]bool // the steps that those wait for
 	followers  []*deploy.Follower
 	shared     clientset.Shared
+	cluster    wire.ClusterGuard
 	rounds     commit.RoundBudget
 	spread     spread.Job
 	tails      admin.Tails
@@ -161,6 +163,7 @@ func (m *Member) addStep(s definition.Step) error {
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
 	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group}
+	settings.Cluster = &m.cluster
 	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
 
 	// Steps can share their clients only if their Kafka options are the same.
@@ -201,7 +204,7 @@ func (m *Member) addStep(s definition.Step) error {
 		return err
 	}
 	if len(m.steps) == 1 {
-		return m.deployment.Open(persistence.Resolve(opts...).Kafka, m.shared.Brokers())
+		return m.deployment.Open(persistence.Resolve(opts...).Kafka, m.shared.Brokers(), &m.cluster)
 	}
 	return nil
 }
@@ -265,7 +268,7 @@ func (m *Member) Health() Health {
 		h.Starting = "retrying a failed request"
 	}
 	if report.IsNoticeable() {
-		h.Outage = &persistence.OutageInfo{Lasted: report.Lasted, Brokers: m.deployment.Brokers().Unreachable(), Err: report.Cause()}
+		h.Outage = &persistence.OutageInfo{Lasted: report.Lasted, Brokers: m.deployment.Brokers().Unreachable(), Err: m.cluster.Explain(report.Cause())}
 		h.Starting = "waiting for the cluster"
 	}
 	return h

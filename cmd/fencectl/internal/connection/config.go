@@ -22,6 +22,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection/properties"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection/token"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // Environment variables that provide defaults.
@@ -56,6 +57,8 @@ type Config struct {
 	tlsConfig *tls.Config    // nil without TLS
 	mechanism sasl.Mechanism // nil without SASL
 	token     token.Source   // nil without OAUTHBEARER
+
+	cluster *wire.ClusterGuard // set by Connect
 }
 
 // FromEnv returns the settings in the environment. The brokers default to localhost:9092.

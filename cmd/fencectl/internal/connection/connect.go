@@ -11,14 +11,18 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// ClientOptions returns the kgo options for the seed brokers, TLS and SASL. Resolve must have succeeded.
-// timeout is the time limit of the whole command, from which the dial timeout is derived.
+// ClientOptions returns the kgo options for the seed brokers, TLS and SASL. Connect must have been called, and all
+// clients stay in the cluster that it has reached. timeout is the time limit of the whole command, from which the dial
+// timeout is derived.
 func (c *Config) ClientOptions(timeout time.Duration) []kgo.Opt {
+	const clientID = "fencectl"
+	dialTimeout := min(timeout/3, 10*time.Second)
 	opts := []kgo.Opt{
-		kgo.SeedBrokers(c.Brokers...), kgo.ClientID("fencectl"), kgo.DisableClientMetrics(),
-		kgo.DialTimeout(min(timeout/3, 10*time.Second)),
+		kgo.SeedBrokers(c.Brokers...), kgo.ClientID(clientID), kgo.DisableClientMetrics(),
+		kgo.DialTimeout(dialTimeout), c.cluster.Option(clientID, dialTimeout),
 	}
 	if c.TLS {
 		opts = append(opts, kgo.DialTLSConfig(c.tlsConfig))
@@ -32,6 +36,7 @@ func (c *Config) ClientOptions(timeout time.Duration) []kgo.Opt {
 // Connect creates a client and blocks until a broker responds to it. The caller must close the
 // client.
 func (c *Config) Connect(ctx context.Context, timeout time.Duration) (*kgo.Client, error) {
+	c.cluster = new(wire.ClusterGuard)
 	if c.token != nil { // otherwise a failure of the token endpoint would be blamed on the brokers
 		if _, err := c.token(ctx); err != nil {
 			return nil, err
@@ -56,6 +61,9 @@ func (c *Config) Connect(ctx context.Context, timeout time.Duration) (*kgo.Clien
 	}
 	return cl, nil
 }
+
+// OtherCluster returns an error if an address has recently led to another cluster. Connect must have been called.
+func (c *Config) OtherCluster() error { return c.cluster.OtherCluster() }
 
 // seedGrace is how long the other seeds may take once one has responded.
 const seedGrace = time.Second

@@ -1,0 +1,212 @@
+package blackbox
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/stream"
+)
+
+const movingSeed = "seed:9092"
+
+// twinCluster is a second cluster, to which the addresses of a sickCluster can move. It fails the test if it receives a request
+// other than those of the handshake and the question for its ID.
+type twinCluster struct {
+	home *sickCluster
+
+	mu    sync.Mutex
+	moved []string
+}
+
+func (c *sickCluster) newTwin(opts ...kfake.Opt) *twinCluster {
+	backend, fake := kit.Virtual(c, append(opts, kfake.ClusterID("twin"))...)
+	fake.Control(func(request kmsg.Request) (kmsg.Response, error, bool) {
+		metadata, isMetadata := request.(*kmsg.MetadataRequest)
+		asksForID := isMetadata && metadata.Version == 4 && len(metadata.Topics) == 0
+		if key := kmsg.Key(request.Key()); key != kmsg.ApiVersions && !asksForID {
+			c.Errorf("the other cluster has received a %s request", key.Name())
+		}
+		return nil, nil, false
+	})
+
+	twin := &twinCluster{home: c}
+	dialHome := c.Dial
+	c.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+		dial := dialHome
+		if twin.has(address) {
+			dial = backend.Dial
+		}
+		if address == movingSeed {
+			address = c.Brokers[0]
+		}
+		return dial(ctx, network, address) // the brokers of both clusters have the same addresses
+	}
+	return twin
+}
+
+func (t *twinCluster) has(address string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Contains(t.moved, address)
+}
+
+// take makes exactly the given addresses lead to the twin, and closes the members' connections.
+func (t *twinCluster) take(addresses ...string) {
+	t.mu.Lock()
+	t.moved = addresses
+	t.mu.Unlock()
+	t.home.network.Disconnect()()
+}
+
+func requireNamesTwin(t require.TestingT, err error, address string) {
+	require.ErrorContains(t, err, fmt.Sprintf(`the broker at %s belongs to another cluster: its cluster ID is "twin", but the ID was "kfake"`, address))
+}
+
+// withoutKIP1242 keeps kgo from naming its cluster in the handshake, which older brokers do not support.
+func withoutKIP1242() persistence.Option {
+	versions := kversion.Tip()
+	versions.SetMaxKeyVersion(kmsg.ApiVersions.Int16(), 4)
+	return persistence.Kafka(kgo.MaxVersions(versions))
+}
+
+var handshakes = map[string]persistence.Option{"with KIP-1242": persistence.Kafka(), "without KIP-1242": withoutKIP1242()}
+
+func TestABrokerOfAnotherClusterCountsAsUnreachable(t *testing.T) {
+	for name, handshake := range handshakes {
+		t.Run(name, func(t *testing.T) {
+			inSickCluster(t, func(c *sickCluster) {
+				twin := c.newTwin()
+				s := c.start(copyingServices["flow"], handshake)
+				c.feed(10 * time.Second)
+
+				moved := c.Brokers[c.sick]
+				twin.take(moved)
+				c.feed(time.Minute)
+				health := s.module.Health()
+				requireNamesTwin(c, health.OtherCluster, moved)
+				requireNamesTwin(c, health.Partitions[1].Outage.Err, moved)
+				require.Equal(c, []int32{c.sick}, health.Partitions[1].Outage.Brokers)
+				require.NoError(c, health.Alive())
+				require.Contains(c, c.log.String(), "broker="+moved+" cluster_id=twin expected_cluster_id=kfake")
+
+				twin.take()
+				c.requireCaughtUp(s, 2*time.Minute)
+				time.Sleep(time.Minute)
+				require.NoError(c, s.module.Health().OtherCluster)
+			})
+		})
+	}
+}
+
+func TestAMemberKeepsWorkingWhenItsSeedMovesToAnotherCluster(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		twin := c.newTwin()
+		s := c.start(copyingServices["Process"], persistence.Kafka(kgo.SeedBrokers(movingSeed)))
+		c.feed(10 * time.Second)
+
+		twin.take(movingSeed)
+		c.feed(2 * time.Minute)
+		c.requireCaughtUp(s, 10*time.Second)
+		require.NoError(c, s.module.Health().Ready())
+	})
+}
+
+func TestAMemberThatGivesUpNamesTheOtherCluster(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		twin := c.newTwin()
+		s := c.start(copyingServices["flow"], persistence.OutageTimeout(time.Minute))
+		c.feed(10 * time.Second)
+
+		twin.take(c.Brokers...)
+		require.ErrorContains(c, s.requireEnds(5*time.Minute), `belongs to another cluster: its cluster ID is "twin"`)
+	})
+}
+
+// Each of those steps has clients of its own, which would otherwise learn the ID themselves.
+func TestStepsWithKafkaOptionsOfTheirOwnStayInTheJobsCluster(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		c.newTwin().take(movingSeed)
+		s, _ := c.startJob(stream.Config{StepOptions: func(step string) []persistence.Option {
+			if step != "count" {
+				return nil
+			}
+			return []persistence.Option{persistence.Kafka(kgo.SeedBrokers(movingSeed))}
+		}}, persistence.OutageTimeout(time.Minute))
+		requireNamesTwin(c, s.requireEnds(5*time.Minute), movingSeed)
+	})
+}
+
+func TestBrokersWithoutAClusterIDAreAccepted(t *testing.T) {
+	for _, id := range []*string{nil, new(""), new("redpanda.initializing")} {
+		inSickCluster(t, func(c *sickCluster) {
+			var hasID atomic.Bool
+			c.fake.ControlKey(kmsg.Metadata.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
+				c.fake.KeepControl()
+				response := request.ResponseKind().(*kmsg.MetadataResponse)
+				response.ClusterID = id
+				return response, nil, request.GetVersion() == 4 && !hasID.Load()
+			})
+			s := c.start(copyingServices["flow"])
+
+			for _, sendsID := range []bool{false, true, false} {
+				hasID.Store(sendsID)
+				c.network.Disconnect()()
+				c.feed(10 * time.Second)
+				c.requireCaughtUp(s, time.Minute)
+				require.NoError(c, s.module.Health().OtherCluster)
+			}
+		})
+	}
+}
+
+func TestServicesStayExactWhileAddressesMoveBetweenClusters(t *testing.T) {
+	tier.Long(t)
+	for seed := range faketest.Seeds(6) {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			inSickCluster(t, func(c *sickCluster) {
+				random := rand.New(rand.NewPCG(uint64(seed), 0))
+				twin := c.newTwin()
+				opts := []persistence.Option{persistence.Kafka(kgo.SeedBrokers(movingSeed))}
+				if seed%2 == 0 {
+					opts = append(opts, withoutKIP1242())
+				}
+
+				var requireCaughtUp func()
+				if name := []string{"job", "flow", "Process"}[seed%3]; name == "job" {
+					s, _ := c.startJob(stream.Config{}, opts...)
+					requireCaughtUp = func() { c.requireJobCaughtUp(s) }
+				} else {
+					s := c.start(copyingServices[name], opts...)
+					requireCaughtUp = func() { c.requireCaughtUp(s, 2*time.Minute) }
+				}
+				c.feed(10 * time.Second)
+
+				for range 4 {
+					stays := func(string) bool { return random.IntN(2) == 0 }
+					twin.take(slices.DeleteFunc(append([]string{movingSeed}, c.Brokers...), stays)...)
+					c.feed(time.Duration(1+random.IntN(6)) * 10 * time.Second)
+				}
+				twin.take()
+				time.Sleep(time.Minute)
+				requireCaughtUp()
+			})
+		})
+	}
+}
