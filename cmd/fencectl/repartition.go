@@ -53,9 +53,9 @@ The keys that stay are kept in memory too, for one partition at a time.
 Each state must be stored under exactly the same key as its input records. A custom
 flow.Spec.Key, derived keys such as KEY/points, and services with several inputs are not
 supported. To check the keys, the command reads the input record that produced each
-state, and refuses to continue if the keys differ. If it cannot find this record, it
-searches the input for another record with the state's key. If a state still cannot be
-verified, for example because retention has deleted its records, check your code and
+state, and refuses to continue if the keys differ. If this record has expired, it relies
+on what the snapshot says about its writers, on the placement of the other states, or on
+another record with the state's key. If a state remains in doubt, check your code and
 pass --partitioner to confirm that the keys match. Passing --partitioner always counts
 as this confirmation. Without it, a loop with a single partition gets a warning,
 because its records may read the states of other keys.

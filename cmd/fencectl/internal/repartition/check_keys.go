@@ -14,6 +14,9 @@ import (
 
 // This file checks that each state has the key of its records. The move places a state by the state's key, and the producers place
 // a record by the record's key. A state that stays is checked too, because its records could leave.
+//
+// A state is refused if its snapshot or its record shows another key. A state without any record is accepted if it is in its
+// key's partition and the other states vouch for it; see keyEvidence. In all other cases, the operator must confirm the keys.
 
 // maxSkippedOffsets is the distance to the next wanted record above which a new read is cheaper than reading on.
 const maxSkippedOffsets = 10_000
@@ -36,6 +39,7 @@ type stateOrigin struct {
 	writer       writer
 	isDeleted    bool
 	isOfLoop     bool
+	namesRecord  bool // sourceOffset is the offset of a record; see markNamedRecords
 
 	// mayBeRaised is set for a flow's snapshot behind the committed offset. If a timer or a tick has written the snapshot, its source
 	// offset is the offset of the partition's last committed record, whatever that record's key.
@@ -83,6 +87,22 @@ func (s stateOrigins) markOldestBatch(start int64) {
 	}
 }
 
+// markNamedRecords sets namesRecord. A state names no record if a move has removed its source offset, or if the program has
+// built it without Update. A struct literal has the source offset 0, which shows only in that several states have it.
+func (s stateOrigins) markNamedRecords() {
+	atZero := 0
+	for _, state := range s {
+		if state.sourceOffset == 0 {
+			atZero++
+		}
+	}
+
+	for key, state := range s {
+		state.namesRecord = state.sourceOffset > 0 || (state.sourceOffset == 0 && atZero == 1)
+		s[key] = state
+	}
+}
+
 func namesOtherWriter(snapshot *kgo.Record, sourceOffset int64) bool {
 	writers, ok := format.ParseWriters(format.LastHeader(snapshot.Headers, format.WritersHeader), format.Primary, nil)
 	if !ok || writers.Source != sourceOffset {
@@ -98,6 +118,7 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 	input := &p.partitions[partition]
 	maps.DeleteFunc(states, func(_ string, s stateOrigin) bool { return s.isDeleted && s.sourceOffset < input.resumeOffset() })
 	states.markOldestBatch(input.start)
+	states.markNamedRecords()
 	if err := p.findWriters(ctx, partition, states); err != nil {
 		return err
 	}
@@ -107,9 +128,13 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 		if state.writer == otherKeyAtSource || state.writer == otherKeyInHeader {
 			input.writtenByOthers[key] = true
 		}
+		if !state.isDeleted && p.oldPartition(key) == partition {
+			p.evidence.add(state)
+		}
+
 		switch p.judge(partition, key, state, false) {
 		case placedByKey:
-			p.placedKeys[key] = true
+			p.placedKeys[key] = placedState{namesRecord: state.namesRecord, namesOwnKey: input.namesOwnKey(state)}
 		case untraceable, customKey:
 			doubtful[key] = true
 		}
@@ -149,27 +174,45 @@ func (p *Plan) warnOfSharedReads(states stateOrigins) {
 	}
 }
 
-// checkPlacedKeys adds a problem unless the input has a record for each state with the verdict placedByKey. It searches all
-// partitions, because an earlier repartition may have moved the state away from its old records.
+// checkPlacedKeys adds a problem for the states with the verdict placedByKey, unless the other states vouch for them or the input
+// has records with their keys. It searches all partitions, because an earlier repartition may have moved a state away from its old records.
 func (p *Plan) checkPlacedKeys(ctx context.Context) error {
+	// A run holds old partitions only after it has checked the keys, and its moves have since removed some of the evidence.
+	if slices.ContainsFunc(p.partitions[:p.From], func(in inputPartition) bool { return in.held }) {
+		return nil
+	}
+
+	doubtful := make(map[string]bool)
+	for key, state := range p.placedKeys {
+		if !p.evidence.vouchesFor(state, p.From) {
+			doubtful[key] = true
+		}
+	}
+	vouchedFor := len(p.placedKeys) - len(doubtful)
+
 	for partition := range int32(len(p.partitions)) {
-		found, err := p.findRecordKeys(ctx, partition, p.placedKeys)
+		found, err := p.findRecordKeys(ctx, partition, doubtful)
 		if err != nil {
 			return fmt.Errorf("searching %s for the keys of %d states; if state is keyed by record key, skip the search by naming the producers' partitioner, such as --partitioner %s: %w",
-				p.cfg.Input, len(p.placedKeys), p.cfg.partitionerName(), err)
+				p.cfg.Input, len(doubtful), p.cfg.partitionerName(), err)
 		}
 		for key := range found {
-			delete(p.placedKeys, key)
+			delete(doubtful, key)
 		}
 	}
 
 	unproven := make([][]string, p.From)
-	for key := range p.placedKeys {
+	for key := range doubtful {
 		partition := p.oldPartition(key)
 		unproven[partition] = append(unproven[partition], key)
 	}
 	for partition, keys := range unproven {
 		p.reportStateKeys(int32(partition), nil, keys)
+	}
+
+	if vouchedFor > 0 && len(doubtful) == 0 {
+		p.client.Note("%d states of %s were not compared with their records, for example because those have expired; they count as keyed by record key, like the other states",
+			vouchedFor, p.cfg.Snapshots)
 	}
 	return nil
 }
@@ -179,7 +222,7 @@ type verdict uint8
 
 const (
 	keyedByRecord verdict = iota
-	placedByKey           // the state is in its key's partition, out of several, which can be chance; see checkPlacedKeys
+	placedByKey           // the state is in its key's partition, which can be chance; see checkPlacedKeys
 	untraceable           // the operator must confirm the key
 	customKey
 )
@@ -207,7 +250,7 @@ func (p *Plan) judge(partition int32, key string, state stateOrigin, isRecordKey
 		return keyedByRecord
 	case !isInOldPartition && p.Held: // an interrupted run has checked and moved the state
 		return keyedByRecord
-	case isInOldPartition && p.From > 1:
+	case isInOldPartition && (p.From > 1 || input.namesOwnKey(state)):
 		return placedByKey
 	}
 	return untraceable

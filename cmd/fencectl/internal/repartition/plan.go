@@ -55,7 +55,8 @@ type Plan struct {
 	latestTimestamp     time.Time // latest timestamp of the input records read
 	hasMisplacedRecords bool      // unprocessed records contradict the partitioner
 
-	placedKeys map[string]bool // the states that await checkPlacedKeys
+	placedKeys map[string]placedState // the states that await checkPlacedKeys
+	evidence   keyEvidence
 }
 
 // InputPartitions returns the input's current partition count. It exceeds To if another expansion is pending.
@@ -191,7 +192,7 @@ func (p *Plan) Done() bool {
 // stages and stop after the first stage with a problem.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, error) {
 	p := &Plan{cfg: cfg, client: client, partitioner: partitioner.ByName[cfg.partitionerName()],
-		moves: make(map[string]snapshotRef), placedKeys: make(map[string]bool)}
+		moves: make(map[string]snapshotRef), placedKeys: make(map[string]placedState)}
 	var err error
 	if p.input, err = p.client.Topic(ctx, p.cfg.Input); err != nil {
 		return nil, err

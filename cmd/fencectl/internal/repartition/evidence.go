@@ -1,0 +1,55 @@
+package repartition
+
+import "math"
+
+// This file decides whether a state whose record is gone counts as having the key of its records.
+
+// maxChance is the highest probability with which the states may all be in their keys' partitions by accident.
+const maxChance = 1e-6
+
+// placedState is a state that is in its key's partition, and that no record has confirmed.
+type placedState struct {
+	namesRecord bool // see stateOrigin
+	namesOwnKey bool // see inputPartition.namesOwnKey
+}
+
+// namesOwnKey reports whether a snapshot itself says that a record with its key has written it. Process and ProcessAtomically,
+// whose commits have a progress list, name any other writer in format.WritersHeader.
+func (in *inputPartition) namesOwnKey(state stateOrigin) bool {
+	return in.progress != nil && state.isOfLoop && state.namesRecord && state.writer == unknownWriter
+}
+
+// keyEvidence counts the states that are in their keys' partitions.
+type keyEvidence struct {
+	traced int // a record with the state's key has written the state
+
+	// The states that name no record are counted apart, because other code than that of the usual states may have written them.
+	named, unnamed int
+}
+
+func (e *keyEvidence) add(state stateOrigin) {
+	if state.writer == ownKey {
+		e.traced++
+	}
+	if state.namesRecord {
+		e.named++
+	} else {
+		e.unnamed++
+	}
+}
+
+// vouchesFor reports whether a state counts as having the key of its records. No state may have shown another key.
+// partitions is the partition count before the expansion.
+func (e *keyEvidence) vouchesFor(state placedState, partitions int) bool {
+	// Without any traced state, all snapshots may be from a release that named no writers.
+	if state.namesOwnKey && e.traced > 0 {
+		return true
+	}
+
+	// A state is stored in the partition of its records. If it has another key, that is its key's partition only by chance.
+	alike := e.unnamed
+	if state.namesRecord {
+		alike = e.named
+	}
+	return math.Pow(float64(partitions), -float64(alike)) <= maxChance
+}
