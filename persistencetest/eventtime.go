@@ -209,7 +209,7 @@ func (c *Cluster) capOf(s step, input string, partition int32) (at int64, capped
 	c.env.Helper()
 	written, last := make(map[int]int64), int64(0) // written is by source partition
 	for _, r := range c.env.Read(input, partition) {
-		if w, err := watermarkOf(r); err == nil {
+		if w, err := format.WatermarkOf(r); err == nil {
 			written[w.Partition], last = r.Timestamp.UnixMilli(), r.Offset
 		}
 	}
@@ -250,7 +250,7 @@ func (c *Cluster) rekeyedTopics() (rekeyed map[string]rekeyedTopic, known bool) 
 		}
 		announced := make(map[int]int64)
 		for _, r := range c.env.Read(name, 0) { // all partitions get the same watermark records
-			w, err := watermarkOf(r)
+			w, err := format.WatermarkOf(r)
 			if sources := strings.Split(w.Source, "+"); err == nil && slices.Contains(c.inputs(), sources[0]) && format.LastHeader(r.Headers, format.FlowLinkDelay) == nil {
 				announced[w.Partition] = max(announced[w.Partition], w.Time)
 				rekeyed[name] = rekeyedTopic{sources, announced}
@@ -258,10 +258,6 @@ func (c *Cluster) rekeyedTopics() (rekeyed map[string]rekeyedTopic, known bool) 
 		}
 	}
 	return rekeyed, len(rekeyed) > 0
-}
-
-func watermarkOf(r *kgo.Record) (format.Watermark, error) {
-	return format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
 }
 
 func (c *Cluster) hasOpenTransaction(topic string, partition int32) bool {

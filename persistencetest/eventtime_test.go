@@ -131,7 +131,7 @@ func TestSettleWaitsForTheWatermarksOfAnotherService(t *testing.T) {
 		c.Settle(m)
 		latest := int64(0)
 		for _, r := range c.env.Read("by-page", 1) {
-			if w, err := watermarkOf(r); err == nil {
+			if w, err := format.WatermarkOf(r); err == nil {
 				latest = max(latest, w.Time)
 			}
 		}

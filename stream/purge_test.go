@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/admin"
@@ -248,6 +249,37 @@ func TestBackupsAreStillComparedAfterAQuietLinkWasPurged(t *testing.T) {
 				r.expectRefusal()
 				r.restore(complete)
 				r.expectExact()
+			})
+		})
+	}
+}
+
+// A receipt has the form of an announcement, but its source is no sender, and never ends.
+func TestABoundedRunEndsAfterAPurgeHasLeftReceipts(t *testing.T) {
+	tier.Long(t)
+	for name, isProcessed := range map[string]bool{"before the committed offset": true, "after the committed offset": false} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				s.send("visits", 0, 0, "a")
+				m := s.start(mergedTotal(stream.Config{}, "visits")).ready()
+				s.expectRows(map[string]string{"all": "1"})
+				if !isProcessed {
+					m.stop()
+				}
+
+				for topic := range s.partitions() {
+					if strings.HasPrefix(topic, "j.sum") && !strings.HasSuffix(topic, ".state") {
+						s.produceAll(format.Receipt{Written: s.epoch}.Record(topic, 0))
+					}
+				}
+				s.send("visits", 0, 0, "a")
+				if isProcessed {
+					s.expectRows(map[string]string{"all": "2"})
+					m.stop()
+				}
+
+				require.NoError(s, s.start(mergedTotal(stream.Config{Bounded: true}, "visits")).wait())
+				s.expectRows(map[string]string{"all": "2"})
 			})
 		})
 	}

@@ -203,7 +203,7 @@ func (s *session) slowestSource(ctx context.Context, in inputTime, partition int
 	}
 	announced, isLink, read := make(announcements), false, 0
 	err = cursor.ReadBack(ctx, s.client.Kafka, in.Topic, partition, in.committed-maxSourceSearch, in.committed, func(r *kgo.Record) (more bool) {
-		if w, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark)); err == nil && format.IsWatermarkRecord(r) {
+		if w, err := format.WatermarkOf(r); err == nil {
 			if announced.add(w) <= in.millis {
 				found = &sourcePartition{w.Source, w.Partition}
 			}

@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -92,4 +94,15 @@ func TestDoctorReportsAQuietPartitionOnlyIfAStepWaitsForIt(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestWatermarksDoesNotNameAReceiptAsTheSlowestSource(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		announcement := format.Watermark{Source: "orders", Partitions: 1}
+		f.produce(&kgo.Record{Topic: "visits", Headers: []kgo.RecordHeader{{Key: format.FlowWatermark, Value: announcement.Bytes()}}},
+			format.Receipt{Written: f.epoch}.Record("visits", 0))
+		f.setCountCommit(2, format.Metadata{}.String())
+
+		require.Contains(f, f.call(exitOK, "watermarks --group j.count --input visits"), "partition 0 of orders")
+	})
 }

@@ -16,7 +16,7 @@ type Receipt struct {
 	Written  time.Time
 }
 
-// Record returns the receipt as an announcement of time 0, which the receivers of rows ignore in all releases.
+// Record returns the receipt in the form of an announcement of time 0, so that no release takes it for a row.
 func (r Receipt) Record(link string, partition int32) *kgo.Record {
 	return &kgo.Record{Topic: link, Partition: partition, Headers: []kgo.RecordHeader{
 		{Key: FlowWatermark, Value: Watermark{Source: link, Partitions: 1}.Bytes()},
@@ -24,14 +24,18 @@ func (r Receipt) Record(link string, partition int32) *kgo.Record {
 	}}
 }
 
+// IsReceipt reports whether a purge has written the record.
+func IsReceipt(record *kgo.Record) bool {
+	return IsWatermarkRecord(record) && LastHeader(record.Headers, StreamPurged) != nil
+}
+
 // ReceiptOf returns false for any record other than a receipt.
 func ReceiptOf(record *kgo.Record) (Receipt, bool) {
-	header := LastHeader(record.Headers, StreamPurged)
-	if header == nil || !IsWatermarkRecord(record) {
+	if !IsReceipt(record) {
 		return Receipt{}, false
 	}
 
 	var producer, millis int64
-	_, err := fmt.Sscanf(string(header), "%d,%d", &producer, &millis)
+	_, err := fmt.Sscanf(string(LastHeader(record.Headers, StreamPurged)), "%d,%d", &producer, &millis)
 	return Receipt{Producer: producer, Written: time.UnixMilli(millis)}, err == nil
 }

@@ -43,11 +43,14 @@ func NewReceiver(clock *watermark.Clock, p owned.Partition, inputs []persistence
 	return &Receiver{clock: clock, p: p, inputs: inputs, committed: committed, recalled: make([]bool, n), searched: make([]bool, n), isLink: make([]bool, n)}
 }
 
-// Announce applies a watermark record. A time after latest counts only up to it, unless it is the end of time. The
-// first call for an input may block for twice recallTimeout. If failure.IsFatal holds for the error, neither this record nor
-// a later one may be processed.
+// Announce applies a watermark record, and ignores a purge's receipt. A time after latest counts only up to it, unless it is
+// the end of time. The first call for an input may block for twice recallTimeout. If failure.IsFatal holds for the error,
+// neither this record nor a later one may be processed.
 func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) error {
-	w, err := link.WatermarkOf(record)
+	if format.IsReceipt(record) {
+		return nil
+	}
+	w, err := format.WatermarkOf(record)
 	if err != nil {
 		return err
 	}
@@ -107,8 +110,10 @@ func (r *Receiver) AnnounceHeader(input int, header []byte, latest time.Time) {
 }
 
 const oneSenderAdvice = "a link can have only one sender, so give each service its own link; " +
-	"to replace a sender or change its primary input, " +
-	"delete the link's records and rebuild the downstream steps (see docs/flows/chains.md#links)"
+	"to replace a sender or change its primary input, rebuild the sender, " +
+	"delete the link's records and rebuild the downstream steps; " +
+	"this also deletes the events that the receivers have not processed, " +
+	"and the rebuild restores only the events that the sender's inputs still contain (see docs/flows/chains.md#links)"
 
 // recall returns the last watermark record before the resume offset of each partition of first's source. For a link,
 // whose sender is checked, it stops at a record of another source. If that is the newest, it is returned, so that Announce fails.
@@ -123,9 +128,9 @@ func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (fo
 	}
 
 	_ = r.readBack(context.Background(), input, r.inputs[input].Resume, func(record *kgo.Record) bool { // after a failure, the input's time only waits
-		switch w, err := link.WatermarkOf(record); {
+		switch w, err := format.WatermarkOf(record); {
 		case err != nil:
-			// It is an event or is malformed, and so says nothing about a partition's time.
+			// It is an event, a receipt or malformed, and so says nothing about a partition's time.
 		case w.Source != first.Source && fromLinks:
 			if found == nil {
 				found = append(found, record)

@@ -113,7 +113,7 @@ func checkTarget(ctx context.Context, p owned.Partition, t link.Target) error {
 
 	var other string
 	found, err := p.FindRecord(ctx, t.Topic, 0, func(r *kgo.Record) bool {
-		w, err := link.WatermarkOf(r)
+		w, err := format.WatermarkOf(r)
 		switch {
 		case err != nil:
 			return false

@@ -203,15 +203,17 @@ func (d *Dispatcher) announce(t *call.Task, latest time.Time) error {
 	input := int(t.Source.Input)
 
 	switch {
+	case format.IsReceipt(t.Event):
+		return nil
 	case d.clock == nil: // the other clocks have no use for it
-		w, err := link.WatermarkOf(t.Event)
+		w, err := format.WatermarkOf(t.Event)
 		if err == nil && w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
 			d.Reporter.unorderedLink(t.Event.Topic)
 		}
 		return err
 	case d.clock.IsUntimed(input):
 		// Only the end matters, and any other announcement would make the receiver search the link for earlier ones.
-		if w, err := link.WatermarkOf(t.Event); err == nil && w.Time < format.EndOfTime {
+		if w, err := format.WatermarkOf(t.Event); err == nil && w.Time < format.EndOfTime {
 			return nil
 		}
 	}

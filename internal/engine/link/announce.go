@@ -1,7 +1,6 @@
 package link
 
 import (
-	"errors"
 	"math"
 	"slices"
 	"strconv"
@@ -185,14 +184,6 @@ func (t *Target) inputTime(p Progress) int64 {
 	return lowest
 }
 
-// WatermarkOf returns the announcement in a watermark record. It fails for any other record.
-func WatermarkOf(r *kgo.Record) (format.Watermark, error) {
-	if !format.IsWatermarkRecord(r) {
-		return format.Watermark{}, errNotWatermark
-	}
-	return format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
-}
-
 // IsFromLinks reports whether a watermark record is known to come from Spec.Links or Transform.Links, and not from a Rekey.
 func IsFromLinks(r *kgo.Record) bool {
 	return format.LastHeader(r.Headers, format.FlowLinkDelay) != nil
@@ -200,8 +191,6 @@ func IsFromLinks(r *kgo.Record) bool {
 
 // IsStart reports whether a watermark record has the header format.FlowStart.
 func IsStart(r *kgo.Record) bool { return format.LastHeader(r.Headers, format.FlowStart) != nil }
-
-var errNotWatermark = errors.New("not a watermark record")
 
 // record returns a watermark record. IsFromLinks relies on a rekeyed topic's having no format.FlowLinkDelay.
 func (t *Target) record(w format.Watermark) *kgo.Record {

@@ -4,6 +4,8 @@ import (
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Growth finds the time that a link had reached before its receivers learned of an added source partition.
@@ -15,7 +17,7 @@ type Growth struct {
 
 // Add takes the next record of one of the link's partitions, and reports whether no later one can matter.
 func (g *Growth) Add(r *kgo.Record) (done bool) {
-	w, err := WatermarkOf(r)
+	w, err := format.WatermarkOf(r)
 	switch {
 	case err != nil:
 		return false

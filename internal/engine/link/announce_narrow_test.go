@@ -73,7 +73,7 @@ func TestAnIdlePartitionAnnouncesRoundTimesUnlessOneIsAwaited(t *testing.T) {
 		at := min(second, 100)*1000 + 500
 		records, _ := a.Next(idleProgress{progress{at, math.MaxInt64}}, 1, time.Unix(second+1, 0), time.Millisecond)
 		for _, r := range records {
-			w, err := WatermarkOf(r)
+			w, err := format.WatermarkOf(r)
 			require.NoError(t, err)
 			announced = append(announced, w.Time)
 		}

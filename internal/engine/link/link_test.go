@@ -23,7 +23,7 @@ func (p progress) EarliestTimer() int64     { return p.timer }
 
 func announced(t *testing.T, records []*kgo.Record) int64 {
 	require.Len(t, records, 1)
-	w, err := WatermarkOf(records[0])
+	w, err := format.WatermarkOf(records[0])
 	require.NoError(t, err)
 	return w.Time
 }

@@ -28,7 +28,7 @@ func TestAnnouncementsWithUntimedInputsAndLinks(t *testing.T) {
 		records, _ := a.Next(timesByInput{"events": events, "rows": rows}, 1, now, 0)
 		announced := make(map[string]int64)
 		for _, r := range records {
-			w, err := WatermarkOf(r)
+			w, err := format.WatermarkOf(r)
 			require.NoError(t, err)
 			announced[r.Topic] = w.Time
 		}

@@ -52,10 +52,13 @@ func (p *Partition) explainSilence(ctx context.Context, in *consumer.InputPartit
 		return "its records were deleted", nil
 	}
 	err = cursor.ReadBack(ctx, p.run.member.Reader, in.Topic.Name, in.ID, log.Start, resume, func(r *kgo.Record) bool {
+		if format.IsReceipt(r) { // a purge can write it after the end
+			return true
+		}
 		if format.LastHeader(r.Headers, format.FlowEnd) != nil {
 			reason = "it ended before that offset (see kgo.ConsumeStartOffset)"
 		}
-		w, _ := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
+		w, _ := format.WatermarkOf(r)
 		return reason == "" && w.Time == format.EndOfTime // finished partitions repeat their own end
 	})
 	return reason, err

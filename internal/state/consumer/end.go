@@ -80,10 +80,10 @@ func (in *InputPartition) cutLocked(records []*kgo.Record) (before []*kgo.Record
 	return records, end.Offset != format.Unknown && records[len(records)-1].Offset+1 >= end.Offset
 }
 
-// announce reads a watermark record, and reports whether all partitions of all known sources have now ended. The
-// handler reports a malformed record.
+// announce reads a watermark record, and reports whether all partitions of all known sources have now ended. A
+// purge's receipt has no source, and the handler reports a malformed record.
 func (e *inputEnd) announce(r *kgo.Record) (ended bool) {
-	first, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
+	first, err := format.WatermarkOf(r)
 	if err != nil {
 		return false
 	}

@@ -202,7 +202,7 @@ func (l *Sent) addEvent(event format.Receipt) {
 // addAnnouncement remembers a watermark record if it is the newest one of its sending partition. written is when
 // the record was written. A malformed record is ignored.
 func (l *Sent) addAnnouncement(r *kgo.Record, written time.Time) {
-	w, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
+	w, err := format.WatermarkOf(r)
 	if err != nil {
 		return
 	}

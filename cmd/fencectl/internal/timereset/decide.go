@@ -66,8 +66,8 @@ func newLinkTail(committed, limit int64) *linkTail {
 
 // add takes the next record, or the next event of a pack.
 func (t *linkTail) add(r *kgo.Record) {
-	w, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
-	announces := err == nil && format.IsWatermarkRecord(r)
+	w, err := format.WatermarkOf(r)
+	announces := err == nil
 	if announces {
 		t.newest[w.Partition] = r
 		if w.Time == 0 { // as after an earlier reset
