@@ -224,7 +224,7 @@ func (j *changingJob) apply(d deploy) {
 func (j *changingJob) requireNotice(notice, log string) {
 	j.advice = ""
 	for line := range strings.Lines(log) {
-		if strings.Contains(line, "a change does not reach all stored rows") || strings.Contains(line, "to a topic that has records") {
+		if strings.Contains(line, " meaning=") || strings.Contains(line, "to a topic that has records") {
 			j.advice += strings.ReplaceAll(line, `\"`, `"`)
 		}
 	}

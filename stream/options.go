@@ -43,6 +43,10 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // functions, and the step recomputes its stored results. The default is 0. The step also recomputes its results
 // when their fields or codec version change. A rollback counts as a change too.
 //
+// Directly downstream of a [FromTable], neither a new revision nor a rollback repairs a wrong foreignKey, a wrong
+// [MapTable] before the step, or a group function that has left rows out. After such a change, give the step and
+// all downstream steps new names, list the old names in [Config.Removed], and write their tables to new topics.
+//
 // Stop all members before you deploy any of these changes. To wait until the results are recomputed, use
 // [Member.CatchUp].
 //
@@ -60,11 +64,10 @@ func StateCodec[S any](codec flow.Codec[S]) StepOption {
 // step's functions, and the function of a MapTable before the step.
 //
 // If the input is a [FromTable], the step keeps its stored rows. It first waits while the job searches the topic
-// for rows that can no longer be decoded. Give the step a new name instead if you change foreignKey or a MapTable
-// before the step, or if you change group so that it admits more rows.
+// for rows that can no longer be decoded. You may change add and join, and group may move rows or leave more out.
 //
 // The job refuses a change of revision in a bounded run, and for a Regroup directly downstream of updating
-// windows.
+// windows. A JoinTables keeps its stored rows of updating windows, as it keeps those of a FromTable.
 func Revision(n int) StepOption { return func(o *stepOptions) { o.set.Revision = &n } }
 
 // Collections gives each key of a fold the given maps, in addition to its state. To access a key's map, pass

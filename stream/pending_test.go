@@ -56,6 +56,7 @@ func TestARevisionSendsChangedRowsThroughRowsAndSaysSo(t *testing.T) {
 		s.load(stream.Config{}, func(d draft) { writeChangedKeys(d, sumPrices[taxedAmount](d, priceOf, stream.Revision(1)), "out") })
 		require.Len(s, s.outputs(), 2)
 		require.Contains(s, s.logged(), "sends each changed row through Table.Rows")
+		require.NotContains(s, s.logged(), "does not reach all stored rows")
 	})
 }
 

@@ -179,26 +179,17 @@ func TestRemediesForAFieldThatTheStoredRowsLack(t *testing.T) {
 
 func TestRemediesInTheNoticesOfADeploy(t *testing.T) {
 	tier.Long(t)
-	onlyB := func(_, word string) (string, bool) { return word[:1], word[0] == 'b' }
-
 	testJobChanges(t, map[string]jobChange{
 		"a function uses a field that the topic has always had": {
 			first: func(d draft) { sumGross(d, amountsOf[plainAmount](d)).ToTopic(d.topic("out")) },
 			deploys: []deploy{{
 				build:     func(d draft) { sumGross(d, amountsOf[taxedAmount](d)).ToTopic(d.topic("out")) },
 				isRolling: true,
-				notice:    "if its functions now use the field, raise its stream.Revision",
+				notice:    "if its functions now use the field, raise its stream.Revision, which does not help if " + admitsRow,
 			}, {
 				build:  func(d draft) { sumGross(d, amountsOf[taxedAmount](d), stream.Revision(1)).ToTopic(d.topic("out")) },
 				notice: "computed again from the rows that the step has stored",
 			}},
-		},
-		"group admits more rows of a topic": {
-			first: func(d draft) { stream.Regroup("sum", d.visits(), onlyB, addLength).ToTopic(d.topic("out")) },
-			deploys: []deploy{
-				{build: func(d draft) { d.lengths(d.visits(), stream.Revision(1)).ToTopic(d.topic("out")) }, notice: "unless group now admits more rows"},
-				{renamed: []string{"sum"}, newTopics: []string{"out"}},
-			},
 		},
 		"a new Total": {first: writeNewest, deploys: []deploy{{
 			build: func(d draft) {

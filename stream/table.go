@@ -232,8 +232,9 @@ func Lookup[K comparable, E, V any](name string, events Keyed[K, E], table Table
 // Regroup stores each group, and each row that can still change. Once an updating window no longer accepts
 // events, Regroup frees the window's row, but the row's value remains part of the sum.
 //
-// If a deploy adds a field to the sums, the job recomputes them. If you change what add returns, raise the
-// step's [Revision].
+// If a deploy adds a field to the sums, the job recomputes them. If you change add or group, raise the
+// step's [Revision]. If t is a [FromTable] and group must admit rows that it has left out, even in a rollback,
+// give the step a new name instead.
 func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K, V) (G, bool), add func(sum A, row V, sign int) A,
 	options ...StepOption) Table[G, A] {
 	op := t.table.Begin("Regroup", name, group != nil && add != nil, readOptions(options))
@@ -255,8 +256,9 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 // result, in a single record. Rows are stored until they are deleted, including the rows of windows that no
 // longer accept events.
 //
-// If a deploy adds a field to the results, the job recomputes them. If you change what join returns, raise the
-// step's [Revision].
+// If a deploy adds a field to the results, the job recomputes them. If you change join or foreignKey, raise the
+// step's [Revision]. If left is a [FromTable] and foreignKey changes, even in a rollback, give the step a new
+// name instead.
 //
 // # Rapidly changing foreign keys
 //

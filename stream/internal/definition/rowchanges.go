@@ -33,7 +33,14 @@ const (
 )
 
 // Notice says what an accepted change means for the stored rows of a step.
-type Notice struct{ Step, Field, Meaning string }
+type Notice struct{ Summary, Step, Field, Meaning string }
+
+// The values of Notice.Summary. A summary must be true of every deploy that gets it, including a harmless one.
+const (
+	leavesRows    = "a change does not reach all stored rows"
+	mayNeedAction = "the job cannot tell which functions have changed; no action is needed unless the following condition holds"
+	causesEvents  = "a change causes further events"
+)
 
 // rowChanges collects the consequences of a deploy.
 type rowChanges struct {
@@ -87,8 +94,14 @@ func (c *rowChanges) refusef(text string, args ...any) {
 	c.errs = append(c.errs, fmt.Errorf(text, args...))
 }
 
+// notify reports a change that leaves some stored rows as they are.
 func (c *rowChanges) notify(s Step, field newField, meaning string) {
-	c.notices = append(c.notices, Notice{Step: s.Operation(), Field: field.name, Meaning: meaning})
+	c.notices = append(c.notices, Notice{Summary: leavesRows, Step: s.Operation(), Field: field.name, Meaning: meaning})
+}
+
+// notifyAs is notify with another summary.
+func (c *rowChanges) notifyAs(summary string, s Step, meaning string) {
+	c.notices = append(c.notices, Notice{Summary: summary, Step: s.Operation(), Meaning: meaning})
 }
 
 // resend reports false if the sender cannot send its rows to that topic.
@@ -259,12 +272,11 @@ func (c *rowChanges) recompute(last Step) {
 
 // resendAround requests that rows be resent into and out of a changed operation, whose final step is last,
 // because the functions that select and map those rows may have changed too. The operation receives its input
-// tables again, and its results pass through each MapTable again. If a sender cannot resend its rows,
+// tables again, and its results pass through each MapTable again. If that cannot apply every change,
 // resendAround adds a notice.
 func (c *rowChanges) resendAround(last Step) {
 	c.resendMapped(last)
 
-	hasAllRows := true
 	for _, s := range c.now.Steps {
 		for _, in := range s.Inputs {
 			source := s.tables.Inputs[in.Topic]
@@ -273,22 +285,17 @@ func (c *rowChanges) resendAround(last Step) {
 			}
 
 			sender, _ := c.now.Step(in.From)
-			hasAllRows = c.resend(sender, in.Topic) && hasAllRows
+			c.resend(sender, in.Topic)
 			if source == MappedResults { // the MapTable may have other consumers
 				c.resendMapped(sender)
 			}
 		}
 	}
-	if hasAllRows {
-		return
-	}
 
-	selection := "group now admits more rows"
-	if last.Kind == KindTableJoin {
-		selection = "foreignKey has changed"
+	if changes := c.now.unappliedChanges(last); changes != "" {
+		c.notifyAs(mayNeedAction, last, fmt.Sprintf("if %s, even in a rollback, the table stays wrong, because the results are computed again "+
+			"from the rows that the step has stored, and its input is not applied again; in that case, %s", changes, c.now.RenameRemedy(last.Name)))
 	}
-	c.notify(last, newField{}, fmt.Sprintf("the results are computed again from the rows that the step has stored, and its input is not applied "+
-		"again; the results are correct unless %s, or a MapTable before the step has changed; in those cases, %s", selection, c.now.RenameRemedy(last.Name)))
 }
 
 // resendMapped sends a step's rows again to all consumers behind a MapTable, apart from the consumers of Table.Rows.
@@ -381,7 +388,7 @@ func (c *rowChanges) keepInput(sender, s Step, link string, field newField) {
 	case source == TopicRecords: // the stored rows have had the field all along
 		if computesFromRows(last) && !c.changesResults(last) {
 			c.notify(s, field, "the rows that the step reads have gained the field, but its results are not computed again; "+
-				"if its functions now use the field, raise its stream.Revision")
+				"if its functions now use the field, "+c.now.RevisionRemedy(last))
 		}
 	case source == TopicValues || !isNewInSender:
 		c.loseField(s, link, field, true)

@@ -46,7 +46,7 @@ func (c *rowChanges) explainEvents(s Step, isRevised bool) {
 	}
 
 	if isRevised {
-		c.notify(s, newField{}, fmt.Sprintf("the new Revision sends each changed row through Table.Rows, as a further event for %s", consumers))
+		c.notifyAs(causesEvents, s, fmt.Sprintf("the new Revision sends each changed row through Table.Rows, as a further event for %s", consumers))
 		return
 	}
 	c.notify(s, newField{}, fmt.Sprintf("without a new Revision, the backfill repeats no row through Table.Rows, so these consumers keep the old "+
@@ -60,7 +60,7 @@ func (c *rowChanges) explainMappedRows(s Step) {
 	consumers := slices.DeleteFunc(slices.Sorted(maps.Keys(s.tables.RowsMapTables)), isUnmapped)
 	mayMapDifferently := c.remapped[s.Name] || (s.FollowsTables() && c.recomputes(s))
 	if len(consumers) > 0 && mayMapDifferently {
-		c.notify(s, newField{}, fmt.Sprintf("if a MapTable before Table.Rows now gives other results, these consumers keep the earlier result "+
+		c.notifyAs(mayNeedAction, s, fmt.Sprintf("if a MapTable before Table.Rows now gives other results, these consumers keep the earlier result "+
 			"until the step's own row changes: %s; to send them all rows again, %s", strings.Join(consumers, ", "), c.now.RenameRemedy(s.Name)))
 	}
 }

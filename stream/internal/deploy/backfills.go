@@ -24,7 +24,7 @@ func (d *Deployment) checkTableOutputs(ctx context.Context, stored definition.De
 
 		remedy := "use a new topic"
 		if stored.WritesTable(written[0]) {
-			remedy += "; to keep the topic of a Regroup or JoinTables, keep its name, and raise its stream.Revision; " +
+			remedy += "; to keep the topic of a Regroup or JoinTables, keep its name, and " + d.description.RevisionRemedy(s) + "; " +
 				"if a new step is sure to replace every row, remove the old writer in one deploy, and add the step in the next"
 		}
 

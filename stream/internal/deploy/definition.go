@@ -66,7 +66,7 @@ func (d *Deployment) warnOfStaleRows(stored definition.Definition) {
 		if notice.Field != "" {
 			log = log.With("new", notice.Field)
 		}
-		log.Warn("a change does not reach all stored rows", "meaning", notice.Meaning)
+		log.Warn(notice.Summary, "meaning", notice.Meaning)
 	}
 }
 
