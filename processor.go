@@ -20,7 +20,7 @@ func (m *Module) runProcessor(ctx context.Context, method string, fn func(*kgo.R
 		return fmt.Errorf("persistence: %s: a function is required", method)
 	}
 	if wrap := m.cfg.extension.WrapProcess; wrap != nil {
-		fn = wrap(fn)
+		fn = wrap(fn, isAtomic)
 	}
 
 	processor := &pollloop.Processor{

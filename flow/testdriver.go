@@ -38,7 +38,8 @@ type TestConfig struct {
 	// topic only if there is a fold for that topic.
 	Inputs []string
 	// Start is the initial time of the simulated clock, which must be after the Unix epoch. The default
-	// is midnight UTC on 1 January 2000.
+	// is midnight UTC on 1 January 2000. With Spec.IdleTimeout, the default is instead the Timestamp of the first event,
+	// if that is between 2020 and the real time, and is sent before any call of Advance.
 	Start time.Time
 	// DefaultProduceTopic is used for outputs whose Topic is empty, like the kgo option of the same name. By
 	// default, outputs without a topic are rejected.
@@ -96,7 +97,8 @@ func (l *deadLetterLog) observe(newSpec func() call.Spec) func() call.Spec {
 //
 // The driver assigns each event's Partition and Offset. Topic may be empty if there is only one input. A zero
 // Timestamp is set to [TestDriver.Now]. An explicit Timestamp does not advance the simulated clock.
-// Spec.MaxClockSkew is measured from the simulated clock or the real clock, whichever is later.
+// Spec.MaxClockSkew is measured from the simulated clock or the real clock, whichever is later. To send events
+// whose date is still to come, set TestConfig.Start.
 //
 // If an event is nil or its topic is not an input, nothing is sent and the driver keeps running.
 //

@@ -26,7 +26,10 @@ type Service struct {
 	//
 	// Each event is produced to its Topic, which may be empty if the service has only one input. See
 	// [Cluster.Produce] for how the partition is chosen. Events without a Timestamp get timestamps that are
-	// the same in every run: 1 ms apart, beginning at the start of the virtual clock.
+	// the same in every run: 1 ms apart, beginning in the year 2000.
+	//
+	// The virtual clock starts in 2000 too, unless the first Timestamp is in the years 2020 to 2099. It then starts at the
+	// latest Timestamp in those years. So if an event has its time in its value, also set its Timestamp to that time.
 	Events []*kgo.Record
 	// Inputs lists the topics that the service consumes. The default is the topics of Events. Set it if
 	// an input has no events, such as a topic to which the service itself rekeys or feeds results back.
@@ -152,7 +155,7 @@ func Check(t *testing.T, s Service) {
 	}
 	for _, scenario := range Scenarios() {
 		lacksState := s.Stateless && scenario.needsState
-		lacksProcess := scenario.needsProcess && !want.usesProcess
+		lacksProcess := scenario.needsProcess && !want.usesProcess()
 		if lacksState || lacksProcess {
 			continue
 		}
@@ -170,22 +173,18 @@ type Scenario struct {
 	Name string
 	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState   bool  // the scenario does not apply to stateless services
-	needsProcess bool  // the scenario applies only to services that use Module.ProcessAtomically or Module.Process
-	hints        hints // optional
+	needsState   bool // the scenario does not apply to stateless services
+	needsProcess bool // the scenario applies only to services that use Module.ProcessAtomically or Module.Process
 	run          func(r *scenarioRun)
+	// hints is optional.
+	hints func(api) hints
+	// resetsOffsets is set if the scenario redelivers events below the committed offset.
+	resetsOffsets bool
 	// skipStep is set if the scenario aims at one step of a job. It returns why that step is skipped, or "".
 	skipStep func(target) string
 	// reference, if not nil, replaces the usual run without faults. A scenario needs it if its events get
 	// other offsets, on which results such as flow.EventID depend.
 	reference func(r *scenarioRun)
-}
-
-// hints name the likely cause of differences, in place of the general explanations.
-type hints struct {
-	extraOutput string // an output is duplicated or unexpected
-	lostEvent   string // a state is wrong or an output is missing
-	external    string // a value of Service.External is wrong; the default is lostEvent
 }
 
 // Check is like the function [Check], but runs only this scenario. A scenario for
@@ -235,7 +234,7 @@ func bubbles(t *testing.T) runner {
 
 // checkIn runs the scenario, after its reference run if it has one.
 func (s Scenario) checkIn(inBubble runner, service Service, want outcome, aim target) {
-	if s.needsProcess && !want.usesProcess {
+	if s.needsProcess && !want.usesProcess() {
 		return
 	}
 
@@ -292,7 +291,19 @@ func (s Scenario) check(t testing.TB, service Service, want outcome, aim target)
 	if r.skipComparison {
 		return
 	}
-	for _, difference := range service.compare(want, r.outcome(), s.hints) {
+
+	got := r.outcome()
+	if s.resetsOffsets && want.api != flowAPI { // no snapshot records the dead letter of a loop
+		for topic, records := range got.outputs {
+			got.outputs[topic] = withoutRepeatedDeadLetters(records, want.outputs[topic])
+		}
+	}
+
+	var explanations hints
+	if s.hints != nil {
+		explanations = s.hints(want.api)
+	}
+	for _, difference := range service.compare(want, got, explanations) {
 		t.Errorf("%s: %s", s.Name, difference)
 	}
 }
@@ -320,13 +331,12 @@ func runWithoutFaults(t testing.TB, s Service, isJob bool) outcome {
 		t.Fatalf("%s", boundedJobMessage)
 	}
 	if name, found := r.idleStep(); found {
-		t.Fatalf("step %q has neither state nor results, so injecting faults cannot reveal bugs in it. Add events that reach the step. "+
-			"Steps wait for the time of the slowest partition, so end Service.Events with a later event in every partition of every source, or set Service.Partitions to 1", name)
+		t.Fatalf("step %q has neither state nor results, so injecting faults cannot reveal bugs in it. %sAdd events that reach the step. "+
+			"Steps wait for the time of the slowest partition, so end Service.Events with a later event in every partition of every source, or set Service.Partitions to 1", name, r.describeDeadLetters())
 	}
 
 	o := r.outcome()
 	o.targets = targets
-	o.usesProcess = r.usesProcess.Load()
 	var snapshots []*kgo.Record
 	if !s.Stateless {
 		for _, step := range r.steps() {
@@ -344,12 +354,12 @@ type scenarioRun struct {
 	*Cluster
 	testing.TB
 	service        Service
-	startedAt      time.Time
+	startedAt      time.Time // the first default timestamp
 	isJob          bool
-	target         target      // the step at which the scenario aims
-	nextEvent      int         // index in service.Events of the next event to produce
-	skipComparison bool        // set by a scenario that expects the service to fail
-	usesProcess    atomic.Bool // a member has called Module.ProcessAtomically or Module.Process
+	target         target       // the step at which the scenario aims
+	nextEvent      int          // index in service.Events of the next event to produce
+	skipComparison bool         // set by a scenario that expects the service to fail
+	calledAPI      atomic.Int32 // processAPI or atomicAPI, once a member has called that method
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
@@ -357,7 +367,13 @@ type scenarioRun struct {
 func newScenarioRun(t testing.TB, s Service, snapshotTopic string) *scenarioRun {
 	t.Helper()
 	start := time.Now() // read before the cluster starts, so that it is the same in every bubble
+	if date, found := presentDayOf(s.Events); found {
+		time.Sleep(time.Until(date))
+	}
+
 	c := newCluster(t, cmp.Or(s.Partitions, 2))
+	c.hasDate = true
+	c.clock.fixInPlace()
 	c.stateless = s.Stateless
 	if inputs := s.inputs(); len(inputs) > 0 {
 		c.SetInputs(inputs...)
@@ -392,7 +408,7 @@ func (r *scenarioRun) Eventually(what string, condition func() bool) {
 func (r *scenarioRun) Settle(members ...*Member) {
 	r.Helper()
 	defer r.awaitAllTimes()()
-	r.Eventually(settleDescription+" (unless it is a flow, the service must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
+	r.Eventually(settleDescription+" (a handler or a loop around Module.Poll must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
 	if r.nextEvent == len(r.service.Events) {
 		time.Sleep(r.service.Rest)
 		if r.service.Rest > 0 && r.hasJob() { // an idle timeout may have set the first steps in motion
@@ -408,8 +424,13 @@ func (r *scenarioRun) start() *Member { return r.startWith(new(callInterceptor))
 
 // startWith is like start, with an interceptor for the calls of the service's function and further options.
 func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Option) *Member {
-	wrap := func(fn func(*kgo.Record) error) func(*kgo.Record) error {
-		r.usesProcess.Store(true)
+	wrap := func(fn func(*kgo.Record) error, isAtomic bool) func(*kgo.Record) error {
+		called := processAPI
+		if isAtomic {
+			called = atomicAPI
+		}
+		r.calledAPI.Store(int32(called))
+
 		return func(record *kgo.Record) error { return calls.call(fn, record) }
 	}
 	overrides := []persistence.Option{

@@ -2,9 +2,11 @@ package persistencetest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math"
+	"net"
 	"os"
 	"os/signal"
 	"slices"
@@ -22,11 +24,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/engine/pack"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/replica"
+	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/store"
 )
@@ -55,6 +59,9 @@ type Run func(ctx context.Context, opts ...persistence.Option) error
 type Cluster struct {
 	env         *kit.Env
 	brokers     *kfake.Cluster
+	dial        fakekafka.DialFunc // connects to brokers
+	clock       *clockGate
+	hasDate     bool // an event with a timestamp has been produced, or Check has set the clock
 	stateless   bool
 	hasTables   bool // CreateTable was called
 	partitioner kgo.TopicPartitioner
@@ -73,6 +80,10 @@ type topicPartition struct {
 
 // Bubble creates a [Cluster] whose topics have the given number of partitions, and calls test with
 // it in a [testing/synctest] bubble. Members that are still running when test returns are stopped.
+//
+// The virtual clock starts in the year 2000. If the first Timestamp that you set is in the years 2020 to 2099, [Cluster.Produce]
+// moves the clock to a year after the events of that call, so that later events are in the past too. For this, produce the event
+// before you call [Cluster.Kafka], and before or directly after [Cluster.Start]. Start your own timers and tickers afterwards.
 func Bubble(t *testing.T, partitions int32, test func(c *Cluster)) {
 	t.Helper()
 	bubble(t, func(t *testing.T) { test(newCluster(t, partitions)) })
@@ -100,25 +111,48 @@ var initSignals = sync.OnceFunc(func() {
 
 func newCluster(t testing.TB, partitions int32) *Cluster {
 	t.Cleanup(func() { time.Sleep(time.Second) }) // lets the pending dials of closed clients finish
+	c := &Cluster{
+		clock:       newClockGate(),
+		partitioner: kgo.StickyKeyPartitioner(nil).ForTopic(defaultInput),
+		ends:        make(map[topicPartition]endOffsets),
+		logs:        make(map[topicPartition]cachedLog),
+	}
+
+	c.startBrokers(t)
+	t.Cleanup(func() { c.brokers.Close() })
+
+	// A member gets its options in Start, and must reach the brokers that restartAt may start after that.
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		return c.dial(ctx, network, address)
+	}
+	backend := kit.Backend{Brokers: c.brokers.ListenAddrs(), TransactionVersion: 2}.WithDial(dial)
+	backend.Opts = append(backend.Opts, kgo.SASL(guestMechanism{}), kgo.DialTLSConfig(nil))
+
+	c.env = kit.NewEnv(t, backend, partitions)
+	c.env.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
+	c.env.Input = defaultInput
+	c.createTopicNow(defaultInput)
+	return c
+}
+
+// startBrokers starts three brokers without topics. They always have the same addresses.
+func (c *Cluster) startBrokers(t testing.TB) {
 	// Under KIP-848 these are broker settings. Start sets them on the client for the classic protocol.
-	backend, cluster := kit.Virtual(t, kfake.BrokerConfigs(map[string]string{
+	brokers, dial, err := fakekafka.NewVirtual(3, kfake.BrokerConfigs(map[string]string{
 		"group.consumer.session.timeout.ms":    strconv.FormatInt(sessionTimeout.Milliseconds(), 10),
 		"group.consumer.heartbeat.interval.ms": strconv.FormatInt(heartbeatInterval.Milliseconds(), 10),
 	}))
-	enableGuestSASL(cluster)
-	backend.Opts = append(backend.Opts, kgo.SASL(guestMechanism{}), kgo.DialTLSConfig(nil))
-	env := kit.NewEnv(t, backend, partitions)
-	env.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
-	env.Input = defaultInput
-	c := &Cluster{env: env, brokers: cluster, partitioner: kgo.StickyKeyPartitioner(nil).ForTopic(env.Input), ends: make(map[topicPartition]endOffsets)}
-	c.logs = make(map[topicPartition]cachedLog)
-	c.createTopicNow(defaultInput)
-	c.jobs.watch(cluster)
-	return c
+	require.NoError(t, err)
+	enableGuestSASL(brokers)
+	c.jobs.watch(brokers)
+
+	c.brokers = brokers
+	c.dial = dial
 }
 
 // Kafka returns the options for connecting another client to the cluster, such as a flow.View.
 func (c *Cluster) Kafka() []kgo.Opt {
+	c.clock.fixInPlace()
 	return append([]kgo.Opt{kgo.SeedBrokers(c.env.Brokers...)}, c.env.Opts...)
 }
 
@@ -133,11 +167,19 @@ func (c *Cluster) Kafka() []kgo.Opt {
 //
 // The partition is chosen by the default key hash of kgo and the Java producer, and Record.Partition
 // is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
-// replaced by the current virtual time.
+// replaced by the current virtual time. The first event can move that time; see [Bubble].
 func (c *Cluster) Produce(events ...*kgo.Record) {
 	c.env.Helper()
-	for _, e := range events {
-		c.produce(c.resolveInput(e.Topic), e)
+
+	// The inputs are named first, because a waiting member subscribes as soon as the date is chosen.
+	topics := make([]string, len(events))
+	for i, e := range events {
+		topics[i] = c.resolveInput(e.Topic)
+	}
+	c.adoptDate(events)
+
+	for i, e := range events {
+		c.produce(topics[i], e)
 	}
 }
 
@@ -493,15 +535,21 @@ func (c *Cluster) Start(run Run) *Member {
 	}}))
 	m := &Member{cluster: c, net: net, cancel: cancel, done: make(chan struct{}), releaseDisk: releaseDisk}
 	additional := slices.Clone(c.env.Secondary)
+	awaitsFirstEvent := !c.inputsAreNamed() || c.clock.isFree()
 	go func() {
 		defer close(m.done)
 		defer releaseDisk()
-		if !c.inputsAreNamed() {
-			time.Sleep(time.Millisecond) // lets a Produce directly after Start name the input
+		if awaitsFirstEvent {
+			time.Sleep(time.Millisecond) // lets a Produce directly after Start name the input and choose the date
 		}
+		c.clock.fixInPlace()
 		m.err = run(ctx, append(opts, persistence.Kafka(kgo.ConsumeTopics(c.subscription(additional)...)))...)
 	}()
-	c.env.Cleanup(func() { _ = m.Stop() })
+	c.env.Cleanup(func() {
+		if err := m.Stop(); errors.Is(err, errdefs.ErrTimestamp) && c.env.Failed() {
+			c.env.Logf("the virtual clock is at %s. %s", time.Now().UTC().Format(time.DateOnly), dateAdvice)
+		}
+	})
 	return m
 }
 

@@ -23,12 +23,15 @@ type outcome struct {
 	outputs       map[string][]*kgo.Record
 	external      map[string]string // the result of Service.External
 	isJob         bool
-	usesProcess   bool
+	api           api
 	reports       []string // the outputs that hold a job's late records and dead letters
 	targets       []target // see scenarioRun.findTargets
 	rowSources    []string // see graph.rowSources
 	unrepeatable  []string // the topics that outputs omits; see graph.unrepeatableOutputs
 }
+
+// usesProcess reports whether the service uses Module.ProcessAtomically or Module.Process.
+func (o outcome) usesProcess() bool { return o.api == processAPI || o.api == atomicAPI }
 
 func (r *scenarioRun) outcome() outcome {
 	r.Helper()
@@ -59,7 +62,49 @@ func (r *scenarioRun) outcome() outcome {
 	if r.service.External != nil {
 		o.external = maps.Clone(r.service.External())
 	}
+	o.api = r.findAPI(steps[0])
 	return o
+}
+
+// findAPI returns the API that the service has shown in this run.
+func (r *scenarioRun) findAPI(first step) api {
+	r.Helper()
+	called := api(r.calledAPI.Load())
+	isOfFlow := func(snapshot *kgo.Record) bool { return format.LastHeader(snapshot.Headers, format.FlowCodec) != nil }
+
+	switch {
+	case first.inJob():
+		return flowAPI
+	case called != ownLoopAPI || r.service.Stateless:
+		return called
+	case slices.ContainsFunc(r.Read(r.snapshotTopic(first)), isOfFlow):
+		return flowAPI
+	}
+	return ownLoopAPI
+}
+
+// withoutRepeatedDeadLetters returns records without the dead letters that an event has beyond those in want. It keeps all dead
+// letters of an event that has none in want.
+func withoutRepeatedDeadLetters(records, want []*kgo.Record) (kept []*kgo.Record) {
+	missing := make(map[string]int) // by origin
+	for _, r := range want {
+		if origin := format.DeadLetterOrigin(r); origin != "" {
+			missing[origin]++
+		}
+	}
+
+	for _, r := range records {
+		origin := format.DeadLetterOrigin(r)
+		count, isExpected := missing[origin]
+		if isExpected && count == 0 {
+			continue
+		}
+		if isExpected {
+			missing[origin]--
+		}
+		kept = append(kept, r)
+	}
+	return kept
 }
 
 // compare returns a failure message for each difference between two outcomes.
@@ -67,7 +112,7 @@ func (s Service) compare(want, got outcome, h hints) (differences []string) {
 	stateHint := cmp.Or(h.lostEvent, "an event was folded twice, was skipped, or saw uncommitted state")
 	differences = slices.Concat(
 		compareValues("state", want.state, got.state, stateHint),
-		compareValues("external value", want.external, got.external, cmp.Or(h.external, h.lostEvent, "a side effect was lost, or is not idempotent")))
+		compareValues("external value", want.external, got.external, cmp.Or(h.external, "a side effect was lost, or is not idempotent")))
 	entryNames := slices.AppendSeq(slices.Collect(maps.Keys(want.entries)), maps.Keys(got.entries))
 	slices.Sort(entryNames)
 	for _, name := range slices.Compact(entryNames) {

@@ -127,7 +127,7 @@ func TestACarelessFunctionPassesUnderProcessAtomically(t *testing.T) {
 
 	want, ok := expectedOutcome(t, s)
 	require.True(t, ok)
-	require.True(t, want.usesProcess, "otherwise Check omits the scenarios for redelivered records")
+	require.True(t, want.usesProcess(), "otherwise Check omits the scenarios for redelivered records")
 
 	Check(t, s)
 }
@@ -139,6 +139,7 @@ func TestStateInAVariableFailsUnderProcessAtomically(t *testing.T) {
 			messages := fmt.Sprint(scenarioFailures(t, scenario, atomicService(countInVariable)))
 			require.Regexp(t, `key "k\d" has state "\d", want "3"`, messages)
 			require.Contains(t, messages, "keep all state in snapshots")
+			require.NotContains(t, messages, "Contains")
 		})
 	}
 }

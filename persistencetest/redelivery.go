@@ -21,19 +21,6 @@ import (
 // maxCrashes limits the cost of a scenario with many events.
 const maxCrashes = 100
 
-const redeliveryRule = "a record was redelivered, and changed the result. " +
-	"If the service uses Process, use ProcessAtomically, or ask Snapshot.Contains of a state that the first delivery wrote. " +
-	"In particular, a function that finds a state through a pointer which it also moves must ask Contains of the pointer too"
-
-// atomicRule names the mistake that remains possible under ProcessAtomically.
-const atomicRule = ". Under ProcessAtomically, keep all state in snapshots, and write all outputs through the module"
-
-var redeliveryHints = hints{
-	lostEvent:   redeliveryRule + atomicRule,
-	extraOutput: redeliveryRule + ". Put outputs into the batch that writes the state, or pass them to Submit" + atomicRule,
-	external:    "a side effect is not idempotent, or " + redeliveryRule,
-}
-
 func (r *scenarioRun) crashBehindSlowRecord() {
 	r.produceBlockers()
 

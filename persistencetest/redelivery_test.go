@@ -87,7 +87,7 @@ func requireRedeliveriesPass(t *testing.T, s Service) {
 	t.Helper()
 	want, ok := expectedOutcome(t, s)
 	require.True(t, ok)
-	require.True(t, want.usesProcess)
+	require.True(t, want.usesProcess())
 
 	for _, scenario := range Scenarios() {
 		if scenario.needsProcess {

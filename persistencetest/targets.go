@@ -1,6 +1,7 @@
 package persistencetest
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -115,6 +116,19 @@ func (r *scenarioRun) idleStep() (name string, found bool) {
 		}
 	}
 	return "", false
+}
+
+// describeDeadLetters returns a sentence about the first dead letter of a job, or "" if it has none.
+func (r *scenarioRun) describeDeadLetters() string {
+	r.Helper()
+	for _, topic := range r.steps()[0].reports {
+		for _, record := range r.Read(topic) {
+			if cause := format.LastHeader(record.Headers, format.ExceptionMessage); cause != nil {
+				return fmt.Sprintf("The job has written dead letters, the first because of %q. ", cause)
+			}
+		}
+	}
+	return ""
 }
 
 // aimed returns the step at which the scenario aims. A member must have settled.

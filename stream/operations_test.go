@@ -491,3 +491,15 @@ func TestALinkKeepsNilAndEmptyValuesApart(t *testing.T) {
 	require.NoError(t, d.EndInput())
 	require.Equal(t, []bool{true, false}, valuesOf[bool](t, d, "out"))
 }
+
+func TestTheDriverAcceptsTodaysDateInARecordWithoutATimestamp(t *testing.T) {
+	for date, isAccepted := range map[string]bool{"1999-05-01": true, "2001-05-01": false, "2031-05-01": true, "2100-05-01": false} {
+		j := stream.NewJob("dates", stream.Config{DeadLetters: true})
+		timeOf := func(e stream.Event[string]) (time.Time, error) { return time.Parse(time.DateOnly, e.Value) }
+		stream.From(j, "in", stream.Source[string]{Time: timeOf}).To("out", nil, nil)
+		d := driverOf(t, j)
+
+		require.NoError(t, d.SendRecords(&kgo.Record{Topic: "in", Value: fmt.Appendf(nil, "%q", date)}))
+		require.Equal(t, isAccepted, len(d.DeadLetters()) == 0, date)
+	}
+}

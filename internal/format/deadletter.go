@@ -31,6 +31,15 @@ var deadLetterHeaders = []string{OriginalTopic, originalPartition, originalOffse
 // IsDeadLetterHeader reports whether a header describes an earlier failure of its record.
 func IsDeadLetterHeader(h kgo.RecordHeader) bool { return slices.Contains(deadLetterHeaders, h.Key) }
 
+// DeadLetterOrigin identifies the event that a dead letter was copied from. It returns "" for any other record.
+func DeadLetterOrigin(r *kgo.Record) string {
+	offset := LastHeader(r.Headers, originalOffset)
+	if offset == nil {
+		return ""
+	}
+	return string(slices.Concat(offset, LastHeader(r.Headers, originalPartition), LastHeader(r.Headers, OriginalTopic)))
+}
+
 // OwnHeaders returns a copy of an event's headers, without those of an earlier dead letter.
 func OwnHeaders(event *kgo.Record) []kgo.RecordHeader {
 	return slices.DeleteFunc(slices.Clone(event.Headers), IsDeadLetterHeader)

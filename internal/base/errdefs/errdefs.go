@@ -26,6 +26,9 @@ var (
 // because further brokers may be about to start.
 var ErrInternalLog = errors.New("an internal log of the cluster is not usable")
 
+// ErrTimestamp is flow.ErrTimestamp.
+var ErrTimestamp = errors.New("the event has no usable timestamp")
+
 // ErrUnknownSchema is matched by a codec's error for a schema ID that its registry does not know. The record can become a dead
 // letter. It must not delete a row, because a registry can hide a schema that exists.
 var ErrUnknownSchema = errors.New("there is no schema")

@@ -2,13 +2,13 @@ package call
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/lateness"
 	"github.com/kafkafence/persistence/internal/engine/link"
@@ -18,7 +18,7 @@ import (
 )
 
 // ErrTimestamp is flow.ErrTimestamp.
-var ErrTimestamp = errors.New("the event has no usable timestamp")
+var ErrTimestamp = errdefs.ErrTimestamp
 
 // DefaultMaxClockSkew applies if Spec.MaxClockSkew is 0.
 const DefaultMaxClockSkew = time.Minute

@@ -74,8 +74,8 @@ type Settings struct {
 	// aborts the transaction and fails its writes. It requires ShareNever.
 	CheckProduced func(ctx context.Context, partition int32) error
 
-	// WrapProcess replaces the function of Module.Process, so that package persistencetest can hold its calls.
-	WrapProcess func(fn func(*kgo.Record) error) func(*kgo.Record) error
+	// WrapProcess replaces the function of Module.Process or Module.ProcessAtomically, so that package persistencetest can hold its calls.
+	WrapProcess func(fn func(*kgo.Record) error, isAtomic bool) func(*kgo.Record) error
 }
 
 // HasJobFormat2 returns format.Metadata.JobFormat2 for the module's commits.

@@ -90,11 +90,17 @@ func NewEnv(t testing.TB, b Backend, partitions int32) *Env {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	t.Cleanup(cancel)
 	env := &Env{TB: t, Backend: b, Ctx: ctx, Input: name + "-in", State: name + "-state", Group: name, Prefix: name, Partitions: partitions}
-	// Retry unknown topics, because a new topic takes time to reach every broker's metadata.
-	env.Admin = env.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond), kgo.UnknownTopicRetries(-1))
+	env.Admin = env.NewAdmin()
 	env.CreateTopic(env.Input, partitions, nil)
 	env.CreateTopic(env.State, partitions, map[string]string{"cleanup.policy": "compact"})
 	return env
+}
+
+// NewAdmin returns a new client with the options of Env.Admin.
+func (env *Env) NewAdmin() *kgo.Client {
+	env.Helper()
+	// Retry unknown topics, because a new topic takes time to reach every broker's metadata.
+	return env.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond), kgo.UnknownTopicRetries(-1))
 }
 
 // Copy returns a shallow copy, whose topic and group names can be changed independently.

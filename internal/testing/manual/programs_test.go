@@ -2,6 +2,7 @@ package manual
 
 import (
 	"context"
+	"fmt"
 	"go/format"
 	"os"
 	"os/exec"
@@ -84,15 +85,63 @@ func TestDocumentedTestsPass(t *testing.T) {
 		t.Skip("-short: runs the compiler")
 	}
 	t.Parallel()
-	for _, page := range []string{"docs/start/getting-started.md", "docs/jobs/first-job.md", "docs/jobs/final-results.md"} {
-		sources := programFiles(t, page)
+	for page, recipes := range map[string][]string{
+		"docs/start/getting-started.md": nil,
+		"docs/jobs/first-job.md":        nil,
+		"docs/jobs/final-results.md":    {testingGuideRecipes(t)}, // they test this page's job, and so need no program of their own
+	} {
 		dir := t.TempDir()
-		service, tests := filepath.Join(dir, "main.go"), filepath.Join(dir, "main_test.go")
-		require.NoError(t, os.WriteFile(service, []byte(sources[0]), 0o600))
-		require.NoError(t, os.WriteFile(tests, []byte(sources[1]), 0o600))
-		out, err := exec.Command("go", "test", "-vet=off", service, tests).CombinedOutput()
+		names := []string{"main.go", "main_test.go", "recipes_test.go"}
+		args := []string{"test", "-vet=off"}
+		for i, source := range append(programFiles(t, page), recipes...) {
+			file := filepath.Join(dir, names[i])
+			require.NoError(t, os.WriteFile(file, []byte(source), 0o600))
+			args = append(args, file)
+		}
+
+		out, err := exec.Command("go", args...).CombinedOutput()
 		require.NoError(t, err, "%s: %s", page, out)
 	}
+}
+
+// recipesHead begins a test file for the code of the testing guide. Its placeholders are for the statement that defines the
+// reminder flow, and for the call that the guide gives in its text.
+const recipesHead = `package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/persistencetest"
+	"github.com/kafkafence/persistence/stream"
+)
+
+var reminders = func() flow.Spec[int] {
+	%s
+	return reminders
+}()
+
+func TestTheWholeJob(t *testing.T) { %s }
+`
+
+// testingGuideRecipes returns a test file that runs all code of the testing guide.
+func testingGuideRecipes(t *testing.T) string {
+	t.Helper()
+	guide := readText(t, root+"docs/guides/testing.md")
+	reminders := findAll(t, `(?ms)^reminders := .*?^}$`, readText(t, root+"docs/flows/timers.md"))[0][0]
+	call := findAll(t, "call the following function as `(.+?)`", guide)[0][1]
+
+	source := fmt.Sprintf(recipesHead, reminders, call)
+	for _, block := range findAll(t, "(?ms)^```go\n(.*?)^```$", guide) {
+		source += block[1]
+	}
+	return source
 }
 
 // The README's command must make the library importable, without git or a module proxy.

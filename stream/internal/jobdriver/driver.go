@@ -12,9 +12,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/testdriver"
+	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/coding"
 	"github.com/kafkafence/persistence/stream/internal/eventtime"
@@ -108,17 +110,37 @@ func (d *Driver) SendRecords(records ...*kgo.Record) error {
 		if record == nil {
 			return fmt.Errorf("stream: record %d is nil", i)
 		}
-		if _, err := d.Source(record.Topic); err != nil {
+		source, err := d.Source(record.Topic)
+		if err != nil {
 			return err
 		}
 		r := *record
 		r.Context = nil
 		if r.Timestamp.IsZero() {
-			r.Timestamp = d.Now
+			r.Timestamp = d.defaultTimestamp(source, r)
 		}
 		stamped[r.Topic] = append(stamped[r.Topic], &r)
 	}
 	return d.runCycles(stamped)
+}
+
+// defaultTimestamp returns the timestamp for a record that has none. A source rejects an event that is far ahead of its record, so a
+// record with today's date in its value cannot get a timestamp in the year 2000.
+func (d *Driver) defaultTimestamp(source *usertopic.Source, record kgo.Record) time.Time {
+	if source.TimeOf == nil || timing.IsPresentDay(d.Now) {
+		return d.Now
+	}
+
+	record.Timestamp = d.Now
+	var eventTime time.Time
+	err := usercode.Guard(func() (err error) {
+		eventTime, _, err = source.Timestamp(&record)
+		return err
+	})
+	if err != nil || !timing.IsPresentDay(eventTime) { // the step gets the same error
+		return d.Now
+	}
+	return eventTime
 }
 
 // AdvanceTo implements stream.TestDriver.AdvanceTo.

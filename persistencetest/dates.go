@@ -1,0 +1,124 @@
+package persistencetest
+
+import (
+	"slices"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/engine/timing"
+)
+
+// This file moves the virtual clock from the year 2000 to the date of a test's events.
+//
+// The clock moves at most once, and only while no broker, client or member is running. Each of their tickers would otherwise fire
+// for all the years between.
+
+const dateAdvice = "To move the virtual clock to the date of your events, set their Timestamp. " +
+	"In a Bubble, produce the first event before Cluster.Kafka, and before or directly after Cluster.Start"
+
+// presentDayOf returns the date that the clock must reach so that no event is in the future. found is false unless the first
+// event with a timestamp is dated in the present day, because any other test is written for a clock in 2000.
+func presentDayOf(events []*kgo.Record) (latest time.Time, found bool) {
+	first := slices.IndexFunc(events, hasTimestamp)
+	if first < 0 || !timing.IsPresentDay(events[first].Timestamp) {
+		return time.Time{}, false
+	}
+
+	for _, e := range events {
+		if timing.IsPresentDay(e.Timestamp) {
+			latest = wait.Later(latest, e.Timestamp.UTC()) // UTC drops the reading of the real monotonic clock
+		}
+	}
+	return latest, true
+}
+
+func hasTimestamp(e *kgo.Record) bool { return !e.Timestamp.IsZero() }
+
+// clockGate keeps members from starting while the clock moves, and the clock from moving afterwards. It is safe for concurrent use.
+type clockGate struct {
+	turn    chan struct{} // guards isFixed; virtual time does not pass while a goroutine waits for a mutex
+	isFixed bool
+}
+
+func newClockGate() *clockGate { return &clockGate{turn: make(chan struct{}, 1)} }
+
+// fix calls move and returns true, unless the clock is already fixed. A concurrent call waits until move has returned.
+func (g *clockGate) fix(move func()) (wasFree bool) {
+	g.turn <- struct{}{}
+	defer func() { <-g.turn }()
+
+	if g.isFixed {
+		return false
+	}
+	g.isFixed = true
+	move()
+	return true
+}
+
+// fixInPlace is fix without a move.
+func (g *clockGate) fixInPlace() { g.fix(func() {}) }
+
+// isFree reports whether the clock can still move.
+func (g *clockGate) isFree() bool {
+	g.turn <- struct{}{}
+	defer func() { <-g.turn }()
+	return !g.isFixed
+}
+
+// adoptDate lets the first events with a timestamp choose the date.
+func (c *Cluster) adoptDate(events []*kgo.Record) {
+	c.env.Helper()
+	if c.hasDate || !slices.ContainsFunc(events, hasTimestamp) {
+		return
+	}
+	c.hasDate = true
+
+	date, found := presentDayOf(events)
+	if !found {
+		c.clock.fixInPlace()
+		return
+	}
+
+	// The test's later events are not known yet, and the year leaves room for them.
+	hasMoved := c.clock.fix(func() { c.restartAt(date.AddDate(1, 0, 0)) })
+	if !hasMoved && date.After(time.Now()) {
+		c.env.Logf("the events are dated %s, which is in the future, because the virtual clock is at %s. %s",
+			date.Format(time.DateOnly), time.Now().UTC().Format(time.DateOnly), dateAdvice)
+	}
+}
+
+// restartAt stops the brokers, sleeps until date, and starts new brokers with the same topics and records. No member may have run.
+func (c *Cluster) restartAt(date time.Time) {
+	c.env.Helper()
+	topics, err := kadm.NewClient(c.env.Admin).ListTopics(c.env.Ctx)
+	require.NoError(c.env, err)
+
+	configs := make(map[string]map[string]string)
+	var rows []*kgo.Record
+	for name, topic := range topics {
+		configs[name] = make(map[string]string)
+		for key, value := range c.brokers.TopicInfo(name).Configs {
+			configs[name][key] = *value
+		}
+		for id := range topic.Partitions {
+			rows = append(rows, c.env.Read(name, id)...)
+		}
+	}
+
+	c.env.Admin.Close()
+	c.brokers.Close()
+	time.Sleep(time.Until(date))
+	c.startBrokers(c.env.TB)
+	c.env.Admin = c.env.NewAdmin()
+
+	for name := range topics {
+		c.env.CreateTopic(name, c.env.Partitions, configs[name])
+	}
+	for _, row := range rows {
+		c.produce(row.Topic, &kgo.Record{Key: row.Key, Value: row.Value, Headers: row.Headers, Timestamp: row.Timestamp})
+	}
+}

@@ -1,0 +1,148 @@
+package persistencetest
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+const duplicateDelivery = "duplicate delivery"
+
+type recordFunc = func(*persistence.Module, *kgo.Record) error
+
+// loopServices runs a function under each API of a loop. The function must finish its record with Submit or DeadLetter.
+func loopServices(process recordFunc, input string) map[string]Service {
+	all := map[string]Service{
+		"ProcessAtomically": atomically(process),
+		"Process":           processService(process),
+		"Poll":              pollService(process),
+	}
+	for name, s := range all {
+		s.Events = parseEvents(input)
+		s.Outputs = []string{"out", "dead"}
+		all[name] = s
+	}
+	return all
+}
+
+func atomically(process recordFunc) Service {
+	return atomicService(func(m *persistence.Module) func(*kgo.Record) error {
+		return func(e *kgo.Record) error { return process(m, e) }
+	})
+}
+
+func submitCount(m *persistence.Module, e *kgo.Record) error {
+	b, replayed, err := countBatch(m, e)
+	if err != nil {
+		return err
+	}
+	if replayed {
+		b = persistence.Batch{}
+	}
+	return m.Submit(e, b)
+}
+
+func TestALoopWithDeadLettersPasses(t *testing.T) {
+	tier.Long(t)
+	process := func(m *persistence.Module, e *kgo.Record) error {
+		if numberIn(e.Value) == 0 || len(e.Key) == 0 {
+			return m.DeadLetter(e, "dead", errors.New("a bad record"))
+		}
+		return submitCount(m, e)
+	}
+
+	// The bad records have a key without a state, no key, and a key whose state is written before and after them.
+	for name, s := range loopServices(process, "d=bad d=bad =1 a=1 a=bad a=2 a=3 a=bad a=4") {
+		t.Run(name, func(t *testing.T) { Check(t, s) })
+	}
+}
+
+func TestOnlyAnOffsetResetMayRepeatADeadLetter(t *testing.T) {
+	tier.Long(t)
+	s := loopServices(func(m *persistence.Module, e *kgo.Record) error {
+		letter := &kgo.Record{Topic: "dead", Key: e.Key, Headers: format.AppendOrigin(nil, e)}
+		return errors.Join(m.Client().ProduceSync(e.Context, letter).FirstErr(), submitCount(m, e))
+	}, "a=1 a=2 a=3 a=4 a=5 a=6")["ProcessAtomically"]
+
+	require.Contains(t, fmt.Sprint(scenarioFailures(t, beforeReturn, s)), "which is a duplicate")
+}
+
+// billOrShow sends the balance of the current invoice for "show", moves the pointer for "close", and otherwise adds a charge.
+func billOrShow(asksAll, writesBack bool) recordFunc {
+	return func(m *persistence.Module, e *kgo.Record) error {
+		pointer, invoice, err := currentInvoice(m, e)
+		if err != nil {
+			return err
+		}
+
+		var b persistence.Batch
+		changed := invoice
+		switch string(e.Value) {
+		case "show":
+			b.Outputs = []*kgo.Record{{Topic: "out", Key: e.Key, Value: invoice.Value}}
+			if writesBack {
+				b.Snapshots = []persistence.Snapshot{invoice.Update(e, invoice.Value)}
+			}
+		case "close":
+			changed = pointer
+			b.Snapshots = []persistence.Snapshot{added(pointer, e, 1)}
+		default:
+			b.Snapshots = []persistence.Snapshot{added(invoice, e, numberIn(e.Value))}
+		}
+
+		if changed.Contains(e) || asksAll && pointer.Contains(e) {
+			b = persistence.Batch{}
+		}
+		return m.Submit(e, b)
+	}
+}
+
+func TestTheRemediesForAPointerWorkAfterAnOffsetReset(t *testing.T) {
+	tier.Long(t)
+	const input = "d=1 d=2 a=30 a=close a=1 a=2"
+	careless := loopServices(billOrShow(false, false), input)
+	asking := loopServices(billOrShow(true, false), input)
+
+	require.Empty(t, scenarioFailures(t, duplicateDelivery, careless["ProcessAtomically"]))
+	for _, name := range []string{"Process", "Poll"} {
+		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, careless[name]))
+		require.Contains(t, messages, "use ProcessAtomically, or ask Snapshot.Contains of every state", name)
+		require.Empty(t, scenarioFailures(t, duplicateDelivery, asking[name]), name)
+	}
+}
+
+func TestTheRemedyForAnOutputWithoutAStateWorksAfterAnOffsetReset(t *testing.T) {
+	tier.Long(t)
+	const input = "a=1 a=2 a=show d=show a=3 a=4"
+	writingBack := loopServices(billOrShow(true, true), input)
+
+	for name, s := range loopServices(billOrShow(true, false), input) {
+		t.Run(name, func(t *testing.T) {
+			messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
+			require.Contains(t, messages, "back with state.Update")
+			require.NotContains(t, messages, "Key.Unchanged")
+			require.Equal(t, name != "ProcessAtomically", strings.Contains(messages, "Contains"), messages)
+
+			require.Empty(t, scenarioFailures(t, duplicateDelivery, writingBack[name]))
+		})
+	}
+}
+
+func TestAFunctionThatIgnoresAFailedWriteIsToldToReturnItsError(t *testing.T) {
+	s := processService(func(m *persistence.Module, e *kgo.Record) error {
+		_ = applyCount(m, e)
+		return nil
+	})
+
+	messages := fmt.Sprint(scenarioFailures(t, "failed writes", s))
+	require.Contains(t, messages, "Return the error of the write")
+	require.NotContains(t, messages, "Advance")
+}
