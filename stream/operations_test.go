@@ -447,10 +447,11 @@ func TestTheDefaultSkewLimitIsNoWarningAndLateRecordsLeaveNoSnapshot(t *testing.
 }
 
 func TestAMembersClockDoesNotHoldALinkBack(t *testing.T) {
-	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) { // its clock is years before the events
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.SetInputs("words")
 		c.CreateTopic("out")
-		c.Produce(&kgo.Record{Value: []byte(`"a"`), Timestamp: second(1)}, &kgo.Record{Value: []byte(`"b"`), Timestamp: second(60)})
+		future := time.Now().AddDate(10, 0, 0).Truncate(time.Minute) // not one of today's dates, which would move the clock
+		c.Produce(&kgo.Record{Value: []byte(`"a"`), Timestamp: future}, &kgo.Record{Value: []byte(`"b"`), Timestamp: future.Add(time.Minute)})
 		j := stream.NewJob("j", stream.Config{})
 		stream.Count("count", stream.By(wordsOf(j, "words", 0), firstLetter), window.Tumbling(time.Minute, 0)).To("out", nil, nil)
 		c.Start(j.Run)
