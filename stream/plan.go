@@ -31,6 +31,9 @@ type PlannedTopic struct {
 	// Recommended holds the topic settings that you can omit if the cluster rejects them. The values assume
 	// Kafka's defaults. If a source's max.message.bytes is higher than the default, raise the recommended value
 	// by the same amount.
+	//
+	// If Replication is -1, the values also assume three replicas, and so include min.insync.replicas=2. Set
+	// [Config.Replication] if your topics have fewer replicas.
 	Recommended map[string]string `json:"recommended"`
 }
 

@@ -42,9 +42,13 @@ func atSite(t *testing.T, partitions int32, test func(s *site), opts ...kfake.Op
 
 // atSiteAs is like atSite, with options for the test's own clients.
 func atSiteAs(t *testing.T, partitions int32, kafka []kgo.Opt, test func(s *site), opts ...kfake.Opt) {
+	atSiteWithBrokers(t, 3, partitions, kafka, test, opts...)
+}
+
+func atSiteWithBrokers(t *testing.T, brokerCount int, partitions int32, kafka []kgo.Opt, test func(s *site), opts ...kfake.Opt) {
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(time.Second) }) // lets the pending dials of closed clients finish
-		backend, brokers := kit.Virtual(t, opts...)
+		backend, brokers := kit.VirtualBrokers(t, brokerCount, opts...)
 		dialer := backend.Opts
 		backend.Opts = slices.Concat(dialer, kafka)
 		s := &site{Env: kit.NewEnv(t, backend, partitions), brokers: brokers, dialer: dialer, epoch: time.Now().Add(-time.Hour)}

@@ -15,6 +15,8 @@ lists.
 "topics" has the internal topics, with their required and recommended settings.
 If "partitions" is 0, use the highest count among the topics in "partitions_like".
 All topics of one "step" need the same count. Only redrive needs the optional topics.
+If "replication" is -1, the settings assume three replicas. Set Config.Replication if
+your topics have fewer.
 
 "acls" has one entry for each operation. Once its topics exist, the job can run without
 the optional ACLs. The "purpose" of an optional ACL says what the job cannot do without

@@ -54,3 +54,10 @@ func TestDoctorAcceptsThePlannedTopicsAndTheRequiredACLs(t *testing.T) {
 	require.Contains(t, doctor(exitOK, "admin", file), "retention.ms of shop.redrive")
 	require.Contains(t, doctor(exitProblem, "admin", unlimited), "Config.LinkRetention")
 }
+
+func TestDoctorFindsATopicNameThatCollides(t *testing.T) {
+	_, file := shopFile(t)
+	b := newFixture(t, kfake.SeedTopics(1, "results", "shop_definition"))
+	text, _ := b.call(exitProblem, "doctor", "--job-file", file)
+	require.Contains(t, text, "FAIL  creating topics: the name of topic shop.definition collides")
+}

@@ -46,6 +46,11 @@ func IsRejection(err error) bool {
 	return errdefs.IsAny(err, kerr.PolicyViolation, kerr.InvalidConfig, kerr.InvalidRequest, kerr.UnknownServerError)
 }
 
+// Collision explains why the brokers answer InvalidTopicException to the creation of a topic whose name is valid.
+func Collision(topic string) string {
+	return "the name of topic " + topic + " collides with an existing topic, because Kafka does not distinguish '.' from '_'"
+}
+
 // create creates a topic with its required and recommended settings. If the brokers reject that, it tries
 // subsets of the recommended settings. The result says which of them were accepted.
 func create(ctx context.Context, adm *kadm.Client, spec Spec) (Result, error) {
@@ -89,7 +94,10 @@ func request(ctx context.Context, send createFunc, spec Spec, settings []Setting
 	responses, err := send(ctx, spec.Partitions, spec.Replication, configs, spec.Name)
 	response, missing := responses.On(spec.Name, nil)
 	if err := cmp.Or(err, missing, response.Err); err != nil {
-		return kadm.CreateTopicResponse{}, fmt.Errorf("%w (%s)", err, response.ErrMessage)
+		if response.ErrMessage != "" {
+			err = fmt.Errorf("%w (%s)", err, response.ErrMessage)
+		}
+		return kadm.CreateTopicResponse{}, err
 	}
 	return response, nil
 }

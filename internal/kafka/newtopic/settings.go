@@ -39,10 +39,17 @@ func Satisfies(name, value, required string) bool {
 	return isUnlimited || (least >= 0 && limit >= least)
 }
 
-// Recommended returns the settings that [Create] adds to the required settings if the cluster's defaults are unknown.
+// Recommended returns the settings that [Create] adds to the required settings on a cluster with Kafka's default settings.
+// If the spec leaves the replication factor to the cluster, it assumes three replicas.
 func Recommended(spec Spec) map[string]string {
+	replicas := spec.Replication
+	if replicas < 0 {
+		replicas = 3
+	}
+	kafkaDefaults := map[string]kadm.Config{"min.insync.replicas": {Value: new("1")}}
+
 	values := make(map[string]string)
-	for _, s := range recommendedSettings(spec, spec.Replication, nil) {
+	for _, s := range recommendedSettings(spec, replicas, kafkaDefaults) {
 		values[s.Name] = s.Value
 	}
 	return values

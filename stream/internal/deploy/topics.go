@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
+
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -176,7 +178,7 @@ func (d *Deployment) createMissing(ctx context.Context, missing []definition.Pla
 
 		err := d.create(ctx, t)
 		if err != nil && admin.IsFinal(err) {
-			return explainRefusal(err, t, slices.Concat(postponed, missing[i:]))
+			return d.explainRefusal(err, t, slices.Concat(postponed, missing[i:]))
 		}
 		if err != nil {
 			return err
@@ -198,8 +200,13 @@ func (d *Deployment) awaitsCount(t definition.PlannedTopic, partitions map[strin
 }
 
 // explainRefusal adds the remedies to the error with which the brokers have refused to create a topic.
-func explainRefusal(err error, refused definition.PlannedTopic, missing []definition.PlannedTopic) error {
-	if refused.Role == definition.RoleLink && newtopic.IsRejection(err) {
+func (d *Deployment) explainRefusal(err error, refused definition.PlannedTopic, missing []definition.PlannedTopic) error {
+	switch {
+	case errors.Is(err, kerr.InvalidTopicException): // nobody else could create the topic either
+		return fmt.Errorf("%s (%w); delete the other topic if nothing uses it, or %s", newtopic.Collision(refused.Name), err, d.description.NewJobRemedy())
+	case errors.Is(err, kerr.InvalidReplicationFactor):
+		return fmt.Errorf("%w; start the missing brokers, or set Config.Replication to at most the number of brokers", err)
+	case refused.Role == definition.RoleLink && newtopic.IsRejection(err):
 		err = fmt.Errorf("%w; if the cluster limits retention.ms, set Config.LinkRetention within that limit", err)
 	}
 
@@ -210,7 +217,7 @@ func explainRefusal(err error, refused definition.PlannedTopic, missing []defini
 			fmt.Fprintf(&list, " %s=%s", name, t.Required[name])
 		}
 	}
-	return fmt.Errorf("%w; let the job create these missing topics, or create them yourself (see fencectl plan):%s", err, list.String())
+	return fmt.Errorf("%w; let the job create these missing topics, or create them yourself (see fencectl plan for their recommended settings):%s", err, list.String())
 }
 
 func (d *Deployment) create(ctx context.Context, t definition.PlannedTopic) error {
