@@ -34,7 +34,7 @@ func TestTheProbePassesBesideARunningService(t *testing.T) {
 func probeBesideService(w *kit.Env, protocol kgo.Opt) {
 	call := fencectl(w)
 	probe := []string{"doctor", "--probe", "--group", w.Group, "--input", w.Input, "--snapshots", w.State, "--prefix", w.Prefix}
-	text, _ := call(0, probe...)
+	text, _ := call(3, probe...) // two checks need the service
 	require.Equal(w, 2, strings.Count(text, "ok    fence, "), "the epoch and stable offsets need no service:\n%s", text)
 
 	member := w.StartKafka(false, []kgo.Opt{protocol})

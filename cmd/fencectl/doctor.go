@@ -37,8 +37,8 @@ warning.
 
 For a job, the command checks all steps, the retention of the links, and the ACLs for
 creating and purging topics. Topics that the job will create do not have to exist yet.
-Only problems are printed, and identical warnings are printed once. Use -o json to see
-every check.
+Only problems and the results of --probe are printed, and identical warnings are printed
+once. Use -o json to see every check.
 
 With --job, it also fails if the results of a running job wait for a quiet source
 partition that has no idle timeout. Other partitions that hold results back
@@ -46,8 +46,8 @@ cause a warning.
 
 With --probe, it also sends the requests of a stale owner, to test the fence. It fails if
 the brokers ignore the generation, the producer epoch or a pending offset, or drop a
-commit's metadata. Run it while the service is running: it uses the transactional ID
-PREFIX-snapshot-probe, commits nothing and does not join the group.
+commit's metadata. It cannot finish unless the service is running. It uses the
+transactional ID PREFIX-snapshot-probe, commits nothing and does not join the group.
 
 The exit status is 1 if any check fails, and 3 if the checks did not finish.`,
 	required:   []string{"group", "input", "snapshots", "prefix"},
@@ -85,6 +85,8 @@ type checker struct {
 	failed   bool
 	step     string    // the step of a job that the session describes, or empty
 	findings []finding // those of a job, which are printed at the end
+
+	needsService bool // a check of --probe could not be made
 }
 
 // report prints or collects a finding, formatted from format and args. The remedy is omitted if the status is

@@ -290,6 +290,7 @@ func (e *checker) printJobFindings() {
 }
 
 // condense merges the warnings that differ only in their subject, and replaces the passed checks by their number.
+// It keeps the checks of the fence, which the user has asked for with --probe.
 func condense(all []finding) (short []finding) {
 	passed := 0
 	for _, f := range all {
@@ -297,6 +298,9 @@ func condense(all []finding) (short []finding) {
 		switch {
 		case f.Status == statusOK:
 			passed++
+			if strings.HasPrefix(f.Check, fenceCheck) {
+				short = append(short, f)
+			}
 		case f.Status == statusWarn && same >= 0:
 			short[same].Check += "; " + f.subject()
 		default:
@@ -398,6 +402,9 @@ func (e *checker) checkCreation(ctx context.Context, missing []string) {
 			err = cmp.Or(err, errMissingFromResponse)
 		case errors.Is(r.Err, kerr.TopicAuthorizationFailed), errors.Is(r.Err, kerr.ClusterAuthorizationFailed):
 			denied = append(denied, name)
+		case errors.Is(r.Err, kerr.InvalidTopicException):
+			e.report(check, statusFail, "Delete the other topic if nothing uses it, or run the job under a new name", "%s", newtopic.Collision(name))
+			return
 		case r.Err != nil && !errors.Is(r.Err, kerr.TopicAlreadyExists):
 			err = cmp.Or(err, fmt.Errorf("%s: %w", name, r.Err))
 		}

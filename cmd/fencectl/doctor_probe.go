@@ -25,6 +25,11 @@ const (
 		"its successor exit. Restart members automatically, and ask the brokers' vendor for KIP-447"
 )
 
+// fenceCheck begins the name of each of the probe's checks.
+const fenceCheck = "fence, "
+
+var errNeedsService = errors.New("some checks need the running service")
+
 // checkJobFence probes with the first step that has a state topic. One step is enough, because all steps use the same brokers.
 func (e *checker) checkJobFence(ctx context.Context, job stream.Description, topics jobTopics) error {
 	first := slices.IndexFunc(job.Steps, func(step stream.Step) bool { return topics.exists(step.StateTopic) })
@@ -45,6 +50,7 @@ func (e *checker) checkJobFence(ctx context.Context, job stream.Description, top
 func (e *checker) reportProbeError(err error) error {
 	switch {
 	case err == nil:
+	case e.failed && errors.Is(err, errNeedsService): // the checks have reported it
 	case errdefs.IsAny(err, kerr.TransactionalIDAuthorizationFailed, kerr.GroupAuthorizationFailed, kerr.TopicAuthorizationFailed):
 		e.report("fence", statusFail, "Allow Write on the prefix of the transactional IDs, and Read on the group and the snapshot topic", "cannot probe: %v", err)
 	case e.failed:
@@ -72,7 +78,7 @@ func (e *checker) checkFence(ctx context.Context) error {
 	commits := summarizeCommits(committed[e.input])
 	e.checkCommitMetadata(commits)
 
-	return probe.Run(ctx, e.client.Kafka, e.group, e.prefix, wire.Topic{Name: e.snapshots, ID: snapshots.ID}, func(p *probe.Probe) error {
+	err = probe.Run(ctx, e.client.Kafka, e.group, e.prefix, wire.Topic{Name: e.snapshots, ID: snapshots.ID}, func(p *probe.Probe) error {
 		if err := e.checkPendingOffset(ctx, p); err != nil {
 			return err
 		}
@@ -81,6 +87,16 @@ func (e *checker) checkFence(ctx context.Context) error {
 		}
 		return e.checkGeneration(ctx, p, commits.generation)
 	})
+	if err == nil && e.needsService {
+		return errNeedsService
+	}
+	return err
+}
+
+// reportNeedsService reports a check that could not be made. The probe continues, but does not succeed.
+func (e *checker) reportNeedsService(check, format string, args ...any) {
+	e.needsService = true
+	e.report(check, statusWarn, remedyNeedsService, format, args...)
 }
 
 // commitSummary describes a group's last commits in one topic.
@@ -109,9 +125,9 @@ func summarizeCommits(commits map[int32]kadm.OffsetResponse) commitSummary {
 
 // checkCommitMetadata relies on the service's commits, because the probe makes none.
 func (e *checker) checkCommitMetadata(commits commitSummary) {
-	const check = "fence, commit metadata"
+	const check = fenceCheck + "commit metadata"
 	if commits.total == 0 {
-		e.report(check, statusWarn, remedyNeedsService, "cannot check: group %s has no committed offset in %s", e.group, e.input)
+		e.reportNeedsService(check, "cannot check: group %s has no committed offset in %s", e.group, e.input)
 		return
 	}
 
@@ -122,11 +138,11 @@ func (e *checker) checkCommitMetadata(commits commitSummary) {
 }
 
 func (e *checker) checkPendingOffset(ctx context.Context, p *probe.Probe) error {
-	const check = "fence, stable offsets"
+	const check = fenceCheck + "stable offsets"
 	isReported, err := p.ReportsPendingOffset(ctx)
 	switch {
 	case errors.Is(err, kerr.GroupIDNotFound):
-		e.report(check, statusWarn, remedyNeedsService, "cannot check: group %s does not exist", e.group)
+		e.reportNeedsService(check, "cannot check: group %s does not exist", e.group)
 	case err != nil:
 		return err
 	case isReported:
@@ -138,7 +154,7 @@ func (e *checker) checkPendingOffset(ctx context.Context, p *probe.Probe) error 
 }
 
 func (e *checker) checkProducerEpoch(ctx context.Context, p *probe.Probe) error {
-	const check = "fence, producer epoch"
+	const check = fenceCheck + "producer epoch"
 	accepted, err := p.AcceptedFromOldEpoch(ctx)
 	switch {
 	case err != nil:
@@ -153,7 +169,7 @@ func (e *checker) checkProducerEpoch(ctx context.Context, p *probe.Probe) error 
 
 // checkGeneration sends offsets as an unknown member in the latest known generation, and as a live member in generation 0.
 func (e *checker) checkGeneration(ctx context.Context, p *probe.Probe, latest int32) error {
-	const check = "fence, generation"
+	const check = fenceCheck + "generation"
 	rejection, err := p.RejectionOf(ctx, wire.Member{Group: e.group, ID: "fencectl-probe", Generation: latest})
 	if err != nil {
 		return err
@@ -170,7 +186,7 @@ func (e *checker) checkGeneration(ctx context.Context, p *probe.Probe, latest in
 	// Generation 0 is current until the group's first assignment, so only an owner is known to be past it.
 	owner := slices.IndexFunc(members, func(m member) bool { return len(m.partitions) > 0 })
 	if owner < 0 {
-		e.report(check, statusWarn, remedyNeedsService, "the brokers reject an unknown member; cannot check an old generation: no member owns a partition")
+		e.reportNeedsService(check, "the brokers reject an unknown member; cannot check an old generation: no member owns a partition")
 		return nil
 	}
 
@@ -183,7 +199,7 @@ func (e *checker) checkGeneration(ctx context.Context, p *probe.Probe, latest in
 	case errdefs.IsAny(rejection, kerr.IllegalGeneration, kerr.StaleMemberEpoch):
 		e.report(check, statusOK, "", "the brokers reject an unknown member and an old generation")
 	default: // for example, the member has just left
-		e.report(check, statusWarn, remedyNeedsService, "the brokers reject an unknown member; cannot check an old generation: %v", rejection)
+		e.reportNeedsService(check, "the brokers reject an unknown member; cannot check an old generation: %v", rejection)
 	}
 	return nil
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -46,7 +47,7 @@ func isProbe(transactionalID string) bool {
 func TestTheProbePassesBesideAServiceAndCommitsNothing(t *testing.T) {
 	withJobFixture(t, 1, func(f *jobFixture) {
 		editRequests(f, func(r *kmsg.EndTxnRequest) { assert.False(t, isProbe(r.TransactionalID) && r.Commit) })
-		require.Equal(f, 3, strings.Count(f.probeService(exitOK), remedyNeedsService))
+		require.Equal(f, 3, strings.Count(f.probeService(exitIncomplete), remedyNeedsService))
 
 		member := f.Start(false)
 		member.Own()
@@ -60,6 +61,8 @@ func TestTheProbePassesBesideAServiceAndCommitsNothing(t *testing.T) {
 		require.NoError(f, err)
 		require.EqualValues(f, -1, left.Offset)
 		require.NoError(f, member.Stop())
+
+		require.Contains(f, f.probeService(exitIncomplete), "cannot check an old generation")
 	})
 }
 
@@ -163,10 +166,13 @@ func TestTheProbeChecksAJob(t *testing.T) {
 		job := chainJob(stream.Source[string]{})
 		description, err := job.Describe()
 		require.NoError(f, err)
-		f.start(job)
+		stop := f.start(job)
 
 		line := "doctor --probe --job " + description.Job
-		require.NotContains(f, f.call(exitOK, line), "fence, ")
+		require.Len(f, regexp.MustCompile(`ok    step \S+ fence, `).FindAllString(f.call(exitOK, line), -1), 4)
+
+		stop()
+		require.Contains(f, f.call(exitIncomplete, line), "cannot check an old generation")
 
 		editRequests(f, func(r *kmsg.OffsetFetchRequest) { r.RequireStable = false })
 		require.Regexp(f, `FAIL  step \S+ fence, stable offsets`, f.call(exitProblem, line))
@@ -189,7 +195,7 @@ func TestTheProbeNeedsOnlyTheRightsOfTheService(t *testing.T) {
 	b := newFixture(t, kfake.EnableSASL(), kfake.EnableACLs(), user("service", kmsg.ACLOperationWrite), user("reader", kmsg.ACLOperationDescribe))
 	t.Setenv(connection.PasswordEnv, "secret")
 
-	text, _ := b.call(exitOK, serviceArgs("doctor", "--probe", "--prefix", "p", "--sasl", "plain", "--sasl-user", "service")...)
+	text, _ := b.call(exitIncomplete, serviceArgs("doctor", "--probe", "--prefix", "p", "--sasl", "plain", "--sasl-user", "service")...)
 	require.Contains(t, text, "ok    fence, producer epoch")
 	text, _ = b.call(exitProblem, serviceArgs("doctor", "--probe", "--prefix", "p", "--sasl", "plain", "--sasl-user", "reader")...)
 	require.Regexp(t, `FAIL  fence: .*p-snapshot-probe.*Allow Write`, text)
