@@ -35,7 +35,8 @@ func NewBrokerWatch(opts []kgo.Opt) (*wire.BrokerWatch, error) {
 // ConsumerOptions returns the options of the consumer group client. The client starts without
 // topics, so it joins the group only when Run adds the inputs.
 func (u *User) ConsumerOptions(mergeWait time.Duration) []kgo.Opt {
-	return slices.Concat(u.consumerOpts, u.brokers.Options(), []kgo.Opt{
+	defaults := []kgo.Opt{kgo.RecheckPreferredReplicaInterval(defaultReplicaRecheck)}
+	return slices.Concat(defaults, u.consumerOpts, u.brokers.Options(), []kgo.Opt{
 		kgo.FetchMaxWait(u.InputFetchWait(mergeWait)),
 		kgo.ConsumeTopics(),
 		kgo.DisableAutoCommit(),
@@ -49,6 +50,10 @@ func (u *User) ConsumerOptions(mergeWait time.Duration) []kgo.Opt {
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()),
 	})
 }
+
+// defaultReplicaRecheck replaces kgo's default of 30 minutes by that of the Java client. A follower that has stopped replicating
+// answers fetches without an error, so with kgo.Rack the input stands still until the consumer asks the leader again.
+const defaultReplicaRecheck = 5 * time.Minute
 
 // defaultFetchMaxWait replaces kgo's default of 5 s.
 const defaultFetchMaxWait = 500 * time.Millisecond

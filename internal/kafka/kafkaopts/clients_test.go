@@ -6,9 +6,14 @@ import (
 	"log"
 	"net/http/httptest"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 // The clients connect through the watch's dialer, which replaces the user's options for TLS.
@@ -32,4 +37,53 @@ func TestEveryClientUsesTLS(t *testing.T) {
 			require.True(t, NewCluster(cl, nil).Secured)
 		}
 	}
+}
+
+// A follower that has stopped replicating keeps answering fetches, without records or an error.
+func TestTheConsumerLeavesAStuckFollower(t *testing.T) {
+	for limit, opts := range map[time.Duration][]kgo.Opt{
+		5 * time.Minute:  nil,
+		10 * time.Minute: {kgo.RecheckPreferredReplicaInterval(10 * time.Minute)},
+	} {
+		faketest.Bubble(t, func(t *testing.T) {
+			f := faketest.Virtual(t, 2, kfake.SeedTopics(1, "in"))
+			require.NoError(t, f.Client().ProduceSync(f.Ctx, &kgo.Record{Topic: "in"}).FirstErr())
+			redirectToStuckFollower(f)
+
+			user, err := Read(append(opts, kgo.SeedBrokers(f.ListenAddrs()...), kgo.Dialer(f.Dial), kgo.Rack("a"),
+				kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in"), kgo.DisableFetchSessions()))
+			require.NoError(t, err)
+			cl, err := kgo.NewClient(user.ConsumerOptions(0)...)
+			require.NoError(t, err)
+			defer cl.Close()
+
+			began := time.Now()
+			cl.AddConsumeTopics("in")
+			require.Len(t, cl.PollFetches(t.Context()).Records(), 1)
+			require.Equal(t, limit, time.Since(began).Round(time.Minute))
+		})
+	}
+}
+
+// redirectToStuckFollower makes the leader of the topic "in" send the first fetch to the other broker, which has no records.
+func redirectToStuckFollower(f *faketest.Fixture) {
+	leader := f.LeaderFor("in", 0)
+	hasRedirected := false
+	f.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		f.KeepControl()
+		partition := kmsg.NewFetchResponseTopicPartition()
+		switch {
+		case f.CurrentNode() != leader:
+			f.SleepControl(func() { time.Sleep(5 * time.Second) })
+		case hasRedirected:
+			return nil, nil, false
+		default:
+			hasRedirected = true
+			partition.PreferredReadReplica = 1 - leader
+		}
+
+		response := r.ResponseKind().(*kmsg.FetchResponse)
+		response.Topics = []kmsg.FetchResponseTopic{{TopicID: f.TopicInfo("in").TopicID, Partitions: []kmsg.FetchResponseTopicPartition{partition}}}
+		return response, nil, true
+	})
 }

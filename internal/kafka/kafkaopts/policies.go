@@ -119,7 +119,7 @@ var Policies = []Policy{
 	{Name: "WithDecompressor"},
 	{Name: "KeepRetryableFetchErrors", Why: "the library receives these errors, and a transient one does not end Run"},
 	{Name: "DisableFetchCRCValidation"},
-	{Name: "RecheckPreferredReplicaInterval", Why: whyConsumerOnly},
+	{Name: "RecheckPreferredReplicaInterval", Why: "defaults to 5 minutes; " + whyConsumerOnly},
 
 	{Name: "ConsumerGroup", Why: "required"},
 	{Name: "ShareGroup", Treatment: Rejected, Why: whyNoShareGroups},
