@@ -281,6 +281,7 @@ func (r *RefusedRecord) String() string {
 		b.WriteString("; make it smaller, or raise the limit, which is the topic's segment.bytes")
 	case errors.Is(r.Err, ErrRecordTooLarge):
 		b.WriteString("; make it smaller, or raise the limit")
+	case errors.Is(r.Err, errdefs.ErrClock): // it has its own remedy
 	case errors.Is(r.Err, kerr.InvalidTimestamp):
 		b.WriteString("; change the record's Timestamp, or raise the topic's message.timestamp.before.max.ms or message.timestamp.after.max.ms")
 	}

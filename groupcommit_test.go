@@ -2,6 +2,7 @@ package persistence
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"testing"
 
@@ -9,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/state/commit"
@@ -76,6 +78,9 @@ func TestARefusedTimestampNamesTheTopicSetting(t *testing.T) {
 	require.ErrorIs(t, err, kerr.InvalidTimestamp)
 	require.ErrorContains(t, err, `output 1, key "late", for topic out: INVALID_TIMESTAMP`)
 	require.ErrorContains(t, err, "message.timestamp.after.max.ms")
+
+	err = newRefusedError([]commit.RefusedRecord{{Output: -1, Err: errors.Join(errdefs.ErrClock, kerr.InvalidTimestamp)}})
+	require.NotContains(t, err.Error(), "change the record's Timestamp")
 }
 
 func TestAWriteWithACanceledContextIsNotQueued(t *testing.T) {

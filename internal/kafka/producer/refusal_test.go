@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -69,6 +70,21 @@ func TestRecordsThatTheLeaderNamesAreRefused(t *testing.T) {
 	for value, says := range map[string]string{"b": "in the future", "c": "some are bad", "e": ""} {
 		require.ErrorIs(t, refused[value], kerr.InvalidTimestamp, value)
 		require.ErrorContains(t, refused[value], says)
+	}
+}
+
+func TestARejectionOfThePresentNamesTheClock(t *testing.T) {
+	b := newFixture(t, 3)
+	b.rejectAll(kerr.InvalidTimestamp, func(int, *kmsg.ProduceResponseTopicPartition) {})
+	rs := []*kgo.Record{record(0, "unset"), record(1, "past"), record(2, "future")}
+	rs[1].Timestamp = time.Now().Add(-2 * time.Hour)
+	rs[2].Timestamp = time.Now().Add(2 * time.Hour)
+
+	refused := refusedOf(t, b.producer(0).Produce(b.Ctx, slices.Values(rs), false))
+	require.Len(t, refused, 3)
+	for value, err := range refused {
+		require.ErrorIs(t, err, kerr.InvalidTimestamp, value)
+		require.Equal(t, value == "unset", strings.Contains(err.Error(), "this member's clock"), err)
 	}
 }
 
