@@ -171,6 +171,29 @@ func TestErrorsNameTheSettingsOfAJob(t *testing.T) {
 	require.NoError(t, run(source{Time: present, MaxClockSkew: 2 * time.Hour}, now.Add(-time.Hour), stream.Collections(seen)))
 }
 
+// brokenCodec panics when it decodes.
+type brokenCodec struct{ flow.Codec[string] }
+
+func (brokenCodec) Decode([]byte, int) (string, error) { panic("broken codec") }
+
+func TestAnUndecodableRecordIsNotBlamedOnItsTime(t *testing.T) {
+	present := func(stream.Event[string]) (time.Time, error) { return time.Now(), nil }
+	for cause, source := range map[string]stream.Source[string]{
+		"decoding a string": {Time: present},
+		"broken codec":      {Time: present, Codec: brokenCodec{flow.JSON[string](1)}},
+	} {
+		j := stream.NewJob("j", stream.Config{})
+		stream.From(j, "visits", source).To("out", nil, nil)
+		d, err := stream.NewTestDriver(j)
+		require.NoError(t, err)
+
+		err = d.SendRecords(&kgo.Record{Topic: "visits", Value: []byte("12"), Timestamp: time.Now()})
+		require.ErrorContains(t, err, cause)
+		require.NotErrorIs(t, err, flow.ErrTimestamp)
+		require.NotContains(t, err.Error(), "Source.Time")
+	}
+}
+
 // echoJob passes the visits through a fold behind a link.
 func echoJob(config stream.Config, source stream.Source[string], check func(string) error, options ...stream.StepOption) *stream.Job {
 	j := stream.NewJob("j", config)

@@ -81,7 +81,14 @@ type EventTimes struct {
 // Estimated wraps what Spec.Timestamp has decoded, and says that the event's time must not move that of its input.
 type Estimated struct{ Decoded any }
 
-// TimesOf extracts and validates an event's time. now is the member's clock. The error matches ErrTimestamp.
+// UndecodableError marks an error of Spec.Timestamp that is not about the time: the record could not be decoded.
+type UndecodableError struct{ Err error }
+
+func (e UndecodableError) Error() string { return e.Err.Error() }
+func (e UndecodableError) Unwrap() error { return e.Err }
+
+// TimesOf extracts and validates an event's time. now is the member's clock. The error matches ErrTimestamp, unless the
+// record could not be decoded.
 func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err error) {
 	if header := format.RekeyedHeader(event); header != nil { // the sender has validated the time
 		times.Rekeyed, err = format.ParseRekeyed(header)
@@ -104,6 +111,9 @@ func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err 
 
 	if s.Timestamp != nil {
 		at, times.Decoded, err = s.extractTime(event)
+		if undecodable, ok := err.(UndecodableError); ok {
+			return times, undecodable.Err
+		}
 		if err != nil {
 			return times, fmt.Errorf("%w: %s failed: %w", ErrTimestamp, s.timestampField(), err)
 		}

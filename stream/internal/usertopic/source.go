@@ -79,9 +79,15 @@ func (s *Source) Timestamp(record *kgo.Record) (at time.Time, decoded any, err e
 	if s.TimeOf == nil {
 		return record.Timestamp, nil, nil
 	}
-	e, canonical, err := s.ReadCanonical(untyped.Input{Record: record, At: record.Timestamp})
+
+	var e untyped.Event
+	var canonical exactjson.Canonical
+	err = usercode.Guard(func() (err error) { // the caller would blame a codec's panic on Source.Time
+		e, canonical, err = s.ReadCanonical(untyped.Input{Record: record, At: record.Timestamp})
+		return err
+	})
 	if err != nil {
-		return time.Time{}, nil, err
+		return time.Time{}, nil, call.UndecodableError{Err: err}
 	}
 
 	if s.isTombstone(record) {
