@@ -80,6 +80,9 @@ func (o *output) cells(cells []any) {
 	fmt.Fprintln(o.table)
 }
 
+// wholeText is a cell that is not truncated. It belongs in the last column, where it widens no other row.
+type wholeText string
+
 // maxCellWidth limits a table cell, in runes, because one long cell widens every row.
 const maxCellWidth = 60
 

@@ -273,7 +273,8 @@ func (s *session) printDeadLetter(l redrive.DeadLetter, to redrive.TopicPartitio
 		attempts = strconv.Itoa(l.Attempts)
 	}
 	firstLine, _, _ := strings.Cut(l.ExceptionMessage, "\n")
-	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, cli.FormatTime(l.OriginalTime), row.To, attempts, formatText([]byte(firstLine)))
+	why := wholeText(formatText([]byte(firstLine)))
+	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, cli.FormatTime(l.OriginalTime), row.To, attempts, why)
 }
 
 // reportBlockedRedrive prints the first few problems that block the redrive, and returns

@@ -84,6 +84,44 @@ func TestRedriveOfAJobRepeatsNoEventForAFlow(t *testing.T) {
 	})
 }
 
+func TestRedriveSucceedsOnceARetiredGroupIsDeleted(t *testing.T) {
+	retire := func(f *jobFixture) {
+		stop := f.startCounter("retired", false, "visits")
+		f.expect("out", "retired 1")
+		stop()
+	}
+	followRemedy := func(f *jobFixture, line, rerun string) {
+		require.Contains(f, f.call(exitProblem, line), "kafka-consumer-groups.sh --delete")
+		_, err := f.admin.DeleteGroup(f.Ctx, "retired")
+		require.NoError(f, err)
+		require.Contains(f, f.call(exitOK, line+rerun), "1 replayed")
+	}
+
+	withPrices(t, func(f *jobFixture) {
+		f.failInCounter("failed", "tea")
+		retire(f)
+		followRemedy(f, "redrive --topic dead", "")
+	})
+	withPrices(t, func(f *jobFixture) {
+		f.put("visits", 0, "tea", "old")
+		retire(f)
+		f.startKeepingLast(func(_ *stream.Job, in stream.Stream[string]) {
+			runningTotal("direct", stream.ByRecordKey(in)).To("out", nil, nil)
+		})
+		f.awaitRecords("j.dead-letters", 1)
+		followRemedy(f, redriveLetters, " --group other")
+	})
+}
+
+func TestADryRunPrintsTheWholeCause(t *testing.T) {
+	withPrices(t, func(f *jobFixture) {
+		f.produce(&kgo.Record{Topic: "visits", Key: []byte("tea"), Value: []byte("12")})
+		f.startKeepingLast(func(_ *stream.Job, in stream.Stream[string]) { in.To("out", nil, nil) })
+		f.awaitRecords("j.dead-letters", 1)
+		require.Regexp(f, "decoding a string: .* set Source.Codec\n", f.call(exitOK, redriveLetters+" --dry-run"))
+	})
+}
+
 func TestRedriveNamesTheConsumersOfOtherLibraries(t *testing.T) {
 	withPrices(t, func(f *jobFixture) {
 		f.failInCounter("failed", "tea")

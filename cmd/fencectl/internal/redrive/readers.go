@@ -116,6 +116,9 @@ type takers struct {
 	intended int      // how many of the groups have missed the original
 }
 
+// retiredAdvice applies to a group without members. Such a group still counts, because its service may only be stopped.
+const retiredAdvice = "if a service is retired, delete its group with kafka-consumer-groups.sh --delete"
+
 // check returns the reason not to replay the dead letters with the job and the original topic of l, or nil.
 func (t takers) check(l DeadLetter) error {
 	if len(t.counting) <= t.intended {
@@ -125,12 +128,12 @@ func (t takers) check(l DeadLetter) error {
 	names := strings.Join(t.counting, ", ")
 	if l.job != "" {
 		return fmt.Errorf("source %s is also read by the groups %s, which would process the event twice; "+
-			"if they are retired or ignore duplicates, or you will correct their results, pass --allow-duplicates and an unused --group",
-			l.Origin.Topic, names)
+			"%s and pass an unused --group; if they ignore duplicates, or you will correct their results, pass --allow-duplicates and an unused --group",
+			l.Origin.Topic, names, retiredAdvice)
 	}
 	return fmt.Errorf("topic %s is read by the groups %s, so a service that has not failed would process the events twice: "+
-		"create a topic with the same partition count, add it to the inputs of the failed service, and name it with --to; "+
-		"or pass --allow-duplicates if the other services are retired or ignore duplicates", l.Origin.Topic, names)
+		"%s; otherwise create a topic with the same partition count, add it to the inputs of the failed service, and name it with --to; "+
+		"or pass --allow-duplicates if the other services ignore duplicates", l.Origin.Topic, names, retiredAdvice)
 }
 
 // noteTakers prints the effects of a replay that do not prevent it.
