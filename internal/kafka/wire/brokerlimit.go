@@ -28,7 +28,7 @@ const (
 	limitMaxAge = 30 * time.Second
 )
 
-const limitAdvice = "check the broker's max.connections.per.ip, max.connections and max.connection.creation.rate"
+const limitAdvice = "check the broker's max.connections.per.ip, max.connections and max.connection.creation.rate, and the quota connection_creation_rate"
 
 // limitError has the type of a refused connection, after which kgo sends a lookup to another broker.
 func limitError(to endpoint) error {

@@ -18,7 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-const limitSettings = "max.connections.per.ip, max.connections and max.connection.creation.rate"
+const limitSettings = "max.connections.per.ip, max.connections and max.connection.creation.rate, and the quota connection_creation_rate"
 
 // turnAways are the ways in which a broker treats a connection beyond its limit.
 var turnAways = map[string]func() (net.Conn, error){
