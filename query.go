@@ -171,15 +171,24 @@ func newPlacement(cfg *config, t *topics.Set) *Placement {
 	if cfg.inputPartitioner != nil {
 		assumed = placement.Checked(cfg.inputPartitioner)
 	}
+	hasQueries := cfg.address != "" || cfg.inputPartitioner != nil
+
 	p := &Placement{topics: t}
-	p.monitor = placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: cfg.user.Topics, Snapshots: cfg.snapshotTopic, Partitions: p.Partitions, Log: cfg.logger})
+	p.monitor = placement.NewMonitor(placement.Config{
+		Assumed:    assumed,
+		Inputs:     cfg.user.Topics,
+		Snapshots:  cfg.snapshotTopic,
+		Partitions: p.Partitions,
+		HasQueries: hasQueries,
+		Log:        cfg.logger,
+	})
 	p.verifier = placement.NewVerifier(p.monitor, sync.OnceValue(func() *placement.Tail {
 		_, partitions := t.Partitions()
 		tail := placement.NewTail(t.Reader, t.Snapshot, partitions)
 		tail.Tombstones = true
 		return tail
 	}))
-	if cfg.stateless && cfg.address == "" && cfg.inputPartitioner == nil {
+	if cfg.stateless && !hasQueries {
 		p.IgnoreRecordKeys() // no state, join or query depends on the partitioning
 	}
 	return p

@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"iter"
@@ -33,6 +34,7 @@ type Config struct {
 	Inputs     []string
 	Snapshots  string     // empty without state
 	Partitions func() int // 0: not known yet
+	HasQueries bool       // the member is set up to locate keys
 	Log        *slog.Logger
 }
 
@@ -207,9 +209,32 @@ func (m *Monitor) evaluate(s *source, n int) {
 		// It has already been logged.
 	case errors.Is(now, ErrNotCopartitioned):
 		m.cfg.Log.Error("the inputs use different partitioners; joins by key are wrong", "error", now)
-	default:
+	case m.cfg.HasQueries:
 		m.cfg.Log.Warn("keys do not match the assumed partitioner; queries must search all partitions", "error", now)
+	case fitOnePartitioner(m.sources, n):
+		m.cfg.Log.Info("keys do not match the assumed partitioner; if all producers use the same partitioner, this affects only queries", "error", now)
+	default:
+		m.cfg.Log.Warn("keys do not match the assumed partitioner; if producers place a key differently, its state is split", "error", now)
 	}
+}
+
+// fitOnePartitioner reports whether the same known partitioner explains all sources that have enough evidence.
+func fitOnePartitioner(sources []source, n int) bool {
+	var fits *Partitioner
+	for _, s := range sources {
+		if s.Confirmed(n) { // it fits the assumed partitioner, unlike the source with the mismatch
+			return false
+		}
+		if s.mismatch == nil {
+			continue
+		}
+
+		fits = cmp.Or(fits, s.mismatch.Fits)
+		if fits == nil || fits != s.mismatch.Fits {
+			return false
+		}
+	}
+	return true
 }
 
 // describe returns the most serious finding about the placement of keys in n partitions, or nil. sources has

@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 // Every partition's poll needs the lock.
@@ -33,6 +35,38 @@ func TestThePartitionerRunsWithoutTheMonitorsLock(t *testing.T) {
 	}
 	require.ErrorIs(t, m.Mismatch(), ErrPartitioner)
 	require.Zero(t, lockedCalls)
+}
+
+func TestAnotherPartitionerIsAWarningOnlyIfItCanDoHarm(t *testing.T) {
+	const n = 8
+	for name, c := range map[string]struct {
+		hasQueries    bool
+		input, states Func
+		level         string
+	}{
+		"no queries":           {false, CRC32, CRC32, "INFO"},
+		"queries":              {true, CRC32, CRC32, "WARN"},
+		"unknown partitioner":  {false, func([]byte, int) int { return 1 }, CRC32, "WARN"},
+		"changed from murmur2": {false, CRC32, Murmur2, "WARN"},
+		"changed from FNV-1a":  {false, CRC32, FNV1a, "WARN"},
+	} {
+		var log faketest.Log
+		m := NewMonitor(Config{Assumed: Murmur2, Inputs: []string{"in"}, Snapshots: "state", Partitions: func() int { return n },
+			HasQueries: c.hasQueries, Log: log.Logger()})
+		for i := range 40 {
+			key := fmt.Sprint("key", i)
+			m.ObserveStates(int32(c.states([]byte(key), n)), slices.Values([]string{key}))
+		}
+		for i := range 40 {
+			key := fmt.Append(nil, "key", i)
+			m.ObserveRecords([]*kgo.Record{{Topic: "in", Partition: int32(c.input(key, n)), Key: key}})
+		}
+
+		require.ErrorIs(t, m.Mismatch(), ErrPartitioner, name)
+		require.True(t, log.Has("level="+c.level, "keys of in "), "%s: %s", name, &log)
+		require.Equal(t, c.level == "WARN", log.Has("level=WARN"), name)
+		require.Equal(t, c.hasQueries, log.Has("queries must search"), name)
+	}
 }
 
 // kgo guarantees that a TopicPartitioner gets one record at a time.
