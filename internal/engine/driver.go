@@ -61,6 +61,7 @@ type driver struct {
 	persistWait     *stall.Wait      // the current Persist interval
 	tickStart       wait.AtomicTime  // when the running Spec.Tick began; zero if none is running
 	orderLogged     time.Time        // when the log last said that outputs have left their order
+	pauseLogged     bool             // the log has reported the current pause at the limit on deletions
 	onTransientTick func(int, error) // reports a tick's transient error before its retry; nil if ticks cannot be undone
 }
 
@@ -233,6 +234,8 @@ type action struct {
 	pollLimit   *stall.Wait   // why polling must pause, or nil
 	reviewAfter time.Duration // the longest time until the next plan, or 0 for no limit
 	lostOrder   string        // why outputs have left their time order since the last plan, or ""
+
+	isAtDeletionLimit bool
 }
 
 // reviewWithin makes the next plan follow after a positive delay at the latest.
@@ -250,6 +253,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	now := d.f.clock.Now()
 	next.tick = d.planTick(state, now)
 	next.reviewAfter, next.lostOrder = d.core.Review(now)
+	next.isAtDeletionLimit = d.core.Status().IsAtDeletionLimit()
 	d.declareTimeNeed(&state.need, now)
 
 	switch {
@@ -293,6 +297,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 // state.busy. A transaction without records runs on the caller's goroutine instead.
 func (d *driver) carryOut(ctx context.Context, state *loopState, next action) error {
 	d.logLostOrder(next.lostOrder)
+	d.logDeletionLimit(next.isAtDeletionLimit)
 	start := func(do func() error, callback blame) {
 		result := make(chan error, 1)
 		state.busy = result

@@ -112,6 +112,15 @@ func (d *driver) reportWaits() {
 	})
 }
 
+// logDeletionLimit reports the beginning of a pause. The watchdog would do so only when the call has used up its allowance.
+func (d *driver) logDeletionLimit(isReached bool) {
+	if isReached && !d.pauseLogged {
+		_, oldest := d.runner.OldestCall()
+		d.p.Logger().Warn("the partition is paused", "waiting_for", stall.WaitDeletedKeys.For, "call", oldest)
+	}
+	d.pauseLogged = isReached
+}
+
 // orderLogInterval is the minimum time between two of a partition's log lines about lost order.
 const orderLogInterval = time.Minute
 

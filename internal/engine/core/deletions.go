@@ -7,7 +7,7 @@ import "github.com/kafkafence/persistence/internal/engine/keystate"
 // Without a ledger, only a deleted key's tombstone says that its events were folded. The owner must remember the key to renew that
 // tombstone, and the next owner must load it. Only backpressure can therefore bound that memory.
 
-// maxPassingDeletions is how many deletions may commit during one call. Each takes about 300 bytes until the offset passes it.
+// maxPassingDeletions is how many deletions may commit during one call. Each takes about 360 bytes until the offset passes it.
 const maxPassingDeletions = 500_000
 
 // passingDeletions counts the deletions that have passed each running call.

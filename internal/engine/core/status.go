@@ -35,6 +35,9 @@ func (s Status) WaitReason() *stall.Wait {
 // HoldsOutputs reports whether outputs wait for earlier calls.
 func (s Status) HoldsOutputs() bool { return !s.c.order.heldSince.IsZero() }
 
+// IsAtDeletionLimit reports whether calls are paused because too many deletions have passed a running call.
+func (s Status) IsAtDeletionLimit() bool { return s.c.deletions.atLimit > 0 }
+
 // Unfinished returns the number and the size of the events that are not folded yet. An event without a key counts until its dead
 // letter is committed.
 func (s Status) Unfinished() (events, bytes int) { return s.c.inbox.unfinished, s.c.inbox.bytes }

@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -446,5 +447,35 @@ func TestABusyMemberDoesNotStallAfterALostResponse(t *testing.T) {
 		trickle(w)
 		lost.Await()
 		requireNoStall(t, m, 40*time.Second)
+	})
+}
+
+// The stall is reported only once the call has used up its allowance, which takes minutes.
+func TestAPauseAtTheLimitOnDeletionsIsLoggedImmediately(t *testing.T) {
+	tier.Long(t)
+	const message = "the keys that were deleted since it began have reached their limit"
+	withQueryService(t, 1, func(s *queryService) {
+		s.Ctx = t.Context()
+		events := []*kgo.Record{{Topic: s.Input, Key: []byte("stuck")}}
+		for i := range 500_000 {
+			events = append(events, &kgo.Record{Topic: s.Input, Key: fmt.Append(nil, i)})
+		}
+		require.NoError(s, s.Client().ProduceSync(s.Ctx, events...).FirstErr())
+
+		release := make(chan struct{})
+		defer close(release)
+		s.spec.Workers = 2
+		s.spec.Fold = func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
+			if string(r.Key) == "stuck" {
+				<-release
+			}
+			k.Emit(&kgo.Record{Topic: "out"})
+			k.Delete()
+			return nil
+		}
+		s.restart(1)
+
+		time.Sleep(2 * time.Minute)
+		require.Len(s, s.log.Lines("WARN", message, "stuck\\\""), 1)
 	})
 }
