@@ -8,7 +8,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
@@ -169,6 +171,19 @@ func TestErrorsNameTheSettingsOfAJob(t *testing.T) {
 	}
 	require.NoError(t, run(source{Time: present}, time.UnixMilli(-1), stream.Collections(seen)))
 	require.NoError(t, run(source{Time: present, MaxClockSkew: 2 * time.Hour}, now.Add(-time.Hour), stream.Collections(seen)))
+}
+
+func TestAStartNamesAClockThatTheBrokersReject(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		s.brokers.ControlKey(kmsg.Produce.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			topic := r.(*kmsg.ProduceRequest).Topics[0]
+			refusal := []kmsg.ProduceResponseTopicPartition{{ErrorCode: kerr.InvalidTimestamp.Code}}
+			response := r.ResponseKind().(*kmsg.ProduceResponse)
+			response.Topics = []kmsg.ProduceResponseTopic{{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: refusal}}
+			return response, nil, true
+		})
+		require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum")).wait(), "j.definition: this member's clock disagrees")
+	})
 }
 
 // brokenCodec panics when it decodes.

@@ -29,9 +29,6 @@ var ErrInternalLog = errors.New("an internal log of the cluster is not usable")
 // ErrTimestamp is flow.ErrTimestamp.
 var ErrTimestamp = errors.New("the event has no usable timestamp")
 
-// ErrClock begins the error for a record whose timestamp is the member's current time, and which the brokers reject for that timestamp.
-var ErrClock = errors.New("this member's clock disagrees with the brokers' clocks")
-
 // ErrUnknownSchema is matched by a codec's error for a schema ID that its registry does not know. The record can become a dead
 // letter. It must not delete a row, because a registry can hide a schema that exists.
 var ErrUnknownSchema = errors.New("there is no schema")

@@ -96,7 +96,7 @@ func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceRes
 	case kerr.InvalidTimestamp:
 		b.handleInvalidRecords(code, result)
 		for _, r := range b.rejected {
-			r.Err = explainTimestamp(r.Err, r.Record.Timestamp, time.Now())
+			r.Err = errdefs.ExplainTimestamp(r.Err, r.Record.Timestamp, time.Now())
 		}
 	case kerr.UnsupportedForMessageFormat, kerr.UnsupportedCompressionType:
 		b.handleUnsupportedFormat(p)
@@ -163,19 +163,6 @@ func (b *batch) handleInvalidRecords(code error, result *kmsg.ProduceResponseTop
 	} else {
 		b.err = fmt.Errorf("topic %s: %w (%v)", b.topic.Name, ErrBatchRejected, b.err)
 	}
-}
-
-// presentAge is the age up to which a timestamp counts as the member's current time. It covers the way to the broker and back.
-const presentAge = time.Minute
-
-// explainTimestamp names the clocks as the cause if the brokers have rejected the member's current time. Snapshots, and outputs
-// without a Timestamp, get that time.
-func explainTimestamp(rejection error, timestamp, now time.Time) error {
-	if age := now.Sub(timestamp); age < 0 || age > presentAge {
-		return rejection
-	}
-	return fmt.Errorf("%w: they reject its current time, %s (%w); correct the clock that is wrong",
-		errdefs.ErrClock, timestamp.UTC().Format(time.RFC3339), rejection)
 }
 
 func hasText(message *string) bool { return message != nil && *message != "" }

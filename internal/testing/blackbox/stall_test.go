@@ -452,10 +452,12 @@ func TestABusyMemberDoesNotStallAfterALostResponse(t *testing.T) {
 
 // The stall is reported only once the call has used up its allowance, which takes minutes.
 func TestAPauseAtTheLimitOnDeletionsIsLoggedImmediately(t *testing.T) {
-	tier.Long(t)
+	if testing.Short() {
+		t.Skip("half a million events are too slow for the race detector")
+	}
 	const message = "the keys that were deleted since it began have reached their limit"
 	withQueryService(t, 1, func(s *queryService) {
-		s.Ctx = t.Context()
+		s.Ctx = context.Background()
 		events := []*kgo.Record{{Topic: s.Input, Key: []byte("stuck")}}
 		for i := range 500_000 {
 			events = append(events, &kgo.Record{Topic: s.Input, Key: fmt.Append(nil, i)})

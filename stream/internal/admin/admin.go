@@ -89,6 +89,12 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, spec newtopic
 	return nil
 }
 
+// Write writes a record outside a transaction.
+func Write(ctx context.Context, cl *kgo.Client, record *kgo.Record) error {
+	err := cl.ProduceSync(ctx, record).FirstErr()
+	return errdefs.ExplainTimestamp(err, record.Timestamp, time.Now())
+}
+
 // Settings returns the settings by topic, and the topics whose settings the ACLs hide.
 func Settings(ctx context.Context, cl *kgo.Client, topics []string) (settings map[string]map[string]string, denied []string, _ error) {
 	all, err := wire.DescribeSettings(ctx, cl, topics)

@@ -88,7 +88,7 @@ func lastEvent(ctx context.Context, cl *kgo.Client, at linkPartition, from, to i
 // any other link, it only looks for a later record.
 func leaveSuccessor(ctx context.Context, cl *kgo.Client, at linkPartition, link Link, offset int64, receipt format.Receipt) (found bool, err error) {
 	if link.Untimed { // a quiet table's sender writes nothing
-		err = cl.ProduceSync(ctx, receipt.Record(at.topic, at.id)).FirstErr()
+		err = Write(ctx, cl, receipt.Record(at.topic, at.id))
 		return err == nil, err
 	}
 

@@ -36,7 +36,7 @@ func (d *Deployment) storeDefinition(ctx context.Context, stored, next definitio
 
 	// Each record has its own key, so that compaction keeps the first of each revision.
 	record := &kgo.Record{Topic: definition.TopicOf(d.description.Job), Key: []byte(rand.Text()), Value: next.Encode()}
-	if err := d.client.ProduceSync(ctx, record).FirstErr(); err != nil {
+	if err := admin.Write(ctx, d.client, record); err != nil {
 		return fmt.Errorf("writing topic %s: %w", record.Topic, err)
 	}
 
