@@ -193,6 +193,7 @@ func (m *Module) newPartition(id int32, outages *outage.Tracker, firstBytes int)
 	own := ownership.New(member, id, consumer.Config{
 		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, Barrier: m.cfg.extension.Barrier,
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
+		Meter:         sealed.Open(m).Meter(id),
 	})
 	p := &Partition{m: m, own: own, id: id, log: own.Log, inputs: own.Inputs, nothingPending: make(chan struct{})}
 	p.engineSide = sealed.New(flowPartition{p})
@@ -255,6 +256,7 @@ func (p flowPartition) Assigned() int                          { return len(p.m.
 func (p flowPartition) ReportWaits(waits func() stall.Flow)    { p.watched.ReportWaits(waits) }
 func (p flowPartition) HandlerAllowance() time.Duration        { return p.m.watchdog.HandlerAllowance() }
 func (p flowPartition) Failing() *failing.Tracker              { return &p.failing }
+func (p flowPartition) Meter() *consumer.Meter                 { return p.inputs.Meter() }
 
 func (p flowPartition) JoinRound(now time.Time) time.Time { return p.m.shared.JoinRound(p.id, now) }
 func (p flowPartition) HasTransactionInterval() bool      { return p.m.cfg.hasTxnInterval }

@@ -36,7 +36,7 @@ func (m *Module) runProcessor(ctx context.Context, method string, fn func(*kgo.R
 		return err
 	}
 	m.loop.StartProcessing(isAtomic)
-	err = m.run(ctx)
+	err = m.run(ctx, func(error) {}) // the result is not complete yet
 
 	// The module only logs a failure that comes after its shutdown has begun.
 	if failure := processor.Failure(); failure != nil && !errors.Is(err, failure) {
@@ -45,7 +45,9 @@ func (m *Module) runProcessor(ctx context.Context, method string, fn func(*kgo.R
 
 	waitCtx, cancel := m.stopDeadline.ForCleanup()
 	defer cancel()
-	return errors.Join(err, processor.AwaitCalls(waitCtx))
+	err = errors.Join(err, processor.AwaitCalls(waitCtx))
+	m.logStop(err)
+	return err
 }
 
 func (p *Partition) forProcessor() pollloop.Partition {

@@ -23,10 +23,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-var screenshots = flag.String("screenshots", "", "the `directory` in which TestInABrowser saves its pages as PNG files")
+var screenshots = flag.String("screenshots", "", "the `directory` in which the browser tests save their pages as PNG files")
 
 // findBrowser returns the first Chromium on PATH, or skips the test.
 func findBrowser(t *testing.T) string {
@@ -45,9 +48,10 @@ const measurements = `({
 	Styled: getComputedStyle(document.querySelector('.card')).borderTopWidth == '1px',
 	Injected: document.querySelectorAll('script, #injected').length,
 	Steps: document.querySelectorAll('svg a').length,
-	TooWide: document.documentElement.scrollWidth > innerWidth,
+	TooWide: [...document.querySelectorAll('header, .attention, footer')].some(e => e.getBoundingClientRect().left + e.scrollWidth > innerWidth),
+	Scrollers: [...document.querySelectorAll('body *')].filter(e => /auto|scroll/.test(getComputedStyle(e).overflow)).length,
 	Height: document.documentElement.offsetHeight,
-	Clipped: [...document.querySelectorAll('.node text')].filter(text => {
+	Clipped: [...document.querySelectorAll('.node text')].filter(text => text.textContent).filter(text => {
 		const inner = text.getBoundingClientRect(), outer = text.parentNode.querySelector('rect').getBoundingClientRect()
 		return inner.height < 10 || inner.right > outer.right || inner.bottom > outer.bottom
 	}).map(text => text.textContent),
@@ -60,22 +64,23 @@ func TestInABrowser(t *testing.T) {
 		snapshot snapshot
 		width    int
 	}{{"status", shop(t), 1200}, {"large", large(t), 1400}, {"narrow", withMarkup(), 400}} {
-		var requests atomic.Int32
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			requests.Add(1)
-			fixed(test.snapshot).ServeHTTP(w, r)
+			assert.Equal(t, "/some/path/", r.URL.Path, "the page loads no other resources")
+			page := request(fixed(test.snapshot), http.MethodGet)
+			maps.Copy(w.Header(), page.Header())
+			w.Header().Del("Content-Length")
+			_, _ = w.Write(bytes.Replace(page.Body.Bytes(), []byte(`http-equiv="refresh"`), nil, 1)) // a reload would interrupt the measurements
 		}))
 		defer server.Close()
 		b.call("Emulation.setDeviceMetricsOverride", object{"width": test.width, "height": 600, "deviceScaleFactor": 1, "mobile": false}, nil)
 		b.events = nil
 		b.call("Page.navigate", object{"url": server.URL + "/some/path/"}, nil)
-		for !slices.Contains(b.events, "Page.loadEventFired") {
-			b.receive()
-		}
+		b.awaitLoad()
 		var got struct {
 			Title                   string
 			Styled, TooWide         bool
 			Injected, Steps, Height int
+			Scrollers               int
 			Clipped                 []string
 		}
 		b.evaluate(measurements, &got)
@@ -84,19 +89,80 @@ func TestInABrowser(t *testing.T) {
 		require.Zero(t, got.Injected)
 		require.Equal(t, len(test.snapshot.job.Steps), got.Steps)
 		require.Empty(t, got.Clipped, "labels must fit their boxes")
-		require.False(t, got.TooWide, "only the diagram and the table may scroll sideways")
-		if *screenshots != "" {
-			var shot struct{ Data []byte }
-			b.call("Page.captureScreenshot", object{"captureBeyondViewport": true, "clip": object{"x": 0, "y": 0, "width": test.width, "height": got.Height, "scale": 1}}, &shot)
-			require.NoError(t, os.WriteFile(filepath.Join(*screenshots, test.name+".png"), withPalette(t, shot.Data), 0o644))
-		}
+		require.False(t, got.TooWide, "only the diagram and the table may be wider than the window")
+		require.Zero(t, got.Scrollers, "a reload would lose their scroll positions")
+		b.saveScreenshot(test.name, object{"captureBeyondViewport": true, "clip": object{"x": 0, "y": 0, "width": test.width, "height": got.Height, "scale": 1}})
 
 		var target string
 		b.evaluate(`[...document.querySelectorAll('svg a')].at(-1).dispatchEvent(new MouseEvent('click')); document.querySelector(':target b').textContent`, &target)
 		require.Equal(t, test.snapshot.job.Steps[got.Steps-1].Name, target, "a step in the diagram leads to its partitions")
 		require.NotContains(t, b.events, "Log.entryAdded", "the browser reported an error or a violation of the policy")
-		require.EqualValues(t, 1, requests.Load())
 	}
+}
+
+// view is what a reader sees of the first step's rate, and where.
+type view struct {
+	Rate      string
+	X, Y      int
+	OutOfDate bool
+}
+
+const currentView = `({
+	Rate: [...document.querySelectorAll('.rate')].find(e => getComputedStyle(e).visibility == 'visible')?.textContent,
+	X: scrollX,
+	Y: scrollY,
+	OutOfDate: getComputedStyle(document.body, '::before').visibility == 'visible',
+})`
+
+func TestThePageReloadsItselfInABrowser(t *testing.T) {
+	tier.Long(t)
+	b := startBrowser(t, findBrowser(t))
+	job := large(t)
+	var loads atomic.Int32
+	var isSilent atomic.Bool
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// Chromium evaluates nothing while a request hangs. This status also leaves the old page in place, but ends the request.
+		if isSilent.Load() {
+			w.WriteHeader(http.StatusNoContent)
+			return
+		}
+		s := job
+		s.rates = slices.Repeat([]float64{float64(100 * loads.Add(1))}, len(job.rates))
+		fixed(s).ServeHTTP(w, r)
+	}))
+	defer server.Close()
+	look := func() (v view) {
+		b.evaluate(currentView, &v)
+		return v
+	}
+
+	// A link to a step must neither stop the reloads, nor bring the reader back to that step.
+	b.call("Emulation.setDeviceMetricsOverride", object{"width": 500, "height": 600, "deviceScaleFactor": 1, "mobile": false}, nil)
+	b.call("Page.navigate", object{"url": server.URL + "/status#step-20"}, nil)
+	b.awaitLoad()
+	b.evaluate(`scrollTo(150, 300)`, nil)
+	require.Equal(t, view{Rate: "100 events/s", X: 150, Y: 300}, look())
+	b.awaitLoad()
+	require.Equal(t, view{Rate: "200 events/s", X: 150, Y: 300}, look())
+
+	b.evaluate(`document.querySelector('.attention a').click(); scrollTo(100, 200)`, nil)
+	b.awaitLoad()
+	require.Equal(t, view{Rate: "300 events/s", X: 100, Y: 200}, look())
+
+	isSilent.Store(true)
+	b.evaluate(`Promise.all(document.getAnimations().map(a => a.finished)).then(() => {})`, nil)
+	require.Equal(t, view{X: 100, Y: 200, OutOfDate: true}, look())
+	b.saveScreenshot("out-of-date", object{})
+	require.NotContains(t, b.events, "Log.entryAdded", "the browser reported an error or a violation of the policy")
+
+	isSilent.Store(false)
+	b.call("Page.reload", object{}, nil)
+	b.awaitLoad()
+	server.Close()
+	b.awaitLoad()
+	var text string
+	b.evaluate(`document.body.innerText`, &text)
+	require.NotContains(t, text, "events/s", "the browser's error replaces the page of a member that has exited")
 }
 
 // withPalette reduces a PNG file to its 256 most frequent colors, which makes it about a third of the size.
@@ -184,6 +250,25 @@ func (b *browser) receive() (r reply) {
 		b.events = append(b.events, r.Method)
 	}
 	return r
+}
+
+// awaitLoad blocks until the next page has loaded.
+func (b *browser) awaitLoad() {
+	const loaded = "Page.loadEventFired"
+	for !slices.Contains(b.events, loaded) {
+		b.receive()
+	}
+	b.events = slices.DeleteFunc(b.events, func(event string) bool { return event == loaded })
+}
+
+// saveScreenshot does nothing without the flag -screenshots.
+func (b *browser) saveScreenshot(name string, params object) {
+	if *screenshots == "" {
+		return
+	}
+	var shot struct{ Data []byte }
+	b.call("Page.captureScreenshot", params, &shot)
+	require.NoError(b.t, os.WriteFile(filepath.Join(*screenshots, name+".png"), withPalette(b.t, shot.Data), 0o644))
 }
 
 // call sends a command, and decodes its result into result unless that is nil.

@@ -16,7 +16,7 @@ import (
 const (
 	nameWidth, detailWidth  = 7.3, 6.7 // of one character
 	padding                 = 12
-	topicHeight, stepHeight = 26, 42
+	topicHeight, stepHeight = 26, 57
 	maxLabel                = 26 // characters
 )
 
@@ -42,6 +42,9 @@ func newDiagram(steps []stream.Step, views []stepView) (d diagram) {
 			n.Label = "back to " + n.Label
 		}
 		width := max(nameWidth*float64(utf8.RuneCountInString(n.Label)), detailWidth*float64(utf8.RuneCountInString(n.Detail)))
+		if n.Step != nil {
+			width = max(width, detailWidth*float64(len(n.Step.Rate)))
+		}
 		d.Nodes, graph = append(d.Nodes, n), append(graph, layout.Node{Width: int(width) + 2*padding, Height: height, From: from})
 		return len(graph) - 1
 	}

@@ -3,6 +3,7 @@ package status
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"time"
@@ -42,6 +43,7 @@ type stepView struct {
 	ID, Name, Group string // ID is the anchor
 	Level           level
 	State           string // a few words for the diagram
+	Rate            string // empty once the step has ended
 	Headline        string // the first of the worst reasons
 	Reasons         reasons
 	Rows            []row
@@ -91,6 +93,9 @@ func newPage(s snapshot) page {
 		h := s.health.Steps[i].Health
 		f := s.fetched[i]
 		view := newStepView(step, h, f, s.at)
+		if h.Err == nil {
+			view.Rate = formatRate(s.rates[i])
+		}
 		if backfill := s.health.Steps[i].Backfill; backfill != nil {
 			view.addBackfill(backfill)
 		}
@@ -267,6 +272,14 @@ func formatCount(n int64) string {
 		return strconv.FormatInt(max(n, 0), 10)
 	}
 	return fmt.Sprintf("%s,%03d", formatCount(n/1000), n%1000)
+}
+
+// formatRate gives a low rate a decimal, so that a single event in the period does not appear as 0.
+func formatRate(perSecond float64) string {
+	if perSecond > 0 && perSecond < 10 {
+		return fmt.Sprintf("%.1f events/s", perSecond)
+	}
+	return formatCount(int64(math.Round(perSecond))) + " events/s"
 }
 
 func plural(n int, noun string) string {

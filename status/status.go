@@ -2,9 +2,15 @@
 //
 //	http.Handle("GET /status", status.Job(member))
 //
-// The page shows a diagram of the sources, steps and outputs, and the progress of each step's backfill. For
-// each of this member's partitions, it shows the stage, lag, watermark and standbys, and the reason for any
-// wait. The page is read-only, uses no JavaScript, loads no other resources, and can be served at any path.
+// The page shows a diagram of the sources, steps and outputs, and each step's events per second and backfill
+// progress. For each of this member's partitions, it shows the stage, lag, watermark and standbys, and the
+// reason for any wait. The page reloads itself every 5 seconds. It is read-only, uses no JavaScript, loads no
+// other resources, and can be served at any path.
+//
+// A rate is the mean over the last 10 seconds, and counts the input events that this member has processed. It
+// includes events that are processed again, for example after a crash. A [persistence.Handler] that never calls
+// Done, such as the PostgreSQL sink, counts an event when it polls the event. The PostgreSQL relay has no input
+// events, so its rate is 0.
 //
 // The handler does not authenticate viewers. The page reveals offsets, event times, and the names of steps,
 // groups, topics and misread fields. For an error, it shows only the kind and never the message, which could
@@ -30,6 +36,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -41,13 +48,15 @@ import (
 // at most one broker lookup in flight, and the result is cached for two seconds. The handler sends no
 // requests while nobody is viewing the page.
 func Job(member *stream.Member) http.Handler {
+	var modules []*persistence.Module
 	var lookups []*lookup
 	for _, s := range member.Steps() {
+		modules = append(modules, s.Module)
 		lookups = append(lookups, newLookup(s.Module))
 	}
 	return handler(func(ctx context.Context) snapshot {
 		fetched := awaitAll(ctx, lookups...)
-		return snapshot{at: time.Now(), job: member.Description(), health: member.Health(), fetched: fetched}
+		return snapshot{at: time.Now(), job: member.Description(), health: member.Health(), fetched: fetched, rates: ratesOf(modules...)}
 	})
 }
 
@@ -62,7 +71,7 @@ func Module(module *persistence.Module) http.Handler {
 			step.Inputs = append(step.Inputs, stream.Input{Topic: topic})
 		}
 		return snapshot{at: time.Now(), job: stream.Description{Job: group, Steps: []stream.Step{step}},
-			health: stream.Health{Steps: []stream.StepHealth{{Step: group, Health: module.Health()}}}, fetched: fetched}
+			health: stream.Health{Steps: []stream.StepHealth{{Step: group, Health: module.Health()}}}, fetched: fetched, rates: ratesOf(module)}
 	})
 }
 
@@ -74,12 +83,21 @@ func groupOf(module *persistence.Module) string {
 	return group
 }
 
-// snapshot is everything that a page shows. Its steps, their health and fetched are in the same order.
+// ratesOf returns each module's events per second.
+func ratesOf(modules ...*persistence.Module) (rates []float64) {
+	for _, module := range modules {
+		rates = append(rates, sealed.Open(module).PerSecond())
+	}
+	return rates
+}
+
+// snapshot is everything that a page shows. Its steps, their health, fetched and rates are in the same order.
 type snapshot struct {
 	at      time.Time
 	job     stream.Description
 	health  stream.Health
 	fetched []fetched
+	rates   []float64
 }
 
 var (

@@ -213,7 +213,8 @@ func TestOnlyGetAndHeadAreAllowed(t *testing.T) {
 	get, head := request(page, http.MethodGet), request(page, http.MethodHead)
 	require.Equal(t, []int{200, 200, 0}, []int{get.Code, head.Code, head.Body.Len()})
 	require.Equal(t, get.Header(), head.Header())
-	require.Regexp(t, `^default-src 'none'; style-src 'sha256-[^']+'; `, get.Header().Get("Content-Security-Policy"))
+	require.Regexp(t, `^default-src 'none'; style-src 'sha256-[^']+'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'$`,
+		get.Header().Get("Content-Security-Policy"))
 	for _, reference := range regexp.MustCompile(`(?:href|src)="([^"]*)"`).FindAllStringSubmatch(get.Body.String(), -1) {
 		require.Regexp(t, `^(#step-\d+|data:,)$`, reference[1])
 	}
@@ -242,6 +243,7 @@ func withMarkup() snapshot {
 		job:     stream.Description{Job: markup, Steps: []stream.Step{{Name: markup, Group: markup, Inputs: []stream.Input{{Topic: markup}}, Outputs: []string{markup}}}},
 		health:  stream.Health{Err: secret, Purge: secret, Steps: []stream.StepHealth{{Health: h}}},
 		fetched: make([]fetched, 1),
+		rates:   make([]float64, 1),
 	}
 }
 
@@ -374,6 +376,7 @@ func serving(t *testing.T, job *stream.Job) snapshot {
 			}
 		}
 		s.health.Steps, s.fetched = append(s.health.Steps, stream.StepHealth{Step: step.Name, Health: h}), append(s.fetched, f)
+		s.rates = append(s.rates, 0)
 	}
 	return s
 }
@@ -403,6 +406,7 @@ func shop(t *testing.T) snapshot {
 	paid.To("shipments", nil, nil)
 	stream.Count("per-region", stream.By(paid, anyKey), window.Tumbling(time.Hour, 0)).To("sales", nil, nil)
 	s := serving(t, job)
+	s.rates = []float64{1240, 1185, 1240, 2425, 610}
 	last := len(s.job.Steps) - 1
 	h := &s.health.Steps[last].Health
 	h.Partitions[0].EventTime.NextTimer = s.at.Truncate(time.Hour).Add(time.Hour)

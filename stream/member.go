@@ -93,7 +93,9 @@ func (m *Member) Steps() []MemberStep {
 //
 // With [Config.Bounded], Run returns nil only once all steps have finished in all members. If the member is
 // stopped earlier, the error matches the error of ctx or [persistence.ErrClosed].
-func (m *Member) Run(ctx context.Context) error { return m.running.Run(ctx) }
+func (m *Member) Run(ctx context.Context) error {
+	return m.running.Run(ctx, func() error { return m.Health().Ready() })
+}
 
 // CatchUp blocks until the whole job, across all members, has processed the records that were in its sources
 // when CatchUp was called, and has finished its backfills (see [BackfillHealth]). When CatchUp returns nil, the

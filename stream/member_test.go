@@ -40,6 +40,19 @@ func TestRunNamesAllMissingTopicsAndCreatesNothing(t *testing.T) {
 	})
 }
 
+func TestAMemberLogsOneLineForAllStepsWhenItIsReadyAndWhenItHasStopped(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		m := s.start(siteJob(stream.Config{}, "sum", "minutes"))
+		s.await("the line", func() bool { return strings.Contains(s.logged(), "the member is ready") })
+		require.NoError(s, m.Health().Ready())
+
+		require.NoError(s, m.Close())
+		require.Contains(s, s.logged(), `level=INFO msg="the member is ready" job=j`+"\n")
+		require.Contains(s, s.logged(), `level=INFO msg="the member has stopped cleanly" job=j`+"\n")
+		require.Equal(s, 2, strings.Count(s.logged(), `msg="the member `))
+	})
+}
+
 func TestRunFailsWithoutBrokers(t *testing.T) {
 	tier.Race(t)
 	atSite(t, 1, func(s *site) {
@@ -113,6 +126,8 @@ func TestRunReportsOnlyTheStepThatFailed(t *testing.T) {
 			require.ErrorContains(s, err, "a bad key")
 			require.Equal(s, 1, strings.Count(err.Error(), "step "), err)
 			require.Contains(s, s.logged(), `msg="fatal error; shutting down" job=j step=sum`)
+			require.Regexp(s, `level=ERROR msg="the member has stopped with an error" job=j error=.*a bad key`, s.logged())
+			require.Equal(s, 1, strings.Count(s.logged(), "the member has stopped"))
 		})
 	}
 }

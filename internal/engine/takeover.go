@@ -79,7 +79,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 		Recycle: dispatch.RecycleTasks, OnFlush: d.wake, KeepsCommitted: f.keepCommitted.Load,
 	})
 	d.runner = runner.New(runner.Config{
-		Core: d.core, Clock: &f.clock, Slots: d.slots, Waits: &d.waits, Revoked: p.Revoked(),
+		Core: d.core, Clock: &f.clock, Slots: d.slots, Waits: &d.waits, Revoked: p.Revoked(), Meter: p.Meter(),
 		AfterBurst: d.storage.trim, OnProgress: d.wake, Fail: d.fail,
 	})
 	d.dispatcher, err = dispatch.New(dispatch.Config{

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/state/bounded"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/replica"
 )
@@ -73,3 +74,4 @@ func (noModule) ReportEventTime(func() *persistence.EventTimeHealth) {}
 func (noModule) ReportBacklog(ownerctx.Backlog)                      {}
 func (noModule) HandlerAllowance() time.Duration                     { return 0 }
 func (noModule) Failing() *failing.Tracker                           { return nil }
+func (noModule) Meter() *consumer.Meter                              { return nil }

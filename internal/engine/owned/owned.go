@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/state/bounded"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/flowmeta"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/replica"
@@ -136,6 +137,8 @@ type monitoring interface {
 	HandlerAllowance() time.Duration
 	// Failing returns the tracker that applies the dead-letter limit. A nil tracker counts nothing.
 	Failing() *failing.Tracker
+	// Meter returns the meter of the processed events, or nil without a module.
+	Meter() *consumer.Meter
 }
 
 // IsProcessed reports whether an input is processed up to its present end.

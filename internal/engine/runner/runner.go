@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/engine/timer"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 const (
@@ -49,6 +50,7 @@ type Config struct {
 	Slots   *slots.Slots // Runner.Stop leaves their pool
 	Waits   *stall.Waits
 	Revoked <-chan struct{}
+	Meter   *consumer.Meter
 
 	AfterBurst func()      // is called with the lock held
 	OnProgress func()      // calls have ended, or one has become slow

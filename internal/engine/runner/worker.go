@@ -191,13 +191,14 @@ func (w *worker) runCall(s *core.ScheduledCall, began time.Time) (end time.Durat
 	}
 
 	var start time.Duration
+	var furtherEvents int
 	w.unlocked(func() {
 		// The clock is read in here, because waiting for the lock must not make a call look slow.
 		start = time.Since(began)
 		w.startedAt.Store(began.Add(start))
 		s.Run(r.ctx, w)
 		if s.InRun != nil {
-			start = w.continueRun(began, start)
+			start, furtherEvents = w.continueRun(began, start)
 		}
 		end = time.Since(began)
 		w.startedAt.Store(time.Time{})
@@ -214,12 +215,17 @@ func (w *worker) runCall(s *core.ScheduledCall, began time.Time) (end time.Durat
 	if s.Attempts > 0 && s.Outcome != call.Split { // otherwise no user code has run, or it will run again
 		r.Durations.ObserveMany(events, took)
 	}
+
+	isRepeated := s.Outcome == call.Split || s.Outcome == call.Interrupted
+	if s.Task != nil && !isRepeated { // timers and ticks are not events
+		r.Meter.Add(began.Add(end), events+furtherEvents)
+	}
 	return end
 }
 
 // continueRun folds further events in the current call while the burst has time, and so notices a slow one like a call of its
-// own. start and the result are the times from began to the starts of the first event and the last.
-func (w *worker) continueRun(began time.Time, start time.Duration) time.Duration {
+// own. start and lastStart are the times from began to the starts of the first event and the last.
+func (w *worker) continueRun(began time.Time, start time.Duration) (lastStart time.Duration, furtherEvents int) {
 	s := w.current
 	for s.PrepareNext() {
 		// The clock is read after PrepareNext. So if overrun has described an earlier event, the next does not begin.
@@ -231,8 +237,9 @@ func (w *worker) continueRun(began time.Time, start time.Duration) time.Duration
 		w.r.Durations.Observe(now - start)
 		start = now
 		s.RunNext(w.r.ctx)
+		furtherEvents++
 	}
-	return start
+	return start, furtherEvents
 }
 
 // runPendingEncoding runs the encoding that must precede the current call, or waits for it. If that is slow, overrun gives the slot

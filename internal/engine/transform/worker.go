@@ -53,6 +53,7 @@ func (d *driver) work(ctx context.Context) {
 
 		finished := 0
 		wait.OnGoexit(func() { finished = d.burst(ctx, l, l.front) }, func() { d.onGoexit(l) })
+		d.p.Meter().Add(time.Now(), finished)
 		d.returnSlot(l)
 		if !d.scheduler.release(l, finished) {
 			return

@@ -24,6 +24,7 @@ type Config struct {
 	OnProgress    func()       // called whenever Poll has looked for records
 	OnMergeExpiry func(MergeWaitInfo)
 	Barrier       *barrier.Barrier // nil unless some inputs wait for a table
+	Meter         *Meter           // may be nil
 }
 
 // Inputs holds the same partition of every input topic, for one ownership.
@@ -57,6 +58,9 @@ func NewInputs(ctx context.Context, inputs []*topics.InputTopic, id int32, cfg C
 	ins.Primary, ins.log = ins.All[0], ins.All[0].log
 	return ins
 }
+
+// Meter returns the meter of the partition's processed events.
+func (ins *Inputs) Meter() *Meter { return ins.cfg.Meter }
 
 // InputOf returns the input that a record came from, or an error if it belongs to another topic or
 // partition.

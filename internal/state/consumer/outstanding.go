@@ -162,6 +162,7 @@ func (o *Outstanding) roomLocked(n int) int {
 // trimLocked removes the records that are no longer outstanding from the front of the window.
 func (o *Outstanding) trimLocked() {
 	for len(o.mu.window) > 0 && o.mu.window[0].passed() {
+		o.mu.window[0].count() // a later record's offset may have finished it, without MarkDone
 		o.mu.bytes -= int(o.mu.window[0].bytes)
 		o.mu.window[0] = nil
 		o.mu.window = o.mu.window[1:]
@@ -222,7 +223,12 @@ func (o *Outstanding) release(taken []*kgo.Record, max int) []*kgo.Record {
 			c.bytes = int32(min(len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers), maxOutstandingBytes))
 			o.mu.window = append(o.mu.window, c)
 			o.mu.bytes += int(c.bytes)
+		} else {
+			c.isCounted.Store(true)
 		}
+	}
+	if !bounded { // without a window, nothing notices when these records finish
+		o.inputs.Meter().Add(time.Now(), n)
 	}
 
 	records := o.mu.held[:n:n]
@@ -265,6 +271,7 @@ func (o *Outstanding) MarkDone(c *Polled) bool {
 	if !o.bounded.Load() {
 		o.Bound()
 	}
+	c.count()
 	return c.state.Or(stateDone)&stateDone == 0
 }
 

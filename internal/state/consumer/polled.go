@@ -26,6 +26,8 @@ type Polled struct {
 	bytes  int32
 	state  atomic.Uint32
 	index  uint8 // the input's index in Inputs.All
+
+	isCounted atomic.Bool // see Polled.count
 }
 
 // Bits of Polled.state.
@@ -73,6 +75,14 @@ func (c *Polled) Hooked() bool { return c.hooked != nil }
 // MarkThrough notes that a batch completes the record. It reports whether the record was overtaken: the
 // committable offset has passed it although neither Done nor a batch has named it before.
 func (c *Polled) MarkThrough() (overtaken bool) { return c.state.Or(stateThrough) == 0 && c.passed() }
+
+// count adds the record to the member's throughput, unless that has happened before.
+func (c *Polled) count() {
+	wasCounted := c.isCounted.Swap(true)
+	if !wasCounted {
+		c.o.inputs.Meter().Add(time.Now(), 1)
+	}
+}
 
 // NoteKeys remembers the keys of polled records for Order. Call it before the application receives them.
 func NoteKeys(records []*kgo.Record) {

@@ -25,6 +25,9 @@ type Settings struct {
 	// send events to its links again. The takeover repeats it after a failed request.
 	CheckSent func(ctx context.Context, partition int32) error
 
+	// IsPartOfJob leaves it to the job's member to log that it is ready, and that it has stopped.
+	IsPartOfJob bool
+
 	// JobFormat returns the format of the job that the module is a step of.
 	JobFormat func() int
 

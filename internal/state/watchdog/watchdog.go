@@ -6,6 +6,8 @@
 // are waiting and it has not polled, advanced or written for HandlerTimeout, or if background work
 // reported through Partition.Watch has run for that long. Waiting for a write or a recovery does not
 // count, because those have their own timeouts.
+//
+// The package also logs when a member first becomes ready, and when it has stopped.
 package watchdog
 
 import (

@@ -286,6 +286,7 @@ func (m *Member) Close() error {
 	wasUsed := m.used.Swap(true)
 	if !wasUsed { // otherwise Run or an earlier Close frees the member
 		m.free()
+		close(m.done)
 	}
 
 	<-m.done
@@ -304,7 +305,6 @@ func (m *Member) free() {
 
 	m.shared.Close()
 	m.deployment.Close()
-	close(m.done)
 }
 
 // each calls f for all steps concurrently, and waits for the calls.

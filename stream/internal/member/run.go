@@ -15,16 +15,24 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/owned"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
+	"github.com/kafkafence/persistence/internal/state/watchdog"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
-// Run prepares the cluster, runs all steps until they end, and closes the member.
-func (m *Member) Run(ctx context.Context) error {
+// Run prepares the cluster, runs all steps until they end, and closes the member. checkReady is the readiness probe.
+func (m *Member) Run(ctx context.Context, checkReady func() error) error {
 	wasUsed := m.used.Swap(true)
 	if wasUsed {
 		return m.job.wrap(errors.New("Run can be called once, and not after Close; create a new Member"))
 	}
 
+	err := m.runAndFree(ctx, checkReady)
+	watchdog.LogStop(m.log, err) // before Close returns, after which the program may exit
+	close(m.done)
+	return err
+}
+
+func (m *Member) runAndFree(ctx context.Context, checkReady func() error) error {
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	detach := context.AfterFunc(m.closing, stop)
@@ -36,7 +44,7 @@ func (m *Member) Run(ctx context.Context) error {
 	m.updateHealth(func(h *Health) { h.Starting = "" })
 	if err == nil {
 		close(m.started)
-		r.serve()
+		r.serve(checkReady)
 	}
 	m.free()
 
@@ -83,11 +91,12 @@ func (r *run) report(err error) {
 }
 
 // serve runs the steps and the background tasks, and waits for them all.
-func (r *run) serve() {
+func (r *run) serve(checkReady func() error) {
 	m := r.member
 	var background sync.WaitGroup
 	background.Go(func() { r.report(m.maintain(r.ctx)) })
 	background.Go(func() { m.watchShare(r.ctx) })
+	background.Go(func() { watchdog.LogWhenReady(r.ctx, m.log, checkReady) })
 	if !m.job.isBounded() {
 		background.Go(func() { r.report(m.runRedrives(r.ctx)) })
 		background.Go(func() { m.watchLinks(r.ctx) })
