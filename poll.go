@@ -77,7 +77,7 @@ func (m *Module) startPolling() error {
 	m.mu.handler = func(ctx context.Context, p *Partition) error {
 		return m.loop.Serve(ctx, p.tracker, m.closing.Made(), m.shutdownCtx.Done())
 	}
-	go m.run(context.Background(), m.logStop) // Poll and Close return its errors
+	go func() { m.logStop(m.run(context.Background())) }() // Poll and Close return its errors
 	return nil
 }
 

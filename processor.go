@@ -36,7 +36,7 @@ func (m *Module) runProcessor(ctx context.Context, method string, fn func(*kgo.R
 		return err
 	}
 	m.loop.StartProcessing(isAtomic)
-	err = m.run(ctx, func(error) {}) // the result is not complete yet
+	err = m.run(ctx)
 
 	// The module only logs a failure that comes after its shutdown has begun.
 	if failure := processor.Failure(); failure != nil && !errors.Is(err, failure) {

@@ -21,6 +21,15 @@ import (
 	"github.com/kafkafence/persistence/postgres"
 )
 
+func TestRelayLogsThatItIsReadyAndThatItHasStopped(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		m := f.runRelay()
+		m.log.Await("the member is ready")
+		require.NoError(t, m.stop())
+		require.Contains(t, m.log.String(), "the member has stopped cleanly")
+	})
+}
+
 func TestRelayFindsRowsThatCommitLate(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		m := f.runRelay()
