@@ -19,7 +19,7 @@ type Pool struct {
 	size     int
 	option   string          // the setting of size, for reports
 	assigned func() int      // nil unless the pool is from NewSharedPool
-	takenAt  wait.AtomicTime // when a slot was last taken
+	takenAt  wait.AtomicTime // when the last free slot was taken; only then does a partition without a slot wait
 
 	mu         sync.Mutex
 	free       int
@@ -142,7 +142,9 @@ func (s *Slots) takeLocked() bool {
 	}
 	s.held++
 	p.free--
-	p.takenAt.Store(time.Now())
+	if p.free == 0 {
+		p.takenAt.Store(time.Now())
+	}
 	return true
 }
 

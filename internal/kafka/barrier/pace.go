@@ -23,15 +23,14 @@ const (
 
 // pace is a token bucket that gains one round in each interval. The zero value delays nothing.
 type pace struct {
-	interval  time.Duration
-	paidUntil time.Time // when the bucket is full again
-	sharedAt  time.Time // when the last round for several partitions began
+	interval time.Duration
+	bucket   wait.Bucket
+	sharedAt time.Time // when the last round for several partitions began
 }
 
 // take returns how long a round must wait, if the result is positive.
 func (p *pace) take(now time.Time) time.Duration {
-	p.paidUntil = wait.Later(p.paidUntil, now).Add(p.interval)
-	delay := p.paidUntil.Sub(now) - roundBurst*p.interval
+	delay := p.bucket.Take(now, p.interval) - roundBurst*p.interval
 
 	if now.Sub(p.sharedAt) < steadyGap {
 		return max(delay, min(roundGather, p.interval))

@@ -1,6 +1,10 @@
 package commit
 
-import "time"
+import (
+	"time"
+
+	"github.com/kafkafence/persistence/internal/base/wait"
+)
 
 // This file decides when partitions share a transaction and how long they wait for each other. It
 // does no I/O.
@@ -9,6 +13,9 @@ const (
 	// minActivePartitions is the average number of partitions with something to commit at which
 	// ShareWhenBusy starts to share.
 	minActivePartitions = 6
+	// minFrequentPartitions replaces minActivePartitions while the commits are frequent. Two busy partitions reach it, although
+	// each is idle now and then. One busy partition beside quiet ones does not.
+	minFrequentPartitions = 1.5
 	// maxParticipantBytes is the largest batch that ShareWhenBusy shares. A larger one would delay the
 	// other partitions.
 	maxParticipantBytes = 256 << 10
@@ -56,6 +63,27 @@ func (s Sharing) applies(activePartitions float64, bytes int) bool {
 	}
 	return activePartitions >= minActivePartitions && bytes <= maxParticipantBytes
 }
+
+// commitRate tells whether a member's partitions together have kept committing more than 200 times a second. Calls of Write
+// join no round, so nothing else limits the transactions of a few busy partitions. The zero value is ready for use.
+type commitRate struct {
+	bucket wait.Bucket
+}
+
+const (
+	frequentCommitGap = 5 * time.Millisecond
+	// frequentCommitBurst is how far the commits must be ahead of that pace. A short burst keeps its separate transactions.
+	frequentCommitBurst = time.Second
+)
+
+// count adds a partition's commit. The bucket's debt is limited, so that the rate is low again within a second of a pause.
+func (r *commitRate) count(now time.Time) {
+	if r.bucket.UntilFull(now) < 2*frequentCommitBurst {
+		r.bucket.Take(now, frequentCommitGap)
+	}
+}
+
+func (r *commitRate) isHigh(now time.Time) bool { return r.bucket.UntilFull(now) > frequentCommitBurst }
 
 // isSlowProduce reports whether a transaction's records took much longer than its offset commit. Both are replicated writes,
 // so a slow network or cluster delays them alike.

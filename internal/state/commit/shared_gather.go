@@ -46,12 +46,9 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	defer s.mu.Unlock()
 
 	s.mu.avgActivePartitions += (float64(s.mu.activePartitions) - s.mu.avgActivePartitions) / 32
-	active := s.mu.avgActivePartitions
-	if s.mu.rounds.hasCompany(partition) { // the others commit now too, so sharing delays nobody
-		active = max(active, minActivePartitions)
-	}
+	s.mu.rate.count(time.Now())
 
-	wanted := s.policy.applies(active, countBytes(batch))
+	wanted := s.isBusyLocked(partition, countBytes(batch))
 	if wanted && s.mu.session == nil {
 		s.mu.wasWanted = true
 		wait.Notify(s.wake)
@@ -67,12 +64,56 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	return wanted
 }
 
+// isBusy reports whether the load would make a partition share a small batch now.
+func (s *SharedCommitter) isBusy(partition int32) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.isBusyLocked(partition, 0)
+}
+
+// isBusyLocked applies the policy to a partition's batch of the given size.
+func (s *SharedCommitter) isBusyLocked(partition int32, bytes int) bool {
+	active := s.mu.avgActivePartitions
+	hasCompany := s.mu.rounds.hasCompany(partition) // the others commit now too, so sharing delays nobody
+	areFrequent := active >= minFrequentPartitions && s.mu.rate.isHigh(time.Now())
+	if hasCompany || areFrequent {
+		active = max(active, minActivePartitions)
+	}
+	return s.policy.applies(active, bytes)
+}
+
 // JoinRound adds a partition to the member's next round, and returns the round's start. The partition should
 // wait until then to commit changes that no caller is waiting for. JoinRound does not block.
+//
+// It is for a flow or for atomic calls, whose functions never wait for a commit. Their polls may be paced too.
 func (s *SharedCommitter) JoinRound(partition int32, now time.Time) time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	start := s.mu.rounds.join(partition, now)
+	if waitsForToken := start.Sub(now) > roundOpen; waitsForToken {
+		s.mu.pacedUntil = start.Add(s.mu.rounds.interval)
+	}
+	return start
+}
+
+// joinRoundOfSubmit is like JoinRound, for a loop whose other writes may wait for their commits.
+func (s *SharedCommitter) joinRoundOfSubmit(partition int32, now time.Time) time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	return s.mu.rounds.join(partition, now)
+}
+
+// PacedInterval returns the time between two rounds if the callers of JoinRound have just had to wait for one, and
+// otherwise 0. It does not block.
+func (s *SharedCommitter) PacedInterval(now time.Time) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if now.After(s.mu.pacedUntil) {
+		return 0
+	}
+	return s.mu.rounds.interval
 }
 
 // leaveRound records that a partition commits on its own producer, so that the shared transaction of its round

@@ -72,6 +72,8 @@ type SharedCommitter struct {
 		excludedUntil       map[int32]time.Time // when each slow partition may share again
 		wasWanted           bool                // a partition has wanted to share
 		rounds              rounds
+		rate                commitRate
+		pacedUntil          time.Time // see PacedInterval
 	}
 }
 

@@ -20,7 +20,10 @@ type Queue struct {
 
 	tasks  []*Task          // in the order of Add; the first is not finished
 	newest map[string]*Task // the last unfinished task of each key
-	ready  byAge
+
+	// Most tasks are ready when their turn comes, so they are started by a scan of tasks. Only the others need a heap.
+	scanned int64 // the number of the last task that the scan has started or passed over
+	overdue byAge // the tasks that have become ready after the scan has passed over them
 
 	bytes       int // total of tasks
 	resultBytes int // total of the unfinished tasks
@@ -41,6 +44,7 @@ type Task struct {
 	bytes       int
 	resultBytes int
 	state       state
+	isBlocked   bool  // the previous task of its key is unfinished
 	next        *Task // of the same key
 }
 
@@ -71,8 +75,7 @@ func (q *Queue) Add(task *Task, key string, bytes int) {
 
 	if previous := q.newest[key]; previous != nil {
 		previous.next = task
-	} else {
-		heap.Push(&q.ready, task)
+		task.isBlocked = true
 	}
 
 	if key == "" {
@@ -93,13 +96,27 @@ func (q *Queue) AddResult(task *Task, bytes int) {
 // Bytes returns the size of all tasks from the oldest unfinished one on.
 func (q *Queue) Bytes() int { return q.bytes + q.resultBytes }
 
-// CanStart reports whether Start would return a task.
-func (q *Queue) CanStart() bool {
-	if len(q.ready) == 0 {
-		return false
+// oldestReady returns the oldest ready task, or nil.
+func (q *Queue) oldestReady() *Task {
+	if len(q.overdue) > 0 {
+		return q.overdue[0]
 	}
 
-	next := q.ready[0]
+	for ; q.scanned < q.added; q.scanned++ {
+		unscanned := int(q.added - q.scanned)
+		if task := q.tasks[len(q.tasks)-unscanned]; !task.isBlocked {
+			return task
+		}
+	}
+	return nil
+}
+
+// CanStart reports whether Start would return a task.
+func (q *Queue) CanStart() bool {
+	next := q.oldestReady()
+	if next == nil {
+		return false
+	}
 
 	// The oldest task may start despite these limits, because the others are waiting for it.
 	isAtLimit := q.resultBytes > q.MaxResultBytes || q.StartsOnlyOldest
@@ -117,7 +134,12 @@ func (q *Queue) Start() *Task {
 		return nil
 	}
 
-	task := heap.Pop(&q.ready).(*Task)
+	task := q.oldestReady()
+	if task.number > q.scanned {
+		q.scanned = task.number
+	} else {
+		heap.Pop(&q.overdue)
+	}
 	task.state = running
 	q.running++
 	q.started = max(q.started, task.number)
@@ -133,7 +155,7 @@ func (q *Queue) Finish(task *Task) {
 	q.resultBytes -= task.resultBytes
 
 	if task.next != nil {
-		heap.Push(&q.ready, task.next)
+		q.unblock(task.next)
 		task.next = nil
 	} else {
 		delete(q.newest, task.key)
@@ -147,7 +169,14 @@ func (q *Queue) Finish(task *Task) {
 	if len(q.tasks) == 0 { // neither a map nor a slice releases its memory by itself
 		q.tasks = nil
 		q.newest = nil
-		q.ready = nil
+		q.overdue = nil
+	}
+}
+
+func (q *Queue) unblock(task *Task) {
+	task.isBlocked = false
+	if task.number <= q.scanned {
+		heap.Push(&q.overdue, task)
 	}
 }
 
@@ -196,6 +225,9 @@ func (q *Queue) limitTo(number int64) {
 	}
 	q.isLimited = true
 }
+
+// CountRunning returns the number of running tasks.
+func (q *Queue) CountRunning() int { return q.running }
 
 // IsIdle reports whether no task is running, and none can start.
 func (q *Queue) IsIdle() bool { return q.running == 0 && !q.CanStart() }

@@ -118,13 +118,9 @@ func (a *AtomicCall) submit() error {
 		return err
 	}
 
-	c.BeginWait()
-	err := t.awaitRoomOrStop(a.written)
-	c.EndWait()
-	if err != nil {
+	if err := a.awaitRoom(); err != nil {
 		return err
 	}
-
 	if err := a.beginWrites(); err != nil {
 		return err
 	}
@@ -147,6 +143,18 @@ func (a *AtomicCall) submit() error {
 	}
 	t.Outstanding.MarkDone(c.polled)
 	return nil
+}
+
+// awaitRoom blocks until the call's writes may be submitted.
+func (a *AtomicCall) awaitRoom() error {
+	t := a.call.dispatcher.Tracker
+	if t.hasRoom(a.written) {
+		return nil // saves reading the clock
+	}
+
+	a.call.BeginWait()
+	defer a.call.EndWait()
+	return t.awaitRoomOrStop(a.written)
 }
 
 // hold is like Call.hold. The writes stay registered with the conflict detector until they are submitted.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"sync"
 	"time"
 
@@ -29,13 +30,16 @@ const (
 	// After a release has begun, calls may still start for RevokeTimeout/drainShare. The rest of the timeout is
 	// reserved for those calls to return, and for the final commit.
 	drainShare = 4
+	// quickCall is the duration up to which a call has not blocked.
+	quickCall = 100 * time.Microsecond
 )
 
 // dispatcher polls the records of one ownership, and runs a call for each record on a worker goroutine.
 //
 // Each running call holds a slot, which is one unit of the member's MaxConcurrentCalls. Workers start on
 // demand: before a worker runs a call, it starts the next worker if another record is ready. There is therefore
-// one worker for each blocked call, plus at most one worker that is waiting for a slot.
+// one worker for each blocked call, plus at most one worker that is waiting for a slot. Workers whose calls do not
+// block retire again; see nextCall.
 type dispatcher struct {
 	Partition
 	processor *Processor
@@ -44,6 +48,8 @@ type dispatcher struct {
 	inherited map[string]*Call // the running calls of the partition's earlier ownerships, by key; read-only
 	changed   chan struct{}    // signaled when a call has returned, if that concerns poll or drain
 	conflicts conflict.Detector
+
+	processors int // GOMAXPROCS
 
 	mu          sync.Mutex
 	queue       perkey.Queue
@@ -66,6 +72,7 @@ type dispatcher struct {
 // ownership first.
 func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {
 	d := &dispatcher{Partition: partition, processor: p, slots: p.Slots.Join(partition.Assigned), changed: make(chan struct{}, 1)}
+	d.processors = runtime.GOMAXPROCS(0)
 
 	for input, in := range d.Tracker.own.Inputs.All {
 		d.lastOffsets = append(d.lastOffsets, in.ResumePosition().Offset-1)
@@ -215,8 +222,9 @@ func (d *dispatcher) work() {
 	defer d.removeWorker()
 
 	for call := d.awaitCall(); call != nil; {
+		began := call.since // the call has not run yet, so nothing else changes this
 		d.runCall(call)
-		call = d.nextCall()
+		call = d.nextCall(began)
 	}
 }
 
@@ -248,17 +256,25 @@ func (d *dispatcher) awaitCall() *Call {
 	if !hasSlot {
 		return nil // the ownership has ended
 	}
-	return d.startCallLocked()
+	return d.startCallLocked(time.Now())
 }
 
 // nextCall starts a call if a record is ready and a slot is free. Otherwise it leaves the waiting to another worker, and
-// returns nil.
-func (d *dispatcher) nextCall() *Call {
+// returns nil. previousBegan is the start of the worker's last call.
+func (d *dispatcher) nextCall(previousBegan time.Time) *Call {
+	now := time.Now()
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	// Each preempted worker makes another start. Without this, a function that never blocks would end up with
+	// thousands of workers, which only contend for the locks.
+	isSurplus := d.hasStarter && d.queue.CountRunning() >= d.processors && now.Sub(previousBegan) < quickCall
+	if isSurplus {
+		return nil
+	}
+
 	if d.queue.CanStart() && d.slots.TryTake() {
-		return d.startCallLocked()
+		return d.startCallLocked(now)
 	}
 	d.addWorkerLocked()
 	return nil
@@ -266,8 +282,8 @@ func (d *dispatcher) nextCall() *Call {
 
 // startCallLocked returns the next call for a worker that holds a slot, and starts another worker for the
 // remaining records, because the call may block. If no call may start, it releases the slot and returns nil.
-func (d *dispatcher) startCallLocked() *Call {
-	call := d.takeCallLocked()
+func (d *dispatcher) startCallLocked(now time.Time) *Call {
+	call := d.takeCallLocked(now)
 	if call == nil {
 		d.slots.Release()
 		return nil
@@ -277,7 +293,7 @@ func (d *dispatcher) startCallLocked() *Call {
 }
 
 // takeCallLocked marks the next call as started and returns it, or returns nil if no call may start.
-func (d *dispatcher) takeCallLocked() *Call {
+func (d *dispatcher) takeCallLocked(now time.Time) *Call {
 	mustStop := d.processor.Failure() != nil || d.Tracker.own.CheckCallable() != nil
 	if mustStop {
 		d.queue.Stop()
@@ -290,7 +306,7 @@ func (d *dispatcher) takeCallLocked() *Call {
 	}
 
 	call := task.Value.(*Call)
-	call.since = time.Now() // no other goroutine uses the call yet
+	call.since = now // no other goroutine uses the call yet
 	call.isListed = d.listNeed == needsList
 	d.noteStartedLocked(call)
 	return call

@@ -96,19 +96,28 @@ func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []co
 	return nil
 }
 
-// awaitRoomOrStop applies backpressure to Submit. It blocks until the submitter and the local store have room
-// for a batch with the given number of snapshots, or until the poll loop seems to be stopping.
-func (t *Tracker) awaitRoomOrStop(snapshots int) error {
-	loop := t.loop
-	lease := t.own.Lease.Load()
+// leaseFor returns the local store that a batch with the given number of snapshots adds to, or nil.
+func (t *Tracker) leaseFor(snapshots int) *replica.Lease {
 	if snapshots == 0 {
-		lease = nil // the batch adds nothing to the local store
+		return nil
 	}
+	return t.own.Lease.Load()
+}
+
+// hasRoom reports whether the submitter and the local store have room for a batch with the given number of snapshots.
+func (t *Tracker) hasRoom(snapshots int) bool {
+	lease := t.leaseFor(snapshots)
 
 	// Blocking a poll loop would stop all partitions. Let the loop exceed the limit a little, while Loop.Serve
 	// holds back this partition's next records.
-	submitterHasRoom := t.submitter.HasRoom() || (loop.IsStarted() && t.submitter.MayOverdraw())
-	if submitterHasRoom && (lease == nil || lease.HasRoom()) {
+	submitterHasRoom := t.submitter.HasRoom() || (t.loop.IsStarted() && t.submitter.MayOverdraw())
+	return submitterHasRoom && (lease == nil || lease.HasRoom())
+}
+
+// awaitRoomOrStop applies backpressure to Submit. It blocks until hasRoom is true, or until the poll loop seems to be stopping.
+func (t *Tracker) awaitRoomOrStop(snapshots int) error {
+	loop := t.loop
+	if t.hasRoom(snapshots) {
 		return nil
 	}
 	if loop.overfull.Load() && loop.mayBeStopping() {
@@ -126,7 +135,7 @@ func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 		}
 	})
 
-	err := t.awaitRoom(ctx, lease)
+	err := t.awaitRoom(ctx, t.leaseFor(snapshots))
 	if ctx.Err() != nil {
 		// The wait was cut short. Accept the batch without room, if the ownership can still write.
 		return t.own.CheckWritable()
