@@ -23,9 +23,10 @@
 // Where this library may commit only once a second, a second Kafka Streams has that interval, in a JVM of its own. It also commits
 // when a thread runs out of records, so that a run does not end with a wait for the interval.
 //
-// The cases that begin with "atomic" run the README's function under Module.ProcessAtomically. Its peers are Process with Submit, and
-// the README's fold. Those that begin with "process" run a function that waits in Write under Module.Process, and also in the sequential
-// loop. Each key is drawn at random.
+// The cases that begin with "atomic" run the README's loop: its function under Module.ProcessAtomically. Its peers are the same count in
+// Kafka Streams, which writes only its changelog, Process with Submit, and the README's fold. A baseline without ProcessAtomically runs
+// Process with Write, on an input of its own size. The cases that begin with "process" run a function that waits in Write under
+// Module.Process, and also in the sequential loop. In both kinds, each key is drawn at random.
 //
 // The case least-heap runs the running total with smaller heaps for Kafka Streams, whose other settings stay the same.
 package backlog
@@ -33,6 +34,7 @@ package backlog
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
@@ -45,6 +47,12 @@ import (
 
 const partitions = 4
 
+// These are the trial events of Process with Write, in which each order of a hot key needs its own transaction.
+const (
+	uniformWrites = 300_000
+	zipfWrites    = 5000
+)
+
 // workload is the definition of a case.
 type workload struct {
 	name, program string
@@ -55,11 +63,11 @@ type workload struct {
 
 var workloads = []workload{
 	{"flow-fold-50B-4-partitions", programs.Fold, 1_500_000, countedOrders, settings{}},
-	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders, settings{}},
-	{"atomic-uniform-keys", programs.Atomic, 750_000, uniformOrders, settings{}},
-	{"atomic-zipf-keys", programs.Atomic, 750_000, zipfOrders, settings{}},
-	{"process-uniform-keys", programs.ProcessWrite, 300_000, uniformOrders, settings{}},
-	{"process-zipf-keys", programs.ProcessWrite, 5000, zipfOrders, settings{}},
+	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders, settings{noStreams: true}},
+	{"atomic-uniform-keys", programs.Atomic, 750_000, uniformOrders, settings{earlierLoopTrial: uniformWrites}},
+	{"atomic-zipf-keys", programs.Atomic, 750_000, zipfOrders, settings{earlierLoopTrial: zipfWrites}},
+	{"process-uniform-keys", programs.ProcessWrite, uniformWrites, uniformOrders, settings{noStreams: true}},
+	{"process-zipf-keys", programs.ProcessWrite, zipfWrites, zipfOrders, settings{noStreams: true}},
 	{"job-defaults", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true}},
 	{"job-guide", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true, guide: true}},
 	{"job-local-store", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true, localStore: true}},
@@ -108,20 +116,38 @@ func (w workload) contestants(env bench.Env) []contestant {
 	}
 
 	all := []contestant{w.ours(env)}
-	if own := ownPeers(w.program); own != nil {
-		all = append(all, own...)
-	} else if env.Java != nil && !w.settings.noStreams {
+	if env.Java != nil && !w.settings.noStreams {
 		all = append(all, streams(tunedStreams, peer.JVM{}, programs.CommitInterval))
 		if w.settings.slowCommits {
 			// A JVM is suspended as a whole, so two contestants cannot share one.
 			all = append(all, streams(slowStreams, peer.JVM{Name: "slow commits"}, time.Second))
 		}
 	}
+	return slices.Concat(all, ownPeers(w.program), w.baseline(env))
+}
 
-	if b := env.Baseline; b != nil && w.runsIn(*b) {
-		all = append(all, contestant{name: b.Name(), isBaseline: true, program: w.program, serve: w.serveIn(b.Executable, "")})
+// baseline returns the contestant of the revision of -against, if that takes part.
+func (w workload) baseline(env bench.Env) []contestant {
+	b := env.Baseline
+	if b == nil {
+		return nil
 	}
-	return all
+	serve := w.serveIn(b.Executable, "")
+	if w.runsIn(*b) {
+		return []contestant{{name: b.Name(), isBaseline: true, program: w.program, serve: serve}}
+	}
+	if w.program != programs.Atomic || !b.HasAllPrograms {
+		return nil
+	}
+
+	// The earlier loop can be a hundred times slower, so it is an ordinary peer, whose own rate decides the size of its input.
+	trial := w.settings.earlierLoopTrial
+	if most := 10 * trial; env.Events > most { // about a minute
+		env.Progress("%s: leaving out %q, which is too slow for -events %d; it takes part with up to %d, or without that flag",
+			w.name, b.EarlierLoopName(), env.Events, most)
+		return nil
+	}
+	return []contestant{{name: b.EarlierLoopName(), program: programs.ProcessWrite, trialEvents: trial, serve: serve}}
 }
 
 // runsIn reports whether a baseline has the workload's program.

@@ -96,11 +96,33 @@ func TestAJobWithTablesRunsBesideABaselineThatHasThem(t *testing.T) {
 }
 
 func TestABaselineWithAllProgramsEntersEveryWorkload(t *testing.T) {
-	env := bench.Env{Baseline: &bench.Baseline{Revision: "main", HasTables: true, HasAllPrograms: true}}
+	env := bench.Env{Baseline: &bench.Baseline{Revision: "main", HasTables: true, HasAllPrograms: true, HasAtomicCalls: true}}
 	for _, w := range workloads {
 		all := w.contestants(env)
 		require.True(t, newInputs(w, env).enter(all[len(all)-1]).IsBaseline, w.name)
 	}
+}
+
+func TestTheLoopRunsBesideKafkaStreamsAndTheEarlierLoopOfABaseline(t *testing.T) {
+	loop := workload{program: programs.Atomic, settings: settings{earlierLoopTrial: zipfWrites}}
+	env := bench.Env{Java: new(peer.Pool), Baseline: &bench.Baseline{Revision: "main", HasAllPrograms: true}, Progress: t.Logf}
+
+	all := loop.contestants(env)
+	var names []string
+	for _, c := range all {
+		names = append(names, c.name)
+	}
+	require.Equal(t, []string{"ours", tunedStreams, processSubmit, readmeFold, "ours at main, Process with Write"}, names)
+
+	earlier := all[len(all)-1]
+	require.Equal(t, programs.ProcessWrite, earlier.program)
+	require.Equal(t, zipfWrites, earlier.trialEvents)
+	require.False(t, earlier.isBaseline, "it would get as many events as this library")
+
+	env.Events = 500_000
+	require.Empty(t, loop.baseline(env), "it would time out")
+	env.Events, env.Baseline.HasAllPrograms = 0, false
+	require.Empty(t, loop.baseline(env), "it has no Process")
 }
 
 func TestAPurchaseHasAboutOneKBAndNoUnknownField(t *testing.T) {

@@ -92,9 +92,11 @@ func inChild(program child.Program[programs.Spec, struct{}], executable, profile
 // settings are the options of a case.
 type settings struct {
 	slowCommits bool // add a Kafka Streams that commits every second, because this library may do so in a backlog
-	noStreams   bool // Kafka Streams has no such program, so the only peer is the revision of -against
+	noStreams   bool // Kafka Streams has no such program, so the peers are only this library's other APIs and revisions
 	stateGrows  bool // on either side, if only by open windows; see contest.Contest.StateGrows
 	events      int  // in every contestant's round at scale 1; 0: the contestant's rate decides
+
+	earlierLoopTrial int // the trial events of a baseline that runs Process with Write in place of ProcessAtomically
 
 	// These apply only to this library's job.
 	guide      bool // see programs.Spec.Guide

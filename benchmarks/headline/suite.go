@@ -52,7 +52,10 @@ func Suite() []Step {
 		return Step{Name: name, Workload: workload, Case: name, Scale: 0.6, Expected: 95 * sec}
 	}
 	process := func(name, keys string) Step {
-		return Step{Name: name, Workload: "`Process` with `Write`, " + keys, Case: name + "-keys", Scale: 0.6, Expected: 130 * sec}
+		return Step{Name: name, Workload: "`Process` with `Write`, " + keys, Case: name + "-keys", Scale: 0.6, Peers: "Submit$", Expected: 65 * sec}
+	}
+	loop := func(name, keys string) Step {
+		return Step{Name: name, Workload: "`ProcessAtomically`, " + keys, Case: name + "-keys", Scale: 0.6, Expected: 150 * sec}
 	}
 	// These steps have a third contestant or long turns.
 	twoRounds := func(name, workload string, scale float64, expected time.Duration) Step {
@@ -70,6 +73,7 @@ func Suite() []Step {
 			Step{Name: "many-partitions", Workload: "1,000 writers on 200 partitions", Case: "write-steady-200-partitions", Scale: 0.25, Peers: "^plain$", Expected: 40 * sec}),
 		on("local", fold,
 			throughput("submit", "`Submit` in one goroutine", "flow-readme-programs", 95*sec),
+			loop("atomic-uniform", "10,000 uniform keys"), loop("atomic-zipf", "Zipf keys"),
 			process("process-uniform", "10,000 uniform keys"), process("process-zipf", "Zipf keys"),
 			twoRounds("job-running-total", "Total, 10,000 keys", 1, 180*sec),
 			twoRounds("least-heap", "Total, 10,000 keys, smaller heaps", 1, 270*sec),
@@ -92,10 +96,11 @@ func Suite() []Step {
 			Step{Name: "recovery", Workload: "100,000 snapshots of 1 KiB", Case: "recovery-100000x1KiB", Scale: 1, Peers: "16MiB$", Expected: 5 * sec},
 			Step{Name: "memory", Workload: "300,000 keys in memory", Case: "keys-memory-bytes", Scale: 0.3, MaxRounds: 1, Expected: 11 * sec},
 			Step{Name: "disk-restart", Workload: "300,000 keys on disk", Case: "state-recovery-1M-keys", Scale: 0.3, MaxRounds: 2, Expected: 35 * sec},
+			live("atomic", "Loop", 6, 235*sec),
 			live("readme-fold", "Fold", 6, 190*sec), live("readme-fold", "Fold", 24, 190*sec),
-			live("running-total", "Total", 6, 190*sec), live("running-total", "Total", 24, 190*sec),
+			live("running-total", "Total", 6, 235*sec), live("running-total", "Total", 24, 235*sec),
 			live("final-count", "Count", 6, 275*sec), live("final-count", "Count", 24, 275*sec),
-			live("twelve-steps", "Twelve steps", 12, 220*sec),
+			live("twelve-steps", "Twelve steps", 12, 250*sec),
 			nexmark("q3", "local items"), nexmark("q5", "hot items"), nexmark("q7", "highest bid"),
 			nexmark("q8", "new users"), nexmark("q9", "winning bids"), nexmark("q11", "user sessions"),
 			throughput("disk-fold", "Fold on disk", "state-fold-1M-skewed-keys", 140*sec),

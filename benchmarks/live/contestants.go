@@ -21,19 +21,35 @@ const (
 type contestant func(ctx context.Context, s programs.Spec, partitions int, do func(context.Context, member) error) error
 
 // contestants returns the contestants by name, and the names of those that env selects. The first is this library.
-func contestants(env bench.Env) (map[string]contestant, []string) {
+func (w workload) contestants(env bench.Env) (map[string]contestant, []string) {
 	all := map[string]contestant{ours: inChild("")}
 	names := []string{ours}
 	if env.Java != nil {
 		all[streams] = inStreams(env.Java, 0)
 		names = append(names, streams)
 	}
-	if env.Baseline != nil {
-		name := env.Baseline.Name()
-		all[name] = inChild(env.Baseline.Executable)
+	if name, serve := w.baseline(env.Baseline); serve != nil {
+		all[name] = serve
 		names = append(names, name)
 	}
 	return all, bench.Select(env, names, func(name string) string { return name })
+}
+
+// baseline returns the contestant of the revision of -against, or nil if that does not take part.
+func (w workload) baseline(b *bench.Baseline) (name string, serve contestant) {
+	switch {
+	case b == nil:
+		return "", nil
+	case w.program.name != programs.Atomic || b.HasAtomicCalls:
+		return b.Name(), inChild(b.Executable)
+	case !b.HasAllPrograms:
+		return "", nil
+	}
+
+	return b.EarlierLoopName(), func(ctx context.Context, s programs.Spec, partitions int, do func(context.Context, member) error) error {
+		s.Program = programs.ProcessWrite
+		return inChild(b.Executable)(ctx, s, partitions, do)
+	}
 }
 
 // inChild runs this library in a new process of the executable. If that is empty, it is this one.

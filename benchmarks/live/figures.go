@@ -8,13 +8,19 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
+// measurement is the result of one run.
+type measurement struct {
+	samples          map[Load]sample
+	startConnections int
+	laterConnections int // 0 if they were not counted
+}
+
 // sample is the measurement of one interval.
 type sample struct {
 	took                         time.Duration
 	transactions, offsets, bytes int64
 	memberCPU, brokerCPU         time.Duration
 	requests                     int64
-	connections                  int
 	hasBrokerCPU                 bool
 	millis                       []float64 // the sorted latencies; nil without events
 }
@@ -37,7 +43,6 @@ func (s sample) figures() []figure {
 		{"offsets", "offsets/s", perSecond(s.offsets)},
 		{"bytes", "KB/s", perSecond(s.bytes) / 1000},
 		{"requests", "requests/s", perSecond(s.requests)},
-		{"connections", "connections", float64(s.connections)},
 		{"member-cpu", "% of a core", percent(s.memberCPU)},
 	}
 	if s.hasBrokerCPU {
@@ -58,8 +63,8 @@ func (s sample) String() string {
 }
 
 // comparisons compares the rounds of two contestants under a load, in each figure that all rounds have.
-func comparisons(name string, load Load, ourRounds []map[Load]sample, peer string, peerRounds []map[Load]sample) (all []result.Compared) {
-	for _, f := range ourRounds[0][load].figures() {
+func comparisons(name string, load Load, ourRounds []measurement, peer string, peerRounds []measurement) (all []result.Compared) {
+	for _, f := range ourRounds[0].samples[load].figures() {
 		our, their := valuesOf(f.name, load, ourRounds), valuesOf(f.name, load, peerRounds)
 		if len(our) == len(ourRounds) && len(their) == len(peerRounds) {
 			all = append(all, compareCosts(name+"-"+load.Name+"-"+f.name, f.unit, our, peer, their))
@@ -68,15 +73,28 @@ func comparisons(name string, load Load, ourRounds []map[Load]sample, peer strin
 	return all
 }
 
-func valuesOf(name string, load Load, rounds []map[Load]sample) (values []float64) {
+func valuesOf(name string, load Load, rounds []measurement) (values []float64) {
 	for _, round := range rounds {
-		for _, f := range round[load].figures() {
+		for _, f := range round.samples[load].figures() {
 			if f.name == name {
 				values = append(values, f.value)
 			}
 		}
 	}
 	return values
+}
+
+// compareConnections compares the connections of two contestants at the start and, if the first round counted them, later.
+func compareConnections(name string, ourRounds []measurement, peer string, peerRounds []measurement) []result.Compared {
+	const unit = "connections"
+	atStart := func(m measurement) float64 { return float64(m.startConnections) }
+	later := func(m measurement) float64 { return float64(m.laterConnections) }
+
+	all := []result.Compared{compareCosts(name+"-start-connections", unit, result.Each(ourRounds, atStart), peer, result.Each(peerRounds, atStart))}
+	if ourRounds[0].laterConnections > 0 {
+		all = append(all, compareCosts(name+"-later-connections", unit, result.Each(ourRounds[:1], later), peer, result.Each(peerRounds[:1], later)))
+	}
+	return all
 }
 
 // compareCosts is like [result.CompareTimes], but accepts 0, because an idle member may do nothing at all. Two zeros tie.

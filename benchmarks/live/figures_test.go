@@ -17,18 +17,28 @@ import (
 func TestFiguresAreTheGrowthPerSecond(t *testing.T) {
 	old, added := partition{"out", 0}, partition{"link", 0}
 	before := reading{at: at(0), ends: map[partition]int64{old: 10}, bytes: map[partition]int64{old: 1000},
-		memberCPU: cpuTimes{total: time.Second}, brokerCPU: cpuTimes{total: time.Second}, requests: 100, connections: 8}
+		memberCPU: cpuTimes{total: time.Second}, brokerCPU: cpuTimes{total: time.Second}, requests: 100}
 	after := reading{at: at(2000), ends: map[partition]int64{old: 16, added: 4}, bytes: map[partition]int64{old: 4000, added: 1000},
-		memberCPU: cpuTimes{total: 1500 * time.Millisecond}, brokerCPU: cpuTimes{total: 2 * time.Second}, requests: 140, connections: 7}
+		memberCPU: cpuTimes{total: 1500 * time.Millisecond}, brokerCPU: cpuTimes{total: 2 * time.Second}, requests: 140}
 
 	s, err := after.since(before)
 	require.NoError(t, err)
 	s.transactions, s.millis = 6, []float64{1, 2, 9}
-	require.Equal(t, "transactions 3.0, offsets 5.0, bytes 2.0, requests 20, connections 8.0, member-cpu 25, broker-cpu 50, p50 2.0, p99 9.0", s.String())
+	require.Equal(t, "transactions 3.0, offsets 5.0, bytes 2.0, requests 20, member-cpu 25, broker-cpu 50, p50 2.0, p99 9.0", s.String())
 
 	after.bytes[old] = 999
 	_, err = after.since(before)
 	require.ErrorIs(t, err, errLogCleaned)
+}
+
+func TestLaterConnectionsAreThoseOfTheFirstRound(t *testing.T) {
+	our := []measurement{{startConnections: 40, laterConnections: 16}, {startConnections: 40}}
+	their := []measurement{{startConnections: 10, laterConnections: 8}, {startConnections: 10}}
+	require.Equal(t, []result.Compared{
+		{Case: "it-start-connections", Unit: "connections", Ours: 40, PeerValue: 10, Ratio: 0.25, Min: 0.25, Max: 0.25, Rounds: 2},
+		{Case: "it-later-connections", Unit: "connections", Ours: 16, PeerValue: 8, Ratio: 0.5, Min: 0.5, Max: 0.5, Rounds: 1},
+	}, compareConnections("it", our, "", their))
+	require.Len(t, compareConnections("it", our[1:], "", their[1:]), 1, "they were not counted")
 }
 
 func TestOnlyEstablishedConnectionsCount(t *testing.T) {

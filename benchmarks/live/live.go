@@ -1,6 +1,7 @@
 // Package live measures what live traffic costs, beside Kafka Streams with its default settings and exactly_once_v2. The
-// programs are the README's fold, the README's running total and a final count, each on 6 and on 24 partitions, and a
-// job of twelve steps on 12.
+// programs are the README's fold, the README's running total and a final count, each on 6 and on 24 partitions, the
+// README's loop on 6, and a job of twelve steps on 12. The loop's results are the counts in its snapshot topic, or in the
+// changelog of Kafka Streams. A baseline without ProcessAtomically runs Process with Write there.
 //
 // A run starts one member on new topics, and gives it 2,000 events a second, then 50, and then none. Events have random
 // intervals, keys and partitions, and do not wait for results. For each load, the run waits until the member has caught up
@@ -12,7 +13,8 @@
 //   - Transactions are those of the member that end in __transaction_state.
 //   - Offsets and bytes are the growth of all logs that the member writes, with __consumer_offsets and __transaction_state.
 //     So nothing else may use the cluster.
-//   - Connections are those that are open at the start or the end of the interval, whichever are more.
+//   - Connections at the start are the most that are open at a time before the first interval. For the loop, the total and
+//     the twelve steps, the first round then continues with 50 events a second, and counts them again after 65 s at scale 1.
 //   - CPU time is that of the processes, without the compiler threads of a JVM. The brokers' includes serving the load and
 //     the reader of the results, and is left out unless the benchmarks started the brokers as processes.
 //   - Latency lasts from the time at which a result is due until a read_committed reader has it. A result is due when its
@@ -36,52 +38,62 @@ type Load struct {
 	warmUp time.Duration
 }
 
+const lightRate = 50
+
 // Loads returns the loads in the order of a run. The highest comes first, because it warms the member up.
 func Loads() []Load {
-	return []Load{{"2000-a-second", 2000, 5 * time.Second}, {"50-a-second", 50, 0}, {"idle", 0, 0}}
+	return []Load{{"2000-a-second", 2000, 5 * time.Second}, {"50-a-second", lightRate, 0}, {"idle", 0, 0}}
 }
 
 // workload is the definition of a case.
 type workload struct {
-	program    program
-	partitions int
+	program     program
+	partitions  int
+	countsLater bool // the first round also counts the connections after a minute
+}
+
+var workloads = []workload{
+	{program: readmeLoop, partitions: 6, countsLater: true},
+	{program: readmeFold, partitions: 6},
+	{program: readmeFold, partitions: 24},
+	{program: runningTotal, partitions: 6, countsLater: true},
+	{program: runningTotal, partitions: 24, countsLater: true},
+	{program: finalCount, partitions: 6},
+	{program: finalCount, partitions: 24},
+	{program: twelveSteps, partitions: 12, countsLater: true},
 }
 
 func (w workload) name() string {
 	return fmt.Sprintf("live-%s-%d-partitions", w.program.name, w.partitions)
 }
 
-// Cases returns the cases of this package. Each writes a comparison CASE-LOAD-FIGURE for every peer.
+// Cases returns the cases of this package. For every peer, each writes the comparisons CASE-LOAD-FIGURE and
+// CASE-start-connections. Some add CASE-later-connections.
 func Cases() (all []bench.Case) {
-	for _, p := range []program{readmeFold, runningTotal, finalCount} {
-		for _, partitions := range []int{6, 24} {
-			w := workload{p, partitions}
-			all = append(all, bench.Case{Name: w.name(), Run: w.compare})
-		}
+	for _, w := range workloads {
+		all = append(all, bench.Case{Name: w.name(), Run: w.compare})
 	}
-
-	big := workload{twelveSteps, 12}
-	return append(all, bench.Case{Name: big.name(), Run: big.compare})
+	return all
 }
 
 func (w workload) compare(ctx context.Context, env bench.Env) error {
-	all, names := contestants(env)
+	all, names := w.contestants(env)
 	if env.Java != nil && env.Includes(streams) {
 		if err := w.warmUpStreams(ctx, env); err != nil {
 			return fmt.Errorf("warming %s up: %w", streams, err)
 		}
 	}
 
-	rounds, err := result.WarmRounds(names, env.Rounds, func(name string, round int) (map[Load]sample, error) {
-		samples, err := w.measure(ctx, env, all[name], round)
+	rounds, err := result.WarmRounds(names, env.Rounds, func(name string, round int) (measurement, error) {
+		got, err := w.measure(ctx, env, all[name], round)
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", name, err)
+			return got, fmt.Errorf("%s: %w", name, err)
 		}
 
 		for _, load := range Loads() {
-			env.Progress("%s: round %d: %-16.16s %4d/s: %v", w.name(), round+1, name, load.Rate, samples[load])
+			env.Progress("%s: round %d: %-16.16s %4d/s: %v", w.name(), round+1, name, load.Rate, got.samples[load])
 		}
-		return samples, nil
+		return got, nil
 	})
 	if err != nil {
 		return err
@@ -90,10 +102,9 @@ func (w workload) compare(ctx context.Context, env bench.Env) error {
 	peers := names[min(1, len(names)-1):] // without a peer, this library is compared with itself
 	for _, other := range peers {
 		for _, load := range Loads() {
-			for _, c := range comparisons(w.name(), load, rounds[ours], other, rounds[other]) {
-				err = errors.Join(err, env.Out.Write(c))
-			}
+			err = errors.Join(err, env.Out.WriteAll(comparisons(w.name(), load, rounds[ours], other, rounds[other])))
 		}
+		err = errors.Join(err, env.Out.WriteAll(compareConnections(w.name(), rounds[ours], other, rounds[other])))
 	}
 	return err
 }

@@ -25,10 +25,13 @@ func TestMain(m *testing.M) {
 // The in-process cluster has no transaction log, so it counts no transactions.
 func TestEveryProgramWritesItsResults(t *testing.T) {
 	tier.Long(t)
-	for _, p := range []program{readmeFold, runningTotal, finalCount, twelveSteps} {
-		t.Run(p.name, func(t *testing.T) {
+	for _, w := range workloads {
+		if w.partitions == 24 { // the same program also has a case with 6
+			continue
+		}
+		t.Run(w.program.name, func(t *testing.T) {
 			t.Parallel()
-			w := workload{p, 6}
+			w.partitions = 6
 			var stdout bytes.Buffer
 			env := bench.Env{Brokers: benchtest.Fake(t), Rounds: 1, Scale: 0.01, Out: result.NewLines(&stdout), Progress: t.Logf}
 			require.NoError(t, w.compare(t.Context(), env))
@@ -39,10 +42,12 @@ func TestEveryProgramWritesItsResults(t *testing.T) {
 			for _, c := range o.Compared {
 				found[strings.TrimPrefix(c.Case, w.name()+"-")] = c.Ours
 			}
-			for _, figure := range []string{"offsets", "bytes", "requests", "connections", "p50", "p99"} {
+			for _, figure := range []string{"offsets", "bytes", "requests", "p50", "p99"} {
 				require.Positive(t, found["2000-a-second-"+figure], figure)
 				require.Positive(t, found["50-a-second-"+figure], figure)
 			}
+			require.Positive(t, found["start-connections"])
+			require.Equal(t, w.countsLater, found["later-connections"] > 0)
 			require.Contains(t, found, "idle-offsets")
 			require.NotContains(t, found, "idle-p50")
 			require.NotContains(t, found, "idle-broker-cpu")
@@ -51,8 +56,22 @@ func TestEveryProgramWritesItsResults(t *testing.T) {
 }
 
 func TestTheBaselineIsAContestant(t *testing.T) {
-	_, names := contestants(bench.Env{Baseline: &bench.Baseline{Revision: "main"}})
-	require.Equal(t, []string{ours, "ours at main"}, names)
+	peers := func(p program, b bench.Baseline) []string {
+		b.Revision = "main"
+		_, names := workload{program: p}.contestants(bench.Env{Baseline: &b})
+		return names[1:]
+	}
+	require.Equal(t, []string{"ours at main"}, peers(readmeFold, bench.Baseline{}))
+	require.Equal(t, []string{"ours at main"}, peers(readmeLoop, bench.Baseline{HasAllPrograms: true, HasAtomicCalls: true}))
+	require.Equal(t, []string{"ours at main, Process with Write"}, peers(readmeLoop, bench.Baseline{HasAllPrograms: true}))
+	require.Empty(t, peers(readmeLoop, bench.Baseline{}))
+}
+
+func TestOnlyAStateTopicMayHaveOtherKeys(t *testing.T) {
+	other := kgo.KeyStringRecord("other", "1")
+	require.Empty(t, readmeLoop.newResultFinder()(other))
+	require.Equal(t, []string{"other 1"}, runningTotal.newResultFinder()(other))
+	require.Equal(t, []string{"key-007 1", "key-007 2"}, readmeLoop.newResultFinder()(kgo.KeyStringRecord(keyName(7), "2")))
 }
 
 func TestWrongOutputsFail(t *testing.T) {

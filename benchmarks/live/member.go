@@ -2,11 +2,13 @@ package live
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 )
@@ -30,6 +32,27 @@ func (m member) requests(ctx context.Context) (int64, error) {
 		return 0, err
 	}
 	return strconv.ParseInt(strings.TrimPrefix(line, "requests "), 10, 64)
+}
+
+// peakConnections returns the most connections that the member has open at a time until do returns.
+func (m member) peakConnections(do func() error) (int, error) {
+	done := make(chan error, 1)
+	go func() { done <- do() }()
+
+	peak := 0
+	for {
+		open, err := openConnections(m.Pid())
+		if err != nil {
+			return 0, errors.Join(<-done, err)
+		}
+		peak = max(peak, open)
+
+		select {
+		case err := <-done:
+			return peak, err
+		case <-time.After(50 * time.Millisecond):
+		}
+	}
 }
 
 // openConnections counts the established TCP connections of a process.

@@ -43,7 +43,6 @@ type reading struct {
 	bytes                map[partition]int64 // of all replicas
 	memberCPU, brokerCPU cpuTimes
 	requests             int64
-	connections          int
 }
 
 // counts reports whether the member causes the records of a topic.
@@ -79,9 +78,7 @@ func (m meter) read(ctx context.Context) (r reading, err error) {
 	if err != nil {
 		return r, fmt.Errorf("counting the requests: %w", err)
 	}
-
-	r.connections, err = openConnections(m.member.Pid())
-	return r, err
+	return r, nil
 }
 
 func (m meter) logSizes(ctx context.Context) (map[partition]int64, error) {
@@ -114,7 +111,7 @@ func (m meter) endOffsets(ctx context.Context, partitions []partition) (map[part
 func (r reading) since(before reading) (sample, error) {
 	s := sample{took: r.at.Sub(before.at), memberCPU: r.memberCPU.since(before.memberCPU),
 		brokerCPU: r.brokerCPU.since(before.brokerCPU), hasBrokerCPU: r.brokerCPU.total > 0,
-		requests: r.requests - before.requests, connections: max(before.connections, r.connections)}
+		requests: r.requests - before.requests}
 	for p, end := range r.ends {
 		s.offsets += end - before.ends[p]
 	}

@@ -40,18 +40,28 @@ type program struct {
 	value   func(event) string
 	results func([]event) dueTimes
 	counts  bool // an output is its key's number of events so far, and stands for the lower ones that were left out
+	inState bool // it writes no output topic, and its outputs are the records of its snapshot topic or changelog
 
 	delay       time.Duration // the longest time from an event until its result is due
 	idleTimeout time.Duration
 }
 
 var (
+	readmeLoop   = program{name: programs.Atomic, keyed: true, value: order, results: balances, counts: true, inState: true}
 	readmeFold   = program{name: programs.ReadmeFold, keyed: true, value: order, results: discounts}
 	runningTotal = program{name: programs.RunningTotal, value: payment, results: balances, counts: true}
 	twelveSteps  = program{name: programs.TwelveSteps, value: payment, results: balances, counts: true}
 	finalCount   = program{name: programs.FinalCount, value: payment, results: windowCounts,
 		delay: programs.CountWindow + programs.CountWait, idleTimeout: programs.CountIdleTimeout}
 )
+
+// resultTopic returns the topic in which a run's results appear.
+func (p program) resultTopic(s programs.Spec) string {
+	if p.inState {
+		return s.State()
+	}
+	return s.Output()
+}
 
 func order(e event) string { return fmt.Sprintf("%050d", e.number) }
 
@@ -70,7 +80,8 @@ func discounts(events []event) dueTimes {
 	return results
 }
 
-// balances expects a balance for every payment. All payments are one cent, so the balances do not depend on their order.
+// balances expects a balance for every payment. All payments are one cent, so the balances do not depend on their order,
+// and equal the counts of the README's loop.
 func balances(events []event) dueTimes {
 	results := make(dueTimes)
 	cents := make(map[string]int)

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -107,6 +108,10 @@ func (p program) newResultFinder() func(output *kgo.Record) []string {
 	highest := make(map[string]int)
 	return func(output *kgo.Record) (texts []string) {
 		key, value := string(output.Key), string(output.Value)
+		if p.inState && !strings.HasPrefix(key, keyPrefix) { // the library has records of its own
+			return nil
+		}
+
 		if p.counts {
 			count, _ := strconv.Atoi(value) // any other value is no expected result
 			for omitted := highest[key] + 1; omitted < count; omitted++ {

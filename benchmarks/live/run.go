@@ -20,6 +20,9 @@ const (
 	settleTime = 2 * time.Second // for the commits of the earlier load
 	lastCommit = 5 * time.Second // the default CommitInterval, after which offsets without a write are committed
 	interval   = 8 * time.Second
+
+	// A franz-go client closes its unused connections 60 s after its own start at the latest, and a member starts its clients one by one.
+	laterAge = 65 * time.Second
 )
 
 // run is one run of a contestant, on new topics.
@@ -41,16 +44,14 @@ func (w workload) withRun(ctx context.Context, env bench.Env, round int, do func
 	defer func() { err = errors.Join(err, t.DeleteAll(), t.Close()) }()
 
 	spec := programs.Spec{Program: w.program.name, Brokers: env.Brokers, Name: t.Name, Input: t.Name + "-in"}
-	for _, topic := range []string{spec.Input, spec.Output()} {
-		if err := t.Create(ctx, topic, w.partitions, nil); err != nil {
-			return err
-		}
+	if err := w.createTopics(ctx, t, spec); err != nil {
+		return err
 	}
 
 	r := &run{workload: w, env: env, topics: t, spec: spec,
 		sender: &sender{workload: w, client: t.Client, topic: spec.Input, random: rand.New(rand.NewPCG(uint64(round), 0))},
 		reader: &reader{arrived: make(map[string]time.Time)}}
-	t.Client.AddConsumeTopics(spec.Output())
+	t.Client.AddConsumeTopics(w.program.resultTopic(spec))
 
 	var reading sync.WaitGroup
 	defer reading.Wait()
@@ -60,35 +61,62 @@ func (w workload) withRun(ctx context.Context, env bench.Env, round int, do func
 	return do(ctx, r)
 }
 
+// createTopics creates the topics of the input and the results. The member could create a state topic, but the reader starts before it.
+func (w workload) createTopics(ctx context.Context, t *kafka.Topics, spec programs.Spec) error {
+	if err := t.Create(ctx, spec.Input, w.partitions, nil); err != nil {
+		return err
+	}
+
+	var configs map[string]*string
+	if w.program.inState {
+		configs = kafka.Compacted()
+	}
+	return t.Create(ctx, w.program.resultTopic(spec), w.partitions, configs)
+}
+
 // measure runs a contestant once under all loads, and checks its results.
-func (w workload) measure(ctx context.Context, env bench.Env, serve contestant, round int) (samples map[Load]sample, err error) {
+func (w workload) measure(ctx context.Context, env bench.Env, serve contestant, round int) (got measurement, err error) {
 	err = w.withRun(ctx, env, round, func(ctx context.Context, r *run) error {
 		err := serve(ctx, r.spec, w.partitions, func(ctx context.Context, m member) (err error) {
-			samples, err = r.measureLoads(ctx, m)
+			began := time.Now()
+			got, err = r.measureLoads(ctx, m)
 			if err != nil {
 				return err
+			}
+
+			// The wait lengthens a run by up to half, so only one round has it.
+			if w.countsLater && round == 0 {
+				got.laterConnections, err = r.connectionsAt(ctx, m, began.Add(r.scaled(laterAge)))
+				if err != nil {
+					return err
+				}
 			}
 			return r.finish(ctx)
 		})
 		if err != nil {
 			return err
 		}
-		return w.program.checkOutputs(ctx, env.Brokers, r.spec.Output(), r.sender.results())
+		return w.program.checkOutputs(ctx, env.Brokers, w.program.resultTopic(r.spec), r.sender.results())
 	})
-	return samples, err
+	return got, err
 }
 
-func (r *run) measureLoads(ctx context.Context, member member) (map[Load]sample, error) {
+func (r *run) measureLoads(ctx context.Context, member member) (measurement, error) {
 	m := meter{admin: r.topics.Admin, spec: r.spec, member: member, brokers: r.env.BrokerPids}
-	samples := make(map[Load]sample)
-	for _, load := range Loads() {
+	got := measurement{samples: make(map[Load]sample)}
+	for i, load := range Loads() {
 		err := r.sender.during(ctx, load.Rate, func(ctx context.Context) (err error) {
-			if err := r.settle(ctx, load); err != nil {
+			if i == 0 {
+				got.startConnections, err = member.peakConnections(func() error { return r.settle(ctx, load) })
+			} else {
+				err = r.settle(ctx, load)
+			}
+			if err != nil {
 				return err
 			}
 
 			for {
-				samples[load], err = r.measureInterval(ctx, m, load)
+				got.samples[load], err = r.measureInterval(ctx, m, load)
 				if !errors.Is(err, errLogCleaned) {
 					return err
 				}
@@ -96,10 +124,22 @@ func (r *run) measureLoads(ctx context.Context, member member) (map[Load]sample,
 			}
 		})
 		if err != nil {
-			return nil, fmt.Errorf("at %d events a second: %w", load.Rate, err)
+			return got, fmt.Errorf("at %d events a second: %w", load.Rate, err)
 		}
 	}
-	return samples, nil
+	return got, nil
+}
+
+// connectionsAt counts the member's connections under light traffic, at the given time or soon after it.
+func (r *run) connectionsAt(ctx context.Context, m member, at time.Time) (open int, err error) {
+	err = r.sender.during(ctx, lightRate, func(ctx context.Context) error {
+		if err := sleep(ctx, max(time.Until(at), r.scaled(settleTime))); err != nil {
+			return err
+		}
+		open, err = openConnections(m.Pid())
+		return err
+	})
+	return open, err
 }
 
 // settle waits until the member is warm and has caught up, and the earlier load has no more effects.

@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	keys = 1000
+	keys      = 1000
+	keyPrefix = "key-"
 
 	// closingLead is longer than the rest of a run, and within the hour that a broker accepts.
 	closingLead = 10 * time.Minute
@@ -104,4 +105,4 @@ func (s *sender) record(e event) *kgo.Record {
 	return r
 }
 
-func keyName(number int) string { return fmt.Sprintf("key-%03d", number) }
+func keyName(number int) string { return fmt.Sprintf(keyPrefix+"%03d", number) }

@@ -34,7 +34,7 @@ func (r *report) Live() string {
 	}
 
 	t := table{header}
-	for _, step := range groups["live"] {
+	for _, step := range r.group("live") {
 		title := r.title(step)
 		if _, ok := r.comparison(step); !ok {
 			t = append(t, append([]string{title, notMeasured}, make([]string, len(liveColumns))...))
@@ -49,24 +49,32 @@ func (r *report) Live() string {
 	return t.String()
 }
 
-// Footprint lists a job's connections under the highest load, and its requests under each load.
+// footprintColumn is a column of the table of connections and requests.
+type footprintColumn struct {
+	title  string
+	suffix string // of the name of its results
+}
+
+var connectionColumns = []footprintColumn{{"Connections at the start", "-start-connections"}, {"After a minute", "-later-connections"}}
+
+// Footprint lists a member's connections, and its requests under each load.
 func (r *report) Footprint() string {
-	loads := live.Loads()
-	header := []string{"Program, partitions", "Connections"}
-	for _, load := range slices.Backward(loads) {
-		header = append(header, "Requests/s at "+result.Number(float64(load.Rate))+" events/s")
+	columns := slices.Clone(r.connectionColumns())
+	for _, load := range slices.Backward(live.Loads()) {
+		columns = append(columns, footprintColumn{"Requests/s at " + result.Number(float64(load.Rate)) + " events/s", "-" + load.Name + "-requests"})
+	}
+
+	header := []string{"Program, partitions"}
+	for _, column := range columns {
+		header = append(header, column.title)
 	}
 
 	t := table{header}
-	for _, step := range groups["footprint"] {
-		cell := func(load live.Load, figure string) string {
-			step.suffix = "-" + load.Name + "-" + figure
-			return r.figure(step, bothSides)
-		}
-
-		cells := []string{r.title(step), cell(loads[0], "connections")}
-		for _, load := range slices.Backward(loads) {
-			cells = append(cells, cell(load, "requests"))
+	for _, step := range r.group("footprint") {
+		cells := []string{r.title(step)}
+		for _, column := range columns {
+			step.suffix = column.suffix
+			cells = append(cells, r.figure(step, bothSides))
 		}
 		t = append(t, cells)
 	}

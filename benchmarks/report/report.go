@@ -56,7 +56,7 @@ func (r *report) Trial() string {
 // readmeFigures is the generated part of the README.
 func (r *report) readmeFigures() string {
 	t := table{{"Workload", "Events/s", "Compared with", "Ratio"}}
-	for _, row := range r.withSlowCommits(summaryRows) {
+	for _, row := range r.withSlowCommits(r.group("readme")) {
 		if c, ok := r.comparison(row); ok {
 			t = append(t, []string{r.title(row), result.Number(c.Ours), peerName(c.Peer), c.Verdict()})
 		}

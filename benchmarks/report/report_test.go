@@ -73,7 +73,35 @@ func TestAPeerThatCommitsEverySecondHasItsOwnRows(t *testing.T) {
 	require.Contains(t, string(files[readmePath]), "| Total | 160 | Kafka Streams, 1 s commits |")
 }
 
-func TestProcessHasARowForEachPeerAndOneInTheReadme(t *testing.T) {
+func TestTheLoopIsShownBesideKafkaStreams(t *testing.T) {
+	const submit = "Process with Submit"
+	files := generated(t, 1,
+		result.Outcome{Network: "local", Step: "atomic-uniform", Workload: "Loop", Compared: []result.Compared{
+			compared("atomic", "kafka-streams", 0.4), compared("atomic", submit, 3), compared("atomic", "README's fold", 0.2)}},
+		result.Outcome{Network: "local", Step: "process-uniform", Workload: "Write", Compared: []result.Compared{
+			compared("process", "sequential loop with Write", 200), compared("process", submit, 0.4)}})
+
+	page := string(files[pagePath])
+	for _, want := range []string{
+		"|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) | 160 / 400 |", "|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) |\n\n",
+		"| Loop | Process with Submit | 3.0 ", "| Loop | README's fold | 0.20 ", "| Write | Process with Submit | 0.40 ",
+		"| `local/live-atomic-6` | not measured |", " `local/atomic-zipf`,",
+	} {
+		require.Contains(t, page, want)
+	}
+	require.NotContains(t, page, "sequential loop with Write")
+	require.Contains(t, string(files[readmePath]), "|---|\n| Loop | 160 | Kafka Streams | 0.40 (0.20–0.80) |\n| Six Nexmark")
+}
+
+func TestTheFootprintHasTheConnectionsAtTheStartAndLater(t *testing.T) {
+	const name, peer = "live-atomic-6-partitions-", "kafka-streams"
+	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-atomic-6", Workload: "Loop", Compared: []result.Compared{
+		compared(name+"start-connections", peer, 0.25), compared(name+"later-connections", peer, 1), compared(name+"idle-requests", peer, 2)}})
+	require.Contains(t, string(files[pagePath]), "| Program, partitions | Connections at the start | After a minute | Requests/s at 0 events/s |")
+	require.Contains(t, string(files[pagePath]), "| Loop | **100 / 400** | 400 / 400 | 800 / 400 | not measured | not measured |\n")
+}
+
+func TestInAnEarlierRunProcessHasARowForEachPeerAndOneInTheReadme(t *testing.T) {
 	const loop = "sequential loop with Write"
 	files := generated(t, 1,
 		result.Outcome{Network: "local", Step: "process-uniform", Workload: "Uniform", Compared: []result.Compared{
@@ -100,7 +128,7 @@ func TestTheSentenceOnHeapsNamesTheLeast(t *testing.T) {
 	require.Contains(t, page(nil), "Smaller heaps were not measured.")
 }
 
-func TestTheFootprintHasTheConnectionsUnderLoadAndTheRequests(t *testing.T) {
+func TestAnEarlierFootprintHasTheConnectionsUnderLoadAndTheRequests(t *testing.T) {
 	const name, peer = "live-twelve-steps-12-partitions-", "kafka-streams"
 	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-twelve-steps-12", Workload: "Big", Compared: []result.Compared{
 		compared(name+"idle-connections", peer, 9), compared(name+"2000-a-second-connections", peer, 0.25),
@@ -143,7 +171,7 @@ func TestAReadmeWithoutMarkersIsRefused(t *testing.T) {
 
 func TestThePageAndTheSuiteHaveTheSameSteps(t *testing.T) {
 	shown, measured := make(map[string]bool), make(map[string]bool)
-	for _, row := range slices.Concat(append(slices.Collect(maps.Values(groups)), summaryRows)...) {
+	for _, row := range slices.Concat(slices.Collect(maps.Values(groups))...) {
 		shown[row.step] = true
 	}
 	for _, quoted := range regexp.MustCompile(`"(local|\d[\w-]+)/[\w-]+"`).FindAllString(pageTemplate, -1) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
@@ -20,6 +21,8 @@ const (
 	kafkaStreams   = "^kafka-streams"
 	slowCommits    = ", commits every second"
 	sequentialLoop = "^sequential loop"
+	processSubmit  = "Submit$"
+	readmeFold     = "fold$"
 )
 
 func rows(peers string, steps ...string) (all []row) {
@@ -29,26 +32,33 @@ func rows(peers string, steps ...string) (all []row) {
 	return all
 }
 
-// processRows has a row for each peer of a step of Process.
-func processRows(step string) []row {
-	return []row{{step: step, peers: sequentialLoop}, {step: step, peers: "Submit$"}, {step: step, peers: "fold$"}}
+// peerRows has a row for each of some peers of a step.
+func peerRows(step string, peers ...string) (all []row) {
+	for _, peer := range peers {
+		all = append(all, row{step: step, peers: peer})
+	}
+	return all
 }
 
 var nexmarkRows = rows(kafkaStreams, "local/nexmark-q3", "local/nexmark-q5", "local/nexmark-q7", "local/nexmark-q8", "local/nexmark-q9", "local/nexmark-q11")
 
-// groups are the page's tables of comparisons, by name.
+// groups are the tables of comparisons of the page and the README, by name.
 var groups = map[string][]row{
-	"streams": append(rows(kafkaStreams, "local/fold", "10ms/fold", "local/disk-fold", "local/job-defaults", "local/job-guide", "local/job-running-total",
+	"readme": rows(kafkaStreams, "local/atomic-uniform", "local/atomic-zipf", "local/fold", "local/job-defaults", "local/job-guide", "local/job-running-total"),
+	"streams": append(rows(kafkaStreams, "local/atomic-uniform", "local/atomic-zipf",
+		"local/fold", "10ms/fold", "local/disk-fold", "local/job-defaults", "local/job-guide", "local/job-running-total",
 		"local/job-total-million-keys", "local/job-total-nested-json",
 		"local/table-lookup", "local/table-updating-count", "local/table-foreign-key-join", "local/table-changing-join"), nexmarkRows...),
-	"postgres":        rows("", "local/postgres-relay", "local/postgres-sink"),
-	"own":             rows("", "local/submit"),
-	"process":         append(processRows("local/process-uniform"), processRows("local/process-zipf")...),
+	"postgres": rows("", "local/postgres-relay", "local/postgres-sink"),
+	"own":      rows("", "local/submit"),
+	"process": slices.Concat(peerRows("local/atomic-uniform", processSubmit, readmeFold), peerRows("local/atomic-zipf", processSubmit, readmeFold),
+		rows(processSubmit, "local/process-uniform", "local/process-zipf")),
 	"process-latency": {{"local/process-latency", "-p50", "median", sequentialLoop}, {"local/process-latency", "-p99", "p99", sequentialLoop}},
 	"latency":         {{"local/latency", "-p50", "median", kafkaStreams}, {"local/latency", "-p99", "p99", kafkaStreams}},
-	"live": rows(kafkaStreams, "local/live-readme-fold-6", "local/live-readme-fold-24", "local/live-running-total-6", "local/live-running-total-24",
+	"live": rows(kafkaStreams, "local/live-atomic-6",
+		"local/live-readme-fold-6", "local/live-readme-fold-24", "local/live-running-total-6", "local/live-running-total-24",
 		"local/live-final-count-6", "local/live-final-count-24", "local/live-twelve-steps-12"),
-	"footprint":       rows(kafkaStreams, "local/live-running-total-6", "local/live-running-total-24", "local/live-twelve-steps-12"),
+	"footprint":       rows(kafkaStreams, "local/live-atomic-6", "local/live-running-total-6", "local/live-running-total-24", "local/live-twelve-steps-12"),
 	"many-partitions": rows("^plain$", "10ms/many-partitions"),
 	"restart": {
 		{"local/disk-restart", "-restore", "first restore", kafkaStreams},
@@ -56,10 +66,6 @@ var groups = map[string][]row{
 		{"local/disk-restart", "-after-sigkill", "after SIGKILL", kafkaStreams},
 	},
 }
-
-// summaryRows are the README's figures.
-var summaryRows = append(rows(sequentialLoop, "local/process-uniform"),
-	rows(kafkaStreams, "local/fold", "local/job-defaults", "local/job-guide", "local/job-running-total")...)
 
 // withSlowCommits follows each row with one for its peer that commits every second, if the run has one.
 func (r *report) withSlowCommits(rows []row) (all []row) {

@@ -47,6 +47,9 @@ type Baseline struct {
 // Name returns the baseline's name in the results.
 func (b Baseline) Name() string { return "ours at " + b.Revision }
 
+// EarlierLoopName returns its name where it runs Process with Write, which was the README's loop before ProcessAtomically.
+func (b Baseline) EarlierLoopName() string { return b.Name() + ", Process with Write" }
+
 // Scaled returns n times the scale, but no less than atLeast.
 func (e Env) Scaled(n, atLeast int) int { return max(int(float64(n)*e.Scale), atLeast) }
 

@@ -59,6 +59,13 @@ record Programs(StreamsBuilder builder, String input, String output) {
         }), STORE);
     }
 
+    /** Counts each customer's orders, like the README's loop. The counts are only in the changelog, as decimal text. */
+    void count() {
+        addStore(BYTES, Serdes.String());
+        source(BYTES).process(() -> new Fold<byte[], byte[], String>(
+            (before, order) -> Long.toString(before == null ? 1 : Long.parseLong(before) + 1)), STORE);
+    }
+
     /** Counts each customer's orders, and makes every third one free. */
     void readmeFold() {
         addStore(BYTES, Serdes.Long());
