@@ -254,6 +254,9 @@ func (s *Submitter) Finish(input int, events offsets.Range) {
 // Pending reports whether a submitted batch has not committed.
 func (s *Submitter) Pending() bool { return s.pending.Load() > 0 }
 
+// AwaitLock blocks while another goroutine holds the lock that Submit and Get need.
+func (s *Submitter) AwaitLock() { _ = s.Records() }
+
 // Records returns the number of input records that the program has finished, but that are waiting for a
 // submitted batch to commit.
 func (s *Submitter) Records() int {

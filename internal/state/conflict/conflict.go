@@ -11,7 +11,8 @@ import "sync"
 type Detector struct {
 	mu     sync.Mutex
 	states map[string]*state
-	peak   int // the most entries that states has had
+	peak   int      // the most entries that states has had
+	spare  []*state // zero values, which save allocations
 }
 
 // state counts the writes of one state by all calls, for as long as any call uses it.
@@ -38,7 +39,6 @@ type Handle struct {
 	state        *state
 	own          counts  // the part of the state's counts that comes from this handle
 	exemptAtRead Version // state.exempt.ended at the last BeginRead
-	first        state   // backs state for its first user, which saves an allocation
 }
 
 // Open connects a new handle to the state with the given key, until Close. owner names the call in the results of BeginWrite.
@@ -49,8 +49,7 @@ func (d *Detector) Open(h *Handle, key, owner string) {
 	h.owner = owner
 	h.state = d.states[key]
 	if h.state == nil {
-		h.first.key = key
-		h.state = &h.first
+		h.state = d.newStateLocked(key)
 		if d.states == nil {
 			d.states = make(map[string]*state)
 		}
@@ -58,6 +57,18 @@ func (d *Detector) Open(h *Handle, key, owner string) {
 		d.peak = max(d.peak, len(d.states))
 	}
 	h.state.users++
+}
+
+func (d *Detector) newStateLocked(key string) *state {
+	last := len(d.spare) - 1
+	if last < 0 {
+		return &state{key: key}
+	}
+
+	s := d.spare[last]
+	d.spare = d.spare[:last]
+	s.key = key
+	return s
 }
 
 // Close ends the use of a handle. A write that is in flight must still be passed to EndWrite.
@@ -70,6 +81,9 @@ func (d *Detector) Close(h *Handle) {
 // maxIdleStates is the largest size for which an empty map is kept. A Go map never releases its buckets.
 const maxIdleStates = 4096
 
+// maxSpareStates is enough for the calls that do not block. The others hardly notice an allocation.
+const maxSpareStates = 64
+
 // releaseLocked ends one use of a state, by a handle or a write, and forgets the state after its last use.
 func (d *Detector) releaseLocked(s *state) {
 	s.users--
@@ -78,6 +92,10 @@ func (d *Detector) releaseLocked(s *state) {
 	}
 
 	delete(d.states, s.key)
+	if len(d.spare) < maxSpareStates {
+		*s = state{}
+		d.spare = append(d.spare, s)
+	}
 
 	// A Go map never releases its buckets, so drop an empty map that was once large.
 	if len(d.states) == 0 && d.peak > maxIdleStates {

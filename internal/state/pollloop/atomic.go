@@ -12,7 +12,6 @@ import (
 
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/commit"
-	"github.com/kafkafence/persistence/internal/state/conflict"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
@@ -27,30 +26,10 @@ type AtomicCall struct {
 	isDeadLetter  bool // the call writes nothing else
 	askedContains bool
 
-	states  []*usedState          // in the order of their first use
-	byKey   map[string]*usedState // all states but the first
-	written int                   // the number of states with isWritten
-	outputs []*kgo.Record
-	events  []context.Context
-	bytes   int // the size of the snapshots and outputs, as it counts toward Config.MaxBytes
+	*workspace // nil once the call is released
 
-	// Most calls use one state, which then needs no allocation.
-	firstState   usedState
-	firstPointer [1]*usedState
-}
-
-// usedState is a state that a call has read or written.
-type usedState struct {
-	handle conflict.Handle
-	found  stateRead // the state at the call's first use
-
-	wasLookedUp  bool // found is complete
-	wasRead      bool // by the function, before it has written the state
-	isWritten    bool
-	wasDiscarded bool // a dead letter has replaced the write
-	namesRecord  bool // the function has built a snapshot of the state from the record
-
-	snapshot commit.Sized // the last one that the function has written; it owns its bytes
+	// firstRead saves an allocation. It cannot be in the workspace, because the program may keep the result of Recover.
+	firstRead stateRead
 }
 
 // outputOverhead makes empty outputs count toward the size of a call.
@@ -73,9 +52,7 @@ const warnOutsideCall = "a write was refused, because it belongs to no running c
 	"pass the record's Context, and wait for the goroutines that write before the function returns"
 
 func newAtomicCall(c *Call) *AtomicCall {
-	a := &AtomicCall{call: c}
-	a.states = a.firstPointer[:0]
-	return a
+	return &AtomicCall{call: c, workspace: takeWorkspace()}
 }
 
 // IsAtomic reports whether the module is driven by ProcessAtomically. Every batch of the program must then go to an AtomicCall.
@@ -143,7 +120,7 @@ func (a *AtomicCall) recover(ctx context.Context, s *Snapshot) error {
 		return t.read(ctx, s, &stateRead{key: state.found.key}, c)
 	}
 
-	err := t.read(ctx, s, &state.found, c)
+	err := t.read(ctx, s, state.found, c)
 	state.wasLookedUp = err == nil
 	state.wasRead = err == nil
 	return err
@@ -165,11 +142,13 @@ func (a *AtomicCall) stateLocked(key []byte) *usedState {
 	}
 
 	state := &a.firstState
-	if len(a.states) > 0 {
+	if len(a.states) == 0 {
+		state.found = &a.firstRead
+	} else {
 		if a.byKey == nil {
 			a.byKey = make(map[string]*usedState)
 		}
-		state = new(usedState)
+		state = &usedState{found: new(stateRead)}
 		a.byKey[name] = state
 	}
 	a.states = append(a.states, state)
@@ -261,7 +240,7 @@ func (a *AtomicCall) findPrevious(ctx context.Context, key []byte) (provenance, 
 	state := a.stateLocked(key)
 	if !state.wasLookedUp {
 		stored := Snapshot{Key: key, SourceOffset: offsets.NoPosition}
-		if err := t.read(ctx, &stored, &state.found, a.call); err != nil {
+		if err := t.read(ctx, &stored, state.found, a.call); err != nil {
 			return provenance{}, err
 		}
 		state.wasLookedUp = true
@@ -400,8 +379,7 @@ func (a *AtomicCall) addSnapshotLocked(s *Snapshot) {
 	}
 	state.namesRecord = state.namesRecord || s.event != nil
 
-	// The key and the value share one allocation.
-	copied := slices.Concat(s.Key, s.Value)
+	copied := a.concat(s.Key, s.Value)
 	to := &state.snapshot
 	to.Key = copied[:len(s.Key)]
 	to.Value = nil

@@ -83,12 +83,9 @@ func (a *AtomicCall) release() {
 	a.hasReturned = true // the function may have panicked or ended its goroutine
 	for _, state := range a.states {
 		a.call.dispatcher.conflicts.Close(&state.handle)
-		state.snapshot = commit.Sized{}
 	}
-	a.states = nil
-	a.byKey = nil
-	a.outputs = nil
-	a.events = nil
+	a.workspace.recycle()
+	a.workspace = nil
 }
 
 // hasTakenEffect reports whether a state shows that an earlier owner has committed the record.
@@ -159,14 +156,15 @@ func (a *AtomicCall) awaitRoom() error {
 
 // hold is like Call.hold. The writes stay registered with the conflict detector until they are submitted.
 func (a *AtomicCall) hold(submission commit.Submission) (isHeld bool) {
-	states := a.states // release drops the list
-	return a.call.hold(&heldBatch{
+	states := a.states // release drops the workspace
+	a.isHeld = a.call.hold(&heldBatch{
 		submission:  submission,
 		snapshots:   a.appendSnapshots(nil),
 		outputs:     a.outputs,
 		events:      a.events,
 		onSubmitted: func() { a.endWrites(states, false) },
 	})
+	return a.isHeld
 }
 
 func (a *AtomicCall) appendSnapshots(snapshots []commit.Sized) []commit.Sized {

@@ -26,7 +26,6 @@ type Call struct {
 	polled     *consumer.Polled
 	key        string
 	writerID   format.WriterID
-	wasBegun   bool // an earlier owner may have committed a batch of the record
 
 	// earlierOffsets has, for each input, the offset up to which all records are ahead of this one in the queue, or finished.
 	earlierOffsets []int64
@@ -44,10 +43,12 @@ type Call struct {
 	// atomic is set under ProcessAtomically, once the call has started.
 	atomic *AtomicCall
 
+	wasBegun bool // an earlier owner may have committed a batch of the record
+
 	// The remaining fields are used only under Process.
-	states     *callStates // nil until the call starts, so that a waiting record stays small
-	hasWritten atomic.Bool // the call has queued a write and waited for its commit
 	isListed   bool        // the call has started within the room of the progress list
+	hasWritten atomic.Bool // the call has queued a write and waited for its commit
+	states     *callStates // nil until the call starts, so that a waiting record stays small
 }
 
 // CallOf returns the running call whose record ctx belongs to, or nil.

@@ -242,6 +242,11 @@ func (d *dispatcher) runCall(call *Call) {
 // slot, if the ownership has ended or no call may start.
 func (d *dispatcher) awaitCall() *Call {
 	own := d.Tracker.own
+
+	// If the holder of that lock is preempted, each call blocks on it. This worker then must not start one more call, and
+	// with it the next worker.
+	d.Tracker.submitter.AwaitLock()
+
 	hasSlot := d.slots.TryTake()
 	if !hasSlot {
 		own.ActiveCalls.Add(1) // the watchdog must blame the calls that have the slots, not this partition

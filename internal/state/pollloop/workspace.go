@@ -1,0 +1,76 @@
+package pollloop
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/state/commit"
+	"github.com/kafkafence/persistence/internal/state/conflict"
+)
+
+// workspace holds what an atomic call has read and written. It has one owner at a time: the running call, and then either
+// its held batch or the pool. The program never gets a reference into it.
+type workspace struct {
+	states  []*usedState          // in the order of their first use
+	byKey   map[string]*usedState // all states but the first
+	written int                   // the number of states with isWritten
+	outputs []*kgo.Record
+	events  []context.Context
+	bytes   int  // the size of the snapshots and outputs, as it counts toward Config.MaxBytes
+	isHeld  bool // a heldBatch refers to the states and their bytes
+
+	// Most calls use one small state, which then needs no allocation.
+	firstState   usedState
+	firstPointer [1]*usedState
+	usedSpace    int
+	space        [256]byte
+}
+
+// usedState is a state that a call has read or written.
+type usedState struct {
+	handle conflict.Handle
+	found  *stateRead // the state at the call's first use
+
+	wasLookedUp  bool // found is complete
+	wasRead      bool // by the function, before it has written the state
+	isWritten    bool
+	wasDiscarded bool // a dead letter has replaced the write
+	namesRecord  bool // the function has built a snapshot of the state from the record
+
+	snapshot commit.Sized // the last one that the function has written; the program does not share its bytes
+}
+
+// workspaces holds zero values.
+var workspaces = sync.Pool{New: func() any { return new(workspace) }}
+
+func takeWorkspace() *workspace {
+	w := workspaces.Get().(*workspace)
+	w.states = w.firstPointer[:0]
+	return w
+}
+
+// recycle overwrites w, including the bytes of its snapshots, and returns it to the pool. It leaves a held workspace alone.
+func (w *workspace) recycle() {
+	if w.isHeld {
+		return
+	}
+	*w = workspace{}
+	workspaces.Put(w)
+}
+
+// concat returns a copy of key and value that is valid until recycle.
+func (w *workspace) concat(key, value []byte) []byte {
+	free := w.space[w.usedSpace:]
+	size := len(key) + len(value)
+	if size > len(free) {
+		return slices.Concat(key, value)
+	}
+
+	w.usedSpace += size
+	copy(free, key)
+	copy(free[len(key):], value)
+	return free[:size:size]
+}
