@@ -103,20 +103,6 @@ func TestAnUnusableTimestampMovesNoClock(t *testing.T) {
 	}
 }
 
-func TestTheDriversIdleTimeoutClosesWindowsWithTodaysDates(t *testing.T) {
-	for _, date := range []time.Time{eventEpoch, time.Date(2026, time.May, 1, 12, 0, 0, 0, time.UTC), time.Now()} {
-		spec := minuteCounts()
-		spec.Timestamp = nil
-		spec.IdleTimeout = time.Minute
-		d := newTestDriver(t, spec, flow.TestConfig{})
-
-		require.NoError(t, d.Send(&kgo.Record{Key: []byte("k"), Timestamp: date}))
-		require.Empty(t, d.Outputs("out"), date)
-		require.NoError(t, d.Advance(3*time.Minute))
-		require.Len(t, d.Outputs("out"), 1, date)
-	}
-}
-
 func TestARecordTimestampInTheFutureExpiresNoKeys(t *testing.T) {
 	spec := counter(func(k *flow.Key[int], _ *kgo.Record) error { k.ExpireAt(k.Now().Add(30 * time.Minute)); return nil })
 	spec.Clock = flow.WatermarkClock

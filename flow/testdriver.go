@@ -38,8 +38,7 @@ type TestConfig struct {
 	// topic only if there is a fold for that topic.
 	Inputs []string
 	// Start is the initial time of the simulated clock, which must be after the Unix epoch. The default
-	// is midnight UTC on 1 January 2000. With Spec.IdleTimeout, the default is instead the Timestamp of the first event,
-	// if that is between 2020 and the real time, and is sent before any call of Advance.
+	// is midnight UTC on 1 January 2000.
 	Start time.Time
 	// DefaultProduceTopic is used for outputs whose Topic is empty, like the kgo option of the same name. By
 	// default, outputs without a topic are rejected.

@@ -28,7 +28,7 @@ type Service struct {
 	// [Cluster.Produce] for how the partition is chosen. Events without a Timestamp get timestamps that are
 	// the same in every run: 1 ms apart, beginning in the year 2000.
 	//
-	// The virtual clock starts in 2000 too, unless the first Timestamp is in the years 2020 to 2099. It then starts at the
+	// The virtual clock starts in 2000 too, unless the first Timestamp is in the years 2020 to 2049. It then starts at the
 	// latest Timestamp in those years. So if an event has its time in its value, also set its Timestamp to that time.
 	Events []*kgo.Record
 	// Inputs lists the topics that the service consumes. The default is the topics of Events. Set it if

@@ -81,7 +81,7 @@ type topicPartition struct {
 // Bubble creates a [Cluster] whose topics have the given number of partitions, and calls test with
 // it in a [testing/synctest] bubble. Members that are still running when test returns are stopped.
 //
-// The virtual clock starts in the year 2000. If the first Timestamp that you set is in the years 2020 to 2099, [Cluster.Produce]
+// The virtual clock starts in the year 2000. If the first Timestamp that you set is in the years 2020 to 2049, [Cluster.Produce]
 // moves the clock to a year after the events of that call, so that later events are in the past too. For this, produce the event
 // before you call [Cluster.Kafka], and before or directly after [Cluster.Start]. Start your own timers and tickers afterwards.
 func Bubble(t *testing.T, partitions int32, test func(c *Cluster)) {

@@ -61,6 +61,7 @@ func TestCheckStartsTheClockAtTheLatestOfTodaysDates(t *testing.T) {
 		"around 2000":          {[]time.Time{clockStart.Add(-time.Hour), clockStart.Add(time.Hour)}, clockStart},
 		"2000 and its future":  {[]time.Time{clockStart, mayDay}, clockStart},
 		"only the far future":  {[]time.Time{year2100}, clockStart},
+		"no date, then 2099":   {[]time.Time{{}, year2100.AddDate(-1, 0, 0)}, clockStart},
 		"today, out of order":  {[]time.Time{mayDay, mayDay.Add(time.Hour), mayDay}, mayDay.Add(time.Hour)},
 		"today, after a row":   {[]time.Time{{}, mayDay}, mayDay},
 		"today, with outliers": {[]time.Time{mayDay, time.Unix(1, 0), year2100}, mayDay},

@@ -115,7 +115,7 @@ func SendRows[K comparable, V any](d *TestDriver, topic string, changes ...Row[K
 // send tombstones, or values that cannot be decoded.
 //
 // A record with a zero Timestamp gets the time of the last [TestDriver.AdvanceTo], or midnight UTC on 1 January
-// 2000 if AdvanceTo has not been called. If only the result of [Source.Time] is in the years 2020 to 2099, the record
+// 2000 if AdvanceTo has not been called. If only the result of [Source.Time] is in the years 2020 to 2049, the record
 // gets that result instead.
 //
 // If any record is nil or its Topic is not a source, none of the records are sent, and the driver remains usable.

@@ -243,7 +243,7 @@ func TestRepartitionRefusesAnExpiredStateWithAnotherKey(t *testing.T) {
 					}
 					l.process(append(numberedKeys("former", 20), ann)...)
 					l.expire()
-					l.process(numberedKeys("recent", 20)...)
+					l.process(numberedKeys("former", 20)...) // the state of the first record loses its source offset 0
 					l.expandVisitsTo(4)
 
 					require.Regexp(l, tc.want, l.call(exitProblem, repartitionCount))

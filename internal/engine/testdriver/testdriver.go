@@ -16,7 +16,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/memlog"
-	"github.com/kafkafence/persistence/internal/engine/timing"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -46,8 +45,6 @@ type Driver struct {
 	awaiting []string         // see Config.AwaitingInputs
 	now      time.Time
 	nextTick time.Time
-	// emptyLog is a copy of Log from before the first ownership. It is nil once the first event can no longer choose the start.
-	emptyLog *memlog.Log
 
 	partition *memlog.Partition // the current ownership
 	engine    *engine.Stepper
@@ -86,17 +83,7 @@ func New(newSpec func() call.Spec, config Config) (*Driver, error) {
 	if err != nil {
 		return nil, fmt.Errorf("flow: invalid TestConfig: %w", err)
 	}
-	emptyLog := log.Clone()
-	d, err := startOn(log, newSpec, config.AwaitingInputs, start.Local())
-	if err != nil {
-		return nil, err
-	}
-
-	// An idle timeout raises event time to the clock, so it has no effect on events that are years ahead of the clock.
-	if config.Start.IsZero() && spec.IdleTimeout > 0 {
-		d.emptyLog = emptyLog
-	}
-	return d, nil
+	return startOn(log, newSpec, config.AwaitingInputs, start.Local())
 }
 
 // Upgrade returns a driver that runs another spec on a copy of d's topics, offsets and clock.
@@ -126,9 +113,6 @@ func (d *Driver) Send(events ...*kgo.Record) error {
 	if d.ended {
 		return fmt.Errorf("flow: TestDriver.Send: %w", errInputEnded)
 	}
-	if err := d.adoptDate(events); err != nil {
-		return err
-	}
 	if err := d.Log.Produce(d.now, d.rowsFirst(events)); err != nil {
 		return fmt.Errorf("flow: TestDriver.Send: %w", err)
 	}
@@ -139,24 +123,6 @@ func (d *Driver) Send(events ...*kgo.Record) error {
 		d.err = d.settle()
 	}
 	return d.err
-}
-
-// adoptDate starts the driver anew at the time of the first event, if that event may choose the start. An event that is ahead of the
-// real clock may not, because a test can expect it to be rejected.
-func (d *Driver) adoptDate(events []*kgo.Record) error {
-	if d.emptyLog == nil || len(events) == 0 || events[0] == nil {
-		return nil
-	}
-	emptyLog := d.emptyLog
-	d.emptyLog = nil
-
-	date := events[0].Timestamp
-	if !timing.IsPresentDay(date) || date.After(time.Now()) {
-		return nil
-	}
-	d.Log = emptyLog
-	d.now = date.Local()
-	return d.Restart()
 }
 
 // rowsFirst puts the events of Config.AwaitingInputs after the others, as a barrier would.
@@ -180,7 +146,6 @@ func (d *Driver) Advance(by time.Duration) error {
 	if d.ended && d.err == nil { // a stopped driver keeps returning its own error
 		return fmt.Errorf("flow: TestDriver.Advance: %w", errInputEnded)
 	}
-	d.emptyLog = nil
 
 	// The clock stops at each timer and tick, so that they run at their own times.
 	for end := d.now.Add(by); d.err == nil && d.now.Before(end); {

@@ -84,7 +84,7 @@ func (c *watchedClient) dial(ctx context.Context, network, address string) (net.
 	if err := c.watch.cluster.guard.refusal(to); err != nil {
 		return nil, err
 	}
-	if err := c.watch.logins.admit(time.Now()); err != nil {
+	if err := c.watch.logins.admit(to, time.Now()); err != nil {
 		return nil, err
 	}
 

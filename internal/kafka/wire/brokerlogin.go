@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"maps"
 	"sync"
 	"time"
 )
@@ -12,58 +13,66 @@ const (
 	// unpacedLoginFailures is how long logins may fail before they are paced, so that a single failure delays nothing.
 	unpacedLoginFailures = time.Second
 	longestLoginPause    = 5 * time.Second
-	// loginFailureMaxAge ends the pacing if no attempt gets as far as the login, for example because its broker is down.
-	loginFailureMaxAge = 3 * longestLoginPause
+	// loginFailureMaxAge ends the pacing of an address that no longer gets as far as the login, for example because its broker is down.
+	loginFailureMaxAge = 6 * longestLoginPause
 )
 
-// loginBackoff is ready for concurrent use.
+// loginBackoff postpones only the addresses whose own last login has failed, because a mechanism can fail for a single host. Those
+// addresses share their turns, because they usually share the token endpoint. The zero value is ready for concurrent use.
 type loginBackoff struct {
 	mu           sync.Mutex
-	err          error     // the mechanism's last error
-	failedAt     time.Time // zero if a login has succeeded since
+	failures     map[endpoint]failure // the last login of each address, if that has failed
 	failingSince time.Time
 	nextAttempt  time.Time
 }
 
-func (b *loginBackoff) isFailingLocked(now time.Time) bool {
-	return now.Sub(b.failedAt) < loginFailureMaxAge
-}
+// postponedLoginError replaces the error of an attempt that was not made. It has only the text of the mechanism's last error,
+// because kgo would take an io.EOF from a dial for a connection that the broker has closed.
+type postponedLoginError struct{ text string }
 
-// postponedLoginError replaces the error of an attempt that was not made. It has the text of the mechanism's last error.
-type postponedLoginError struct{ error }
+func (e *postponedLoginError) Error() string { return e.text }
 
-func (e *postponedLoginError) Unwrap() error { return e.error }
+// Temporary makes kgo repeat the request, as it does after the mechanism's own error.
+func (e *postponedLoginError) Temporary() bool { return true }
 
 // admit returns nil if an attempt to connect may begin now. The pause after it grows with the time for which logins have failed.
-func (b *loginBackoff) admit(now time.Time) error {
+func (b *loginBackoff) admit(to endpoint, now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
+	last := b.failures[to]
 	failingFor := now.Sub(b.failingSince)
-	if !b.isFailingLocked(now) || failingFor < unpacedLoginFailures {
+	if now.Sub(last.at) >= loginFailureMaxAge || failingFor < unpacedLoginFailures {
 		return nil
 	}
 	if now.Before(b.nextAttempt) {
-		return &postponedLoginError{b.err}
+		return &postponedLoginError{last.err.Error()}
 	}
 
 	b.nextAttempt = now.Add(min(failingFor/2, longestLoginPause))
 	return nil
 }
 
-func (b *loginBackoff) noteFailure(now time.Time, err error) {
+func (b *loginBackoff) noteFailure(to endpoint, now time.Time, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if !b.isFailingLocked(now) {
+
+	maps.DeleteFunc(b.failures, func(_ endpoint, f failure) bool { return now.Sub(f.at) >= loginFailureMaxAge })
+	if len(b.failures) == 0 {
+		b.failures = make(map[endpoint]failure)
 		b.failingSince = now
 		b.nextAttempt = now
 	}
-	b.err = err
-	b.failedAt = now
+	b.failures[to] = failure{err, now}
 }
 
-func (b *loginBackoff) noteSuccess() {
+// noteSuccess gives the other addresses their next turn immediately if this one had failed too, because their cause may be gone.
+func (b *loginBackoff) noteSuccess(to endpoint) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.failedAt = time.Time{}
+
+	if _, hadFailed := b.failures[to]; hadFailed {
+		delete(b.failures, to)
+		b.nextAttempt = time.Time{}
+	}
 }

@@ -158,7 +158,7 @@ func (c *watchedClient) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Durati
 	case wasPostponed:
 		// The attempt that has failed has reported its error.
 	case err == nil:
-		c.watch.logins.noteSuccess()
+		c.watch.logins.noteSuccess(endpointOf(broker))
 		c.watch.status.connectError.Store(nil)
 		c.watch.limits.noteAccepted(endpointOf(broker))
 		if broker.NodeID >= 0 {
@@ -170,7 +170,7 @@ func (c *watchedClient) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Durati
 		c.watch.status.noteConnectError("connecting fails", err)
 		c.reportFailedSeed(endpointOf(broker))
 	case mechanismFailed:
-		c.watch.logins.noteFailure(time.Now(), err)
+		c.watch.logins.noteFailure(endpointOf(broker), time.Now(), err)
 		fallthrough
 	case errdefs.IsRejection(err):
 		c.watch.status.noteConnectError("connecting fails, so check the settings for TLS and SASL", err)

@@ -38,11 +38,12 @@ type ClusterGuard struct {
 
 	mu       sync.Mutex
 	log      *slog.Logger
-	id       string                    // empty until a broker has sent an ID
-	failures map[endpoint]checkFailure // the last check of each address, if that has failed
+	id       string               // empty until a broker has sent an ID
+	failures map[endpoint]failure // the last check of each address, if that has failed
 }
 
-type checkFailure struct {
+// failure is the last error of an address.
+type failure struct {
 	err error
 	at  time.Time
 }
@@ -67,10 +68,10 @@ func (g *ClusterGuard) OtherCluster() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	newest := checkFailure{at: time.Now().Add(-failureMaxAge)}
-	for _, failure := range g.failures {
-		if isOtherCluster(failure.err) && failure.at.After(newest.at) {
-			newest = failure
+	newest := failure{at: time.Now().Add(-failureMaxAge)}
+	for _, f := range g.failures {
+		if isOtherCluster(f.err) && f.at.After(newest.at) {
+			newest = f
 		}
 	}
 	return newest.err
@@ -111,12 +112,12 @@ func (g *ClusterGuard) refusal(to endpoint) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	failure := g.failures[to]
-	if time.Since(failure.at) >= refusalPeriod {
+	last := g.failures[to]
+	if time.Since(last.at) >= refusalPeriod {
 		return nil
 	}
 	// After this type of error, kgo sends a lookup to another broker.
-	return &net.OpError{Op: "dial", Net: to.Network(), Addr: to, Err: failure.err}
+	return &net.OpError{Op: "dial", Net: to.Network(), Addr: to, Err: last.err}
 }
 
 // compare returns an error if a broker's cluster ID, which may be empty, is not the cluster's.
@@ -137,12 +138,12 @@ func (g *ClusterGuard) compare(from endpoint, id string) error {
 func (g *ClusterGuard) record(to endpoint, err error) {
 	g.mu.Lock()
 	if g.failures == nil {
-		g.failures = make(map[endpoint]checkFailure)
+		g.failures = make(map[endpoint]failure)
 	}
 	if err == nil {
 		delete(g.failures, to)
 	} else {
-		g.failures[to] = checkFailure{err, time.Now()}
+		g.failures[to] = failure{err, time.Now()}
 	}
 	log := g.log
 	g.mu.Unlock()

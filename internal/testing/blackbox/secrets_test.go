@@ -2,7 +2,8 @@ package blackbox
 
 import (
 	"context"
-	"errors"
+	"fmt"
+	"io"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -92,7 +93,7 @@ func TestAFailingSourceOfCredentialsIsCalledWithABackoff(t *testing.T) {
 		login := kgo.SASL(scram.Sha256(func(context.Context) (scram.Auth, error) {
 			if isDown.Load() {
 				failedCalls.Add(1)
-				return scram.Auth{}, errors.New("the token endpoint is down")
+				return scram.Auth{}, fmt.Errorf("the token endpoint is down: %w", io.EOF)
 			}
 			return scram.Auth{User: "service", Pass: "old"}, nil
 		}))
@@ -106,6 +107,7 @@ func TestAFailingSourceOfCredentialsIsCalledWithABackoff(t *testing.T) {
 		require.LessOrEqual(w, failedCalls.Load(), int32(60))
 		health := m.Module.Health()
 		require.ErrorContains(w, health.Ready(), "the token endpoint is down")
+		require.NotContains(w, health.Outage.Err.Error(), "closed a new connection")
 		require.Empty(w, health.Outage.Brokers, "the brokers are not to blame")
 
 		isDown.Store(false)

@@ -40,6 +40,8 @@ type stateOrigin struct {
 	isDeleted    bool
 	isOfLoop     bool
 	namesRecord  bool // sourceOffset is the offset of a record; see markNamedRecords
+	sharesRecord bool // another state of a loop names the same record, which cannot have the keys of both
+	hadZero      bool // a snapshot that compaction has kept has the source offset 0
 
 	// mayBeRaised is set for a flow's snapshot behind the committed offset. If a timer or a tick has written the snapshot, its source
 	// offset is the offset of the partition's last committed record, whatever that record's key.
@@ -59,12 +61,14 @@ func (s stateOrigins) add(snapshot *kgo.Record, sourceOffset, resume int64) {
 	origin := stateOrigin{
 		sourceOffset: sourceOffset,
 		firstSource:  sourceOffset,
+		hadZero:      sourceOffset == 0,
 		isDeleted:    snapshot.Value == nil,
 		isOfLoop:     !isFlow,
 		mayBeRaised:  isFlow && sourceOffset < resume,
 	}
 	if earlier, ok := s[string(snapshot.Key)]; ok {
 		origin.firstSource = earlier.firstSource
+		origin.hadZero = origin.hadZero || earlier.hadZero
 	}
 	if namesOtherWriter(snapshot, sourceOffset) {
 		origin.writer = otherKeyInHeader
@@ -87,18 +91,23 @@ func (s stateOrigins) markOldestBatch(start int64) {
 	}
 }
 
-// markNamedRecords sets namesRecord. A state names no record if a move has removed its source offset, or if the program has
-// built it without Update. A struct literal has the source offset 0, which shows only in that several states have it.
+// markNamedRecords sets namesRecord and sharesRecord. A state names no record if a move has removed its source offset, or if the
+// program has built it without Update. A struct literal has the source offset 0, which shows only in that several states have had it.
 func (s stateOrigins) markNamedRecords() {
-	atZero := 0
+	hadZero := 0
+	statesAt := make(map[int64]int)
 	for _, state := range s {
-		if state.sourceOffset == 0 {
-			atZero++
+		if state.hadZero {
+			hadZero++
+		}
+		if state.isOfLoop && !state.isDeleted {
+			statesAt[state.sourceOffset]++
 		}
 	}
 
 	for key, state := range s {
-		state.namesRecord = state.sourceOffset > 0 || (state.sourceOffset == 0 && atZero == 1)
+		state.namesRecord = state.sourceOffset > 0 || (state.sourceOffset == 0 && hadZero == 1)
+		state.sharesRecord = state.namesRecord && statesAt[state.sourceOffset] > 1
 		s[key] = state
 	}
 }
@@ -134,7 +143,7 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states state
 
 		switch p.judge(partition, key, state, false) {
 		case placedByKey:
-			p.placedKeys[key] = placedState{namesRecord: state.namesRecord, namesOwnKey: input.namesOwnKey(state)}
+			p.placedKeys[key] = placedState{namesRecord: state.namesRecord, sharesRecord: state.sharesRecord, namesOwnKey: input.namesOwnKey(state)}
 		case untraceable, customKey:
 			doubtful[key] = true
 		}

@@ -9,8 +9,9 @@ const maxChance = 1e-6
 
 // placedState is a state that is in its key's partition, and that no record has confirmed.
 type placedState struct {
-	namesRecord bool // see stateOrigin
-	namesOwnKey bool // see inputPartition.namesOwnKey
+	namesRecord  bool // see stateOrigin
+	sharesRecord bool // likewise
+	namesOwnKey  bool // see inputPartition.namesOwnKey
 }
 
 // namesOwnKey reports whether a snapshot itself says that a record with its key has written it. Process and ProcessAtomically,
@@ -41,6 +42,10 @@ func (e *keyEvidence) add(state stateOrigin) {
 // vouchesFor reports whether a state counts as having the key of its records. No state may have shown another key.
 // partitions is the partition count before the expansion.
 func (e *keyEvidence) vouchesFor(state placedState, partitions int) bool {
+	if state.sharesRecord {
+		return false
+	}
+
 	// Without any traced state, all snapshots may be from a release that named no writers.
 	if state.namesOwnKey && e.traced > 0 {
 		return true

@@ -1,0 +1,23 @@
+package repartition
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// A poll loop names no writers, so only the source offset shows that one record has written two states.
+func TestNoEvidenceVouchesForStatesOfTheSameRecord(t *testing.T) {
+	states := make(stateOrigins)
+	for key, source := range map[string]int64{"ann": 7, "ann/points": 7, "bob": 8} {
+		states.add(&kgo.Record{Key: []byte(key), Value: []byte("1")}, source, 100)
+	}
+	states.markNamedRecords()
+
+	evidence := keyEvidence{traced: 100, named: 100}
+	for key, state := range states {
+		placed := placedState{namesRecord: state.namesRecord, sharesRecord: state.sharesRecord}
+		require.Equal(t, key == "bob", evidence.vouchesFor(placed, 2), key)
+	}
+}
