@@ -167,20 +167,28 @@ func (e *SubmitError) Unwrap() error { return e.Err }
 
 // withRestartAdvice adds the ways to get past a submitted batch to its *WriteError, if a record was refused.
 // isLimitUnreadable reports whether Submit has failed to read a topic's max.message.bytes.
-func withRestartAdvice(err error, isLimitUnreadable func(topic string) bool) error {
+func withRestartAdvice(err error, isAtomic bool, isLimitUnreadable func(topic string) bool) error {
 	write, isWrite := err.(*WriteError)
 	refused, isRefused := errors.AsType[*RefusedError](err)
 	if !isWrite || !isRefused {
 		return err
 	}
+	if errors.Is(err, errdefs.ErrClock) { // the next record would be refused too
+		return err
+	}
 
 	advice := "pass its batch to Module.Apply, which returns the refusal and lets the program continue"
+	checker := "Submit"
+	if isAtomic { // Apply returns before the brokers have seen the batch
+		advice = "return nil for it or pass it to Module.DeadLetter"
+		checker = "the module"
+	}
 	if errors.Is(err, kerr.MessageTooLarge) {
-		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch immediately"
+		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that " + checker + " rejects the batch immediately"
 	}
 	for _, r := range refused.Records {
 		if errors.Is(r.Err, kerr.MessageTooLarge) && isLimitUnreadable(r.Topic) {
-			advice += "; Submit could not read the limit of " + r.Topic + ", so check that the ACLs allow DescribeConfigs on the topic"
+			advice += "; " + checker + " could not read the limit of " + r.Topic + ", so check that the ACLs allow DescribeConfigs on the topic"
 			break
 		}
 	}

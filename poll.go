@@ -333,7 +333,7 @@ func (p *Partition) submitFailed(origin commit.Origin, err error) error {
 		failure.Err = p.markIfReleased(err)
 		return failure
 	}
-	failure.Err = withRestartAdvice(err, p.m.topics.BrokerLimits.IsUnreadable)
+	failure.Err = withRestartAdvice(err, p.tracker.IsAtomic(), p.m.topics.BrokerLimits.IsUnreadable)
 	p.m.submitFailure.CompareAndSwap(nil, failure)
 	p.tracker.FailSubmitted(failure)
 	return failure

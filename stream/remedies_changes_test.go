@@ -6,7 +6,9 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
@@ -85,4 +87,69 @@ func TestRecreatingEitherTopicOfANewStepAlignsTheCounts(t *testing.T) {
 			s.runOnce(stream.Config{})
 		})
 	}
+}
+
+func TestAStepWithoutLinksIsRebuiltAsAdvisedBesideAStepWithLinks(t *testing.T) {
+	tier.Long(t)
+	mixedJob := func(config stream.Config) *stream.Job {
+		j := stream.NewJob("j", config)
+		count := func(k *stream.Key[string, int, string], _ stream.Event[string]) error {
+			k.State++
+			k.Emit(fmt.Sprint(k.State))
+			return nil
+		}
+		visits := stream.From(j, "visits", stream.Source[string]{})
+		stream.Fold("direct", stream.ByRecordKey(visits), count, nil, stream.AnyOrder()).To("out", nil, nil)
+		others := stream.From(j, "others", stream.Source[string]{})
+		stream.Fold("linked", stream.By(others, func(v string) string { return v }), count, nil, stream.AnyOrder()).To("out", nil, nil)
+		return j
+	}
+
+	atSite(t, 1, func(s *site) {
+		s.CreateTopic("others", 1, nil)
+		m := s.start(mixedJob(stream.Config{})).ready()
+		s.send("visits", 0, 0, "a")
+		s.expect("1")
+		m.stop()
+
+		s.send("visits", 0, 0, "a")
+		var ahead kadm.Offsets
+		ahead.AddOffset("visits", 0, 2, -1)
+		require.NoError(s, kadm.NewClient(s.Admin).CommitAllOffsets(s.Ctx, "j.direct", ahead))
+		err := s.start(mixedJob(stream.Config{})).wait()
+		require.ErrorContains(s, err, "consumer group is j.direct")
+		require.ErrorContains(s, err, "Config.StepOptions")
+
+		s.start(mixedJob(stream.Config{StepOptions: func(step string) []persistence.Option {
+			if step != "direct" {
+				return nil
+			}
+			return []persistence.Option{persistence.OnMismatch(persistence.OffsetAhead, persistence.Rebuild)}
+		}}))
+		s.expect("1", "1", "2")
+	})
+}
+
+func TestALinkThatIsDeletedUnderARunningJobIsNotToBeCreated(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		m := s.start(siteJob(stream.Config{}, "sum")).ready()
+		s.deleteTopics(siteLink)
+		s.send("visits", 0, 0, "a")
+		err := m.wait()
+		require.ErrorContains(s, err, "link "+siteLink+" was deleted; restart the job")
+		require.NotContains(s, err.Error(), "create it")
+
+		require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum")).wait(), "Config.Removed")
+	})
+}
+
+func TestASourceWithFewerPartitionsNeedsANewJob(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 2, func(s *site) {
+		s.start(siteJob(stream.Config{}, "sum")).ready().stop()
+		s.deleteTopics("visits")
+		s.CreateTopic("visits", 1, nil)
+		require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum")).wait(), "with fewer partitions, run the job under a new name")
+	})
 }

@@ -149,17 +149,23 @@ func (bt *batcher) refreshTopic(ctx context.Context, r *kgo.Record) error {
 }
 
 // lookUpTopic sets bt.topic to the leaders of r's topic. It fails if that is the snapshot topic and
-// it was recreated.
+// it was deleted or recreated.
 func (bt *batcher) lookUpTopic(ctx context.Context, r *kgo.Record) (err error) {
 	bt.topic, err = bt.p.leaders(ctx, r.Topic)
 	if errors.Is(err, kerr.InvalidTopicException) {
 		return &RecordError{Record: r, Err: err}
 	}
+
+	snapshots := bt.p.clients.Snapshots()
+	refused, isRefused := errors.AsType[*TopicError](err)
+	wasDeleted := isRefused && r.Topic == snapshots.Name && errors.Is(err, kerr.UnknownTopicOrPartition)
+	if wasDeleted {
+		return &TopicError{Topic: r.Topic, Err: fmt.Errorf("%w (%w)", errSnapshotsDeleted, refused.Err)}
+	}
 	if err != nil {
 		return fmt.Errorf("looking up topic %s: %w", r.Topic, err)
 	}
 
-	snapshots := bt.p.clients.Snapshots()
 	wasRecreated := r.Topic == snapshots.Name && bt.topic.ID != snapshots.ID
 	if wasRecreated {
 		bt.topic = nil

@@ -35,9 +35,14 @@ type TopicError struct {
 	Err   error
 }
 
+// errSnapshotsDeleted marks the TopicError of a missing snapshot topic.
+var errSnapshotsDeleted = errors.New("it existed when this member started")
+
 func (e *TopicError) Error() string {
 	format := "cannot write to topic %s: %v"
 	switch {
+	case errors.Is(e.Err, errSnapshotsDeleted):
+		format = "the snapshot topic %s was deleted: %v; restart the service, which reports any lost state and how to continue"
 	case errors.Is(e.Err, kerr.UnknownTopicOrPartition):
 		format = "topic %s does not exist (%v); create it or write to another topic"
 	case errors.Is(e.Err, kerr.TopicAuthorizationFailed):

@@ -101,7 +101,7 @@ func classifyFetchError(err error, lasted time.Duration) error {
 	case inGracePeriod:
 		return nil
 	case errors.Is(err, kerr.UnknownTopicID):
-		return fmt.Errorf("%w: the topic was deleted or recreated: %w", errdefs.ErrInput, err)
+		return fmt.Errorf("the topic was deleted or recreated: %w: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kerr.TopicAuthorizationFailed):
 		return unreadableError(err, "allow Read on the topic")
 	case errdefs.IsAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):

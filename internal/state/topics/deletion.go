@@ -48,7 +48,7 @@ func (s *Set) AwaitDeletion(ctx context.Context, areFetched func() bool) error {
 
 			goneSince[in.Name] = cmp.Or(goneSince[in.Name], time.Now())
 			if time.Since(goneSince[in.Name]) >= deletionGrace {
-				return fmt.Errorf("persistence: input topic %s: %w: the topic was deleted or recreated: %w", in.Name, errdefs.ErrInput, err)
+				return fmt.Errorf("persistence: input topic %s: the topic was deleted or recreated: %w: %w", in.Name, errdefs.ErrInput, err)
 			}
 		}
 

@@ -266,7 +266,8 @@ func (s *Set) CheckPartition(ctx context.Context, retry Retry, id int32) error {
 func partitionCountRemedy(input, snapshots int) string {
 	use := fmt.Sprintf("use a snapshot topic with %d partitions", input)
 	if input < snapshots {
-		return use
+		return use + "; an empty one loses the state, so if partitions were added to the snapshot topic by mistake, " +
+			"back up its original partitions and restore them (see docs/operate/runbooks.md#restore-snapshots-from-a-backup)"
 	}
 	return "if partitions were added to the input, move the state with fencectl repartition (--dry-run first); do not add partitions to the snapshot topic yourself, or moved keys lose their state; if there is no state yet, " + use
 }

@@ -10,7 +10,9 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 )
@@ -28,16 +30,39 @@ func (j *Job) explain(s definition.Step, err error) error {
 	failed, ok := errors.AsType[*flow.FoldError](err)
 	isRecord := ok && failed.Offset >= 0 // the failure of a timer or a tick has no offset
 	unwritable, isUnwritable := errors.AsType[failure.UnwritableError](err)
+	deletedLink := j.deletedLink(err)
 	switch {
+	case deletedLink != "": // creating it would not bring its events back
+		err = rewordedError{err, fmt.Sprintf("link %s was deleted; restart the job, which says how to continue", deletedLink)}
+	case errors.Is(err, persistence.ErrPartitionMismatch) && s.Kind == definition.KindSource:
+		err = fmt.Errorf("%w; if topic %s was replaced by a topic with fewer partitions, %s", err, s.SourceTopic(), j.Description.NewJobRemedy())
+	case errors.Is(err, errdefs.ErrClock): // no record is at fault, and the error has its own remedy
 	case isUnwritable && unwritable.IsState(): // dead letters would take valid events out of the result
-		err = fmt.Errorf("%w; %s, or raise both max.message.bytes of topic %s and kgo.ProducerBatchMaxBytes", err, howToShrinkState(s), s.StateTopic)
+		if errors.Is(err, persistence.ErrRecordTooLarge) || errors.Is(err, kerr.MessageTooLarge) {
+			err = fmt.Errorf("%w; %s, or raise both max.message.bytes of topic %s and kgo.ProducerBatchMaxBytes", err, howToShrinkState(s), s.StateTopic)
+		}
 	case isRecord && s.ReadsRowsFrom(failed.Topic): // a table cannot skip a change, and its reader has its own advice
 	case isRecord && !j.hasDeadLetters() && !failure.IsFatal(err):
 		err = withDeadLetterAdvice(err)
 	case errors.Is(err, kerr.OffsetOutOfRange) && s.SourceTopic() == "" && j.Description.LinkRetention > 0:
 		err = fmt.Errorf("%w; unprocessed records may have expired after Config.LinkRetention (%v); %s", err, j.Description.LinkRetention, deploy.SeeRecovery)
 	}
-	return fmt.Errorf("step %q: %w", s.Name, explainMismatch(s, err))
+	return fmt.Errorf("step %q: %w", s.Name, j.explainMismatch(s, err))
+}
+
+// deletedLink returns the link to which a write has failed because the link no longer exists, or "".
+func (j *Job) deletedLink(err error) string {
+	refused, ok := errors.AsType[*producer.TopicError](err)
+	if !ok || !errors.Is(refused, kerr.UnknownTopicOrPartition) {
+		return ""
+	}
+
+	for _, t := range j.Description.Topics() {
+		if t.Name == refused.Topic && t.Role == definition.RoleLink {
+			return t.Name
+		}
+	}
+	return ""
 }
 
 // howToShrinkState returns the remedy for a state that exceeds the size of a record.
@@ -55,10 +80,18 @@ func withDeadLetterAdvice(err error) error {
 	return fmt.Errorf("%w; to set the record aside and continue, set Config.DeadLetters", err)
 }
 
-// explainMismatch fits a module's advice to a step with links. It returns other errors unchanged.
-func explainMismatch(s definition.Step, err error) error {
+// explainMismatch fits a module's advice to a step. It returns other errors unchanged.
+func (j *Job) explainMismatch(s definition.Step, err error) error {
 	mismatch, ok := errors.AsType[*persistence.MismatchError](err)
-	if !ok || !s.HasLinks() {
+	if !ok {
+		return err
+	}
+
+	err = fmt.Errorf("%w\nThe step's consumer group is %s", err, s.Group)
+	if !s.HasLinks() {
+		if slices.ContainsFunc(j.Description.Steps, definition.Step.HasLinks) { // see checkNoRebuild
+			return fmt.Errorf("%w\nTo choose Rebuild in code, use Config.StepOptions, because the job's steps with links refuse it", err)
+		}
 		return err
 	}
 

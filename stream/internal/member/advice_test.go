@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/stream/internal/definition"
 )
@@ -28,5 +29,20 @@ func TestAJoinWhoseStateIsTooLargeGetsARemedyForJoins(t *testing.T) {
 	for _, kind := range []string{definition.KindTableJoin, definition.KindTableOuterJoin} {
 		err := new(Job).explain(definition.Step{Kind: kind}, &flow.FoldError{Err: rejected.Reason()})
 		require.ErrorContains(t, err, "leave out large fields")
+	}
+}
+
+func TestOnlyASizeLimitGetsTheRemediesForALargeState(t *testing.T) {
+	rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Err: kerr.InvalidRecord}, Output: failure.RejectedSnapshot}
+	err := new(Job).explain(definition.Step{}, &flow.FoldError{Err: rejected.Reason()})
+	require.NotContains(t, err.Error(), "max.message.bytes")
+	require.NotContains(t, err.Error(), "Config.DeadLetters")
+}
+
+func TestAWrongClockGetsNoOtherRemedy(t *testing.T) {
+	for _, output := range []int{0, failure.RejectedSnapshot} {
+		rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Err: errdefs.ErrClock}, Output: output}
+		failed := &flow.FoldError{Err: rejected.Reason()}
+		require.EqualError(t, new(Job).explain(definition.Step{Name: "sum"}, failed), `step "sum": `+failed.Error())
 	}
 }
