@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -329,6 +330,9 @@ func runWithoutFaults(t testing.TB, s Service, isJob bool) outcome {
 
 	if slices.ContainsFunc(r.steps(), r.isBounded) {
 		t.Fatalf("%s", boundedJobMessage)
+	}
+	if letters := r.describeDeadLetters(); strings.Contains(letters, "in the future") { // a test may intend that
+		t.Logf("%s%s", letters, dateAdvice)
 	}
 	if name, found := r.idleStep(); found {
 		t.Fatalf("step %q has neither state nor results, so injecting faults cannot reveal bugs in it. %sAdd events that reach the step. "+

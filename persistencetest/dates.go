@@ -17,7 +17,7 @@ import (
 // The clock moves at most once, and only while no broker, client or member is running. Each of their tickers would otherwise fire
 // for all the years between.
 
-const dateAdvice = "To move the virtual clock to the date of your events, set their Timestamp. " +
+const dateAdvice = "To move the virtual clock to the date of your events, set each record's Timestamp to its event's date. " +
 	"In a Bubble, produce the first event before Cluster.Kafka, and before or directly after Cluster.Start"
 
 // presentDayOf returns the date that the clock must reach so that no event is in the future. found is false unless the first

@@ -17,6 +17,8 @@ import (
 
 // keepOptions stores the options from which u was read. settings is the result of Inspect for them.
 func (u *User) keepOptions(opts []kgo.Opt, settings *kgo.Client) {
+	opts = withLoginTimeout(opts, settings)
+
 	// The clients must outlive the user's context to flush, commit and leave the group.
 	u.consumerOpts = append(slices.Clone(opts), kgo.WithContext(context.WithoutCancel(u.Context)))
 	u.otherOpts = trafficOnly(u.consumerOpts, u.Hooks)

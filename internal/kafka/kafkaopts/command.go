@@ -9,7 +9,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
-	"github.com/twmb/franz-go/pkg/sasl"
 
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
@@ -34,8 +33,7 @@ func NewCluster(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
 	for _, b := range brokers[:min(maxBootstrapServers, len(brokers))] {
 		addresses = append(addresses, net.JoinHostPort(b.Host, strconv.Itoa(int(b.Port))))
 	}
-	mechanisms, _ := cl.OptValue(kgo.SASL).([]sasl.Mechanism)
-	return Cluster{Brokers: strings.Join(addresses, ","), Secured: wire.UsesTLS(cl) || len(mechanisms) > 0}
+	return Cluster{Brokers: strings.Join(addresses, ","), Secured: wire.UsesTLS(cl) || len(mechanismsOf(cl)) > 0}
 }
 
 // Command returns a command line for kafka-NAME.sh. Print it last on its line, so that it can be

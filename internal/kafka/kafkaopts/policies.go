@@ -63,7 +63,7 @@ var Policies = []Policy{
 	{Name: "MaxDecompressBatchBytes", Why: "applies only to the input, because acknowledged snapshots must stay readable"},
 	{Name: "MetadataMaxAge"},
 	{Name: "MetadataMinAge", Why: "capped at one second for the clients that read snapshots"},
-	{Name: "SASL"},
+	{Name: "SASL", Why: "the context of a mechanism that has not returned credentials within 30 s is canceled"},
 	{Name: "WithHooks", Why: "client lifecycle hooks see only the group consumer; broker hooks see the requests of all clients"},
 	{Name: "WithPools", Why: "applies only to input records; recovery has its own pools"},
 	{Name: "ConcurrentTransactionsBackoff", Treatment: Overridden, Why: "the library uses its own backoff"},

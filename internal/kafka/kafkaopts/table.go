@@ -13,6 +13,12 @@ func NewTableClient(kafka []kgo.Opt) (*kgo.Client, error) {
 	// MinVersions is cleared because a cursor sends some fetches in an older version.
 	opts = append(opts, kgo.ConsumeTopics(), kgo.ConsumePartitions(nil), kgo.DisableClientMetrics(), kgo.MinVersions(nil))
 
+	settings, err := Inspect(opts)
+	if err != nil {
+		return nil, err
+	}
+	opts = withLoginTimeout(opts, settings)
+
 	brokers, err := NewBrokerWatch(opts)
 	if err != nil {
 		return nil, err

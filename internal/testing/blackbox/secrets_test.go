@@ -116,3 +116,30 @@ func TestAFailingSourceOfCredentialsIsCalledWithABackoff(t *testing.T) {
 		require.Less(w, time.Since(began), 20*time.Second)
 	})
 }
+
+func TestAHangingRequestForCredentialsIsCanceled(t *testing.T) {
+	withPasswords(t, func(w *kit.Env, _ *atomic.Bool) {
+		var hangs atomic.Bool
+		var firstContext atomic.Pointer[context.Context]
+		login := kgo.SASL(scram.Sha256(func(ctx context.Context) (scram.Auth, error) {
+			firstContext.CompareAndSwap(nil, &ctx)
+			if hangs.Load() {
+				<-ctx.Done()
+			}
+			return scram.Auth{User: "service", Pass: "old"}, ctx.Err()
+		}))
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt(), login, kgo.SessionTimeout(10 * time.Second)})
+		m.Own()
+
+		hangs.Store(true)
+		n.Disconnect()()
+		time.Sleep(90 * time.Second)
+		require.ErrorContains(w, m.Module.Health().Ready(), "has not returned credentials within 30s")
+
+		hangs.Store(false)
+		time.Sleep(30 * time.Second)
+		m.Own()
+		require.NoError(w, (*firstContext.Load()).Err(), "a source of tokens may keep its first context")
+	})
+}
