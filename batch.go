@@ -272,7 +272,8 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	}
 	if s.origin.Topic != "" && s.origin.Topic != p.Topic() {
 		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; "+
-			"pass NewSnapshot a record of that topic, or nil", s.origin.Topic, p.Topic())
+			"build the snapshot with Recover and Snapshot.Update, or pass NewSnapshot a record of that topic, or nil if a replay may repeat the change",
+			s.origin.Topic, p.Topic())
 	}
 	if s.origin.IsForeign(p.tracker) {
 		// This is only a warning, because a handler that imports state legitimately names events that it has not polled.
@@ -315,7 +316,7 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 	case !topics.IsName(r.Topic):
 		return 0, fmt.Errorf("invalid topic name %.64q (%d bytes): %s", r.Topic, len(r.Topic), topics.NameRule)
 	case r.Topic == p.m.cfg.snapshotTopic:
-		return 0, fmt.Errorf("outputs cannot be written to the snapshot topic %s; use Snapshots", r.Topic)
+		return 0, fmt.Errorf("outputs cannot be written to the snapshot topic %s; use Snapshots for the states in a Batch, and another topic for any other record", r.Topic)
 	}
 
 	n := topics.RecordSize(r.Key, r.Value, r.Headers)

@@ -208,7 +208,10 @@ func (w *transactionWatch) inspect(ctx context.Context) {
 	for _, id := range m.producers.Guard.ProducersToReplace() {
 		w.replaceProducerSoon(id)
 	}
-	w.reportPendingOffsets(ctx, withPendingOffset(ctx, previouslyPending))
+
+	// A claim that keeps failing leaves its own offsets pending between its attempts, and reports the cause itself.
+	waiting := slices.DeleteFunc(previouslyPending, func(p *Partition) bool { return p.hasBegunClaim.Load() })
+	w.reportPendingOffsets(ctx, withPendingOffset(ctx, waiting))
 }
 
 // newGuard returns the guard against the module's hanging transactions.

@@ -184,5 +184,6 @@ func (t *takeover) claim(ctx context.Context, cfg commit.Config) error {
 		return nil
 	}
 
+	t.hasBegunClaim.Store(true)
 	return t.own.Retry(ctx, "committing the resume offset", func() error { return t.own.Commit.Claim(ctx) })
 }

@@ -246,6 +246,9 @@ func planError(facts reconcile.Facts, plan reconcile.Plan) error {
 	}
 	switch plan.Outcome {
 	case reconcile.Failed:
+		if plan.FailsForSeveralMismatches() {
+			return fmt.Errorf("%w\n%s", join(reconcile.Fail), reconcile.SeveralChoicesAdvice)
+		}
 		return join(reconcile.Fail)
 	case reconcile.Refused:
 		return &mismatchRefusal{join(reconcile.Refuse), facts}

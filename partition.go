@@ -75,6 +75,7 @@ type Partition struct {
 
 	nothingPending     chan struct{} // closed when no previous owner has a pending offset commit, or the takeover has failed
 	nothingPendingOnce sync.Once
+	hasBegunClaim      atomic.Bool // from then on, a pending offset commit is this ownership's own
 	fetchingOnce       sync.Once
 }
 

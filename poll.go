@@ -353,7 +353,8 @@ func Revoked(ctx context.Context) <-chan struct{} {
 }
 
 var (
-	errNoOwnership = errors.New("the context belongs to no ownership; pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
+	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessAtomically or Process, pass the record's Context; " +
+		"otherwise pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
 		"Records of another consumer cannot be used, because its partitions are not fenced")
 	errOtherModule = errors.New("the context belongs to an ownership of another Module; call the Module that polled the record")
 	errManaged     = errors.New("called from inside a flow, which manages the state and the offsets itself; use Key.State and Key.Emit, or return the outputs")

@@ -214,7 +214,7 @@ func (ins *Inputs) reportMergeExpiry(w MergeWaitInfo) {
 	m.mu.Unlock()
 	if time.Since(m.expiryLogged) >= mergeLogInterval {
 		m.expiryLogged = time.Now()
-		ins.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions",
+		ins.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions, up to its maximum of 1 min",
 			"input", w.Topic, "offset", w.Position, "merge_wait", ins.cfg.MergeWait, "times", times)
 	}
 	ins.cfg.OnMergeExpiry(w)

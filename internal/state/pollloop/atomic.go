@@ -49,7 +49,8 @@ var (
 )
 
 const warnOutsideCall = "a write was refused, because it belongs to no running call of ProcessAtomically; " +
-	"pass the record's Context, and wait for the goroutines that write before the function returns"
+	"pass the record's Context, and wait for the goroutines that write before the function returns; " +
+	"if it has already returned nil, the write is lost"
 
 func newAtomicCall(c *Call) *AtomicCall {
 	return &AtomicCall{call: c, workspace: takeWorkspace()}

@@ -51,7 +51,7 @@ func (t *Tracker) exemptRecords() int {
 
 var errAlreadyDone = errors.New("the record is already done, so its offset could commit without this batch; " +
 	"pass all effects of a record to one call of Submit, and do not finish the record with Done, " +
-	"Advance or Batch.Through before that call")
+	"Advance or Batch.Through before that call" + repairAdvice)
 
 // CheckSubmit returns the context of a polled record, or an error if Submit must refuse the record. If the
 // record is already done, only an empty batch is allowed, because the record's offset could commit without the

@@ -48,7 +48,7 @@ var mismatches = [...]mismatchSpec{
 	OffsetAboveInput: {
 		name:    "OffsetAboveInput",
 		cause:   "the input log ends below the resume offset",
-		risk:    "The log was truncated or the topic was recreated. New events below that offset would be skipped",
+		risk:    "The log was truncated or the topic was recreated, or a tool set the offset too high. New events below that offset would be skipped",
 		choices: []Choice{Fail, Rebuild, Refuse},
 	},
 	InputRecreated: {

@@ -9,6 +9,9 @@ import (
 
 // This file has the texts that explain a finding to an operator.
 
+// SeveralChoicesAdvice follows the explanations of different mismatches that were found together.
+const SeveralChoicesAdvice = "A choice applies only to its own mismatch, so set one for each mismatch above; in the variable, separate them with commas"
+
 // Explain gives the cause in the first line. The following lines give the offsets, the risk, the
 // manual repair and the available choices.
 func (f Finding) Explain() string {
@@ -29,12 +32,30 @@ func (f Finding) Explain() string {
 
 	var choices []string
 	for _, c := range mismatches[f.Mismatch].choices {
-		if c != Fail {
+		if f.isOffered(c) {
 			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", f.Mismatch, c, f.Effect(c)))
 		}
 	}
 	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
 		f.headline(), f.evidence(), mismatches[f.Mismatch].risk, f.repair(), Variable, f.Mismatch, strings.Join(choices, "\n  "))
+}
+
+// isOffered reports whether a valid choice can get the service past the mismatch.
+func (f Finding) isOffered(c Choice) bool {
+	if f.Mismatch == OffsetAhead && c == Accept {
+		return !f.isBeyondInput() // the service cannot continue at such an offset
+	}
+	return c != Fail
+}
+
+func (f Finding) isBeyondInput() bool { return f.InputEnd >= 0 && f.Committed > f.InputEnd }
+
+// isOnlyOffsetWrong reports whether a tool has set the offset beyond an input that still reaches as far as the snapshots.
+func (f Finding) isOnlyOffsetWrong() bool {
+	meta, hasState := format.ParseMetadata(f.Metadata)
+	isByLibrary := hasState || meta.Primary != ""
+	snapshotsFitInput := f.Committable >= 0 && f.Committable <= f.InputEnd && !IsSourceAbove(f.Source, f.InputEnd)
+	return f.isBeyondInput() && !isByLibrary && snapshotsFitInput
 }
 
 // headline is the first line of the error: the partition, the mismatch and its cause.
@@ -93,6 +114,9 @@ func (f Finding) Effect(c Choice) string {
 // follow these instructions, so change them together.
 func (f Finding) repair() string {
 	cause := f.Mismatch
+	if cause == OffsetAboveInput && f.isOnlyOffsetWrong() {
+		cause = OffsetAhead
+	}
 	if format.TopicIDsDiffer(f.SourceID, f.InputID) && cause != RebuildInterrupted {
 		cause = InputRecreated // the offsets in the snapshots belong to another topic and must not be recommended
 	}

@@ -39,6 +39,17 @@ func (p Plan) HasReplacedInput() bool {
 	})
 }
 
+// FailsForSeveralMismatches reports whether different mismatches have the choice Fail.
+func (p Plan) FailsForSeveralMismatches() bool {
+	failing := make(map[Mismatch]bool)
+	for _, f := range p.Findings {
+		if f.Choice == Fail {
+			failing[f.Mismatch] = true
+		}
+	}
+	return len(failing) > 1
+}
+
 // Outcome says whether a takeover may continue.
 type Outcome int
 

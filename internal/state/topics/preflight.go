@@ -107,7 +107,7 @@ func (p *preflight) run(ctx context.Context) error {
 	snapshots := len(snapshot.Partitions)
 	if inputs != snapshots {
 		return fmt.Errorf("persistence: input topic %s has %d partitions and snapshot topic %s has %d: %w; %s",
-			p.Primary().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, partitionCountRemedy(inputs, snapshots))
+			p.Primary().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, p.partitionCountRemedy(inputs, snapshots))
 	}
 	p.Snapshot.ID = snapshot.ID
 	p.setCounts(inputs, snapshots)

@@ -246,10 +246,14 @@ func (s *Set) CheckPartition(ctx context.Context, retry Retry, id int32) error {
 	}
 	inputs, snapshots := len(input.Partitions), len(snapshot.Partitions)
 	if s.setCounts(inputs, snapshots) {
-		if snapshots > 0 && inputs%snapshots != 0 {
+		switch {
+		case len(s.Inputs()) > 1:
+			s.cfg.Logger.Error("partitions were added to the input topic: "+SeveralInputsRemedy,
+				"topic", s.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
+		case snapshots > 0 && inputs%snapshots != 0:
 			s.cfg.Logger.Error("partitions were added to the input topic, and the new count is not a multiple of the old one: keys that moved between existing partitions start with empty state; stop the service and run fencectl repartition",
 				"topic", s.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
-		} else {
+		default:
 			s.cfg.Logger.Warn("partitions were added to the input topic: the new partitions are not processed until their keys' state is moved; run fencectl repartition, first with --dry-run",
 				"topic", s.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		}
@@ -258,18 +262,28 @@ func (s *Set) CheckPartition(ctx context.Context, retry Retry, id int32) error {
 		return nil
 	}
 	return fmt.Errorf("persistence: taking over partition %d of %s: the input has %d partitions and snapshot topic %s has %d: %w; %s",
-		id, s.Primary().Name, inputs, s.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, partitionCountRemedy(inputs, snapshots))
+		id, s.Primary().Name, inputs, s.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, s.partitionCountRemedy(inputs, snapshots))
 }
+
+// SeveralInputsRemedy is the advice for a service with several inputs that have grown.
+const SeveralInputsRemedy = "fencectl repartition cannot move the state of a service with several inputs, so such a service must start anew " +
+	"(see docs/operate/runbooks.md#more-partitions-for-the-input)"
 
 // partitionCountRemedy returns the advice for input and snapshot topics with different partition
 // counts.
-func partitionCountRemedy(input, snapshots int) string {
+func (s *Set) partitionCountRemedy(input, snapshots int) string {
 	use := fmt.Sprintf("use a snapshot topic with %d partitions", input)
 	if input < snapshots {
 		return use + "; an empty one loses the state, so if partitions were added to the snapshot topic by mistake, " +
 			"back up its original partitions and restore them (see docs/operate/runbooks.md#restore-snapshots-from-a-backup)"
 	}
-	return "if partitions were added to the input, move the state with fencectl repartition (--dry-run first); do not add partitions to the snapshot topic yourself, or moved keys lose their state; if there is no state yet, " + use
+
+	remedy := "move the state with fencectl repartition (--dry-run first)"
+	if len(s.Inputs()) > 1 {
+		remedy = SeveralInputsRemedy
+	}
+	return "if partitions were added to the input, " + remedy +
+		"; do not add partitions to the snapshot topic yourself, or moved keys lose their state; if there is no state yet, " + use
 }
 
 // All returns the names and IDs of the input topics, in the order of Inputs.

@@ -1,7 +1,12 @@
 package blackbox
 
 import (
+	"context"
+	"errors"
+	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -10,6 +15,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/engine/owned"
+	"github.com/kafkafence/persistence/internal/state/extension"
+	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -23,13 +31,17 @@ func newRejectingEnv(t *testing.T, code *kerr.Error) *kit.Env {
 	produceKeys(w, 0, "a")
 
 	brokers.ControlKey(kmsg.Produce.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
-		topic := r.(*kmsg.ProduceRequest).Topics[0]
-		refusal := []kmsg.ProduceResponseTopicPartition{{ErrorCode: code.Code}}
-		response := r.ResponseKind().(*kmsg.ProduceResponse)
-		response.Topics = []kmsg.ProduceResponseTopic{{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: refusal}}
-		return response, nil, true
+		return rejectProduce(r, code), nil, true
 	})
 	return w
+}
+
+func rejectProduce(r kmsg.Request, code *kerr.Error) kmsg.Response {
+	topic := r.(*kmsg.ProduceRequest).Topics[0]
+	refusal := []kmsg.ProduceResponseTopicPartition{{ErrorCode: code.Code}}
+	response := r.ResponseKind().(*kmsg.ProduceResponse)
+	response.Topics = []kmsg.ProduceResponseTopic{{Topic: topic.Topic, TopicID: topic.TopicID, Partitions: refusal}}
+	return response
 }
 
 func TestAnAtomicCallThatTheBrokersRejectIsSkippedAsAdvised(t *testing.T) {
@@ -62,6 +74,36 @@ func TestARecordIsNotSkippedForAWrongClock(t *testing.T) {
 
 		runAtomically(t, w, 1, countRecord)
 		require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
+	})
+}
+
+// The takeover of a job's step writes a record, so its offsets are pending while the brokers keep rejecting that.
+func TestATakeoverWithAWrongClockReportsNoHangingTransaction(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, brokers := kit.VirtualBrokers(t, 1)
+		w := newProcessEnv(t, backend, 1)
+		produceKeys(w, 0, "a")
+
+		var isCorrected atomic.Bool
+		brokers.ControlKey(kmsg.Produce.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			brokers.KeepControl()
+			return rejectProduce(r, kerr.InvalidTimestamp), nil, !isCorrected.Load()
+		})
+
+		step := owned.Option(extension.Settings{Positions: new(reconcile.PositionRules)})
+		p := startWith(w, func(m *persistence.Module, ctx context.Context, _ func(*kgo.Record) error) error {
+			return m.Run(ctx, func(_ context.Context, owner *persistence.Partition) error {
+				<-owner.Revoked()
+				return nil
+			})
+		}, nil, step)
+		time.Sleep(70 * time.Second)
+		require.Contains(t, p.log.String(), "correct the clock")
+		require.NotContains(t, p.log.String(), "fencectl resolve")
+
+		isCorrected.Store(true)
+		w.Eventually("the partition is taken over", func() bool { return w.Committed(0).Offset == 0 })
+		require.NoError(t, p.stop(t))
 	})
 }
 
@@ -113,6 +155,116 @@ func TestASnapshotTopicWithAddedPartitionsIsRestoredAsAdvised(t *testing.T) {
 
 		runAtomically(t, w, 3, countRecord, persistence.OnMismatch(persistence.OffsetBehind, persistence.Resume))
 		require.Equal(t, map[string]string{"a": "2", "b": "1"}, w.Values(0))
+	})
+}
+
+func TestAnOffsetBeyondTheInputHasOnlyRemediesThatWork(t *testing.T) {
+	const repair = "To repair it, stop all members and set the group's offset to 2."
+	for name, follow := range map[string]func(*kit.Env) []persistence.Option{
+		"the repair": func(w *kit.Env) []persistence.Option {
+			w.SetOffset(0, 2)
+			return nil
+		},
+		"a choice for each mismatch": func(*kit.Env) []persistence.Option {
+			return []persistence.Option{
+				persistence.OnMismatch(persistence.OffsetAhead, persistence.Rebuild),
+				persistence.OnMismatch(persistence.OffsetAboveInput, persistence.Rebuild),
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "a b")
+				runAtomically(t, w, 2, countRecord)
+				produceKeys(w, 0, "a")
+				w.SetOffset(0, 50)
+
+				err := startAtomic(w, countRecord).result(t)
+				require.ErrorIs(t, err, persistence.OffsetAhead)
+				require.ErrorIs(t, err, persistence.OffsetAboveInput)
+				require.Equal(t, 2, strings.Count(err.Error(), repair), err)
+				require.ErrorContains(t, err, "set one for each mismatch")
+				require.NotContains(t, err.Error(), "Accept")
+
+				runAtomically(t, w, 3, countRecord, follow(w)...)
+				require.Equal(t, map[string]string{"a": "2", "b": "1"}, w.Values(0))
+			})
+		})
+	}
+}
+
+func TestAMistakeInAnAtomicCallIsCorrectedAsAdvised(t *testing.T) {
+	for advice, mistake := range map[string]func(*kit.Env, *persistence.Module, *kgo.Record) error{
+		"under ProcessAtomically or Process, pass the record's Context": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
+			_, _, err := m.Recover(w.Ctx, r.Key)
+			return err
+		},
+		"another topic for any other record": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
+			return m.DeadLetter(r, w.State, errors.New("invalid"))
+		},
+		"Remove that poll": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
+			m.Client().PollFetches(r.Context)
+			return r.Context.Err()
+		},
+	} {
+		t.Run(advice, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "a")
+				p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error { return mistake(w, m, r) })
+				require.ErrorContains(t, p.result(t), advice)
+
+				runAtomically(t, w, 1, countRecord)
+				require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
+			})
+		})
+	}
+}
+
+func TestASnapshotOfASecondaryRecordIsBuiltAsAdvised(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		w.CreateTopic("second", 1, nil)
+		inputs := persistence.Kafka(kgo.ConsumeTopics(w.Input, "second"))
+		produceKeys(w, 0, "a")
+		runAtomically(t, w, 1, countRecord)
+		require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: "second", Key: []byte("a")}).FirstErr())
+
+		overwrite := func(m *persistence.Module, r *kgo.Record) error {
+			return m.Write(r.Context, persistence.NewSnapshot(r, r.Key, []byte("2")))
+		}
+		require.ErrorContains(t, startProcessor(w, overwrite, inputs).result(t), "Recover and Snapshot.Update")
+
+		p := startProcessor(w, countRecord, inputs)
+		w.Eventually("the record is counted", func() bool { return w.Values(0)["a"] == "2" })
+		require.NoError(t, p.stop(t))
+	})
+}
+
+func TestAServiceWithSeveralInputsIsNotToldToMoveItsState(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		w.CreateTopic("second", 2, nil)
+		w.Grow(w.Input, 1)
+		err := startAtomic(w, countRecord, persistence.Kafka(kgo.ConsumeTopics(w.Input, "second"))).result(t)
+		require.ErrorIs(t, err, persistence.ErrPartitionMismatch)
+		require.ErrorContains(t, err, "cannot move the state of a service with several inputs")
+	})
+}
+
+func TestAWriteThatARestartCannotRepeatIsReportedAsSuch(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a")
+		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+			time.AfterFunc(time.Second, func() { _ = countRecord(m, r) })
+			return nil
+		})
+		w.Eventually("the loss is logged", func() bool { return strings.Contains(p.log.String(), "the write is lost") })
+		require.NoError(t, p.stop(t))
+
+		produceKeys(w, 0, "b")
+		p = startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			require.NoError(t, m.Done(r))
+			return m.Submit(r, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out"}}})
+		})
+		require.ErrorContains(t, p.result(t), "a restart may skip the record")
 	})
 }
 
