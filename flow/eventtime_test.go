@@ -103,6 +103,44 @@ func TestAnUnusableTimestampMovesNoClock(t *testing.T) {
 	}
 }
 
+func TestAFlowThatStopsAtAMissingTimeSaysHowToContinue(t *testing.T) {
+	spec := counter(nil)
+	spec.Clock = flow.WatermarkClock
+	spec.Timestamp = func(*kgo.Record) (time.Time, error) { return time.Time{}, nil }
+	send := func() (*flow.TestDriver[int], error) {
+		d, err := flow.NewTestDriver(spec, flow.TestConfig{})
+		require.NoError(t, err)
+		return d, d.Send(keyed("a", ""))
+	}
+
+	_, err := send()
+	require.ErrorContains(t, err, "correct the producer or Spec.Timestamp")
+	require.ErrorContains(t, err, "set Poison to flow.DeadLetters")
+
+	spec.Poison = flow.DeadLetters("dead")
+	d, err := send()
+	require.NoError(t, err)
+	require.Len(t, d.DeadLetters(), 1)
+	require.NotContains(t, d.DeadLetters()[0].Error(), "set Poison")
+}
+
+func TestATransformThatStopsAtAFutureTimeNamesOnlyItsOwnSettings(t *testing.T) {
+	bubble(t, func(c *persistencetest.Cluster) {
+		future := keyed("a", "future")
+		future.Timestamp = time.Now().Add(30 * time.Minute)
+		c.Produce(future)
+
+		spec := flow.Transform{Each: upper, Links: []string{"out"}}
+		err := c.Start(transform(spec)).Wait()
+		require.ErrorContains(t, err, "set Poison to flow.DeadLetters")
+		require.NotContains(t, err.Error(), "Spec.")
+
+		spec.Poison = flow.DeadLetters("dead")
+		c.Start(transform(spec))
+		c.Eventually("the dead letter", func() bool { return len(c.Read("dead")) == 1 })
+	})
+}
+
 func TestARecordTimestampInTheFutureExpiresNoKeys(t *testing.T) {
 	spec := counter(func(k *flow.Key[int], _ *kgo.Record) error { k.ExpireAt(k.Now().Add(30 * time.Minute)); return nil })
 	spec.Clock = flow.WatermarkClock

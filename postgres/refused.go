@@ -31,11 +31,20 @@ func (o *publisher) handleFailedCommit(ctx context.Context, rows []*row, err err
 		}
 	}
 
-	if errors.Is(err, kerr.UnknownTopicOrPartition) {
+	if lacksTopicOfRow(err, rows) {
 		return fmt.Errorf("postgres: %w. Create the topic, or set the error column of its rows in %s",
 			err, o.Schema.sql(`"persistence".outbox`))
 	}
 	return err
+}
+
+// lacksTopicOfRow reports whether a commit has failed because the topic of a row is missing, and not that of the receipts.
+func lacksTopicOfRow(err error, rows []*row) bool {
+	var refused interface{ UnwritableTopic() string }
+	if !errors.Is(err, kerr.UnknownTopicOrPartition) || !errors.As(err, &refused) {
+		return false
+	}
+	return slices.ContainsFunc(rows, func(r *row) bool { return r.record.Topic == refused.UnwritableTopic() })
 }
 
 // handleRefusedRows sets the refused rows aside. Without SetAside it publishes the rows before them, and stops the relay once

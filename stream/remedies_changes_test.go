@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -151,5 +152,40 @@ func TestASourceWithFewerPartitionsNeedsANewJob(t *testing.T) {
 		s.deleteTopics("visits")
 		s.CreateTopic("visits", 1, nil)
 		require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum")).wait(), "with fewer partitions, run the job under a new name")
+	})
+}
+
+func TestAFoldWithStoredTimersIsToldToKeepItsTimerFunction(t *testing.T) {
+	tier.Long(t)
+	type key = stream.Key[string, int, string]
+	remind := func(k *key, name string) error {
+		k.Emit(name)
+		return nil
+	}
+	reminderJob := func(timer func(*key, string) error) *stream.Job {
+		j := stream.NewJob("j", stream.Config{})
+		visits := stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{}))
+		stream.Fold("f", visits, func(k *key, e stream.Event[string]) error {
+			if e.Value == "first" {
+				k.SetTimer("reminder", e.Time.Add(10*time.Minute))
+				k.Emit("set")
+			}
+			return nil
+		}, timer).To("out", nil, nil)
+		return j
+	}
+
+	atSite(t, 1, func(s *site) {
+		m := s.start(reminderJob(remind))
+		s.send("visits", 0, 0, "first")
+		s.send("visits", 0, 5, "second")
+		s.expect("set")
+		m.stop()
+
+		s.send("visits", 0, 20, "third")
+		require.ErrorContains(s, s.start(reminderJob(nil)).wait(), "the fold has no timer function; pass one to Fold")
+
+		s.start(reminderJob(remind))
+		s.expect("reminder", "set")
 	})
 }

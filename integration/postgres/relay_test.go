@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -320,6 +321,22 @@ func TestRelayStopsAtMissingTopic(t *testing.T) {
 		f.CreateTopic("absent", 1, nil)
 		f.runRelay().awaitRelayed("a")
 		require.Equal(t, []string{"b"}, f.relayedValues("absent"))
+	})
+}
+
+func TestRelayBlamesNoRowForADeletedSnapshotTopic(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.enqueueValues("a")
+		m := f.runRelay()
+		m.awaitRelayed("a")
+
+		_, err := kadm.NewClient(f.Admin).DeleteTopic(f.Ctx, f.State)
+		require.NoError(t, err)
+		f.enqueueValues("b")
+		err = m.wait()
+		require.ErrorContains(t, err, "was deleted")
+		require.ErrorContains(t, err, "restart the service")
+		require.NotContains(t, err.Error(), "error column")
 	})
 }
 

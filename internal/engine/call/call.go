@@ -330,7 +330,9 @@ func (c *Call) fireTimer(ctx context.Context) error {
 	name := timer.UserName(c.Timer)
 	err := c.runWithPolicy(ctx, &spec.TimerPoison, func(k *Key) error {
 		if spec.Timer == nil { // it is not required, but timers are stored and outlive the code that has set them
-			return fmt.Errorf("timer %q is due, but Spec.Timer is nil; set it", name)
+			remedy := spec.Wording.Say("Spec.Timer is nil; set it",
+				"the fold has no timer function; pass one to Fold until the stored timers have fired")
+			return fmt.Errorf("timer %q is due, but %s", name, remedy)
 		}
 		if err := spec.Timer(ctx, k, name); err != nil {
 			return err

@@ -48,6 +48,8 @@ type Spec struct {
 
 	// IsJob says that the spec belongs to a job. The methods in spec_internal.go say what follows from that.
 	IsJob bool
+	// IsTransform says that the spec only checks the times of a transform, whose user cannot change its settings.
+	IsTransform bool
 
 	EventSettings
 	LinkSettings

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
+	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/lateness"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/pack"
@@ -121,16 +122,16 @@ func (s *Spec) TimesOf(event *kgo.Record, now time.Time) (times EventTimes, err 
 
 	switch {
 	case at.Unix() < 0:
-		return times, fmt.Errorf("%w: it is missing or before 1970; set it in the producer, or set %s", ErrTimestamp, s.timestampField())
+		return times, fmt.Errorf("%w: it is missing or before 1970; %s", ErrTimestamp, s.missingTimeRemedy())
 	case fromRecord && now.Unix() < 0:
 		return times, fmt.Errorf("%w: Spec.SkewFromRecord needs the record's timestamp, which is missing; set it in the producer", ErrTimestamp)
 	case fromRecord && at.After(now.Add(s.MaxClockSkew)):
-		return times, fmt.Errorf("%w: %s is more than %v in the future, measured from the record's timestamp %s; check the producer's clock and the unit, or raise %s",
-			ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, now.UTC().Format(time.RFC3339), s.skewField())
+		return times, fmt.Errorf("%w: %s is more than %v in the future, measured from the record's timestamp %s; %s",
+			ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, now.UTC().Format(time.RFC3339), s.futureTimeRemedy())
 	case at.After(now.Add(s.MaxClockSkew)):
-		return times, fmt.Errorf("%w: %s is more than %v in the future; check the producer's clock and the unit, or raise %s; "+
+		return times, fmt.Errorf("%w: %s is more than %v in the future; %s; "+
 			"a later run can accept this event, "+
-			"which would make other events late (see docs/guides/time.md#where-the-time-comes-from)", ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, s.skewField())
+			"which would make other events late (see docs/guides/time.md#where-the-time-comes-from)", ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, s.futureTimeRemedy())
 	case at.Unix() >= format.EndOfTime/1000:
 		return times, fmt.Errorf("%w: it is after the year 9999; check the unit", ErrTimestamp)
 	}
@@ -175,7 +176,34 @@ func (s *Spec) LatenessSettings() lateness.Settings {
 	}
 }
 
-// timestampField and skewField return the names under which the user knows Timestamp and MaxClockSkew.
+// timestampField returns the name under which the user knows Timestamp.
 func (s *Spec) timestampField() string { return s.Wording.Say("Spec.Timestamp", "Source.Time") }
 
-func (s *Spec) skewField() string { return s.Wording.Say("Spec.MaxClockSkew", "Source.MaxClockSkew") }
+// missingTimeRemedy says how to give events a time.
+func (s *Spec) missingTimeRemedy() string {
+	switch {
+	case s.IsTransform:
+		return "set it in the producer"
+	case s.Timestamp != nil && !s.IsJob: // a job always sets Timestamp, and checks the result of Source.Time itself
+		return "correct the producer or Spec.Timestamp"
+	}
+	return "set it in the producer, or set " + s.timestampField()
+}
+
+// futureTimeRemedy says what to do about events beyond MaxClockSkew.
+func (s *Spec) futureTimeRemedy() string {
+	const check = "check the producer's clock and the unit"
+	if s.IsTransform {
+		return check
+	}
+	return check + ", or raise " + s.Wording.Say("Spec.MaxClockSkew", "Source.MaxClockSkew")
+}
+
+// WithPoisonAdvice adds a way past the event to an error of TimesOf that will stop a flow or transform. Correcting the producer
+// is none, because the event stays in the input.
+func WithPoisonAdvice(err error, poison failure.Policy) error {
+	if poison.Topic != "" || failure.SparesRecord(err) {
+		return err
+	}
+	return fmt.Errorf("%w; to set the event aside and continue, set Poison to flow.DeadLetters", err)
+}

@@ -111,6 +111,9 @@ func (d *Dispatcher) prepare(t *call.Task, latest time.Time) (err error) {
 	t.EventTime = times.EventTime
 	t.Rekeyed = times.IsRekeyed
 	t.Decoded = times.Decoded
+	if err != nil && !d.Spec.IsJob { // a job adds its own advice
+		err = call.WithPoisonAdvice(err, d.Spec.Poison)
+	}
 	if err != nil && rekey != nil {
 		return d.rejectInLane(t, rekey, err)
 	}

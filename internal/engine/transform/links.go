@@ -20,7 +20,7 @@ import (
 // and it has no timers, so it announces the time of its inputs at the committed offsets.
 
 // transformTimes extracts and validates a transform's event times like a flow with the default settings.
-var transformTimes = call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), MaxClockSkew: call.DefaultMaxClockSkew}
+var transformTimes = call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), MaxClockSkew: call.DefaultMaxClockSkew, IsTransform: true}
 
 // jobTimes is the event time of a job, in Unix milliseconds.
 type jobTimes struct {
@@ -91,7 +91,7 @@ func (d *driver) callFor(input int, event *kgo.Record, now time.Time) (link.Call
 	times, err := transformTimes.TimesOf(event, now)
 	switch {
 	case err != nil:
-		return link.Call{}, err
+		return link.Call{}, call.WithPoisonAdvice(err, d.t.spec.Poison)
 	case d.clock.Time(input) >= format.EndOfTime: // a bounded run has ended the input
 		return link.Call{}, call.ErrAfterEnd
 	case times.IsRekeyed: // it is from a link, so its sender's announcements move the clock

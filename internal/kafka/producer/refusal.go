@@ -53,6 +53,9 @@ func (e *TopicError) Error() string {
 
 func (e *TopicError) Unwrap() error { return e.Err }
 
+// UnwritableTopic returns the topic. It is for package postgres, which is another module and does not import this package.
+func (e *TopicError) UnwritableTopic() string { return e.Topic }
+
 // PartitionError reports a transient failure to write to one partition.
 type PartitionError struct {
 	Topic     string
