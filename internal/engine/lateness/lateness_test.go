@@ -52,6 +52,15 @@ func TestAnInOrderFoldWithALateTopicNeedsOnlyMoreGrace(t *testing.T) {
 		Settings{InOrder: true, LateTopic: true}.Remedy(Disorder, Event{InputTime: 1000}))
 }
 
+func TestTheAdvisedSkewLimitIsPositiveAndItsEffectIsStated(t *testing.T) {
+	event := Event{Time: 1, InputTime: 50_000, Wall: 50_000, MovedBy: &Record{Age: -50_000}}
+	for grace, limit := range map[time.Duration]string{0: "a small positive value", time.Second: "the grace period"} {
+		remedy := Settings{Grace: grace, MaxClockSkew: time.Minute}.Remedy(ClockAhead, event)
+		require.Contains(t, remedy, "lower Spec.MaxClockSkew to "+limit)
+		require.Contains(t, remedy, "stops the flow")
+	}
+}
+
 func TestOnlyRecentOriginsAreKept(t *testing.T) {
 	var origins Origins
 	for at := range int64(3 * maxOrigins) {

@@ -73,7 +73,11 @@ func (s Settings) tightenCheck(e Event) string {
 	case e.Linked: // the settings that count may be those of another flow
 		return ", and check the limit on clock skew in the step that first reads the record"
 	case duration(r.ahead()) <= s.MaxClockSkew && s.MaxClockSkew > s.Grace:
-		return ", and lower Spec.MaxClockSkew to the grace period"
+		limit := "the grace period"
+		if s.Grace == 0 { // a MaxClockSkew of 0 selects the default
+			limit = "a small positive value"
+		}
+		return ", and lower Spec.MaxClockSkew to " + limit + "; such a record then stops the flow, unless Spec.Poison makes it a dead letter"
 	case duration(r.ahead()) <= s.MaxClockSkew: // the limit is already within the grace period
 		return ""
 	case r.BrokerStamped:
