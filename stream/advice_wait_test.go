@@ -156,7 +156,7 @@ func TestAdviceForADelayedRow(t *testing.T) {
 	}
 	atSite(t, 1, func(s *site) {
 		run(s, 0, "b")
-		require.Regexp(s, `a table's row is behind.* remedy="set Source.Wait of visits to 20m0s"`, s.logged())
+		require.Regexp(s, `a table's row is behind.* loses the history .* remedy="set Source.Wait of visits to 20m0s"`, s.logged())
 	})
 	atSite(t, 1, func(s *site) {
 		run(s, 0, "a")

@@ -167,6 +167,7 @@ func TestASourceWithALinkContinuesInARecreatedTopicOnRequest(t *testing.T) {
 		s.producer = nil
 		s.send("visits", 0, 0, "a")
 		s.refuses(j, "delete topic j.source-visits.state, and set the offsets")
+		require.NotContains(s, s.start(j).wait().Error(), "copy the snapshots")
 		s.deleteTopics("j.source-visits.state")
 		s.setSourceOffset(0)
 		s.start(j).ready()
@@ -220,5 +221,35 @@ func TestASenderWithoutStateAndOffsetsDoesNotStartOver(t *testing.T) {
 		s.expireOffsets("j.rows")
 		s.refuses(j, "run the job under a new name")
 		s.start(asOfJob("k", "first", "rows")).ready()
+	})
+}
+
+func TestATableInARecreatedTopicKeepsItsOldRowsUntilTheyAreDeleted(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		addLength := func(sum int, word string, sign int) int { return sum + sign*len(word) }
+		stream.Regroup("sum", wordTableOf(j, "visits"), byInitial, addLength).ToTopic("out")
+		s.changeTable(0, "old=a1 kept=a22")
+		m := s.start(j)
+		s.expectRows(map[string]string{"a": "5"})
+		m.stop()
+
+		s.deleteTopics("visits")
+		s.CreateTopic("visits", 1, nil)
+		s.producer = nil
+		s.changeTable(0, "kept=a333")
+		err := s.start(j).wait()
+		require.ErrorContains(s, err, "delete topic j.sum-table.state, and set the offsets of group j.sum-table")
+		require.ErrorContains(s, err, "stay in the results; write tombstones for them")
+
+		s.deleteTopics("j.sum-table.state")
+		var start kadm.Offsets
+		start.AddOffset("visits", 0, 0, -1)
+		require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, "j.sum-table", start))
+		s.start(j)
+		s.expectRows(map[string]string{"a": "6"})
+		s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("old")})
+		s.expectRows(map[string]string{"a": "4"})
 	})
 }

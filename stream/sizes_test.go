@@ -84,3 +84,22 @@ func TestInternalTopicsTakeWhatTheSourcesTake(t *testing.T) {
 		})
 	})
 }
+
+func TestAnOutputThatIsTooLargeIsWrittenOnceBothLimitsAreRaised(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		enlarge := func(word string) string { return strings.Repeat(word, largeRecord) }
+		stream.Map(stream.From(j, "visits", stream.Source[string]{}), enlarge).To("out", nil, nil)
+		s.send("visits", 0, 0, "a")
+
+		const remedy = "raise both max.message.bytes of that topic and kgo.ProducerBatchMaxBytes"
+		largeBatches := persistence.Kafka(uncompressed, kgo.ProducerBatchMaxBytes(2*largeRecord))
+		require.ErrorContains(s, s.start(j).wait(), remedy)
+		require.ErrorContains(s, s.start(j, largeBatches).wait(), remedy)
+
+		s.setMaxMessageBytes("2400000", "out")
+		s.start(j, largeBatches)
+		s.awaitRecords("out", 1)
+	})
+}

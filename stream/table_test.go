@@ -196,6 +196,13 @@ func TestTheKeysOfATablesTopicAreNaturalText(t *testing.T) {
 	require.Contains(t, copyKey[dated](t, ""), "only its embedded field")
 }
 
+func TestARecordWithoutAKeyIsNotSaidToDeleteARow(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{})
+	wordTableOf(j, "in").To("out", nil)
+	err := driverOf(t, j).SendRecords(&kgo.Record{Topic: "in", Value: []byte(`"a"`)})
+	require.ErrorContains(t, err, "change no row, set Config.DeadLetters")
+}
+
 func TestABadRowIsDeletedOrStopsTheJob(t *testing.T) {
 	for _, deadLetters := range []bool{false, true} {
 		j := stream.NewJob("j", stream.Config{DeadLetters: deadLetters})

@@ -191,6 +191,6 @@ func (a *asOfStep) warnOfDelay(ctx context.Context, link string, row eventtime.A
 	a.advisedRise = max(rise, 2*rise) // the product can overflow
 	p.Logger().Warn("a table's row is behind others of its partition, so events between the two logged times were joined with the previous row or with no row; "+
 		"write the table in time order, or raise the table's Source.Grace if it is set, and otherwise its Source.Wait (results are delayed by the same amount); "+
-		"to correct past results, also run the job under a new name",
+		"to correct past results, also run the job under a new name, which repeats its outputs and loses the history that the sources no longer have",
 		"row_time", untyped.UTC(row.Own), "applies_from", untyped.UTC(row.Place), "raise_grace_by", a.advisedRise, "remedy", sources.AdviseRise(a.advisedRise))
 }

@@ -30,6 +30,11 @@ func (j *Job) explain(s definition.Step, err error) error {
 	failed, ok := errors.AsType[*flow.FoldError](err)
 	isRecord := ok && failed.Offset >= 0 // the failure of a timer or a tick has no offset
 	unwritable, isUnwritable := errors.AsType[failure.UnwritableError](err)
+	isTooLarge := isUnwritable && (errors.Is(err, persistence.ErrRecordTooLarge) || errors.Is(err, kerr.MessageTooLarge))
+	if isTooLarge {
+		err = withSizeAdvice(s, unwritable, err)
+	}
+
 	deletedLink := j.deletedLink(err)
 	switch {
 	case deletedLink != "": // creating it would not bring its events back
@@ -38,9 +43,6 @@ func (j *Job) explain(s definition.Step, err error) error {
 		err = fmt.Errorf("%w; if topic %s was replaced by a topic with fewer partitions, %s", err, s.SourceTopic(), j.Description.NewJobRemedy())
 	case errors.Is(err, errdefs.ErrClock): // no record is at fault, and the error has its own remedy
 	case isUnwritable && unwritable.IsState(): // dead letters would take valid events out of the result
-		if errors.Is(err, persistence.ErrRecordTooLarge) || errors.Is(err, kerr.MessageTooLarge) {
-			err = fmt.Errorf("%w; %s, or raise both max.message.bytes of topic %s and kgo.ProducerBatchMaxBytes", err, howToShrinkState(s), s.StateTopic)
-		}
 	case isRecord && s.ReadsRowsFrom(failed.Topic): // a table cannot skip a change, and its reader has its own advice
 	case isRecord && !j.hasDeadLetters() && !failure.IsFatal(err):
 		err = withDeadLetterAdvice(err)
@@ -65,6 +67,14 @@ func (j *Job) deletedLink(err error) string {
 	return ""
 }
 
+// withSizeAdvice adds the remedies that keep a state or output that is too large.
+func withSizeAdvice(s definition.Step, record failure.UnwritableError, err error) error {
+	if record.IsState() {
+		return fmt.Errorf("%w; %s, or raise both max.message.bytes of topic %s and kgo.ProducerBatchMaxBytes", err, howToShrinkState(s), s.StateTopic)
+	}
+	return fmt.Errorf("%w; to write it, raise both max.message.bytes of that topic and kgo.ProducerBatchMaxBytes", err)
+}
+
 // howToShrinkState returns the remedy for a state that exceeds the size of a record.
 func howToShrinkState(s definition.Step) string {
 	switch s.Kind {
@@ -87,6 +97,13 @@ func (j *Job) explainMismatch(s definition.Step, err error) error {
 		return err
 	}
 
+	if s.Kind == definition.KindSource {
+		err = withoutSnapshotCopy(s, err)
+	}
+	if s.Kind == definition.KindSource && s.EmitsRows && mismatch.Mismatch == persistence.InputRecreated {
+		err = fmt.Errorf("%w\nRows that only the old topic had stay in the results; write tombstones for them, or %s", err, j.Description.NewJobRemedy())
+	}
+
 	err = fmt.Errorf("%w\nThe step's consumer group is %s", err, s.Group)
 	if !s.HasLinks() {
 		if slices.ContainsFunc(j.Description.Steps, definition.Step.HasLinks) { // see checkNoRebuild
@@ -106,11 +123,20 @@ func (j *Job) explainMismatch(s definition.Step, err error) error {
 			"unless the state topic is an old copy or someone else has deleted records")
 	case inputHasChanged && s.SourceTopic() == "":
 		lines = append(lines, "In job format 2, a copy of the snapshots does not help, because its ledger describes the old link: replace the step")
-	case mismatch.Mismatch == persistence.InputRecreated && s.Kind == definition.KindSource:
-		lines = append(lines, fmt.Sprintf("This step has no snapshots to copy: stop all members, delete topic %s, and set the offsets of group %s",
-			s.StateTopic, s.Group))
 	}
 	return rewordedError{err, strings.Join(append(lines, noRebuild), "\n")}
+}
+
+// withoutSnapshotCopy replaces the repair that copies the snapshots. The state topic of a source's step only repeats its offsets.
+func withoutSnapshotCopy(s definition.Step, err error) error {
+	lines := strings.Split(err.Error(), "\n")
+	for i, line := range lines {
+		if before, _, found := strings.Cut(line, "copy the snapshots"); found {
+			lines[i] = fmt.Sprintf("%sdelete topic %s, and set the offsets of group %s to the first events that were not processed.",
+				before, s.StateTopic, s.Group)
+		}
+	}
+	return rewordedError{err, strings.Join(lines, "\n")}
 }
 
 // rewordedError is an error with another message.

@@ -91,5 +91,8 @@ func memberSpellings(name string) (spellings [][]byte) {
 func (f *field) missingColumn(observation string) string {
 	return fmt.Sprintf("%s stays empty, because records %s %q; if the column is new or was dropped, give the field's tag the option \"omitzero\"; "+
 		"if the column was renamed, declare a field with omitzero for each name that the column has had, use whichever field is set, "+
-		"run the job under a new name, and give each table that it writes a new topic", f.label, observation, f.JSONName)
+		"run the job under a new name, and give each table that it writes a new topic "+lostHistory, f.label, observation, f.JSONName)
 }
+
+// lostHistory completes the advice to run the job under a new name.
+const lostHistory = "(its steps would lose the history that the sources no longer have)"

@@ -150,6 +150,6 @@ func mismatchOf(step string, a, b keysOf) (topic, problem string) {
 	}
 	return a.topic, fmt.Sprintf("keys never match in step %q, because those from topic %s are %v, and those from topic %s are %s; %s; "+
 		"set the key codec in TableTopic or ByDecodedKey, give both sides the same key type, run the job under a new name, which repeats its outputs, "+
-		"and give each table that it writes a new topic",
+		"and give each table that it writes a new topic "+lostHistory,
 		step, a.topic, a.form, b.topic, other, strings.Join(remedies, "; "))
 }

@@ -49,7 +49,7 @@ func TestKeysThatCannotMatchAreReportedWithTheirCodec(t *testing.T) {
 		{"7", "\x00\x00\x00\x00\x00\x00\x00\x07", "rows", "binary.BigEndian, int64(k)"},
 		{"\x00\x00\x00\x07", "\x00\x00\x00\x00\x00\x00\x00\x07", "rows", "binary integers of 4 bytes"},
 		{"p1", "Struct{id=p1}", "rows", `strings.TrimPrefix(string(b), "Struct{id=")`},
-		{"Struct{customer=p1}", "Struct{id=p1}", "rows", "give each table that it writes a new topic"},
+		{"Struct{customer=p1}", "Struct{id=p1}", "rows", "give each table that it writes a new topic (its steps would lose the history"},
 		{"a-b", "0123456\x89\xab9abcdef", "rows", "UUID"},
 	} {
 		findings := findingsFor([]string{c.left}, []string{c.right})

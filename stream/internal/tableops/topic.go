@@ -145,12 +145,15 @@ func (t *tableTopic) take(s *graph.Step, k *call.Key, record *kgo.Record) (untyp
 		return r, err
 	}
 	if err != nil && !s.Job.Config.DeadLetters {
-		effect := "delete"
-		if errors.Is(err, errdefs.ErrUnknownSchema) { // the row may be valid; see usertopic.Table.Read
-			effect = "keep"
+		effect := "delete its row"
+		switch {
+		case errors.Is(err, errdefs.ErrUnknownSchema): // the row may be valid; see usertopic.Table.Read
+			effect = "keep its row"
+		case r.Key == nil:
+			effect = "change no row"
 		}
 		return r, fmt.Errorf("%w; a newer record does not get the job past this one, so a fix at the producer or connector needs "+
-			"dead letters as well; to set the record aside and %s its row, set Config.DeadLetters", err, effect)
+			"dead letters as well; to set the record aside and %s, set Config.DeadLetters", err, effect)
 	}
 
 	if err := t.NoteOutcome(k, record, err != nil); err != nil {
