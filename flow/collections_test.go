@@ -226,7 +226,7 @@ func TestAPartitionWithUnusableEntriesOrKeysIsRefused(t *testing.T) {
 			return reason
 		}
 		run(counter(nil), format.KeyPrefix+"x=")
-		require.ErrorContains(t, refusal(numbersSpec(nil)), "delete that key first")
+		require.ErrorContains(t, refusal(numbersSpec(nil)), "delete that key first, in a deploy without collections")
 		run(counter(func(k *flow.Key[int], _ *kgo.Record) error { k.Delete(); return nil }), format.KeyPrefix+"x=")
 		run(numbersSpec(nil), "k=put 1")
 		run(counter(nil), "k=") // a service without the collection keeps its entries

@@ -120,7 +120,8 @@ func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err err
 		return false, err
 	}
 	if key != "" {
-		reason := fmt.Errorf("flow: enabling collections: key %.80q has a state, but %w; delete that key first", key, dispatch.ErrReservedKey)
+		reason := fmt.Errorf("flow: enabling collections: key %.80q has a state, but %w; "+
+			"delete that key first, in a deploy without collections", key, dispatch.ErrReservedKey)
 		return false, persistence.RefusePartition(reason)
 	}
 

@@ -188,7 +188,8 @@ func (m *Monitor) evaluate(s *source, n int) {
 	if haveMoved && m.watchesMoved.Load() {
 		m.warnOfMoved.Do(func() {
 			m.cfg.Log.Warn("the service is reading keys from before partitions were added; if you have rebuilt or restored the state, "+
-				"it is in the wrong partitions: restore a newer backup, or copy the events in order to a new topic, partitioned by key, and process that topic",
+				"it is in the wrong partitions: restore a newer backup, or copy the events in order to a new topic, partitioned by key, "+
+				"and process that topic with a new group and snapshot topic, or under a new job name; this repeats the outputs",
 				"topic", s.topic)
 		})
 	}

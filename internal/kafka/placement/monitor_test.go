@@ -85,3 +85,18 @@ func TestOverlappingCallsShareNoTopicPartitioner(t *testing.T) {
 	place = FromProducer(partitioner, func() string { return "t" })
 	require.Equal(t, len("outer"), place([]byte("outer"), 100))
 }
+
+// The old snapshots belong to another input, so the service would stop with InputRecreated if only its input changed.
+func TestTheAdviceForMovedKeysStartsWithoutTheOldState(t *testing.T) {
+	const before, after = 2, 4
+	var log faketest.Log
+	m := NewMonitor(Config{Assumed: Murmur2, Inputs: []string{"in"}, Snapshots: "state", Partitions: func() int { return after }, Log: log.Logger()})
+	m.WatchMovedKeys()
+
+	for i := range 200 {
+		key := fmt.Append(nil, "key", i)
+		m.ObserveRecords([]*kgo.Record{{Topic: "in", Partition: int32(Murmur2(key, before)), Key: key}})
+	}
+
+	require.True(t, log.Has("before partitions were added", "with a new group and snapshot topic, or under a new job name"), "%s", &log)
+}
