@@ -253,3 +253,30 @@ func TestATableInARecreatedTopicKeepsItsOldRowsUntilTheyAreDeleted(t *testing.T)
 		s.expectRows(map[string]string{"a": "4"})
 	})
 }
+
+func TestAStepThatHasLostItsOffsetAndItsStateSaysWhatANewJobCosts(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		newJob := func(name string) *stream.Job {
+			j := stream.NewJob(name, stream.Config{})
+			forward := func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+				k.State++
+				k.Emit(e.Value)
+				return nil
+			}
+			first := stream.Fold("first", stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{})), forward, nil)
+			stream.Fold("second", stream.By(first, func(v string) string { return v }), forward, nil, stream.AnyOrder()).To("out", nil, nil)
+			return j
+		}
+		s.send("visits", 0, 0, "a")
+		m := s.start(newJob("j"))
+		s.expect("a")
+		m.stop()
+
+		s.expireOffsets("j.first")
+		s.DeleteRecords("j.first.state", 0, s.End("j.first.state", 0))
+		s.refuses(newJob("j"), "were deleted; run the job under a new name, which repeats its outputs")
+
+		s.start(newJob("k"))
+		s.expect("a", "a")
+	})
+}

@@ -245,7 +245,7 @@ func (b *CallBatch) beginWrite(change *Change) error {
 
 	switch rival, verdict := conflicts.BeginWrite(write); verdict {
 	case conflict.Refused:
-		return &conflictError{stateKey: string(change.Key), cause: concurrentWrite(fmt.Sprintf("record key %.64q", rival)), refused: "batch"}
+		return batchConflict(string(change.Key), rival, change.access == nil)
 	case conflict.Tolerated:
 		if p := b.dispatcher.processor; p.isFirstWarning(warnOutsideWrite) {
 			p.Log.Warn(warnOutsideWrite, "partition", b.dispatcher.Tracker.own.ID, "state_key", loggedKey(string(change.Key)))

@@ -24,6 +24,19 @@ func concurrentWrite(rival string) string {
 	return "the call for " + rival + " has written it concurrently, so an update would be lost"
 }
 
+// batchConflict returns the error that refuses a batch. rival is the record key of the write that has come first. It is empty for a write
+// outside any call, too. isOutside says that the batch itself belongs to no running call.
+func batchConflict(stateKey, rival string, isOutside bool) error {
+	conflict := &conflictError{stateKey: stateKey, cause: concurrentWrite(fmt.Sprintf("record key %.64q", rival)), refused: "batch"}
+	if rival == "" {
+		conflict.cause = "a write outside any call or " + conflict.cause
+	}
+	if rival == "" || isOutside {
+		return fmt.Errorf("%w; if one of the two writes is made outside any call, send that change as an input record instead", conflict)
+	}
+	return conflict
+}
+
 func (e *conflictError) Error() string {
 	problem := "cannot write state key"
 	if e.wasOnlyRead {

@@ -14,6 +14,8 @@ type PositionRules struct {
 	ReadsLinks  bool // processed input is purged, so the state cannot be rebuilt
 	WritesLinks bool // other services would count a replayed event twice
 
+	NewJobRemedy string // advises to start over, and says what that costs
+
 	// IsExpiringLink reports whether an input is a link from which retention may delete unprocessed records. It may be nil.
 	IsExpiringLink func(topic string) bool
 }
@@ -86,7 +88,7 @@ func CheckNoReplay(f Facts, plan Plan) error {
 		// A step with state recognizes replays by its snapshots, as long as it has them.
 		purged := f.Snapshots.Start > 0 && f.hasNoSnapshots()
 		if missing && rules.WritesLinks && purged {
-			return fmt.Errorf("the group has no offset, and the records of %s were deleted; run the job under a new name", f.SnapshotTopic)
+			return fmt.Errorf("the group has no offset, and the records of %s were deleted; %s", f.SnapshotTopic, rules.NewJobRemedy)
 		}
 		return nil
 	}

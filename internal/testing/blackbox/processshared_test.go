@@ -127,3 +127,28 @@ func TestACallThatOverwritesABlindWriteOutsideAnyCallIsReported(t *testing.T) {
 		})
 	}
 }
+
+func TestAConflictWithAnUpdateOutsideAnyCallHasARemedyThatWorks(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a a")
+		var finished context.Context
+		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset == 0 {
+				finished = r.Context
+				return nil
+			}
+
+			state, _, err := m.Recover(r.Context, r.Key)
+			assert.NoError(t, err)
+			outside, _, err := m.Recover(finished, r.Key)
+			assert.NoError(t, err)
+			assert.NoError(t, m.Write(finished, outside.Update(nil, []byte("100"))))
+			return m.Write(r.Context, state.Update(r, plusOne(state)))
+		}, persistence.MaxConcurrentCalls(1))
+
+		err := p.result(t)
+		require.ErrorIs(t, err, persistence.ErrKeyOrder, "one call at a time does not help")
+		require.ErrorContains(t, err, "a write outside any call")
+		require.ErrorContains(t, err, "send that change as an input record")
+	})
+}

@@ -117,6 +117,27 @@ func TestTheUnitOfATimeIsJudged(t *testing.T) {
 	}
 }
 
+func TestSourceTimeIsNotAdvisedWhereTheClockSkewWouldRejectIt(t *testing.T) {
+	now := time.Date(2025, 5, 1, 12, 0, 0, 0, time.UTC)
+	problemOf := func(timestamp time.Time) string {
+		e := evidence{}
+		e.addTime(timestamp, timestamp, now, false)
+		return e["Record.Timestamp"].problem
+	}
+
+	inSeconds := problemOf(time.UnixMilli(now.Unix()))
+	assert.Contains(t, inSeconds, "have the producer write milliseconds")
+	assert.NotContains(t, inSeconds, "Source.Time")
+	assert.Contains(t, problemOf(time.UnixMilli(now.UnixMicro())), "or set Source.Time")
+}
+
+func TestATimestampInMicrosecondsDoesNotDiscreditSourceTime(t *testing.T) {
+	now := time.Date(2025, 5, 1, 12, 0, 0, 0, time.UTC)
+	e := evidence{}
+	e.addTime(now, time.UnixMilli(now.UnixMicro()), now, true)
+	assert.Empty(t, e["Source.Time"].problem)
+}
+
 // feed passes records to a monitor in virtual time.
 type feed struct {
 	*Sampler

@@ -13,6 +13,7 @@ import (
 const (
 	secondsPerDay  = 24 * 60 * 60
 	secondsPerYear = 365 * secondsPerDay
+	lastYear       = 9999 // of a usable event time
 )
 
 // timeUnit is a unit in which producers count from 1970.
@@ -64,13 +65,27 @@ func causesOf(factor float64, at time.Time, hasFunction bool) string {
 	return strings.Join(causes, ", or ")
 }
 
+// unitRemedy says how to correct a time that is wrong by the given factor.
+func unitRemedy(factor float64, hasFunction bool) string {
+	switch {
+	case hasFunction:
+		return "in Source.Time, use time.Unix(n, 0) for seconds, time.UnixMilli, time.UnixMicro, or time.Unix(0, n) for nanoseconds"
+	case factor > 1: // Source.MaxClockSkew is measured from the record's timestamp, so it would reject the right time
+		return "have the producer write milliseconds"
+	}
+	return "have the producer write milliseconds, or set Source.Time"
+}
+
 // addTime records in e whether the event time at seems to have been read in the wrong unit. It suspects this
 // if another unit would give a recent time, or a time close to written, the record's timestamp. hasFunction
 // says that at comes from Source.Time.
 func (e evidence) addTime(at, written, now time.Time, hasFunction bool) {
-	place, remedy := "Record.Timestamp", "have the producer write milliseconds, or set Source.Time"
+	place := "Record.Timestamp"
 	if hasFunction {
-		place, remedy = "Source.Time", "in Source.Time, use time.Unix(n, 0) for seconds, time.UnixMilli, time.UnixMicro, or time.Unix(0, n) for nanoseconds"
+		place = "Source.Time"
+	}
+	if hasFunction && written.Year() > lastYear { // the timestamp itself has the wrong unit, so it confirms nothing
+		written = time.Time{}
 	}
 
 	seconds := float64(at.Unix()) + float64(at.Nanosecond())/1e9
@@ -82,7 +97,8 @@ func (e evidence) addTime(at, written, now time.Time, hasFunction bool) {
 		// The larger factors make recent times of the first minutes of 1970, which tests use, so the record must confirm them.
 		if isNearRecord || (isRecent && factor <= 1e3) {
 			e.add(place, sign{suspect, fmt.Sprintf("an event's time is %s, but would be %s in another unit, as when %s; %s",
-				at.UTC().Format(time.RFC3339), time.Unix(int64(math.Round(meant)), 0).UTC().Format(time.RFC3339), causesOf(factor, at, hasFunction), remedy)})
+				at.UTC().Format(time.RFC3339), time.Unix(int64(math.Round(meant)), 0).UTC().Format(time.RFC3339),
+				causesOf(factor, at, hasFunction), unitRemedy(factor, hasFunction))})
 			return
 		}
 	}
