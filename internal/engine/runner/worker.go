@@ -21,6 +21,8 @@ type worker struct {
 	overran  bool        // the burst has exceeded maxBurstTime
 	timer    *time.Timer // calls overrun
 	watched
+
+	unmetered int // the events of the current burst, which reach the meter together
 }
 
 // run is the worker's goroutine.
@@ -149,6 +151,9 @@ func (w *worker) burst() {
 		}
 	}
 
+	r.Meter.Add(began.Add(elapsed), w.unmetered)
+	w.unmetered = 0
+
 	w.timer.Stop()
 	w.resign()
 	r.AfterBurst()
@@ -218,7 +223,7 @@ func (w *worker) runCall(s *core.ScheduledCall, began time.Time) (end time.Durat
 
 	isRepeated := s.Outcome == call.Split || s.Outcome == call.Interrupted
 	if s.Task != nil && !isRepeated { // timers and ticks are not events
-		r.Meter.Add(began.Add(end), events+furtherEvents)
+		w.unmetered += events + furtherEvents
 	}
 	return end
 }
