@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sasl"
 
 	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
@@ -97,6 +98,15 @@ func TestEveryKgoOptionHasAPolicy(t *testing.T) {
 // valueOf formats a client's value of an option. A function is identified by its address.
 func valueOf(cl *kgo.Client, option string) string { return fmt.Sprint(cl.OptValue(option)) }
 
+// firstLoginMessage returns the name and the first message of a client's only SASL mechanism.
+func firstLoginMessage(t *testing.T, cl *kgo.Client) string {
+	mechanisms := cl.OptValue(kgo.SASL).([]sasl.Mechanism)
+	require.Len(t, mechanisms, 1)
+	_, message, err := mechanisms[0].Authenticate(t.Context(), "broker.invalid:9092")
+	require.NoError(t, err)
+	return mechanisms[0].Name() + " " + string(message)
+}
+
 // New names each rejected option in its error, and every client receives the honored options.
 func TestEveryKgoOptionFollowsItsPolicy(t *testing.T) {
 	// The library wraps or replaces these options, and other tests cover them.
@@ -151,6 +161,10 @@ func TestEveryKgoOptionFollowsItsPolicy(t *testing.T) {
 					if o.Name == "WithDecompressor" && c.what == "member" { // the poller wraps it
 						_, err := c.cl.OptValue(kgo.WithDecompressor).(kgo.Decompressor).Decompress([]byte("not gzip"), kgo.CodecGzip)
 						require.NoError(t, err, "only the example accepts these bytes")
+						continue
+					}
+					if o.Name == "SASL" { // each mechanism is wrapped in a time limit
+						require.Equal(t, firstLoginMessage(t, asked), firstLoginMessage(t, c.cl), c.what)
 						continue
 					}
 					if o.Name == "RetryTimeoutFn" && strings.HasSuffix(c.what, "reader") { // the readers wrap it
