@@ -126,7 +126,8 @@ func requireEveryFieldIsCopied[From, To any](t *testing.T, convert func(From) To
 	var offered []string
 	for field := range reflect.TypeFor[To]().Fields() {
 		isForJobs := field.Anonymous || field.Name == "Wording" || field.Name == "IsJob" // package flow leaves these zero
-		if !isForJobs {
+		isSetByTheEngine := field.Name == "IsTransform"
+		if !isForJobs && !isSetByTheEngine {
 			offered = append(offered, field.Name)
 		}
 	}
