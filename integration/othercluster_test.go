@@ -80,10 +80,10 @@ func TestServicesStayInTheirClusterWhenItsAddressesMove(t *testing.T) {
 
 	network.set(map[string]string{seed: otherAddress, homeAddress: otherAddress})
 	loop := services[0]
-	loop.Eventually("the outage names the other cluster", func() bool {
+	loop.Eventually("Health names the other cluster", func() bool {
 		time.Sleep(samplePeriod)
-		outage := loop.module.Health().Partitions[0].Outage
-		return outage != nil && strings.Contains(outage.Err.Error(), "belongs to another cluster")
+		err := loop.module.Health().OtherCluster
+		return err != nil && strings.Contains(err.Error(), "belongs to another cluster")
 	})
 	time.Sleep(time.Minute) // the sessions expire, so the members try to join again
 
