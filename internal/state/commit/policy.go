@@ -34,7 +34,8 @@ const (
 	SlowLeaderTimeout = time.Second
 	// sharedAttemptTimeout limits all requests of one shared transaction together. It is generous
 	// because, if all brokers are slow, falling back to one transaction per partition only adds load.
-	sharedAttemptTimeout = 5 * time.Second
+	// The fallback opens new connections, and the partitions should wait about 5 s for both.
+	sharedAttemptTimeout = 4500 * time.Millisecond
 	// SharedTimeout is the longest transaction timeout of the shared producer. A member running the
 	// first release does not fence shared IDs, so it waits this long to take over from a crashed owner.
 	SharedTimeout = 10 * time.Second
