@@ -5,7 +5,7 @@ go 1.26.0
 replace github.com/kafkafence/persistence => ..
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270102062446-10b44f94e5a0
+	github.com/kafkafence/persistence v0.0.0-20270102065654-bb11f3420199
 	github.com/prometheus/client_golang v1.25.0
 	github.com/prometheus/common v0.72.0
 	github.com/stretchr/testify v1.12.1

@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270102062446-10b44f94e5a0
-	github.com/kafkafence/persistence/postgres v0.0.0-20270102062446-10b44f94e5a0
+	github.com/kafkafence/persistence v0.0.0-20270102065654-bb11f3420199
+	github.com/kafkafence/persistence/postgres v0.0.0-20270102065654-bb11f3420199
 	github.com/twmb/franz-go v1.22.5
 )
 
