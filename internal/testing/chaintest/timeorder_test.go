@@ -699,7 +699,17 @@ func TestOrderIsGivenUpWithAWarningBeforeMemoryRunsOut(t *testing.T) {
 		for range large {
 			events = append(events, orderEvent("burst", "large", 6000))
 		}
-		c.Produce(append(events, others(7000)...)...)
+		events = append(events, others(7000)...)
+
+		// One poll must return all events. Otherwise the outputs before the burst can commit by themselves, in order.
+		producer, err := kgo.NewClient(append(c.Kafka(), kgo.DefaultProduceTopic(c.Input()), kgo.ManualFlushing())...)
+		require.NoError(t, err)
+		defer producer.Close()
+		for _, e := range events {
+			producer.Produce(context.Background(), e, nil)
+		}
+		require.NoError(t, producer.Flush(context.Background()))
+
 		c.Settle(m)
 		require.Len(t, c.Read("out"), 16)
 		require.True(t, logs.Has(orderWarning, "limit on their size"))
