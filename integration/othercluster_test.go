@@ -60,7 +60,7 @@ func TestServicesStayInTheirClusterWhenItsAddressesMove(t *testing.T) {
 	opts := []kgo.Opt{kgo.SeedBrokers(seed), kgo.Dialer(network.dial)}
 	services := []*outageService{startProcessing(t, home, opts...), startFlow(t, home, opts...), startJob(t, home, opts...)}
 	awaitProgress := func() {
-		time.Sleep(eventPeriod)
+		time.Sleep(eventPeriod) // each service gets new events once in this period
 		for _, s := range services {
 			s.awaitResults(s.sent())
 		}
@@ -81,7 +81,6 @@ func TestServicesStayInTheirClusterWhenItsAddressesMove(t *testing.T) {
 	network.set(map[string]string{seed: otherAddress, homeAddress: otherAddress})
 	loop := services[0]
 	loop.Eventually("Health names the other cluster", func() bool {
-		time.Sleep(samplePeriod)
 		err := loop.module.Health().OtherCluster
 		return err != nil && strings.Contains(err.Error(), "belongs to another cluster")
 	})

@@ -51,7 +51,7 @@ func (e *keyEvidence) vouchesFor(state placedState, partitions int) bool {
 		return true
 	}
 
-	// A state is stored in the partition of its records. If it has another key, that is its key's partition only by chance.
+	// A state with a custom key is in that key's partition with a probability of 1/partitions, so many such states are unlikely.
 	alike := e.unnamed
 	if state.namesRecord {
 		alike = e.named
