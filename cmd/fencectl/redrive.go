@@ -27,8 +27,10 @@ is left for the next run. After a timeout or interrupt, run the command again to
 The original record stays in its topic, so a new or rebuilt service reads the event
 twice. The copy gets the header flow.original, which makes that service log a warning.
 If the rebuild came first and has retried the event, the command withholds the old dead
-letter, unless you pass --allow-duplicates. The runbook for rebuilds lists the cases that
-the command cannot detect.
+letter, unless you pass --allow-duplicates. The command cannot detect that rebuild if:
+  - the event came from a link or a rekeyed topic, or its replay goes to a job's output;
+  - the dead letter is a flow's, and another service reads the target topic;
+  - the group's offsets have been reset or have expired since the rebuild.
 
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which

@@ -300,7 +300,8 @@ func firstColumnCode(markdown string) (spans []string) {
 	return spans
 }
 
-// The configuration page must lead to every Option, and have a row for every franz-go option that the library rejects or ignores.
+// The configuration page must lead to every Option, and have a row for every franz-go option that the library ignores.
+// A rejected option explains itself in its error.
 func TestConfigurationPageIsComplete(t *testing.T) {
 	t.Chdir(root)
 	page := readText(t, "docs/reference/configuration.md")
@@ -321,7 +322,7 @@ func TestConfigurationPageIsComplete(t *testing.T) {
 
 	rows := firstColumnCode(page)
 	for _, policy := range kafkaopts.Policies {
-		if policy.Treatment == kafkaopts.Rejected || policy.Treatment == kafkaopts.Overridden {
+		if policy.Treatment == kafkaopts.Overridden {
 			assert.True(t, slices.Contains(rows, "kgo."+policy.Name), "docs/reference/configuration.md has no row for kgo.%s", policy.Name)
 		}
 	}
