@@ -3,21 +3,26 @@ package blackbox
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -150,6 +155,47 @@ func TestStepsWithKafkaOptionsOfTheirOwnStayInTheJobsCluster(t *testing.T) {
 			return []persistence.Option{persistence.Kafka(kgo.SeedBrokers(movingSeed))}
 		}}, persistence.OutageTimeout(time.Minute))
 		requireNamesTwin(c, s.requireEnds(5*time.Minute), movingSeed)
+	})
+}
+
+// The module that replays dead letters connects only when fencectl has created its topic, which can be long after the start.
+func TestAReplayStaysInTheJobsCluster(t *testing.T) {
+	tier.Long(t)
+	inSickCluster(t, func(c *sickCluster) {
+		twin := c.newTwin()
+		s, _ := c.startJob(stream.Config{}, persistence.Kafka(kgo.SeedBrokers(movingSeed)))
+		c.feed(10 * time.Second)
+
+		twin.take(movingSeed)
+		c.CreateTopic(format.RedriveTopic("job"), 1, nil)
+		c.feed(time.Minute)
+		c.requireJobCaughtUp(s)
+
+		twin.take()
+		time.Sleep(time.Minute)
+		const group = "job." + format.RedriveReader
+		described, err := kadm.NewClient(c.Admin).DescribeGroups(c.Ctx, group)
+		require.NoError(c, err)
+		require.Len(c, described[group].Members, 1)
+	})
+}
+
+func TestAViewStaysInItsClusterAndNamesTheOther(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		twin := c.newTwin()
+		view, err := flow.NewView(flow.ViewConfig[[]byte]{Topic: c.State, Codec: flow.Bytes(), Logger: slog.New(slog.NewTextHandler(&c.log, nil))})
+		require.NoError(c, err)
+		c.run(func(ctx context.Context) error { return view.Run(ctx, kgo.SeedBrokers(c.Brokers...), c.network.Opt()) })
+		require.NoError(c, view.Sync(c.Ctx))
+
+		twin.take(c.Brokers...)
+		const finding = "belongs to another cluster"
+		c.Eventually("the view names the other cluster", func() bool {
+			return strings.Contains(fmt.Sprint(view.Status().Err), finding) && c.log.Has("the table is stale", finding)
+		})
+
+		twin.take()
+		require.NoError(c, view.Sync(c.Ctx))
 	})
 }
 

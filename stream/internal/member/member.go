@@ -163,7 +163,6 @@ func (m *Member) addStep(s definition.Step) error {
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
 	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group}
-	settings.Cluster = &m.clusterGuard
 	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
 
 	// Steps can share their clients only if their Kafka options are the same.
