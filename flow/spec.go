@@ -63,8 +63,9 @@ type Spec[S any] struct {
 	//     here only defines an order for its events that have equal times, and nothing else may then be
 	//     emitted to it.
 	//   - Run fails if a link has a second sender, or if the sender has started again from the beginning, as
-	//     in a rebuild. Both senders and receivers check for these cases. A sender is identified by its
-	//     primary input, the input topic that it started with.
+	//     in a rebuild. Senders check for these cases, and so do receivers with WatermarkClock. A flow with
+	//     another clock processes the repeated events, and logs a warning if it was running when the sender
+	//     started again. A sender is identified by its primary input, the input topic that it started with.
 	//   - A timer must not be the only writer of one of the flow's inputs, because the timer cannot fire
 	//     until that input's time advances.
 	//   - If a receiver sets IdleTimeout for another input, list the link in the receiver's LinkInputs, or

@@ -211,10 +211,15 @@ func (d *Dispatcher) announce(t *call.Task, latest time.Time) error {
 		return nil
 	case d.clock == nil: // the other clocks have no use for it
 		w, err := format.WatermarkOf(t.Event)
-		if err == nil && w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
+		if err != nil {
+			return err
+		}
+
+		d.Reporter.observeAnnouncement(t.Event, w)
+		if w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
 			d.Reporter.unorderedLink(t.Event.Topic)
 		}
-		return err
+		return nil
 	case d.clock.IsUntimed(input):
 		// Only the end matters, and any other announcement would make the receiver search the link for earlier ones.
 		if w, err := format.WatermarkOf(t.Event); err == nil && w.Time < format.EndOfTime {

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -130,6 +131,36 @@ func TestAReceiverStopsWhenItsSenderStartsOver(t *testing.T) {
 		sourcesAwaitResults(w, 6)
 		require.NoError(t, rewound.Stop())
 		require.Equal(t, []string{"p0:0=1", "p0:0=1", "p0:1=2", "p0:1=2", "p0:2=1", "p0:3=1"}, w.results())
+	})
+}
+
+func TestAReceiverWithoutAWatermarkWarnsWhenItsSenderStartsOver(t *testing.T) {
+	tier.Long(t)
+	const warning = "the sender of a link has started over"
+	boundedBubble(t, 2, func(w *boundedWorld) {
+		counting := flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
+			k.State++
+			k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: fmt.Append(nil, k.State)})
+			return nil
+		}}
+		sender := sourcesSender(w, "sender", "in", false)
+		w.Start(w.step("receiver", boundedFlow(counting), boundedLink))
+
+		// Neither a takeover of the sender nor the first event of its second partition is a start from the beginning.
+		for i, partition := range []int32{0, 0, 1} {
+			w.put(boundedEvents(partition, int64(i+1))...)
+			m := w.Start(sender)
+			sourcesAwaitResults(w, i+1)
+			require.NoError(t, m.Stop())
+		}
+		require.Empty(t, w.log.Lines(warning))
+
+		_, err := kadm.NewClient(w.client).DeleteGroup(context.Background(), "sender")
+		require.NoError(t, err)
+		sourcesPurge(w, "link")
+		w.Start(sender)
+		sourcesAwaitResults(w, 6)
+		w.awaitLog(warning)
 	})
 }
 
