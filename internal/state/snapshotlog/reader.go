@@ -106,6 +106,7 @@ func (r *Reader) DrainVerified(ctx context.Context, retention time.Duration, rec
 		if err != nil {
 			return err
 		}
+		r.Log.Info("recovered", "records", r.Info.Records, "bytes", r.Info.Bytes, "target", r.Info.Target, "took", r.Info.Took)
 
 		mayHaveMissedTombstone := r.sawGap && r.Info.Took > cursor.SafeTombstoneAge(retention)
 		if !mayHaveMissedTombstone {
@@ -295,7 +296,6 @@ func (r *Reader) readToTarget(ctx context.Context, receive func(*kgo.Record) err
 			case d.done:
 				r.reportAttempt(ctx, time.Now(), nil) // an empty log needs no fetch
 				r.Info.Position = d.position
-				r.Log.Info("recovered", "records", r.Info.Records, "bytes", r.Info.Bytes, "target", r.Info.Target, "took", time.Since(r.began))
 				return nil
 			case d.reset:
 				r.Info.Restarts++

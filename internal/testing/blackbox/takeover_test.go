@@ -353,3 +353,17 @@ func TestFailoverProcedure(t *testing.T) {
 		}, brokers...)
 	}
 }
+
+// Without an offset, the takeover scans the snapshots before the handler recovers them.
+func TestATakeoversScanIsNotLoggedAsARecovery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newTally(t)
+		s.send("sales", "k", 2)
+		require.NoError(s, s.drain())
+		s.deleteOffset("sales")
+
+		var log faketest.Log
+		require.NoError(s, s.drain(persistence.Logger(log.Logger())))
+		require.Len(s, log.Lines("msg=recovered"), 1)
+	})
+}
