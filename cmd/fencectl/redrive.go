@@ -34,8 +34,9 @@ letter, unless you pass --allow-duplicates. The command cannot detect that rebui
 
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which
-starts at the earliest dead letter. If two runs use the same group concurrently, the
-second fences the first, which exits with an error.
+starts at the earliest dead letter. Except for a job, that run must not select a dead
+letter that was already replayed, or the event counts twice. If two runs use the same
+group concurrently, the second fences the first, which exits with an error.
 
 The group's offsets expire after offsets.retention.minutes (7 days by default), and a
 run with nothing to replay does not update them. Once they have expired, all retained
