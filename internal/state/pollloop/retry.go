@@ -117,6 +117,7 @@ func (c *Call) awaitOutcome(ctx context.Context, w *commit.Write) (hasCommitted 
 	}
 
 	// The group commit has not learned the outcome either, so the states must tell.
+	isEqual := true
 	containsRecord := false
 	for i := range w.Snapshots.Len() {
 		written := w.Snapshots.At(i)
@@ -127,19 +128,22 @@ func (c *Call) awaitOutcome(ctx context.Context, w *commit.Write) (hasCommitted 
 
 		found := provenanceOf(&stored)
 		wanted := provenanceOf(&Snapshot{Value: written.Value, SourceOffset: written.SourceOffset, Headers: written.Headers})
-		if !isSameValue(stored.Value, written.Value) || !found.equals(&wanted) {
-			return false, nil
+		hasRecord := c.presenceIn(written.Key, &found) != absent
+		if !hasRecord && c.presenceIn(written.Key, &wanted) != absent {
+			return false, nil // the batch would have added the record
 		}
-		containsRecord = containsRecord || c.presenceIn(written.Key, &found) != absent
+		isEqual = isEqual && isSameValue(stored.Value, written.Value) && found.equals(&wanted)
+		containsRecord = containsRecord || hasRecord
 	}
 
-	// Equal states prove nothing if they may have been the same before this batch. That matters only for outputs.
+	// Different states may have been overwritten since this batch, and equal states may have been the same before it.
+	// That matters only for outputs.
 	c.mu.Lock()
 	isFirstBatch := c.states.batches == 1 && !c.wasBegun
 	c.mu.Unlock()
-	isProven := isFirstBatch && containsRecord
+	isProven := isEqual && isFirstBatch && containsRecord
 	if !isProven && len(w.Outputs) > 0 {
 		return false, errUndecidable
 	}
-	return true, nil
+	return isEqual, nil
 }

@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -16,7 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// This file tests functions that repeat a write after their own deadline has passed during its commit.
+// This file tests functions that repeat a write whose outcome is unknown, usually because their own deadline has passed.
 
 // retryAfterDeadlines calls write until its outcome is known. The reply to its commit arrives during the third attempt.
 func retryAfterDeadlines(network *kit.Network, r *kgo.Record, write func(context.Context) error) (attempts int, err error) {
@@ -153,6 +156,75 @@ func TestARetriedBatchIsWrittenIfItsFirstAttemptHasFailed(t *testing.T) {
 		require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
 		require.Len(t, w.Read("later", 0), 1)
 	})
+}
+
+// applyInDoubt applies a batch whose outcome the group commit does not learn either, although the ownership continues.
+// The brokers reject EndTxn with an error that is no outage, and report the offset commit as pending.
+func applyInDoubt(ctx context.Context, m *persistence.Module, cluster *kfake.Cluster, network *kit.Network, commits bool, b persistence.Batch) error {
+	mayPass := commits
+	if commits {
+		network.Next(kmsg.EndTxn, kit.LoseReply)
+	}
+	isRejected := func(kmsg.Request) bool {
+		passes := mayPass
+		mayPass = false
+		return !passes
+	}
+
+	faults := cluster.Fault(
+		kfake.Fault{Keys: []kmsg.Key{kmsg.EndTxn}, Err: kerr.InvalidRequest, Count: -1, When: isRejected},
+		kfake.Fault{Keys: []kmsg.Key{kmsg.OffsetFetch}, Err: kerr.UnstableOffsetCommit, Count: -1})
+	defer faults.Remove()
+	return m.Apply(ctx, b)
+}
+
+// The record of the second input changes neither the state's value nor its source offset in the primary input.
+func TestTheStatesDecideAboutARetryWhoseOutcomeStaysUnknown(t *testing.T) {
+	for name, c := range map[string]struct {
+		commits       bool
+		isOverwritten bool // the call writes the state again before the retry
+	}{
+		"aborted":                   {},
+		"committed":                 {commits: true},
+		"committed and overwritten": {commits: true, isOverwritten: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				backend, cluster := kit.Virtual(t)
+				w := newProcessEnv(t, backend, 1)
+				network := w.NewNetwork()
+				second := addSecondInput(w)
+				produceCommands(w, w.Input, "a order")
+				processAll(t, w, 1, countRecord)
+				produceCommands(w, second, "a order")
+
+				retried := make(chan error, 1)
+				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+					state, _, err := m.Recover(r.Context, r.Key)
+					if err != nil || state.Contains(r) {
+						return err
+					}
+					batch := persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, state.Value)}, Outputs: offsetOutput(r)}
+					assert.ErrorIs(t, applyInDoubt(r.Context, m, cluster, network, c.commits, batch), persistence.ErrUnknownOutcome)
+
+					if c.isOverwritten {
+						assert.NoError(t, increment(m, r, "a"))
+					}
+					retried <- m.Apply(r.Context, batch)
+					return nil
+				}, persistence.Kafka(network.Opt()), persistence.TransactionTimeout(10*time.Second))
+
+				if err := kit.Await(t, retried); c.isOverwritten {
+					assert.ErrorContains(t, err, "no state shows whether the first attempt")
+				} else {
+					assert.NoError(t, err)
+				}
+				require.NoError(t, p.stop(t))
+				require.Equal(t, []string{"0"}, outputValues(w))
+			})
+		})
+	}
 }
 
 func TestTheFirstCallWithASecondBatchIsPointedToProcessAtomically(t *testing.T) {
