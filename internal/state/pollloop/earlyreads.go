@@ -29,7 +29,10 @@ type earlyRead struct {
 	isOwnState bool // the state belongs to the reader's key
 }
 
-// noteEarlyRead remembers a read until all records before its reader are finished.
+// earlyReadMemory estimates the memory of a remembered read, without its state key.
+const earlyReadMemory = 96
+
+// noteEarlyRead remembers a read until all records before its reader are finished. That counts toward the memory budget.
 func (d *dispatcher) noteEarlyRead(state string, read earlyRead) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -48,6 +51,7 @@ func (d *dispatcher) noteEarlyRead(state string, read earlyRead) {
 	r.newest[key] = read.reader
 	r.noted = append(r.noted, notedRead{key, read.reader})
 	r.hasAny.Store(true)
+	d.queue.Retain(&read.reader.task, earlyReadMemory+len(state))
 }
 
 // laterRead returns a read of a state by a call that follows c in the queue, preferably by the state's own key.

@@ -480,6 +480,34 @@ func TestFinishedAtomicCallsFreeTheirWritesBehindASlowRecord(t *testing.T) {
 	})
 }
 
+// The lookups of finished calls are remembered until the first record has finished.
+func TestRememberedLookupsStayWithinTheBudget(t *testing.T) {
+	const records, lookups, keyBytes, budgetBytes = 100, 20, 10 << 10, 8 << 20
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, distinctKeys(records))
+		proceed := make(chan struct{})
+		var calls callLog
+		p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset == 0 {
+				<-proceed
+			}
+			for i := range lookups {
+				if _, _, err := m.Recover(r.Context, fmt.Append(make([]byte, keyBytes), r.Offset, i)); err != nil {
+					return err
+				}
+			}
+			return nil
+		}), persistence.MemoryBudget(budgetBytes), persistence.MaxConcurrentCalls(4))
+
+		time.Sleep(10 * time.Second)
+		assert.Less(t, len(calls.began())*lookups*keyBytes, budgetBytes)
+
+		close(proceed)
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == records })
+		require.NoError(t, p.stop(t))
+	})
+}
+
 // Every second record waits for the first one. Those that run ahead must all be listed, so that none is redelivered.
 func TestAtomicCallsStayWithinTheProgressList(t *testing.T) {
 	const pairs = 500

@@ -13,7 +13,7 @@ import (
 // A task is ready once the previous task of its key is finished. The oldest ready task starts first, because it holds the
 // committed offset back, and because a hot key's next record must not wait behind all other keys.
 type Queue struct {
-	// MaxResultBytes limits the bytes of AddResult. Above it, only the oldest task starts, because the results wait for that one.
+	// MaxResultBytes limits the bytes of AddResult and Retain. Above it, only the oldest task starts, because the results wait for that one.
 	MaxResultBytes int
 	// StartsOnlyOldest keeps all tasks but the oldest from starting.
 	StartsOnlyOldest bool
@@ -26,7 +26,7 @@ type Queue struct {
 	readyAfterScan byAge // the tasks that have become ready after the scan has passed over them
 
 	bytes       int // total of tasks
-	resultBytes int // total of the unfinished tasks
+	resultBytes int // total of AddResult for the unfinished tasks, and of Retain for all tasks
 
 	lastAdded      int64 // the number of the newest task
 	highestStarted int64 // the highest number of a task that has started
@@ -39,13 +39,14 @@ type Queue struct {
 type Task struct {
 	Value any // the caller's; not a type parameter, which would compile the queue again in each user's package
 
-	key         string
-	number      int64
-	bytes       int
-	resultBytes int
-	state       state
-	isBlocked   bool  // the previous task of its key is unfinished
-	next        *Task // of the same key
+	key           string
+	number        int64
+	bytes         int
+	resultBytes   int
+	retainedBytes int
+	state         state
+	isBlocked     bool  // the previous task of its key is unfinished
+	next          *Task // of the same key
 }
 
 // IsAfter reports whether t was added after other.
@@ -90,6 +91,12 @@ func (q *Queue) Add(task *Task, key string, bytes int) {
 // AddResult counts memory that a task keeps until it is finished.
 func (q *Queue) AddResult(task *Task, bytes int) {
 	task.resultBytes += bytes
+	q.resultBytes += bytes
+}
+
+// Retain counts memory that a task keeps until it and all earlier tasks are finished.
+func (q *Queue) Retain(task *Task, bytes int) {
+	task.retainedBytes += bytes
 	q.resultBytes += bytes
 }
 
@@ -161,6 +168,7 @@ func (q *Queue) Finish(task *Task) {
 
 	for len(q.tasks) > 0 && q.tasks[0].state == finished {
 		q.bytes -= q.tasks[0].bytes
+		q.resultBytes -= q.tasks[0].retainedBytes
 		q.tasks[0] = nil
 		q.tasks = q.tasks[1:]
 	}
