@@ -75,3 +75,28 @@ func TestAFullDiskEndsAModule(t *testing.T) {
 		require.Equal(t, map[string]string{"a": "1"}, env.Start(false, persistence.LocalStore(s)).Own().State)
 	})
 }
+
+// This test follows docs/operate/local-state.md.
+func TestAStoreIsAddedRemovedAndDeletedBetweenStarts(t *testing.T) {
+	onKafka(t, func(t *testing.T, env *kit.Env) {
+		dir := filepath.Join(t.TempDir(), "store")
+		withStore := func() persistence.Option { return persistence.LocalStore(New(dir, minBudget)) }
+
+		// appendText runs a member that appends text to a state, and returns the state that the member has recovered.
+		appendText := func(text string, opts ...persistence.Option) string {
+			m := env.Start(false, opts...)
+			o := m.Own()
+			require.NoError(t, o.Write(env.Ctx, persistence.NewSnapshot(nil, []byte("k"), []byte(o.State["k"]+text))))
+			time.Sleep(time.Second) // the copy reads the write back
+			require.NoError(t, m.Stop())
+			return o.State["k"]
+		}
+
+		appendText("a")
+		require.Equal(t, "a", appendText("b", withStore()))
+		require.Equal(t, "ab", appendText("c"))
+		require.Equal(t, "abc", appendText("d", withStore()), "the directory is outdated")
+		require.NoError(t, os.RemoveAll(dir))
+		require.Equal(t, "abcd", appendText("e", withStore()))
+	})
+}

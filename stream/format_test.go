@@ -233,6 +233,19 @@ func TestReplacingAStepGetsPastADamagedPack(t *testing.T) {
 	})
 }
 
+func TestReplacingAStepGetsPastADamagedLedger(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		s.runOnce(stream.Config{})
+		s.rewriteLedger(func(r *kgo.Record) { r.Value = []byte{} })
+		require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum")).wait(), "the ledger of partition 0 cannot be read")
+
+		s.start(siteJob(stream.Config{Removed: []string{"sum"}}, "minutes"))
+		s.send("visits", 0, 1, "a")
+		s.send("visits", 0, 2, "a")
+		s.expect("sum a 1", "minutes a 1")
+	})
+}
+
 func TestPartitionsAddedToALinkAreRefused(t *testing.T) {
 	atSiteWithEachFormat(t, 1, func(s *site, jobFormat int) {
 		j := siteJob(stream.Config{Format: jobFormat}, "sum")

@@ -99,10 +99,11 @@ func TestTheRunbookCorrectsWrongState(t *testing.T) {
 	atBank(t, func(s *site) {
 		s.runUntilSum(bankJob(doubledBalances), 210)
 
+		s.book("payments", Booking{Customer: "Ann", Cents: 1})
+		s.start(bankJob(correctedBalances), fromTheEnd).ready()
 		s.book("corrections", Booking{Customer: "Zelda", Cents: -100})
 		s.book("corrections", Booking{Customer: "Ann", Cents: -5})
-		s.book("payments", Booking{Customer: "Ann", Cents: 1})
-		s.runUntilSum(bankJob(correctedBalances), 106)
+		s.expectRows(map[string]string{"all": "106"})
 		require.Equal(s, map[string]string{"Zelda": "100", "Ann": "6"}, s.afterCompaction("balances"))
 	})
 }
@@ -201,5 +202,69 @@ func TestTheRunbookErasesACustomerFromOtherUpdatingWindows(t *testing.T) {
 		s.runUntilFirstWindowsExpire(replaced)
 		require.Empty(s, s.tablesWith(replaced, "Zelda"))
 		require.Contains(s, s.tablesWith(replaced, "Ann"), "top2")
+	})
+}
+
+func TestTheRunbookErasesACustomerFromWindowsWithoutADownstreamStep(t *testing.T) {
+	tier.Long(t)
+	atBank(t, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		byCustomer := stream.By(stream.From(j, "payments", stream.Source[Booking]{}), func(b Booking) string { return b.Customer })
+		stream.UpdatingCount("counts", byCustomer, window.Tumbling(time.Minute, time.Minute)).ToTopic("counts")
+		s.runUntilFirstWindowsExpire(j)
+		require.Equal(s, []string{"counts"}, s.tablesWith(j, "Zelda"))
+
+		for key := range s.afterCompaction("counts") {
+			if strings.Contains(key, "Zelda") {
+				s.produceAll(&kgo.Record{Topic: "counts", Key: []byte(key)})
+			}
+		}
+		s.start(j).ready()
+		s.book("payments", Booking{Customer: "Ann", Cents: 1})
+		s.awaitQuietTopic("counts")
+		require.Empty(s, s.tablesWith(j, "Zelda"))
+	})
+}
+
+func TestTheRunbookErasesACustomerFromTheOtherKindsOfStep(t *testing.T) {
+	tier.Long(t)
+	j := stream.NewJob("j", stream.Config{})
+	words := wordTableOf(j, "clicks")
+	stream.Regroup("regroup", words, byInitial, addLength).ToTopic("out")
+
+	events := stream.By(stream.From(j, "visits", stream.Source[string]{}), func(word string) string { return strings.TrimSuffix(word, "-") })
+	stream.Latest("latest", events, endsInMinus).ToTopic("newest")
+	stream.AsOf("as-of", events, events, endsInMinus).To("events", nil, nil)
+	stream.Join("join", events, events, stream.Within{After: time.Hour}).To("events", nil, nil)
+	stream.Count("count", events, window.Tumbling(time.Hour, 0)).To("events", nil, nil)
+	stream.Fold("fold", events, func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+		k.State++
+		if endsInMinus(e.Value) {
+			k.Delete()
+		}
+		return nil
+	}, nil).To("events", nil, nil)
+
+	atSite(t, 1, func(s *site) {
+		s.CreateTopic("newest", 1, nil)
+		s.CreateTopic("events", 1, nil)
+		s.epoch = s.epoch.Add(-72 * time.Hour)
+		s.produceAll(rowRecords("clicks", 0, "Zelda=Zelda")...)
+		s.send("visits", 0, 0, "Zelda")
+		s.send("visits", 0, 1, "Ann")
+		m := s.start(j).ready()
+		s.awaitQuietTopic("events")
+		m.stop()
+		require.Subset(s, s.tablesWith(j, "Zelda"),
+			[]string{"j.regroup.state", "j.latest.state", "j.as-of.state", "j.join.state", "j.count.state", "j.fold.state", "newest"})
+
+		s.produceAll(rowRecords("clicks", 0, "Zelda")...)
+		s.send("visits", 0, 2, "Zelda-")
+		s.send("visits", 0, 2*minutesPerDay, "Ann")
+		s.send("visits", 0, 2*minutesPerDay+1, "Ann")
+		m = s.start(j).ready()
+		time.Sleep(15 * time.Minute) // until a tick has removed the remembered deletions
+		m.stop()
+		require.Equal(s, []string{"events"}, s.tablesWith(j, "Zelda"), "only retention deletes an output of events")
 	})
 }

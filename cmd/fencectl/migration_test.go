@@ -1,7 +1,9 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"testing"
 
@@ -11,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
 )
 
 // These tests follow docs/migrate/overview.md step by step, so change them together.
@@ -187,5 +190,31 @@ func TestAMigrationAcceptsAPartitionThatNeverHadState(t *testing.T) {
 		m.serve(requireOffsets, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 		m.process(0)
 		m.expect("out", "a 1")
+	})
+}
+
+// This test follows docs/migrate/from-group-transact-session.md.
+func TestAStatelessLoopIsReplacedInItsGroup(t *testing.T) {
+	transform, err := flow.NewTransform(flow.Transform{Each: func(_ context.Context, r *kgo.Record) ([]*kgo.Record, error) {
+		return []*kgo.Record{{Topic: "out", Value: r.Value}}, nil
+	}})
+	require.NoError(t, err)
+
+	withService(t, transform.Run, func(s *operatedService) {
+		s.state = ""
+		s.visit(0, 0, "old")
+		old, err := kgo.NewGroupTransactSession(slices.Concat(s.dialer, []kgo.Opt{kgo.SeedBrokers(s.Brokers...),
+			kgo.ConsumerGroup(s.group), kgo.ConsumeTopics("visits"), kgo.TransactionalID("old")})...)
+		require.NoError(s, err)
+		event := old.PollFetches(s.Ctx).Records()[0]
+		require.NoError(s, old.Begin())
+		require.NoError(s, old.ProduceSync(s.Ctx, &kgo.Record{Topic: "out", Value: event.Value}).FirstErr())
+		_, err = old.End(s.Ctx, kgo.TryCommit)
+		require.NoError(s, err)
+		old.Close()
+
+		s.visit(0, 0, "new")
+		s.serve()
+		s.expect("out", "old", "new")
 	})
 }

@@ -62,9 +62,14 @@ func TestRedriveOfAFlowRepeatsNoEventForAnotherFlow(t *testing.T) {
 		f.call(exitOK, "redrive --topic dead --allow-duplicates --dry-run")
 
 		f.CreateTopic("retries", 1, nil)
-		f.startCounter("failed", false, "visits", "retries")
+		stop := f.startCounter("failed", false, "visits", "retries")
 		f.call(exitOK, "redrive --topic dead --to retries")
 		f.expect("out", "healthy 1", "failed 1")
+
+		stop()
+		f.startCounter("failed", false, "visits")
+		f.visit(0, 1, "tea")
+		f.expect("out", "healthy 1", "failed 1", "healthy 2", "failed 2")
 	})
 }
 

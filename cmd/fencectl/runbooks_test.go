@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -27,7 +28,7 @@ import (
 // operatedService is a flow or a loop that writes "KEY COUNT" to the topic "out".
 type operatedService struct {
 	*jobFixture
-	group, state string
+	group, state string // state is empty for a Stateless service
 	inputs       []string
 	run          func(context.Context, *persistence.Module) error
 }
@@ -88,7 +89,12 @@ func minuteCounts(t testing.TB, topic string) flow.Spec[window.State] {
 // tryServing runs a member for long enough to process its inputs.
 func (s *operatedService) tryServing(more ...persistence.Option) error {
 	options := append(s.options(), persistence.Kafka(kgo.ConsumerGroup(s.group), kgo.ConsumeTopics(s.inputs...)),
-		persistence.SnapshotTopic(s.state), persistence.CreateSnapshotTopic(-1, nil), persistence.TransactionalIDPrefix(s.group))
+		persistence.TransactionalIDPrefix(s.group))
+	if s.state == "" {
+		options = append(options, persistence.Stateless())
+	} else {
+		options = append(options, persistence.SnapshotTopic(s.state), persistence.CreateSnapshotTopic(-1, nil))
+	}
 	m, err := persistence.New(append(options, more...)...)
 	require.NoError(s, err)
 
@@ -141,11 +147,30 @@ func (s *operatedService) copySnapshots(kept ...string) {
 	}
 }
 
-func (s *operatedService) moveToAnotherInput() {
+// moveToAnotherInput continues after the records that the new input has at first.
+func (s *operatedService) moveToAnotherInput(mirrored ...*kgo.Record) {
+	s.requireNoLag()
 	s.CreateTopic("moved", 1, nil)
+	s.copyEvents("moved", mirrored)
 	s.copySnapshots("persistence.kind", "persistence.stream-time")
 	s.inputs = []string{"moved"}
-	s.resetOffset(0)
+	s.resetOffset(int64(len(mirrored)))
+}
+
+func (f *jobFixture) copyEvents(topic string, events []*kgo.Record) {
+	for _, r := range events {
+		f.produce(&kgo.Record{Topic: topic, Key: r.Key, Value: r.Value, Headers: r.Headers, Timestamp: r.Timestamp})
+	}
+}
+
+// flags selects the service in a command line.
+func (s *operatedService) flags() string {
+	return fmt.Sprintf(" --group %s --input %s --snapshots %s", s.group, s.inputs[0], s.state)
+}
+
+func (s *operatedService) requireNoLag() {
+	s.Helper()
+	require.NotRegexp(s, nonzeroLag, s.call(exitOK, "lag -o json"+s.flags()))
 }
 
 var rebuild = persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild)
@@ -159,7 +184,11 @@ func TestTheRunbookResolvesAMismatch(t *testing.T) {
 		require.ErrorIs(s, s.tryServing(), persistence.OffsetAhead)
 		require.Contains(s, s.call(exitProblem, verify), "OffsetAhead")
 
-		s.serve(persistence.OnMismatch(persistence.OffsetAhead, persistence.Resume))
+		setting := regexp.MustCompile(`kubectl set env \S+ (\w+)=(\S+)`).FindStringSubmatch(readPage(s, "docs/operate/runbooks.md"))
+		require.NotNil(s, setting)
+		s.Setenv(setting[1], setting[2])
+		s.serve()
+		s.Setenv(setting[1], "")
 		s.call(exitOK, verify)
 		s.process(0)
 		s.expect("out", "a 1", "a 2", "a 3")
@@ -173,6 +202,43 @@ func TestTheRunbookRebuildsAPartition(t *testing.T) {
 		s.serve(rebuild)
 		s.process(0)
 		s.expect("out", "a 1", "a 2", "a 1", "a 2", "a 3")
+	})
+}
+
+func TestTheRunbookRebuildsOnlyThePartitionWithoutAnOffset(t *testing.T) {
+	withJobFixture(t, 2, func(f *jobFixture) {
+		s := &operatedService{f, "g", "state", []string{"visits"}, countUnless(never)}
+		s.visit(1, 0, "b")
+		s.process(0, 0)
+		s.deleteOffset()
+		s.serve(rebuild)
+		s.expect("out", "1", "1", "2", "1", "2")
+		require.Equal(s, "1", s.call(exitOK, "get b --snapshots state")[:1])
+	})
+}
+
+func TestTheRunbookDeletesDeadLettersBeforeARebuild(t *testing.T) {
+	withFailedCounter(t, func(s *operatedService) {
+		s.deleteAllRecords("dead")
+		s.deleteOffset()
+		s.serve(rebuild)
+		require.Contains(s, s.call(exitOK, "redrive --topic dead"), "nothing to replay")
+		s.process(0)
+		s.expect("out", "1", "2")
+	})
+}
+
+func TestTheRunbookReprocessesACopyWithoutTheOriginalsOfDeadLetters(t *testing.T) {
+	withFailedCounter(t, func(s *operatedService) {
+		s.call(exitOK, "redrive --topic dead")
+		s.process(0)
+
+		s.CreateTopic("copy", 1, nil)
+		s.copyEvents("copy", s.Read("visits", 0)[1:])
+		s.group, s.state, s.inputs = "new", "new-state", []string{"copy"}
+		s.serve()
+		s.expect("out", "1", "2", "1", "2")
+		require.Empty(s, s.log.Lines(rereadWarning))
 	})
 }
 
@@ -202,6 +268,10 @@ func TestTheRunbookRebuildsAChain(t *testing.T) {
 		sender.serve(rebuild)
 		receiver.serve(rebuild)
 		receiver.expect("out", "a 1", "a 1")
+
+		sender.process(9)
+		receiver.serve()
+		receiver.expect("out", "a 1", "a 1", "a 1")
 	})
 }
 
@@ -247,6 +317,34 @@ func TestTheRunbookMovesStateToAnotherInput(t *testing.T) {
 	})
 }
 
+func TestTheRunbookMovesStateToAMirrorAfterReplayingDeadLetters(t *testing.T) {
+	withFailedCounter(t, func(s *operatedService) {
+		s.call(exitOK, "redrive --topic dead")
+		s.serve()
+		s.moveToAnotherInput(s.Read("visits", 0)...)
+		s.serve()
+		s.process(0)
+		s.expect("out", "1", "2")
+	})
+}
+
+func TestTheRunbookMovesAPartitionWithoutStateToAMirror(t *testing.T) {
+	withService(t, countUnless(never), func(s *operatedService) {
+		s.put("visits", 0, "a", "delete")
+		s.serve()
+		s.configure("state", "delete.retention.ms", "60000")
+		time.Sleep(time.Hour) // lets the tombstone expire
+		s.cluster.Compact()
+
+		s.moveToAnotherInput(s.Read("visits", 0)...)
+		require.ErrorIs(s, s.tryServing(), persistence.SnapshotsEmptied)
+		require.NotRegexp(s, `(?m)^a\b`, s.call(exitOK, "keys --snapshots state"))
+		s.serve(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+		s.process(0)
+		s.expect("out", "1", "1")
+	})
+}
+
 func TestTheRunbookForAnotherInputReopensNoWindow(t *testing.T) {
 	withService(t, flowRunner(minuteCounts(t, "out")), func(s *operatedService) {
 		s.process(0, 0, 0, 5)
@@ -271,6 +369,38 @@ func TestTheRunbookResetsTheTimeOfAFlow(t *testing.T) {
 	})
 }
 
+func TestTheRunbookResetsTheTimeOfAChain(t *testing.T) {
+	tier.Long(t)
+	spec := minuteCounts(t, "link")
+	credulous := spec
+	credulous.MaxClockSkew = 2 * nextYear * time.Minute
+	withService(t, flowRunner(credulous), func(sender *operatedService) {
+		sender.CreateTopic("link", 1, nil)
+		sender.CreateTopic("dead", 1, nil)
+		receiver := &operatedService{sender.jobFixture, "next", "next-state", []string{"link"}, flowRunner(minuteCounts(t, "out"))}
+		sender.process(0, nextYear, 2)
+		receiver.serve()
+		receiver.expect("out", "a 1")
+
+		sender.deleteOffset()
+		receiver.deleteOffset()
+		sender.deleteAllRecords("link")
+
+		// The rebuild reads the event from the future again, and stops there unless the flow has dead letters.
+		sender.run = flowRunner(spec)
+		require.ErrorContains(sender, sender.tryServing(rebuild), "MaxClockSkew")
+		spec.Poison = flow.DeadLetters("dead")
+		sender.run = flowRunner(spec)
+		sender.serve(rebuild)
+		receiver.serve(rebuild)
+
+		sender.process(9)
+		receiver.serve()
+		receiver.expect("out", "a 1", "a 1", "a 1")
+		require.Len(sender, sender.Read("dead", 0), 1)
+	})
+}
+
 func TestTheRunbookResetsTheTimeOfAJob(t *testing.T) {
 	tier.Long(t)
 	withJobFixture(t, 1, func(f *jobFixture) {
@@ -285,11 +415,70 @@ func TestTheRunbookResetsTheTimeOfAJob(t *testing.T) {
 		f.visit(0, nextYear, "unread")
 		f.visit(0, 9, "backlog")
 
+		f.call(exitOK, resetTime+" --dry-run")
 		f.call(exitOK, resetTime)
 		f.call(exitOK, redriveLate)
 		f.start(counts(stream.Config{DeadLetters: true}, stream.Source[string]{MaxClockSkew: time.Minute}))
 		f.expect("out", "count late 1")
 		f.expect("j.dead-letters", "unread")
+	})
+}
+
+func TestTheRunbookResetsTheTimeOfAStepThatReadsItsSource(t *testing.T) {
+	tier.Long(t)
+	counts := func(config stream.Config, source stream.Source[string]) *stream.Job {
+		job := stream.NewJob("j", config)
+		perMinute("count", stream.ByRecordKey(stream.From(job, "visits", source))).To("out", nil, nil)
+		return job
+	}
+
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.visit(0, nextYear, "fast")
+		f.visit(0, 1, "early")
+		f.visit(0, 5, "later")
+		f.runBriefly(counts(stream.Config{}, stream.Source[string]{}))
+
+		f.call(exitOK, resetTime)
+		f.call(exitOK, redriveLate)
+		f.visit(0, 9, "resumed")
+		f.start(counts(stream.Config{DeadLetters: true}, stream.Source[string]{MaxClockSkew: time.Minute}))
+		f.expect("out", "count early 1", "count later 1")
+	})
+}
+
+func TestTheRunbookAddsPartitions(t *testing.T) {
+	stays, leaves := keyWith(t, "stays", map[int]int32{2: 0, 3: 0}), keyWith(t, "leaves", map[int]int32{2: 0, 3: 2})
+	withJobFixture(t, 2, func(f *jobFixture) {
+		s := &operatedService{f, "g", "state", []string{"visits"}, countUnless(never)}
+		s.visit(0, 0, stays)
+		s.visit(0, 0, leaves)
+		s.visit(0, 0, leaves)
+		s.serve()
+		s.requireNoLag()
+		s.call(exitOK, "verify"+s.flags())
+
+		s.expandVisitsTo(3)
+		s.visit(0, 0, stays)
+		s.visit(2, 0, leaves)
+		move := "repartition --prefix g --settled" + s.flags()
+		require.Contains(s, s.call(exitOK, move+" --dry-run"), "all checks passed")
+		s.call(exitOK, move+" --timeout 10m")
+		require.Equal(s, 3, s.PartitionsOf("state"))
+
+		s.serve()
+		s.expect("out", "1", "1", "2", "2", "3")
+	})
+}
+
+func TestTheRunbookReplaysTheDeadLettersOfARunningFlow(t *testing.T) {
+	withPrices(t, func(f *jobFixture) {
+		f.failInCounter("g", "a")
+		f.startCounter("g", false, "visits")
+		require.Contains(f, f.call(exitOK, "redrive --topic dead --dry-run"), "1 would be replayed")
+		require.Contains(f, f.call(exitOK, "redrive --topic dead"), "1 replayed")
+		require.Contains(f, f.call(exitOK, "redrive --topic dead"), "nothing to replay")
+		f.visit(0, 1, "a")
+		f.expect("out", "g 1", "g 2")
 	})
 }
 
@@ -354,17 +543,21 @@ func TestTheRunbookAcceptsExpiredTombstones(t *testing.T) {
 	})
 }
 
-func TestTheRunbookScalesAFlowAndInspectsAKey(t *testing.T) {
-	tier.Long(t)
+// countsWithItems counts each key's events, and adds an entry to the key's collection "items" for each event.
+func countsWithItems() flow.Spec[int] {
 	items := flow.NewMap[int, int]("items", flow.JSON[int](1))
-	spec := flow.Spec[int]{Codec: flow.JSON[int](1), Collections: []flow.Collection{items},
+	return flow.Spec[int]{Codec: flow.JSON[int](1), Collections: []flow.Collection{items},
 		Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
 			k.State++
 			items.Of(k).Put(k.State, 7)
 			k.Emit(countRecord(r.Key, k.State))
 			return nil
 		}}
+}
 
+func TestTheRunbookScalesAFlowAndInspectsAKey(t *testing.T) {
+	tier.Long(t)
+	spec := countsWithItems()
 	withJobFixture(t, 2, func(f *jobFixture) {
 		var members sync.WaitGroup
 		var want []string
@@ -386,6 +579,21 @@ func TestTheRunbookScalesAFlowAndInspectsAKey(t *testing.T) {
 		require.Regexp(f, "committed .* items=3", f.call(exitOK, "history b --snapshots state"))
 		require.Equal(f, 3, strings.Count(f.call(exitOK, "entries b --snapshots state --collection items"), "items"))
 		f.call(exitOK, "verify --group g --input visits --snapshots state")
+	})
+}
+
+func TestTheRunbookRebuildsADamagedCollection(t *testing.T) {
+	withService(t, flowRunner(countsWithItems()), func(s *operatedService) {
+		s.process(0, 0)
+		snapshots := s.Read("state", 0)
+		entry := snapshots[slices.IndexFunc(snapshots, func(r *kgo.Record) bool { return string(r.Key) != "a" })]
+		s.produce(&kgo.Record{Topic: "state", Key: entry.Key, Headers: entry.Headers})
+		require.Contains(s, s.call(exitProblem, "verify"+s.flags()), "CollectionsDamaged")
+
+		s.deleteOffset()
+		s.serve(rebuild)
+		s.call(exitOK, "verify"+s.flags())
+		require.Equal(s, 2, strings.Count(s.call(exitOK, "entries a --snapshots state --collection items"), "items"))
 	})
 }
 
