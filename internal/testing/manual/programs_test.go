@@ -104,6 +104,28 @@ func TestDocumentedTestsPass(t *testing.T) {
 	}
 }
 
+// The guides' recipes must give the results that their pages describe.
+func TestDocumentedRecipesWork(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs the compiler")
+	}
+	t.Parallel()
+
+	source := readText(t, "testdata/recipes_test.go.tmpl")
+	for _, include := range findAll(t, `(?m)// include (\S+): (.+)$`, source) {
+		directive, page, text := include[0], include[1], include[2]
+		blocks := fencedBlock.FindAllStringSubmatch(readText(t, root+page), -1)
+		i := slices.IndexFunc(blocks, func(block []string) bool { return strings.Contains(block[2], text) })
+		require.NotEqual(t, -1, i, "no code block of %s contains %q", page, text)
+		source = strings.Replace(source, directive, blocks[i][2], 1)
+	}
+
+	file := filepath.Join(t.TempDir(), "recipes_test.go")
+	require.NoError(t, os.WriteFile(file, []byte(source), 0o600))
+	out, err := exec.Command("go", "test", "-vet=off", file).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+}
+
 // recipesHead begins a test file for the code of the testing guide. Its placeholders are for the statement that defines the
 // reminder flow, and for the call that the guide gives in its text.
 const recipesHead = `package main
