@@ -73,6 +73,23 @@ func TestAStoppedServiceChangesItsPrefix(t *testing.T) {
 	})
 }
 
+// A stop is not enough: the new topic must be filled as in a restore.
+func TestAStoppedServiceChangesItsSnapshotTopic(t *testing.T) {
+	withEachCounter(t, func(s *operatedService) {
+		s.process(0)
+		snapshots := s.Read(s.state, 0)
+		s.state = "renamed"
+		s.CreateTopic(s.state, 1, map[string]string{"cleanup.policy": "compact"})
+		require.ErrorIs(s, s.tryServing(), persistence.SnapshotsTruncated)
+
+		s.copyRecords(s.state, snapshots)
+		s.resetOffset(0)
+		s.serve(persistence.OnMismatch(persistence.OffsetBehind, persistence.Resume))
+		s.process(0)
+		s.expect("out", "a 1", "a 2")
+	})
+}
+
 func TestARemovedInputReturnsAtItsSavedOffset(t *testing.T) {
 	withService(t, countUnless(never), func(s *operatedService) {
 		both := []string{"visits", "more"}

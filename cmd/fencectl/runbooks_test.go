@@ -151,13 +151,13 @@ func (s *operatedService) copySnapshots(kept ...string) {
 func (s *operatedService) moveToAnotherInput(mirrored ...*kgo.Record) {
 	s.requireNoLag()
 	s.CreateTopic("moved", 1, nil)
-	s.copyEvents("moved", mirrored)
+	s.copyRecords("moved", mirrored)
 	s.copySnapshots("persistence.kind", "persistence.stream-time")
 	s.inputs = []string{"moved"}
 	s.resetOffset(int64(len(mirrored)))
 }
 
-func (f *jobFixture) copyEvents(topic string, events []*kgo.Record) {
+func (f *jobFixture) copyRecords(topic string, events []*kgo.Record) {
 	for _, r := range events {
 		f.produce(&kgo.Record{Topic: topic, Key: r.Key, Value: r.Value, Headers: r.Headers, Timestamp: r.Timestamp})
 	}
@@ -234,7 +234,7 @@ func TestTheRunbookReprocessesACopyWithoutTheOriginalsOfDeadLetters(t *testing.T
 		s.process(0)
 
 		s.CreateTopic("copy", 1, nil)
-		s.copyEvents("copy", s.Read("visits", 0)[1:])
+		s.copyRecords("copy", s.Read("visits", 0)[1:])
 		s.group, s.state, s.inputs = "new", "new-state", []string{"copy"}
 		s.serve()
 		s.expect("out", "1", "2", "1", "2")
