@@ -64,9 +64,10 @@ var (
 	// ignores keys: stop the program, and route all records of a key to the same worker.
 	//
 	// Under Module.ProcessAtomically and Module.Process, ErrKeyOrder means that calls for different record keys have
-	// used the same state concurrently or out of order. No record is lost. Restart with MaxConcurrentCalls(1), or
-	// give each record key its own state. Later records may have committed first, so rebuild the partition if the
-	// results depend on the order.
+	// used the same state concurrently or out of order. Restart with MaxConcurrentCalls(1), or give each record key
+	// its own state, and no record is lost. Later records may have committed first, so rebuild the partition if the
+	// results depend on the order. Do not just reset the offsets: a later record's state can then seem to contain
+	// the refused record, which is skipped with a warning.
 	//
 	// In a poll loop or a handler, the module detects two cases:
 	//
