@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
@@ -89,6 +90,31 @@ func TestResetTimeRevivesAJobAfterAnyInterruption(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The key's event at minute 100 has entered its sliding window before the reset, and leaves it only at minute 105.
+func TestResetTimeKeepsAnEventFromTheFutureOutOfEarlierSlidingWindows(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		job := stream.NewJob("j", stream.Config{})
+		visits := stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{Grace: time.Second}))
+		counts := stream.Count("count", visits, window.Sliding(5*time.Minute, 0))
+		stream.Map(counts, func(w stream.Windowed[string, int64]) string {
+			return fmt.Sprint(w.Key, " ", w.End.Sub(f.epoch), " ", w.Value)
+		}).To("out", nil, nil)
+
+		stop := f.start(job)
+		f.visit(0, 100, "a")
+		f.visit(0, 101, "fast")
+		f.expect("out", "a 1h40m0s 1")
+		stop()
+		f.call(exitOK, resetTime)
+
+		f.start(job)
+		f.visit(0, 10, "a")
+		f.visit(0, 102, "a")
+		f.visit(0, 103, "b")
+		f.expect("out", "a 1h40m0s 1", "a 10m0s 1", "fast 1h41m0s 1", "a 1h42m0s 2")
+	})
 }
 
 // The receiver's own time is right, but it would recall the announcement, and follow the other partition alone.

@@ -211,7 +211,7 @@ type aggregator[A any] struct {
 	outputSpan func(k *call.Key, w span, r Result[A], at int64) error
 	// onAdded, if not nil, is called once for each event that was added to a window. firstWindow is the lowest
 	// position of the windows that took the event, or 0 for a session. last is the aggregate of the last of
-	// those windows, or with sliding windows, a number that rises with each event.
+	// those windows, or with sliding windows, the number of events that have the event's time.
 	onAdded func(k *call.Key, event Event, position, firstWindow int64, last A)
 }
 

@@ -50,7 +50,8 @@ type change struct {
 	// enteringOnTime events have the end as their time. They are counted as leaving only once they have entered, which saves each
 	// event a second write.
 	enteringOnTime int64
-	// enteringLater events enter after their time, because they are delayed or precede the end of the first possible window.
+	// enteringLater events enter after their time, because they are delayed or precede the end of the first possible window,
+	// or enter again; see reopenBefore.
 	enteringLater int64
 	leaving       int64
 }
@@ -81,10 +82,9 @@ type slidingWindows struct {
 	rules                  slidingRules
 }
 
-func (s *State) runningCount() int64        { return s.extraValue }
-func (s *State) setRunningCount(n int64)    { s.extraValue = n }
-func (s *State) lastEventNumber() int64     { return s.extraCount }
-func (s *State) setLastEventNumber(n int64) { s.extraCount = n }
+func (s *State) runningCount() int64              { return s.extraValue }
+func (s *State) lastClosedEnd() int64             { return s.extraCount }
+func (s *State) setClosedWindow(end, count int64) { s.extraCount, s.extraValue = end, count }
 
 // openSliding returns the implementation of sliding windows. They are known only when they close, so Open cannot read them.
 func openSliding(a *aggregator[int64]) openWindows[int64] {
@@ -109,6 +109,7 @@ func (s *slidingWindows) fold(k *call.Key, event Event) error {
 		return nil
 	}
 
+	s.reopenBefore(k, firstOpen)
 	if firstOpen == event.Time {
 		s.addChange(k, firstOpen, change{enteringOnTime: 1})
 	} else {
@@ -117,9 +118,8 @@ func (s *slidingWindows) fold(k *call.Key, event Event) error {
 	}
 	scheduleClose(k, s.rules.due(firstOpen))
 
-	number := s.numberEvent(k)
 	if s.onAdded != nil {
-		s.onAdded(k, event, event.Time, firstOpen-s.rules.difference, number)
+		s.onAdded(k, event, event.Time, firstOpen-s.rules.difference, s.countEventsAt(k, event.Time))
 	}
 	if firstOpen > first {
 		k.ReportLate(event.Record)
@@ -134,16 +134,23 @@ func (s *slidingWindows) addChange(k *call.Key, end int64, more change) {
 	changes.Put(key, change{enteringOnTime: c.enteringOnTime + more.enteringOnTime, enteringLater: c.enteringLater + more.enteringLater, leaving: c.leaving + more.leaving})
 }
 
-// numberEvent returns a number that rises with each event of the key. If the order of arrival can differ between replays, the
-// number is always 1, so that the state does not depend on that order.
-func (s *slidingWindows) numberEvent(k *call.Key) int64 {
+// reopenBefore empties the window if it has slid past an end that is open, which happens only after event time has been reset.
+// The running count is not valid for earlier ends, so its events enter again when the window returns to the last closed end.
+func (s *slidingWindows) reopenBefore(k *call.Key, openEnd int64) {
 	state := stateOf(k)
-	if s.arrivesInOrder(k) {
-		state.setLastEventNumber(state.lastEventNumber() + 1)
-	} else {
-		state.setLastEventNumber(1) // with 0, the running count would not be stored
+	if state.lastClosedEnd() <= openEnd {
+		return
 	}
-	return state.lastEventNumber()
+
+	s.addChange(k, state.lastClosedEnd(), change{enteringLater: state.runningCount()})
+	state.setClosedWindow(0, 0)
+}
+
+// countEventsAt returns the number of the key's events that have the time at. Each is in one of two changes.
+func (s *slidingWindows) countEventsAt(k *call.Key, at int64) int64 {
+	atEntry, _ := s.Of(k).Get(sortable(at))
+	atExit, _ := s.Of(k).Get(sortable(at + s.rules.difference + 1))
+	return atEntry.enteringOnTime + atExit.leaving
 }
 
 // closeFirst slides the window to the next end if that is due, and reports whether it was. The discard timer emits no result,
@@ -168,7 +175,7 @@ func (s *slidingWindows) closeFirst(k *call.Key, timer string) (bool, error) {
 		}
 	}
 
-	state.setRunningCount(count)
+	state.setClosedWindow(end, count)
 	if c.enteringOnTime > 0 {
 		s.addChange(k, end+s.rules.difference+1, change{leaving: c.enteringOnTime})
 	}

@@ -17,7 +17,7 @@ type State struct {
 	due int64 // when the first entry closes, in Unix milliseconds; 0 if no timer is set
 
 	// These are stored only while extraCount is positive. Their meaning depends on the operation, which uses them through its
-	// own accessors: a count's newest window, the last closed session, or the running count of sliding windows.
+	// own accessors: a count's newest window, the last closed session, or the last closed sliding window.
 	extraValue, extraCount int64
 
 	// definition is the definitionHash of the codec that decoded the state, or of the aggregation that created it. It
