@@ -163,6 +163,61 @@ func TestARollbackAbandonsTheWaitingEventsOfAnAddedInput(t *testing.T) {
 	})
 }
 
+func TestARollbackKeepsTheStoredEventsOfAnAddedInput(t *testing.T) {
+	tier.Long(t)
+	steps := map[string]struct {
+		add  func(words stream.Keyed[string, string], partners stream.Stream[string]) stream.Stream[string]
+		want []string
+	}{
+		"join": {
+			func(words stream.Keyed[string, string], partners stream.Stream[string]) stream.Stream[string] {
+				pairs := stream.Join("n", words, stream.By(partners, keyOfWord), stream.Within{After: 10 * time.Minute})
+				return stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Left + *p.Right })
+			},
+			[]string{"a.clicka.1", "a.clicka.3"},
+		},
+		"sliding": {
+			func(words stream.Keyed[string, string], partners stream.Stream[string]) stream.Stream[string] {
+				partners.To("copies", nil, nil)
+				lists := stream.Aggregate("n", words, window.Sliding(10*time.Minute, 0), appendOrRefuse)
+				return stream.Map(lists, func(w stream.Windowed[string, string]) string { return w.Value })
+			},
+			[]string{"a.click", "a.clicka.visit"},
+		},
+	}
+
+	for name, step := range steps {
+		jobOf := func(topics ...string) *stream.Job {
+			j, words := mergedJob(stream.Config{}, topics...)
+			results := step.add(words, wordsOf(j, "partners", 0))
+			results.Filter(func(result string) bool { return keyOfWord(result) == "a" }).To("out", nil, nil)
+			return j
+		}
+
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				s.CreateTopic("partners", 1, nil)
+				s.CreateTopic("copies", 1, nil)
+				s.start(jobOf("visits")).ready().stop()
+
+				s.send("clicks", 0, 0, "a.click")
+				s.send("clicks", 0, 1, "b.1")
+				s.send("visits", 0, 1, "c.1")
+				s.send("partners", 0, 1, "a.1")
+				m := s.start(jobOf("visits", "clicks"))
+				s.expect(step.want[0])
+				m.stop()
+
+				s.send("partners", 0, 3, "a.3")
+				s.send("visits", 0, 4, "a.visit")
+				s.send("visits", 0, 5, "c.5")
+				s.start(jobOf("visits")).ready()
+				s.expect(step.want...)
+			})
+		})
+	}
+}
+
 func TestALatestGainsNoSourceWhoseRowsItWouldLack(t *testing.T) {
 	newest := func(merges bool) *stream.Job {
 		j := stream.NewJob("j", stream.Config{})

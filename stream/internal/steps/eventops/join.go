@@ -3,6 +3,7 @@ package eventops
 import (
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -149,7 +150,7 @@ func (j joinSides) checkReadable(k *call.Key, record *kgo.Record) error {
 // readStored returns the event in a record that a step has stored, possibly under an earlier version of the
 // job. Its error makes no dead letter.
 func readStored(readers map[string]untyped.Reader, record *kgo.Record) (e untyped.Event, err error) {
-	read := readers[record.Topic]
+	read := storedEventReader(readers, record.Topic)
 	if read == nil {
 		err = fmt.Errorf("stream: a stored event is from topic %s, which the step no longer reads; "+
 			"restore that input, or give the step a new name, which loses its stored events", record.Topic)
@@ -161,4 +162,20 @@ func readStored(readers map[string]untyped.Reader, record *kgo.Record) (e untype
 		return err
 	})
 	return e, err
+}
+
+// storedEventReader returns the reader for the stored events of a link, or nil. If a deploy has removed the link, that is the
+// reader of another link of the same side, because the links of a Merge share their codec.
+func storedEventReader(readers map[string]untyped.Reader, link string) untyped.Reader {
+	if read := readers[link]; read != nil {
+		return read
+	}
+
+	sidePrefix := link[:strings.LastIndex(link, ".")+1] // the sender's name comes last, and has no dot
+	for other, read := range readers {
+		if strings.HasPrefix(other, sidePrefix) {
+			return read
+		}
+	}
+	return nil
 }

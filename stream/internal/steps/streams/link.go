@@ -58,7 +58,7 @@ func newLinkFunc(s Stream, keyFuncFor func(*usertopic.Source) KeyFunc) func(*gra
 		for _, b := range s.Branches {
 			keyOf := keyFuncFor(b.Step.Source)
 			topic := to.AddLink(b.Step, side, encoding)
-			readers[topic] = linkReader(values.WithTombstones(tombstoneFunc(b.Step, s.Codec.ValueType)))
+			readers[topic] = linkReader(topic, values, tombstoneFunc(b.Step, s.Codec.ValueType))
 
 			b.Subscribe(topic, func(c *fanout.FanOut, e untyped.Event, _ *fanout.Node) (err error) {
 				// The link can reuse the source's bytes only if no operation has replaced the value, and its
@@ -131,8 +131,15 @@ func sequenceOf(sender *graph.Step, c *fanout.FanOut, result untyped.Event) []by
 }
 
 // linkReader returns a reader that keeps every record. The engine has removed its own headers.
-func linkReader(values coding.LinkCodec) untyped.Reader {
+func linkReader(link string, shared coding.LinkCodec, tombstone func(key []byte) (any, error)) untyped.Reader {
+	own := shared.WithTombstones(tombstone)
+
 	return func(in untyped.Input) (e untyped.Event, keep bool, err error) {
+		values := &own
+		if in.Topic != link { // the event was stored from a link that is gone, whose source had its own Source.Tombstone
+			values = &shared
+		}
+
 		var value any
 		decode := func() (err error) {
 			value, err = values.Decode(in.Topic, in.Value)
