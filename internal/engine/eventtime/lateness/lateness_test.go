@@ -49,7 +49,7 @@ func TestEachCauseGetsItsRemedy(t *testing.T) {
 
 func TestAnInOrderFoldWithALateTopicNeedsOnlyMoreGrace(t *testing.T) {
 	require.Equal(t, "the events are out of order; raise Spec.Grace to 1s, which needs only a restart",
-		Settings{InOrder: true, LateTopic: true}.Remedy(Disorder, Event{InputTime: 1000}))
+		Settings{InOrder: true, LateTopic: true}.Remedy(Disorder, Event{Time: 1, InputTime: 1001}))
 }
 
 func TestTheAdvisedSkewLimitIsPositiveAndItsEffectIsStated(t *testing.T) {

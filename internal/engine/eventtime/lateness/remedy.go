@@ -7,6 +7,10 @@ import (
 
 // Remedy says what to do about a late event with the given cause. It recommends nothing that is already set.
 func (s Settings) Remedy(c Cause, e Event) string {
+	if e.Time == 0 { // whatever has moved the input's time, no wait would cover this event
+		return "the event's time is 0, the start of 1970, as when a numeric field is missing; correct its producer, or the way in which " +
+			s.Wording.FlowOrJob("Spec.Timestamp", "Source.Time") + " reads the time"
+	}
 	if s.Wording != nil {
 		return s.Wording.FlowOrJob("", s.jobRemedy(c, e))
 	}
