@@ -35,7 +35,7 @@ func sampleDefinition(t *testing.T) Definition {
 
 func TestTheStoredFormat(t *testing.T) {
 	require.JSONEq(t, storedSample, string(sampleDefinition(t).Encode()))
-	for text, want := range map[string]string{`{"Description":7,"Format":5}`: "upgrade the library", `{}`: "is not a definition", `x`: "is not a definition"} {
+	for text, want := range map[string]string{`{"Description":7,"Format":6}`: "upgrade the library", `{}`: "is not a definition", `x`: "is not a definition"} {
 		_, err := parseLines([]byte(storedSample + "\n" + text))
 		require.ErrorContains(t, err, want)
 	}
@@ -184,4 +184,15 @@ func TestRandomDeploysAreAcceptedExactlyIfTheyReadAllEarlierOnes(t *testing.T) {
 		}
 	}
 	require.Greater(t, min(accepted, refused), 150)
+}
+
+// Release 0.9 reads up to format 4. It would keep a ToTopics in the definition, and drop the dead letters that are replayed for it.
+func TestADefinitionWithComputedOutputsHasAFormatThatOlderReleasesRefuse(t *testing.T) {
+	router := Step{Name: "source-orders", ComputedOutputs: map[string][]string{"regions": {"eu", "us"}}}
+	encoded := Definition{Format: Format2, Revision: 1, Description: Description{Job: "job", Steps: []Step{router}}}.Encode()
+	require.Contains(t, string(encoded), `"Format":5`)
+
+	parsed, err := Parse("job", []*kgo.Record{{Value: encoded}})
+	require.NoError(t, err)
+	require.Equal(t, Format2, parsed.Format)
 }

@@ -70,6 +70,10 @@ func (d Definition) Encode() []byte {
 		stored.Format = formatWithAddedInputs
 		stored.JobFormat = d.Format
 	}
+	if slices.ContainsFunc(d.Description.Steps, func(s Step) bool { return len(s.ComputedOutputs) > 0 }) {
+		stored.Format = formatWithComputedOutputs
+		stored.JobFormat = d.Format
+	}
 
 	data, _ := json.Marshal(stored) // all of its types can be encoded
 	return data
@@ -89,9 +93,9 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 		describesJob := d.Description.Job == job && len(d.Description.Steps) > 0
 
 		switch {
-		case stored.Format > formatWithAddedInputs:
+		case stored.Format > formatWithComputedOutputs:
 			return Definition{}, fmt.Errorf("topic %s has a definition in format %d, but this release reads up to format %d; upgrade the library",
-				TopicOf(job), stored.Format, formatWithAddedInputs)
+				TopicOf(job), stored.Format, formatWithComputedOutputs)
 		case err != nil || d.Format < Format1 || d.Format > Format2 || !describesJob:
 			return Definition{}, fmt.Errorf("offset %d of topic %s is not a definition of this job; delete the topic, and start the unchanged "+
 				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job))

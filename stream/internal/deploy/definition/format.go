@@ -19,6 +19,8 @@ const (
 	formatWithBackfills Format = 3
 	// formatWithAddedInputs is like formatWithBackfills, for the releases that would drop Definition.AddedInputs.
 	formatWithAddedInputs Format = 4
+	// formatWithComputedOutputs is like formatWithBackfills, for the releases that would drop the replays for Step.ComputedOutputs.
+	formatWithComputedOutputs Format = 5
 )
 
 // OrNewest returns the format of a new job whose stream.Config.Format is f.
