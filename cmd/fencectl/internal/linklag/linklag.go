@@ -24,6 +24,7 @@ type Estimate struct {
 
 	bytes       int
 	unprocessed int64
+	packs       int64 // the counted records with several events
 	extraEvents int64 // the counted events, beyond one for each record
 }
 
@@ -47,6 +48,9 @@ func (e *Estimate) Add(r *kgo.Record) (more bool) {
 			e.unprocessed++
 		}
 	}
+	if events > 1 {
+		e.packs++
+	}
 	e.extraEvents += int64(events - 1)
 	e.bytes += len(r.Value)
 	e.next = r.Offset + 1
@@ -64,14 +68,27 @@ func (e *Estimate) Lag() int64 {
 
 	rest += rest * e.extraEvents / (e.next - e.from)
 	for _, span := range e.ledger.Unsettled {
-		if span.From < e.next || span.From >= e.to {
-			continue
-		}
-		for _, processedBits := range span.Settled { // nil unless the span is a partly processed pack
-			rest += int64(bits.OnesCount8(^processedBits))
+		isUncounted := span.From >= e.next && span.From < e.to
+		isPartlyProcessed := len(span.Settled) > 0
+		if isUncounted && isPartlyProcessed {
+			rest += e.unprocessedInPack(span.Settled)
 		}
 	}
 	return e.unprocessed + rest
+}
+
+// unprocessedInPack estimates the events that are left in a partly processed pack. The ledger has a bit for each event, but
+// in whole bytes, and an unused bit looks like an unprocessed event. The counted packs suggest how many bits are in use.
+func (e *Estimate) unprocessedInPack(settled []byte) int64 {
+	var processed int64
+	for _, b := range settled {
+		processed += int64(bits.OnesCount8(b))
+	}
+
+	maxEvents := 8 * int64(len(settled))
+	minEvents := max(maxEvents-7, processed+1)
+	usualEvents := 1 + e.extraEvents/max(e.packs, 1)
+	return min(max(usualEvents, minEvents), maxEvents) - processed
 }
 
 // unprocessedOffsets counts the offsets in a range that have no processed event: those beyond the ledger, and those of

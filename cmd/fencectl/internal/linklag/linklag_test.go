@@ -32,3 +32,24 @@ func TestLagCountsOpenEvents(t *testing.T) {
 		require.EqualValues(t, 16+5+8, lag(packed, link, to))
 	}
 }
+
+// A stuck key leaves one event of each pack unprocessed. The ledger has a whole byte for each of these packs.
+func TestUnusedBitsOfTheLedgerAreNoEvents(t *testing.T) {
+	var b pack.Builder
+	for _, key := range []string{"healthy", "stuck"} {
+		require.True(t, b.Add(&pack.Event{Key: []byte(key), Order: []byte{1}}))
+	}
+	packed := b.Finish("link")
+
+	const packs = 10 * maxOffsets
+	link := ledger.Link{End: packs}
+	for offset := range int64(packs) {
+		link.Unsettled = append(link.Unsettled, ledger.Span{From: offset, To: offset + 1, Settled: []byte{0b01}})
+	}
+
+	e := New(link, 0, packs)
+	for packed.Offset = 0; e.Add(packed); {
+		packed.Offset++
+	}
+	require.EqualValues(t, packs, e.Lag())
+}
