@@ -35,7 +35,8 @@ several events into one record, so its LAG counts events, excluding any that the
 has already processed beyond its committed offset. The count is estimated from the first
 records, which requires Read on the link and the state topic. It includes the records
 that carry event time, and the events that are waiting in a member's memory for event
-time to advance.
+time to advance. A long backlog is extrapolated from those first records, and the command
+then says so. If the traffic has changed, the result can be wrong by a large factor.
 
 After a deploy, a step may reprocess its stored rows. This backfill is not included in
 LAG. Instead, a line below the table shows its progress, and the job has not caught up
@@ -69,6 +70,8 @@ type lagRow struct {
 
 	Backfill          *backfillProgress `json:"backfill,omitempty"` // set for a job, in the row of a step's primary input
 	committedBackfill *format.Backfill
+
+	isExtrapolated bool // Lag assumes that a link's later records have as many events as its first
 }
 
 func (r lagRow) inputPartition() inputPartition { return inputPartition{r.Step, r.Topic, r.Partition} }
@@ -140,7 +143,19 @@ func (s *session) measureJobLag(ctx context.Context) (rows []lagRow, err error) 
 	if err := s.countLinkEvents(ctx, job, rows); err != nil {
 		s.note("the lag of some links is in offsets, each of which may have many events: %v", err)
 	}
+	s.noteExtrapolatedLinks(rows)
 	return rows, cmp.Or(err, timesErr)
+}
+
+// noteExtrapolatedLinks names each link whose lag is not a count. The note goes to stderr, because scripts parse LAG as a number.
+func (s *session) noteExtrapolatedLinks(rows []lagRow) {
+	isNoted := make(map[string]bool)
+	for _, row := range rows {
+		if row.isExtrapolated && !isNoted[row.Topic] {
+			isNoted[row.Topic] = true
+			s.note("the lag of %s is extrapolated from its first records, and can be far too high or too low if the traffic has changed", row.Topic)
+		}
+	}
 }
 
 // countLinkEvents converts the lag in the rows of links to events. If that fails for a row, it stays in offsets.
@@ -178,6 +193,7 @@ func (s *session) countEvents(ctx context.Context, stateTopic string, row *lagRo
 		return err
 	}
 	row.Lag = estimate.Lag()
+	row.isExtrapolated = estimate.IsExtrapolated()
 	return nil
 }
 

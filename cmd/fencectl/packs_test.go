@@ -158,6 +158,32 @@ func TestASlowPackIsNoStallAndItsLagIsInEvents(t *testing.T) {
 	})
 }
 
+// A link whose first packs are larger than its later ones has far fewer events than its first records suggest.
+func TestLagSaysWhenItExtrapolates(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		const note = "the lag of " + foldLink + " is extrapolated"
+		unblock := make(chan struct{})
+		defer close(unblock)
+		f.start(f.foldJob(stream.Source[string]{}, func(*textKey, stream.Event[string]) error {
+			<-unblock
+			return nil
+		}))
+		send := func(events int) {
+			f.produce(visitsAt(f.minute(0), slices.Repeat([]string{strings.Repeat("a", 10_000)}, events)...)...)
+			f.visit(0, 1, "b")
+		}
+
+		send(10)
+		f.await("the first events", func() bool { return len(f.linkEvents(foldLink)) == 11 })
+		require.NotContains(f, f.call(exitOK, "lag --job j"), note)
+
+		send(100)
+		f.await("all events", func() bool { return len(f.linkEvents(foldLink)) == 112 })
+		require.Contains(f, f.call(exitOK, "lag --job j"), note)
+		require.Contains(f, f.call(exitOK, "lag --job j -o json"), note)
+	})
+}
+
 func TestOneBadKeyInAPackDoesNotReachTheDeadLetterLimit(t *testing.T) {
 	withEachFormat(t, func(f *jobFixture) {
 		f.config.DeadLetters = true

@@ -59,6 +59,9 @@ func (e *Estimate) Add(r *kgo.Record) (more bool) {
 
 func (e *Estimate) hasFullSample() bool { return e.bytes >= maxBytes || e.next-e.from >= maxOffsets }
 
+// IsExtrapolated reports whether Add has declined further records before the end of the range.
+func (e *Estimate) IsExtrapolated() bool { return e.hasFullSample() && e.next < e.to }
+
 // Lag returns the result. If Add has declined further records, it assumes that they are like the counted ones.
 func (e *Estimate) Lag() int64 {
 	rest := e.unprocessedOffsets(e.next, e.to)
