@@ -323,7 +323,7 @@ func runWithoutFaults(t testing.TB, s Service, isJob bool) outcome {
 	if isJob {
 		targets = r.findTargets(m)
 	} else {
-		r.produce(len(s.Events))
+		r.produceRemaining()
 		r.Settle(m)
 	}
 	r.stop(m)
@@ -483,6 +483,13 @@ func (r *scenarioRun) produce(n int) {
 		r.Produce(&e)
 		r.nextEvent++
 	}
+}
+
+// produceRemaining writes all events that have not been produced yet. A scenario ends with it, because the number of thirds
+// that precede a fault depends on the target step.
+func (r *scenarioRun) produceRemaining() {
+	r.Helper()
+	r.produce(len(r.service.Events))
 }
 
 // produceNextThird writes the next third of the events. The third call includes the remainder.

@@ -240,3 +240,16 @@ func TestSettleOutlastsQueuedEventsAndReadUnpacksThem(t *testing.T) {
 		require.Len(t, c.Read("j.f.in.source-visits"), len(events))
 	})
 }
+
+// The table's rows are all in the first third, so a fault in its step strikes while two thirds of the events remain.
+func TestAllEventsAreProducedAfterAnEarlyFault(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	s := lookupService(visitsPerRegion(regionOrNone).Run)
+	s.Events = tableRecords("customers:ann=north visits:ann=a visits:ann=b visits:ann=c visits:ann=d visits:ann=e")
+	s.Partitions = 1
+
+	for _, name := range []string{"stale owner", "generation moves", "failed writes"} {
+		t.Run(name, func(t *testing.T) { require.Empty(t, jobFailures(t, name, "regions-table", s)) })
+	}
+}

@@ -32,6 +32,10 @@ func (o outcome) usesProcess() bool { return o.api == processAPI || o.api == ato
 
 func (r *scenarioRun) outcome() outcome {
 	r.Helper()
+	if r.nextEvent < len(r.service.Events) {
+		r.Fatalf("the scenario has produced only %d of the %d events; this is a bug in persistencetest, not in the service", r.nextEvent, len(r.service.Events))
+	}
+
 	steps := graph(r.steps())
 	o := outcome{outputs: make(map[string][]*kgo.Record), isJob: steps[0].inJob(), lookupSources: steps.lookupSources(), unrepeatable: steps.unrepeatableOutputs()}
 	outputs := slices.Clone(r.service.Outputs)

@@ -45,7 +45,7 @@ func (r *scenarioRun) slowRecordReference() {
 }
 
 func (r *scenarioRun) crashBeforeReturn() {
-	r.produce(len(r.service.Events))
+	r.produceRemaining()
 
 	var heldOnce sync.Map
 	for range maxCrashes {
@@ -78,14 +78,6 @@ func (r *scenarioRun) runAndCrash(calls *callInterceptor) {
 
 	m.Crash()
 	_ = m.Stop() // a crashed member would otherwise spend CPU time on reconnecting
-}
-
-func (r *scenarioRun) processRemainingEvents() {
-	r.Helper()
-	m := r.start()
-	r.produce(len(r.service.Events))
-	r.Settle(m)
-	r.stop(m)
 }
 
 func (r *scenarioRun) produceDistinctKeys() {

@@ -66,6 +66,15 @@ func (r *scenarioRun) startAndSettle() *Member {
 	return a
 }
 
+// processRemainingEvents ends a scenario with a new member.
+func (r *scenarioRun) processRemainingEvents() {
+	r.Helper()
+	m := r.start()
+	r.produceRemaining()
+	r.Settle(m)
+	r.stop(m)
+}
+
 // intercept applies an action to the member's next request with the given API key, and produces events until there is one.
 // In a job it applies to all such requests of the target step, which meanwhile gets on with the events that it has.
 func (r *scenarioRun) intercept(m *Member, key kmsg.Key, action kit.Action) (f *kit.Fault) {
@@ -90,7 +99,7 @@ func (r *scenarioRun) joinAndLeave() {
 	r.stop(a)
 	r.Settle(b)
 	c := r.start()
-	r.produceNextThird()
+	r.produceRemaining()
 	r.Settle(b, c)
 	r.stop(b)
 	r.Settle(c)
@@ -108,7 +117,7 @@ func (r *scenarioRun) staleOwner() {
 	r.Settle(b)
 	heldCommit.Release()
 	heldRequests.Release()
-	r.produceNextThird()
+	r.produceRemaining()
 	r.Settle(a, b)
 	r.stopAllowingFenced(a, b)
 }
@@ -119,14 +128,11 @@ func (r *scenarioRun) crash(key kmsg.Key, action kit.Action) {
 	a := r.startAndSettle()
 	r.intercept(a, key, action)
 	if r.isJob { // the step's functions may not run before later events have advanced the time
-		r.produce(len(r.service.Events))
+		r.produceRemaining()
 		time.Sleep(propagationDelay)
 	}
 	a.Crash()
-	b := r.start()
-	r.produceNextThird()
-	r.Settle(b)
-	r.stop(b)
+	r.processRemainingEvents()
 }
 
 func (r *scenarioRun) crashBeforeEndTxn() { r.crash(kmsg.EndTxn, kit.Hold) }
@@ -148,7 +154,7 @@ func (r *scenarioRun) rebalanceDuringTransaction() {
 			counts[kmsg.ConsumerGroupHeartbeat] > 1 // KIP-848; the first heartbeat may predate the second member's join
 	})
 	heldEndTxn.Release()
-	r.produceNextThird()
+	r.produceRemaining()
 	r.Settle(a, b)
 	r.stopAllowingFenced(a, b)
 }
@@ -208,10 +214,7 @@ func (r *scenarioRun) failedWrites() {
 	a.exitsWithin(10 * time.Second) // a service with a delayed persist policy writes only when it stops
 	_ = a.Stop()                    // a correct service returns the error of its write
 	rejection.Remove()
-	b := r.start()
-	r.produceNextThird()
-	r.Settle(b)
-	r.stop(b)
+	r.processRemainingEvents()
 }
 
 // settleWithSnapshots waits until the member has processed the events so far. If that leaves the target step of a job
@@ -232,10 +235,7 @@ func (r *scenarioRun) duplicateDelivery() {
 	r.settleWithSnapshots(a)
 	r.stop(a)
 	r.rewind(r.targetStep())
-	b := r.start()
-	r.produceNextThird()
-	r.Settle(b)
-	r.stop(b)
+	r.processRemainingEvents()
 }
 
 func (r *scenarioRun) hangingTransaction() {
@@ -261,7 +261,7 @@ func (r *scenarioRun) hangingTransaction() {
 		ends[id] = env.End(env.State, id)
 	}
 	b := r.start()
-	r.produceNextThird()
+	r.produceRemaining()
 	time.Sleep(30 * time.Second) // long enough to finish a recovery that wrongly ignores the open transaction
 	reached := make(map[int32]int64)
 	for _, id := range partitions {
@@ -316,10 +316,7 @@ func (r *scenarioRun) trailingMarkers() {
 	r.Settle(a)
 	r.stop(a)
 	r.abortRecords()
-	b := r.start()
-	r.produceNextThird()
-	r.Settle(b)
-	r.stop(b)
+	r.processRemainingEvents()
 }
 
 // trailingMarkersReference gives the events the offsets that they have in trailingMarkers. One member
