@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/state/extension"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // Service describes the service that [Check] tests.
@@ -304,7 +305,18 @@ func (s Scenario) check(t testing.TB, service Service, want outcome, faultTarget
 	if s.hints != nil {
 		explanations = s.hints(want.api)
 	}
-	for _, difference := range service.compare(want, got, explanations) {
+
+	// After an offset reset, the redelivered events can be late without any pause.
+	pauseMadeEventLate := len(got.lateWarnings) > 0 && len(want.lateWarnings) == 0 && !s.resetsOffsets
+	if pauseMadeEventLate {
+		explanations = explanations.afterLateEvent()
+	}
+
+	differences := service.compare(want, got, explanations)
+	if pauseMadeEventLate && len(differences) > 0 {
+		t.Errorf("%s: %s", s.Name, explainLateEvent(got.lateWarnings[0], r.lastProducedAt.Sub(r.createdAt)))
+	}
+	for _, difference := range differences {
 		t.Errorf("%s: %s", s.Name, difference)
 	}
 }
@@ -358,7 +370,10 @@ type scenarioRun struct {
 	*Cluster
 	testing.TB
 	service        Service
-	startedAt      time.Time // the first default timestamp
+	log            *kit.LogRecorder // shared by all members
+	startedAt      time.Time        // the first default timestamp
+	createdAt      time.Time        // later than startedAt if the clock has moved to the events' date
+	lastProducedAt time.Time
 	isJob          bool
 	target         target       // the step at which the scenario aims
 	nextEvent      int          // index in service.Events of the next event to produce
@@ -392,7 +407,7 @@ func newScenarioRun(t testing.TB, s Service, snapshotTopic string) *scenarioRun 
 	if s.Setup != nil {
 		s.Setup(c)
 	}
-	return &scenarioRun{Cluster: c, TB: t, service: s, startedAt: start}
+	return &scenarioRun{Cluster: c, TB: t, service: s, log: c.env.LogRecorder(), startedAt: start, createdAt: time.Now()}
 }
 
 // Eventually waits for a condition for up to one minute plus Service.Rest. It polls at growing
@@ -437,6 +452,7 @@ func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Opti
 		return func(record *kgo.Record) error { return calls.call(fn, record) }
 	}
 	overrides := []persistence.Option{
+		persistence.Logger(r.log.Logger()),
 		persistence.RevokeTimeout(0),
 		persistence.RecoveryStallTimeout(3 * time.Minute),
 		partitionapi.Option(extension.Settings{WrapProcess: wrap}), // a job replaces these settings with its own
@@ -482,6 +498,7 @@ func (r *scenarioRun) produce(n int) {
 		}
 		r.Produce(&e)
 		r.nextEvent++
+		r.lastProducedAt = time.Now()
 	}
 }
 

@@ -49,6 +49,9 @@
 // events, not on when they are processed. It runs the service twice to verify that.
 // If the service has wall-clock timers, set Service.Rest.
 //
+// The scenarios pause between events, often for ten seconds or more. An IdleTimeout that expires during a pause
+// makes the next events late, so test with a timeout of a minute or more.
+//
 // Check adds events while the service runs, so it refuses a bounded job. Check the job
 // without Bounded, or use [Bubble] and produce all events before Start.
 //

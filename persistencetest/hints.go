@@ -1,6 +1,12 @@
 package persistencetest
 
-// This file holds the explanations that follow a difference between two outcomes. A remedy is given only for an API under which it works.
+import (
+	"fmt"
+	"strings"
+	"time"
+)
+
+// This file holds the explanations that accompany a difference between two outcomes. A remedy is given only for an API under which it works.
 
 // api is the way in which a service processes its events.
 type api int32
@@ -65,4 +71,28 @@ func redeliveryHints(service api) hints {
 		extraOutput: rule + ". Put outputs into the batch that writes the state, or pass them to Submit",
 		external:    "a side effect is not idempotent, or " + rule,
 	}
+}
+
+// lateEventMessage is the engine's warning about a late event. Health cannot replace it, because it reports only many late events.
+const lateEventMessage = "an event came too late to be used"
+
+// explainLateEvent describes an event that is late only in a scenario. warning is the service's log line, and
+// producedWithin is the time from the start of the scenario to its last event.
+func explainLateEvent(warning string, producedWithin time.Duration) string {
+	if !strings.Contains(warning, `cause="idle timeout"`) {
+		return fmt.Sprintf("%s, although none is late in a run without faults; the scenario pauses between events, and the service logged: %s",
+			lateEventMessage, strings.TrimSpace(warning))
+	}
+
+	pauseLimit := producedWithin.Truncate(time.Second) + time.Second
+	return fmt.Sprintf("%s, because an IdleTimeout expired while the scenario paused between events; "+
+		"in this test, set the IdleTimeout above %v, and raise Service.Rest by the same amount", lateEventMessage, pauseLimit)
+}
+
+// afterLateEvent returns the hints for the differences that follow the message of explainLateEvent.
+func (h hints) afterLateEvent() hints {
+	const cause = "probably because an event was late"
+	h.lostEvent = cause
+	h.external = cause
+	return h
 }

@@ -1,17 +1,22 @@
 package persistencetest
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/stream"
 )
 
 const duplicateDelivery = "duplicate delivery"
@@ -145,4 +150,92 @@ func TestAFunctionThatIgnoresAFailedWriteIsToldToReturnItsError(t *testing.T) {
 	messages := fmt.Sprint(scenarioFailures(t, "failed writes", s))
 	require.Contains(t, messages, "Return the error of the write")
 	require.NotContains(t, messages, "Advance")
+}
+
+const (
+	hangingTransaction = "hanging transaction"
+	idleTimeoutVerdict = "hanging transaction: an event came too late to be used, because an IdleTimeout expired"
+)
+
+// orderedCounter counts six events in event-time order.
+func orderedCounter(idleTimeout time.Duration) Service {
+	s := counter(func(f *flow.Spec[int]) {
+		f.Clock = flow.WatermarkClock
+		f.InOrder = true
+		f.IdleTimeout = idleTimeout
+	})
+	s.Events = events(6)
+	s.Rest = 2 * idleTimeout
+	return s
+}
+
+func TestAnIdleTimeoutThatExpiresDuringAScenarioIsNamedFirst(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	t.Run("flow", func(t *testing.T) {
+		messages := scenarioFailures(t, hangingTransaction, orderedCounter(5*time.Second))
+		require.Greater(t, len(messages), 1)
+		require.Contains(t, messages[0], idleTimeoutVerdict)
+		require.Contains(t, messages[1], `key "k0" has state "1", want "2"`)
+		require.NotContains(t, fmt.Sprint(messages), "folded twice")
+
+		_, advice, _ := strings.Cut(messages[0], "set the IdleTimeout above ")
+		value, _, _ := strings.Cut(advice, ",")
+		advised, err := time.ParseDuration(value)
+		require.NoError(t, err)
+		require.Empty(t, scenarioFailures(t, hangingTransaction, orderedCounter(advised)))
+	})
+
+	t.Run("job", func(t *testing.T) {
+		job := stream.NewJob("pages", stream.Config{})
+		visits := stream.From(job, "visits", stream.Source[string]{Wait: time.Second, IdleTimeout: 5 * time.Second})
+		stream.Count("counts", stream.By(visits, func(page string) string { return page }), window.Tumbling(time.Second, 0)).To("out", nil, nil)
+		s := Service{Run: job.Run, Events: tableRecords(strings.Repeat("visits:ann=a ", 6)), Outputs: []string{"out"}, Partitions: 1, Rest: 20 * time.Second}
+
+		messages := jobFailures(t, hangingTransaction, "counts", s)
+		require.NotEmpty(t, messages)
+		require.Contains(t, messages[0], idleTimeoutVerdict)
+	})
+}
+
+// The scenario settles after each event, which ends the default wait before the last event arrives.
+func TestADefaultWaitThatEndsDuringAScenarioIsNamedFirst(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	job := stream.NewJob("pages", stream.Config{})
+	visits := stream.From(job, "visits", stream.Source[string]{})
+	stream.Count("counts", stream.By(visits, func(page string) string { return page }), window.Tumbling(time.Second, 0)).To("out", nil, nil)
+	s := Service{Run: job.Run, Events: tableRecords(strings.Repeat("visits:ann=a ", 6)), Outputs: []string{"out"}, Partitions: 1}
+	for i, second := range []time.Duration{0, 10, 20, 30, 42, 40} {
+		s.Events[i].Timestamp = visitsStart.Add(second * time.Second)
+	}
+
+	messages := jobFailures(t, "lost replies", "counts", s)
+	require.NotEmpty(t, messages)
+	require.Contains(t, messages[0], "lost replies: an event came too late to be used")
+	require.Contains(t, messages[0], "the default wait had ended")
+}
+
+func TestAnEventThatIsAlwaysLateIsNotBlamedForAMistake(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	run := func(ctx context.Context, opts ...persistence.Option) error {
+		var count int // is lost with its member
+		return counting(func(f *flow.Spec[int]) {
+			f.Clock = flow.WatermarkClock
+			f.InOrder = true
+			f.Workers = 1
+			f.Fold = func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error {
+				count++
+				k.State = count
+				return nil
+			}
+		})(ctx, opts...)
+	}
+	s := Service{Run: run, Events: parseEvents("a=1 a=2 a=3 a=4 a=5 a=6 a=7 a=8 a=late"), Outputs: []string{"dead"}, Partitions: 1}
+	s.Events[8].Timestamp = time.Date(1999, time.January, 1, 0, 0, 0, 0, time.UTC)
+
+	messages := fmt.Sprint(scenarioFailures(t, hangingTransaction, s))
+	require.Contains(t, messages, "saw uncommitted state")
+	require.NotContains(t, messages, "too late")
 }

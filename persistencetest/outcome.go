@@ -26,6 +26,7 @@ type outcome struct {
 	targets       []target // see scenarioRun.findTargets
 	lookupSources []string // see graph.lookupSources
 	unrepeatable  []string // the topics that outputs omits; see graph.unrepeatableOutputs
+	lateWarnings  []string // the log lines about late events; they are not compared
 }
 
 func (o outcome) usesProcess() bool { return o.api == processAPI || o.api == atomicAPI }
@@ -64,6 +65,7 @@ func (r *scenarioRun) outcome() outcome {
 		o.external = maps.Clone(r.service.External())
 	}
 	o.api = r.findAPI(steps[0])
+	o.lateWarnings = r.log.Lines(lateEventMessage)
 	return o
 }
 
