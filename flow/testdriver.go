@@ -25,6 +25,9 @@ import (
 //
 // An error that would end Run, such as a [*FoldError] under [Stop], stops the driver. Send and
 // Advance then return that error until a restart. The committed results remain readable.
+//
+// An error that wraps persistence.ErrTransient also stops the driver, whereas Run retries the call until it
+// succeeds. The driver makes only the attempts that a [Retry] policy allows, and writes no dead letter.
 type TestDriver[S any] struct {
 	_           [0]*S // prevents conversions to a TestDriver of another type
 	driver      *testdriver.Driver

@@ -21,6 +21,9 @@ import (
 // State and the events between steps are encoded and decoded with their real codecs. An error that would end
 // [Job.Run] stops the driver, and every later call returns the same error.
 //
+// An error that wraps persistence.ErrTransient also stops the driver, after one attempt and without a dead
+// letter. Job.Run instead retries the call until it succeeds.
+//
 // A TestDriver needs no cleanup, and is not safe for concurrent use.
 //
 // # Time and order
