@@ -26,12 +26,17 @@ type outcome struct {
 	targets       []target // see scenarioRun.findTargets
 	lookupSources []string // see graph.lookupSources
 	unrepeatable  []string // the topics that outputs omits; see graph.unrepeatableOutputs
+	lateWarnings  []string // the log lines about late events; they are not compared
 }
 
 func (o outcome) usesProcess() bool { return o.api == processAPI || o.api == atomicAPI }
 
 func (r *scenarioRun) outcome() outcome {
 	r.Helper()
+	if r.nextEvent < len(r.service.Events) {
+		r.Fatalf("the scenario has produced only %d of the %d events; this is a bug in persistencetest, not in the service", r.nextEvent, len(r.service.Events))
+	}
+
 	steps := graph(r.steps())
 	o := outcome{outputs: make(map[string][]*kgo.Record), isJob: steps[0].inJob(), lookupSources: steps.lookupSources(), unrepeatable: steps.unrepeatableOutputs()}
 	outputs := slices.Clone(r.service.Outputs)
@@ -60,6 +65,7 @@ func (r *scenarioRun) outcome() outcome {
 		o.external = maps.Clone(r.service.External())
 	}
 	o.api = r.findAPI(steps[0])
+	o.lateWarnings = r.log.Lines(lateEventMessage)
 	return o
 }
 
