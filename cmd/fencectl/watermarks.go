@@ -48,6 +48,7 @@ Some delays in a job are normal:
   - A fold can show the default WAIT of 5s only because its links to downstream steps
     wait. The fold itself still processes events and writes its outputs immediately.
 
+In a flow, the committed time of an idle input can be minutes old while no timer is due.
 The members' health and metrics are more recent, and say whether timers are waiting.`,
 	required:   []string{"group", "input"},
 	jobOptions: []string{"job"},
