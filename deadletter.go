@@ -19,7 +19,7 @@ import (
 //	}
 //
 // Under [Module.ProcessAtomically], the dead letter replaces all that the call has written, and a later write of the call
-// fails. Otherwise DeadLetter behaves like [Module.Submit] with one output, so call it before any other write for the record.
+// fails. Otherwise DeadLetter behaves like [Module.Submit] with one output, so call it instead of any other write for the record.
 // It blocks and fails as Submit does. [DeadLetterLimit] does not apply.
 //
 // Pass the record as you have received it. If the copy is too large, it omits the headers and the value, and then the key.

@@ -47,13 +47,13 @@ type Spec[S any] struct {
 
 	// Links lists the output topics that are links. A link is a topic that carries event time from this
 	// service (the sender) to a downstream flow or transform (the receiver), so that the receiver computes
-	// the same results from a backlog as from live traffic. Links requires [WatermarkClock]. Each topic must
-	// exist, and only this service may write to it. See docs/flows/chains.md for an example.
+	// the same results from a backlog as from live traffic, unless an IdleTimeout expires. Links requires
+	// [WatermarkClock]. Each topic must exist, and only this service may write to it. See docs/flows/chains.md for an example.
 	//
 	// An output's event time is its Timestamp. If the Timestamp is zero, or still equals the timestamp of the
 	// input record, [Key.EventTime] is used instead. Each partition also writes watermark records, which have
-	// no key or value, to all partitions of the link. Consumers other than flows and transforms must skip
-	// these records.
+	// no key or value, to all partitions of the link. Consumers other than flows, transforms and the
+	// PostgreSQL sink must skip these records.
 	//
 	// Rules for a flow with links:
 	//

@@ -35,7 +35,7 @@
 // memory instead, whose contents pass to the next member after a stop or crash.
 //
 // A job of package stream needs no changes either: pass its Run method. Check discovers the job's steps and
-// injects each fault into each step in turn. It compares the state of all steps, the late records, the dead
+// injects the faults into them in turn. It compares the state of all steps, the late records, the dead
 // letters, and the final rows of tables.
 //
 // To assert specific results or write your own scenario, use [Bubble]. It provides a [Cluster] on which the

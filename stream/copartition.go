@@ -2,8 +2,8 @@ package stream
 
 import "github.com/twmb/franz-go/pkg/kgo"
 
-// CoPartitioned declares that the source topics are already partitioned by the grouping key. A [Fold], [Count]
-// or [Aggregate] then reads the sources directly, which saves repartitioning each event through an internal
+// CoPartitioned declares that the source topics are already partitioned by the grouping key. A [Fold], [Total],
+// [Latest] or window then reads the sources directly, which saves repartitioning each event through an internal
 // topic. Joins always use internal topics.
 //
 // Each key gets the same results as without CoPartitioned. A downstream step may see results that have the same

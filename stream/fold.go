@@ -98,9 +98,9 @@ func (k *Key[K, S, U]) CancelTimer(name string) { k.key.CancelTimer(name) }
 // [Event.Time] and the event was delayed, the time may already have passed. A time before Key.Time is treated
 // as Key.Time, so the key expires immediately. The step logs the first time this happens.
 //
-// ExpireAt does not need a timer function. However, a fold with one input and no timer function has no default
-// wait, so a key can expire before an earlier, out-of-order event has arrived. Set [Source.Wait] if events can
-// be out of order.
+// ExpireAt does not need a timer function. However, a fold with one input and no timer function may have no
+// default wait, so a key can expire before an earlier, out-of-order event has arrived. Set [Source.Wait] if
+// events can be out of order.
 //
 // With [AnyOrder], upstream steps start to forward every advance of event time only after a member's first call
 // of ExpireAt. If the fold has processed other events before, an expiry that is due within two seconds of that
@@ -136,7 +136,8 @@ func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 //   - No downstream step runs in time order.
 //
 // By default, a fold with one input and no timer function does not wait for events that are out of order within
-// a partition. Set [Source.Wait] if your fold needs these events to be sorted.
+// a partition, unless a downstream step runs in time order. Set [Source.Wait] if your fold needs these events to
+// be sorted.
 //
 // # Delayed events
 //

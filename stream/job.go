@@ -61,7 +61,7 @@ type Config struct {
 	Bounded bool
 
 	// Partitions is the partition count of the internal topics that the job creates. The default is the highest
-	// partition count among the sources. Topics that already exist keep their partition count.
+	// partition count among the sources. Changing it does not affect existing topics.
 	Partitions int32
 
 	// Replication is the replication factor of the internal topics. By default, the cluster chooses it.

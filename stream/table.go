@@ -194,8 +194,8 @@ func Latest[K comparable, V any](name string, in Keyed[K, V], deleted func(V) bo
 // results as they would order the events. See [Fold] for the rules for name.
 //
 // Each event waits until the table reflects everything that was committed to the table's input topics before
-// the event was written, except for data that an upstream step holds back for event time. The table is
-// therefore loaded before the first event is processed, and an open transaction in one of the table's input
+// the event was written, except for the backlog of an upstream [Join] or step that runs in time order. The table
+// is therefore loaded before the first event is processed, and an open transaction in one of the table's input
 // topics delays the events. The steps upstream of the table commit within 50 ms, regardless of [Config.Persist]
 // and the interval options.
 //

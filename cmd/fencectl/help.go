@@ -44,7 +44,7 @@ func help(args []string, stdout, stderr io.Writer) int {
 func writeHelp(w io.Writer) {
 	fmt.Fprint(w, `fencectl inspects and repairs the data that the persistence library stores in Kafka.
 Only redrive, repartition, reset-time and resolve write to the cluster. The other
-subcommands are read-only and join no consumer group.
+subcommands commit nothing and join no consumer group.
 
 Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 

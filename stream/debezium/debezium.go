@@ -86,8 +86,8 @@ import (
 // To drop or rename a field, or change its type, append an upgrade and keep it in all later versions of the
 // job. The version of the stored rows starts at 1, and each upgrade raises it by one. An upgrade receives the
 // JSON of a stored row, never a record from the topic, and may return the JSON unchanged if the new type can
-// read it. Upgrades do not recompute results. If the job's functions now return something different for a
-// row, see [stream.Revision].
+// read it. An upgrade recomputes only the results that contain the row itself, and the tables downstream of them.
+// If the job's functions now return something different for a row, see [stream.Revision].
 func Table[K comparable, V any](upgrades ...flow.Upgrade) stream.TableTopic[K, V] {
 	return stream.TableTopic[K, V]{
 		KeyCodec: codec[K]{newKeyCodec(reflect.TypeFor[K]())},

@@ -96,6 +96,11 @@ func (f Finding) Effect(c Choice) string {
 		if f.Foreign > 0 || noOffsetAnywhere {
 			return "cannot tell which events were processed, and may process some twice"
 		}
+		snapshotsAreLost := f.Mismatch == SnapshotsEmptied || f.Mismatch == SnapshotsTruncated
+		if snapshotsAreLost && f.Committable < 0 && f.InputStart > 0 {
+			return "replays from the offset that any remaining snapshots cover, and produces the outputs again; " +
+				"if none remain, it starts at the input's log start, and state from older events is lost"
+		}
 		return "replays from the offset that the snapshots cover; no event is skipped, and outputs of events that are in no snapshot are produced again"
 	case Rebuild:
 		if f.SnapshotTopic == "" { // a stateless service

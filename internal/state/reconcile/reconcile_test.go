@@ -473,3 +473,13 @@ func TestASecondaryCommitRevealsAPurgeButNotAnEmptyState(t *testing.T) {
 		require.Equal(t, want, found, "log start %d", logStart)
 	}
 }
+
+func TestResumeDoesNotPromiseEventsThatRetentionHasDeleted(t *testing.T) {
+	for _, lost := range []Mismatch{SnapshotsEmptied, SnapshotsTruncated} {
+		finding := Finding{Mismatch: lost, Agreement: Agreement{Committable: -1}}
+		require.Contains(t, finding.Effect(Resume), "no event is skipped")
+
+		finding.InputStart = 10
+		require.Contains(t, finding.Effect(Resume), "state from older events is lost")
+	}
+}
