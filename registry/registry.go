@@ -12,8 +12,8 @@
 // # Errors
 //
 // During a registry outage, errors match persistence.ErrTransient, so jobs, flows and views wait for the
-// registry to return. Configuration problems match [ErrSetup]. Any other error, such as an incompatible
-// schema, marks the record as bad.
+// registry to return. A URL that leads to no registry looks like an outage. Other configuration problems match
+// [ErrSetup]. Any other error, such as an incompatible schema, marks the record as bad.
 //
 // A record with an unknown schema ID is also bad. However, it does not delete a row from a table or view,
 // because the registry may only be hiding the schema from a client that lacks permission.
