@@ -230,6 +230,9 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		}
 	}
 	t.reportFindings(plan, true)
+	if facts.Scanned != nil && facts.Scanned.EndsInsideTransaction && !plan.Rebuild {
+		t.log.Warn(warnIncompleteCopy)
+	}
 
 	// A rebuild deletes the state by writing a tombstone for each key, so it needs to know all keys.
 	if plan.Rebuild && !t.m.cfg.stateless {
@@ -241,6 +244,11 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	}
 	return plan, nil
 }
+
+// warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
+const warnIncompleteCopy = "the snapshot log ends inside a transaction, as if a mirror or backup had stopped there; " +
+	"if an event can change more than one record, as with collections, windows, time order or several states, " +
+	"events may now be lost or counted twice, so rebuild the partition (see docs/operate/runbooks.md#rebuild-a-partition)"
 
 var errNeedsJobFormat2 = errors.New("the partition has job format 2, but this member does not; " +
 	"stop all members, and start the job with Config.Format set to 2")

@@ -28,6 +28,9 @@ type Summary struct {
 	Kinds           Kinds  `json:"-"` // set by Scan, not by Add
 	Position        string `json:"-"` // the commit metadata in the last record, if that is a position record; set by Scan
 	Deleted         string `json:"-"` // the format.DeletedHeader of the last record; set by Scan
+
+	// EndsInsideTransaction says that the log lacks the end of this library's last transaction, as a copy can; set by Scan.
+	EndsInsideTransaction bool `json:"-"`
 }
 
 // StoredInput contains the header values of one input. Unknown offsets are offsets.NoPosition.
@@ -151,11 +154,21 @@ func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 	err := r.run(ctx, target, func(rec *kgo.Record) error {
 		summary.Add(rec)
 		summary.Kinds.Add(rec)
+		summary.EndsInsideTransaction = summary.continuesTransaction(rec)
 		summary.Position = format.PositionOf(rec)
 		summary.Deleted = string(format.LastHeader(rec.Headers, format.DeletedHeader))
 		return nil
 	}, func() { summary = EmptySummary })
 	return summary, err
+}
+
+// continuesTransaction reports whether this library has written further records in the transaction of the newest record.
+func (s *Summary) continuesTransaction(rec *kgo.Record) bool {
+	_, source, committable := format.SplitHeaders(rec.Headers)
+
+	// State that was moved to another input has entries too, but no offsets at all.
+	isOwnEntry := format.KindOf(rec.Headers) != format.KindSnapshot && s.Committable >= 0
+	return committable < 0 && (source >= 0 || isOwnEntry)
 }
 
 // KnownKey is a record key, and the kind of its newest record.

@@ -22,6 +22,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -86,6 +87,10 @@ func (s *tally) drain(opts ...persistence.Option) error {
 		return nil
 	}})
 	require.NoError(s, err)
+	return s.drainWith(f, opts...)
+}
+
+func (s *tally) drainWith(f *flow.Flow[int], opts ...persistence.Option) error {
 	m := s.Handle(f.Handle, nil, opts...)
 	s.Eventually("the service drains its inputs or fails", func() bool {
 		h := m.Module.Health()
@@ -365,5 +370,39 @@ func TestATakeoversScanIsNotLoggedAsARecovery(t *testing.T) {
 		var log faketest.Log
 		require.NoError(s, s.drain(persistence.Logger(log.Logger())))
 		require.Len(s, log.Lines("msg=recovered"), 1)
+	})
+}
+
+// A mirror or a backup can stop between the records of one transaction.
+func TestATakeoverReportsACopyThatEndsInsideATransaction(t *testing.T) {
+	tier.Long(t)
+	const warning = "ends inside a transaction"
+	items := flow.NewMap[string]("items", flow.JSON[int](1))
+	carts, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Collections: []flow.Collection{items},
+		Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
+			items.Of(k).Put(strconv.FormatInt(e.Offset, 10), 1)
+			return nil
+		}})
+	require.NoError(t, err)
+
+	runTally(t, "each end", func(origin *tally) {
+		for range 2 {
+			origin.send("sales", "a", 1)
+			origin.send("sales", "b", 1)
+			require.NoError(origin, origin.drainWith(carts))
+		}
+		state := origin.Read(origin.State, 0)
+		endsTransaction := func(r *kgo.Record) bool { return format.LastHeader(r.Headers, format.CommittableOffset) != nil }
+
+		for last := slices.IndexFunc(state, endsTransaction); last < len(state); last++ {
+			mirror := newTally(origin.TB.(*testing.T))
+			mirror.copyRecords("sales", origin.Read("sales", 0))
+			mirror.copyRecords(mirror.State, state[:last+1])
+
+			var log faketest.Log
+			accept := persistence.OnMismatch(persistence.InputRecreated, persistence.Accept)
+			require.NoError(mirror, mirror.drainWith(carts, accept, persistence.Logger(log.Logger())))
+			require.Equal(mirror, !endsTransaction(state[last]), log.Has(warning), "the copy ends with record %d", last)
+		}
 	})
 }
