@@ -248,7 +248,8 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 // warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
 const warnIncompleteCopy = "the snapshot log ends inside a transaction, as if a mirror or backup had stopped there; " +
 	"if an event can change more than one record, as with collections, windows, time order or several states, " +
-	"events may now be lost or counted twice, so rebuild the partition (see docs/operate/runbooks.md#rebuild-a-partition)"
+	"events may now be lost or counted twice, so rebuild the partition (see docs/operate/runbooks.md#rebuild-a-partition), " +
+	"or run a job that has links under a new name"
 
 var errNeedsJobFormat2 = errors.New("the partition has job format 2, but this member does not; " +
 	"stop all members, and start the job with Config.Format set to 2")

@@ -91,6 +91,8 @@ func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
 // You can remove an input that you added, but keep a step's original inputs even when their topics are empty. If the job
 // no longer uses the source at all, list the source's step, such as "source-corrections", in [Config.Removed]. The step
 // keeps the effects of the events that it has processed, and abandons those that are still waiting for event time.
+// If the input's source has [Source.Tombstone], first let the windows of a join or a sliding [Aggregate] close, because
+// the step may be unable to read the stored tombstone events afterward.
 // If you might add the input again, keep its link, because the input would resume from its position in that link.
 func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
 	var rest []streams.Stream
