@@ -189,7 +189,12 @@ func (f Finding) evidence() string {
 		}
 		return fmt.Sprintf("%s, and the snapshots cover everything below %d", commit, f.Committable)
 	case OffsetBelowInput, OffsetAboveInput:
-		return fmt.Sprintf("the offset to resume from is %d, and %s", f.Committed, input)
+		text := fmt.Sprintf("the offset to resume from is %d, and %s", f.Committed, input)
+		if f.Mismatch == OffsetBelowInput && f.Source >= f.Committed {
+			text += fmt.Sprintf("; a snapshot contains the event at offset %d, so events up to there may have been processed, "+
+				"and would count twice if you wrote them again", f.Source)
+		}
+		return text
 	case InputRecreated:
 		text := fmt.Sprintf("%s, and the input's topic ID is %s", commit, f.InputID)
 		if f.SourceID != "" {

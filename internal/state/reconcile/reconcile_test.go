@@ -483,3 +483,12 @@ func TestResumeDoesNotPromiseEventsThatRetentionHasDeleted(t *testing.T) {
 		require.Contains(t, finding.Effect(Resume), "state from older events is lost")
 	}
 }
+
+// Under Module.Process, the offset in a snapshot's checkpoint can be behind the events that the snapshots contain.
+func TestDeletedEventsMayBeInTheSnapshotsIfTheGroupsOffsetIsLost(t *testing.T) {
+	finding := Finding{Mismatch: OffsetBelowInput, Agreement: Agreement{Committed: 4, InputStart: 5, InputEnd: 5, Source: 3}}
+	require.NotContains(t, finding.evidence(), "count twice")
+
+	finding.Source = 4
+	require.Contains(t, finding.evidence(), "a snapshot contains the event at offset 4")
+}
