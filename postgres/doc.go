@@ -26,6 +26,6 @@ package postgres
 import "errors"
 
 // ErrMismatch means that a [Sink] or [Relay] has stopped because the database and Kafka disagree, and
-// continuing could lose or duplicate data. The full error message explains the cause, and includes a SQL
-// statement that you can run to continue anyway.
+// continuing could lose or duplicate data. The full error message explains the cause. At a start, it includes
+// a SQL statement that you can run to continue anyway.
 var ErrMismatch = errors.New("the database and Kafka disagree")

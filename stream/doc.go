@@ -57,7 +57,7 @@
 //
 // The default wait also expires by the wall clock, so the same delayed event can be late in one run and count
 // in another. If you set Wait or Grace, every replay gives the same results, unless a record was dated in the
-// future or [Source.IdleTimeout] is set.
+// future or [Source.IdleTimeout] is set. docs/reference/guarantees.md lists the rarer exceptions.
 //
 // # Order
 //

@@ -35,8 +35,8 @@ type Result[A any] struct {
 	// and for a session, which ends at its last event.
 	Start, End time.Time
 	Value      A
-	// Retracted means that the session with this Start and End has been merged into a larger session, whose
-	// result follows. Value is the zero value in a retraction. Retractions occur only when [Sessions] is
+	// Retracted means that the session with this Start and End has grown or been merged into a larger
+	// session, whose result follows. Value is the zero value in a retraction. Retractions occur only when [Sessions] is
 	// combined with [Updates].
 	Retracted bool
 }
