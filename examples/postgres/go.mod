@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270102100149-28d06be7b820
-	github.com/kafkafence/persistence/postgres v0.0.0-20270102100149-28d06be7b820
+	github.com/kafkafence/persistence v0.0.0-20270102125739-f47d4ee3ce4d
+	github.com/kafkafence/persistence/postgres v0.0.0-20270102125739-f47d4ee3ce4d
 	github.com/twmb/franz-go v1.22.5
 )
 
