@@ -3,7 +3,9 @@ package live
 import (
 	"net"
 	"os"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -55,6 +57,19 @@ func TestOnlyEstablishedConnectionsCount(t *testing.T) {
 	after, err := openConnections(os.Getpid())
 	require.NoError(t, err)
 	require.Equal(t, before+1, after, "the listener does not count, and has not accepted its end")
+}
+
+func TestThePeakIncludesWhatOpenedAfterTheLastRegularCount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var open atomic.Int32
+		peak, err := peakDuring(func() (int, error) { return int(open.Load()), nil }, func() error {
+			synctest.Wait() // for the first count
+			open.Store(3)
+			return nil
+		})
+		require.NoError(t, err)
+		require.Equal(t, 3, peak)
+	})
 }
 
 func TestCompilerThreadsDoNotCount(t *testing.T) {

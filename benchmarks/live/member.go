@@ -34,22 +34,27 @@ func (m member) requests(ctx context.Context) (int64, error) {
 	return strconv.ParseInt(strings.TrimPrefix(line, "requests "), 10, 64)
 }
 
-// peakConnections returns the most connections that the member has open at a time until do returns.
-func (m member) peakConnections(do func() error) (int, error) {
+// connections returns how many connections the member has open.
+func (m member) connections() (int, error) { return openConnections(m.Pid()) }
+
+// peakDuring returns the highest count while do runs, and just after it.
+func peakDuring(count func() (int, error), do func() error) (int, error) {
 	done := make(chan error, 1)
 	go func() { done <- do() }()
 
 	peak := 0
 	for {
-		open, err := openConnections(m.Pid())
+		current, err := count()
 		if err != nil {
 			return 0, errors.Join(<-done, err)
 		}
-		peak = max(peak, open)
+		peak = max(peak, current)
 
 		select {
-		case err := <-done:
-			return peak, err
+		case doErr := <-done:
+			// On a busy machine, one count can take longer than all of do.
+			last, err := count()
+			return max(peak, last), errors.Join(doErr, err)
 		case <-time.After(50 * time.Millisecond):
 		}
 	}

@@ -107,7 +107,7 @@ func (r *run) measureLoads(ctx context.Context, member member) (measurement, err
 	for i, load := range Loads() {
 		err := r.sender.during(ctx, load.Rate, func(ctx context.Context) (err error) {
 			if i == 0 {
-				got.startConnections, err = member.peakConnections(func() error { return r.settle(ctx, load) })
+				got.startConnections, err = peakDuring(member.connections, func() error { return r.settleAfterStart(ctx, member, load) })
 			} else {
 				err = r.settle(ctx, load)
 			}
@@ -136,10 +136,18 @@ func (r *run) connectionsAt(ctx context.Context, m member, at time.Time) (open i
 		if err := sleep(ctx, max(time.Until(at), r.scaled(settleTime))); err != nil {
 			return err
 		}
-		open, err = openConnections(m.Pid())
+		open, err = m.connections()
 		return err
 	})
 	return open, err
+}
+
+// settleAfterStart first waits until a new member answers, because its first events may have no result to wait for.
+func (r *run) settleAfterStart(ctx context.Context, m member, load Load) error {
+	if _, err := m.requests(ctx); err != nil {
+		return err
+	}
+	return r.settle(ctx, load)
 }
 
 // settle waits until the member is warm and has caught up, and the earlier load has no more effects.
