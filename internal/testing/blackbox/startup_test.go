@@ -23,13 +23,12 @@ import (
 )
 
 // The limits leave room for the connections that kgo opens to randomly chosen brokers, and for lookups that wait for
-// another partition's request.
+// another partition's request. They leave out each connection's check of the cluster's ID, because chance decides how many
+// connections a start opens one after another.
 func TestRoundTripsOfAStartDoNotGrowWithBrokersOrPartitions(t *testing.T) {
 	tier.Long(t)
 
-	// A start opens up to five connections one after another, and each asks for the cluster's ID.
-	const clusterChecks = 5
-	const firstStartLimit, restartLimit, takeoverLimit = 36 + clusterChecks, 30 + clusterChecks, 22
+	const firstStartLimit, restartLimit, takeoverLimit = 36, 30, 22
 	for _, size := range []struct{ brokers, partitions int }{{1, 2}, {6, 2}, {12, 8}} {
 		t.Run(fmt.Sprintf("%d brokers/%d partitions", size.brokers, size.partitions), func(t *testing.T) {
 			t.Parallel()
@@ -49,7 +48,8 @@ func TestRoundTripsOfAStartDoNotGrowWithBrokersOrPartitions(t *testing.T) {
 						w.Produce(id, what)
 					}
 					began := time.Now()
-					m := w.StartKafka(false, []kgo.Opt{w.distant(), kgo.FetchMaxWait(wideRoundTrip), kgo.WithHooks(syncHook(assigned))},
+					distant := w.DistantWithInstantClusterCheck(wideRoundTrip)
+					m := w.StartKafka(false, []kgo.Opt{distant, kgo.FetchMaxWait(wideRoundTrip), kgo.WithHooks(syncHook(assigned))},
 						persistence.CreateSnapshotTopic(1, nil), persistence.Logger(slog.New(slog.DiscardHandler)))
 					owners := m.OwnAll(size.partitions)
 					for _, o := range owners {

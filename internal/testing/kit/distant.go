@@ -3,8 +3,10 @@ package kit
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -19,6 +21,37 @@ func (b Backend) Distant(roundTrip time.Duration) kgo.Opt {
 		}
 		return withRoundTrip(conn, roundTrip), nil
 	})
+}
+
+// DistantWithInstantClusterCheck is like Distant, but a connection's first request for the cluster's ID takes no time.
+func (b Backend) DistantWithInstantClusterCheck(roundTrip time.Duration) kgo.Opt {
+	return kgo.Dialer(func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := b.Dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return &instantClusterCheck{Conn: withRoundTrip(conn, roundTrip), undelayed: conn}, nil
+	})
+}
+
+// instantClusterCheck lets one check bypass the delay. It overtakes nothing, because no other request is in flight then.
+type instantClusterCheck struct {
+	net.Conn
+	undelayed net.Conn
+	checked   atomic.Bool
+}
+
+func (c *instantClusterCheck) Write(request []byte) (int, error) {
+	if isClusterCheck(request) && !c.checked.Swap(true) {
+		return c.undelayed.Write(request)
+	}
+	return c.Conn.Write(request)
+}
+
+// isClusterCheck recognizes the request by its correlation ID of -1, which kgo never uses.
+func isClusterCheck(request []byte) bool {
+	const correlationIDAt = 8 // after the size, the key and the version
+	return len(request) >= correlationIDAt+4 && int32(binary.BigEndian.Uint32(request[correlationIDAt:])) == -1
 }
 
 // withRoundTrip delays a connection. Requests take all of the time, and responses none.
