@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Usage: tools/newestdeps.sh MODULE_DIRECTORY...
 #
-# Runs make test-long in a copy of the checkout, with the newest version of each direct dependency of the modules.
+# Updates each direct dependency of the modules to its newest version, in a copy of the checkout, and runs the long tests of
+# the modules that this changes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 go=${GO:-go}
+checkout=$PWD
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -30,5 +32,15 @@ if ! $anyOutdated; then
 fi
 
 # An update of one module also changes those that require it.
-for directory; do (cd "$directory" && "$go" mod tidy); done
-"${MAKE:-make}" test-long
+changed=()
+for directory; do
+	(cd "$directory" && "$go" mod tidy)
+	cmp -s "$directory/go.mod" "$checkout/$directory/go.mod" || changed+=("$directory")
+done
+
+echo "newest-dependencies: changed modules: ${changed[*]}"
+if cmp -s go.mod "$checkout/go.mod"; then
+	"${MAKE:-make}" -k test-nested NESTED_MODULES="${changed[*]}"
+else
+	"${MAKE:-make}" test-long
+fi
