@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270102125739-f47d4ee3ce4d
-	github.com/kafkafence/persistence/postgres v0.0.0-20270102125739-f47d4ee3ce4d
+	github.com/kafkafence/persistence v0.0.0-20270102161215-e194ff238775
+	github.com/kafkafence/persistence/postgres v0.0.0-20270102161215-e194ff238775
 	github.com/twmb/franz-go v1.22.5
 )
 
