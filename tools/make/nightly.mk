@@ -3,11 +3,13 @@
 .PHONY: nightly nightly-servers nightly-background
 nightly:
 	@$(MAKE) -k -j $(JOBS) nightly-servers nightly-background
+
+# On two cores, explore outlasts the tests of the other lane, and then leaves one core idle. So api and installable come last there.
 nightly-servers:
 	@MAKE=$(MAKE) tools/targets.sh integration-slow bench-short postgres-race postgres-versions harness docker browser interop \
-		release-tests race newest-go newest-dependencies
+		release-tests race newest-go newest-dependencies api installable
 nightly-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh explore api installable
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh explore
 
 integration-slow postgres-race harness newest-go: export NIGHTLY_TESTS = 1
 
