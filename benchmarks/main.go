@@ -210,7 +210,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	fs.BoolVar(&cfg.headline, "headline", false, "run the suite of docs/reference/performance.md, which chooses its own cases, peers and networks")
 	fs.StringVar(&cfg.results, "results", "../docs/reference/performance/results.jsonl", "with -headline, the `file` to replace")
 	rerun := fs.String("rerun", "", "with -headline, run only these `steps`, separated by commas, and replace or add them in the file")
-	fs.DurationVar(&cfg.limit, "limit", 90*time.Minute, "with -headline, leave out rounds to end within this time, and skip the steps that remain after it")
+	fs.DurationVar(&cfg.limit, "limit", 2*time.Hour, "with -headline, leave out rounds to end within this time, and skip the steps that remain after it")
 	if err := fs.Parse(args); err != nil {
 		return cfg, err
 	}

@@ -4,10 +4,12 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"os"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
@@ -57,6 +59,16 @@ func TestEveryHeadlineStepHasACaseAndANetwork(t *testing.T) {
 		_, err := kafka.ParseNetwork(s.Network)
 		require.NoError(t, err, s.ID())
 	}
+}
+
+func TestTheHeadlineSuiteFitsIntoTheDefaultLimit(t *testing.T) {
+	cfg, err := parse([]string{"-headline"}, io.Discard)
+	require.NoError(t, err)
+	var expected time.Duration
+	for _, s := range headline.Suite() {
+		expected += s.Expected
+	}
+	require.Less(t, expected, cfg.limit, "the last steps would be skipped")
 }
 
 func TestResultsNameTheirNetwork(t *testing.T) {
