@@ -52,7 +52,7 @@ func (r *report) liveTable(group string, columns []liveColumn, loads []live.Load
 	}
 
 	t := table{header}
-	for _, step := range r.group(group) {
+	for _, step := range groups[group] {
 		title := r.title(step)
 		if _, ok := r.comparison(step); !ok {
 			t = append(t, append([]string{title, notMeasured}, make([]string, len(columns))...))
@@ -77,7 +77,7 @@ var connectionColumns = []footprintColumn{{"Connections at the start", "-start-c
 
 // Footprint lists a member's connections, and its requests under each load.
 func (r *report) Footprint() string {
-	columns := slices.Clone(r.connectionColumns())
+	columns := slices.Clone(connectionColumns)
 	for _, load := range slices.Backward(live.Loads()) {
 		columns = append(columns, footprintColumn{"Requests/s at " + result.Number(float64(load.Rate)) + " events/s", "-" + load.Name + "-requests"})
 	}
@@ -88,7 +88,7 @@ func (r *report) Footprint() string {
 	}
 
 	t := table{header}
-	for _, step := range r.group("footprint") {
+	for _, step := range groups["footprint"] {
 		cells := []string{r.title(step)}
 		for _, column := range columns {
 			step.suffix = column.suffix
@@ -99,12 +99,14 @@ func (r *report) Footprint() string {
 	return t.String()
 }
 
-// Connections gives the last count of a member's connections, beside that of Kafka Streams.
+// Connections gives a member's connections at its start and after a minute, and the later count of Kafka Streams.
 func (r *report) Connections(step string) string {
-	columns := r.connectionColumns()
 	whole := func(n float64) string { return strings.TrimSuffix(result.Number(n), ".0") }
-	return r.figure(row{step: step, suffix: columns[len(columns)-1].suffix, peers: kafkaStreams}, func(c result.Compared) string {
-		return fmt.Sprintf("%s connections to one broker, against %s for Kafka Streams", whole(c.Ours), whole(c.PeerValue))
+	atStart := r.figure(row{step: step, suffix: "-start-connections", peers: kafkaStreams}, func(c result.Compared) string {
+		return whole(c.Ours)
+	})
+	return r.figure(row{step: step, suffix: "-later-connections", peers: kafkaStreams}, func(c result.Compared) string {
+		return fmt.Sprintf("%s connections to one broker at its start, and %s after a minute. Kafka Streams had %s", atStart, whole(c.Ours), whole(c.PeerValue))
 	})
 }
 

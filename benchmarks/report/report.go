@@ -73,16 +73,11 @@ func (r *report) Trial() string {
 // readmeFigures is the generated part of the README.
 func (r *report) readmeFigures() string {
 	t := table{{"Workload", "Events/s", "Compared with", "Ratio"}}
-	for _, row := range r.withSlowCommits(r.group("readme")) {
+	for _, row := range r.withSlowCommits(groups["readme"]) {
 		if c, ok := r.comparison(row); ok {
 			t = append(t, []string{r.title(row), result.Number(c.Ours), peerName(c.Peer), c.Verdict()})
 		}
 	}
 	t = append(t, []string{"Six Nexmark queries, geometric mean", "", "Kafka Streams", r.NexmarkMean()})
-
-	text := r.Trial() + t.String()
-	if note := r.LoopNote(); note != "" {
-		text += "\n" + note + "\n"
-	}
-	return text
+	return r.Trial() + t.String()
 }

@@ -49,8 +49,7 @@ func TestThePageShowsRatesCostsTiesAndGaps(t *testing.T) {
 	require.NotContains(t, page, "trial run")
 	require.Equal(t, "before\n"+readmeBegin+"\n| Workload | Events/s | Compared with | Ratio |\n|---|---|---|---|\n"+
 		"| Fold | 1,300 | Kafka Streams | 3.1 (1.6–6.3) |\n"+
-		"| Six Nexmark queries, geometric mean |  | Kafka Streams | not measured |\n\n"+
-		"`ProcessAtomically` is newer than these measurements, and has no figures yet.\n\n"+readmeEnd+"after\n", string(files[readmePath]))
+		"| Six Nexmark queries, geometric mean |  | Kafka Streams | not measured |\n\n"+readmeEnd+"after\n", string(files[readmePath]))
 }
 
 func TestKnownLossesLeaveOutWinsTiesAndOwnAPIs(t *testing.T) {
@@ -95,7 +94,6 @@ func TestTheLoopIsShownBesideKafkaStreams(t *testing.T) {
 	summary := string(files[summaryPath])
 	require.Contains(t, summary, "|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) | 160 / 400 |")
 	require.Contains(t, summary, "|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) |\n\n", "the loss")
-	require.NotContains(t, summary+string(files[readmePath]), "no figures yet")
 	require.Contains(t, string(files[readmePath]), "|---|\n| Loop | 160 | Kafka Streams | 0.40 (0.20–0.80) |\n| Six Nexmark")
 }
 
@@ -105,21 +103,6 @@ func TestTheFootprintHasTheConnectionsAtTheStartAndLater(t *testing.T) {
 		compared(name+"start-connections", peer, 0.25), compared(name+"later-connections", peer, 1), compared(name+"idle-requests", peer, 2)}})
 	require.Contains(t, string(files[tablesPath]), "| Program, partitions | Connections at the start | After a minute | Requests/s at 0 events/s |")
 	require.Contains(t, string(files[tablesPath]), "| Loop | **100 / 400** | 400 / 400 | 800 / 400 | not measured | not measured |\n")
-}
-
-func TestInAnEarlierRunProcessHasARowForEachPeerButNoneInTheReadme(t *testing.T) {
-	const loop = "sequential loop with Write"
-	files := generated(t, 1,
-		result.Outcome{Network: "local", Step: "process-uniform", Workload: "Uniform", Compared: []result.Compared{
-			compared("process", loop, 200), compared("process", "Process with Submit", 0.4), compared("process", "README's fold", 0.2)}},
-		result.Outcome{Network: "local", Step: "process-latency", Workload: "Lone", Compared: []result.Compared{compared("lone-p50", loop, 1)}})
-
-	page := string(files[tablesPath])
-	require.Contains(t, page, "| Uniform | "+loop+" | 200 (100–400) | 80,000 / 400 |  |  |\n"+
-		"| Uniform | Process with Submit | 0.40 (0.20–0.80) | 160 / 400 |  |  |\n"+
-		"| Uniform | README's fold | 0.20 (0.10–0.40) | 80 / 400 |  |  |\n")
-	require.Contains(t, page, "| `Process` | Sequential loop | Ratio |\n|---|---|---|---|\n| Lone, median |")
-	require.Contains(t, string(files[readmePath]), "|---|\n| Six Nexmark")
 }
 
 func TestTheSentenceOnHeapsNamesTheLeast(t *testing.T) {
@@ -132,14 +115,6 @@ func TestTheSentenceOnHeapsNamesTheLeast(t *testing.T) {
 	require.Contains(t, page(figures), "down to a heap of 512 MiB, and then peaked at 400 MiB, against 800 MiB for this library.")
 	require.Contains(t, page(figures[:2]), "With half that heap, it lost more than a tenth")
 	require.Contains(t, page(nil), "Smaller heaps were not measured.")
-}
-
-func TestAnEarlierFootprintHasTheConnectionsUnderLoadAndTheRequests(t *testing.T) {
-	const name, peer = "live-twelve-steps-12-partitions-", "kafka-streams"
-	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-twelve-steps-12", Workload: "Big", Compared: []result.Compared{
-		compared(name+"idle-connections", peer, 9), compared(name+"2000-a-second-connections", peer, 0.25),
-		compared(name+"2000-a-second-requests", peer, 3), compared(name+"idle-requests", peer, 2)}})
-	require.Contains(t, string(files[tablesPath]), "| Big | **100 / 400** | 800 / 400 | not measured | 1,200 / 400 |\n")
 }
 
 func TestTheLiveTableMarksLossesAndGivesNoRatioOfZero(t *testing.T) {
@@ -157,7 +132,6 @@ func TestTheSummaryHasTheMainFiguresOfLiveTrafficAndRestarts(t *testing.T) {
 	const name, peer = "live-twelve-steps-12-partitions-", "kafka-streams"
 	restore := result.Compared{Case: "disk-restore", Ours: 20, Peer: peer, PeerValue: 70, Unit: "ms"}
 	summary := string(generated(t, 1,
-		result.Outcome{Network: "local", Step: "atomic-uniform"}, // makes it a run of the present suite
 		result.Outcome{Network: "local", Step: "disk-restart", Compared: []result.Compared{compared("disk-restore", "ours at main", 9), restore}},
 		result.Outcome{Network: "local", Step: "live-twelve-steps-12", Workload: "Big", Compared: []result.Compared{
 			compared(name+"50-a-second-transactions", peer, 0.25), compared(name+"50-a-second-p50", peer, 4),
@@ -166,7 +140,8 @@ func TestTheSummaryHasTheMainFiguresOfLiveTrafficAndRestarts(t *testing.T) {
 
 	for _, want := range []string{
 		"| Big | 50 | **100 / 400** |  |  | 1,600 / 400 |\n|  | 2,000 |", "| `local/live-atomic-6` | not measured |  |  |  |  |\n",
-		"the first start took 20 ms, against 70 ms for", "had 4 connections to one broker, against 400 for",
+		"the first start took 20 ms, against 70 ms for",
+		"had 800 connections to one broker at its start,", "and 4 after a minute. Kafka Streams had 400.",
 	} {
 		require.Contains(t, summary, want)
 	}

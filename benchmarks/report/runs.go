@@ -14,7 +14,7 @@ func (r *report) Exceptions() string {
 	var failed, missing []string
 	for _, s := range headline.Suite() {
 		switch o := r.Find(s.ID()); {
-		case o.Step == "" && !r.predates(s.ID()):
+		case o.Step == "":
 			missing = append(missing, "`"+s.ID()+"`")
 		case o.Error != "":
 			failed = append(failed, "`"+s.ID()+"`")

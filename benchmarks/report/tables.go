@@ -27,7 +27,7 @@ func (t table) String() string {
 // Throughput lists the rates of a group, with their CPU time and memory.
 func (r *report) Throughput(group string) string {
 	t := table{{"Workload", "Peer", "Ratio", "Events/s", "CPU, µs per event", "Peak MiB"}}
-	for _, row := range r.withSlowCommits(r.group(group)) {
+	for _, row := range r.withSlowCommits(groups[group]) {
 		cells := []string{r.title(row), "", notMeasured, "", "", ""}
 		if c, ok := r.comparison(row); ok {
 			cells[1], cells[2] = peerName(c.Peer), c.Verdict()
@@ -46,7 +46,7 @@ func (r *report) Throughput(group string) string {
 // Losses lists the throughput workloads in which the peer won every round.
 func (r *report) Losses() string {
 	t := table{{"Workload", "Peer", "Ratio"}}
-	for _, row := range r.withSlowCommits(slices.Concat(r.group("streams"), r.group("postgres"))) {
+	for _, row := range r.withSlowCommits(slices.Concat(groups["streams"], groups["postgres"])) {
 		if c, ok := r.comparison(row); ok && c.Max < 1 {
 			t = append(t, []string{r.title(row), peerName(c.Peer), c.Verdict()})
 		}
