@@ -100,6 +100,7 @@ func (s *queryService) send(topic string, by kgo.PartitionerHasher, keys ...stri
 	require.NoError(s, s.Admin.ProduceSync(s.Ctx, records...).FirstErr())
 	s.sent += int64(len(keys))
 	s.Eventually("all records are folded", func() bool { return s.folded.Load() >= s.sent })
+	synctest.Wait() // a fold counts itself before it returns, and a page waits only for the changes of folds that have returned
 	for _, m := range s.members {
 		_, _, err := m.flow.Page(s.Ctx, "", 1000)
 		require.NoError(s, err)
