@@ -95,6 +95,53 @@ func TestBuffersDoNotGrowWithTheBacklogThePartitionsOrTheSteps(t *testing.T) {
 	}
 }
 
+// slowDecompressor takes a round trip for each batch.
+type slowDecompressor struct{}
+
+func (slowDecompressor) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byte, error) {
+	time.Sleep(wideRoundTrip)
+	return kgo.DefaultDecompressor().Decompress(src, codec)
+}
+
+// Partition 0 gets a transaction that compresses far better than the fetch size assumes. While it is being decoded, many
+// polls end with records of partition 1, which is on another broker.
+func TestPollsOfAnotherBrokerDoNotLiftTheLimitOnDecoding(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		const limit, batches, batchBytes = 1 << 20, 128, 16 << 10
+		w := newWideCluster(t, 2, 2, 2)
+		w.spread(w.Input, 2)
+		manual := kgo.RecordPartitioner(kgo.ManualPartitioner())
+
+		var held heldBytes
+		release := make(chan struct{})
+		stuckOnPartition0 := func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
+			if e.Partition == 0 {
+				<-release
+			}
+			return nil, nil
+		}
+		options := persistence.Kafka(kgo.WithHooks(&held), kgo.WithDecompressor(slowDecompressor{}))
+		defer startBudgetStep(w, "step", w.Input, false, stuckOnPartition0, persistence.MemoryBudget(limit), options)()
+		defer close(release)
+		time.Sleep(5 * time.Second) // until both partitions are being fetched
+
+		upstream := w.Client(manual, kgo.TransactionalID("upstream"), kgo.ProducerBatchCompression(kgo.GzipCompression()), kgo.ProducerLinger(0))
+		require.NoError(t, upstream.BeginTransaction())
+		for range batches {
+			require.NoError(t, upstream.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Value: make([]byte, batchBytes)}).FirstErr())
+		}
+		require.NoError(t, upstream.EndTransaction(w.Ctx, kgo.TryCommit))
+
+		live := w.Client(manual, kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))
+		for range 2 * batches {
+			require.NoError(t, live.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Partition: 1}).FirstErr())
+			time.Sleep(wideRoundTrip)
+		}
+		require.Positive(t, held.Load())
+		require.Less(t, held.Load(), int64(limit))
+	})
+}
+
 // A chain of steps shares a budget that is smaller than some records. One partition of one step is stuck until all others
 // have finished.
 func TestRandomChainsProgressWithAnyBudget(t *testing.T) {

@@ -1,0 +1,46 @@
+package consumer
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// The model keeps each broker's batches since its last fetch, and the brokers that have had a batch since the last poll.
+func TestAResponseCountsInFullFromEachBatchUntilTheNextPollOrFetch(t *testing.T) {
+	const brokers, expansion = 3, 7
+	for seed := range uint64(20) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		var unpolled unpolledMemory
+		var wireBytes [brokers]int64
+		var grewSincePoll [brokers]bool
+		expectedWireBytes := func() (sum int64) {
+			for broker, grew := range grewSincePoll {
+				if grew {
+					sum += wireBytes[broker]
+				}
+			}
+			return sum
+		}
+
+		for step := range 200 {
+			broker := random.Int32N(brokers)
+			switch random.IntN(6) {
+			case 0:
+				unpolled.pollEnded()
+				clear(grewSincePoll[:])
+			case 1:
+				unpolled.fetchSent(broker)
+				wireBytes[broker] = 0
+			default:
+				batchBytes := 1 + random.Int64N(100)
+				total := unpolled.add(broker, batchBytes, expansion*batchBytes)
+				wireBytes[broker] += batchBytes
+				grewSincePoll[broker] = true
+				require.Equal(t, expectedWireBytes(), total, "seed %d, step %d", seed, step)
+			}
+			require.Equal(t, expansion*expectedWireBytes(), unpolled.total.Load(), "seed %d, step %d", seed, step)
+		}
+	}
+}
