@@ -76,7 +76,7 @@ func (l fetchLimits) decodingLimit(expansion float64, partitionBytes int) int64 
 type fetchSizer struct {
 	fetchedBytes, decodedBytes    atomic.Int64 // bytes on the wire and in memory since the last sample
 	largestBatch                  atomic.Int64 // on the wire, since the last sample
-	wireSincePoll                 atomic.Int64 // bytes on the wire since the last poll
+	unpolledWire                  atomic.Int64 // bytes on the wire that unpolled has counted since the last poll
 	partitionBytes, responseBytes atomic.Int32 // the sizes that resize has set
 	minBytes                      atomic.Int32 // see fetchLimits
 
@@ -97,15 +97,15 @@ func (p *Poller) OnFetchBatchRead(broker kgo.BrokerMetadata, _ string, _ int32, 
 	memory := int64(m.UncompressedBytes + m.NumRecords*offsets.RecordOverhead)
 	size := int64(m.CompressedBytes + batchHeaderBytes)
 	p.sizer.fetchedBytes.Add(size)
-	p.sizer.wireSincePoll.Add(size)
 	if size > p.sizer.largestBatch.Load() { // a lost update is made up by a later batch
 		p.sizer.largestBatch.Store(size)
 	}
 	p.sizer.decodedBytes.Add(memory)
-	unpolledWire := p.sizer.unpolled.add(broker.NodeID, size, memory)
+	addedWireBytes := p.sizer.unpolled.add(broker.NodeID, size, memory)
+	p.sizer.unpolledWire.Add(addedWireBytes)
 	if p.sizer.overLimit() {
 		// kgo sends its next fetch during the poll, before the Poller can resize it.
-		fitting := max(unpolledWire/2, 2*int64(p.sizer.minBytes.Load()), 1)
+		fitting := max(p.sizer.unpolledWire.Load()/2, 2*int64(p.sizer.minBytes.Load()), 1)
 		response := int32(min(fitting, int64(p.sizer.responseBytes.Load())))
 		p.Client.UpdateFetchMaxBytes(response, min(defaultFetchBytes, p.sizer.partitionBytes.Load(), response))
 	}

@@ -11,14 +11,13 @@ import (
 
 // unpolledMemory counts the decoded records that may be waiting in kgo for a poll. The zero value is ready for concurrent use.
 //
-// kgo holds at most one response per broker, and does not say when it has finished decoding one, or has dropped it. So each
-// poll removes all responses from the count, and a response that then continues to grow is counted again in full. No
-// response can therefore outgrow a limit on the total, however many polls end while it is being decoded.
+// kgo holds at most one response per broker. A poll may end while a response is still being decoded, and kgo may drop a
+// response without a poll. So each poll removes all responses from the count, and a response that then continues to grow is
+// counted again in full. For such a response, a poll thus makes room for only one more batch.
 type unpolledMemory struct {
 	mu        sync.Mutex
 	responses map[int32]decodedResponse // each broker's latest
-	wireBytes int64                     // of the counted responses
-	total     atomic.Int64              // their memory; changes only under mu
+	total     atomic.Int64              // the memory of the counted responses; changes only under mu
 }
 
 // decodedResponse is the part of a fetch response that has been decoded so far.
@@ -27,25 +26,24 @@ type decodedResponse struct {
 	isCounted         bool
 }
 
-// add counts a batch of a broker's latest response. It returns the size of all counted responses on the wire.
-func (u *unpolledMemory) add(broker int32, wireBytes, memory int64) (totalWireBytes int64) {
+// add counts a batch of a broker's latest response. It returns the size on the wire of what it has added to the count, which
+// includes the response's earlier batches if a poll had removed them.
+func (u *unpolledMemory) add(broker int32, wireBytes, memory int64) (addedWireBytes int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.responses == nil {
 		u.responses = make(map[int32]decodedResponse)
 	}
 
-	response := u.responses[broker]
-	if !response.isCounted {
-		u.changeTotalsLocked(response.wireBytes, response.memory)
-		response.isCounted = true
+	earlier := u.responses[broker]
+	grown := decodedResponse{wireBytes: earlier.wireBytes + wireBytes, memory: earlier.memory + memory, isCounted: true}
+	u.responses[broker] = grown
+	if earlier.isCounted {
+		u.total.Add(memory)
+		return wireBytes
 	}
-
-	response.wireBytes += wireBytes
-	response.memory += memory
-	u.responses[broker] = response
-	u.changeTotalsLocked(wireBytes, memory)
-	return u.wireBytes
+	u.total.Add(grown.memory)
+	return grown.wireBytes
 }
 
 // fetchSent forgets a broker's previous response.
@@ -53,7 +51,7 @@ func (u *unpolledMemory) fetchSent(broker int32) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if response := u.responses[broker]; response.isCounted {
-		u.changeTotalsLocked(-response.wireBytes, -response.memory)
+		u.total.Add(-response.memory)
 	}
 	delete(u.responses, broker)
 }
@@ -66,17 +64,11 @@ func (u *unpolledMemory) pollEnded() {
 		response.isCounted = false
 		u.responses[broker] = response
 	}
-	u.wireBytes = 0
 	u.total.Store(0)
 }
 
-func (u *unpolledMemory) changeTotalsLocked(wireBytes, memory int64) {
-	u.wireBytes += wireBytes
-	u.total.Add(memory)
-}
-
 // OnBrokerWrite implements kgo.HookBrokerWrite. kgo fetches from a broker only when it no longer holds the previous response.
-// If all of its records were aborted, it drops that response without a poll.
+// If that response had only aborted records and no marker, kgo has dropped it without a poll.
 func (p *Poller) OnBrokerWrite(broker kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
 	if kmsg.Key(key) == kmsg.Fetch {
 		p.sizer.unpolled.fetchSent(broker.NodeID)

@@ -35,10 +35,11 @@ func TestAResponseCountsInFullFromEachBatchUntilTheNextPollOrFetch(t *testing.T)
 				wireBytes[broker] = 0
 			default:
 				batchBytes := 1 + random.Int64N(100)
-				total := unpolled.add(broker, batchBytes, expansion*batchBytes)
+				before := expectedWireBytes()
+				added := unpolled.add(broker, batchBytes, expansion*batchBytes)
 				wireBytes[broker] += batchBytes
 				grewSincePoll[broker] = true
-				require.Equal(t, expectedWireBytes(), total, "seed %d, step %d", seed, step)
+				require.Equal(t, expectedWireBytes()-before, added, "seed %d, step %d", seed, step)
 			}
 			require.Equal(t, expansion*expectedWireBytes(), unpolled.total.Load(), "seed %d, step %d", seed, step)
 		}

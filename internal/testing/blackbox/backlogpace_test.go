@@ -3,12 +3,14 @@ package blackbox
 import (
 	"context"
 	"log/slog"
+	"math/rand/v2"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/budget"
@@ -113,6 +115,52 @@ func TestALargeAbortedTransactionIsSkippedWithoutRepeatedBackoffs(t *testing.T) 
 			return err
 		}, []kgo.Opt{w.distant(), kgo.RetryBackoffFn(func(int) time.Duration { return backoff })}, persistence.MemoryBudget(4<<20))
 		require.Less(t, <-took, 2*backoff, "only the first fetch, whose size is a guess, may exceed the limit")
+	})
+}
+
+// fetchResponses counts the responses to fetches.
+type fetchResponses struct{ atomic.Int64 }
+
+func (f *fetchResponses) OnBrokerRead(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
+	if kmsg.Key(key) == kmsg.Fetch {
+		f.Add(1)
+	}
+}
+
+// A batch that exceeds the limit on decoding shrinks the fetches until the next poll. In an aborted transaction, no poll ends
+// before the marker.
+func TestALargeAbortedBatchDoesNotLeaveOneBatchPerFetch(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		const smallBatches = 500
+		w := newWideCluster(t, 1, 2, 1)
+		var responses fetchResponses
+		handled := make(chan struct{})
+		handle := func(context.Context, *kgo.Record) ([]*kgo.Record, error) {
+			close(handled)
+			return nil, nil
+		}
+		defer startBudgetStep(w, "step", w.Input, false, handle, persistence.MemoryBudget(1<<20), persistence.Kafka(kgo.WithHooks(&responses)))()
+		time.Sleep(5 * time.Second) // until the partition is being fetched
+
+		upstream := w.Client(kgo.TransactionalID("upstream"), kgo.ProducerBatchCompression(kgo.GzipCompression()), kgo.ProducerLinger(0))
+		produce := func(value []byte) {
+			require.NoError(t, upstream.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Value: value}).FirstErr())
+		}
+		incompressible := make([]byte, 40<<10)
+		_, _ = rand.NewChaCha8([32]byte{}).Read(incompressible)
+		require.NoError(t, upstream.BeginTransaction())
+		produce(incompressible)
+		produce(make([]byte, 512<<10)) // its neighbors leave this batch alone in its response
+		produce(incompressible)
+		for range smallBatches {
+			produce(incompressible[:300])
+		}
+		require.NoError(t, upstream.EndTransaction(w.Ctx, kgo.TryAbort))
+
+		before := responses.Load()
+		require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input}).FirstErr())
+		<-handled
+		require.Less(t, responses.Load()-before, int64(smallBatches/10))
 	})
 }
 
