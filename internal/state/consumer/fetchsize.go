@@ -76,7 +76,6 @@ func (l fetchLimits) decodingLimit(expansion float64, partitionBytes int) int64 
 type fetchSizer struct {
 	fetchedBytes, decodedBytes    atomic.Int64 // bytes on the wire and in memory since the last sample
 	largestBatch                  atomic.Int64 // on the wire, since the last sample
-	unpolledWire                  atomic.Int64 // bytes on the wire that unpolled has counted since the last poll
 	partitionBytes, responseBytes atomic.Int32 // the sizes that resize has set
 	minBytes                      atomic.Int32 // see fetchLimits
 
@@ -101,11 +100,10 @@ func (p *Poller) OnFetchBatchRead(broker kgo.BrokerMetadata, _ string, _ int32, 
 		p.sizer.largestBatch.Store(size)
 	}
 	p.sizer.decodedBytes.Add(memory)
-	addedWireBytes := p.sizer.unpolled.add(broker.NodeID, size, memory)
-	p.sizer.unpolledWire.Add(addedWireBytes)
+	wireSincePoll := p.sizer.unpolled.add(broker.NodeID, size, memory)
 	if p.sizer.overLimit() {
 		// kgo sends its next fetch during the poll, before the Poller can resize it.
-		fitting := max(p.sizer.unpolledWire.Load()/2, 2*int64(p.sizer.minBytes.Load()), 1)
+		fitting := max(wireSincePoll/2, 2*int64(p.sizer.minBytes.Load()), 1)
 		response := int32(min(fitting, int64(p.sizer.responseBytes.Load())))
 		p.Client.UpdateFetchMaxBytes(response, min(defaultFetchBytes, p.sizer.partitionBytes.Load(), response))
 	}

@@ -12,12 +12,16 @@ import (
 // unpolledMemory counts the decoded records that may be waiting in kgo for a poll. The zero value is ready for concurrent use.
 //
 // kgo holds at most one response per broker. A poll may end while a response is still being decoded, and kgo may drop a
-// response without a poll. So each poll removes all responses from the count, and a response that then continues to grow is
-// counted again in full. For such a response, a poll thus makes room for only one more batch.
+// response without a poll. So each poll removes all responses from the count, and a response is counted again in full as soon
+// as another of its batches is decoded.
 type unpolledMemory struct {
 	mu        sync.Mutex
 	responses map[int32]decodedResponse // each broker's latest
 	total     atomic.Int64              // the memory of the counted responses; changes only under mu
+
+	// wireSincePoll is the size on the wire of all that was counted since the last poll. A fetch does not reduce it, because
+	// kgo sends its next fetch before the poll ends.
+	wireSincePoll int64
 }
 
 // decodedResponse is the part of a fetch response that has been decoded so far.
@@ -26,9 +30,8 @@ type decodedResponse struct {
 	isCounted         bool
 }
 
-// add counts a batch of a broker's latest response. It returns the size on the wire of what it has added to the count, which
-// includes the response's earlier batches if a poll had removed them.
-func (u *unpolledMemory) add(broker int32, wireBytes, memory int64) (addedWireBytes int64) {
+// add counts a batch of a broker's latest response, and returns the new value of wireSincePoll.
+func (u *unpolledMemory) add(broker int32, wireBytes, memory int64) int64 {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.responses == nil {
@@ -36,14 +39,14 @@ func (u *unpolledMemory) add(broker int32, wireBytes, memory int64) (addedWireBy
 	}
 
 	earlier := u.responses[broker]
-	grown := decodedResponse{wireBytes: earlier.wireBytes + wireBytes, memory: earlier.memory + memory, isCounted: true}
-	u.responses[broker] = grown
-	if earlier.isCounted {
-		u.total.Add(memory)
-		return wireBytes
+	u.responses[broker] = decodedResponse{wireBytes: earlier.wireBytes + wireBytes, memory: earlier.memory + memory, isCounted: true}
+	if !earlier.isCounted {
+		wireBytes += earlier.wireBytes
+		memory += earlier.memory
 	}
-	u.total.Add(grown.memory)
-	return grown.wireBytes
+	u.total.Add(memory)
+	u.wireSincePoll += wireBytes
+	return u.wireSincePoll
 }
 
 // fetchSent forgets a broker's previous response.
@@ -56,8 +59,8 @@ func (u *unpolledMemory) fetchSent(broker int32) {
 	delete(u.responses, broker)
 }
 
-// pollEnded removes all responses from the count.
-func (u *unpolledMemory) pollEnded() {
+// pollEnded removes all responses from the count, and returns the previous value of wireSincePoll.
+func (u *unpolledMemory) pollEnded() int64 {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for broker, response := range u.responses {
@@ -65,6 +68,10 @@ func (u *unpolledMemory) pollEnded() {
 		u.responses[broker] = response
 	}
 	u.total.Store(0)
+
+	wireBytes := u.wireSincePoll
+	u.wireSincePoll = 0
+	return wireBytes
 }
 
 // OnBrokerWrite implements kgo.HookBrokerWrite. kgo fetches from a broker only when it no longer holds the previous response.

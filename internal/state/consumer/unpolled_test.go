@@ -15,7 +15,8 @@ func TestAResponseCountsInFullFromEachBatchUntilTheNextPollOrFetch(t *testing.T)
 		var unpolled unpolledMemory
 		var wireBytes [brokers]int64
 		var grewSincePoll [brokers]bool
-		expectedWireBytes := func() (sum int64) {
+		var forgotten int64 // the bytes that fetches have removed from the count since the last poll
+		countedWireBytes := func() (sum int64) {
 			for broker, grew := range grewSincePoll {
 				if grew {
 					sum += wireBytes[broker]
@@ -28,20 +29,23 @@ func TestAResponseCountsInFullFromEachBatchUntilTheNextPollOrFetch(t *testing.T)
 			broker := random.Int32N(brokers)
 			switch random.IntN(6) {
 			case 0:
-				unpolled.pollEnded()
+				require.Equal(t, forgotten+countedWireBytes(), unpolled.pollEnded(), "seed %d, step %d", seed, step)
+				forgotten = 0
 				clear(grewSincePoll[:])
 			case 1:
 				unpolled.fetchSent(broker)
+				if grewSincePoll[broker] {
+					forgotten += wireBytes[broker]
+				}
 				wireBytes[broker] = 0
 			default:
 				batchBytes := 1 + random.Int64N(100)
-				before := expectedWireBytes()
-				added := unpolled.add(broker, batchBytes, expansion*batchBytes)
+				wireSincePoll := unpolled.add(broker, batchBytes, expansion*batchBytes)
 				wireBytes[broker] += batchBytes
 				grewSincePoll[broker] = true
-				require.Equal(t, expectedWireBytes()-before, added, "seed %d, step %d", seed, step)
+				require.Equal(t, forgotten+countedWireBytes(), wireSincePoll, "seed %d, step %d", seed, step)
 			}
-			require.Equal(t, expansion*expectedWireBytes(), unpolled.total.Load(), "seed %d, step %d", seed, step)
+			require.Equal(t, expansion*countedWireBytes(), unpolled.total.Load(), "seed %d, step %d", seed, step)
 		}
 	}
 }

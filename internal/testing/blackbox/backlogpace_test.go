@@ -127,8 +127,8 @@ func (f *fetchResponses) OnBrokerRead(_ kgo.BrokerMetadata, key int16, _ int, _,
 	}
 }
 
-// A batch that exceeds the limit on decoding shrinks the fetches until the next poll. In an aborted transaction, no poll ends
-// before the marker.
+// A batch that exceeds the limit on decoding shrinks the fetches until the next poll. Here no poll ends before the marker,
+// because the only partition returns only aborted records.
 func TestALargeAbortedBatchDoesNotLeaveOneBatchPerFetch(t *testing.T) {
 	faketest.Bubble(t, func(t *testing.T) {
 		const smallBatches = 500
