@@ -33,22 +33,6 @@ var (
 	verbose  = flag.Bool("v", false, "print the result and duration of each test")
 )
 
-// unreliable matches the tests that only -all runs. The working tree has newer versions of them. Each has one of these problems:
-//
-//   - It takes minutes.
-//   - It can fail on a busy machine, because of a real-time deadline or a race in the test.
-//   - differences.txt expects it to fail, but it passes with -short, or passes in some runs.
-var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWhoseLeaderIsGone|AFailingLookUpDoesNotHideAStall)|^1b02e0b\S* Test(RunEndsWhenAPartitionIsFenced|Versions)|^fb028ac/flow/window TestRandomPrograms` +
-	`|^352364b/stream TestBusyLiveEventsAreNoBacklogAfterAWait$` +
-	`|^fa15c115/\S+ TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList$` +
-	`|^fa15c115/\S+ Test(OrderIsGivenUpWithAWarningBeforeMemoryRunsOut|ABoundedRunWaitsForNoRound)$`)
-
-// endless matches the tests that never run, because they would wait for ever instead of failing: no fold begins after a tick
-// has called runtime.Goexit, and an event within a second of the last count of a source's partitions waits for no further count.
-// The working tree has newer versions of those. Another waits for each partition's own connection, which the shared pool has replaced.
-var endless = regexp.MustCompile(` TestAMemberConnectsBeforeItIsAssignedManyPartitions$|/flow TestATickThat(CalledGoexitIsNotReportedAsStuck|EndedItsGoroutineDoesNotStandStill)$` +
-	`|/stream TestALookupOfASourceThatHangsIsAStall$`)
-
 func main() {
 	flag.Parse()
 	if err := run(flag.Args()); err != nil {
@@ -73,11 +57,13 @@ func run(releases []string) error {
 		fmt.Printf("release-tests: the tests of %s were NOT run, because this clone does not have it; run git fetch --unshallow\n", release)
 		return true
 	})
-	wanted := func(id testID) bool {
-		return filter.MatchString(id.String()) && !endless.MatchString(id.String()) && (*all || !unreliable.MatchString(id.String()))
+	covered, err := countFingerprints(".")
+	if err != nil {
+		return err
 	}
-	differences = slices.DeleteFunc(differences, func(d difference) bool {
-		return !slices.Contains(releases, d.test.release()) || !wanted(d.test.topLevel())
+	tests := selection{filter: filter, all: *all, differences: differences, covered: covered}
+	expected := slices.DeleteFunc(slices.Clone(differences), func(d difference) bool {
+		return !slices.Contains(releases, d.test.release()) || !tests.mayRun(d.test.topLevel())
 	})
 
 	work, err := os.MkdirTemp("", "releasetests")
@@ -85,24 +71,11 @@ func run(releases []string) error {
 		return err
 	}
 	defer os.RemoveAll(work)
-	covered, err := countFingerprints(".")
-	if err != nil {
-		return err
-	}
 	var selected []testID
 	for _, release := range slices.Backward(releases) {
-		// Tests that differ only in the helpers they call share a fingerprint, so a newer test replaces only one of them.
-		seen := map[string]int{}
+		selects := tests.nextRelease()
 		err := extract(release, work, func(id testID, fingerprint string) bool {
-			listed := slices.ContainsFunc(differences, func(d difference) bool { return d.test.topLevel() == id })
-			if !wanted(id) {
-				return false
-			}
-
-			seen[fingerprint]++
-			if seen[fingerprint] > covered[fingerprint] {
-				covered[fingerprint]++
-			} else if !listed && !*all {
+			if !selects(id, fingerprint) {
 				return false
 			}
 			selected = append(selected, id)
@@ -123,11 +96,11 @@ func run(releases []string) error {
 	if err != nil {
 		return err
 	}
-	if problems := results.problems(selected, differences); len(problems) > 0 {
+	if problems := results.problems(selected, expected); len(problems) > 0 {
 		fmt.Println(strings.Join(problems, "\n"))
 		return errors.New("programs of an earlier release may break; repair that, or list an intended difference in internal/testing/releasetests/differences.txt")
 	}
-	fmt.Printf("release-tests: ran %d tests of %v; %d intended differences\n", len(selected), releases, len(differences))
+	fmt.Printf("release-tests: ran %d tests of %v; %d intended differences\n", len(selected), releases, len(expected))
 	return nil
 }
 
