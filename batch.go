@@ -172,10 +172,6 @@ func unpolledEventError(s *Snapshot) error {
 // back. If a snapshot has to change, b gets a copy of the caller's slice. Call End on the result, which may be nil, when
 // the write has ended.
 func (b *Batch) checkKeyOrder(ctx context.Context, t *pollloop.Tracker, submitted bool) (*keyorder.Write, error) {
-	if t.HasCalls() {
-		return nil, nil // pollloop.CallBatch checks the batch instead
-	}
-
 	needed := len(b.Snapshots) == 0 // CheckKeyOrder also checks Through
 	for i := 0; i < len(b.Snapshots) && !needed; i++ {
 		needed = t.NeedsKeyOrderCheck(&b.Snapshots[i].origin, len(b.Snapshots[i].Headers))

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/state/topics"
@@ -66,14 +67,14 @@ func (m *Module) startPolling() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case m.loop.IsStarted():
+	case m.loop.Kind() == pollloop.Poll:
 		return nil
 	case m.mu.handler != nil:
 		return errRunAndPoll
 	case m.assigned.HasEnded():
 		return errPollClosed
 	}
-	m.loop.Start()
+	m.loop.Start(pollloop.Poll)
 	m.mu.handler = func(ctx context.Context, p *Partition) error {
 		return m.loop.Serve(ctx, p.tracker, m.closing.Made(), m.shutdownCtx.Done())
 	}
@@ -231,22 +232,23 @@ func (m *Module) submitWith(record *kgo.Record, submit func(*Partition) error) e
 // submit queues the batch of a polled record without waiting for its commit. Under ProcessAtomically, it adds the batch to the
 // record's call instead.
 func (p *Partition) submit(record *kgo.Record, b *Batch) error {
-	if p.tracker.IsAtomic() {
+	switch p.tracker.Kind {
+	case pollloop.ProcessAtomically:
 		return p.addToCall(record.Context, b)
+	case pollloop.Process:
+		return p.submitForCall(record, b)
 	}
 
 	c, err := p.tracker.CheckSubmit(record, b.isEmpty())
 	if err != nil {
 		return err
 	}
-	if p.tracker.HasCalls() {
-		return p.submitForCall(c, record.Context, b)
-	}
-	return p.submitPolled(c, record.Context, b)
+	const checksKeyOrder = true
+	return p.submitPolled(c, record.Context, b, checksKeyOrder)
 }
 
 // submitPolled submits the batch of a record that may be finished. event is the record's Context.
-func (p *Partition) submitPolled(c *consumer.Polled, event context.Context, b *Batch) error {
+func (p *Partition) submitPolled(c *consumer.Polled, event context.Context, b *Batch, checksKeyOrder bool) error {
 	overtaken, err := b.checkPolled(p.tracker)
 	if err != nil {
 		return err
@@ -255,10 +257,15 @@ func (p *Partition) submitPolled(c *consumer.Polled, event context.Context, b *B
 	if err != nil {
 		return err
 	}
-	orderedWrite, err := b.checkKeyOrder(c, p.tracker, true)
-	if err != nil {
-		return err
+
+	var orderedWrite *keyorder.Write
+	if checksKeyOrder {
+		orderedWrite, err = b.checkKeyOrder(c, p.tracker, true)
+		if err != nil {
+			return err
+		}
 	}
+
 	if b.isEmpty() {
 		p.tracker.SubmitEmpty(c, through)
 	} else {
@@ -335,7 +342,7 @@ func (p *Partition) submitFailed(source commit.SourceRecord, err error) error {
 		failure.Err = p.markIfReleased(err)
 		return failure
 	}
-	failure.Err = withRestartAdvice(err, p.tracker.IsAtomic(), p.m.topics.BrokerLimits.IsUnreadable)
+	failure.Err = withRestartAdvice(err, p.tracker.Kind.IsAtomic(), p.m.topics.BrokerLimits.IsUnreadable)
 	p.m.submitFailure.CompareAndSwap(nil, failure)
 	p.tracker.FailSubmitted(failure)
 	return failure

@@ -184,7 +184,7 @@ func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
 // makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
 // to delete.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
-	facts.SkipsFinished = t.tracker.IsProcessing()
+	facts.SkipsFinished = t.tracker.Kind.HasCalls()
 	plan, err := t.decideWithScans(&facts)
 	if err != nil {
 		return reconcile.Plan{}, err
@@ -586,7 +586,7 @@ func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan)
 // inheritProgress gives each input's progress list to cfg and the tracker, so that Process skips the records
 // that the previous owner finished above the committed offset. Only Process uses these lists.
 func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
-	if !t.tracker.IsProcessing() {
+	if !t.tracker.Kind.HasCalls() {
 		return
 	}
 
@@ -699,7 +699,7 @@ func (p *Partition) deleteSnapshots() error {
 				tombstones[i].Headers = []kgo.RecordHeader{k.Kind.Header()}
 			}
 		}
-		return p.checkOrderAndWrite(p.ownership.HandlerCtx, Batch{Snapshots: tombstones})
+		return p.write(p.ownership.HandlerCtx, Batch{Snapshots: tombstones})
 	})
 	if err != nil {
 		return err

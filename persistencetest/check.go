@@ -442,13 +442,8 @@ func (r *scenarioRun) Settle(members ...*Member) {
 func (r *scenarioRun) start() *Member { return r.startWith(new(callInterceptor)) }
 
 func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Option) *Member {
-	wrap := func(fn func(*kgo.Record) error, isAtomic bool) func(*kgo.Record) error {
-		called := processAPI
-		if isAtomic {
-			called = atomicAPI
-		}
-		r.calledAPI.Store(int32(called))
-
+	wrap := func(fn func(*kgo.Record) error, method string) func(*kgo.Record) error {
+		r.calledAPI.Store(int32(apiOfMethod[method]))
 		return func(record *kgo.Record) error { return calls.call(fn, record) }
 	}
 	overrides := []persistence.Option{

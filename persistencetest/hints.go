@@ -18,6 +18,9 @@ const (
 	flowAPI // a job, or a flow that has stored a state
 )
 
+// apiOfMethod has the methods of persistence.Module that call a function for each record.
+var apiOfMethod = map[string]api{"Process": processAPI, "ProcessAtomically": atomicAPI}
+
 // hints name the likely cause of differences, in place of the general explanations.
 type hints struct {
 	extraOutput string // an output is duplicated or unexpected

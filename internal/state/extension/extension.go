@@ -78,7 +78,8 @@ type Settings struct {
 	CheckProduced func(ctx context.Context, partition int32) error
 
 	// WrapProcess replaces the function of Module.Process or Module.ProcessAtomically, so that package persistencetest can hold its calls.
-	WrapProcess func(fn func(*kgo.Record) error, isAtomic bool) func(*kgo.Record) error
+	// method is the name of that method.
+	WrapProcess func(fn func(*kgo.Record) error, method string) func(*kgo.Record) error
 }
 
 // HasJobFormat2 returns format.Metadata.JobFormat2 for the module's commits.

@@ -71,12 +71,7 @@ func cloneOutput(r *kgo.Record) *kgo.Record {
 	return &clone
 }
 
-// hasDeferredBatch accepts a nil c.
 func (c *Call) hasDeferredBatch() bool {
-	if c == nil {
-		return false
-	}
-
 	c.dispatcher.mu.Lock()
 	defer c.dispatcher.mu.Unlock()
 	return c.deferred != nil
@@ -84,10 +79,6 @@ func (c *Call) hasDeferredBatch() bool {
 
 // submitDeferred submits the call's deferred batch ahead of its turn, if it has one, because the call is about to wait for its commit.
 func (c *Call) submitDeferred() error {
-	if c == nil {
-		return nil
-	}
-
 	d := c.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()

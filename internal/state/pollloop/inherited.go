@@ -13,11 +13,8 @@ import (
 
 // This file applies the progress lists that an ownership inherits; see package progress.
 
-// IsProcessing reports whether the module is driven by a Processor.
-func (t *Tracker) IsProcessing() bool { return t.loop.isProcessing.Load() }
-
-// HasCalls reports whether a Processor has begun to serve the ownership. Under Process, every batch must then pass through a CallBatch.
-func (t *Tracker) HasCalls() bool { return t.dispatcher.Load() != nil }
+// HasDispatcher reports whether the ownership's calls have begun. The handle accepts writes a little earlier.
+func (t *Tracker) HasDispatcher() bool { return t.dispatcher.Load() != nil }
 
 // InheritProgress gives the tracker each input's progress list. The takeover calls it for a Processor, and must not modify
 // the lists afterwards.

@@ -33,15 +33,20 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 		defer end()
 	}
 
-	switch {
-	case t.IsAtomic():
+	switch t.Kind {
+	case ProcessAtomically:
 		return t.recoverAtomically(ctx, s, ready)
-	case t.IsProcessing():
+	case Process:
 		return t.recoverForCall(ctx, s, ready)
+	default:
+		return t.recoverPolled(ctx, s, ready)
 	}
+}
 
+// recoverPolled is Recover for a poll loop or a handler. isReady is the result of the caller's check of cache.Ready.
+func (t *Tracker) recoverPolled(ctx context.Context, s *Snapshot, isReady bool) error {
 	read := t.keyOrder.BeginRead(s.Key)
-	if err := t.awaitCache(ctx, ready); err != nil {
+	if err := t.awaitCache(ctx, isReady); err != nil {
 		return err
 	}
 	if err := t.fillNewest(ctx, s); err != nil {
@@ -170,7 +175,7 @@ func (t *Tracker) prepareToRecover(call *Call) (end func()) {
 	if !t.cache.Used() {
 		t.startRecovery()
 	}
-	if !t.loop.servesAllPartitions() {
+	if t.Kind == Run {
 		return func() {} // a handler blocks only its own partition
 	}
 
@@ -180,7 +185,7 @@ func (t *Tracker) prepareToRecover(call *Call) (end func()) {
 		}
 	}
 
-	if !t.loop.IsStarted() { // the function of a Processor blocks only its own call
+	if t.Kind.HasCalls() { // the function of a Processor blocks only its own call
 		call.BeginWait()
 		return call.EndWait
 	}
@@ -239,7 +244,7 @@ func (t *Tracker) Loading() bool { return t.cache.Loading() }
 // inherited is the hint in the previous owner's last commit. It lapses if the program polls a record without
 // calling Recover, so that it does not outlive the last version of the program that needed it.
 func (t *Tracker) RecoveryHint(inherited bool) func() bool {
-	if t.ownership.Stateless || !t.loop.servesAllPartitions() {
+	if t.ownership.Stateless || t.Kind == Run {
 		return nil
 	}
 
@@ -248,7 +253,7 @@ func (t *Tracker) RecoveryHint(inherited bool) func() bool {
 		if t.loop.usesRecover.Load() {
 			return true
 		}
-		if t.IsProcessing() {
+		if t.Kind.HasCalls() {
 			return inherited // without the state, a write that reads nothing cannot be recognized as a replay
 		}
 

@@ -43,9 +43,10 @@ type Loop struct {
 	BlockingRecovers  stall.Calls  // the calls of Recover that block the loop, and so possibly all partitions
 	BlockingPartition atomic.Int32 // the partition of the newest of BlockingRecovers
 
-	handoff    atomic.Pointer[consumer.Handoff] // nil until Start
-	serving    sync.Map                         // set of the *Tracker in Serve
-	ownerships atomic.Int32                     // the number of ownerships that have not ended
+	kind       Kind              // set by Start
+	handoff    *consumer.Handoff // passes the ownerships' records to Poll; nil for any other kind
+	serving    sync.Map          // set of the *Tracker in Serve
+	ownerships atomic.Int32      // the number of ownerships that have not ended
 	warned     hazardWarnings
 
 	pollSteps           keyorder.Polls                  // counts the starts and ends of Poll, for the trackers' order checks
@@ -53,29 +54,22 @@ type Loop struct {
 	stopped             atomic.Bool                     // the last Poll has ended because its context was canceled
 	skippedBackpressure atomic.Bool                     // Submit has stopped waiting for room, so Poll must wait instead
 	usesRecover         atomic.Bool                     // the loop has called Recover
-	isProcessing        atomic.Bool                     // see StartProcessing
-	isAtomic            atomic.Bool                     // likewise
 	usesContexts        atomic.Bool                     // see NoteContextUse
 }
 
-// Start declares that the module is driven by Poll. Call it once, before any tracker exists.
-func (l *Loop) Start() {
-	l.handoff.Store(consumer.NewHandoff())
-	l.NoteContextUse()
+// Start declares which method drives the module. Call it once, before any tracker exists.
+func (l *Loop) Start(kind Kind) {
+	l.kind = kind
+	if kind == Poll {
+		l.handoff = consumer.NewHandoff()
+	}
+	if kind != Run {
+		l.NoteContextUse()
+	}
 }
 
-func (l *Loop) IsStarted() bool { return l.handoff.Load() != nil }
-
-// StartProcessing declares that the module is driven by a Processor, for ProcessAtomically or for Process. Call it once,
-// before any tracker exists.
-func (l *Loop) StartProcessing(isAtomic bool) {
-	l.isAtomic.Store(isAtomic)
-	l.isProcessing.Store(true)
-	l.NoteContextUse()
-}
-
-// servesAllPartitions reports whether the same code processes the records of all partitions, so that all need a recovery if one does.
-func (l *Loop) servesAllPartitions() bool { return l.IsStarted() || l.isProcessing.Load() }
+// Kind returns the argument of Start. It must not run concurrently with Start.
+func (l *Loop) Kind() Kind { return l.kind }
 
 // NoteContextUse records that the program uses contexts to identify ownerships, so that a record's context must
 // be canceled when its ownership ends. It runs for every record, and therefore avoids writing to the shared
@@ -117,7 +111,7 @@ func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.R
 		return nil, ErrShutdown
 	}
 
-	records := l.handoff.Load().Take(ctx, shutdown.Done())
+	records := l.handoff.Take(ctx, shutdown.Done())
 	switch {
 	case len(records) > 0:
 		return records, nil
@@ -164,7 +158,7 @@ func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 	defer l.serving.Delete(t)
 	t.keyOrder.SetLoop(&l.pollSteps)
 
-	err := l.handoff.Load().Offer(t.Outstanding, func(max int) ([]*kgo.Record, error) {
+	err := l.handoff.Offer(t.Outstanding, func(max int) ([]*kgo.Record, error) {
 		if !t.submitter.HasRoom() { // Submit would block the loop, which also serves the other partitions
 			owned, cancel := t.ownership.UntilReleased(ctx)
 			t.submitter.AwaitRoom(owned)

@@ -49,7 +49,7 @@ func (c *Call) contains(s *Snapshot, bySource bool) bool {
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
 	}
 
-	if c.atomic != nil {
+	if c.dispatcher.Tracker.Kind.IsAtomic() {
 		c.atomic.noteContains()
 	} else {
 		c.noteContains(isContained)
