@@ -3,6 +3,8 @@ package pollloop
 import (
 	"context"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/pollloop/conflict"
 )
@@ -43,9 +45,9 @@ type callStates struct {
 }
 
 // runNonAtomically calls the function of Process, whose batches commit while it runs. It finishes the record if the function succeeds.
-func (c *Call) runNonAtomically() error {
+func (c *Call) runNonAtomically(record *kgo.Record) error {
 	c.states = new(callStates)
-	err := c.callFunction()
+	err := c.callFunction(record)
 	c.closeStates()
 	if err != nil {
 		return err

@@ -3,10 +3,12 @@ package pollloop
 import (
 	"slices"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/internal/state/commit"
 )
 
-// This file commits a call of Module.ProcessAtomically.
+// This file runs the function of an atomic loop, and submits what it has written.
 //
 // The invariant: a record has one batch, which commits together with the mark that the record is finished. A finished record is
 // therefore redelivered only if the progress list is missing, and any one state that is known to contain the record then
@@ -15,46 +17,34 @@ import (
 const warnTookEffect = "skipped a redelivered record, because a state shows that it has already taken effect; " +
 	"this is expected after an offset reset, or after a member that did not use ProcessAtomically"
 
-// runAtomically calls the program's function, and then submits all that it has written as one batch.
-func (c *Call) runAtomically() error {
-	a := newAtomicCall(c)
-	c.atomic = a
-	defer a.release()
-
-	err := c.callFunction()
+// collect calls the program's function with the call's record. isReplay says that an earlier owner has committed the record,
+// so that the call's writes must be dropped.
+func (a *AtomicCall) collect(record *kgo.Record) (isReplay bool, err error) {
+	err = a.call.callFunction(record)
 	if isPanic(err) {
-		return err
+		return false, err
 	}
 	if err := a.lookUpOwnStateIfUnlisted(); err != nil {
-		return err
+		return false, err
 	}
 	a.markReturned()
 
-	// A replay meets states that already count its record, so the function may fail for that reason alone.
-	if a.hasTakenEffect() {
-		if err != nil || !a.isEmpty() {
-			c.warnOnce(warnTookEffect)
-		}
-		return c.finish()
-	}
-	if err != nil {
-		return err
+	if !a.hasTakenEffect() {
+		return false, err
 	}
 
-	if err := a.checkReads(); err != nil {
-		return err
+	// A replay meets states that already count its record, so the function may fail for that reason alone.
+	if err != nil || !a.isEmpty() {
+		a.call.warnOnce(warnTookEffect)
 	}
-	if a.isEmpty() {
-		return c.finish()
-	}
-	return a.submit()
+	return true, nil
 }
 
 // lookUpOwnStateIfUnlisted adds the state of the record's key to the evidence of hasTakenEffect, if no progress list says
 // whether the record is finished. That state also covers the key's earlier records that have left no other trace.
 func (a *AtomicCall) lookUpOwnStateIfUnlisted() error {
 	c := a.call
-	t := c.dispatcher.Tracker
+	t := c.tracker
 	input, offset := c.polled.Position()
 	isUnlisted := offset < t.inheritedProgress[input].UnlistedEnd
 	if !isUnlisted || c.key == "" || t.ownership.Stateless {
@@ -63,8 +53,7 @@ func (a *AtomicCall) lookUpOwnStateIfUnlisted() error {
 
 	c.BeginWait()
 	defer c.EndWait()
-	_, err := a.findPrevious(c.polled, []byte(c.key))
-	return err
+	return a.findPrevious(c.polled, []byte(c.key), new(provenance))
 }
 
 // markReturned refuses all further writes. From then on, the call's goroutine needs no lock.
@@ -74,16 +63,9 @@ func (a *AtomicCall) markReturned() {
 	a.hasReturned = true
 }
 
-// release unregisters the call's states from the conflict detector. It also drops the call's copies, because the queue keeps a
-// finished call for as long as an earlier record is unfinished.
+// release drops the call's copies.
 func (a *AtomicCall) release() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	a.hasReturned = true // the function may have panicked or ended its goroutine
-	for _, state := range a.states {
-		a.call.dispatcher.conflicts.Close(&state.handle)
-	}
+	a.markReturned() // the function may have panicked or ended its goroutine
 	a.workspace.recycle()
 	a.workspace = nil
 }
@@ -98,53 +80,21 @@ func (a *AtomicCall) hasTakenEffect() bool {
 	}
 
 	return slices.ContainsFunc(a.states, func(state *usedState) bool {
-		if state.initial.presence == inCompletedPrefix {
+		if state.presence == inCompletedPrefix {
 			// If the state names no writers, a later record of any key raises its completed prefix. A state that the record
 			// only looks up may belong to such a key.
-			return state.isWritten || state.wasDiscarded || state.initial.key == c.key
+			return state.isWritten || state.wasDiscarded || state.key == c.key
 		}
-		return state.initial.presence != absent
+		return state.presence != absent
 	})
 }
 
-// submit passes the call's writes to the submitter as one batch, unless they conflict with those of another call.
-func (a *AtomicCall) submit() error {
-	c := a.call
-	t := c.dispatcher.Tracker
+// awaitRoom blocks until the call's writes may be submitted. The error matches ErrNotOwned if the ownership accepts no more calls.
+func (a *AtomicCall) awaitRoom() error {
+	t := a.call.tracker
 	if err := t.checkOwned(); err != nil {
 		return err
 	}
-
-	if err := a.awaitRoom(); err != nil {
-		return err
-	}
-	if err := a.beginWrites(); err != nil {
-		return err
-	}
-
-	var few [2]commit.SizedSnapshot // saves an allocation
-	snapshots := a.appendSnapshots(few[:0])
-	submission := commit.Submission{OutputBytes: a.bytes}
-	submission.Input, submission.Record = c.polled.Range()
-	for i := range snapshots {
-		submission.OutputBytes -= snapshots[i].Bytes
-	}
-
-	isDeferred := a.mustDefer() && a.deferBatch(submission)
-	if !isDeferred {
-		err := t.submitter.Submit(submission, snapshots, a.outputs, a.events)
-		a.endWrites(a.states, err != nil)
-		if err != nil {
-			return err
-		}
-	}
-	t.Outstanding.MarkDone(c.polled)
-	return nil
-}
-
-// awaitRoom blocks until the call's writes may be submitted.
-func (a *AtomicCall) awaitRoom() error {
-	t := a.call.dispatcher.Tracker
 	if t.hasRoom(a.writtenStates) {
 		return nil // saves reading the clock
 	}
@@ -154,18 +104,26 @@ func (a *AtomicCall) awaitRoom() error {
 	return t.awaitRoomOrStop(a.writtenStates)
 }
 
-// deferBatch delays the call's batch until the partition's earlier records have finished. If it returns false, the caller must
-// submit the batch. The writes stay registered with the conflict detector until they are submitted.
-func (a *AtomicCall) deferBatch(submission commit.Submission) (isDeferred bool) {
-	states := a.states // release drops the workspace
-	a.isDeferred = a.call.deferBatch(&deferredBatch{
-		submission:  submission,
-		snapshots:   a.appendSnapshots(nil),
-		outputs:     a.outputs,
-		events:      a.events,
-		onSubmitted: func() { a.endWrites(states, false) },
-	})
-	return a.isDeferred
+// submit passes the call's writes to the submitter as one batch, which finishes the record when it commits. It does not block.
+func (a *AtomicCall) submit() error {
+	t := a.call.tracker
+	var few [2]commit.SizedSnapshot // saves an allocation
+	if err := t.submitter.Submit(a.submission(), a.appendSnapshots(few[:0]), a.outputs, a.events); err != nil {
+		return err
+	}
+	t.Outstanding.MarkDone(a.call.polled)
+	return nil
+}
+
+func (a *AtomicCall) submission() commit.Submission {
+	submission := commit.Submission{OutputBytes: a.bytes}
+	submission.Input, submission.Record = a.call.polled.Range()
+	for _, state := range a.states {
+		if state.isWritten {
+			submission.OutputBytes -= state.snapshot.Bytes
+		}
+	}
+	return submission
 }
 
 func (a *AtomicCall) appendSnapshots(snapshots []commit.SizedSnapshot) []commit.SizedSnapshot {
@@ -175,14 +133,4 @@ func (a *AtomicCall) appendSnapshots(snapshots []commit.SizedSnapshot) []commit.
 		}
 	}
 	return snapshots
-}
-
-// mustDefer reports whether the batch may commit only after the partition's earlier records; see deferredBatch.
-//
-// That applies to a call that overwrites a state without reading it. If an earlier record of another key writes the state too,
-// the conflict then shows before either has committed, and a restart with one call at a time leaves the later value.
-func (a *AtomicCall) mustDefer() bool {
-	isBlind := func(state *usedState) bool { return state.isWritten && !state.wasRead }
-	hasOnlyOutputs := a.writtenStates == 0
-	return hasOnlyOutputs || slices.ContainsFunc(a.states, isBlind)
 }

@@ -2,12 +2,17 @@ package pollloop
 
 import (
 	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/pollloop/conflict"
 )
 
-// This file finds the atomic calls whose results could differ from those of one call at a time. That happens if a call
+// This file has what Module.ProcessAtomically adds to an atomic call, because other calls run at the same time.
+//
+// It finds the calls whose results could differ from those of one call at a time. That happens if a call
 // writes a state, and a call for another key uses the state concurrently or in the wrong order.
 //
 // It is a conflict if the other call writes the state too, or if the state belongs to that call's key. Otherwise the other call
@@ -22,8 +27,84 @@ const (
 		"than in the order of the input; if the results depend on that order, set MaxConcurrentCalls(1)"
 )
 
+// runConcurrently calls the program's function. It then submits all that the function has written as one batch, unless that
+// conflicts with another call.
+func (c *Call) runConcurrently(record *kgo.Record) error {
+	a := c.startCollecting()
+	defer a.release()
+	defer a.stopWatchingForConflicts()
+
+	isReplay, err := a.collect(record)
+	if err != nil {
+		return err
+	}
+	if isReplay {
+		return c.finish()
+	}
+
+	if err := a.checkReads(); err != nil {
+		return err
+	}
+	if a.isEmpty() {
+		return c.finish()
+	}
+
+	if err := a.awaitRoom(); err != nil {
+		return err
+	}
+	if err := a.beginWrites(); err != nil {
+		return err
+	}
+	if a.mustDefer() && a.deferBatch() {
+		c.tracker.Outstanding.MarkDone(c.polled)
+		return nil
+	}
+
+	err = a.submit()
+	a.endWrites(a.states, err != nil)
+	return err
+}
+
+// watchForConflicts makes another call's write of a state a conflict from now on.
+func (a *AtomicCall) watchForConflicts(state *usedState) {
+	conflicts := &a.call.dispatcher.conflicts
+	conflicts.Open(&state.handle, state.key, a.call.key)
+	state.version = conflicts.BeginRead(&state.handle)
+}
+
+func (a *AtomicCall) stopWatchingForConflicts() {
+	a.markReturned() // the function may have panicked or ended its goroutine
+	for _, state := range a.states {
+		a.call.dispatcher.conflicts.Close(&state.handle)
+	}
+}
+
+// mustDefer reports whether the batch may commit only after the partition's earlier records; see deferredBatch.
+//
+// That applies to a call that overwrites a state without reading it. If an earlier record of another key writes the state too,
+// the conflict then shows before either has committed, and a restart with one call at a time leaves the later value.
+func (a *AtomicCall) mustDefer() bool {
+	isBlind := func(state *usedState) bool { return state.isWritten && !state.wasRead }
+	hasOnlyOutputs := a.writtenStates == 0
+	return hasOnlyOutputs || slices.ContainsFunc(a.states, isBlind)
+}
+
+// deferBatch delays the call's batch until the partition's earlier records have finished. If it returns false, the caller must
+// submit the batch. The writes stay registered with the conflict detector until they are submitted.
+func (a *AtomicCall) deferBatch() (isDeferred bool) {
+	states := a.states // release drops the workspace
+	a.isDeferred = a.call.deferBatch(&deferredBatch{
+		submission:  a.submission(),
+		snapshots:   a.appendSnapshots(nil),
+		outputs:     a.outputs,
+		events:      a.events,
+		onSubmitted: func() { a.endWrites(states, false) },
+	})
+	return a.isDeferred
+}
+
 func conflictAt(state *usedState, cause string) error {
-	return &conflictError{wasOnlyRead: !state.isWritten, stateKey: state.initial.key, cause: cause, refused: "call"}
+	return &conflictError{wasOnlyRead: !state.isWritten, stateKey: state.key, cause: cause, refused: "call"}
 }
 
 func (a *AtomicCall) isConcurrent() bool { return a.call.dispatcher.slots.Size() > 1 }
@@ -43,8 +124,8 @@ func (a *AtomicCall) checkReads() error {
 
 		// A writer registers before it looks for readers, so one of the two calls finds the other.
 		isOwn := a.isOwnState(state)
-		d.noteEarlyRead(state.initial.key, earlyRead{a.call, isOwn})
-		otherWriter, wasWritten := d.conflicts.WriterSince(&state.handle, state.initial.version)
+		d.noteEarlyRead(state.key, earlyRead{a.call, isOwn})
+		otherWriter, wasWritten := d.conflicts.WriterSince(&state.handle, state.version)
 
 		switch {
 		case wasWritten && isOwn:
@@ -61,24 +142,24 @@ func (a *AtomicCall) checkReads() error {
 // isOwnState reports whether a state has the record's key, or names that key among its writers.
 func (a *AtomicCall) isOwnState(state *usedState) bool {
 	c := a.call
-	if state.initial.key == c.key {
+	if state.key == c.key {
 		return true
 	}
-	if state.initial.writers == nil {
+	if state.before.writers == nil {
 		return false
 	}
 
 	var buffer [2]format.Writer
 	input, _ := c.polled.Position()
-	writers := c.dispatcher.Tracker.writersOf([]byte(state.initial.key), &state.initial.provenance, input, buffer[:0])
+	writers := c.tracker.writersOf([]byte(state.key), &state.before, input, buffer[:0])
 	return writers.OffsetOf(c.writerID) != format.Unknown
 }
 
 // wasOvertaken reports whether a state contains a later record of the same input, but not the call's record.
 func (a *AtomicCall) wasOvertaken(state *usedState) bool {
 	input, offset := a.call.polled.Position()
-	newest := state.initial.sourceOf(a.call.dispatcher.Tracker.storedName(input))
-	return newest >= offset && state.initial.presence == absent
+	newest := state.before.sourceOf(a.call.tracker.storedName(input))
+	return newest >= offset && state.presence == absent
 }
 
 // beginWrites registers the call's writes with the conflict detector. If it fails, none is registered.
@@ -111,7 +192,7 @@ func (a *AtomicCall) checkOrder(state *usedState) error {
 		return nil
 	}
 
-	later, wasRead := c.dispatcher.laterRead(state.initial.key, c)
+	later, wasRead := c.dispatcher.laterRead(state.key, c)
 	switch {
 	case a.wasOvertaken(state), wasRead && later.isOwnState:
 		return conflictAt(state, overtakenCause)
@@ -133,5 +214,5 @@ func (a *AtomicCall) endWrites(states []*usedState, failed bool) {
 // write describes the state's write to the conflict detector. Even an overwrite counts as an update, because its headers
 // derive from the previous state.
 func (state *usedState) write() conflict.Write {
-	return conflict.Write{Handle: &state.handle, IsUpdate: true, Read: state.initial.version}
+	return conflict.Write{Handle: &state.handle, IsUpdate: true, Read: state.version}
 }

@@ -247,8 +247,8 @@ func (b *CallBatch) beginWrite(change *Change) error {
 	case conflict.Refused:
 		return batchConflict(string(change.Key), otherWriter, change.access == nil)
 	case conflict.Tolerated:
-		if p := b.dispatcher.processor; p.isFirstWarning(warnOutsideWrite) {
-			p.Log.Warn(warnOutsideWrite, "partition", b.dispatcher.Tracker.ownership.ID, "state_key", loggedKey(string(change.Key)))
+		if b.dispatcher.Tracker.loop.isFirstWarning(warnOutsideWrite) {
+			b.dispatcher.processor.Log.Warn(warnOutsideWrite, "partition", b.dispatcher.Tracker.ownership.ID, "state_key", loggedKey(string(change.Key)))
 		}
 	}
 	change.write = write
@@ -331,7 +331,7 @@ func (b *CallBatch) setProvenance() {
 		isBlind := change.basis == nil && change.cause != nil
 		change.resetsState = isBlind && change.cause.presenceIn(change.Key, &change.previous) != absent
 
-		changed := b.dispatcher.setProvenance(&change.stateWrite)
+		changed := b.dispatcher.Tracker.setProvenance(&change.stateWrite)
 		b.IsChanged = b.IsChanged || changed
 
 		if lastOfKey != nil {
@@ -377,7 +377,7 @@ func (c *Call) isOmittedFrom(change *Change) bool {
 	source := change.sourceOf(c.topic(), input == primaryInput)
 
 	// The offset that Recover has returned may belong to a later record of another key.
-	keepsReadOffset := change.basis != nil && source == change.basis.sourceOf(c.dispatcher.Tracker.storedName(input))
+	keepsReadOffset := change.basis != nil && source == change.basis.sourceOf(c.tracker.storedName(input))
 	return keepsReadOffset || offset > source
 }
 

@@ -93,7 +93,7 @@ func (c *Call) submitDeferred() error {
 // that fails. The caller holds dispatcher.mu.
 func (c *Call) submitDeferredLocked() error {
 	b := c.deferred
-	if err := c.dispatcher.Tracker.submitter.Submit(b.submission, b.snapshots, b.outputs, b.events); err != nil {
+	if err := c.tracker.submitter.Submit(b.submission, b.snapshots, b.outputs, b.events); err != nil {
 		return err
 	}
 

@@ -48,8 +48,8 @@ const begunPollTimeout = 100 * time.Millisecond
 // A begun record must find its key's states as it left them. This owner may merge the inputs in a different
 // order than the previous owner did, so no call may start until the keys of the begun records are known. A
 // single input has only one order, and pollBegun then returns immediately.
-func (d *dispatcher) pollBegun(ctx context.Context) (all []*kgo.Record, err error) {
-	t := d.Tracker
+func (b *runnerBase) pollBegun(ctx context.Context) (all []*kgo.Record, err error) {
+	t := b.Tracker
 	if len(t.inheritedProgress) == 1 {
 		return nil, nil
 	}
@@ -68,7 +68,7 @@ func (d *dispatcher) pollBegun(ctx context.Context) (all []*kgo.Record, err erro
 
 		// The timeout lets the loop notice if compaction has removed a record that it is waiting for.
 		pollCtx, cancel := context.WithTimeoutCause(ctx, begunPollTimeout, errNoRecordsYet)
-		records, err := d.Poll(pollCtx, recordsPerPoll)
+		records, err := b.Poll(pollCtx, recordsPerPoll)
 		cancel()
 		if err != nil && !errors.Is(err, errNoRecordsYet) {
 			return nil, err

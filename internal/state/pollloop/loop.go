@@ -48,6 +48,7 @@ type Loop struct {
 	serving    sync.Map          // set of the *Tracker in Serve
 	ownerships atomic.Int32      // the number of ownerships that have not ended
 	warned     hazardWarnings
+	warnings   sync.Map // the set of the messages that were passed to isFirstWarning
 
 	pollSteps           keyorder.Polls                  // counts the starts and ends of Poll, for the trackers' order checks
 	ctx                 atomic.Pointer[context.Context] // the context of the newest Poll
@@ -78,6 +79,12 @@ func (l *Loop) NoteContextUse() {
 	if !l.usesContexts.Load() {
 		l.usesContexts.Store(true)
 	}
+}
+
+// isFirstWarning reports whether the member has yet to log a message, and notes that it now does.
+func (l *Loop) isFirstWarning(message string) bool {
+	_, found := l.warnings.LoadOrStore(message, nil)
+	return !found
 }
 
 // ErrShutdown is the error of Poll once the module is shutting down.

@@ -11,11 +11,11 @@ import (
 type stateRead struct {
 	provenance
 	key      string
-	reader   *Call    // nil if the read had the context of a finished record
+	reader   *Call    // the call that presence is about; may be nil
 	presence presence // of the reader's record
-	version  conflict.Version
 
 	// The remaining fields are used only under Process.
+	version conflict.Version
 	access  *stateAccess // the reader's
 	wasUsed atomic.Bool  // a write was based on it
 }
@@ -31,6 +31,20 @@ func (s *Snapshot) attachRead(read *stateRead) {
 	}
 }
 
+// readWithoutHeaders stands for each read of an atomic loop that has returned a snapshot without headers. The snapshot itself
+// then says which records it contains, so the usual read needs no allocation.
+var readWithoutHeaders = new(stateRead)
+
+// markRecovered makes a stored snapshot a result of Module.Recover under an atomic loop.
+func (s *Snapshot) markRecovered() {
+	if len(s.Headers) == 0 {
+		s.callRead = readWithoutHeaders
+		s.Headers = nil
+		return
+	}
+	s.attachRead(&stateRead{key: string(s.Key)})
+}
+
 // contains reports whether a snapshot contains the call's record, and remembers that the function has asked.
 //
 // bySource is the answer according to the snapshot's source offset. That answer can be wrong for a state that
@@ -39,17 +53,20 @@ func (s *Snapshot) attachRead(read *stateRead) {
 func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
 	read := s.callRead
+	if read == readWithoutHeaders {
+		read = &stateRead{key: string(s.Key), provenance: recordsIn(s)}
+	}
+
 	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
 	switch {
 	case isAsRecovered && read.reader == c:
 		isContained = read.presence != absent
 	case isAsRecovered:
-		// The program has kept the snapshot from a read outside this call, so read.presence is not about this
-		// record.
+		// read.presence is not set, or is about another record.
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
 	}
 
-	if c.dispatcher.Tracker.Kind.IsAtomic() {
+	if c.tracker.Kind.IsAtomic() {
 		c.atomic.noteContains()
 	} else {
 		c.noteContains(isContained)

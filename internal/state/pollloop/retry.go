@@ -122,7 +122,7 @@ func (c *Call) awaitOutcome(ctx context.Context, w *commit.Write) (hasCommitted 
 	for i := range w.Snapshots.Len() {
 		written := w.Snapshots.At(i)
 		stored := Snapshot{Key: written.Key, SourceOffset: offsets.NoPosition}
-		if err := c.dispatcher.Tracker.lookUp(ctx, &stored); err != nil {
+		if err := c.tracker.lookUp(ctx, &stored); err != nil {
 			return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, err)
 		}
 

@@ -31,16 +31,21 @@ type workspace struct {
 
 // usedState is a state that a call has read or written.
 type usedState struct {
-	handle  conflict.Handle
-	initial *stateRead // the state at the call's first use
+	key      string
+	before   provenance // which records the state contained before the call
+	presence presence   // whether the call's record was among them
 
-	wasLookedUp       bool // initial is complete
+	wasLookedUp       bool // before and presence are set
 	wasRead           bool // by the function, before it has written the state
 	isWritten         bool
 	wasDiscarded      bool // a dead letter has replaced the write
 	isBuiltFromRecord bool // the function has built a snapshot of the state from the record
 
 	snapshot commit.SizedSnapshot // the last one that the function has written; the program does not share its bytes
+
+	// The remaining fields are for the conflict checks of ProcessAtomically.
+	handle  conflict.Handle
+	version conflict.Version // of the state at the call's first use
 }
 
 // workspaces holds zero values.

@@ -1,0 +1,149 @@
+package pollloop
+
+import (
+	"context"
+	"iter"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/slots"
+	"github.com/kafkafence/persistence/internal/base/stall"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
+)
+
+// recordsPerPoll limits by how many records a partition can exceed its share of the memory budget.
+const recordsPerPoll = 256
+
+// runner runs the calls of one ownership.
+type runner interface {
+	// serve runs a call for each record until the partition's release begins or polling fails. It then waits until the
+	// running calls have returned, or until ctx ends.
+	serve(ctx context.Context) error
+	// oldestCall returns the start time and a description of the running call that has spent the most time in the
+	// program's own code. It skips calls that are in a long wait for the library, and returns zero values if no
+	// call remains.
+	oldestCall() (since time.Time, description string)
+	// abandon returns the calls that are still running after serve.
+	abandon() (running []*Call)
+}
+
+// runnerBase is what all runners need to turn polled records into calls.
+type runnerBase struct {
+	Partition
+	processor *Processor
+	slots     *slots.Slots // a running call holds one slot, which is one unit of the member's MaxConcurrentCalls
+	waits     stall.Waits  // what the runner is waiting for, for the watchdog
+
+	lastOffsets []int64                // for each input, the offset up to which all records have a call or were skipped
+	begun       map[string]*kgo.Record // by key, the records of the current poll that an earlier owner has left half done
+}
+
+// init joins the member's pool of slots, and tells the watchdog about r, which embeds b.
+func (b *runnerBase) init(p *Processor, partition Partition, r runner) {
+	b.Partition = partition
+	b.processor = p
+	b.slots = p.Slots.Join(partition.Assigned)
+	for _, in := range b.Tracker.ownership.Inputs.All {
+		b.lastOffsets = append(b.lastOffsets, in.ResumePosition().Offset-1)
+	}
+
+	b.Watchdog.Watch(r.oldestCall, nil)
+	b.Watchdog.ReportWaits(func() stall.Flow {
+		return stall.Flow{Waits: b.waits.List(b.HandlerAllowance, b.slots.Wait(&b.waits, b.HandlerAllowance))}
+	})
+}
+
+// pollEach passes the result of each poll to handle, until the partition's release begins, or polling or the recovery fails.
+func (b *runnerBase) pollEach(ctx context.Context, handle func([]*kgo.Record)) error {
+	records, err := b.pollBegun(ctx)
+	b.begun = b.Tracker.begunByKey(records)
+
+	for err == nil {
+		// Calls that wait for a long recovery would keep their slots from the other partitions.
+		if err := b.Tracker.awaitRecovery(ctx); err != nil {
+			return err
+		}
+		handle(records)
+		b.begun = nil // only the records from pollBegun need reordering
+
+		records, err = b.Poll(ctx, recordsPerPoll)
+	}
+	return err
+}
+
+// unfinished yields the polled records that need a call, and advances b.lastOffsets. A record that an earlier owner has finished
+// goes to skip instead.
+//
+// A record that an earlier owner has left half done comes ahead of its key's other records, because it must find the states as it
+// left them; see pollBegun.
+func (b *runnerBase) unfinished(records []*kgo.Record, skip func(*consumer.Polled)) iter.Seq[*kgo.Record] {
+	return func(yield func(*kgo.Record) bool) {
+		movedUp := make(map[*kgo.Record]*consumer.Polled) // with their contexts, which the function may have replaced since
+
+		for _, r := range records {
+			polled, wasMovedUp := movedUp[r]
+			if !wasMovedUp {
+				polled = consumer.PolledFrom(r.Context)
+			}
+
+			switch {
+			case wasMovedUp:
+			case b.Tracker.inheritedStatus(polled) == format.RecordFinished:
+				skip(polled)
+			default:
+				if begun := b.takeBegun(r.Key); begun != nil && begun != r {
+					movedUp[begun] = consumer.PolledFrom(begun.Context)
+					if !yield(begun) {
+						return
+					}
+				}
+				if !yield(r) {
+					return
+				}
+			}
+
+			input, offset := polled.Position()
+			b.lastOffsets[input] = offset
+		}
+	}
+}
+
+// takeBegun removes a key's record from b.begun and returns it, or nil.
+func (b *runnerBase) takeBegun(key []byte) *kgo.Record {
+	record := b.begun[string(key)]
+	if record != nil {
+		delete(b.begun, string(key))
+	}
+	return record
+}
+
+// initCall prepares the zero Call c for a record from unfinished.
+func (b *runnerBase) initCall(c *Call, r *kgo.Record) {
+	c.tracker = b.Tracker
+	c.processor = b.processor
+	c.polled = consumer.PolledFrom(r.Context)
+	c.key = string(r.Key)
+	c.wasBegun = b.Tracker.inheritedStatus(c.polled) == format.RecordBegun
+	c.earlierOffsets = append(c.oneOffset[:0], b.lastOffsets...)
+
+	c.writerID = format.WriterOfKey(r.Key)
+	if len(r.Key) == 0 { // records without a key have no order, so each is a writer of its own
+		c.writerID = format.WriterOfRecord(r.Topic, r.Offset)
+	}
+}
+
+// takeSlot blocks until the runner has another slot. It returns false if ctx ends first.
+func (b *runnerBase) takeSlot(ctx context.Context) bool {
+	if b.slots.TryTake() {
+		return true
+	}
+
+	own := b.Tracker.ownership
+	own.ActiveCalls.Add(1) // the watchdog must blame the calls that have the slots, not this partition
+	hasSlot := b.slots.Take(ctx, nil, &b.waits)
+	own.ActiveCalls.Add(-1)
+	own.MarkProgress()
+	return hasSlot
+}
