@@ -233,7 +233,7 @@ func (m *Module) submitWith(record *kgo.Record, submit func(*Partition) error) e
 // record's call instead.
 func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 	switch p.tracker.Kind {
-	case pollloop.ProcessAtomically:
+	case pollloop.ProcessSequentially, pollloop.ProcessAtomically:
 		return p.addToCall(record.Context, b)
 	case pollloop.Process:
 		return p.submitForCall(record, b)

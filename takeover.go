@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit/tombstones"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/bounded"
+	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
@@ -185,6 +186,7 @@ func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
 // to delete.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	facts.SkipsFinished = t.tracker.Kind.HasCalls()
+	facts.ResumesAfterReset = t.resumesAfterReset()
 	plan, err := t.decideWithScans(&facts)
 	if err != nil {
 		return reconcile.Plan{}, err
@@ -244,6 +246,16 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	}
 	return plan, nil
 }
+
+// resumesAfterReset reports whether the default for OffsetBehind is Resume. A replayed record would meet the newest states, so
+// a function with shared states could give it a second, different result.
+func (t *takeover) resumesAfterReset() bool {
+	return t.tracker.Kind == pollloop.ProcessSequentially && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
+}
+
+const warnResetIgnored = "the offset reset repeats no record that the snapshots cover; to reprocess the input on purpose, " +
+	"stop all members, reset the offsets again, and start once with " + reconcile.Variable + "=OffsetBehind=Rebuild, " +
+	"which deletes the states and produces all outputs again; see docs/operate/runbooks.md#rebuild-a-partition"
 
 // warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
 const warnIncompleteCopy = "the snapshot log ends inside a transaction, as if a mirror or backup had stopped there; " +
@@ -347,6 +359,11 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 			t.reportMismatch(mismatch, choice)
 		} else {
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
+		}
+
+		ignoresReset := f.Mismatch == reconcile.OffsetBehind && f.Choice == reconcile.Resume && t.resumesAfterReset()
+		if isApplied && ignoresReset && !plan.Rebuild {
+			t.log.Warn(warnResetIgnored, "input", f.Topic, "reset_to", f.Committed, "resume", f.Committable)
 		}
 	}
 }

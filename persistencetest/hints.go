@@ -19,7 +19,7 @@ const (
 )
 
 // apiOfMethod has the methods of persistence.Module that call a function for each record.
-var apiOfMethod = map[string]api{"Process": processAPI, "ProcessAtomically": atomicAPI}
+var apiOfMethod = map[string]api{"Process": processAPI, "ProcessAtomically": atomicAPI, "ProcessSequentially": atomicAPI}
 
 // hints name the likely cause of differences, in place of the general explanations.
 type hints struct {

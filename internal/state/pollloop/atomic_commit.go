@@ -14,8 +14,12 @@ import (
 // therefore redelivered only if the progress list is missing, and any one state that is known to contain the record then
 // proves that all of its batch has committed.
 
-const warnTookEffect = "skipped a redelivered record, because a state shows that it has already taken effect; " +
-	"this is expected after an offset reset, or after a member that did not use ProcessAtomically"
+const (
+	warnTookEffect = "skipped a redelivered record, because a state shows that it has already taken effect; " +
+		"this is expected after an offset reset, or after a member that did not use ProcessAtomically or ProcessSequentially"
+	warnOvertaken = "a record updates a shared state after a later record, which had committed while calls still ran concurrently; " +
+		"if the results depend on the order of these records, rebuild the partition; see docs/operate/runbooks.md#rebuild-a-partition"
+)
 
 // collect calls the program's function with the call's record. isReplay says that an earlier owner has committed the record,
 // so that the call's writes must be dropped.
@@ -87,6 +91,21 @@ func (a *AtomicCall) hasTakenEffect() bool {
 		}
 		return state.presence != absent
 	})
+}
+
+// wasOvertaken reports whether a state contains a later record of the same input, but not the call's record.
+func (a *AtomicCall) wasOvertaken(state *usedState) bool {
+	input, offset := a.call.polled.Position()
+	newest := state.before.sourceOf(a.call.tracker.storedName(input))
+	return newest >= offset && state.presence == absent
+}
+
+// warnIfOvertaken reports the write of a state that a later record has written first, while calls ran concurrently. One call at a
+// time is the remedy for that conflict, so it must be able to complete the record.
+func (a *AtomicCall) warnIfOvertaken(state *usedState) {
+	if state.isWritten && a.wasOvertaken(state) {
+		a.call.warnOnce(warnOvertaken, "state_key", loggedKey(state.key))
+	}
 }
 
 // awaitRoom blocks until the call's writes may be submitted. The error matches ErrNotOwned if the ownership accepts no more calls.

@@ -21,10 +21,8 @@ import (
 const (
 	overtakenCause = "a later record of another key has used it first, so the records would take effect in the wrong order"
 
-	warnOvertaken = "a record updates a shared state after a later record, which had committed before MaxConcurrentCalls became 1; " +
-		"if the results depend on the order of these records, rebuild the partition; see docs/operate/runbooks.md#rebuild-a-partition"
-	warnLookupOrder = "a call has read a state that a record of another key writes, and may have seen an earlier or later version " +
-		"than in the order of the input; if the results depend on that order, set MaxConcurrentCalls(1)"
+	warnLookupOrder = "a call has read a shared state that a record of another key writes, and may have seen an earlier or later version " +
+		"than in the order of the input; if the results depend on that order, use ProcessSequentially, or set MaxConcurrentCalls(1)"
 )
 
 // runConcurrently calls the program's function. It then submits all that the function has written as one batch, unless that
@@ -133,7 +131,7 @@ func (a *AtomicCall) checkReads() error {
 		case isOwn && a.wasOvertaken(state):
 			return conflictAt(state, overtakenCause)
 		case wasWritten || a.wasOvertaken(state):
-			a.call.warnOnce(warnLookupOrder)
+			a.call.warnOnce(warnLookupOrder, "state_key", loggedKey(state.key))
 		}
 	}
 	return nil
@@ -153,13 +151,6 @@ func (a *AtomicCall) isOwnState(state *usedState) bool {
 	input, _ := c.polled.Position()
 	writers := c.tracker.writersOf([]byte(state.key), &state.before, input, buffer[:0])
 	return writers.OffsetOf(c.writerID) != format.Unknown
-}
-
-// wasOvertaken reports whether a state contains a later record of the same input, but not the call's record.
-func (a *AtomicCall) wasOvertaken(state *usedState) bool {
-	input, offset := a.call.polled.Position()
-	newest := state.before.sourceOf(a.call.tracker.storedName(input))
-	return newest >= offset && state.presence == absent
 }
 
 // beginWrites registers the call's writes with the conflict detector. If it fails, none is registered.
@@ -186,9 +177,7 @@ func (a *AtomicCall) beginWrites() error {
 func (a *AtomicCall) checkOrder(state *usedState) error {
 	c := a.call
 	if !a.isConcurrent() {
-		if a.wasOvertaken(state) {
-			c.warnOnce(warnOvertaken) // one call at a time is the remedy, so it must be able to complete the record
-		}
+		a.warnIfOvertaken(state)
 		return nil
 	}
 
@@ -197,7 +186,7 @@ func (a *AtomicCall) checkOrder(state *usedState) error {
 	case a.wasOvertaken(state), wasRead && later.isOwnState:
 		return conflictAt(state, overtakenCause)
 	case wasRead:
-		later.reader.warnOnce(warnLookupOrder)
+		later.reader.warnOnce(warnLookupOrder, "state_key", loggedKey(state.key))
 	}
 	return nil
 }

@@ -7,7 +7,8 @@ import (
 )
 
 // sharedStateRemedy completes the errors about a state that several record keys update.
-const sharedStateRemedy = "keep a separate state per record key by including the record key in the state key, " +
+const sharedStateRemedy = "use ProcessSequentially, under which the records of a partition can share states; " +
+	"or keep a separate state per record key by including the record key in the state key, " +
 	"repartition the input by the state key, " +
 	"or set MaxConcurrentCalls(1) if all records that share the state are in one partition; " +
 	"do not reset the offsets, because this record could then be skipped"

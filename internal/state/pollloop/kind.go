@@ -9,11 +9,12 @@ const (
 	Poll
 	Process
 	ProcessAtomically
+	ProcessSequentially
 )
 
 // String returns the name of the method.
 func (k Kind) String() string {
-	return [...]string{"Run", "Poll", "Process", "ProcessAtomically"}[k]
+	return [...]string{"Run", "Poll", "Process", "ProcessAtomically", "ProcessSequentially"}[k]
 }
 
 // HasCalls reports whether a Processor polls the records, and runs a Call for each.

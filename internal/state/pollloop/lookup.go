@@ -34,7 +34,7 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 	}
 
 	switch t.Kind {
-	case ProcessAtomically:
+	case ProcessSequentially, ProcessAtomically:
 		return t.recoverAtomically(ctx, s, ready)
 	case Process:
 		return t.recoverForCall(ctx, s, ready)

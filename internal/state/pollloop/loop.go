@@ -1,18 +1,19 @@
-// Package pollloop serves programs that finish polled records one by one: with Module.ProcessAtomically or Module.Process,
-// in a loop around Module.Poll, or in a handler. Flows track their records themselves.
+// Package pollloop serves programs that finish polled records one by one: with Module.ProcessSequentially,
+// Module.ProcessAtomically or Module.Process, in a loop around Module.Poll, or in a handler. A [Kind] says which of these drives
+// a module. Flows track their records themselves.
 //
 // A [Loop] passes the records of all ownerships to Module.Poll. Each ownership has a [Tracker], which follows a
 // record from the poll to Done (tracker.go), answers Module.Recover (lookup.go), checks writes against those
 // reads (keyorder.go), and holds submitted batches (submit.go).
 //
-// A [Processor] does the polling itself, and runs a [Call] of the program's function for each record (dispatcher.go).
-// Each snapshot of a call says which records its state contains (writers.go). A call then takes one of two paths, which do not
-// use each other:
+// A [Processor] does the polling itself, and runs a [Call] of the program's function for each record (runner.go).
+// Each snapshot of a call says which records its state contains (writers.go). There are three kinds of calls:
 //
-//   - Under ProcessAtomically, it collects its writes (atomic.go), checks them against other calls (atomic_conflicts.go),
-//     and commits them as one batch (atomic_commit.go).
-//   - Under Process, its batches commit while it runs, so guards check each of them (callbatch.go, access.go, replay.go,
-//     retry.go and listneed.go).
+//   - Under ProcessSequentially, one call follows another (sequence.go). A call collects its writes (atomic.go), and submits
+//     them as one batch (atomic_commit.go).
+//   - ProcessAtomically runs the same calls concurrently (dispatcher.go), and checks them against each other (atomic_conflicts.go).
+//   - Process uses the dispatcher too. Its batches commit while the call runs, so guards check each of them (callbatch.go,
+//     access.go, replay.go, retry.go and listneed.go).
 //
 // # Terms
 //

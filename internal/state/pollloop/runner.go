@@ -55,8 +55,8 @@ func (b *runnerBase) init(p *Processor, partition Partition, r runner) {
 	})
 }
 
-// pollEach passes the result of each poll to handle, until the partition's release begins, or polling or the recovery fails.
-func (b *runnerBase) pollEach(ctx context.Context, handle func([]*kgo.Record)) error {
+// pollEach passes the result of each poll to handle, until the partition's release begins, or polling, the recovery or handle fails.
+func (b *runnerBase) pollEach(ctx context.Context, handle func([]*kgo.Record) error) error {
 	records, err := b.pollBegun(ctx)
 	b.begun = b.Tracker.begunByKey(records)
 
@@ -65,7 +65,9 @@ func (b *runnerBase) pollEach(ctx context.Context, handle func([]*kgo.Record)) e
 		if err := b.Tracker.awaitRecovery(ctx); err != nil {
 			return err
 		}
-		handle(records)
+		if err := handle(records); err != nil {
+			return err
+		}
 		b.begun = nil // only the records from pollBegun need reordering
 
 		records, err = b.Poll(ctx, recordsPerPoll)

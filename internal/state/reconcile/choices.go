@@ -145,6 +145,11 @@ func (o Override) Check() error {
 	return nil
 }
 
+// Overrides reports whether one of overrides is for m.
+func Overrides(m Mismatch, overrides []Override) bool {
+	return slices.ContainsFunc(overrides, func(o Override) bool { return o.Mismatch == m })
+}
+
 // Choose returns the choice of the last override for m, or else the default.
 func Choose(m Mismatch, overrides []Override) Choice {
 	for _, o := range slices.Backward(overrides) {

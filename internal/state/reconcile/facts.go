@@ -21,7 +21,10 @@ type Facts struct {
 	Scanned       *snapshotlog.Summary // the whole snapshot log; nil if it has not been read
 	Tail          *snapshotlog.Summary // the snapshot log after the last commit; nil if it has not been read
 	Tombstones    *FoundTombstones     // nil if they have not been read
-	SkipsFinished bool                 // the owner uses Module.Process, which skips the records that a progress list calls finished
+	SkipsFinished bool                 // the owner skips the records that a progress list calls finished
+
+	// ResumesAfterReset makes Resume the choice for OffsetBehind if the snapshots cover events from the group's offset on.
+	ResumesAfterReset bool
 
 	// MarkersTakeNoOffset is set if the snapshot log proves that the brokers give transaction markers no offset.
 	MarkersTakeNoOffset bool

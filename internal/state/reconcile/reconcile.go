@@ -158,6 +158,9 @@ func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 	if r.Positions != nil && r.Positions.HasNoState {
 		choice = r.choiceWithoutState(m, r.choice)
 	}
+	if m == OffsetBehind && r.ResumesAfterReset && c.IsBehindSnapshots() {
+		choice = Resume // only then: without snapshots, Resume would replay the whole input of a service that is meant to start here
+	}
 	_, repartitioning := format.ParseRepartitionLock(c.Metadata)
 	if repartitioning && m == SnapshotsTruncated && choice != Refuse {
 		choice = Fail // a repartition may have moved only some of the snapshots
