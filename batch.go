@@ -67,7 +67,7 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 
 // Contains reports whether event, a polled record of the snapshot's key, has already been applied to the
 // snapshot. This happens when a record is redelivered after a takeover. If Contains returns true, skip the
-// event. The function of [Module.ProcessAtomically] does not need this check.
+// event. [Module.ProcessSequentially] and [Module.ProcessAtomically] do not need this check.
 //
 // Contains also works on the snapshot that [Module.Recover] returns for a deleted or unknown key. The zero
 // Snapshot contains no event. With several inputs, Contains requires that you create your snapshots with
@@ -75,7 +75,7 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 //
 // # States whose key differs from the event's key
 //
-// Under [Module.Process], Contains works for any result of Module.Recover, even if records with other keys
+// Under [Module.Process] and those two loops, Contains works for any result of Module.Recover, even if records with other keys
 // write the same state.
 //
 // In a poll loop or a handler, calling Contains on a result of Module.Recover also declares that the event

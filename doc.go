@@ -20,11 +20,11 @@
 //
 // # Write and Recover
 //
-// A [Module] is one member of a consumer group. Create it with [New], run it with [Module.ProcessAtomically], and
+// A [Module] is one member of a consumer group. Create it with [New], run it with [Module.ProcessSequentially], and
 // shut it down with [Module.Close]. For each record, [Module.Recover] returns the state of the record's key, and
 // [Module.Write] replaces it. If the function returns nil, everything that it has written commits exactly once:
 //
-//	err := module.ProcessAtomically(ctx, func(record *kgo.Record) error {
+//	err := module.ProcessSequentially(ctx, func(record *kgo.Record) error {
 //		state, _, err := module.Recover(record.Context, record.Key)
 //		if err != nil {
 //			return err
@@ -35,8 +35,14 @@
 // [github.com/kafkafence/persistence/examples/counter] is a whole program, and runs without
 // a broker.
 //
-// Records with the same key are processed in order, and records with different keys concurrently. The writes of many
-// records share a transaction, which is called a group commit. [Module.DeadLetter] sets a bad record aside.
+// The records of a partition are processed one after another, as in a plain for loop, and partitions run concurrently.
+// The writes of many records share a transaction, which is called a group commit. [Module.DeadLetter] sets a bad record aside.
+//
+// # Other loops
+//
+// [Module.ProcessAtomically] runs different keys concurrently, for a function that waits for another service and whose keys
+// share no state. It and ProcessSequentially are the atomic loops: Write returns immediately, and the writes of a call commit
+// together after the function has returned.
 //
 // To act outside Kafka after the commit, use [Module.Process], under which Write blocks until its transaction has
 // committed. Write also blocks in a handler, and in a program that runs its own loop with [Module.Poll] and [Module.Done].
@@ -80,19 +86,24 @@
 //
 // # Guarantees
 //
-//   - If a write returns nil, every later recovery reads it, until a newer snapshot
-//     of the same key replaces it.
+//   - Under ProcessSequentially, the states and outputs are those of calling the function once for
+//     each record of a partition, in order.
+//   - Under an atomic loop, the writes of a call commit together and at most once, and only if the
+//     function returns nil. If they do not commit, the record is redelivered.
+//   - Under Process, under Poll and in a handler, a Write or Apply that returns nil has committed.
+//   - Every later recovery reads a committed snapshot, until a newer snapshot of the same key
+//     replaces it.
 //   - If a write fails without [ErrUnknownOutcome], no recovery or read_committed
 //     consumer ever sees it. With ErrUnknownOutcome, it may have committed.
 //   - No write of an ownership commits after the partition has been released, except
 //     a write whose commit was already in flight. That transaction is completed or
 //     aborted before the next owner reads anything.
-//   - A batch and its input offsets become visible to read_committed consumers
+//   - A batch and the input offsets that it carries become visible to read_committed consumers
 //     together or not at all.
-//   - Submitted batches commit in order. If a batch fails to commit, its ownership commits
-//     nothing more, and the batch's record is redelivered to the next owner.
-//   - The committed offset never passes an event that the handler has not marked as
-//     processed.
+//   - Submitted batches commit in order; an atomic loop submits one batch for each call. If a batch fails to
+//     commit, its ownership commits nothing more, and the batch's record is redelivered to the next owner.
+//   - The committed offset never passes an event that is not marked as processed, either by
+//     your code or by the loop that has called it.
 //   - Recovery delivers all committed state or fails with an explanation; see
 //     [RecoveryStalledError] and [Diagnosis].
 //   - A transient fault of the cluster does not end the module; see [OutageTimeout].

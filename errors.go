@@ -59,17 +59,17 @@ var (
 	// ErrUnknownOutcome did not commit and never will.
 	ErrUnknownOutcome = errdefs.ErrUnknownOutcome
 
-	// ErrKeyOrder means that the records of one key were processed concurrently or out of order, in a program
-	// that uses Module.Recover. Nothing was written or marked as done. The typical cause is a worker pool that
-	// ignores keys: stop the program, and route all records of a key to the same worker.
+	// ErrKeyOrder means that records have used one state concurrently or out of order, in a program that uses
+	// Module.Recover. Nothing was written or marked as done. The error names the state. It never occurs under
+	// Module.ProcessSequentially.
 	//
-	// Under Module.ProcessAtomically and Module.Process, ErrKeyOrder means that calls for different record keys have
-	// used the same state concurrently or out of order. Restart with MaxConcurrentCalls(1), or give each record key
-	// its own state, and no record is lost. Later records may have committed first, so rebuild the partition if the
-	// results depend on the order. Do not just reset the offsets: a later record's state can then seem to contain
-	// the refused record, which is skipped with a warning.
+	// Under Module.ProcessAtomically and Module.Process, records of different keys share the state. Switch to
+	// ProcessSequentially, give each record key its own state, or set MaxConcurrentCalls(1), and no record is lost. Later
+	// records may have committed first, so rebuild the partition if the results depend on the order. Do not just reset the
+	// offsets: a later record's state can then seem to contain the refused record, which is skipped with a warning.
 	//
-	// In a poll loop or a handler, the module detects two cases:
+	// In a poll loop or a handler, the typical cause is a worker pool that ignores keys: stop the program, and route all
+	// records of a key to the same worker. The module detects two cases:
 	//
 	//   - A snapshot is based on a result of Recover, but another record has written the key since. The write
 	//     fails.
@@ -78,11 +78,11 @@ var (
 	//     error also stops the module.
 	//
 	// You may write several times after one Recover. The module does not check writes to keys that the record
-	// has not recovered, or records that were already done when Recover was called. You can therefore keep
-	// using the context of a finished record, for example to delete an expired key. A concurrent update of the
-	// key can overwrite an unchecked write, and Process then logs a warning.
+	// has not recovered, or records that were already done when Recover was called. Under Process, under Poll
+	// and in a handler, you can therefore keep using the context of a finished record, for example to delete an expired key.
+	// A concurrent update of the key can overwrite an unchecked write, and Process then logs a warning.
 	//
-	// A sequential loop may process further records while its last Write or Apply is in flight. Module.Submit
+	// A poll loop may process further records while its last Write or Apply is in flight. Module.Submit
 	// does this for you. To do it yourself, follow these rules:
 	//
 	//   - Remember the values of the write in flight, because Recover does not return them yet. The module does

@@ -218,8 +218,8 @@ func (p *Partition) ReportExternal(h ExternalHealth) {
 // failure before you write the dead letter.
 //
 // If the dead letter would exceed the limit, ReportOutcome returns an error that wraps cause. The handler
-// should return this error instead of writing the dead letter. Flows and package postgres report their outcomes
-// automatically.
+// should return this error instead of writing the dead letter. [Module.ProcessSequentially], flows and package postgres
+// report their outcomes automatically.
 func (p *Partition) ReportOutcome(topic string, cause error) error {
 	return p.failing.Count(failing.Events(topic), failing.Position{}, cause)
 }

@@ -35,8 +35,11 @@ const (
 	// snapshots cover. The events in between would be missing from the state.
 	OffsetAhead
 	// OffsetBehind means that a tool or another program committed an offset within the events that the
-	// snapshots cover, or that the snapshots do not record what they cover. Events are replayed. The
-	// default is Accept.
+	// snapshots cover, or that the snapshots do not record what they cover. The default is Accept,
+	// which replays the events.
+	//
+	// Under Module.ProcessSequentially, the default is Resume if the snapshots cover events from that offset on, so
+	// that a reset repeats none of those. To reprocess the input on purpose, choose Rebuild.
 	OffsetBehind
 	// OffsetBelowInput means that retention or DeleteRecords removed events from the input log before
 	// they were processed.

@@ -24,8 +24,8 @@ import (
 // Poll blocks until input records are available, and returns fewer than 1,000 of them. The caller owns the
 // records. The first call checks the cluster and joins the group.
 //
-// Use Poll if your program has its own consumer loop. It cannot be combined with [Module.Process] or
-// [Module.Run]. Call Poll from a single goroutine, so that each partition's records arrive in the order
+// Use Poll if your program has its own consumer loop. It cannot be combined with [Module.Run] or
+// the Process methods. Call Poll from a single goroutine, so that each partition's records arrive in the order
 // described at [Partition.Poll].
 //
 // Each record's Context identifies the ownership that the record came from, and is canceled when the ownership
@@ -97,7 +97,8 @@ func (p *Partition) trackerConfig() pollloop.Config {
 	}
 }
 
-var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; call only one of Process, Run and Module.Poll, or ProcessAtomically instead; inside a handler, use Partition.Poll")
+var errRunAndPoll = errors.New("persistence: a Module is driven either by Poll or by another loop, not by both; " +
+	"call only one of ProcessSequentially, ProcessAtomically, Process, Run and Module.Poll; inside a handler, use Partition.Poll")
 
 // Done marks one polled record as processed, like [Partition.Done]. The record's Context selects the
 // partition. If its ownership has ended, the error matches [ErrNotOwned].
@@ -116,7 +117,7 @@ var errNilRecord = errors.New("persistence: Done: the record is nil")
 
 // Done marks one polled record as processed. Call it when the record's effects are committed, or if the record
 // has no effects. Done does not block, and calling it again for the same record has no effect. Under
-// [Module.ProcessAtomically], Done does nothing.
+// [Module.ProcessSequentially] and [Module.ProcessAtomically], Done does nothing.
 //
 // Unlike [Partition.Advance], Done accepts records in any order. The committed offset advances only up to the
 // oldest record that is not done. After a takeover, the records above that offset are redelivered even if they
@@ -141,8 +142,8 @@ func (p *Partition) Done(record *kgo.Record) error {
 // Submitting an empty batch is equivalent to calling Done.
 //
 // Submit works under [Module.Process], with [Module.Poll] and in a [Handler]. It copies the batch, including
-// the keys passed to [PlaceBy], so you may reuse the bytes. Under [Module.ProcessAtomically], Submit only adds the
-// batch to its call, as Apply does.
+// the keys passed to [PlaceBy], so you may reuse the bytes. Under [Module.ProcessSequentially] and
+// [Module.ProcessAtomically], Submit only adds the batch to its call, as Apply does.
 //
 // [Module.Recover] returns submitted snapshots immediately, even before they have committed. Call
 // [Module.Flush] before you act on them outside Kafka.
@@ -229,7 +230,7 @@ func (m *Module) submitWith(record *kgo.Record, submit func(*Partition) error) e
 	return nil
 }
 
-// submit queues the batch of a polled record without waiting for its commit. Under ProcessAtomically, it adds the batch to the
+// submit queues the batch of a polled record without waiting for its commit. Under an atomic loop, it adds the batch to the
 // record's call instead.
 func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 	switch p.tracker.Kind {
@@ -309,8 +310,10 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 	return p.tracker.Submit(c, submission, snapshots, b.Outputs, events)
 }
 
-// Flush blocks until all batches that were passed to [Module.Submit] so far have committed, for one ownership
-// of one partition. ctx selects the ownership: pass the Context of a polled record, the ctx of a [Handler], or
+// Flush blocks until all batches that were submitted so far have committed, for one ownership of one partition. Those are
+// the batches passed to [Module.Submit], or the writes of an atomic loop's earlier calls.
+//
+// ctx selects the ownership: pass the Context of a polled record, the ctx of a [Handler], or
 // a context derived from either. Flush does not wait for other partitions, or for the offsets of records that
 // had no effects.
 //
@@ -320,7 +323,8 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 //     queued.
 //   - A batch failed to commit. Flush returns a [*SubmitError], which matches [ErrNotOwned] if the partition
 //     has moved or was released during an outage.
-//   - ctx belongs to a call of [Module.ProcessAtomically] that has written. Those writes commit only after the call.
+//   - ctx belongs to a call of [Module.ProcessSequentially] or [Module.ProcessAtomically] that has written. Those
+//     writes commit only after the call.
 //   - Another method of the Module, such as Recover or Submit, has already returned ErrNotOwned for this
 //     ownership, which means that a record was dropped.
 //
@@ -362,7 +366,7 @@ func Revoked(ctx context.Context) <-chan struct{} {
 }
 
 var (
-	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessAtomically or Process, pass the record's Context; " +
+	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessSequentially, ProcessAtomically or Process, pass the record's Context; " +
 		"otherwise pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
 		"Records of another consumer cannot be used, because its partitions are not fenced")
 	errOtherModule = errors.New("the context belongs to an ownership of another Module; call the Module that polled the record")

@@ -82,13 +82,17 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 // [Snapshot.Update] still work on that result, so a new key needs no special case. The caller owns the returned
 // bytes. The fields LogOffset and Timestamp are not set.
 //
-// The result reflects all acknowledged writes of this ownership. It also reflects batches passed to
-// [Module.Submit], which may not have committed yet; see [Module.Flush]. A snapshot that does not come from
-// Submit is always committed.
+// The result reflects all writes of this ownership that have succeeded, so it may not have committed yet:
 //
-// Process the records of each key in order, one at a time; see [ErrKeyOrder]. Call Recover even if you are only
-// going to delete the key. If you write a key without recovering it, a replay repeats the write, and then also
-// repeats the key's later records and their outputs.
+//   - Under [Module.ProcessSequentially] and [Module.ProcessAtomically], it includes the writes of the running call,
+//     and of the calls that have returned nil.
+//   - Under any other loop, it includes the batches passed to [Module.Submit]. Any other snapshot has committed.
+//
+// See [Module.Flush] if you must act on it outside Kafka.
+//
+// In a poll loop or a handler, process the records of each key in order, one at a time; see [ErrKeyOrder]. There and under
+// [Module.Process], call Recover even if you are only going to delete the key. If you write a key without recovering it,
+// a replay repeats the write, and then also repeats the key's later records and their outputs.
 //
 // # When Recover blocks
 //
@@ -108,7 +112,7 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found bool, err error) {
 	p, err := m.ownershipOf(ctx)
 	if err == nil && len(key) == 0 {
-		err = fmt.Errorf("%v: %w that is not empty; skip records without a key by calling Done, or choose another key for their state", p, errNoKey)
+		err = fmt.Errorf("%v: %w that is not empty; %s, or choose another key for their state", p, errNoKey, skipAdvice(p.tracker.Kind))
 	}
 	if err != nil {
 		return Snapshot{Key: key, SourceOffset: offsets.NoPosition}, false, fmt.Errorf("persistence: Recover: %w", err)
@@ -118,6 +122,13 @@ func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found
 	err = p.tracker.Recover(ctx, &s) // waits for loadForLookups
 	state.copyFrom(&s)
 	return state, s.Value != nil, p.markIfReleased(err)
+}
+
+func skipAdvice(kind pollloop.Kind) string {
+	if kind.HasCalls() {
+		return "skip records without a key by returning nil"
+	}
+	return "skip records without a key by calling Done"
 }
 
 // loadForLookups is the recovery that Module.Recover waits for. The tracker calls it to fill its cache. All

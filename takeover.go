@@ -600,8 +600,8 @@ func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan)
 	}
 }
 
-// inheritProgress gives each input's progress list to cfg and the tracker, so that Process skips the records
-// that the previous owner finished above the committed offset. Only Process uses these lists.
+// inheritProgress gives each input's progress list to cfg and the tracker, so that no call runs for the records
+// that the previous owner finished above the committed offset. Only the loops with calls use these lists.
 func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
 	if !t.tracker.Kind.HasCalls() {
 		return

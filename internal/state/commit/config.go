@@ -114,7 +114,7 @@ type Config struct {
 	Size         *txnsize.Limit // lowers MaxBytes while transactions are slow; may be nil
 	Linger       time.Duration  // wait for more writes before a transaction that is not shared
 	Timeout      time.Duration  // how long a batch is retried (TransactionTimeout)
-	IsAtomic     bool           // the submitted batches are those of Module.ProcessAtomically, and are paced like a flow's
+	IsAtomic     bool           // the submitted batches are those of an atomic loop, and are paced like a flow's
 	ReuseRecords bool           // no user code sees the produced records, so their memory may be reused
 
 	// CheckProduced is extension.Settings.CheckProduced. It may be nil.

@@ -77,7 +77,7 @@ type Settings struct {
 	// aborts the transaction and fails its writes. It requires ShareNever.
 	CheckProduced func(ctx context.Context, partition int32) error
 
-	// WrapProcess replaces the function of Module.Process or Module.ProcessAtomically, so that package persistencetest can hold its calls.
+	// WrapProcess replaces the function of a loop with calls, so that package persistencetest can hold its calls.
 	// method is the name of that method.
 	WrapProcess func(fn func(*kgo.Record) error, method string) func(*kgo.Record) error
 }

@@ -22,6 +22,8 @@ type workspace struct {
 	bytes         int  // the size of the snapshots and outputs, as it counts toward Config.MaxBytes
 	isDeferred    bool // a deferredBatch refers to the states and their bytes
 
+	deadLetterCause error // set if the record has become a dead letter, which is then the call's only effect
+
 	// Most calls use one small state, which then needs no allocation.
 	firstState   usedState
 	firstPointer [1]*usedState

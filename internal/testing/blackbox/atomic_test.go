@@ -26,7 +26,8 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// This file tests Module.ProcessAtomically with functions whose authors have read no rules.
+// This file tests Module.ProcessAtomically with functions whose authors have read no rules. What it shares with
+// Module.ProcessSequentially is tested under both.
 
 // increment adds one to each of the states, in a write of its own, and never asks Contains.
 func increment(m *persistence.Module, r *kgo.Record, keys ...string) error {
@@ -49,13 +50,7 @@ func emitOffset(m *persistence.Module, r *kgo.Record) error {
 // runAtomically runs a member until it has committed that many records.
 func runAtomically(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
 	t.Helper()
-	p := startAtomic(w, process, opts...)
-	w.Eventually("all records are committed", func() bool {
-		time.Sleep(100 * time.Millisecond)
-		return w.Committed(0).Offset == records || p.hasEnded()
-	})
-	require.NoError(t, p.stop(t))
-	return p
+	return startFunc(startAtomic).run(t, w, records, process, opts...)
 }
 
 // delayFirst makes the other records overtake the one at offset 0.
@@ -93,15 +88,15 @@ func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
 			"a panic":  func() error { time.Sleep(10 * time.Second); panic(errInjected) },
 		} {
 			t.Run(failure+" "+name, func(t *testing.T) {
-				processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 					produceKeys(w, 0, "a")
-					p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error { return c.process(m, r, fail) })
+					p := start(w, func(m *persistence.Module, r *kgo.Record) error { return c.process(m, r, fail) })
 					require.ErrorContains(t, p.result(t), errInjected.Error())
 					require.Empty(t, w.Values(0))
 					require.Empty(t, outputValues(w))
 
 					succeed := func() error { return nil }
-					p = runAtomically(t, w, 1, func(m *persistence.Module, r *kgo.Record) error { return c.process(m, r, succeed) })
+					p = start.run(t, w, 1, func(m *persistence.Module, r *kgo.Record) error { return c.process(m, r, succeed) })
 					require.Equal(t, c.states, w.Values(0))
 					require.Equal(t, []string{"0"}, outputValues(w))
 					require.Empty(t, p.log.Lines("level=WARN", "call="))
@@ -113,9 +108,9 @@ func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
 
 func TestAnAtomicCallReadsItsOwnWrites(t *testing.T) {
 	tier.Race(t)
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
-		runAtomically(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
+		start.run(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
 			read := func(key string) persistence.Snapshot {
 				state, found, err := m.Recover(r.Context, []byte(key))
 				assert.NoError(t, err)
@@ -181,9 +176,9 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 		}, "raise MaxBytesPerTransaction"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a")
-				p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+				p := start(w, func(m *persistence.Module, r *kgo.Record) error {
 					assert.NoError(t, m.Flush(r.Context))
 					for range 100 { // only the last snapshot of a key counts toward the size
 						assert.NoError(t, increment(m, r, "a"))
@@ -202,10 +197,10 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 
 func TestAWriteAfterItsAtomicCallIsRefusedAndLogged(t *testing.T) {
 	tier.Race(t)
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a a")
 		var first *kgo.Record
-		p := runAtomically(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
+		p := start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
 			if first == nil {
 				first = r
 				return nil
@@ -259,6 +254,8 @@ func TestAtomicCallsThatConflictStopAndTheirRemedyIsExact(t *testing.T) {
 					err := startAtomic(w, process).result(t)
 					require.ErrorIs(t, err, persistence.ErrKeyOrder)
 					require.ErrorContains(t, err, "MaxConcurrentCalls(1)")
+					require.ErrorContains(t, err, `state key "shared"`)
+					require.ErrorContains(t, err, "was written; use ProcessSequentially")
 				}
 
 				p := runAtomically(t, w, keys, process, persistence.MaxConcurrentCalls(1))
@@ -312,7 +309,7 @@ func TestAnAtomicCallThatReadsAStateOutOfOrderIsFound(t *testing.T) {
 
 				if !c.isConflict {
 					p := runAtomically(t, w, 3, process)
-					require.Len(t, p.log.Lines("level=WARN", "earlier or later version", "MaxConcurrentCalls(1)"), 1)
+					require.Len(t, p.log.Lines("level=WARN", "earlier or later version", "order, use ProcessSequentially", "state_key=balance/bob"), 1)
 					return
 				}
 				require.ErrorIs(t, startAtomic(w, process).result(t), persistence.ErrKeyOrder)
@@ -397,10 +394,10 @@ func TestAnAtomicCallTakesOverARecordThatProcessHasBegun(t *testing.T) {
 			map[string]string{"a": "1", "spent/a": "1"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a")
 				leaveBegun(t, w, "a", countRecord)
-				runAtomically(t, w, 1, c.process)
+				start.run(t, w, 1, c.process)
 				require.Equal(t, c.states, w.Values(0))
 			})
 		})
@@ -408,12 +405,12 @@ func TestAnAtomicCallTakesOverARecordThatProcessHasBegun(t *testing.T) {
 }
 
 func TestAHotKeyOfAtomicCallsSharesItsTransactions(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 		network := w.NewNetwork()
 		produceKeys(w, 0, strings.Repeat("a ", 500))
 		firstCommit := make(chan *kit.Fault, 1)
 
-		runAtomically(t, w, 500, func(m *persistence.Module, r *kgo.Record) error {
+		start.run(t, w, 500, func(m *persistence.Module, r *kgo.Record) error {
 			switch r.Offset {
 			case 0:
 				firstCommit <- network.Next(kmsg.EndTxn, kit.Hold)
@@ -429,13 +426,13 @@ func TestAHotKeyOfAtomicCallsSharesItsTransactions(t *testing.T) {
 func TestAnAtomicCallMayTouchTenThousandStates(t *testing.T) {
 	tier.Long(t)
 	const states = 10_000
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 		var keys []string
 		for i := range states {
 			keys = append(keys, fmt.Sprint("a/", i))
 		}
 		produceKeys(w, 0, "a a")
-		runAtomically(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
+		start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
 			return errors.Join(increment(m, r, keys...), increment(m, r, keys...))
 		})
 
@@ -535,9 +532,9 @@ func TestAtomicCallsStayWithinTheProgressList(t *testing.T) {
 }
 
 func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceCommands(w, w.Input, "a bad", "a good")
-		runAtomically(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
+		start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
 			if err := increment(m, r, "a"); err != nil || string(r.Value) == "good" {
 				return err
 			}

@@ -26,8 +26,9 @@ func TestAMemberLogsOnceThatItIsReadyAndThatItHasStopped(t *testing.T) {
 	t.Parallel()
 	ignore := func(*kgo.Record) error { return nil }
 	for name, run := range map[string]func(context.Context, *persistence.Module) error{
-		"Process":           func(ctx context.Context, m *persistence.Module) error { return m.Process(ctx, ignore) },
-		"ProcessAtomically": func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, ignore) },
+		"Process":             func(ctx context.Context, m *persistence.Module) error { return m.Process(ctx, ignore) },
+		"ProcessAtomically":   func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, ignore) },
+		"ProcessSequentially": func(ctx context.Context, m *persistence.Module) error { return m.ProcessSequentially(ctx, ignore) },
 		"Poll": func(ctx context.Context, m *persistence.Module) error {
 			_, _ = m.Poll(ctx) // it ends with ctx, because there are no records
 			return m.Close(context.Background())

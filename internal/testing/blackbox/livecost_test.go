@@ -33,6 +33,10 @@ func copyAtomically(ctx context.Context, m *persistence.Module, out string) erro
 	return m.ProcessAtomically(ctx, func(event *kgo.Record) error { return copyEvent(m, event, out) })
 }
 
+func copySequentially(ctx context.Context, m *persistence.Module, out string) error {
+	return m.ProcessSequentially(ctx, func(event *kgo.Record) error { return copyEvent(m, event, out) })
+}
+
 // liveCost describes a member under 2,000 events a second, and a single event two seconds later.
 type liveCost struct {
 	transactions, fetches float64 // per second
@@ -74,7 +78,7 @@ func TestFrequentBlockingWritesShareTransactions(t *testing.T) {
 
 func TestPollsArePacedWhereCommitsAre(t *testing.T) {
 	tier.Long(t)
-	for name, service := range map[string]pacedService{"flow": pacedServices["flow"], "atomic calls": copyAtomically} {
+	for name, service := range map[string]pacedService{"flow": pacedServices["flow"], "atomic calls": copyAtomically, "sequential calls": copySequentially} {
 		t.Run(name, func(t *testing.T) {
 			cost := measureLiveCost(t, 6, service)
 			require.LessOrEqual(t, cost.transactions, 60.0)

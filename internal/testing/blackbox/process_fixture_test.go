@@ -23,7 +23,7 @@ import (
 // processFunc is the function of Module.Process, with its module.
 type processFunc func(*persistence.Module, *kgo.Record) error
 
-// processor is a module that is driven by Process or ProcessAtomically.
+// processor is a module that is driven by a processMethod.
 type processor struct {
 	*persistence.Module
 	log    faketest.Log
@@ -57,7 +57,37 @@ func startAtomic(w *kit.Env, process processFunc, opts ...persistence.Option) *p
 	return startWith(w, (*persistence.Module).ProcessAtomically, process, opts...)
 }
 
-// processMethod is Module.Process or Module.ProcessAtomically.
+// startSequential is like startProcessor, with ProcessSequentially.
+func startSequential(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
+	return startWith(w, (*persistence.Module).ProcessSequentially, process, opts...)
+}
+
+// startFunc is startProcessor, startAtomic or startSequential.
+type startFunc func(*kit.Env, processFunc, ...persistence.Option) *processor
+
+// run runs a member until it has committed that many records.
+func (start startFunc) run(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
+	t.Helper()
+	p := start(w, process, opts...)
+	w.Eventually("all records are committed", func() bool {
+		time.Sleep(100 * time.Millisecond)
+		return w.Committed(0).Offset == records || p.hasEnded()
+	})
+	require.NoError(t, p.stop(t))
+	return p
+}
+
+// loopTest is processTest with one partition, for ProcessSequentially and for another loop.
+func loopTest(t *testing.T, other startFunc, test func(t *testing.T, w *kit.Env, start startFunc)) {
+	t.Parallel()
+	for name, start := range map[string]startFunc{"sequential": startSequential, "concurrent": other} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) { test(t, w, start) })
+		})
+	}
+}
+
+// processMethod is one of the methods of Module that call a function for each record.
 type processMethod func(*persistence.Module, context.Context, func(*kgo.Record) error) error
 
 func startWith(w *kit.Env, method processMethod, process processFunc, opts ...persistence.Option) *processor {

@@ -93,10 +93,10 @@ func TestAFailedCallEndsProcessBeforeTheNextRecordOfItsKey(t *testing.T) {
 }
 
 func TestProcessReturnsAFailureDuringItsStop(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		failure := errors.New("too late")
-		p := startProcessor(w, func(_ *persistence.Module, r *kgo.Record) error {
+		p := start(w, func(_ *persistence.Module, r *kgo.Record) error {
 			<-persistence.Revoked(r.Context)
 			return failure
 		})
@@ -107,13 +107,13 @@ func TestProcessReturnsAFailureDuringItsStop(t *testing.T) {
 }
 
 func TestACallMayEndWithTheContextOfProcess(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a a")
 		stopping := w.Copy()
 		ctx, stop := context.WithCancel(w.Ctx)
 		stopping.Ctx = ctx
 		var calls callLog
-		p := startProcessor(stopping, calls.around(func(*persistence.Module, *kgo.Record) error {
+		p := start(stopping, calls.around(func(*persistence.Module, *kgo.Record) error {
 			<-ctx.Done()
 			return fmt.Errorf("calling a service: %w", ctx.Err())
 		}))
@@ -127,9 +127,9 @@ func TestACallMayEndWithTheContextOfProcess(t *testing.T) {
 }
 
 func TestACallMayEndWithTheReasonOfTheRelease(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
-		p := startProcessor(w, func(_ *persistence.Module, r *kgo.Record) error {
+		p := start(w, func(_ *persistence.Module, r *kgo.Record) error {
 			<-persistence.Revoked(r.Context)
 			return persistence.ErrClosed
 		})
@@ -316,11 +316,11 @@ func TestAHangingCallIsReportedWithItsKey(t *testing.T) {
 		"with HandlerTimeout": {[]persistence.Option{persistence.HandlerTimeout(10*time.Second, persistence.Report)}, 20 * time.Second, "the handler is stuck"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a hangs b")
 				proceed := make(chan struct{})
 				defer close(proceed)
-				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+				p := start(w, func(m *persistence.Module, r *kgo.Record) error {
 					if string(r.Key) == "hangs" {
 						<-proceed
 					}
@@ -371,15 +371,15 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 }
 
 func TestTheNextOwnerAfterProcessRecoversAtItsTakeover(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
-		first := startProcessor(w, countRecord)
+		first := start(w, countRecord)
 		time.Sleep(10 * time.Second)
 		require.NoError(t, first.stop(t))
 
 		var recoveries atomic.Int32
 		trace := persistence.Trace{RecoveryDone: func(persistence.RecoveryInfo) { recoveries.Add(1) }}
-		second := startProcessor(w, countRecord, persistence.WithTrace(trace))
+		second := start(w, countRecord, persistence.WithTrace(trace))
 		time.Sleep(10 * time.Second)
 		require.EqualValues(t, 1, recoveries.Load())
 		require.NoError(t, second.Health().Ready())

@@ -116,7 +116,7 @@ func TestAnIgnoredRecordOfASecondInputStaysIgnoredUnderAPrefix(t *testing.T) {
 func TestABegunRecordPrecedesItsKeysRecordsOfAnotherInput(t *testing.T) {
 	for _, turns := range []int{1, 200} {
 		t.Run(strconv.Itoa(turns), func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+			loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
 				second := addSecondInput(w)
 				earlier := time.Now().Add(-time.Minute)
 				produceCommands(w, w.Input, "a count")
@@ -126,7 +126,7 @@ func TestABegunRecordPrecedesItsKeysRecordsOfAnotherInput(t *testing.T) {
 					turn := &kgo.Record{Topic: second, Key: []byte("a"), Value: []byte("turn"), Timestamp: earlier}
 					require.NoError(t, w.Admin.ProduceSync(w.Ctx, turn).FirstErr())
 				}
-				p := startProcessor(w, countOnOpenPage, persistence.MaxOutstandingRecords(10), persistence.Kafka(kgo.FetchMaxPartitionBytes(1000)))
+				p := start(w, countOnOpenPage, persistence.MaxOutstandingRecords(10), persistence.Kafka(kgo.FetchMaxPartitionBytes(1000)))
 				w.Eventually("all records are processed", func() bool {
 					return w.Committed(0).Offset == 1 && w.Values(0)["open/a"] == strconv.Itoa(turns)
 				})

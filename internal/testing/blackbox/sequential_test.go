@@ -1,0 +1,386 @@
+package blackbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+// This file tests what is particular to Module.ProcessSequentially. atomic_test.go has what it shares with ProcessAtomically.
+
+func runSequentially(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
+	t.Helper()
+	return startFunc(startSequential).run(t, w, records, process, opts...)
+}
+
+// textOf returns the value of a state, or "" if the lookup fails. The call's record is then redelivered.
+func textOf(m *persistence.Module, r *kgo.Record, key string) string {
+	state, _, _ := m.Recover(r.Context, []byte(key))
+	return string(state.Value)
+}
+
+func setText(m *persistence.Module, r *kgo.Record, key, value string) error {
+	return m.Write(r.Context, persistence.NewSnapshot(r, []byte(key), []byte(value)))
+}
+
+func emitText(m *persistence.Module, r *kgo.Record, text string) error {
+	return m.Apply(r.Context, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("all"), Value: []byte(text)}}})
+}
+
+// Earlier records take longer, so concurrent calls would finish in reverse.
+func TestSequentialCallsGiveTheResultsOfAPlainLoop(t *testing.T) {
+	for name, c := range map[string]struct {
+		commands []string
+		process  processFunc
+		states   map[string]string
+		outputs  []string
+	}{
+		"a price table": {
+			[]string{"tea 1", "tea 2", "order tea", "tea 3"},
+			func(m *persistence.Module, r *kgo.Record) error {
+				if string(r.Key) == "order" {
+					return emitText(m, r, "costs "+textOf(m, r, string(r.Value)))
+				}
+				return setText(m, r, string(r.Key), string(r.Value))
+			},
+			map[string]string{"tea": "3"}, []string{"costs 2"}},
+		"a uniqueness index": {
+			[]string{"ann x", "bob x", "cid y"},
+			func(m *persistence.Module, r *kgo.Record) error {
+				if owner := textOf(m, r, string(r.Value)); owner != "" {
+					return emitText(m, r, "taken by "+owner)
+				}
+				return setText(m, r, string(r.Value), string(r.Key))
+			},
+			map[string]string{"x": "ann", "y": "cid"}, []string{"taken by ann"}},
+		"a record that blocks another key": {
+			[]string{"admin bob", "bob login", "ann login"},
+			func(m *persistence.Module, r *kgo.Record) error {
+				if string(r.Key) == "admin" {
+					return setText(m, r, string(r.Value), "blocked")
+				}
+				if textOf(m, r, string(r.Key)) == "blocked" {
+					return nil
+				}
+				return setText(m, r, "session/"+string(r.Key), "open")
+			},
+			map[string]string{"bob": "blocked", "session/ann": "open"}, nil},
+		"outputs under another key, with a state": {
+			[]string{"order1 old-street", "order2 new-street"},
+			func(m *persistence.Module, r *kgo.Record) error {
+				return errors.Join(increment(m, r, string(r.Key)), emitText(m, r, string(r.Value)))
+			},
+			map[string]string{"order1": "1", "order2": "1"}, []string{"old-street", "new-street"}},
+		"records without keys": {
+			[]string{" a", " b", " c"},
+			func(m *persistence.Module, r *kgo.Record) error {
+				return setText(m, r, "all", textOf(m, r, "all")+string(r.Value))
+			},
+			map[string]string{"all": "abc"}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceCommands(w, w.Input, c.commands...)
+				p := runSequentially(t, w, int64(len(c.commands)), func(m *persistence.Module, r *kgo.Record) error {
+					time.Sleep(time.Second / time.Duration(r.Offset+1))
+					return c.process(m, r)
+				})
+
+				require.Equal(t, c.states, w.Values(0))
+				require.Equal(t, c.outputs, outputValues(w))
+				require.Empty(t, p.log.Lines("call="))
+			})
+		})
+	}
+}
+
+func TestNoRecordFollowsAFailedSequentialCall(t *testing.T) {
+	for name, c := range map[string]struct {
+		fail func() error
+		want string
+	}{
+		"an error":                     {func() error { return errInjected }, errInjected.Error()},
+		"a panic":                      {func() error { panic("a bug") }, "panic: a bug"},
+		"Goexit":                       {func() error { runtime.Goexit(); return nil }, "Goexit"},
+		"ErrNotOwned of another owner": {func() error { return persistence.ErrNotOwned }, "still owned"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "a b c")
+				var calls callLog
+				p := startSequential(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+					if err := increment(m, r, "total"); err != nil || r.Offset == 0 {
+						return err
+					}
+					return c.fail()
+				}))
+
+				err := p.result(t)
+				require.ErrorContains(t, err, `ProcessSequentially: the call for key "b" at offset 1 of partition 0`)
+				require.ErrorContains(t, err, c.want)
+				require.Equal(t, []int64{0, 1}, calls.began())
+				require.Equal(t, map[string]string{"total": "1"}, w.Values(0))
+				require.EqualValues(t, 1, w.Committed(0).Offset)
+			})
+		})
+	}
+}
+
+func TestAStopCommitsTheRunningSequentialCallAndStartsNoOther(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a b c")
+		var calls callLog
+		p := startSequential(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset == 1 {
+				<-persistence.Revoked(r.Context)
+			}
+			return increment(m, r, "total")
+		}))
+
+		w.Eventually("the second call runs", func() bool { return len(calls.began()) == 2 })
+		require.NoError(t, p.stop(t))
+		require.Equal(t, []int64{0, 1}, calls.began())
+		require.Equal(t, map[string]string{"total": "2"}, w.Values(0))
+		require.EqualValues(t, 2, w.Committed(0).Offset)
+	})
+}
+
+func TestAPartitionWaitsForItsSequentialCallFromAnEarlierOwnership(t *testing.T) {
+	tier.Race(t)
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "- b")
+		proceed := make(chan struct{})
+		var calls callLog
+		p := startSequential(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+			<-proceed
+			return increment(m, r, "total")
+		}), persistence.Kafka(eagerBalancer...), persistence.RevokeTimeout(time.Second))
+
+		for range 2 {
+			time.Sleep(10 * time.Second)
+			p.Client().ForceRebalance()
+		}
+		time.Sleep(10 * time.Second)
+		assert.Len(t, p.log.Lines("partition released"), 2)
+		assert.Len(t, p.log.Lines("a call is still running after its partition was released", "offset 0"), 1)
+		assert.Equal(t, []int64{0}, calls.began())
+
+		close(proceed)
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 2 })
+		require.Equal(t, map[string]string{"total": "2"}, w.Values(0))
+		require.Equal(t, 1, calls.mostAtOnce())
+		require.NoError(t, p.stop(t))
+	})
+}
+
+func TestMaxConcurrentCallsLimitsThePartitionsThatCallAtOnce(t *testing.T) {
+	const partitions, records = 4, 50
+	for _, limit := range []int{1, 3, 4096} {
+		t.Run(strconv.Itoa(limit), func(t *testing.T) {
+			processTest(t, partitions, func(t *testing.T, w *kit.Env) {
+				var calls callLog
+				var byPartition [partitions]atomic.Int32
+				p := startSequential(w, calls.around(func(_ *persistence.Module, r *kgo.Record) error {
+					byPartition[r.Partition].Add(1)
+					time.Sleep(100 * time.Millisecond)
+					return nil
+				}), persistence.MaxConcurrentCalls(limit))
+
+				time.Sleep(10 * time.Second)
+				for partition := range int32(partitions) {
+					produceKeys(w, partition, distinctKeys(records))
+				}
+				time.Sleep(2 * time.Second)
+				for i := range byPartition {
+					assert.Positive(t, byPartition[i].Load(), "the partitions take turns")
+				}
+
+				w.Eventually("all records are processed", func() bool { return len(calls.began()) == partitions*records })
+				require.Equal(t, min(limit, partitions), calls.mostAtOnce())
+				require.NoError(t, p.stop(t))
+			})
+		})
+	}
+}
+
+func TestMaxOutstandingRecordsLimitsHowFarSequentialCallsRunAheadOfTheCommit(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		network := w.NewNetwork()
+		produceKeys(w, 0, strings.Repeat("a ", 100))
+		held := make(chan *kit.Fault, 1)
+		var calls callLog
+		p := startSequential(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset == 0 {
+				held <- network.Next(kmsg.EndTxn, kit.Hold)
+			}
+			return increment(m, r, "a")
+		}), persistence.Kafka(network.Opt()), persistence.MaxOutstandingRecords(10))
+
+		commit := <-held
+		time.Sleep(2 * time.Second)
+		assert.Len(t, calls.began(), 10)
+		assert.Positive(t, p.Health().Partitions[0].Waiting)
+
+		commit.Release()
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 100 })
+		require.NoError(t, p.stop(t))
+	})
+}
+
+func TestDeadLetterLimitStopsTheSequentialLoop(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		const limit, scattered = 5, 40
+		produceKeys(w, 0, strings.Repeat("bad good good good ", scattered/4)+strings.Repeat("bad ", 20))
+		p := startSequential(w, func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "bad" {
+				return m.DeadLetter(r, "out", errInjected)
+			}
+			return nil
+		}, persistence.DeadLetterLimit(limit))
+
+		err := p.result(t)
+		require.ErrorIs(t, err, errInjected)
+		require.ErrorContains(t, err, "exceed the DeadLetterLimit of 5")
+		require.Len(t, outputValues(w), scattered/4+limit)
+		require.EqualValues(t, scattered+limit, w.Committed(0).Offset)
+	})
+}
+
+func TestATransactionOfSequentialCallsHasTheContextsOfTheirWrites(t *testing.T) {
+	type spanKey struct{}
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a b")
+		var spans []string
+		trace := persistence.Trace{Transaction: func(info persistence.TransactionInfo) {
+			for ctx := range info.Contexts() {
+				if span, ok := ctx.Value(spanKey{}).(string); ok {
+					spans = append(spans, span)
+				}
+			}
+		}}
+
+		runSequentially(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
+			return m.Write(context.WithValue(r.Context, spanKey{}, string(r.Key)), persistence.NewSnapshot(r, r.Key, r.Value))
+		}, persistence.WithTrace(trace))
+		require.Equal(t, []string{"a", "b"}, spans)
+	})
+}
+
+// reserveOneOfTwo gives a result that a replay would change, although the replay writes no state.
+func reserveOneOfTwo(m *persistence.Module, r *kgo.Record) error {
+	switch {
+	case string(r.Key) == "bad":
+		return m.DeadLetter(r, "out", errInjected)
+	case textOf(m, r, "sold") == "2":
+		return emitText(m, r, "sold out")
+	}
+	return errors.Join(increment(m, r, "sold"), emitText(m, r, "reserved"))
+}
+
+func TestAnOffsetResetRepeatsNothingThatTheSnapshotsCover(t *testing.T) {
+	once := []string{"reserved", "bad", "reserved"}
+	for name, c := range map[string]struct {
+		opts      []persistence.Option
+		outputs   []string
+		isIgnored bool
+	}{
+		"by default": {nil, once, true},
+		"with Rebuild, as the log advises": {
+			[]persistence.Option{persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild)}, slices.Concat(once, once), false},
+		"with Accept": {
+			[]persistence.Option{persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept)}, slices.Concat(once, []string{"sold out", "bad"}), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "order1 bad order2")
+				runSequentially(t, w, 3, reserveOneOfTwo)
+
+				rewindToStart(w)
+				p := runSequentially(t, w, 3, reserveOneOfTwo, c.opts...)
+				require.Equal(t, c.outputs, outputValues(w))
+				require.Equal(t, map[string]string{"sold": "2"}, w.Values(0))
+				require.Equal(t, c.isIgnored, p.log.Has("PERSISTENCE_ON_MISMATCH=OffsetBehind=Rebuild"))
+			})
+		})
+	}
+}
+
+// Resume would start at the beginning of the input, and repeat the outputs of the program that has used the group before.
+func TestTheSequentialLoopDoesNotReplayTheInputOfAGroupWithoutSnapshots(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a b c")
+		offset := kadm.OffsetsList{{Topic: w.Input, At: 2, LeaderEpoch: -1}}
+		require.NoError(t, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, offset.Offsets()))
+
+		require.ErrorIs(t, startSequential(w, emitOffset).result(t), persistence.SnapshotsEmptied)
+		runSequentially(t, w, 3, emitOffset, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+		require.Equal(t, []string{"2"}, outputValues(w))
+	})
+}
+
+func TestTheSequentialLoopIsTheRemedyForAConflict(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		count := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "total") }
+		produceKeys(w, 0, "a b")
+		require.ErrorIs(t, startAtomic(w, delayFirst(count)).result(t), persistence.ErrKeyOrder)
+
+		p := runSequentially(t, w, 2, count)
+		require.Equal(t, map[string]string{"total": "2"}, w.Values(0))
+		require.Len(t, p.log.Lines("level=WARN", "after a later record", "state_key=total"), 1)
+	})
+}
+
+// A concurrent loop leaves the records 2 and 7 unfinished. ProcessSequentially finishes only the first, and the concurrent
+// loop then finishes the second.
+func TestSwitchesBetweenLoopsOverUnfinishedRecordsAreExact(t *testing.T) {
+	const records = 12
+	for loop, startConcurrent := range map[string]startFunc{"ProcessAtomically": startAtomic, "Process": startProcessor} {
+		for _, shared := range []string{"total", "k7", "k11"} { // the state of no record, of an unfinished one, and of a finished one
+			t.Run(fmt.Sprint(loop, " with ", shared), func(t *testing.T) {
+				processTest(t, 1, func(t *testing.T, w *kit.Env) {
+					failAt := func(offsets ...int64) processFunc {
+						return func(m *persistence.Module, r *kgo.Record) error {
+							time.Sleep(time.Duration(r.Offset) * 50 * time.Millisecond)
+							if slices.Contains(offsets, r.Offset) {
+								time.Sleep(5 * time.Second)
+								return errInjected
+							}
+							return countUnderKeys(m, r, "count/"+string(r.Key), shared)
+						}
+					}
+					produceKeys(w, 0, distinctKeys(records))
+					require.ErrorIs(t, startConcurrent(w, failAt(2, 7)).result(t), errInjected)
+					require.Equal(t, strconv.Itoa(records-2), w.Values(0)[shared])
+
+					var calls callLog
+					require.ErrorIs(t, startSequential(w, calls.around(failAt(7))).result(t), errInjected)
+					startConcurrent.run(t, w, records, calls.around(failAt()), persistence.MaxConcurrentCalls(1))
+					require.Equal(t, []int64{2, 7, 7}, calls.began())
+
+					states := w.Values(0)
+					require.Equal(t, strconv.Itoa(records), states[shared])
+					for i := range records {
+						require.Equal(t, "1", states[fmt.Sprint("count/k", i)])
+					}
+				})
+			})
+		}
+	}
+}
