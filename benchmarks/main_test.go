@@ -108,8 +108,8 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 			if strings.Contains(name, "total") || name == "table-updating-count" {
 				peers = []string{tuned[0], tuned[0] + ", commits every second"}
 			}
-			if strings.HasPrefix(name, "atomic") {
-				peers = []string{tuned[0], "Process with Submit", "README's fold"}
+			if strings.HasPrefix(name, "loop") {
+				peers = []string{tuned[0], "ProcessAtomically", "README's fold"}
 			}
 			want[name], want[name+"-cpu"], want[name+"-memory"] = peers, peers, peers
 		}
@@ -118,8 +118,8 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	everyFiveMillis := []string{streams + ", tuned, commits every 5 ms"}
 	lookupPeers := []string{everyFiveMillis[0], "without the lookup"}
 	defaults := []string{streams + ", defaults"}
-	liveFigures := map[string][]string{"live-atomic-6-partitions-later-connections": defaults}
-	for _, name := range []string{"live-atomic-6-partitions", "live-readme-fold-6-partitions", "live-final-count-6-partitions"} {
+	liveFigures := map[string][]string{"live-loop-6-partitions-later-connections": defaults}
+	for _, name := range []string{"live-loop-6-partitions", "live-readme-fold-6-partitions", "live-final-count-6-partitions"} {
 		liveFigures[name+"-start-connections"] = defaults
 		for _, load := range live.Loads() {
 			figures := []string{"transactions", "offsets", "bytes", "requests", "member-cpu"}
@@ -133,11 +133,11 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	}
 	for cases, want := range map[string]map[string][]string{
 		"^(flow-fold|job-defaults|job-running-total$)": throughput("flow-fold-50B-4-partitions", "job-defaults", "job-running-total"),
-		"^job-total": throughput("job-total-million-keys", "job-total-nested-json"),
-		"nexmark":    throughput("nexmark-q3", "nexmark-q5", "nexmark-q7", "nexmark-q8", "nexmark-q9", "nexmark-q11"),
-		"^table":     throughput("table-lookup", "table-updating-count", "table-foreign-key-join", "table-changing-join"),
-		"^atomic":    throughput("atomic-uniform-keys", "atomic-zipf-keys"),
-		"^live-(atomic|readme-fold|final-count)-6": liveFigures,
+		"^job-total":                             throughput("job-total-million-keys", "job-total-nested-json"),
+		"nexmark":                                throughput("nexmark-q3", "nexmark-q5", "nexmark-q7", "nexmark-q8", "nexmark-q9", "nexmark-q11"),
+		"^table":                                 throughput("table-lookup", "table-updating-count", "table-foreign-key-join", "table-changing-join"),
+		"^loop":                                  throughput("loop-uniform-keys", "loop-zipf-keys"),
+		"^live-(loop|readme-fold|final-count)-6": liveFigures,
 		"latency-lookup": {
 			"latency-lookup-quiet": nil, "latency-lookup-quiet-p50": lookupPeers, "latency-lookup-quiet-p99": lookupPeers,
 			"latency-lookup-busy": nil, "latency-lookup-busy-p50": lookupPeers, "latency-lookup-busy-p99": lookupPeers,

@@ -26,10 +26,11 @@
 // Where this library may commit only once a second, a second Kafka Streams has that interval, in a JVM of its own. It also commits
 // when a thread runs out of records, so that a run does not end with a wait for the interval.
 //
-// The cases that begin with "atomic" run the README's loop: its function under Module.ProcessAtomically. Its peers are the same count in
-// Kafka Streams, which writes only its changelog, Process with Submit, and the README's fold. A baseline without ProcessAtomically runs
-// Process with Write, on an input of its own size. The cases that begin with "process" run a function that waits in Write under
-// Module.Process, and also in the sequential loop. In both kinds, each key is drawn at random.
+// The cases that begin with "loop" run the README's loop: its function under Module.ProcessSequentially. Its peers are the same count in
+// Kafka Streams, which writes only its changelog, the same function under Module.ProcessAtomically, and the README's fold. A baseline
+// without ProcessSequentially runs ProcessAtomically. The cases that begin with "atomic" compare ProcessAtomically with Process. Those
+// that begin with "process" run a function that waits in Write under Module.Process, and also in the poll loop. In all of them,
+// each key is drawn at random.
 //
 // The case least-heap runs the running total with smaller heaps for Kafka Streams, whose other settings stay the same.
 package backlog
@@ -67,8 +68,10 @@ type workload struct {
 var workloads = []workload{
 	{"flow-fold-50B-4-partitions", programs.Fold, 1_500_000, countedOrders, settings{}},
 	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders, settings{noStreams: true}},
-	{"atomic-uniform-keys", programs.Atomic, 750_000, uniformOrders, settings{earlierLoopTrial: uniformWrites}},
-	{"atomic-zipf-keys", programs.Atomic, 750_000, zipfOrders, settings{earlierLoopTrial: zipfWrites}},
+	{"loop-uniform-keys", programs.Loop, 1_500_000, uniformOrders, settings{}},
+	{"loop-zipf-keys", programs.Loop, 1_500_000, zipfOrders, settings{}},
+	{"atomic-uniform-keys", programs.Atomic, 750_000, uniformOrders, settings{noStreams: true}},
+	{"atomic-zipf-keys", programs.Atomic, 750_000, zipfOrders, settings{noStreams: true}},
 	{"process-uniform-keys", programs.ProcessWrite, uniformWrites, uniformOrders, settings{noStreams: true}},
 	{"process-zipf-keys", programs.ProcessWrite, zipfWrites, zipfOrders, settings{noStreams: true}},
 	{"job-defaults", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true}},
@@ -146,18 +149,12 @@ func (w workload) baseline(env bench.Env) []contestant {
 	if w.runsIn(*b) {
 		return []contestant{{name: b.Name(), isBaseline: true, program: w.program, serve: serve}}
 	}
-	if w.program != programs.Atomic || !b.HasAllPrograms {
+	if w.program != programs.Loop || !b.HasAtomicCalls {
 		return nil
 	}
 
-	// The earlier loop can be a hundred times slower, so it is an ordinary peer, whose own rate decides the size of its input.
-	trial := w.settings.earlierLoopTrial
-	if most := 10 * trial; env.Events > most { // about a minute
-		env.Progress("%s: leaving out %q, which is too slow for -events %d; it takes part with up to %d, or without that flag",
-			w.name, b.EarlierLoopName(), env.Events, most)
-		return nil
-	}
-	return []contestant{{name: b.EarlierLoopName(), program: programs.ProcessWrite, trialEvents: trial, serve: serve}}
+	// The earlier loop is several times slower, so it is an ordinary peer, whose own rate decides the size of its input.
+	return []contestant{{name: b.EarlierLoopName(), program: programs.Atomic, serve: serve}}
 }
 
 // runsIn reports whether a baseline has the workload's program.
@@ -167,6 +164,9 @@ func (w workload) runsIn(b bench.Baseline) bool {
 	}
 	if w.program == slidingCount {
 		return false // see SlidingChild
+	}
+	if w.program == programs.Loop {
+		return b.HasSequentialCalls
 	}
 	if w.program == programs.Atomic {
 		return b.HasAtomicCalls

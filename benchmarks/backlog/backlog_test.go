@@ -35,10 +35,12 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 			switch c.Name {
 			case "flow-readme-programs":
 				peers = []string{readmeFold}
+			case "loop-uniform-keys", "loop-zipf-keys":
+				peers = []string{processAtomically, readmeFold}
 			case "atomic-uniform-keys", "atomic-zipf-keys":
-				peers = []string{processSubmit, readmeFold}
+				peers = []string{processSubmit}
 			case "process-uniform-keys", "process-zipf-keys":
-				peers = []string{sequentialLoop, processSubmit, readmeFold}
+				peers = []string{pollLoop, processSubmit, readmeFold}
 			}
 			require.Equal(t, map[string][]string{c.Name: peers, c.Name + "-cpu": peers, c.Name + "-memory": peers}, benchtest.Run(t, []bench.Case{c}, 1, 0.0005))
 		})
@@ -96,7 +98,7 @@ func TestAJobWithTablesRunsBesideABaselineThatHasThem(t *testing.T) {
 }
 
 func TestABaselineWithAllProgramsEntersEveryWorkloadButTheSlidingCount(t *testing.T) {
-	env := bench.Env{Baseline: &bench.Baseline{Revision: "main", HasTables: true, HasAllPrograms: true, HasAtomicCalls: true}}
+	env := bench.Env{Baseline: &bench.Baseline{Revision: "main", HasTables: true, HasAllPrograms: true, HasAtomicCalls: true, HasSequentialCalls: true}}
 	for _, w := range workloads {
 		all := w.contestants(env)
 		require.Equal(t, w.program != slidingCount, newInputs(w, env).enter(all[len(all)-1]).IsBaseline, w.name)
@@ -104,25 +106,22 @@ func TestABaselineWithAllProgramsEntersEveryWorkloadButTheSlidingCount(t *testin
 }
 
 func TestTheLoopRunsBesideKafkaStreamsAndTheEarlierLoopOfABaseline(t *testing.T) {
-	loop := workload{program: programs.Atomic, settings: settings{earlierLoopTrial: zipfWrites}}
-	env := bench.Env{Java: new(peer.Pool), Baseline: &bench.Baseline{Revision: "main", HasAllPrograms: true}, Progress: t.Logf}
+	loop := workload{program: programs.Loop}
+	env := bench.Env{Java: new(peer.Pool), Baseline: &bench.Baseline{Revision: "main", HasAllPrograms: true, HasAtomicCalls: true}}
 
 	all := loop.contestants(env)
 	var names []string
 	for _, c := range all {
 		names = append(names, c.name)
 	}
-	require.Equal(t, []string{"ours", tunedStreams, processSubmit, readmeFold, "ours at main, Process with Write"}, names)
+	require.Equal(t, []string{"ours", tunedStreams, processAtomically, readmeFold, "ours at main, ProcessAtomically"}, names)
 
 	earlier := all[len(all)-1]
-	require.Equal(t, programs.ProcessWrite, earlier.program)
-	require.Equal(t, zipfWrites, earlier.trialEvents)
+	require.Equal(t, programs.Atomic, earlier.program)
 	require.False(t, earlier.isBaseline, "it would get as many events as this library")
 
-	env.Events = 500_000
-	require.Empty(t, loop.baseline(env), "it would time out")
-	env.Events, env.Baseline.HasAllPrograms = 0, false
-	require.Empty(t, loop.baseline(env), "it has no Process")
+	env.Baseline.HasAtomicCalls = false
+	require.Empty(t, loop.baseline(env))
 }
 
 func TestAPurchaseHasAboutOneKBAndNoUnknownField(t *testing.T) {

@@ -17,9 +17,10 @@ const (
 	tunedStreams = "kafka-streams exactly_once_v2, tuned"
 	slowStreams  = tunedStreams + ", commits every second"
 
-	readmeFold     = "README's fold"
-	sequentialLoop = "sequential loop with Write"
-	processSubmit  = "Process with Submit"
+	readmeFold        = "README's fold"
+	pollLoop          = "poll loop with Write"
+	processAtomically = "ProcessAtomically"
+	processSubmit     = "Process with Submit"
 )
 
 // contestant is one implementation of a workload.
@@ -41,9 +42,11 @@ func ownPeers(program string) []contestant {
 	case programs.Submit:
 		return []contestant{fold}
 	case programs.ProcessWrite:
-		return []contestant{{name: sequentialLoop, program: programs.Write, trialEvents: 1500, serve: serve}, submit, fold}
+		return []contestant{{name: pollLoop, program: programs.Write, trialEvents: 1500, serve: serve}, submit, fold}
+	case programs.Loop:
+		return []contestant{{name: processAtomically, program: programs.Atomic, trialEvents: 750_000, serve: serve}, fold}
 	case programs.Atomic:
-		return []contestant{submit, fold}
+		return []contestant{submit}
 	}
 	return nil
 }
@@ -55,7 +58,7 @@ func (c contestant) needsPromptOffsets() bool {
 
 func (c contestant) onlyCounts() bool {
 	switch c.program {
-	case programs.Write, programs.Submit, programs.ProcessWrite, programs.ProcessSubmit, programs.Atomic:
+	case programs.Write, programs.Submit, programs.ProcessWrite, programs.ProcessSubmit, programs.Loop, programs.Atomic:
 		return true
 	}
 	return false
@@ -96,8 +99,7 @@ type settings struct {
 	stateGrows  bool // on either side, if only by open windows; see contest.Contest.StateGrows
 	events      int  // in every contestant's round at scale 1; 0: the contestant's rate decides
 
-	streamsTrial     int // the trial events of Kafka Streams; 0: those of the workload
-	earlierLoopTrial int // the trial events of a baseline that runs Process with Write in place of ProcessAtomically
+	streamsTrial int // the trial events of Kafka Streams; 0: those of the workload
 
 	// These apply only to this library's job.
 	guide      bool // see programs.Spec.Guide

@@ -55,7 +55,7 @@ func Suite() []Step {
 		return Step{Name: name, Workload: "`Process` with `Write`, " + keys, Case: name + "-keys", Scale: 0.6, Peers: "Submit$", Expected: 65 * sec}
 	}
 	loop := func(name, keys string) Step {
-		return Step{Name: name, Workload: "`ProcessAtomically`, " + keys, Case: name + "-keys", Scale: 0.6, Expected: 150 * sec}
+		return Step{Name: name, Workload: "`ProcessSequentially`, " + keys, Case: name + "-keys", Scale: 0.6, Expected: 150 * sec}
 	}
 	// These steps have a third contestant or long turns.
 	twoRounds := func(name, workload string, scale float64, expected time.Duration) Step {
@@ -73,7 +73,7 @@ func Suite() []Step {
 			Step{Name: "many-partitions", Workload: "1,000 writers on 200 partitions", Case: "write-steady-200-partitions", Scale: 0.25, Peers: "^plain$", Expected: 40 * sec}),
 		on("local", fold,
 			throughput("submit", "`Submit` in one goroutine", "flow-readme-programs", 95*sec),
-			loop("atomic-uniform", "10,000 uniform keys"), loop("atomic-zipf", "Zipf keys"),
+			loop("loop-uniform", "10,000 uniform keys"), loop("loop-zipf", "Zipf keys"),
 			process("process-uniform", "10,000 uniform keys"), process("process-zipf", "Zipf keys"),
 			twoRounds("job-running-total", "Total, 10,000 keys", 1, 180*sec),
 			twoRounds("least-heap", "Total, 10,000 keys, smaller heaps", 1, 450*sec),
@@ -96,7 +96,7 @@ func Suite() []Step {
 			Step{Name: "recovery", Workload: "100,000 snapshots of 1 KiB", Case: "recovery-100000x1KiB", Scale: 1, Peers: "16MiB$", Expected: 5 * sec},
 			Step{Name: "memory", Workload: "300,000 keys in memory", Case: "keys-memory-bytes", Scale: 0.3, MaxRounds: 1, Expected: 11 * sec},
 			Step{Name: "disk-restart", Workload: "300,000 keys on disk", Case: "state-recovery-1M-keys", Scale: 0.3, MaxRounds: 2, Expected: 35 * sec},
-			live("atomic", "Loop", 6, 235*sec),
+			live("loop", "Loop", 6, 235*sec),
 			live("readme-fold", "Fold", 6, 190*sec), live("readme-fold", "Fold", 24, 190*sec),
 			live("running-total", "Total", 6, 235*sec), live("running-total", "Total", 24, 235*sec),
 			live("final-count", "Count", 6, 275*sec), live("final-count", "Count", 24, 275*sec),

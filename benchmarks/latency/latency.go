@@ -7,9 +7,9 @@
 // The cases of a lookup have four partitions and 1,000 customers, whose table is quiet or gets 200 rows a second. They also
 // run a job of one step that writes the same results without a table, and report the difference of the medians.
 //
-// The case latency-process runs a function that waits in Write, under Module.Process and in the sequential loop. The case latency-atomic
-// runs the README's function under Module.ProcessAtomically, beside that of Process. Each runs in a new process with default
-// options. The output is the snapshot of the only key.
+// The case latency-process runs a function that waits in Write, under Module.Process and in the poll loop. The case latency-atomic
+// runs the README's function under Module.ProcessAtomically, beside that of Process. The case latency-loop runs the README's loop beside
+// ProcessAtomically. Each runs in a new process with default options. The output is the snapshot of the only key.
 package latency
 
 import (
@@ -32,11 +32,12 @@ import (
 )
 
 const (
-	ours           = "ours"
-	streams        = "kafka-streams exactly_once_v2, tuned, commits every 5 ms"
-	noLookup       = "without the lookup"
-	sequentialLoop = "sequential loop with Write"
-	processWrite   = "Process with Write"
+	ours              = "ours"
+	streams           = "kafka-streams exactly_once_v2, tuned, commits every 5 ms"
+	noLookup          = "without the lookup"
+	pollLoop          = "poll loop with Write"
+	processAtomically = "ProcessAtomically"
+	processWrite      = "Process with Write"
 )
 
 // workload is the definition of a case.
@@ -80,7 +81,7 @@ var (
 		result:      runningTotal.result,
 		isSnapshot:  true,
 		ours:        withProgram(programs.ProcessWrite),
-		ownPeerName: sequentialLoop,
+		ownPeerName: pollLoop,
 		ownPeer:     withProgram(programs.Write),
 	}
 	atomicCalls = workload{
@@ -94,11 +95,22 @@ var (
 		ownPeerName: processWrite,
 		ownPeer:     withProgram(programs.ProcessWrite),
 	}
+	readmeLoop = workload{
+		name:        "latency-loop",
+		partitions:  1,
+		event:       value,
+		result:      runningTotal.result,
+		isCount:     true,
+		isSnapshot:  true,
+		ours:        withProgram(programs.Loop),
+		ownPeerName: processAtomically,
+		ownPeer:     withProgram(programs.Atomic),
+	}
 )
 
 // Cases returns the cases of this package.
 func Cases() (all []bench.Case) {
-	for _, w := range []workload{copying, runningTotal, processing, atomicCalls,
+	for _, w := range []workload{copying, runningTotal, processing, atomicCalls, readmeLoop,
 		lookup("quiet", table{}), lookup("busy", table{rowInterval: 5 * time.Millisecond})} {
 		all = append(all, bench.Case{Name: w.name, Run: w.compare})
 	}

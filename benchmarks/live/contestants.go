@@ -40,14 +40,14 @@ func (w workload) baseline(b *bench.Baseline) (name string, serve contestant) {
 	switch {
 	case b == nil:
 		return "", nil
-	case w.program.name != programs.Atomic || b.HasAtomicCalls:
+	case w.program.name != programs.Loop || b.HasSequentialCalls:
 		return b.Name(), inChild(b.Executable)
-	case !b.HasAllPrograms:
+	case !b.HasAtomicCalls:
 		return "", nil
 	}
 
 	return b.EarlierLoopName(), func(ctx context.Context, s programs.Spec, partitions int, do func(context.Context, member) error) error {
-		s.Program = programs.ProcessWrite
+		s.Program = programs.Atomic
 		return inChild(b.Executable)(ctx, s, partitions, do)
 	}
 }

@@ -1,7 +1,7 @@
 // Package live measures what live traffic costs, beside Kafka Streams with its default settings and exactly_once_v2. The
 // programs are the README's fold, the README's running total and a final count, each on 6 and on 24 partitions, the
 // README's loop on 6, and a job of twelve steps on 12. The loop's results are the counts in its snapshot topic, or in the
-// changelog of Kafka Streams. A baseline without ProcessAtomically runs Process with Write there.
+// changelog of Kafka Streams. A baseline without ProcessSequentially runs ProcessAtomically there.
 //
 // A run starts one member on new topics, and gives it 2,000 events a second, then 50, and then none. Events have random
 // intervals, keys and partitions, and do not wait for results. For each load, the run waits until the member has caught up

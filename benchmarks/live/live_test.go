@@ -62,8 +62,8 @@ func TestTheBaselineIsAContestant(t *testing.T) {
 		return names[1:]
 	}
 	require.Equal(t, []string{"ours at main"}, peers(readmeFold, bench.Baseline{}))
-	require.Equal(t, []string{"ours at main"}, peers(readmeLoop, bench.Baseline{HasAllPrograms: true, HasAtomicCalls: true}))
-	require.Equal(t, []string{"ours at main, Process with Write"}, peers(readmeLoop, bench.Baseline{HasAllPrograms: true}))
+	require.Equal(t, []string{"ours at main"}, peers(readmeLoop, bench.Baseline{HasAtomicCalls: true, HasSequentialCalls: true}))
+	require.Equal(t, []string{"ours at main, ProcessAtomically"}, peers(readmeLoop, bench.Baseline{HasAtomicCalls: true}))
 	require.Empty(t, peers(readmeLoop, bench.Baseline{}))
 }
 

@@ -47,7 +47,7 @@ type program struct {
 }
 
 var (
-	readmeLoop   = program{name: programs.Atomic, keyed: true, value: order, results: balances, counts: true, inState: true}
+	readmeLoop   = program{name: programs.Loop, keyed: true, value: order, results: balances, counts: true, inState: true}
 	readmeFold   = program{name: programs.ReadmeFold, keyed: true, value: order, results: discounts}
 	runningTotal = program{name: programs.RunningTotal, value: payment, results: balances, counts: true}
 	twelveSteps  = program{name: programs.TwelveSteps, value: payment, results: balances, counts: true}

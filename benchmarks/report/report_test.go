@@ -76,20 +76,20 @@ func TestAPeerThatCommitsEverySecondHasItsOwnRows(t *testing.T) {
 func TestTheLoopIsShownBesideKafkaStreams(t *testing.T) {
 	const submit = "Process with Submit"
 	files := generated(t, 1,
-		result.Outcome{Network: "local", Step: "atomic-uniform", Workload: "Loop", Compared: []result.Compared{
-			compared("atomic", "kafka-streams", 0.4), compared("atomic", submit, 3), compared("atomic", "README's fold", 0.2)}},
+		result.Outcome{Network: "local", Step: "loop-uniform", Workload: "Loop", Compared: []result.Compared{
+			compared("loop", "kafka-streams", 0.4), compared("loop", "ProcessAtomically", 3), compared("loop", "README's fold", 0.2)}},
 		result.Outcome{Network: "local", Step: "process-uniform", Workload: "Write", Compared: []result.Compared{
-			compared("process", "sequential loop with Write", 200), compared("process", submit, 0.4)}})
+			compared("process", "poll loop with Write", 200), compared("process", submit, 0.4)}})
 
 	page := string(files[tablesPath])
 	for _, want := range []string{
 		"|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) | 160 / 400 |",
-		"| Loop | Process with Submit | 3.0 ", "| Loop | README's fold | 0.20 ", "| Write | Process with Submit | 0.40 ",
-		"| `local/live-atomic-6` | not measured |", " `local/atomic-zipf`,",
+		"| Loop | ProcessAtomically | 3.0 ", "| Loop | README's fold | 0.20 ", "| Write | Process with Submit | 0.40 ",
+		"| `local/live-loop-6` | not measured |", " `local/loop-zipf`,",
 	} {
 		require.Contains(t, page, want)
 	}
-	require.NotContains(t, page, "sequential loop with Write")
+	require.NotContains(t, page, "poll loop with Write")
 
 	summary := string(files[summaryPath])
 	require.Contains(t, summary, "|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) | 160 / 400 |")
@@ -98,8 +98,8 @@ func TestTheLoopIsShownBesideKafkaStreams(t *testing.T) {
 }
 
 func TestTheFootprintHasTheConnectionsAtTheStartAndLater(t *testing.T) {
-	const name, peer = "live-atomic-6-partitions-", "kafka-streams"
-	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-atomic-6", Workload: "Loop", Compared: []result.Compared{
+	const name, peer = "live-loop-6-partitions-", "kafka-streams"
+	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-loop-6", Workload: "Loop", Compared: []result.Compared{
 		compared(name+"start-connections", peer, 0.25), compared(name+"later-connections", peer, 1), compared(name+"idle-requests", peer, 2)}})
 	require.Contains(t, string(files[tablesPath]), "| Program, partitions | Connections at the start | After a minute | Requests/s at 0 events/s |")
 	require.Contains(t, string(files[tablesPath]), "| Loop | **100 / 400** | 400 / 400 | 800 / 400 | not measured | not measured |\n")
@@ -139,7 +139,7 @@ func TestTheSummaryHasTheMainFiguresOfLiveTrafficAndRestarts(t *testing.T) {
 	)[summaryPath])
 
 	for _, want := range []string{
-		"| Big | 50 | **100 / 400** |  |  | 1,600 / 400 |\n|  | 2,000 |", "| `local/live-atomic-6` | not measured |  |  |  |  |\n",
+		"| Big | 50 | **100 / 400** |  |  | 1,600 / 400 |\n|  | 2,000 |", "| `local/live-loop-6` | not measured |  |  |  |  |\n",
 		"the first start took 20 ms, against 70 ms for",
 		"had 800 connections to one broker at its start,", "and 4 after a minute. Kafka Streams had 400.",
 	} {

@@ -18,12 +18,13 @@ type row struct {
 
 // A case lists the Kafka Streams with the default commit interval first, so kafkaStreams selects that.
 const (
-	kafkaStreams   = "^kafka-streams"
-	slowCommits    = ", commits every second"
-	sequentialLoop = "^sequential loop"
-	processSubmit  = "Submit$"
-	readmeFold     = "fold$"
-	otherPeers     = kafkaStreams + "|^plain$|" + processSubmit // leaves out other revisions of this library
+	kafkaStreams      = "^kafka-streams"
+	slowCommits       = ", commits every second"
+	pollLoop          = "^poll loop"
+	processSubmit     = "Submit$"
+	processAtomically = "^ProcessAtomically$"
+	readmeFold        = "fold$"
+	otherPeers        = kafkaStreams + "|^plain$|" + processSubmit // leaves out other revisions of this library
 )
 
 func rows(peers string, steps ...string) (all []row) {
@@ -45,26 +46,26 @@ var nexmarkRows = rows(kafkaStreams, "local/nexmark-q3", "local/nexmark-q5", "lo
 
 // groups are the tables of comparisons of the pages and the README, by name.
 var groups = map[string][]row{
-	"readme": rows(kafkaStreams, "local/atomic-uniform", "local/atomic-zipf", "local/fold", "local/job-defaults", "local/job-running-total",
+	"readme": rows(kafkaStreams, "local/loop-uniform", "local/loop-zipf", "local/fold", "local/job-defaults", "local/job-running-total",
 		"local/table-foreign-key-join"),
-	"summary": rows(kafkaStreams, "local/atomic-uniform", "local/atomic-zipf", "local/fold", "local/disk-fold", "local/job-defaults",
+	"summary": rows(kafkaStreams, "local/loop-uniform", "local/loop-zipf", "local/fold", "local/disk-fold", "local/job-defaults",
 		"local/job-running-total", "local/table-lookup", "local/table-foreign-key-join"),
-	"live-summary": rows(kafkaStreams, "local/live-atomic-6", "local/live-readme-fold-6", "local/live-running-total-6",
+	"live-summary": rows(kafkaStreams, "local/live-loop-6", "local/live-readme-fold-6", "local/live-running-total-6",
 		"local/live-final-count-24", "local/live-twelve-steps-12"),
-	"streams": append(rows(kafkaStreams, "local/atomic-uniform", "local/atomic-zipf",
+	"streams": append(rows(kafkaStreams, "local/loop-uniform", "local/loop-zipf",
 		"local/fold", "10ms/fold", "local/disk-fold", "local/job-defaults", "local/job-guide", "local/job-running-total",
 		"local/job-total-million-keys", "local/job-total-nested-json",
 		"local/table-lookup", "local/table-updating-count", "local/table-foreign-key-join", "local/table-changing-join"), nexmarkRows...),
 	"postgres": rows("", "local/postgres-relay", "local/postgres-sink"),
 	"own":      rows("", "local/submit"),
-	"process": slices.Concat(peerRows("local/atomic-uniform", processSubmit, readmeFold), peerRows("local/atomic-zipf", processSubmit, readmeFold),
+	"process": slices.Concat(peerRows("local/loop-uniform", processAtomically, readmeFold), peerRows("local/loop-zipf", processAtomically, readmeFold),
 		rows(processSubmit, "local/process-uniform", "local/process-zipf")),
-	"process-latency": {{"local/process-latency", "-p50", "median", sequentialLoop}, {"local/process-latency", "-p99", "p99", sequentialLoop}},
+	"process-latency": {{"local/process-latency", "-p50", "median", pollLoop}, {"local/process-latency", "-p99", "p99", pollLoop}},
 	"latency":         {{"local/latency", "-p50", "median", kafkaStreams}, {"local/latency", "-p99", "p99", kafkaStreams}},
-	"live": rows(kafkaStreams, "local/live-atomic-6",
+	"live": rows(kafkaStreams, "local/live-loop-6",
 		"local/live-readme-fold-6", "local/live-readme-fold-24", "local/live-running-total-6", "local/live-running-total-24",
 		"local/live-final-count-6", "local/live-final-count-24", "local/live-twelve-steps-12"),
-	"footprint":       rows(kafkaStreams, "local/live-atomic-6", "local/live-running-total-6", "local/live-running-total-24", "local/live-twelve-steps-12"),
+	"footprint":       rows(kafkaStreams, "local/live-loop-6", "local/live-running-total-6", "local/live-running-total-24", "local/live-twelve-steps-12"),
 	"many-partitions": rows("^plain$", "10ms/many-partitions"),
 	"restart": {
 		{"local/disk-restart", "-restore", "first restore", kafkaStreams},

@@ -27,11 +27,12 @@ const CommitInterval = 100 * time.Millisecond
 const (
 	Fold           = "fold"
 	ReadmeFold     = "readme-fold"
-	Submit         = "submit" // in the sequential loop, like Write
+	Submit         = "submit" // in the poll loop, like Write
 	Write          = "write"
 	ProcessSubmit  = "process-submit"
 	ProcessWrite   = "process-write"
-	Atomic         = "atomic"
+	Loop           = "loop"   // the README's
+	Atomic         = "atomic" // its function under ProcessAtomically
 	SumByBidder    = "sum-by-bidder"
 	RunningTotal   = "running-total"
 	RunningMaximum = "running-maximum"
@@ -92,8 +93,10 @@ func (s Spec) run(ctx context.Context) error {
 		return s.count(ctx, manual.Process, manual.Submit)
 	case ProcessWrite:
 		return s.count(ctx, manual.Process, manual.Write)
+	case Loop:
+		return s.count(ctx, manual.ProcessSequentially, manual.Readme)
 	case Atomic:
-		return s.count(ctx, manual.ProcessAtomically, manual.Atomic)
+		return s.count(ctx, manual.ProcessAtomically, manual.Readme)
 	case SumByBidder:
 		return s.sumByBidder(ctx)
 	case RunningTotal:

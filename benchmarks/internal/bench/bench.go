@@ -42,13 +42,14 @@ type Baseline struct {
 	HasTables            bool // the executable has the programs of package tablejobs
 	HasAllPrograms       bool // it also has Process, and the programs of the packages localstate and postgres
 	HasAtomicCalls       bool // it also has ProcessAtomically
+	HasSequentialCalls   bool // it also has ProcessSequentially
 }
 
 // Name returns the baseline's name in the results.
 func (b Baseline) Name() string { return "ours at " + b.Revision }
 
-// EarlierLoopName returns its name where it runs Process with Write, which was the README's loop before ProcessAtomically.
-func (b Baseline) EarlierLoopName() string { return b.Name() + ", Process with Write" }
+// EarlierLoopName returns its name where it runs ProcessAtomically, which was the README's loop before ProcessSequentially.
+func (b Baseline) EarlierLoopName() string { return b.Name() + ", ProcessAtomically" }
 
 // Scaled returns n times the scale, but no less than atLeast.
 func (e Env) Scaled(n, atLeast int) int { return max(int(float64(n)*e.Scale), atLeast) }

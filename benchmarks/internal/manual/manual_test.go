@@ -10,10 +10,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// processClosure matches the body of a function literal that is passed to ProcessAtomically.
-var processClosure = regexp.MustCompile(`(?ms)^\treturn module\.ProcessAtomically\(ctx, func\(order \*kgo\.Record\) error \{(\n.*?^\t\})\)$`)
+// processClosure matches the body of a function literal that is passed to ProcessSequentially.
+var processClosure = regexp.MustCompile(`(?ms)^\treturn module\.ProcessSequentially\(ctx, func\(order \*kgo\.Record\) error \{(\n.*?^\t\})\)$`)
 
-// functions returns the top-level functions in a Go or Markdown file. A function literal for ProcessAtomically counts as countAtomically.
+// functions returns the top-level functions in a Go or Markdown file. A function literal for ProcessSequentially counts as countAtomically.
 func functions(t *testing.T, path string) []string {
 	text, err := os.ReadFile(path)
 	require.NoError(t, err)

@@ -76,7 +76,7 @@ public final class StreamsPeer {
         switch (words[2]) {
             case "copy" -> programs.copy();
             case "fold" -> programs.fold();
-            case "atomic" -> programs.count();
+            case "loop" -> programs.count();
             case "running-total" -> programs.runningTotal();
             case "readme-fold" -> programs.readmeFold();
             case "final-count" -> programs.finalCount();
