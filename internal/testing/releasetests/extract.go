@@ -28,7 +28,7 @@ var (
 	publicDirs = []string{".", "examples/protobuf", "examples/schemaregistry", "flow", "flow/answers", "flow/window", "metrics",
 		"pebblestore", "persistencetest", "postgres", "registry", "registry/debezium", "status", "store", "stream", "stream/debezium", "tracing"}
 	// testOnlyDirs have only tests, so even those that are inside the package cannot use the library's unexported names.
-	testOnlyDirs = []string{"flow/internal/chaintest", "internal/testing/chaintest", "internal/testing/blackbox"}
+	testOnlyDirs = []string{"flow/internal/chaintest", "internal/testing/chaintest", "internal/testing/blackbox", "internal/testing/acceptance"}
 	// repositoryTests are the files and functions that test the manual and the source layout instead of the API.
 	repositoryTests = []string{"docs_test.go", "flow/layout_test.go", "layout_test.go", "readme_test.go",
 		"TestFlowsMatchTheManual", "TestOnlyThePublicAPIOfFlowIsImported", "TestOnlyThePublicAPIOfFlowAndItsCodecsAreImported",
