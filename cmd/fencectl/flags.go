@@ -81,7 +81,7 @@ var options = []option{
 	{"original-topic", "TOPIC", "select only dead letters that came from this topic", false, stringFlag(func(s *settings) *string { return &s.redrive.OriginalTopic })},
 	{"now", "", "use the current time instead of the original timestamps", false, boolFlag(func(s *settings) *bool { return &s.redrive.UseCurrentTime })},
 	{"overwrite", "", "replay records even if they can replace or hide newer records", false, boolFlag(func(s *settings) *bool { return &s.redrive.Overwrite })},
-	{"allow-duplicates", "", "replay events even if a rebuilt service, or other services that read their topic, would process them twice", false, boolFlag(func(s *settings) *bool { return &s.redrive.AllowDuplicates })},
+	{"allow-duplicates", "", "replay events even if a rebuilt service, or other services that read their topic, would process them twice, or if an earlier replay cannot be ruled out", false, boolFlag(func(s *settings) *bool { return &s.redrive.AllowDuplicates })},
 	{"to", "TOPIC", "replay to this topic (default: each record's original topic)", false, stringFlag(func(s *settings) *string { return &s.redrive.TargetTopic })},
 	{"max", "N", "replay at most N records (default all)", false, positiveIntFlag(func(s *settings) *int { return &s.redrive.MaxRecords })},
 	{"skip-malformed", "", "skip records with missing or malformed dead-letter headers", false, boolFlag(func(s *settings) *bool { return &s.redrive.SkipMalformed })},

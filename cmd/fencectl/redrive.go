@@ -20,7 +20,7 @@ var redriveCommand = command{
 	description: `Replays the dead letters written by flow.DeadLetters or Module.DeadLetter, up to the
 current end of the dead-letter topic (DLQ). Each record returns to its original topic
 and partition with its key, value, headers and timestamp; the dead-letter headers are
-removed. Records and progress are committed in one transaction, so each dead letter is
+removed. Records and progress are committed in one transaction, so each record is
 replayed exactly once even if the command is killed or repeated. A record that fails again
 is left for the next run. After a timeout or interrupt, run the command again to resume.
 
@@ -39,8 +39,9 @@ letter that was already replayed, or the event counts twice. If two runs use the
 group concurrently, the second fences the first, which exits with an error.
 
 The group's offsets expire after offsets.retention.minutes (7 days by default), and a
-run with nothing to replay does not update them. Once they have expired, all retained
-dead letters would be replayed again, so check with --dry-run first.
+run that finds neither a record to replay nor a duplicate does not update them. Once they
+have expired, all retained dead letters would be replayed again, so check with --dry-run
+first.
 
 All dead letters are validated before any are replayed. Nothing is written, and the exit
 status is 1, if a dead letter has missing or malformed headers, if its target topic or
@@ -70,6 +71,25 @@ A replayed record has a new offset, so the service processes it after any newer 
 of its key. It keeps its timestamp, which retention is based on, unless --now is given.
 An event from a topic of flow.Rekey returns to that topic and keeps its event time, even
 with --now. Like any replayed event, it is late if its window has closed meanwhile.
+
+Duplicates:
+
+A record can have several dead letters, for example after an offset reset. They have the
+same original topic, partition, offset, timestamp, key and value. The command replays the
+record once to a target topic, or once to each step or output of a job, and counts the
+other dead letters as duplicates, even with --allow-duplicates. A replayed record that
+fails again has a new offset, so it is not a duplicate. Neither is a dead letter without
+an original offset.
+
+To find duplicates, the command reads the whole dead-letter topic. It recognizes a
+duplicate only while the record's other dead letter is retained. If that dead letter is
+not part of the run, the command also reads the whole target topic, or JOB.redrive, to
+learn whether the record was replayed. Large topics can need a longer --timeout.
+
+If the progress has passed the other dead letter and no copy is found, the record is
+replayed. Without --allow-duplicates, it is withheld instead if the copy may have been
+deleted or compacted, or if a service that reads the target has a copy in another input.
+It is also withheld if the ACLs deny reading one of these topics.
 
 Compacted topics:
 
@@ -127,7 +147,8 @@ ACLs:
   transactional IDs PREFIX-snapshot-*   Write, Describe
   target topics                         Write, Describe; DescribeConfigs to check
                                         compaction, retention and size; Read to check
-                                        partitioning, and if they may be compacted
+                                        partitioning, to find earlier replays, and if
+                                        they may be compacted
   other groups that read the targets    Describe; a group without it is not noticed
   topics of referenced records          Read
   for a job                             Read on JOB.definition, Describe on its
@@ -171,6 +192,7 @@ type redriveTotal struct {
 	Malformed int    `json:"malformed"`
 	Failed    int    `json:"failed"`
 
+	Duplicates  int `json:"duplicates,omitempty"`  // further dead letters of replayed records
 	Unconfirmed int `json:"unconfirmed,omitempty"` // those of Replayed that a job may still refuse
 }
 
@@ -216,7 +238,8 @@ func runRedrive(ctx context.Context, s *session) error {
 		}
 		return s.printTally(plan.Tally, "would be replayed")
 	}
-	if plan.Tally.TotalReplayed() == 0 {
+	// The progress must pass a duplicate, which is recognized only while the record's other dead letter is retained.
+	if plan.Tally.TotalReplayed() == 0 && plan.Tally.Duplicates == 0 {
 		s.note("nothing to replay; the group's offsets are unchanged")
 		return s.printTally(plan.Tally, "replayed")
 	}
@@ -249,8 +272,12 @@ func (s *session) printTally(t redrive.Tally, verb string) error {
 		s.out.line(f, "record %d of partition %d of %s, dead letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
 	}
 	row := redriveTotal{Total: true, DryRun: s.dryRun, Group: s.group, Replayed: t.TotalReplayed(), Skipped: t.Skipped, Malformed: t.Malformed, Failed: len(t.Failures)}
+	row.Duplicates = t.Duplicates
 	row.Unconfirmed = t.Unconfirmed
 	text := fmt.Sprintf("%d %s, %d skipped, %d malformed, %d failed", row.Replayed, verb, row.Skipped, row.Malformed, row.Failed)
+	if row.Duplicates > 0 {
+		text += fmt.Sprintf("; %d duplicates left out", row.Duplicates)
+	}
 	if row.Unconfirmed > 0 {
 		text += fmt.Sprintf("; %d of the replayed records unconfirmed", row.Unconfirmed)
 	}

@@ -298,7 +298,8 @@ func TestRedriveWritesNothingIfADeadLetterIsInvalid(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			b := newDeadLetterFixture(t, 1)
 			valid := redrivetest.Headers(map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, 1}})
-			for _, headers := range [][]kgo.RecordHeader{valid, redrivetest.Headers(tc.changed), valid} {
+			otherValid := redrivetest.Headers(map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, 1}, redrivetest.HeaderOffset: make([]byte, 8)})
+			for _, headers := range [][]kgo.RecordHeader{valid, redrivetest.Headers(tc.changed), otherValid} {
 				require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte("k"), Headers: headers}).FirstErr())
 			}
 			total, note := b.redrive(exitProblem)

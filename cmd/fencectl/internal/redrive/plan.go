@@ -37,6 +37,9 @@ type Plan struct {
 	settings      map[string]map[string]string // see settingsOf
 	readers       map[string][]reader          // see readersOf
 	printedNotes  map[string]bool
+
+	duplicates *duplicateIndex
+	planned    replaySet // the planned replays of records that have several letters
 }
 
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
@@ -45,23 +48,26 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 	p := &Plan{cfg: cfg, client: client, topic: t, checkedTargets: make(map[[2]string]bool), duplicateErrors: make(map[[2]string]error),
 		jobs: make(map[string]*outcomeWatcher), withheld: make(withheldDeliveries), redriveTopics: make(map[string]bool),
 		settings: make(map[string]map[string]string), readers: make(map[string][]reader), printedNotes: make(map[string]bool),
-		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}
+		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), planned: make(replaySet), Tally: newTally()}
 	committed, err := p.committedOffsets(ctx)
 	if err != nil {
 		return nil, err
 	}
+	if err := p.indexDuplicates(ctx, committed, partitions); err != nil {
+		return nil, err
+	}
+
 	mayRepeat := len(committed[p.cfg.Topic]) == 0
 	originals := newOriginalReader(client)
 	for _, id := range partitions {
 		if p.cfg.MaxRecords > 0 && p.Tally.TotalReplayed() >= p.cfg.MaxRecords {
 			break
 		}
-		from := int64(0)
-		if o, ok := committed.Lookup(p.cfg.Topic, id); ok {
-			from = max(o.At, 0)
-		}
 		var lookupErr error // failure to read an original record or to describe a target
-		err := p.client.ReadCommittedFrom(ctx, t, id, from, func(r *kgo.Record) (more bool) {
+		err := p.client.ReadCommittedFrom(ctx, t, id, p.duplicates.progress[id], func(r *kgo.Record) (more bool) {
+			if r.Offset >= p.duplicates.ends[id] { // it has arrived since the index was built
+				return false
+			}
 			p.lastOffsets[id] = r.Offset
 			l, err := parseDeadLetter(r)
 			switch {
@@ -139,6 +145,15 @@ func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader)
 			return err
 		}
 
+		l, reason, err := p.withoutReplayed(ctx, l, p.planned, p.client.ReadCommittedFrom)
+		if err != nil {
+			return err
+		}
+		if reason != nil {
+			p.Tally.addLeftOut(l, reason)
+			continue
+		}
+
 		destination := p.cfg.destination(l, target)
 		if reason := target.checkCopy(l); reason != nil {
 			p.requireKnownPolicy(destination.Topic)
@@ -150,6 +165,7 @@ func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader)
 			continue
 		}
 		target.add(l, destination)
+		p.duplicates.note(l, p.planned)
 		if l.isFromJob() {
 			p.jobs[l.job].watchStepsOf(l, destination.Topic)
 			p.noteOutOfOrder(l)

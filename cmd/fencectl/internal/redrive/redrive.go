@@ -1,8 +1,8 @@
 // Package redrive replays records from a dead-letter topic to their original topics, exactly once.
 //
-// It reads the dead letters twice. NewPlan validates them before anything is written, and fixes the last offset to
-// replay in each partition. Dead letters that arrive later, such as replayed records that fail again, are left for
-// the next run, so a redrive always terminates.
+// NewPlan finds the records that have several dead letters, and validates the dead letters before anything is written.
+// It fixes the last offset to replay in each partition. Dead letters that arrive later, such as replayed records that
+// fail again, are left for the next run, so a redrive always terminates.
 //
 // Plan.Replay commits the replayed records and the group's offset in the same fenced transaction. After a crash,
 // each dead letter is either replayed and below the committed offset, or neither.
@@ -30,7 +30,8 @@ type Config struct {
 	UseCurrentTime bool   // replace the original timestamps
 	Overwrite      bool   // replay records even if they can replace or hide newer records
 
-	// AllowDuplicates replays events even if other services, or a rebuilt service, would process them twice.
+	// AllowDuplicates replays events even if other services, or a rebuilt service, would process them twice, or if an earlier
+	// replay cannot be ruled out. A record that is known to have been replayed is still left out.
 	AllowDuplicates bool
 
 	// Partitioner is a key of partitioner.ByName, or partitioner.Original. If it is empty, records keep their original

@@ -38,6 +38,8 @@ type replayer struct {
 	guard *compactionGuard
 	stop  context.CancelFunc // cancels Module.Run
 
+	notTakenOver map[int32]bool // guarded by duplicateIndex.mu
+
 	mu      sync.Mutex
 	pending map[int32]bool // partitions that have not reached their last planned offset
 	tally   Tally          // outcomes of committed transactions
@@ -75,9 +77,12 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 	}
 	runCtx, stop := context.WithCancel(ctx)
 	defer stop()
-	r := &replayer{plan: p, guard: guard, stop: stop, pending: make(map[int32]bool), tally: newTally()}
+	r := &replayer{plan: p, guard: guard, stop: stop, notTakenOver: make(map[int32]bool), pending: make(map[int32]bool), tally: newTally()}
 	for id := range p.lastOffsets {
 		r.pending[id] = true
+	}
+	for id := range p.topic.Partitions {
+		r.notTakenOver[id] = true
 	}
 	err = m.Run(runCtx, r.handlePartition)
 	if closeErr := m.Close(context.WithoutCancel(ctx)); err == nil {
@@ -94,6 +99,8 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 // handlePartition replays a partition up to its last planned offset, and then keeps the ownership
 // until the partition is revoked.
 func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition) error {
+	r.noteTakeover(p.ID(), p.Resume())
+
 	last, planned := r.plan.lastOffsets[p.ID()]
 	originals := newOriginalReader(r.plan.client)
 	for done := !planned || p.Resume() > last; !done; {
@@ -150,24 +157,11 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 		}
 		return p.Apply(ctx, persistence.Batch{Through: batch.Through, Outputs: withReceipts(batch.Outputs, letters)})
 	}
-	for {
-		sent, err = r.guard.commitSafe(ctx, p.ID(), sent, &tally, apply)
-		if err == nil {
-			break
-		}
-
-		refused, ok := errors.AsType[*persistence.RefusedError](err)
-		if !ok {
-			return 0, err
-		}
-		for _, record := range slices.Backward(refused.Records) { // retry without the rejected records
-			i := record.Output
-			if i >= len(sent) { // a receipt
-				return 0, err
-			}
-			tally.addFailure(sent[i], record.Err)
-			sent = slices.Delete(sent, i, i+1)
-		}
+	sent, err = r.commitDistinct(ctx, batch.Through, sent, &tally, func(letters []DeadLetter) ([]DeadLetter, error) {
+		return r.commitAccepted(ctx, p.ID(), letters, &tally, apply)
+	})
+	if err != nil {
+		return 0, err
 	}
 
 	for _, l := range sent {
@@ -182,6 +176,26 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 		}
 	}
 	return n, nil
+}
+
+// commitAccepted is like compactionGuard.commitSafe, but the letters that the brokers reject become failures too.
+func (r *replayer) commitAccepted(ctx context.Context, partition int32, sent []DeadLetter, tally *Tally, apply func([]DeadLetter) error) (_ []DeadLetter, err error) {
+	for {
+		sent, err = r.guard.commitSafe(ctx, partition, sent, tally, apply)
+		refused, ok := errors.AsType[*persistence.RefusedError](err)
+		if !ok {
+			return sent, err
+		}
+
+		for _, record := range slices.Backward(refused.Records) { // retry without the rejected records
+			i := record.Output
+			if i >= len(sent) { // a receipt
+				return nil, err
+			}
+			tally.addFailure(sent[i], record.Err)
+			sent = slices.Delete(sent, i, i+1)
+		}
+	}
 }
 
 // destination returns the partition for l, using the partition counts seen by the plan.

@@ -1,11 +1,14 @@
 package redrive
 
+import "errors"
+
 type Tally struct {
 	Replayed  map[TopicPartition]int // replayed records by target partition
 	Skipped   int                    // dead letters that were filtered out or have no record
 	Malformed int                    // invalid records skipped because of Config.SkipMalformed
 	Failures  []Failure              // selected dead letters that cannot be replayed, or that a job has refused again
 
+	Duplicates  int // dead letters that were left out because another dead letter of the same record was replayed
 	Unconfirmed int // those of a job's replayed records whose outcome is not known; see Plan.Confirm
 }
 
@@ -17,6 +20,7 @@ func (t *Tally) add(other Tally) {
 	}
 	t.Skipped += other.Skipped
 	t.Malformed += other.Malformed
+	t.Duplicates += other.Duplicates
 	t.Failures = append(t.Failures, other.Failures...)
 }
 
@@ -38,6 +42,15 @@ type Failure struct {
 
 func (t *Tally) addFailure(l DeadLetter, err error) {
 	t.Failures = append(t.Failures, failureOf(l, err))
+}
+
+// addLeftOut counts a letter for which Plan.withoutReplayed has returned a reason.
+func (t *Tally) addLeftOut(l DeadLetter, reason error) {
+	if errors.Is(reason, errDuplicate) {
+		t.Duplicates++
+		return
+	}
+	t.addFailure(l, reason)
 }
 
 func failureOf(l DeadLetter, err error) Failure {
