@@ -21,14 +21,15 @@ import (
 
 // This file feeds a program of testdata/member, and compares its outputs with its model.
 
-var realKafka = flag.Bool("real-kafka", false, "run each test of a job on a real broker of its own")
+var realKafka = flag.Bool("real-kafka", false, "run each test of a job or of atomic calls on a real broker of its own")
 
 // deployment is one program on its own cluster.
 type deployment struct {
 	*kit.Env
 	cluster  *kfake.Cluster // nil on a real Kafka
 	program  string
-	flags    []string // for every process
+	variants map[string]string // by binary, a program with the same model that it runs instead
+	flags    []string          // for every process
 	members  []*member
 	rounds   int
 	redriven int          // the last round whose dead letters were replayed
@@ -47,7 +48,7 @@ func deploy(t *testing.T, program, name string, test func(*deployment)) {
 }
 
 func newDeployment(t *testing.T, program string) *deployment {
-	if *realKafka && isJob(program) {
+	if *realKafka && (isJob(program) || hasAtomicCalls(program)) {
 		return newDeploymentOn(t, startKafka(t), program)
 	}
 
@@ -68,7 +69,11 @@ func startKafka(t *testing.T) (brokers []string) {
 }
 
 func isJob(program string) bool {
-	return slices.Contains([]string{"job", "disorder", "shop", "visits", "billing", "league", "arrivals"}, program)
+	return slices.Contains([]string{"job", "disorder", "shop", "visits", "billing", "league", "arrivals", "recent"}, program)
+}
+
+func hasAtomicCalls(program string) bool {
+	return slices.Contains([]string{"atomic", "atomic-invoices", "letters"}, program)
 }
 
 func newDeploymentOn(t *testing.T, brokers []string, program string) *deployment {
@@ -86,6 +91,10 @@ func newDeploymentOn(t *testing.T, brokers []string, program string) *deployment
 		d.setUpBilling()
 	case "league":
 		d.setUpLeague()
+	case "recent":
+		d.CreateTopic(liveWindowsTopic, partitions, map[string]string{"cleanup.policy": "compact"})
+	case "letters":
+		d.CreateTopic(lettersTopic, 1, nil)
 	}
 	if isJob(program) { // a job names its groups itself
 		d.Group = d.jobSource().group()
@@ -192,8 +201,13 @@ func (d *deployment) check() {
 		return len(outputs) >= len(d.outputs) || slices.ContainsFunc(outputs, func(o string) bool { return !slices.Contains(d.outputs, o) })
 	})
 	require.ElementsMatch(d, d.outputs, outputs)
-	if d.program == "billing" {
+	switch d.program {
+	case "billing":
 		checkRevenue(d)
+	case "recent":
+		checkLiveWindows(d)
+	case "letters":
+		checkLetters(d)
 	}
 }
 

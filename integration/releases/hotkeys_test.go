@@ -90,14 +90,29 @@ func TestCountsAreExactAfterADeployFromProcessToAtomicCallsAndBack(t *testing.T)
 	current := currentMember(t)
 
 	tr := newTraffic(t, "counter", counterModel(""))
+	tr.variants = map[string]string{current: "atomic-counter"}
+	tr.deployAndRollBack(old, current)
+}
+
+func TestAtomicInvoicesAreExactAfterADeployFrom398cf374AndBackBesideAHotKey(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	old := buildMember(t, "398cf374", "integration", "main.go", "process.go", "hotkeys.go", "atomic.go")
+	current := currentMember(t)
+
+	tr := newTraffic(t, "atomic-invoices", invoicesModel)
+	tr.deployAndRollBack(old, current)
+}
+
+// deployAndRollBack replaces two members of a release and brings them back, first with graceful stops and then with kills.
+func (tr *traffic) deployAndRollBack(old, current string) {
+	tr.Helper()
 	tr.start(old)
 	tr.start(old)
 	tr.produceUntilBalanced()
 
 	for _, leave := range []func(*member){(*member).stop, (*member).kill} {
-		tr.program = "atomic-counter"
 		tr.replaceMembers(current, leave)
-		tr.program = "counter"
 		tr.replaceMembers(old, leave)
 		tr.requireExactSums()
 	}

@@ -1,6 +1,7 @@
 package releases
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -64,7 +65,7 @@ type member struct {
 
 func (d *deployment) start(binary string, flags ...string) *member {
 	d.Helper()
-	return d.startProgram(binary, d.program, flags...)
+	return d.startProgram(binary, cmp.Or(d.variants[binary], d.program), flags...)
 }
 
 func (d *deployment) startProgram(binary, program string, flags ...string) *member {

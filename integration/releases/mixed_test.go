@@ -99,7 +99,7 @@ func TestRelease37f26ca9WithEarlierJobs(t *testing.T) {
 }
 
 func TestReleaseFa15c115(t *testing.T) {
-	tier.Long(t)
+	tier.Nightly(t)
 	t.Parallel()
 	old := buildMember(t, "fa15c115", "integration", "main.go", "submit.go", "process.go", "hotkeys.go", "job.go", "postgres.go",
 		"billing.go", "backfills.go", "league.go", "arrivals.go", "receipt.go")
@@ -108,6 +108,7 @@ func TestReleaseFa15c115(t *testing.T) {
 	deployBothWays(t, "invoices", "a progress list", old, current, handOverProgressList)
 	deployBothWays(t, "counter", "writers", old, current, handOverWriters)
 	deployBothWays(t, "arrivals", "arrival times", old, current, handOverArrivalTimes)
+	deploy(t, "recent", "a definition with computed outputs", func(d *deployment) { testRefusalOfComputedOutputs(d, old, current) })
 	testProcess(t, old, current)
 	testRevisions(t, old, current)
 	testLeague(t, old, current)
@@ -122,8 +123,46 @@ func TestReleaseFa15c115WithEarlierJobs(t *testing.T) {
 	testEarlierJobsInFormat2(t, old, currentMember(t))
 }
 
+func TestRelease398cf374(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	old := buildMember(t, "398cf374", "integration", "main.go", "submit.go", "process.go", "hotkeys.go", "atomic.go", "letters.go",
+		"job.go", "postgres.go", "billing.go", "recent.go")
+	current := currentMember(t)
+	testRecent(t, old, current)
+	testAtomicCalls(t, old, current)
+	deployBothWays(t, "invoices", "a progress list", old, current, handOverProgressList)
+	deployBothWays(t, "counter", "writers", old, current, handOverWriters)
+	testProcess(t, old, current)
+	testBilling(t, old, current)
+	testModulesJobsAndSinks(t, old, current)
+}
+
+func TestRelease398cf374WithEarlierJobs(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	old := buildMember(t, "398cf374", "integration", "main.go", "job.go", "disorder.go", "shop.go", "visits.go",
+		"billing.go", "backfills.go", "league.go", "arrivals.go", "receipt.go")
+	current := currentMember(t)
+	deployBothWays(t, "league", "purge receipts", old, current, handOverReceipts)
+	deployBothWays(t, "arrivals", "arrival times", old, current, handOverArrivalTimes)
+	testRevisions(t, old, current)
+	testLeague(t, old, current)
+	testEarlierJobsInFormat2(t, old, current)
+}
+
+func TestRelease398cf374WithRedrives(t *testing.T) {
+	tier.Nightly(t)
+	t.Parallel()
+	oldMember := buildMember(t, "398cf374", "integration", "main.go", "process.go", "hotkeys.go", "atomic.go", "letters.go", "job.go", "recent.go")
+	old := version{oldMember, releasedFencectl(t, "398cf374")}
+	current := version{currentMember(t), buildFencectl(t, "../..")}
+	deployBothWays(t, "recent", "dead letters of a computed output", old, current, handOverMisroutedResults)
+	deployBothWays(t, "letters", "dead letters of a module", old, current, handOverLetters)
+}
+
 // deployBothWays runs a handover as an upgrade and as a rollback.
-func deployBothWays(t *testing.T, program, what, old, current string, handOver func(d *deployment, from, to string)) {
+func deployBothWays[V string | version](t *testing.T, program, what string, old, current V, handOver func(d *deployment, from, to V)) {
 	deploy(t, program, "upgrade with "+what, func(d *deployment) { handOver(d, old, current) })
 	deploy(t, program, "rollback with "+what, func(d *deployment) { handOver(d, current, old) })
 }

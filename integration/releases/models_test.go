@@ -49,6 +49,9 @@ var models = map[string]model{
 	"visits":   {true, visitRecords, func(string, int) []string { return nil }},    // see checkVisits
 	"billing":  {true, billingRecords, billingOutputs},
 	"league":   {true, leagueRecords, func(string, int) []string { return nil }}, // see checkLeague
+	"recent":   {true, jobRecords, recentOutputs},                                // see also checkLiveWindows
+	"atomic":   {false, keyedEvent, countToLimitOutput},
+	"letters":  {false, badAndGoodEvent, countToLimitOutput}, // see also checkLetters
 	"sink":     {false, keyedEvent, countOutput},
 }
 
@@ -106,11 +109,16 @@ func jobRecords(key string, n int) (records []*kgo.Record) {
 	return records
 }
 
+// jobWatermark returns the watermark after round n.
+func jobWatermark(n int) time.Time { return jobEvents(keys[0], n)[0].at.Add(-jobGrace) }
+
+// isDueInRound reports whether the watermark passes a time in round n.
+func isDueInRound(at time.Time, n int) bool {
+	return !at.Before(jobWatermark(n-1)) && at.Before(jobWatermark(n))
+}
+
 // jobOutputs returns the results whose time the watermark passes in round n.
 func jobOutputs(key string, n int) (outputs []string) {
-	watermark := func(n int) time.Time { return jobEvents(key, n)[0].at.Add(-jobGrace) }
-	due := func(at time.Time) bool { return !at.Before(watermark(n-1)) && at.Before(watermark(n)) }
-
 	var calls []jobEvent
 	for round := 1; round <= n; round++ {
 		for _, e := range jobEvents(key, round) {
@@ -126,7 +134,7 @@ func jobOutputs(key string, n int) (outputs []string) {
 	for i, call := range calls {
 		ranked, start := fmt.Sprint(call.value, "#", i+1), call.at.Truncate(time.Minute)
 		windows[start] = append(windows[start], ranked)
-		if !due(call.at) {
+		if !isDueInRound(call.at, n) {
 			continue
 		}
 		outputs = append(outputs, "rank "+ranked)
@@ -137,7 +145,7 @@ func jobOutputs(key string, n int) (outputs []string) {
 		}
 	}
 	for start, ranked := range windows {
-		if due(start.Add(time.Minute)) {
+		if isDueInRound(start.Add(time.Minute), n) {
 			outputs = append(outputs, fmt.Sprint("count ", key, " ", start.Unix(), " ", len(ranked)),
 				fmt.Sprint("list ", key, " ", start.Unix(), " ", strings.Join(ranked, " ")))
 		}

@@ -11,7 +11,11 @@ import (
 func testProcess(t *testing.T, old, current string) {
 	testHandovers(t, old, current, "process")
 	deploy(t, "process", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
-	deploy(t, "process", "upgrade and rollback with overtaken records", func(d *deployment) {
+	testOvertakenRecords(t, old, current, "process")
+}
+
+func testOvertakenRecords(t *testing.T, old, current, program string) {
+	deploy(t, program, "upgrade and rollback with overtaken records", func(d *deployment) {
 		d.crashWithOvertakenRecords(old)
 		d.serveAlone(current, "")
 		d.crashWithOvertakenRecords(current)

@@ -81,7 +81,7 @@ func (d *deployment) stateHeader(topic, key, header string) (value string) {
 
 func (d *deployment) readAll(topic string) (records []*kgo.Record) {
 	d.Helper()
-	for id := range d.Partitions {
+	for id := range int32(d.PartitionsOf(topic)) {
 		records = append(records, d.Read(topic, id)...)
 	}
 	return records

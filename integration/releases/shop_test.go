@@ -86,7 +86,12 @@ func (d *deployment) serveShop(v version) {
 // redrive replays the dead letters of the rounds so far, and checks how many that were.
 func (d *deployment) redrive(v version, want int, flags ...string) {
 	d.Helper()
-	args := append([]string{"redrive", "--brokers", strings.Join(d.Brokers, ","), "--topic", "job.dead-letters"}, flags...)
+	d.redriveTopic("job.dead-letters", v, want, flags...)
+}
+
+func (d *deployment) redriveTopic(topic string, v version, want int, flags ...string) {
+	d.Helper()
+	args := append([]string{"redrive", "--brokers", strings.Join(d.Brokers, ","), "--topic", topic}, flags...)
 	out, err := exec.CommandContext(d.Ctx, v.fencectl, args...).CombinedOutput()
 	require.NoError(d, err, "%s", out)
 	require.Regexp(d, fmt.Sprintf(`\b%d replayed`, want), string(out))

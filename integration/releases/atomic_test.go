@@ -1,0 +1,98 @@
+package releases
+
+import (
+	"encoding/binary"
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// This file hands over programs that use Module.ProcessAtomically and Module.DeadLetter, which release 398cf374 has introduced.
+
+const lettersTopic = "letters"
+
+func testAtomicCalls(t *testing.T, old, current string) {
+	testOvertakenRecords(t, old, current, "atomic")
+	deployBothWays(t, "atomic-invoices", "a progress list", old, current, handOverProgressList)
+
+	// The program "letters" uses Module.Process.
+	for _, group := range []struct{ old, current string }{
+		{"atomic", "atomic"},
+		{"atomic", "letters"},
+		{"letters", "atomic"},
+	} {
+		deploy(t, "letters", fmt.Sprint("one group with old ", group.old, " and current ", group.current), func(d *deployment) {
+			d.variants = map[string]string{old: group.old, current: group.current}
+			testRollingDeploy(d, old, current)
+		})
+	}
+}
+
+// handOverLetters replays the dead letters of one version with the fencectl of the other.
+func handOverLetters(d *deployment, from, to version) {
+	d.variants = map[string]string{from.member: "atomic"}
+	d.serveAlone(from.member, "")
+
+	want := d.badEvents()
+	d.redriveTopic(lettersTopic, to, len(want))
+
+	var replayed []string
+	for _, r := range d.unread(d.Group, d.Input) {
+		replayed = append(replayed, string(r.Value))
+	}
+	require.ElementsMatch(d, want, replayed)
+}
+
+func badValue(key string, n int) string { return fmt.Sprint("bad ", key, n) }
+
+func badAndGoodEvent(key string, n int) []*kgo.Record {
+	bad := keyedEvent(key, n)
+	bad[0].Value = []byte(badValue(key, n))
+	return append(bad, keyedEvent(key, n)...)
+}
+
+// badEvents returns the values of the bad events so far.
+func (d *deployment) badEvents() (values []string) {
+	for n := 1; n <= d.rounds; n++ {
+		for _, key := range keys {
+			values = append(values, badValue(key, n))
+		}
+	}
+	return values
+}
+
+// checkLetters checks that each bad event has one dead letter, with the headers of docs/internals/format.md.
+func checkLetters(d *deployment) {
+	d.Helper()
+	want := d.badEvents()
+	var letters []*kgo.Record
+	d.await(fmt.Sprint("round ", d.rounds, " has its dead letters"), func() bool {
+		letters = d.Read(lettersTopic, 0)
+		return len(letters) >= len(want)
+	})
+
+	events := map[string]*kgo.Record{}
+	for _, e := range d.readAll(d.Input) {
+		events[string(e.Value)] = e
+	}
+
+	var values []string
+	for _, letter := range letters {
+		values = append(values, string(letter.Value))
+	}
+	require.ElementsMatch(d, want, values)
+
+	for _, letter := range letters {
+		event := events[string(letter.Value)]
+		require.Equal(d, event.Key, letter.Key)
+		require.ElementsMatch(d, []kgo.RecordHeader{
+			{Key: "kafka_dlt-original-topic", Value: []byte(d.Input)},
+			{Key: "kafka_dlt-original-partition", Value: binary.BigEndian.AppendUint32(nil, uint32(event.Partition))},
+			{Key: "kafka_dlt-original-offset", Value: binary.BigEndian.AppendUint64(nil, uint64(event.Offset))},
+			{Key: "kafka_dlt-original-timestamp", Value: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli()))},
+			{Key: "kafka_dlt-exception-message", Value: []byte("the event is bad")},
+		}, letter.Headers)
+	}
+}
