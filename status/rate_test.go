@@ -111,8 +111,9 @@ func TestTheRateOfASlowModuleCountsFinishedEvents(t *testing.T) {
 		return nil
 	}
 	for name, run := range map[string]func(context.Context, *persistence.Module) error{
-		"Process":           func(ctx context.Context, m *persistence.Module) error { return m.Process(ctx, work) },
-		"ProcessAtomically": func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, work) },
+		"Process":             func(ctx context.Context, m *persistence.Module) error { return m.Process(ctx, work) },
+		"ProcessAtomically":   func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, work) },
+		"ProcessSequentially": func(ctx context.Context, m *persistence.Module) error { return m.ProcessSequentially(ctx, work) },
 		"Poll": func(ctx context.Context, m *persistence.Module) error {
 			for {
 				records, err := m.Poll(ctx)

@@ -22,6 +22,8 @@ func testAtomicCalls(t *testing.T, old, current string) {
 		{"atomic", "atomic"},
 		{"atomic", "letters"},
 		{"letters", "atomic"},
+		{"atomic", "sequential"},
+		{"letters", "sequential"},
 	} {
 		deploy(t, "letters", fmt.Sprint("one group with old ", group.old, " and current ", group.current), func(d *deployment) {
 			d.variants = map[string]string{old: group.old, current: group.current}
