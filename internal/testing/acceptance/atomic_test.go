@@ -20,10 +20,10 @@ func TestAFailedCallCommitsNothing(t *testing.T) {
 		}
 		return nil
 	}
-	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
+	underBothAtomicLoops(t, func(t *testing.T, c *persistencetest.Cluster, loop atomicLoop) {
 		c.CreateTopic("counts")
 		c.Produce(records("orders", "ann:tea ann:bad ann:milk")...)
-		member := c.Start(processAtomically(inOrder(countOrder, reportCount, failIfBad)))
+		member := c.Start(loop(inOrder(countOrder, reportCount, failIfBad)))
 		require.ErrorIs(t, member.Wait(), errBadEvent)
 
 		require.Equal(t, map[string]string{"ann": "1"}, c.State())
@@ -36,7 +36,7 @@ func TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem(t *testing.T) {
 	saveLastOrder := func(module *persistence.Module, order *kgo.Record) error {
 		return module.Write(order.Context, persistence.Snapshot{Key: []byte("last/" + string(order.Key)), Value: order.Value})
 	}
-	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
+	underBothAtomicLoops(t, func(t *testing.T, c *persistencetest.Cluster, loop atomicLoop) {
 		var isBetweenWrites atomic.Bool
 		hang := func(_ *persistence.Module, order *kgo.Record) error {
 			time.Sleep(time.Second) // long enough for a commit
@@ -47,15 +47,39 @@ func TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem(t *testing.T) {
 		c.CreateTopic("counts")
 		c.Produce(records("orders", "ann:tea")...)
 
-		first := c.Start(processAtomically(inOrder(countOrder, hang, saveLastOrder, reportCount)))
+		first := c.Start(loop(inOrder(countOrder, hang, saveLastOrder, reportCount)))
 		c.Eventually("the call has made its first write", isBetweenWrites.Load)
 		first.Crash()
 		require.Empty(t, c.State())
 
-		c.Settle(c.Start(processAtomically(inOrder(countOrder, saveLastOrder, reportCount))))
+		c.Settle(c.Start(loop(inOrder(countOrder, saveLastOrder, reportCount))))
 		require.Equal(t, map[string]string{"ann": "1", "last/ann": "tea"}, c.State())
 		require.Equal(t, "ann:1", listOf(c.Read("counts")))
 	})
+}
+
+func TestASlowCallOfProcessAtomicallyHoldsBackOnlyItsKey(t *testing.T) {
+	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
+		c.Produce(records("orders", "ann:slow ann:milk bob:tea")...)
+		member := c.Start(processAtomically(slowly(countOrder)))
+
+		time.Sleep(slowCall / 2)
+		require.Equal(t, map[string]string{"bob": "1"}, c.State())
+
+		c.Settle(member)
+		require.Equal(t, map[string]string{"ann": "2", "bob": "1"}, c.State())
+	})
+}
+
+type atomicLoop func(processFunc) persistencetest.Run
+
+func underBothAtomicLoops(t *testing.T, test func(*testing.T, *persistencetest.Cluster, atomicLoop)) {
+	t.Parallel()
+	for name, loop := range map[string]atomicLoop{"ProcessSequentially": processSequentially, "ProcessAtomically": processAtomically} {
+		t.Run(name, func(t *testing.T) {
+			onCluster(t, func(t *testing.T, c *persistencetest.Cluster) { test(t, c, loop) })
+		})
+	}
 }
 
 // reportCount writes the state of the order's key to the topic "counts".

@@ -16,6 +16,12 @@ import (
 // orders has six orders of ann, four of bob and two of dan. These keys cover both of two partitions.
 const orders = "ann:tea bob:tea ann:milk dan:tea bob:milk ann:cake ann:jam bob:pie dan:milk ann:rice bob:jam ann:soup"
 
+func TestASequentialLoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
+	countAndReport := inOrder(countOrder, reportCount)
+	service := persistencetest.Service{Run: processSequentially(countAndReport), Events: records("orders", orders), Outputs: []string{"counts"}}
+	checkExactlyOnce(t, service, map[string]string{"ann": "6", "bob": "4", "dan": "2"})
+}
+
 func TestAnAtomicLoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
 	countAndReport := inOrder(countOrder, reportCount)
 	service := persistencetest.Service{Run: processAtomically(countAndReport), Events: records("orders", orders), Outputs: []string{"counts"}}

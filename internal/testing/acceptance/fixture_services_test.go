@@ -18,6 +18,13 @@ import (
 
 type processFunc func(*persistence.Module, *kgo.Record) error
 
+// processSequentially returns a service that passes each record to fn with Module.ProcessSequentially.
+func processSequentially(fn processFunc) persistencetest.Run {
+	return withModule(func(ctx context.Context, module *persistence.Module) error {
+		return module.ProcessSequentially(ctx, func(r *kgo.Record) error { return fn(module, r) })
+	})
+}
+
 // processAtomically returns a service that passes each record to fn with Module.ProcessAtomically.
 func processAtomically(fn processFunc) persistencetest.Run {
 	return withModule(func(ctx context.Context, module *persistence.Module) error {
