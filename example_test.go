@@ -21,7 +21,7 @@ import (
 
 // This service counts the orders of each product. It runs against an in-process cluster, and stops after
 // the third order.
-func ExampleModule_ProcessAtomically() {
+func ExampleModule_ProcessSequentially() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
 	produce(cluster, "orders", "apple", "pear", "apple")
@@ -40,9 +40,9 @@ func ExampleModule_ProcessAtomically() {
 
 	ctx, stop := context.WithCancel(context.Background()) // a real service uses signal.NotifyContext
 	defer stop()
-	var processed atomic.Int32 // atomic, because different keys are processed concurrently
+	var processed atomic.Int32 // atomic, because different partitions are processed concurrently
 
-	err = module.ProcessAtomically(ctx, func(order *kgo.Record) error {
+	err = module.ProcessSequentially(ctx, func(order *kgo.Record) error {
 		state, found, err := module.Recover(order.Context, order.Key)
 		if err != nil {
 			return err
@@ -61,10 +61,53 @@ func ExampleModule_ProcessAtomically() {
 	if err := errors.Join(err, module.Close(context.Background())); err != nil {
 		fmt.Println(err)
 	}
-	// Unordered output:
+	// Output:
 	// apple: 1
 	// pear: 1
 	// apple: 2
+}
+
+// Under ProcessAtomically, a call that waits for another service delays only the records of its own key. Here the price of
+// the apple arrives only after the later order has been priced.
+func ExampleModule_ProcessAtomically() {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
+	defer cluster.Close()
+	produce(cluster, "orders", "apple", "pear")
+
+	module := newOrdersModule(cluster)
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+
+	pearIsPriced := make(chan struct{})
+	fetchPrice := func(product string) string { // stands for a request to another service
+		if product == "apple" {
+			<-pearIsPriced
+			return "30"
+		}
+		return "45"
+	}
+
+	err := module.ProcessAtomically(ctx, func(order *kgo.Record) error {
+		state, _, err := module.Recover(order.Context, order.Key)
+		if err != nil {
+			return err
+		}
+
+		price := fetchPrice(string(order.Key))
+		fmt.Printf("%s: %s cents\n", order.Key, price)
+		if string(order.Key) == "pear" {
+			close(pearIsPriced)
+		} else {
+			defer stop()
+		}
+		return module.Write(order.Context, state.Update(order, []byte(price)))
+	})
+	if err := errors.Join(err, module.Close(context.Background())); err != nil {
+		fmt.Println(err)
+	}
+	// Output:
+	// pear: 45 cents
+	// apple: 30 cents
 }
 
 // A bad record becomes a dead letter, which replaces the call's earlier writes.
@@ -73,7 +116,7 @@ func ExampleModule_DeadLetter() {
 	defer cluster.Close()
 	produce(cluster, "orders", "stone", "apple")
 
-	// processOrders creates a module, and runs Module.ProcessAtomically for the given number of orders.
+	// processOrders creates a module, and runs Module.ProcessSequentially for the given number of orders.
 	processOrders(cluster, 2, func(module *persistence.Module, order *kgo.Record) error {
 		state, _, err := module.Recover(order.Context, order.Key)
 		if err != nil {
@@ -138,7 +181,7 @@ func ExampleModule_Write() {
 	defer cluster.Close()
 	produce(cluster, "orders", "apple")
 
-	// processOrders creates a module, and runs Module.ProcessAtomically for the given number of orders.
+	// processOrders creates a module, and runs Module.ProcessSequentially for the given number of orders.
 	processOrders(cluster, 1, func(module *persistence.Module, order *kgo.Record) error {
 		state, _, err := module.Recover(order.Context, order.Key)
 		if err != nil {
@@ -170,15 +213,15 @@ func ExampleModule_Recover() {
 
 	for range 2 {
 		produce(cluster, "orders", "apple")
-		processOrders(cluster, 1, remember) // creates a new module, and runs Module.ProcessAtomically for one order
+		processOrders(cluster, 1, remember) // creates a new module, and runs Module.ProcessSequentially for one order
 	}
 	// Output:
 	// apple: found=false, state=""
 	// apple: found=true, state="ordered"
 }
 
-// Submit does not wait for the commit, so the orders of one hot key can share a transaction even in a sequential
-// loop. Recover already returns the submitted state.
+// Submit does not wait for the commit, so the orders of one hot key can share a transaction even in a loop around
+// Poll. Recover already returns the submitted state.
 func ExampleModule_Submit() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "invoices"))
 	defer cluster.Close()
@@ -469,7 +512,7 @@ func processOrders(cluster *kfake.Cluster, n int32, fn func(*persistence.Module,
 	defer stop()
 
 	var processed atomic.Int32
-	err := module.ProcessAtomically(ctx, func(order *kgo.Record) error {
+	err := module.ProcessSequentially(ctx, func(order *kgo.Record) error {
 		err := fn(module, order)
 		if processed.Add(1) == n {
 			stop()

@@ -32,7 +32,7 @@ func countOrders(ctx context.Context, brokers kgo.Opt) error {
 	}
 	defer module.Close(context.Background())
 
-	return module.ProcessAtomically(ctx, func(order *kgo.Record) error {
+	return module.ProcessSequentially(ctx, func(order *kgo.Record) error {
 		if len(order.Key) == 0 {
 			return nil // it belongs to no customer
 		}

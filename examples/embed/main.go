@@ -2,7 +2,8 @@
 // under load. It is then paused just before its writes and loses its partitions. When it resumes as a
 // stale owner, its writes are rejected. A final audit checks every count and receipt.
 //
-// The service is in processor.go.
+// The service is in processor.go. A program that does not need its own loop is simpler with
+// Module.ProcessSequentially; see examples/counter.
 package main
 
 import (

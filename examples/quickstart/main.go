@@ -1,10 +1,9 @@
-// Quickstart keeps account balances with the core API, without package flow.
+// Quickstart keeps account balances with Module.ProcessSequentially, Module.Recover and Module.Write.
 //
 // Two members share the partitions. One is disconnected halfway through, the other takes over, and a
-// third joins. A final recovery reads the balances and checks that no event was lost or counted
-// twice.
+// third joins. A final audit reads the balances and checks that no event was lost or counted twice.
 //
-// member.go shows how to use the library, and fold.go how to skip replayed events.
+// member.go shows how to use the library.
 package main
 
 import (
@@ -14,9 +13,11 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
@@ -28,7 +29,7 @@ type scenario struct {
 	keys       int
 	partitions int
 	seed       uint64
-	fold       func(*account, *kgo.Record) (bool, error)
+	fold       func(*account, *kgo.Record) error
 }
 
 func (s *scenario) example() demo.Example {
@@ -63,16 +64,28 @@ func (s *scenario) run(ctx context.Context, env *demo.Env) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	svc := &service{env: env, snapshotTopic: env.TopicName("quickstart-accounts"), fold: s.fold, counters: new(counters)}
+	svc := &service{snapshotTopic: env.TopicName("quickstart-accounts"), fold: s.fold}
 	input, group := topics[0], env.GroupName("quickstart")
+
+	var takeovers atomic.Int64
+	start := func(name string, onWrite func()) *demo.Member {
+		instance := *svc
+		instance.trace = persistence.Trace{
+			TakenOver: func(persistence.TakeoverInfo) { takeovers.Add(1) },
+			Transaction: func(t persistence.TransactionInfo) {
+				if t.Err == nil && t.Records > 0 {
+					onWrite()
+				}
+			},
+		}
+		return env.Start(ctx, name, group, input, instance.run)
+	}
 
 	// Disconnect the member that writes first, since with few keys the other may have nothing to write.
 	var members []*demo.Member
 	wrote := make(chan int, 2)
 	for i, name := range []string{"A", "B"} {
-		instance := *svc
-		instance.onWrite = sync.OnceFunc(func() { wrote <- i })
-		members = append(members, env.Start(ctx, name, group, input, instance.run))
+		members = append(members, start(name, sync.OnceFunc(func() { wrote <- i })))
 	}
 	if err := members[1].WaitForPartition(ctx); err != nil {
 		return "", err
@@ -115,11 +128,11 @@ func (s *scenario) run(ctx context.Context, env *demo.Env) (string, error) {
 			return "", fmt.Errorf("waiting for the first write: %w", context.Cause(ctx))
 		}
 	}
-	c := env.Start(ctx, "C", group, input, svc.run)
+	c := start("C", func() {})
 	if err := env.WaitUntilProcessed(ctx, group, input, survivor, c); err != nil {
 		return "", err
 	}
-	env.Logf("all events are persisted; %d replayed events were skipped", svc.replays.Load())
+	env.Logf("all events are persisted")
 	for _, m := range []*demo.Member{survivor, c} {
 		if err := m.Stop(); err != nil {
 			return "", err
@@ -127,12 +140,12 @@ func (s *scenario) run(ctx context.Context, env *demo.Env) (string, error) {
 	}
 	disconnected.StopDisconnected()
 
-	accounts, err := svc.readBack(ctx, group, input)
+	accounts, err := readAccounts(ctx, env, svc.snapshotTopic)
 	if err != nil {
 		return "", err
 	}
 	result := expected.compare(accounts)
-	text := fmt.Sprintf("events=%d keys=%d owners=%d lost=%d duplicated=%d", s.events, len(accounts), svc.takeovers.Load(), result.lost, result.duplicated)
+	text := fmt.Sprintf("events=%d keys=%d owners=%d lost=%d duplicated=%d", s.events, len(accounts), takeovers.Load(), result.lost, result.duplicated)
 	if result.problem != "" {
 		return "", fmt.Errorf("%s: %s", text, result.problem)
 	}

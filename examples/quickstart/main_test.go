@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"strings"
 	"sync"
@@ -12,8 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"go.uber.org/goleak"
-
-	"github.com/kafkafence/persistence"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -54,7 +53,6 @@ func TestEachEventCountsOnceAfterDisconnect(t *testing.T) {
 	require.Zero(t, status)
 	require.Regexp(t, `member [AB] is disconnected`, out.buf.String())
 	require.Regexp(t, `taken over by [ABC], resumed at offset [1-9]\d*`, out.buf.String())
-	require.Regexp(t, `persisted; [1-9]\d* replayed events were skipped`, out.buf.String())
 }
 
 // Different partition counts place the only key on different members.
@@ -75,16 +73,18 @@ func TestIncorrectFoldIsDetected(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		name string
-		fold func(*account, *kgo.Record) (bool, error)
+		fold func(*account, *kgo.Record) error
 		want string
 	}{
-		{"counts replayed events", func(a *account, r *kgo.Record) (bool, error) {
-			a.sourceOffset = -1
+		{"counts an event twice", func(a *account, r *kgo.Record) error {
+			if r.Offset == 500 {
+				return errors.Join(fold(a, r), fold(a, r))
+			}
 			return fold(a, r)
 		}, `^failed: .* lost=0 duplicated=[1-9]\d*: \d+ accounts are wrong`},
-		{"skips an event", func(a *account, r *kgo.Record) (bool, error) {
+		{"skips an event", func(a *account, r *kgo.Record) error {
 			if r.Offset == 500 {
-				return false, nil
+				return nil
 			}
 			return fold(a, r)
 		}, `^failed: .* lost=[1-9]\d* duplicated=0: \d+ accounts are wrong`},
@@ -138,18 +138,6 @@ func TestFlagsAreChecked(t *testing.T) {
 			require.Empty(t, stdout.String())
 		})
 	}
-}
-
-// fencectl repartition leaves such a tombstone in a key's old partition, where its events may be
-// replayed.
-func TestReplayDoesNotRestoreDeletedAccount(t *testing.T) {
-	accounts := make(map[string]*account)
-	require.NoError(t, load(accounts, persistence.Snapshot{Key: []byte("a"), SourceOffset: 7, Value: []byte(`{"balance":5,"events":1,"last":1}`)}))
-	require.NoError(t, load(accounts, persistence.Snapshot{Key: []byte("a"), SourceOffset: 7}))
-	require.Equal(t, &account{sourceOffset: 7}, accounts["a"])
-	changed, err := fold(accounts["a"], &kgo.Record{Offset: 7, Value: []byte(`{"n":1,"amount":5}`)})
-	require.NoError(t, err)
-	require.False(t, changed)
 }
 
 func TestCompareChecksEachAccount(t *testing.T) {
