@@ -1,0 +1,196 @@
+package plainloop
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/store"
+)
+
+const (
+	sessionTimeout = 6 * time.Second
+	revokeTimeout  = time.Second
+)
+
+// member is a running module.
+type member struct {
+	loop    loop
+	network *kit.Network
+	store   store.Store // nil for none
+	cancel  context.CancelFunc
+	ended   chan struct{}
+	err     error // the result of the loop; read only after ended is closed
+}
+
+func (m *member) hasEnded() bool { return wait.IsClosed(m.ended) }
+
+// start adds a member to the group.
+func (r *run) start(l loop) {
+	r.started++
+	log := r.log.Logger().With("member", r.started)
+	log.Info("test: starting", "loop", l)
+
+	m := &member{loop: l, network: r.env.NewNetwork(), store: r.takeStore(), ended: make(chan struct{})}
+	m.network.SetRoundTrip(2 * time.Millisecond)
+	module, err := persistence.New(append(r.options(m), persistence.Logger(log))...)
+	require.NoError(r.env, err)
+
+	method := module.ProcessSequentially
+	switch l {
+	case atomically:
+		method = module.ProcessAtomically
+	case blocking:
+		method = module.Process
+	}
+
+	ctx, cancel := context.WithCancel(r.env.Ctx)
+	m.cancel = cancel
+	go func() {
+		defer close(m.ended)
+		m.err = method(ctx, func(record *kgo.Record) error { return r.call(l, moduleCall{module, record}) })
+		_ = module.Close(context.Background()) // the loop has returned the same error
+	}()
+	r.env.Cleanup(func() { <-m.ended })
+	r.members = append(r.members, m)
+}
+
+// takeStore returns the store of an earlier member, with its outdated copies, or a new store.
+func (r *run) takeStore() store.Store {
+	if !r.hasStore {
+		return nil
+	}
+	if len(r.freeStores) == 0 {
+		return r.NewStore(r.env.TB)
+	}
+
+	oldest := r.freeStores[0]
+	r.freeStores = r.freeStores[1:]
+	return oldest
+}
+
+func (r *run) options(m *member) []persistence.Option {
+	kafka := []kgo.Opt{m.network.Opt(), kgo.SessionTimeout(sessionTimeout), kgo.HeartbeatInterval(2 * time.Second), kgo.FetchMaxWait(5 * time.Second)}
+	standbys := 1
+	if r.isServerSide {
+		kafka = append(kafka, kgo.ServerSideBalancer())
+		standbys = persistence.AllMembers
+	}
+
+	opts := r.env.Options(kafka,
+		persistence.RevokeTimeout(revokeTimeout),
+		persistence.TransactionTimeout(10*time.Second),
+		persistence.CommitInterval(faketest.Pick(r.random, 50*time.Millisecond, 2*time.Second)))
+	if m.store != nil {
+		opts = append(opts, persistence.LocalStore(m.store))
+	}
+	if r.hasStandbys {
+		opts = append(opts, persistence.Standbys(standbys))
+	}
+	if r.hasSmallBudget {
+		opts = append(opts, persistence.MemoryBudget(1<<20))
+	}
+	if r.maxOutstanding > 0 {
+		opts = append(opts, persistence.MaxOutstandingRecords(r.maxOutstanding))
+	}
+
+	switch {
+	case m.loop == sequential && r.maxCalls > 0:
+		opts = append(opts, persistence.MaxConcurrentCalls(r.maxCalls))
+	case m.loop != sequential && !r.isConcurrent:
+		opts = append(opts, persistence.MaxConcurrentCalls(1))
+	}
+	return opts
+}
+
+// call is the function that the members pass to their loops.
+func (r *run) call(l loop, c moduleCall) error {
+	id, err := strconv.Atoi(string(c.record.Value))
+	if err != nil {
+		return err
+	}
+
+	s, trouble := r.beginCall(l, id)
+	err = c.callUnder(l, s, func() error { return trouble.strike(c.record.Context) })
+	if err == nil {
+		r.noteReturn(s)
+	}
+	return err
+}
+
+// remove ends a member, and returns the result of its loop.
+func (r *run) remove(m *member) error {
+	m.cancel()
+	select {
+	case <-m.ended:
+	case <-time.After(kit.Timeout):
+		r.env.Fatalf("%s has not returned within %v", m.loop, kit.Timeout)
+	}
+
+	r.members = slices.DeleteFunc(r.members, func(other *member) bool { return other == m })
+	if m.store != nil {
+		r.freeStores = append(r.freeStores, m.store)
+	}
+	return m.err
+}
+
+// crash ends a member without a final commit.
+func (r *run) crash(m *member) {
+	if m.hasEnded() {
+		r.stop(m)
+		return
+	}
+
+	r.logf("crashing a member under %s", m.loop)
+	m.network.Cut()
+	_ = r.remove(m) // any error can be a result of the cut
+}
+
+// stop ends a member gracefully. The member may also have ended by itself.
+func (r *run) stop(m *member) {
+	r.logf("stopping a member under %s", m.loop)
+	if err := r.remove(m); !r.isExpected(m, err) {
+		r.env.Fatalf("unexpected error of %s: %v", m.loop, err)
+	}
+}
+
+// isExpected reports whether a member's loop may return err.
+func (r *run) isExpected(m *member, err error) bool {
+	mayConflict := m.loop == atomically && r.isConcurrent && r.layout != separateStates
+	isConflict := mayConflict && errors.Is(err, persistence.ErrKeyOrder)
+	return err == nil || isOnlyLate(err) || isConflict || errors.Is(err, errPlanned)
+}
+
+// isOnlyLate reports whether err says only that a write or a call has outlasted RevokeTimeout.
+func isOnlyLate(err error) bool {
+	unflushed, isUnflushed := errors.AsType[*persistence.UnflushedError](err)
+	for line := range strings.SplitSeq(err.Error(), "\n") {
+		isLateWrite := isUnflushed && line == unflushed.Error()
+		isLateCall := strings.Contains(line, "did not return during shutdown")
+		if !isLateWrite && !isLateCall {
+			return false
+		}
+	}
+	return true
+}
+
+// replaceEnded starts a member under ProcessSequentially for each member that has ended by itself.
+func (r *run) replaceEnded() {
+	for _, m := range slices.Clone(r.members) {
+		if m.hasEnded() {
+			require.Error(r.env, m.err, "%s has returned without a reason", m.loop)
+			r.stop(m)
+			r.start(sequential)
+		}
+	}
+}

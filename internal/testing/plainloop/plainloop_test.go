@@ -1,0 +1,58 @@
+package plainloop
+
+import (
+	"flag"
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+)
+
+const defaultSeeds = 30
+
+var (
+	firstSeed = flag.Uint64("seed", 1, "the first seed")
+	seeds     = flag.Uint64("seeds", defaultSeeds, "the number of seeds")
+)
+
+// A seed does not fix the scheduling of goroutines, so use -count to repeat a failure.
+func TestProcessSequentiallyEqualsAPlainLoop(t *testing.T) {
+	finished := 0
+	counts := make(map[situation]int)
+	for i := range faketest.Seeds(*seeds) {
+		seed := *firstSeed + i
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			reached, difference := New(seed).run(t)
+			require.NoError(t, difference)
+
+			finished++
+			for _, s := range reached {
+				counts[s]++
+			}
+		})
+	}
+
+	if finished < defaultSeeds {
+		return
+	}
+	for _, s := range []situation{unknownOutcome, inheritedGap, resetBelowStates, repeatedOutputs} {
+		t.Logf("%d histories with %s", counts[s], s)
+		assert.Positive(t, counts[s], "histories with %s", s)
+	}
+}
+
+// Concurrent calls over shared states give wrong results even if ProcessSequentially takes over after each ErrKeyOrder.
+func TestTheModelFindsTheResultsOfConcurrentCalls(t *testing.T) {
+	const histories = 20
+	for seed := range uint64(histories) {
+		h := New(seed)
+		h.features = features{layout: sharedStates, brokers: 1, partitions: 1, inputs: 1, otherLoops: []loop{atomically}, isConcurrent: true}
+		if _, difference := h.run(t); difference != nil {
+			return
+		}
+	}
+	t.Errorf("ProcessAtomically equals the plain loop in all %d histories", histories)
+}

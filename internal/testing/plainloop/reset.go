@@ -1,0 +1,96 @@
+package plainloop
+
+import (
+	"slices"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// playReset ends all members while records arrive, resets the offsets, and lets ProcessSequentially catch up.
+func (r *run) playReset() {
+	if len(r.otherLoops) > 0 {
+		r.finishSwitch()
+	}
+
+	r.produceLive()
+	r.crashOrStopAll()
+
+	r.compare()
+	r.resetOffsets()
+	r.produceRandom(r.random.IntN(4))
+	r.start(sequential)
+	if r.random.IntN(2) == 0 { // before, during or after the takeover that finds the reset
+		r.sleepUpTo(sessionTimeout)
+		r.crash(r.members[0])
+		r.start(sequential)
+	}
+	r.catchUp()
+}
+
+// finishSwitch lets ProcessSequentially write a snapshot in each partition. A snapshot of another loop need not cover the
+// records before it, or even its own record.
+func (r *run) finishSwitch() {
+	r.stopAll()
+	r.start(sequential)
+	r.catchUp()
+
+	key := recordKeys[0]
+	for partition := range r.partitions {
+		r.produce(&script{partition: partition, key: key, steps: []step{{do: opUpdate, states: [2]string{key, key}}}})
+	}
+	r.catchUp()
+}
+
+// awaitEmptyGroup waits until the sessions of crashed members have expired.
+func (r *run) awaitEmptyGroup() {
+	admin := kadm.NewClient(r.env.Admin)
+	deadline := time.Now().Add(kit.Timeout)
+	for {
+		groups, err := admin.ListGroups(r.env.Ctx, "Empty")
+		require.NoError(r.env, err)
+		if slices.Contains(groups.Groups(), r.env.Group) {
+			return
+		}
+
+		require.True(r.env, time.Now().Before(deadline), "the group still has members after %v", kit.Timeout)
+		time.Sleep(time.Second)
+	}
+}
+
+// resetOffsets moves some inputs of each partition back, as an operator's tool does. It follows compare.
+func (r *run) resetOffsets() {
+	var offsets kadm.Offsets
+	for partition := range r.partitions {
+		part := &r.compared[partition]
+		scripts := r.scriptsOf(partition)[:part.records]
+		_, effects := plainLoop(scripts)
+		covered := coveredBySnapshots(effects)
+
+		isReset := make([]bool, r.inputs)
+		for input, topic := range r.topics {
+			if r.random.IntN(4) == 0 {
+				continue
+			}
+
+			highest := countOf(scripts[:covered], input) // a higher offset could be an OffsetAhead
+			offset := r.random.Int64N(highest + 1)
+			r.logf("resetting input %d of partition %d to offset %d", input, partition, offset)
+			offsets.AddOffset(topic, partition, offset, -1)
+			isReset[input] = true
+
+			if offset < highest {
+				r.note(resetBelowStates)
+			}
+		}
+
+		part.mayRepeat = slices.DeleteFunc(effects[covered:], func(e *effect) bool { return !isReset[e.script.input] })
+	}
+
+	if len(offsets) > 0 {
+		require.NoError(r.env, kadm.NewClient(r.env.Admin).CommitAllOffsets(r.env.Ctx, r.env.Group, offsets))
+	}
+}

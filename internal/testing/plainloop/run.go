@@ -1,0 +1,368 @@
+package plainloop
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/store"
+)
+
+const (
+	rounds          = 6
+	recordsPerRound = 16
+	outputTopic     = "out" // has one partition
+)
+
+// situation is something that only some runs reach.
+type situation string
+
+const (
+	unknownOutcome   situation = "a lost EndTxn request or response"
+	inheritedGap     situation = "a sequential call for a record that later records have overtaken"
+	resetBelowStates situation = "an offset reset below a record that has written a state"
+	repeatedOutputs  situation = "outputs that repeat after an offset reset"
+)
+
+// run takes the members through one history. The members' calls use only the fields below mu, and the log.
+type run struct {
+	History
+	env    *kit.Env
+	random *rand.Rand
+	log    faketest.Log
+	topics []string // the inputs
+
+	members    []*member // oldest first
+	started    int
+	freeStores []store.Store
+	lostEnds   []*kit.Fault
+
+	compared   []comparedPart // by partition
+	difference error          // the first one between the members and the plain loop
+
+	mu       sync.Mutex
+	scripts  []*script // by ID; only the test's goroutine changes it
+	returned map[*script]bool
+	troubles map[int]*trouble // by ID, for the record's next call
+	reached  map[situation]bool
+}
+
+// run returns the situations that have occurred, and the first difference between the members and the plain loop.
+func (h History) run(t *testing.T) (reached []situation, difference error) {
+	faketest.Bubble(t, func(t *testing.T) {
+		r := newRun(t, h)
+		defer func() {
+			if t.Failed() {
+				t.Log(r.describe())
+			}
+		}()
+
+		r.play()
+		reached = slices.Collect(maps.Keys(r.reached))
+		if r.difference != nil {
+			difference = fmt.Errorf("%w\n%s", r.difference, r.describe())
+		}
+	})
+	return reached, difference
+}
+
+func newRun(t *testing.T, h History) *run {
+	backend, _ := kit.VirtualBrokers(t, h.brokers)
+	env := kit.NewEnv(t, backend, h.partitions)
+	env.Ctx = t.Context()
+	env.CreateTopic(outputTopic, 1, nil)
+	if h.inputs > 1 {
+		env.Secondary = []string{env.Input + "-secondary"}
+		env.CreateTopic(env.Secondary[0], h.partitions, nil)
+	}
+
+	return &run{
+		History:  h,
+		env:      env,
+		random:   rand.New(rand.NewPCG(h.seed, 1)),
+		topics:   append([]string{env.Input}, env.Secondary...),
+		compared: make([]comparedPart, h.partitions),
+		returned: make(map[*script]bool),
+		troubles: make(map[int]*trouble),
+		reached:  make(map[situation]bool),
+	}
+}
+
+func (r *run) logf(format string, args ...any) {
+	r.log.Logger().Info("test: " + fmt.Sprintf(format, args...))
+}
+
+func (r *run) describe() string { return fmt.Sprintf("in %v; log:\n%s", r.History, &r.log) }
+
+func (r *run) note(s situation) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.reached[s] = true
+}
+
+func (r *run) play() {
+	r.produceRandom(r.random.IntN(recordsPerRound)) // a backlog
+	r.start(r.randomLoop())
+	for range rounds {
+		switch kind := r.random.IntN(5); {
+		case kind == 0:
+			r.playReset()
+		case kind == 1 && len(r.otherLoops) > 0:
+			r.playSwitch()
+		default:
+			r.playRound()
+		}
+	}
+
+	r.catchUp()
+	r.stopAll()
+	r.compare()
+
+	if slices.ContainsFunc(r.lostEnds, func(f *kit.Fault) bool { return f.Hits() > 0 }) {
+		r.note(unknownOutcome)
+	}
+}
+
+func (r *run) randomLoop() loop {
+	if len(r.otherLoops) == 0 || r.random.IntN(2) == 0 {
+		return sequential
+	}
+	return faketest.Pick(r.random, r.otherLoops...)
+}
+
+func (r *run) randomMember() *member { return faketest.Pick(r.random, r.members...) }
+
+// playRound changes the group while records arrive.
+func (r *run) playRound() {
+	t := &trouble{fails: r.random.IntN(4) == 0, ignoresContext: r.random.IntN(2) == 0}
+	endTrouble := r.plan(t, r.random.IntN(recordsPerRound*3/2)) // a record of a later round does not hang
+	defer endTrouble()
+
+	r.produceLive()
+	r.changeGroup()
+	r.produceRandom(r.random.IntN(4))
+	r.sleepUpTo(3 * revokeTimeout)
+	endTrouble()
+
+	if r.random.IntN(4) > 0 {
+		r.catchUp()
+	}
+}
+
+// playSwitch replaces a member of another loop while one of its calls hangs. If calls run concurrently, ProcessSequentially
+// inherits a mix of finished and unfinished records.
+func (r *run) playSwitch() {
+	r.catchUp()
+	r.stopAll()
+	r.start(faketest.Pick(r.random, r.otherLoops...))
+
+	endTrouble := r.plan(new(trouble), r.random.IntN(recordsPerRound/2))
+	defer endTrouble()
+
+	r.produceLive()
+	time.Sleep(time.Second)
+	r.crashOrStopAll()
+	endTrouble()
+
+	r.start(sequential)
+	r.catchUp()
+}
+
+func (r *run) sleepUpTo(limit time.Duration) {
+	limit /= faketest.Pick[time.Duration](r.random, 1, 10, 100)
+	time.Sleep(time.Duration(r.random.Int64N(int64(limit))))
+}
+
+// changeGroup adds, removes, replaces or disconnects a member. One or two members run afterwards.
+func (r *run) changeGroup() {
+	m := r.randomMember()
+	switch r.random.IntN(6) {
+	case 0, 1:
+		r.crash(m)
+	case 2:
+		r.stop(m)
+	case 3: // a step of a rolling deploy
+		r.start(r.randomLoop())
+		r.sleepUpTo(sessionTimeout)
+		r.stop(m)
+	case 4:
+		r.logf("disconnecting a member under %s", m.loop)
+		reconnect := m.network.Disconnect()
+		time.Sleep(faketest.Pick(r.random, time.Second, 2*sessionTimeout))
+		reconnect()
+	}
+
+	joins := len(r.members) == 1 && r.random.IntN(2) == 0
+	if joins || len(r.members) == 0 {
+		r.start(r.randomLoop())
+	}
+}
+
+func (r *run) stopAll() {
+	for len(r.members) > 0 {
+		r.stop(r.members[0])
+	}
+}
+
+func (r *run) crashOrStopAll() {
+	for len(r.members) > 0 {
+		if r.random.IntN(2) == 0 {
+			r.crash(r.members[0])
+		} else {
+			r.stop(r.members[0])
+		}
+	}
+}
+
+// produceLive writes a round's records in bursts, and hides the outcomes of some transactions.
+func (r *run) produceLive() {
+	const burst = 4
+	for range recordsPerRound / burst {
+		if r.random.IntN(6) == 0 {
+			r.loseEndTxn()
+		}
+		r.produceRandom(burst)
+		r.sleepUpTo(time.Second)
+	}
+}
+
+func (r *run) loseEndTxn() {
+	r.logf("disturbing a member's next EndTxn")
+	action := faketest.Pick(r.random, kit.LoseReply, kit.LoseReply, kit.LoseRequest)
+	fault := r.randomMember().network.Next(kmsg.EndTxn, action)
+	if r.random.IntN(2) == 0 {
+		fault.NonRetriable()
+	}
+	r.lostEnds = append(r.lostEnds, fault)
+}
+
+func (r *run) produceRandom(count int) {
+	for range count {
+		s := r.layout.randomScript(r.random)
+		s.partition = r.random.Int32N(r.partitions)
+		s.input = r.random.IntN(r.inputs)
+		r.produce(s)
+	}
+}
+
+// produce writes a record whose timestamp is later than all others, so that the merged order of the inputs is that of the IDs.
+func (r *run) produce(s *script) {
+	s.id = len(r.scripts)
+	s.offset = countOf(r.scriptsOf(s.partition), s.input)
+	r.logf("producing %+v", *s)
+
+	r.mu.Lock()
+	r.scripts = append(r.scripts, s)
+	r.mu.Unlock()
+
+	time.Sleep(time.Millisecond)
+	record := &kgo.Record{Topic: r.topics[s.input], Partition: s.partition, Key: bytesOrNil(s.key), Value: []byte(strconv.Itoa(s.id))}
+	require.NoError(r.env, r.env.Admin.ProduceSync(r.env.Ctx, record).FirstErr())
+}
+
+func (r *run) scriptsOf(partition int32) []*script {
+	return slices.DeleteFunc(slices.Clone(r.scripts), func(s *script) bool { return s.partition != partition })
+}
+
+// countOf returns how many of the scripts are in an input.
+func countOf(scripts []*script, input int) (n int64) {
+	for _, s := range scripts {
+		if s.input == input {
+			n++
+		}
+	}
+	return n
+}
+
+// catchUp waits until the members have committed the offsets of all records.
+func (r *run) catchUp() {
+	deadline := time.Now().Add(kit.Timeout)
+	for {
+		r.replaceEnded()
+		isCommitted := r.fetchCommitted()
+		first := slices.IndexFunc(r.scripts, func(s *script) bool { return !isCommitted(s) })
+		if first < 0 {
+			return
+		}
+
+		if time.Now().After(deadline) {
+			r.env.Fatalf("no progress: record %d is not committed after %v", first, kit.Timeout)
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+}
+
+var errPlanned = errors.New("the call fails as planned")
+
+// trouble makes one call fail or hang. Under an atomic loop, the call has already written its effects.
+type trouble struct {
+	fails          bool
+	ignoresContext bool          // the call can outlive its ownership
+	over           chan struct{} // closed to let a hanging call continue
+}
+
+// plan assigns trouble to the first call for a future record, which follows the given number of others. end is idempotent.
+func (r *run) plan(t *trouble, after int) (end func()) {
+	id := len(r.scripts) + after
+	r.logf("planning trouble for record %d: fails %t, ignores its context %t", id, t.fails, t.ignoresContext)
+	t.over = make(chan struct{})
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.troubles[id] = t
+	return sync.OnceFunc(func() { close(t.over) })
+}
+
+// strike returns the call's error. t may be nil.
+func (t *trouble) strike(ctx context.Context) error {
+	switch {
+	case t == nil:
+		return nil
+	case t.fails:
+		return errPlanned
+	case t.ignoresContext:
+		ctx = context.Background()
+	}
+
+	select {
+	case <-t.over:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// beginCall returns a record's script, and the trouble of this call or nil.
+func (r *run) beginCall(l loop, id int) (*script, *trouble) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	s := r.scripts[id]
+	hasOvertaken := func(later *script) bool { return later.partition == s.partition && r.returned[later] }
+	if l == sequential && !r.returned[s] && slices.ContainsFunc(r.scripts[id+1:], hasOvertaken) {
+		r.reached[inheritedGap] = true
+	}
+
+	t := r.troubles[id]
+	delete(r.troubles, id)
+	return s, t
+}
+
+func (r *run) noteReturn(s *script) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.returned[s] = true
+}
