@@ -11,15 +11,18 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file observes the calls that Module.ProcessAtomically or Module.Process makes, and keeps some of them from returning.
+// This file observes the calls that Module.ProcessSequentially, Module.ProcessAtomically or Module.Process makes, and keeps
+// some of them from returning.
 
-// callInterceptor wraps the function that one member passes to Module.ProcessAtomically or Module.Process.
+// callInterceptor wraps the function that one member passes to one of those methods.
 // The zero value holds no call. It is safe for concurrent use.
 type callInterceptor struct {
 	// holdsBlockers holds the calls for blockers. Otherwise those calls return nil. The service never receives a blocker.
 	holdsBlockers bool
 	// heldOnce, if not nil, holds each record's first successful call. It is a set of recordID that the members of a run share.
 	heldOnce *sync.Map
+	// onCall, if not nil, is called before each call of the service's function.
+	onCall func(recordID)
 
 	started  atomic.Int64 // calls of the service's function
 	returned atomic.Int64
@@ -31,10 +34,14 @@ type recordID struct {
 	offset int64
 }
 
+func idOf(record *kgo.Record) recordID {
+	return recordID{topicPartition{record.Topic, record.Partition}, record.Offset}
+}
+
 func (c *callInterceptor) call(fn func(*kgo.Record) error, record *kgo.Record) error {
 	// These are read first, because fn may change the record.
 	ctx := record.Context
-	id := recordID{topicPartition{record.Topic, record.Partition}, record.Offset}
+	id := idOf(record)
 
 	if isBlocker(record) {
 		if c.holdsBlockers {
@@ -43,6 +50,9 @@ func (c *callInterceptor) call(fn func(*kgo.Record) error, record *kgo.Record) e
 		return nil
 	}
 
+	if c.onCall != nil {
+		c.onCall(id)
+	}
 	c.started.Add(1)
 	err := fn(record)
 	c.returned.Add(1)

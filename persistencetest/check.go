@@ -129,9 +129,18 @@ func (s Service) validate() error {
 // When a scenario resets the group's offsets, [persistence.Module.DeadLetter] can repeat dead letters. Check
 // accepts these repeats.
 //
-// Two scenarios apply only to a service that uses [persistence.Module.ProcessAtomically] or
-// [persistence.Module.Process]. They crash a member after each event of a key, up to 100 times, and verify that
-// no redelivered record takes effect twice.
+// # Functions that are called for each record
+//
+// If the service uses [persistence.Module.ProcessSequentially], [persistence.Module.ProcessAtomically] or
+// [persistence.Module.Process], Check also crashes a member before each call returns, up to 100 times. It verifies
+// that no redelivered record takes effect twice.
+//
+// After an offset reset, ProcessSequentially repeats the records since the last snapshot of each partition. These
+// records have written no state. Check accepts one repeat of their outputs, and of no other outputs.
+//
+// ProcessAtomically and Process run different keys concurrently, so a further scenario crashes a member while a slow
+// record holds the offset back. If results differ, and the library has reported a state that record keys share, the
+// failure names that state.
 //
 // # Jobs
 //
@@ -158,14 +167,15 @@ func Check(t *testing.T, s Service) {
 		return
 	}
 	for _, scenario := range Scenarios() {
-		lacksState := s.Stateless && scenario.needsState
-		lacksProcess := scenario.needsProcess && !want.usesProcess()
-		if lacksState || lacksProcess {
+		if scenario.needsProcess && !want.usesProcess() {
 			continue
 		}
 		t.Run(scenario.Name, func(t *testing.T) {
 			if slices.Contains(s.Skip, scenario.Name) {
 				t.Skip("listed in Service.Skip")
+			}
+			if reason := scenario.skipReason(s, want); reason != "" {
+				t.Skip(reason)
 			}
 			scenario.checkSteps(t, s, want)
 		})
@@ -177,9 +187,10 @@ type Scenario struct {
 	Name string
 	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState   bool // the scenario does not apply to stateless services
-	needsProcess bool // the scenario applies only to services that use Module.ProcessAtomically or Module.Process
-	run          func(r *scenarioRun)
+	needsState       bool // the scenario does not apply to stateless services
+	needsProcess     bool // the scenario applies only to the methods in apiOfMethod
+	needsConcurrency bool // the scenario does not apply to Module.ProcessSequentially
+	run              func(r *scenarioRun)
 	// hints is optional.
 	hints func(api) hints
 	// resetsOffsets is set if the scenario redelivers events below the committed offset.
@@ -191,16 +202,36 @@ type Scenario struct {
 	reference func(r *scenarioRun)
 }
 
-// Check is like the function [Check], but runs only this scenario. A scenario for
-// [persistence.Module.ProcessAtomically] and [persistence.Module.Process] passes if the service uses neither.
+// Check is like the function [Check], but runs only this scenario. A scenario that is only for certain methods of
+// [persistence.Module] passes if the service uses none of them, and logs that it does not apply.
 func (s Scenario) Check(t *testing.T, service Service) {
 	t.Helper()
 	if s.needsState && service.Stateless {
 		t.Fatalf("scenario %q needs a stateful service, but Service.Stateless is set", s.Name)
 	}
-	if want, ok := expectedOutcome(t, service); ok {
-		s.checkSteps(t, service, want)
+	want, ok := expectedOutcome(t, service)
+	if !ok {
+		return
 	}
+
+	if reason := s.skipReason(service, want); reason != "" {
+		t.Logf("scenario %q does not apply: %s", s.Name, reason) // Skip would end the caller's test
+		return
+	}
+	s.checkSteps(t, service, want)
+}
+
+// skipReason returns why the scenario does not apply to a service, or "".
+func (s Scenario) skipReason(service Service, want outcome) string {
+	switch {
+	case s.needsState && service.Stateless:
+		return "a stateless service has no snapshots"
+	case s.needsProcess && !want.usesProcess():
+		return "the service does not use ProcessSequentially, ProcessAtomically or Process"
+	case s.needsConcurrency && want.api == sequentialAPI:
+		return "under ProcessSequentially, no event can overtake a slow record"
+	}
+	return ""
 }
 
 // checkSteps runs the scenario: in a subtest for each step if it aims at one of a job's, and otherwise once.
@@ -237,7 +268,7 @@ func bubbles(t *testing.T) runner {
 }
 
 func (s Scenario) checkIn(inBubble runner, service Service, want outcome, faultTarget target) {
-	if s.needsProcess && !want.usesProcess() {
+	if s.skipReason(service, want) != "" {
 		return
 	}
 
@@ -278,7 +309,7 @@ func expectedOutcome(t *testing.T, s Service) (want outcome, ok bool) {
 
 func checkDeterministic(t testing.TB, s Service, runs [2]outcome) bool {
 	t.Helper()
-	differences := s.compare(runs[0], runs[1], hints{})
+	differences := s.compare(runs[0], runs[1], hints{}.forRuns(runs[0], runs[1]))
 	for _, difference := range differences {
 		t.Errorf("the service is not deterministic: two runs without faults differ: %s", difference)
 	}
@@ -305,6 +336,7 @@ func (s Scenario) check(t testing.TB, service Service, want outcome, faultTarget
 	if s.hints != nil {
 		explanations = s.hints(want.api)
 	}
+	explanations = explanations.forRuns(want, got)
 
 	// After an offset reset, the redelivered events can be late without any pause.
 	pauseMadeEventLate := len(got.lateWarnings) > 0 && len(want.lateWarnings) == 0 && !s.resetsOffsets
@@ -378,7 +410,10 @@ type scenarioRun struct {
 	target         target       // the step at which the scenario aims
 	nextEvent      int          // index in service.Events of the next event to produce
 	skipComparison bool         // set by a scenario that expects the service to fail
-	calledAPI      atomic.Int32 // processAPI or atomicAPI, once a member has called that method
+	calledAPI      atomic.Int32 // a value of apiOfMethod, once a member has called that method
+
+	keyOrderErr     atomic.Pointer[error] // the first ErrKeyOrder with which a member has exited
+	expectedRepeats map[recordID]bool     // outputs that are not compared; see replayUncoveredRecords
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
@@ -416,9 +451,14 @@ func (r *scenarioRun) Eventually(what string, condition func() bool) {
 	r.Helper()
 	timeout := time.Minute + r.service.Rest
 	for start := time.Now(); !condition(); time.Sleep(max(20*time.Millisecond, time.Since(start)/20)) {
-		if time.Since(start) > timeout {
-			r.Fatalf("waiting for %s: timed out after %v of virtual time (one minute plus Service.Rest); if the service needs longer, increase Service.Rest", what, timeout)
+		if time.Since(start) <= timeout {
+			continue
 		}
+
+		if err := r.keyOrderErr.Load(); err != nil {
+			r.Fatalf("waiting for %s: a member exited: %v", what, *err)
+		}
+		r.Fatalf("waiting for %s: timed out after %v of virtual time (one minute plus Service.Rest); if the service needs longer, increase Service.Rest", what, timeout)
 	}
 }
 
@@ -454,7 +494,11 @@ func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Opti
 	}
 
 	return r.Start(func(ctx context.Context, opts ...persistence.Option) error {
-		return r.service.Run(ctx, slices.Concat(opts, overrides, more)...)
+		err := r.service.Run(ctx, slices.Concat(opts, overrides, more)...)
+		if errors.Is(err, persistence.ErrKeyOrder) {
+			r.keyOrderErr.CompareAndSwap(nil, &err)
+		}
+		return err
 	})
 }
 

@@ -14,7 +14,8 @@
 //	}
 //
 // A flow passes if its only effects are its state and the records that it emits. So does a function under
-// Module.ProcessAtomically. A handler or a loop around Module.Poll passes if it writes with Submit or Apply, and
+// Module.ProcessSequentially, whichever states it reads and writes. Under Module.ProcessAtomically, its record keys
+// must also share no state. A handler or a loop around Module.Poll passes if it writes with Submit or Apply, and
 // skips events that their key's snapshot already contains.
 //
 // The scenarios detect code that bypasses those mechanisms: outputs sent by a separate producer, state kept
@@ -22,10 +23,10 @@
 // (with Advance or Done) before its write has committed. Check also fails a service that writes nothing, or
 // stores every state as "{}".
 //
-// For a service that uses Module.ProcessAtomically or Module.Process, Check also crashes members while a slow
-// record is holding back the offset, and between your function's last write and its return. Under Process, that
-// write has committed, so the function must detect the redelivered record by calling Snapshot.Contains on a state
-// that the first delivery wrote.
+// For a service that uses Module.ProcessSequentially, Module.ProcessAtomically or Module.Process, Check also crashes
+// members between your function's last write and its return. Under Process, that write has committed, so the function
+// must detect the redelivered record by calling Snapshot.Contains on a state that the first delivery wrote. Under
+// ProcessAtomically and Process, Check also crashes members while a slow record is holding back the offset.
 //
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a

@@ -1,7 +1,11 @@
 package persistencetest
 
 import (
+	"cmp"
 	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -15,11 +19,12 @@ const (
 	ownLoopAPI api = iota // a handler or a loop around Module.Poll, and any service that shows no sign of another API
 	processAPI
 	atomicAPI
+	sequentialAPI
 	flowAPI // a job, or a flow that has stored a state
 )
 
 // apiOfMethod has the methods of persistence.Module that call a function for each record.
-var apiOfMethod = map[string]api{"Process": processAPI, "ProcessAtomically": atomicAPI, "ProcessSequentially": atomicAPI}
+var apiOfMethod = map[string]api{"Process": processAPI, "ProcessAtomically": atomicAPI, "ProcessSequentially": sequentialAPI}
 
 // hints name the likely cause of differences, in place of the general explanations.
 type hints struct {
@@ -28,13 +33,52 @@ type hints struct {
 	external    string // a value of Service.External is wrong
 }
 
+// or fills the hints that h lacks.
+func (h hints) or(fallback hints) hints {
+	return hints{
+		extraOutput: cmp.Or(h.extraOutput, fallback.extraOutput),
+		lostEvent:   cmp.Or(h.lostEvent, fallback.lostEvent),
+		external:    cmp.Or(h.external, fallback.external),
+	}
+}
+
+const (
+	wrongStateCause = "an event was folded twice, was skipped, or saw uncommitted state"
+	duplicateCause  = "it was produced outside its event's transaction"
+
+	atomicRule     = "keep all state in snapshots, and write all outputs through the module"
+	sequentialRule = "Under ProcessSequentially, " + atomicRule
+
+	// ifStatesAreShared comes first under the concurrent loops, because the library does not notice every shared state.
+	ifStatesAreShared = "If different record keys share a state, use ProcessSequentially. "
+)
+
+// generalHints explains the differences for which a scenario has no hint of its own.
+func generalHints(service api) hints {
+	const cause = "the result depends on more than the events. "
+	switch service {
+	case sequentialAPI:
+		const rule = cause + sequentialRule + ". With several inputs, list Service.Events in the order of their timestamps"
+		return hints{lostEvent: rule, extraOutput: rule}
+	case atomicAPI:
+		const rule = cause + ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
+		return hints{lostEvent: rule, extraOutput: rule}
+	case processAPI:
+		return hints{
+			lostEvent:   cause + ifStatesAreShared + "Otherwise " + wrongStateCause,
+			extraOutput: cause + ifStatesAreShared + "Otherwise it derives from a wrong state, or " + duplicateCause,
+		}
+	}
+	return hints{}
+}
+
 func failedWriteHints(service api) hints {
 	const cause = "an event's offset was committed although its write failed. "
 	switch service {
 	case ownLoopAPI:
 		return hints{lostEvent: cause + "Call Advance or Done only after the write has returned nil, or use Batch.Through"}
 	case processAPI:
-		return hints{lostEvent: cause + "Return the error of the write from your function"}
+		return hints{lostEvent: "the result has changed. " + ifStatesAreShared + "Otherwise " + cause + "Return the error of the write from your function"}
 	}
 	return hints{} // the library commits the offset together with the writes
 }
@@ -43,37 +87,93 @@ func failedWriteHints(service api) hints {
 func duplicateHints(service api) hints {
 	const (
 		cause     = "its event was redelivered and not deduplicated. "
+		changed   = "the offset reset has changed the result. "
 		skip      = "skip this scenario with Service.Skip"
 		writeBack = "If the event changes no state, write the state of its key back with state.Update(event, state.Value), or " + skip
+		askAll    = "If the event changes a state, use ProcessSequentially, or ask Snapshot.Contains of every state of the key that it reads. "
 	)
 
-	var remedy string
 	switch service {
 	case flowAPI:
 		return hints{extraOutput: cause + "That is expected for outputs emitted with Key.Unchanged, " +
 			"and for dead-letter records of events without a key; in those cases, " + skip}
+	case sequentialAPI:
+		const rule = changed + sequentialRule + ". Do not override the default for OffsetBehind with OnMismatch. " +
+			"If a call writes only to one of the service's own inputs, let it write a state too"
+		return hints{extraOutput: rule, lostEvent: rule}
 	case atomicAPI:
-		remedy = "Under ProcessAtomically, keep all state in snapshots. " + writeBack
-	default:
-		remedy = "If the event changes a state, use ProcessAtomically, or ask Snapshot.Contains of every state of the key that it reads. " + writeBack
+		const remedy = "If different record keys share a state, or an event writes only outputs, use ProcessSequentially. " +
+			"Under ProcessAtomically, keep all state in snapshots. " + writeBack
+		return hints{extraOutput: cause + remedy, lostEvent: changed + remedy}
+	case processAPI:
+		const remedy = ifStatesAreShared + askAll + writeBack
+		return hints{extraOutput: cause + remedy, lostEvent: changed + remedy}
 	}
-	return hints{extraOutput: cause + remedy, lostEvent: "an event was folded twice. " + remedy}
+	return hints{extraOutput: cause + askAll + writeBack, lostEvent: "an event was folded twice. " + askAll + writeBack}
 }
 
 func redeliveryHints(service api) hints {
 	const cause = "a record was redelivered, and changed the result. "
-	if service == atomicAPI {
-		const rule = cause + "Under ProcessAtomically, keep all state in snapshots, and write all outputs through the module"
+	switch service {
+	case sequentialAPI:
+		return hints{lostEvent: cause + sequentialRule, extraOutput: cause + sequentialRule}
+	case atomicAPI:
+		const rule = cause + ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
 		return hints{lostEvent: rule, extraOutput: rule}
 	}
 
-	const rule = cause + "Use ProcessAtomically and keep all state in snapshots, or ask Snapshot.Contains of a state that the first delivery wrote. " +
+	const rule = cause + "Use ProcessSequentially, under which record keys can also share states, and keep all state in snapshots. " +
+		"Under Process, ask Snapshot.Contains of a state that the first delivery wrote. " +
 		"In particular, a function that finds a state through a pointer which it also moves must ask Contains of the pointer too"
 	return hints{
 		lostEvent:   rule,
 		extraOutput: rule + ". Put outputs into the batch that writes the state, or pass them to Submit",
 		external:    "a side effect is not idempotent, or " + rule,
 	}
+}
+
+// The library's warnings about a state that calls for different record keys have used out of order.
+const (
+	sharedReadMessage   = "a call has read a shared state"
+	sharedUpdateMessage = "a record updates a shared state after a later record"
+)
+
+// stateKeyPattern captures the state key of those warnings, and of the error ErrKeyOrder.
+var stateKeyPattern = regexp.MustCompile(`(?:state_key=|state key )("(?:[^"\\]|\\.)*"|\S+)`)
+
+// sharedStateKeys returns the state keys that the library has reported as shared during the run.
+func (r *scenarioRun) sharedStateKeys() (keys []string) {
+	reports := slices.Concat(r.log.Lines(sharedReadMessage), r.log.Lines(sharedUpdateMessage))
+	if err := r.keyOrderErr.Load(); err != nil {
+		reports = append(reports, (*err).Error())
+	}
+
+	for _, report := range reports {
+		match := stateKeyPattern.FindStringSubmatch(report)
+		if match == nil {
+			continue
+		}
+		key, err := strconv.Unquote(match[1])
+		if err != nil { // the log quotes only the keys that need it
+			key = match[1]
+		}
+		keys = append(keys, key)
+	}
+	return keys
+}
+
+// forRuns returns the hints for the differences between two runs. A report of a shared state replaces all other explanations.
+// It never fails a service by itself, because many programs accept any recent version of a state that they only read.
+func (h hints) forRuns(want, got outcome) hints {
+	sharedKeys := slices.Concat(want.sharedStateKeys, got.sharedStateKeys)
+	isConcurrent := want.api == processAPI || want.api == atomicAPI
+	if !isConcurrent || len(sharedKeys) == 0 {
+		return h.or(generalHints(want.api))
+	}
+
+	hint := fmt.Sprintf("probably because different record keys share the state key %q, and their calls run in no fixed order. "+
+		"Use ProcessSequentially, or keep a separate state per record key", sharedKeys[0])
+	return hints{extraOutput: hint, lostEvent: hint, external: hint}
 }
 
 // lateEventMessage is the engine's warning about a late event. Health cannot replace it, because it reports only many late events.

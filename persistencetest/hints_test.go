@@ -119,7 +119,7 @@ func TestTheRemediesForAPointerWorkAfterAnOffsetReset(t *testing.T) {
 	require.Empty(t, scenarioFailures(t, duplicateDelivery, careless["ProcessAtomically"]))
 	for _, name := range []string{"Process", "Poll"} {
 		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, careless[name]))
-		require.Contains(t, messages, "use ProcessAtomically, or ask Snapshot.Contains of every state", name)
+		require.Contains(t, messages, "use ProcessSequentially, or ask Snapshot.Contains of every state", name)
 		require.Empty(t, scenarioFailures(t, duplicateDelivery, asking[name]), name)
 	}
 }

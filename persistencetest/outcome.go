@@ -27,9 +27,13 @@ type outcome struct {
 	lookupSources []string // see graph.lookupSources
 	unrepeatable  []string // the topics that outputs omits; see graph.unrepeatableOutputs
 	lateWarnings  []string // the log lines about late events; they are not compared
+
+	sharedStateKeys []string // the states that the library has reported as shared; they only explain differences
 }
 
-func (o outcome) usesProcess() bool { return o.api == processAPI || o.api == atomicAPI }
+func (o outcome) usesProcess() bool {
+	return o.api == processAPI || o.api == atomicAPI || o.api == sequentialAPI
+}
 
 func (r *scenarioRun) outcome() outcome {
 	r.Helper()
@@ -58,7 +62,7 @@ func (r *scenarioRun) outcome() outcome {
 		case slices.ContainsFunc(steps, func(s step) bool { return slices.Contains(s.tableOutputs, topic) }):
 			o.outputs[topic] = finalRows(r.Read(topic))
 		default:
-			o.outputs[topic] = r.Read(topic)
+			o.outputs[topic] = slices.DeleteFunc(r.Read(topic), func(output *kgo.Record) bool { return r.expectedRepeats[idOf(output)] })
 		}
 	}
 	if r.service.External != nil {
@@ -66,6 +70,7 @@ func (r *scenarioRun) outcome() outcome {
 	}
 	o.api = r.findAPI(steps[0])
 	o.lateWarnings = r.log.Lines(lateEventMessage)
+	o.sharedStateKeys = r.sharedStateKeys()
 	return o
 }
 
@@ -110,7 +115,7 @@ func withoutRepeatedDeadLetters(records, want []*kgo.Record) (kept []*kgo.Record
 }
 
 func (s Service) compare(want, got outcome, h hints) (differences []string) {
-	stateHint := cmp.Or(h.lostEvent, "an event was folded twice, was skipped, or saw uncommitted state")
+	stateHint := cmp.Or(h.lostEvent, wrongStateCause)
 	differences = slices.Concat(
 		compareValues("state", want.state, got.state, stateHint),
 		compareValues("external value", want.external, got.external, cmp.Or(h.external, "a side effect was lost, or is not idempotent")))
@@ -136,7 +141,7 @@ func (s Service) compare(want, got outcome, h hints) (differences []string) {
 			duplicate := slices.ContainsFunc(want.outputs[topic], func(w *kgo.Record) bool { return equal(w, g) })
 			detail, hint := "which a run without faults does not produce", h.extraOutput
 			if duplicate {
-				detail, hint = "which is a duplicate", cmp.Or(h.extraOutput, "it was produced outside its event's transaction")
+				detail, hint = "which is a duplicate", cmp.Or(h.extraOutput, duplicateCause)
 			}
 			if hint != "" {
 				detail += ": " + hint

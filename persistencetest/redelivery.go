@@ -12,8 +12,8 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
-// This file holds the scenarios that crash Module.ProcessAtomically or Module.Process while records that have written are
-// above the committed offset.
+// This file holds the scenarios that crash Module.ProcessSequentially, Module.ProcessAtomically or Module.Process while
+// records that have written are above the committed offset.
 //
 // Both scenarios crash after each event of a key. One crash at the end would miss mistakes, because a later write makes a state
 // contain all earlier records.

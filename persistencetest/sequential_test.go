@@ -1,0 +1,338 @@
+package persistencetest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+type loopMethod = func(*persistence.Module, context.Context, func(*kgo.Record) error) error
+
+var (
+	sequentialLoop loopMethod = (*persistence.Module).ProcessSequentially
+	atomicLoop     loopMethod = (*persistence.Module).ProcessAtomically
+	blockingLoop   loopMethod = (*persistence.Module).Process
+)
+
+// program is a function with its events. Programs whose keys share states have one partition.
+type program struct {
+	process    recordFunc
+	events     []*kgo.Record
+	partitions int32
+}
+
+// under returns the program as a service. Of three consecutive calls, the first is the slowest.
+func (p program) under(loop loopMethod) Service {
+	run := func(ctx context.Context, opts ...persistence.Option) error {
+		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
+			return loop(m, ctx, func(e *kgo.Record) error {
+				time.Sleep(time.Duration(2-e.Offset%3) * 20 * time.Millisecond)
+				return p.process(m, e)
+			})
+		})
+	}
+	return Service{Run: run, Events: p.events, Outputs: []string{"out", "dead"}, Partitions: p.partitions}
+}
+
+// reply writes the snapshots, and an output with the event's key.
+func reply(m *persistence.Module, e *kgo.Record, text string, snapshots ...persistence.Snapshot) error {
+	output := &kgo.Record{Topic: "out", Key: e.Key, Value: []byte(text)}
+	return m.Apply(e.Context, persistence.Batch{Snapshots: snapshots, Outputs: []*kgo.Record{output}})
+}
+
+func countOrder(m *persistence.Module, e *kgo.Record) error {
+	if len(e.Key) == 0 {
+		return nil
+	}
+	state, _, err := m.Recover(e.Context, e.Key)
+	if err != nil {
+		return err
+	}
+	return m.Write(e.Context, added(state, e, 1))
+}
+
+// transfer moves money from the event's key. The value is RECIPIENT/AMOUNT, and each account starts with 100.
+func transfer(m *persistence.Module, e *kgo.Record) error {
+	recipient, text, _ := strings.Cut(string(e.Value), "/")
+	amount := numberIn([]byte(text))
+	from, _, fromErr := m.Recover(e.Context, e.Key)
+	to, _, toErr := m.Recover(e.Context, []byte(recipient))
+	if err := errors.Join(fromErr, toErr); err != nil {
+		return err
+	}
+
+	if 100+numberIn(from.Value) < amount {
+		return reply(m, e, "declined "+text)
+	}
+	return reply(m, e, "paid "+text, added(from, e, -amount), added(to, e, amount))
+}
+
+// register gives an address to the first user who asks for it.
+func register(m *persistence.Module, e *kgo.Record) error {
+	owner, isTaken, err := m.Recover(e.Context, fmt.Appendf(nil, "email/%s", e.Value))
+	if err != nil {
+		return err
+	}
+	if isTaken {
+		return reply(m, e, "taken by "+string(owner.Value))
+	}
+	return reply(m, e, "registered", owner.Update(e, e.Key))
+}
+
+// priceOrder stores the records of the input "prices", and looks up the product of each order.
+func priceOrder(m *persistence.Module, e *kgo.Record) error {
+	if e.Topic == "prices" {
+		return m.Write(e.Context, persistence.Snapshot{Key: fmt.Appendf(nil, "price/%s", e.Key), Value: e.Value, SourceOffset: e.Offset})
+	}
+
+	price, _, err := m.Recover(e.Context, fmt.Appendf(nil, "price/%s", e.Value))
+	if err != nil {
+		return err
+	}
+	return reply(m, e, "costs "+string(price.Value))
+}
+
+// pricesAndOrders is like parseEvents. The events whose value is a number are prices.
+func pricesAndOrders(text string) []*kgo.Record {
+	all := parseEvents(text)
+	for _, e := range all {
+		e.Topic = "orders"
+		if numberIn(e.Value) > 0 {
+			e.Topic = "prices"
+		}
+	}
+	return all
+}
+
+// chargeFee adds the current fee to a customer's state. The records with the key "config" set the fee.
+func chargeFee(m *persistence.Module, e *kgo.Record) error {
+	fee, _, feeErr := m.Recover(e.Context, []byte("fee"))
+	charged, _, chargedErr := m.Recover(e.Context, e.Key)
+	if err := errors.Join(feeErr, chargedErr); err != nil {
+		return err
+	}
+
+	if string(e.Key) == "config" {
+		return m.Write(e.Context, fee.Update(e, e.Value))
+	}
+	return m.Write(e.Context, added(charged, e, numberIn(fee.Value)))
+}
+
+// keepTotal adds each amount to one state of the partition. It only shows the total for "show", and sets other values aside.
+func keepTotal(m *persistence.Module, e *kgo.Record) error {
+	total, _, err := m.Recover(e.Context, fmt.Append(nil, "total", e.Partition))
+	switch {
+	case err != nil:
+		return err
+	case string(e.Value) == "show":
+		return reply(m, e, string(total.Value))
+	case numberIn(e.Value) == 0:
+		return m.DeadLetter(e, "dead", errors.New("a bad record"))
+	}
+	return m.Write(e.Context, added(total, e, numberIn(e.Value)))
+}
+
+var (
+	bank            = program{transfer, parseEvents("a=b/80 b=c/170 a=c/30 c=a/200 b=a/50 b=c/20 a=b/200 c=b/71 b=a/210"), 1}
+	uniquenessIndex = program{register, parseEvents("ann=x bob=x cy=y dan=z eve=z fay=x gus=w hal=w ivy=y"), 1}
+	priceTable      = program{priceOrder, pricesAndOrders("tea=1 o1=tea o2=tea tea=2 o3=tea o4=tea tea=3 o5=tea o6=tea"), 1}
+	feeFlag         = program{chargeFee, parseEvents("config=1 a=buy b=buy config=10 a=buy b=buy config=100 a=buy b=buy"), 1}
+)
+
+func TestCorrectProgramsPassUnderProcessSequentially(t *testing.T) {
+	tier.Long(t)
+	for name, p := range map[string]program{
+		"a count":                       {countOrder, parseEvents("a=1 d=1 =1 a=1 d=1 a=1"), 2},
+		"a bank":                        bank,
+		"a uniqueness index":            uniquenessIndex,
+		"a price table with two inputs": priceTable,
+		"a flag":                        feeFlag,
+		"records without keys":          {keepTotal, parseEvents("=1 =2 =show =3 =4 =show"), 2},
+		"dead letters":                  {keepTotal, parseEvents("a=bad a=1 d=bad a=bad d=2 a=3"), 2},
+		"a partition without snapshots": {keepTotal, parseEvents("a=1 d=show a=2 d=show a=show d=show"), 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			Check(t, p.under(sequentialLoop))
+		})
+	}
+}
+
+func TestAStatelessProgramPassesUnderProcessSequentially(t *testing.T) {
+	tier.Long(t)
+	echo := func(m *persistence.Module, e *kgo.Record) error { return reply(m, e, string(e.Value)) }
+	s := program{echo, events(6), 2}.under(sequentialLoop)
+	s.Stateless = true
+	Check(t, s)
+}
+
+// The scenario resets the offsets after the sixth event. With slowly, no snapshot covers the fifth and the sixth.
+var outputsAfterTheLastSnapshot = program{keepTotal, parseEvents("a=1 a=show a=2 a=3 a=show a=show a=4 a=5 a=show"), 1}
+
+// slowly makes each call outlast the interval between two transactions.
+func slowly(p program) program {
+	process := p.process
+	p.process = func(m *persistence.Module, e *kgo.Record) error {
+		time.Sleep(2 * time.Second)
+		return process(m, e)
+	}
+	return p
+}
+
+func TestOutputsAfterTheLastSnapshotMayRepeatAfterAnOffsetReset(t *testing.T) {
+	tier.Long(t)
+	require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(outputsAfterTheLastSnapshot).under(sequentialLoop)))
+	require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(priceTable).under(sequentialLoop)))
+}
+
+func TestNoOtherOutputMayRepeatAfterAnOffsetReset(t *testing.T) {
+	tier.Long(t)
+	t.Run("the snapshots cover the record", func(t *testing.T) {
+		s := slowly(priceTable).under(sequentialLoop)
+		s.Run = withOptions(s.Run, persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept))
+
+		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
+		require.Contains(t, messages, `"o3"="costs 2", which is a duplicate`)
+		require.Contains(t, messages, "OnMismatch")
+	})
+
+	t.Run("the repeat differs", func(t *testing.T) {
+		var calls map[int64]int // by offset
+		p := outputsAfterTheLastSnapshot
+		p.process = func(m *persistence.Module, e *kgo.Record) error {
+			calls[e.Offset]++
+			if string(e.Value) == "show" {
+				return reply(m, e, fmt.Sprint("call ", calls[e.Offset]))
+			}
+			return keepTotal(m, e)
+		}
+		s := slowly(p).under(sequentialLoop)
+		s.Setup = func(*Cluster) { calls = make(map[int64]int) }
+
+		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
+		require.Contains(t, messages, `"a"="call 2", which a run without faults does not produce`)
+	})
+
+	t.Run("the loop is ProcessAtomically", func(t *testing.T) {
+		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, slowly(outputsAfterTheLastSnapshot).under(atomicLoop)))
+		require.Contains(t, messages, "which is a duplicate")
+		requireSequentialLoopFirst(t, messages)
+	})
+}
+
+func TestMistakesFailUnderProcessSequentially(t *testing.T) {
+	tier.Long(t)
+	inVariable := Service{Events: events(12), Run: func(ctx context.Context, opts ...persistence.Option) error {
+		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
+			return m.ProcessSequentially(ctx, countInVariable(m))
+		})
+	}}
+	separateProducer := program{func(m *persistence.Module, e *kgo.Record) error {
+		err := m.Client().ProduceSync(e.Context, &kgo.Record{Topic: "out", Key: e.Key, Value: e.Value}).FirstErr()
+		return errors.Join(err, countOrder(m, e))
+	}, events(6), 2}.under(sequentialLoop)
+
+	for name, c := range map[string]struct {
+		service   Service
+		scenarios []string
+	}{
+		"state in a variable": {inVariable, []string{"members come and go", "failed writes", duplicateDelivery, beforeReturn}},
+		"a separate producer": {separateProducer, []string{"crash before the end", beforeReturn}},
+	} {
+		for _, scenario := range c.scenarios {
+			t.Run(name+"/"+scenario, func(t *testing.T) {
+				messages := scenarioFailures(t, scenario, c.service)
+				require.NotEmpty(t, messages)
+				for _, message := range messages {
+					require.Contains(t, message, "Under ProcessSequentially, keep all state in snapshots, and write all outputs through the module")
+					require.NotRegexp(t, "ProcessAtomically|Contains|folded twice|Service.Skip", message)
+				}
+			})
+		}
+	}
+}
+
+// requireSequentialLoopFirst checks that no other remedy precedes ProcessSequentially in a message.
+func requireSequentialLoopFirst(t *testing.T, message string) {
+	t.Helper()
+	before, _, found := strings.Cut(message, "se ProcessSequentially")
+	require.True(t, found, message)
+	require.Contains(t, message, "share")
+	require.NotRegexp(t, "folded twice|Service.Skip|Contains|keep all state|MaxConcurrentCalls", before)
+}
+
+func TestHintsNameASharedStateThatTheLibraryReports(t *testing.T) {
+	tier.Long(t)
+	for name, c := range map[string]struct {
+		program  program
+		stateKey string
+	}{
+		"a uniqueness index": {uniquenessIndex, `"email/x"`},
+		"a price table":      {priceTable, `"price/tea"`},
+		"a flag":             {feeFlag, `"fee"`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			messages := scenarioFailures(t, "lost replies", c.program.under(atomicLoop))
+			require.NotEmpty(t, messages)
+			for _, message := range messages {
+				require.Contains(t, message, "state key "+c.stateKey)
+				requireSequentialLoopFirst(t, message)
+			}
+		})
+	}
+}
+
+func TestHintsForSharedStatesBeginWithProcessSequentially(t *testing.T) {
+	tier.Long(t)
+	for name, loop := range map[string]loopMethod{"ProcessAtomically": atomicLoop, "Process": blockingLoop} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var messages []string
+			for _, p := range []program{bank, uniquenessIndex, priceTable, feeFlag} {
+				for _, scenario := range []string{"lost replies", duplicateDelivery, beforeReturn} {
+					messages = append(messages, scenarioFailures(t, scenario, p.under(loop))...)
+				}
+			}
+
+			messages = slices.DeleteFunc(messages, func(message string) bool { return strings.HasPrefix(message, "no member is running") })
+			require.NotEmpty(t, messages)
+			for _, message := range messages {
+				requireSequentialLoopFirst(t, message)
+			}
+		})
+	}
+}
+
+func TestTheHintMentionsSharedStatesIfTheLibraryReportsNone(t *testing.T) {
+	tier.Long(t)
+	for _, scenario := range []string{"members come and go", beforeReturn} {
+		messages := scenarioFailures(t, scenario, atomicService(countInVariable))
+		require.NotEmpty(t, messages, scenario)
+		requireSequentialLoopFirst(t, messages[0])
+		require.Contains(t, messages[0], "keep all state in snapshots")
+	}
+}
+
+func TestATimeoutAfterErrKeyOrderNamesTheSharedState(t *testing.T) {
+	messages := failures(t, func(t testing.TB) {
+		r := newScenarioRun(t, program{keepTotal, parseEvents("a=1 b=2 c=3"), 1}.under(atomicLoop), "")
+		r.produceRemaining()
+		r.start()
+		r.Eventually("a fault", func() bool { return false })
+	})
+
+	require.Len(t, messages, 1)
+	require.Contains(t, messages[0], `state key "total0"`)
+	requireSequentialLoopFirst(t, messages[0])
+	require.NotContains(t, messages[0], "Service.Rest")
+}
