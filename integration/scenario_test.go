@@ -19,6 +19,7 @@ func TestMain(m *testing.M) {
 	childMain(childEnv, child)
 	childMain(bankEnv, runBank)
 	childMain(salesEnv, runSales)
+	childMain(sequentialEnv, runSequentialMember)
 	goleak.VerifyTestMain(kafkatest.Main(m), goleak.Cleanup(func(exitCode int) {
 		os.RemoveAll(fencectlDir)
 		os.Exit(exitCode)
