@@ -69,6 +69,9 @@ func (r *scenarioRun) outcome() outcome {
 		o.external = maps.Clone(r.service.External())
 	}
 	o.api = r.findAPI(steps[0])
+	if o.api == sequentialAPI && !r.service.Stateless {
+		o.state = r.readStateByPartition(steps[0]) // each partition may have a shared state with the same key, such as a total
+	}
 	o.lateWarnings = r.log.Lines(lateEventMessage)
 	o.sharedStateKeys = r.sharedStateKeys()
 	return o

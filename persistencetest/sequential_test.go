@@ -336,3 +336,19 @@ func TestATimeoutAfterErrKeyOrderNamesTheSharedState(t *testing.T) {
 	requireSequentialLoopFirst(t, messages[0])
 	require.NotContains(t, messages[0], "Service.Rest")
 }
+
+func TestAStateWithTheSameKeyInEachPartitionIsComparedInEach(t *testing.T) {
+	tier.Long(t)
+	var calls int
+	s := program{func(m *persistence.Module, e *kgo.Record) error {
+		total := "right"
+		if e.Partition == 0 {
+			calls++
+			total = fmt.Sprint(calls)
+		}
+		return m.Write(e.Context, persistence.NewSnapshot(e, []byte("total"), []byte(total)))
+	}, parseEvents("a=1 d=1 a=1 d=1"), 2}.under(sequentialLoop)
+	s.Setup = func(*Cluster) { calls = 0 }
+
+	require.Contains(t, fmt.Sprint(scenarioFailures(t, beforeReturn, s)), `key "total (partition 0)" has state`)
+}

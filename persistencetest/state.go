@@ -12,7 +12,8 @@ import (
 // State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
 // keys are omitted. For a key's collections, see [Cluster.Entries].
 //
-// For a job, the result has the keys of all steps, each as JOB.STEP/KEY.
+// For a job, the result has the keys of all steps, each as JOB.STEP/KEY. If several partitions have a state with the
+// same key, the result has that of the highest partition; [Cluster.Read] returns the snapshots of all of them.
 func (c *Cluster) State() map[string]string {
 	c.env.Helper()
 	state, _ := c.readState(c.steps())
@@ -80,6 +81,21 @@ func (c *Cluster) readStateOf(s step, state map[string]string, entries map[strin
 			})
 		}
 	}
+}
+
+// readStateByPartition returns the values of a loop's states, each under its key and partition.
+func (c *Cluster) readStateByPartition(s step) map[string]string {
+	c.env.Helper()
+	state := make(map[string]string)
+	for _, r := range c.Read(c.snapshotTopic(s)) {
+		name := fmt.Sprintf("%s (partition %d)", r.Key, r.Partition)
+		if r.Value == nil {
+			delete(state, name)
+		} else {
+			state[name] = string(r.Value)
+		}
+	}
+	return state
 }
 
 // entriesByName groups entries for compareValues: by a noun that names the collection and the subkey, and then by

@@ -204,7 +204,7 @@ func (b *CallBatch) checkKeyNames() error {
 		return nil
 	}
 	if hasPrivateState {
-		c.warnOnce(warnSharedState)
+		c.warnOnce(warnSharedState, "state_key", loggedKey(sharedKey))
 		return nil
 	}
 	return fmt.Errorf("cannot update state key %.64q while processing record key %.64q: "+
