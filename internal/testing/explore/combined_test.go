@@ -25,8 +25,11 @@ func features(h History, slot int) map[string]any {
 		budget = h.Stores.CacheBudget
 	}
 	api := fmt.Sprint(h.Counting.API, h.Counting.Submits > 0)
-	if h.Processing[slot] != nil {
+	if p := h.Processing[slot]; p != nil {
 		api = "Module.Process"
+		if p.IsSequential {
+			api = "Module.ProcessSequentially"
+		}
 	}
 	return map[string]any{
 		"API":           api,
@@ -47,7 +50,7 @@ func features(h History, slot int) map[string]any {
 
 func TestCombinedHistoriesCoverAllPairsOfFeatures(t *testing.T) {
 	const histories = 500
-	wantValues := map[string]int{"API": 7, "inputs": maxInputs, "store budget": 4, "offsets": 4, "purge": 3} // the others have 2
+	wantValues := map[string]int{"API": 8, "inputs": maxInputs, "store budget": 4, "offsets": 4, "purge": 3} // the others have 2
 	type setting struct{ feature, value string }
 	settings, pairs := make(map[setting]bool), make(map[[2]setting]bool)
 	add := func(all map[string]any) {

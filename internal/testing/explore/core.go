@@ -42,7 +42,7 @@ type write struct {
 	partition int32
 	size      int // records that must be in the logs if it succeeds
 	done      bool
-	isAtomic  bool // under Module.ProcessAtomically, success means only that all records or none commit later
+	isAtomic  bool // under an atomic loop, success means only that all records or none commit later
 	err       error
 }
 
@@ -93,7 +93,7 @@ type counter struct {
 	p        *persistence.Partition
 	apply    func(context.Context, persistence.Batch) error
 	number   int  // of the ownership
-	isAtomic bool // the member calls Module.ProcessAtomically
+	isAtomic bool // the member calls an atomic loop
 	mu       sync.Mutex
 	counts   map[string]count
 	dirty    map[string][]int // counts that have not been emitted yet

@@ -69,7 +69,7 @@ func (s *counting) poll(parent context.Context, m *persistence.Module, l *member
 	return nil
 }
 
-// processRecords is like poll, with Module.Process or Module.ProcessAtomically.
+// processRecords is like poll, with Module.Process or an atomic loop.
 func (s *counting) processRecords(ctx context.Context, m *persistence.Module, l *member) error {
 	loop := &countingLoop{counting: s, module: m, member: l}
 	process := loop.process

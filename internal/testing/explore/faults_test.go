@@ -194,7 +194,7 @@ var deliberate = []fault{
 	}, search{seed: 25, match: `poll loop.*5000 outstanding`},
 		trial{concerns: theGroupCommit, foundBy: "TestTheOffsetOfAPollLoopNeverPassesAnUnfinishedRecord"}},
 	{"Process finishes a record before its call", []edit{
-		{"internal/state/pollloop/call.go", "\tc.polled.Call.Store(c)\n", "\tc.polled.Call.Store(c)\n\td.Tracker.submitter.Finish(c.polled.Range())\n"},
+		{"internal/state/pollloop/call.go", "\tc.polled.Call.Store(c)\n", "\tc.polled.Call.Store(c)\n\tc.tracker.submitter.Finish(c.polled.Range())\n"},
 	}, search{seed: 23, match: `Module.Process:`},
 		trial{concerns: theGroupCommit, foundBy: "TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset"}},
 	{"Process ignores the order of a key", []edit{
@@ -202,8 +202,8 @@ var deliberate = []fault{
 	}, search{seed: 13, match: `Module.Process: .MaxCalls:[^1]`, kind: "OVERLAP"},
 		trial{foundBy: "TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset"}},
 	{"Process overlaps a call of an earlier ownership", []edit{
-		{"internal/state/pollloop/call.go", "previous != nil && !previous.hasReturned() {", "previous != nil && false {"},
-	}, search{seed: 2051, combined: true, match: `Module.Process: .MaxCalls:[^1].*stall`, kind: "OVERLAP"},
+		{"internal/state/pollloop/call.go", "if previous.hasReturned() {", "if true {"},
+	}, search{seed: 11276, combined: true, match: `Module.Process: .MaxCalls:[^1].*stall`, kind: "OVERLAP"},
 		trial{concerns: theFence, foundBy: "TestTheCallsOfAKeyDoNotOverlapAcrossARebalance"}},
 	{"Process exceeds MaxConcurrentCalls", []edit{
 		{"processor.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
@@ -218,8 +218,8 @@ var deliberate = []fault{
 	}, search{seed: 2521, combined: true, match: `Module.Process:.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
 	{"ProcessAtomically commits the writes of a failed call", []edit{
-		{"internal/state/pollloop/atomic_commit.go",
-			"\t\treturn c.finish()\n\t}\n\tif err != nil {\n", "\t\treturn c.finish()\n\t}\n\tif err != nil {\n\t\t_ = a.submit()\n"},
+		{"internal/state/pollloop/atomic_conflicts.go",
+			"a.collect(record)\n\tif err != nil {\n", "a.collect(record)\n\tif err != nil {\n\t\t_ = a.submit()\n"},
 	}, search{seed: 1923, combined: true, match: `Module.ProcessAtomically.*its handlers fail`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestAFailedCallCommitsNothing"}},
 	{"ProcessAtomically commits a state before its call has returned", []edit{
@@ -228,7 +228,7 @@ var deliberate = []fault{
 			`		a.addSnapshotLocked(&snapshots[i])
 			var early commit.Submission
 			early.Input, early.Record = a.call.polled.Range()
-			_ = a.call.dispatcher.Tracker.submitter.Submit(early, a.appendSnapshots(nil), nil, nil)
+			_ = a.call.tracker.submitter.Submit(early, a.appendSnapshots(nil), nil, nil)
 			`},
 	}, search{seed: 387, combined: true, match: `Module.ProcessAtomically.*its handlers (fail|stall)`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem"}},
@@ -321,7 +321,15 @@ func TestInjectedBugsApplyToTheCurrentCode(t *testing.T) {
 }
 
 func TestOnlyTheBugsOfProcessAtomicallyHaveKnownSeedsThatUseIt(t *testing.T) {
-	const method = "ProcessAtomically"
+	checkKnownSeeds(t, "ProcessAtomically")
+}
+
+func TestOnlyTheBugsOfProcessSequentiallyHaveKnownSeedsThatUseIt(t *testing.T) {
+	checkKnownSeeds(t, "ProcessSequentially")
+}
+
+// checkKnownSeeds checks that the history of a bug's known seed uses a method exactly if the bug's name mentions the method.
+func checkKnownSeeds(t *testing.T, method string) {
 	for _, f := range allFaults() {
 		history := f.search.history(f.search.seed).String()
 		assert.Equal(t, strings.Contains(f.name, method), strings.Contains(history, method), f.name)

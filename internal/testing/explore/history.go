@@ -36,7 +36,7 @@ type History struct {
 	DefaultInterval    bool                  // the members do not set Interval, which then is the default of flows
 	Outstanding        int                   // MaxOutstandingRecords of the members with a poll loop
 	WriteTimeout       time.Duration         // timeout of a poll loop's first attempt at a write
-	Processing         map[int]*Processing   // by slot, the members whose poll loop is replaced by Module.Process or ProcessAtomically
+	Processing         map[int]*Processing   // by slot, the members whose poll loop is replaced by Module.Process or an atomic loop
 	LazyPolls          int                   // number of polls per write in Lazy mode
 
 	Length             time.Duration // time after which all faults end

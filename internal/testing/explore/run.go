@@ -19,7 +19,7 @@
 //	core.go          a service on the core that counts events by key
 //	corecheck.go     checks its logs against the results of its writes
 //	pollloop.go      members of that service that use Module.Poll
-//	process.go       members of that service and the combined one that use Module.Process or ProcessAtomically instead
+//	process.go       members of that service and the combined one that use Module.Process or an atomic loop instead
 //	stores.go        local stores, checked against a full recovery
 //	flow.go          flows and transforms, checked against package model
 //	join.go          a join, checked against timestamp order
