@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/base/stall"
@@ -20,6 +21,8 @@ type Pool struct {
 	option   string          // the setting of size, for reports
 	assigned func() int      // nil unless the pool is from NewSharedPool
 	takenAt  wait.AtomicTime // when the last free slot was taken; only then does a partition without a slot wait
+
+	hasWaiters atomic.Bool // a copy of len(waiters) > 0
 
 	mu                 sync.Mutex
 	free               int
@@ -102,9 +105,14 @@ func (p *Pool) serveWaiters() {
 		if !w.slots.takeLocked() {
 			return
 		}
-		p.waiters = slices.Delete(p.waiters, next, next+1)
+		p.setWaitersLocked(slices.Delete(p.waiters, next, next+1))
 		close(w.granted)
 	}
+}
+
+func (p *Pool) setWaitersLocked(waiters []*slotWaiter) {
+	p.waiters = waiters
+	p.hasWaiters.Store(len(waiters) > 0)
 }
 
 // Slots is one partition's access to a Pool. It is safe for concurrent use.
@@ -118,6 +126,9 @@ type Slots struct {
 
 // Size returns the number of the member's slots, free or not.
 func (s *Slots) Size() int { return s.pool.size }
+
+// IsContended reports whether any partition is waiting for a slot. It takes no lock.
+func (s *Slots) IsContended() bool { return s.pool.hasWaiters.Load() }
 
 // TryTake takes a slot if the partition may have one now.
 func (s *Slots) TryTake() bool {
@@ -169,7 +180,7 @@ func (s *Slots) Take(ctx context.Context, revoked <-chan struct{}, waits *stall.
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.waiters = slices.DeleteFunc(p.waiters, func(other *slotWaiter) bool { return other == w })
+	p.setWaitersLocked(slices.DeleteFunc(p.waiters, func(other *slotWaiter) bool { return other == w }))
 	return wait.IsClosed(w.granted) // the slot may have come meanwhile
 }
 
@@ -184,7 +195,7 @@ func (s *Slots) takeOrQueue() *slotWaiter {
 	}
 	w := &slotWaiter{slots: s, granted: make(chan struct{})}
 	if !s.hasLeft { // otherwise it never gets a slot, and would block the waiters after it
-		p.waiters = append(p.waiters, w)
+		p.setWaitersLocked(append(p.waiters, w))
 	}
 	return w
 }
@@ -218,7 +229,7 @@ func (s *Slots) Leave() {
 	s.hasLeft = true
 	p.joined--
 	p.partitions--
-	p.waiters = slices.DeleteFunc(p.waiters, func(w *slotWaiter) bool { return w.slots == s })
+	p.setWaitersLocked(slices.DeleteFunc(p.waiters, func(w *slotWaiter) bool { return w.slots == s }))
 	s.releaseLocked(s.held)
 }
 

@@ -53,6 +53,8 @@ type Outstanding struct {
 		finished   int64         // number of records that have left tracked
 		turns      []turn        // the offers in tracked that the poll loop has taken, oldest first
 		lastPoll   pollStart
+
+		countUnfinished func() int // nil unless LeaveCountingTo was called
 	}
 }
 
@@ -79,6 +81,15 @@ func NewOutstanding(owner context.Context, inputs *Inputs, limit int) *Outstandi
 
 // EnableBackpressure makes Poll block while too many records are outstanding.
 func (o *Outstanding) EnableBackpressure() { o.hasBackpressure.Store(true) }
+
+// LeaveCountingTo is for a caller that finishes the records in order, and limits them itself. The caller adds them to the inputs'
+// Meter, and unfinished returns how many of the polled records it has yet to finish. Call LeaveCountingTo before the first Poll,
+// instead of EnableBackpressure and MarkDone.
+func (o *Outstanding) LeaveCountingTo(unfinished func() int) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.mu.countUnfinished = unfinished
+}
 
 // Poll blocks until there are records, the partition is being released, or ctx ends. It returns at most max records and sets
 // their contexts. Under backpressure, it also blocks while the limit is reached.
@@ -191,6 +202,7 @@ func (o *Outstanding) nextRecords(taken []*kgo.Record, max int) []*kgo.Record {
 	}
 
 	hasBackpressure := o.hasBackpressure.Load()
+	countsNow := !hasBackpressure && o.mu.countUnfinished == nil // nothing would notice when these records finish
 	isLimited := hasBackpressure && !o.isUnlimited.Load()
 	n := min(len(o.mu.unreturned), max)
 	if isLimited && n > 1 { // awaitRoom has found room for one, although fewer may be exempt by now
@@ -221,11 +233,11 @@ func (o *Outstanding) nextRecords(taken []*kgo.Record, max int) []*kgo.Record {
 			c.bytes = int32(min(len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers), maxOutstandingBytes))
 			o.mu.tracked = append(o.mu.tracked, c)
 			o.mu.bytes += int(c.bytes)
-		} else {
+		} else if countsNow {
 			c.isCounted.Store(true)
 		}
 	}
-	if !hasBackpressure { // without tracking, nothing notices when these records finish
+	if countsNow {
 		o.inputs.Meter().Add(time.Now(), n)
 	}
 
@@ -343,10 +355,14 @@ func (o *Outstanding) Full() bool {
 }
 
 // Len returns the number of records from the oldest outstanding one on, and since when there have been
-// any. It is 0 without backpressure.
+// any. It is 0 without backpressure or LeaveCountingTo.
 func (o *Outstanding) Len() (records int, since time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
+	if o.mu.countUnfinished != nil {
+		return o.mu.countUnfinished(), o.mu.since
+	}
 	o.trimLocked()
 	return len(o.mu.tracked), o.mu.since
 }

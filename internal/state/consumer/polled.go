@@ -14,8 +14,8 @@ import (
 // Polled is the Context of a record that Outstanding.Poll returned. It ends with the Outstanding's owner,
 // and has the values of that context and of the context that a kgo hook gave to the record.
 type Polled struct {
-	// Call stores a pointer to the call of Module.Process that is processing the record, if there is one.
-	Call atomic.Value
+	// Call points to the call of the program's function that is processing the record, if there is one.
+	Call atomic.Pointer[any]
 
 	outstanding *Outstanding
 	hookCtx     context.Context                 // the record's Context before Poll; may be nil

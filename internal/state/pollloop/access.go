@@ -47,6 +47,7 @@ type callStates struct {
 // runNonAtomically calls the function of Process, whose batches commit while it runs. It finishes the record if the function succeeds.
 func (c *Call) runNonAtomically(record *kgo.Record) error {
 	c.states = new(callStates)
+	c.attach()
 	err := c.callFunction(record)
 	c.closeStates()
 	if err != nil {
@@ -176,7 +177,7 @@ func (c *Call) noteRead(key []byte, read *stateRead) {
 	if read.access == nil {
 		return
 	}
-	read.reader = c
+	read.reader = c.polled
 	read.presence = c.presenceIn(key, &read.provenance)
 
 	c.mu.Lock()

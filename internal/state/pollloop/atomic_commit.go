@@ -57,11 +57,18 @@ func (a *AtomicCall) lookUpOwnStateIfUnlisted() error {
 
 	c.BeginWait()
 	defer c.EndWait()
-	return a.findPrevious(c.polled, []byte(c.key), new(provenance))
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	_, err := a.previousLocked(c.polled, []byte(c.key))
+	return err
 }
 
 // markReturned refuses all further writes. From then on, the call's goroutine needs no lock.
 func (a *AtomicCall) markReturned() {
+	if a.hasReturned { // only this goroutine sets it
+		return
+	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.hasReturned = true
@@ -69,7 +76,7 @@ func (a *AtomicCall) markReturned() {
 
 // release drops the call's copies.
 func (a *AtomicCall) release() {
-	a.markReturned() // the function may have panicked or ended its goroutine
+	a.markReturned() // if the function has panicked or ended its goroutine
 	a.workspace.recycle()
 	a.workspace = nil
 }
@@ -125,13 +132,8 @@ func (a *AtomicCall) awaitRoom() error {
 
 // submit passes the call's writes to the submitter as one batch, which finishes the record when it commits. It does not block.
 func (a *AtomicCall) submit() error {
-	t := a.call.tracker
 	var few [2]commit.SizedSnapshot // saves an allocation
-	if err := t.submitter.Submit(a.submission(), a.appendSnapshots(few[:0]), a.outputs, a.events); err != nil {
-		return err
-	}
-	t.Outstanding.MarkDone(a.call.polled)
-	return nil
+	return a.call.tracker.submitter.Submit(a.submission(), a.appendSnapshots(few[:0]), a.outputs, a.events)
 }
 
 func (a *AtomicCall) submission() commit.Submission {

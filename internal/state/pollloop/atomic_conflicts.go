@@ -28,7 +28,8 @@ const (
 // runConcurrently calls the program's function. It then submits all that the function has written as one batch, unless that
 // conflicts with another call.
 func (c *Call) runConcurrently(record *kgo.Record) error {
-	a := c.startCollecting()
+	a := &c.atomic
+	a.start()
 	defer a.release()
 	defer a.stopWatchingForConflicts()
 
@@ -53,14 +54,17 @@ func (c *Call) runConcurrently(record *kgo.Record) error {
 	if err := a.beginWrites(); err != nil {
 		return err
 	}
-	if a.mustDefer() && a.deferBatch() {
-		c.tracker.Outstanding.MarkDone(c.polled)
-		return nil
-	}
 
-	err = a.submit()
-	a.endWrites(a.states, err != nil)
-	return err
+	isDeferred := a.mustDefer() && a.deferBatch()
+	if !isDeferred {
+		err := a.submit()
+		a.endWrites(a.states, err != nil)
+		if err != nil {
+			return err
+		}
+	}
+	c.tracker.Outstanding.MarkDone(c.polled)
+	return nil
 }
 
 // watchForConflicts makes another call's write of a state a conflict from now on.
@@ -71,7 +75,7 @@ func (a *AtomicCall) watchForConflicts(state *usedState) {
 }
 
 func (a *AtomicCall) stopWatchingForConflicts() {
-	a.markReturned() // the function may have panicked or ended its goroutine
+	a.markReturned() // if the function has panicked or ended its goroutine
 	for _, state := range a.states {
 		a.call.dispatcher.conflicts.Close(&state.handle)
 	}

@@ -22,10 +22,11 @@ import (
 // that has not committed yet, and leaves the value unset if the key has no state. It may wait for the
 // partition's recovery.
 func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
-	t.ownership.ActiveCalls.Add(1)
-	defer t.ownership.ActiveCalls.Add(-1)
-
 	ready := t.cache.Ready()
+	if mayBlock := !ready || t.ownership.Lease.Load() != nil; mayBlock {
+		t.ownership.ActiveCalls.Add(1)
+		defer t.ownership.ActiveCalls.Add(-1)
+	}
 
 	// Even if this partition is ready, the module's first Recover must start the recoveries of the others.
 	if !t.loop.usesRecover.Load() || !ready {

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/pollloop/conflict"
 )
 
@@ -11,8 +12,8 @@ import (
 type stateRead struct {
 	provenance
 	key      string
-	reader   *Call    // the call that presence is about; may be nil
-	presence presence // of the reader's record
+	reader   *consumer.Polled // the record that presence is about; may be nil
+	presence presence         // of the reader's record
 
 	// The remaining fields are used only under Process.
 	version conflict.Version
@@ -45,7 +46,7 @@ func (s *Snapshot) markRecovered() {
 	s.attachRead(&stateRead{key: string(s.Key)})
 }
 
-// contains reports whether a snapshot contains the call's record, and remembers that the function has asked.
+// contains reports whether a snapshot contains the call's record.
 //
 // bySource is the answer according to the snapshot's source offset. That answer can be wrong for a state that
 // several record keys write, so the stored writers decide instead if the snapshot is still as Recover returned
@@ -59,17 +60,11 @@ func (c *Call) contains(s *Snapshot, bySource bool) bool {
 
 	isAsRecovered := read != nil && !s.updated && read.key == string(s.Key) && read.source == s.SourceOffset
 	switch {
-	case isAsRecovered && read.reader == c:
+	case isAsRecovered && read.reader == c.polled:
 		isContained = read.presence != absent
 	case isAsRecovered:
 		// read.presence is not set, or is about another record.
 		isContained = c.presenceIn(s.Key, &read.provenance) != absent
-	}
-
-	if c.tracker.Kind.IsAtomic() {
-		c.atomic.noteContains()
-	} else {
-		c.noteContains(isContained)
 	}
 	return isContained
 }

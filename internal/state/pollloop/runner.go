@@ -121,14 +121,21 @@ func (b *runnerBase) takeBegun(key []byte) *kgo.Record {
 	return record
 }
 
-// initCall prepares the zero Call c for a record from unfinished.
-func (b *runnerBase) initCall(c *Call, r *kgo.Record) {
+// initCall makes the zero Call c one of this runner.
+func (b *runnerBase) initCall(c *Call) {
+	c.self = c
 	c.tracker = b.Tracker
 	c.processor = b.processor
+	c.earlierOffsets = c.oneOffset[:0]
+	c.atomic.call = c
+}
+
+// setRecord makes c the call for a record from unfinished.
+func (b *runnerBase) setRecord(c *Call, r *kgo.Record) {
 	c.polled = consumer.PolledFrom(r.Context)
 	c.key = string(r.Key)
 	c.wasBegun = b.Tracker.inheritedStatus(c.polled) == format.RecordBegun
-	c.earlierOffsets = append(c.oneOffset[:0], b.lastOffsets...)
+	c.earlierOffsets = append(c.earlierOffsets[:0], b.lastOffsets...)
 
 	c.writerID = format.WriterOfKey(r.Key)
 	if len(r.Key) == 0 { // records without a key have no order, so each is a writer of its own

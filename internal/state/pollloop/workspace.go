@@ -28,7 +28,7 @@ type workspace struct {
 	firstState   usedState
 	firstPointer [1]*usedState
 	usedSpace    int
-	space        [256]byte
+	space        *[256]byte
 }
 
 // usedState is a state that a call has read or written.
@@ -50,8 +50,8 @@ type usedState struct {
 	version conflict.Version // of the state at the call's first use
 }
 
-// workspaces holds zero values.
-var workspaces = sync.Pool{New: func() any { return new(workspace) }}
+// workspaces holds values that are zero, apart from their space.
+var workspaces = sync.Pool{New: func() any { return &workspace{space: new([256]byte)} }}
 
 func takeWorkspace() *workspace {
 	w := workspaces.Get().(*workspace)
@@ -59,12 +59,14 @@ func takeWorkspace() *workspace {
 	return w
 }
 
-// recycle overwrites w, including the bytes of its snapshots, and returns it to the pool. It leaves the workspace of a deferred batch alone.
+// recycle returns w to the pool, which makes the bytes of its snapshots invalid. It leaves the workspace of a deferred batch alone.
 func (w *workspace) recycle() {
 	if w.isDeferred {
 		return
 	}
+	space := w.space
 	*w = workspace{}
+	w.space = space
 	workspaces.Put(w)
 }
 

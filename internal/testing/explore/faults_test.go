@@ -194,7 +194,7 @@ var deliberate = []fault{
 	}, search{seed: 25, match: `poll loop.*5000 outstanding`},
 		trial{concerns: theGroupCommit, foundBy: "TestTheOffsetOfAPollLoopNeverPassesAnUnfinishedRecord"}},
 	{"Process finishes a record before its call", []edit{
-		{"internal/state/pollloop/call.go", "\tc.polled.Call.Store(c)\n", "\tc.polled.Call.Store(c)\n\tc.tracker.submitter.Finish(c.polled.Range())\n"},
+		{"internal/state/pollloop/call.go", "\terr := usercode.Guard(", "\tc.tracker.submitter.Finish(c.polled.Range())\n\terr := usercode.Guard("},
 	}, search{seed: 23, match: `Module.Process:`},
 		trial{concerns: theGroupCommit, foundBy: "TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset"}},
 	{"Process ignores the order of a key", []edit{

@@ -32,6 +32,7 @@ type Cache[V any] struct {
 
 	used            atomic.Bool  // set by the first lookup, or by MarkUsed
 	unknownOutcomes atomic.Int64 // number of NoteUnknownOutcome calls
+	readyBelow      atomic.Int64 // awaitedOutcomes + 1 while the rows are loaded, and otherwise 0; saves Ready the lock
 
 	mu                sync.RWMutex
 	rows              *rows[V]     // nil until loaded
@@ -130,6 +131,7 @@ func (c *Cache[V]) awaitOutcomes() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.awaitedOutcomes = unknownOutcomes
+	c.setRowsLocked(c.rows)
 	return nil
 }
 
@@ -148,7 +150,7 @@ func (c *Cache[V]) load() error {
 		for key, v := range c.writtenDuringLoad {
 			loaded.put(key, v)
 		}
-		c.rows = loaded
+		c.setRowsLocked(loaded)
 		c.wasLoaded = true
 	}
 	c.writtenDuringLoad = nil
@@ -167,10 +169,16 @@ func (c *Cache[V]) Peek(key []byte) (v V, found, loaded bool) {
 }
 
 // Ready reports whether Get would return a snapshot without blocking.
-func (c *Cache[V]) Ready() bool {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	return c.rows != nil && c.awaitedOutcomes >= c.unknownOutcomes.Load()
+func (c *Cache[V]) Ready() bool { return c.unknownOutcomes.Load() < c.readyBelow.Load() }
+
+// setRowsLocked replaces the rows, which may be nil, and updates the result of Ready.
+func (c *Cache[V]) setRowsLocked(rows *rows[V]) {
+	c.rows = rows
+	if rows == nil {
+		c.readyBelow.Store(0)
+	} else {
+		c.readyBelow.Store(c.awaitedOutcomes + 1)
+	}
 }
 
 // MarkUsed marks the cache as used ahead of a lookup, and reports whether it was unused.
@@ -211,7 +219,7 @@ func (c *Cache[V]) Invalidate() {
 	c.NoteUnknownOutcome()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.rows = nil
+	c.setRowsLocked(nil)
 	c.writtenDuringLoad = nil
 }
 
@@ -219,7 +227,7 @@ func (c *Cache[V]) Invalidate() {
 func (c *Cache[V]) Close(reason error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.rows = nil
+	c.setRowsLocked(nil)
 	c.writtenDuringLoad = nil
 	c.closed = reason
 }
