@@ -143,7 +143,7 @@ func (p *Partition) Done(record *kgo.Record) error {
 //
 // Submit works under [Module.Process], with [Module.Poll] and in a [Handler]. It copies the batch, including
 // the keys passed to [PlaceBy], so you may reuse the bytes. Under [Module.ProcessSequentially] and
-// [Module.ProcessAtomically], Submit only adds the batch to its call, as Apply does.
+// [Module.ProcessAtomically], Submit only adds the batch to its call, as Apply does, and the rest of this comment does not apply.
 //
 // [Module.Recover] returns submitted snapshots immediately, even before they have committed. Call
 // [Module.Flush] before you act on them outside Kafka.

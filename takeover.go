@@ -253,10 +253,6 @@ func (t *takeover) resumesAfterReset() bool {
 	return t.tracker.Kind == pollloop.ProcessSequentially && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
 }
 
-const warnResetIgnored = "the offset reset repeats no record that the snapshots cover; to reprocess the input on purpose, " +
-	"stop all members, reset the offsets again, and start once with " + reconcile.Variable + "=OffsetBehind=Rebuild, " +
-	"which deletes the states and produces all outputs again; see docs/operate/runbooks.md#rebuild-a-partition"
-
 // warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
 const warnIncompleteCopy = "the snapshot log ends inside a transaction, as if a mirror or backup had stopped there; " +
 	"if an event can change more than one record, as with collections, windows, time order or several states, " +
@@ -361,10 +357,37 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
 		}
 
-		ignoresReset := f.Mismatch == reconcile.OffsetBehind && f.Choice == reconcile.Resume && t.resumesAfterReset()
-		if isApplied && ignoresReset && !plan.Rebuild {
-			t.log.Warn(warnResetIgnored, "input", f.Topic, "reset_to", f.Committed, "resume", f.Committable)
+		if isApplied && !plan.Rebuild && t.tracker.Kind == pollloop.ProcessSequentially {
+			t.explainSequentialResume(f)
 		}
+	}
+}
+
+const (
+	warnResetIgnored = "the offset reset repeats no record that the snapshots cover; to reprocess the input on purpose, " +
+		"stop all members, reset the offsets again, and start once with " + reconcile.Variable + "=OffsetBehind=Rebuild, " +
+		"which deletes the states and produces all outputs again; see docs/operate/runbooks.md#rebuild-a-partition"
+	warnInexactResume = "a state contains records from the resume offset on, because a concurrent loop has left records unfinished, " +
+		"a tombstone has expired, or the offset was accepted; such a record is skipped if a state that it writes seems to contain it, " +
+		"and otherwise meets the newest states; check the results of these records, or rebuild the partition; " +
+		"see docs/operate/runbooks.md#rebuild-a-partition"
+)
+
+// explainSequentialResume logs what an offset that was reset or lost means for the guarantee of ProcessSequentially.
+func (t *takeover) explainSequentialResume(f reconcile.Finding) {
+	if f.Mismatch != reconcile.OffsetBehind && f.Mismatch != reconcile.OffsetMissing {
+		return
+	}
+
+	resume := f.Committed
+	if f.Choice == reconcile.Resume {
+		resume = f.Committable
+	}
+	if f.Mismatch == reconcile.OffsetBehind && f.Choice == reconcile.Resume && t.resumesAfterReset() {
+		t.log.Warn(warnResetIgnored, "input", f.Topic, "reset_to", f.Committed, "resume", resume)
+	}
+	if f.Source > 0 && f.Source >= resume { // a writer that does not use source offsets leaves them at 0
+		t.log.Warn(warnInexactResume, "input", f.Topic, "resume", resume, "highest_source_offset", f.Source)
 	}
 }
 

@@ -57,6 +57,7 @@ type Submitter struct {
 	// Queue.mu guards the remaining fields.
 	writes          []*mergedWrite      // the uncommitted merged writes, oldest first
 	newestByKey     map[string]location // where writes holds the newest snapshot of each key
+	lastFoundIndex  int                 // the index of the entry that Get found last; usually the next one to be replaced
 	lastWriteNumber int64               // the number of the newest merged write
 	batches         int                 // total of the submitted batches in writes
 	records         int                 // total of the input records that wait for writes
@@ -218,7 +219,11 @@ func (s *Submitter) pushLocked(source SourceRecord) *mergedWrite {
 func (s *Submitter) addSnapshotsLocked(m *mergedWrite, snapshots []SizedSnapshot, source SourceRecord) {
 	for i := range snapshots {
 		key := snapshots[i].Key
-		at := s.newestByKey[string(key)]
+		at := location{write: m, index: s.lastFoundIndex}
+		if isLastFound := at.index < len(m.entries) && bytes.Equal(m.entries[at.index].Key, key); !isLastFound {
+			at = s.newestByKey[string(key)]
+		}
+
 		if at.write != m {
 			if earlier := at.write; earlier != nil {
 				earlier.entries[at.index].replacedBy = m.number
@@ -289,6 +294,8 @@ func (s *Submitter) Get(key []byte) (_ Snapshot, found bool, _ error) {
 	if !found {
 		return Snapshot{}, false, nil
 	}
+
+	s.lastFoundIndex = at.index
 
 	// Copy the bytes, because the key's next Submit may overwrite them in place.
 	e := &at.write.entries[at.index]

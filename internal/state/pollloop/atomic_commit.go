@@ -1,6 +1,7 @@
 package pollloop
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -98,6 +99,21 @@ func (a *AtomicCall) hasTakenEffect() bool {
 		}
 		return state.presence != absent
 	})
+}
+
+// checkNotHalfDone returns an error if dropping the writes of a replay could lose a part of a record that Process has begun.
+func (a *AtomicCall) checkNotHalfDone() error {
+	if !a.call.wasBegun {
+		return nil
+	}
+
+	for _, state := range a.states {
+		if state.isWritten && state.presence == absent {
+			return fmt.Errorf("the record may be half done after Process: a state contains it, but state key %.64q does not; "+
+				"run Process until the record is finished, or let the function ask Snapshot.Contains, and skip the writes that are complete", state.key)
+		}
+	}
+	return nil
 }
 
 // wasOvertaken reports whether a state contains a later record of the same input, but not the call's record.

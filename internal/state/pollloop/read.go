@@ -32,14 +32,14 @@ func (s *Snapshot) attachRead(read *stateRead) {
 	}
 }
 
-// readWithoutHeaders stands for each read of an atomic loop that has returned a snapshot without headers. The snapshot itself
-// then says which records it contains, so the usual read needs no allocation.
-var readWithoutHeaders = new(stateRead)
+// usualRead stands for each read in which an atomic call has found its own state without headers. The snapshot itself then says
+// which records it contains, so the read needs no allocation.
+var usualRead = new(stateRead)
 
 // markRecovered makes a stored snapshot a result of Module.Recover under an atomic loop.
-func (s *Snapshot) markRecovered() {
-	if len(s.Headers) == 0 {
-		s.callRead = readWithoutHeaders
+func (s *Snapshot) markRecovered(isOwnState bool) {
+	if isOwnState && len(s.Headers) == 0 {
+		s.callRead = usualRead
 		s.Headers = nil
 		return
 	}
@@ -54,7 +54,7 @@ func (s *Snapshot) markRecovered() {
 func (c *Call) contains(s *Snapshot, bySource bool) bool {
 	isContained := bySource
 	read := s.callRead
-	if read == readWithoutHeaders {
+	if read == usualRead {
 		read = &stateRead{key: string(s.Key), provenance: recordsIn(s)}
 	}
 

@@ -48,9 +48,6 @@ func (f Finding) isOffered(c Choice) bool {
 	return c != Fail
 }
 
-// IsBehindSnapshots reports whether the snapshots cover events from the committed offset on.
-func (a Agreement) IsBehindSnapshots() bool { return a.Committed < a.Committable }
-
 func (f Finding) isBeyondInput() bool { return f.InputEnd >= 0 && f.Committed > f.InputEnd }
 
 // isOnlyOffsetWrong reports whether a tool has set the offset beyond an input that still reaches as far as the snapshots.

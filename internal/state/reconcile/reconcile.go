@@ -158,8 +158,8 @@ func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 	if r.Positions != nil && r.Positions.HasNoState {
 		choice = r.choiceWithoutState(m, r.choice)
 	}
-	if m == OffsetBehind && r.ResumesAfterReset && c.IsBehindSnapshots() {
-		choice = Resume // only then: without snapshots, Resume would replay the whole input of a service that is meant to start here
+	if m == OffsetBehind && r.ResumesAfterReset && c.isCoveredBySnapshots() {
+		choice = Resume
 	}
 	_, repartitioning := format.ParseRepartitionLock(c.Metadata)
 	if repartitioning && m == SnapshotsTruncated && choice != Refuse {
@@ -285,6 +285,13 @@ func (r *reconciler) checkOffsetSetByTool(c *inputCheck) {
 // isAhead reports whether a tool has set the offset past the highest committable offset.
 func (c *inputCheck) isAhead() bool {
 	return !c.committedByLibrary && c.Committable >= 0 && c.Committed > c.Committable
+}
+
+// isCoveredBySnapshots reports whether the snapshots cover events of this input from the committed offset on. Otherwise Resume would
+// replay the whole input of a service that is meant to start at that offset, or skip events of an input that was replaced.
+func (c *inputCheck) isCoveredBySnapshots() bool {
+	isSameInput := !format.TopicIDsDiffer(c.SourceID, c.InputID) && c.Committable <= c.InputEnd
+	return isSameInput && c.Committed < c.Committable
 }
 
 // checkSnapshotLog verifies that the snapshot log still holds the range that a commit recorded.

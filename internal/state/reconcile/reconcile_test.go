@@ -492,3 +492,24 @@ func TestDeletedEventsMayBeInTheSnapshotsIfTheGroupsOffsetIsLost(t *testing.T) {
 	finding.Source = 4
 	require.Contains(t, finding.evidence(), "a snapshot contains the event at offset 4")
 }
+
+func TestAResetResumesOnlyFromSnapshotsThatCoverThisInput(t *testing.T) {
+	for name, c := range map[string]struct {
+		snapshots snapshotlog.Summary
+		resume    int64
+	}{
+		"the same input":         {snapshotlog.Summary{Records: 5, Committable: 50, Source: 49, InputID: "here"}, 50},
+		"a recreated input":      {snapshotlog.Summary{Records: 5, Committable: 50, Source: 49, InputID: "gone"}, 20},
+		"a truncated input":      {snapshotlog.Summary{Records: 5, Committable: 70, Source: 69, InputID: "here"}, 20},
+		"snapshots of an import": {snapshotlog.Summary{Records: 5, Committable: -1, Source: -1}, 20},
+	} {
+		facts := consistentFacts()
+		facts.Committed = wire.Commit{Offset: 20, Epoch: -1}
+		facts.Scanned = &c.snapshots
+		facts.ResumesAfterReset = true
+
+		plan := Decide(facts, withDefaults(map[Mismatch]Choice{InputRecreated: Accept, SourceAboveInput: Accept}))
+		require.Equal(t, Proceed, plan.Outcome, name)
+		require.Equal(t, c.resume, plan.Resume[0].Offset, name)
+	}
+}

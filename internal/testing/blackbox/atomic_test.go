@@ -127,6 +127,10 @@ func TestAnAtomicCallReadsItsOwnWrites(t *testing.T) {
 			all.Wait()
 			assert.True(t, read("x/a").Contains(r))
 
+			changed := read("unused")
+			changed.SourceOffset = r.Offset
+			assert.True(t, changed.Contains(r))
+
 			reused := []byte("kept")
 			headers := []kgo.RecordHeader{{Key: "h", Value: []byte("v")}}
 			assert.NoError(t, handle.Write(r.Context, persistence.Snapshot{Key: []byte("literal/a"), Value: reused, Headers: headers}))

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -19,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -171,7 +173,7 @@ func TestAPartitionWaitsForItsSequentialCallFromAnEarlierOwnership(t *testing.T)
 		p := startSequential(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
 			<-proceed
 			return increment(m, r, "total")
-		}), persistence.Kafka(eagerBalancer...), persistence.RevokeTimeout(time.Second))
+		}), persistence.Kafka(eagerBalancer...), persistence.RevokeTimeout(time.Second), persistence.MaxConcurrentCalls(2))
 
 		for range 2 {
 			time.Sleep(10 * time.Second)
@@ -317,6 +319,7 @@ func TestAnOffsetResetRepeatsNothingThatTheSnapshotsCover(t *testing.T) {
 				require.Equal(t, c.outputs, outputValues(w))
 				require.Equal(t, map[string]string{"sold": "2"}, w.Values(0))
 				require.Equal(t, c.isIgnored, p.log.Has("PERSISTENCE_ON_MISMATCH=OffsetBehind=Rebuild"))
+				require.Equal(t, name == "with Accept", p.log.Has("a state contains records from the resume offset on"))
 			})
 		})
 	}
@@ -382,5 +385,96 @@ func TestSwitchesBetweenLoopsOverUnfinishedRecordsAreExact(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+func TestAHangingSequentialCallHoldsUpNoOtherPartition(t *testing.T) {
+	processTest(t, 2, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "hangs a b")
+		proceed := make(chan struct{})
+		var stuck atomic.Pointer[persistence.HandlerStuckError]
+		trace := persistence.Trace{HandlerStuck: func(e persistence.HandlerStuckError) { stuck.Store(&e) }}
+		p := startSequential(w, func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "hangs" {
+				<-proceed
+			}
+			return increment(m, r, string(r.Key))
+		}, persistence.Kafka(eagerBalancer...), persistence.RevokeTimeout(time.Second), persistence.MaxConcurrentCalls(2),
+			persistence.HandlerTimeout(5*time.Second, persistence.Report), persistence.WithTrace(trace))
+
+		isReported := func() bool { return stuck.Load() != nil }
+		w.Eventually("the call is reported", isReported)
+		assert.Equal(t, 3, stuck.Swap(nil).Records)
+
+		p.Client().ForceRebalance()
+		w.Eventually("the next ownership reports its wait", isReported)
+		assert.Contains(t, stuck.Load().Doing, `key "hangs"`)
+		produceKeys(w, 1, "c")
+		w.Eventually("the other partition commits", func() bool { return w.Values(1)["c"] == "1" })
+
+		close(proceed)
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 3 })
+		require.NoError(t, p.stop(t))
+	})
+}
+
+// The loop reuses its call, which a goroutine of an earlier record must not reach.
+func TestStrayGoroutinesCannotWriteIntoLaterSequentialCalls(t *testing.T) {
+	tier.Race(t)
+	const records = 2000
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, distinctKeys(records))
+		var strays sync.WaitGroup
+		var accepted atomic.Int64
+
+		runSequentially(t, w, records, func(m *persistence.Module, r *kgo.Record) error {
+			started := make(chan struct{})
+			strays.Go(func() {
+				close(started)
+				state, _, _ := m.Recover(r.Context, r.Key)
+				state.Contains(r)
+				if m.Write(r.Context, persistence.Snapshot{Key: r.Key, Value: r.Value}) == nil {
+					accepted.Add(1)
+				}
+			})
+			<-started
+			return nil
+		})
+		strays.Wait()
+
+		require.Len(t, w.Values(0), int(accepted.Load()))
+		for _, snapshot := range w.Read(w.State, 0) {
+			_, source, _ := format.SplitHeaders(snapshot.Headers)
+			require.Equal(t, fmt.Sprint("k", source), string(snapshot.Key))
+		}
+	})
+}
+
+func TestTheSequentialLoopRefusesToDropTheRestOfAHalfDoneRecord(t *testing.T) {
+	index := func(m *persistence.Module, r *kgo.Record) error { return setText(m, r, "index/a", "1") }
+	both := func(m *persistence.Module, r *kgo.Record) error {
+		return errors.Join(index(m, r), increment(m, r, "a"))
+	}
+	asksContains := func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "index/a", "a") }
+
+	for name, remedy := range map[string]struct {
+		start   startFunc
+		process processFunc
+	}{
+		"Process":  {startProcessor, both},
+		"Contains": {startSequential, asksContains},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "a")
+				leaveBegun(t, w, "a", index)
+				for range 2 { // a restart does not clear the refusal
+					require.ErrorContains(t, startSequential(w, both).result(t), `half done after Process: a state contains it, but state key "a" does not`)
+				}
+
+				remedy.start.run(t, w, 1, remedy.process)
+				require.Equal(t, map[string]string{"index/a": "1", "a": "1"}, w.Values(0))
+			})
+		})
 	}
 }
