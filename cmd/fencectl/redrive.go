@@ -84,12 +84,20 @@ an original offset.
 To find duplicates, the command reads the whole dead-letter topic. It recognizes a
 duplicate only while the record's other dead letter is retained. If that dead letter is
 not part of the run, the command also reads the whole target topic, or JOB.redrive, to
-learn whether the record was replayed. Large topics can need a longer --timeout.
+learn whether the record was replayed. Large topics can need a longer --timeout. The
+command first waits for any open transactions in the topics that it searches. If
+--timeout expires meanwhile, the error names the transaction's partition and offset.
 
 If the progress has passed the other dead letter and no copy is found, the record is
 replayed. Without --allow-duplicates, it is withheld instead if the copy may have been
 deleted or compacted, or if a service that reads the target has a copy in another input.
-It is also withheld if the ACLs deny reading one of these topics.
+It is also withheld if the ACLs deny reading one of these topics. If --match rejects the
+other dead letter, the record is never withheld for these reasons, because that dead
+letter may belong to another service.
+
+A later dead letter is replayed again if release 0.8 or older wrote the earlier copy.
+It is also replayed again if the earlier copy went to another --to topic, for which no
+service that the command can see has offsets.
 
 Compacted topics:
 

@@ -158,6 +158,58 @@ func TestRedriveWithholdsARecordThatItMayHaveReplayed(t *testing.T) {
 	}
 }
 
+// Two services share the dead-letter topic, and each has its own filter and repair topic.
+func TestRedriveDoesNotWithholdARecordForAnotherServicesDeadLetter(t *testing.T) {
+	t.Parallel()
+	b := newDeadLetterFixture(t, 1)
+	require.NoError(t, b.cluster.CreateTopic("repair-b", 1, nil))
+	args := []string{"--group", "b", "--match", "B", "--to", "repair-b"}
+	order := b.produceOrder("bad")
+	b.produceLetters(letterOf(order, 0, "A"), letterOf(b.produceOrder("worse"), 0, "B"))
+	b.requireRedrive(1, 0, args...)
+	b.deleteRecordsBefore("repair-b", 1)
+
+	b.produceLetters(letterOf(order, 0, "B"))
+	b.requireRedrive(1, 0, append(args, "--dry-run")...)
+	b.requireRedrive(1, 0, args...)
+
+	// The copy counts even if the filter rejects the dead letter that it came from.
+	b.produceLetters(letterOf(order, 0, "C"))
+	b.requireRedrive(0, 1, "--group", "b", "--match", "C", "--to", "repair-b")
+}
+
+// The handlers of the other dead-letter partitions wait for a lock meanwhile, so the test cannot use virtual time.
+func TestRedriveNamesTheOpenTransactionThatItWaitsFor(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	for name, policy := range map[string]string{"the search for copies": "delete", "the check of a compacted topic": "compact"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			b := newDeadLetterFixture(t, 3)
+			require.NoError(t, b.cluster.CreateTopic("repair", 2, map[string]string{"cleanup.policy": policy}))
+			for id := range int32(3) {
+				order := &kgo.Record{Topic: "repair", Key: fmt.Append(nil, id), Value: []byte("bad")}
+				require.NoError(t, b.cl.ProduceSync(b.ctx, order).FirstErr())
+				b.produceLetters(letterOf(order, id, "blue"))
+				if policy == "delete" {
+					b.produceLetters(letterOf(order, id, "red"))
+				}
+			}
+			writer := b.client(kgo.TransactionalID("writer"), kgo.TransactionTimeout(10*time.Minute))
+			require.NoError(t, writer.BeginTransaction())
+			require.NoError(t, writer.ProduceSync(b.ctx, &kgo.Record{Topic: "repair", Partition: 1, Key: []byte("other")}).FirstErr())
+
+			args := []string{"--match", "blue", "--partitioner", "original"}
+			_, note := b.redrive(exitIncomplete, append(args, "--timeout", "5s")...)
+			require.Regexp(t, "replay incomplete: .*partition 1 of topic repair: waiting for the open transaction at offset 0", note)
+			require.NotContains(t, note, "handler")
+
+			require.NoError(t, writer.EndTransaction(b.ctx, kgo.TryAbort))
+			b.requireRedrive(3, 0, args...)
+		})
+	}
+}
+
 func TestRedriveTellsRecordsWithTheSameOffsetApart(t *testing.T) {
 	t.Parallel()
 	b := newDeadLetterFixture(t, 1)

@@ -18,6 +18,9 @@ import (
 
 const fetchBytes = 4 << 20
 
+// ErrOpenTransaction is wrapped in the error of a ReadStable whose context ends while it waits for a transaction.
+var ErrOpenTransaction = errors.New("waiting for the open transaction")
+
 func visitAll(visit func(*kgo.Record)) func(*kgo.Record) (more bool) {
 	return func(r *kgo.Record) bool {
 		visit(r)
@@ -108,17 +111,21 @@ func (c *Client) ReadStable(ctx context.Context, t kadm.TopicDetail, partition i
 	if err != nil {
 		return err
 	}
-	for stable := int64(-1); stable < end; {
-		if stable, err = wire.ListOffset(ctx, c.Kafka, t.Topic, partition, wire.LogEnd, true); err != nil {
-			return ReadError(t.Topic, partition, err)
+
+	stable, err := wire.ListOffset(ctx, c.Kafka, t.Topic, partition, wire.LogEnd, true)
+	for err == nil && stable < end {
+		open := stable
+		if wait.Sleep(ctx, 5*time.Millisecond) {
+			stable, err = wire.ListOffset(ctx, c.Kafka, t.Topic, partition, wire.LogEnd, true)
 		}
-		if stable >= end {
-			break
-		}
-		if !wait.Sleep(ctx, 5*time.Millisecond) {
-			return ReadError(t.Topic, partition, fmt.Errorf("waiting for the open transaction at offset %d (see `fencectl transactions --snapshots %s`): %w", stable, t.Topic, context.Cause(ctx)))
+		if ctx.Err() != nil { // ctx can also end during the request
+			err = fmt.Errorf("%w at offset %d (see `fencectl transactions --snapshots %s`): %w", ErrOpenTransaction, open, t.Topic, context.Cause(ctx))
 		}
 	}
+	if err != nil {
+		return ReadError(t.Topic, partition, err)
+	}
+
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
 	defer cur.ReadAhead(ctx)()
 	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)

@@ -18,8 +18,8 @@ import (
 // counts as a duplicate only if the record's copy is committed, or if the same transaction attempts that copy.
 //
 // The group's progress is no evidence of a copy, because it also passes letters that were skipped or withheld. The evidence is the
-// copy itself, or a job's receipt. If the progress has passed another letter of the record and the evidence may be missing, the
-// letter is withheld and reported.
+// copy itself, or a job's receipt. If the progress has passed another letter of the record that the filters select, and the evidence
+// may be missing, the letter is withheld and reported. A letter that the filters reject may belong to another service.
 //
 // A letter without an original offset is never a duplicate, because equal events can be different records.
 
@@ -67,7 +67,8 @@ func (s replaySet) add(record recordID, addressees ...string) {
 type letterRef struct {
 	partition         int32
 	offset, timestamp int64 // the letter's offset, and the original's timestamp
-	isSelected        bool
+	isPending         bool  // it is in a partition of the run, and the progress had not passed it
+	isSelected        bool  // it passes the filters
 }
 
 // duplicateIndex knows the original positions that a pending dead letter shares with another dead letter.
@@ -148,7 +149,7 @@ func (x *duplicateIndex) add(r *kgo.Record, cfg *Config, isPending bool) {
 		return
 	}
 
-	x.letters[at] = append(x.letters[at], letterRef{l.Partition, l.Offset, l.OriginalTime.UnixMilli(), isPending && cfg.selects(l)})
+	x.letters[at] = append(x.letters[at], letterRef{l.Partition, l.Offset, l.OriginalTime.UnixMilli(), isPending, cfg.selects(l)})
 	if l.isFromJob() {
 		record := l.recordID()
 		if l.omits(omittedValue) {
@@ -172,15 +173,16 @@ func (x *duplicateIndex) note(l DeadLetter, set replaySet) {
 	}
 }
 
-// otherLetters reports whether the progress has passed another letter of l's record, and whether this run ignores one for any reason.
+// otherLetters reports whether the progress has passed another selected letter of l's record, and whether this run ignores
+// another letter for any reason.
 func (x *duplicateIndex) otherLetters(l DeadLetter) (isPassed, isIgnored bool) {
 	for _, other := range x.letters[l.originalPosition()] {
 		isSameLetter := other.partition == l.Partition && other.offset == l.Offset
 		if isSameLetter || other.timestamp != l.OriginalTime.UnixMilli() {
 			continue
 		}
-		isPassed = isPassed || other.offset < x.progress[other.partition]
-		isIgnored = isIgnored || isPassed || !other.isSelected
+		isPassed = isPassed || (other.isSelected && other.offset < x.progress[other.partition])
+		isIgnored = isIgnored || isPassed || !other.isPending || !other.isSelected
 	}
 	return isPassed, isIgnored
 }

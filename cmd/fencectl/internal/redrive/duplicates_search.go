@@ -111,7 +111,7 @@ func (p *Plan) checkEarlierCopies(ctx context.Context, l DeadLetter, read partit
 	if isCopied {
 		return errDuplicate, nil
 	}
-	if !isPassed { // the group has replayed no letter of the record
+	if !isPassed { // with these filters, the group has replayed no letter of the record
 		return nil, nil
 	}
 

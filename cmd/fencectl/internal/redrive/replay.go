@@ -1,6 +1,7 @@
 package redrive
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/state/extension"
@@ -36,13 +38,15 @@ const (
 type replayer struct {
 	plan  *Plan
 	guard *compactionGuard
-	stop  context.CancelFunc // cancels Module.Run
+	run   context.Context    // the context of Module.Run
+	stop  context.CancelFunc // cancels run
 
 	notTakenOver map[int32]bool // guarded by duplicateIndex.mu
 
 	mu      sync.Mutex
 	pending map[int32]bool // partitions that have not reached their last planned offset
 	tally   Tally          // outcomes of committed transactions
+	stopErr error          // the error of a batch that the end of the run has interrupted
 }
 
 // Replay executes the plan, which must have no Problems, and blocks until it finishes or ctx is
@@ -77,7 +81,7 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 	}
 	runCtx, stop := context.WithCancel(ctx)
 	defer stop()
-	r := &replayer{plan: p, guard: guard, stop: stop, notTakenOver: make(map[int32]bool), pending: make(map[int32]bool), tally: newTally()}
+	r := &replayer{plan: p, guard: guard, run: runCtx, stop: stop, notTakenOver: make(map[int32]bool), pending: make(map[int32]bool), tally: newTally()}
 	for id := range p.lastOffsets {
 		r.pending[id] = true
 	}
@@ -91,7 +95,7 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err == nil && len(r.pending) > 0 {
-		err = context.Cause(ctx)
+		err = cmp.Or(r.stopErr, context.Cause(ctx))
 	}
 	return r.tally, err
 }
@@ -111,7 +115,7 @@ func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition
 		for len(records) > 0 && !done && !wait.IsClosed(p.Revoked()) {
 			n, err := r.replayBatch(ctx, p, records, last, originals)
 			if err != nil {
-				return err
+				return r.endAfter(p, err)
 			}
 			done = n == 0 || records[n-1].Offset == last
 			records = records[n:]
@@ -123,9 +127,30 @@ func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition
 	return err
 }
 
+// endAfter returns the handler's result after a batch has failed. Module.Run only logs an error during its shutdown, so endAfter
+// keeps that error for Replay.
+func (r *replayer) endAfter(p *persistence.Partition, err error) error {
+	if r.run.Err() == nil {
+		return err
+	}
+	<-p.Revoked()
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.stopErr == nil || errors.Is(err, cluster.ErrOpenTransaction) { // the other partitions have only waited for this partition
+		r.stopErr = err
+	}
+	return persistence.ErrClosed
+}
+
 // replayBatch replays a prefix of records, up to offset last, in one transaction. It returns the
 // length of that prefix.
-func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, records []*kgo.Record, last int64, originals *originalReader) (n int, err error) {
+func (r *replayer) replayBatch(handlerCtx context.Context, p *persistence.Partition, records []*kgo.Record, last int64, originals *originalReader) (n int, err error) {
+	// The handler's context outlasts the run, so that a commit can finish. Reads must end with the run.
+	ctx, cancel := context.WithCancel(r.run)
+	defer cancel()
+	defer context.AfterFunc(handlerCtx, cancel)()
+
 	var batch persistence.Batch
 	var sent []DeadLetter // sent[i] is the source of batch.Outputs[i]
 	tally := newTally()
@@ -155,7 +180,7 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 		for _, l := range letters {
 			batch.Outputs = append(batch.Outputs, r.plan.cfg.recordFor(l, r.destination(l)))
 		}
-		return p.Apply(ctx, persistence.Batch{Through: batch.Through, Outputs: withReceipts(batch.Outputs, letters)})
+		return p.Apply(handlerCtx, persistence.Batch{Through: batch.Through, Outputs: withReceipts(batch.Outputs, letters)})
 	}
 	sent, err = r.commitDistinct(ctx, batch.Through, sent, &tally, func(letters []DeadLetter) ([]DeadLetter, error) {
 		return r.commitAccepted(ctx, p.ID(), letters, &tally, apply)
