@@ -55,10 +55,11 @@ flow.Spec.Key, derived keys such as KEY/points, and services with several inputs
 supported. To check the keys, the command reads the input record that produced each
 state, and refuses to continue if the keys differ. If this record has expired, it relies
 on what the snapshot says about its writers, on the placement of the other states, or on
-another record with the state's key. If a state remains in doubt, check your code and
-pass --partitioner to confirm that the keys match. Passing --partitioner always counts
-as this confirmation. Without it, a loop with a single partition gets a warning,
-because its records may read the states of other keys.
+another record with the state's key. A state is also in doubt if an earlier snapshot
+since the last rebuild names another key as its writer. If a state remains in doubt,
+check your code and pass --partitioner to confirm that the keys match. Passing
+--partitioner always counts as this confirmation. Without it, a loop with a single
+partition gets a warning, because its records may read or write the states of other keys.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	required: []string{"group", "input", "snapshots", "prefix"},

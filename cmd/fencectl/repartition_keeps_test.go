@@ -159,6 +159,42 @@ func TestRepartitionChecksTheKeyOfEveryState(t *testing.T) {
 	}
 }
 
+// The record of ann has written the state of bob, and a record of bob has written the latest snapshot.
+func TestRepartitionRefusesAStateThatAnotherKeyHasWrittenEarlier(t *testing.T) {
+	tombstone := func(key string, source int64) *kgo.Record {
+		r := countState(key, source, "")
+		r.Value = nil
+		return r
+	}
+	rebuild := tombstone("ann", -1) // a rebuild writes no tombstone for a deleted state
+	rebuild.Headers = format.AppendRebuild(rebuild.Headers)
+
+	for name, tc := range map[string]struct {
+		between []*kgo.Record
+		want    int
+	}{
+		"overwritten":         {nil, exitProblem},
+		"deleted":             {[]*kgo.Record{tombstone("bob", 1)}, exitProblem},
+		"deleted and rebuilt": {[]*kgo.Record{tombstone("bob", 1), rebuild, countState("ann", 0, "")}, exitOK},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFixture(t, 1, func(f *jobFixture) {
+				transfer := []*kgo.Record{countState("ann", 0, ""), countState("bob", 0, "ann")}
+				deposit := []*kgo.Record{countState("bob", 2, "")}
+				f.storeCountState([]string{"ann", "bob", "bob"}, 3, "", slices.Concat(transfer, tc.between, deposit)...)
+				f.expandVisitsTo(2)
+
+				output := f.call(tc.want, repartitionCount)
+				if tc.want == exitProblem {
+					require.Regexp(f, "1 states that records with other keys have written earlier, such as bob.*--partitioner murmur2", output)
+					f.call(exitOK, repartitionCount+" --partitioner murmur2")
+				}
+				require.Equal(f, 2, f.PartitionsOf("j.count.state"))
+			})
+		})
+	}
+}
+
 func TestRepartitionAcceptsAConfirmationForABatchThatHasPartlyExpired(t *testing.T) {
 	withJobFixture(t, 1, func(f *jobFixture) {
 		f.storeCountState([]string{"ann", "bob"}, 2, "", countState("ann", 1, ""), countState("bob", 1, ""))
@@ -267,7 +303,7 @@ func TestRepartitionOfOnePartitionWarnsThatALoopMayShareState(t *testing.T) {
 		f.storeCountState([]string{"rates", "ann"}, 2, "", countState("rates", 0, ""), countState("ann", 1, ""))
 		f.expandVisitsTo(2)
 
-		require.Regexp(f, "WARNING: .*reads leave no trace", f.call(exitOK, repartitionCount+" --dry-run"))
+		require.Regexp(f, "WARNING: .*reads leave no trace.*reads or writes", f.call(exitOK, repartitionCount+" --dry-run"))
 		require.NotContains(f, f.call(exitOK, repartitionCount+" --dry-run --partitioner murmur2"), "WARNING")
 		require.Regexp(f, "(?s)WARNING: .*reads leave no trace.*start the service", f.call(exitOK, repartitionCount))
 	})

@@ -17,6 +17,7 @@ import (
 //
 // A state is refused if its snapshot or its record shows another key. A state without any record is accepted if it is in its
 // key's partition and the other states are evidence for it; see keyEvidence. In all other cases, the operator must confirm the keys.
+// That includes a state whose earlier snapshot names another writer, because the program may have changed since.
 
 // maxSkippedOffsets is the distance to the next wanted record above which a new read is cheaper than reading on.
 const maxSkippedOffsets = 10_000
@@ -143,7 +144,7 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states facts
 		switch p.classifyKey(partition, key, state, false) {
 		case placedByKey:
 			p.placedKeys[key] = placedState{hasRecordOffset: state.hasRecordOffset, sharesRecordOffset: state.sharesRecordOffset, impliesOwnKey: input.impliesOwnKey(state)}
-		case untraceable, customKey:
+		case untraceable, sharedEarlier, customKey:
 			unconfirmed[key] = true
 		}
 	}
@@ -159,12 +160,12 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states facts
 		v := p.classifyKey(partition, key, states[key], isRecordKey[key])
 		keys[v] = append(keys[v], key)
 	}
-	p.reportStateKeys(partition, keys[customKey], keys[untraceable])
+	p.reportStateKeys(partition, keys)
 	p.warnOfSharedReads(states)
 	return nil
 }
 
-// warnOfSharedReads warns if records may read the states of other keys. That needs a poll loop, and works only in
+// warnOfSharedReads warns if records may read or write the states of other keys. That needs a poll loop, and works only in
 // a single partition. With several partitions, the partitioner has already separated the keys.
 func (p *Plan) warnOfSharedReads(states factsByKey) {
 	if p.From > 1 || p.cfg.confirmsKeys() || len(p.Problems) > 0 {
@@ -173,9 +174,9 @@ func (p *Plan) warnOfSharedReads(states factsByKey) {
 
 	for _, state := range states {
 		if state.isFromPollLoop && !state.isDeleted {
-			p.client.Note("WARNING: all states of %s are in one partition, where a loop can read the state of any key, and reads leave no trace. "+
-				"After the move, a record that reads another key's state may find none, and give wrong results. Check your code before you start the service. "+
-				"If each record reads only the state of its own key, --partitioner %s turns this warning off",
+			p.client.Note("WARNING: all states of %s are in one partition, where a loop can use the state of any key; reads leave no trace, and writes may leave none. "+
+				"After the move, a record that reads or writes another key's state may find none, and give wrong results. Check your code before you start the service. "+
+				"If each record reads or writes only the state of its own key, --partitioner %s turns this warning off",
 				p.cfg.Snapshots, p.cfg.partitionerName())
 			return
 		}
@@ -215,7 +216,7 @@ func (p *Plan) checkPlacedKeys(ctx context.Context) error {
 		unproven[partition] = append(unproven[partition], key)
 	}
 	for partition, keys := range unproven {
-		p.reportStateKeys(int32(partition), nil, keys)
+		p.reportStateKeys(int32(partition), map[keyClass][]string{untraceable: keys})
 	}
 
 	if accepted > 0 && len(unconfirmed) == 0 {
@@ -232,6 +233,7 @@ const (
 	keyedByRecord keyClass = iota
 	placedByKey            // the state is in its key's partition, which can be chance; see checkPlacedKeys
 	untraceable            // the operator must confirm the key
+	sharedEarlier          // an earlier snapshot names another writer, so the operator must confirm the key
 	customKey
 )
 
@@ -244,11 +246,15 @@ func (p *Plan) classifyKey(partition int32, key string, state stateFacts, isReco
 	isInOldPartition := p.oldPartition(key) == partition
 
 	switch {
-	case state.isDeleted, state.writer == ownKey:
+	case state.isDeleted:
 		return keyedByRecord
 	case state.writer == otherKeyInHeader, state.writer == otherKeyAtSource && !isRecordKey && !mayHaveLostRecord:
 		return customKey
 	case isJobStep, p.cfg.confirmsKeys():
+		return keyedByRecord
+	case input.sharedKeys[key]:
+		return sharedEarlier
+	case state.writer == ownKey:
 		return keyedByRecord
 	case state.writer == otherKeyAtSource: // a poll loop may give all snapshots of a batch the batch's last offset
 		return untraceable
@@ -264,11 +270,15 @@ func (p *Plan) classifyKey(partition int32, key string, state stateFacts, isReco
 	return untraceable
 }
 
-func (p *Plan) reportStateKeys(partition int32, custom, unproven []string) {
+func (p *Plan) reportStateKeys(partition int32, keys map[keyClass][]string) {
+	custom, shared, unproven := keys[customKey], keys[sharedEarlier], keys[untraceable]
 	switch {
 	case len(custom) > 0:
 		p.addProblem("partition %d of %s has %d states that were written for records with other keys, such as %s, so the move could separate them from their records. %s",
 			partition, p.cfg.Snapshots, len(custom), p.cfg.FormatKey([]byte(slices.Min(custom))), FallbackAdvice(p.cfg.Input))
+	case len(shared) > 0:
+		p.addProblem("partition %d of %s has %d states that records with other keys have written earlier, such as %s, so the move could separate them from such records. If each record now reads or writes only the state of its own key, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
+			partition, p.cfg.Snapshots, len(shared), p.cfg.FormatKey([]byte(slices.Min(shared))), p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
 	case len(unproven) > 0:
 		p.addProblem("partition %d of %s has %d states that cannot be traced to a record with the same key, such as %s, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
 			partition, p.cfg.Snapshots, len(unproven), p.cfg.FormatKey([]byte(slices.Min(unproven))), p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))

@@ -28,6 +28,9 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, 
 	snapshots, keysMatch := 0, len(recent) == 0
 	hasLedger := false
 	err = p.client.ReadStableSnapshots(ctx, p.snapshots, partition, func(id format.Identity, r *kgo.Record) error {
+		if format.IsRebuild(r.Headers) {
+			clear(input.sharedKeys) // a rebuild writes no tombstone for a state that is already deleted
+		}
 		if format.IsPosition(r.Key) {
 			position = r
 		}
@@ -46,6 +49,9 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, 
 			delete(input.tombstones, id.Key)
 			if r.Value == nil && source >= input.resumeOffset() {
 				input.tombstones[id.Key] = source // also needed for a key that moves back to this partition
+			}
+			if namesOtherWriter(r, source) {
+				input.sharedKeys[id.Key] = true
 			}
 			states.add(r, source, input.resumeOffset())
 		} else {

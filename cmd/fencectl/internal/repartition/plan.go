@@ -102,6 +102,7 @@ type inputPartition struct {
 	progress        *format.Progress // the commit's progress list, or nil
 	position        *kgo.Record      // the current position record in the snapshot partition, or nil
 	writtenByOthers map[string]bool  // keys whose snapshot or tombstone was written for a record with another key
+	sharedKeys      map[string]bool  // keys with any snapshot since the last rebuild whose header names another writer
 }
 
 func (in *inputPartition) resumeOffset() int64 {
@@ -304,6 +305,7 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 		input.scanFrom = max(input.start, min(input.resumeOffset(), input.end-SampleSize))
 		input.tombstones = make(map[string]int64)
 		input.writtenByOthers = make(map[string]bool)
+		input.sharedKeys = make(map[string]bool)
 		if input.committed.Offset < 0 && input.start > 0 {
 			p.client.Note("partition %d of %s: records below offset %d were deleted before the group processed them", id, p.cfg.Input, input.start)
 		}
