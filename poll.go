@@ -97,8 +97,8 @@ func (p *Partition) trackerConfig() pollloop.Config {
 	}
 }
 
-var errRunAndPoll = errors.New("persistence: a Module is driven either by Poll or by another loop, not by both; " +
-	"call only one of ProcessSequentially, ProcessAtomically, Process, Run and Module.Poll; inside a handler, use Partition.Poll")
+var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; call only one of Process, Run and Module.Poll, " +
+	"or ProcessSequentially or ProcessAtomically instead; inside a handler, use Partition.Poll")
 
 // Done marks one polled record as processed, like [Partition.Done]. The record's Context selects the
 // partition. If its ownership has ended, the error matches [ErrNotOwned].
@@ -366,7 +366,8 @@ func Revoked(ctx context.Context) <-chan struct{} {
 }
 
 var (
-	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessSequentially, ProcessAtomically or Process, pass the record's Context; " +
+	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessSequentially, " +
+		"and under ProcessAtomically or Process, pass the record's Context; " +
 		"otherwise pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
 		"Records of another consumer cannot be used, because its partitions are not fenced")
 	errOtherModule = errors.New("the context belongs to an ownership of another Module; call the Module that polled the record")

@@ -258,7 +258,7 @@ func TestCallsWithoutAnOwnershipAreRejected(t *testing.T) {
 		require.ErrorContains(t, err, "no key")
 		require.ErrorContains(t, p.Done(&kgo.Record{Topic: r.Topic, Offset: 7, Context: r.Context}), "has the Context of offset 0")
 		require.ErrorContains(t, p.Run(w.Ctx, func(context.Context, *persistence.Partition) error { return nil }), "either by Run or by Poll")
-		require.ErrorContains(t, p.Process(w.Ctx, func(*kgo.Record) error { return nil }), "only one of ProcessSequentially, ProcessAtomically, Process, Run and Module.Poll")
+		require.ErrorContains(t, p.Process(w.Ctx, func(*kgo.Record) error { return nil }), "only one of Process, Run and Module.Poll")
 		require.ErrorContains(t, p.Done(nil), "the record is nil")
 		require.NoError(t, p.Close(w.Ctx))
 		require.Empty(t, w.Values(0))

@@ -195,7 +195,7 @@ func TestAnOffsetBeyondTheInputHasOnlyRemediesThatWork(t *testing.T) {
 
 func TestAMistakeInAnAtomicCallIsCorrectedAsAdvised(t *testing.T) {
 	for advice, mistake := range map[string]func(*kit.Env, *persistence.Module, *kgo.Record) error{
-		"under ProcessSequentially, ProcessAtomically or Process, pass the record's Context": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
+		"under ProcessAtomically or Process, pass the record's Context": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
 			_, _, err := m.Recover(w.Ctx, r.Key)
 			return err
 		},
