@@ -364,7 +364,8 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 }
 
 const (
-	warnResetIgnored = "the offset reset repeats no record that the snapshots cover; to reprocess the input on purpose, " +
+	warnResetIgnored = "the offset reset repeats no record that the snapshots cover; later records are processed again, " +
+		"so do not replay their dead letters if they now succeed; to reprocess the input on purpose, " +
 		"stop all members, reset the offsets again, and start once with " + reconcile.Variable + "=OffsetBehind=Rebuild, " +
 		"which deletes the states and produces all outputs again; see docs/operate/runbooks.md#rebuild-a-partition"
 	warnInexactResume = "a state contains records from the resume offset on, because a concurrent loop has left records unfinished, " +

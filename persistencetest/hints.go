@@ -58,7 +58,8 @@ func generalHints(service api) hints {
 	const cause = "the result depends on more than the events. "
 	switch service {
 	case sequentialAPI:
-		const rule = cause + sequentialRule + ". With several inputs, list Service.Events in the order of their timestamps"
+		const rule = cause + sequentialRule + ". With several inputs, list Service.Events in the order of their timestamps, " +
+			"and events with equal timestamps in the order of persistence.MergeTieOrder"
 		return hints{lostEvent: rule, extraOutput: rule}
 	case atomicAPI:
 		const rule = cause + ifStatesAreShared + "Under ProcessAtomically, " + atomicRule

@@ -31,6 +31,7 @@ letter, unless you pass --allow-duplicates. The command cannot detect that rebui
   - the event came from a link or a rekeyed topic, or its replay goes to a job's output;
   - the dead letter is a flow's, and another service reads the target topic;
   - the group's offsets have been reset or have expired since the rebuild.
+For a loop's dead letters, it only warns of a rebuild, so delete the older ones first.
 
 Progress is stored as the offsets of a consumer group, and also advances past dead
 letters that --match skips. To revisit skipped dead letters, use another --group, which

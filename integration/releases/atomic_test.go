@@ -38,7 +38,7 @@ func handOverLetters(d *deployment, from, to version) {
 	d.serveAlone(from.member, "")
 
 	want := d.badEvents()
-	d.redriveTopic(lettersTopic, to, len(want))
+	d.redriveTopic(lettersTopic, to, len(want), "--now") // the events are older than the input's retention
 
 	var replayed []string
 	for _, r := range d.unread(d.Group, d.Input) {

@@ -41,7 +41,9 @@ var (
 		"TestAJobCreatesThePlannedTopics",
 		// This needs an error that only the library's own copy of package failure can make.
 		"TestATombstoneDoesNotHideAFatalErrorOfItsTime",
-		// These need a memory budget of their own; see budgetStandIn and ownedStandIn.
+		// This calls more of package partitionapi than sealedStandIn has.
+		"TestATakeoverWithAWrongClockReportsNoHangingTransaction",
+		// These need a memory budget of their own; see budgetStandIn and sealedStandIn.
 		"TestABacklogDelaysAnotherPartitionByAtMostTwoPolls", "TestAHealthyPartitionKeepsItsRateBesideStuckOnes",
 		"TestALongFetchMaxWaitDoesNotSlowABacklogWithASmallBudget", "TestAnIdlePartitionDoesNotSlowABacklogWithASmallBudget",
 		"TestBarrierCoversThePagesOfAJoinThroughATakeover", "TestWaitingEventsStayWithinTheMemoryBudget",
@@ -61,9 +63,11 @@ import "` + module + `"
 func init() { Option = func(*Budget) any { return persistence.Kafka() } }
 `
 
-// ownedStandIn replaces a release's package owned, whose copy cannot open the library's sealed values and does not compile.
-// It serves the same randomized tests as budgetStandIn.
-const ownedStandIn = `package owned
+// sealedDirs have a release's package that opens the library's sealed values. A copy cannot do that, and does not compile.
+var sealedDirs = []string{"internal/engine/owned", "internal/engine/partitionapi"}
+
+// sealedStandIn follows the package clause of the replacement for one of sealedDirs. It serves the same randomized tests as budgetStandIn.
+const sealedStandIn = `
 
 import "` + module + `"
 
@@ -95,8 +99,8 @@ func extract(release, work string, keep func(id testID, fingerprint string) bool
 
 		switch {
 		case header.Typeflag != tar.TypeReg || path.Base(name) == "go.mod":
-		case dir == "internal/engine/owned":
-			files[dir+"/standin.go"] = []byte(ownedStandIn)
+		case slices.Contains(sealedDirs, dir):
+			files[dir+"/standin.go"] = []byte("package " + path.Base(dir) + sealedStandIn)
 		case strings.HasSuffix(name, "_test.go"):
 			testOnly := slices.Contains(testOnlyDirs, dir)
 			if !testOnly && !slices.Contains(publicDirs, dir) {
