@@ -347,7 +347,7 @@ func TestAStateWithTheSameKeyInEachPartitionIsComparedInEach(t *testing.T) {
 			total = fmt.Sprint(calls)
 		}
 		return m.Write(e.Context, persistence.NewSnapshot(e, []byte("total"), []byte(total)))
-	}, parseEvents("a=1 d=1 a=1 d=1"), 2}.under(sequentialLoop)
+	}, parseEvents("a=1 d=1 a=1 d=1 a=1 d=1"), 2}.under(sequentialLoop)
 	s.Setup = func(*Cluster) { calls = 0 }
 
 	require.Contains(t, fmt.Sprint(scenarioFailures(t, beforeReturn, s)), `key "total (partition 0)" has state`)

@@ -123,7 +123,6 @@ func (b *runnerBase) takeBegun(key []byte) *kgo.Record {
 
 // initCall makes the zero Call c one of this runner.
 func (b *runnerBase) initCall(c *Call) {
-	c.self = c
 	c.tracker = b.Tracker
 	c.processor = b.processor
 	c.earlierOffsets = c.oneOffset[:0]
