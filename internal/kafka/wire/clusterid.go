@@ -28,6 +28,9 @@ const (
 	clusterIDVersion = 4
 	// clusterIDMaxBytes limits the response, which lists the brokers.
 	clusterIDMaxBytes = 16 << 20
+	// ClusterCheckCorrelationID is the correlation ID of that request. It is not negative, because proxies such as Kroxylicious reserve
+	// negative IDs for their own requests. kgo counts from 0 on each connection, so no neighboring request has the same ID.
+	ClusterCheckCorrelationID = 1 << 30
 	// refusalPeriod is how long a BrokerWatch does not dial an address at which a check has failed.
 	refusalPeriod = 2 * time.Second
 )
@@ -201,7 +204,7 @@ func (c clusterCheck) askForID(conn net.Conn, deadline time.Time) (string, error
 	request := brokersRequest()
 	request.Version = clusterIDVersion
 	formatter := kmsg.NewRequestFormatter(kmsg.FormatterClientID(c.clientID))
-	if _, err := conn.Write(formatter.AppendRequest(nil, request, -1)); err != nil { // kgo's correlation IDs are not negative
+	if _, err := conn.Write(formatter.AppendRequest(nil, request, ClusterCheckCorrelationID)); err != nil {
 		return "", err
 	}
 

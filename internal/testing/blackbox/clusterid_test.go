@@ -2,6 +2,7 @@ package blackbox
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
@@ -196,6 +197,38 @@ func TestAViewStaysInItsClusterAndNamesTheOther(t *testing.T) {
 
 		twin.take()
 		require.NoError(c, view.Sync(c.Ctx))
+	})
+}
+
+// signCheck fails the test if a request has a negative correlation ID.
+type signCheck struct {
+	net.Conn
+	t testing.TB
+}
+
+func (c signCheck) Write(request []byte) (int, error) {
+	key, correlationID := kmsg.Key(binary.BigEndian.Uint16(request[4:])), int32(binary.BigEndian.Uint32(request[8:]))
+	if correlationID < 0 {
+		c.t.Errorf("a %s request has the correlation ID %d", key.Name(), correlationID)
+	}
+	return c.Conn.Write(request)
+}
+
+// Proxies may reserve the negative IDs for their own requests, and close the connection of a client that uses one.
+func TestNoRequestHasANegativeCorrelationID(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		dial := c.Dial
+		c.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+			conn, err := dial(ctx, network, address)
+			if err != nil {
+				return nil, err
+			}
+			return signCheck{conn, c.TB}, nil
+		}
+
+		s := c.start(copyingServices["flow"])
+		c.feed(10 * time.Second)
+		c.requireCaughtUp(s, time.Minute)
 	})
 }
 

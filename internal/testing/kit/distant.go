@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // Distant returns the option that puts a client one round trip away from the brokers. The backend must have a Dial.
@@ -48,10 +50,10 @@ func (c *instantClusterCheck) Write(request []byte) (int, error) {
 	return c.Conn.Write(request)
 }
 
-// isClusterCheck recognizes the request by its correlation ID of -1, which kgo never uses.
+// isClusterCheck recognizes the request by its correlation ID, which kgo does not reach in a test.
 func isClusterCheck(request []byte) bool {
 	const correlationIDAt = 8 // after the size, the key and the version
-	return len(request) >= correlationIDAt+4 && int32(binary.BigEndian.Uint32(request[correlationIDAt:])) == -1
+	return len(request) >= correlationIDAt+4 && int32(binary.BigEndian.Uint32(request[correlationIDAt:])) == wire.ClusterCheckCorrelationID
 }
 
 // withRoundTrip delays a connection. Requests take all of the time, and responses none.
