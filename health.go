@@ -112,6 +112,9 @@ type Health struct {
 	// OtherCluster is set for a minute after a broker's address or a seed has led to another cluster than the one in
 	// which the member started. The error names the address and both cluster IDs. The member treats that broker as
 	// unreachable, so readiness is affected only if the member needs the broker.
+	//
+	// Run fails once every seed has led to another cluster for a minute, unless a broker of the member's own cluster
+	// still accepts connections.
 	OtherCluster error `json:",omitempty"`
 
 	// Partitioner is set if the sampled keys contradict InputPartitioner. The error matches ErrPartitioner, and

@@ -252,28 +252,29 @@ type TableProgress struct {
 // Before Ready, Follow fails if the topic is missing, not compacted or not authorized, or after
 // StallTimeout without progress (with a [*RecoveryStalledError] once the partitions are known).
 // After Ready, it retries all broker errors and reports them to Progress and the log. An error from
-// Each, [ErrSnapshotFormat] or kgo.ErrMaxDecompress ends it at any time.
+// Each, [ErrSnapshotFormat] or kgo.ErrMaxDecompress ends it at any time. So does a minute in which the
+// brokers' addresses lead only to another cluster; see [Health.OtherCluster].
 func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
 		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and StallTimeout must not be negative; got Topic %q, Each set: %t, Forget set: %t, StallTimeout %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
 	}
-	cl, err := kafkaopts.NewTableClient(kafka)
-	if err != nil {
+	if err := kafkaopts.WithTableClient(ctx, kafka, t.follow); err != nil {
 		return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
 	}
-	defer cl.Close()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(cl.Context(), cancel)() // honors kgo.WithContext
+	return nil
+}
+
+// follow returns nil when ctx ends.
+func (t Table) follow(ctx context.Context, cl *kgo.Client) error {
 	log, timeout := cmp.Or(t.Logger, slog.Default()).With("topic", t.Topic), cmp.Or(t.StallTimeout, defaults().stallTimeout)
-	err = follow.Run(ctx, follow.Config{Client: cl, Topic: t.Topic, Sink: tableSink{ctx, t}, Logger: log, StallTimeout: timeout})
+	err := follow.Run(ctx, follow.Config{Client: cl, Topic: t.Topic, Sink: tableSink{ctx, t}, Logger: log, StallTimeout: timeout})
 	if ctx.Err() != nil {
 		return nil
 	}
 	if s, ok := errors.AsType[*follow.StalledError](err); ok {
 		err = newStalledError(diagnose.Collect(ctx, cl, t.Topic, s.Partition, s.Target, s.LeaderEpoch), s.Position, time.Since(s.Since), s.Cause)
 	}
-	return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
+	return err
 }
 
 type tableSink struct {

@@ -16,6 +16,7 @@ import (
 //
 //	a handler is stuck, or a partition is stalled   HandlerTimeout, ProgressTimeout   initWatchdog
 //	the cluster is unavailable                      OutageTimeout                     newStart, watchOutages
+//	another cluster has replaced the cluster                                          watchCluster
 //	an input topic was deleted                                                        watchInputs
 //
 // The deadline of a recovery is in deadline.go.
@@ -151,6 +152,19 @@ func (m *Module) watchOutages(ctx context.Context) {
 			m.fail(err)
 			return
 		}
+	}
+}
+
+// watchCluster ends Run if another cluster replaces the member's before ctx ends. failStart interrupts the checks before the member joins.
+func (m *Module) watchCluster(ctx context.Context, failStart context.CancelCauseFunc) {
+	if m.cfg.extension.IsPartOfJob {
+		return // the job's member watches for all its steps
+	}
+
+	if err := m.outages.Brokers.AwaitReplacement(ctx); err != nil && m.shutdownCtx.Err() == nil {
+		err = fmt.Errorf("persistence: %w", err)
+		m.fail(err)
+		failStart(err)
 	}
 }
 

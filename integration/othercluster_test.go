@@ -85,7 +85,7 @@ func TestServicesStayInTheirClusterWhenItsAddressesMove(t *testing.T) {
 		err := loop.module.Health().OtherCluster
 		return err != nil && strings.Contains(err.Error(), "belongs to another cluster")
 	})
-	time.Sleep(time.Minute) // the sessions expire, so the members try to join again
+	time.Sleep(50 * time.Second) // the sessions expire, so the members try to join again; after a minute they would end
 
 	network.set(map[string]string{seed: homeAddress})
 	for _, s := range services {

@@ -17,16 +17,11 @@ import (
 // withClient calls read with a new client, and a context that also ends when the view fails. It adds the topic
 // to read's error.
 func (v *viewBase) withClient(ctx context.Context, kafka []kgo.Opt, read func(context.Context, *kgo.Client) error) error {
-	cl, err := kafkaopts.NewTableClient(kafka)
-	if err == nil {
-		defer cl.Close()
-		ctx, stop := context.WithCancel(ctx)
-		defer stop()
-		defer context.AfterFunc(cl.Context(), stop)() // honors kgo.WithContext
-		defer context.AfterFunc(v.failureCtx, stop)()
-		err = read(ctx, cl)
-	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	defer context.AfterFunc(v.failureCtx, stop)()
 
+	err := kafkaopts.WithTableClient(ctx, kafka, read)
 	if errors.Is(err, format.ErrUnknownKind) {
 		err = fmt.Errorf("%w: %w", persistence.ErrSnapshotFormat, err)
 	}

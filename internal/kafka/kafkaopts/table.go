@@ -1,29 +1,56 @@
 package kafkaopts
 
 import (
+	"cmp"
+	"context"
 	"reflect"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// NewTableClient returns a client that joins no group and consumes nothing by itself.
-func NewTableClient(kafka []kgo.Opt) (*kgo.Client, error) {
+// WithTableClient calls read with a new client that joins no group and consumes nothing by itself, and returns read's error.
+// read's context also ends with that of kgo.WithContext, and if another cluster replaces the client's. The result then says so.
+func WithTableClient(ctx context.Context, kafka []kgo.Opt, read func(context.Context, *kgo.Client) error) error {
+	cl, brokers, err := newTableClient(kafka)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	defer context.AfterFunc(cl.Context(), stop)()
+	replaced := make(chan error, 1)
+	go func() {
+		replaced <- brokers.AwaitReplacement(ctx)
+		stop()
+	}()
+
+	err = read(ctx, cl)
+	stop()
+	return cmp.Or(<-replaced, err)
+}
+
+func newTableClient(kafka []kgo.Opt) (*kgo.Client, *wire.BrokerWatch, error) {
 	opts := slices.DeleteFunc(slices.Clone(kafka), func(o kgo.Opt) bool { return isGroupOption(reflect.ValueOf(o)) || isRegexOption(o) })
 	// MinVersions is cleared because a cursor sends some fetches in an older version.
 	opts = append(opts, kgo.ConsumeTopics(), kgo.ConsumePartitions(nil), kgo.DisableClientMetrics(), kgo.MinVersions(nil))
 
 	settings, err := Inspect(opts)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	opts = withLoginTimeout(opts, settings)
 
 	brokers, err := NewBrokerWatch(opts)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	return kgo.NewClient(slices.Concat(opts, brokers.Options())...)
+	cl, err := kgo.NewClient(slices.Concat(opts, brokers.Options())...)
+	return cl, brokers, err
 }
 
 // isGroupOption reports whether an option is a kgo.GroupOpt, or a user's type that embeds one.

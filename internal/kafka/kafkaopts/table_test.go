@@ -1,6 +1,7 @@
 package kafkaopts_test
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 
@@ -24,12 +25,12 @@ func TestATableTakesAllOptionsOfAModule(t *testing.T) {
 				for _, one := range kgosamples.Given()[o.Name] {
 					opts = append(opts, one, named{one}, &named{one})
 				}
-				cl, err := kafkaopts.NewTableClient(opts)
-				require.NoError(t, err)
-				defer cl.Close()
-				groupID, _ := cl.GroupMetadata()
-				require.Empty(t, groupID)
-				require.Zero(t, cl.OptValue(kgo.MinVersions), "some fetches use an older request version")
+				require.NoError(t, kafkaopts.WithTableClient(t.Context(), opts, func(_ context.Context, cl *kgo.Client) error {
+					groupID, _ := cl.GroupMetadata()
+					require.Empty(t, groupID)
+					require.Zero(t, cl.OptValue(kgo.MinVersions), "some fetches use an older request version")
+					return nil
+				}))
 			})
 		})
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 )
@@ -45,6 +46,13 @@ func addressesOf(endpoints []endpoint) (addresses []string) {
 		addresses = append(addresses, e.String())
 	}
 	return addresses
+}
+
+func advertisedIn(metadata *kmsg.MetadataResponse) (brokers []endpoint) {
+	for _, b := range metadata.Brokers {
+		brokers = append(brokers, endpoint{b.Host, b.Port})
+	}
+	return brokers
 }
 
 // errSeedReplaced wraps net.ErrClosed, so that kgo repeats the request.

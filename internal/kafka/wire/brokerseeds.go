@@ -225,9 +225,7 @@ func (w *BrokerWatch) firstToAnswer(ctx context.Context, candidates []endpoint) 
 			}
 			once.Do(func() {
 				first = candidates[i]
-				for _, b := range metadata.Brokers {
-					listed = append(listed, endpoint{b.Host, b.Port})
-				}
+				listed = advertisedIn(metadata)
 				cancel()
 			})
 		})

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -43,6 +44,9 @@ type ClusterGuard struct {
 	log      *slog.Logger
 	id       string               // empty until a broker has sent an ID
 	failures map[endpoint]failure // the last check of each address, if that has failed
+
+	reachedAt time.Time  // when a connection last passed the check
+	brokers   []endpoint // the advertised addresses, from the last answer that had the cluster's ID
 }
 
 type failure struct {
@@ -57,9 +61,10 @@ type otherClusterError struct {
 	expected string
 }
 
-func (e *otherClusterError) Error() string {
-	return fmt.Sprintf("the broker at %s belongs to another cluster: its cluster ID is %q, but the ID was %q at the start; %s",
-		e.address, e.found, e.expected, otherClusterAdvice)
+func (e *otherClusterError) Error() string { return e.finding() + "; " + otherClusterAdvice }
+
+func (e *otherClusterError) finding() string {
+	return fmt.Sprintf("the broker at %s belongs to another cluster: its cluster ID is %q, but the ID was %q at the start", e.address, e.found, e.expected)
 }
 
 const otherClusterAdvice = "make the address lead to the original cluster again, or follow the failover guide to move to the other cluster"
@@ -122,18 +127,23 @@ func (g *ClusterGuard) recentCheckError(to endpoint) error {
 	return &net.OpError{Op: "dial", Net: to.Network(), Addr: to, Err: last.err}
 }
 
-// compare returns an error if a broker's cluster ID, which may be empty, is not the cluster's.
-func (g *ClusterGuard) compare(from endpoint, id string) error {
+// compare returns an error if a broker's answer has another ID than the cluster's. An answer without an ID passes.
+func (g *ClusterGuard) compare(from endpoint, answer *kmsg.MetadataResponse) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	if g.id == "" {
-		g.id = id
-	}
-	if id == "" || id == g.id {
+	// Redpanda sends this placeholder until a new cluster has chosen its ID.
+	id := answer.ClusterID
+	if id == nil || *id == "" || *id == "redpanda.initializing" {
 		return nil
 	}
-	return &otherClusterError{address: from.String(), found: id, expected: g.id}
+
+	g.id = cmp.Or(g.id, *id)
+	if *id != g.id {
+		return &otherClusterError{address: from.String(), found: *id, expected: g.id}
+	}
+	g.brokers = advertisedIn(answer)
+	return nil
 }
 
 // record stores the result of an address's check, and logs another cluster, ever more rarely.
@@ -144,6 +154,7 @@ func (g *ClusterGuard) record(to endpoint, err error) {
 	}
 	if err == nil {
 		delete(g.failures, to)
+		g.reachedAt = time.Now()
 	} else {
 		g.failures[to] = failure{err, time.Now()}
 	}
@@ -175,12 +186,12 @@ func (c clusterCheck) OnBrokerConnect(broker kgo.BrokerMetadata, _ time.Duration
 // silent. A broken connection is left for kgo to report, which dials again.
 func (c clusterCheck) run(to endpoint, conn net.Conn) error {
 	deadline := time.Now().Add(c.timeout)
-	id, err := c.askForID(conn, deadline)
+	answer, err := c.askForID(conn, deadline)
 	isSilent := isTimeout(err) && !time.Now().Before(deadline) // a closing client expires the deadline early
 
 	switch {
 	case err == nil:
-		err = c.guard.compare(to, id)
+		err = c.guard.compare(to, answer)
 	case errors.Is(err, io.EOF):
 		// The broker has closed the connection, as it does if it expects a login. kgo says so if it reads the EOF itself.
 		return nil
@@ -196,8 +207,8 @@ func (c clusterCheck) run(to endpoint, conn net.Conn) error {
 	return err
 }
 
-// askForID returns the cluster ID of a connection's broker, or "" if it has none. Nothing else may use conn meanwhile.
-func (c clusterCheck) askForID(conn net.Conn, deadline time.Time) (string, error) {
+// askForID returns the answer of a connection's broker, with its cluster's ID and brokers. Nothing else may use conn meanwhile.
+func (c clusterCheck) askForID(conn net.Conn, deadline time.Time) (*kmsg.MetadataResponse, error) {
 	_ = conn.SetDeadline(deadline)
 	defer func() { _ = conn.SetDeadline(time.Time{}) }()
 
@@ -205,19 +216,11 @@ func (c clusterCheck) askForID(conn net.Conn, deadline time.Time) (string, error
 	request.Version = clusterIDVersion
 	formatter := kmsg.NewRequestFormatter(kmsg.FormatterClientID(c.clientID))
 	if _, err := conn.Write(formatter.AppendRequest(nil, request, ClusterCheckCorrelationID)); err != nil {
-		return "", err
+		return nil, err
 	}
 
 	response := request.ResponseKind().(*kmsg.MetadataResponse)
-	if err := readResponse(conn, response); err != nil {
-		return "", err
-	}
-
-	// Redpanda sends this placeholder until a new cluster has chosen its ID.
-	if response.ClusterID == nil || *response.ClusterID == "redpanda.initializing" {
-		return "", nil
-	}
-	return *response.ClusterID, nil
+	return response, readResponse(conn, response)
 }
 
 // readResponse reads exactly one response, whose header must have no tagged fields.

@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -27,6 +28,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -142,6 +144,119 @@ func TestAMemberThatGivesUpNamesTheOtherCluster(t *testing.T) {
 
 		twin.take(c.Brokers...)
 		require.ErrorContains(c, s.requireEnds(5*time.Minute), `belongs to another cluster: its cluster ID is "twin"`)
+	})
+}
+
+// replaceableServices read the cluster until the test ends, or they fail.
+var replaceableServices = map[string]func(*sickCluster, ...kgo.Opt) *runningService{
+	"Process": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		return c.start(copyingServices["Process"], persistence.Kafka(opts...))
+	},
+	"Poll": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		return c.start(copyingServices["Submit"], persistence.Kafka(opts...))
+	},
+	"flow without KIP-1242": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		return c.start(copyingServices["flow"], persistence.Kafka(opts...), withoutKIP1242())
+	},
+	"job": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		s, _ := c.startJob(stream.Config{}, persistence.Kafka(opts...))
+		return s
+	},
+	"view": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		view, err := flow.NewView(flow.ViewConfig[[]byte]{Topic: c.State, Codec: flow.Bytes(), Logger: slog.New(slog.DiscardHandler)})
+		require.NoError(c, err)
+		return c.run(func(ctx context.Context) error { return view.Run(ctx, append(opts, c.network.Opt())...) })
+	},
+	"stored view": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		view, err := flow.NewStoredView(flow.ViewConfig[[]byte]{Topic: c.State, Codec: flow.Bytes(), Logger: slog.New(slog.DiscardHandler)}, store.Memory(0))
+		require.NoError(c, err)
+		return c.run(func(ctx context.Context) error { return view.Run(ctx, append(opts, c.network.Opt())...) })
+	},
+	"table": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		table := persistence.Table{Topic: c.State, Logger: slog.New(slog.DiscardHandler), Forget: func(int32) {},
+			Each: func(int32, persistence.Snapshot) error { return nil }}
+		return c.run(func(ctx context.Context) error { return table.Follow(ctx, append(opts, c.network.Opt())...) })
+	},
+}
+
+// requireEndsAsReplaced expects that the service's addresses have just begun to lead only to the twin.
+func (s *runningService) requireEndsAsReplaced() {
+	s.c.Helper()
+	began := time.Now()
+	err := s.requireEnds(3 * time.Minute) // includes a shutdown that cannot commit
+	require.GreaterOrEqual(s.c, time.Since(began), time.Minute)
+	for _, part := range []string{`its cluster ID is "twin", but the ID was "kfake"`, "restart the service", "failover guide"} {
+		require.ErrorContains(s.c, err, part)
+	}
+}
+
+func TestAServiceEndsAMinuteAfterAnotherClusterHasReplacedItsOwn(t *testing.T) {
+	tier.Long(t)
+	for name, start := range replaceableServices {
+		t.Run(name, func(t *testing.T) {
+			inSickCluster(t, func(c *sickCluster) {
+				twin := c.newTwin()
+				s := start(c, kgo.SeedBrokers(c.Brokers...))
+				c.feed(10 * time.Second)
+
+				// A mistake that is undone in time does not count toward the minute.
+				twin.take(c.Brokers...)
+				c.feed(50 * time.Second)
+				twin.take()
+				c.feed(20 * time.Second)
+				s.requireRunning()
+
+				twin.take(c.Brokers...)
+				s.requireEndsAsReplaced()
+			})
+		})
+	}
+}
+
+func TestAServiceEndsIfItsClusterIsReplacedDuringItsStart(t *testing.T) {
+	tier.Long(t)
+	for _, name := range []string{"Process", "job"} {
+		t.Run(name, func(t *testing.T) {
+			inSickCluster(t, func(c *sickCluster) {
+				twin := c.newTwin()
+				c.answer(kerr.LeaderNotAvailable, c.Input, kmsg.Metadata)
+				s := replaceableServices[name](c, kgo.SeedBrokers(c.Brokers...))
+				c.Eventually("the start waits", func() bool { return c.log.Has("waiting for the cluster") })
+
+				twin.take(c.Brokers...)
+				s.requireEndsAsReplaced()
+			})
+		})
+	}
+}
+
+func TestAMemberEndsIfItsSeedHasMovedAndItsBrokersAreGone(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		twin := c.newTwin()
+		s := c.start(copyingServices["flow"], persistence.Kafka(kgo.SeedBrokers(movingSeed)))
+		c.feed(10 * time.Second)
+
+		twin.take(movingSeed)
+		c.setBrokers(kit.Killed, 0, 1, 2)
+		s.requireEndsAsReplaced()
+	})
+}
+
+func TestAStrayBrokerDoesNotEndAMemberDuringAnOutageOfTheOthers(t *testing.T) {
+	tier.Long(t)
+	inSickCluster(t, func(c *sickCluster) {
+		twin := c.newTwin()
+		s := c.start(copyingServices["flow"])
+		c.feed(10 * time.Second)
+
+		twin.take(c.Brokers[0])
+		heal := c.setBrokers(kit.Killed, 1, 2)
+		c.feed(3 * time.Minute)
+		requireNamesTwin(c, s.module.Health().OtherCluster, c.Brokers[0])
+
+		heal()
+		twin.take()
+		c.requireCaughtUp(s, 2*time.Minute)
 	})
 }
 
@@ -267,24 +382,30 @@ func TestServicesStayExactWhileAddressesMoveBetweenClusters(t *testing.T) {
 					opts = append(opts, withoutKIP1242())
 				}
 
+				var s *runningService
 				var requireCaughtUp func()
 				if name := []string{"job", "flow", "Process"}[seed%3]; name == "job" {
-					s, _ := c.startJob(stream.Config{}, opts...)
+					s, _ = c.startJob(stream.Config{}, opts...)
 					requireCaughtUp = func() { c.requireJobCaughtUp(s) }
 				} else {
-					s := c.start(copyingServices[name], opts...)
+					s = c.start(copyingServices[name], opts...)
 					requireCaughtUp = func() { c.requireCaughtUp(s, 2*time.Minute) }
 				}
 				c.feed(10 * time.Second)
 
+				// The service must keep running for as long as any address leads to its cluster.
+				addresses := append([]string{movingSeed}, c.Brokers...)
 				for range 4 {
-					stays := func(string) bool { return random.IntN(2) == 0 }
-					twin.take(slices.DeleteFunc(append([]string{movingSeed}, c.Brokers...), stays)...)
-					c.feed(time.Duration(1+random.IntN(6)) * 10 * time.Second)
+					random.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
+					twin.take(slices.Clone(addresses[:random.IntN(len(addresses))])...)
+					c.feed(time.Duration(1+random.IntN(10)) * 10 * time.Second)
 				}
 				twin.take()
 				time.Sleep(time.Minute)
 				requireCaughtUp()
+
+				twin.take(addresses...)
+				s.requireEndsAsReplaced()
 			})
 		})
 	}

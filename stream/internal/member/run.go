@@ -39,6 +39,9 @@ func (m *Member) runAndClose(ctx context.Context, checkReady func() error) error
 	defer detach()
 	r := &taskGroup{member: m, ctx: running, stop: stop}
 
+	var clusterWatch sync.WaitGroup
+	clusterWatch.Go(func() { r.report(m.deployment.Brokers().AwaitReplacement(running)) })
+
 	err := m.start(running)
 	r.report(err)
 	m.updateHealth(func(h *Health) { h.Starting = "" })
@@ -46,6 +49,8 @@ func (m *Member) runAndClose(ctx context.Context, checkReady func() error) error
 		close(m.started)
 		r.serve(checkReady)
 	}
+	stop()
+	clusterWatch.Wait()
 	m.closeModules()
 
 	if err := m.Health().Err; err != nil {
