@@ -256,6 +256,7 @@ func (p flowPartition) Metadata() *flowmeta.Fields             { return p.flowFi
 func (p flowPartition) Client() *kgo.Client                    { return p.m.Client() }
 func (p flowPartition) Assigned() int                          { return len(p.m.assigned.Handles()) }
 func (p flowPartition) ReportWaits(waits func() stall.Flow)    { p.watchdog.ReportWaits(waits) }
+func (p flowPartition) PastUntil() time.Time                   { return p.m.cfg.pastUntil }
 func (p flowPartition) HandlerAllowance() time.Duration        { return p.m.watchdog.HandlerAllowance() }
 func (p flowPartition) Failing() *failing.Tracker              { return &p.failing }
 func (p flowPartition) Meter() *consumer.Meter                 { return p.inputs.Meter() }

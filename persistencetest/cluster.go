@@ -61,7 +61,8 @@ type Cluster struct {
 	brokers           *kfake.Cluster
 	dial              fakekafka.DialFunc // connects to brokers
 	clock             *clockGate
-	hasDate           bool // an event with a timestamp has been produced, or Check has set the clock
+	hasDate           bool      // an event with a timestamp has been produced, or Check has set the clock
+	pastUntil         time.Time // see extension.PastUntil; final once the clock's date is
 	stateless         bool
 	hasTables         bool // CreateTable was called
 	partitioner       kgo.TopicPartitioner
@@ -82,8 +83,11 @@ type topicPartition struct {
 // it in a [testing/synctest] bubble. Members that are still running when test returns are stopped.
 //
 // The virtual clock starts in the year 2000. If the first Timestamp that you set is in the years 2020 to 2049, [Cluster.Produce]
-// moves the clock to a year after the events of that call, so that later events are in the past too. For this, produce the event
-// before you call [Cluster.Kafka], and before or directly after [Cluster.Start]. Start your own timers and tickers afterwards.
+// moves the clock to the latest event of that call. For this, produce the event before you call [Cluster.Kafka], and before or
+// directly after [Cluster.Start]. Start your own timers and tickers afterwards.
+//
+// Later events do not move the clock; use time.Sleep to reach a wall-clock timer or an idle timeout. They count as being in the
+// future only if they are more than a year after that first date.
 func Bubble(t *testing.T, partitions int32, test func(c *Cluster)) {
 	t.Helper()
 	bubble(t, func(t *testing.T) { test(newCluster(t, partitions)) })
@@ -543,6 +547,7 @@ func (c *Cluster) Start(run Run) *Member {
 			time.Sleep(time.Millisecond) // lets a Produce directly after Start name the input and choose the date
 		}
 		c.clock.keepCurrentDate()
+		opts = append(opts, partitionapi.PastUntilOption(c.pastUntil))
 		m.err = run(ctx, append(opts, persistence.Kafka(kgo.ConsumeTopics(c.subscription(additional)...)))...)
 	}()
 	c.env.Cleanup(func() {

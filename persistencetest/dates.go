@@ -81,8 +81,12 @@ func (c *Cluster) adoptDate(events []*kgo.Record) {
 		return
 	}
 
-	// The test's later events are not known yet, and the year leaves room for them.
-	hasMoved := c.clock.setDateOnce(func() { c.restartAt(date.AddDate(1, 0, 0)) })
+	// The test's later events are not known yet, and the year leaves room for them. The clock does not follow those events, because
+	// that would fire timers between them, and an idle member takes real time for each virtual hour.
+	hasMoved := c.clock.setDateOnce(func() {
+		c.restartAt(date)
+		c.pastUntil = date.AddDate(1, 0, 0)
+	})
 	if !hasMoved && date.After(time.Now()) {
 		c.env.Logf("the events are dated %s, which is in the future, because the virtual clock is at %s. %s",
 			date.Format(time.DateOnly), time.Now().UTC().Format(time.DateOnly), dateAdvice)

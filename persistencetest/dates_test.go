@@ -106,12 +106,54 @@ func TestABubbleAcceptsTodaysDates(t *testing.T) {
 					c.Settle(member)
 				}
 				require.Len(c.env, c.Read("out"), 2)
-
-				time.Sleep(2 * time.Minute)
-				require.Len(c.env, c.Read("out"), 3, "the idle timeout closes the last window")
 			})
 		})
 	}
+}
+
+func TestABubblesClockStopsAtItsFirstEvents(t *testing.T) {
+	Bubble(t, 1, func(c *Cluster) {
+		c.CreateTopic("out")
+		member := c.Start(counting(func(s *flow.Spec[int]) { s.Poison = flow.Stop() }))
+		c.Produce(datedEvents(mayDay.Add(-time.Hour), 2)...)
+		require.WithinDuration(c.env, mayDay, time.Now(), time.Second)
+
+		c.Produce(datedEvents(mayDay.AddDate(0, 1, 0), 1)...)
+		c.Settle(member)
+		require.WithinDuration(c.env, mayDay, time.Now(), time.Minute, "later events do not move the clock")
+		require.Equal(c.env, map[string]string{"a": "3"}, c.State())
+	})
+}
+
+func TestInABubbleAnIdleTimeoutClosesAWindowOnlyAfterItsEnd(t *testing.T) {
+	tier.Long(t)
+	Bubble(t, 1, func(c *Cluster) {
+		c.SetInputs("visits")
+		c.CreateTopic("out")
+		member := c.Start(hourlyJob(stream.Config{}))
+		c.Produce(datedEvents(mayDay.Add(-2*time.Minute), 1)...)
+		c.Settle(member)
+
+		time.Sleep(time.Until(mayDay)) // the window's end
+		require.Empty(c.env, c.Read("out"))
+		time.Sleep(3 * time.Minute) // the timeout and the wait
+		require.Len(c.env, c.Read("out"), 1)
+	})
+}
+
+func TestABubbleAcceptsTheEventsOfAYear(t *testing.T) {
+	Bubble(t, 1, func(c *Cluster) {
+		c.CreateTopic("out")
+		member := c.Start(checkingTimes())
+		for _, months := range []int{0, 1, 12} {
+			c.Produce(datedEvents(mayDay.AddDate(0, months, 0), 1)...)
+			c.Settle(member)
+		}
+
+		c.Produce(datedEvents(mayDay.AddDate(0, 13, 0), 1)...)
+		c.Eventually("the member rejects the event", func() bool { return countRunning([]*Member{member}) == 0 })
+		require.ErrorIs(c.env, member.Stop(), flow.ErrTimestamp)
+	})
 }
 
 func TestABubbleKeepsItsTopicsAndMembersWhenItsClockMoves(t *testing.T) {

@@ -213,7 +213,7 @@ func (d *Dispatcher) wallClock() (now, latest time.Time) {
 	if d.Machine.Simulated != nil { // it may be on either side of the real clock
 		latest = wait.Later(latest, time.Now())
 	}
-	return now, latest
+	return now, wait.Later(latest, d.Partition.PastUntil())
 }
 
 // assignPosition gives a task the next position in the partition's sequence, advances the partition's stream

@@ -1,6 +1,8 @@
 package partitionapi
 
 import (
+	"time"
+
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/base/sealed"
@@ -21,6 +23,11 @@ func Option(settings extension.Settings) persistence.Option {
 // BudgetOption is like persistence.MemoryBudget, for tests that observe the budget or need less than budget.MinBytes.
 func BudgetOption(b *budget.Budget) persistence.Option {
 	return option[*budget.Budget]{persistence.Kafka(), sealed.New(b)}
+}
+
+// PastUntilOption returns the option that sets extension.PastUntil.
+func PastUntilOption(date time.Time) persistence.Option {
+	return option[extension.PastUntil]{persistence.Kafka(), sealed.New(extension.PastUntil(date))}
 }
 
 // AwaitsAllTimes reports whether a test waits for every advance of a job's time. It must not block, and must be safe for concurrent use.

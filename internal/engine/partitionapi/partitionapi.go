@@ -97,6 +97,8 @@ type state interface {
 type eventTime interface {
 	SetStreamTime(r *kgo.Record, t time.Time) error
 	StreamTime(topic string) time.Time
+	// PastUntil returns extension.PastUntil, which is zero outside of tests.
+	PastUntil() time.Time
 }
 
 type member interface {

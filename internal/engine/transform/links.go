@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
@@ -62,6 +63,7 @@ func (d *driver) assignTimes(tasks []task, records []*kgo.Record) error {
 	all := make([]taskTimes, len(tasks))
 	now := d.t.machine.Now()
 	_, latest := d.t.machine.Bounds(now)
+	latest = wait.Later(latest, d.p.PastUntil())
 	for i, r := range records {
 		t := &all[i]
 		input := int(d.inputs.SourceOf(r).Input)

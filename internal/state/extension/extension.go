@@ -84,3 +84,7 @@ type Settings struct {
 
 // HasJobFormat2 returns format.Metadata.JobFormat2 for the module's commits.
 func (s *Settings) HasJobFormat2() bool { return s.JobFormat != nil && s.JobFormat() == 2 }
+
+// PastUntil is a date up to which no event counts as being in the future, whatever the member's clock says. Package persistencetest
+// sets it, because a test's later events are ahead of the virtual clock. It is not in Settings, which a job replaces with its own.
+type PastUntil time.Time

@@ -74,6 +74,7 @@ func (noModule) Watch(func() (time.Time, string), func(time.Time))   {}
 func (noModule) ReportWaits(func() stall.Flow)                       {}
 func (noModule) ReportEventTime(func() *persistence.EventTimeHealth) {}
 func (noModule) ReportBacklog(ownerctx.Backlog)                      {}
+func (noModule) PastUntil() time.Time                                { return time.Time{} }
 func (noModule) HandlerAllowance() time.Duration                     { return 0 }
 func (noModule) Failing() *failing.Tracker                           { return nil }
 func (noModule) Meter() *consumer.Meter                              { return nil }
