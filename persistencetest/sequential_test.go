@@ -31,7 +31,7 @@ type program struct {
 	partitions int32
 }
 
-// under returns the program as a service. Of three consecutive calls, the first is the slowest.
+// under returns the program as a service. Of three consecutive calls, the first is the slowest, so concurrent calls finish out of order.
 func (p program) under(loop loopMethod) Service {
 	run := func(ctx context.Context, opts ...persistence.Option) error {
 		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {

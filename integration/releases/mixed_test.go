@@ -123,12 +123,16 @@ func TestReleaseFa15c115WithEarlierJobs(t *testing.T) {
 	testEarlierJobsInFormat2(t, old, currentMember(t))
 }
 
+// buildMember398cf374 builds testdata/member with release 0.10, without the earlier jobs.
+func buildMember398cf374(t *testing.T) (binary string) {
+	return buildMember(t, "398cf374", "integration", "main.go", "submit.go", "process.go", "hotkeys.go", "atomic.go", "letters.go",
+		"job.go", "postgres.go", "billing.go", "recent.go")
+}
+
 func TestRelease398cf374(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
-	old := buildMember(t, "398cf374", "integration", "main.go", "submit.go", "process.go", "hotkeys.go", "atomic.go", "letters.go",
-		"job.go", "postgres.go", "billing.go", "recent.go")
-	current := currentMember(t)
+	old, current := buildMember398cf374(t), currentMember(t)
 	testRecent(t, old, current)
 	testAtomicCalls(t, old, current)
 	deployBothWays(t, "invoices", "a progress list", old, current, handOverProgressList)
@@ -154,8 +158,7 @@ func TestRelease398cf374WithEarlierJobs(t *testing.T) {
 func TestRelease398cf374WithRedrives(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
-	oldMember := buildMember(t, "398cf374", "integration", "main.go", "process.go", "hotkeys.go", "atomic.go", "letters.go", "job.go", "recent.go")
-	old := version{oldMember, releasedFencectl(t, "398cf374")}
+	old := version{buildMember398cf374(t), releasedFencectl(t, "398cf374")}
 	current := version{currentMember(t), buildFencectl(t, "../..")}
 	deployBothWays(t, "recent", "dead letters of a computed output", old, current, handOverMisroutedResults)
 	deployBothWays(t, "letters", "dead letters of a module", old, current, handOverLetters)

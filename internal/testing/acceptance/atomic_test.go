@@ -63,7 +63,7 @@ func TestASlowCallOfProcessAtomicallyHoldsBackOnlyItsKey(t *testing.T) {
 		c.Produce(records("orders", "ann:slow ann:milk bob:tea")...)
 		member := c.Start(processAtomically(slowly(countOrder)))
 
-		time.Sleep(slowCall / 2)
+		time.Sleep(slowCall / 2) // the slow call is still running
 		require.Equal(t, map[string]string{"bob": "1"}, c.State())
 
 		c.Settle(member)

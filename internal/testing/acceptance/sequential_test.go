@@ -28,7 +28,7 @@ func TestASlowCallOfProcessSequentiallyHoldsBackOnlyItsPartition(t *testing.T) {
 		c.Produce(records("orders", "ann:slow bob:tea dan:tea")...)
 		member := c.Start(processSequentially(slowly(countOrder)))
 
-		time.Sleep(slowCall / 2)
+		time.Sleep(slowCall / 2)                                   // the slow call is still running
 		require.Equal(t, map[string]string{"dan": "1"}, c.State()) // bob shares the partition of ann
 
 		c.Settle(member)

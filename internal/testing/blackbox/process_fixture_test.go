@@ -70,7 +70,7 @@ func (start startFunc) run(t *testing.T, w *kit.Env, records int64, process proc
 	t.Helper()
 	p := start(w, process, opts...)
 	w.Eventually("all records are committed", func() bool {
-		time.Sleep(100 * time.Millisecond)
+		time.Sleep(100 * time.Millisecond) // each check is a request, so check less often than Eventually does
 		return w.Committed(0).Offset == records || p.hasEnded()
 	})
 	require.NoError(t, p.stop(t))

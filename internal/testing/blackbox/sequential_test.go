@@ -46,7 +46,7 @@ func emitText(m *persistence.Module, r *kgo.Record, text string) error {
 	return m.Apply(r.Context, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("all"), Value: []byte(text)}}})
 }
 
-// Earlier records take longer, so concurrent calls would finish in reverse.
+// Concurrent calls would finish in reverse.
 func TestSequentialCallsGiveTheResultsOfAPlainLoop(t *testing.T) {
 	for name, c := range map[string]struct {
 		commands []string
@@ -101,7 +101,7 @@ func TestSequentialCallsGiveTheResultsOfAPlainLoop(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceCommands(w, w.Input, c.commands...)
 				p := runSequentially(t, w, int64(len(c.commands)), func(m *persistence.Module, r *kgo.Record) error {
-					time.Sleep(time.Second / time.Duration(r.Offset+1))
+					time.Sleep(time.Second / time.Duration(r.Offset+1)) // earlier records take longer
 					return c.process(m, r)
 				})
 
@@ -175,11 +175,13 @@ func TestAPartitionWaitsForItsSequentialCallFromAnEarlierOwnership(t *testing.T)
 			return increment(m, r, "total")
 		}), persistence.Kafka(eagerBalancer...), persistence.RevokeTimeout(time.Second), persistence.MaxConcurrentCalls(2))
 
+		// Each of three ownerships lasts long enough to start a call, which only the first may do.
+		const ownership = 10 * time.Second
 		for range 2 {
-			time.Sleep(10 * time.Second)
+			time.Sleep(ownership)
 			p.Client().ForceRebalance()
 		}
-		time.Sleep(10 * time.Second)
+		time.Sleep(ownership)
 		assert.Len(t, p.log.Lines("partition released"), 2)
 		assert.Len(t, p.log.Lines("a call is still running after its partition was released", "offset 0"), 1)
 		assert.Equal(t, []int64{0}, calls.began())
@@ -201,15 +203,15 @@ func TestMaxConcurrentCallsLimitsThePartitionsThatCallAtOnce(t *testing.T) {
 				var byPartition [partitions]atomic.Int32
 				p := startSequential(w, calls.around(func(_ *persistence.Module, r *kgo.Record) error {
 					byPartition[r.Partition].Add(1)
-					time.Sleep(100 * time.Millisecond)
+					time.Sleep(100 * time.Millisecond) // makes the calls overlap
 					return nil
 				}), persistence.MaxConcurrentCalls(limit))
 
-				time.Sleep(10 * time.Second)
+				w.Eventually("the member serves all partitions", func() bool { return p.Health().Ready() == nil })
 				for partition := range int32(partitions) {
 					produceKeys(w, partition, distinctKeys(records))
 				}
-				time.Sleep(2 * time.Second)
+				time.Sleep(2 * time.Second) // less than the 5 s that the calls of one partition take
 				for i := range byPartition {
 					assert.Positive(t, byPartition[i].Load(), "the partitions take turns")
 				}
@@ -236,7 +238,7 @@ func TestMaxOutstandingRecordsLimitsHowFarSequentialCallsRunAheadOfTheCommit(t *
 		}), persistence.Kafka(network.Opt()), persistence.MaxOutstandingRecords(10))
 
 		commit := <-held
-		time.Sleep(2 * time.Second)
+		time.Sleep(2 * time.Second) // without the limit, all calls would run in this time
 		assert.Len(t, calls.began(), 10)
 		assert.Positive(t, p.Health().Partitions[0].Waiting)
 
@@ -360,9 +362,9 @@ func TestSwitchesBetweenLoopsOverUnfinishedRecordsAreExact(t *testing.T) {
 				processTest(t, 1, func(t *testing.T, w *kit.Env) {
 					failAt := func(offsets ...int64) processFunc {
 						return func(m *persistence.Module, r *kgo.Record) error {
-							time.Sleep(time.Duration(r.Offset) * 50 * time.Millisecond)
+							time.Sleep(time.Duration(r.Offset) * 50 * time.Millisecond) // concurrent calls update the shared state in turn
 							if slices.Contains(offsets, r.Offset) {
-								time.Sleep(5 * time.Second)
+								time.Sleep(5 * time.Second) // lets all other concurrent calls finish first
 								return errInjected
 							}
 							return countUnderKeys(m, r, "count/"+string(r.Key), shared)

@@ -173,7 +173,7 @@ func (r *run) playSwitch() {
 	defer endTrouble()
 
 	r.produceLive()
-	time.Sleep(time.Second)
+	time.Sleep(time.Second) // lets the calls beside the hanging one finish
 	r.crashOrStopAll()
 	endTrouble()
 
@@ -201,7 +201,7 @@ func (r *run) changeGroup() {
 	case 4:
 		r.logf("disconnecting a member under %s", m.loop)
 		reconnect := m.network.Disconnect()
-		time.Sleep(faketest.Pick(r.random, time.Second, 2*sessionTimeout))
+		time.Sleep(faketest.Pick(r.random, time.Second, 2*sessionTimeout)) // the session survives, or expires
 		reconnect()
 	}
 
@@ -268,7 +268,7 @@ func (r *run) produce(s *script) {
 	r.scripts = append(r.scripts, s)
 	r.mu.Unlock()
 
-	time.Sleep(time.Millisecond)
+	time.Sleep(time.Millisecond) // the precision of a record's timestamp
 	record := &kgo.Record{Topic: r.topics[s.input], Partition: s.partition, Key: bytesOrNil(s.key), Value: []byte(strconv.Itoa(s.id))}
 	require.NoError(r.env, r.env.Admin.ProduceSync(r.env.Ctx, record).FirstErr())
 }
