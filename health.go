@@ -218,6 +218,10 @@ type PartitionHealth struct {
 	// remedy, which is to use [Module.Submit]. HotKey does not affect readiness.
 	HotKey string `json:",omitempty"`
 
+	// TimerWait is set while a flow's wall-clock timers from before the takeover are due, but are waiting for the
+	// backlog; see flow.WallClock. The text says how many events are left. TimerWait does not affect readiness.
+	TimerWait string `json:",omitempty"`
+
 	// Queued is the number of events that a job's step has read from its links (the topics between steps), and
 	// holds in memory until event time reaches them. The committed offsets stay behind these events for up to 3
 	// minutes, which counts as neither a stall nor lag. Queued is always 0 in job format 1.
@@ -578,6 +582,7 @@ func (p *Partition) health() PartitionHealth {
 	if backlog := p.backlog.Load(); backlog != nil {
 		h.Queued = (*backlog).Queued()
 	}
+	h.TimerWait, _ = p.timerWait.Load().(string)
 	h.SlowCall = (*SlowCallInfo)(p.watchdog.SlowCall())
 	if e := p.watchdog.Stuck(); e != nil {
 		h.Err = (*HandlerStuckError)(e)

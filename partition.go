@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/commit/flowmeta"
 	"github.com/kafkafence/persistence/internal/state/consumer"
@@ -69,6 +70,7 @@ type Partition struct {
 	collections atomic.Bool                             // writes may contain the records of collections
 	eventTime   atomic.Pointer[func() *EventTimeHealth] // set by a flow
 	backlog     atomic.Pointer[ownerctx.Backlog]        // set by a flow with a ledger
+	timerWait   atomic.Value                            // the string for PartitionHealth.TimerWait
 	flowFields  *flowmeta.Fields                        // the engine's part of the commit metadata
 	external    atomic.Pointer[ExternalHealth]          // see ReportExternal
 	failing     failing.Tracker
@@ -271,6 +273,7 @@ func (p flowPartition) OpenLoan() *budget.Loan {
 }
 
 func (p flowPartition) ReportEventTime(health func() *EventTimeHealth) { p.eventTime.Store(&health) }
+func (p flowPartition) ReportTimerWait(reason string)                  { p.timerWait.Store(reason) }
 func (p flowPartition) ReportBacklog(b ownerctx.Backlog)               { p.backlog.Store(&b) }
 
 func (p flowPartition) OpenCopy(ctx context.Context) (*localcopy.Lease, error) {
@@ -322,6 +325,10 @@ func (p flowPartition) NoteEnd(ctx context.Context, topic string) (isProcessed f
 		return nil, err
 	}
 	return func() bool { return in.Offsets.Committable().Offset >= log.End }, nil
+}
+
+func (p flowPartition) NextEventOffset(input int, from int64) int64 {
+	return p.inputs.All[input].Offsets.CommittableAfter(offsets.Position{Offset: from}).Offset
 }
 
 func (p flowPartition) AwaitPartitionCount(ctx context.Context) error {

@@ -51,7 +51,8 @@
 //
 // Timers are stored in the key's snapshot and survive restarts and rebalances.
 // Spec.Clock selects wall-clock time (processing time) or event time. Due timers
-// and events are interleaved, so neither starves the other.
+// and events are interleaved, so neither starves the other. After downtime, recovered
+// timers wait for the events that may cancel them; see [WallClock].
 //
 // # Event time and windows
 //

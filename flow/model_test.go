@@ -445,6 +445,12 @@ func TestRandomProgramsWhoseStatesRecur(t *testing.T) {
 	runRandomPrograms(t, model.Recurring)
 }
 
+func TestRandomProgramsWithDowntime(t *testing.T) {
+	tier.Long(t)
+	tier.Explore(t)
+	runRandomPrograms(t, model.Downtime)
+}
+
 func runRandomPrograms(t *testing.T, random func(seed uint64) model.Program) {
 	name := t.Name()
 	for seed := *modelSeed; seed < *modelSeed+faketest.Seeds(*modelPrograms); seed++ {

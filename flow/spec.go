@@ -389,6 +389,17 @@ type Clock int
 const (
 	// WallClock is wall-clock time (processing time). Timers fire soon after they are due, regardless of
 	// consumer lag. They also fire if the system clock jumps past their due time.
+	//
+	// After a takeover, the recovered timers and expiries first wait for the backlog, which is the events that
+	// the input has at that moment. Such a timer fires after its key's events whose record timestamps are
+	// before its due time, and before the others. The wait ends early in two cases:
+	//
+	//   - The service was lagging when it stopped. Its timers are then late only by the downtime and about 5 s.
+	//   - The backlog has made no progress for five minutes, which is logged.
+	//
+	// Timers that are set after the takeover do not wait, unless their key has an earlier timer that does.
+	// They can also wait if their key has been rolled back, has more than 128 timers, or has left the cache of a
+	// local store.
 	WallClock Clock = iota
 	// StreamClock is event time, which Kafka Streams calls stream time: the highest record timestamp
 	// seen in the partition. It does not advance while the partition is idle. A timer fires before the

@@ -20,6 +20,7 @@ func TestMain(m *testing.M) {
 	childMain(bankEnv, runBank)
 	childMain(salesEnv, runSales)
 	childMain(sequentialEnv, runSequentialMember)
+	childMain(quotaEnv, runQuota)
 	goleak.VerifyTestMain(kafkatest.Main(m), goleak.Cleanup(func(exitCode int) {
 		os.RemoveAll(fencectlDir)
 		os.Exit(exitCode)

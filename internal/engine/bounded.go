@@ -85,6 +85,9 @@ func (d *driver) advanceBounded(state *loopState) (finished bool) {
 	if state.tickDue {
 		return false // a tick that has begun must not see the end of time
 	}
+	if d.awaitsRecoveredTimers() {
+		return false
+	}
 	d.endInputs(ends)
 
 	// Step 3: wait until all effects have committed, and the entries of dropped collections are deleted.

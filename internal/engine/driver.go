@@ -49,6 +49,7 @@ type driver struct {
 	cleaner      entries.Cleaner // used by the loop, or by the commit or tick that is running
 	repairs      rowRepairs
 	backfill     backfill
+	backlog      *takeoverBacklog // nil unless the takeover has recovered wall-clock timers
 	txnSize      transactionSize
 	ledgerBudget ledgerBudget    // used like cleaner
 	eventMemory  *budget.Account // the memory of the unfinished events
@@ -210,7 +211,12 @@ func (d *driver) receive(state *loopState, got partitionapi.PollResult) error {
 	} else {
 		d.waits.Loop.Store(stall.WaitDispatch)
 	}
-	return d.dispatcher.Dispatch(got.Events)
+	next := d.offsetsAfter(got.Events) // before the dispatch, because a fold may modify its record
+	if err := d.dispatcher.Dispatch(got.Events); err != nil {
+		return err
+	}
+	d.advanceBacklog(next)
+	return nil
 }
 
 func (d *driver) offer(events []call.Task, clock int64, last keystate.Position) {
@@ -276,6 +282,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		}
 
 		d.flushIfPollWaits()
+		d.saveTimerClock()
 		next.commit, err = d.scheduler.Collect(now)
 
 		// The next transaction may wait to grow, unless this one has left changes for it.

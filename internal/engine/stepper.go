@@ -40,6 +40,7 @@ func NewStepper(spec call.Spec, p partitionapi.Partition, now *time.Time) (*Step
 	if err != nil {
 		return nil, err
 	}
+	d.scheduler.EndBacklog() // no event waits while a TestDriver restarts
 	d.links.StopThrottling() // no loop would send the announcements that were put off
 	return &Stepper{d: d, recoverer: keystate.NewRecoverer(d.store)}, nil
 }

@@ -39,6 +39,8 @@ type storage interface {
 	cache() scheduler.Cache
 	// grace returns what the snapshots show of an earlier owner's grace period.
 	grace() (dispatch.StoredGrace, error)
+	// recoveredTimers describes the timers in the snapshots.
+	recoveredTimers() (recoveredTimers, error)
 	// sampleKeys iterates over some or all stored keys, as evidence about the input's partitioner.
 	sampleKeys() iter.Seq[string]
 	// joinCachePool makes the cache share the member's memory budget until leave is called.
@@ -80,6 +82,7 @@ type storage interface {
 type memoryStorage struct {
 	d           *driver
 	storedGrace dispatch.StoredGrace
+	savedAt     time.Time          // the timestamp of the last snapshot that open has read
 	listedRows  map[int64]struct{} // the result of missingRows, from open until its call
 	indexing    sync.Mutex         // held while the key index is built or read; acquired before the runner's lock
 }
@@ -103,6 +106,7 @@ func (m *memoryStorage) open(ctx context.Context) (hasCollections bool, err erro
 			return nil
 		}
 		m.storedGrace.Observe(s.LogOffset, s.Headers)
+		m.savedAt = s.Timestamp
 		return r.Apply(s)
 	}
 	forget := func() {
@@ -135,6 +139,10 @@ func (m *memoryStorage) missingRows() ([]int64, error) {
 	offsets := slices.Sorted(maps.Keys(m.listedRows))
 	m.listedRows = nil
 	return offsets, nil
+}
+
+func (m *memoryStorage) recoveredTimers() (recoveredTimers, error) {
+	return recoveredTimers{earliest: m.d.store.Timers.Earliest(), savedAt: m.savedAt}, nil
 }
 
 func (m *memoryStorage) findReservedKey(context.Context) (string, error) {

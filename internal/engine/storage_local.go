@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/engine/scheduler/keycache"
 	"github.com/kafkafence/persistence/internal/engine/stats"
@@ -186,6 +187,17 @@ func (l *localStorage) grace() (grace dispatch.StoredGrace, _ error) {
 		grace.Observe(row.Offset, row.Headers)
 	}
 	return grace, nil
+}
+
+// recoveredTimers takes the timestamp from the snapshot with the earliest timer.
+func (l *localStorage) recoveredTimers() (recoveredTimers, error) {
+	first, err := l.lease.Timers(nil, 1)
+	if len(first) == 0 || err != nil {
+		return recoveredTimers{earliest: timer.Never}, err
+	}
+
+	row, _, err := l.lease.Get(first[0].Key)
+	return recoveredTimers{earliest: first[0].At, savedAt: row.Timestamp}, err
 }
 
 func (l *localStorage) sampleKeys() iter.Seq[string] {

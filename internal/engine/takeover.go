@@ -96,6 +96,9 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.env.OnOvertakenTimer = d.dispatcher.Reporter.OvertakenTimer
 	d.resumeBounded()
 	d.resumeBackfill()
+	if err := d.holdRecoveredTimers(); err != nil {
+		return nil, call.ClassifyRecoveryError(err)
+	}
 	return d, nil
 }
 
@@ -165,6 +168,7 @@ func (d *driver) serve(ctx context.Context) (err error) {
 	polled := make(chan partitionapi.PollResult)
 	d.spawn(func() { partitionapi.Poll(ctx, p, polled) }, callbackName("Timestamp"))
 	d.serveBounded(ctx)
+	d.serveBacklog(ctx)
 	d.spawn(func() { d.fail(d.run(ctx, polled)) }, callbackName("Key"))
 	return <-d.failed
 }

@@ -62,6 +62,9 @@ type Metadata struct {
 	// Watermark is the highest watermark by which a flow may have fired timers, in milliseconds since 1970; 0 if
 	// there is none. It can be ahead of the committed offsets. An input that is added later starts at this time.
 	Watermark int64
+	// TimerClock is the time up to which a flow had fired wall-clock timers before it began any event that is not committed, in
+	// milliseconds since 1970; 0 if it is unknown. The next owner's recovered timers continue from there.
+	TimerClock int64
 	// Grace is how the owner decides which events are late, or nil if it leaves that to the application.
 	Grace *Grace
 	// Needs says which times of its links the owner is waiting for. It is set only in the commit of the primary input.
@@ -314,6 +317,10 @@ func (m Metadata) String() string {
 		b = append(b, ";watermark="...)
 		b = strconv.AppendInt(b, m.Watermark, 10)
 	}
+	if m.TimerClock > 0 {
+		b = append(b, ";timerclock="...)
+		b = strconv.AppendInt(b, m.TimerClock, 10)
+	}
 	if m.Grace != nil {
 		b = append(b, ";grace="...)
 		b = append(b, m.Grace.String()...)
@@ -447,6 +454,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Backlog = parseBacklog(value)
 		case "watermark":
 			m.Watermark = max(parseOffset([]byte(value)), 0)
+		case "timerclock":
+			m.TimerClock = max(parseOffset([]byte(value)), 0)
 		case "grace":
 			m.Grace = parseGrace(value)
 		case "kept":

@@ -95,7 +95,7 @@ func (s *Store) Delete(key string) {
 
 // Evict drops a key that the local store has.
 func (s *Store) Evict(key string, e *Entry) {
-	s.Timers.Remove(&e.Scheduled)
+	s.Timers.Evict(&e.Scheduled)
 	s.SetSecondary(e, nil)
 	s.SetNewerVersion(e, 0)
 	s.SetCollections(e, nil)

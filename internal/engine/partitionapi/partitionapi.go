@@ -61,6 +61,9 @@ type input interface {
 	// NoteEnd asks an input's leader for the high watermark. isProcessed reports, without blocking, whether the
 	// committable offset has reached it.
 	NoteEnd(ctx context.Context, topic string) (isProcessed func() bool, err error)
+	// NextEventOffset returns the first offset of an input, from the given one on, that may hold an unprocessed event. It skips the
+	// transaction markers and aborted records that were fetched, and does not block.
+	NextEventOffset(input int, from int64) int64
 	// AwaitPartitionCount blocks until Placement counts all partitions that existed when the polled records were written.
 	AwaitPartitionCount(ctx context.Context) error
 	// ReadBack visits the committed records of an input from offset from to before offset to, the newest first, while
@@ -133,6 +136,8 @@ type monitoring interface {
 	ReportWaits(waits func() stall.Flow)
 	// ReportEventTime registers the source of PartitionHealth.EventTime, which must not block.
 	ReportEventTime(health func() *persistence.EventTimeHealth)
+	// ReportTimerWait sets PartitionHealth.TimerWait.
+	ReportTimerWait(reason string)
 	// ReportBacklog registers the source of PartitionHealth.Queued and Lag.Correction.
 	ReportBacklog(ownerctx.Backlog)
 	// HandlerAllowance is how long the application's code may take before the time counts toward a stall.

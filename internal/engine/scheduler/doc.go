@@ -46,6 +46,7 @@
 //   - Events that share a call: [call.EventBatch], which Next begins and Finish ends, and [call.Task].KeyBatch.
 //   - Work in pages: [Transaction].HoldsOffsets.
 //   - Bounded runs: [Status.IsSettled].
+//   - Wall-clock timers after a takeover: [Scheduler.HoldTimers].
 //   - A local store: [Cache].
 //   - Ticks: [TickPause].
 //   - Queries: [Queries].

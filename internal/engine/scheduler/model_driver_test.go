@@ -64,6 +64,9 @@ func newSimDriver(w *world) *simDriver {
 	}
 	d.scheduler = scheduler.New(config)
 	d.scheduler.Offer(nil, d.timerClock(), keystate.Position{Offset: -1})
+	if w.holdsTimers {
+		d.scheduler.HoldTimers(w.now.UnixMilli() - 20)
+	}
 	return d
 }
 
@@ -150,6 +153,9 @@ func (d *simDriver) poll() {
 	d.spec.LookAhead(tasks, d.timerClock())
 	d.log("offer through %d", d.polled-1)
 	d.scheduler.Offer(tasks, d.timerClock(), keystate.Position{Offset: d.positionOf(d.polled - 1)})
+	if d.polled > len(d.input) {
+		d.scheduler.EndBacklog()
+	}
 	d.unlock()
 	d.wake()
 	d.eventually(d.upTo(oneOf(d.world, time.Millisecond, 20*time.Millisecond, 300*time.Millisecond)), d.poll)

@@ -92,6 +92,7 @@ type settings struct {
 	failures, knownLimit, hasLedger   bool
 	slowCalls, stuckCalls, takeovers  bool
 	keyBatches, toggles, staysEncoded bool
+	holdsTimers                       bool          // after a takeover, until the input has been offered
 	rarity                            int           // one in so many events or calls has a fault
 	commitTime                        time.Duration // at most
 }
@@ -187,6 +188,7 @@ func newWorld(seed uint64, trace *strings.Builder) *world {
 	w.keyBatches = w.hasLedger && clock == timing.StreamClock && seed%3 > 0
 	w.toggles = clock != timing.WatermarkClock && seed%5 > 2 // the check of waiting events needs each one's effect
 	w.staysEncoded = seed%7 > 4
+	w.holdsTimers = clock == timing.WallClock && seed%3 == 2
 	w.rarity = oneOf(w, 3, 6, 20)
 	w.commitTime = oneOf(w, time.Millisecond, 20*time.Millisecond, 200*time.Millisecond)
 	faults := []behavior{fails, lacksKey, badOutput, badTimer, largeState, largeEvent}

@@ -51,6 +51,9 @@ func (sched *Scheduler) Next(wall int64) (*ScheduledCall, Load) {
 		if next.kind == timerCall {
 			return sched.beginTimer(&next), nil
 		}
+		if sched.hold.isWaiting {
+			sched.hold.noteEvent(next.event.Event.Timestamp.UnixMilli(), wall)
+		}
 		s := sched.beginEvent(&next)
 		if s != nil {
 			return s, nil
@@ -102,9 +105,14 @@ func (sched *Scheduler) choose(wall int64, next *choice) {
 		sched.inbox.park()
 	}
 
-	if sched.eventTime {
+	switch {
+	case sched.eventTime:
 		next.now = next.at.time // the time of that event, or without one, the clock after the last poll
-	} else if next.kind == eventCall && sched.lastWasTimer {
+	case sched.hold.isActive:
+		if isFinal := sched.chooseDuringHold(next); isFinal {
+			return
+		}
+	case next.kind == eventCall && sched.lastWasTimer:
 		return // it is the event's turn
 	}
 
@@ -117,15 +125,20 @@ func (sched *Scheduler) choose(wall int64, next *choice) {
 		*next = choice{kind: storedTimerCall, at: timerSequenceKey(due), now: next.now}
 	default:
 		key, _ := timers.Peek()
-		e := sched.Store.Get(key)
-		if !sched.skipsIsolatedKey(e) {
-			*next = choice{kind: timerCall, at: timerSequenceKey(due), key: key, entry: e, now: next.now}
-		}
+		sched.chooseTimer(next, key, due)
 	}
 
 	// A timer that was set in the past is not in the index. It has the sequence key of the call that set it.
 	if k := sched.overdue.first(); k != nil && !next.at.before(k.at) {
 		*next = choice{kind: timerCall, at: k.at, key: k.key, entry: k.entry, now: next.now}
+	}
+}
+
+// chooseTimer replaces a choice with the first timer of a key in memory, unless other keys must go first.
+func (sched *Scheduler) chooseTimer(next *choice, key string, due int64) {
+	e := sched.Store.Get(key)
+	if !sched.skipsIsolatedKey(e) {
+		*next = choice{kind: timerCall, at: timerSequenceKey(due), key: key, entry: e, now: next.now}
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 )
 
@@ -31,6 +32,8 @@ type Scheduler struct {
 	tick          tickState
 	timerProgress timerProgress
 	deletions     passingDeletions
+	hold          timerHold
+	clockSample   timerClockSample
 
 	lastWasTimer bool        // the latest call was a timer's, so under the wall clock an event goes next
 	obstacle     *stall.Wait // why the last call that was chosen could not begin
@@ -82,6 +85,7 @@ func New(config Config) *Scheduler {
 		flushUntil: -1,
 		offset:     inputOffset{firstPosition: config.Store.Inputs.FirstPosition(), committed: -1, through: keystate.Position{Offset: -1}},
 	}
+	sched.clockSample.lastBegun = -1
 	sched.buffer.allocator = newChangeAllocator(sched.spec.Persist)
 	sched.order = newOutputOrder(&sched.running)
 	sched.isolation = isolation{
@@ -263,7 +267,8 @@ func (sched *Scheduler) storeResult(s *ScheduledCall) {
 		sched.Store.SetCollections(e, s.Collections)
 	}
 	if s.SetsTimers {
-		sched.Store.Timers.Update(s.Key, &e.Scheduled, s.Timers)
+		overflows := sched.hold.isActive && (timer.Overflows(s.Before.Collections) || timer.Overflows(s.Collections))
+		sched.Store.Timers.UpdateByCall(s.Key, &e.Scheduled, s.Timers, overflows)
 	}
 	sched.Store.UpdateLen(e)
 	if !s.ReadOnly() {

@@ -83,7 +83,13 @@ func (s Status) NextWallTimer() int64 {
 	if s.sched.eventTime || s.sched.stopped {
 		return timer.Never
 	}
-	return s.sched.Store.Timers.Earliest()
+
+	timers := &s.sched.Store.Timers
+	_, due := timers.PeekNew()
+	if s.sched.hold.isWaiting { // the clock of the recovered timers moves only when an event begins
+		return due
+	}
+	return min(due, timers.Earliest())
 }
 
 // Progress returns two counters. The first rises with each finished event, and the second as a series of due timers nears its end.

@@ -58,6 +58,7 @@ type Lease struct {
 	ended     atomic.Pointer[error] // why reads fail; nil until then
 	blocked   atomic.Pointer[error] // the result of Blocked
 
+	openedAt     atomic.Int64 // the log's end when Sync first succeeded
 	logStart     atomic.Int64 // see LogStart
 	recountBelow atomic.Int64 // rows below this log offset may list entries that the log has lost
 	counts       sync.Map     // format.CollectionID to int; see countEntries
@@ -185,9 +186,13 @@ func (l *Lease) tryOpenLocked(validation, knownEnd int64) (target int64, done bo
 		l.recountBelow.Store(p.Next)
 		l.logStart.Store(p.LogStart)
 	}
+	l.openedAt.Store(p.Next)
 	l.isOpen = true
 	return target, true
 }
+
+// HasWritten reports whether a row was written after Sync first succeeded, and so by the Lease's own ownership.
+func (l *Lease) HasWritten(row *Row) bool { return row.Offset < 0 || row.Offset >= l.openedAt.Load() }
 
 // LogStart returns the log's start offset when Sync first succeeded. Records that are deleted later stay readable.
 func (l *Lease) LogStart() int64 { return l.logStart.Load() }

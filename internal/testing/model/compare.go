@@ -111,6 +111,7 @@ func (p Program) compare(all map[string][]SentEvent, logs Logs, transform bool) 
 			state:        states[key],
 			ticks:        p.TickEvery > 0,
 			stream:       p.Stream,
+			punctual:     p.Punctual,
 		}
 		if !h.explains(keyState{}) {
 			failf("key %s has %s\n  for example, it should have %s", key, fmt.Sprintf("state %q, outputs %q, and %d timers that failed", h.state, h.outputs, h.failedTimers), h.expected())

@@ -110,6 +110,7 @@ type keyHistory struct {
 	state        string          // encoded; "" for none
 	ticks        bool            // ticks reset the sums
 	stream       bool            // timers fire by stream time
+	punctual     bool            // see Program.Punctual
 	timeless     bool            // the effects of timers do not depend on the time
 	refuted      map[string]bool // branching points already known not to lead to the observed results
 }
@@ -236,6 +237,8 @@ func (h *keyHistory) mayFire(due int64, next int) bool {
 		return true
 	case h.stream:
 		return due <= h.events[next].At
+	case h.punctual:
+		return due <= h.events[next].At+punctualMargin
 	}
 	return due <= h.events[next].Settled
 }
@@ -248,6 +251,8 @@ func (h *keyHistory) mustFire(due int64, next int) bool {
 		return next < len(h.events) && due <= h.events[next].At
 	case next == len(h.events):
 		return true
+	case h.punctual:
+		return due <= h.events[next].At-punctualMargin
 	}
 	return due < h.events[next].Began
 }
@@ -301,7 +306,7 @@ func (h *keyHistory) expected() string {
 		}
 	}
 	for _, e := range h.events {
-		if h.stream {
+		if h.stream || h.punctual {
 			fire(e.At + 1)
 		} else {
 			fire(e.Began)

@@ -3,6 +3,7 @@
 //
 //	program.go   generates random services, events and steps
 //	recurring.go generates programs whose states recur
+//	downtime.go  generates programs that are down while timers become due
 //	service.go   the flow
 //	history.go   the model of one key
 //	compare.go   compares the logs with the model
@@ -26,6 +27,7 @@ type Program struct {
 	DeadLetters      bool // a fold that still fails becomes a dead letter, instead of ending the flow
 	Stream           bool // timers fire by stream time
 	Timeless         bool // the effects of timers do not depend on the time
+	Punctual         bool // wall-clock timers must fire in the order that their due times and the events' timestamps give
 	TimerRetry       bool // a failed timer or tick is retried once
 	TimerDeadLetters bool // a timer or tick that still fails becomes a dead letter
 	TickEvery        int  // tick interval in ms; 0 disables ticks

@@ -70,6 +70,15 @@ func latestWatermark(next *format.Metadata, from Commits) {
 	}
 }
 
+// earliestTimerClock lets no key's timers pass the events that have waited for the move. If a source has no clock, neither has the result.
+func earliestTimerClock(next *format.Metadata, from Commits) {
+	for i, m := range from.Sources {
+		if i == 0 || m.TimerClock < next.TimerClock {
+			next.TimerClock = m.TimerClock
+		}
+	}
+}
+
 // shortestQuiet keeps the idle timeout from ending early for any key.
 func shortestQuiet(next *format.Metadata, from Commits) {
 	var latest int64

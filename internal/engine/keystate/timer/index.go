@@ -5,9 +5,10 @@ import "container/heap"
 // Index orders a partition's keys by their earliest timer. With a local store, the heap has only the cached keys, and
 // so do all methods but Earliest. The zero value is an empty index.
 type Index struct {
-	heap    timerHeap
-	Window  *Window // the timers of the other keys; nil without a local store
-	wasUsed bool
+	heap      timerHeap
+	Window    *Window    // the timers of the other keys; nil without a local store
+	separated *newTimers // nil unless SeparateNew is in effect
+	wasUsed   bool
 }
 
 // WasUsed reports whether Update has ever set a timer.
@@ -36,28 +37,41 @@ func (x *Index) nextDue() int64 { return x.heap[0].due }
 func (x *Index) HasDue(now int64) bool { return x.Len() > 0 && x.nextDue() <= now }
 
 // CountDue returns the number of keys with a timer that is due at now.
-func (x *Index) CountDue(now int64) int { return x.heap.countDue(0, now) }
+func (x *Index) CountDue(now int64) int {
+	n := x.heap.countDue(0, now)
+	if x.separated != nil {
+		n += x.separated.heap.countDue(0, now)
+	}
+	return n
+}
 
 // Update replaces a key's timers, which must be sorted, and indexes the key if it has any.
-func (x *Index) Update(key string, s *Set, timers []Timer) {
-	x.wasUsed = x.wasUsed || len(timers) > 0
+func (x *Index) Update(key string, s *Set, timers []Timer) { x.update(key, s, timers, nil) }
 
-	switch scheduled := s.scheduled; {
-	case len(timers) > 0 && scheduled == nil:
-		s.scheduled = &keyTimers{key: key, timers: timers, due: timers[0].At}
-		heap.Push(&x.heap, s.scheduled)
-	case len(timers) > 0:
-		scheduled.timers = timers
-		scheduled.due = timers[0].At
-		scheduled.cachedSize = 0
-		if scheduled.index < 0 { // Remove has taken it out
-			heap.Push(&x.heap, scheduled)
-		} else {
-			heap.Fix(&x.heap, int(scheduled.index))
-		}
-	case scheduled != nil:
+// update is Update with a value for keyTimers.recovered.
+func (x *Index) update(key string, s *Set, timers []Timer, recovered *[]Timer) {
+	if len(timers) == 0 || x.separated != nil { // the latter because the key may have to move to the other heap
 		x.Remove(s)
+	}
+	if len(timers) == 0 {
 		s.scheduled = nil
+		return
+	}
+
+	x.wasUsed = true
+	if s.scheduled == nil {
+		s.scheduled = &keyTimers{key: key, index: -1}
+	}
+	scheduled := s.scheduled
+	scheduled.timers = timers
+	scheduled.due = timers[0].At
+	scheduled.cachedSize = 0
+	scheduled.recovered = recovered
+
+	if scheduled.index < 0 {
+		x.Add(s)
+	} else {
+		heap.Fix(&x.heap, int(scheduled.index))
 	}
 }
 
@@ -65,14 +79,14 @@ func (x *Index) Update(key string, s *Set, timers []Timer) {
 // Update is called.
 func (x *Index) Remove(s *Set) {
 	if s.scheduled != nil && s.scheduled.index >= 0 {
-		heap.Remove(&x.heap, int(s.scheduled.index))
+		heap.Remove(x.heapOf(s.scheduled), int(s.scheduled.index))
 	}
 }
 
 // Add indexes a key that has timers and is not in the index.
 func (x *Index) Add(s *Set) {
 	if s.scheduled != nil && s.scheduled.index < 0 {
-		heap.Push(&x.heap, s.scheduled)
+		heap.Push(x.heapOf(s.scheduled), s.scheduled)
 	}
 }
 
@@ -103,6 +117,8 @@ type keyTimers struct {
 	timers     []Timer // earliest first; never empty
 	index      int32   // index in the heap; -1 while it is out of the heap; see Index.Remove
 	cachedSize int32   // result of size; 0 until it is computed
+
+	recovered *[]Timer // the timers that the key had at the takeover, or nil for all of timers; see Index.SeparateNew
 }
 
 // size returns the length in bytes of the snapshot header that stores the key's timers, or 0 for a

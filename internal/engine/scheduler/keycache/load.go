@@ -291,7 +291,11 @@ func (c *Cache) install(row localcopy.Row) (*cacheItem, error) {
 	if row.Value == nil && !c.Store.MayBeReplayed(e, c.skipped.lastCommittedOffsets) {
 		c.Store.SetSecondary(e, nil) // so that a new state does not inherit the offsets of former inputs
 	}
-	c.Store.Timers.Update(key, &e.Scheduled, timers)
+	if c.Lease.HasWritten(&row) {
+		c.Store.Timers.UpdateByReload(key, &e.Scheduled, timers, timer.Overflows(collections))
+	} else {
+		c.Store.Timers.Update(key, &e.Scheduled, timers)
+	}
 
 	c.items[e] = it
 	it.usedAt = c.poolClock

@@ -39,6 +39,7 @@ func (noModule) InputEnd(context.Context, string, bool) (int64, error) { return 
 func (noModule) NoteEnd(context.Context, string) (func() bool, error) {
 	return func() bool { return true }, nil
 }
+func (noModule) NextEventOffset(_ int, from int64) int64   { return from }
 func (noModule) AwaitPartitionCount(context.Context) error { return nil }
 func (noModule) ReadBack(context.Context, string, int64, int64, func(*kgo.Record) bool) error {
 	return nil
@@ -73,6 +74,7 @@ func (noModule) Assigned() int                                       { return 1 
 func (noModule) Watch(func() (time.Time, string), func(time.Time))   {}
 func (noModule) ReportWaits(func() stall.Flow)                       {}
 func (noModule) ReportEventTime(func() *persistence.EventTimeHealth) {}
+func (noModule) ReportTimerWait(string)                              {}
 func (noModule) ReportBacklog(ownerctx.Backlog)                      {}
 func (noModule) PastUntil() time.Time                                { return time.Time{} }
 func (noModule) HandlerAllowance() time.Duration                     { return 0 }

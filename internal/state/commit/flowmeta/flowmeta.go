@@ -35,6 +35,7 @@ func (f *Fields) Inherit(previous format.Metadata) {
 	defer f.mu.Unlock()
 
 	f.current.watermark = previous.Watermark
+	f.current.timerClock = previous.TimerClock
 	f.current.grace = previous.Grace
 	f.current.backfill = previous.Backfill
 	if previous.Missing.Count > 0 {
@@ -66,6 +67,18 @@ func (f *Fields) RaiseWatermark(millis int64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.current.watermark = max(f.current.watermark, millis)
+}
+
+func (f *Fields) TimerClock() (millis int64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.current.timerClock
+}
+
+func (f *Fields) SetTimerClock(millis int64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.current.timerClock = millis
 }
 
 // Grace returns Grace and Watermark. Grace is nil if no owner has set it, and must not be modified.
@@ -210,13 +223,15 @@ type Values struct {
 	isStaged bool // backfill is from Fields.StageBackfill
 
 	// These wait for a transaction that has other reasons.
-	watermark int64
-	inputs    []inputTimes
+	watermark  int64
+	timerClock int64
+	inputs     []inputTimes
 }
 
 // CopyTo sets the fields that concern the whole partition.
 func (s *Values) CopyTo(m *format.Metadata) {
 	m.Watermark = s.watermark
+	m.TimerClock = s.timerClock
 	m.Grace = s.grace
 	m.Needs = s.need
 	m.Missing = s.missing

@@ -1,0 +1,353 @@
+package flow_test
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/persistencetest"
+	"github.com/kafkafence/persistence/store"
+)
+
+// These tests check the wall-clock timers that a takeover recovers. TestRandomProgramsWithDowntime combines them with other features.
+
+// alarmService is a flow whose events are commands: "set NAME DURATION", "keep NAME DURATION" (set, unless the key has had an event
+// since its last timer), "cancel NAME", "ttl DURATION" and "work DURATION". Commands are separated by commas. The state counts the
+// events since the last timer, and each timer emits its name and that count.
+type alarmService struct {
+	*persistencetest.Cluster
+	t       *testing.T
+	spec    flow.Spec[int]
+	options []persistence.Option
+	member  *persistencetest.Member
+	module  atomic.Pointer[persistence.Module]
+}
+
+func withAlarms(t *testing.T, test func(s *alarmService)) {
+	bubble(t, func(c *persistencetest.Cluster) {
+		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 1, Fold: runAlarmCommands}
+		spec.Timer = func(_ context.Context, k *flow.Key[int], name string) error {
+			k.Emit(&kgo.Record{Topic: "out", Key: k.Key(), Value: fmt.Appendf(nil, " %s after %d", name, k.State)})
+			k.State = 0
+			return nil
+		}
+		test(&alarmService{Cluster: c, t: t, spec: spec})
+	})
+}
+
+func runAlarmCommands(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
+	k.State++
+	for command := range strings.SplitSeq(string(event.Value), ",") {
+		words := strings.Fields(command)
+		duration, _ := time.ParseDuration(words[len(words)-1])
+		switch verb := words[0]; {
+		case verb == "set" || verb == "keep" && k.State == 1:
+			k.SetTimer(words[1], k.Now().Add(duration))
+		case verb == "cancel":
+			k.CancelTimer(words[1])
+		case verb == "ttl":
+			k.ExpireAt(k.Now().Add(duration))
+		case verb == "work":
+			if err := sleepCtx(ctx, duration); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (s *alarmService) start() {
+	f, err := flow.New(s.spec)
+	require.NoError(s.t, err)
+	s.member = s.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
+		s.module.Store(m)
+		return f.Run(ctx, m)
+	}, s.options...))
+}
+
+// runUntilCommitted starts a member, lets it fold the events, and stops it.
+func (s *alarmService) runUntilCommitted(all ...string) {
+	s.start()
+	s.Produce(events(all...)...)
+	s.Settle(s.member)
+	require.NoError(s.t, s.member.Stop())
+}
+
+func (s *alarmService) fired() []string { return pairs(s.Read("out")) }
+
+// timerWait returns PartitionHealth.TimerWait, or "" while the member has no partition.
+func (s *alarmService) timerWait() string {
+	if m := s.module.Load(); m != nil {
+		for _, p := range m.Health().Partitions {
+			return p.TimerWait
+		}
+	}
+	return ""
+}
+
+// eraseCommitMetadata leaves the offset as a tool or an earlier release commits it: without the time of the stop.
+func (s *alarmService) eraseCommitMetadata() {
+	client, err := kgo.NewClient(s.Kafka()...)
+	require.NoError(s.t, err)
+	defer client.Close()
+
+	admin := kadm.NewClient(client)
+	groups, err := admin.ListGroups(context.Background())
+	require.NoError(s.t, err)
+	offsets := make(kadm.Offsets)
+	offsets.AddOffset(s.Input(), 0, s.Committed(0), -1)
+	require.NoError(s.t, admin.CommitAllOffsets(context.Background(), groups.Groups()[0], offsets))
+}
+
+// alarmVariants change how a test's service stores its state, or what its next owner knows.
+var alarmVariants = map[string]struct{ hasStore, lacksMetadata bool }{
+	"memory":                    {},
+	"local store":               {hasStore: true},
+	"memory, after a tool":      {lacksMetadata: true},
+	"local store, after a tool": {hasStore: true, lacksMetadata: true},
+}
+
+func (s *alarmService) useStoreWithoutCache() {
+	s.options = append(s.options, persistence.LocalStore(store.Memory(0)))
+}
+
+func TestRecoveredTimersWaitForTheEventsOfTheDowntime(t *testing.T) {
+	for name, variant := range alarmVariants {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				if variant.hasStore {
+					s.useStoreWithoutCache()
+				}
+				s.runUntilCommitted("punctual=set due 1m", "late=set due 1m", "silent=set due 1m", "busy=ttl 1m", "idle=ttl 1m")
+				if variant.lacksMetadata {
+					s.eraseCommitMetadata()
+				}
+
+				// The catch-up takes longer than the timers had left, and another producer's clock is ahead.
+				time.Sleep(30 * time.Second)
+				fromTheFuture := keyed("other", "work 1ms")
+				fromTheFuture.Timestamp = time.Now().Add(time.Hour)
+				s.Produce(fromTheFuture)
+				s.Produce(events(slices.Repeat([]string{"other=work 10s"}, 12)...)...)
+				s.Produce(events("punctual=cancel due", "busy=ttl 1h")...)
+				time.Sleep(time.Minute)
+				s.Produce(events("late=cancel due", "idle=ttl 1h")...)
+
+				s.start()
+				s.Eventually("Health explains the wait", func() bool { return strings.Contains(s.timerWait(), "waiting for the backlog") })
+				require.NoError(t, s.module.Load().Health().Ready())
+				time.Sleep(2*time.Minute + 5*time.Second)
+
+				require.Equal(t, []string{"late due after 1", "silent due after 1"}, s.fired())
+				require.Equal(t, "2", s.State()["busy"])
+				require.Equal(t, "1", s.State()["idle"])
+				require.Empty(t, s.timerWait())
+			})
+		})
+	}
+}
+
+// The second owner finds a backlog that is older than the first owner's last commit, as in a service that lags.
+func TestRecoveredTimersKeepWaitingAfterASecondTakeover(t *testing.T) {
+	tier.Long(t)
+	withAlarms(t, func(s *alarmService) {
+		s.runUntilCommitted("a=set due 50s", "b=set due 50s")
+		s.Produce(events("a=work 1ms")...)
+		s.Produce(events(slices.Repeat([]string{"other=work 1s"}, 60)...)...)
+		s.Produce(events("a=cancel due")...)
+		time.Sleep(45 * time.Second)
+
+		s.start()
+		time.Sleep(5 * time.Second) // the timers become due about now
+		s.member.Crash()
+		s.start()
+		time.Sleep(90 * time.Second)
+		require.Equal(t, []string{"b due after 1"}, s.fired())
+	})
+}
+
+// The key's cancellation is folded but not written, while other keys commit until its timer is overdue.
+func TestARecoveredTimerWaitsForAReplayedEvent(t *testing.T) {
+	withAlarms(t, func(s *alarmService) {
+		s.runUntilCommitted("a=set due 20s", "b=set due 30s")
+		s.spec.Persist = flow.Every(time.Hour)
+		s.start()
+		s.Produce(events("other=work 1s", "a=cancel due")...)
+		time.Sleep(40 * time.Second)
+		require.Equal(t, []string{"b due after 1"}, s.fired())
+
+		s.member.Crash()
+		s.start()
+		time.Sleep(30 * time.Second)
+		require.Equal(t, []string{"b due after 1"}, s.fired())
+	})
+}
+
+// Only the first of so many timers is in the key's list, and each of the others appears there as if it were new.
+func TestAllOfAKeysManyRecoveredTimersWait(t *testing.T) {
+	withAlarms(t, func(s *alarmService) {
+		var set, cancel []string
+		for i := range 200 {
+			set = append(set, fmt.Sprintf("a=set t%d %dms", i, 30_000+i))
+			cancel = append(cancel, fmt.Sprintf("a=cancel t%d", i))
+		}
+		s.runUntilCommitted(set...)
+		s.Produce(events(cancel[:199]...)...)
+		time.Sleep(time.Minute)
+
+		s.start()
+		time.Sleep(10 * time.Second)
+		require.Equal(t, []string{"a t199 after 399"}, s.fired())
+	})
+}
+
+// A timer flushes a key's events after two seconds, in which about ten of them are folded.
+func TestNewTimersFireDuringTheCatchUp(t *testing.T) {
+	for name, hasStore := range map[string]bool{"memory": false, "local store": true} {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				if hasStore {
+					s.useStoreWithoutCache()
+				}
+				s.runUntilCommitted("waiting=set due 1m")
+				s.Produce(events(slices.Repeat([]string{"a=keep flush 2s,work 100ms", "other=work 100ms"}, 100)...)...)
+				time.Sleep(2 * time.Minute)
+
+				s.start()
+				time.Sleep(15 * time.Second)
+				require.NotEmpty(t, s.timerWait())
+				flushes := s.fired()
+				require.GreaterOrEqual(t, len(flushes), 5)
+				require.Subset(t, []string{"a flush after 10", "a flush after 11"}, flushes)
+			})
+		})
+	}
+}
+
+// The backlog takes five minutes. One timer's key has events in it, and the other's has none.
+func TestARestartOfALaggingServiceDelaysItsTimersOnlyBriefly(t *testing.T) {
+	tier.Long(t)
+	for name, variant := range alarmVariants {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				if variant.hasStore {
+					s.useStoreWithoutCache()
+				}
+				s.Produce(events("busy=set flush 15s", "quiet=set flush 15s")...)
+				time.Sleep(time.Second)
+				s.Produce(events(slices.Repeat([]string{"busy=work 1s"}, 300)...)...)
+				time.Sleep(time.Minute)
+
+				s.start()
+				time.Sleep(10 * time.Second)
+				require.NoError(t, s.member.Stop())
+				require.Empty(t, s.fired())
+				if variant.lacksMetadata {
+					s.eraseCommitMetadata()
+				}
+
+				s.start()
+				time.Sleep(30 * time.Second)
+				require.Len(t, s.fired(), 2)
+			})
+		})
+	}
+}
+
+func TestRecoveredTimersDoNotWaitForRecordsThatAreNoEvents(t *testing.T) {
+	for name, end := range map[string]func(*kgo.Client) error{
+		"committed": func(c *kgo.Client) error { return c.EndTransaction(context.Background(), kgo.TryCommit) },
+		"aborted":   func(c *kgo.Client) error { return c.EndTransaction(context.Background(), kgo.TryAbort) },
+		"open":      func(*kgo.Client) error { return nil },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				s.CreateInput("empty")
+				s.runUntilCommitted("a=set due 30s")
+
+				producer, err := kgo.NewClient(append(s.Kafka(), kgo.TransactionalID("producer"), kgo.TransactionTimeout(10*time.Minute))...)
+				require.NoError(t, err)
+				defer producer.Close()
+				require.NoError(t, producer.BeginTransaction())
+				event := &kgo.Record{Topic: s.Input(), Key: []byte("other"), Value: []byte("work 1ms")}
+				require.NoError(t, producer.ProduceSync(context.Background(), event).FirstErr())
+				require.NoError(t, end(producer))
+				time.Sleep(time.Minute)
+
+				s.start()
+				time.Sleep(5 * time.Second)
+				require.NoError(t, producer.EndTransaction(context.Background(), kgo.TryAbort)) // Read waits for an open transaction
+				require.Equal(t, []string{"a due after 1"}, s.fired())
+			})
+		})
+	}
+}
+
+func TestAStuckBacklogHoldsTimersForFiveMinutes(t *testing.T) {
+	tier.Long(t)
+	withAlarms(t, func(s *alarmService) {
+		s.spec.Workers = 4
+		s.spec.MaxInFlight = 2
+		s.runUntilCommitted("a=set due 30s")
+
+		// The events behind the stuck one are more than a few polls return.
+		s.Produce(events("stuck=work 24h")...)
+		for range 16 {
+			incompressible := make([]byte, 512<<10)
+			_, _ = rand.Read(incompressible) // it never fails
+			s.Produce(keyed("stuck", string(incompressible)))
+		}
+		time.Sleep(time.Minute)
+
+		s.start()
+		time.Sleep(4*time.Minute + 50*time.Second)
+		require.Empty(t, s.fired())
+		time.Sleep(20 * time.Second)
+		require.Equal(t, []string{"a due after 1"}, s.fired())
+	})
+}
+
+func TestAStuckKeyHoldsOnlyItsOwnTimersOnceTheBacklogIsRead(t *testing.T) {
+	withAlarms(t, func(s *alarmService) {
+		s.spec.Workers = 4
+		s.runUntilCommitted("a=set due 30s", "stuck=set due 30s")
+		s.Produce(events("stuck=work 20s", "stuck=cancel due")...)
+		time.Sleep(time.Minute)
+
+		s.start()
+		time.Sleep(5 * time.Second)
+		require.Equal(t, []string{"a due after 1"}, s.fired())
+		s.Settle(s.member)
+		require.Equal(t, []string{"a due after 1"}, s.fired())
+	})
+}
+
+func TestABoundedRunFiresTheTimersThatHaveWaitedForItsInput(t *testing.T) {
+	withAlarms(t, func(s *alarmService) {
+		s.runUntilCommitted("a=set due 30s", "b=set due 31s", "c=set due 32s", "d=set due 33s", "e=set due 1h")
+		s.Produce(events("other=work 1s", "a=cancel due")...)
+		time.Sleep(time.Minute)
+
+		emit := s.spec.Timer
+		s.spec.Timer = func(ctx context.Context, k *flow.Key[int], name string) error {
+			time.Sleep(5 * time.Second) // so that the input is committed long before the last timer fires
+			return emit(ctx, k, name)
+		}
+		s.spec.Bounded = true
+		s.start()
+		require.NoError(t, s.member.Wait())
+		require.Equal(t, []string{"b due after 1", "c due after 1", "d due after 1"}, s.fired())
+	})
+}

@@ -1,0 +1,202 @@
+package engine
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
+)
+
+// This file finds the end of the backlog for which recovered wall-clock timers wait; see scheduler.Scheduler.HoldTimers.
+
+const (
+	// stuckBacklogTimeout is how long timers wait for a backlog that makes no progress.
+	stuckBacklogTimeout = 5 * time.Minute
+	// backlogInterval is how often to look for an end that no event shows, such as a transaction marker.
+	backlogInterval = 100 * time.Millisecond
+)
+
+// takeoverBacklog has offsets by input. The runner's lock guards it.
+type takeoverBacklog struct {
+	next []int64 // after the last record that was dispatched
+	ends []int64 // the last stable offsets after the recovery; nil until they are known
+
+	isOver atomic.Bool // no timer waits for further records; it needs no lock
+}
+
+// recoveredTimers describes the timers that a takeover has found.
+type recoveredTimers struct {
+	earliest int64     // timer.Never if there are none
+	savedAt  time.Time // the timestamp of one of the partition's snapshots
+}
+
+// stoppedAt returns the time up to which the previous owner has fired timers. The commit has that time, unless it is from a tool or an
+// earlier release. A time at which the owner was running and no recovered timer was due is then the best lower bound.
+func (r recoveredTimers) stoppedAt(committedClock int64) int64 {
+	if committedClock > 0 {
+		return committedClock
+	}
+	return min(r.savedAt.UnixMilli(), r.earliest-1)
+}
+
+func (d *driver) wallMillis() int64 { return d.f.clock.Wall(d.f.clock.Now()).UnixMilli() }
+
+// holdRecoveredTimers makes the recovered timers of the wall clock wait for the backlog. No call may have run yet.
+func (d *driver) holdRecoveredTimers() error {
+	if d.f.spec.Time.Clock().FollowsEvents() {
+		return nil
+	}
+	recovered, err := d.storage.recoveredTimers()
+	if err != nil || recovered.earliest == timer.Never {
+		return err
+	}
+
+	d.scheduler.HoldTimers(recovered.stoppedAt(d.p.Metadata().TimerClock()))
+	d.backlog = new(takeoverBacklog)
+	for _, in := range d.store.Inputs.All {
+		d.backlog.next = append(d.backlog.next, in.Resume)
+	}
+	return nil
+}
+
+// saveTimerClock tells the next owner where the clock of its recovered timers begins. The caller holds the lock.
+func (d *driver) saveTimerClock() {
+	usesWallClockTimers := d.store.Timers.WasUsed() && !d.f.spec.Time.Clock().FollowsEvents()
+	if !usesWallClockTimers {
+		return
+	}
+	if clock := d.scheduler.CommittedTimerClock(d.wallMillis()); clock > 0 {
+		d.p.Metadata().SetTimerClock(clock)
+	}
+}
+
+// serveBacklog starts the goroutines that end the wait of the recovered timers, if there are any.
+func (d *driver) serveBacklog(ctx context.Context) {
+	if d.backlog != nil {
+		d.goroutines.Go(func() { d.findBacklogEnds(ctx) })
+		d.goroutines.Go(func() { d.watchBacklog(ctx) })
+	}
+}
+
+// findBacklogEnds asks the inputs' leaders until they have answered, or ctx ends. The events behind an open transaction are no part of
+// the backlog, because a running service would not have seen them either.
+func (d *driver) findBacklogEnds(ctx context.Context) {
+	inputs := d.store.Inputs.All
+	var ends []int64
+	for len(ends) < len(inputs) {
+		end, err := d.p.InputEnd(ctx, inputs[len(ends)].Topic, true)
+		if err == nil {
+			ends = append(ends, end)
+		} else if !wait.Sleep(ctx, time.Second) {
+			return
+		}
+	}
+
+	d.runner.Do(func() {
+		d.backlog.ends = ends
+		d.checkBacklog()
+	})
+}
+
+// offsetsAfter returns the value of takeoverBacklog.next after the dispatch of polled records, or nil if no timer waits for them.
+func (d *driver) offsetsAfter(records []*kgo.Record) []int64 {
+	if d.backlog == nil || d.backlog.isOver.Load() {
+		return nil
+	}
+
+	next := slices.Clone(d.backlog.next) // only the caller's goroutine changes it
+	for _, r := range records {
+		next[d.store.Inputs.Index(r.Topic)] = r.Offset + 1
+	}
+	return next
+}
+
+// advanceBacklog takes the result of offsetsAfter, once the records have been offered.
+func (d *driver) advanceBacklog(next []int64) {
+	if next == nil {
+		return
+	}
+	d.runner.Do(func() {
+		d.backlog.next = next
+		d.checkBacklog()
+	})
+}
+
+// checkBacklog tells the scheduler if the whole backlog has been offered, and otherwise returns the number of offsets that are left, as
+// far as it is known. The caller holds the lock.
+func (d *driver) checkBacklog() (remaining int64) {
+	b := d.backlog
+	for input, end := range b.ends {
+		remaining += max(end-d.p.NextEventOffset(input, b.next[input]), 0)
+	}
+	if b.ends != nil && remaining == 0 {
+		d.scheduler.EndBacklog()
+	}
+	return remaining
+}
+
+// watchBacklog blocks until the recovered timers no longer wait, or ctx ends. It reports their wait, and ends it if the backlog is stuck.
+func (d *driver) watchBacklog(ctx context.Context) {
+	defer d.backlog.isOver.Store(true)
+	defer d.p.ReportTimerWait("")
+
+	progress := backlogProgress{remaining: -1}
+	for wait.Sleep(ctx, backlogInterval) {
+		d.runner.Lock()
+		remaining := d.checkBacklog()
+		status := d.scheduler.Status()
+		isWaiting, isDue := status.HoldsTimers(d.wallMillis())
+		folded, _ := status.Progress()
+		queued, _ := status.Unfinished()
+		d.runner.Unlock()
+
+		progress.observe(remaining, folded, queued, time.Now())
+		switch {
+		case !isWaiting:
+			return
+		case time.Since(progress.at) >= stuckBacklogTimeout:
+			d.runner.Do(d.scheduler.EndBacklog)
+			d.p.Logger().Warn("timers from before the takeover no longer wait for the backlog, because the partition is stuck; "+
+				"a timer may fire although an unread event would have canceled it", "stuck_for", stuckBacklogTimeout)
+			return
+		case isDue:
+			d.p.ReportTimerWait(fmt.Sprintf("timers from before the takeover are due, and are waiting for the backlog, "+
+				"whose events may cancel them; about %d events are left", remaining+int64(queued)))
+		default:
+			d.p.ReportTimerWait("")
+		}
+	}
+}
+
+// backlogProgress remembers when a backlog last became shorter. The live events of another input do not count.
+type backlogProgress struct {
+	at        time.Time
+	remaining int64 // the offsets that are not offered yet
+	folded    int64 // see scheduler.Status.Progress
+	offered   int64 // the value of folded once the backlog's offered events have finished
+}
+
+func (p *backlogProgress) observe(remaining, folded int64, queued int, now time.Time) {
+	if remaining != p.remaining {
+		p.offered = folded + int64(queued)
+		p.at = now
+	} else if folded != p.folded && p.folded < p.offered {
+		p.at = now
+	}
+	p.remaining = remaining
+	p.folded = folded
+}
+
+// awaitsRecoveredTimers reports whether a bounded run, whose inputs are processed, has yet to fire the timers that have waited for them.
+func (d *driver) awaitsRecoveredTimers() bool {
+	d.runner.Lock()
+	defer d.runner.Unlock()
+	d.scheduler.EndBacklog() // the run can end before the inputs do
+	return d.scheduler.Status().HasOverdueRecoveredTimers()
+}

@@ -1,0 +1,77 @@
+package model
+
+import "math/rand/v2"
+
+// punctualMargin is how close an event may be to a timer, in ms, for both orders to be right in a program with Punctual.
+const punctualMargin = 200
+
+// Downtime returns the program of a seed that is down while timers become due. Its events move and cancel those timers, and the
+// results must be those of a service that has stayed up.
+//
+// The program avoids the cases that need event time: no event is written during a catch-up, and the timers that the backlog sets are
+// due after the catch-up.
+func Downtime(seed uint64) Program {
+	r := rand.New(rand.NewPCG(seed, 2))
+	pick := func(all ...int) int { return all[r.IntN(len(all))] }
+	p := Program{
+		Partitions: int32(pick(1, 1, 2)), Inputs: pick(1, 1, 2), Workers: []int{pick(1, 1, 4), pick(1, 1, 8)}, MaxInFlight: pick(1, 3, 10_000),
+		Every: pick(0, 0, 3000), Store: r.IntN(2) == 0, CacheBytes: pick(0, 1200, 1<<20), Timeless: true, Punctual: true,
+	}
+	add := func(s Step) { p.Steps = append(p.Steps, s) }
+
+	n := 0
+	send := func(e Event) {
+		n++
+		e.N = n
+		e.Input = r.IntN(p.Inputs)
+		add(Send(e))
+	}
+	names := []string{"", "emit", "delete", "x"}
+	anyKey := func() string { return string(rune('a' + r.IntN(8))) }
+	sendChanges := func(count int) {
+		for range count {
+			e := Event{Key: anyKey(), Emit: r.IntN(2)}
+			switch r.IntN(6) {
+			case 0:
+				e.Do = "delete"
+			case 1: // the key's snapshot is rewritten, and keeps its timers
+			default:
+				e.Timers = []Timer{{Name: names[r.IntN(len(names))], Due: int64(pick(0, Late))}}
+			}
+			send(e)
+		}
+	}
+
+	// The timers are committed before the stop. They are due before the downtime, in it, in the catch-up, or later.
+	add(Do("start"))
+	for range 16 {
+		due := int64(4000 + r.IntN(50_000))
+		send(Event{Key: anyKey(), Timers: []Timer{{Name: names[r.IntN(len(names))], Due: due}}})
+	}
+	add(Pause(6000))
+
+	// With Every, a crash can lose these events' effects although the clock has passed the timers that they have canceled.
+	for range r.IntN(4) {
+		sendChanges(2)
+		add(Pause(pick(1, 700)))
+	}
+	add(Do([]string{"stop", "crash"}[r.IntN(2)]))
+
+	slowEvents := 0
+	for range 2 + r.IntN(5) {
+		add(Pause(pick(300, 2000, 5000)))
+		if slowEvents < 2 && r.IntN(2) == 0 {
+			slowEvents++
+			send(Event{Key: []string{"slow", anyKey()}[r.IntN(2)], Slow: 8000})
+		}
+		sendChanges(1 + r.IntN(5))
+	}
+
+	add(Do("start"))
+	if ending := []string{"", "stop", "crash"}[r.IntN(3)]; ending != "" {
+		add(Pause(pick(100, 3000, 10_000)))
+		add(Do(ending))
+		add(Do("start"))
+	}
+	return p
+}
