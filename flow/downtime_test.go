@@ -198,6 +198,7 @@ func TestARecoveredTimerWaitsForAReplayedEvent(t *testing.T) {
 // Only the first of so many timers is in the key's list, and each of the others appears there as if it were new.
 func TestAllOfAKeysManyRecoveredTimersWait(t *testing.T) {
 	withAlarms(t, func(s *alarmService) {
+		s.spec.Collections = []flow.Collection{flow.TimerRecords()}
 		var set, cancel []string
 		for i := range 200 {
 			set = append(set, fmt.Sprintf("a=set t%d %dms", i, 30_000+i))
@@ -210,6 +211,22 @@ func TestAllOfAKeysManyRecoveredTimersWait(t *testing.T) {
 		s.start()
 		time.Sleep(10 * time.Second)
 		require.Equal(t, []string{"a t199 after 399"}, s.fired())
+	})
+}
+
+// The key returns to the cache with a snapshot of the new owner, which still has the recovered timer.
+func TestARecoveredTimerWaitsAfterItsKeyHasLeftTheCache(t *testing.T) {
+	withAlarms(t, func(s *alarmService) {
+		s.useStoreWithoutCache()
+		s.runUntilCommitted("a=set due 1m")
+		s.Produce(events(slices.Repeat([]string{"a=work 1s", "b=work 1s", "c=work 1s"}, 10)...)...)
+		s.Produce(events("a=cancel due")...)
+		time.Sleep(50 * time.Second)
+
+		s.start()
+		time.Sleep(time.Minute)
+		require.Equal(t, "12", s.State()["a"])
+		require.Empty(t, s.fired())
 	})
 }
 
