@@ -151,6 +151,7 @@ func (d *driver) watchBacklog(ctx context.Context) {
 		d.runner.Lock()
 		remaining := d.checkBacklog()
 		status := d.scheduler.Status()
+		awaitsPolls := !status.HasBacklogEnded()
 		isWaiting, isDue := status.HoldsTimers(d.wallMillis())
 		folded, _ := status.Progress()
 		queued, _ := status.Unfinished()
@@ -160,11 +161,10 @@ func (d *driver) watchBacklog(ctx context.Context) {
 		switch {
 		case !isWaiting:
 			return
-		case time.Since(progress.at) >= stuckBacklogTimeout:
+		case awaitsPolls && time.Since(progress.at) >= stuckBacklogTimeout:
 			d.runner.Do(d.scheduler.EndBacklog)
 			d.p.Logger().Warn("timers from before the takeover no longer wait for the backlog, because the partition is stuck; "+
 				"a timer may fire although an unread event would have canceled it", "stuck_for", stuckBacklogTimeout)
-			return
 		case isDue:
 			d.p.ReportTimerWait(fmt.Sprintf("timers from before the takeover are due, and are waiting for the backlog, "+
 				"whose events may cancel them; about %d events are left", remaining+int64(queued)))

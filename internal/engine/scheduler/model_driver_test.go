@@ -66,8 +66,15 @@ func newSimDriver(w *world) *simDriver {
 	d.scheduler.Offer(nil, d.timerClock(), keystate.Position{Offset: -1})
 	if w.holdsTimers {
 		d.scheduler.HoldTimers(w.now.UnixMilli() - 20)
+		d.endBacklogIfOffered()
 	}
 	return d
+}
+
+func (d *simDriver) endBacklogIfOffered() {
+	if d.polled > len(d.input) {
+		d.scheduler.EndBacklog()
+	}
 }
 
 func (d *simDriver) timerClock() int64 { return d.spec.Time.TimerClock(d.streamTimeAt(d.polled - 1)) }
@@ -153,9 +160,7 @@ func (d *simDriver) poll() {
 	d.spec.LookAhead(tasks, d.timerClock())
 	d.log("offer through %d", d.polled-1)
 	d.scheduler.Offer(tasks, d.timerClock(), keystate.Position{Offset: d.positionOf(d.polled - 1)})
-	if d.polled > len(d.input) {
-		d.scheduler.EndBacklog()
-	}
+	d.endBacklogIfOffered()
 	d.unlock()
 	d.wake()
 	d.eventually(d.upTo(oneOf(d.world, time.Millisecond, 20*time.Millisecond, 300*time.Millisecond)), d.poll)

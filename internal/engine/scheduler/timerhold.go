@@ -69,7 +69,7 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 
 	// The parked events of a busy key hold no other key's timers back. They are next as soon as their key is free.
 	isBacklogNext := isEvent && next.event.Position.Offset <= hold.end
-	hold.isWaiting = isBacklogNext || hold.end == math.MaxInt64
+	hold.isWaiting = isBacklogNext || !sched.Status().HasBacklogEnded()
 	if !hold.isWaiting && timers.Earliest() > wall && sched.inbox.firstPosition().Offset > hold.end {
 		hold.isActive = false
 		timers.MergeNew()
@@ -123,6 +123,9 @@ func (sched *Scheduler) CommittedTimerClock(wall int64) (clock int64) {
 func (s Status) HoldsTimers(wall int64) (isWaiting, isDue bool) {
 	return s.sched.hold.isWaiting && !s.sched.stopped, s.sched.Store.Timers.Earliest() <= wall
 }
+
+// HasBacklogEnded reports whether Scheduler.EndBacklog has been called.
+func (s Status) HasBacklogEnded() bool { return s.sched.hold.end != math.MaxInt64 }
 
 // HasOverdueRecoveredTimers reports whether a hold has yet to end. It does once the timers that have waited have fired.
 func (s Status) HasOverdueRecoveredTimers() bool { return s.sched.hold.isActive && !s.sched.stopped }
