@@ -83,7 +83,7 @@ func (c *conn) inspect(frame []byte) {
 	header := kbin.Reader{Src: frame}
 	key, version, correlation := kmsg.Key(header.Int16()), header.Int16(), header.Int32()
 	switch key {
-	case kmsg.Fetch, kmsg.JoinGroup, kmsg.SyncGroup, kmsg.ConsumerGroupHeartbeat:
+	case kmsg.Fetch, kmsg.JoinGroup, kmsg.SyncGroup, kmsg.LeaveGroup, kmsg.ConsumerGroupHeartbeat:
 	case kmsg.InitProducerID, kmsg.TxnOffsetCommit, kmsg.EndTxn, kmsg.OffsetFetch:
 	default:
 		return
@@ -118,6 +118,8 @@ func (c *conn) hookFor(request kmsg.Request, body []byte) responseHook {
 	switch r := request.(type) {
 	case *kmsg.ConsumerGroupHeartbeatRequest:
 		return groups.watchHeartbeat(r)
+	case *kmsg.LeaveGroupRequest:
+		return groups.watchLeave(r, c.closed)
 	case *kmsg.InitProducerIDRequest:
 		return offsets.watchInit(r)
 	case *kmsg.TxnOffsetCommitRequest:

@@ -3,6 +3,7 @@
 //
 //	conn.go          passes each request and response to the corrections
 //	groups.go        expires the members that Kafka would expire, and no others
+//	removals.go      lets a rebalance end on time after a member has left or was replaced
 //	offsets.go       reports a pending offset only for its own partition
 //	fetch.go         keeps aborted records hidden in a full fetch response
 //	compaction.go    keeps the log cleaner away from open transactions

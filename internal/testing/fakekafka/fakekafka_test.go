@@ -44,6 +44,7 @@ type classicMember struct {
 	client     *kgo.Client
 	group, id  string
 	instance   *string
+	metadata   []byte
 	generation int32
 }
 
@@ -55,7 +56,7 @@ func (m *classicMember) join() error {
 	request := kmsg.NewPtrJoinGroupRequest()
 	request.Group, request.MemberID, request.InstanceID = m.group, m.id, m.instance
 	request.SessionTimeoutMillis, request.RebalanceTimeoutMillis = int32(session.Milliseconds()), int32(rebalanceTimeout.Milliseconds())
-	request.ProtocolType, request.Protocols = "test", []kmsg.JoinGroupRequestProtocol{{Name: "test"}}
+	request.ProtocolType, request.Protocols = "test", []kmsg.JoinGroupRequestProtocol{{Name: "test", Metadata: m.metadata}}
 	response, err := request.RequestWith(m.Ctx, m.client)
 	if err != nil {
 		return err
@@ -76,6 +77,17 @@ func (m *classicMember) sync() error {
 		return err
 	}
 	return kerr.ErrorForCode(response.ErrorCode)
+}
+
+// leave removes the member that has the given member ID or instance ID.
+func (m *classicMember) leave(id string, instance *string) error {
+	request := kmsg.NewPtrLeaveGroupRequest()
+	request.Group, request.Members = m.group, []kmsg.LeaveGroupRequestMember{{MemberID: id, InstanceID: instance}}
+	response, err := request.RequestWith(m.Ctx, m.client)
+	if err != nil {
+		return err
+	}
+	return kerr.ErrorForCode(response.Members[0].ErrorCode)
 }
 
 // stayAlive sends heartbeats for the given time.
@@ -185,6 +197,44 @@ func TestARepeatedJoinGroupDoesNotProlongTheRebalance(t *testing.T) {
 		require.Len(f, f.GroupInfo("g").Members, 1)
 		require.NoError(f, <-repeated)
 	})
+}
+
+// Kafka completes a rebalance once all members have joined; see remove and hasAllMembersJoined in its ClassicGroup.
+func TestRemovingAMemberThatWaitsForSyncGroupDoesNotProlongTheNextRebalance(t *testing.T) {
+	instance := new("instance")
+	removals := map[string]struct {
+		instance *string
+		remove   func(other *classicMember, id string) error
+	}{
+		"a dynamic member leaves":          {nil, func(m *classicMember, id string) error { return m.leave(id, nil) }},
+		"a static member leaves":           {instance, func(m *classicMember, id string) error { return m.leave(id, instance) }},
+		"it is removed by its member ID":   {instance, func(m *classicMember, id string) error { return m.leave(id, nil) }},
+		"it is removed by its instance ID": {instance, func(m *classicMember, _ string) error { return m.leave("", instance) }},
+		"its next process replaces it":     {instance, func(m *classicMember, _ string) error { return m.join() }},
+	}
+	for name, removal := range removals {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, threeBrokers, func(f fixture) {
+				leader, follower, other := f.classicMember("g"), f.classicMember("g"), f.classicMember("g")
+				follower.instance, other.instance = removal.instance, removal.instance
+				other.metadata = []byte("changed") // a replacement then needs a rebalance, even in a stable group
+				require.NoError(f, leader.join())
+				joined := begin(follower.join)
+				require.NoError(f, leader.join())
+				require.NoError(f, <-joined)
+
+				begin(follower.sync)
+				removed := begin(func() error { return removal.remove(other, follower.id) })
+				_ = leader.sync() // it fails if the removal has come first
+				time.Sleep(time.Second)
+
+				began := time.Now()
+				require.NoError(f, leader.join())
+				require.Zero(f, time.Since(began))
+				require.NoError(f, <-removed)
+			})
+		})
+	}
 }
 
 func TestAStaticMemberThatHasLeftUnderKIP848ExpiresUnlessItReturns(t *testing.T) {

@@ -17,10 +17,10 @@ type groups struct {
 	dial DialFunc
 
 	mu          sync.Mutex
-	brokers     []string                 // the addresses that are listening
-	generations map[string]int32         // of each classic group
-	departures  map[member]*time.Timer   // see watchHeartbeat
-	turns       map[member]chan struct{} // see takeTurn
+	brokers     []string               // the addresses that are listening
+	generations map[string]int32       // of each classic group
+	departures  map[member]*time.Timer // see watchHeartbeat
+	turns       map[any]chan struct{}  // by member or removable; see takeTurn
 }
 
 type member struct{ group, id string }
@@ -30,7 +30,7 @@ func newGroups(dial DialFunc) *groups {
 		dial:        dial,
 		generations: make(map[string]int32),
 		departures:  make(map[member]*time.Timer),
-		turns:       make(map[member]chan struct{}),
+		turns:       make(map[any]chan struct{}),
 	}
 }
 
@@ -47,8 +47,11 @@ func (g *groups) removeBroker(address string) {
 }
 
 // watchWait keeps the sender of a JoinGroup or SyncGroup request in its group until the response, as Kafka does. kfake
-// would let its session expire, and never respond. It blocks while the member has an earlier request. The returned hook
-// closes answered.
+// would let its session expire, and never respond. The returned hook closes answered.
+//
+// It blocks while the member has an earlier request. Otherwise kfake would drop the earlier request, might miscount the members
+// that have joined, and would restart the rebalance timeout. Members that repeat their requests could then prolong a rebalance
+// forever. It also blocks like preventRemoval and beginRemoval.
 func (g *groups) watchWait(request kmsg.Request, closed <-chan struct{}) (answered chan struct{}, _ responseHook) {
 	var m member
 	switch r := request.(type) {
@@ -61,12 +64,17 @@ func (g *groups) watchWait(request kmsg.Request, closed <-chan struct{}) (answer
 	answered = make(chan struct{})
 	if m.id != "" { // a new member has no session yet
 		endTurn := g.takeTurn(m, closed)
+		allowRemoval := g.preventRemoval(request, closed)
 		go func() {
 			defer endTurn()
+			defer allowRemoval()
 			g.keepAlive(m, answered, closed)
 		}()
 	}
+
+	endRemoval := g.beginRemoval(request, closed)
 	return answered, func(frame []byte) []byte {
+		endRemoval()
 		_, response, err := decodeResponse(request, frame)
 		if joined, ok := response.(*kmsg.JoinGroupResponse); ok && err == nil && joined.ErrorCode == 0 {
 			g.setGeneration(m.group, joined.Generation)
@@ -76,15 +84,14 @@ func (g *groups) watchWait(request kmsg.Request, closed <-chan struct{}) (answer
 	}
 }
 
-// takeTurn blocks until no other request of the member is waiting in kfake, or closed is closed. To the member, that is a delay
-// in the network. Otherwise kfake would drop the earlier request, might miscount the members that have joined, and would
-// restart the rebalance timeout. Members that repeat their requests could then prolong a rebalance forever.
-func (g *groups) takeTurn(m member, closed <-chan struct{}) (end func()) {
+// takeTurn blocks until no other request has the turn for key, or closed is closed. To the request's sender, that is a delay in
+// the network.
+func (g *groups) takeTurn(key any, closed <-chan struct{}) (end func()) {
 	g.mu.Lock()
-	if g.turns[m] == nil {
-		g.turns[m] = make(chan struct{}, 1)
+	if g.turns[key] == nil {
+		g.turns[key] = make(chan struct{}, 1)
 	}
-	turn := g.turns[m]
+	turn := g.turns[key]
 	g.mu.Unlock()
 
 	select {

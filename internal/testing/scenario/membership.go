@@ -37,6 +37,7 @@ var membershipScenarios = append([]Scenario{
 	{Name: "AFencedPartitionIsNotReacquiredDuringARevocation", Run: fencedBeforeRevocation, Partitions: 4},
 	{Name: "APartitionRevokedWhileBeingRefusedIsNotTakenOverLater", Run: refusedDuringRevocation, Partitions: 2},
 	{Name: "ADelayedStaticJoinDoesNotFenceTheRestartedMember", Run: delayedStaticJoin},
+	{Name: "AMemberThatStopsDuringSyncGroupDoesNotStallTheGroup", Run: stoppedDuringSync, Partitions: 2, AnyTransactionVersion: true},
 	{Name: "StaticMembersChangeTheirInputs", Run: staticInputChange(), Partitions: 2, AnyTransactionVersion: true},
 	{Name: "StaticMembersChangeTheirInputsWithRange", Partitions: 2, AnyTransactionVersion: true,
 		Run: staticInputChange(persistence.Kafka(kgo.Balancers(kgo.RangeBalancer())))},
@@ -241,6 +242,30 @@ func (g DirectMove) ReacquireWhile(w *Env, meanwhile func(other *kit.Owner)) {
 	require.EqualValues(w, 5, w.Committed(owner.ID()).Offset)
 	sync.Release()
 	w.requireConsistent(owner.ID(), a, b)
+}
+
+// A member that stops during a rebalance, as in a rolling deploy, can leave the group while its SyncGroup request is waiting for
+// the leader's assignment. The next rebalance must end as soon as the other members have joined.
+func stoppedDuringSync(w *Env) {
+	patient := func(more ...kgo.Opt) []kgo.Opt { // no timeout ends a rebalance while the test waits
+		return append(more, kgo.SessionTimeout(2*kit.Timeout), kgo.RebalanceTimeout(2*kit.Timeout))
+	}
+	leaders, followers := w.NewNetwork(), w.NewNetwork()
+	leader := w.StartKafka(false, patient(leaders.Opt()))
+	leader.OwnAll(int(w.Partitions))
+
+	assignment := leaders.Next(kmsg.SyncGroup, kit.Hold)
+	follower := w.StartKafka(false, patient(followers.Opt()))
+	assignment.Await()
+	w.Eventually("the follower has sent SyncGroup", func() bool { return followers.Count(0, kmsg.SyncGroup) > 0 })
+
+	follower.Cancel()
+	w.Eventually("the follower has sent LeaveGroup", func() bool { return followers.Count(0, kmsg.LeaveGroup) > 0 })
+	time.Sleep(100 * time.Millisecond) // lets it reach the coordinator first
+	assignment.Release()
+	require.NoError(w, follower.Stop())
+
+	w.StartKafka(false, patient()).Own()
 }
 
 // A fenced partition is revoked, and the revocation waits for another partition's handler. The member must
