@@ -87,16 +87,21 @@ func TestABackfillRepeatsNoRowAfterAStopOrACrash(t *testing.T) {
 	for name, c := range map[string]struct {
 		crashes bool
 		format  int
+		grows   bool
 	}{
 		"after a stop":              {format: 2},
 		"after a crash":             {format: 2, crashes: true},
 		"after a crash in format 1": {format: 1, crashes: true},
+		"with unused partitions":    {format: 2, grows: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			atSite(t, 1, func(s *site) {
 				config := stream.Config{Format: c.format}
 				s.fillVisits()
 				s.load(config, writeJoined)
+				if c.grows {
+					s.growOwnTopics(3, "j.")
+				}
 
 				network := s.NewNetwork()
 				m := s.start(s.jobOf(config, writeSlowCopy), persistence.Kafka(network.Opt()))

@@ -245,13 +245,3 @@ func TestReplacingAStepGetsPastADamagedLedger(t *testing.T) {
 		s.expect("sum a 1", "minutes a 1")
 	})
 }
-
-func TestPartitionsAddedToALinkAreRefused(t *testing.T) {
-	atSiteWithEachFormat(t, 1, func(s *site, jobFormat int) {
-		j := siteJob(stream.Config{Format: jobFormat}, "sum")
-		m := s.start(j, persistence.Kafka(kgo.MetadataMaxAge(10*time.Second))).ready()
-		s.grow(siteLink, 2)
-		m.awaitRefusal("different partition counts")
-		s.refuses(j, "need the same count")
-	})
-}

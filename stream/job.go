@@ -61,7 +61,8 @@ type Config struct {
 	Bounded bool
 
 	// Partitions is the partition count of the internal topics that the job creates. The default is the highest
-	// partition count among the sources. Changing it does not affect existing topics.
+	// partition count among the sources. Changing it does not affect existing topics. A step that reads links
+	// keeps the count with which it first ran, and ignores partitions that are added to its topics later.
 	Partitions int32
 
 	// Replication is the replication factor of the internal topics. By default, the cluster chooses it.

@@ -17,8 +17,8 @@ type PlannedTopic struct {
 	Optional bool   `json:"optional"` // only "fencectl redrive" needs the topic
 
 	// Partitions is the partition count. If it is 0, use the highest partition count among the source topics in
-	// PartitionsLike. All topics of a Step need the same partition count, so if you add a link to an existing
-	// step, use the step's existing count instead.
+	// PartitionsLike. All topics of a new Step need the same partition count. A link that you add to an existing
+	// step needs at least the step's count. Do not apply a changed count to a topic that exists.
 	Partitions     int32    `json:"partitions"`
 	PartitionsLike []string `json:"partitions_like"`
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -215,6 +216,7 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 				expires := plan.run > 0 && random.IntN(3) == 0
 				if plan.run > 0 {
 					o.addPartitions(plan.run)
+					o.disturbOwnTopics(seed, plan.run)
 					if expires {
 						o.expireAllOffsets()
 					}
@@ -272,6 +274,25 @@ func (o randomOperator) addPartitions(run int) {
 	for _, s := range o.sources {
 		if s.partitions[run] > s.partitions[run-1] {
 			o.site.grow(s.topic, int(s.partitions[run]))
+		}
+	}
+}
+
+// disturbOwnTopics adds partitions to some topics of half of the jobs. A quarter have to record their partition counts again.
+func (o randomOperator) disturbOwnTopics(seed uint64, run int) {
+	if seed%4 == 1 {
+		o.site.forgetPartitionCounts("random")
+	}
+	if seed%4 < 2 {
+		return
+	}
+
+	random := rand.New(rand.NewPCG(seed, uint64(run)))
+	topics, err := o.site.admin.ListTopics(kadm.WithAuthorizedOps(o.site.Ctx)) // bypasses the cache
+	require.NoError(o.t, err)
+	for _, t := range topics.Sorted() {
+		if strings.HasPrefix(t.Topic, "random.") && random.IntN(3) > 0 {
+			o.site.grow(t.Topic, len(t.Partitions)+1+random.IntN(2))
 		}
 	}
 }

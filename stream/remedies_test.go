@@ -203,11 +203,12 @@ var remedies = map[string]func(*incident){
 		}
 		in.rename()
 	},
-	"a step's topics get different partition counts": func(in *incident) {
+	"a step's topics get different partition counts before the job records one": func(in *incident) {
 		s := in.statefulStep()
 		if s.Inputs[0].From == "" {
 			s = in.Steps[len(in.Steps)-1]
 		}
+		in.forgetPartitionCounts(in.Job)
 		in.grow(s.Inputs[0].Topic, 3)
 		in.rename()
 	},

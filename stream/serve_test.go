@@ -143,7 +143,12 @@ func compareServedKinds(s *site, random *rand.Rand) {
 	g := s.serveOnTwo(servedKinds)
 	hadRows := make(map[string]bool)
 
-	for range 4 {
+	for round := range 4 {
+		if round == 2 {
+			s.growOwnTopics(5, "j.")
+			time.Sleep(6 * time.Minute) // the members' metadata expires
+		}
+
 		var records []*kgo.Record
 		for range 20 {
 			topic, key := "visits", random.IntN(keys)

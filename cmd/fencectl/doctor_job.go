@@ -86,6 +86,11 @@ func (e *checker) checkJob(ctx context.Context, survey *cluster.Survey) error {
 	if err := e.checkBrokers(ctx, survey); err != nil {
 		return err
 	}
+	if e.jobFile != nil { // describeJob has not read the stored definition
+		if err := e.hideUnusedPartitions(ctx, job); err != nil {
+			return err
+		}
+	}
 	topics, err := e.listTopics(ctx, names)
 	if err != nil {
 		return err
@@ -454,8 +459,10 @@ func requiredOperations(plan stream.Plan, t stream.Topic) operations {
 }
 
 // checkStepTopics checks that the existing topics of a step fit together, and the settings of its state topic. It
-// returns that topic's partition count, or 0 if it does not exist.
+// returns the number of that topic's partitions that the step uses, or 0 if it does not exist.
 func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics jobTopics) int {
+	topics = e.checkUnusedPartitions(ctx, step, topics)
+
 	var counts []string
 	distinct := make(map[int]bool)
 	for _, name := range append(e.inputs(), e.snapshots) {
@@ -487,4 +494,42 @@ func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics 
 	}
 	e.checkSnapshotConfig(ctx, topics[e.snapshots].Partitions.NumReplicas())
 	return len(topics[e.snapshots].Partitions)
+}
+
+// checkUnusedPartitions reports the partitions of a step's own topics that the step does not use, and returns the topics without them.
+func (e *checker) checkUnusedPartitions(ctx context.Context, step stream.Step, topics jobTopics) jobTopics {
+	used := e.stepPartitions[step.Name]
+	own := append(e.inputs(), e.snapshots)
+	if !isLink(step.Inputs[0]) {
+		e.checkStateWasMoved(ctx, step, topics)
+		used = int32(len(topics[e.input].Partitions))
+		own = []string{e.snapshots}
+	}
+
+	topics = maps.Clone(topics)
+	for _, name := range own {
+		if count := len(topics[name].Partitions); used > 0 && count > int(used) {
+			e.report("unused partitions", statusWarn, "They do no harm, but do not run the job with release 0.10 or earlier",
+				"%s has %d partitions, of which the step uses the first %d", name, count, used)
+			topics[name] = cluster.FirstPartitions(topics[name], used)
+		}
+	}
+	return topics
+}
+
+// checkStateWasMoved fails if a step keeps state under the keys of a source that has grown, and its state topic has only grown too.
+func (e *checker) checkStateWasMoved(ctx context.Context, step stream.Step, topics jobTopics) {
+	recorded := int(e.stepPartitions[step.Name])
+	count := len(topics[e.input].Partitions)
+	haveBothGrown := recorded > 0 && count > recorded && len(topics[e.snapshots].Partitions) >= count
+	if step.Kind == kindSource || !haveBothGrown {
+		return
+	}
+
+	committed, err := e.client.Offsets(ctx, step.Group)
+	e.reportOffsetLookup("partitions", err)
+	if _, byLibrary := format.ParseMetadata(committed[e.input][int32(count-1)].Metadata); err == nil && !byLibrary {
+		e.report("partitions", statusFail, "The job refuses to start, and its error gives the remedy",
+			"%s has %d, but the step's state is still in %d", e.input, count, recorded)
+	}
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 
 	"github.com/kafkafence/persistence/stream"
 )
@@ -78,7 +79,50 @@ func (s *session) describeJob(ctx context.Context) (stream.Description, error) {
 	if err == nil {
 		err = checkDescription(d)
 	}
+	if err == nil {
+		err = s.hideUnusedPartitions(ctx, d)
+	}
 	return d, err
+}
+
+// hideUnusedPartitions sets stepPartitions, and limits the topics of each step that reads links to the step's count.
+func (s *session) hideUnusedPartitions(ctx context.Context, job stream.Description) (err error) {
+	s.stepPartitions, err = s.client.StepPartitions(ctx, job.Job)
+	for _, step := range job.Steps {
+		if !isLink(step.Inputs[0]) {
+			continue
+		}
+
+		s.client.LimitTopic(step.StateTopic, s.stepPartitions[step.Name])
+		for _, in := range step.Inputs {
+			s.client.LimitTopic(in.Topic, s.stepPartitions[step.Name])
+		}
+	}
+	return err
+}
+
+// hideUnusedPartitionsOfStep is hideUnusedPartitions for a step that the options describe as a service.
+func (s *session) hideUnusedPartitionsOfStep(ctx context.Context) error {
+	if !strings.HasPrefix(s.input, s.group+".") { // only then can the input be a link
+		return nil
+	}
+
+	count, err := s.recordedPartitions(ctx)
+	for _, topic := range append(s.inputs(), s.group+".state") {
+		s.client.LimitTopic(topic, count)
+	}
+	return err
+}
+
+// recordedPartitions returns the partition count that a job's definition records for the step with the session's group, or 0.
+func (s *session) recordedPartitions(ctx context.Context) (int32, error) {
+	job, step, isNamedLikeStep := strings.Cut(s.group, ".")
+	if !isNamedLikeStep {
+		return 0, nil
+	}
+
+	counts, err := s.client.StepPartitions(ctx, job)
+	return counts[step], err
 }
 
 // forStep returns a copy of the session whose settings describe the inputs and the state of a step as a service.

@@ -109,7 +109,7 @@ func TestDoctorAndLagAcceptAJob(t *testing.T) {
 	text, _ = b.call(exitProblem, "doctor", "--job", "shop")
 	require.Regexp(t, `FAIL  retention.ms of `+link+`: 60000\. .*--add-config retention.ms=-1\n`, text)
 	require.Contains(t, text, "warn  step source-orders, partitions: orders has 3, shop.source-orders.state has 2")
-	require.Regexp(t, `FAIL  step count-pairs, partitions: .* has 1, shop.count-pairs.state has 2`, text)
+	require.Regexp(t, `warn  step count-pairs, unused partitions: shop.count-pairs.state has 2 partitions, of which the step uses the first 1`, text)
 	require.Contains(t, text, "warn  step count, state topic: shop.count.state does not exist, but group shop.count has committed offsets")
 	text, note = b.call(exitIncomplete, "lag", "--job", "shop")
 	require.Regexp(t, `^STEP +INPUT +PARTITION +COMMITTED +LAG .*\nsource-orders +orders +0 +1 +2 (.*\n)+count-pairs `, text)

@@ -273,7 +273,8 @@ func (s *session) measureLag(ctx context.Context) (rows []lagRow, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(input.Partitions) != len(snapshots.Partitions) {
+	hasUnusedPartitions := s.selectsJob() && len(snapshots.Partitions) > len(input.Partitions)
+	if len(input.Partitions) != len(snapshots.Partitions) && !hasUnusedPartitions {
 		s.note("topic %s has %d partitions but %s has %d; for details, run fencectl doctor", s.input, len(input.Partitions), s.snapshots, len(snapshots.Partitions))
 	}
 	committed, err := s.client.Admin.FetchOffsetsForTopics(ctx, s.group, s.input)

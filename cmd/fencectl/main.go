@@ -65,6 +65,8 @@ type session struct {
 	client *cluster.Client
 	out    *output
 	stderr io.Writer
+
+	stepPartitions map[string]int32 // see hideUnusedPartitions
 }
 
 func (s *session) note(format string, args ...any) {
@@ -123,6 +125,11 @@ func (s *session) run(ctx context.Context, c command) error {
 		}
 		defer cl.Close()
 		s.client = cluster.NewClient(cl, s.note)
+		if c.name != "repartition" { // it explains why a link's added partitions get no state
+			if err := s.hideUnusedPartitionsOfStep(ctx); err != nil {
+				return err
+			}
+		}
 	}
 
 	err := c.run(ctx, s)

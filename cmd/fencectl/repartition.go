@@ -71,10 +71,11 @@ ACLs: those of the service, and Alter on the snapshot topic.`,
 }
 
 type repartitionSettings struct {
-	from    int // 0 means the snapshot topic's partition count
-	settled bool
-	drain   bool
-	movedTo int // partition count reached by an earlier move of this run, or 0
+	from     int // 0 means the snapshot topic's partition count
+	settled  bool
+	drain    bool
+	recorded int32 // see repartition.Config.Recorded
+	movedTo  int   // partition count reached by an earlier move of this run, or 0
 }
 
 // snapshotsPerTransaction trades throughput against memory. Tests lower it to interrupt a move midway.
@@ -83,7 +84,7 @@ var snapshotsPerTransaction = 1000
 func (s *session) repartitionConfig() repartition.Config {
 	return repartition.Config{
 		Group: s.group, Input: s.input, Snapshots: s.snapshots, Prefix: s.prefix,
-		Partitioner: s.partitioner, From: s.repartition.from, SkipProducerChecks: s.repartition.settled,
+		Partitioner: s.partitioner, From: s.repartition.from, Recorded: s.repartition.recorded, SkipProducerChecks: s.repartition.settled,
 		TransactionTimeout: s.transactionTimeout, SnapshotsPerTransaction: snapshotsPerTransaction,
 		FormatKey: s.keyFormat.format, Inspect: s.inspect,
 	}
@@ -117,6 +118,13 @@ func runRepartition(ctx context.Context, s *session) error {
 	if s.partitioner == partitioner.Original {
 		return &cli.UsageError{Err: fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", partitioner.Original)}
 	}
+	if s.snapshots == s.group+".state" { // the service may be a job's step
+		var err error
+		if s.repartition.recorded, err = s.recordedPartitions(ctx); err != nil {
+			return err
+		}
+	}
+
 	all, _, err := s.members(ctx)
 	members := len(all)
 	switch {

@@ -62,3 +62,42 @@ func repartitionAStep(t *testing.T, beforeMove func(*jobFixture, *stream.Job)) {
 		run(4, "2")
 	})
 }
+
+func TestRepartitionIgnoresUnusedPartitionsOfAStateTopic(t *testing.T) {
+	for _, added := range []int{1, 2, 5} {
+		repartitionAStep(t, func(f *jobFixture, _ *stream.Job) {
+			f.Grow("j.sum.state", added)
+			require.Contains(f, f.call(exitProblem, "doctor --job j"), "FAIL  step sum, partitions: visits has 4")
+		})
+	}
+}
+
+func TestCommandsIgnoreTheUnusedPartitionsOfAJob(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		job := f.foldJob(stream.Source[string]{}, concatenate)
+		f.visit(0, 0, "a")
+		f.visit(0, nextYear, "a")
+		f.runBriefly(job)
+		f.Grow(foldLink, 2)
+		f.Grow("j.f.state", 1)
+		f.Grow("j.source-visits.state", 1)
+
+		text := f.call(exitProblem, "doctor --job j") // the time is in the future
+		require.NotRegexp(f, `FAIL .*partitions:`, text)
+		for topic, count := range map[string]string{foldLink: "3", "j.f.state": "2", "j.source-visits.state": "2"} {
+			require.Contains(f, text, "unused partitions: "+topic+" has "+count+" partitions, of which the step uses the first 1")
+		}
+
+		f.call(exitOK, "verify"+foldStep)
+		f.call(exitOK, resetTime)
+		require.Contains(f, f.call(exitProblem, "repartition --prefix j.f --settled"+foldStep), "no state has to move")
+
+		defer f.start(job)()
+		f.awaitOutput("owners --job j -o json", `"step":"f"`)
+		for _, command := range []string{"owners", "lag", "watermarks"} {
+			text := f.call(exitOK, command+" --job j -o json")
+			require.NotContains(f, text, `"partition":1`, command)
+			require.NotContains(f, text, "run fencectl doctor", command)
+		}
+	})
+}

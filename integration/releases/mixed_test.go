@@ -134,6 +134,7 @@ func TestRelease398cf374(t *testing.T) {
 	t.Parallel()
 	old, current := buildMember398cf374(t), currentMember(t)
 	testRecent(t, old, current)
+	testUnusedPartitions(t, old, current)
 	testAtomicCalls(t, old, current)
 	deployBothWays(t, "invoices", "a progress list", old, current, handOverProgressList)
 	deployBothWays(t, "counter", "writers", old, current, handOverWriters)

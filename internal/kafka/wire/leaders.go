@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -65,6 +66,9 @@ type Leaders struct {
 // LeaderCache caches partition leaders for all producers of a member. Concurrent lookups of the same
 // topic share one request.
 type LeaderCache struct {
+	// UsedPartitions, if set before the first lookup, returns how many of a topic's partitions the results have, or 0 for all.
+	UsedPartitions func(topic string) int32
+
 	cl     *kgo.Client
 	maxAge time.Duration
 	rack   string
@@ -162,6 +166,11 @@ func (t *LeaderCache) fetch(topic string, lookup *leaderLookup) {
 	d, brokers, err := Describe(t.cl.Context(), t.cl, topic, bypassCache)
 	if err == nil && len(d.Partitions) == 0 {
 		err = kerr.LeaderNotAvailable // the topic is being created
+	}
+	if t.UsedPartitions != nil {
+		used := t.UsedPartitions(topic)
+		isUnused := func(p kmsg.MetadataResponseTopicPartition) bool { return used > 0 && p.Partition >= used }
+		d.Partitions = slices.DeleteFunc(slices.Clone(d.Partitions), isUnused) // kgo's cache may share the slice
 	}
 
 	t.mu.Lock()

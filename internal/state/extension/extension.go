@@ -38,6 +38,10 @@ type Settings struct {
 	// LatestStart returns the highest offset at which a partition may be read for the first time, whatever kgo.ConsumeStartOffset says.
 	LatestStart func(topic string, partition int32) (offset int64, isLimited bool)
 
+	// UsedPartitions returns how many of a topic's first partitions the module may own or write, or 0 for all. The others are
+	// ignored. If it is set, the snapshot topic may also have more partitions than the inputs.
+	UsedPartitions func(topic string) int32
+
 	// CountPartitions lets the input grow. The module calls it after a fetch, and before it delivers the records. It
 	// retries until ctx ends, and any other error fails the module.
 	CountPartitions func(ctx context.Context) (int, error)

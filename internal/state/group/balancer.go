@@ -54,7 +54,7 @@ func (b *Balancer) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kgo.G
 // Balance implements kgo.ConsumerBalancerBalance. It never fails, because an error would revoke all
 // members' partitions.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
-	return Plan(c, topics, b.Unassigned, b.assign)
+	return Plan(c, b.Spread.Used(topics), b.Unassigned, b.assign)
 }
 
 // AssignFunc distributes the partition numbers below count, and returns them by member ID.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -105,6 +106,12 @@ func isOutdated(group *kmsg.DescribeGroupsResponseGroup, memberID string, inputs
 	if group.State != "Stable" || own < 0 {
 		return false // a new assignment follows anyway
 	}
+
+	// Some balancers assign a step's unused partitions, and others do not.
+	dropFrom(inputs, step.Limit())
+	for _, m := range members {
+		dropFrom(m.assigned, step.Limit())
+	}
 	if hasAbandonedPartition(members, inputs) || !fitsInputs(members[own].assigned, inputs) {
 		return true
 	}
@@ -112,6 +119,13 @@ func isOutdated(group *kmsg.DescribeGroupsResponseGroup, memberID string, inputs
 	// Other protocols ignore a job's plan, or deviate from the plan until their standbys are warm.
 	mustFollowPlan := step.Job != nil && group.Protocol == ProtocolName
 	return mustFollowPlan && exceedsPlan(members, inputs, step)
+}
+
+// dropFrom removes the partitions from a number on.
+func dropFrom(topics kadm.TopicsSet, limit int32) {
+	for _, ids := range topics {
+		maps.DeleteFunc(ids, func(id int32, _ struct{}) bool { return id >= limit })
+	}
 }
 
 // hasAbandonedPartition reports whether a partition of the inputs is neither assigned nor being revoked.

@@ -46,6 +46,15 @@ func TestAnOutdatedAssignmentIsRecognized(t *testing.T) {
 	}
 }
 
+func TestUnusedPartitionsDoNotOutdateAnAssignment(t *testing.T) {
+	step := jobBalancer(1, map[string]int32{"g": 1}, "g").Spread
+	step.IsFixed = true
+	for _, assigned := range []partitionsByTopic{{"a": {0}, "b": {0}}, {"a": {0, 1, 2}, "b": {0, 1}}} {
+		require.False(t, findsOutdated(t, stableGroup(ProtocolName, encodeMember("own", 1, assigned, nil)), 3, step))
+	}
+	require.True(t, findsOutdated(t, stableGroup(ProtocolName, encodeMember("own", 1, nil, nil)), 3, step))
+}
+
 func TestAnAssignmentIsOutdatedIfADeployChangesThePlanOfItsJob(t *testing.T) {
 	const ownKey, otherKey = 1, 13 // both have nearly the same cost for the step "g", so this step is the first to move
 

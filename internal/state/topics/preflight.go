@@ -104,7 +104,7 @@ func (p *preflight) run(ctx context.Context) error {
 	if err := checkACLs(snapshot, kadm.OpRead, kadm.OpWrite); err != nil {
 		return err
 	}
-	snapshots := len(snapshot.Partitions)
+	snapshots := p.countSnapshots(snapshot, inputs)
 	if inputs != snapshots {
 		return fmt.Errorf("persistence: input topic %s has %d partitions and snapshot topic %s has %d: %w; %s",
 			p.Primary().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, p.partitionCountRemedy(inputs, snapshots))

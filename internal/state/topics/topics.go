@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -41,6 +42,7 @@ type Config struct {
 	TxnTimeout      time.Duration
 	Logger          *slog.Logger
 	MaxRecordBytes  func(topic string) int32 // may be nil; see extension.Settings
+	UsedPartitions  func(topic string) int32 // may be nil; see extension.Settings
 	// NewReader returns a reader of a snapshot partition that reports no progress.
 	NewReader func(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *snapshotlog.Reader
 	// IsOutage reports whether the error of such a reader is due to a transient fault of the cluster.
@@ -112,6 +114,32 @@ func (s *Set) RaiseInputs(count int) {
 	s.counts.atLeast = max(s.counts.atLeast, count)
 }
 
+// isUsed reports whether the module may own a partition of an input; see extension.Settings.UsedPartitions.
+func (s *Set) isUsed(topic string, id int32) bool {
+	if s.cfg.UsedPartitions == nil {
+		return true
+	}
+	used := s.cfg.UsedPartitions(topic)
+	return used == 0 || id < used
+}
+
+// WithoutUnused returns a copy of an assignment that has only the partitions that the module may own.
+func (s *Set) WithoutUnused(assigned map[string][]int32) map[string][]int32 {
+	used := make(map[string][]int32, len(assigned))
+	for topic, ids := range assigned {
+		used[topic] = slices.DeleteFunc(slices.Clone(ids), func(id int32) bool { return !s.isUsed(topic, id) })
+	}
+	return used
+}
+
+// countSnapshots returns how many partitions of the snapshot topic must match those of the inputs.
+func (s *Set) countSnapshots(snapshot kadm.TopicDetail, inputs int) int {
+	if s.cfg.UsedPartitions == nil {
+		return len(snapshot.Partitions)
+	}
+	return min(len(snapshot.Partitions), inputs)
+}
+
 // setCounts stores the partition counts, and reports whether that of the inputs changed.
 func (s *Set) setCounts(inputs, snapshots int) (changed bool) {
 	s.counts.Lock()
@@ -131,7 +159,7 @@ func (s *Set) IsRecreated(ctx context.Context) bool {
 }
 
 // lookUpInput describes an input topic, and fails unless the topic exists and this client may read
-// it.
+// it. The result has only the used partitions.
 func (s *Set) lookUpInput(ctx context.Context, retry Retry, topic string) (kadm.TopicDetail, error) {
 	found, err := s.describe(ctx, retry, topic)
 	switch {
@@ -144,6 +172,8 @@ func (s *Set) lookUpInput(ctx context.Context, retry Retry, topic string) (kadm.
 	case found.Err != nil:
 		return found, fmt.Errorf("persistence: input topic %s: %w", topic, found.Err)
 	}
+
+	maps.DeleteFunc(found.Partitions, func(id int32, _ kadm.PartitionDetail) bool { return !s.isUsed(topic, id) })
 	return found, checkACLs(found, kadm.OpRead)
 }
 
@@ -243,7 +273,8 @@ func (s *Set) CheckPartition(ctx context.Context, retry Retry, id int32) error {
 	if err := snapshot.Err; err != nil {
 		return fmt.Errorf("persistence: snapshot topic %s: %w", s.Snapshot.Name, err)
 	}
-	inputs, snapshots := len(input.Partitions), len(snapshot.Partitions)
+	inputs := len(input.Partitions)
+	snapshots := s.countSnapshots(snapshot, inputs)
 	if s.setCounts(inputs, snapshots) {
 		switch {
 		case len(s.Inputs()) > 1:

@@ -385,3 +385,9 @@ func TestTroubleshootingQuotesRealMessages(t *testing.T) {
 		}
 	}
 }
+
+// The recipe computes its partition counts from those of the sources, which can grow.
+func TestTheTerraformRecipeAddsNoPartitions(t *testing.T) {
+	recipe := findAll(t, `(?s)resource "kafka_topic" "job" \{.*?\n\}`, readText(t, root+"docs/jobs/running.md"))
+	require.Regexp(t, `lifecycle \{\s+ignore_changes = \[partitions\]`, recipe[0][0])
+}

@@ -38,7 +38,7 @@ func (d *Deployment) checkCoPartitionedSource(ctx context.Context, found cluster
 	stateCount := found.partitions[s.StateTopic]
 
 	switch {
-	case hasRun && stateCount > 0 && count != stateCount: // the state topic has the count with which the step first ran
+	case hasRun && stateCount > 0 && count != stateCount: // the step still uses the count with which it first ran
 		return errResized(topic, count, stateCount)
 	case count != found.partitions[first]:
 		return admin.Refusef("%w: the topics %s and %s have %d and %d partitions; use topics with the same count, or remove CoPartitioned",

@@ -52,6 +52,7 @@ type Deployment struct {
 	format            definition.Format      // that of the steps
 	neededSizes       map[string]int32       // max.message.bytes by topic
 	hasSampledSources bool                   // the co-partitioned sources have passed their check
+	checkedCounts     map[string]int32       // by step, the partition count that its keys were found to fit
 	unverified        []string               // the internal topics whose settings the ACLs hide
 	prepared          atomic.Pointer[Prepared]
 
@@ -63,7 +64,7 @@ type Deployment struct {
 // Prepared is what the steps need to know of the result of [Deployment.Prepare]. It is immutable.
 type Prepared struct {
 	Format     definition.Format
-	Partitions map[string]int32                  // by topic
+	Partitions map[string]int32                  // by topic, without the unused partitions of links and state topics
 	Sizes      map[string]int32                  // max.message.bytes by topic
 	Readers    map[string]definition.ReaderStart // by step
 	Unverified []string                          // the internal topics whose settings the ACLs hide
@@ -76,6 +77,7 @@ type Prepared struct {
 // New returns a deployment, which needs [Deployment.Open] before it can send requests.
 func New(job Job, log *slog.Logger) *Deployment {
 	d := &Deployment{job: job, log: log, description: job.Description, format: job.Format.OrNewest(), checkLock: make(chan struct{}, 1)}
+	d.checkedCounts = make(map[string]int32)
 	d.prepared.Store(new(Prepared))
 	return d
 }
@@ -120,7 +122,8 @@ func (d *Deployment) Prepared() *Prepared { return d.prepared.Load() }
 
 // clusterState is what one attempt has read from the cluster. The maps have the job's topics that exist.
 type clusterState struct {
-	partitions map[string]int32
+	existing   map[string]int32 // the partition counts
+	partitions map[string]int32 // like existing, without the partitions that no step uses
 	ids        map[string]string
 	stored     definition.Definition
 	format     definition.Format // the job's format so far, or 0 if it is new
@@ -168,7 +171,7 @@ func (d *Deployment) Prepare(ctx context.Context, buildFlow BuildFlowFunc) error
 		return err
 	}
 	d.neededSizes = d.description.NeededSizes(largest)
-	if err := d.prepareTopics(ctx, found.partitions); err != nil {
+	if err := d.prepareTopics(ctx, found); err != nil {
 		return err
 	}
 
@@ -218,7 +221,11 @@ func (d *Deployment) inspect(ctx context.Context) (clusterState, error) {
 		return clusterState{}, err
 	}
 
-	found := clusterState{partitions: partitions, ids: ids, stored: stored, format: stored.Format}
+	found := clusterState{existing: partitions, ids: ids, stored: stored, format: stored.Format}
+	found.partitions, err = d.withoutUnused(ctx, found)
+	if err != nil {
+		return clusterState{}, err
+	}
 	if stored.Revision == 0 && d.job.RestoreDefinition { // without that setting, checkLosses admits only a new job
 		found.format, err = newLossCheck(d).inferFormat(ctx, found)
 	}
@@ -283,6 +290,10 @@ func (d *Deployment) nextDefinition(ctx context.Context, found clusterState) (de
 		return next, err
 	}
 	if err := d.checkCoPartitioned(ctx, found); err != nil {
+		return next, err
+	}
+	next.Partitions, err = d.checkPartitions(ctx, found)
+	if err != nil {
 		return next, err
 	}
 	if err := d.checkTableOutputs(ctx, found.stored.Description); err != nil {

@@ -50,9 +50,7 @@ func (d *Deployment) WatchGrowth(s definition.Step, onGrowth func()) *GrowthWatc
 }
 
 // CanGrow reports whether the step goes on if partitions are added.
-func (f *GrowthWatcher) CanGrow() bool {
-	return f.step.Kind == definition.KindSource && f.step.Partitioner == ""
-}
+func (f *GrowthWatcher) CanGrow() bool { return f.step.CanGrow() }
 
 // Count returns the source's partition count once the step is ready for it. It retries until ctx ends or the step cannot grow.
 func (f *GrowthWatcher) Count(ctx context.Context) (int, error) {
@@ -105,7 +103,7 @@ func (f *GrowthWatcher) tryCount(ctx context.Context) (int32, error) {
 
 	// Only a step without state can grow. growStep refuses any other, even if its state topic has grown.
 	if partitions[f.step.StateTopic] < count || f.step.Kind != definition.KindSource {
-		return 0, f.deployment.growStep(ctx, f.step, count)
+		return 0, f.deployment.growStep(ctx, f.step, known, partitions[f.step.StateTopic], count)
 	}
 
 	f.deployment.log.Info("partitions were added to a source; reading them from their start", "topic", source, "partitions", count)
@@ -135,7 +133,13 @@ func (f *GrowthWatcher) Run(ctx context.Context) error {
 }
 
 // growStep adds partitions to the state topic of a step whose source has grown, and returns errCreating, or else why it cannot.
-func (d *Deployment) growStep(ctx context.Context, s definition.Step, count int32) error {
+// The step uses the given number of the state topic's existing partitions, and the source has count.
+func (d *Deployment) growStep(ctx context.Context, s definition.Step, used, existing, count int32) error {
+	var from string
+	if existing > used { // fencectl would take the state topic's count for the earlier count of the source
+		from = fmt.Sprint(" --from ", used)
+	}
+
 	switch {
 	case d.job.Description.Bounded:
 		return admin.Refusef("partitions were added to topic %s after the bounded run began; %s", s.SourceTopic(), d.description.NewJobRemedy())
@@ -144,9 +148,9 @@ func (d *Deployment) growStep(ctx context.Context, s definition.Step, count int3
 	case s.Kind != definition.KindSource:
 		return admin.Refusef("%w: topic %s now has %d partitions, and the step reads it through ByRecordKey, "+
 			"so the state of its keys must move; stop all members, "+
-			"run fencectl repartition --group %s --input %[2]s --snapshots %[5]s --prefix %[4]s, and follow its advice; "+
+			"run fencectl repartition --group %s --input %[2]s --snapshots %[5]s --prefix %[4]s%[7]s, and follow its advice; "+
 			"if it cannot move the state, %[6]s",
-			persistence.ErrPartitionMismatch, s.SourceTopic(), count, s.Group, s.StateTopic, d.description.RenameRemedy(s.Name))
+			persistence.ErrPartitionMismatch, s.SourceTopic(), count, s.Group, s.StateTopic, d.description.RenameRemedy(s.Name), from)
 	}
 
 	if d.description.NeedsFixedKeys(s) {

@@ -3,6 +3,7 @@ package deploy
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -51,9 +52,13 @@ func (d *Deployment) CheckSender(ctx context.Context, s definition.Step, partiti
 		return nil
 	}
 
-	partitions, _, err := admin.Topics(ctx, d.client, append([]string{s.StateTopic}, s.Links...)...)
-	if err != nil {
-		return err
+	partitions := maps.Clone(d.Prepared().Partitions)
+	if source := s.SourceTopic(); source != "" { // it may have grown since the start
+		now, _, err := admin.Topics(ctx, d.client, source, s.StateTopic)
+		if err != nil {
+			return err
+		}
+		partitions[s.StateTopic] = min(now[source], now[s.StateTopic])
 	}
 
 	check := senderCheck{d: d, step: s, partitions: partitions}

@@ -29,8 +29,9 @@ const creationPause = 2 * time.Second
 // errCreating asks for another attempt, which sees the result of this one and of other members.
 var errCreating = admin.Waitf(admin.StartTimeout, "creating the internal topics")
 
-// prepareTopics checks the internal topics that exist, and creates the others. partitions has the topics that exist.
-func (d *Deployment) prepareTopics(ctx context.Context, partitions map[string]int32) error {
+// prepareTopics checks the internal topics that exist, and creates the others.
+func (d *Deployment) prepareTopics(ctx context.Context, found clusterState) error {
+	partitions := found.partitions
 	if err := d.checkSettings(ctx, partitions); err != nil {
 		return err
 	}
@@ -38,7 +39,7 @@ func (d *Deployment) prepareTopics(ctx context.Context, partitions map[string]in
 	// One attempt changes all topics that it can, and only then asks for the next.
 	var pending error
 	for _, s := range d.description.Steps {
-		if err := d.matchPartitions(ctx, s, partitions); err == errCreating {
+		if err := d.matchPartitions(ctx, s, found); err == errCreating {
 			pending = err
 		} else if err != nil {
 			return fmt.Errorf("step %q: %w", s.Name, err)
@@ -149,11 +150,12 @@ func (d *Deployment) warnOfExpiringTables(ctx context.Context) {
 }
 
 // matchPartitions checks the partition counts of a step's existing topics. It returns errCreating if it has added partitions.
-func (d *Deployment) matchPartitions(ctx context.Context, s definition.Step, partitions map[string]int32) error {
+func (d *Deployment) matchPartitions(ctx context.Context, s definition.Step, found clusterState) error {
+	partitions := found.partitions
 	sourceCount := partitions[s.SourceTopic()]
 	sourceHasGrown := partitions[s.StateTopic] > 0 && partitions[s.StateTopic] < sourceCount
 	if sourceHasGrown {
-		return d.growStep(ctx, s, sourceCount)
+		return d.growStep(ctx, s, partitions[s.StateTopic], found.existing[s.StateTopic], sourceCount)
 	}
 
 	deciding := s.PartitionCountTopic(partitions)

@@ -39,8 +39,6 @@ func (j *Job) withAdvice(s definition.Step, err error) error {
 	switch {
 	case deletedLink != "": // creating it would not bring its events back
 		err = rewordedError{err, fmt.Sprintf("link %s was deleted; restart the job, which says how to continue", deletedLink)}
-	case errors.Is(err, persistence.ErrPartitionMismatch) && s.Kind == definition.KindSource:
-		err = fmt.Errorf("%w; if topic %s was replaced by a topic with fewer partitions, %s", err, s.SourceTopic(), j.Description.NewJobRemedy())
 	case errors.Is(err, errdefs.ErrClock): // no record is at fault, and the error has its own remedy
 	case isUnwritable && unwritable.IsState(): // dead letters would take valid events out of the result
 	case isRecord && s.ReadsRowsFrom(failed.Topic): // a table cannot skip a change, and its reader has its own advice

@@ -162,7 +162,7 @@ func (m *Member) addStep(s definition.Step) error {
 
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
-	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group}
+	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group, IsFixed: s.SourceTopic() == ""}
 	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
 
 	// Steps can share their clients only if their Kafka options are the same.

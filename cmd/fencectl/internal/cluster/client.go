@@ -26,6 +26,8 @@ type Client struct {
 	Admin *kadm.Client
 	// Note prints a diagnostic line for the user.
 	Note func(format string, args ...any)
+
+	limits map[string]int32 // see LimitTopic
 }
 
 // NewClient wraps cl. The caller remains responsible for closing cl.
@@ -41,7 +43,7 @@ func (c *Client) Topic(ctx context.Context, name string) (kadm.TopicDetail, erro
 	if err != nil {
 		return kadm.TopicDetail{}, fmt.Errorf("describing topic %s: %w", name, err)
 	}
-	return topics[name], nil
+	return FirstPartitions(topics[name], c.limits[name]), nil
 }
 
 // OptionalTopicConfig returns a topic's configuration for checks that can be skipped. Without the DescribeConfigs ACL it

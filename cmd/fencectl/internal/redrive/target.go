@@ -151,7 +151,7 @@ func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 		if t.expired > 0 {
 			problems = append(problems, fmt.Errorf("%d records are older than the retention of topic %s (retention.ms: %v) and could be deleted before they are consumed: pass --now to use the current time, or raise retention.ms", t.expired, name, t.retention))
 		}
-		if p.cfg.Partitioner != "" || t.partitions < 2 {
+		if p.cfg.Partitioner != "" || t.partitions < 2 || t.isLink { // the keys of a link never move
 			continue
 		}
 
@@ -180,10 +180,6 @@ func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 
 // mayHaveMovedState reports whether a topic has a reader whose state a repartition can move. A failed lookup rules nothing out.
 func (p *Plan) mayHaveMovedState(ctx context.Context, topic string) bool {
-	if p.targets[topic].isLink { // a link keeps its partition count
-		return false
-	}
-
 	readers, err := p.readersOf(ctx, topic)
 	return err != nil || slices.ContainsFunc(readers, func(r reader) bool { return r.hasState })
 }

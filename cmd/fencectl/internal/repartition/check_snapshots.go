@@ -76,7 +76,7 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, 
 	}
 
 	if hasLedger { // its keys have no source offsets, and a pack has the events of many keys
-		p.addProblem("partition %d of %s belongs to a job's step that reads links, and such a step keeps its partition count; give the step a new name, to start it again with new topics",
+		p.addProblem("partition %d of %s belongs to a job's step that reads links, and such a step keeps its partition count, so no state has to move; start the job, which ignores the added partitions or says why it cannot",
 			partition, p.cfg.Snapshots)
 		return nil, nil
 	}

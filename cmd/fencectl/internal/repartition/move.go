@@ -162,6 +162,7 @@ func (m *Mover) expandSnapshotTopic(ctx context.Context) error {
 	}
 	for {
 		topic, err := m.client.Topic(ctx, m.cfg.Snapshots)
+		topic = cluster.FirstPartitions(topic, int32(len(m.claims))) // a job's state topic can have more
 		withLeader := 0
 		for _, p := range topic.Partitions {
 			if p.Leader >= 0 && p.Err == nil {

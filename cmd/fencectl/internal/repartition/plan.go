@@ -197,6 +197,9 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, er
 	if p.snapshots, err = p.client.Topic(ctx, p.cfg.Snapshots); err != nil {
 		return nil, err
 	}
+	if err := p.dropUnusedSnapshotPartitions(ctx); err != nil {
+		return nil, err
+	}
 	settings, err := p.client.OptionalTopicConfig(ctx, p.cfg.Snapshots)
 	if err != nil {
 		return nil, err
@@ -235,6 +238,31 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, er
 		return p, nil
 	}
 	return p, p.checkInput(ctx, 0)
+}
+
+// dropUnusedSnapshotPartitions leaves out the partitions that someone else has added to the state topic of a job's step. The step
+// uses those that its definition records, and those that an earlier run has locked or written since.
+func (p *Plan) dropUnusedSnapshotPartitions(ctx context.Context) error {
+	used := p.cfg.Recorded
+	if used == 0 {
+		return nil
+	}
+	committed, err := p.client.Offsets(ctx, p.cfg.Group)
+	if err != nil {
+		return err
+	}
+
+	for id := used; int(id) < len(p.snapshots.Partitions); id++ {
+		_, end, err := p.client.OffsetRange(ctx, p.cfg.Snapshots, id)
+		if err != nil {
+			return err
+		}
+		if _, byLibrary := format.ParseMetadata(committed[p.cfg.Input][id].Metadata); byLibrary || end > 0 {
+			used = id + 1
+		}
+	}
+	p.snapshots = cluster.FirstPartitions(p.snapshots, used)
+	return nil
 }
 
 // checkInput compares the planned moves with what the service has processed, and with the input records from firstPartition on.

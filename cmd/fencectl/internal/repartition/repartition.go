@@ -62,6 +62,8 @@ type Config struct {
 	Partitioner string
 	// From is an earlier partition count of the input that neither the snapshot topic nor a lock shows, or 0.
 	From int
+	// Recorded is the partition count in the definition of the job that the service is a step of, or 0.
+	Recorded int32
 	// SkipProducerChecks skips the checks that all producers have discovered the new partitions.
 	SkipProducerChecks bool
 

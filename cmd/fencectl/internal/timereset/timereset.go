@@ -67,7 +67,12 @@ func (r *Resetter) eachPartition(ctx context.Context, step stream.Step, do func(
 	if err != nil {
 		return err
 	}
-	for id := range int32(len(state.Partitions)) {
+	input, err := r.Client.Topic(ctx, step.Inputs[0].Topic)
+	if err != nil {
+		return err
+	}
+
+	for id := range int32(min(len(state.Partitions), len(input.Partitions))) { // a state topic can have unused partitions
 		p := &partition{Resetter: r, step: step, state: state, id: id}
 		err := do(p, ctx)
 		if p.producer != nil {

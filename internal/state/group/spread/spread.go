@@ -16,6 +16,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"slices"
 )
@@ -50,6 +51,26 @@ type Job struct {
 type Step struct {
 	Job   *Job
 	Group string
+	// IsFixed says that the group keeps the size that Job.Sizes has, even if its topics have more partitions.
+	IsFixed bool
+}
+
+// Limit returns the number from which on the partitions of the group's topics are unused.
+func (s Step) Limit() int32 {
+	if !s.IsFixed {
+		return math.MaxInt32
+	}
+	return s.Job.Sizes()[s.Group]
+}
+
+// Used returns the partition counts of the group's topics, without the unused partitions.
+func (s Step) Used(topics map[string]int32) map[string]int32 {
+	limit := s.Limit()
+	used := make(map[string]int32, len(topics))
+	for topic, count := range topics {
+		used[topic] = min(count, limit)
+	}
+	return used
 }
 
 // Key returns the key that the member sends to the group, or 0 outside a job.

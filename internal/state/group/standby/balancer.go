@@ -68,7 +68,7 @@ func (b *balancer) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kgo.G
 func (b *balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	b.pending.Store(nil)
 	orders := make(map[string]Orders)
-	plan := group.Plan(c, topics, b.unassigned, func(count int32, subscribers []group.Subscriber) map[string][]int32 {
+	plan := group.Plan(c, b.m.cfg.Spread.Used(topics), b.unassigned, func(count int32, subscribers []group.Subscriber) map[string][]int32 {
 		members := b.parseMembers(count, subscribers)
 		owned := make(map[string][]int32)
 		shares := Assign(count, members)

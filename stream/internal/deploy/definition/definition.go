@@ -24,6 +24,9 @@ type Definition struct {
 
 	// TopicIDs has the links and state topics, which existed before their steps first ran. An ID is empty if the brokers have none.
 	TopicIDs map[string]string `json:",omitempty"`
+	// Partitions has the partition count of each step, by name. That of a step that reads links never changes. Release 0.10 drops the
+	// field when it changes the definition, so Parse takes it from the revision before.
+	Partitions map[string]int32 `json:",omitempty"`
 	// Readers has the steps that read a source, by name. Release 0.4 drops it when it changes the definition.
 	Readers map[string]ReaderStart `json:",omitempty"`
 	// AddedInputs has the links that deploys have added to existing steps, each with its last Input.Values. A link keeps its entry, also in
@@ -101,6 +104,9 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job))
 		case d.Revision == current.Revision+1:
 			d.markRevisions(current) // release 0.8 does not store those marks
+			if d.Partitions == nil {
+				d.Partitions = current.Partitions
+			}
 			current = d
 		}
 	}

@@ -85,8 +85,12 @@ type Step struct {
 
 	ComputedOutputs map[string][]string `json:",omitempty"`
 
-	tables Tables // see SetTables; empty in a stored description
+	tables    Tables   // see SetTables; empty in a stored description
+	consumers []string // see SetConsumers; empty in a stored description
 }
+
+// SetConsumers names the consumers of the step's results, which show the topics that have a To. The step keeps the slice.
+func (s *Step) SetConsumers(consumers []string) { s.consumers = consumers }
 
 // Input mirrors stream.Input, which documents the fields.
 type Input struct {
@@ -125,7 +129,7 @@ type Encoding struct {
 	isDebezium bool // debezium.Table sets the version; unset in a stored description
 }
 
-// Clone returns a copy that shares only the codecs and the Tables with d.
+// Clone returns a copy that shares only the codecs, the Tables and the consumers with d.
 func (d Description) Clone() (copied Description) {
 	data, _ := json.Marshal(d) // all of its types survive JSON
 	_ = json.Unmarshal(data, &copied)
@@ -136,6 +140,7 @@ func (d Description) Clone() (copied Description) {
 	})
 	for i, s := range d.Steps {
 		copied.Steps[i].tables = s.tables
+		copied.Steps[i].consumers = s.consumers
 		for j, in := range s.Inputs {
 			copied.Steps[i].Inputs[j].rereadRemedy = in.rereadRemedy
 		}
@@ -188,6 +193,9 @@ func (s Step) InputLinks() (links []string) {
 
 // OwnTopics returns the topics that exist only for this step.
 func (s Step) OwnTopics() []string { return append(s.InputLinks(), s.StateTopic) }
+
+// CanGrow reports whether the step can read partitions that are added to its source, because it keeps no state by key.
+func (s Step) CanGrow() bool { return s.Kind == KindSource && s.Partitioner == "" }
 
 func (s Step) HasLinks() bool { return len(s.Links)+len(s.InputLinks()) > 0 }
 

@@ -1,0 +1,201 @@
+package deploy
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/cursor"
+	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
+	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+)
+
+// This file decides how many partitions of its own topics each step uses.
+//
+// The count decides where a key's state is. So a step that reads links keeps the count that the definition has recorded before the
+// step first ran, and no member writes or owns a partition that was added later. A step that reads a source has the source's count.
+
+// withoutUnused returns the partition counts of the existing topics, without the partitions that their steps do not use.
+func (d *Deployment) withoutUnused(ctx context.Context, found clusterState) (map[string]int32, error) {
+	partitions := maps.Clone(found.existing)
+	for _, s := range d.description.Steps {
+		used, err := d.usedPartitions(ctx, found, s)
+		if err != nil {
+			return nil, err
+		}
+
+		for _, topic := range s.OwnTopics() {
+			if used > 0 && partitions[topic] > used {
+				partitions[topic] = used
+			}
+		}
+	}
+	return partitions, nil
+}
+
+// usedPartitions returns the partition count of a step, or 0 if only the step's topics can tell.
+func (d *Deployment) usedPartitions(ctx context.Context, found clusterState, s definition.Step) (int32, error) {
+	recorded := found.stored.Partitions[s.Name]
+	if s.SourceTopic() == "" {
+		if hasLostDefinition := found.stored.Revision == 0 && d.job.RestoreDefinition; hasLostDefinition {
+			return d.raiseToLastUsed(ctx, found, s, 0)
+		}
+		return recorded, nil
+	}
+
+	used := found.existing[s.SourceTopic()]
+	if start, hasStart := found.stored.ReaderStartOf(s, found.ids); hasStart {
+		recorded = cmp.Or(recorded, start.Initial, start.Inherited) // release 0.10 stores only the latter two
+	}
+
+	// A larger state topic does not show that fencectl repartition has moved the state, because anyone can add partitions.
+	followsSource := s.CanGrow() && !d.description.Bounded
+	if recorded > 0 && !followsSource {
+		used = min(used, recorded)
+	}
+	if found.existing[s.StateTopic] <= used {
+		return used, nil
+	}
+	return d.raiseToLastUsed(ctx, found, s, used)
+}
+
+// raiseToLastUsed raises a partition count until it includes each partition in which the step's own topics have had a record, or
+// for which a member or fencectl repartition has committed.
+func (d *Deployment) raiseToLastUsed(ctx context.Context, found clusterState, s definition.Step, count int32) (int32, error) {
+	_, commits, err := admin.PrimaryCommits(ctx, d.client, s.Group, s.InputTopics())
+	if err != nil {
+		return 0, err
+	}
+	for p, commit := range commits {
+		if _, byLibrary := format.ParseMetadata(commit.Metadata); byLibrary {
+			count = max(count, p+1)
+		}
+	}
+
+	for _, topic := range found.existingTopics(s.OwnTopics()) {
+		ends, err := admin.EndOffsets(ctx, d.client, topic)
+		if err != nil {
+			return 0, err
+		}
+		for p, end := range ends {
+			if end > 0 {
+				count = max(count, int32(p)+1)
+			}
+		}
+	}
+	return count, nil
+}
+
+// checkPartitions returns the next definition's Partitions. It fails if a step would not find the state of its keys.
+func (d *Deployment) checkPartitions(ctx context.Context, found clusterState) (map[string]int32, error) {
+	counts := make(map[string]int32)
+	for _, s := range d.description.Steps {
+		count := found.partitions[s.StateTopic]
+		counts[s.Name] = count
+		if count == 0 { // the definition is stored only once the topic exists
+			continue
+		}
+
+		if err := d.checkPartitionsOf(ctx, found, s, count); err != nil {
+			return nil, fmt.Errorf("step %q: %w", s.Name, err)
+		}
+	}
+	return counts, nil
+}
+
+func (d *Deployment) checkPartitionsOf(ctx context.Context, found clusterState, s definition.Step, count int32) error {
+	source := s.SourceTopic()
+	recorded := found.stored.Partitions[s.Name]
+	isNew := !found.stored.Description.Has(s.Name) && !d.job.RestoreDefinition // checkLosses has found its topics empty
+	switch {
+	case source != "" && count > found.partitions[source]: // a broker may not know of the source's new partitions yet
+		return admin.Waitf(propagationTimeout, "%w: it has used %d partitions of topic %s, but its source %s has only %d; "+
+			"if the source was replaced by a topic with fewer partitions, %s",
+			persistence.ErrPartitionMismatch, count, s.StateTopic, source, found.partitions[source], d.description.NewJobRemedy())
+	case source != "" || isNew:
+		return nil
+	case count < recorded:
+		return admin.Refusef("%w: its state is in %d partitions, but topic %s has only %d; restore all partitions, or %s",
+			persistence.ErrPartitionMismatch, recorded, s.StateTopic, count, d.description.RenameRemedy(s.Name))
+	case d.checkedCounts[s.Name] == count: // Prepare is repeated, and need not read the topics again
+		return nil
+	}
+
+	// A recorded count was checked, or is older than all keys. But a member of release 0.10 may have used the other partitions since.
+	for _, topic := range found.existingTopics(s.OwnTopics()) {
+		if err := d.checkKeys(ctx, s, topic, count, recorded, found.existing[topic]); err != nil {
+			return err
+		}
+	}
+	d.checkedCounts[s.Name] = count
+	return nil
+}
+
+const (
+	// sampledKeys is how many keys must be in the right partitions for a topic to pass. Added partitions move at least half of all keys.
+	sampledKeys = 256
+	// maxSampledRecords limits the search for those keys in one partition.
+	maxSampledRecords = 10_000
+)
+
+// checkKeys fails if a partition from first to before end has a state or an unprocessed event that count places elsewhere. It samples
+// the oldest records, which are those from before partitions were added.
+func (d *Deployment) checkKeys(ctx context.Context, s definition.Step, topic string, count, first, end int32) error {
+	if first >= end {
+		return nil
+	}
+	commits, err := admin.Commits(ctx, d.client, s.Group, topic)
+	if err != nil {
+		return err
+	}
+
+	sample := keySample{count: count, isState: topic == s.StateTopic, placed: make(map[string]bool), misplaced: make(map[string]bool)}
+	for p := first; p < end && len(sample.placed) < sampledKeys; p++ {
+		sample.records = 0
+		if err := cursor.ReadFrom(ctx, d.client, topic, p, commits[p].At, sample.add); err != nil {
+			return fmt.Errorf("reading partition %d of topic %s: %w", p, topic, err)
+		}
+
+		if len(sample.misplaced) > 0 {
+			key := slices.Min(slices.Collect(maps.Keys(sample.misplaced)))
+			return admin.Refusef("%w: partition %d of topic %s has the key %.100q, which belongs in partition %d of %d, "+
+				"so partitions were added while release 0.10 or earlier ran the job, and keys would continue without their state; %s",
+				persistence.ErrPartitionMismatch, p, topic, key, persistence.Murmur2([]byte(key), int(count)), count, d.description.RenameRemedy(s.Name))
+		}
+	}
+	return nil
+}
+
+// keySample sorts the keys of a link or state topic by whether they are in the right partition.
+type keySample struct {
+	count             int32
+	isState           bool
+	placed, misplaced map[string]bool
+	records           int // those of the current partition
+}
+
+// add takes the next record of a partition, and reports whether the sample needs more of them.
+func (k *keySample) add(r *kgo.Record) (needsMore bool) {
+	k.records++
+	hasUserKey := r.Key != nil && (!k.isState || format.KindOf(r.Headers) == format.KindSnapshot)
+	switch {
+	case !hasUserKey: // an announcement, or a record of the library or of a collection
+	case k.isState && r.Value == nil:
+		delete(k.misplaced, string(r.Key))
+	case persistence.Murmur2(r.Key, int(k.count)) == int(r.Partition):
+		k.placed[string(r.Key)] = true
+	default:
+		k.misplaced[string(r.Key)] = true
+	}
+
+	if len(k.misplaced) > 0 {
+		return k.isState // a later tombstone may delete the state
+	}
+	return len(k.placed) < sampledKeys && k.records < maxSampledRecords
+}
