@@ -87,8 +87,8 @@ func (s Stream[T]) ToWith(topic string, config Output[T]) {
 //
 // If the function returns any other topic, including "", the event fails for this output; see
 // [Config.DeadLetters]. A replay of the dead letter calls the function again, and reaches no other output. A
-// deploy may change both the function and the list in between. fencectl redrive treats the output as compacted
-// if any of its topics is compacted.
+// rolling deploy may change both the function and the list in between. fencectl redrive treats the output as
+// compacted if any of its topics is compacted.
 //
 // name identifies the output in dead letters, so keep it until they have been replayed. It must be unique among
 // the job's calls of ToTopics, and have 1 to 60 ASCII letters, digits, '-' or '_'.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -212,5 +213,52 @@ func TestADeployCanDeclareTheTopicOfAFailedRow(t *testing.T) {
 
 		s.start(jobWith("out", "clicks")).ready()
 		s.expect("out")
+	})
+}
+
+func TestTheListOfToTopicsChangesInARollingDeploy(t *testing.T) {
+	jobWith := func(topics ...string) *stream.Job {
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		toOwnTopic(wordsOf(j, "visits", 0), topics...)
+		return j
+	}
+	atSite(t, 2, func(s *site) {
+		old := s.start(jobWith("clicks")).ready()
+		next := s.start(jobWith("clicks", "out")).ready()
+		old.stop()
+		old = s.start(jobWith("clicks")).ready() // as after a crash during the deploy
+		s.await("a partition for each version", func() bool {
+			return len(ownedPartitions(old, "source-visits")) == 1 && len(ownedPartitions(next, "source-visits")) == 1
+		})
+		time.Sleep(2 * time.Minute) // each member compares itself with the stored definition
+
+		s.send("visits", 0, 0, "out")
+		s.send("visits", 1, 0, "out")
+		s.expect("out")
+		var letters []*kgo.Record
+		s.await("a dead letter", func() bool {
+			letters = append(s.Read("j.dead-letters", 0), s.Read("j.dead-letters", 1)...)
+			return len(letters) == 1
+		})
+		require.Contains(s, headerOf(letters[0], "kafka_dlt-exception-message"), "which is not in its list")
+
+		old.stop()
+		s.redrive(letters)
+		s.expect("out", "out")
+		next.stop()
+	})
+}
+
+func TestANewToNeedsAStopEvenIfItsTopicJoinsAList(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		before := stream.NewJob("j", stream.Config{})
+		toOwnTopic(wordsOf(before, "visits", 0), "clicks")
+		s.start(before).ready()
+
+		after := stream.NewJob("j", stream.Config{})
+		words := wordsOf(after, "visits", 0)
+		toOwnTopic(words, "clicks", "out")
+		words.To("out", nil, nil)
+		s.refuses(after, "stop all members")
 	})
 }

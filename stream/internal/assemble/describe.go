@@ -26,6 +26,7 @@ func Describe(j *graph.Job) (definition.Description, error) {
 	for _, s := range steps {
 		described := s.Step
 		described.SetTables(describeTables(s))
+		described.SetConsumers(slices.Clone(s.Results.Consumers))
 		described.WaitsForTime = eventtime.WaitsForTime(s)
 		if s.Source != nil {
 			described.IdleTimeout = new(s.Source.IdleTimeout)

@@ -233,7 +233,7 @@ func (d Description) OutdatedBy(other Description) (outdated []Step) {
 // their fields.
 func (s Step) canRunBeside(other Step) bool {
 	sameLinks := slices.Equal(sorted(s.Links), sorted(other.Links)) && slices.Equal(sorted(s.InputLinks()), sorted(other.InputLinks()))
-	sameOutputs := slices.Equal(sorted(s.Outputs), sorted(other.Outputs))
+	sameOutputs := s.mayExceedOutputsOf(other) && other.mayExceedOutputsOf(s)
 	if s.InOrder != other.InOrder || !sameLinks || !sameOutputs || !s.readsSchemasOf(other) {
 		return false
 	}
@@ -255,6 +255,16 @@ func (s Step) canRunBeside(other Step) bool {
 		}
 	}
 	return s.State.preserves(other.State)
+}
+
+// mayExceedOutputsOf reports whether each output that another version lacks is written only by a ToTopics. That version leaves out
+// no event for such a topic: its function either chooses another topic, or fails the event.
+func (s Step) mayExceedOutputsOf(other Step) bool {
+	listed := slices.Concat(slices.Collect(maps.Values(s.ComputedOutputs))...)
+	return !slices.ContainsFunc(s.Outputs, func(topic string) bool {
+		isOnlyListed := slices.Contains(listed, topic) && !slices.Contains(s.consumers, topic)
+		return !isOnlyListed && !slices.Contains(other.Outputs, topic)
+	})
 }
 
 func sorted(names []string) []string { return slices.Sorted(slices.Values(names)) }
