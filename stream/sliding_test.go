@@ -2,14 +2,18 @@ package stream_test
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -27,20 +31,152 @@ func writeWords(words stream.Stream[stream.Windowed[string, string]]) {
 	stream.Map(words, func(w stream.Windowed[string, string]) string { return w.Value }).To("out", nil, nil)
 }
 
-func TestADelayedEventIsInAllOfItsSlidingWindowsOrLate(t *testing.T) {
-	for name, source := range map[string]stream.Source[string]{"default": noSettings, "Wait": shortWait, "Grace": {Grace: 5 * time.Second}} {
+// slidingJob has three steps that each write the same counts to "out".
+func slidingJob(config stream.Config, source stream.Source[string], keyed keyFunc, windows window.Windows) *stream.Job {
+	j := stream.NewJob("j", config)
+	in := keyed(stream.From(j, "visits", source))
+	writeSpans(stream.Count("count", in, windows))
+	writeSpans(stream.Aggregate("aggregate", in, windows, countWord))
+	writeSpans(stream.Aggregate("unordered", in, windows, countWord, stream.AnyOrder()))
+	return j
+}
+
+// partlyLate returns "VALUE FIRST-LAST" for each late record of an event that has counted, with the ends of the missed windows
+// relative to base. It checks that nobody gets a replay of such a record.
+func partlyLate(t testing.TB, late []*kgo.Record, base time.Time) (all []string) {
+	for _, r := range late {
+		var first, last int64
+		if _, err := fmt.Sscanf(headerOf(r, format.StreamMissedWindows), "%d,%d", &first, &last); err != nil {
+			continue
+		}
+		require.Equal(t, format.NoReplayOfCounted, headerOf(r, format.StreamNoReplay))
+		require.Empty(t, replaysOf("j", []*kgo.Record{r}))
+		all = append(all, fmt.Sprintf("%s %v-%v", strings.Trim(string(r.Value), "\x01\""), time.UnixMilli(first).Sub(base), time.UnixMilli(last).Sub(base)))
+	}
+	return all
+}
+
+func TestADelayedEventCountsInItsOpenSlidingWindows(t *testing.T) {
+	// A window that starts 1 ms after an event is shown with that event's second.
+	withoutDelayed := []string{"a 40-100 1", "a 95-155 2", "a 100-160 4", "a 100-160 3", "a 155-215 2"}
+	withDelayed := []string{"a 40-100 1", "a 95-155 3", "a 100-160 5", "a 100-160 4", "a 154-214 3", "a 155-215 2"}
+	for name, c := range map[string]struct {
+		source       stream.Source[string]
+		delayed      string
+		want, missed []string
+	}{
+		"default":              {noSettings, "a154", withDelayed, []string{"a154 2m34s-2m34.999s"}},
+		"Wait":                 {shortWait, "a154", withDelayed, []string{"a154 2m34s-2m34.999s"}},
+		"Grace":                {stream.Source[string]{Grace: 5 * time.Second}, "a154", withoutDelayed, nil},
+		"all windows closed":   {shortWait, "a94", withoutDelayed, nil},
+		"only the last window": {shortWait, "a95", append([]string{"a 95-155 3"}, withoutDelayed...), []string{"a95 1m35s-2m34.999s"}},
+	} {
 		t.Run(name, func(t *testing.T) {
 			directAndLinked(t, func(t *testing.T, keyed keyFunc) {
-				j := stream.NewJob("j", stream.Config{})
-				in := keyed(stream.From(j, "visits", source))
-				writeSpans(stream.Count("count", in, lastMinute))
-				writeSpans(stream.Aggregate("aggregate", in, lastMinute, countWord))
-				writeSpans(stream.Aggregate("unordered", in, lastMinute, countWord, stream.AnyOrder()))
+				d := driverOf(t, slidingJob(stream.Config{}, c.source, keyed, lastMinute))
+				sendScript(t, d, "visits", "a100 a160 a160 a155 "+c.delayed)
+				require.NoError(t, d.AdvanceTo(second(3600)))
+				require.ElementsMatch(t, slices.Repeat(c.want, 3), valuesOf[string](t, d, "out"))
+				require.Zero(t, stream.StoredRecords(d))
 
-				d := driverOf(t, j)
-				sendScript(t, d, "visits", "a100 a160 a160 a155 a154")
-				want := []string{"a 40-100 1", "a 95-155 2", "a 100-160 4", "a 100-160 3", "a 155-215 2"} // the last two start 1 ms later
-				requireOutcome(t, d, slices.Repeat(want, 3), "a154 a154 a154")
+				late := d.Late()
+				require.ElementsMatch(t, slices.Repeat(c.missed, 3), partlyLate(t, late, second(0)))
+				if c.missed == nil {
+					require.Len(t, missedBy(late), 3)
+				} else {
+					require.Len(t, late, 3)
+				}
+			})
+		})
+	}
+}
+
+func TestADelayedEventThatASlidingAggregateRefusesIsOnlyADeadLetter(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{DeadLetters: true})
+	writeWords(stream.Aggregate("words", stream.ByRecordKey(stream.From(j, "visits", shortWait)), lastMinute, appendOrRefuse))
+
+	d := driverOf(t, j)
+	require.NoError(t, stream.SendEvents(d, "visits", word("k", "a", 120), word("k", "x!", 100)))
+	requireOutcome(t, d, []string{"a"}, "")
+	require.Len(t, d.DeadLetters(), 1)
+}
+
+var lastTenMinutes = window.Sliding(10*time.Minute, 0)
+
+// spansOfA returns the sorted results for the key "a", once "z" has closed their windows in all partitions.
+func (s *site) spansOfA() []string {
+	for p := range s.Partitions {
+		s.send("visits", p, 50, "z")
+	}
+	s.awaitKeysWithState("count", "z")
+	s.awaitQuietTopic("out")
+	return slices.DeleteFunc(slices.Sorted(slices.Values(s.outputs())), func(result string) bool { return result[0] != 'a' })
+}
+
+func TestItsOwnPartitionDecidesWhichSlidingWindowsAnEventMisses(t *testing.T) {
+	tier.Long(t)
+	for _, other := range []string{"ahead", "behind", "in the backlog"} {
+		t.Run(other, func(t *testing.T) {
+			atSiteWithEachFormat(t, 2, func(s *site, jobFormat int) {
+				j := slidingJob(stream.Config{Format: jobFormat}, stream.Source[string]{Wait: time.Minute}, throughLink, lastTenMinutes)
+				s.send("visits", 0, 6, "b")
+				sendOther := func() {
+					s.send("visits", 1, 3, "a")
+					s.send("visits", 1, 7, "a")
+					s.send("visits", 1, 30, "c")
+				}
+				if other != "behind" {
+					sendOther()
+				}
+				if other != "in the backlog" {
+					s.start(j).ready()
+					s.awaitCommitted(j)
+				}
+
+				s.send("visits", 0, 1, "a")
+				if other == "behind" {
+					time.Sleep(time.Minute) // the steps get the event, which no output shows
+					sendOther()
+				}
+				if other == "in the backlog" {
+					s.start(j)
+				}
+
+				want := []string{"a 180-780 1", "a 3180-180 1", "a 3420-420 3", "a 60-660 2"}
+				require.Equal(s, slices.Sorted(slices.Values(slices.Repeat(want, 3))), s.spansOfA())
+				late := slices.Concat(s.Read("j.late", 0), s.Read("j.late", 1))
+				require.Equal(s, slices.Repeat([]string{"a 1m0s-4m59.999s"}, 3), partlyLate(s, late, s.epoch))
+			})
+		})
+	}
+}
+
+// With Grace, an event counts in no window, and has a late record that can be replayed, as in every job of earlier releases.
+func TestARedrivenEventCountsOnceInItsOpenSlidingWindows(t *testing.T) {
+	tier.Long(t)
+	for name, later := range map[string]stream.Source[string]{
+		"the same Grace": {Grace: time.Minute}, "a longer Grace": {Grace: 5 * time.Minute}, "Wait": {Wait: time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			directAndLinked(t, func(t *testing.T, keyed keyFunc) {
+				atSite(t, 1, func(s *site) {
+					s.send("visits", 0, 3, "a")
+					s.send("visits", 0, 7, "a")
+					s.send("visits", 0, 1, "a")
+					s.runUntilOutputs(slidingJob(stream.Config{}, stream.Source[string]{Grace: time.Minute}, keyed, lastTenMinutes),
+						slices.Repeat([]string{"a 3180-180 1"}, 3)...)
+					late := s.Read("j.late", 0)
+					require.Len(s, missedBy(late), 3)
+
+					s.start(slidingJob(stream.Config{}, later, keyed, lastTenMinutes)).ready()
+					s.redrive(late)
+					s.awaitQuietTopic("j.late")
+
+					want := []string{"a 180-780 1", "a 3180-180 1", "a 3420-420 3", "a 60-660 2"}
+					require.Equal(s, slices.Sorted(slices.Values(slices.Repeat(want, 3))), s.spansOfA())
+					again := s.awaitRecords("j.late", len(late)+3)[len(late):]
+					require.Equal(s, slices.Repeat([]string{"a 1m0s-5m59.999s"}, 3), partlyLate(s, again, s.epoch))
+				})
 			})
 		})
 	}

@@ -31,8 +31,12 @@ type Windowed[K comparable, A any] struct {
 // The windows argument must have a grace period of 0, because [Source.Wait] determines how long a window waits
 // for delayed events. An event that is delayed beyond the wait is late if one of its windows has closed, or if
 // it may belong to a closed session. After a key's last session has closed, the step remembers the session for
-// the length of the session gap. With [window.Sliding], an event's first window ends at the event itself, so every
-// event that is delayed beyond the wait is late.
+// the length of the session gap. A late event counts in no window, except with [window.Sliding].
+//
+// An event's first sliding window ends at the event itself, so every event that is delayed beyond the wait is late.
+// Unless the source sets [Source.Grace], the event still counts in the windows that are open by the time of its own
+// partition. "fencectl redrive" then refuses its record in JOB.late, whose header stream.missed-windows has the first
+// and the last end of the missed windows, as FIRST,LAST in Unix milliseconds.
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
 	s := eventops.BeginCount(name, in.keyed, reflect.TypeFor[K]())
 	output := func(k *call.Key, r windowing.Result[int64], at int64) error {
@@ -63,8 +67,8 @@ func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Wind
 // With [window.Sliding], which describes the cost, the step stores the events instead of the aggregates, and always
 // gets them through an internal topic. It calls add for all events of a window when the window closes. It also adds
 // each event to a zero value on arrival, so an event that add always refuses becomes a dead letter, and is in no
-// window. A redrive finds that event late. If add fails only when a window closes, that window's result is lost, and
-// a dead letter has the error.
+// window. After a redrive, that event counts in the windows that are still open. If add fails only when a window
+// closes, that window's result is lost, and a dead letter has the error.
 func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	options ...StepOption) Stream[Windowed[K, A]] {
 	s := eventops.BeginAggregate(name, in.keyed, reflect.TypeFor[K](), add != nil)

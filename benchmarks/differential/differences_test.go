@@ -111,10 +111,10 @@ func TestIntendedDifferences(t *testing.T) {
 	}
 }
 
-func TestALateEventCountsInNoSlidingWindowOfAJob(t *testing.T) {
+func TestALateEventCountsInNoSlidingWindowBehindAGrace(t *testing.T) {
 	s, events := sliding{difference: 10, grace: 1}, parseEvents(t, "left k 105 a, left k 100 b")
 	require.Equal(t, "95..105=+a+b@105 101..111=+a@105 late:b", describe(runStreams(t, s.operator(), events), events), "Kafka Streams")
-	require.Equal(t, "95..105=+a@105 late:b", describe(s.runJob(t, stream.Source[string]{Wait: millis(s.grace)}, false, events), events), "the job")
+	require.Equal(t, "95..105=+a@105 late:b", describe(s.runJob(t, stream.Source[string]{Grace: millis(s.grace)}, false, events), events), "the job")
 }
 
 // Kafka Streams measures the retention from the start of its newest window, and not from the newest event.

@@ -86,21 +86,23 @@ func TestSlidingWindowsOfTwoInputs(t *testing.T) {
 	})
 }
 
-// A job takes the grace period from its source, and a late event counts in no window.
+// A job takes the grace period from its source. With Wait, a late event counts as in a flow, and with Grace in no window.
 func TestSlidingWindowsOfAJob(t *testing.T) {
 	forSliding(t, func(t *testing.T, g *generator, s sliding) int {
 		s.grace = max(s.grace, 1) // 0 selects the default wait
 		op, events := s.operator(), g.events(s.difference, left)
 
-		source, late := stream.Source[string]{Wait: millis(s.grace)}, runStreams(t, op, events).late
+		source, late, want := stream.Source[string]{Wait: millis(s.grace)}, runStreams(t, op, events).late, s.withLateEvents(t, events)
 		if g.IntN(2) == 0 {
 			source, late = stream.Source[string]{Grace: millis(s.grace)}, olderThan(events, s.grace)
+			punctual := runStreams(t, op, without(events, late))
+			require.Empty(t, punctual.late)
+			want = withoutSteps(inOurForm(t, punctual.results, events))
 		}
 
-		want, got := runStreams(t, op, without(events, late)), s.runJob(t, source, g.IntN(2) == 0, events)
-		require.Empty(t, want.late)
+		got := s.runJob(t, source, g.IntN(2) == 0, events)
 		require.Equal(t, late, got.late, command(op, events))
-		require.Equal(t, withoutSteps(inOurForm(t, want.results, events)), got.results, command(op, events))
+		require.Equal(t, want, got.results, command(op, events))
 		return len(got.results)
 	})
 }
@@ -137,7 +139,7 @@ func (s sliding) runJob(t *testing.T, source stream.Source[string], repartitions
 		o.add(t, fmt.Sprintf("0 %s %d %s", r.Key, r.Time.UnixMilli(), r.Value))
 	}
 	for _, r := range driver.Late() {
-		o.late = append(o.late, indexOf(events, strings.Trim(string(r.Value), `"`)))
+		o.late = append(o.late, indexOf(events, strings.Trim(string(r.Value), "\x01\"")))
 	}
 	o.sortByKey()
 	slices.Sort(o.late)

@@ -33,8 +33,8 @@ func Hopping(size, advance, grace time.Duration) Windows {
 // the Unix epoch, so the first possible window takes the place of all earlier ones.
 //
 // A window closes when the watermark exceeds end+grace. An event that is more than grace behind the time of its own
-// input has missed the window that ends at the event. It is reported as late. In a flow, it counts in its other
-// windows that are still open, as with [Hopping]. In a job, it counts in no window; see stream.Count.
+// input has missed the window that ends at the event. It is reported as late, and counts in its other
+// windows that are still open. For a job, see also stream.Count.
 //
 // Sliding windows have only [Final] results, and [Open] cannot read them.
 //

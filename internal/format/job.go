@@ -31,6 +31,9 @@ const (
 	StreamLetter = "stream.letter"
 	// StreamNoReplay marks a record that must not be replayed, and has the reason.
 	StreamNoReplay = "stream.no-replay"
+	// StreamMissedWindows marks an event that only some of its sliding windows have taken. It has the first and the last end of the
+	// windows that the event has missed, as FIRST,LAST in decimal Unix milliseconds.
+	StreamMissedWindows = "stream.missed-windows"
 )
 
 // The values of StreamNoReplay.
@@ -56,7 +59,8 @@ const FlowEventTime = "flow.event-time"
 // IsJobHeader reports whether a job adds a header of this name to dead letters, late records or their replays.
 func IsJobHeader(name string) bool {
 	switch name {
-	case StreamStep, StreamConsumers, StreamReaders, StreamResult, StreamRedrive, StreamTimestamp, StreamLetter, StreamNoReplay, FlowEventTime:
+	case StreamStep, StreamConsumers, StreamReaders, StreamResult, StreamRedrive, StreamTimestamp, StreamLetter, StreamNoReplay,
+		StreamMissedWindows, FlowEventTime:
 		return true
 	}
 	return false

@@ -45,8 +45,9 @@ type Aggregation[A any] struct {
 	Output  Output[A]
 
 	// Exact makes session windows accept every event that does not belong to a closed session, and fail with
-	// ErrClosed for any other event. With other kinds of windows, the caller calls Windows.HaveClosed before
-	// the fold instead, except if the windows form a table.
+	// ErrClosed for any other event. Sliding windows return ErrClosed or MissedWindows instead of reporting a late
+	// event. With other kinds of windows, the caller calls Windows.RefuseEvent before the fold instead, except if the
+	// windows form a table.
 	Exact bool
 
 	// Reread, if not nil, rebuilds an Event from its time and a copy of the record that the spec's fold

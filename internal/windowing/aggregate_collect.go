@@ -20,16 +20,16 @@ func Collect(windows Windows, output Output[iter.Seq[*kgo.Record]], callerProble
 		return Operation{}, nil, err
 	}
 
-	op, fold := collect(windows, false, output)
+	op, fold := collect(Aggregation[int64]{Windows: windows}, output)
 	return op, fold, nil
 }
 
-// collect is Collect for valid windows. For inOrder, see Aggregation.InOrder.
-func collect(windows Windows, inOrder bool, output Output[iter.Seq[*kgo.Record]]) (Operation, Fold) {
+// collect is Collect for valid windows. Of counts, it takes Windows, Exact and InOrder.
+func collect(counts Aggregation[int64], output Output[iter.Seq[*kgo.Record]]) (Operation, Fold) {
 	// A count tracks which windows are open and closes them. The events are stored separately, so that
 	// overlapping windows share one copy of each event.
 	events := &collector{Map: flow.NewMap[string]("events", collectedCodec)}
-	a := &aggregator[int64]{Aggregation: withCountFuncs(Aggregation[int64]{Windows: windows, InOrder: inOrder}), storage: mapStorage[int64], onAdded: events.add}
+	a := &aggregator[int64]{Aggregation: withCountFuncs(counts), storage: mapStorage[int64], onAdded: events.add}
 	a.outputSpan = func(k *call.Key, w span, r Result[int64], at int64) error {
 		returned := false // the iterator reads the key's collection, which only this call may use
 		defer func() { returned = true }()
@@ -47,7 +47,7 @@ func collect(windows Windows, inOrder bool, output Output[iter.Seq[*kgo.Record]]
 	events.firstNeeded = open.firstPosition
 	open.queues = append(open.queues, events) // last, so that events are deleted only when no window is due
 	open.collections = append(open.collections, events.Map)
-	return open.operation(windows, Final, collectedCodec.ID(), countType)
+	return open.operation(counts.Windows, Final, collectedCodec.ID(), countType)
 }
 
 // collector stores a key's events by position, time and tie order. As a queue, it deletes the events that precede

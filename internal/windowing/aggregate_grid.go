@@ -43,7 +43,7 @@ func (a *aggregator[A]) openTimeWindows() openWindows[A] {
 // windows has closed.
 //
 // For a table, it returns ErrClosed or ErrPartlyClosed instead of reporting the event. A table's caller does
-// not call Windows.HaveClosed first, and learns of a late event from these errors.
+// not call Windows.RefuseEvent first, and learns of a late event from these errors.
 func (g *gridWindows[A]) fold(k *call.Key, event Event) error {
 	first, firstOpen, position := g.grid.assign(event.Time, event.Now)
 	allAreClosed := firstOpen > position

@@ -2,6 +2,7 @@ package windowing
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"iter"
 	"time"
@@ -102,9 +103,13 @@ func openSliding(a *aggregator[int64]) openWindows[int64] {
 }
 
 // fold makes an event count in each of its windows that is still open, and reports the event as late if any of them has closed.
+// With Exact, it returns ErrClosed or MissedWindows instead of reporting the event.
 func (s *slidingWindows) fold(k *call.Key, event Event) error {
 	first, firstOpen, last := s.rules.assign(event.Time, event.Now)
 	if firstOpen > last {
+		if s.Exact {
+			return ErrClosed
+		}
 		dropLate(k, event.Record)
 		return nil
 	}
@@ -122,6 +127,9 @@ func (s *slidingWindows) fold(k *call.Key, event Event) error {
 		s.onAdded(k, event, event.Time, firstOpen-s.rules.difference, s.countEventsAt(k, event.Time))
 	}
 	if firstOpen > first {
+		if s.Exact {
+			return MissedWindows{FirstEnd: first, LastEnd: firstOpen - 1}
+		}
 		k.ReportLate(event.Record)
 	}
 	return nil
@@ -200,7 +208,8 @@ func slidingAggregate(a Aggregation[codecs.Pointer], callerProblems []error) (Op
 		return Operation{}, nil, err
 	}
 
-	op, store := collect(a.Windows, a.InOrder, func(k *call.Key, r Result[iter.Seq[*kgo.Record]], at int64) error {
+	counts := Aggregation[int64]{Windows: a.Windows, Exact: a.Exact, InOrder: a.InOrder}
+	op, store := collect(counts, func(k *call.Key, r Result[iter.Seq[*kgo.Record]], at int64) error {
 		value, err := addStored(&a, r.Value)
 		if err != nil {
 			return err
@@ -210,16 +219,19 @@ func slidingAggregate(a Aggregation[codecs.Pointer], callerProblems []error) (Op
 
 	rules := a.Windows.slidingRules()
 	fold := func(k *call.Key, event Event) error {
-		if err := store(k, event); err != nil { // first, because Add may modify the event
-			return err
+		storeErr := store(k, event) // first, because Add may modify the event
+		if storeErr != nil && !errors.Is(storeErr, ErrPartlyClosed) {
+			return storeErr
 		}
 		if _, firstOpen, last := rules.assign(event.Time, event.Now); firstOpen > last {
 			return nil // the event was dropped
 		}
 
 		// An event that Add refuses must fail now, which undoes the call. Later, it would fail each window that contains it.
-		_, err := a.Add(nil, event)
-		return err
+		if _, err := a.Add(nil, event); err != nil {
+			return err
+		}
+		return storeErr
 	}
 	return op, fold, nil
 }

@@ -10,24 +10,30 @@ import (
 
 // This file decides whether a delayed event is late. An event is delayed if it is older than Event.Now allows
 // for, and late if the operation has already closed something that the event would change. With Exact, a
-// delayed event either has its full effect at its own time, or no effect at all. Only a table can apply an
-// event partly; see ErrPartlyClosed.
+// delayed event either has its full effect at its own time, or no effect at all. Only a table and sliding windows can
+// apply an event partly; see ErrPartlyClosed.
 
 // ErrClosed is the error of a Fold with Exact for an event that is late. The fold has changed nothing.
 var ErrClosed = errors.New("the event is late")
 
-// ErrPartlyClosed says that a table has dropped some of an event's windows. The fold has updated the others, and its call must succeed.
+// ErrPartlyClosed says that some of an event's windows have closed. The fold has updated the others, and its call must succeed.
 var ErrPartlyClosed = errors.New("the event is late for some of its windows")
 
-// HaveClosed reports whether any window that contains the time at has closed by the time now. It always returns
-// false for sessions, whose bounds depend on the key's state, so that only the fold can tell.
-func (w Windows) HaveClosed(at, now int64) bool {
+// MissedWindows is the ErrPartlyClosed of sliding windows. The event counts in none of the windows that end from FirstEnd to LastEnd, inclusive.
+type MissedWindows struct{ FirstEnd, LastEnd int64 }
+
+func (MissedWindows) Error() string { return ErrPartlyClosed.Error() }
+func (MissedWindows) Unwrap() error { return ErrPartlyClosed }
+
+// RefuseEvent reports whether an event of the time at can count in no window at the time now. Sliding windows take it while one of them is
+// open, and others only while all are. It always returns false for sessions, whose bounds depend on the key's state, so that only the fold can tell.
+func (w Windows) RefuseEvent(at, now int64) bool {
 	if w.kind == sessions {
 		return false
 	}
 	if w.kind == sliding {
-		first, firstOpen, _ := w.slidingRules().assign(at, now)
-		return firstOpen > first
+		_, firstOpen, last := w.slidingRules().assign(at, now)
+		return firstOpen > last
 	}
 	first, firstOpen, _ := w.grid().assign(at, now)
 	return firstOpen > first

@@ -63,7 +63,9 @@ func check(t *testing.T, p plan, o *outcome, reached int64, seen tally) {
 
 		checkRoutes(t, p, s, o, until, seen)
 
-		missed := missedBy(t, p, s, o)
+		missed, missedUpTo := missedBy(t, p, s, o)
+		s.missedUpTo = missedUpTo
+		seen["events in only some sliding windows"] += len(missedUpTo)
 		for _, key := range keys {
 			counts := func(r row) bool { return s.keyOf(r) == key && !missed[r.ID] }
 			left, right := where(inputs[0], counts), where(inputs[1], counts)
@@ -111,9 +113,10 @@ func due(results []row, until int64) []row {
 	return results
 }
 
-// missedBy returns the IDs of the rows that a step has missed, according to the dead letters and the late records.
-func missedBy(t *testing.T, p plan, s step, o *outcome) map[string]bool {
-	missed := make(map[string]bool)
+// missedBy returns the IDs of the rows that a step has missed, according to the dead letters and the late records. For the
+// second result, see step.missedUpTo.
+func missedBy(t *testing.T, p plan, s step, o *outcome) (missed map[string]bool, missedUpTo map[string]int64) {
+	missed, missedUpTo = make(map[string]bool), make(map[string]int64)
 	for _, message := range o.deadLetters {
 		match := failurePattern.FindStringSubmatch(message)
 		require.NotNil(t, match, "unexpected dead letter: %s", message)
@@ -131,6 +134,9 @@ func missedBy(t *testing.T, p plan, s step, o *outcome) map[string]bool {
 		at, err := strconv.ParseInt(header(record, "flow.event-time"), 10, 64)
 		require.NoError(t, err)
 		candidates := where(o.topics[topic], func(r row) bool {
+			if missedUpTo[r.ID] != 0 {
+				return false
+			}
 			if id == "" {
 				// The link to a count has no values, and any row of the same key and time is as good.
 				return r.At == at && !missed[r.ID] && s.keeps(r) && s.keyOf(r) == string(record.Key)
@@ -143,9 +149,35 @@ func missedBy(t *testing.T, p plan, s step, o *outcome) map[string]bool {
 		late := candidates[max(0, slices.IndexFunc(candidates, isDelayed))]
 		require.True(t, isDelayed(late), "%s is late for %s, but no outage has delayed it", describe([]row{late}), s.Name)
 		require.False(t, s.Kind == total && p.Grace == 0, "%s is late for the total %s", late.ID, s.Name)
-		missed[late.ID] = true
+
+		if lastEnd := lastMissedEnd(t, p, s, o, topic, late, record); lastEnd < late.At+s.Difference && s.Difference > 0 {
+			missedUpTo[late.ID] = lastEnd
+		} else {
+			missed[late.ID] = true
+		}
 	}
-	return missed
+	return missed, missedUpTo
+}
+
+// lastMissedEnd returns the end of the last sliding window that a late row has missed, according to its record. It requires that
+// an earlier event of the row's source has closed that window.
+func lastMissedEnd(t *testing.T, p plan, s step, o *outcome, topic string, late row, record *kgo.Record) int64 {
+	first, last := late.At, late.At+s.Difference
+	if ends := header(record, "stream.missed-windows"); ends != "" {
+		_, err := fmt.Sscanf(ends, "%d,%d", &first, &last)
+		require.NoError(t, err)
+		require.Equal(t, late.At, first)
+		require.Less(t, last, late.At+s.Difference)
+		require.Zero(t, p.Grace, "Grace makes an event late for all windows")
+	}
+
+	dependsOnlyOnEvents := isSource(topic) && p.IdleTimeout == 0 && p.Grace == 0
+	if s.Difference > 0 && dependsOnlyOnEvents {
+		earlier := o.topics[topic][:slices.Index(o.topics[topic], late)]
+		closes := func(r row) bool { return r.At-p.Wait > last }
+		require.True(t, slices.ContainsFunc(earlier, closes), "%s has missed a window of %s that was open", late.ID, s.Name)
+	}
+	return last
 }
 
 // lateInput returns the input of s that a late record is from, or false if the record is not late for s.
@@ -153,6 +185,10 @@ func lateInput(s step, record *kgo.Record) (topic string, concerned bool) {
 	group := jobName + "." + s.Name
 	origin := header(record, "kafka_dlt-original-topic")
 	isReader := slices.Contains(strings.Split(header(record, "stream.readers"), ","), group)
+
+	if header(record, "stream.missed-windows") != "" { // it lists no reader, so that it is not replayed
+		isReader = header(record, "stream.step") == group
+	}
 
 	links := strings.Split(header(record, "stream.consumers"), ",")
 	if isReader {

@@ -79,6 +79,9 @@ type step struct {
 	Difference    int64 // of sliding windows
 	Before, After int64 // of a join
 	Timeout       int64 // a fold's timer is due this long after the key's last event, and a gate's after it has opened
+
+	// missedUpTo is set by check. It has the rows that count in only some of their sliding windows, with the last end that they have missed.
+	missedUpTo map[string]int64
 }
 
 type keying string

@@ -91,12 +91,14 @@ func hoppingWindows(s step, rows []row) map[int64][]row {
 }
 
 // slidingWindows returns the window that ends at each row, and the window that starts directly after it, unless that is empty.
+// A delayed row neither makes nor joins a window that it has missed.
 func slidingWindows(s step, rows []row) map[int64][]row {
 	windows := make(map[int64][]row)
 	for _, r := range rows {
 		for _, start := range []int64{r.At - s.Difference, r.At + 1} {
-			members := where(rows, func(other row) bool { return start <= other.At && other.At <= start+s.Difference })
-			if len(members) > 0 {
+			end := start + s.Difference
+			members := where(rows, func(other row) bool { return start <= other.At && other.At <= end && end > s.missedUpTo[other.ID] })
+			if len(members) > 0 && end > s.missedUpTo[r.ID] {
 				windows[start] = members
 			}
 		}

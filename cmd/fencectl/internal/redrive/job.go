@@ -3,6 +3,7 @@ package redrive
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -61,7 +62,7 @@ var (
 	errNoEvent       = errors.New("it has no event or result to replay, as after a failed timer")
 	errNoResult      = errors.New("the result could not be encoded, so it cannot be replayed")
 	errPartlyCounted = errors.New("the event has counted in those of its windows that were open, and the others were dropped for good; " +
-		"for later events, raise the windows' grace period")
+		"for later events, raise the grace period of updating windows, or Source.Wait for sliding windows")
 )
 
 // split returns a copy of l for each record to write. For a job, each is addressed either to outputs and links, or to steps.
@@ -164,6 +165,9 @@ type lateRecord struct {
 	offset, timestamp int64
 }
 
+// beforeAllLateRecords equals no record, and precedes each.
+var beforeAllLateRecords = lateRecord{partition: -1, timestamp: math.MinInt64}
+
 // isLateEvent reports whether l is a job's late record of an input record.
 func (l DeadLetter) isLateEvent() bool {
 	return l.isFromJob() && l.Attempts == 0 && l.OriginalOffset >= 0
@@ -180,6 +184,12 @@ func (l DeadLetter) lateRecord() lateRecord {
 // add takes the records in the order of their partitions and offsets.
 func (f firstLateRecords) add(l DeadLetter) {
 	if !l.isLateEvent() {
+		return
+	}
+
+	// After an offset reset, a step can count an event that it has reported as late before. No record may then replay that event.
+	if string(format.LastHeader(l.Headers, format.StreamNoReplay)) == format.NoReplayOfCounted {
+		f[l.missedBy(string(format.LastHeader(l.Headers, format.StreamStep)))] = beforeAllLateRecords
 		return
 	}
 

@@ -83,6 +83,19 @@ func TestTheOlderOfTwoLateRecordsReplaysTheirEvent(t *testing.T) {
 	require.Equal(t, "in/3@7 stream.redrive=j.b", replayed(t, older, first))
 }
 
+func TestAnEventThatAStepHasSinceCountedIsNotReplayedToIt(t *testing.T) {
+	late, counted := jobRecord(ofEvent+"stream.readers=j.s,j.other"), jobRecord(ofEvent+"stream.no-replay=counted")
+	counted.Partition = 1
+	for _, records := range [][]*kgo.Record{{late, counted, late}, {counted, late}} {
+		first := make(firstLateRecords)
+		for _, r := range records {
+			l, _ := parseDeadLetter(r)
+			first.add(l)
+		}
+		require.Equal(t, "in/3@7 stream.redrive=j.other", replayed(t, late, first))
+	}
+}
+
 func FuzzJobRecord(f *testing.F) {
 	f.Add(ofEvent + "stream.consumers=,a stream.readers=,")
 	f.Fuzz(func(t *testing.T, headers string) {

@@ -29,6 +29,9 @@ import (
 //  5. The operation's fold returns ErrLate: for a closed session, a join's partner that is gone, a replaced
 //     row of an AsOf, or a replayed event that a Latest cannot order. Updating windows judge by their expiry
 //     clock, and return windowing.ErrPartlyClosed if only some have been dropped.
+//
+// Checks 1, 2 and 4 let an event pass if one of its sliding windows is open. The fold counts it there, and returns
+// windowing.MissedWindows. So the event and its late record commit together, whichever release its sender runs.
 
 // Arrival describes an event as it reaches a step. The zero value is not delayed.
 type Arrival struct {
@@ -71,7 +74,7 @@ func WindowHasClosed(s *graph.Step, a Arrival) bool {
 	case s.FinalWindows.AreSessions():
 		return !ExpectsDelayed(s) // it has not kept track of its closed sessions
 	default:
-		return s.FinalWindows.HaveClosed(a.EventTime, a.OrderTime)
+		return s.FinalWindows.RefuseEvent(a.EventTime, a.OrderTime)
 	}
 }
 

@@ -1,6 +1,7 @@
 package eventops
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"reflect"
@@ -31,8 +32,9 @@ func BeginCount(name string, in streams.Keyed, key reflect.Type) *graph.Step {
 // PublishWindow.
 func CompleteCount(s *graph.Step, in streams.Keyed, windows windowing.Windows,
 	output func(*call.Key, windowing.Result[int64], int64) error, result reflect.Type) streams.Stream {
+	isExact := eventtime.ExpectsDelayed(s) || windows.AreSliding() // even behind a Grace, a replayed event can miss some sliding windows
 	newCount := func(windows windowing.Windows, _ definition.Format) (windowing.Operation, windowing.Fold, error) {
-		return windowing.Count(windowing.Aggregation[int64]{Windows: windows, Output: output, Exact: eventtime.ExpectsDelayed(s)})
+		return windowing.Count(windowing.Aggregation[int64]{Windows: windows, Output: output, Exact: isExact})
 	}
 	aggregateWindows(s, in.Connect(s, false), windows, newCount)
 	return streams.Results(s, s.Job.NewUsage("Count"), coding.Default(result))
@@ -123,6 +125,7 @@ func newSlidingAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Poi
 		a := partial
 		a.Windows = windows
 		a.InOrder = s.InOrder
+		a.Exact = true
 		return windowing.Aggregate(a)
 	}
 }
@@ -170,7 +173,20 @@ func aggregateWindows(s *graph.Step, readers map[string]untyped.Reader, windows 
 		// Whether a delayed event is late for a session depends on the sessions that its key has closed.
 		p.Time.KeepsClosedState = windows.AreSessions() && eventtime.ExpectsDelayed(s)
 		p.Time.DependsOnOrder = windows.AreSessions()
-		p.Fold = program.ReadEvents(s, readers, program.FoldIntoWindows(fold))
+
+		foldEvent := program.FoldIntoWindows(fold)
+		if windows.AreSliding() {
+			foldEvent = foldIntoSlidingWindows(fold, layout.TimerOffset())
+		}
+		p.Fold = program.ReadEvents(s, readers, foldEvent)
 		return p, nil
 	})
+}
+
+// foldIntoSlidingWindows makes an event count in the windows that end at or after its ordering time. grace is that of the windows.
+// The key's clock would not do, because after a longer Grace was deployed, it is behind the windows that have closed.
+func foldIntoSlidingWindows(fold windowing.Fold, grace time.Duration) program.EventFold {
+	return func(_ context.Context, k *call.Key, record *kgo.Record, e untyped.Event, a eventtime.Arrival) error {
+		return fold(k, windowing.Event{Record: record, Time: e.Time.UnixMilli(), Now: a.OrderTime + grace.Milliseconds(), Value: e.Value})
+	}
 }

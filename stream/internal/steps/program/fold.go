@@ -101,7 +101,7 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 		k.NextStage() // each stage counts toward persistence.DeadLetterLimit by itself
 		err := fold(ctx, k, record, a)
 		if errors.Is(err, windowing.ErrPartlyClosed) {
-			k.Deliver(publish.PartlyLateEvent(s, a))
+			k.Deliver(publish.PartlyLateEvent(s, a, err))
 			return nil
 		}
 		if !errors.Is(err, eventtime.ErrLate) {

@@ -1,6 +1,7 @@
 package publish
 
 import (
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/windowing"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/graph/eventtime"
@@ -91,8 +93,11 @@ func LateEvent(s *graph.Step, a eventtime.Arrival, links []string) call.Delivery
 
 // PartlyLateEvent reports that only some of an event's windows have taken it. The record names no reader, so
 // that no release of fencectl replays it: those windows would count it twice, and the others never come back.
-func PartlyLateEvent(s *graph.Step, a eventtime.Arrival) call.Delivery {
-	return call.Delivery{Late: true, Missed: func([]string) call.Missed {
-		return call.Missed{Address: append(AddressHeaders(s, nil, nil), eventTimeHeader(a.EventTime), noReplayHeader(format.NoReplayOfCounted))}
-	}}
+// cause is the fold's windowing.ErrPartlyClosed.
+func PartlyLateEvent(s *graph.Step, a eventtime.Arrival, cause error) call.Delivery {
+	address := append(AddressHeaders(s, nil, nil), eventTimeHeader(a.EventTime), noReplayHeader(format.NoReplayOfCounted))
+	if missed, ok := cause.(windowing.MissedWindows); ok {
+		address = append(address, kgo.RecordHeader{Key: format.StreamMissedWindows, Value: fmt.Appendf(nil, "%d,%d", missed.FirstEnd, missed.LastEnd)})
+	}
+	return call.Delivery{Late: true, Missed: func([]string) call.Missed { return call.Missed{Address: address} }}
 }
