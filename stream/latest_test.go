@@ -1,12 +1,14 @@
 package stream_test
 
 import (
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/stream"
 )
@@ -133,4 +135,39 @@ func TestLatestTakesAReplayOnlyIfItIsKnownToBeTheNewest(t *testing.T) {
 		s.expect("a1", "c1", "a!", "d1")
 		require.Contains(s, s.logged(), "remembered deletions")
 	})
+}
+
+// timeAfterLetter reads a value such as "a5" as 5 ms after the start of 1970, and "a" as if its numeric field were missing.
+var timeAfterLetter = stream.Source[string]{Time: func(e stream.Event[string]) (time.Time, error) {
+	millis, _ := strconv.Atoi(strings.TrimSuffix(e.Value[1:], "-"))
+	return time.UnixMilli(int64(millis)), nil
+}}
+
+func TestLatestReportsAnEventThatItDiscardsForItsMissingTime(t *testing.T) {
+	directAndLinked(t, func(t *testing.T, keyed keyFunc) {
+		atSite(t, 1, func(s *site) {
+			j := stream.NewJob("j", stream.Config{})
+			stream.Latest("latest", keyed(stream.From(j, "visits", timeAfterLetter)), endsInMinus).To("out", nil)
+			for _, value := range []string{"a5", "a4", "a", "a-", "b5-", "b", "c"} {
+				s.produceAll(&kgo.Record{Topic: "visits", Key: []byte(value[:1]), Value: []byte(strconv.Quote(value))})
+			}
+
+			m := s.start(j)
+			s.expect("a5", "c")
+			require.ElementsMatch(s, []string{"latest a", "latest a-", "latest b"}, missedBy(s.awaitRecords("j.late", 3)))
+			require.Contains(s, s.logged(), "as when a numeric field is missing")
+			m.ready().stop()
+		})
+	})
+}
+
+func TestAnAsOfReportsARowThatItDiscardsForItsMissingTime(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{})
+	events, table := throughLink(stream.From(j, "visits", timeAfterLetter)), throughLink(stream.From(j, "clicks", timeAfterLetter))
+	stream.AsOf("as-of", events, table, nil).To("out", nil, nil)
+
+	d := driverOf(t, j)
+	require.NoError(t, stream.Send(d, "clicks", "a1000", "b60000", "a"))
+	require.NoError(t, d.EndInput())
+	require.Equal(t, []string{"as-of a"}, missedBy(d.Late()))
 }

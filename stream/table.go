@@ -165,7 +165,8 @@ func typedRow[K comparable, V any](r *untyped.Row) Row[K, V] {
 // reports whether an event deletes its key, and may be nil. See [Fold] for the rules for name.
 //
 // An event updates its key's row immediately, unless the key has already had a newer event. If two events have
-// the same time, the event that arrives last wins.
+// the same time, the event that arrives last wins. An older event is ignored. If its time is 0, as when [Source.Time]
+// reads a missing number, the step also reports the event as late.
 //
 // # Exceptions to time order
 //

@@ -21,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/records/rows"
 	"github.com/kafkafence/persistence/stream/internal/records/untyped"
 	"github.com/kafkafence/persistence/stream/internal/steps/program"
+	"github.com/kafkafence/persistence/stream/internal/steps/publish"
 	"github.com/kafkafence/persistence/stream/internal/steps/streams"
 )
 
@@ -74,6 +75,12 @@ func (l *latestStep) fold(_ context.Context, k *call.Key, record *kgo.Record, e 
 		return eventtime.ErrLate
 	case !replaces && !l.isRow(record): // a change from Table.Rows has no time to compare, so it always replaces the row
 		k.Unchanged()
+
+		// A missing number decodes as the time 0, so the event may well be the newest. It is not ErrLate, because
+		// it must remain a success for persistence.DeadLetterLimit.
+		if a.EventTime == 0 {
+			k.Deliver(publish.LateEvent(l.result.step, a, nil))
+		}
 		return nil
 	}
 
