@@ -3,6 +3,7 @@ package stream_test
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/tier"
+	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -70,9 +72,11 @@ func (s *site) book(topic string, b Booking) {
 }
 
 // afterCompaction returns the values that a topic keeps for good, by key.
-func (s *site) afterCompaction(topic string) map[string]string {
+func (s *site) afterCompaction(topic string) map[string]string { return compacted(s.Read(topic, 0)) }
+
+func compacted(records []*kgo.Record) map[string]string {
 	kept := make(map[string]string)
-	for _, r := range s.Read(topic, 0) {
+	for _, r := range records {
 		kept[string(r.Key)] = string(r.Value)
 		if r.Value == nil {
 			delete(kept, string(r.Key))
@@ -185,6 +189,94 @@ func TestTheRunbookErasesACustomerFromExpiringWindows(t *testing.T) {
 		s.runUntilFirstWindowsExpire(j)
 		require.Empty(s, s.tablesWith(j, "Zelda"))
 		require.Contains(s, s.tablesWith(j, "Ann"), "top")
+	})
+}
+
+// expiringVisits has expiring windows, and a table behind them.
+func expiringVisits(keyed keyFunc) *stream.Job {
+	j := stream.NewJob("j", stream.Config{})
+	visits := keyed(stream.From(j, "visits", noSettings))
+	counts := stream.UpdatingCount("n", visits, window.Tumbling(time.Minute, time.Minute).Expiring())
+	counts.ToTopic("out")
+	stream.Regroup("sums", counts, func(w wordWindow, _ int64) (string, bool) { return w.Key, true }, addCount).ToTopic("clicks")
+	return j
+}
+
+// byKeyBehindAStep keys the events behind a step that passes on only the lowest time of its source's partitions.
+func byKeyBehindAStep(words stream.Stream[string]) stream.Keyed[string, string] {
+	return stream.ByRecordKey(stream.Fold("pass", stream.By(words, func(word string) string { return word }),
+		func(k *wordKey, e stream.Event[string]) error {
+			k.Emit(e.Value)
+			k.Delete()
+			return nil
+		}, nil, stream.AnyOrder()))
+}
+
+// Zelda's partition stays quiet. The other has a single later event, and the job is stopped while the day passes.
+func TestTheRunbookErasesACustomerFromTheWindowsOfAQuietPartition(t *testing.T) {
+	tier.Long(t)
+	for name, keyed := range map[string]keyFunc{"ByRecordKey": stream.ByRecordKey[string], "behind a step": byKeyBehindAStep} {
+		for _, situation := range []string{"at night", "on a backlog", "through a crash"} {
+			t.Run(name+"/"+situation, func(t *testing.T) {
+				persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
+					c.SetInputs("visits")
+					c.CreateTable("out")
+					c.CreateTable("clicks")
+					j := expiringVisits(keyed)
+
+					var m *persistencetest.Member
+					if situation != "on a backlog" {
+						m = c.Start(j.Run)
+					}
+					c.Produce(&kgo.Record{Key: []byte("Zelda"), Value: []byte(`"Zelda"`), Timestamp: time.Now()})
+					time.Sleep(3 * time.Minute)
+					c.Produce(&kgo.Record{Key: []byte("Ann"), Value: []byte(`"Ann"`), Timestamp: time.Now()})
+					if m == nil {
+						m = c.Start(j.Run)
+					}
+					visits := c.Read("visits")
+					require.NotEqual(t, visits[0].Partition, visits[1].Partition)
+
+					for _, downtime := range []time.Duration{time.Hour, 24 * time.Hour} {
+						time.Sleep(90 * time.Second) // the quiet partition may look up the other's time
+						require.Contains(t, fmt.Sprint(compacted(c.Read("clicks"))), "Zelda")
+						if situation == "through a crash" {
+							m.Crash()
+						}
+						_ = m.Stop() // after a crash, it would redial all day
+						time.Sleep(downtime)
+						m = c.Start(j.Run)
+					}
+
+					time.Sleep(20 * time.Second)
+					kept := fmt.Sprint(slices.Collect(maps.Keys(c.State())), compacted(c.Read("out")), compacted(c.Read("clicks")))
+					require.NotContains(t, kept, "Zelda")
+					require.Contains(t, kept, "Ann")
+				})
+			})
+		}
+	}
+}
+
+// A partition that has events of its own keeps its windows, however far the other partitions are ahead.
+func TestAPartitionThatIsNotQuietForADayKeepsItsOwnTime(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 2, func(s *site) {
+		j := expiringVisits(stream.ByRecordKey[string])
+		s.send("visits", 1, 30, "b")
+		for day := range 3 {
+			s.send("visits", 0, 0, "a")
+			m := s.start(j)
+			s.awaitWindowRows(fmt.Sprintf("a:0=%d b:30=1", day+1))
+			time.Sleep(3 * time.Minute) // the quiet partition notes the other's time
+			m.stop()
+			time.Sleep(23 * time.Hour)
+			m = s.start(j).ready()
+			time.Sleep(time.Minute) // it would drop the window by now
+			m.stop()
+			time.Sleep(2 * time.Hour) // the next event waits in the backlog when the day is over
+		}
+		require.Empty(s, s.Read("j.late", 0))
 	})
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/missingrows"
 	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file has the settings that flow.Spec does not offer. Each zero value gives the behavior that package flow documents.
@@ -108,6 +109,9 @@ type MemberSettings struct {
 	// AwaitSenders returns once the flow's links have all that their senders make of the records that exist by now. Only timing.Expiring
 	// needs it. It is nil if there are no senders, and must be safe for concurrent use.
 	AwaitSenders func(context.Context) error
+
+	// CommittedExpiries returns what the partitions of a step under timing.Expiring have committed. It must be safe for concurrent use.
+	CommittedExpiries func(context.Context) ([]format.Expiry, error)
 
 	// HasLedger lets the inputs have packs, and events wait in a queue instead of their keys; see package ledger. All inputs
 	// must be links, and Spec.Key must be nil. The fold must not keep its *kgo.Record, which is used again. A partition that has

@@ -8,6 +8,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -18,6 +19,9 @@ type expiry struct {
 	grace        *grace // its commits carry the expiry
 	machine      *call.MachineClock
 	awaitSenders func(context.Context) error // may be nil
+
+	hadEvent       bool      // since the last look for a quiet period
+	nextQuietCheck time.Time // when that period ends
 
 	committed atomic.Int64  // the last position that has committed
 	overdue   *pendingClose // nil unless a time waits only for the inputs to be processed
@@ -32,6 +36,7 @@ func resumeExpiry(c *Config, clock *inputTimes, g *grace) *expiry {
 
 	e := &expiry{Expiry: watermark.NewExpiry(g.Expiry, period), clock: clock, grace: g, machine: c.Machine, awaitSenders: c.Spec.AwaitSenders}
 	e.committed.Store(-1)
+	e.nextQuietCheck = c.Machine.Now().Add(quietPeriod)
 	return e
 }
 
@@ -53,21 +58,19 @@ func (e *expiry) inputTime(eventTime int64, wall time.Time) int64 {
 		return eventTime
 	}
 
-	e.observeAndAdvance(eventTime, wall.UnixMilli())
+	millis := wall.UnixMilli()
+	e.ObserveEvent(eventTime, millis)
+	e.Advance(e.clock.CredibleWatermark(millis))
+	e.hadEvent = true
 	return e.Cutoff()
-}
-
-// observeAndAdvance takes a time that some input has reached, and advances with the watermark.
-func (e *expiry) observeAndAdvance(reached, wall int64) {
-	e.Observe(reached, wall)
-	e.Advance(e.clock.CredibleWatermark(wall))
 }
 
 // advanceAndSave returns the time up to which timers are due, and stores it in all later commits. last is the newest position.
 func (e *expiry) advanceAndSave(last keystate.Position) int64 {
 	// This takes the earliest possible wall clock, because dropping state too early would lose events.
 	wall, _ := e.machine.Bounds(e.machine.Now())
-	e.observeAndAdvance(e.clock.Furthest(), wall.UnixMilli())
+	e.Observe(e.clock.Furthest(), wall.UnixMilli())
+	e.Advance(e.clock.CredibleWatermark(wall.UnixMilli()))
 	e.AdvanceClosed(last.Offset, e.committed.Load())
 
 	e.grace.Expiry = e.Stored()
@@ -88,8 +91,8 @@ func (e *expiry) checkOverdue(now time.Time) *pendingClose {
 		return nil
 	}
 
-	// An end that could not be looked up is dropped, and looked up again below.
-	if pending := e.overdue; pending != nil && pending.hasAllEnds() {
+	// An end that could not be looked up is dropped, and looked up again below. An event may have withdrawn a borrowed time.
+	if pending := e.overdue; pending != nil && pending.hasAllEnds() && pending.time == e.Stored().Reached {
 		if !pending.isReached() {
 			return nil
 		}
@@ -116,4 +119,43 @@ func (e *expiry) lookUpEndsAfterSenders(ctx context.Context, pending *pendingClo
 		}
 	}
 	pending.lookUpLogEnds(ctx, e.clock.partition)
+}
+
+// A partition that has had no event for quietPeriod looks up the times of the others, but at most once in borrowInterval.
+const (
+	quietPeriod    = time.Minute
+	borrowInterval = time.Hour
+)
+
+// needsOthers reports whether the partition is quiet, and should look up what the other partitions have committed.
+func (e *expiry) needsOthers(c *Config, now time.Time) bool {
+	if e == nil || now.Before(e.nextQuietCheck) {
+		return false
+	}
+
+	isQuiet := !e.hadEvent
+	e.hadEvent = false
+	e.nextQuietCheck = now.Add(quietPeriod)
+
+	_, nextTimer := c.Progress()
+	hasStateToDrop := nextTimer != timer.Never
+	followsWallClock := c.Spec.IdleTimeout > 0
+	if !isQuiet || !hasStateToDrop || followsWallClock || !e.CanNote() || c.Spec.CommittedExpiries == nil {
+		return false
+	}
+
+	e.nextQuietCheck = now.Add(borrowInterval)
+	return true
+}
+
+// borrow takes what was looked up after needsOthers, unless an event has come since.
+func (e *expiry) borrow(others []format.Expiry) {
+	if len(others) == 0 || e.hadEvent {
+		return
+	}
+
+	wall, _ := e.machine.Bounds(e.machine.Now())
+	for _, other := range others {
+		e.ObserveOther(other, wall.UnixMilli())
+	}
 }

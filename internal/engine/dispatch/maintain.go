@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file advances event time without a new record.
@@ -25,6 +26,9 @@ type TimeCheck struct {
 	overdue        *pendingClose // of an expiry
 	jumps          []*jumpCheck
 	arrival        *arrivalCheck
+
+	needsOthers bool            // the expiry of a quiet partition asks for those of the other partitions
+	others      []format.Expiry // the answer
 }
 
 // MaintainWatermark does the periodic work on event time. It updates Health, logs problems, and applies the
@@ -53,11 +57,13 @@ func (d *Dispatcher) MaintainWatermark() (check TimeCheck, ok bool) {
 
 	check.wallClockClose = d.wallClockWait.begin(now)
 	check.overdue = d.expiry.checkOverdue(now)
+	check.needsOthers = d.expiry.needsOthers(&d.Config, now)
 	check.jumps = d.jumps.beginChecks()
 	check.arrival = d.beginArrivalCheck()
 
 	hasInputs := len(check.quiet.inputs)+len(check.jumps) > 0
-	d.isChecking = hasInputs || check.wallClockClose != nil || check.overdue != nil || check.arrival != nil
+	concernsExpiry := check.overdue != nil || check.needsOthers
+	d.isChecking = hasInputs || concernsExpiry || check.wallClockClose != nil || check.arrival != nil
 	return check, d.isChecking
 }
 
@@ -91,6 +97,9 @@ func (d *Dispatcher) RunTimeCheck(ctx context.Context, check TimeCheck) TimeChec
 	if check.overdue != nil {
 		d.expiry.lookUpEndsAfterSenders(ctx, check.overdue)
 	}
+	if check.needsOthers {
+		check.others, _ = d.Spec.CommittedExpiries(ctx) // after an error, a later check asks again
+	}
 	return check
 }
 
@@ -110,6 +119,7 @@ func (d *Dispatcher) FinishTimeCheck(check TimeCheck) {
 		d.grace.closeUpTo(check.quiet.time)
 	}
 
+	d.expiry.borrow(check.others)
 	d.jumps.finishChecks()
 	d.wallClockWait.finish()
 	d.offerWithClock(nil)

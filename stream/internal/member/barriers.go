@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
@@ -95,6 +96,19 @@ func (m *Member) awaitSendersOf(s definition.Step) func(context.Context) error {
 		return nil
 	}
 	return func(ctx context.Context) error { return barrier.Await(ctx, senders, m.newBarrierCluster()) }
+}
+
+// committedExpiriesOf returns call.Spec.CommittedExpiries for a step.
+func (m *Member) committedExpiriesOf(s definition.Step) func(context.Context) ([]format.Expiry, error) {
+	return func(ctx context.Context) (expiries []format.Expiry, _ error) {
+		commits, err := m.newBarrierCluster().Commits(ctx, s.Group)
+		for _, commit := range commits {
+			if metadata, _ := format.ParseMetadata(commit.Metadata); metadata.Grace != nil {
+				expiries = append(expiries, metadata.Grace.Expiry)
+			}
+		}
+		return expiries, err
+	}
 }
 
 // newBarrierCluster returns the cluster as one barrier sees it. A bounded run reads no partition that was added later.

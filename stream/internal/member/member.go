@@ -218,6 +218,7 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	// Before such a step drops state without a watermark, it must know that its senders are quiet, and not just behind.
 	if dropsOldState := spec.Time.Expiry() > 0; dropsOldState {
 		spec.AwaitSenders = m.awaitSendersOf(layout)
+		spec.CommittedExpiries = m.committedExpiriesOf(layout)
 	}
 	spec.IsAwaited = m.isAwaitedStep[layout.Name]
 	redriven.Configure(&spec, func() *kgo.Client { return m.deployment.Client() })

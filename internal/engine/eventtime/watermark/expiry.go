@@ -45,6 +45,7 @@ type Expiry struct {
 	watermarkTimeout int64 // how long the wall clock waits for the watermark
 	cutoff           int64
 	newest           int64 // the highest credible time of an event or source partition
+	borrowed         int64 // the highest credible time of the step's other partitions, if it was seen since the last event
 
 	// The cutoff was nextClosed when the record at the position nextClosedAfter had been dispatched.
 	nextClosed, nextClosedAfter int64
@@ -89,22 +90,49 @@ func (e *Expiry) Observe(t, wall int64) {
 	}
 }
 
-// Overdue lets state expire although the watermark is stalled. It notes the newest observed event time in
-// e.stored. Once e.watermarkTimeout has passed on the wall clock, it returns that time if it would still move the
+// CanNote reports whether the time that Overdue has noted last has closed.
+func (e *Expiry) CanNote() bool { return e.stored.Reached-e.period <= e.stored.Closed }
+
+// ObserveOther takes what another partition of the step has committed. A quiet partition may have no other way to learn that
+// time has passed. It borrows that partition's time, but uses it only after a whole day without an event of its own.
+func (e *Expiry) ObserveOther(other format.Expiry, wall int64) {
+	if t := max(other.Closed+e.period, other.Reached); t <= wall+maxAheadOfWall {
+		e.borrowed = max(e.borrowed, t)
+	}
+}
+
+// ObserveEvent is Observe for an event of this partition, which is therefore not quiet, and gives up any borrowed time.
+func (e *Expiry) ObserveEvent(t, wall int64) {
+	e.Observe(t, wall)
+	e.borrowed = 0
+	if e.hasNotedBorrowed() {
+		e.stored.Reached, e.stored.ReachedAt = 0, 0
+	}
+}
+
+// hasNotedBorrowed also takes an earlier owner's note as borrowed until the inputs show its time again, which only keeps state longer.
+func (e *Expiry) hasNotedBorrowed() bool { return e.stored.Reached > e.newest }
+
+// Overdue lets state expire although the watermark is stalled. It notes the newest observed or borrowed time in
+// e.stored. Once that time's timeout has passed on the wall clock, it returns that time if it would still move the
 // cutoff. Otherwise it returns 0. The caller passes the result to Advance once all events that exist by now
 // are processed.
 func (e *Expiry) Overdue(wall int64) int64 {
 	s := &e.stored
 	movesCutoff := func(t int64) bool { return t-e.period > e.cutoff }
-	isClosed := s.Reached-e.period <= s.Closed
+	newest := max(e.newest, e.borrowed)
+	timeout := e.watermarkTimeout
+	if e.hasNotedBorrowed() {
+		timeout = maxWatermarkTimeout.Milliseconds()
+	}
 
 	switch {
-	case isClosed && movesCutoff(e.newest):
+	case e.CanNote() && movesCutoff(newest):
 		// A new time is noted only once the previous one has closed. Otherwise each event would restart the timeout.
-		s.Reached, s.ReachedAt = e.newest, wall
+		s.Reached, s.ReachedAt = newest, wall
 	case s.ReachedAt > wall+maxAheadOfWall: // the clock that has noted it was wrong, and may have believed a wrong time
 		s.Reached, s.ReachedAt = 0, 0
-	case movesCutoff(s.Reached) && wall-s.ReachedAt >= e.watermarkTimeout:
+	case movesCutoff(s.Reached) && wall-s.ReachedAt >= timeout:
 		return s.Reached
 	}
 	return 0

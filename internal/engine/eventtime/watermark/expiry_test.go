@@ -59,3 +59,20 @@ func TestAnExpiryDoesWithoutTheWatermarkAfterItsTimeout(t *testing.T) {
 	require.Zero(t, e.Overdue(wall+5*hourMillis))
 	require.Equal(t, 9*hourMillis, e.Overdue(wall+6*hourMillis))
 }
+
+func TestAnExpiryUsesABorrowedTimeAfterADayWithoutEvents(t *testing.T) {
+	const wall, day = 100 * hourMillis, 24 * hourMillis
+	e := NewExpiry(format.Expiry{}, time.Hour)
+	e.ObserveOther(format.Expiry{Closed: 6 * hourMillis}, wall)
+	e.ObserveOther(format.Expiry{Reached: 2 * wall}, wall)
+	require.Zero(t, e.Overdue(wall))
+
+	e = NewExpiry(e.Stored(), time.Hour)
+	require.Zero(t, e.Overdue(wall+day-1))
+	require.Equal(t, 7*hourMillis, e.Overdue(wall+day))
+
+	e.ObserveOther(format.Expiry{Reached: 9 * hourMillis}, wall+day)
+	e.ObserveEvent(1, wall+day)
+	require.Zero(t, e.Overdue(wall+day))
+	require.Zero(t, e.Overdue(wall+9*day))
+}
