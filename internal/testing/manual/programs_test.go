@@ -117,7 +117,12 @@ func TestDocumentedRecipesWork(t *testing.T) {
 		blocks := fencedBlock.FindAllStringSubmatch(readText(t, root+page), -1)
 		i := slices.IndexFunc(blocks, func(block []string) bool { return strings.Contains(block[2], text) })
 		require.NotEqual(t, -1, i, "no code block of %s contains %q", page, text)
-		source = strings.Replace(source, directive, blocks[i][2], 1)
+
+		code := blocks[i][2]
+		if program := regexp.MustCompile(`(?s)^package main\n.*?\n\)\n(.*)\nfunc main\(`).FindStringSubmatch(code); program != nil {
+			code = program[1]
+		}
+		source = strings.Replace(source, directive, code, 1)
 	}
 
 	file := filepath.Join(t.TempDir(), "recipes_test.go")
