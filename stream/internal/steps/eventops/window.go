@@ -32,8 +32,8 @@ func BeginCount(name string, in streams.Keyed, key reflect.Type) *graph.Step {
 // PublishWindow.
 func CompleteCount(s *graph.Step, in streams.Keyed, windows windowing.Windows,
 	output func(*call.Key, windowing.Result[int64], int64) error, result reflect.Type) streams.Stream {
-	isExact := eventtime.ExpectsDelayed(s) || windows.AreSliding() // even behind a Grace, a replayed event can miss some sliding windows
 	newCount := func(windows windowing.Windows, _ definition.Format) (windowing.Operation, windowing.Fold, error) {
+		isExact := eventtime.ExpectsDelayed(s) || windows.AreSliding() // even behind a Grace, a replayed event can miss some sliding windows
 		return windowing.Count(windowing.Aggregation[int64]{Windows: windows, Output: output, Exact: isExact})
 	}
 	aggregateWindows(s, in.Connect(s, false), windows, newCount)
