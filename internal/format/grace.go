@@ -23,17 +23,29 @@ type Expiry struct {
 	Closed int64
 	// Reached is a time that the events had reached when an owner's clock showed ReachedAt. Both are 0 if none is noted.
 	Reached, ReachedAt int64
+	// Borrowed says that only the events of another partition had reached that time.
+	Borrowed bool
 }
 
-// String returns CLOSED,REACHED,AT.
-func (e Expiry) String() string { return fmt.Sprintf("%d,%d,%d", e.Closed, e.Reached, e.ReachedAt) }
+// String returns CLOSED,REACHED,AT. A borrowed time follows as two further numbers instead, which earlier releases ignore.
+func (e Expiry) String() string {
+	if e.Borrowed {
+		return fmt.Sprintf("%d,0,0,%d,%d", e.Closed, e.Reached, e.ReachedAt)
+	}
+	return fmt.Sprintf("%d,%d,%d", e.Closed, e.Reached, e.ReachedAt)
+}
 
 // parseExpiry takes a missing or malformed number as 0.
 func parseExpiry(value string) (e Expiry) {
-	for _, field := range []*int64{&e.Closed, &e.Reached, &e.ReachedAt} {
+	var borrowed, borrowedAt int64
+	for _, field := range []*int64{&e.Closed, &e.Reached, &e.ReachedAt, &borrowed, &borrowedAt} {
 		var number string
 		number, value, _ = strings.Cut(value, ",")
 		*field = max(parseOffset([]byte(number)), 0)
+	}
+
+	if borrowed > 0 {
+		return Expiry{Closed: e.Closed, Reached: borrowed, ReachedAt: borrowedAt, Borrowed: true}
 	}
 	return e
 }

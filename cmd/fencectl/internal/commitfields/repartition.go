@@ -141,6 +141,7 @@ func latestExpiry(next *format.Metadata, from Commits) {
 		expiry.Closed = max(expiry.Closed, g.Expiry.Closed)
 		if g.Expiry.Reached > expiry.Reached {
 			expiry.Reached, expiry.ReachedAt = g.Expiry.Reached, g.Expiry.ReachedAt
+			expiry.Borrowed = g.Expiry.Borrowed
 		}
 	}
 }

@@ -88,6 +88,9 @@ func (e *Expiry) Observe(t, wall int64) {
 	if t <= wall+maxAheadOfWall {
 		e.newest = max(e.newest, t)
 	}
+	if e.newest >= e.stored.Reached { // the partition's own inputs confirm the noted time
+		e.stored.Borrowed = false
+	}
 }
 
 // CanNote reports whether the time that Overdue has noted last has closed.
@@ -105,13 +108,10 @@ func (e *Expiry) ObserveOther(other format.Expiry, wall int64) {
 func (e *Expiry) ObserveEvent(t, wall int64) {
 	e.Observe(t, wall)
 	e.borrowed = 0
-	if e.hasNotedBorrowed() {
-		e.stored.Reached, e.stored.ReachedAt = 0, 0
+	if e.stored.Borrowed {
+		e.stored = format.Expiry{Closed: e.stored.Closed}
 	}
 }
-
-// hasNotedBorrowed also takes an earlier owner's note as borrowed until the inputs show its time again, which only keeps state longer.
-func (e *Expiry) hasNotedBorrowed() bool { return e.stored.Reached > e.newest }
 
 // Overdue lets state expire although the watermark is stalled. It notes the newest observed or borrowed time in
 // e.stored. Once that time's timeout has passed on the wall clock, it returns that time if it would still move the
@@ -122,7 +122,7 @@ func (e *Expiry) Overdue(wall int64) int64 {
 	movesCutoff := func(t int64) bool { return t-e.period > e.cutoff }
 	newest := max(e.newest, e.borrowed)
 	timeout := e.watermarkTimeout
-	if e.hasNotedBorrowed() {
+	if s.Borrowed {
 		timeout = maxWatermarkTimeout.Milliseconds()
 	}
 
@@ -130,8 +130,9 @@ func (e *Expiry) Overdue(wall int64) int64 {
 	case e.CanNote() && movesCutoff(newest):
 		// A new time is noted only once the previous one has closed. Otherwise each event would restart the timeout.
 		s.Reached, s.ReachedAt = newest, wall
+		s.Borrowed = newest > e.newest
 	case s.ReachedAt > wall+maxAheadOfWall: // the clock that has noted it was wrong, and may have believed a wrong time
-		s.Reached, s.ReachedAt = 0, 0
+		*s = format.Expiry{Closed: s.Closed}
 	case movesCutoff(s.Reached) && wall-s.ReachedAt >= timeout:
 		return s.Reached
 	}

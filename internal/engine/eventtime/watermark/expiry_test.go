@@ -66,8 +66,10 @@ func TestAnExpiryUsesABorrowedTimeAfterADayWithoutEvents(t *testing.T) {
 	e.ObserveOther(format.Expiry{Closed: 6 * hourMillis}, wall)
 	e.ObserveOther(format.Expiry{Reached: 2 * wall}, wall)
 	require.Zero(t, e.Overdue(wall))
+	require.Equal(t, "0,0,0,25200000,360000000", e.Stored().String(), "an earlier release reads no noted time")
 
-	e = NewExpiry(e.Stored(), time.Hour)
+	committed, _ := format.ParseMetadata(format.Metadata{Grace: &format.Grace{Expiry: e.Stored()}}.String())
+	e = NewExpiry(committed.Grace.Expiry, time.Hour)
 	require.Zero(t, e.Overdue(wall+day-1))
 	require.Equal(t, 7*hourMillis, e.Overdue(wall+day))
 
