@@ -253,6 +253,50 @@ func TestNewTimersFireDuringTheCatchUp(t *testing.T) {
 	}
 }
 
+// The flush timer is recovered by then, like the timer that keeps waiting.
+func TestABusyKeyIsFlushedAfterASecondTakeover(t *testing.T) {
+	tier.Long(t)
+	withAlarms(t, func(s *alarmService) {
+		s.runUntilCommitted("waiting=set due 1m")
+		s.Produce(events(slices.Repeat([]string{"a=keep flush 3s,work 500ms"}, 120)...)...)
+		s.Produce(events("waiting=cancel due")...)
+		time.Sleep(2 * time.Minute)
+
+		for range 2 {
+			s.start()
+			time.Sleep(2 * time.Second)
+			require.NoError(t, s.member.Stop())
+		}
+		s.start()
+		time.Sleep(20 * time.Second)
+		require.GreaterOrEqual(t, len(s.fired()), 4)
+
+		s.Settle(s.member)
+		require.NotContains(t, s.fired(), "waiting due after 1")
+	})
+}
+
+// All timers of a key with so many count as recovered, and one of them is always due.
+func TestABoundedRunEndsAlthoughRecoveredTimersAreSetAgain(t *testing.T) {
+	tier.Long(t)
+	withAlarms(t, func(s *alarmService) {
+		var set []string
+		for i := range 200 {
+			set = append(set, fmt.Sprintf("a=set t%d 30s", i))
+		}
+		s.runUntilCommitted(set...)
+		time.Sleep(time.Minute)
+
+		s.spec.Timer = func(ctx context.Context, k *flow.Key[int], name string) error {
+			k.SetTimer(name, k.Now().Add(time.Second))
+			return sleepCtx(ctx, 100*time.Millisecond)
+		}
+		s.spec.Bounded = true
+		s.start()
+		require.NoError(t, s.member.Wait())
+	})
+}
+
 // The backlog takes five minutes. One timer's key has events in it, and the other's has none.
 func TestARestartOfALaggingServiceDelaysItsTimersOnlyBriefly(t *testing.T) {
 	tier.Long(t)

@@ -391,10 +391,14 @@ const (
 	// consumer lag. They also fire if the system clock jumps past their due time.
 	//
 	// After a takeover, the recovered timers and expiries first wait for the backlog, which is the events that
-	// the input has at that moment. Such a timer fires after its key's events whose record timestamps are
-	// before its due time, and before the others. The wait ends early in two cases:
+	// can be read at that moment. Such a timer fires after its key's events whose record timestamps are
+	// before its due time, and before the others. The wait ends early in these cases:
 	//
 	//   - The service was lagging when it stopped. Its timers are then late only by the downtime and about 5 s.
+	//     The sign of lag is that records dated before the stop take over 5 s to fold. If producers set old
+	//     timestamps, a timer can therefore pass its key's events in a catch-up that is slower than real time.
+	//   - The partition has moved again during a catch-up of over 5 s. A timer that is due after the first of these
+	//     takeovers then waits for at most one event of its key.
 	//   - The backlog has made no progress for five minutes, which is logged.
 	//
 	// Timers that are set after the takeover do not wait, unless their key has an earlier timer that does.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -153,6 +154,23 @@ func TestABubbleAcceptsTheEventsOfAYear(t *testing.T) {
 		c.Produce(datedEvents(mayDay.AddDate(0, 13, 0), 1)...)
 		c.Eventually("the member rejects the event", func() bool { return countRunning([]*Member{member}) == 0 })
 		require.ErrorIs(c.env, member.Stop(), flow.ErrTimestamp)
+	})
+}
+
+func TestInABubbleLatestOrdersEventsThatAreAheadOfTheClock(t *testing.T) {
+	Bubble(t, 1, func(c *Cluster) {
+		c.SetInputs("visits")
+		c.CreateTable("out")
+		job := stream.NewJob("j", stream.Config{})
+		stream.Latest("latest", stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{})), nil).To("out", nil)
+
+		member := c.Start(job.Run)
+		for _, after := range []time.Duration{0, time.Hour, 30 * time.Second} {
+			c.Produce(&kgo.Record{Key: []byte("a"), Value: []byte(strconv.Quote(after.String())), Timestamp: mayDay.Add(after)})
+			c.Settle(member)
+		}
+		rows := c.Read("out")
+		require.Equal(c.env, `"1h0m0s"`, string(rows[len(rows)-1].Value))
 	})
 }
 

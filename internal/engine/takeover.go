@@ -45,7 +45,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.store = keystate.NewStore(&keystate.Inputs{All: p.Inputs(), HasLedger: spec.HasLedger}, keystate.NewCodec(spec.Codec, spec.Time.StoredDelay()))
 	d.env = &call.Env{
 		Spec: spec, Partition: p.ID(), Inputs: d.store.Inputs, Codec: &d.store.Codec, Clock: &f.clock,
-		Waits: &d.waits, End: new(call.EndOfTime), Failing: p.Failing(),
+		Waits: &d.waits, End: new(call.EndOfTime), Failing: p.Failing(), PastUntil: p.PastUntil(),
 		// Retrying a call after a transient error needs rollback too. That costs copies, so it begins only once one was seen.
 		RollbackEnabled: spec.Poison.NeedsRollback() || spec.TimerPoison.NeedsRollback() || spec.CallsServices || f.transient.Seen.Load(),
 	}

@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -27,6 +28,7 @@ type takeoverBacklog struct {
 	next []int64 // after the last record that was dispatched
 	ends []int64 // the last stable offsets after the recovery; nil until they are known
 
+	since  int64       // when the first of the successive owners that have found a backlog took over
 	isOver atomic.Bool // no timer waits for further records; it needs no lock
 }
 
@@ -57,23 +59,29 @@ func (d *driver) holdRecoveredTimers() error {
 		return err
 	}
 
-	d.scheduler.HoldTimers(recovered.stoppedAt(d.p.Metadata().TimerClock()))
-	d.backlog = new(takeoverBacklog)
+	clock, heldSince := d.p.Metadata().TimerClock()
+	d.scheduler.HoldTimers(recovered.stoppedAt(clock), heldSince)
+	d.backlog = &takeoverBacklog{since: cmp.Or(heldSince, d.wallMillis())}
 	for _, in := range d.store.Inputs.All {
 		d.backlog.next = append(d.backlog.next, in.Resume)
 	}
 	return nil
 }
 
-// saveTimerClock tells the next owner where the clock of its recovered timers begins. The caller holds the lock.
+// saveTimerClock tells the next owner where the clock of its recovered timers begins, and whether it continues a hold. The caller
+// holds the lock.
 func (d *driver) saveTimerClock() {
-	usesWallClockTimers := d.store.Timers.WasUsed() && !d.f.spec.Time.Clock().FollowsEvents()
-	if !usesWallClockTimers {
+	hasTimers := d.backlog != nil || d.store.Timers.WasUsed()
+	if !hasTimers || d.f.spec.Time.Clock().FollowsEvents() {
 		return
 	}
-	if clock := d.scheduler.CommittedTimerClock(d.wallMillis()); clock > 0 {
-		d.p.Metadata().SetTimerClock(clock)
+
+	wall := d.wallMillis()
+	var heldSince int64
+	if isWaiting, _ := d.scheduler.Status().HoldsTimers(wall); isWaiting {
+		heldSince = d.backlog.since
 	}
+	d.p.Metadata().SetTimerClock(d.scheduler.CommittedTimerClock(wall), heldSince)
 }
 
 // serveBacklog starts the goroutines that end the wait of the recovered timers, if there are any.
@@ -160,6 +168,7 @@ func (d *driver) watchBacklog(ctx context.Context) {
 		progress.observe(remaining, folded, queued, time.Now())
 		switch {
 		case !isWaiting:
+			d.wake() // for saveTimerClock
 			return
 		case awaitsPolls && time.Since(progress.at) >= stuckBacklogTimeout:
 			d.runner.Do(d.scheduler.EndBacklog)

@@ -65,6 +65,8 @@ type Metadata struct {
 	// TimerClock is the time up to which a flow had fired wall-clock timers before it began any event that is not committed, in
 	// milliseconds since 1970; 0 if it is unknown. The next owner's recovered timers continue from there.
 	TimerClock int64
+	// TimersHeldSince is when recovered timers began to wait for a backlog that is not processed yet, in the same unit; otherwise 0.
+	TimersHeldSince int64
 	// Grace is how the owner decides which events are late, or nil if it leaves that to the application.
 	Grace *Grace
 	// Needs says which times of its links the owner is waiting for. It is set only in the commit of the primary input.
@@ -321,6 +323,10 @@ func (m Metadata) String() string {
 		b = append(b, ";timerclock="...)
 		b = strconv.AppendInt(b, m.TimerClock, 10)
 	}
+	if m.TimersHeldSince > 0 {
+		b = append(b, ";timersheld="...)
+		b = strconv.AppendInt(b, m.TimersHeldSince, 10)
+	}
 	if m.Grace != nil {
 		b = append(b, ";grace="...)
 		b = append(b, m.Grace.String()...)
@@ -456,6 +462,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Watermark = max(parseOffset([]byte(value)), 0)
 		case "timerclock":
 			m.TimerClock = max(parseOffset([]byte(value)), 0)
+		case "timersheld":
+			m.TimersHeldSince = max(parseOffset([]byte(value)), 0)
 		case "grace":
 			m.Grace = parseGrace(value)
 		case "kept":

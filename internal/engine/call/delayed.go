@@ -3,7 +3,9 @@ package call
 import (
 	"encoding/binary"
 	"slices"
+	"time"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate/waiting"
 	"github.com/kafkafence/persistence/internal/format"
@@ -31,6 +33,9 @@ func (k *Key) Times() Times {
 // KeptFrom returns the watermark since which all of the partition's owners have had timing.Policy.KeepsClosedState. State that
 // closed before it may be gone.
 func (k *Key) KeptFrom() int64 { return k.scope.env.KeptFrom }
+
+// PastUntil returns the time after which an event is in the future. Except in a test, that is the wall clock.
+func (k *Key) PastUntil() time.Time { return wait.Later(time.Now(), k.scope.env.PastUntil) }
 
 func (s *Spec) linkOrderTime(t *Task) int64 {
 	if s.Time.OnlyDelayedLinks() == nil {

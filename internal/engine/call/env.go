@@ -2,6 +2,7 @@ package call
 
 import (
 	"reflect"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -30,6 +31,7 @@ type Env struct {
 	Stored      entries.Store    // nil without a local store
 	KeptFrom    int64            // see Key.KeptFrom
 	Recomputed  int              // see Key.Recomputed
+	PastUntil   time.Time        // see extension.PastUntil
 	TieRanks    []int            // each input's rank among events of the same time
 
 	RollbackEnabled  bool                     // the flow continues after failures, so calls must be undoable

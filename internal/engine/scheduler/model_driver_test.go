@@ -65,7 +65,7 @@ func newSimDriver(w *world) *simDriver {
 	d.scheduler = scheduler.New(config)
 	d.scheduler.Offer(nil, d.timerClock(), keystate.Position{Offset: -1})
 	if w.holdsTimers {
-		d.scheduler.HoldTimers(w.now.UnixMilli() - 20)
+		d.scheduler.HoldTimers(w.now.UnixMilli()-20, int64(d.polled%2))
 		d.endBacklogIfOffered()
 	}
 	return d

@@ -1,7 +1,10 @@
 package scheduler
 
 import (
+	"cmp"
 	"math"
+
+	"github.com/kafkafence/persistence/internal/engine/keystate"
 )
 
 // timerHold keeps the wall-clock timers that a takeover has recovered from overtaking the backlog, which may cancel them.
@@ -13,11 +16,18 @@ import (
 //
 // An event of 9:50:00 shows that the previous owner was lagging, and would not have waited for it either. The clock runs while such
 // events are folded, so a lagging service's timers are late only by the downtime and lagAllowance.
+//
+// If the partition moves again at 10:06:00, the third owner continues the hold. It cannot tell which of the timers that are due after
+// 10:05:00 the second owner has set. Such a timer may have to flush a busy key, so it waits for at most one event of its key.
 type timerHold struct {
 	isActive  bool  // the timer index separates the recovered timers from the new ones
 	isWaiting bool  // when the last call was chosen, an event of the backlog could still begin or arrive
 	stoppedAt int64 // the time up to which the previous owner has fired timers
 	end       int64 // the position of the backlog's last event; math.MaxInt64 until that event is offered
+	endedAt   int64 // when isWaiting first became false; 0 until then
+
+	inheritedSince int64 // when an earlier owner began the hold; 0 if this owner has begun it
+	firstEventAt   int64 // when this owner's first event began; 0 until then
 
 	timeOnLag    int64 // the milliseconds spent on events that were written before stoppedAt
 	lagEventTime int64 // when the latest event began, if it was such an event; otherwise 0
@@ -37,6 +47,7 @@ func (h *timerHold) clock(wall int64) int64 {
 
 // noteEvent counts the time between two consecutive events that were written before the stop.
 func (h *timerHold) noteEvent(written, wall int64) {
+	h.firstEventAt = cmp.Or(h.firstEventAt, wall)
 	if written >= h.stoppedAt {
 		h.lagEventTime = 0
 		return
@@ -48,9 +59,10 @@ func (h *timerHold) noteEvent(written, wall int64) {
 }
 
 // HoldTimers makes the present timers wait for the events that are offered until EndBacklog. stoppedAt is the previous owner's last
-// CommittedTimerClock. It requires the wall clock, and no call may have run yet.
-func (sched *Scheduler) HoldTimers(stoppedAt int64) {
-	sched.hold = timerHold{isActive: true, isWaiting: true, stoppedAt: stoppedAt, end: math.MaxInt64}
+// CommittedTimerClock. inheritedSince is when an earlier owner began a hold that has not ended, or 0. HoldTimers requires the wall clock,
+// and no call may have run yet.
+func (sched *Scheduler) HoldTimers(stoppedAt, inheritedSince int64) {
+	sched.hold = timerHold{isActive: true, isWaiting: true, stoppedAt: stoppedAt, inheritedSince: inheritedSince, end: math.MaxInt64}
 	sched.Store.Timers.SeparateNew()
 }
 
@@ -70,16 +82,18 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 	// The parked events of a busy key hold no other key's timers back. They are next as soon as their key is free.
 	isBacklogNext := isEvent && next.event.Position.Offset <= hold.end
 	hold.isWaiting = isBacklogNext || !sched.Status().HasBacklogEnded()
-	if !hold.isWaiting && timers.Earliest() > wall && sched.inbox.firstPosition().Offset > hold.end {
-		hold.isActive = false
-		timers.MergeNew()
-		return isEvent && sched.lastWasTimer
+	if !hold.isWaiting {
+		hold.endedAt = cmp.Or(hold.endedAt, wall)
+		if timers.Earliest() > hold.endedAt && sched.inbox.firstPosition().Offset > hold.end {
+			hold.isActive = false
+			timers.MergeNew()
+			return isEvent && sched.lastWasTimer
+		}
 	}
 
-	// An event that came too late must find that its key's timer has fired.
 	if isEvent && next.entry != nil {
 		due := next.entry.Scheduled.RecoveredDue()
-		if due <= min(wall, next.event.Event.Timestamp.UnixMilli()) {
+		if due <= wall && sched.firesBeforeEvent(next, due) {
 			sched.chooseTimer(next, string(next.event.Key), due)
 			return true
 		}
@@ -90,12 +104,31 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 	}
 
 	next.now = hold.clock(wall)
-	isRecoveredDue := timers.Earliest() <= next.now
-	if key, due := timers.PeekNew(); due <= wall && !isRecoveredDue {
+	key, due := timers.PeekNew()
+	isRecoveredFirst := timers.Earliest() <= min(next.now, due)
+	if due <= wall && !isRecoveredFirst {
 		sched.chooseTimer(next, key, due)
 		return true
 	}
 	return false
+}
+
+// firesBeforeEvent reports whether a recovered timer that is due must go before the chosen event of its key.
+func (sched *Scheduler) firesBeforeEvent(next *choice, due int64) bool {
+	if cameTooLate := next.event.Event.Timestamp.UnixMilli() >= due; cameTooLate {
+		return true
+	}
+
+	hold := &sched.hold
+	mayBeFromCatchUp := hold.inheritedSince > 0 && due >= hold.inheritedSince
+	isCatchUpLong := hold.firstEventAt > 0 && next.now-hold.firstEventAt >= lagAllowance
+	if !mayBeFromCatchUp || !isCatchUpLong {
+		return false
+	}
+
+	input := next.event.Source.Input
+	firstOfOwnership := keystate.InputOffset{Input: input, Offset: max(sched.Store.Inputs.All[input].Resume, 0)}
+	return sched.Store.Contains(next.entry, firstOfOwnership)
 }
 
 // timerClockSample is a reading of the recovered timers' clock that waits for the events before it to commit.

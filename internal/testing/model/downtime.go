@@ -9,7 +9,7 @@ const punctualMargin = 200
 // results must be those of a service that has stayed up.
 //
 // The program avoids the cases that need event time: no event is written during a catch-up, and the timers that the backlog sets are
-// due after the catch-up.
+// due after the catch-up. If the partition moves again during the catch-up, no timer is due in the catch-up.
 func Downtime(seed uint64) Program {
 	r := rand.New(rand.NewPCG(seed, 2))
 	pick := func(all ...int) int { return all[r.IntN(len(all))] }
@@ -42,13 +42,26 @@ func Downtime(seed uint64) Program {
 		}
 	}
 
+	const uptime = 6000
+	pauses := make([]int, 2+r.IntN(5))
+	restartAt := uptime
+	for i := range pauses {
+		pauses[i] = pick(300, 2000, 5000)
+		restartAt += pauses[i]
+	}
+	secondEnding := []string{"", "stop", "crash"}[r.IntN(3)]
+	lastDue := restartAt
+	if secondEnding == "" {
+		lastDue += 20_000
+	}
+
 	// The timers are committed before the stop. They are due before the downtime, in it, in the catch-up, or later.
 	add(Do("start"))
 	for range 16 {
-		due := int64(4000 + r.IntN(50_000))
+		due := int64(4000 + r.IntN(lastDue-4000))
 		send(Event{Key: anyKey(), Timers: []Timer{{Name: names[r.IntN(len(names))], Due: due}}})
 	}
-	add(Pause(6000))
+	add(Pause(uptime))
 
 	// With Every, a crash can lose these events' effects although the clock has passed the timers that they have canceled.
 	for range r.IntN(4) {
@@ -58,8 +71,8 @@ func Downtime(seed uint64) Program {
 	add(Do([]string{"stop", "crash"}[r.IntN(2)]))
 
 	slowEvents := 0
-	for range 2 + r.IntN(5) {
-		add(Pause(pick(300, 2000, 5000)))
+	for _, pause := range pauses {
+		add(Pause(pause))
 		if slowEvents < 2 && r.IntN(2) == 0 {
 			slowEvents++
 			send(Event{Key: []string{"slow", anyKey()}[r.IntN(2)], Slow: 8000})
@@ -68,9 +81,9 @@ func Downtime(seed uint64) Program {
 	}
 
 	add(Do("start"))
-	if ending := []string{"", "stop", "crash"}[r.IntN(3)]; ending != "" {
+	if secondEnding != "" {
 		add(Pause(pick(100, 3000, 10_000)))
-		add(Do(ending))
+		add(Do(secondEnding))
 		add(Do("start"))
 	}
 	return p

@@ -47,6 +47,7 @@ var rules = []rule{
 	{"ArrivalDelay", "delay", dropped, WithStreamTime},             // it concerns the partition's own records, and the jump alone is a safe bound
 	{"Watermark", "watermark", merged(latestWatermark), WithWatermark},
 	{"TimerClock", "timerclock", merged(earliestTimerClock), neverReset},
+	{"TimersHeldSince", "timersheld", dropped, neverReset}, // the timers then wait as after a first takeover
 	{"Grace.Period Grace.Closed Grace.Earlier", "grace", merged(strictestGrace), WithWatermark},
 	{"Grace.KeptFrom", "kept", merged(latestKeptFrom), neverReset},
 	{"Grace.Expiry", "expiry", merged(latestExpiry), neverReset},

@@ -56,7 +56,7 @@ type latestStep struct {
 // fold lets an event replace or delete its key's row, unless the key has had a newer one.
 func (l *latestStep) fold(_ context.Context, k *call.Key, record *kgo.Record, e untyped.Event, a eventtime.Arrival) error {
 	stored := k.State.(*rows.Latest)
-	version, replaces := stored.Next(a.EventTime, a.Sequence, time.Now().UnixMilli())
+	version, replaces := stored.Next(a.EventTime, a.Sequence, k.PastUntil().UnixMilli())
 
 	// A replayed event has lost its position among the events of the same time, and among the results of a
 	// fold. It may therefore replace the row only if it is certainly newer.
