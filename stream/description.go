@@ -83,6 +83,8 @@ type Step struct {
 
 	// ComputedOutputs has the sorted topics of each [Stream.ToTopics], by its name.
 	ComputedOutputs map[string][]string `json:",omitempty"`
+	// AlsoFixed has the sorted topics of ComputedOutputs that a [Stream.To] writes too. Releases up to 0.10 do not store it.
+	AlsoFixed []string `json:",omitempty"`
 }
 
 // Input is a topic that a step consumes.

@@ -303,7 +303,7 @@ func TestKeysInTheWrongPartitionAreRefused(t *testing.T) {
 					return
 				}
 				s.produceAll(&kgo.Record{Topic: c.topic, Partition: c.partition, Key: key})
-				s.start(j).ready()
+				s.start(j, persistence.OnMismatch(persistence.ForeignSnapshots, persistence.Accept)).ready() // the test has written them
 			})
 		})
 	}

@@ -280,6 +280,29 @@ func TestAPartitionThatIsNotQuietForADayKeepsItsOwnTime(t *testing.T) {
 	})
 }
 
+// The producer of partition 0 is behind, and pauses for more than a day.
+func TestAQuietPartitionKeepsWindowsThatDoNotExpire(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 2, func(s *site) {
+		j := stream.NewJob("j", stream.Config{})
+		visits := stream.ByRecordKey(stream.From(j, "visits", noSettings))
+		stream.UpdatingCount("n", visits, window.Tumbling(time.Minute, time.Minute)).ToTopic("out")
+		s.send("visits", 1, 30, "b")
+		s.send("visits", 0, 0, "a")
+
+		for _, pause := range []time.Duration{25 * time.Hour, 0} {
+			m := s.start(j)
+			time.Sleep(3 * time.Minute) // long enough to note the other partition's time, or to drop the window
+			m.stop()
+			time.Sleep(pause)
+		}
+
+		s.send("visits", 0, 0, "a")
+		s.start(j)
+		s.awaitWindowRows("a:0=2 b:30=1")
+	})
+}
+
 func TestTheRunbookErasesACustomerFromOtherUpdatingWindows(t *testing.T) {
 	tier.Long(t)
 	atBank(t, func(s *site) {

@@ -249,16 +249,22 @@ func TestTheListOfToTopicsChangesInARollingDeploy(t *testing.T) {
 	})
 }
 
-func TestANewToNeedsAStopEvenIfItsTopicJoinsAList(t *testing.T) {
-	atSite(t, 1, func(s *site) {
-		before := stream.NewJob("j", stream.Config{})
-		toOwnTopic(wordsOf(before, "visits", 0), "clicks")
-		s.start(before).ready()
+func TestAChangedToNeedsAStopEvenIfItsTopicIsInAList(t *testing.T) {
+	without := stream.NewJob("j", stream.Config{})
+	toOwnTopic(wordsOf(without, "visits", 0), "clicks")
 
-		after := stream.NewJob("j", stream.Config{})
-		words := wordsOf(after, "visits", 0)
-		toOwnTopic(words, "clicks", "out")
-		words.To("out", nil, nil)
-		s.refuses(after, "stop all members")
-	})
+	with := stream.NewJob("j", stream.Config{})
+	words := wordsOf(with, "visits", 0)
+	toOwnTopic(words, "clicks", "out")
+	words.To("out", nil, nil)
+
+	for name, jobs := range map[string][2]*stream.Job{"added": {without, with}, "removed": {with, without}} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				running := s.start(jobs[0]).ready()
+				s.refuses(jobs[1], "stop all members")
+				running.ready()
+			})
+		})
+	}
 }

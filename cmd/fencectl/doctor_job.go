@@ -526,10 +526,10 @@ func (e *checker) checkStateWasMoved(ctx context.Context, step stream.Step, topi
 		return
 	}
 
-	committed, err := e.client.Offsets(ctx, step.Group)
+	used, err := e.client.UsedPartitions(ctx, step.Group, e.input, e.snapshots, int32(recorded), int32(count))
 	e.reportOffsetLookup("partitions", err)
-	if _, byLibrary := format.ParseMetadata(committed[e.input][int32(count-1)].Metadata); err == nil && !byLibrary {
+	if err == nil && int(used) < count {
 		e.report("partitions", statusFail, "The job refuses to start, and its error gives the remedy",
-			"%s has %d, but the step's state is still in %d", e.input, count, recorded)
+			"%s has %d, but the step's state is still in %d", e.input, count, used)
 	}
 }

@@ -110,7 +110,8 @@ type MemberSettings struct {
 	// needs it. It is nil if there are no senders, and must be safe for concurrent use.
 	AwaitSenders func(context.Context) error
 
-	// CommittedExpiries returns what the partitions of a step under timing.Expiring have committed. It must be safe for concurrent use.
+	// CommittedExpiries returns what the partitions of a step under timing.Expiring have committed. If it is nil, a quiet partition
+	// follows only its own inputs. It must be safe for concurrent use.
 	CommittedExpiries func(context.Context) ([]format.Expiry, error)
 
 	// HasLedger lets the inputs have packs, and events wait in a queue instead of their keys; see package ledger. All inputs

@@ -38,6 +38,7 @@ var writers = map[string]string{
 	"definition.Step.Ranking":         "tableops",
 	"definition.Step.IdleTimeout":     "assemble",
 	"definition.Step.WaitsForTime":    "assemble",
+	"definition.Step.AlsoFixed":       "assemble",
 
 	"call.Spec":              "program",
 	"call.Spec.Samplers":     "sampling",

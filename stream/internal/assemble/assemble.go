@@ -81,6 +81,9 @@ func ForMember(j *graph.Job, description definition.Description) member.Job {
 		RedriveSpec: func(log *slog.Logger) call.Spec { return redrive.Spec(j, log) },
 		Partitioner: func(name string) placement.Func { return steps[name].PartitionerFunc },
 		Misreads:    misreads,
+
+		HasExpiringWindows: func(name string) bool { return steps[name].Expiring != nil },
+
 		LogWarnings: func(log *slog.Logger) { logWarnings(j, log) },
 		StepOptions: j.Config.StepOptions,
 	}

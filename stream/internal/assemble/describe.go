@@ -26,7 +26,7 @@ func Describe(j *graph.Job) (definition.Description, error) {
 	for _, s := range steps {
 		described := s.Step
 		described.SetTables(describeTables(s))
-		described.SetConsumers(slices.Clone(s.Results.Consumers))
+		described.AlsoFixed = listedTopicsWithTo(s)
 		described.WaitsForTime = eventtime.WaitsForTime(s)
 		if s.Source != nil {
 			described.IdleTimeout = new(s.Source.IdleTimeout)
@@ -34,6 +34,19 @@ func Describe(j *graph.Job) (definition.Description, error) {
 		d.Steps = append(d.Steps, described)
 	}
 	return d.Clone(), nil
+}
+
+// listedTopicsWithTo returns definition.Step.AlsoFixed.
+func listedTopicsWithTo(s *graph.Step) (topics []string) {
+	for _, listed := range s.ComputedOutputs {
+		for _, topic := range listed {
+			if slices.Contains(s.Results.Consumers, topic) {
+				topics = append(topics, topic)
+			}
+		}
+	}
+	slices.Sort(topics)
+	return slices.Compact(topics)
 }
 
 // describeTables returns what a deploy needs to know about the rows that the step gets and sends.

@@ -140,7 +140,7 @@ func (d *Deployment) checkPartitionsOf(ctx context.Context, found clusterState, 
 const (
 	// sampledKeys is how many keys must be in the right partitions for a topic to pass. Added partitions move at least half of all keys.
 	sampledKeys = 256
-	// maxSampledRecords limits the search for those keys in one partition.
+	// maxSampledRecords limits the search for those keys in a topic. Each partition gets its share, but at least sampledKeys.
 	maxSampledRecords = 10_000
 )
 
@@ -157,7 +157,7 @@ func (d *Deployment) checkKeys(ctx context.Context, s definition.Step, topic str
 
 	sample := keySample{count: count, isState: topic == s.StateTopic, placed: make(map[string]bool), misplaced: make(map[string]bool)}
 	for p := first; p < end && len(sample.placed) < sampledKeys; p++ {
-		sample.records = 0
+		sample.recordsLeft = max(maxSampledRecords/int(end-first), sampledKeys)
 		if err := cursor.ReadFrom(ctx, d.client, topic, p, commits[p].At, sample.add); err != nil {
 			return fmt.Errorf("reading partition %d of topic %s: %w", p, topic, err)
 		}
@@ -177,12 +177,12 @@ type keySample struct {
 	count             int32
 	isState           bool
 	placed, misplaced map[string]bool
-	records           int // those of the current partition
+	recordsLeft       int // in the current partition
 }
 
 // add takes the next record of a partition, and reports whether the sample needs more of them.
 func (k *keySample) add(r *kgo.Record) (needsMore bool) {
-	k.records++
+	k.recordsLeft--
 	hasUserKey := r.Key != nil && (!k.isState || format.KindOf(r.Headers) == format.KindSnapshot)
 	switch {
 	case !hasUserKey: // an announcement, or a record of the library or of a collection
@@ -197,5 +197,5 @@ func (k *keySample) add(r *kgo.Record) (needsMore bool) {
 	if len(k.misplaced) > 0 {
 		return k.isState // a later tombstone may delete the state
 	}
-	return len(k.placed) < sampledKeys && k.records < maxSampledRecords
+	return len(k.placed) < sampledKeys && k.recordsLeft > 0
 }

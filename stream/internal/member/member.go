@@ -54,6 +54,8 @@ type Job struct {
 	RedriveSpec func(*slog.Logger) call.Spec
 	// Partitioner returns the argument of stream.CoPartitioned for a step that has one.
 	Partitioner func(step string) placement.Func
+	// HasExpiringWindows reports whether a step deletes the rows of its dropped windows.
+	HasExpiringWindows func(step string) bool
 	// Misreads gets the samples that the results of Spec take.
 	Misreads *misread.Monitor
 	// LogWarnings is called once the brokers have been reached.
@@ -218,6 +220,9 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	// Before such a step drops state without a watermark, it must know that its senders are quiet, and not just behind.
 	if dropsOldState := spec.Time.Expiry() > 0; dropsOldState {
 		spec.AwaitSenders = m.awaitSendersOf(layout)
+	}
+	// Only Expiring promises a deletion. Any other step keeps a quiet partition's state, in case its producer only pauses.
+	if m.job.HasExpiringWindows(layout.Name) {
 		spec.CommittedExpiries = m.committedExpiriesOf(layout)
 	}
 	spec.IsAwaited = m.isAwaitedStep[layout.Name]

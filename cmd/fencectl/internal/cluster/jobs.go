@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file hides the partitions that someone has added to a job's links, and that the job does not use.
@@ -43,6 +44,27 @@ func (c *Client) StepPartitions(ctx context.Context, job string) (map[string]int
 		return nil, nil
 	}
 	return current.Partitions, err
+}
+
+// UsedPartitions returns how many of the existing partitions of its state topic a step uses that reads a source. These are the recorded
+// ones, and those that a repartition has locked or written since.
+func (c *Client) UsedPartitions(ctx context.Context, group, source, stateTopic string, recorded, existing int32) (int32, error) {
+	committed, err := c.Offsets(ctx, group)
+	if err != nil {
+		return 0, err
+	}
+
+	used := recorded
+	for id := recorded; id < existing; id++ {
+		_, end, err := c.OffsetRange(ctx, stateTopic, id)
+		if err != nil {
+			return 0, err
+		}
+		if _, byLibrary := format.ParseMetadata(committed[source][id].Metadata); byLibrary || end > 0 {
+			used = id + 1
+		}
+	}
+	return used, nil
 }
 
 // LimitTopic makes Topic list only the first partitions of a topic, unless their count is 0. It is not safe for concurrent use.

@@ -240,29 +240,15 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, er
 	return p, p.checkInput(ctx, 0)
 }
 
-// dropUnusedSnapshotPartitions leaves out the partitions that someone else has added to the state topic of a job's step. The step
-// uses those that its definition records, and those that an earlier run has locked or written since.
+// dropUnusedSnapshotPartitions leaves out the partitions that someone else has added to the state topic of a job's step.
 func (p *Plan) dropUnusedSnapshotPartitions(ctx context.Context) error {
-	used := p.cfg.Recorded
-	if used == 0 {
+	if p.cfg.Recorded == 0 {
 		return nil
 	}
-	committed, err := p.client.Offsets(ctx, p.cfg.Group)
-	if err != nil {
-		return err
-	}
 
-	for id := used; int(id) < len(p.snapshots.Partitions); id++ {
-		_, end, err := p.client.OffsetRange(ctx, p.cfg.Snapshots, id)
-		if err != nil {
-			return err
-		}
-		if _, byLibrary := format.ParseMetadata(committed[p.cfg.Input][id].Metadata); byLibrary || end > 0 {
-			used = id + 1
-		}
-	}
+	used, err := p.client.UsedPartitions(ctx, p.cfg.Group, p.cfg.Input, p.cfg.Snapshots, p.cfg.Recorded, int32(len(p.snapshots.Partitions)))
 	p.snapshots = cluster.FirstPartitions(p.snapshots, used)
-	return nil
+	return err
 }
 
 // checkInput compares the planned moves with what the service has processed, and with the input records from firstPartition on.

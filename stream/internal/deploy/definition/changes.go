@@ -262,7 +262,7 @@ func (s Step) canRunBeside(other Step) bool {
 func (s Step) mayExceedOutputsOf(other Step) bool {
 	listed := slices.Concat(slices.Collect(maps.Values(s.ComputedOutputs))...)
 	return !slices.ContainsFunc(s.Outputs, func(topic string) bool {
-		isOnlyListed := slices.Contains(listed, topic) && !slices.Contains(s.consumers, topic)
+		isOnlyListed := slices.Contains(listed, topic) && !slices.Contains(s.AlsoFixed, topic)
 		return !isOnlyListed && !slices.Contains(other.Outputs, topic)
 	})
 }

@@ -84,13 +84,10 @@ type Step struct {
 	Revision     int                  `json:",omitempty"`
 
 	ComputedOutputs map[string][]string `json:",omitempty"`
+	AlsoFixed       []string            `json:",omitempty"`
 
-	tables    Tables   // see SetTables; empty in a stored description
-	consumers []string // see SetConsumers; empty in a stored description
+	tables Tables // see SetTables; empty in a stored description
 }
-
-// SetConsumers names the consumers of the step's results, which show the topics that have a To. The step keeps the slice.
-func (s *Step) SetConsumers(consumers []string) { s.consumers = consumers }
 
 // Input mirrors stream.Input, which documents the fields.
 type Input struct {
@@ -129,7 +126,7 @@ type Encoding struct {
 	isDebezium bool // debezium.Table sets the version; unset in a stored description
 }
 
-// Clone returns a copy that shares only the codecs, the Tables and the consumers with d.
+// Clone returns a copy that shares only the codecs and the Tables with d.
 func (d Description) Clone() (copied Description) {
 	data, _ := json.Marshal(d) // all of its types survive JSON
 	_ = json.Unmarshal(data, &copied)
@@ -140,7 +137,6 @@ func (d Description) Clone() (copied Description) {
 	})
 	for i, s := range d.Steps {
 		copied.Steps[i].tables = s.tables
-		copied.Steps[i].consumers = s.consumers
 		for j, in := range s.Inputs {
 			copied.Steps[i].Inputs[j].rereadRemedy = in.rereadRemedy
 		}
