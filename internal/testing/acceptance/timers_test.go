@@ -96,7 +96,7 @@ func TestTheEventsOfAnExpiredKeyAreNotFoldedAgain(t *testing.T) {
 		w.SetOffset(0, 0)
 		slowInput := w.network.EmptyFetches(w.Input, -1)
 		w.startFlow(forward, acceptRewind())
-		time.Sleep(2 * timeToLive)
+		time.Sleep(5*time.Minute + timeToLive) // an expiry waits five minutes for a backlog that is stuck
 		require.Empty(t, w.Values(0))
 		slowInput.Release()
 
