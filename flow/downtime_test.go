@@ -135,12 +135,17 @@ func TestRecoveredTimersWaitForTheEventsOfTheDowntime(t *testing.T) {
 					s.eraseCommitMetadata()
 				}
 
-				// The catch-up takes longer than the timers had left, and another producer's clock is ahead.
+				// The catch-up takes longer than the timers had left, and other producers' clocks are wrong.
 				time.Sleep(30 * time.Second)
 				fromTheFuture := keyed("other", "work 1ms")
 				fromTheFuture.Timestamp = time.Now().Add(time.Hour)
 				s.Produce(fromTheFuture)
-				s.Produce(events(slices.Repeat([]string{"other=work 10s"}, 12)...)...)
+				for _, slow := range events(slices.Repeat([]string{"other=work 10s"}, 12)...) {
+					if !variant.lacksMetadata { // without the metadata, only timestamps can show lag
+						slow.Timestamp = time.Now().Add(-time.Hour)
+					}
+					s.Produce(slow)
+				}
 				s.Produce(events("punctual=cancel due", "busy=ttl 1h")...)
 				time.Sleep(time.Minute)
 				s.Produce(events("late=cancel due", "idle=ttl 1h")...)

@@ -395,8 +395,6 @@ const (
 	// before its due time, and before the others. The wait ends early in these cases:
 	//
 	//   - The service was lagging when it stopped. Its timers are then late only by the downtime and about 5 s.
-	//     The sign of lag is that records dated before the stop take over 5 s to fold. If producers set old
-	//     timestamps, a timer can therefore pass its key's events in a catch-up that is slower than real time.
 	//   - The partition has moved again during a catch-up of over 5 s. A timer that is due after the first of these
 	//     takeovers then waits for at most one event of its key.
 	//   - The backlog has made no progress for five minutes, which is logged.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file finds the end of the backlog for which recovered wall-clock timers wait; see scheduler.Scheduler.HoldTimers.
@@ -38,13 +40,13 @@ type recoveredTimers struct {
 	savedAt  time.Time // the timestamp of one of the partition's snapshots
 }
 
-// stoppedAt returns the time up to which the previous owner has fired timers. The commit has that time, unless it is from a tool or an
-// earlier release. A time at which the owner was running and no recovered timer was due is then the best lower bound.
-func (r recoveredTimers) stoppedAt(committedClock int64) int64 {
-	if committedClock > 0 {
-		return committedClock
+// clock returns where the previous owner's timers have stopped. The commit says so, unless it is from a tool or an earlier release. A time
+// at which the owner was running and no recovered timer was due is then the best lower bound, and any older event may be lag.
+func (r recoveredTimers) clock(committed format.TimerClock) format.TimerClock {
+	if committed.At > 0 {
+		return committed
 	}
-	return min(r.savedAt.UnixMilli(), r.earliest-1)
+	return format.TimerClock{At: min(r.savedAt.UnixMilli(), r.earliest-1), Lag: math.MaxInt64}
 }
 
 func (d *driver) wallMillis() int64 { return d.f.clock.Wall(d.f.clock.Now()).UnixMilli() }
@@ -59,9 +61,9 @@ func (d *driver) holdRecoveredTimers() error {
 		return err
 	}
 
-	clock, heldSince := d.p.Metadata().TimerClock()
-	d.scheduler.HoldTimers(recovered.stoppedAt(clock), heldSince)
-	d.backlog = &takeoverBacklog{since: cmp.Or(heldSince, d.wallMillis())}
+	previous := recovered.clock(d.p.Metadata().Timers())
+	d.scheduler.HoldTimers(previous)
+	d.backlog = &takeoverBacklog{since: cmp.Or(previous.HeldSince, d.wallMillis())}
 	for _, in := range d.store.Inputs.All {
 		d.backlog.next = append(d.backlog.next, in.Resume)
 	}
@@ -77,11 +79,17 @@ func (d *driver) saveTimerClock() {
 	}
 
 	wall := d.wallMillis()
-	var heldSince int64
-	if isWaiting, _ := d.scheduler.Status().HoldsTimers(wall); isWaiting {
-		heldSince = d.backlog.since
+	saved := d.p.Metadata().Timers()
+	saved.At = cmp.Or(d.scheduler.CommittedTimerClock(wall), saved.At)
+	if lag, isKnown := d.p.KnownLag(); isKnown {
+		saved.Lag = lag
 	}
-	d.p.Metadata().SetTimerClock(d.scheduler.CommittedTimerClock(wall), heldSince)
+
+	saved.HeldSince = 0
+	if isWaiting, _ := d.scheduler.Status().HoldsTimers(wall); isWaiting {
+		saved.HeldSince = d.backlog.since
+	}
+	d.p.Metadata().SetTimers(saved)
 }
 
 // serveBacklog starts the goroutines that end the wait of the recovered timers, if there are any.

@@ -62,11 +62,8 @@ type Metadata struct {
 	// Watermark is the highest watermark by which a flow may have fired timers, in milliseconds since 1970; 0 if
 	// there is none. It can be ahead of the committed offsets. An input that is added later starts at this time.
 	Watermark int64
-	// TimerClock is the time up to which a flow had fired wall-clock timers before it began any event that is not committed, in
-	// milliseconds since 1970; 0 if it is unknown. The next owner's recovered timers continue from there.
-	TimerClock int64
-	// TimersHeldSince is when recovered timers began to wait for a backlog that is not processed yet, in the same unit; otherwise 0.
-	TimersHeldSince int64
+	// Timers says where a flow's wall-clock timers have stopped. It is zero if that is unknown.
+	Timers TimerClock
 	// Grace is how the owner decides which events are late, or nil if it leaves that to the application.
 	Grace *Grace
 	// Needs says which times of its links the owner is waiting for. It is set only in the commit of the primary input.
@@ -319,13 +316,8 @@ func (m Metadata) String() string {
 		b = append(b, ";watermark="...)
 		b = strconv.AppendInt(b, m.Watermark, 10)
 	}
-	if m.TimerClock > 0 {
-		b = append(b, ";timerclock="...)
-		b = strconv.AppendInt(b, m.TimerClock, 10)
-	}
-	if m.TimersHeldSince > 0 {
-		b = append(b, ";timersheld="...)
-		b = strconv.AppendInt(b, m.TimersHeldSince, 10)
+	if m.Timers.At > 0 {
+		b = fmt.Appendf(b, ";timers=%d,%d,%d", m.Timers.At, m.Timers.Lag, m.Timers.HeldSince)
 	}
 	if m.Grace != nil {
 		b = append(b, ";grace="...)
@@ -460,10 +452,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Backlog = parseBacklog(value)
 		case "watermark":
 			m.Watermark = max(parseOffset([]byte(value)), 0)
-		case "timerclock":
-			m.TimerClock = max(parseOffset([]byte(value)), 0)
-		case "timersheld":
-			m.TimersHeldSince = max(parseOffset([]byte(value)), 0)
+		case "timers":
+			m.Timers = parseTimerClock(value)
 		case "grace":
 			m.Grace = parseGrace(value)
 		case "kept":

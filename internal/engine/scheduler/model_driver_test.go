@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -65,7 +66,7 @@ func newSimDriver(w *world) *simDriver {
 	d.scheduler = scheduler.New(config)
 	d.scheduler.Offer(nil, d.timerClock(), keystate.Position{Offset: -1})
 	if w.holdsTimers {
-		d.scheduler.HoldTimers(w.now.UnixMilli()-20, int64(d.polled%2))
+		d.scheduler.HoldTimers(format.TimerClock{At: w.now.UnixMilli() - 20, Lag: 10, HeldSince: int64(d.polled % 2)})
 		d.endBacklogIfOffered()
 	}
 	return d

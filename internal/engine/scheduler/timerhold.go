@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // timerHold keeps the wall-clock timers that a takeover has recovered from overtaking the backlog, which may cancel them.
@@ -14,23 +15,22 @@ import (
 // cancel the timer. An event of 10:02:00 cannot: the timer fires before it, if both have the same key. The timestamps of other keys
 // release no timer, because one producer with a fast clock would release all of them.
 //
-// An event of 9:50:00 shows that the previous owner was lagging, and would not have waited for it either. The clock runs while such
-// events are folded, so a lagging service's timers are late only by the downtime and lagAllowance.
+// Say the previous owner had 500 events left when it crashed. It was lagging, and would not have waited for those either. The clock
+// runs while they are folded, so a lagging service's timers are late only by the downtime and lagAllowance.
 //
 // If the partition moves again at 10:06:00, the third owner continues the hold. It cannot tell which of the timers that are due after
 // 10:05:00 the second owner has set. Such a timer may have to flush a busy key, so it waits for at most one event of its key.
 type timerHold struct {
 	isActive  bool  // the timer index separates the recovered timers from the new ones
 	isWaiting bool  // when the last call was chosen, an event of the backlog could still begin or arrive
-	stoppedAt int64 // the time up to which the previous owner has fired timers
 	end       int64 // the position of the backlog's last event; math.MaxInt64 until that event is offered
 	endedAt   int64 // when isWaiting first became false; 0 until then
 
-	inheritedSince int64 // when an earlier owner began the hold; 0 if this owner has begun it
-	firstEventAt   int64 // when this owner's first event began; 0 until then
-
-	timeOnLag    int64 // the milliseconds spent on events that were written before stoppedAt
-	lagEventTime int64 // when the latest event began, if it was such an event; otherwise 0
+	previous     format.TimerClock // what the previous owner has committed
+	firstEventAt int64             // when this owner's first event began; 0 until then
+	events       int64             // the number of events that have begun
+	timeOnLag    int64             // the milliseconds spent on events that were waiting at the stop
+	lagEventTime int64             // when the latest event began, if it was such an event; otherwise 0
 }
 
 // lagAllowance is the time in milliseconds for the old events that any takeover can find: those that were in flight at the stop.
@@ -42,13 +42,16 @@ func (h *timerHold) clock(wall int64) int64 {
 	if !h.isWaiting {
 		return wall
 	}
-	return min(h.stoppedAt+max(h.timeOnLag-lagAllowance, 0), wall)
+	return min(h.previous.At+max(h.timeOnLag-lagAllowance, 0), wall)
 }
 
-// noteEvent counts the time between two consecutive events that were written before the stop.
+// noteEvent counts the time between two consecutive events that were waiting at the stop. Their number alone would not do,
+// because after a crash in a catch-up it includes the events of the first downtime.
 func (h *timerHold) noteEvent(written, wall int64) {
 	h.firstEventAt = cmp.Or(h.firstEventAt, wall)
-	if written >= h.stoppedAt {
+	h.events++
+	wasWaiting := h.events <= h.previous.Lag && written < h.previous.At
+	if !wasWaiting {
 		h.lagEventTime = 0
 		return
 	}
@@ -58,11 +61,10 @@ func (h *timerHold) noteEvent(written, wall int64) {
 	h.lagEventTime = wall
 }
 
-// HoldTimers makes the present timers wait for the events that are offered until EndBacklog. stoppedAt is the previous owner's last
-// CommittedTimerClock. inheritedSince is when an earlier owner began a hold that has not ended, or 0. HoldTimers requires the wall clock,
-// and no call may have run yet.
-func (sched *Scheduler) HoldTimers(stoppedAt, inheritedSince int64) {
-	sched.hold = timerHold{isActive: true, isWaiting: true, stoppedAt: stoppedAt, inheritedSince: inheritedSince, end: math.MaxInt64}
+// HoldTimers makes the present timers wait for the events that are offered until EndBacklog. It requires the wall clock, and no call
+// may have run yet.
+func (sched *Scheduler) HoldTimers(previous format.TimerClock) {
+	sched.hold = timerHold{isActive: true, isWaiting: true, previous: previous, end: math.MaxInt64}
 	sched.Store.Timers.SeparateNew()
 }
 
@@ -120,7 +122,7 @@ func (sched *Scheduler) firesBeforeEvent(next *choice, due int64) bool {
 	}
 
 	hold := &sched.hold
-	mayBeFromCatchUp := hold.inheritedSince > 0 && due >= hold.inheritedSince
+	mayBeFromCatchUp := hold.previous.HeldSince > 0 && due >= hold.previous.HeldSince
 	isCatchUpLong := hold.firstEventAt > 0 && next.now-hold.firstEventAt >= lagAllowance
 	if !mayBeFromCatchUp || !isCatchUpLong {
 		return false

@@ -403,3 +403,6 @@ func (in *InputPartition) Drop() {
 	in.mu.account.Close()
 	in.reportUsageLocked()
 }
+
+// FetchedEnd returns the high watermark of the last fetch that had records, or 0. It does not block.
+func (in *InputPartition) FetchedEnd() int64 { return in.highWatermark.Load() }

@@ -46,8 +46,7 @@ var rules = []rule{
 	{"QuietSince", "quiet", merged(shortestQuiet), WithStreamTime}, // or the idle timeout would close the times that a reset opens
 	{"ArrivalDelay", "delay", dropped, WithStreamTime},             // it concerns the partition's own records, and the jump alone is a safe bound
 	{"Watermark", "watermark", merged(latestWatermark), WithWatermark},
-	{"TimerClock", "timerclock", merged(earliestTimerClock), neverReset},
-	{"TimersHeldSince", "timersheld", dropped, neverReset}, // the timers then wait as after a first takeover
+	{"Timers", "timers", merged(earliestTimerClock), neverReset},
 	{"Grace.Period Grace.Closed Grace.Earlier", "grace", merged(strictestGrace), WithWatermark},
 	{"Grace.KeptFrom", "kept", merged(latestKeptFrom), neverReset},
 	{"Grace.Expiry", "expiry", merged(latestExpiry), neverReset},

@@ -6,7 +6,6 @@
 package flowmeta
 
 import (
-	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -36,8 +35,7 @@ func (f *Fields) Inherit(previous format.Metadata) {
 	defer f.mu.Unlock()
 
 	f.current.watermark = previous.Watermark
-	f.current.timerClock = previous.TimerClock
-	f.current.timersHeldSince = previous.TimersHeldSince
+	f.current.timers = previous.Timers
 	f.current.grace = previous.Grace
 	f.current.backfill = previous.Backfill
 	if previous.Missing.Count > 0 {
@@ -71,19 +69,16 @@ func (f *Fields) RaiseWatermark(millis int64) {
 	f.current.watermark = max(f.current.watermark, millis)
 }
 
-// TimerClock returns TimerClock and TimersHeldSince.
-func (f *Fields) TimerClock() (clock, heldSince int64) {
+func (f *Fields) Timers() format.TimerClock {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.current.timerClock, f.current.timersHeldSince
+	return f.current.timers
 }
 
-// SetTimerClock sets TimersHeldSince, and TimerClock unless clock is 0.
-func (f *Fields) SetTimerClock(clock, heldSince int64) {
+func (f *Fields) SetTimers(c format.TimerClock) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.current.timerClock = cmp.Or(clock, f.current.timerClock)
-	f.current.timersHeldSince = heldSince
+	f.current.timers = c
 }
 
 // Grace returns Grace and Watermark. Grace is nil if no owner has set it, and must not be modified.
@@ -228,17 +223,15 @@ type Values struct {
 	isStaged bool // backfill is from Fields.StageBackfill
 
 	// These wait for a transaction that has other reasons.
-	watermark       int64
-	timerClock      int64
-	timersHeldSince int64
-	inputs          []inputTimes
+	watermark int64
+	timers    format.TimerClock
+	inputs    []inputTimes
 }
 
 // CopyTo sets the fields that concern the whole partition.
 func (s *Values) CopyTo(m *format.Metadata) {
 	m.Watermark = s.watermark
-	m.TimerClock = s.timerClock
-	m.TimersHeldSince = s.timersHeldSince
+	m.Timers = s.timers
 	m.Grace = s.grace
 	m.Needs = s.need
 	m.Missing = s.missing

@@ -1,0 +1,28 @@
+package format
+
+import "strings"
+
+// TimerClock tells the next owner of a partition how long its recovered wall-clock timers must wait for the backlog. Times are in
+// milliseconds since 1970.
+type TimerClock struct {
+	// At is the time up to which timers had fired before any uncommitted event began.
+	At int64
+	// Lag is the number of offsets in the inputs that the owner knew of, and had not processed.
+	Lag int64
+	// HeldSince is when recovered timers began to wait for a backlog that is not processed yet, or 0.
+	HeldSince int64
+}
+
+// parseTimerClock parses AT,LAG,HELD. It takes a missing or malformed number as 0, and returns zero without AT.
+func parseTimerClock(value string) (c TimerClock) {
+	for _, field := range []*int64{&c.At, &c.Lag, &c.HeldSince} {
+		var number string
+		number, value, _ = strings.Cut(value, ",")
+		*field = max(parseOffset([]byte(number)), 0)
+	}
+
+	if c.At == 0 {
+		return TimerClock{}
+	}
+	return c
+}
