@@ -79,6 +79,8 @@ func transfer(m *persistence.Module, e *kgo.Record) error {
 
 // register gives an address to the first user who asks for it.
 func register(m *persistence.Module, e *kgo.Record) error {
+	time.Sleep(time.Duration(e.Offset) * time.Microsecond) // calls that wake up together would race for their address
+
 	owner, isTaken, err := m.Recover(e.Context, fmt.Appendf(nil, "email/%s", e.Value))
 	if err != nil {
 		return err

@@ -31,7 +31,7 @@ const root = "../../../"
 
 // snippetImports are the packages that Go code in the manual may use.
 var snippetImports = strings.Fields(`bytes context crypto/tls encoding/binary encoding/json errors fmt hash/fnv iter log maps net net/http
-	os os/signal slices strconv strings sync syscall testing time
+	os os/signal slices sort strconv strings sync syscall testing time
 	github.com/twmb/franz-go/pkg/kgo github.com/twmb/franz-go/pkg/sasl/scram
 	github.com/kafkafence/persistence github.com/kafkafence/persistence/persistencetest
 	github.com/kafkafence/persistence/store github.com/kafkafence/persistence/flow github.com/kafkafence/persistence/flow/answers
