@@ -120,6 +120,20 @@ func (d *deployment) countRestores(name string) {
 	})
 }
 
+// ignoreReadsBeforeDefinition resets the count of restores when the job stores its definition. A job samples its oldest keys before it
+// first records its partition counts, and runs no step until then.
+func (d *deployment) ignoreReadsBeforeDefinition() {
+	definition := d.Topic("job.definition")
+	d.cluster.ControlKey(int16(kmsg.Produce), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		for _, topic := range r.(*kmsg.ProduceRequest).Topics {
+			if topic.Topic == definition.Name || topic.TopicID == definition.ID {
+				d.restores.Store(0)
+			}
+		}
+		return nil, nil, false
+	})
+}
+
 // restoresDuring reports whether a snapshot partition was read from its start while do ran.
 func (d *deployment) restoresDuring(do func()) bool {
 	before := d.restores.Load()

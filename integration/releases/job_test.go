@@ -31,6 +31,7 @@ func testJob(t *testing.T, old, current string) {
 		for step := range jobState {
 			d.countRestores(step.stateTopic())
 		}
+		d.ignoreReadsBeforeDefinition()
 		require.False(d, d.restoresDuring(func() { d.finishJob(d.start(current, "-disk", disk)) }), "the copies are kept")
 	})
 	deploy(t, "job", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
