@@ -22,6 +22,9 @@ import (
 )
 
 // These tests check the wall-clock timers that a takeover recovers. TestRandomProgramsWithDowntime combines them with other features.
+//
+// Time is virtual, and its passing is the tests' input. A sleep while no member runs is the downtime. A sleep after a start lets the
+// timers become due, which is the only way to see that one has not fired, or how late it is.
 
 // alarmService is a flow whose events are commands: "set NAME DURATION", "keep NAME DURATION" (set, unless the key has had an event
 // since its last timer), "cancel NAME", "ttl DURATION" and "work DURATION". Commands are separated by commas. The state counts the

@@ -11,7 +11,7 @@ import (
 // timerHold keeps the wall-clock timers that a takeover has recovered from overtaking the backlog, which may cancel them.
 //
 // Say a timer is due at 10:01:00, the owner crashes at 10:00:30, and the next owner starts at 10:05:00. The recovered timers then
-// have a clock of their own, which stands still at 10:00:30 until the backlog has had its turn. So an event of 10:00:50 can still
+// have a clock of their own, which is paused at 10:00:30 until the backlog has been processed. So an event of 10:00:50 can still
 // cancel the timer. An event of 10:02:00 cannot: the timer fires before it, if both have the same key. The timestamps of other keys
 // release no timer, because one producer with a fast clock would release all of them.
 //
