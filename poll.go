@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
-	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
@@ -80,21 +79,6 @@ func (m *Module) startPolling() error {
 	}
 	go func() { m.logStop(m.run(context.Background())) }() // Poll and Close return its errors
 	return nil
-}
-
-func (p *Partition) trackerConfig() pollloop.Config {
-	m := p.m
-	return pollloop.Config{
-		Handle: p, Account: p.openAccount(), MaxOutstanding: m.cfg.maxOutstanding, MaxExempt: m.cfg.maxExempt, MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
-		RevokeTimeout: m.cfg.revokeTimeout, RecoverAtTakeover: m.cfg.recoverAtTakeover,
-		StartFetching: p.startFetching, Go: m.handlers.Go, SubmitFailed: p.submitFailed,
-		Observe: func(records []*kgo.Record) { m.placement.monitor.ObserveRecords(records) },
-		HandlerRunning: func() bool {
-			_, running := m.runningHandlers.Load(p)
-			return running
-		},
-		Load: p.loadForLookups,
-	}
 }
 
 // secondLoopError refuses a program that calls both Module.Poll and the method that kind names, in either order.
@@ -342,21 +326,6 @@ func (m *Module) Flush(ctx context.Context) error {
 	return p.tracker.Flush(ctx, func(reason error) error { return notOwnedError{reason} })
 }
 
-// submitFailed returns the error of a submitted batch that has not committed. It ends the ownership and the module, unless the
-// ownership has ended already.
-func (p *Partition) submitFailed(source commit.SourceRecord, err error) error {
-	failure := &SubmitError{Topic: p.inputs.All[source.Input].Topic.Name, Partition: p.id, Offset: source.Offset, Err: err}
-	if reason := p.ownership.CheckWritable(); reason != nil {
-		p.ownership.Queue.Drain(reason) // Terminate may not have closed it yet
-		failure.Err = p.markIfReleased(err)
-		return failure
-	}
-	failure.Err = withRestartAdvice(err, p.tracker.Kind.IsAtomic(), p.m.topics.BrokerLimits.IsUnreadable)
-	p.m.submitFailure.CompareAndSwap(nil, failure)
-	p.tracker.FailSubmitted(failure)
-	return failure
-}
-
 // Revoked returns a channel that is closed when the module begins to release the partition that ctx belongs to;
 // see [Partition.Revoked]. Writes keep working until ctx itself is canceled. If ctx belongs to no ownership,
 // the returned channel is already closed.
@@ -369,72 +338,3 @@ func Revoked(ctx context.Context) <-chan struct{} {
 	close(closed)
 	return closed
 }
-
-var (
-	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessSequentially, " +
-		"and under ProcessAtomically or Process, pass the record's Context; " +
-		"otherwise pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
-		"Records of another consumer cannot be used, because its partitions are not fenced")
-	errOtherModule = errors.New("the context belongs to an ownership of another Module; call the Module that polled the record")
-	errManaged     = errors.New("called from inside a flow, which manages the state and the offsets itself; use Key.State and Key.Emit, or return the outputs")
-)
-
-// partitionOf returns the handle that ctx carries, or nil.
-func partitionOf(ctx context.Context) *Partition {
-	t := pollloop.TrackerOf(ctx)
-	if t == nil {
-		return nil
-	}
-	return t.Handle().(*Partition)
-}
-
-// ownershipOf returns the ownership that ctx belongs to. It fails if that has ended.
-func (m *Module) ownershipOf(ctx context.Context) (*Partition, error) {
-	p, err := m.findOwnership(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return p, p.markIfReleased(p.ownership.CheckCallable())
-}
-
-// findOwnership returns the ownership that ctx belongs to, even if that has ended.
-func (m *Module) findOwnership(ctx context.Context) (*Partition, error) {
-	p := partitionOf(ctx)
-	_, isPolled := ctx.(*consumer.Polled) // a flow's records have other contexts
-	switch {
-	case p == nil:
-		return nil, errNoOwnership
-	case p.m != m:
-		return nil, errOtherModule
-	case !isPolled && ownerctx.IsManaged(ctx):
-		return nil, errManaged
-	}
-	m.loop.NoteContextUse()
-	return p, nil
-}
-
-// markIfReleased makes err match ErrNotOwned if the release has caused it, or the ownership accepts no
-// more calls. It is the first source of that error for an ownership; see pollloop.Tracker.RejectIfReleasing.
-func (p *Partition) markIfReleased(err error) error {
-	if err == nil {
-		return nil
-	}
-	reason := p.tracker.RejectIfReleasing(err)
-	if reason == nil {
-		return err
-	}
-	if write, ok := err.(*WriteError); ok {
-		marked := *write
-		marked.Err = p.markIfReleased(write.Err)
-		return &marked
-	}
-	if !errors.Is(err, reason) {
-		err = fmt.Errorf("%w: %w", reason, err)
-	}
-	return notOwnedError{err}
-}
-
-// notOwnedError adds ErrNotOwned to the reason why an ownership has ended, without changing its text.
-type notOwnedError struct{ error }
-
-func (e notOwnedError) Unwrap() []error { return []error{e.error, ErrNotOwned} }

@@ -44,24 +44,6 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 	}
 }
 
-// recoverPolled is Recover for a poll loop or a handler. isReady is the result of the caller's check of cache.Ready.
-func (t *Tracker) recoverPolled(ctx context.Context, s *Snapshot, isReady bool) error {
-	read := t.keyOrder.BeginRead(s.Key)
-	if err := t.awaitCache(ctx, isReady); err != nil {
-		return err
-	}
-	if err := t.fillNewest(ctx, s); err != nil {
-		return err
-	}
-
-	// CheckKeyOrder checks the writes that derive from s against this read.
-	s.read = read
-	read.Source = s.SourceOffset
-	read.Sources = bytes.Clone(format.MergeSources(nil, s.Headers))
-	t.noteUse(ctx, s, false)
-	return nil
-}
-
 // lookUp fills s with the newest state of s.Key for the library's own checks. Unlike Recover, it is not
 // recorded as a read by the program.
 func (t *Tracker) lookUp(ctx context.Context, s *Snapshot) error {
@@ -147,24 +129,6 @@ func (t *Tracker) fillCommitted(s *Snapshot, cached cachedSnapshot, found bool) 
 		s.Headers = cached.headers
 	}
 	return nil
-}
-
-// noteUse tells the order check that the program uses the state s to process the polled record that ctx belongs
-// to. s must derive from Module.Recover. askedContains is true if the use is a call of Snapshot.Contains. noteUse does
-// nothing if ctx belongs to no polled record.
-func (t *Tracker) noteUse(ctx context.Context, s *Snapshot, askedContains bool) {
-	polled := t.Outstanding.From(ctx)
-	record := polled.KeyOrderRecord()
-	if record == nil {
-		return
-	}
-
-	// If the state seems to contain an unfinished record, that is either a replay, or a later record has overtaken it.
-	source := s.sourceOf(record.Topic, record.Input == primaryInput)
-	contained := record.Offset <= source && !polled.Finished()
-	if findsReplay := t.keyOrder.NoteUse(s.read, record, contained, askedContains); findsReplay {
-		t.warnIfSkippedOutOfOrder(record, s.Key)
-	}
 }
 
 // prepareToRecover starts the partition's recovery if necessary, and tells the stall detection that the caller

@@ -2,6 +2,7 @@ package pollloop
 
 import (
 	"context"
+	"errors"
 	"iter"
 	"time"
 
@@ -155,3 +156,44 @@ func (b *runnerBase) takeSlot(ctx context.Context) bool {
 	own.MarkProgress()
 	return hasSlot
 }
+
+// begunPollTimeout is how often pollBegun checks whether compaction has removed a record that it is waiting for.
+const begunPollTimeout = 100 * time.Millisecond
+
+// pollBegun polls until it has every record that an earlier owner began but did not finish, and returns all
+// records polled on the way.
+//
+// A begun record must find its key's states as it left them. This owner may merge the inputs in a different
+// order than the previous owner did, so no call may start until the keys of the begun records are known. A
+// single input has only one order, and pollBegun then returns immediately.
+func (b *runnerBase) pollBegun(ctx context.Context) (all []*kgo.Record, err error) {
+	t := b.Tracker
+	if len(t.inheritedProgress) == 1 {
+		return nil, nil
+	}
+
+	ends := make([]int64, len(t.inheritedProgress))
+	for input := range ends {
+		ends[input] = t.inheritedProgress[input].EndOf(format.RecordBegun)
+	}
+
+	defer t.Outstanding.ReadAhead(nil)
+	for !t.Outstanding.HasPolledBelow(ends) {
+		// No call is running yet, so nothing would ever make room. Poll beyond the limit instead.
+		if t.Outstanding.Full() {
+			t.Outstanding.ReadAhead(ends)
+		}
+
+		// The timeout lets the loop notice if compaction has removed a record that it is waiting for.
+		pollCtx, cancel := context.WithTimeoutCause(ctx, begunPollTimeout, errNoRecordsYet)
+		records, err := b.Poll(pollCtx, recordsPerPoll)
+		cancel()
+		if err != nil && !errors.Is(err, errNoRecordsYet) {
+			return nil, err
+		}
+		all = append(all, records...)
+	}
+	return all, nil
+}
+
+var errNoRecordsYet = errors.New("no records yet")

@@ -1,15 +1,84 @@
 package pollloop
 
 import (
-	"bytes"
 	"context"
+	"errors"
 	"slices"
+	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/state/commit"
+	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
 )
+
+// queuedCall is the part of a Call that only a dispatcher needs.
+type queuedCall struct {
+	dispatcher *dispatcher
+	task       perkey.Task    // its Value is the Call
+	record     *kgo.Record    // nil once the call has begun
+	deferred   *deferredBatch // guarded by dispatcher.mu
+
+	// The remaining fields are used only under Process.
+	fitsProgressList bool        // the call has started within the room of the progress list
+	hasWritten       atomic.Bool // the call has queued a write and waited for its commit
+	states           *callStates // nil until the call starts, so that a waiting record stays small
+}
+
+// runConcurrently calls the program's function. It then submits all that the function has written as one batch, unless that
+// conflicts with another call.
+func (c *Call) runConcurrently(record *kgo.Record) error {
+	a := &c.atomic
+	a.start()
+	defer a.release()
+	defer a.stopWatchingForConflicts()
+
+	isReplay, err := a.collect(record)
+	if err != nil {
+		return err
+	}
+	if isReplay {
+		return c.finish()
+	}
+
+	if err := a.checkReads(); err != nil {
+		return err
+	}
+	if a.isEmpty() {
+		return c.finish()
+	}
+
+	if err := a.awaitRoom(); err != nil {
+		return err
+	}
+	if err := a.beginWrites(); err != nil {
+		return err
+	}
+
+	isDeferred := a.mustDefer() && a.deferBatch()
+	if !isDeferred {
+		err := a.submit()
+		a.endWrites(a.states, err != nil)
+		if err != nil {
+			return err
+		}
+	}
+	c.tracker.Outstanding.MarkDone(c.polled)
+	return nil
+}
+
+// finish marks the call's record as processed, or returns ErrNotOwned if the ownership accepts no more calls.
+// Unlike Tracker.Done, it does not use the kgo.Record, which the function may have modified. It is harmless if
+// Submit or Done has already finished the record.
+func (c *Call) finish() error {
+	t := c.tracker
+	if err := t.checkOwned(); err != nil {
+		return err
+	}
+
+	t.finish(c.polled)
+	return nil
+}
 
 // deferredBatch is a submitted batch that waits for the earlier records of its partition. It shares no bytes with the program.
 //
@@ -61,16 +130,6 @@ func (c *Call) deferOutputs(s commit.Submission, outputs []*kgo.Record, events [
 	return c.deferBatch(b)
 }
 
-// cloneOutput copies an output record, including the bytes that the program may reuse.
-func cloneOutput(r *kgo.Record) *kgo.Record {
-	clone := *r
-	clone.Key = bytes.Clone(r.Key)
-	clone.Value = bytes.Clone(r.Value)
-	clone.Headers = cloneHeaders(r.Headers)
-	producer.CopyPlacement(&clone, bytes.Clone)
-	return &clone
-}
-
 func (c *Call) hasDeferredBatch() bool {
 	c.dispatcher.mu.Lock()
 	defer c.dispatcher.mu.Unlock()
@@ -102,4 +161,28 @@ func (c *Call) submitDeferredLocked() error {
 		b.onSubmitted()
 	}
 	return nil
+}
+
+var errTooFarAhead = errors.New("a record needs another key's state, but is too far ahead of an unfinished record for a commit to list it")
+
+const warnUnlisted = "a record that uses several states or batches is too far ahead of an unfinished record for a commit to list it, " +
+	"so a crash can repeat its effects; " + atomicRemedy + "lower MaxOutstandingRecords"
+
+// requireProgressList declares that the call depends on the progress list, so that the partition starts no more calls that do not
+// fit. If this call does not fit, requireProgressList ends the ownership and returns ErrNotOwned. It does not block.
+func (c *Call) requireProgressList() error {
+	d := c.dispatcher
+	if c.fitsProgressList || d.limitToProgressLists(c) {
+		return nil
+	}
+
+	// Ending the ownership would leave such a record half done.
+	hasEffects := c.hasWritten.Load() || c.polled.IsDone()
+	if hasEffects {
+		c.warnOnce(warnUnlisted)
+		return nil
+	}
+
+	d.Retake(errTooFarAhead)
+	return d.Tracker.checkOwned()
 }

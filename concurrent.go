@@ -8,6 +8,25 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
+// ProcessAtomically is for a function that waits for another service, and whose record keys share no state. For any other
+// function, use [Module.ProcessSequentially], which is faster and needs no rule about keys.
+//
+// Records with the same key are processed in order, one at a time. All others are processed concurrently, up to
+// [MaxConcurrentCalls]. In other respects, ProcessAtomically is like ProcessSequentially: if fn returns nil, everything that it
+// has written commits exactly once. Otherwise nothing does.
+//
+// # Further limits
+//
+//   - If calls for different keys use a state concurrently or out of order, and one of them writes it, they fail with
+//     [ErrKeyOrder]. A call that only looks up another key's state may see an earlier or later version, which is logged once.
+//   - Outputs of different record keys can commit in any order. But a call that writes only outputs, or writes a state without
+//     reading it, commits after the partition's earlier records.
+//   - After an offset reset, a record is skipped if a state that it writes, or the state of its key, shows that it has taken
+//     effect. Any other record is processed again, and meets the newest states.
+func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
+	return m.runProcessor(ctx, pollloop.ProcessAtomically, fn)
+}
+
 // This file holds Module.Process. Its batches commit while their records are unfinished, so applyForCall and submitForCall
 // check each batch for conflicts and replays before it takes the usual path in groupcommit.go or poll.go.
 
@@ -138,4 +157,16 @@ func (b *Batch) takeChanges(checked *pollloop.CallBatch) {
 	for i := range b.Snapshots {
 		b.Snapshots[i].copyFrom(&checked.Changes[i].Snapshot)
 	}
+}
+
+// retake ends the ownership, so that the member takes the partition over again. That happens at most once for a partition,
+// so it needs neither the pause nor the watchdog's count of a handler's [RetakePartition].
+func (p *Partition) retake(cause error) {
+	if p.ownership.ReleaseReason() != nil { // a release that has begun keeps its reason, which decides whether a takeover follows
+		p.ownership.EndCalls()
+		return
+	}
+
+	p.log.Warn("taking the partition over again, so its unfinished records are redelivered; ProcessSequentially and ProcessAtomically avoid this", "cause", cause)
+	p.ownership.Terminate(RetakePartition(cause))
 }

@@ -81,12 +81,3 @@ func (d *dispatcher) sampleHotKey(detector *hotKeyDetector) {
 		t.ownership.Log.Warn("a hot key holds its partition back: "+advice, "key", fmt.Sprintf("%.64s", sample.OldestKey), "waiting_records", sample.TasksOfKey)
 	}
 }
-
-// HotKey describes the key that currently holds the partition back, or returns "" if there is none. It provides
-// persistence.PartitionHealth.HotKey.
-func (t *Tracker) HotKey() string {
-	if description := t.hotKey.Load(); description != nil {
-		return *description
-	}
-	return ""
-}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"runtime"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -54,19 +53,6 @@ type dispatcher struct {
 	progressListNeed progressListNeed
 	earlyReads       earlyReads
 	oldestHasWritten bool // see hotKeySample.hasWritten
-}
-
-// queuedCall is the part of a Call that only a dispatcher needs.
-type queuedCall struct {
-	dispatcher *dispatcher
-	task       perkey.Task    // its Value is the Call
-	record     *kgo.Record    // nil once the call has begun
-	deferred   *deferredBatch // guarded by dispatcher.mu
-
-	// The remaining fields are used only under Process.
-	fitsProgressList bool        // the call has started within the room of the progress list
-	hasWritten       atomic.Bool // the call has queued a write and waited for its commit
-	states           *callStates // nil until the call starts, so that a waiting record stays small
 }
 
 func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {

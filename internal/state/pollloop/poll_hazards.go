@@ -1,7 +1,6 @@
 package pollloop
 
 import (
-	"fmt"
 	"sync"
 	"sync/atomic"
 
@@ -249,5 +248,3 @@ func (t *Tracker) isHeldBackLocked(input int, offset int64) bool {
 	}
 	return t.Outstanding.HasUnfinishedBefore(input, offset, &h.cursors[input])
 }
-
-func loggedKey(key string) string { return fmt.Sprintf("%.100s", key) }

@@ -2,9 +2,13 @@ package pollloop
 
 import (
 	"context"
+	"errors"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/pollloop/conflict"
 )
@@ -56,16 +60,6 @@ func (c *Call) runNonAtomically(record *kgo.Record) error {
 	return c.finish()
 }
 
-// AttachCall associates a write with the record of the running call that ctx belongs to, if any. The write's
-// transaction then lists the record as begun, which tells the next owner that the record may have had an
-// effect.
-func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
-	if c := t.callOf(ctx); c != nil {
-		w.Input, w.Record = c.polled.Range()
-		c.hasWritten.Store(true)
-	}
-}
-
 // accessLocked returns the call's entry for a state key. On first use, it creates the entry and registers the
 // key with the conflict detector. It returns nil if the program's function has already returned, or if the key
 // is empty, which is invalid.
@@ -114,33 +108,6 @@ func (c *Call) closeStates() {
 		c.dispatcher.conflicts.Close(&access.handle)
 	}
 	c.states.otherStates = nil
-}
-
-// recoverForCall fills s with the newest state of s.Key, and
-// records the read so that a later write can be checked for conflicts and replays. isReady is the result of the
-// caller's check of cache.Ready.
-func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool) error {
-	// If this record were replayed, it could find that other records have changed another key's state in the
-	// meantime. The progress list prevents that replay, so the record must fit into the list.
-	call := CallOf(ctx)
-	if call != nil && !call.isOwnKey(s.Key) {
-		if err := call.requireProgressList(); err != nil {
-			return err
-		}
-	}
-
-	// Wait before the read begins, or the writes during the wait would count as conflicts.
-	if err := t.awaitCache(ctx, isReady); err != nil {
-		return err
-	}
-	read := call.beginRead(s.Key)
-	if err := t.fillNewest(ctx, s); err != nil {
-		return err
-	}
-
-	s.attachRead(read)
-	call.noteRead(s.Key, read)
-	return nil
 }
 
 // beginRead starts a read of a state, and notes the state's current version in the conflict detector. Call it
@@ -212,4 +179,95 @@ func (c *Call) noteContains(isContained bool) {
 	defer c.mu.Unlock()
 	c.states.askedContains = true
 	c.states.knowsOfReplay = c.states.knowsOfReplay || isContained
+}
+
+// isOmittedFrom reports whether the program has left the call's record out of a snapshot's source offsets.
+func (c *Call) isOmittedFrom(change *Change) bool {
+	input, offset := c.polled.Position()
+	source := change.sourceOf(c.topic(), input == primaryInput)
+
+	// The offset that Recover has returned may belong to a later record of another key.
+	keepsReadOffset := change.basis != nil && source == change.basis.sourceOf(c.tracker.storedName(input))
+	return keepsReadOffset || offset > source
+}
+
+// warnIfRecordOmitted warns about a write that a replay cannot recognize, because the program has omitted the record. A blind
+// write is usually harmless to repeat, so it is reported only in a replay.
+func (c *Call) warnIfRecordOmitted(change *Change) {
+	isRisky := change.basis != nil || c.wasBegun
+	if change.omitsRecord && isRisky && c.presenceIn(change.Key, &change.previous) == absent {
+		c.warnOnce(warnRecordOmitted)
+	}
+}
+
+// countBatch counts a batch that has committed or may have, and warns if it is the call's second.
+func (c *Call) countBatch() {
+	c.mu.Lock()
+	c.states.batches++
+	isSecond := c.states.batches == 2
+	c.mu.Unlock()
+
+	if isSecond {
+		c.warnOnce(warnSecondBatch)
+	}
+}
+
+// takeInDoubt removes and returns the call's first write in doubt that matches, or nil.
+func (c *Call) takeInDoubt(matches func(*commit.Write) bool) *commit.Write {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	i := slices.IndexFunc(c.states.inDoubt, matches)
+	if i < 0 {
+		return nil
+	}
+	w := c.states.inDoubt[i]
+	c.states.inDoubt = slices.Delete(c.states.inDoubt, i, i+1)
+	return w
+}
+
+// errUndecidable does not match ErrUnknownOutcome, because another retry cannot help.
+var errUndecidable = errors.New("no state shows whether the first attempt of this batch has committed, so a retry could repeat its outputs; " +
+	atomicRemedy + "pass the batch to Submit in the first place")
+
+// awaitOutcome blocks until it is known whether a write of the call has committed.
+func (c *Call) awaitOutcome(ctx context.Context, w *commit.Write) (hasCommitted bool, err error) {
+	hasEnded, result := w.Await(ctx)
+	if !hasEnded {
+		return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, context.Cause(ctx))
+	}
+	if !errors.Is(result, errdefs.ErrUnknownOutcome) {
+		return result == nil, nil
+	}
+
+	// The group commit has not learned the outcome either, so the states must tell.
+	isEqual := true
+	containsRecord := false
+	for i := range w.Snapshots.Len() {
+		written := w.Snapshots.At(i)
+		stored := Snapshot{Key: written.Key, SourceOffset: offsets.NoPosition}
+		if err := c.tracker.lookUp(ctx, &stored); err != nil {
+			return false, errdefs.WithCause(errdefs.ErrUnknownOutcome, err)
+		}
+
+		found := provenanceOf(&stored)
+		wanted := provenanceOf(&Snapshot{Value: written.Value, SourceOffset: written.SourceOffset, Headers: written.Headers})
+		hasRecord := c.presenceIn(written.Key, &found) != absent
+		if !hasRecord && c.presenceIn(written.Key, &wanted) != absent {
+			return false, nil // the batch would have added the record
+		}
+		isEqual = isEqual && isSameValue(stored.Value, written.Value) && found.equals(&wanted)
+		containsRecord = containsRecord || hasRecord
+	}
+
+	// Different states may have been overwritten since this batch, and equal states may have been the same before it.
+	// That matters only for outputs.
+	c.mu.Lock()
+	isFirstBatch := c.states.batches == 1 && !c.wasBegun
+	c.mu.Unlock()
+	isProven := isEqual && isFirstBatch && containsRecord
+	if !isProven && len(w.Outputs) > 0 {
+		return false, errUndecidable
+	}
+	return isEqual, nil
 }

@@ -371,25 +371,6 @@ func (b *CallBatch) addRecordIfOmitted(change *Change) {
 	b.IsChanged = true
 }
 
-// isOmittedFrom reports whether the program has left the call's record out of a snapshot's source offsets.
-func (c *Call) isOmittedFrom(change *Change) bool {
-	input, offset := c.polled.Position()
-	source := change.sourceOf(c.topic(), input == primaryInput)
-
-	// The offset that Recover has returned may belong to a later record of another key.
-	keepsReadOffset := change.basis != nil && source == change.basis.sourceOf(c.tracker.storedName(input))
-	return keepsReadOffset || offset > source
-}
-
-// warnIfRecordOmitted warns about a write that a replay cannot recognize, because the program has omitted the record. A blind
-// write is usually harmless to repeat, so it is reported only in a replay.
-func (c *Call) warnIfRecordOmitted(change *Change) {
-	isRisky := change.basis != nil || c.wasBegun
-	if change.omitsRecord && isRisky && c.presenceIn(change.Key, &change.previous) == absent {
-		c.warnOnce(warnRecordOmitted)
-	}
-}
-
 // identifiesReplay reports whether the written state is sure to show that it contains the record, should the
 // record be redelivered. A blind write of another key gives no such guarantee, because a concurrent blind write
 // can replace it.
@@ -428,18 +409,6 @@ func (b *CallBatch) End(result error) {
 	isEmpty := len(b.Changes) == 0 && !b.HasOutputs
 	if b.call != nil && !failed && !isEmpty && !b.IsRetry {
 		b.call.countBatch()
-	}
-}
-
-// countBatch counts a batch that has committed or may have, and warns if it is the call's second.
-func (c *Call) countBatch() {
-	c.mu.Lock()
-	c.states.batches++
-	isSecond := c.states.batches == 2
-	c.mu.Unlock()
-
-	if isSecond {
-		c.warnOnce(warnSecondBatch)
 	}
 }
 

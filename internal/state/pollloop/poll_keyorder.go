@@ -1,7 +1,11 @@
 package pollloop
 
 import (
+	"bytes"
 	"context"
+	"errors"
+	"fmt"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -180,16 +184,79 @@ func (t *Tracker) fillIfKnown(s *Snapshot) error {
 	return t.fillCommitted(s, cached, found)
 }
 
-// WarnIfUnpolled logs a warning, once per ownership, if a snapshot's source offset refers to an event that this
-// ownership has not polled. This is normal for an import. It is unsafe if the event comes from another
-// consumer, whose events are not fenced.
-func (t *Tracker) WarnIfUnpolled(source int64) {
-	if t.Outstanding.HasPolled(source) {
+// recoverPolled is Recover for a poll loop or a handler. isReady is the result of the caller's check of cache.Ready.
+func (t *Tracker) recoverPolled(ctx context.Context, s *Snapshot, isReady bool) error {
+	read := t.keyOrder.BeginRead(s.Key)
+	if err := t.awaitCache(ctx, isReady); err != nil {
+		return err
+	}
+	if err := t.fillNewest(ctx, s); err != nil {
+		return err
+	}
+
+	// CheckKeyOrder checks the writes that derive from s against this read.
+	s.read = read
+	read.Source = s.SourceOffset
+	read.Sources = bytes.Clone(format.MergeSources(nil, s.Headers))
+	t.noteUse(ctx, s, false)
+	return nil
+}
+
+// noteUse tells the order check that the program uses the state s to process the polled record that ctx belongs
+// to. s must derive from Module.Recover. askedContains is true if the use is a call of Snapshot.Contains. noteUse does
+// nothing if ctx belongs to no polled record.
+func (t *Tracker) noteUse(ctx context.Context, s *Snapshot, askedContains bool) {
+	polled := t.Outstanding.From(ctx)
+	record := polled.KeyOrderRecord()
+	if record == nil {
 		return
 	}
-	if warned := t.warnedUnpolled.Swap(true); !warned {
-		t.ownership.Log.Warn("a snapshot names an event that this ownership has not polled; this is expected during an import; "+
-			"in any other case, consume with Module.Poll or Partition.Poll, because events from another consumer are not fenced",
-			"source_offset", source)
+
+	// If the state seems to contain an unfinished record, that is either a replay, or a later record has overtaken it.
+	source := s.sourceOf(record.Topic, record.Input == primaryInput)
+	contained := record.Offset <= source && !polled.Finished()
+	if findsReplay := t.keyOrder.NoteUse(s.read, record, contained, askedContains); findsReplay {
+		t.warnIfSkippedOutOfOrder(record, s.Key)
 	}
+}
+
+// checkThrough returns an error if finishing r and all earlier records of its input would lose an overtaken
+// record. It accepts a record of another partition, which the callers reject themselves.
+func (t *Tracker) checkThrough(r *kgo.Record) error {
+	in, err := t.ownership.Inputs.InputOf(r)
+	if err != nil {
+		return nil
+	}
+
+	if c := t.Outstanding.From(r.Context); c != nil {
+		if err := t.keyOrder.CheckFinish(c.KeyOrderRecord(), r.Key); err != nil {
+			return err
+		}
+	}
+	return t.keyOrder.CheckThrough(slices.Index(t.ownership.Inputs.All, in), r.Offset)
+}
+
+// failIfOvertaken returns err, and fails the module if err reports an overtaken record. No retry can finish
+// that record, so the partition would otherwise stop.
+func (t *Tracker) failIfOvertaken(err error) error {
+	if err != nil && errors.Is(err, keyorder.ErrOvertaken) {
+		t.failOrderOnce.Do(func() { t.ownership.Fail(fmt.Errorf("persistence: %v: %w", t.ownership, err)) })
+	}
+	return err
+}
+
+// followsRead reports whether writing s certainly does not lower its key's source offsets, so that no lookup is
+// needed. This holds if the key has not been written since it was read, and the read returned neither offsets
+// of secondary inputs nor a higher source offset than s has.
+func (s *Snapshot) followsRead(change *keyorder.Change) bool {
+	return change.Unchanged && change.Basis.Sources == nil && change.Basis.Source <= s.SourceOffset
+}
+
+// containsEventOf reports whether the state s already contains the event that caused the snapshot next. event
+// is nil if the event was not polled, in which case the source offset of next stands for it.
+func (s *Snapshot) containsEventOf(next *Snapshot, event *keyorder.Record) bool {
+	if event != nil {
+		return event.Offset <= s.sourceOf(event.Topic, event.Input == primaryInput)
+	}
+	return next.SourceOffset >= 0 && next.SourceOffset <= s.SourceOffset
 }

@@ -3,11 +3,12 @@ package pollloop
 import (
 	"fmt"
 	"slices"
-
-	"github.com/twmb/franz-go/pkg/kgo"
+	"sync/atomic"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 	"github.com/kafkafence/persistence/internal/state/pollloop/conflict"
+	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
 )
 
 // This file has what Module.ProcessAtomically adds to an atomic call, because other calls run at the same time.
@@ -24,48 +25,6 @@ const (
 	warnLookupOrder = "a call has read a shared state that a record of another key writes, and may have seen an earlier or later version " +
 		"than in the order of the input; if the results depend on that order, use ProcessSequentially, or set MaxConcurrentCalls(1)"
 )
-
-// runConcurrently calls the program's function. It then submits all that the function has written as one batch, unless that
-// conflicts with another call.
-func (c *Call) runConcurrently(record *kgo.Record) error {
-	a := &c.atomic
-	a.start()
-	defer a.release()
-	defer a.stopWatchingForConflicts()
-
-	isReplay, err := a.collect(record)
-	if err != nil {
-		return err
-	}
-	if isReplay {
-		return c.finish()
-	}
-
-	if err := a.checkReads(); err != nil {
-		return err
-	}
-	if a.isEmpty() {
-		return c.finish()
-	}
-
-	if err := a.awaitRoom(); err != nil {
-		return err
-	}
-	if err := a.beginWrites(); err != nil {
-		return err
-	}
-
-	isDeferred := a.mustDefer() && a.deferBatch()
-	if !isDeferred {
-		err := a.submit()
-		a.endWrites(a.states, err != nil)
-		if err != nil {
-			return err
-		}
-	}
-	c.tracker.Outstanding.MarkDone(c.polled)
-	return nil
-}
 
 // watchForConflicts makes another call's write of a state a conflict from now on.
 func (a *AtomicCall) watchForConflicts(state *usedState) {
@@ -209,3 +168,132 @@ func (a *AtomicCall) endWrites(states []*usedState, failed bool) {
 func (state *usedState) write() conflict.Write {
 	return conflict.Write{Handle: &state.handle, IsUpdate: true, Read: state.version}
 }
+
+// earlyReads remembers the states that atomic calls have read, but not written, while earlier records were unfinished. A
+// written state needs no entry, because its source offsets show the order. dispatcher.mu guards all fields but hasAny.
+type earlyReads struct {
+	hasAny atomic.Bool // saves the lock for a function that writes all that it reads
+	newest map[earlyReadKey]*Call
+	noted  []notedRead // in the order in which they were added
+}
+
+type earlyReadKey struct {
+	state      string
+	isOwnState bool
+}
+
+type notedRead struct {
+	key    earlyReadKey
+	reader *Call
+}
+
+type earlyRead struct {
+	reader     *Call
+	isOwnState bool // the state belongs to the reader's key
+}
+
+// earlyReadMemory estimates the memory of a remembered read, without its state key.
+const earlyReadMemory = 96
+
+// noteEarlyRead remembers a read until all records before its reader are finished. That counts toward the memory budget.
+func (d *dispatcher) noteEarlyRead(state string, read earlyRead) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	r := &d.earlyReads
+	key := earlyReadKey{state, read.isOwnState}
+	newest := r.newest[key]
+	isCovered := newest != nil && newest.task.IsAfter(&read.reader.task)
+	if isCovered || d.queue.IsOldest(&read.reader.task) {
+		return
+	}
+
+	if r.newest == nil {
+		r.newest = make(map[earlyReadKey]*Call)
+	}
+	r.newest[key] = read.reader
+	r.noted = append(r.noted, notedRead{key, read.reader})
+	r.hasAny.Store(true)
+	d.queue.Retain(&read.reader.task, earlyReadMemory+len(state))
+}
+
+// laterRead returns a read of a state by a call that follows c in the queue, preferably by the state's own key.
+func (d *dispatcher) laterRead(state string, c *Call) (_ earlyRead, found bool) {
+	if !d.earlyReads.hasAny.Load() {
+		return earlyRead{}, false
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, isOwnState := range []bool{true, false} {
+		reader := d.earlyReads.newest[earlyReadKey{state, isOwnState}]
+		if reader != nil && reader.task.IsAfter(&c.task) {
+			return earlyRead{reader, isOwnState}, true
+		}
+	}
+	return earlyRead{}, false
+}
+
+// forget drops the first reads, as far as no unfinished record precedes them. oldest is nil if all records are finished.
+func (r *earlyReads) forget(oldest *perkey.Task) {
+	for len(r.noted) > 0 {
+		first := r.noted[0]
+		if oldest != nil && first.reader.task.IsAfter(oldest) {
+			return
+		}
+		if r.newest[first.key] == first.reader {
+			delete(r.newest, first.key)
+		}
+		r.noted[0] = notedRead{}
+		r.noted = r.noted[1:]
+	}
+
+	if r.newest != nil { // a Go map never releases its buckets
+		r.newest = nil
+		r.noted = nil
+		r.hasAny.Store(false)
+	}
+}
+
+// sharedStateRemedy completes the errors about a state that several record keys update.
+const sharedStateRemedy = "use ProcessSequentially, under which the records of a partition can share states; " +
+	"or keep a separate state per record key by including the record key in the state key, " +
+	"repartition the input by the state key, " +
+	"or set MaxConcurrentCalls(1) if all records that share the state are in one partition; " +
+	"do not reset the offsets, because this record could then be skipped"
+
+// conflictError refuses a write that could lose an update. It matches keyorder.ErrRule.
+type conflictError struct {
+	stateKey    string
+	wasOnlyRead bool
+	cause       string // what another record has done with the state
+	refused     string // "batch" or "call"
+}
+
+// concurrentWrite returns the cause of a conflictError. otherWriter describes the record whose write has come first.
+func concurrentWrite(otherWriter string) string {
+	return "the call for " + otherWriter + " has written it concurrently, so an update would be lost"
+}
+
+// batchConflict returns the error that refuses a batch. otherWriter is the record key of the write that has come first. It is empty for a write
+// outside any call, too. isOutside says that the batch itself belongs to no running call.
+func batchConflict(stateKey, otherWriter string, isOutside bool) error {
+	conflict := &conflictError{stateKey: stateKey, cause: concurrentWrite(fmt.Sprintf("record key %.64q", otherWriter)), refused: "batch"}
+	if otherWriter == "" {
+		conflict.cause = "a write outside any call or " + conflict.cause
+	}
+	if otherWriter == "" || isOutside {
+		return fmt.Errorf("%w; if one of the two writes is made outside any call, send that change as an input record instead", conflict)
+	}
+	return conflict
+}
+
+func (e *conflictError) Error() string {
+	problem := "cannot write state key"
+	if e.wasOnlyRead {
+		problem = "cannot rely on state key"
+	}
+	return fmt.Sprintf("%s %.64q: %s; no part of this %s was written; %s", problem, e.stateKey, e.cause, e.refused, sharedStateRemedy)
+}
+
+func (e *conflictError) Unwrap() error { return keyorder.ErrRule }

@@ -1,0 +1,301 @@
+package pollloop
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/state/commit"
+	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
+)
+
+// Advance marks r and all earlier records of its input as processed. It implements Partition.Advance.
+func (t *Tracker) Advance(r *kgo.Record) error {
+	if t.Kind.IsAtomic() {
+		return fmt.Errorf("persistence: Advance: %w", t.refuse(errAtomicOffsets))
+	}
+
+	in, err := t.ownership.Inputs.InputOf(r)
+	if err != nil {
+		return fmt.Errorf("persistence: Advance: %w", err)
+	}
+	if err := t.ownership.CheckCallable(); err != nil {
+		return err
+	}
+
+	// The order of a key's records can only be checked if the program reads its states with Recover.
+	if t.cache.Used() {
+		err := t.failIfOvertaken(t.checkThrough(r))
+		if err != nil {
+			return fmt.Errorf("persistence: Advance: %w", err)
+		}
+	}
+
+	input := slices.Index(t.ownership.Inputs.All, in)
+	t.submitter.Finish(input, offsets.Through(offsets.After(r)))
+	t.ownership.MarkProgress()
+	return nil
+}
+
+// Done marks a single polled record as processed. It implements Partition.Done.
+func (t *Tracker) Done(record *kgo.Record) error {
+	t.loop.NoteContextUse()
+	if err := t.ownership.CheckCallable(); err != nil {
+		return err
+	}
+
+	c, err := t.checkFinish(record)
+	if err != nil {
+		return fmt.Errorf("persistence: Done: %w", err)
+	}
+
+	// An atomic call finishes its record together with its writes.
+	if !t.Kind.IsAtomic() {
+		t.finish(c)
+	}
+	return nil
+}
+
+// checkFinish returns the context of a polled record, or an error if the record must not be finished. Finishing
+// would lose a record that was overtaken: a later record was written to its key first, so the state seems to
+// contain the record but does not. Process keeps each key in order itself, and needs no such check.
+func (t *Tracker) checkFinish(record *kgo.Record) (*consumer.Polled, error) {
+	c, err := t.Outstanding.Find(record)
+	if err == nil && t.cache.Used() && !t.Kind.HasCalls() {
+		t.watchFinish(c.KeyOrderRecord(), record.Key)
+		err = t.failIfOvertaken(t.keyOrder.CheckFinish(c.KeyOrderRecord(), record.Key))
+	}
+	return c, err
+}
+
+// finish marks a record as done, so that its offset can be committed. It may be called twice for a record.
+func (t *Tracker) finish(c *consumer.Polled) {
+	if isNew := t.Outstanding.MarkDone(c); isNew {
+		t.submitter.Finish(c.Range())
+	}
+	t.ownership.MarkProgress()
+}
+
+var errAlreadyDone = errors.New("the record is already done, so its offset could commit without this batch; " +
+	"pass all effects of a record to one call of Submit, and do not finish the record with Done, " +
+	"Advance or Batch.Through before that call" + repairAdvice)
+
+// CheckSubmit returns the context of a polled record, or an error if Submit must refuse the record. If the
+// record is already done, only an empty batch is allowed, because the record's offset could commit without the
+// batch.
+func (t *Tracker) CheckSubmit(record *kgo.Record, isEmpty bool) (*consumer.Polled, error) {
+	c, err := t.checkFinish(record)
+	if err == nil && !isEmpty && c.IsDone() {
+		return nil, errAlreadyDone
+	}
+	return c, err
+}
+
+// SubmitEmpty handles a submitted batch that has nothing to write. It finishes the record c and, for each input
+// that has a position in through, all records before that position.
+func (t *Tracker) SubmitEmpty(c *consumer.Polled, through []offsets.Position) {
+	t.finish(c)
+	for input, to := range through {
+		if to.Offset != offsets.NoPosition {
+			t.submitter.Finish(input, offsets.Through(to))
+		}
+	}
+}
+
+// Submit queues a validated batch and marks its record c as done. It waits until there is memory for the batch,
+// but not for the commit. The caller need not set s.Input and s.Record.
+func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []commit.SizedSnapshot,
+	outputs []*kgo.Record, events []context.Context) error {
+	if err := t.awaitRoomOrStop(len(snapshots)); err != nil {
+		return err
+	}
+
+	s.Input, s.Record = c.Range()
+
+	// Under Process, a batch with only outputs waits for the partition's earlier records; see deferredBatch.
+	isDeferred := len(snapshots) == 0 && CallOf(c).deferOutputs(s, outputs, events)
+	if !isDeferred {
+		if err := t.submitter.Submit(s, snapshots, outputs, events); err != nil {
+			return err
+		}
+	}
+	t.Outstanding.MarkDone(c)
+	return nil
+}
+
+// MarkThrough records that a batch completes the polled records in through. If the committable offset has
+// already passed one of them before it was processed, that record is returned as overtaken.
+//
+// The caller must pass overtaken to FailIfOffsetPassed, but only after the write, so that the record's effects are
+// not lost.
+func (t *Tracker) MarkThrough(through Through) (overtaken *kgo.Record, err error) {
+	for i := range through.len() {
+		r := through.at(i)
+		if r == nil {
+			continue
+		}
+		c, err := t.Outstanding.Find(r)
+		if err != nil {
+			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
+		}
+		if wasPassed := c.MarkThrough(); wasPassed {
+			overtaken = r
+		}
+	}
+	return overtaken, nil
+}
+
+// FailIfOffsetPassed stops the module if MarkThrough has returned an overtaken record, which a crash could have lost.
+// It does nothing if overtaken is nil.
+func (t *Tracker) FailIfOffsetPassed(overtaken *kgo.Record) {
+	if overtaken != nil {
+		t.ownership.Fail(overtakenError(overtaken))
+	}
+}
+
+func overtakenError(r *kgo.Record) error {
+	return fmt.Errorf("persistence: the offset of partition %d of %s passed record %d before the record was processed, "+
+		"so a crash could have lost it; Batch.Through completes all earlier records, "+
+		"so use Done for records that finish out of order",
+		r.Partition, r.Topic, r.Offset)
+}
+
+// WarnIfUnpolled logs a warning, once per ownership, if a snapshot's source offset refers to an event that this
+// ownership has not polled. This is normal for an import. It is unsafe if the event comes from another
+// consumer, whose events are not fenced.
+func (t *Tracker) WarnIfUnpolled(source int64) {
+	if t.Outstanding.HasPolled(source) {
+		return
+	}
+	if warned := t.warnedUnpolled.Swap(true); !warned {
+		t.ownership.Log.Warn("a snapshot names an event that this ownership has not polled; this is expected during an import; "+
+			"in any other case, consume with Module.Poll or Partition.Poll, because events from another consumer are not fenced",
+			"source_offset", source)
+	}
+}
+
+// recoverForCall fills s with the newest state of s.Key, and
+// records the read so that a later write can be checked for conflicts and replays. isReady is the result of the
+// caller's check of cache.Ready.
+func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool) error {
+	// If this record were replayed, it could find that other records have changed another key's state in the
+	// meantime. The progress list prevents that replay, so the record must fit into the list.
+	call := CallOf(ctx)
+	if call != nil && !call.isOwnKey(s.Key) {
+		if err := call.requireProgressList(); err != nil {
+			return err
+		}
+	}
+
+	// Wait before the read begins, or the writes during the wait would count as conflicts.
+	if err := t.awaitCache(ctx, isReady); err != nil {
+		return err
+	}
+	read := call.beginRead(s.Key)
+	if err := t.fillNewest(ctx, s); err != nil {
+		return err
+	}
+
+	s.attachRead(read)
+	call.noteRead(s.Key, read)
+	return nil
+}
+
+// AttachCall associates a write with the record of the running call that ctx belongs to, if any. The write's
+// transaction then lists the record as begun, which tells the next owner that the record may have had an
+// effect.
+func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
+	if c := t.callOf(ctx); c != nil {
+		w.Input, w.Record = c.polled.Range()
+		c.hasWritten.Store(true)
+	}
+}
+
+// NoteUnknownOutcome makes Recover wait for the outcome of a write, and lets the call that ctx belongs to retry the write.
+func (t *Tracker) NoteUnknownOutcome(ctx context.Context, w *commit.Write) {
+	t.cache.NoteUnknownOutcome()
+
+	if c := t.callOf(ctx); c != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.states.inDoubt = append(c.states.inDoubt, w)
+	}
+}
+
+// HasDispatcher reports whether the ownership's calls have begun. The handle accepts writes a little earlier.
+func (t *Tracker) HasDispatcher() bool { return t.dispatcher.Load() != nil }
+
+// HotKey describes the key that currently holds the partition back, or returns "" if there is none. It provides
+// persistence.PartitionHealth.HotKey.
+func (t *Tracker) HotKey() string {
+	if description := t.hotKey.Load(); description != nil {
+		return *description
+	}
+	return ""
+}
+
+// Through contains the records that a batch completes, each with all earlier records of its input. Any may be nil.
+type Through struct {
+	Last    *kgo.Record
+	Further []*kgo.Record
+}
+
+func (through Through) len() int { return 1 + len(through.Further) }
+
+// at returns Last for 0, and the elements of Further from 1 on.
+func (through Through) at(i int) *kgo.Record {
+	if i == 0 {
+		return through.Last
+	}
+	return through.Further[i-1]
+}
+
+// completes reports whether the batch finishes event, because through has a record of the same input at or
+// after the event. If event is nil, it reports whether through has any record.
+func (through Through) completes(event *keyorder.Record) bool {
+	for i := range through.len() {
+		r := through.at(i)
+		if r == nil {
+			continue
+		}
+		if event == nil || (r.Topic == event.Topic && r.Offset >= event.Offset) {
+			return true
+		}
+	}
+	return false
+}
+
+// Positions returns, for each input, the position after the last record that the batch
+// completes, or NoPosition. It returns nil if the batch completes no record.
+func (through Through) Positions(inputs *consumer.Inputs) ([]offsets.Position, error) {
+	if through.Last == nil && len(through.Further) == 0 {
+		return nil, nil
+	}
+
+	positions := make([]offsets.Position, len(inputs.All))
+	for i := range positions {
+		positions[i].Offset = offsets.NoPosition
+	}
+
+	for i := range through.len() {
+		r := through.at(i)
+		if r == nil {
+			continue
+		}
+		in, err := inputs.InputOf(r)
+		if err != nil {
+			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
+		}
+
+		index := slices.Index(inputs.All, in)
+		if next := offsets.After(r); next.Offset > positions[index].Offset {
+			positions[index] = next
+		}
+	}
+	return positions, nil
+}

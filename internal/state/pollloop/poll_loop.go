@@ -1,0 +1,160 @@
+package pollloop
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/wait"
+)
+
+// ErrShutdown is the error of Poll once the module is shutting down.
+var ErrShutdown = errors.New("the module is shutting down")
+
+// Poll implements Module.Poll. It blocks until a partition has records, ctx ends or the shutdown begins. It
+// calls start first, which must either ensure that Start has been called or return an error.
+func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.Record, error) {
+	// Submit has no context, and watches this one instead; see mayBeStopping.
+	l.ctx.Store(&ctx)
+	l.pollSteps.Step()
+	defer l.pollSteps.Step()
+
+	// Tell drain whether the program has stopped polling. A deadline does not count, because a running loop may
+	// set one for each poll.
+	l.stopped.Store(false)
+	defer func() { l.stopped.Store(errors.Is(ctx.Err(), context.Canceled)) }()
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
+	}
+
+	l.Polls.Begin()
+	defer l.Polls.End()
+	if err := start(); err != nil {
+		return nil, err
+	}
+	if err := l.awaitRoom(ctx); err != nil {
+		return nil, err
+	}
+	if shutdown.Err() != nil {
+		return nil, ErrShutdown
+	}
+
+	records := l.handoff.Take(ctx, shutdown.Done())
+	switch {
+	case len(records) > 0:
+		return records, nil
+	case shutdown.Err() != nil:
+		return nil, ErrShutdown
+	}
+	return nil, context.Cause(ctx)
+}
+
+// mayBeStopping reports whether the context of the latest Poll has ended. The loop may still be running,
+// because a program can use a separate context for each poll.
+func (l *Loop) mayBeStopping() bool {
+	ctx := l.ctx.Load()
+	return ctx != nil && (*ctx).Err() != nil
+}
+
+// awaitRoom makes up for backpressure that Submit has skipped because the loop seemed to be stopping: it blocks
+// until all partitions have room for more batches. This bounds the memory of a loop that keeps polling after
+// all.
+func (l *Loop) awaitRoom(ctx context.Context) error {
+	if !l.skippedBackpressure.Load() {
+		return nil
+	}
+
+	for key := range l.serving.Range {
+		t := key.(*Tracker)
+		owned, cancel := t.ownership.UntilReleased(ctx)
+		_ = t.awaitRoom(owned, t.ownership.Lease.Load()) // the next Submit reports a failure of the store
+		cancel()
+	}
+
+	err := context.Cause(ctx)
+	l.skippedBackpressure.Store(err != nil) // the next Poll resumes a wait that was cut short
+	return err
+}
+
+// Serve is the partition handler of a module that is driven by Poll. It offers the partition's records to Poll
+// until the partition is released. It then waits for the program to finish the outstanding records, and
+// requests a commit whenever the offset advances, in case RevokeTimeout expires.
+//
+// closing is closed by Module.Close, and shutdown is closed when the shutdown begins.
+func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) error {
+	l.serving.Store(t, nil)
+	defer l.serving.Delete(t)
+	t.keyOrder.SetLoop(&l.pollSteps)
+
+	err := l.handoff.Offer(t.Outstanding, func(max int) ([]*kgo.Record, error) {
+		if !t.submitter.HasRoom() { // Submit would block the loop, which also serves the other partitions
+			owned, cancel := t.ownership.UntilReleased(ctx)
+			t.submitter.AwaitRoom(owned)
+			cancel()
+		}
+		return t.Poll(ctx, max)
+	})
+	if t.ownership.ReleaseReason() == nil {
+		return err // polling has failed, so there is no release to wait for
+	}
+
+	l.drain(ctx, t, closing, shutdown)
+	return err
+}
+
+// drain waits for the outstanding records of a released partition, for as long as the loop can be expected to finish them.
+func (l *Loop) drain(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	// Cancel the wait once the module is closing and nobody is left to finish the records.
+	go func() {
+		defer cancel()
+		select {
+		case <-closing:
+		case <-ctx.Done():
+		}
+		if l.stopped.Load() {
+			return
+		}
+
+		// The loop has not stopped. While Close hands the partitions over, it keeps serving until the shutdown begins.
+		select {
+		case <-shutdown:
+		case <-ctx.Done():
+		}
+	}()
+
+	t.Outstanding.Drain(ctx, t.ownership.CallsEnded, t.ownership.Commit.CommitSoon)
+}
+
+// awaitRoomOrStop applies backpressure to Submit. It blocks until hasRoom is true, or until the poll loop seems to be stopping.
+func (t *Tracker) awaitRoomOrStop(snapshots int) error {
+	loop := t.loop
+	if t.hasRoom(snapshots) {
+		return nil
+	}
+	if loop.skippedBackpressure.Load() && loop.mayBeStopping() {
+		return nil // an earlier call has already given up waiting
+	}
+
+	// A loop that is blocked here must still be able to stop. Submit has no context, so watch the context of
+	// the latest Poll. If the loop continues after all, skippedBackpressure makes its next Poll wait for room.
+	ctx, cancel := context.WithCancel(t.ownership.HandlerCtx)
+	defer cancel()
+	go wait.Every(ctx, max(t.cfg.RevokeTimeout/10, time.Millisecond), func() {
+		if loop.mayBeStopping() {
+			loop.skippedBackpressure.Store(true)
+			cancel()
+		}
+	})
+
+	err := t.awaitRoom(ctx, t.leaseFor(snapshots))
+	if ctx.Err() != nil {
+		// The wait was cut short. Accept the batch without room, if the ownership can still write.
+		return t.ownership.CheckWritable()
+	}
+	return err
+}

@@ -1,0 +1,228 @@
+package persistence
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/slots"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/pollloop"
+)
+
+// This file holds the two atomic loops, Module.ProcessSequentially and Module.ProcessAtomically. addToCall gives each batch to
+// the running call, and internal/state/pollloop submits them as one batch when the function has returned.
+
+// ProcessSequentially joins the consumer group and calls fn for each input record. The states and outputs are those of calling
+// fn once for each record of the partition, in order. If fn returns nil, everything that it has written commits exactly once.
+// Otherwise nothing does.
+//
+//	func(record *kgo.Record) error {
+//		state, _, err := module.Recover(record.Context, record.Key)
+//		if err != nil {
+//			return err
+//		}
+//		return module.Write(record.Context, state.Update(record, fold(state.Value, record)))
+//	}
+//
+// fn can call [Module.Recover], [Module.Write], [Module.Apply] and [Module.Submit] any number of times, for any keys, and from
+// goroutines that it waits for. Pass them the record's Context. A write copies its batch and returns, and Recover sees it, in
+// this call and in all later calls of the partition. Each partition has its own states. Several inputs are merged by timestamp.
+//
+// Partitions run concurrently, up to [MaxConcurrentCalls], so fn must be safe for concurrent use. A slow call delays all later
+// records of its partition; see [Module.ProcessAtomically] for the alternative. fn may retain the record, and must not call Close.
+//
+// An error or a panic stops ProcessSequentially with an error that names the record; [Module.DeadLetter] sets a bad record
+// aside instead. Errors that result from a rebalance or a shutdown, such as [ErrNotOwned], are not fatal: the record is
+// redelivered to the partition's next owner. A revocation waits up to [RevokeTimeout] for the running call. If this member gets
+// the partition back, the next call waits for that call to return.
+//
+// ProcessSequentially blocks until ctx is canceled, [Module.Close] is called or a fatal error occurs, and returns nil after a
+// clean shutdown. Call Close afterwards. It replaces [Module.Run], which describes how the module starts and stops.
+//
+// # Limits
+//
+//   - The commit follows the return of fn, so effects outside Kafka can repeat, and [Module.Flush] fails after a write.
+//     To act after the commit, write an output record, or use [Module.Process].
+//   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
+//   - After an offset reset, the partition resumes from the offset that its snapshots cover; see [OffsetBehind]. The records
+//     since its last snapshot are processed again, and so are all records of a [Stateless] module. If that snapshot was a
+//     tombstone and has expired, or a concurrent loop has left records unfinished, the result may be inexact, which is logged.
+func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) error) error {
+	return m.runProcessor(ctx, pollloop.ProcessSequentially, fn)
+}
+
+// This file contains the consume-transform-produce loop that Module.ProcessSequentially, Module.ProcessAtomically and Module.Process
+// share. Package internal/state/pollloop implements it as a handler that polls its partition and runs a call for each record.
+
+// runProcessor runs the module and calls fn for each record, until ctx ends or a call fails.
+func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*kgo.Record) error) error {
+	if fn == nil {
+		return fmt.Errorf("persistence: %v: a function is required", kind)
+	}
+	if wrap := m.cfg.extension.WrapProcess; wrap != nil {
+		fn = wrap(fn, kind.String())
+	}
+
+	processor := &pollloop.Processor{
+		Kind:    kind,
+		Func:    fn,
+		Context: ctx,
+		Slots:   slots.NewSharedPool(m.cfg.maxCalls, "MaxConcurrentCalls", m.assigned.Len),
+		Fail:    m.fail,
+		Log:     m.cfg.logger.With("group", m.cfg.user.Group),
+	}
+	err := m.setHandler(kind, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
+	if err != nil {
+		return err
+	}
+	err = m.run(ctx)
+
+	// The module only logs a failure that comes after its shutdown has begun.
+	if failure := processor.Failure(); failure != nil && !errors.Is(err, failure) {
+		err = errors.Join(failure, err)
+	}
+
+	waitCtx, cancel := m.stopDeadline.ForCleanup()
+	defer cancel()
+	err = errors.Join(err, processor.AwaitCalls(waitCtx))
+	m.logStop(err)
+	return err
+}
+
+func (p *Partition) forProcessor() pollloop.Partition {
+	return pollloop.Partition{
+		Tracker:          p.tracker,
+		Poll:             p.poll,
+		Account:          p.openAccount(),
+		Assigned:         p.m.assigned.Len(),
+		Watchdog:         p.watchdog,
+		Retake:           p.retake,
+		ReportOutcome:    p.ReportOutcome,
+		HandlerAllowance: p.m.watchdog.HandlerAllowance(),
+	}
+}
+
+// applyAtomically is addToCall, with the errors that Write and Apply document.
+func (p *Partition) applyAtomically(ctx context.Context, b *Batch) error {
+	return p.markIfReleased(p.writeError(p.addToCall(ctx, b)))
+}
+
+// addToCall implements all write methods under an atomic loop. It validates the batch immediately, so that the
+// function can handle a refusal.
+func (p *Partition) addToCall(ctx context.Context, b *Batch) error {
+	var first *pollloop.SnapshotOrigin
+	if len(b.Snapshots) > 0 {
+		first = &b.Snapshots[0].origin
+	}
+	call, err := p.tracker.LockCallOf(ctx, first, b.hasThrough())
+	if err != nil {
+		return err
+	}
+	defer call.Unlock()
+
+	// The size limits apply to the snapshots with the library's headers, so those are added first, in a copy of the caller's slice.
+	var one [1]Snapshot // saves an allocation
+	prepared := Batch{Snapshots: append(one[:0], b.Snapshots...), Outputs: b.Outputs}
+	for i := range prepared.Snapshots {
+		s := &prepared.Snapshots[i]
+		s.SourceOffset, s.Headers, err = call.Prepare(ctx, s.Key, s.Headers, &s.origin)
+		if err != nil {
+			return err
+		}
+	}
+	if _, err := p.checkSubmitted(&prepared); err != nil {
+		return err
+	}
+
+	snapshots := make([]pollloop.Snapshot, 1) // a constant size saves an allocation
+	if n := len(prepared.Snapshots); n != 1 {
+		snapshots = make([]pollloop.Snapshot, n)
+	}
+	for i := range snapshots {
+		prepared.Snapshots[i].copyTo(&snapshots[i])
+	}
+	return call.Add(ctx, snapshots, b.Outputs, b.Events)
+}
+
+// DeadLetter finishes a record that cannot be processed, by writing a copy of it to topic. The copy has headers with the
+// record's origin and the text of cause, so that "fencectl redrive" can replay it. The topic must exist, and must not be an input.
+// Do not use a compacted topic, which keeps only one dead letter for each key and refuses those without a key.
+//
+//	var order Order
+//	if err := json.Unmarshal(record.Value, &order); err != nil {
+//		return module.DeadLetter(record, "orders-dead", err)
+//	}
+//
+// Under [Module.ProcessSequentially] and [Module.ProcessAtomically], the dead letter replaces all that the call has written,
+// and a later write of the call fails.
+// Otherwise DeadLetter behaves like [Module.Submit] with one output, so call it instead of any other write for the record.
+// It blocks and fails as Submit does. [DeadLetterLimit] applies only under [Module.ProcessSequentially].
+//
+// Pass the record as you have received it. If the copy is too large, it omits the headers and the value, and then the key.
+// A replay then reads them from the input.
+func (m *Module) DeadLetter(record *kgo.Record, topic string, cause error) error {
+	switch {
+	case record == nil || topic == "" || cause == nil:
+		return errors.New("persistence: DeadLetter: a record, a topic and a cause are required")
+	case m.topics.Consumes(topic):
+		return fmt.Errorf("persistence: DeadLetter: %s is an input, so the record would fail again and again; use another topic", topic)
+	}
+
+	var err error
+	for omitted := range len(omissions) {
+		letter := newDeadLetter(record, topic, cause, omitted)
+		err = m.submitWith(record, func(p *Partition) error { return p.submitDeadLetter(record, letter, cause) })
+		if !errors.Is(err, ErrRecordTooLarge) {
+			break
+		}
+	}
+	return err
+}
+
+// omissions lists what a dead letter leaves out of its record, from the complete copy to the smallest.
+var omissions = [...]string{"", "headers,value", "headers,value,key"}
+
+// newDeadLetter returns the dead letter of a record, with which it shares bytes. omitted is an index in omissions.
+func newDeadLetter(record *kgo.Record, topic string, cause error, omitted int) *kgo.Record {
+	letter := &kgo.Record{Topic: topic, Context: record.Context}
+	if omitted < len(omissions)-1 {
+		letter.Key = record.Key
+	}
+	if omitted == 0 {
+		letter.Value = record.Value
+		letter.Headers = format.OwnHeaders(record)
+	}
+
+	message := cause.Error()
+	message = strings.ToValidUTF8(message[:min(len(message), format.MaxExceptionMessage)], "")
+
+	letter.Headers = format.AppendOriginalHeaders(letter.Headers, record)
+	letter.Headers = append(letter.Headers, kgo.RecordHeader{Key: format.ExceptionMessage, Value: []byte(message)})
+	if omitted > 0 {
+		letter.Headers = append(letter.Headers, kgo.RecordHeader{Key: format.DeadLetterOmitted, Value: []byte(omissions[omitted])})
+	}
+	return letter
+}
+
+// submitDeadLetter makes letter the effect of a polled record.
+func (p *Partition) submitDeadLetter(record, letter *kgo.Record, cause error) error {
+	b := Batch{Outputs: []*kgo.Record{letter}}
+	if !p.tracker.Kind.IsAtomic() {
+		return p.submit(record, &b)
+	}
+
+	call, err := p.tracker.LockCallOf(record.Context, nil, false)
+	if err != nil {
+		return err
+	}
+	defer call.Unlock()
+
+	if _, err := p.checkSubmitted(&b); err != nil {
+		return err
+	}
+	return call.ReplaceWithDeadLetter(record.Context, letter, cause)
+}
