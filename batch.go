@@ -174,7 +174,7 @@ func unpolledEventError(s *Snapshot) error {
 func (b *Batch) checkKeyOrder(ctx context.Context, t *pollloop.Tracker, submitted bool) (*keyorder.Write, error) {
 	needed := len(b.Snapshots) == 0 // CheckKeyOrder also checks Through
 	for i := 0; i < len(b.Snapshots) && !needed; i++ {
-		needed = t.NeedsKeyOrderCheck(&b.Snapshots[i].origin, len(b.Snapshots[i].Headers))
+		needed = t.Order.NeedsKeyOrderCheck(&b.Snapshots[i].origin, len(b.Snapshots[i].Headers))
 	}
 	if !needed {
 		return nil, nil
@@ -193,7 +193,7 @@ func (b *Batch) checkKeyOrder(ctx context.Context, t *pollloop.Tracker, submitte
 		b.Snapshots[i].SourceOffset = source
 		b.Snapshots[i].Headers = headers
 	}
-	return t.CheckKeyOrder(ctx, b.through(), submitted, len(b.Snapshots), get, set)
+	return t.Order.CheckKeyOrder(ctx, b.through(), submitted, len(b.Snapshots), get, set)
 }
 
 // newWrite validates a batch and converts it to a commit.Write.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
+	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
 // This file defines the sentinel errors, and the error types of writes and shutdown. RecoveryStalledError is in
@@ -169,7 +170,7 @@ func (e *SubmitError) Unwrap() error { return e.Err }
 
 // withRestartAdvice adds the ways to get past a submitted batch to its *WriteError, if a record was refused.
 // isLimitUnreadable reports whether Submit has failed to read a topic's max.message.bytes.
-func withRestartAdvice(err error, isAtomic bool, isLimitUnreadable func(topic string) bool) error {
+func withRestartAdvice(err error, loop *pollloop.Settings, isLimitUnreadable func(topic string) bool) error {
 	write, isWrite := err.(*WriteError)
 	refused, isRefused := errors.AsType[*RefusedError](err)
 	if !isWrite || !isRefused {
@@ -179,12 +180,8 @@ func withRestartAdvice(err error, isAtomic bool, isLimitUnreadable func(topic st
 		return err
 	}
 
-	advice := "pass its batch to Module.Apply, which returns the refusal and lets the program continue"
-	checker := "Submit"
-	if isAtomic { // Apply returns before the brokers have seen the batch
-		advice = "return nil for it or pass it to Module.DeadLetter"
-		checker = "the module"
-	}
+	advice := loop.RefusalAdvice
+	checker := loop.SizeChecker
 	if errors.Is(err, kerr.MessageTooLarge) {
 		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that " + checker + " rejects the batch immediately"
 	}

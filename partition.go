@@ -100,10 +100,13 @@ type Partition struct {
 //   - [ErrInput] if the next offset is no longer in the input log.
 //   - [ErrInputUnreadable] if the input cannot be read until an operator intervenes.
 func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
-	return p.poll(ctx, math.MaxInt)
+	p.watchdog.Polls.Begin()
+	defer p.watchdog.Polls.End()
+	return p.tracker.Order.Poll(ctx, math.MaxInt)
 }
 
-func (p *Partition) poll(ctx context.Context, max int) ([]*kgo.Record, error) {
+// pollForCalls is Poll for a pollloop.Processor, which keeps each key in order itself.
+func (p *Partition) pollForCalls(ctx context.Context, max int) ([]*kgo.Record, error) {
 	p.watchdog.Polls.Begin()
 	defer p.watchdog.Polls.End()
 	return p.tracker.Poll(ctx, max)
@@ -264,7 +267,7 @@ func (p *Partition) submitFailed(source commit.SourceRecord, err error) error {
 		failure.Err = p.markIfReleased(err)
 		return failure
 	}
-	failure.Err = withRestartAdvice(err, p.tracker.Kind.IsAtomic(), p.m.topics.BrokerLimits.IsUnreadable)
+	failure.Err = withRestartAdvice(err, p.tracker.Kind.Settings(), p.m.topics.BrokerLimits.IsUnreadable)
 	p.m.submitFailure.CompareAndSwap(nil, failure)
 	p.tracker.FailSubmitted(failure)
 	return failure

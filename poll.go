@@ -47,7 +47,7 @@ import (
 //   - The fatal error that [Module.Run] would return, such as a [*SubmitError]. You may still flush, and you
 //     must call Close.
 func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
-	records, err := m.loop.Poll(ctx, m.shutdownCtx, m.startPolling)
+	records, err := m.pollLoop.Poll(ctx, m.shutdownCtx, m.startPolling)
 	if !errors.Is(err, pollloop.ErrShutdown) {
 		return records, err
 	}
@@ -66,16 +66,16 @@ func (m *Module) startPolling() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case m.loop.Kind() == pollloop.Poll:
+	case m.pollLoop.HasStarted():
 		return nil
 	case m.mu.handler != nil:
 		return secondLoopError(m.loop.Kind())
 	case m.assigned.HasEnded():
 		return errPollClosed
 	}
-	m.loop.Start(pollloop.Poll)
+	m.pollLoop.Start()
 	m.mu.handler = func(ctx context.Context, p *Partition) error {
-		return m.loop.Serve(ctx, p.tracker, m.closing.Made(), m.shutdownCtx.Done())
+		return m.pollLoop.Serve(ctx, p.tracker, m.closing.Made(), m.shutdownCtx.Done())
 	}
 	go func() { m.logStop(m.run(context.Background())) }() // Poll and Close return its errors
 	return nil
@@ -229,7 +229,7 @@ func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 		return p.submitForCall(record, b)
 	}
 
-	c, err := p.tracker.CheckSubmit(record, b.isEmpty())
+	c, err := p.tracker.Order.CheckSubmit(record, b.isEmpty())
 	if err != nil {
 		return err
 	}

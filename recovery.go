@@ -47,7 +47,7 @@ import (
 //	Module.Recover      looks one key up in the tracker's cache, which loadForLookups fills
 //	Partition.Recover   passes every snapshot to the caller, through recoverAll
 //
-// The tracker holds an ownership's polled records and latest snapshots. It is set up by trackerConfig in poll.go,
+// The tracker holds an ownership's polled records and latest snapshots. It is set up by trackerConfig in partition.go,
 // and its lookup is in internal/state/pollloop/lookup.go.
 //
 // internal/state/snapshotlog sends the requests, as set up by readerConfig, and internal/state/recovery makes the
@@ -112,7 +112,8 @@ func (p *Partition) recoverToHighWatermark(ctx context.Context, withCollections 
 func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found bool, err error) {
 	p, err := m.ownershipOf(ctx)
 	if err == nil && len(key) == 0 {
-		err = fmt.Errorf("%v: %w that is not empty; %s, or choose another key for their state", p, errNoKey, skipAdvice(p.tracker.Kind))
+		err = fmt.Errorf("%v: %w that is not empty; skip records without a key %s, or choose another key for their state",
+			p, errNoKey, p.tracker.Kind.Settings().SkipAdvice)
 	}
 	if err != nil {
 		return Snapshot{Key: key, SourceOffset: offsets.NoPosition}, false, fmt.Errorf("persistence: Recover: %w", err)
@@ -122,13 +123,6 @@ func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found
 	err = p.tracker.Recover(ctx, &s) // waits for loadForLookups
 	state.copyFrom(&s)
 	return state, s.Value != nil, p.markIfReleased(err)
-}
-
-func skipAdvice(kind pollloop.Kind) string {
-	if kind.HasCalls() {
-		return "skip records without a key by returning nil"
-	}
-	return "skip records without a key by calling Done"
 }
 
 // loadForLookups is the recovery that Module.Recover waits for. The tracker calls it to fill its cache. All

@@ -75,10 +75,11 @@ func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*
 		Fail:    m.fail,
 		Log:     m.cfg.logger.With("group", m.cfg.user.Group),
 	}
-	err := m.setHandler(kind, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
+	err := m.setHandler(kind, processor, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
 	if err != nil {
 		return err
 	}
+	m.loop.NoteContextUse()
 	err = m.run(ctx)
 
 	// The module only logs a failure that comes after its shutdown has begun.
@@ -96,7 +97,7 @@ func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*
 func (p *Partition) forProcessor() pollloop.Partition {
 	return pollloop.Partition{
 		Tracker:          p.tracker,
-		Poll:             p.poll,
+		Poll:             p.pollForCalls,
 		Account:          p.openAccount(),
 		Assigned:         p.m.assigned.Len(),
 		Watchdog:         p.watchdog,

@@ -18,7 +18,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit/tombstones"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/bounded"
-	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
@@ -186,7 +185,7 @@ func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
 // makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
 // to delete.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
-	facts.SkipsFinished = t.tracker.Kind.HasCalls()
+	facts.SkipsFinished = t.tracker.Kind.Settings().UsesProgressLists
 	facts.ResumesAfterReset = t.resumesAfterReset()
 	plan, err := t.decideWithScans(&facts)
 	if err != nil {
@@ -251,7 +250,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 // resumesAfterReset reports whether the default for OffsetBehind is Resume. A replayed record would meet the newest states, so
 // a function with shared states could give it a second, different result.
 func (t *takeover) resumesAfterReset() bool {
-	return t.tracker.Kind == pollloop.ProcessSequentially && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
+	return t.tracker.Kind.Settings().ResumesAfterReset && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
 }
 
 // warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
@@ -359,7 +358,7 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
 		}
 
-		if isApplied && !plan.Rebuild && t.tracker.Kind == pollloop.ProcessSequentially {
+		if isApplied && !plan.Rebuild && t.tracker.Kind.Settings().ResumesAfterReset {
 			t.explainSequentialResume(f)
 		}
 	}
@@ -629,7 +628,7 @@ func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan)
 // inheritProgress gives each input's progress list to cfg and the tracker, so that no call runs for the records
 // that the previous owner finished above the committed offset. Only the loops with calls use these lists.
 func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
-	if !t.tracker.Kind.HasCalls() {
+	if !t.tracker.Kind.Settings().UsesProgressLists {
 		return
 	}
 

@@ -12,8 +12,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
 )
 
-// queuedCall is the part of a Call that only a dispatcher needs.
-type queuedCall struct {
+// concurrentCall is the part of a Call that only a dispatcher needs.
+type concurrentCall struct {
 	dispatcher *dispatcher
 	task       perkey.Task    // its Value is the Call
 	record     *kgo.Record    // nil once the call has begun
@@ -25,10 +25,10 @@ type queuedCall struct {
 	states           *callStates // nil until the call starts, so that a waiting record stays small
 }
 
-// runConcurrently calls the program's function. It then submits all that the function has written as one batch, unless that
+// runAtomically calls the program's function. It then submits all that the function has written as one batch, unless that
 // conflicts with another call.
-func (c *Call) runConcurrently(record *kgo.Record) error {
-	a := &c.atomic
+func (c *Call) runAtomically(record *kgo.Record) error {
+	a := concurrentAtomicCall{&c.atomic}
 	a.start()
 	defer a.release()
 	defer a.stopWatchingForConflicts()

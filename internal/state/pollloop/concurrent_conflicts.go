@@ -26,14 +26,17 @@ const (
 		"than in the order of the input; if the results depend on that order, use ProcessSequentially, or set MaxConcurrentCalls(1)"
 )
 
+// concurrentAtomicCall is an AtomicCall that a dispatcher runs.
+type concurrentAtomicCall struct{ *AtomicCall }
+
 // watchForConflicts makes another call's write of a state a conflict from now on.
-func (a *AtomicCall) watchForConflicts(state *usedState) {
+func (a concurrentAtomicCall) watchForConflicts(state *usedState) {
 	conflicts := &a.call.dispatcher.conflicts
 	conflicts.Open(&state.handle, state.key, a.call.key)
 	state.version = conflicts.BeginRead(&state.handle)
 }
 
-func (a *AtomicCall) stopWatchingForConflicts() {
+func (a concurrentAtomicCall) stopWatchingForConflicts() {
 	a.markReturned() // if the function has panicked or ended its goroutine
 	for _, state := range a.states {
 		a.call.dispatcher.conflicts.Close(&state.handle)
@@ -44,7 +47,7 @@ func (a *AtomicCall) stopWatchingForConflicts() {
 //
 // That applies to a call that overwrites a state without reading it. If an earlier record of another key writes the state too,
 // the conflict then shows before either has committed, and a restart with one call at a time leaves the later value.
-func (a *AtomicCall) mustDefer() bool {
+func (a concurrentAtomicCall) mustDefer() bool {
 	isBlind := func(state *usedState) bool { return state.isWritten && !state.wasRead }
 	hasOnlyOutputs := a.writtenStates == 0
 	return hasOnlyOutputs || slices.ContainsFunc(a.states, isBlind)
@@ -52,7 +55,7 @@ func (a *AtomicCall) mustDefer() bool {
 
 // deferBatch delays the call's batch until the partition's earlier records have finished. If it returns false, the caller must
 // submit the batch. The writes stay registered with the conflict detector until they are submitted.
-func (a *AtomicCall) deferBatch() (isDeferred bool) {
+func (a concurrentAtomicCall) deferBatch() (isDeferred bool) {
 	states := a.states // release drops the workspace
 	a.isDeferred = a.call.deferBatch(&deferredBatch{
 		submission:  a.submission(),
@@ -68,11 +71,11 @@ func conflictAt(state *usedState, cause string) error {
 	return &conflictError{wasOnlyRead: !state.isWritten, stateKey: state.key, cause: cause, refused: "call"}
 }
 
-func (a *AtomicCall) isConcurrent() bool { return a.call.dispatcher.slots.Size() > 1 }
+func (a concurrentAtomicCall) isConcurrent() bool { return a.call.dispatcher.slots.Size() > 1 }
 
 // checkReads checks the states that the function has read but not written, and remembers them for the earlier records that
 // are still unfinished.
-func (a *AtomicCall) checkReads() error {
+func (a concurrentAtomicCall) checkReads() error {
 	if !a.isConcurrent() {
 		return nil
 	}
@@ -101,7 +104,7 @@ func (a *AtomicCall) checkReads() error {
 }
 
 // isOwnState reports whether a state has the record's key, or names that key among its writers.
-func (a *AtomicCall) isOwnState(state *usedState) bool {
+func (a concurrentAtomicCall) isOwnState(state *usedState) bool {
 	c := a.call
 	if state.key == c.key {
 		return true
@@ -112,12 +115,12 @@ func (a *AtomicCall) isOwnState(state *usedState) bool {
 
 	var buffer [2]format.Writer
 	input, _ := c.polled.Position()
-	writers := c.tracker.writersOf([]byte(state.key), &state.before, input, buffer[:0])
+	writers := state.before.writersOf(c.tracker, []byte(state.key), input, buffer[:0])
 	return writers.OffsetOf(c.writerID) != format.Unknown
 }
 
 // beginWrites registers the call's writes with the conflict detector. If it fails, none is registered.
-func (a *AtomicCall) beginWrites() error {
+func (a concurrentAtomicCall) beginWrites() error {
 	for i, state := range a.states {
 		if !state.isWritten {
 			continue
@@ -137,7 +140,7 @@ func (a *AtomicCall) beginWrites() error {
 }
 
 // checkOrder returns an error if a later record has used a state that the call writes.
-func (a *AtomicCall) checkOrder(state *usedState) error {
+func (a concurrentAtomicCall) checkOrder(state *usedState) error {
 	c := a.call
 	if !a.isConcurrent() {
 		a.warnIfOvertaken(state)
@@ -155,7 +158,7 @@ func (a *AtomicCall) checkOrder(state *usedState) error {
 }
 
 // endWrites ends the registered writes of the given states. Call it once lookups find them, or if they have failed.
-func (a *AtomicCall) endWrites(states []*usedState, failed bool) {
+func (a concurrentAtomicCall) endWrites(states []*usedState, failed bool) {
 	for _, state := range states {
 		if state.isWritten {
 			a.call.dispatcher.conflicts.EndWrite(state.write(), failed)

@@ -34,38 +34,35 @@ const (
 // block retire again; see nextCall.
 type dispatcher struct {
 	runnerBase
-	inheritedCalls map[string]*Call // the running calls of the partition's earlier ownerships, by key; read-only
-	changed        chan struct{}    // signaled when a call has returned, if that concerns poll or drain
-	conflicts      conflict.Detector
+	runFunction    func(*Call, *kgo.Record) error // Call.runAtomically or Call.runNonAtomically
+	inheritedCalls map[string]*Call               // the running calls of the partition's earlier ownerships, by key; read-only
+	changed        chan struct{}                  // signaled when a call has returned, if that concerns poll or drain
+	conflicts      conflict.Detector              // finds the writes that would lose another call's update
+	cpus           int                            // GOMAXPROCS
 
-	cpus int // GOMAXPROCS
+	mu                sync.Mutex   // guards the remaining fields, runnerBase.lastOffsets and Call.returned
+	queue             perkey.Queue // the calls from the oldest unfinished one on; it starts one call of each key at a time
+	reportedBytes     int          // the size of queue that Account knows
+	isFull            bool         // polling is paused
+	isDraining        bool         // the release has begun, and drain waits for the calls
+	isAbandoned       bool         // Serve has returned
+	hasStartingWorker bool         // a worker is about to take a slot, or waits for one
+	workers           int          // the goroutines that are in work
 
-	mu                sync.Mutex // guards the remaining fields, runnerBase.lastOffsets and Call.returned
-	queue             perkey.Queue
-	reportedBytes     int  // the size of queue that Account knows
-	isFull            bool // polling is paused
-	isDraining        bool
-	isAbandoned       bool // Serve has returned
-	hasStartingWorker bool // a worker is about to take a slot, or waits for one
-	workers           int
-
-	forecasts        []*progress.Forecast // for each input
-	progressListNeed progressListNeed
-	earlyReads       earlyReads
-	oldestHasWritten bool // see hotKeySample.hasWritten
+	forecasts        []*progress.Forecast // for each input, the largest progress list that the running calls can cause
+	progressListNeed progressListNeed     // whether the forecasts limit the starts
+	earlyReads       earlyReads           // used only under ProcessAtomically
+	oldestHasWritten bool                 // since the last hotKeySample, the oldest call has returned after it had waited for a commit
 }
 
-func newDispatcher(p *Processor, partition Partition, inherited []*Call) *dispatcher {
-	d := &dispatcher{changed: make(chan struct{}, 1), cpus: runtime.GOMAXPROCS(0)}
+func newDispatcher(p *Processor, partition Partition, inherited []*Call, runFunction func(*Call, *kgo.Record) error, need progressListNeed) *dispatcher {
+	d := &dispatcher{runFunction: runFunction, progressListNeed: need, changed: make(chan struct{}, 1), cpus: runtime.GOMAXPROCS(0)}
 	d.init(p, partition, d)
 	d.Tracker.Outstanding.Advice = "the oldest one is slow, or its transaction is"
 	d.Tracker.Outstanding.EnableBackpressure()
 
 	for _, list := range d.Tracker.inheritedProgress {
 		d.forecasts = append(d.forecasts, progress.NewForecast(list))
-	}
-	if d.Tracker.Kind == Process && !p.hasNeededProgressList.Load() {
-		d.progressListNeed = mayNeedProgressList
 	}
 
 	d.inheritedCalls = make(map[string]*Call, len(inherited))
@@ -152,13 +149,13 @@ func (d *dispatcher) skipLocked(record *consumer.Polled) {
 
 func (d *dispatcher) queueLocked(r *kgo.Record) {
 	storage := new(struct { // saves an allocation
-		call   Call
-		queued queuedCall
+		call       Call
+		concurrent concurrentCall
 	})
 	call := &storage.call
 	d.initCall(call)
 	d.setRecord(call, r)
-	call.queuedCall = &storage.queued
+	call.concurrentCall = &storage.concurrent
 	call.dispatcher = d
 	call.record = r
 	call.task.Value = call
@@ -210,10 +207,7 @@ func (d *dispatcher) run(call *Call) error {
 
 	record := call.record
 	call.record = nil // the queue keeps a finished call for as long as an earlier record is unfinished
-	if d.Tracker.Kind == Process {
-		return call.runNonAtomically(record)
-	}
-	return call.runConcurrently(record)
+	return d.runFunction(call, record)
 }
 
 // awaitCall blocks until the worker has a slot, and returns the call to run in it. It returns nil, and holds no
@@ -303,7 +297,7 @@ func (d *dispatcher) endCall(call *Call, err error) {
 		d.limitStartsLocked()
 	}
 
-	// An oldest record that had to wait for a commit is one sign of a hot key; see hotkey.go.
+	// An oldest record that had to wait for a commit is one sign of a hot key; see hotKeyDetector.
 	if call.hasWritten.Load() && d.queue.IsOldest(&call.task) {
 		d.oldestHasWritten = true
 	}

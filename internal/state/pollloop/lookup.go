@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -13,10 +12,15 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/localcopy"
 	"github.com/kafkafence/persistence/internal/state/pollloop/snapshotcache"
 )
+
+// This file answers Module.Recover. The newest state of a key is in the first of these places that has the key: the batches that
+// are submitted but have not committed, and the committed states. Those are in the local store if there is one, and otherwise in a
+// cache, which one recovery fills and each commit updates.
 
 // Recover implements Module.Recover. It fills s with the newest state of s.Key, including a submitted state
 // that has not committed yet, and leaves the value unset if the key has no state. It may wait for the
@@ -40,7 +44,7 @@ func (t *Tracker) Recover(ctx context.Context, s *Snapshot) error {
 	case Process:
 		return t.recoverForCall(ctx, s, ready)
 	default:
-		return t.recoverPolled(ctx, s, ready)
+		return t.Order.recoverPolled(ctx, s, ready)
 	}
 }
 
@@ -132,33 +136,12 @@ func (t *Tracker) fillCommitted(s *Snapshot, cached cachedSnapshot, found bool) 
 }
 
 // prepareToRecover starts the partition's recovery if necessary, and tells the stall detection that the caller
-// may block until it calls end. call is nil outside Process.
-//
-// Under Poll and Process, the module's first Recover starts the recoveries of all partitions. They then run
-// concurrently, whereas the program would otherwise wait for one after the other.
+// may block until it calls end. call is nil unless the lookup belongs to a running Call.
 func (t *Tracker) prepareToRecover(call *Call) (end func()) {
 	if !t.cache.Used() {
 		t.startRecovery()
 	}
-	if t.Kind == Run {
-		return func() {} // a handler blocks only its own partition
-	}
-
-	if calledBefore := t.loop.usesRecover.Swap(true); !calledBefore {
-		for other := range t.loop.serving.Range {
-			other.(*Tracker).startRecovery()
-		}
-	}
-
-	if t.Kind.HasCalls() { // the function of a Processor blocks only its own call
-		call.BeginWait()
-		return call.EndWait
-	}
-
-	// A blocked poll loop stops all partitions, so record which partition it is waiting for.
-	t.loop.BlockingPartition.Store(t.ownership.ID)
-	t.loop.BlockingRecovers.Begin()
-	return t.loop.BlockingRecovers.End
+	return t.loop.driver.beginRecover(t, call)
 }
 
 // awaitRecovery blocks until the cache has been loaded, and returns the error of the load. It returns
@@ -206,25 +189,12 @@ func (t *Tracker) Loading() bool { return t.cache.Loading() }
 // RecoveryHint returns the function that provides format.Metadata.RecoversKeys for this ownership's commits, or nil.
 // That hint makes the next owner start its recovery before the first call of Recover.
 //
-// inherited is the hint in the previous owner's last commit. It lapses if the program polls a record without
-// calling Recover, so that it does not outlive the last version of the program that needed it.
+// inherited is the hint in the previous owner's last commit.
 func (t *Tracker) RecoveryHint(inherited bool) func() bool {
-	if t.ownership.Stateless || t.Kind == Run {
+	if t.ownership.Stateless {
 		return nil
 	}
-
-	t.expectsRecover = inherited
-	return func() bool {
-		if t.loop.usesRecover.Load() {
-			return true
-		}
-		if t.Kind.HasCalls() {
-			return inherited // without the state, a write that reads nothing cannot be recognized as a replay
-		}
-
-		// Keep the hint only until the program has polled its first record.
-		return inherited && !t.Outstanding.HasPolled(t.ownership.Inputs.Primary.ResumePosition().Offset)
-	}
+	return t.loop.driver.recoveryHint(t, inherited)
 }
 
 // cachedSnapshot is the part of a snapshot that Module.Recover returns.
@@ -237,16 +207,8 @@ type cachedSnapshot struct {
 // clone returns a deep copy, so that the cache and the program never share bytes.
 func (s cachedSnapshot) clone() cachedSnapshot {
 	s.value = bytes.Clone(s.value)
-	s.headers = cloneHeaders(s.headers)
+	s.headers = wire.CloneHeaders(s.headers)
 	return s
-}
-
-func cloneHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
-	headers = slices.Clone(headers)
-	for i := range headers {
-		headers[i].Value = bytes.Clone(headers[i].Value)
-	}
-	return headers
 }
 
 // snapshotCache has the methods of snapshotcache.Cache. A field of that generic type would make each user's package compile them.

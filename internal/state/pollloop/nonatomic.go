@@ -14,6 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 )
 
+// This file has the methods of Tracker for the loops whose writes commit by themselves: Process, Poll and handlers. The program
+// finishes a record with Done, Advance, Submit or Batch.Through.
+
 // Advance marks r and all earlier records of its input as processed. It implements Partition.Advance.
 func (t *Tracker) Advance(r *kgo.Record) error {
 	if t.Kind.IsAtomic() {
@@ -30,7 +33,7 @@ func (t *Tracker) Advance(r *kgo.Record) error {
 
 	// The order of a key's records can only be checked if the program reads its states with Recover.
 	if t.cache.Used() {
-		err := t.failIfOvertaken(t.checkThrough(r))
+		err := t.Order.failIfOvertaken(t.Order.checkThrough(r))
 		if err != nil {
 			return fmt.Errorf("persistence: Advance: %w", err)
 		}
@@ -49,28 +52,21 @@ func (t *Tracker) Done(record *kgo.Record) error {
 		return err
 	}
 
-	c, err := t.checkFinish(record)
+	c, err := t.Outstanding.Find(record)
 	if err != nil {
 		return fmt.Errorf("persistence: Done: %w", err)
 	}
 
-	// An atomic call finishes its record together with its writes.
-	if !t.Kind.IsAtomic() {
-		t.finish(c)
+	switch t.Kind {
+	case ProcessSequentially, ProcessAtomically:
+		return nil // the call finishes its record together with its writes
+	case Poll, Run:
+		if err := t.Order.checkFinish(c, record.Key); err != nil {
+			return fmt.Errorf("persistence: Done: %w", err)
+		}
 	}
+	t.finish(c)
 	return nil
-}
-
-// checkFinish returns the context of a polled record, or an error if the record must not be finished. Finishing
-// would lose a record that was overtaken: a later record was written to its key first, so the state seems to
-// contain the record but does not. Process keeps each key in order itself, and needs no such check.
-func (t *Tracker) checkFinish(record *kgo.Record) (*consumer.Polled, error) {
-	c, err := t.Outstanding.Find(record)
-	if err == nil && t.cache.Used() && !t.Kind.HasCalls() {
-		t.watchFinish(c.KeyOrderRecord(), record.Key)
-		err = t.failIfOvertaken(t.keyOrder.CheckFinish(c.KeyOrderRecord(), record.Key))
-	}
-	return c, err
 }
 
 // finish marks a record as done, so that its offset can be committed. It may be called twice for a record.
@@ -85,15 +81,21 @@ var errAlreadyDone = errors.New("the record is already done, so its offset could
 	"pass all effects of a record to one call of Submit, and do not finish the record with Done, " +
 	"Advance or Batch.Through before that call" + repairAdvice)
 
-// CheckSubmit returns the context of a polled record, or an error if Submit must refuse the record. If the
-// record is already done, only an empty batch is allowed, because the record's offset could commit without the
-// batch.
+// CheckSubmit returns the context of a polled record, or an error if Submit must refuse the record.
 func (t *Tracker) CheckSubmit(record *kgo.Record, isEmpty bool) (*consumer.Polled, error) {
-	c, err := t.checkFinish(record)
-	if err == nil && !isEmpty && c.IsDone() {
-		return nil, errAlreadyDone
+	c, err := t.Outstanding.Find(record)
+	if err != nil {
+		return nil, err
 	}
-	return c, err
+	return c, checkNotDone(c, isEmpty)
+}
+
+// checkNotDone allows only an empty batch for a record that is done, because the record's offset could commit without the batch.
+func checkNotDone(c *consumer.Polled, isEmpty bool) error {
+	if !isEmpty && c.IsDone() {
+		return errAlreadyDone
+	}
+	return nil
 }
 
 // SubmitEmpty handles a submitted batch that has nothing to write. It finishes the record c and, for each input
@@ -111,7 +113,7 @@ func (t *Tracker) SubmitEmpty(c *consumer.Polled, through []offsets.Position) {
 // but not for the commit. The caller need not set s.Input and s.Record.
 func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []commit.SizedSnapshot,
 	outputs []*kgo.Record, events []context.Context) error {
-	if err := t.awaitRoomOrStop(len(snapshots)); err != nil {
+	if err := t.loop.driver.awaitRoomToSubmit(t, len(snapshots)); err != nil {
 		return err
 	}
 

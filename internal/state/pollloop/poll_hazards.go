@@ -31,15 +31,17 @@ const maxSkippedStates = 1 << 14
 // hazardWarnings limits each warning to one per module.
 type hazardWarnings struct{ newerState, ignoredRecord, sharedState atomic.Bool }
 
-// hazards contains an ownership's candidates for the warnings. The zero value is ready for concurrent use.
+// hazards contains an ownership's candidates for the warnings. It is safe for concurrent use.
 type hazards struct {
-	hasSuspects atomic.Bool
+	tracker     *Tracker
+	checker     *keyorder.Checker
+	hasSuspects atomic.Bool // saves the lock until the first suspect
 
-	mu          sync.Mutex
-	suspects    map[recordID]suspectWrite // by the record that would confirm the suspicion
-	ignored     map[stateInput]ignoredRecord
-	lastSkipped map[stateInput]int64        // the offset of the last redelivered record that has found itself in the state
-	cursors     []consumer.UnfinishedCursor // for each input
+	mu          sync.Mutex                   // guards the remaining fields
+	suspects    map[recordID]suspectWrite    // by the record that would confirm the suspicion
+	ignored     map[stateInput]ignoredRecord // the newest finished record that has left the state unchanged
+	lastSkipped map[stateInput]int64         // the offset of the last redelivered record that has found itself in the state
+	cursors     []consumer.UnfinishedCursor  // for each input
 }
 
 type recordID struct {
@@ -66,27 +68,27 @@ type ignoredRecord struct {
 
 // watchWrite checks an accepted batch for the first two hazards described at the top of this file. It only logs
 // warnings. The batch's source offsets must be final.
-func (t *Tracker) watchWrite(changes []keyorder.Change, through Through, get func(int) Snapshot) {
+func (h *hazards) watchWrite(changes []keyorder.Change, through Through, get func(int) Snapshot) {
 	for i := range changes {
 		change := &changes[i]
 		for _, read := range change.UncheckedReads {
-			t.suspectNewerState(change, read)
+			h.suspectNewerState(change, read)
 		}
-		if change.Event != nil && t.watchesIgnored() {
+		if change.Event != nil && h.watchesIgnored() {
 			s := get(i)
-			t.warnIfIgnored(&s, change.Event, through)
+			h.warnIfIgnored(&s, change.Event, through)
 		}
 	}
 }
 
 // watchFinish is called when the program finishes a record. It checks whether the record confirms a suspected
 // replay, and remembers the states that the record has left unchanged.
-func (t *Tracker) watchFinish(record *keyorder.Record, key []byte) {
-	if t.hazards.hasSuspects.Load() && len(key) > 0 { // records without a key have no order
-		t.confirmNewerState(record)
+func (h *hazards) watchFinish(record *keyorder.Record, key []byte) {
+	if h.hasSuspects.Load() && len(key) > 0 { // records without a key have no order
+		h.confirmNewerState(record)
 	}
-	if t.watchesIgnored() {
-		t.noteIgnored(record, key)
+	if h.watchesIgnored() {
+		h.noteIgnored(record, key)
 	}
 }
 
@@ -95,7 +97,7 @@ func (t *Tracker) watchFinish(record *keyorder.Record, key []byte) {
 // This proves a replay only if a record with the same key wrote the state; otherwise the read may be an
 // ordinary lookup. The state's source offset identifies the record that wrote it, but that record's key is
 // unknown until it is redelivered too. The suspicion is therefore stored for confirmNewerState.
-func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read) {
+func (h *hazards) suspectNewerState(change *keyorder.Change, read *keyorder.Read) {
 	event := change.Event
 	writer := recordID{input: event.Input, offset: read.Source, key: event.Key}
 	if event.Input != primaryInput {
@@ -104,11 +106,10 @@ func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read
 
 	suspect := suspectWrite{offset: event.Offset, readKey: read.Key(), writtenKey: string(change.Key)}
 	if writer.offset == event.Offset { // the event itself wrote the state, so this is certainly a replay
-		t.warnOfNewerState(event.Topic, suspect)
+		h.warnOfNewerState(event.Topic, suspect)
 		return
 	}
 
-	h := &t.hazards
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -122,21 +123,20 @@ func (t *Tracker) suspectNewerState(change *keyorder.Change, read *keyorder.Read
 
 // confirmNewerState logs the warning about a newer state if suspectNewerState was waiting for a record with the
 // position and key of writer.
-func (t *Tracker) confirmNewerState(writer *keyorder.Record) {
-	h := &t.hazards
+func (h *hazards) confirmNewerState(writer *keyorder.Record) {
 	h.mu.Lock()
 	suspect, found := h.suspects[recordID{writer.Input, writer.Offset, writer.Key}]
 	h.mu.Unlock()
 
 	if found {
-		t.warnOfNewerState(writer.Topic, suspect)
+		h.warnOfNewerState(writer.Topic, suspect)
 	}
 }
 
 // warnOfNewerState logs, once per module, that a redelivered record may have taken effect twice.
-func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
-	if warned := t.loop.warned.newerState.Swap(true); !warned {
-		t.ownership.Log.Warn("a redelivered record has read a newer state and then written another key, so it may have taken effect twice; "+
+func (h *hazards) warnOfNewerState(topic string, suspect suspectWrite) {
+	if warned := h.tracker.loop.warned.newerState.Swap(true); !warned {
+		h.tracker.ownership.Log.Warn("a redelivered record has read a newer state and then written another key, so it may have taken effect twice; "+
 			"call Snapshot.Contains on each state that the record reads and that belongs to the record's key, "+
 			"and skip the record if any result is true",
 			"input", topic, "offset", suspect.offset, "read_key", loggedKey(suspect.readKey), "written_key", loggedKey(suspect.writtenKey))
@@ -145,10 +145,9 @@ func (t *Tracker) warnOfNewerState(topic string, suspect suspectWrite) {
 
 // warnIfSkippedOutOfOrder is called when Contains is true because of an earlier owner's write. It warns if a later record has asked
 // the same state first, which cannot happen in a program that keeps the records of each state in order.
-func (t *Tracker) warnIfSkippedOutOfOrder(record *keyorder.Record, stateKey []byte) {
+func (h *hazards) warnIfSkippedOutOfOrder(record *keyorder.Record, stateKey []byte) {
 	state := stateInput{string(stateKey), record.Input}
 
-	h := &t.hazards
 	h.mu.Lock()
 	isOvertaken := h.lastSkipped[state] > record.Offset
 	if h.lastSkipped == nil || len(h.lastSkipped) >= maxSkippedStates {
@@ -160,8 +159,8 @@ func (t *Tracker) warnIfSkippedOutOfOrder(record *keyorder.Record, stateKey []by
 	if !isOvertaken {
 		return
 	}
-	if warned := t.loop.warned.sharedState.Swap(true); !warned {
-		t.ownership.Log.Warn("a shared state seems to contain redelivered records that reach it out of order; "+
+	if warned := h.tracker.loop.warned.sharedState.Swap(true); !warned {
+		h.tracker.ownership.Log.Warn("a shared state seems to contain redelivered records that reach it out of order; "+
 			"if the previous owner processed them out of order too, the state lacks a record that is now skipped; "+
 			"pass all records that update the state to the same goroutine",
 			"input", record.Topic, "offset", record.Offset, "state_key", loggedKey(string(stateKey)))
@@ -170,22 +169,21 @@ func (t *Tracker) warnIfSkippedOutOfOrder(record *keyorder.Record, stateKey []by
 
 // watchesIgnored reports whether to track records that leave a state unchanged. They are a hazard only with
 // several inputs, and tracking stops once the warning has been logged.
-func (t *Tracker) watchesIgnored() bool {
-	return len(t.ownership.Inputs.All) > 1 && !t.loop.warned.ignoredRecord.Load()
+func (h *hazards) watchesIgnored() bool {
+	return len(h.tracker.ownership.Inputs.All) > 1 && !h.tracker.loop.warned.ignoredRecord.Load()
 }
 
 // noteIgnored remembers the states that a record has left unchanged, if the record finishes out of order.
-func (t *Tracker) noteIgnored(record *keyorder.Record, key []byte) {
+func (h *hazards) noteIgnored(record *keyorder.Record, key []byte) {
 	var few [2]string // saves an allocation
-	states := t.keyOrder.AppendIgnored(few[:0], record)
+	states := h.checker.AppendIgnored(few[:0], record)
 	if len(states) == 0 {
 		return
 	}
 
-	h := &t.hazards
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if !t.isHeldBackLocked(record.Input, record.Offset) {
+	if !h.isHeldBackLocked(record.Input, record.Offset) {
 		return // the record's offset commits with the next write, so it cannot be replayed after that write
 	}
 
@@ -201,9 +199,9 @@ func (t *Tracker) noteIgnored(record *keyorder.Record, key []byte) {
 // warnIfIgnored warns if a takeover could apply a finished record to the newer state s. This can happen if the
 // record left the key's previous state unchanged, belongs to another input than writer, and has an offset that
 // does not commit together with s.
-func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Through) {
-	for input, in := range t.ownership.Inputs.All {
-		ignored, isHeldBack := t.takeIgnored(s.Key, input)
+func (h *hazards) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Through) {
+	for input, in := range h.tracker.ownership.Inputs.All {
+		ignored, isHeldBack := h.takeIgnored(s.Key, input)
 		if !isHeldBack || input == writer.Input {
 			continue
 		}
@@ -214,8 +212,8 @@ func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Th
 			continue // a replay would be recognized, or this batch commits the record's offset
 		}
 
-		if warned := t.loop.warned.ignoredRecord.Swap(true); !warned {
-			t.ownership.Log.Warn("a finished record could take effect after a takeover, "+
+		if warned := h.tracker.loop.warned.ignoredRecord.Swap(true); !warned {
+			h.tracker.ownership.Log.Warn("a finished record could take effect after a takeover, "+
 				"because it left a state unchanged that a record of another input has written since, "+
 				"and a replay would apply it to the newer state; write state.Update(record, "+
 				"state.Value) even for a record that leaves the state unchanged",
@@ -226,8 +224,7 @@ func (t *Tracker) warnIfIgnored(s *Snapshot, writer *keyorder.Record, through Th
 
 // takeIgnored removes and returns an input's newest record that has left the state of key unchanged. isHeldBack
 // is true if there is such a record and an earlier, unfinished record still keeps its offset from committing.
-func (t *Tracker) takeIgnored(key []byte, input int) (_ ignoredRecord, isHeldBack bool) {
-	h := &t.hazards
+func (h *hazards) takeIgnored(key []byte, input int) (_ ignoredRecord, isHeldBack bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -237,14 +234,13 @@ func (t *Tracker) takeIgnored(key []byte, input int) (_ ignoredRecord, isHeldBac
 	}
 
 	delete(h.ignored, stateInput{string(key), input})
-	return ignored, t.isHeldBackLocked(input, ignored.offset)
+	return ignored, h.isHeldBackLocked(input, ignored.offset)
 }
 
 // isHeldBackLocked reports whether an earlier record keeps the offset of a finished record from committing with the next write.
-func (t *Tracker) isHeldBackLocked(input int, offset int64) bool {
-	h := &t.hazards
+func (h *hazards) isHeldBackLocked(input int, offset int64) bool {
 	if h.cursors == nil {
-		h.cursors = make([]consumer.UnfinishedCursor, len(t.ownership.Inputs.All))
+		h.cursors = make([]consumer.UnfinishedCursor, len(h.tracker.ownership.Inputs.All))
 	}
-	return t.Outstanding.HasUnfinishedBefore(input, offset, &h.cursors[input])
+	return h.tracker.Outstanding.HasUnfinishedBefore(input, offset, &h.cursors[input])
 }

@@ -6,18 +6,69 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 )
 
+// OrderChecks checks that a poll loop or a handler processes the records of each key in order. A Processor keeps that order itself.
+// The checks apply only if the program reads its states with Module.Recover. It is safe for concurrent use.
+type OrderChecks struct {
+	tracker  *Tracker
+	checker  keyorder.Checker // refuses a write or a Done that would lose a record
+	hazards  hazards          // warns of what checker cannot prove wrong
+	failOnce sync.Once        // reports the first overtaken record to the module
+}
+
+func (o *OrderChecks) init(t *Tracker) {
+	o.tracker = t
+	o.checker.TrackPolled = t.Outstanding.TrackPolled
+	o.hazards.tracker = t
+	o.hazards.checker = &o.checker
+}
+
+// Poll is Tracker.Poll for a program that finishes the records itself.
+func (o *OrderChecks) Poll(ctx context.Context, max int) ([]*kgo.Record, error) {
+	// The checker must know whether a state is used during a poll, which shows that the program has workers.
+	o.checker.Polls.Step()
+	records, err := o.tracker.Poll(ctx, max)
+	o.checker.Polls.Step()
+
+	consumer.NoteKeys(records)
+	return records, err
+}
+
+// checkFinish returns an error if a record must not be finished. Finishing would lose a record that was overtaken: a later
+// record was written to its key first, so the state seems to contain the record but does not.
+func (o *OrderChecks) checkFinish(c *consumer.Polled, key []byte) error {
+	if !o.tracker.cache.Used() {
+		return nil
+	}
+	o.hazards.watchFinish(c.KeyOrderRecord(), key)
+	return o.failIfOvertaken(o.checker.CheckFinish(c.KeyOrderRecord(), key))
+}
+
+// CheckSubmit is like Tracker.CheckSubmit, but first checks that the record may be finished.
+func (o *OrderChecks) CheckSubmit(record *kgo.Record, isEmpty bool) (*consumer.Polled, error) {
+	c, err := o.tracker.Outstanding.Find(record)
+	if err != nil {
+		return nil, err
+	}
+	if err := o.checkFinish(c, record.Key); err != nil {
+		return nil, err
+	}
+	return c, checkNotDone(c, isEmpty)
+}
+
 // NeedsKeyOrderCheck reports whether a snapshot with the given origin and number of headers must pass through CheckKeyOrder. If
 // it returns false, CheckKeyOrder would neither check nor change the snapshot.
-func (t *Tracker) NeedsKeyOrderCheck(o *SnapshotOrigin, headers int) bool {
-	return t.cache.Used() || o.mayNeedRepair(headers)
+func (o *OrderChecks) NeedsKeyOrderCheck(origin *SnapshotOrigin, headers int) bool {
+	return o.tracker.cache.Used() || origin.mayNeedRepair(headers)
 }
 
 // CheckKeyOrder prepares a batch of n snapshots for a write, in two steps:
@@ -27,9 +78,9 @@ func (t *Tracker) NeedsKeyOrderCheck(o *SnapshotOrigin, headers int) bool {
 //
 // It reads the snapshots with get, and changes them with set. submitted is true for Submit, and false for Write.
 // The caller must call End on the result, which may be nil, when the write has ended.
-func (t *Tracker) CheckKeyOrder(ctx context.Context, through Through, submitted bool, n int, get func(i int) Snapshot,
+func (o *OrderChecks) CheckKeyOrder(ctx context.Context, through Through, submitted bool, n int, get func(i int) Snapshot,
 	set func(i int, source int64, headers []kgo.RecordHeader)) (*keyorder.Write, error) {
-	if !t.cache.Used() {
+	if !o.tracker.cache.Used() {
 		// Without Module.Recover there are no reads to check, and the keys' earlier offsets are unknown.
 		repairAllSources(n, get, set)
 		return nil, nil
@@ -42,21 +93,21 @@ func (t *Tracker) CheckKeyOrder(ctx context.Context, through Through, submitted 
 	}
 
 	var last Snapshot
-	write, err := t.beginOrderedWrite(ctx, through, submitted, get, changes, &last)
+	write, err := o.beginOrderedWrite(ctx, through, submitted, get, changes, &last)
 	if err != nil {
-		return nil, t.failIfOvertaken(err)
+		return nil, o.failIfOvertaken(err)
 	}
 
 	// The usual batch is one snapshot that continues from its read, and has nothing to raise.
 	hasFinalSources := n == 1 && !last.mayNeedRepair(len(last.Headers)) && last.followsRead(&changes[0])
 	if !hasFinalSources {
-		if err := t.raiseAllSources(changes, get, set); err != nil {
+		if err := o.raiseAllSources(changes, get, set); err != nil {
 			write.End(true) // the write has failed
 			return nil, err
 		}
 	}
 
-	t.watchWrite(changes, through, get)
+	o.hazards.watchWrite(changes, through, get)
 	return write, nil
 }
 
@@ -75,7 +126,7 @@ func repairAllSources(n int, get func(int) Snapshot, set func(int, int64, []kgo.
 }
 
 // raiseAllSources keeps a batch from moving any key's source offsets backwards. changes must have been filled by beginOrderedWrite.
-func (t *Tracker) raiseAllSources(changes []keyorder.Change, get func(int) Snapshot, set func(int, int64, []kgo.RecordHeader)) (err error) {
+func (o *OrderChecks) raiseAllSources(changes []keyorder.Change, get func(int) Snapshot, set func(int, int64, []kgo.RecordHeader)) (err error) {
 	var lastOfKey map[string]int // the index of the batch's last snapshot of each key so far
 	if len(changes) > 1 {
 		lastOfKey = make(map[string]int, len(changes))
@@ -90,7 +141,7 @@ func (t *Tracker) raiseAllSources(changes []keyorder.Change, get func(int) Snaps
 		if j, found := lastOfKey[string(s.Key)]; found {
 			previous = get(j)
 		} else {
-			previous, err = t.knownSources(change)
+			previous, err = o.knownSources(change)
 			if err != nil {
 				return err
 			}
@@ -111,7 +162,7 @@ func (t *Tracker) raiseAllSources(changes []keyorder.Change, get func(int) Snaps
 // beginOrderedWrite asks package keyorder whether a batch respects the order of each key's records, and begins the
 // write if so. It fills changes with one element per snapshot. It also leaves the batch's last snapshot in s,
 // which saves the caller a call of get.
-func (t *Tracker) beginOrderedWrite(ctx context.Context, through Through, submitted bool, get func(i int) Snapshot,
+func (o *OrderChecks) beginOrderedWrite(ctx context.Context, through Through, submitted bool, get func(i int) Snapshot,
 	changes []keyorder.Change, s *Snapshot) (*keyorder.Write, error) {
 	// Batch.Through must not finish a record that a later record has overtaken.
 	for i := range through.len() {
@@ -119,12 +170,12 @@ func (t *Tracker) beginOrderedWrite(ctx context.Context, through Through, submit
 		if r == nil {
 			continue
 		}
-		if err := t.checkThrough(r); err != nil {
+		if err := o.checkThrough(r); err != nil {
 			return nil, err
 		}
 	}
 
-	polled := t.Outstanding.From(ctx) // nil unless the write has the context of a polled record
+	polled := o.tracker.Outstanding.From(ctx) // nil unless the write has the context of a polled record
 	caller := polled.KeyOrderRecord()
 	for i := range changes {
 		*s = get(i)
@@ -135,7 +186,7 @@ func (t *Tracker) beginOrderedWrite(ctx context.Context, through Through, submit
 		// polled it, and otherwise the record of the context.
 		cause := polled
 		switch {
-		case s.event != nil && s.polledBy == t:
+		case s.event != nil && s.polledBy == o.tracker:
 			change.Event = s.event.KeyOrderRecord()
 			change.OwnKey = s.ownKey
 			cause = s.event
@@ -148,16 +199,16 @@ func (t *Tracker) beginOrderedWrite(ctx context.Context, through Through, submit
 		change.Finished = s.read == nil && cause != nil && cause.IsDone()
 		change.Through = through.completes(change.Event)
 	}
-	return t.keyOrder.BeginWrite(changes)
+	return o.checker.BeginWrite(changes)
 }
 
 // knownSources returns a snapshot that holds the source offsets which a key is known to have before a change.
 // For each input, it takes the higher of two offsets: the offset in the key's current state, and the offset in
 // the read that the change is based on.
-func (t *Tracker) knownSources(change *keyorder.Change) (Snapshot, error) {
+func (o *OrderChecks) knownSources(change *keyorder.Change) (Snapshot, error) {
 	known := Snapshot{Key: change.Key, SourceOffset: offsets.NoPosition}
 	if !change.Unchanged { // otherwise the read has returned the current state
-		if err := t.fillIfKnown(&known); err != nil {
+		if err := o.fillIfKnown(&known); err != nil {
 			return Snapshot{}, err
 		}
 	}
@@ -171,26 +222,26 @@ func (t *Tracker) knownSources(change *keyorder.Change) (Snapshot, error) {
 
 // fillIfKnown fills s with the newest state of s.Key. Unlike fillNewest, it never waits for a recovery or a
 // transaction: if the cache is not loaded and nothing was submitted for the key, s stays unchanged.
-func (t *Tracker) fillIfKnown(s *Snapshot) error {
-	submitted, err := t.fillSubmitted(s)
+func (o *OrderChecks) fillIfKnown(s *Snapshot) error {
+	submitted, err := o.tracker.fillSubmitted(s)
 	if err != nil || submitted {
 		return err
 	}
 
-	cached, found, loaded := t.cache.Peek(s.Key)
+	cached, found, loaded := o.tracker.cache.Peek(s.Key)
 	if !loaded {
 		return nil
 	}
-	return t.fillCommitted(s, cached, found)
+	return o.tracker.fillCommitted(s, cached, found)
 }
 
 // recoverPolled is Recover for a poll loop or a handler. isReady is the result of the caller's check of cache.Ready.
-func (t *Tracker) recoverPolled(ctx context.Context, s *Snapshot, isReady bool) error {
-	read := t.keyOrder.BeginRead(s.Key)
-	if err := t.awaitCache(ctx, isReady); err != nil {
+func (o *OrderChecks) recoverPolled(ctx context.Context, s *Snapshot, isReady bool) error {
+	read := o.checker.BeginRead(s.Key)
+	if err := o.tracker.awaitCache(ctx, isReady); err != nil {
 		return err
 	}
-	if err := t.fillNewest(ctx, s); err != nil {
+	if err := o.tracker.fillNewest(ctx, s); err != nil {
 		return err
 	}
 
@@ -198,15 +249,15 @@ func (t *Tracker) recoverPolled(ctx context.Context, s *Snapshot, isReady bool) 
 	s.read = read
 	read.Source = s.SourceOffset
 	read.Sources = bytes.Clone(format.MergeSources(nil, s.Headers))
-	t.noteUse(ctx, s, false)
+	o.noteUse(ctx, s, false)
 	return nil
 }
 
 // noteUse tells the order check that the program uses the state s to process the polled record that ctx belongs
 // to. s must derive from Module.Recover. askedContains is true if the use is a call of Snapshot.Contains. noteUse does
 // nothing if ctx belongs to no polled record.
-func (t *Tracker) noteUse(ctx context.Context, s *Snapshot, askedContains bool) {
-	polled := t.Outstanding.From(ctx)
+func (o *OrderChecks) noteUse(ctx context.Context, s *Snapshot, askedContains bool) {
+	polled := o.tracker.Outstanding.From(ctx)
 	record := polled.KeyOrderRecord()
 	if record == nil {
 		return
@@ -215,32 +266,32 @@ func (t *Tracker) noteUse(ctx context.Context, s *Snapshot, askedContains bool) 
 	// If the state seems to contain an unfinished record, that is either a replay, or a later record has overtaken it.
 	source := s.sourceOf(record.Topic, record.Input == primaryInput)
 	contained := record.Offset <= source && !polled.Finished()
-	if findsReplay := t.keyOrder.NoteUse(s.read, record, contained, askedContains); findsReplay {
-		t.warnIfSkippedOutOfOrder(record, s.Key)
+	if findsReplay := o.checker.NoteUse(s.read, record, contained, askedContains); findsReplay {
+		o.hazards.warnIfSkippedOutOfOrder(record, s.Key)
 	}
 }
 
 // checkThrough returns an error if finishing r and all earlier records of its input would lose an overtaken
 // record. It accepts a record of another partition, which the callers reject themselves.
-func (t *Tracker) checkThrough(r *kgo.Record) error {
-	in, err := t.ownership.Inputs.InputOf(r)
+func (o *OrderChecks) checkThrough(r *kgo.Record) error {
+	in, err := o.tracker.ownership.Inputs.InputOf(r)
 	if err != nil {
 		return nil
 	}
 
-	if c := t.Outstanding.From(r.Context); c != nil {
-		if err := t.keyOrder.CheckFinish(c.KeyOrderRecord(), r.Key); err != nil {
+	if c := o.tracker.Outstanding.From(r.Context); c != nil {
+		if err := o.checker.CheckFinish(c.KeyOrderRecord(), r.Key); err != nil {
 			return err
 		}
 	}
-	return t.keyOrder.CheckThrough(slices.Index(t.ownership.Inputs.All, in), r.Offset)
+	return o.checker.CheckThrough(slices.Index(o.tracker.ownership.Inputs.All, in), r.Offset)
 }
 
 // failIfOvertaken returns err, and fails the module if err reports an overtaken record. No retry can finish
 // that record, so the partition would otherwise stop.
-func (t *Tracker) failIfOvertaken(err error) error {
+func (o *OrderChecks) failIfOvertaken(err error) error {
 	if err != nil && errors.Is(err, keyorder.ErrOvertaken) {
-		t.failOrderOnce.Do(func() { t.ownership.Fail(fmt.Errorf("persistence: %v: %w", t.ownership, err)) })
+		o.failOnce.Do(func() { o.tracker.ownership.Fail(fmt.Errorf("persistence: %v: %w", o.tracker.ownership, err)) })
 	}
 	return err
 }

@@ -3,19 +3,43 @@ package pollloop
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 )
+
+// PollLoop passes the records of all ownerships to Module.Poll. Set Loop before use. It is safe for concurrent use.
+type PollLoop struct {
+	Loop *Loop
+
+	handoff             *consumer.Handoff               // passes the ownerships' records to Poll; nil until Start
+	pollSteps           keyorder.Polls                  // counts the starts and ends of Poll, for the trackers' order checks
+	ctx                 atomic.Pointer[context.Context] // the context of the newest Poll
+	stopped             atomic.Bool                     // the last Poll has ended because its context was canceled
+	skippedBackpressure atomic.Bool                     // Submit has stopped waiting for room, so Poll must wait instead
+}
+
+// Start makes l the driver of the module. Call it once, before any tracker exists.
+func (l *PollLoop) Start() {
+	l.handoff = consumer.NewHandoff()
+	l.Loop.Start(Poll, l)
+	l.Loop.NoteContextUse()
+}
+
+// HasStarted reports whether Start has been called. It must not run concurrently with Start.
+func (l *PollLoop) HasStarted() bool { return l.handoff != nil }
 
 // ErrShutdown is the error of Poll once the module is shutting down.
 var ErrShutdown = errors.New("the module is shutting down")
 
 // Poll implements Module.Poll. It blocks until a partition has records, ctx ends or the shutdown begins. It
 // calls start first, which must either ensure that Start has been called or return an error.
-func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.Record, error) {
+func (l *PollLoop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.Record, error) {
 	// Submit has no context, and watches this one instead; see mayBeStopping.
 	l.ctx.Store(&ctx)
 	l.pollSteps.Step()
@@ -29,8 +53,8 @@ func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.R
 		return nil, context.Cause(ctx)
 	}
 
-	l.Polls.Begin()
-	defer l.Polls.End()
+	l.Loop.Polls.Begin()
+	defer l.Loop.Polls.End()
 	if err := start(); err != nil {
 		return nil, err
 	}
@@ -53,7 +77,7 @@ func (l *Loop) Poll(ctx, shutdown context.Context, start func() error) ([]*kgo.R
 
 // mayBeStopping reports whether the context of the latest Poll has ended. The loop may still be running,
 // because a program can use a separate context for each poll.
-func (l *Loop) mayBeStopping() bool {
+func (l *PollLoop) mayBeStopping() bool {
 	ctx := l.ctx.Load()
 	return ctx != nil && (*ctx).Err() != nil
 }
@@ -61,12 +85,12 @@ func (l *Loop) mayBeStopping() bool {
 // awaitRoom makes up for backpressure that Submit has skipped because the loop seemed to be stopping: it blocks
 // until all partitions have room for more batches. This bounds the memory of a loop that keeps polling after
 // all.
-func (l *Loop) awaitRoom(ctx context.Context) error {
+func (l *PollLoop) awaitRoom(ctx context.Context) error {
 	if !l.skippedBackpressure.Load() {
 		return nil
 	}
 
-	for key := range l.serving.Range {
+	for key := range l.Loop.serving.Range {
 		t := key.(*Tracker)
 		owned, cancel := t.ownership.UntilReleased(ctx)
 		_ = t.awaitRoom(owned, t.ownership.Lease.Load()) // the next Submit reports a failure of the store
@@ -83,10 +107,10 @@ func (l *Loop) awaitRoom(ctx context.Context) error {
 // requests a commit whenever the offset advances, in case RevokeTimeout expires.
 //
 // closing is closed by Module.Close, and shutdown is closed when the shutdown begins.
-func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) error {
-	l.serving.Store(t, nil)
-	defer l.serving.Delete(t)
-	t.keyOrder.SetLoop(&l.pollSteps)
+func (l *PollLoop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) error {
+	l.Loop.serving.Store(t, nil)
+	defer l.Loop.serving.Delete(t)
+	t.Order.checker.SetLoop(&l.pollSteps)
 
 	err := l.handoff.Offer(t.Outstanding, func(max int) ([]*kgo.Record, error) {
 		if !t.submitter.HasRoom() { // Submit would block the loop, which also serves the other partitions
@@ -94,7 +118,7 @@ func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 			t.submitter.AwaitRoom(owned)
 			cancel()
 		}
-		return t.Poll(ctx, max)
+		return t.Order.Poll(ctx, max)
 	})
 	if t.ownership.ReleaseReason() == nil {
 		return err // polling has failed, so there is no release to wait for
@@ -105,7 +129,7 @@ func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 }
 
 // drain waits for the outstanding records of a released partition, for as long as the loop can be expected to finish them.
-func (l *Loop) drain(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) {
+func (l *PollLoop) drain(ctx context.Context, t *Tracker, closing, shutdown <-chan struct{}) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
@@ -130,13 +154,23 @@ func (l *Loop) drain(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 	t.Outstanding.Drain(ctx, t.ownership.CallsEnded, t.ownership.Commit.CommitSoon)
 }
 
-// awaitRoomOrStop applies backpressure to Submit. It blocks until hasRoom is true, or until the poll loop seems to be stopping.
-func (t *Tracker) awaitRoomOrStop(snapshots int) error {
-	loop := t.loop
-	if t.hasRoom(snapshots) {
+// beginRecover implements Driver. A blocked poll loop stops all partitions, so it records which partition the loop is waiting for.
+func (l *PollLoop) beginRecover(t *Tracker, _ *Call) (end func()) {
+	l.Loop.recoverAllPartitions()
+	l.Loop.BlockingPartition.Store(t.ownership.ID)
+	l.Loop.BlockingRecovers.Begin()
+	return l.Loop.BlockingRecovers.End
+}
+
+// awaitRoomToSubmit implements Driver. It blocks until there is room, or until the loop seems to be stopping.
+func (l *PollLoop) awaitRoomToSubmit(t *Tracker, snapshots int) error {
+	// Blocking the loop would stop all partitions. Let it exceed the limit a little, while Serve holds back this
+	// partition's next records.
+	submitterHasRoom := t.submitter.HasRoom() || t.submitter.MayOverdraw()
+	if submitterHasRoom && t.storeHasRoom(snapshots) {
 		return nil
 	}
-	if loop.skippedBackpressure.Load() && loop.mayBeStopping() {
+	if l.skippedBackpressure.Load() && l.mayBeStopping() {
 		return nil // an earlier call has already given up waiting
 	}
 
@@ -145,16 +179,31 @@ func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 	ctx, cancel := context.WithCancel(t.ownership.HandlerCtx)
 	defer cancel()
 	go wait.Every(ctx, max(t.cfg.RevokeTimeout/10, time.Millisecond), func() {
-		if loop.mayBeStopping() {
-			loop.skippedBackpressure.Store(true)
+		if l.mayBeStopping() {
+			l.skippedBackpressure.Store(true)
 			cancel()
 		}
 	})
-
-	err := t.awaitRoom(ctx, t.leaseFor(snapshots))
-	if ctx.Err() != nil {
-		// The wait was cut short. Accept the batch without room, if the ownership can still write.
-		return t.ownership.CheckWritable()
-	}
-	return err
+	return t.awaitRoomUntil(ctx, snapshots)
 }
+
+// recoveryHint implements Driver. An inherited hint lapses if the program polls a record without calling Recover, so that
+// the hint does not outlive the last version of the program that needed it.
+func (l *PollLoop) recoveryHint(t *Tracker, inherited bool) func() bool {
+	t.expectsRecover = inherited
+	return func() bool {
+		if l.Loop.usesRecover.Load() {
+			return true
+		}
+		return inherited && !t.Outstanding.HasPolled(t.ownership.Inputs.Primary.ResumePosition().Offset)
+	}
+}
+
+// Handlers is the Driver of a module with a handler for each partition. A handler that waits holds up only its own partition.
+type Handlers struct{}
+
+func (Handlers) beginRecover(*Tracker, *Call) (end func()) { return func() {} }
+
+func (Handlers) awaitRoomToSubmit(t *Tracker, snapshots int) error { return t.awaitRoomFor(snapshots) }
+
+func (Handlers) recoveryHint(*Tracker, bool) func() bool { return nil }

@@ -331,7 +331,7 @@ func (b *CallBatch) setProvenance() {
 		isBlind := change.basis == nil && change.cause != nil
 		change.resetsState = isBlind && change.cause.presenceIn(change.Key, &change.previous) != absent
 
-		changed := b.dispatcher.Tracker.setProvenance(&change.stateWrite)
+		changed := change.setProvenance(b.dispatcher.Tracker)
 		b.IsChanged = b.IsChanged || changed
 
 		if lastOfKey != nil {

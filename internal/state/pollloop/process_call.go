@@ -13,8 +13,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop/conflict"
 )
 
-// This file tracks which states a Call reads and writes under Process. The checks for conflicts (callbatch.go) and for
-// replays (replay.go) are based on this information.
+// This file tracks which states a Call reads and writes under Process. The checks for conflicts (process_batch.go) and for
+// replays (process_replay.go) are based on this information.
 
 // stateAccess is what one call has done with one state. Call.mu guards it.
 type stateAccess struct {
@@ -43,7 +43,7 @@ type callStates struct {
 	isClosed    bool // the function has returned
 
 	batches int             // the number of batches that have committed, or may have
-	inDoubt []*commit.Write // the batches whose outcome the function has not learned; see retry.go
+	inDoubt []*commit.Write // the batches whose outcome the function has not learned; see process_retry.go
 
 	replayFacts
 }

@@ -46,7 +46,9 @@ func withTracker(t *testing.T, test func(f *fixture)) {
 	own.WriteError = func(err error) error { return err }
 	own.Inputs.Primary.SetFetchedOffset(0)
 	own.Inputs.Primary.Begin(offsets.Position{Epoch: wire.NoEpoch}, wire.Span{End: 3})
-	f.Tracker = new(Loop).Track(own, Config{
+	loop := new(Loop)
+	loop.Start(Run, Handlers{})
+	f.Tracker = loop.Track(own, Config{
 		MaxOutstanding: 10, MaxRecords: 10, MaxBytes: 1 << 20,
 		StartFetching:  func() {},
 		Observe:        func([]*kgo.Record) {},
@@ -70,7 +72,7 @@ func withTracker(t *testing.T, test func(f *fixture)) {
 }
 
 func (f *fixture) next() *kgo.Record {
-	records, err := f.Poll(f.Ctx, 1)
+	records, err := f.Order.Poll(f.Ctx, 1)
 	require.NoError(f, err)
 	return records[0]
 }
@@ -87,11 +89,11 @@ func (f *fixture) state(r *kgo.Record) *Snapshot {
 
 // submit checks and submits one snapshot for r.
 func (f *fixture) submit(r *kgo.Record, s Snapshot) error {
-	c, err := f.CheckSubmit(r, false)
+	c, err := f.Order.CheckSubmit(r, false)
 	if err != nil {
 		return err
 	}
-	write, err := f.CheckKeyOrder(c, Through{}, true, 1, func(int) Snapshot { return s }, func(_ int, source int64, _ []kgo.RecordHeader) { s.SourceOffset = source })
+	write, err := f.Order.CheckKeyOrder(c, Through{}, true, 1, func(int) Snapshot { return s }, func(_ int, source int64, _ []kgo.RecordHeader) { s.SourceOffset = source })
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,36 @@
+// Package pollloop serves programs that finish polled records one by one: with Module.ProcessSequentially,
+// Module.ProcessAtomically or Module.Process, in a loop around Module.Poll, or in a handler. A [Kind] says which of these drives
+// a module. Flows track their records themselves.
+//
+// # ProcessSequentially
+//
+// To follow the README's program, read these files in order:
+//
+//	processor.go    a Processor serves the member, and gives each ownership a runner
+//	runner.go       the runner polls, and leaves out the records that an earlier owner has finished
+//	sequence.go     this runner makes one Call after another
+//	call.go         a Call passes one record to the program's function
+//	atomic.go       it collects the function's reads and writes in a workspace, and submits them as one batch
+//	lookup.go       Module.Recover finds the newest state of a key
+//	snapshot.go     Snapshot.Update adds the record to the state's source offsets
+//	writers.go      a state that several record keys write says which of their records it contains
+//	tracker.go      a Tracker connects all this to one ownership, and holds the batches until they have committed
+//
+// # The other loops
+//
+// The remaining files serve only the other loops, and their names say which:
+//
+//	concurrent_*.go   ProcessAtomically and Process: a dispatcher runs the calls of different keys concurrently
+//	process_*.go      Process: batches commit while their call runs, so each is checked for conflicts and replays
+//	poll_*.go         Poll and handlers: the program finishes records itself, so the order of each key is checked
+//	nonatomic.go      Process, Poll and handlers: Done, Advance, Submit and Batch.Through
+//
+// # Terms
+//
+// A state "contains" a record if the record's effect is already part of the state. A record's "own state" is
+// the state whose key equals the record's key. An "update" is a write that is based on a read of the same
+// state; any other write is "blind". The "progress list" is committed with an input's offset, and says which
+// records above that offset are begun or finished; see package progress.
+//
+// The subfolders have the order, the conflicts and the cached state of such programs' calls.
+package pollloop
