@@ -27,6 +27,7 @@ type RecordError struct {
 func (e *RecordError) Error() string {
 	return fmt.Sprintf("record for topic %s: %v", e.Record.Topic, e.Err)
 }
+
 func (e *RecordError) Unwrap() error { return e.Err }
 
 // TopicError reports a topic that cannot be written to until an operator intervenes.
@@ -174,41 +175,3 @@ func (b *batch) handleInvalidRecords(code error, result *kmsg.ProduceResponseTop
 }
 
 func hasText(message *string) bool { return message != nil && *message != "" }
-
-// denial is the period over which brokers have rejected all writes to a topic.
-type denial struct{ since, last time.Time }
-
-// denialTTL is the time without a rejection after which a denial expires.
-const denialTTL = time.Minute
-
-// recordDenial records that a topic rejects all writes. It returns an error that is retried at first, and a
-// *TopicError once the denial has lasted for topicTimeout or half the transaction timeout.
-func (p *Producer) recordDenial(topic string, cause error) error {
-	now := time.Now()
-	p.clients.mu.Lock()
-	defer p.clients.mu.Unlock()
-	if p.clients.denials == nil {
-		p.clients.denials = make(map[string]denial)
-	}
-
-	d, ok := p.clients.denials[topic]
-	if !ok || now.Sub(d.last) > denialTTL {
-		d.since = now
-	}
-	d.last = now
-	p.clients.denials[topic] = d
-
-	if now.Sub(d.since) >= min(p.topicTimeout(), p.clients.TransactionTimeout/2) {
-		return &TopicError{topic, cause}
-	}
-	return errdefs.Mark(errdefs.Suspect, fmt.Errorf("topic %s rejects writes (%v); retrying", topic, cause))
-}
-
-// clearDenials forgets the denials of the batches' topics after a successful write.
-func (s *Clients) clearDenials(batches []*batch) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, b := range batches {
-		delete(s.denials, b.topic.Name)
-	}
-}
