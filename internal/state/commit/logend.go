@@ -329,14 +329,3 @@ func (l *snapshotLog) awaitSnapshotAt(ctx context.Context, offset int64) (bool, 
 	}
 	return false, err
 }
-
-// SnapshotsEnd returns a lower bound of the snapshot log's end. It is safe for concurrent use.
-func (g *GroupCommit) SnapshotsEnd() int64 { return g.snapshotLog.end.Load() }
-
-// IsPurgedAt reports whether a log that starts at the given offset has lost all snapshots of this ownership,
-// including the inherited ones. It is safe for concurrent use.
-func (g *GroupCommit) IsPurgedAt(logStart int64) bool {
-	end := g.SnapshotsEnd()
-	hadSnapshots := end > g.LogStart
-	return hadSnapshots && logStart >= end
-}

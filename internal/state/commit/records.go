@@ -2,6 +2,7 @@ package commit
 
 import (
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -165,26 +166,20 @@ func (b *recordBuilder) setProbe(r *kgo.Record) {
 	b.probeIndex = r.Offset
 }
 
-// AppendCurrentOffsetHeaders appends the headers that a transaction's last snapshot would get now. Offsets and times
-// only grow, so the headers of a later transaction are at least as long. It is safe for concurrent use.
-func (g *GroupCommit) AppendCurrentOffsetHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
-	positions := make([]offsets.Position, len(g.Offsets))
-	for i, input := range g.Offsets {
-		positions[i] = input.Committable()
-	}
-	return g.appendOffsetHeaders(headers, positions)
+// positionWrite is the write that ends a transaction under Config.StoresPosition; see format.PositionKey.
+type positionWrite struct {
+	Write
+	commit format.Metadata // set before the records are built
 }
 
-// appendOffsetHeaders adds the headers that only the last snapshot of a transaction has: the committed
-// offset, topic ID and stream time of each input.
-func (g *GroupCommit) appendOffsetHeaders(headers []kgo.RecordHeader, positions []offsets.Position) []kgo.RecordHeader {
-	headers = format.AppendCommittable(headers, positions[0].Offset, g.InputID)
-	headers = format.AppendStreamTime(headers, format.Primary, g.Offsets[0].StreamTime.At(positions[0].Offset))
+func (*positionWrite) Len() int { return 1 }
 
-	for i, topic := range g.Secondary {
-		headers = format.AppendInput(headers, topic.Name, positions[i+1].Offset)
-		headers = format.AppendInputID(headers, topic.Name, format.TopicID(topic.ID))
-		headers = format.AppendStreamTime(headers, topic.Name, g.Offsets[i+1].StreamTime.At(positions[i+1].Offset))
+// At returns the position record, which is the write's only snapshot. Its headers carry the commit metadata.
+func (p *positionWrite) At(int) Snapshot {
+	return Snapshot{
+		Key:          []byte(format.PositionKey),
+		Value:        []byte{}, // nil would be a tombstone
+		SourceOffset: format.Unknown,
+		Headers:      format.PositionHeaders(p.commit, time.Now()),
 	}
-	return headers
 }

@@ -1,10 +1,8 @@
 package commit
 
 import (
-	"context"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/commit/tombstones"
@@ -172,33 +170,4 @@ func (r renewedTombstones) Len() int { return len(r) }
 
 func (r renewedTombstones) At(i int) Snapshot {
 	return Snapshot{Key: r[i].Key, SourceOffset: r[i].SourceOffset, Headers: r[i].Headers}
-}
-
-// renewTombstones writes one batch of due tombstones again, which restarts their retention period. The renewal
-// has a transaction of its own, so that its failure does not fail any write of the program.
-func (g *GroupCommit) renewTombstones(ctx context.Context) {
-	w := g.tombstones.nextRenewal(time.Now())
-	if w == nil || g.rebuilding || g.Queue.isClosed() {
-		return
-	}
-
-	// Wait for the recovery. It would not read as far as the new tombstone, and the log cleaner could remove
-	// the old tombstone before the recovery reaches it.
-	if !g.HasRecovered() {
-		return
-	}
-
-	g.commit(ctx, []*Write{w})
-	g.producer.abortIfIdle(ctx)
-	<-w.done
-	err := w.result
-	if err == nil {
-		g.Queue.signal() // more may be due
-		return
-	}
-
-	g.tombstones.failedAt = time.Now()
-	if g.Broker.CheckOwned() == nil {
-		g.Log.WarnContext(repeats.Limited, "cannot renew the tombstones that the committed offset has not passed; retrying later", "error", err)
-	}
 }

@@ -335,3 +335,22 @@ func (g *GroupCommit) recommitSoon() {
 	g.Offsets.markDirty()
 	g.CommitSoon()
 }
+
+// appendPosition appends the write of a position record to the batch if Config.StoresPosition is set. It
+// returns the new batch and the position, or the unchanged batch and nil.
+func (g *GroupCommit) appendPosition(batch []*Write) ([]*Write, *positionWrite) {
+	// There are two exceptions. A rebuild must end with its tombstones, and the commit that records a
+	// truncation must not depend on a write to the truncated log.
+	recordsTruncation := g.snapshotLog.truncated && len(batch) == 0
+	if !g.StoresPosition || g.rebuilding || recordsTruncation {
+		return batch, nil
+	}
+
+	// A position record is not a plain snapshot. Raise the format, so that members which understand only plain
+	// snapshots refuse the partition.
+	g.metadata.snapshotFormat.Store(format.CollectionsFormat)
+
+	p := new(positionWrite)
+	p.Snapshots = p // a positionWrite is its own SnapshotList
+	return append(slices.Clip(batch), &p.Write), p
+}
