@@ -23,15 +23,6 @@ const sparseLayoutVersion = "2"
 // viewLayoutVersion changes with layoutVersion, and with the rows and headers that a view keeps.
 const viewLayoutVersion = "view 2"
 
-// layout returns the version with which the Set starts a store. Copies that were made with Config.ForView lack headers and
-// indexes that an owner needs, and the other way round.
-func (s *Set) layout() string {
-	if s.cfg.ForView {
-		return viewLayoutVersion
-	}
-	return layoutVersion
-}
-
 // First bytes of keys.
 const (
 	versionPrefix    = 'v'

@@ -447,3 +447,24 @@ func (l *Lease) Summary() Summary {
 	defer l.set.mu.Unlock()
 	return l.copy.summary
 }
+
+// openLease returns a Lease that may read the copy, or nil.
+func (s *Set) openLease(c *localCopy) *Lease {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for l := range c.leases {
+		if l.isOpen && l.ended.Load() == nil {
+			return l
+		}
+	}
+	return nil
+}
+
+// writing reports whether a transaction is in flight. Call it before wroteAbove, which sees the finished ones.
+func (l *Lease) writing() bool { return l.cfg.Writing != nil && l.cfg.Writing() }
+
+// wroteAbove reports whether a transaction that has not been read back has its marker at or above a log offset.
+func (l *Lease) wroteAbove(offset int64) bool {
+	_, end := l.overlay.sizeAndEnd()
+	return end >= offset
+}

@@ -52,39 +52,6 @@ type Config struct {
 	OnReady    func()
 }
 
-// Substitute is a store for tests. The LocalStore option uses it only in place of an earlier option's store.
-type Substitute struct {
-	store.Store
-	// SnapshotTopic is the topic that the test has set for any service. A stateless one ignores it.
-	SnapshotTopic string
-	// ForStep returns the store for the step of a job that has the given snapshot topic, or nil for another topic. A job
-	// applies each step's options after those of the test.
-	ForStep func(snapshotTopic string) store.Store
-}
-
-// Replace returns the store to open in place of the one that a module's options have chosen. The zero Substitute
-// replaces none.
-func (s Substitute) Replace(chosen store.Store, snapshotTopic string) store.Store {
-	if _, replaced := chosen.(Substitute); replaced || s.ForStep == nil {
-		return chosen
-	}
-	forStep := s.ForStep(snapshotTopic)
-	if forStep == nil {
-		return chosen
-	}
-
-	if layered, ok := chosen.(Layered); ok {
-		return layered.Over(forStep)
-	}
-	return forStep
-}
-
-// Layered is a store for tests that wraps another. Substitute.Replace keeps the wrapper, and replaces only the store below it.
-type Layered struct {
-	store.Store
-	Over func(store.Store) store.Store
-}
-
 // Set stores the copies of one topic in one store. Call Open, Run and Close, in this order. The other
 // methods are safe for concurrent use after Open.
 type Set struct {
@@ -518,4 +485,79 @@ func (s *Set) Status() (all []Status) {
 // Stats returns the statistics of the store, and the totals of Lease.CountLookups.
 func (s *Set) Stats() (stats store.Stats, hits, misses int64) {
 	return s.db.Stats(), s.hits.Load(), s.misses.Load()
+}
+
+// layout returns the version with which the Set starts a store. Copies that were made with Config.ForView lack headers and
+// indexes that an owner needs, and the other way round.
+func (s *Set) layout() string {
+	if s.cfg.ForView {
+		return viewLayoutVersion
+	}
+	return layoutVersion
+}
+
+type localCopy struct {
+	id int32
+
+	// writing serializes all changes of the copy in the store. It is taken before Set.mu.
+	writing         sync.Mutex
+	writer          writer
+	savedCheckpoint follow.Checkpoint // the last checkpoint written; its LogStart is behind the log's until trim has run
+	sweptAt         time.Time
+	unpublished     bool // the store has changed since the last progress
+
+	// These fields are guarded by Set.mu. progress and summary cover exactly the rows in the store.
+	progress      follow.Progress
+	summary       Summary
+	hasCheckpoint bool          // the store has a checkpoint of the copy
+	untrimmed     bool          // the store may have rows below the log start
+	changed       chan struct{} // closed and replaced whenever progress changes
+	leases        map[*Lease]struct{}
+	standby       bool
+	reading       bool  // the follower may still change the copy, even if nobody needs it any more
+	existsInTopic bool  // the follower reports the partition; only with Config.ForView
+	validation    int64 // the number of validations requested
+	unusedSince   time.Time
+	bytes         int64 // keys and values read by this process
+	records       int64
+	discards      int
+}
+
+// notifyLocked wakes the leases that are waiting for the copy.
+func (c *localCopy) notifyLocked() {
+	close(c.changed)
+	c.changed = make(chan struct{})
+}
+
+// Substitute is a store for tests. The LocalStore option uses it only in place of an earlier option's store.
+type Substitute struct {
+	store.Store
+	// SnapshotTopic is the topic that the test has set for any service. A stateless one ignores it.
+	SnapshotTopic string
+	// ForStep returns the store for the step of a job that has the given snapshot topic, or nil for another topic. A job
+	// applies each step's options after those of the test.
+	ForStep func(snapshotTopic string) store.Store
+}
+
+// Replace returns the store to open in place of the one that a module's options have chosen. The zero Substitute
+// replaces none.
+func (s Substitute) Replace(chosen store.Store, snapshotTopic string) store.Store {
+	if _, replaced := chosen.(Substitute); replaced || s.ForStep == nil {
+		return chosen
+	}
+	forStep := s.ForStep(snapshotTopic)
+	if forStep == nil {
+		return chosen
+	}
+
+	if layered, ok := chosen.(Layered); ok {
+		return layered.Over(forStep)
+	}
+	return forStep
+}
+
+// Layered is a store for tests that wraps another. Substitute.Replace keeps the wrapper, and replaces only the store below it.
+type Layered struct {
+	store.Store
+	Over func(store.Store) store.Store
 }

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/follow"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -98,98 +97,6 @@ func (w *writer) noteDropped(tombstone *Row) {
 		}
 		w.summary.Dropped[input] = max(w.summary.Dropped[input], source)
 	}
-}
-
-// tombstoneNeedsOf returns the current needs of a copy. The caller holds c.writing.
-func (s *Set) tombstoneNeedsOf(c *localCopy) tombstoneNeeds {
-	var owners []func() map[string]InputOffsets
-	s.mu.Lock()
-	for l := range c.leases {
-		if l.cfg.Offsets != nil {
-			owners = append(owners, l.cfg.Offsets)
-		}
-	}
-	s.mu.Unlock()
-
-	needs := tombstoneNeeds{isInput: s.cfg.IsInput, ownerOffsets: make(map[string]InputOffsets)}
-	for _, offsets := range owners {
-		for input, at := range offsets() {
-			if other, ok := needs.ownerOffsets[input]; ok {
-				at.Unfinished = min(at.Unfinished, other.Unfinished)
-				at.Committed = min(at.Committed, other.Committed)
-			}
-			needs.ownerOffsets[input] = at
-		}
-	}
-	if c.savedCheckpoint.Retention > 0 {
-		needs.expiredBefore = time.Now().Add(-c.savedCheckpoint.Retention)
-	}
-	return needs
-}
-
-// ReasonToReload rejects a copy that may have missed a rebuild, or that has dropped tombstones
-// which are needed now.
-func (s sink) ReasonToReload(id int32, newHistory bool) (reason string) {
-	_ = s.withWriter(id, func(c *localCopy) error {
-		summary := &c.writer.summary
-		allKeysDeleted := summary.Headers.Records > 0 && summary.Keys() == 0
-		if newHistory && allKeysDeleted && !summary.Headers.Rebuild {
-			reason = "the state may have been rebuilt, which leaves no trace in a log without keys"
-		}
-
-		needs := s.tombstoneNeedsOf(c)
-		for input, source := range summary.Dropped {
-			if needs.isNotConsumed(input) {
-				reason = "the input " + input + " was removed, and the copy has dropped tombstones with its source offsets"
-			} else if owner, owned := needs.ownerOffsets[input]; owned && source >= owner.Unfinished {
-				reason = "an input was rewound to events of keys whose tombstones the copy has dropped"
-			}
-		}
-		return nil
-	})
-	return reason
-}
-
-const (
-	sweepInterval     = time.Second
-	viewSweepInterval = 10 * time.Second
-	// One sweep visits minSweep tombstones, plus those that this process has stored, up to maxSweep.
-	minSweep = 4 << 10
-	maxSweep = 64 << 10
-)
-
-// sweep adds the operations that remove a copy's tombstones, if that is due. The caller holds c.writing.
-func (s *Set) sweep(c *localCopy, p follow.Progress) error {
-	w := &c.writer
-	interval := sweepInterval
-	if s.cfg.ForView {
-		interval = viewSweepInterval
-	}
-	hasPendingOps := len(w.ops) > 0 // a sweep reads the store, which does not have them yet
-	viewIsLoading := s.cfg.ForView && p.Loading
-	if hasPendingOps || viewIsLoading || time.Since(c.sweptAt) < interval {
-		return nil
-	}
-
-	var decide func(*Row) tombstoneAction
-	if s.cfg.ForView {
-		decide = s.expireForView(w, p.Next)
-	} else {
-		needs := s.tombstoneNeedsOf(c)
-		decide = func(tombstone *Row) tombstoneAction {
-			action := w.summary.actionFor(tombstone, needs)
-			if action == retain && p.Loading {
-				return postpone // the rest of the log may show that the input is consumed
-			}
-			return action
-		}
-	}
-
-	more, err := w.sweep(decide, min(minSweep+w.unswept, maxSweep))
-	if !more {
-		c.sweptAt = time.Now()
-	}
-	return err
 }
 
 // sweep visits tombstones in log order, and adds the operations that carry out the decision for each. more is set if it
