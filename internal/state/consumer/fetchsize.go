@@ -6,8 +6,10 @@ import (
 	"math"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
@@ -183,4 +185,12 @@ func splitBatch(b offsets.Batch, partBytes int) []offsets.Batch {
 		b.Records, b.Bytes = b.Records[records:], b.Bytes-bytes
 	}
 	return parts
+}
+
+// OnBrokerWrite implements kgo.HookBrokerWrite. kgo fetches from a broker only when it no longer holds the previous response.
+// If that response had only aborted records and no marker, kgo has dropped it without a poll.
+func (p *Poller) OnBrokerWrite(broker kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
+	if kmsg.Key(key) == kmsg.Fetch {
+		p.sizer.unpolled.fetchSent(broker.NodeID)
+	}
 }

@@ -1,7 +1,6 @@
 package consumer
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -24,21 +23,6 @@ const (
 	// of 10 s; errorStreak.maxGap extends it for longer timeouts.
 	streakGap = 20 * time.Second
 )
-
-// OnBrokerConnect implements kgo.HookBrokerConnect. It records a failed connection in each input that the broker
-// leads, because kgo does not report an unreachable leader as a fetch error.
-func (p *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
-	if err == nil || errors.Is(err, context.Canceled) {
-		return
-	}
-	for _, ins := range p.All() {
-		for _, in := range ins.All {
-			if leader, _, _ := p.Client.PartitionLeader(in.Topic.Name, in.ID); leader == b.NodeID {
-				in.recordConnectError(err, took)
-			}
-		}
-	}
-}
 
 // errorStreak tracks consecutive fetch errors with no record between them. The zero value is an
 // empty streak.

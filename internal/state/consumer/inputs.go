@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/stall"
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
@@ -107,4 +108,49 @@ func (ins *Inputs) Poll(ctx context.Context) ([]*kgo.Record, error) {
 			return nil, context.Cause(ctx)
 		}
 	}
+}
+
+// pollRecheckInterval is how often a Poll asks again about the inputs that are paused.
+const pollRecheckInterval = 100 * time.Millisecond
+
+// WakePoll makes a blocked Poll look for records again.
+func (ins *Inputs) WakePoll() { wait.Notify(ins.wake) }
+
+// OnAdvance calls do after a committable offset has moved, until the partition is to be released. The ownership must not track
+// its records with Outstanding, which waits for the same signal.
+func (ins *Inputs) OnAdvance(do func()) {
+	for {
+		select {
+		case <-ins.advanced:
+			do()
+		case <-ins.ctx.Done():
+			return
+		}
+	}
+}
+
+// Backlog returns the number of records buffered for the handler, and the earliest time since which
+// an input's buffer has been non-empty.
+func (ins *Inputs) Backlog() (records int, since time.Time) {
+	for _, in := range ins.All {
+		n, from := in.backlog()
+		if n > 0 && (records == 0 || from.Before(since)) {
+			since = from
+		}
+		records += n
+	}
+	ins.merge.mu.Lock()
+	defer ins.merge.mu.Unlock()
+	if ins.merge.merger != nil {
+		records += ins.merge.merger.Buffered()
+	}
+	return records, since
+}
+
+// CommittedSum returns the sum of the inputs' highest committed offsets.
+func (ins *Inputs) CommittedSum() (sum int64) {
+	for _, in := range ins.All {
+		sum += in.Offsets.HighestCommitted()
+	}
+	return sum
 }

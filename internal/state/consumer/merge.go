@@ -12,9 +12,11 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/repeats"
+	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/kafka/interleave"
+	"github.com/kafkafence/persistence/internal/state/ownerctx"
 )
 
 // MergeWaitInfo mirrors the root package's type of the same name.
@@ -254,20 +256,49 @@ func (ins *Inputs) MergeStall() error {
 	return nil
 }
 
-// Backlog returns the number of records buffered for the handler, and the earliest time since which
-// an input's buffer has been non-empty.
-func (ins *Inputs) Backlog() (records int, since time.Time) {
-	for _, in := range ins.All {
-		n, from := in.backlog()
-		if n > 0 && (records == 0 || from.Before(since)) {
-			since = from
+type pacer struct {
+	maxRecords int
+	pauseOf    func(topic string, now time.Time) ownerctx.PollPause
+}
+
+// Pace limits each Poll to maxRecords, and makes it skip the inputs for which pauseOf returns a reason.
+func (ins *Inputs) Pace(maxRecords int, pauseOf func(topic string, now time.Time) ownerctx.PollPause) {
+	ins.pacer.Store(&pacer{maxRecords, pauseOf})
+}
+
+// apply asks the pacer which inputs to pause, and sets their modes in the merger. If a paused input has records, apply returns
+// what that input waits for, and otherwise nil. p may be nil.
+func (p *pacer) apply(m *mergeState, now time.Time) (reason *stall.Wait) {
+	if p == nil {
+		return nil
+	}
+
+	m.merger.SetMaxRecords(p.maxRecords)
+	for i, in := range m.inputs {
+		pause := p.pauseOf(in.Topic.Name, now)
+		mode := interleave.Free
+		switch {
+		case pause.Wait == nil: // the input is not paused
+		case pause.Overtake:
+			mode = interleave.Stopped
+		default:
+			mode = interleave.Passive
 		}
-		records += n
+		m.merger.SetMode(i, mode)
+
+		if pause.Wait != nil && !m.merger.Empty(i) {
+			reason = pause.Wait
+		}
 	}
-	ins.merge.mu.Lock()
-	defer ins.merge.mu.Unlock()
-	if ins.merge.merger != nil {
-		records += ins.merge.merger.Buffered()
+	return reason
+}
+
+// stopAtReadAheadEnds applies Outstanding.ReadAhead to the merger. The caller holds ins.merge.mu.
+func (ins *Inputs) stopAtReadAheadEnds() {
+	for input, end := range ins.merge.readAheadEnds {
+		index := slices.Index(ins.merge.inputs, ins.All[input])
+		if ins.merge.merger.Released(index) >= end {
+			ins.merge.merger.SetMode(index, interleave.Stopped)
+		}
 	}
-	return records, since
 }

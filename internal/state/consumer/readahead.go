@@ -1,10 +1,6 @@
 package consumer
 
-import (
-	"slices"
-
-	"github.com/kafkafence/persistence/internal/kafka/interleave"
-)
+import "slices"
 
 // This file lets an owner of several inputs poll each input up to a given offset before it finishes any record.
 
@@ -19,16 +15,6 @@ func (o *Outstanding) ReadAhead(ends []int64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.readAheadEnds = ends
-}
-
-// stopAtReadAheadEnds applies Outstanding.ReadAhead to the merger. The caller holds ins.merge.mu.
-func (ins *Inputs) stopAtReadAheadEnds() {
-	for input, end := range ins.merge.readAheadEnds {
-		index := slices.Index(ins.merge.inputs, ins.All[input])
-		if ins.merge.merger.Released(index) >= end {
-			ins.merge.merger.SetMode(index, interleave.Stopped)
-		}
-	}
 }
 
 // HasPolledBelow reports whether Poll has returned every record of each input below its offset in ends. The last of those

@@ -102,16 +102,3 @@ func (ins *Inputs) logTableWait() {
 		log.Info("events wait for a table to be read")
 	}
 }
-
-// OnAdvance calls do after a committable offset has moved, until the partition is to be released. The ownership must not track
-// its records with Outstanding, which waits for the same signal.
-func (ins *Inputs) OnAdvance(do func()) {
-	for {
-		select {
-		case <-ins.advanced:
-			do()
-		case <-ins.ctx.Done():
-			return
-		}
-	}
-}

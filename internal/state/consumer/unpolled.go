@@ -3,10 +3,6 @@ package consumer
 import (
 	"sync"
 	"sync/atomic"
-	"time"
-
-	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
 // unpolledMemory counts the decoded records that may be waiting in kgo for a poll. The zero value is ready for concurrent use.
@@ -72,12 +68,4 @@ func (u *unpolledMemory) pollEnded() int64 {
 	wireBytes := u.wireSincePoll
 	u.wireSincePoll = 0
 	return wireBytes
-}
-
-// OnBrokerWrite implements kgo.HookBrokerWrite. kgo fetches from a broker only when it no longer holds the previous response.
-// If that response had only aborted records and no marker, kgo has dropped it without a poll.
-func (p *Poller) OnBrokerWrite(broker kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
-	if kmsg.Key(key) == kmsg.Fetch {
-		p.sizer.unpolled.fetchSent(broker.NodeID)
-	}
 }
