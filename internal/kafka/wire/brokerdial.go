@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"reflect"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -57,28 +56,6 @@ func advertisedIn(metadata *kmsg.MetadataResponse) (brokers []endpoint) {
 
 // errSeedReplaced wraps net.ErrClosed, so that kgo repeats the request.
 var errSeedReplaced = fmt.Errorf("the seed broker does not respond, and another has replaced it: %w", net.ErrClosed)
-
-// Options returns the options that add one client to a watch from NewBrokerWatch. They must follow the user's. Each client
-// needs the result of a separate call.
-func (w *BrokerWatch) Options() []kgo.Opt {
-	c := w.newClient()
-	c.seeds = w.seeds.current.Load()
-	return []kgo.Opt{
-		kgo.WithHooks(c),
-		kgo.SeedBrokers(addressesOf(c.seeds.endpoints)...),
-		kgo.Dialer(c.dial),
-		kgo.DialTLSConfig(nil), // the watch's dialer includes it
-	}
-}
-
-// UsesTLS reports whether the user has given cl the option kgo.DialTLS or kgo.DialTLSConfig.
-func UsesTLS(cl *kgo.Client) bool {
-	hooks, _ := cl.OptValue(kgo.WithHooks).([]kgo.Hook)
-	return cl.OptValue(kgo.DialTLS) == true || slices.ContainsFunc(hooks, func(h kgo.Hook) bool {
-		c, isWatched := h.(*watchedClient)
-		return isWatched && c.watch.usesTLS
-	})
-}
 
 // dial begins an attempt to connect, which lasts until the end of kgo's handshake. If the address is that of a seed which is
 // then replaced for its silence, it interrupts the attempt.

@@ -98,21 +98,6 @@ type connectionLimits struct {
 	states map[endpoint]*limitState
 }
 
-// IsAtLimit reports whether some broker has recently turned new connections away while others worked. It does not block.
-func (w *BrokerWatch) IsAtLimit() bool {
-	l := &w.limits
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	now := time.Now()
-	for _, s := range l.states {
-		if s.isReached(now) {
-			return true
-		}
-	}
-	return false
-}
-
 func (l *connectionLimits) update(e endpoint, change func(*limitState)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

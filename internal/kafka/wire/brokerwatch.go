@@ -71,6 +71,120 @@ func (w *BrokerWatch) LogTo(log *slog.Logger) {
 	w.cluster.guard.logTo(log)
 }
 
+// Option returns the option that adds one client to a zero watch. Each client needs the result of a separate call.
+func (w *BrokerWatch) Option() kgo.Opt { return kgo.WithHooks(w.newClient()) }
+
+func (w *BrokerWatch) newClient() *watchedClient {
+	return &watchedClient{watch: w, unreachable: make(map[int32]time.Time)}
+}
+
+// Options returns the options that add one client to a watch from NewBrokerWatch. They must follow the user's. Each client
+// needs the result of a separate call.
+func (w *BrokerWatch) Options() []kgo.Opt {
+	c := w.newClient()
+	c.seeds = w.seeds.current.Load()
+	return []kgo.Opt{
+		kgo.WithHooks(c),
+		kgo.SeedBrokers(addressesOf(c.seeds.endpoints)...),
+		kgo.Dialer(c.dial),
+		kgo.DialTLSConfig(nil), // the watch's dialer includes it
+	}
+}
+
+// UsesTLS reports whether the user has given cl the option kgo.DialTLS or kgo.DialTLSConfig.
+func UsesTLS(cl *kgo.Client) bool {
+	hooks, _ := cl.OptValue(kgo.WithHooks).([]kgo.Hook)
+	return cl.OptValue(kgo.DialTLS) == true || slices.ContainsFunc(hooks, func(h kgo.Hook) bool {
+		c, isWatched := h.(*watchedClient)
+		return isWatched && c.watch.usesTLS
+	})
+}
+
+// IsAtLimit reports whether some broker has recently turned new connections away while others worked. It does not block.
+func (w *BrokerWatch) IsAtLimit() bool {
+	l := &w.limits
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	now := time.Now()
+	for _, s := range l.states {
+		if s.isReached(now) {
+			return true
+		}
+	}
+	return false
+}
+
+// Unreachable returns the sorted IDs of the brokers that have recently refused a connection or let a request time out, and
+// have not responded since. It does not block.
+func (w *BrokerWatch) Unreachable() (brokers []int32) {
+	for broker, failedAt := range w.status.failures.Range {
+		if time.Since(failedAt.(time.Time)) < failureMaxAge {
+			brokers = append(brokers, broker.(int32))
+		}
+	}
+	slices.Sort(brokers)
+	return brokers
+}
+
+// ConnectError returns why the last attempt to connect has failed, or nil if it has succeeded. It does not block.
+func (w *BrokerWatch) ConnectError() error {
+	if err := w.status.connectError.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// HasReachedCluster reports whether any broker has ever answered at its advertised address. kgo may have tried only one that is
+// down, so if none has, this asks all of them with cl, which must be in the watch. That blocks for a few times LookupTimeout
+// if brokers are silent.
+func (w *BrokerWatch) HasReachedCluster(ctx context.Context, cl *kgo.Client) bool {
+	if w.status.hasAnswered.Load() {
+		return true
+	}
+
+	// Replacing the seeds fails the requests to the old ones. A client that was not in use gets the new ones during the first try.
+	return w.askCluster(ctx, cl) || (w.seeds.hasChanged.Load() && w.askCluster(ctx, cl))
+}
+
+func (w *BrokerWatch) askCluster(ctx context.Context, cl *kgo.Client) bool {
+	// kgo learns of the brokers only from a request that it routes itself, and sends each of those to its next seed.
+	seeds := cl.SeedBrokers()
+	if len(cl.DiscoveredBrokers()) == 0 && anyAnswers(ctx, seeds) {
+		for i := 0; i < len(seeds) && len(cl.DiscoveredBrokers()) == 0; i++ {
+			answers(ctx, cl)
+		}
+	}
+	return anyAnswers(ctx, cl.DiscoveredBrokers()) || w.status.hasAnswered.Load()
+}
+
+// anyAnswers asks the brokers concurrently, and returns when the first has answered or all have failed.
+func anyAnswers(ctx context.Context, brokers []*kgo.Broker) bool {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var answered atomic.Bool
+	var requests sync.WaitGroup
+	for _, b := range brokers {
+		requests.Go(func() {
+			if answers(ctx, b) {
+				answered.Store(true)
+				cancel()
+			}
+		})
+	}
+	requests.Wait()
+	return answered.Load()
+}
+
+// answers reports whether a request for the list of brokers succeeds within LookupTimeout.
+func answers(ctx context.Context, to kmsg.Requestor) bool {
+	ctx, cancel := context.WithTimeout(ctx, LookupTimeout)
+	defer cancel()
+	_, err := brokersRequest().RequestWith(ctx, to)
+	return err == nil
+}
+
 const (
 	// checkPause is the time between two checks of a client's unreachable brokers.
 	checkPause = 500 * time.Millisecond
@@ -79,13 +193,6 @@ const (
 	// checkPeriod is how long a broker is checked. A failure after that begins a new period.
 	checkPeriod = 30 * time.Second
 )
-
-// Option returns the option that adds one client to a zero watch. Each client needs the result of a separate call.
-func (w *BrokerWatch) Option() kgo.Opt { return kgo.WithHooks(w.newClient()) }
-
-func (w *BrokerWatch) newClient() *watchedClient {
-	return &watchedClient{watch: w, unreachable: make(map[int32]time.Time)}
-}
 
 // watchedClient is the kgo hook of one client in a BrokerWatch.
 type watchedClient struct {
@@ -236,11 +343,6 @@ func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kg
 	}
 }
 
-func isTimeout(err error) bool {
-	netErr, ok := errors.AsType[net.Error](err)
-	return ok && netErr.Timeout()
-}
-
 // reportSilence makes all clients of the watch check a broker. A write uses several of them in turn, and would otherwise
 // wait for a timeout in each.
 func (c *watchedClient) reportSilence(broker int32) {
@@ -327,4 +429,9 @@ func (c *watchedClient) check(ctx context.Context, brokers []int32) {
 			c.stopChecking(id)
 		}
 	}
+}
+
+func isTimeout(err error) bool {
+	netErr, ok := errors.AsType[net.Error](err)
+	return ok && netErr.Timeout()
 }
