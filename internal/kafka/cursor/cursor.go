@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"net"
 	"reflect"
 	"sync"
@@ -504,6 +505,84 @@ func fetchPartitions(
 		}
 	}
 	return partitions, nil
+}
+
+// ErrNoProgress means that a fetch succeeded, but the readable log ends before the range does. A new
+// leader may not have caught up yet, or a transaction may be open. The fetch can be retried.
+var ErrNoProgress = errors.New("no records were returned")
+
+// Range iterates over the batches that cover the offsets from from up to, but not including, to. Each
+// batch advances the position, though it may have no records. The last one may extend past to.
+//
+// A fetch that fails or does not advance yields an error: one of Fetch, or ErrNoProgress. If the loop
+// continues after an error, the same position is fetched again at once, even if ctx has ended. The caller
+// must therefore pause or break. A loop that ends without a break has covered the whole range.
+func (c *Cursor) Range(ctx context.Context, from, to int64) iter.Seq2[Batch, error] {
+	return func(yield func(Batch, error) bool) {
+		for position := from; position < to; {
+			b, err := c.Fetch(ctx, position)
+			if err == nil && b.Next <= position {
+				b = Batch{}
+				err = c.noProgressError(position, to)
+			}
+			if !yield(b, err) {
+				return
+			}
+			if err == nil {
+				position = b.Next
+			}
+		}
+	}
+}
+
+func (c *Cursor) noProgressError(position, end int64) error {
+	bound := "last stable offset"
+	if c.raw {
+		bound = "log end"
+	}
+	return fmt.Errorf("%w at offset %d, below the %s %d", ErrNoProgress, position, bound, end)
+}
+
+// Pin sets the leader and its epoch. From then on the cursor does not look them up itself.
+func (c *Cursor) Pin(leader, epoch int32) {
+	c.leader = leader
+	c.epoch = epoch
+	c.pinned = true
+	c.undecoded = nil
+}
+
+// MaxPollBytes returns the limit for the sum of Want.MaxBytes. It leaves room for one large batch within
+// kgo.BrokerMaxReadBytes.
+func (c *Cursor) MaxPollBytes() int32 { return c.readLimit / 2 }
+
+// Use makes the next Fetch decode a result of Poll, if that is usable, instead of sending a request.
+func (c *Cursor) Use(p Polled) { c.undecoded = p.response }
+
+// Buffered reports whether a part of the last response is still to be returned by Fetch.
+func (c *Cursor) Buffered() bool { return c.undecoded != nil }
+
+// BatchAt returns the batch that spans an offset, or the zero Fingerprint if compaction removed it. The cursor must be
+// pinned. Errors are those of Fetch.
+func (c *Cursor) BatchAt(ctx context.Context, offset int64) (Fingerprint, error) {
+	rp, err := c.fetchUncommitted(ctx, offset, 1)
+	if err != nil {
+		return Fingerprint{}, err
+	}
+	for h := range headers(rp.RecordBatches) {
+		if h.first > offset {
+			return Fingerprint{}, nil
+		}
+		if h.last >= offset {
+			return h.fingerprint(), nil
+		}
+	}
+
+	// No batch reaches the offset. That counts as compaction only if skipEmpty can prove it.
+	if offset >= rp.HighWatermark {
+		return Fingerprint{}, fmt.Errorf("offset %d is not below the leader's high watermark %d", offset, rp.HighWatermark)
+	}
+	_, err = c.skipEmpty(ctx, rp, rp.HighWatermark)
+	return Fingerprint{}, err
 }
 
 // TxnStatus is the outcome of the transaction that produced a record.

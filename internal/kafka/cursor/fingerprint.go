@@ -1,10 +1,5 @@
 package cursor
 
-import (
-	"context"
-	"fmt"
-)
-
 // Fingerprint identifies a record batch. The zero value stands for no batch.
 type Fingerprint struct {
 	First, Next int64 // the batch's offsets; Next is exclusive
@@ -55,28 +50,4 @@ func lastBatchAndGap(batches []byte, from, to int64) (last Fingerprint, gap bool
 		}
 	}
 	return last, gap || from < to
-}
-
-// BatchAt returns the batch that spans an offset, or the zero Fingerprint if compaction removed it. The cursor must be
-// pinned. Errors are those of Fetch.
-func (c *Cursor) BatchAt(ctx context.Context, offset int64) (Fingerprint, error) {
-	rp, err := c.fetchUncommitted(ctx, offset, 1)
-	if err != nil {
-		return Fingerprint{}, err
-	}
-	for h := range headers(rp.RecordBatches) {
-		if h.first > offset {
-			return Fingerprint{}, nil
-		}
-		if h.last >= offset {
-			return h.fingerprint(), nil
-		}
-	}
-
-	// No batch reaches the offset. That counts as compaction only if skipEmpty can prove it.
-	if offset >= rp.HighWatermark {
-		return Fingerprint{}, fmt.Errorf("offset %d is not below the leader's high watermark %d", offset, rp.HighWatermark)
-	}
-	_, err = c.skipEmpty(ctx, rp, rp.HighWatermark)
-	return Fingerprint{}, err
 }

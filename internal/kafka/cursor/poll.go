@@ -8,14 +8,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// Pin sets the leader and its epoch. From then on the cursor does not look them up itself.
-func (c *Cursor) Pin(leader, epoch int32) {
-	c.leader = leader
-	c.epoch = epoch
-	c.pinned = true
-	c.undecoded = nil
-}
-
 // Want is one partition of a Poll.
 type Want struct {
 	Cursor   *Cursor
@@ -40,10 +32,6 @@ type Polled struct {
 
 // Usable reports whether Fetch can decode the result. Otherwise the partition needs another request.
 func (p Polled) Usable() bool { return p.response != nil }
-
-// MaxPollBytes returns the limit for the sum of Want.MaxBytes. It leaves room for one large batch within
-// kgo.BrokerMaxReadBytes.
-func (c *Cursor) MaxPollBytes() int32 { return c.readLimit / 2 }
 
 // Poll fetches from one or more partitions in a single request, which the broker holds for up to maxWait if it has
 // no records. The cursors must share client and topic, and be pinned to the same leader. Poll may run concurrently
@@ -107,9 +95,3 @@ func Poll(ctx context.Context, wants []Want, maxWait time.Duration) ([]Polled, e
 	}
 	return polled, nil
 }
-
-// Use makes the next Fetch decode a result of Poll, if that is usable, instead of sending a request.
-func (c *Cursor) Use(p Polled) { c.undecoded = p.response }
-
-// Buffered reports whether a part of the last response is still to be returned by Fetch.
-func (c *Cursor) Buffered() bool { return c.undecoded != nil }
