@@ -16,27 +16,6 @@ type view struct {
 	batches    int64 // Cache.batches at that moment
 }
 
-// openView returns a sorted, unchanging view of the young generation, which holds the writes that the backend
-// lacks. The caller must close the view. openView sorts only the records that no earlier view has sorted. Writes
-// and reads of single keys continue meanwhile.
-func (c *Cache) openView() view {
-	c.sorting.Lock()
-	defer c.sorting.Unlock()
-
-	// A read lock is enough to take g.unsorted, because no other reader uses it without c.sorting.
-	c.mu.RLock()
-	g := c.young
-	g.views.Add(1)
-	v := view{generation: g, chunks: g.chunks, batches: c.batches.Load()}
-	unsorted := g.unsorted
-	g.unsorted = nil
-	c.mu.RUnlock()
-
-	g.runs = v.chunks.withRun(g.runs, unsorted)
-	v.runs = g.runs
-	return v
-}
-
 func (v view) close() { v.generation.views.Add(-1) }
 
 // between returns a cursor over the keys in [from, to).
