@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/localcopy"
+	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 )
 
@@ -227,4 +228,61 @@ func (p *Partition) Committed(batch []*commit.Write) {
 		}
 	}
 	lease.Committed(rows, p.ownership.Commit.SnapshotsEnd())
+}
+
+// checkCopy checks the kinds of records and the source offsets in a local copy. Its summary also covers records that compaction or
+// DeleteRecords has removed, so the log decides whenever the summary would change the outcome.
+func (p *Partition) checkCopy(ctx context.Context, copied localcopy.Summary, withCollections bool) error {
+	summary := copied.Headers
+	summary.Kinds = snapshotlog.Kinds{HasCollections: copied.HasCollections}
+
+	refusesCollections := copied.HasCollections && !withCollections
+	if copied.UnknownKind != "" || refusesCollections || p.isAheadOfInputs(ctx, &summary) {
+		var err error
+		summary, err = p.NewReader().Scan(ctx, offsets.NoPosition)
+		if err != nil {
+			return err
+		}
+	}
+
+	if err := p.checkKinds(summary.Kinds, withCollections); err != nil {
+		return err
+	}
+	return p.checkRecovered(ctx, &summary)
+}
+
+// isAheadOfInputs reports whether checkRecovered may raise a stream time or report a mismatch.
+func (p *Partition) isAheadOfInputs(ctx context.Context, summary *snapshotlog.Summary) bool {
+	for i, in := range p.ownership.Inputs.All {
+		stored := summary.Input(i, in.Topic.Name)
+		if stored.StreamTime > in.Offsets.StreamTime.At(in.Offsets.Committable().Offset) {
+			return true
+		}
+
+		if reconcile.IsSourceAbove(stored.Source, in.End) {
+			// in.End is from the takeover, and the log may have grown since.
+			log, err := in.Topic.Span(ctx, p.ownership.ID)
+			if err != nil || reconcile.IsSourceAbove(stored.Source, log.End) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// CopyHasValidSources reports whether the local copy shows that no source offset is above its input.
+func (p *Partition) CopyHasValidSources(copies *localcopy.Set, facts reconcile.Facts) bool {
+	lease := copies.Acquire(p.ownership.ID, localcopy.LeaseConfig{})
+	defer lease.Release(errdefs.ErrClosed)
+	if err := lease.Sync(p.ownership.TakeoverCtx, facts.Snapshots.End, nil); err != nil {
+		return false // the takeover then scans the log, which reports the cause
+	}
+
+	summary := lease.Summary().Headers
+	for i, in := range facts.Inputs() {
+		if reconcile.IsSourceAbove(summary.Input(i, in.Input).Source, in.InputLog.End) {
+			return false
+		}
+	}
+	return true
 }

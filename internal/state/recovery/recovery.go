@@ -4,6 +4,7 @@ package recovery
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync/atomic"
 	"time"
@@ -15,6 +16,8 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/localcopy"
 	"github.com/kafkafence/persistence/internal/state/ownership"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
@@ -182,4 +185,86 @@ func (p *Partition) Load(readLog func() error) (err error) {
 		p.failedLoad.Store(&snapshotlog.Progress{Position: progress.Position, Err: err})
 	}
 	return err
+}
+
+// checkNotPurged ends the ownership if a recovery found that all snapshots were deleted after the takeover had
+// checked them. The next takeover reports the mismatch.
+func (p *Partition) checkNotPurged(logStart int64) error {
+	if !p.ownership.Commit.IsPurgedAt(logStart) {
+		return nil
+	}
+	if p.ownership.ReleaseReason() == nil {
+		p.ownership.OnFenced(commit.ErrPurged)
+	}
+	return p.ownership.ReleaseReason()
+}
+
+var errNeedsFlow = errors.New("the state has collections, which only a flow can read; run the flow, or rebuild the partition")
+
+// checkKinds ends the ownership if the recovery found records that the handler cannot interpret, so that a handler
+// that ignores the error cannot write either. It also restores a format that the last commit has lost.
+func (p *Partition) checkKinds(kinds snapshotlog.Kinds, withCollections bool) error {
+	var cause error
+	switch {
+	case kinds.Unknown != nil:
+		cause = kinds.Unknown
+	case !kinds.HasCollections:
+		return nil
+	case withCollections:
+		p.ownership.Commit.SetFormat(format.CollectionsFormat)
+		return nil
+	default:
+		cause = errNeedsFlow
+	}
+
+	if p.ownership.ReleaseReason() == nil {
+		p.ownership.Terminate(p.ownership.FormatError(cause))
+	}
+	return p.ownership.ReleaseReason()
+}
+
+// checkRecovered restores each input's stream time from the recovered snapshots, in case the last
+// commit had none, and verifies that their source offsets lie within the input logs.
+func (p *Partition) checkRecovered(ctx context.Context, summary *snapshotlog.Summary) error {
+	ctx, cancel := p.ownership.WithStallTimeout(ctx, "all snapshots were read, but listing the input's end offset timed out after")
+	defer cancel()
+
+	for i, in := range p.ownership.Inputs.All {
+		stored := summary.Input(i, in.Topic.Name)
+		in.Offsets.StreamTime.Raise(0, stored.StreamTime)
+		if !reconcile.IsSourceAbove(stored.Source, in.End) {
+			continue
+		}
+
+		// in.End is from the takeover, and the log may have grown since.
+		var log wire.Span
+		err := p.ownership.Retry(ctx, "looking up the input log", func() (err error) {
+			log, err = in.Topic.Span(ctx, p.ownership.ID)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if !reconcile.IsSourceAbove(stored.Source, log.End) {
+			continue
+		}
+
+		found := reconcile.Agreement{
+			Topic:         in.Topic.Name,
+			SnapshotTopic: p.ownership.Topics.Snapshot.Name,
+			Partition:     p.ownership.ID,
+			InputStart:    log.Start,
+			InputEnd:      log.End,
+			Source:        stored.Source,
+			Committed:     in.ResumePosition().Offset,
+			Start:         offsets.NoPosition,
+			End:           offsets.NoPosition,
+			VouchedEnd:    offsets.NoPosition,
+			Committable:   offsets.NoPosition,
+		}
+		if err := p.cfg.SourceAboveInput(found); err != nil {
+			return err
+		}
+	}
+	return nil
 }
