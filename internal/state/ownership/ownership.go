@@ -3,7 +3,10 @@
 package ownership
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -11,14 +14,18 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/outage"
+	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/group"
 	"github.com/kafkafence/persistence/internal/state/localcopy"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
@@ -112,31 +119,69 @@ func New(m Member, id int32, inputs consumer.Config) *Ownership {
 	return o
 }
 
-func (o *Ownership) String() string { return o.Inputs.Primary.String() }
+// This file has the lookups of a takeover.
 
-// Status returns the state, and whether MarkPolled has been called.
-func (o *Ownership) Status() (state State, polled bool) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.mu.state, o.mu.polled
-}
-
-func (o *Ownership) MarkPolled() {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.mu.polled = true
-}
-
-// IfOwned calls f if the state is Owned, and delays the release until it returns. f must not call the ownership's methods.
-func (o *Ownership) IfOwned(f func()) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.mu.state == Owned {
-		f()
+// LookUpFacts fetches the log bounds and the secondary inputs' commits for reconcile.Decide. committed is
+// the primary input's commit. It reads no snapshots.
+func (o *Ownership) LookUpFacts(ctx context.Context, committed wire.Commit) (reconcile.Facts, error) {
+	primary := o.Topics.Primary()
+	facts := reconcile.Facts{
+		Partition:     o.ID,
+		Stateless:     o.Stateless,
+		Positions:     o.Positions,
+		SnapshotTopic: o.Topics.Snapshot.Name,
+		SnapshotID:    format.TopicID(o.Topics.Snapshot.ID),
+		InputFacts:    reconcile.InputFacts{Input: primary.Name, InputID: format.TopicID(primary.ID), Committed: committed},
 	}
+
+	snapshotLog := func() (err error) {
+		if !o.Stateless {
+			facts.Snapshots, err = wire.ReadSpan(ctx, o.Topics.List, o.Topics.Snapshot.Name, o.ID)
+		}
+		return err
+	}
+	primaryLog := func() (err error) {
+		facts.InputLog, err = primary.SpanForCommit(ctx, o.ID, committed)
+		return err
+	}
+	secondaryInputs := func() (err error) {
+		facts.Secondary, err = o.lookUpSecondary(ctx)
+		return err
+	}
+
+	err := wait.Concurrently(snapshotLog, primaryLog, secondaryInputs)
+	if err != nil {
+		return facts, err
+	}
+
+	err = inspect.CheckMarkers(ctx, o.Topics.Reader, o.Topics.Snapshot, &facts)
+	return facts, err
 }
 
-func (o *Ownership) MarkProgress() { o.LastProgress.Store(time.Now()) }
+// lookUpSecondary fetches the commit and log bounds of each secondary input. One transaction commits
+// the offsets of all inputs, so these commits are final once the primary input's is.
+func (o *Ownership) lookUpSecondary(ctx context.Context) ([]reconcile.InputFacts, error) {
+	inputs := o.Topics.Inputs()[1:]
+	all := make([]reconcile.InputFacts, len(inputs))
+	lookups := make([]func() error, len(inputs))
+	for i, in := range inputs {
+		facts := &all[i]
+		facts.Input = in.Name
+		facts.InputID = format.TopicID(in.ID)
+
+		lookups[i] = func() (err error) {
+			facts.Committed, err = in.Committed.Stable(ctx, o.ID)
+			if err != nil {
+				return err
+			}
+			facts.InputLog, err = in.SpanForCommit(ctx, o.ID, facts.Committed)
+			return err
+		}
+	}
+
+	err := wait.Concurrently(lookups...)
+	return all, err
+}
 
 // StartGroupCommit marks the partition as owned and starts its group commit goroutine. It returns
 // false if the release has already begun.
@@ -154,58 +199,6 @@ func (o *Ownership) StartGroupCommit() bool {
 		o.Commit.Run(o.Ctx)
 	}()
 	return true
-}
-
-// WasTakenOver reports whether the takeover completed. It stays true after the ownership has ended.
-func (o *Ownership) WasTakenOver() bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.mu.commitStarted
-}
-
-// IsOwned reports whether the takeover has completed and the ownership has not ended.
-func (o *Ownership) IsOwned() bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	isFlushing := o.mu.state == Releasing && o.mu.commitStarted // a release can also begin during the takeover
-	return o.mu.state == Owned || isFlushing
-}
-
-// CheckWritable returns nil until the ownership has ended, and then the reason why it ended.
-func (o *Ownership) CheckWritable() error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.mu.state == Ended {
-		return o.mu.reason
-	}
-	return nil
-}
-
-// CheckCallable returns nil until EndCalls has been called, and then the reason for the release.
-func (o *Ownership) CheckCallable() error {
-	select {
-	case <-o.CallsEnded:
-		return o.ReleaseReason()
-	default:
-		return nil
-	}
-}
-
-// ReleaseReason returns nil until the release begins, and then the reason for the release.
-func (o *Ownership) ReleaseReason() error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.mu.reason
-}
-
-// UntilReleased returns a context that also ends when the release of the partition begins.
-func (o *Ownership) UntilReleased(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	stop := context.AfterFunc(o.TakeoverCtx, func() { cancel(context.Cause(o.TakeoverCtx)) })
-	return ctx, func() {
-		stop()
-		cancel(nil)
-	}
 }
 
 // BeginRelease starts a graceful release: Poll returns reason, and a running takeover or recovery is
@@ -273,4 +266,172 @@ func (o *Ownership) Terminate(reason error) {
 		}
 		close(o.Released)
 	}()
+}
+
+// This file ends an ownership without a rebalance, and decides when the partition may be taken over again.
+
+// OnFenced ends an ownership whose generation the coordinator kept rejecting, or that another owner
+// has superseded, or whose snapshots were purged. A producer conflict also ends Run.
+func (o *Ownership) OnFenced(err error) {
+	if errors.Is(err, commit.ErrPurged) {
+		o.Log.Error("the snapshot log was purged; releasing the partition", "error", err)
+	} else {
+		o.Log.Error("fenced; releasing the partition", "error", err)
+	}
+
+	o.Terminate(err)
+	if errors.Is(err, errdefs.ErrProducerConflict) {
+		o.Fail(fmt.Errorf("persistence: %v: %w", o, err))
+	}
+}
+
+// ErrOutage ends an ownership that a transient fault of the cluster holds up. The next one starts from what has committed, so
+// neither the handler nor the group commit has to resolve what was in flight.
+var ErrOutage = fmt.Errorf("%w until the end of an outage", errdefs.ErrLost)
+
+var errCoordinatorLost = errors.New("the group coordinator was unreachable")
+
+// EndIfCoordinatorLost ends the ownership if the group coordinator is unreachable, or was after the given time.
+func (o *Ownership) EndIfCoordinatorLost(since time.Time) {
+	if o.Group.OutageSince(since) || o.Group.Unreachable(o.Ctx) {
+		o.EndWithoutCoordinator()
+	}
+}
+
+// EndWithoutCoordinator ends the ownership because the group coordinator is unreachable. kgo reports lost partitions only under the classic
+// protocol, and late. A release that has already begun keeps its time to flush, unless the member is cut off from all brokers.
+func (o *Ownership) EndWithoutCoordinator() {
+	state, _ := o.Status()
+	switch {
+	case o.ReleaseReason() == nil:
+		o.Log.WarnContext(repeats.Limited, "releasing the partition until the group coordinator is reachable again")
+		o.endInOutage(ErrOutage, errCoordinatorLost)
+	case state != Ended && o.Group.IsCutOff():
+		o.Log.WarnContext(repeats.Limited, "giving up the flush, because all brokers refuse connections; the next owner will reprocess the uncommitted events")
+		o.endInOutage(errdefs.ErrLost, errCoordinatorLost)
+	}
+}
+
+// Interrupt ends the ownership because of a transient fault. The reason is ErrOutage, or that of a graceful release that has
+// already begun. Interrupt returns an error that wraps both the reason and cause.
+func (o *Ownership) Interrupt(cause error) error {
+	o.mu.Lock()
+	hasEnded := o.mu.state == Ended
+	reason := cmp.Or(o.mu.reason, ErrOutage)
+	o.mu.interrupted = o.mu.interrupted || !hasEnded
+	o.mu.Unlock()
+	if hasEnded {
+		return errdefs.WithCause(reason, cause)
+	}
+
+	o.Log.WarnContext(repeats.Limited, "releasing the partition because of an outage", "error", cause)
+	o.Outage.Resume()
+	o.endInOutage(reason, cause)
+	return errdefs.AlsoMatching(o.ReleaseReason(), cause) // the reason has the text of the cause already
+}
+
+// endInOutage ends the ownership with an error that matches reason and ErrNotOwned. Later calls return it, so it must not match
+// the timeout or the unknown outcome in cause.
+func (o *Ownership) endInOutage(reason, cause error) {
+	o.Terminate(errdefs.AlsoMatching(fmt.Errorf("%w: %w", reason, errdefs.Detach(cause)), errdefs.ErrNotOwned))
+}
+
+func (o *Ownership) WasInterrupted() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.mu.interrupted
+}
+
+// LongestOutage returns the outage of the partition's requests or of one of its inputs, or else the zero Report.
+func (o *Ownership) LongestOutage() outage.Report {
+	longest, _ := o.Outage.Current()
+	for _, in := range o.Inputs.All {
+		if report, ok := in.Outage(); ok && report.Lasted > longest.Lasted {
+			longest = report
+		}
+	}
+	return longest
+}
+
+// FormatError returns the reason for refusing a partition whose records cannot be interpreted.
+func (o *Ownership) FormatError(cause error) error {
+	return fmt.Errorf("persistence: %v: %w: %w", o, errdefs.ErrSnapshotFormat, cause)
+}
+
+func (o *Ownership) String() string { return o.Inputs.Primary.String() }
+
+// Status returns the state, and whether MarkPolled has been called.
+func (o *Ownership) Status() (state State, polled bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.mu.state, o.mu.polled
+}
+
+func (o *Ownership) MarkPolled() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.mu.polled = true
+}
+
+// IfOwned calls f if the state is Owned, and delays the release until it returns. f must not call the ownership's methods.
+func (o *Ownership) IfOwned(f func()) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.mu.state == Owned {
+		f()
+	}
+}
+
+func (o *Ownership) MarkProgress() { o.LastProgress.Store(time.Now()) }
+
+// WasTakenOver reports whether the takeover completed. It stays true after the ownership has ended.
+func (o *Ownership) WasTakenOver() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.mu.commitStarted
+}
+
+// IsOwned reports whether the takeover has completed and the ownership has not ended.
+func (o *Ownership) IsOwned() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	isFlushing := o.mu.state == Releasing && o.mu.commitStarted // a release can also begin during the takeover
+	return o.mu.state == Owned || isFlushing
+}
+
+// CheckWritable returns nil until the ownership has ended, and then the reason why it ended.
+func (o *Ownership) CheckWritable() error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.mu.state == Ended {
+		return o.mu.reason
+	}
+	return nil
+}
+
+// CheckCallable returns nil until EndCalls has been called, and then the reason for the release.
+func (o *Ownership) CheckCallable() error {
+	select {
+	case <-o.CallsEnded:
+		return o.ReleaseReason()
+	default:
+		return nil
+	}
+}
+
+// ReleaseReason returns nil until the release begins, and then the reason for the release.
+func (o *Ownership) ReleaseReason() error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.mu.reason
+}
+
+// UntilReleased returns a context that also ends when the release of the partition begins.
+func (o *Ownership) UntilReleased(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(o.TakeoverCtx, func() { cancel(context.Cause(o.TakeoverCtx)) })
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
 }
