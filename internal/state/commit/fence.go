@@ -14,9 +14,33 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// This file stops a stale owner. The group coordinator rejects an offset commit with an old generation. A stale
-// owner can still obtain a current generation or a new producer epoch, however, so every owner reads the
-// group's last commit before it uses either. The root package's fence.go explains why this is sufficient.
+// This file stops a stale owner. The group coordinator rejects an offset commit with an old generation, but it does not
+// check who owns the partition. A stale owner that obtains a current generation and a new producer epoch therefore
+// passes both of the brokers' checks.
+//
+// The invariant: before an ownership sends offsets with a new generation or a new producer, it has read the group's last
+// commit, and found either its own owner ID or the commit that it inherited.
+//
+// For example, member A pauses while it owns a partition in which ann's count is 3, and B takes the partition over:
+//
+//	step                                           generation   epoch   last commit
+//	1  A commits ann=3                             5            10      offset 40, owner a
+//	2  A pauses, and the group removes A           6            10      offset 40, owner a
+//	3  B takes over, and commits ann=8             6            11      offset 45, owner b
+//	4  A rejoins, but still has its old ownership  7            11      offset 45, owner b
+//	5  A replaces its producer after a timeout     7            12      offset 45, owner b
+//	6  A is about to commit ann=4 and offset 41    7            12      offset 45, owner b
+//
+// The brokers would accept step 6, because generation 7 and epoch 12 are both current. The count would fall from 8 to 4.
+// But A has not verified this generation or this producer, so sendWithGeneration first reads the last commit. That
+// commit names owner b, so A's ownership ends with ErrFenced, and A sends nothing. B's next transaction fails, because
+// step 5 has fenced B's producer. B finds its own ID in the last commit, and continues with epoch 13.
+//
+// One check lasts until the generation or the producer changes. An owner that takes over after the check must bump the
+// epoch before it can commit, and the brokers then reject the previous owner's transactions.
+//
+// The table leaves out that, from transaction.version 2 on, every transaction bumps the epoch too. The root package's
+// fence.go describes the whole fence, including the takeover's part.
 
 // fence decides as which member an ownership commits, and finds out whether another owner has superseded it. Only the
 // goroutine that commits uses it.

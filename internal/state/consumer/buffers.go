@@ -9,6 +9,35 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
+// This file keeps fetched records within the memory budget. kgo fetches again whenever it is polled, so a handler that is slower
+// than the network would otherwise collect its whole backlog in memory.
+//
+// The invariant: an input whose buffer stays at its limit is paused before the next poll, and full buffers delay a poll
+// for at most maxPollDelay. A stuck partition therefore holds a bounded amount of memory, and does not stop the others.
+//
+// For example, a budget of 64 MiB has 8 MiB for fetches in flight, and 20 MiB for the buffers. A member has four partitions, whose
+// records take eight times their fetched size once they are decoded. Each partition gets a quarter of the 8 MiB, so the Poller
+// asks for 256 KiB per partition (fetchsize.go). Partition 0 has a backlog and a handler that is stuck for a while. The other buffers are empty,
+// so the budget gives partition 0 a limit of 3 MiB (budget.Pool):
+//
+//	                                        buffer   state of partition 0
+//	a fetch is delivered                    2 MiB    fetching
+//	a second fetch is delivered             4 MiB    draining: the Poller delays its next poll
+//	the delay ends, with nothing taken      4 MiB    paused: the Poller polls, and kgo fetches only partitions 1 to 3
+//	the handler takes 1 MiB, twice          2 MiB    paused
+//	the handler takes another 1 MiB         1 MiB    fetching, because the buffer is below half of its limit
+//
+// The delay is 100 ms if the other partitions have live traffic, and 250 ms if they are idle. If the buffer falls below its limit
+// in that time, there is no pause; bufferUsage.pollDelay says why that is cheaper.
+//
+// The limits alone are not enough, because a fetch returns whole batches, and an empty buffer accepts a batch of any size. Suppose
+// that the member has 96 partitions instead, each with a backlog in batches of 1 MiB. If fetching is faster than processing, the
+// buffers soon hold 96 MiB. So the partitions take turns: awaitTurn stops the Poller at about 20 unfinished batches, and lets it poll
+// again when a partition has finished its batch. Meanwhile the broker rotates the partitions of the fetch session.
+//
+// A delayed poll also delays the partitions with live traffic, and calls that wait for I/O need many partitions at once. That is why
+// maxPollDelay is short. A member that processes less than one fetch in that time still ends up with a batch for each partition.
+
 const (
 	// maxBufferedBytes is the most that an input takes from the budget. It is twice maxFetchMemory, so that a handler
 	// that keeps up does not reach it.
@@ -118,16 +147,6 @@ func (b *memberBuffers) awaitBufferDrain(ctx context.Context, began time.Time) {
 		}
 	}
 }
-
-// This file makes the partitions take turns if one record batch for each would exceed the budget.
-//
-// A fetch returns whole batches, and a batch stays in memory until its last record is finished. Suppose that the budget has 20 MiB
-// for fetched records, and that 96 partitions have a backlog in batches of 1 MiB. Each buffer accepts a batch, because it is empty.
-// If fetching is faster than processing, the buffers soon hold 96 MiB. So the Poller stops at about 20 batches, and polls again when
-// a partition has finished its batch. Meanwhile the broker rotates the partitions of the fetch session, so each gets its turn.
-//
-// A delayed poll also delays the partitions with live traffic, and calls that wait for I/O need many partitions at once. So a poll waits
-// for maxPollDelay at most. A member that processes less than one fetch in that time still ends up with a batch for each partition.
 
 const (
 	// maxTurn is how long a delivery can delay polls. After that, its partition counts as slow or stuck, and must not hold up the others.

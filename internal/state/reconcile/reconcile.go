@@ -2,6 +2,35 @@
 // snapshots and the input logs of one partition, and does no I/O. The caller looks up the facts. Each finding can
 // explain itself to an operator.
 //
+// A transaction commits the offset and the snapshots together, but each can later be changed or lost without the other. The
+// invariant: a takeover continues only if the state and the input still match the resume offset, or if the choice for
+// each mismatch allows it.
+//
+// For example, a flow's record 40 is stuck, while record 43 has deleted the key bob. The last transaction has left:
+//
+//	the input          offsets 10 to 59
+//	the snapshot log   offsets 0 to 99, with bob's tombstone, whose source offset is 43;
+//	                   the last snapshot has the committable offset 40 in a header
+//	the commit         offset 40; its metadata says that the log ends at 100, and that a replay needs 1 tombstone
+//
+// With the default choices, the next takeover decides as follows:
+//
+//	   what has happened since           Decide compares           mismatch             result
+//	1  nothing                           end 100, 1 tombstone      none                 resume at 40
+//	2  the group's offset has expired    no offset, header 40      OffsetMissing        resume at 40
+//	3  a tool has set the offset to 50   offset 50, header 40      OffsetAhead          fail
+//	4  the snapshot log was truncated    end 90, recorded 100      SnapshotsTruncated   fail
+//	5  retention has deleted input       offset 40, start 45       OffsetBelowInput     fail
+//	6  the tombstone has expired         0 tombstones, counted 1   TombstonesExpired    fail
+//
+// Continuing in rows 3 to 5 would silently lose the effects of events. In row 6, the replay would process bob's events
+// from offset 40 on a second time, because only the tombstone shows that they were processed. Compaction removes
+// a tombstone without changing the log's end, so only the count reveals the loss.
+//
+// Decide asks for each read of the snapshot log by returning an incomplete Plan. In row 1, it asks only for the tombstones
+// (NeedTombstones). In rows 2 and 3, the commit's metadata is gone, so it first asks for a scan of the whole log (NeedScan).
+// The scan finds the committable offset, and a copy of the count in another header.
+//
 // The subfolders have the same checks for use outside a member.
 package reconcile
 
@@ -89,16 +118,15 @@ type reconciler struct {
 }
 
 // Decide compares the committed offsets, the snapshots and the input logs, and decides where each
-// input resumes. It does no I/O: if it needs the snapshots, it returns a plan that asks for them.
+// input resumes.
 //
 // Each input is checked separately, and a mismatch of one input moves only that input. Lost
 // snapshots and a rebuild affect all inputs. If there are several mismatches, the order of
 // precedence is Fail, Refuse, Rebuild, Resume, Accept.
 //
-// A commit made by this library records the topic IDs and the end of the snapshot log, so it can be
-// checked without reading the snapshots. An offset that is missing, or that a tool has set, is
-// compared with the highest committable offset in the snapshot headers: the effects of all events
-// below that offset are in the log. Finding it takes a scan of the snapshot partition.
+// A commit made by this library also records the topic IDs, which reveal a recreated topic. If the
+// snapshots have several committable offsets, the highest counts: the effects of all events below
+// that offset are in the log.
 func Decide(f Facts, choice func(Mismatch) Choice) Plan {
 	r := &reconciler{Facts: &f, choice: choice, checks: f.checks()}
 	primary := r.checks[0]
