@@ -30,29 +30,34 @@ import (
 // the requests of one connection in order, so a consumer's long poll on it
 // would hold each fetch up.
 type Cursor struct {
-	cl            *kgo.Client
-	topic         wire.Topic
-	partition     int32
-	maxBytes      int32
-	readLimit     int32 // the largest fetch size that fits kgo.BrokerMaxReadBytes and maxResponseBytes
-	leader        int32
+	cl        *kgo.Client
+	topic     wire.Topic // lookUpLeader adds the ID if the caller has given only the name
+	partition int32
+	maxBytes  int32 // the fetch size that the caller wants
+	readLimit int32 // the largest fetch size that fits kgo.BrokerMaxReadBytes and maxResponseBytes
+
+	// Where fetches go. lookUpLeader or Pin sets the leader and its epoch.
+	leader        int32 // the broker ID
 	epoch         int32 // the leader epoch; -1 if unknown
-	leaderKnown   bool
-	pinned        bool  // the caller sets the leader
-	lastEmptyAt   int64 // the position of the last empty response; -1 if there was none
+	leaderKnown   bool  // false if the next fetch must look the leader up first
+	pinned        bool  // the caller sets the leader, so there are no lookups
+	lastEmptyAt   int64 // the position of the last empty response, or -1; a second one there causes a lookup
 	metadataStale bool  // a request failed, so the next leader lookup bypasses kgo's cache
-	decompressor  kgo.Decompressor
-	skipCRC       bool // kgo.DisableFetchCRCValidation is set
-	raw           bool
-	buffers       *buffers // nil unless Reuse was called
-	hooks         []kgo.HookFetchBatchRead
 
-	undecoded *response // the undecoded remainder of the last response
-	tally     tally     // see proveEmptyTail
+	// How responses are decoded.
+	decompressor kgo.Decompressor         // the user's, or else the default without kgo's limit on a batch
+	skipCRC      bool                     // kgo.DisableFetchCRCValidation is set
+	raw          bool                     // set by Raw: return uncommitted records and control records too
+	buffers      *buffers                 // recycles the memory of released batches; nil unless Reuse was called
+	hooks        []kgo.HookFetchBatchRead // the client's hooks, which are called for each decoded batch
 
-	aheadCtx   context.Context // nil unless ReadAhead was called
-	prefetched *prefetch
-	inFlight   sync.WaitGroup // counts the read-ahead requests, including abandoned ones
+	undecoded *response // the undecoded remainder of the last response, or nil
+	tally     tally     // the sizes of the log's batches, added up over several fetches to prove that the log has no more
+
+	// Reading ahead. The goroutine of a request writes only its own prefetch.
+	aheadCtx   context.Context // the context of the requests; nil unless ReadAhead was called
+	prefetched *prefetch       // the request for the next response, or nil
+	inFlight   sync.WaitGroup  // counts the read-ahead requests, including abandoned ones
 }
 
 // prefetch is a read-ahead request. Its result is valid once done is closed.

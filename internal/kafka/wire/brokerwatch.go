@@ -30,17 +30,19 @@ import (
 // A watch from NewBrokerWatch also keeps its clients in one cluster, replaces seeds that do not respond, and backs off from a
 // broker's limit on connections and from failing logins. The zero value does none of that. Both are ready for concurrent use.
 type BrokerWatch struct {
-	clients sync.Map // the keys are the *watchedClient that have tried to connect and are not closed
-	status  brokerStatus
-	seeds   seedChoice
-	limits  connectionLimits
-	logins  loginBackoff
-	cluster clusterCheck // its guard is nil in the zero value
+	// The clients' hooks and dialers write these fields, from kgo's goroutines. Each field does its own locking.
+	clients sync.Map         // the keys are the *watchedClient that have tried to connect and are not closed
+	status  brokerStatus     // which brokers have recently failed, and why the last attempt to connect did
+	seeds   seedChoice       // the seeds that all clients use, and the search for a seed that responds
+	limits  connectionLimits // the addresses that are at a limit on connections, and when to try each again
+	logins  loginBackoff     // the addresses whose last login has failed, and when to try the next login
+	cluster clusterCheck     // checks the cluster ID on each new connection; its guard is nil in the zero value
 
-	isIdentifying atomic.Bool // checkClusterAt is running
+	isIdentifying atomic.Bool // checkClusterAt is asking an address for its cluster; allows one such probe at a time
 
-	dial    dialFunc // the user's, including TLS
-	usesTLS bool
+	// NewBrokerWatch sets these fields from the user's options.
+	dial    dialFunc // the user's dialer, including TLS
+	usesTLS bool     // the user has enabled TLS, which the clients' own options no longer show
 }
 
 // NewBrokerWatch returns a watch for clients with the seeds and the dialer of settings, which only needs to support OptValue.

@@ -9,6 +9,13 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// This file measures the brokers' offset.metadata.max.bytes, which limits the progress lists of Module.Process. Reading
+// the setting needs a permission on the cluster that services rarely have, so the ownership's first transaction tries
+// padded metadata instead.
+//
+// The invariant: the room for a partition's lists changes only in a takeover that inherits empty lists. A lower limit or
+// an added input could otherwise cut a finished record off a list, and the record would be processed again.
+
 // measureMetadataLimit fits the room for the progress lists to the limit, if the room may still change. It stores a failure in a.
 func (g *GroupCommit) measureMetadataLimit(ctx context.Context, a *attemptResult, txn Txn) {
 	if !g.metadata.progress.mayChangeRoom {

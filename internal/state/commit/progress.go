@@ -19,7 +19,7 @@ type progressKeeper struct {
 	committed []format.Progress // in the last commit
 
 	room          atomic.Int64 // the bits that each list may have in a commit
-	mayChangeRoom bool         // see metadatalimit.go
+	mayChangeRoom bool         // the inherited lists are empty and nothing has committed yet, so room may still be measured
 }
 
 // init starts from the inherited progress lists, and makes the trackers collect finished records for

@@ -9,9 +9,9 @@ import (
 )
 
 // A tombstone's source offsets identify the replayed events of a deleted key, so the tombstone is "needed"
-// until the committed offsets have passed those events; see package tombstones. This file renews needed
-// tombstones, by writing them again before Kafka removes them. It belongs to this package because only the
-// goroutine that commits knows that a key has no newer snapshot.
+// until the committed offsets have passed those events; see package tombstones. This file tracks the needed
+// tombstones, which GroupCommit.renewTombstones writes again before Kafka removes them. The renewal belongs to this
+// package because only the goroutine that commits knows that a key has no newer snapshot.
 
 // maxRenewedTombstones limits one transaction of renewals, so that it hardly delays the writes.
 const maxRenewedTombstones = 4000

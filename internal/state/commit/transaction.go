@@ -36,7 +36,7 @@ type attemptResult struct {
 
 	tombstones format.NeededTombstones // in the commit metadata
 
-	endsOutage bool // see GroupCommit.wouldEndOutage
+	endsOutage bool // committing the transaction proves that the current outage, if any, is over
 
 	sender wire.Member // the membership with which the offsets were last sent
 

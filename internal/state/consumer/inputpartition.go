@@ -32,46 +32,53 @@ import (
 // From then on the Poller calls deliver and the handler calls take, concurrently.
 type InputPartition struct {
 	Topic         *topics.InputTopic
-	ID            int32
+	ID            int32 // the partition number
 	log           *slog.Logger
-	Offsets       offsets.Tracker
+	Offsets       offsets.Tracker // the finished records, and from them the offset to commit; has its own lock
 	OffsetFetched chan struct{}   // closed once kgo has fetched the committed offset
 	wake          chan<- struct{} // signaled when records or an error may be ready to take
-	End           int64           // the log's end offset at the takeover
-	leaderLog     *interleave.Log // used only by CheckLeader; nil until then
-	highWatermark atomic.Int64    // of the last fetch with records
+	End           int64           // the log's end offset at the takeover; set by Begin
+	leaderLog     *interleave.Log // asks the leader for CheckLeader, which alone uses it; nil until then
+	highWatermark atomic.Int64    // of the last fetch with records; written by deliver
 
 	mu struct {
 		sync.Mutex
+
+		// Where reading starts.
 		clientOffset    int64            // where kgo starts without a seek; offsets.NoPosition if unknown or outdated
 		resume          offsets.Position // where the ownership starts to read
 		abandonedOffset int64            // clientOffset if it differs from resume, until the first record arrives
 
-		backlogs Backlogs // see WarnOfDuplicates
+		backlogs Backlogs // recognizes a replayed dead letter whose original is read too; set by WarnOfDuplicates
 
-		active        bool             // whether polled records are accepted; changes only between polls
-		nextOffset    int64            // the offset after the last record read
-		skippedUntil  offsets.Position // the end of the last range that skipEmptyLocked has skipped
-		batches       []offsets.Batch
-		records       int
-		bytes         int
-		takenBytes    int // the size of the last take, which counts until the next one
-		lastDelivery  delivery
+		// The position and the buffer. The Poller adds to the buffer, and the handler's Poll takes from it.
+		active       bool             // whether polled records are accepted; changes only between polls
+		nextOffset   int64            // the offset after the last record read
+		skippedUntil offsets.Position // the end of the last range that skipEmptyLocked has skipped
+		batches      []offsets.Batch  // the buffer, oldest first; take returns one batch
+		records      int              // the number of records in batches
+		bytes        int              // the memory of the records in batches
+
+		// Backpressure; buffers.go works through an example.
+		takenBytes    int             // the size of the last take, which counts until the next one
+		lastDelivery  delivery        // the last fetched records, which delay the Poller's next poll if many inputs hold some
 		hasBacklog    bool            // the leader is known to have more records
-		account       *budget.Account // nil until activate
+		account       *budget.Account // is charged bytes and takenBytes, and returns the buffer's limit; nil until activate
 		bufferedSince time.Time       // when the buffer last became non-empty
 		pausedAtBytes int             // the limit that paused fetching; 0 if not paused
 		pausedSince   time.Time       // the start of the last pause
-		wasPausedLong bool            // the last pause took longPause or more
-		draining      bool            // see bufferUsage
-		member        *memberBuffers  // nil until activate
+		wasPausedLong bool            // the last pause took longPause or more, so the next one begins without draining
+		draining      bool            // the buffer is full, but gets a moment to drain before fetching is paused
+		member        *memberBuffers  // the totals of all inputs, which decide when the Poller polls; nil until activate
 		reported      bufferUsage     // this input's contribution to member
-		err           error           // the error that ended reading permanently
-		allErrors     errorStreak     // all fetch and connection errors
-		fatalErrors   errorStreak     // only the errors that end reading if they persist
-		leaderCheck   leaderCheck
-		end           inputEnd
-		closed        bool
+
+		// Why reading stops.
+		err         error       // the error that ended reading permanently
+		allErrors   errorStreak // all fetch and connection errors since the last record
+		fatalErrors errorStreak // only the errors that end reading if they persist
+		leaderCheck leaderCheck // the result of the last CheckLeader
+		end         inputEnd    // where a bounded run stops reading; zero in other runs
+		closed      bool        // set by Drop when the ownership ends
 	}
 }
 

@@ -30,22 +30,27 @@ type Config struct {
 
 // Inputs contains the same partition of every input topic, for one ownership.
 type Inputs struct {
-	Primary *InputPartition
-	All     []*InputPartition // the primary input first
-	Merging atomic.Bool       // set while Poll waits for another input
+	Primary *InputPartition   // All[0]
+	All     []*InputPartition // the primary input first; never changes
+	Merging atomic.Bool       // set by Poll while it waits for another input
 
 	cfg   Config
 	ctx   context.Context // ends when the partition is to be released
-	id    int32
-	log   *slog.Logger
-	merge mergeState
-	wake  chan struct{} // signaled when there may be records to take
+	id    int32           // the partition number
+	log   *slog.Logger    // the primary input's logger
+	merge mergeState      // orders the records of several inputs; has its own locks; unused for a single input without a pacer
+	wake  chan struct{}   // signaled when there may be records to take, to wake Poll
 
-	pacer         atomic.Pointer[pacer]      // nil unless Pace was called
-	pauseReason   atomic.Pointer[stall.Wait] // why Poll holds buffered records back, or nil
-	waitsForTable atomic.Bool                // events wait for a table
+	// pacer limits the records of one Poll, and chooses the inputs whose buffered records Poll holds back. A flow sets
+	// it through Pace. It is nil otherwise.
+	pacer atomic.Pointer[pacer]
+	// pauseReason is why the pacer holds records back, if Poll has nothing else to return. It is nil otherwise. Each
+	// mergeStep writes it. Poll then looks again periodically, and the Sampler reports it as a wait.
+	pauseReason atomic.Pointer[stall.Wait]
+	// waitsForTable is set while events are held back until their table has been read. Each mergeStep writes it.
+	waitsForTable atomic.Bool
 
-	advanced chan struct{} // signaled when the committable offset of an input has moved
+	advanced chan struct{} // signaled by the inputs' trackers when a committable offset has moved
 }
 
 // NewInputs returns the inputs of a new ownership. ctx must end when the partition is to be released.

@@ -16,6 +16,9 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
 
+// This file asks an input's leader about the offsets that kgo has not delivered. They either hold records, so that fetching is
+// stuck, or are empty, and can be skipped.
+
 // leaderCheck is what an input's leader has said about the records that kgo has not fetched.
 type leaderCheck struct {
 	position      int64     // the input's next offset at the last check
@@ -32,7 +35,7 @@ type leaderCheck struct {
 // says nothing about a partition that it has stopped fetching, or whose responses are empty. CheckLeader blocks until
 // the leader has answered or ctx ends. Calls must not overlap.
 //
-// It also moves the input past the offsets that it finds to be empty; see emptytail.go.
+// It also moves the input past the offsets that it finds to be empty, with skipEmptyLocked.
 func (in *InputPartition) CheckLeader(ctx context.Context) {
 	in.mu.Lock()
 	check, position, needsNoCheck := in.mu.leaderCheck, in.mu.nextOffset, in.mu.records > 0 || in.mu.end.reached
@@ -130,11 +133,11 @@ func (in *InputPartition) fetchProgress(due time.Time) (position int64, unfetche
 	return position, unfetched
 }
 
+// skipEmptyLocked moves the input and its committable offset past the offsets in [from, to), which hold no committed record.
+//
 // kgo skips aborted and compacted records without reporting its position, so a quiet input can stay below the end of its log. Once
-// retention has deleted those offsets, nobody can tell them from lost events. This file therefore moves the input and its
-// committable offset past them while a scan can still prove that they are empty.
-
-// skipEmptyLocked moves the input past the offsets in [from, to), which hold no committed record.
+// retention has deleted those offsets, nobody can tell them from lost events. They are therefore skipped while a scan can still
+// prove that they are empty.
 func (in *InputPartition) skipEmptyLocked(from int64, to offsets.Position) {
 	isReading := in.mu.active && !in.mu.closed && in.mu.err == nil
 	hasEnd := in.mu.end.bounded && in.mu.end.Offset != format.Unknown // CheckEnd moves the input, and no further than its end

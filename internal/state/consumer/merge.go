@@ -19,6 +19,20 @@ import (
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 )
 
+// This file chooses the records that Poll returns from an ownership's buffers. An interleave.Merger orders them by time, and
+// a flow's pacer can pause an input. For example, these records are buffered, and the pacer may pause orders:
+//
+//	orders     10:01   10:03   10:05
+//	payments       10:02   10:04
+//
+//	the pause of orders   mode in the merger   the next Polls return
+//	none                  Free                 10:01, 10:02, 10:03, 10:04, and 10:05 once payments is known to have no more
+//	keeps the order       Passive              10:01, 10:02, 10:03, 10:04
+//	allows overtaking     Stopped              10:02, 10:04
+//
+// The pacer does not stop any fetch itself. The merge takes no more records from an input while it still holds some, so
+// the buffer of a paused input fills, and backpressure then pauses its fetches; see buffers.go.
+
 // MergeWaitInfo mirrors the root package's type of the same name.
 type MergeWaitInfo struct {
 	Topic     string
@@ -38,22 +52,24 @@ const mergeLogInterval = time.Minute
 
 // mergeState connects a partition's inputs, Health and Trace to an interleave.Merger.
 type mergeState struct {
-	mu     sync.Mutex         // never held during I/O or while user code runs
-	merger *interleave.Merger // nil before the first Poll
+	// mu guards the fields up to polling. It is never held during I/O or while user code runs. The first Poll sets
+	// inputs and logs, which do not change afterwards.
+	mu     sync.Mutex
+	merger *interleave.Merger // holds the records that were taken from the buffers but not yet polled; nil before the first Poll
 	inputs []*InputPartition  // in tie order, as the merger numbers them
-	logs   []*interleave.Log  // one for each of inputs
-	gate   *barrier.Gate      // nil without Config.Barrier
+	logs   []*interleave.Log  // for each of inputs, runs the merger's queries at the leader
+	gate   *barrier.Gate      // holds events back until their table has been read; nil without Config.Barrier
 
-	readAheadEnds []int64 // see Outstanding.ReadAhead
+	readAheadEnds []int64 // for each of Inputs.All, the offset at which the merge stops it; nil except during Outstanding.ReadAhead
 
 	waits       []interleave.Wait // the inputs that the last step waited for
-	expired     int64
-	lastExpired MergeWaitInfo
+	expired     int64             // how often MergeWait has expired
+	lastExpired MergeWaitInfo     // the last wait that has expired
 
 	polling      sync.Mutex              // serializes take, and guards the fields below
-	timeOf       func(*kgo.Record) int64 // see MergeBy; nil for the record timestamp
-	expiryLogged time.Time
-	stallLogged  time.Time
+	timeOf       func(*kgo.Record) int64 // the time by which a record is merged; set by MergeBy; nil for the record's timestamp
+	expiryLogged time.Time               // when an expiry of MergeWait was last logged
+	stallLogged  time.Time               // when a stalled merge was last logged
 }
 
 // take returns the next records, or the error that ended reading, or neither if nothing is buffered or all inputs are paused.
@@ -256,9 +272,10 @@ func (ins *Inputs) MergeStall() error {
 	return nil
 }
 
+// pacer lets a flow hold back an input that is too far ahead in event time. It is immutable.
 type pacer struct {
-	maxRecords int
-	pauseOf    func(topic string, now time.Time) ownerctx.PollPause
+	maxRecords int                                                  // the most records that one Poll returns
+	pauseOf    func(topic string, now time.Time) ownerctx.PollPause // asked for each input in each mergeStep
 }
 
 // Pace limits each Poll to maxRecords, and makes it skip the inputs for which pauseOf returns a reason.

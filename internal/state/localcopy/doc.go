@@ -8,7 +8,7 @@
 //   - Only the read_committed log reader writes a copy, also on the owner. A copy therefore never holds
 //     uncommitted data, and needs no cleanup after a crash.
 //   - An open Lease loses no row when the log start rises. If that overtakes the reader, the reader stores the
-//     owner's committed writes in place of the deleted records; see logstart.go.
+//     owner's committed writes in place of the deleted records; see sink.go.
 //   - A copy has every tombstone that its owner needs to skip replays, and few others; see tombstones.go.
 //   - Rows, their indexes and the checkpoint that covers them change in one atomic write.
 //   - A copy that follow.Check rejects, or that the store reports as damaged, is deleted and loaded

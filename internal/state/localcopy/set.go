@@ -55,22 +55,23 @@ type Config struct {
 // Set stores the copies of one topic in one store. Call Open, Run and Close, in this order. The other
 // methods are safe for concurrent use after Open.
 type Set struct {
-	forgetMemory func() // see memwatch.CountStore
+	forgetMemory func() // called by Close; removes the store's memory from memwatch's count
 
 	cfg              Config
-	db               store.DB
-	budget           int64                 // bytes of memory for the cache and the overlays
-	cache            *cachepool.Pool       // three quarters of budget; the rest is for the overlays
-	selectionChanged chan struct{}         // signaled when the partitions to follow or their validations change
-	failed           atomic.Pointer[error] // the first error of the store; a repair resets it
-	stop             chan struct{}         // signaled when failed is set
-	leases           atomic.Int64
-	hits             atomic.Int64
-	misses           atomic.Int64
-	reader           atomic.Pointer[Reader] // changes under mu; see Set.Reader
+	db               store.DB               // holds the copies of all partitions
+	budget           int64                  // bytes of memory for the cache and the overlays
+	cache            *cachepool.Pool        // three quarters of budget; the rest is for the overlays
+	selectionChanged chan struct{}          // signaled when the partitions to follow or their validations change
+	failed           atomic.Pointer[error]  // the first error of the store; set by fail, and reset by Run after a repair
+	stop             chan struct{}          // signaled when failed is set, to stop the follower
+	leases           atomic.Int64           // the number of leases, which share the overlays' reserve; changes under mu
+	hits             atomic.Int64           // the cache hits that the owners have reported to Lease.CountLookups
+	misses           atomic.Int64           // the cache misses that the owners have reported to Lease.CountLookups
+	reader           atomic.Pointer[Reader] // a view's access to the copies; nil while they are incomplete; changes under mu
 
-	mu     sync.Mutex // never held during a call of the store
-	copies map[int32]*localCopy
+	// mu guards copies, and most fields of each copy. It is never held during a call of the store.
+	mu     sync.Mutex
+	copies map[int32]*localCopy // by partition; an entry is reset but never removed
 }
 
 // startupGrace is the least time for which a stored copy is kept after Open, so that the group can assign
@@ -496,6 +497,7 @@ func (s *Set) layout() string {
 	return layoutVersion
 }
 
+// localCopy is the state of one partition's copy.
 type localCopy struct {
 	id int32
 

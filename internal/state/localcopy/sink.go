@@ -9,6 +9,8 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/follow"
 )
 
+// This file changes the copies: it stores what the follower has read, removes tombstones, and trims rows that the log has lost.
+
 // idleSaveInterval is how often the checkpoint of an idle partition is written, to keep it fresh.
 const idleSaveInterval = 10 * time.Second
 
@@ -274,7 +276,7 @@ func (s sink) ReasonToReload(id int32, newHistory bool) (reason string) {
 	return reason
 }
 
-// This file handles a log start that rises, through DeleteRecords or retention.
+// The rest of this file handles a log start that rises, through DeleteRecords or retention.
 //
 // An owner with its state in memory loses nothing then, so neither may one with a copy: the rows stay until its
 // Lease ends. Ending the ownership instead would not do, because a takeover reports the loss only if nothing was

@@ -44,42 +44,44 @@ type Member struct {
 // Ownership is one uninterrupted period in which a member owns a partition. Its methods are safe for concurrent use.
 type Ownership struct {
 	Member
-	ID     int32
+	ID     int32 // the partition number
 	Log    *slog.Logger
-	Inputs *consumer.Inputs
-	Queue  *commit.Queue
-	Commit *commit.GroupCommit             // nil until the takeover claims the partition
+	Inputs *consumer.Inputs                // the fetched records and the offsets of each input
+	Queue  *commit.Queue                   // the writes that wait for a transaction
+	Commit *commit.GroupCommit             // commits the writes in Queue; nil until the takeover sets it to claim the partition
 	Lease  atomic.Pointer[localcopy.Lease] // the local copy; nil without a store, and until the handler starts
 
-	// Set these before use.
-	Outage     *outage.Tracker    // shared with the partition's earlier and later ownerships, while it stays assigned
-	Size       *txnsize.Limit     // of the next transaction
-	WriteError func(error) error  // wraps the error of a write
-	OnEnd      func(reason error) // runs before any goroutine sees Ended, and must not call the ownership's methods
+	// The caller of New sets these before use.
+	Outage     *outage.Tracker    // the requests that keep failing; shared with the partition's other ownerships while it stays assigned
+	Size       *txnsize.Limit     // limits the bytes of the next transaction, and adapts to how long transactions take
+	WriteError func(error) error  // wraps the error with which Terminate fails the queued writes
+	OnEnd      func(reason error) // runs under mu before any goroutine sees Ended, and must not call the ownership's methods
 
-	LastProgress wait.AtomicTime // when the handler last made progress
+	// The watchdog reads these to detect a stall. Any goroutine may write them.
+	LastProgress wait.AtomicTime // when the handler last made progress; written by MarkProgress
 	ActiveCalls  atomic.Int32    // number of calls in which the handler waits for a write or a recovery
 
-	// Ctx covers the ownership's I/O and is canceled when the ownership ends. The other two contexts
-	// derive from it. TakeoverCtx is canceled as soon as the release begins. HandlerCtx adds the values
-	// that identify the ownership.
-	Ctx            context.Context
-	cancel         context.CancelCauseFunc
+	// Ctx covers the ownership's I/O. Terminate cancels it.
+	Ctx    context.Context
+	cancel context.CancelCauseFunc
+	// TakeoverCtx derives from Ctx, and covers the takeover and recoveries. BeginRelease cancels it.
 	TakeoverCtx    context.Context
 	cancelTakeover context.CancelCauseFunc
-	HandlerCtx     context.Context
+	// HandlerCtx derives from Ctx. The caller of New adds the values that identify the ownership to the handler's calls.
+	HandlerCtx context.Context
 
 	HandlerDone chan struct{} // closed when the handler has returned or will never run
 	commitDone  chan struct{} // closed when the group commit has stopped or will never run
-	CallsEnded  chan struct{} // closed by EndCalls
+	CallsEnded  chan struct{} // closed by EndCalls; later calls of the application fail
 	Released    chan struct{} // closed when the ownership has ended and its cleanup is complete
 
-	endCallsOnce sync.Once
-	mu           struct {
+	endCallsOnce sync.Once // closes CallsEnded
+
+	mu struct {
 		sync.Mutex
 		state         State
 		reason        error              // why the partition is being released; nil until then
-		producer      *producer.Producer // nil before the takeover
+		producer      *producer.Producer // the partition's own producer; set by the takeover, and replaced by the group commit
 		commitStarted bool               // the group commit was started; never reset
 		interrupted   bool               // a transient fault has ended the ownership
 		polled        bool               // the handler has called Poll
@@ -118,8 +120,6 @@ func New(m Member, id int32, inputs consumer.Config) *Ownership {
 	o.Inputs = consumer.NewInputs(o.TakeoverCtx, m.Topics.Inputs(), id, inputs)
 	return o
 }
-
-// This file has the lookups of a takeover.
 
 // LookUpFacts fetches the log bounds and the secondary inputs' commits for reconcile.Decide. committed is
 // the primary input's commit. It reads no snapshots.
@@ -267,8 +267,6 @@ func (o *Ownership) Terminate(reason error) {
 		close(o.Released)
 	}()
 }
-
-// This file ends an ownership without a rebalance, and decides when the partition may be taken over again.
 
 // OnFenced ends an ownership whose generation the coordinator kept rejecting, or that another owner
 // has superseded, or whose snapshots were purged. A producer conflict also ends Run.

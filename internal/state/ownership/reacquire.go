@@ -15,6 +15,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit"
 )
 
+// This file decides when a partition may be taken over again, after its ownership has ended without a rebalance.
+
 // AwaitConfirmedAssignment blocks until it is safe to take a fenced partition over again. It returns
 // false if the partition is no longer assigned.
 //

@@ -37,11 +37,15 @@ type Config struct {
 type Partition struct {
 	ownership  *ownership.Ownership
 	cfg        Config
-	progress   atomic.Pointer[snapshotlog.Progress] // of the current or last recovery
-	failedLoad atomic.Pointer[snapshotlog.Progress] // of the last Load, if it has failed
+	progress   atomic.Pointer[snapshotlog.Progress] // of the current or last recovery, which replaces it as it reads; nil before the first
+	failedLoad atomic.Pointer[snapshotlog.Progress] // the position and error of the last Load, if it has failed; otherwise nil
 
-	expectedTombstones atomic.Pointer[expectedTombstones] // nil once a recovery has verified them
-	takeoverLease      atomic.Pointer[localcopy.Lease]    // see TombstonesInCopy
+	// expectedTombstones lists the tombstones that the takeover has found, and that a recovery must find too. ExpectTombstones
+	// sets it. It is nil if there are none, and once a recovery has verified them.
+	expectedTombstones atomic.Pointer[expectedTombstones]
+	// takeoverLease keeps the local copy from dropping those tombstones before the ownership has its own lease.
+	// TombstonesInCopy sets it, and AcquireCopy releases it.
+	takeoverLease atomic.Pointer[localcopy.Lease]
 }
 
 func New(own *ownership.Ownership, cfg Config) *Partition {

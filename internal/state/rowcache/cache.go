@@ -56,14 +56,16 @@ type Cache struct {
 	unflushed  int64        // the bytes written since the last flush began
 	awaitFlush func() error // waits for that flush
 
-	batches atomic.Int64 // the calls of Backend.Write that have begun
+	// batches counts the calls of Backend.Write that have begun. It changes under writing. Scan reads it to detect a batch
+	// that was written between its view of the young generation and its read of the backend.
+	batches atomic.Int64
 
-	sorting sync.Mutex // held while a view opens; taken before mu
+	sorting sync.Mutex // held while a view opens; guards the sorted runs of a generation; taken before mu
 
 	// mu guards the generations. They change only with writing held too, so its holder reads them without mu.
 	mu    sync.RWMutex
-	young *generation
-	old   []*generation // newest first
+	young *generation   // the writes that the backend does not have yet
+	old   []*generation // drained generations, which only answer reads; newest first
 }
 
 // New returns an empty cache. Nothing else may write to the backend.
@@ -121,7 +123,7 @@ func (c *Cache) Flush() error {
 	return await()
 }
 
-// The caller of the remaining methods holds c.writing.
+// The caller of the methods from here to size holds c.writing.
 
 // flushIfDue passes the cached writes (the young generation) to the backend and starts a flush, if adding write
 // would exceed the memory limit or MaxUnflushed. needed is the memory for write. A load is a series of writes
