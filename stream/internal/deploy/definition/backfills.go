@@ -102,13 +102,6 @@ func (d *Definition) markRevisions(previous Definition) {
 	}
 }
 
-// hasOtherRevision reports whether the operation of a step had another Revision in the previous description.
-func (d Description) hasOtherRevision(previous Description, s Step) bool {
-	old, isKnown := previous.Step(s.Operation())
-	last, _ := d.Step(s.Operation())
-	return isKnown && old.Revision != last.Revision
-}
-
 // keepBackfills copies the requests of the stored definition that concern the steps and consumers of d.
 func (d *Definition) keepBackfills(stored Definition) {
 	d.LastBackfill = stored.LastBackfill
@@ -136,25 +129,4 @@ func (d *Definition) RestoreBackfill(s Step, committed format.Backfill) {
 		d.askToResend(s.Name, topic, committed.Resent)
 		d.markAdded(s.Name, topic, committed.Resent)
 	}
-}
-
-// recomputedTogether returns the steps that must agree on Backfill.Recomputed with s. Both steps of a Regroup compare it with
-// the deploy number of each row.
-func (d Description) recomputedTogether(s Step) []string {
-	if last, _ := d.Step(s.Operation()); last.Kind == KindRegroup {
-		return []string{last.Inputs[0].From, last.Name}
-	}
-	return []string{s.Name}
-}
-
-// OutdatedBy returns the steps of d that must not run beside members of the next definition. An old member would write rows in
-// the old way after a backfill has passed them.
-func (d Definition) OutdatedBy(next Definition, proposed Description) []Step {
-	outdated := d.Description.OutdatedBy(proposed)
-	for _, s := range d.Description.Steps {
-		if next.Backfills[s.Name].Last() > d.LastBackfill {
-			outdated = append(outdated, s)
-		}
-	}
-	return outdated
 }

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 )
 
 // This file decides whether a job may continue from what an earlier version has stored, and run beside that version.
@@ -143,6 +144,22 @@ func (d Definition) checkTableKeys(s Step, proposed Description) (errs []error) 
 	return errs
 }
 
+// withoutReplaced returns the stored step s without the schemas of the rows that a backfill replaces, so that those schemas do
+// not restrict the next version. replaced has links and state topics.
+func (s Step) withoutReplaced(proposed Step, replaced map[string]bool) Step {
+	if replaced[s.StateTopic] {
+		s.State = s.State.withoutRowSchema(proposed.State)
+	}
+
+	s.Inputs = slices.Clone(s.Inputs)
+	for i, in := range s.Inputs {
+		if replaced[in.Topic] {
+			s.Inputs[i].Values = in.Values.withoutRowSchema(proposed.input(in.Topic).Values)
+		}
+	}
+	return s
+}
+
 // comparison collects the changes of a step that are not allowed. Its methods return what to store for the part that they compare.
 type comparison struct{ problems []string }
 
@@ -216,6 +233,255 @@ func (c *comparison) compareCollections(old, proposed map[string]*Encoding) map[
 	return merged
 }
 
+// checkSchemaRollback refuses the return of a state to an earlier schema that lacks a field.
+func (c *comparison) checkSchemaRollback(old, proposed Step) {
+	proposed.visitEncodingPairs(old, func(ours, stored *Encoding, isState bool) {
+		for _, schema := range stored.Schemas {
+			if lost := ours.fieldErasedFrom(stored, schema); isState && lost != "" {
+				c.refusef("its state has an earlier schema again, so %s would be erased (if that is intended, change the schema's doc)", lost)
+				return
+			}
+		}
+	})
+}
+
+// compareInputs records a refusal if a step cannot continue with its new inputs. If a link was removed earlier and is
+// now added again, compareInputs also checks the link's encoding against the stored encoding, and updates it in
+// merged.Inputs.
+func (c *comparison) compareInputs(stored Definition, old Step, merged *Step) {
+	if old.Kind != merged.Kind {
+		return // that refusal says enough
+	}
+	if reason := stored.whyInputsCannotChange(old, *merged); reason != "" {
+		c.refusef("its inputs changed from %v to %v, but %s", old.InputTopics(), merged.InputTopics(), reason)
+		return
+	}
+
+	// A link that returns can still have unprocessed events.
+	for i, in := range merged.Inputs {
+		if !slices.Contains(old.InputTopics(), in.Topic) {
+			merged.Inputs[i].Values = c.compareEncoding("the events from step "+in.From, stored.AddedInputs[in.Topic], in.Values)
+		}
+	}
+}
+
+// whyInputsCannotChange returns why a step cannot continue with the inputs of proposed, or "".
+func (d Definition) whyInputsCannotChange(old, proposed Step) string {
+	gained, lost := proposed.InputsBeyond(old), old.InputsBeyond(proposed)
+	isOriginal := func(in Input) bool { return !d.WasAdded(in.Topic) }
+	isSource := func(in Input) bool { return in.From == "" }
+	isTable := func(in Input) bool { return in.IsTable }
+
+	switch {
+	case proposed.Partitioner != "" && !slices.Equal(old.InputTopics(), proposed.InputTopics()): // the sides of sources differ only by their order
+		return "a step behind CoPartitioned must keep its sources and their order"
+	case len(gained)+len(lost) == 0:
+		return ""
+	case slices.ContainsFunc(slices.Concat(gained, lost), isSource):
+		return "only a step that reads links, as behind By, can gain an input"
+	case old.ReadsOnlyRows() || slices.ContainsFunc(gained, isTable):
+		return "only events can be added, and only to a step that reads events"
+	case slices.ContainsFunc(lost, isOriginal):
+		return "a step must keep the inputs that it began with, and further inputs can be added only through Merge"
+	case len(gained) > 0 && len(lost) > 0: // a renamed sender may start over, and its events would count twice
+		return "one deploy cannot both add and remove inputs"
+	case d.Description.Bounded:
+		return "a bounded run has begun"
+	case !keepsRanks(old, proposed):
+		return "the step orders events of the same time by their input, so only the last arguments of its Merge can be added or removed " +
+			"(with two sides, on the right side, or on the left side of an AsOf)"
+	}
+	return ""
+}
+
+// keepsRanks reports whether the inputs of both versions keep their rank among events of the same time. That rank is stored with
+// each waiting event, and with each result of a Lookup.
+func keepsRanks(old, proposed Step) bool {
+	if !proposed.InOrder && proposed.Kind != KindLookup {
+		return true
+	}
+
+	before, after := old.rankedInputs(), proposed.rankedInputs()
+	shared := min(len(before), len(after))
+	return slices.Equal(before[:shared], after[:shared])
+}
+
+// addedInputs returns the links that this deploy or an earlier one has added to existing steps, each with its
+// latest encoding. A link that was removed again keeps its entry, because it may return with unprocessed
+// events.
+func (d Definition) addedInputs(next Description) (added map[string]*Encoding) {
+	for _, s := range next.Steps {
+		old, known := d.Description.Step(s.Name)
+		if !known {
+			continue
+		}
+
+		for link, values := range d.AddedInputs {
+			if strings.HasPrefix(link, s.Group+".") {
+				setEntry(&added, link, values)
+			}
+		}
+		for _, in := range s.Inputs {
+			if d.WasAdded(in.Topic) || !slices.Contains(old.InputTopics(), in.Topic) {
+				setEntry(&added, in.Topic, in.Values)
+			}
+		}
+	}
+	return added
+}
+
+// checkTableReader refuses a step of proposed that would read a table's topic wrongly, given what the job has read so far.
+func (d Description) checkTableReader(s Step, proposed Description) error {
+	old, found := d.earlierReader(s, proposed)
+	if !found {
+		return nil
+	}
+	in := s.Inputs[0]
+	wasDebezium := old.input(in.Topic).IsDebezium
+	readsAgain := old.Name != s.Name
+
+	// Both codecs store JSON, so the encodings of the links do not show a swap.
+	switch {
+	case wasDebezium && !in.IsDebezium:
+		return fmt.Errorf("step %q no longer reads topic %s with debezium.Table, and another codec would mistake Debezium's change events for rows; "+
+			"keep debezium.Table, and pass it an upgrade if the row's type has changed, or %s", s.Name, in.Topic, proposed.RenameRemedy(s.Name))
+	case !wasDebezium && in.IsDebezium:
+		return fmt.Errorf("step %q now reads topic %s with debezium.Table, but the existing rows were read with another codec, "+
+			"and would not be converted; undo the change, or %s", s.Name, in.Topic, proposed.RenameRemedy(s.Name))
+	case readsAgain && in.rereadRemedy != "":
+		return fmt.Errorf("TableTopic.NewestWins makes step %q read topic %s again, but its codec has upgrades, which old records "+
+			"would skip, because a record without a version counts as the newest; %s", s.Name, in.Topic, in.rereadRemedy)
+	}
+	return nil
+}
+
+// earlierReader returns the step of d that has read a table's topic for a step of proposed. That is the step itself, or the one
+// that TableTopic.NewestWins replaces.
+func (d Description) earlierReader(reader Step, proposed Description) (_ Step, found bool) {
+	if len(reader.Inputs) == 0 || !reader.ReadsRowsFrom(reader.SourceTopic()) {
+		return Step{}, false
+	}
+
+	// The replacements follow the new reader in a chain. Senders come first, so one pass finds them all.
+	candidates := []string{reader.Name}
+	sender := reader.Name
+	for _, s := range proposed.Steps {
+		if s.Replaces != "" && s.Inputs[0].From == sender {
+			candidates = append(candidates, s.Replaces)
+			sender = s.Name
+		}
+	}
+
+	for _, name := range candidates {
+		if old, _ := d.Step(name); old.ReadsRowsFrom(reader.SourceTopic()) {
+			return old, true
+		}
+	}
+	return Step{}, false
+}
+
+// KeyCodecChange is a step that reads the keys of a table's topic with another codec than before.
+type KeyCodecChange struct{ Step, Topic, From, To string }
+
+// ChangedKeyCodecs returns the tables whose KeyCodec differs between d and proposed. The change is allowed, because
+// the earlier codec may have produced the same keys, or none at all.
+func (d Description) ChangedKeyCodecs(proposed Description) (changes []KeyCodecChange) {
+	for _, s := range proposed.Steps {
+		old, found := d.earlierReader(s, proposed)
+		if !found {
+			continue
+		}
+
+		in := s.Inputs[0]
+		earlier := old.input(in.Topic).KeyCodec // release 0.6 has recorded none
+		if earlier != "" && earlier != in.KeyCodec {
+			changes = append(changes, KeyCodecChange{Step: s.Name, Topic: in.Topic, From: earlier, To: in.KeyCodec})
+		}
+	}
+	return changes
+}
+
+// SkippedUpgrades returns the remedy if s is a new step that reads a topic of d's tables from its start, with a codec whose upgrades
+// the older records would skip. Otherwise it returns "".
+func (d Description) SkippedUpgrades(s Step) (remedy string) {
+	readsSameTopic := func(old Step) bool { return old.ReadsRowsFrom(s.SourceTopic()) }
+	if d.Has(s.Name) || !slices.ContainsFunc(d.Steps, readsSameTopic) {
+		return ""
+	}
+	return s.Inputs[0].rereadRemedy
+}
+
+// NewlyWrittenTables returns the topics of tables that a step of the next version begins to write in a job that has run: the new ones of a known step,
+// and those that another step has written.
+func (d Description) NewlyWrittenTables(s Step) (topics []string) {
+	for _, topic := range s.TableOutputs {
+		i := slices.IndexFunc(d.Steps, func(old Step) bool { return slices.Contains(old.TableOutputs, topic) })
+		hadWriter := i >= 0
+
+		// A replacement for NewestWins emits every key again.
+		keepsWriter := hadWriter && (d.Steps[i].Name == s.Name || d.Steps[i].Name == s.Replaces)
+		if !keepsWriter && (hadWriter || d.Has(s.Name)) {
+			topics = append(topics, topic)
+		}
+	}
+	return topics
+}
+
+// A step's layout is the form in which it stores its windows, timers and waiting events: Step.Windows and Step.InOrder. It keeps
+// the stored one where a change of the job would choose another that gives the same results.
+
+// Traits is what the choice of a layout needs to know about a step besides its description.
+type Traits struct {
+	HasTimer bool // it is a fold with a timer function
+	// Windows returns Step.Windows for a grace period. It is nil except for a count or an aggregate.
+	Windows func(grace time.Duration) string
+}
+
+// WithStoredLayout returns a copy of d in which existing steps keep the settings that their stored state
+// depends on: the grace period in Windows, and processing in time order. It fails if a fold's stored timers
+// would fire at wrong times. traits is keyed by step name.
+func (d Description) WithStoredLayout(stored Description, traits map[string]Traits) (Description, error) {
+	d = d.Clone()
+	for i := range d.Steps {
+		proposed := &d.Steps[i]
+		old, found := stored.Step(proposed.Name)
+		if !found || old.Kind != proposed.Kind {
+			continue
+		}
+
+		own := traits[proposed.Name]
+		offset := old.TimerOffset()
+		becomesOrdered := proposed.InOrder && !old.InOrder
+		hasOffsetTimers := proposed.Kind == KindFold && own.HasTimer && offset > 0
+		if becomesOrdered && hasOffsetTimers {
+			return d, fmt.Errorf("step %q has stored its timers for AnyOrder and a Source.Grace of %v, and they would fire at wrong "+
+				"times in time order; keep AnyOrder, or %s", proposed.Name, offset, d.RenameRemedy(proposed.Name))
+		}
+
+		sameButForGrace := own.Windows != nil && own.Windows(offset) == old.Windows
+		if proposed.Kind == KindFold || sameButForGrace { // a fold's Windows holds only the grace period
+			proposed.Windows = old.Windows
+		}
+		if proposed.Kind == KindJoin && old.InOrder && !proposed.InOrder {
+			proposed.WaitsForTime = true // unlike other steps, a join goes on sorting new events
+		}
+		proposed.InOrder = proposed.InOrder || old.InOrder // stored events may be waiting for their time
+	}
+	return d, nil
+}
+
+// OutdatedBy returns the steps of d that must not run beside members of the next definition. An old member would write rows in
+// the old way after a backfill has passed them.
+func (d Definition) OutdatedBy(next Definition, proposed Description) []Step {
+	outdated := d.Description.OutdatedBy(proposed)
+	for _, s := range d.Description.Steps {
+		if next.Backfills[s.Name].Last() > d.LastBackfill {
+			outdated = append(outdated, s)
+		}
+	}
+	return outdated
+}
+
 // OutdatedBy returns the steps of d that must not run beside members of another version: they would leave out a link or
 // an output, write one that is gone, fail to read their inputs or state, or erase a field of the state.
 func (d Description) OutdatedBy(other Description) (outdated []Step) {
@@ -265,6 +531,19 @@ func (s Step) mayExceedOutputsOf(other Step) bool {
 		isOnlyListed := slices.Contains(listed, topic) && !slices.Contains(s.AlsoFixed, topic)
 		return !isOnlyListed && !slices.Contains(other.Outputs, topic)
 	})
+}
+
+// readsSchemasOf reports whether s can read what another version of the step writes. One of them must come from a job's code.
+func (s Step) readsSchemasOf(other Step) bool {
+	reads := true
+	s.visitEncodingPairs(other, func(ours, theirs *Encoding, _ bool) {
+		// A stored description has no codec, so the other side's does the comparison.
+		if codec := cmp.Or(ours.schemaCodec, theirs.schemaCodec); codec != nil && theirs.Schema != "" {
+			_, err := codec.Compare(theirs.Schema, ours.Schema)
+			reads = reads && err == nil
+		}
+	})
+	return reads
 }
 
 func sorted(names []string) []string { return slices.Sorted(slices.Values(names)) }

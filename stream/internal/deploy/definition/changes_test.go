@@ -196,3 +196,73 @@ func TestADefinitionWithComputedOutputsHasAFormatThatOlderReleasesRefuse(t *test
 	require.NoError(t, err)
 	require.Equal(t, Format2, parsed.Format)
 }
+
+func TestObstaclesToAChangeOfInputs(t *testing.T) {
+	link := func(topic string) Input { return Input{Topic: topic, From: "sender"} }
+	first, added, further := link("first"), link("added"), link("further")
+	old := Step{Inputs: []Input{first, added}}
+	stored := Definition{AddedInputs: map[string]*Encoding{"added": nil}}
+
+	for want, proposed := range map[string]Step{
+		"must keep its sources and their order": {Inputs: []Input{added, first}, Partitioner: "default"},
+		"only a step that reads links":          {Inputs: []Input{first, added, {Topic: "source"}}},
+		"only events can be added":              {Inputs: []Input{first, added, {Topic: "rows", From: "sender", IsTable: true}}},
+		"must keep the inputs that it began":    {Inputs: []Input{added}},
+		"cannot both add and remove":            {Inputs: []Input{first, further}},
+		"only the last arguments of its Merge":  {Inputs: []Input{first, further, added}, Kind: KindLookup},
+	} {
+		require.Contains(t, stored.whyInputsCannotChange(old, proposed), want)
+	}
+
+	grown := Step{Inputs: []Input{first, added, further}, InOrder: true}
+	require.Empty(t, stored.whyInputsCannotChange(old, grown))
+	stored.Description.Bounded = true
+	require.Contains(t, stored.whyInputsCannotChange(old, grown), "a bounded run has begun")
+}
+
+// copyJob describes a job that copies a table, and so stores no rows.
+func copyJob(in Input) Description {
+	in.Topic = "in"
+	in.IsTable = true
+	copying := Step{Name: "table-in", Kind: KindSource, EmitsRows: true, Inputs: []Input{in}, Outputs: []string{"out"}, TableOutputs: []string{"out"}}
+	return Description{Job: "j", Steps: []Step{copying}}
+}
+
+func TestATopicKeepsDebeziumsCodecOrItsOtherOne(t *testing.T) {
+	plain := copyJob(Input{})
+	debezium := copyJob(Input{IsDebezium: true})
+
+	_, err := Definition{Description: plain}.Evolve(debezium, nil)
+	require.ErrorContains(t, err, "now reads topic in with debezium.Table")
+	require.ErrorContains(t, err, `under a new name, which repeats its outputs, with new topics instead of ["out"]`)
+
+	_, err = Definition{Description: debezium}.Evolve(plain, nil)
+	require.ErrorContains(t, err, "no longer reads topic in with debezium.Table")
+}
+
+func TestAnUnrecordedKeyCodecIsNoChange(t *testing.T) {
+	require.Empty(t, copyJob(Input{}).ChangedKeyCodecs(copyJob(Input{KeyCodec: "json"})))
+}
+
+func TestOnlyMembersWithTheNumberCanReadAWidenedField(t *testing.T) {
+	for _, kind := range []string{"integer", "float"} {
+		stored := sampleDefinition(t)
+		stored.Description.Steps[1].State.Fields["$.A"] = kind
+		proposed := stored.Description.Clone()
+		proposed.Steps[1].State.Fields["$.A"] = "string"
+		proposed.Steps[1].State.Numbers = []string{"$.A"}
+
+		next, err := stored.Evolve(proposed.Clone(), nil)
+		require.NoError(t, err)
+		require.NotEmpty(t, stored.Description.OutdatedBy(proposed))
+		require.NotEmpty(t, stored.Description.OutdatedBy(next.Description))
+		require.Empty(t, proposed.OutdatedBy(next.Description))
+
+		again, err := next.Evolve(proposed, nil)
+		require.NoError(t, err)
+		require.Equal(t, next.Encode(), again.Encode())
+
+		_, err = next.Evolve(stored.Description, nil)
+		require.ErrorContains(t, err, "changed from number to "+kind)
+	}
+}

@@ -113,6 +113,12 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 	return current, nil
 }
 
+// WasAdded reports whether a deploy has added a link to an existing step. The step may have lost the link since.
+func (d Definition) WasAdded(link string) bool {
+	_, found := d.AddedInputs[link]
+	return found
+}
+
 // ReaderStart is what the definition records about a step that reads a source. Only one of the counts is set.
 type ReaderStart struct {
 	StateTopicID string `json:",omitempty"` // the record holds only for this topic

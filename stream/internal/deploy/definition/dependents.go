@@ -30,12 +30,6 @@ func (c *rowChanges) completeBackfills() {
 	c.next.markRevisions(c.stored)
 }
 
-// DerivesFromTables reports whether a step's results depend only on the present rows of the tables in its links.
-func (s Step) DerivesFromTables() bool {
-	kinds := []string{KindTableRows, KindTableMatch, KindTableJoin, KindTableOuterJoin, KindRegroup, KindTop}
-	return slices.Contains(kinds, s.Kind) && s.SourceTopic() == ""
-}
-
 // replacesRowSchema reports whether this deploy backfills an input whose rows may still have an earlier schema.
 func (c *rowChanges) replacesRowSchema(s Step, in Input) bool {
 	if c.next.Backfills[in.From].LastFor([]string{in.Topic}, c.deployNumber) != c.deployNumber {

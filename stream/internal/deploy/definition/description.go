@@ -3,47 +3,11 @@ package definition
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"slices"
+	"strings"
 	"time"
-
-	"github.com/kafkafence/persistence/internal/values/codecs"
 )
-
-// The values of Step.Kind.
-const (
-	KindSource    = "source"
-	KindFold      = "fold"
-	KindCount     = "count"
-	KindAggregate = "aggregate"
-	KindJoin      = "join"
-	KindAsOf      = "as-of join"
-
-	KindUpdatingCount     = "updating-count"
-	KindUpdatingAggregate = "updating-aggregate"
-
-	KindLatest     = "latest"
-	KindLookup     = "lookup"
-	KindRegroup    = "regroup"
-	KindTableRows  = "table rows"
-	KindTableMatch = "table match"
-	KindTableJoin  = "table join"
-
-	KindTotal          = "total"
-	KindTop            = "top"
-	KindTableOuterJoin = "table outer join"
-)
-
-// IsTableKind reports whether a kind of step makes or reads a table without windows. None of them waits for event time.
-func IsTableKind(kind string) bool {
-	switch kind {
-	case KindLatest, KindLookup, KindTotal, KindRegroup, KindTop, KindTableRows, KindTableMatch, KindTableJoin, KindTableOuterJoin:
-		return true
-	}
-	return false
-}
-
-// RightSide names a join's second input in its links. For an AsOf, that is the table.
-const RightSide = "right"
 
 // Description mirrors stream.Description, which documents the fields.
 type Description struct {
@@ -55,6 +19,123 @@ type Description struct {
 	LinkRetention   time.Duration `json:",omitempty"`
 	Partitions      int32         `json:",omitempty"`
 	Replication     int16         `json:",omitempty"`
+}
+
+// Clone returns a copy that shares only the codecs and the Tables with d.
+func (d Description) Clone() (copied Description) {
+	data, _ := json.Marshal(d) // all of its types survive JSON
+	_ = json.Unmarshal(data, &copied)
+
+	copied.visitEncodingPairs(d, func(to, from *Encoding, _ bool) {
+		to.schemaCodec = from.schemaCodec
+		to.isDebezium = from.isDebezium
+	})
+	for i, s := range d.Steps {
+		copied.Steps[i].tables = s.tables
+		for j, in := range s.Inputs {
+			copied.Steps[i].Inputs[j].rereadRemedy = in.rereadRemedy
+		}
+	}
+	return copied
+}
+
+func (d Description) Step(name string) (Step, bool) {
+	if i := slices.IndexFunc(d.Steps, func(s Step) bool { return s.Name == name }); i >= 0 {
+		return d.Steps[i], true
+	}
+	return Step{}, false
+}
+
+func (d Description) Has(name string) bool {
+	_, found := d.Step(name)
+	return found
+}
+
+// IsReplaced reports whether a step has taken the place of the one with the given name.
+func (d Description) IsReplaced(name string) bool {
+	return slices.ContainsFunc(d.Steps, func(s Step) bool { return s.Replaces == name })
+}
+
+func (d Description) WritesTable(topic string) bool {
+	return slices.ContainsFunc(d.Steps, func(s Step) bool { return slices.Contains(s.TableOutputs, topic) })
+}
+
+// NeedsFixedKeys reports whether a step reads a table's topic in which each key must stay in one partition.
+func (d Description) NeedsFixedKeys(reader Step) bool {
+	hasNewestStep := slices.ContainsFunc(d.Steps, func(s Step) bool { return s.Replaces != "" && s.Inputs[0].From == reader.Name })
+	return reader.ReadsRowsFrom(reader.SourceTopic()) && !hasNewestStep
+}
+
+// A new step gets only what its senders process from then on, unless they have stored a table. That can leave a step without the
+// earlier rows of its table for good, so new names are advised only where they do not lead to such a step.
+
+// StepsFeedingTable returns the steps that compute the table of an AsOf or the events of a Latest, directly or not. Other kinds have none.
+func (d Description) StepsFeedingTable(s Step) (steps []Step) {
+	sends := make(map[string]bool)
+	for _, in := range s.Inputs {
+		if s.isAsOfTable(in) || s.Kind == KindLatest {
+			sends[in.From] = true
+		}
+	}
+
+	// Senders come before their receivers, so one pass backward finds them all.
+	for _, earlier := range slices.Backward(d.Steps) {
+		if sends[earlier.Name] {
+			steps = append(steps, earlier)
+			for _, in := range earlier.Inputs {
+				sends[in.From] = true
+			}
+		}
+	}
+	return steps
+}
+
+// latestDownstreamOf returns a Latest that reads a link, directly or not.
+func (d Description) latestDownstreamOf(link string) (_ Step, found bool) {
+	readsLink := func(s Step) bool { return slices.Contains(s.InputTopics(), link) }
+	for _, s := range d.Steps {
+		if s.Kind == KindLatest && (readsLink(s) || slices.ContainsFunc(d.StepsFeedingTable(s), readsLink)) {
+			return s, true
+		}
+	}
+	return Step{}, false
+}
+
+// recomputedTogether returns the steps that must agree on Backfill.Recomputed with s. Both steps of a Regroup compare it with
+// the deploy number of each row.
+func (d Description) recomputedTogether(s Step) []string {
+	if last, _ := d.Step(s.Operation()); last.Kind == KindRegroup {
+		return []string{last.Inputs[0].From, last.Name}
+	}
+	return []string{s.Name}
+}
+
+// hasOtherRevision reports whether the operation of a step had another Revision in the previous description.
+func (d Description) hasOtherRevision(previous Description, s Step) bool {
+	old, isKnown := previous.Step(s.Operation())
+	last, _ := d.Step(s.Operation())
+	return isKnown && old.Revision != last.Revision
+}
+
+// LearnSchemas passes the stored schemas to the codecs of d. In a rolling deploy, a member must not write back a state without the
+// fields that a newer one has added, so such a state waits until the member is replaced.
+func (d Description) LearnSchemas(stored Description) {
+	d.visitEncodingPairs(stored, func(ours, theirs *Encoding, isState bool) {
+		if ours.schemaCodec == nil {
+			return
+		}
+		for _, schema := range theirs.Schemas {
+			mayDecode := !isState || ours.fieldErasedFrom(theirs, schema) == ""
+			ours.schemaCodec.Learn(schema, mayDecode)
+		}
+	})
+}
+
+func (d Description) visitEncodingPairs(other Description, visit pairFunc) {
+	for _, s := range d.Steps {
+		theirs, _ := other.Step(s.Name)
+		s.visitEncodingPairs(theirs, visit)
+	}
 }
 
 // Step mirrors stream.Step, which documents the fields.
@@ -89,71 +170,48 @@ type Step struct {
 	tables Tables // see SetTables; empty in a stored description
 }
 
-// Input mirrors stream.Input, which documents the fields.
-type Input struct {
-	Topic  string
-	From   string    `json:",omitempty"`
-	Values *Encoding `json:",omitempty"`
+// The values of Step.Kind.
+const (
+	KindSource    = "source"
+	KindFold      = "fold"
+	KindCount     = "count"
+	KindAggregate = "aggregate"
+	KindJoin      = "join"
+	KindAsOf      = "as-of join"
 
-	IsTable     bool `json:",omitempty"`
-	AwaitsTable bool `json:",omitempty"`
+	KindUpdatingCount     = "updating-count"
+	KindUpdatingAggregate = "updating-aggregate"
 
-	KeyCodec   string `json:",omitempty"`
-	IsDebezium bool   `json:",omitempty"`
+	KindLatest     = "latest"
+	KindLookup     = "lookup"
+	KindRegroup    = "regroup"
+	KindTableRows  = "table rows"
+	KindTableMatch = "table match"
+	KindTableJoin  = "table join"
 
-	rereadRemedy string // see SetRereadRemedy; empty in a stored description
-}
+	KindTotal          = "total"
+	KindTop            = "top"
+	KindTableOuterJoin = "table outer join"
+)
 
-// Encoding mirrors stream.Encoding, which documents the fields.
-type Encoding struct {
-	Codec    string
-	Version  int
-	Reads    int
-	Fields   map[string]string         `json:",omitempty"`
-	Upgrades bool                      `json:",omitempty"`
-	Earlier  map[int]map[string]string `json:",omitempty"`
-	Key      string                    `json:",omitempty"`
-
-	Parts map[string]*Encoding `json:",omitempty"`
-
-	Schema      string          `json:",omitempty"`
-	Schemas     []string        `json:",omitempty"`
-	schemaCodec codecs.Evolving // the codec with that Schema; nil in a stored description
-
-	// Numbers has the sorted paths in Fields that have a json.Number. A stored description keeps a path until an upgrade converts it.
-	Numbers []string `json:",omitempty"`
-
-	isDebezium bool // debezium.Table sets the version; unset in a stored description
-}
-
-// Clone returns a copy that shares only the codecs and the Tables with d.
-func (d Description) Clone() (copied Description) {
-	data, _ := json.Marshal(d) // all of its types survive JSON
-	_ = json.Unmarshal(data, &copied)
-
-	copied.visitEncodingPairs(d, func(to, from *Encoding, _ bool) {
-		to.schemaCodec = from.schemaCodec
-		to.isDebezium = from.isDebezium
-	})
-	for i, s := range d.Steps {
-		copied.Steps[i].tables = s.tables
-		for j, in := range s.Inputs {
-			copied.Steps[i].Inputs[j].rereadRemedy = in.rereadRemedy
-		}
+// IsTableKind reports whether a kind of step makes or reads a table without windows. None of them waits for event time.
+func IsTableKind(kind string) bool {
+	switch kind {
+	case KindLatest, KindLookup, KindTotal, KindRegroup, KindTop, KindTableRows, KindTableMatch, KindTableJoin, KindTableOuterJoin:
+		return true
 	}
-	return copied
+	return false
 }
 
-func (d Description) Step(name string) (Step, bool) {
-	if i := slices.IndexFunc(d.Steps, func(s Step) bool { return s.Name == name }); i >= 0 {
-		return d.Steps[i], true
+// Operation returns the name that the user has given to the step, or to the operation of which it is a part.
+func (s Step) Operation() string { return cmp.Or(s.PartOf, s.Name) }
+
+// Title names a step that has a table, for a message.
+func (s Step) Title() string {
+	if s.Kind == KindAsOf {
+		return fmt.Sprintf("AsOf %q", s.Name)
 	}
-	return Step{}, false
-}
-
-func (d Description) Has(name string) bool {
-	_, found := d.Step(name)
-	return found
+	return fmt.Sprintf("step %q", s.Operation())
 }
 
 func (s Step) input(topic string) Input {
@@ -187,16 +245,43 @@ func (s Step) InputLinks() (links []string) {
 	return links
 }
 
+// This file decides when a step keeps its state although its inputs change.
+//
+// A step never loses an input that it began with, because one of those is the primary input, to which its snapshots refer. A step
+// that reads links can gain further links of events, and can lose each gained link again, so the deploy can be rolled back.
+
+// InputsBeyond returns the inputs of s that another version of the step lacks.
+func (s Step) InputsBeyond(other Step) []Input {
+	return slices.DeleteFunc(slices.Clone(s.Inputs), func(in Input) bool { return slices.Contains(other.InputTopics(), in.Topic) })
+}
+
+// rankedInputs returns the links of events, in the order in which the step takes events of the same time.
+func (s Step) rankedInputs() []string {
+	var first, others []string
+	for _, in := range s.Inputs {
+		if s.isAsOfTable(in) {
+			first = append(first, in.Topic)
+		} else if !in.IsTable {
+			others = append(others, in.Topic)
+		}
+	}
+	return append(first, others...)
+}
+
+// RightSide names a join's second input in its links. For an AsOf, that is the table.
+const RightSide = "right"
+
+func (s Step) isAsOfTable(in Input) bool {
+	return s.Kind == KindAsOf && strings.HasPrefix(in.Topic, s.Group+"."+RightSide)
+}
+
 // OwnTopics returns the topics that exist only for this step.
 func (s Step) OwnTopics() []string { return append(s.InputLinks(), s.StateTopic) }
 
-// CanGrow reports whether the step can read partitions that are added to its source, because it keeps no state by key.
-func (s Step) CanGrow() bool { return s.Kind == KindSource && s.Partitioner == "" }
-
 func (s Step) HasLinks() bool { return len(s.Links)+len(s.InputLinks()) > 0 }
 
-// Operation returns the name that the user has given to the step, or to the operation of which it is a part.
-func (s Step) Operation() string { return cmp.Or(s.PartOf, s.Name) }
+// CanGrow reports whether the step can read partitions that are added to its source, because it keeps no state by key.
+func (s Step) CanGrow() bool { return s.Kind == KindSource && s.Partitioner == "" }
 
 // ReadsOnlyRows reports whether none of the step's inputs has event time.
 func (s Step) ReadsOnlyRows() bool {
@@ -206,6 +291,36 @@ func (s Step) ReadsOnlyRows() bool {
 // ReadsRowsFrom reports whether a topic is an input that carries rows.
 func (s Step) ReadsRowsFrom(topic string) bool { return s.input(topic).IsTable }
 
+// DerivesFromTables reports whether a step's results depend only on the present rows of the tables in its links.
+func (s Step) DerivesFromTables() bool {
+	kinds := []string{KindTableRows, KindTableMatch, KindTableJoin, KindTableOuterJoin, KindRegroup, KindTop}
+	return slices.Contains(kinds, s.Kind) && s.SourceTopic() == ""
+}
+
+// TimerOffset returns the grace period that is built into the windows or timers of a step that reads a source in any order. It is
+// that of the step's first version.
+func (s Step) TimerOffset() time.Duration {
+	if s.Kind == KindJoin {
+		return 0
+	}
+
+	// The grace period is the last argument, as in "tumbling(1m0s,5s)" or "grace(5s)".
+	last := s.Windows[strings.LastIndexAny(s.Windows, "(,")+1:]
+	offset, _ := time.ParseDuration(strings.TrimSuffix(last, ")"))
+	return offset
+}
+
+// visitEncodingPairs visits the encodings that both versions of a step have, with their parts. A collection counts as state.
+func (s Step) visitEncodingPairs(other Step, visit pairFunc) {
+	s.State.visitPairs(other.State, true, visit)
+	for name, e := range s.Collections {
+		e.visitPairs(other.Collections[name], true, visit)
+	}
+	for _, in := range s.Inputs {
+		in.Values.visitPairs(other.input(in.Topic).Values, false, visit)
+	}
+}
+
 func (s *Step) SetTableKey(topic, identity string) {
 	if s.TableKeys == nil {
 		s.TableKeys = make(map[string]string)
@@ -213,13 +328,52 @@ func (s *Step) SetTableKey(topic, identity string) {
 	s.TableKeys[topic] = identity
 }
 
-// IsReplaced reports whether a step has taken the place of the one with the given name.
-func (d Description) IsReplaced(name string) bool {
-	return slices.ContainsFunc(d.Steps, func(s Step) bool { return s.Replaces == name })
+// SetTables completes the description of a step. The step keeps the maps, which must not change afterwards.
+func (s *Step) SetTables(tables Tables) { s.tables = tables }
+
+// This file decides what a deploy means for the rows that a job has stored or written. If the row schema or the Revision of a table
+// differs from the stored one, its step computes again what it can, and rewrites its topics. A new field that no step can compute is
+// refused, or gets a notice.
+
+// Tables is what those decisions need to know about a step besides its stored description.
+type Tables struct {
+	CanResend     bool                 // it has all rows of its table, and the run is not bounded
+	Resendable    []string             // the links and outputs to which it can then send them
+	Inputs        map[string]RowSource // by link, for the links that bring an operation its tables
+	MappedOutputs map[string]*Encoding // the table outputs after a MapTable or a FromTable
+	RowsMapTables map[string]int       // by link after Table.Rows, the number of MapTable operations before that
 }
 
-// NeedsFixedKeys reports whether a step reads a table's topic in which each key must stay in one partition.
-func (d Description) NeedsFixedKeys(reader Step) bool {
-	hasNewestStep := slices.ContainsFunc(d.Steps, func(s Step) bool { return s.Replaces != "" && s.Inputs[0].From == reader.Name })
-	return reader.ReadsRowsFrom(reader.SourceTopic()) && !hasNewestStep
+// RowSource says what the rows in a link are.
+type RowSource int
+
+const (
+	notATable     RowSource = iota // the link brings the operation no table
+	TopicRecords                   // the bytes of a topic's records, which have the fields that the type lacks
+	TopicValues                    // a topic's rows after MapTable or WithCodec, with only the fields of their type
+	StepResults                    // the results of a step
+	MappedResults                  // those after a MapTable
+)
+
+// Input mirrors stream.Input, which documents the fields.
+type Input struct {
+	Topic  string
+	From   string    `json:",omitempty"`
+	Values *Encoding `json:",omitempty"`
+
+	IsTable     bool `json:",omitempty"`
+	AwaitsTable bool `json:",omitempty"`
+
+	KeyCodec   string `json:",omitempty"`
+	IsDebezium bool   `json:",omitempty"`
+
+	rereadRemedy string // see SetRereadRemedy; empty in a stored description
 }
+
+// This file compares how two versions of a job read and write the topics of tables. The receiver is the stored version.
+
+// DefaultKeyCodec identifies the encoding of a table's keys without a KeyCodec. No codec has that ID, because it has a space.
+const DefaultKeyCodec = "the default"
+
+// SetRereadRemedy says how to change a table's codec so that it reads the older records of its topic. "" means that it already does.
+func (in *Input) SetRereadRemedy(remedy string) { in.rereadRemedy = remedy }

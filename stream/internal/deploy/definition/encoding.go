@@ -5,7 +5,34 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/kafkafence/persistence/internal/values/codecs"
 )
+
+// Encoding mirrors stream.Encoding, which documents the fields.
+type Encoding struct {
+	Codec    string
+	Version  int
+	Reads    int
+	Fields   map[string]string         `json:",omitempty"`
+	Upgrades bool                      `json:",omitempty"`
+	Earlier  map[int]map[string]string `json:",omitempty"`
+	Key      string                    `json:",omitempty"`
+
+	Parts map[string]*Encoding `json:",omitempty"`
+
+	Schema      string          `json:",omitempty"`
+	Schemas     []string        `json:",omitempty"`
+	schemaCodec codecs.Evolving // the codec with that Schema; nil in a stored description
+
+	// Numbers has the sorted paths in Fields that have a json.Number. A stored description keeps a path until an upgrade converts it.
+	Numbers []string `json:",omitempty"`
+
+	isDebezium bool // debezium.Table sets the version; unset in a stored description
+}
+
+// SetDebezium says that the values are the stored rows of a debezium.Table.
+func (e *Encoding) SetDebezium() { e.isDebezium = true }
 
 // evolveEncoding returns the encoding to store, or why proposed would misread values of old. The result lists every
 // field that was ever written in each version, so a change cannot escape by taking two deploys.
@@ -91,9 +118,6 @@ func erasedField(old, proposed *Encoding) (path string, part *Encoding) {
 	}
 	return "", nil
 }
-
-// SetDebezium says that the values are the stored rows of a debezium.Table.
-func (e *Encoding) SetDebezium() { e.isDebezium = true }
 
 func (e *Encoding) upgradeRemedy() string {
 	if e.isDebezium {

@@ -3,7 +3,12 @@ package definition
 import (
 	"cmp"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/newtopic"
 )
 
 // Topic mirrors stream.Topic, which documents the fields.
@@ -120,3 +125,192 @@ func (d Description) NeededSizes(event int32) map[string]int32 {
 
 // IsReserved reports whether a topic's name is among those that are reserved for a job's internal topics.
 func IsReserved(job, topic string) bool { return strings.HasPrefix(topic, job+".") }
+
+// This file decides the partition counts and settings of the internal topics, whoever creates them, and which ACLs are optional.
+
+// defaultMessageBytes is Kafka's default max.message.bytes.
+const defaultMessageBytes = 1<<20 + 12
+
+// PlannedTopic mirrors stream.PlannedTopic, which documents the fields.
+type PlannedTopic struct {
+	Name           string
+	Role           string
+	Step           string
+	Optional       bool
+	Partitions     int32
+	PartitionsLike []string
+	Replication    int16
+	Required       map[string]string
+	Recommended    map[string]string
+}
+
+// Spec returns the request for the topic. minMessageBytes is its entry in [Description.NeededSizes].
+func (t PlannedTopic) Spec(minMessageBytes int32) newtopic.Spec {
+	return newtopic.Spec{Name: t.Name, Partitions: t.Partitions, Replication: t.Replication, Configs: t.Required, MinMessageBytes: minMessageBytes}
+}
+
+// RedriveStateTopic returns the state topic of the flow that replays dead letters.
+func RedriveStateTopic(job string) string { return job + ".redrive-state" }
+
+// PlannedTopics returns the internal topics, sorted by name.
+func (d Description) PlannedTopics() (planned []PlannedTopic) {
+	topics := slices.DeleteFunc(d.Topics(), func(t Topic) bool { return !t.IsInternal() })
+	if !d.Bounded { // a bounded run takes no replayed records
+		topics = append(topics, Topic{format.RedriveTopic(d.Job), roleRedrive}, Topic{RedriveStateTopic(d.Job), roleRedriveState})
+	}
+	slices.SortFunc(topics, func(a, b Topic) int { return cmp.Compare(a.Name, b.Name) })
+
+	readers := make(map[string]Step)
+	for _, s := range d.Steps {
+		for _, topic := range s.OwnTopics() {
+			readers[topic] = s
+		}
+	}
+
+	sizes := d.NeededSizes(defaultMessageBytes)
+	sizes[format.RedriveTopic(d.Job)] = sizes[d.LateTopic]
+	for _, topic := range topics {
+		t := d.planTopic(topic, readers[topic.Name])
+		t.Recommended = newtopic.Recommended(t.Spec(sizes[t.Name]))
+		planned = append(planned, t)
+	}
+	return planned
+}
+
+// planTopic returns the partition count, replication and required settings of an internal topic. The caller
+// adds the recommended settings. reader is the step that reads the topic, or the zero Step if there is none.
+func (d Description) planTopic(topic Topic, reader Step) PlannedTopic {
+	t := PlannedTopic{
+		Name:           topic.Name,
+		Role:           topic.Role,
+		Step:           reader.Name,
+		Optional:       topic.Role == roleRedrive || topic.Role == roleRedriveState,
+		PartitionsLike: []string{}, // a list in JSON, even if it is empty
+		Replication:    cmp.Or(d.Replication, -1),
+		Required:       d.requiredSettings(topic.Role),
+	}
+
+	switch {
+	case t.Role == RoleDefinition || t.Optional:
+		t.Partitions = 1
+	case t.Role == RoleState && reader.SourceTopic() != "": // each partition of the source needs a state partition
+		t.PartitionsLike = []string{reader.SourceTopic()}
+	case d.Partitions != 0:
+		t.Partitions = d.Partitions
+	default:
+		t.PartitionsLike = d.topicsWithRole(RoleSource)
+	}
+	return t
+}
+
+func (d Description) topicsWithRole(role string) (names []string) {
+	for _, t := range d.Topics() {
+		if t.Role == role {
+			names = append(names, t.Name)
+		}
+	}
+	return names
+}
+
+func (d Description) requiredSettings(role string) map[string]string {
+	switch role {
+	case RoleDefinition, RoleState, roleRedriveState:
+		return map[string]string{"cleanup.policy": "compact"}
+	case RoleLink:
+		return retentionSettings(d.LinkRetention)
+	case roleRedrive: // its records must not expire, because they keep a dead letter from being replayed twice
+		return retentionSettings(0)
+	}
+	return map[string]string{"cleanup.policy": "delete"}
+}
+
+// retentionSettings returns the settings that keep each record for a time, or forever if retention is 0.
+func retentionSettings(retention time.Duration) map[string]string {
+	millis := cmp.Or(retention.Milliseconds(), -1)
+	return map[string]string{"cleanup.policy": "delete", "retention.ms": strconv.FormatInt(millis, 10), "retention.bytes": "-1"}
+}
+
+// MissingTopics returns the topics that a start has to create, each with its Partitions. partitions has the topics that exist.
+func (d Description) MissingTopics(partitions map[string]int32) (missing []PlannedTopic) {
+	for _, t := range d.PlannedTopics() {
+		if t.Optional || partitions[t.Name] > 0 {
+			continue
+		}
+
+		for _, source := range t.PartitionsLike {
+			t.Partitions = max(t.Partitions, partitions[source])
+		}
+		if s, isOfStep := d.Step(t.Step); isOfStep {
+			t.Partitions = cmp.Or(partitions[s.PartitionCountTopic(partitions)], t.Partitions)
+		}
+		missing = append(missing, t)
+	}
+	return missing
+}
+
+// PartitionCountTopic returns the topic whose partition count the step's other topics need. That is the step's source, or else the first
+// of its own topics that exists, or else the link to create first.
+func (s Step) PartitionCountTopic(partitions map[string]int32) string {
+	if source := s.SourceTopic(); source != "" {
+		return source
+	}
+
+	links := sorted(s.InputLinks())
+	for _, topic := range append([]string{s.StateTopic}, links...) {
+		if partitions[topic] > 0 {
+			return topic
+		}
+	}
+	return links[0]
+}
+
+// PlannedACL mirrors stream.PlannedACL, which documents the fields.
+type PlannedACL struct {
+	Resource  string
+	Name      string
+	Prefixed  bool
+	Operation string
+	Optional  bool
+	Purpose   string
+}
+
+// PlannedACLs returns each operation of [Description.ACLs], and then the recommended operations.
+func (d Description) PlannedACLs() (planned []PlannedACL) {
+	purposes := map[string]string{
+		"Create":          "create missing topics",
+		"DescribeConfigs": "refuse settings with which Kafka could delete state or events",
+		"Alter":           "add partitions to a state topic when its source grows, instead of stopping",
+	}
+	if d.LinkRetention > 0 {
+		purposes["Delete"] = "delete processed records from the links before they expire"
+	}
+	for _, acl := range d.ACLs() {
+		for _, operation := range acl.Operations {
+			purpose, isOptional := purposes[operation]
+			planned = append(planned, PlannedACL{acl.Resource, acl.Name, acl.Prefixed, operation, isOptional, purpose})
+		}
+	}
+
+	const (
+		followSizes   = "raise the internal topics' max.message.bytes to fit the sources"
+		detectMarkers = "detect a lost transaction marker, through which an outage can lose or duplicate outputs"
+	)
+	recommend := func(operation, topic, purpose string) {
+		isPrefix := topic == d.Job+"."
+		planned = append(planned, PlannedACL{Resource: "topic", Name: topic, Prefixed: isPrefix, Operation: operation, Optional: true, Purpose: purpose})
+	}
+
+	recommend("AlterConfigs", d.Job+".", followSizes)
+	sources := d.topicsWithRole(RoleSource)
+	for _, source := range sources {
+		recommend("DescribeConfigs", source, followSizes)
+	}
+	for _, output := range d.topicsWithRole(RoleOutput) {
+		if !slices.Contains(sources, output) { // a topic that is fed back already has both operations
+			recommend("DescribeConfigs", output, "check the output's size limit, retention and compaction")
+			recommend("Read", output, detectMarkers)
+		}
+	}
+	recommend("Read", "__consumer_offsets", detectMarkers)
+	return planned
+}

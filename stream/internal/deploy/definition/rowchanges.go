@@ -6,33 +6,6 @@ import (
 	"slices"
 )
 
-// This file decides what a deploy means for the rows that a job has stored or written. If the row schema or the Revision of a table
-// differs from the stored one, its step computes again what it can, and rewrites its topics. A new field that no step can compute is
-// refused, or gets a notice.
-
-// Tables is what those decisions need to know about a step besides its stored description.
-type Tables struct {
-	CanResend     bool                 // it has all rows of its table, and the run is not bounded
-	Resendable    []string             // the links and outputs to which it can then send them
-	Inputs        map[string]RowSource // by link, for the links that bring an operation its tables
-	MappedOutputs map[string]*Encoding // the table outputs after a MapTable or a FromTable
-	RowsMapTables map[string]int       // by link after Table.Rows, the number of MapTable operations before that
-}
-
-// SetTables completes the description of a step. The step keeps the maps, which must not change afterwards.
-func (s *Step) SetTables(tables Tables) { s.tables = tables }
-
-// RowSource says what the rows in a link are.
-type RowSource int
-
-const (
-	notATable     RowSource = iota // the link brings the operation no table
-	TopicRecords                   // the bytes of a topic's records, which have the fields that the type lacks
-	TopicValues                    // a topic's rows after MapTable or WithCodec, with only the fields of their type
-	StepResults                    // the results of a step
-	MappedResults                  // those after a MapTable
-)
-
 // Notice says what an accepted change means for the stored rows of a step.
 type Notice struct{ Summary, Step, Field, Meaning string }
 
@@ -463,15 +436,4 @@ func (c *rowChanges) compareRowsMapTables(s Step) {
 				"to affect only later changes, use Map or Filter after Rows; otherwise %s", before, proposed, latest.Name, c.proposed.RenameRemedy(latest.Name))
 		}
 	}
-}
-
-// latestDownstreamOf returns a Latest that reads a link, directly or not.
-func (d Description) latestDownstreamOf(link string) (_ Step, found bool) {
-	readsLink := func(s Step) bool { return slices.Contains(s.InputTopics(), link) }
-	for _, s := range d.Steps {
-		if s.Kind == KindLatest && (readsLink(s) || slices.ContainsFunc(d.StepsFeedingTable(s), readsLink)) {
-			return s, true
-		}
-	}
-	return Step{}, false
 }

@@ -53,22 +53,6 @@ func ceasesToWriteField(old, proposed *Encoding) bool {
 	return proposed.Version < old.Version && findNewField(&older, old).needsBackfill()
 }
 
-// withoutReplaced returns the stored step s without the schemas of the rows that a backfill replaces, so that those schemas do
-// not restrict the next version. replaced has links and state topics.
-func (s Step) withoutReplaced(proposed Step, replaced map[string]bool) Step {
-	if replaced[s.StateTopic] {
-		s.State = s.State.withoutRowSchema(proposed.State)
-	}
-
-	s.Inputs = slices.Clone(s.Inputs)
-	for i, in := range s.Inputs {
-		if replaced[in.Topic] {
-			s.Inputs[i].Values = in.Values.withoutRowSchema(proposed.input(in.Topic).Values)
-		}
-	}
-	return s
-}
-
 // withoutRowSchema returns what still matters of e when all its values are replaced by values of proposed. Either may be nil.
 func (e *Encoding) withoutRowSchema(proposed *Encoding) *Encoding {
 	if e == nil || proposed == nil {

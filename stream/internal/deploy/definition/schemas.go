@@ -1,7 +1,6 @@
 package definition
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 
@@ -51,65 +50,8 @@ func (e *Encoding) fieldErasedFrom(stored *Encoding, schema string) string {
 	return lost
 }
 
-// checkSchemaRollback refuses the return of a state to an earlier schema that lacks a field.
-func (c *comparison) checkSchemaRollback(old, proposed Step) {
-	proposed.visitEncodingPairs(old, func(ours, stored *Encoding, isState bool) {
-		for _, schema := range stored.Schemas {
-			if lost := ours.fieldErasedFrom(stored, schema); isState && lost != "" {
-				c.refusef("its state has an earlier schema again, so %s would be erased (if that is intended, change the schema's doc)", lost)
-				return
-			}
-		}
-	})
-}
-
-// readsSchemasOf reports whether s can read what another version of the step writes. One of them must come from a job's code.
-func (s Step) readsSchemasOf(other Step) bool {
-	reads := true
-	s.visitEncodingPairs(other, func(ours, theirs *Encoding, _ bool) {
-		// A stored description has no codec, so the other side's does the comparison.
-		if codec := cmp.Or(ours.schemaCodec, theirs.schemaCodec); codec != nil && theirs.Schema != "" {
-			_, err := codec.Compare(theirs.Schema, ours.Schema)
-			reads = reads && err == nil
-		}
-	})
-	return reads
-}
-
-// LearnSchemas passes the stored schemas to the codecs of d. In a rolling deploy, a member must not write back a state without the
-// fields that a newer one has added, so such a state waits until the member is replaced.
-func (d Description) LearnSchemas(stored Description) {
-	d.visitEncodingPairs(stored, func(ours, theirs *Encoding, isState bool) {
-		if ours.schemaCodec == nil {
-			return
-		}
-		for _, schema := range theirs.Schemas {
-			mayDecode := !isState || ours.fieldErasedFrom(theirs, schema) == ""
-			ours.schemaCodec.Learn(schema, mayDecode)
-		}
-	})
-}
-
 // pairFunc gets the encodings that two versions have in the same place. Neither is nil.
 type pairFunc func(ours, theirs *Encoding, isState bool)
-
-func (d Description) visitEncodingPairs(other Description, visit pairFunc) {
-	for _, s := range d.Steps {
-		theirs, _ := other.Step(s.Name)
-		s.visitEncodingPairs(theirs, visit)
-	}
-}
-
-// visitEncodingPairs visits the encodings that both versions of a step have, with their parts. A collection counts as state.
-func (s Step) visitEncodingPairs(other Step, visit pairFunc) {
-	s.State.visitPairs(other.State, true, visit)
-	for name, e := range s.Collections {
-		e.visitPairs(other.Collections[name], true, visit)
-	}
-	for _, in := range s.Inputs {
-		in.Values.visitPairs(other.input(in.Topic).Values, false, visit)
-	}
-}
 
 func (e *Encoding) visitPairs(other *Encoding, isState bool, visit pairFunc) {
 	if e == nil || other == nil {
