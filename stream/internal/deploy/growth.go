@@ -1,7 +1,6 @@
 package deploy
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,12 +8,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
-	"github.com/kafkafence/persistence/stream/internal/records/rows"
 )
 
 // This file lets a job follow a source to which partitions are added.
@@ -42,11 +39,6 @@ type GrowthWatcher struct {
 
 	mu         sync.Mutex
 	knownCount int32 // the highest count for which the step was prepared since the start
-}
-
-// WatchGrowth returns a watcher for a step that reads a source. It calls onGrowth once the step can read added partitions.
-func (d *Deployment) WatchGrowth(s definition.Step, onGrowth func()) *GrowthWatcher {
-	return &GrowthWatcher{deployment: d, step: s, onGrowth: onGrowth}
 }
 
 // CanGrow reports whether the step goes on if partitions are added.
@@ -130,32 +122,4 @@ func (f *GrowthWatcher) Run(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-// growStep adds partitions to the state topic of a step whose source has grown, and returns errCreating, or else why it cannot.
-// The step uses the given number of the state topic's existing partitions, and the source has count.
-func (d *Deployment) growStep(ctx context.Context, s definition.Step, used, existing, count int32) error {
-	var from string
-	if existing > used { // fencectl would take the state topic's count for the earlier count of the source
-		from = fmt.Sprint(" --from ", used)
-	}
-
-	switch {
-	case d.job.Description.Bounded:
-		return admin.Refusef("partitions were added to topic %s after the bounded run began; %s", s.SourceTopic(), d.description.NewJobRemedy())
-	case s.Kind == definition.KindTableRows:
-		return admin.Refusef("topic %s now has %d partitions, but each key of a table must stay in one partition; %s", s.SourceTopic(), count, rows.SplitKeyRemedy)
-	case s.Kind != definition.KindSource:
-		return admin.Refusef("%w: topic %s now has %d partitions, and the step reads it through ByRecordKey, "+
-			"so the state of its keys must move; stop all members, "+
-			"run fencectl repartition --group %s --input %[2]s --snapshots %[5]s --prefix %[4]s%[7]s, and follow its advice; "+
-			"if it cannot move the state, %[6]s",
-			persistence.ErrPartitionMismatch, s.SourceTopic(), count, s.Group, s.StateTopic, d.description.RenameRemedy(s.Name), from)
-	}
-
-	if d.description.NeedsFixedKeys(s) {
-		d.log.Warn("partitions were added to a table's topic, so its keys may move, which stops the job; "+rows.SplitKeyRemedy,
-			"topic", s.SourceTopic(), "partitions", count)
-	}
-	return cmp.Or(admin.Grow(ctx, d.client, s.StateTopic, count), errCreating)
 }

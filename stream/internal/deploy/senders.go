@@ -3,67 +3,18 @@ package deploy
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
-
-// This file keeps a step whose state is older than its links from sending events again. It looks up the facts, and
-// reconcile.SentRecords decides.
-
-// checkSenders fails if a partition without a commit for its present state topic would send events again. It runs before any
-// partition does, so that a newer backup can still be restored afterward.
-func (d *Deployment) checkSenders(ctx context.Context, found clusterState) error {
-	for _, s := range d.description.Steps {
-		if found.stored.Description.Has(s.Replaces) { // the records in its links are those of the step that it is about to replace
-			continue
-		}
-
-		topicID := found.ids[s.StateTopic]
-		lacksCommit := func(_ int32, metadata string) bool {
-			commit, byLibrary := format.ParseMetadata(metadata)
-			return !byLibrary || format.TopicIDsDiffer(commit.Snapshots, topicID)
-		}
-
-		// The definition has no ID for the state topic of a source's step.
-		isReplaced := s.Kind != definition.KindSource && topicID != found.stored.TopicIDs[s.StateTopic]
-		check := senderCheck{d: d, step: s, partitions: found.partitions, isReplaced: isReplaced}
-		if err := check.run(ctx, lacksCommit); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// CheckSender fails if a partition that has lost snapshots would send events again. It blocks while it reads the step's links, and
-// its errors tell [admin.Await] whether to try again.
-func (d *Deployment) CheckSender(ctx context.Context, s definition.Step, partition int32) error {
-	if len(s.Links) == 0 {
-		return nil
-	}
-
-	partitions := maps.Clone(d.Prepared().Partitions)
-	if source := s.SourceTopic(); source != "" { // it may have grown since the start
-		now, _, err := admin.Topics(ctx, d.client, source, s.StateTopic)
-		if err != nil {
-			return err
-		}
-		partitions[s.StateTopic] = min(now[source], now[s.StateTopic])
-	}
-
-	check := senderCheck{d: d, step: s, partitions: partitions}
-	return check.run(ctx, func(p int32, _ string) bool { return p == partition })
-}
 
 // senderCheck compares the state topic of one step with its links.
 type senderCheck struct {

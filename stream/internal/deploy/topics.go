@@ -1,6 +1,7 @@
 package deploy
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,7 +11,9 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -18,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+	"github.com/kafkafence/persistence/stream/internal/records/rows"
 )
 
 // propagationTimeout is how long a start tolerates a finding that a lagging broker, or another member that is starting, can cause.
@@ -169,6 +173,34 @@ func (d *Deployment) matchPartitions(ctx context.Context, s definition.Step, fou
 	return nil
 }
 
+// growStep adds partitions to the state topic of a step whose source has grown, and returns errCreating, or else why it cannot.
+// The step uses the given number of the state topic's existing partitions, and the source has count.
+func (d *Deployment) growStep(ctx context.Context, s definition.Step, used, existing, count int32) error {
+	var from string
+	if existing > used { // fencectl would take the state topic's count for the earlier count of the source
+		from = fmt.Sprint(" --from ", used)
+	}
+
+	switch {
+	case d.job.Description.Bounded:
+		return admin.Refusef("partitions were added to topic %s after the bounded run began; %s", s.SourceTopic(), d.description.NewJobRemedy())
+	case s.Kind == definition.KindTableRows:
+		return admin.Refusef("topic %s now has %d partitions, but each key of a table must stay in one partition; %s", s.SourceTopic(), count, rows.SplitKeyRemedy)
+	case s.Kind != definition.KindSource:
+		return admin.Refusef("%w: topic %s now has %d partitions, and the step reads it through ByRecordKey, "+
+			"so the state of its keys must move; stop all members, "+
+			"run fencectl repartition --group %s --input %[2]s --snapshots %[5]s --prefix %[4]s%[7]s, and follow its advice; "+
+			"if it cannot move the state, %[6]s",
+			persistence.ErrPartitionMismatch, s.SourceTopic(), count, s.Group, s.StateTopic, d.description.RenameRemedy(s.Name), from)
+	}
+
+	if d.description.NeedsFixedKeys(s) {
+		d.log.Warn("partitions were added to a table's topic, so its keys may move, which stops the job; "+rows.SplitKeyRemedy,
+			"topic", s.SourceTopic(), "partitions", count)
+	}
+	return cmp.Or(admin.Grow(ctx, d.client, s.StateTopic, count), errCreating)
+}
+
 // createMissing creates the topics whose partition count is decided, and returns errCreating. A refusal lists all that are still missing.
 func (d *Deployment) createMissing(ctx context.Context, missing []definition.PlannedTopic, partitions map[string]int32) error {
 	var postponed []definition.PlannedTopic
@@ -250,4 +282,51 @@ func (d *Deployment) PrepareRedrives(ctx context.Context, s definition.Step) boo
 		d.log.WarnContext(repeats.Limited, "preparing to replay dead letters failed; retrying", "error", err)
 	}
 	return partitions[s.StateTopic] > 0
+}
+
+// This file lets the internal topics take the record sizes that the sources take.
+
+// maxEventBytes keeps a batch within a segment of an internal topic.
+const maxEventBytes = 60 << 20
+
+// largestEvent returns the highest max.message.bytes of the sources. Where the ACLs hide it, kgo.ProducerBatchMaxBytes stands in.
+func (d *Deployment) largestEvent(ctx context.Context) (largest int32, _ error) {
+	for _, t := range d.description.Topics() {
+		if t.Role != definition.RoleSource {
+			continue
+		}
+
+		size, err := admin.MaxMessageBytes(ctx, d.client, t.Name)
+		if err != nil {
+			return 0, err
+		}
+		if ofClient, ok := d.client.OptValue(kgo.ProducerBatchMaxBytesFn).(func(string) int32); ok && size[t.Name] == 0 {
+			size[t.Name] = ofClient(t.Name)
+		}
+		largest = max(largest, size[t.Name])
+	}
+	return min(largest, maxEventBytes), nil
+}
+
+// raiseMaxMessageBytes raises the limits of existing topics to the needed ones as far as the brokers allow, and returns the limits.
+func (d *Deployment) raiseMaxMessageBytes(ctx context.Context, needed map[string]int32) (map[string]int32, error) {
+	topics := slices.Sorted(maps.Keys(needed))
+	sizes, err := admin.MaxMessageBytes(ctx, d.client, topics...)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, topic := range topics {
+		size := sizes[topic] // 0 if the brokers do not show it
+		if size > 0 && size < needed[topic] {
+			if err := admin.SetMaxMessageBytes(ctx, d.client, topic, needed[topic]); err != nil {
+				d.log.Warn("an internal topic has a lower record size limit than the sources; "+
+					"raise its max.message.bytes or allow AlterConfigs on it, and restart",
+					"topic", topic, "max_message_bytes", size, "needed", needed[topic], "error", err)
+				continue // the result keeps the topic's real limit
+			}
+		}
+		sizes[topic] = max(sizes[topic], needed[topic])
+	}
+	return sizes, nil
 }
