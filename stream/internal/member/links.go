@@ -8,33 +8,11 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/link"
-	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
-
-// maintainLinks purges the links soon after the start and then every minute, until ctx ends or the member is outdated.
-func (m *Member) maintainLinks(ctx context.Context) error {
-	backoff := wait.Backoff{First: 2 * time.Second, Max: time.Minute}
-	for backoff.Sleep(ctx) {
-		if err := m.deployment.CheckCurrent(ctx); errors.Is(err, deploy.ErrOutdated) { // another failure matters only to a takeover
-			return err
-		}
-
-		err := m.purge(ctx)
-		if ctx.Err() != nil {
-			break
-		}
-		if err != nil {
-			m.log.WarnContext(repeats.Limited, "deleting processed records failed, so the links grow; retrying", "error", err)
-		}
-		m.updateHealth(func(h *Health) { h.Purge = err })
-	}
-	return nil
-}
 
 // purge deletes processed records from the partitions of the links that this member reads.
 func (m *Member) purge(ctx context.Context) error {

@@ -18,27 +18,27 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/repeats"
-	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/group/spread"
+	"github.com/kafkafence/persistence/internal/state/watchdog"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/member/demand"
-	"github.com/kafkafence/persistence/stream/internal/member/redriven"
 	"github.com/kafkafence/persistence/stream/internal/records/misread"
 )
 
@@ -64,8 +64,10 @@ type Job struct {
 	StepOptions func(step string) []persistence.Option
 }
 
-func (j *Job) isBounded() bool      { return j.Description.Bounded }
+func (j *Job) isBounded() bool { return j.Description.Bounded }
+
 func (j *Job) hasDeadLetters() bool { return j.Description.DeadLetterTopic != "" }
+
 func (j *Job) wrap(err error) error { return fmt.Errorf("stream: job %q: %w", j.Description.Job, err) }
 
 // Member runs all steps of a job in one process; see stream.Member.
@@ -100,20 +102,6 @@ type Member struct {
 	mu     sync.Mutex
 	health Health
 }
-
-// Step is a member's part of one step.
-type Step struct {
-	definition.Step
-	Module *persistence.Module
-
-	growthWatcher *deploy.GrowthWatcher       // nil unless the step reads a source that can grow
-	flow          atomic.Pointer[engine.Flow] // replaced before it runs if the stored layout or format differs
-	finished      atomic.Bool
-}
-
-func (s *Step) Flow() *engine.Flow { return s.flow.Load() }
-
-func (s *Step) Finished() bool { return s.finished.Load() }
 
 // New creates a module for each step of a valid job, without connecting.
 func New(job Job, opts []persistence.Option) (*Member, error) {
@@ -153,136 +141,205 @@ func New(job Job, opts []persistence.Option) (*Member, error) {
 	return m, nil
 }
 
-func (m *Member) Misreads() *misread.Monitor { return m.job.Misreads }
-
-// addStep creates a step's module and flow. The deployment connects with the options of the first step.
-func (m *Member) addStep(s definition.Step) error {
-	var own []persistence.Option
-	if m.job.StepOptions != nil {
-		own = m.job.StepOptions(s.Name)
+// Run prepares the cluster, runs all steps until they end, and closes the member. checkReady is the readiness probe.
+func (m *Member) Run(ctx context.Context, checkReady func() error) error {
+	wasUsed := m.used.Swap(true)
+	if wasUsed {
+		return m.job.wrap(errors.New("Run can be called once, and not after Close; create a new Member"))
 	}
 
-	step := &Step{Step: s}
-	settings := m.settingsOf(s)
-	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group, IsFixed: s.SourceTopic() == ""}
-	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
+	err := m.runAndClose(ctx, checkReady)
+	watchdog.LogStop(m.log, err) // before Close returns, after which the program may exit
+	close(m.done)
+	return err
+}
 
-	// Steps can share their clients only if their Kafka options are the same.
-	if len(m.job.Description.Steps) > 1 && len(ownKafkaOptions) == 0 {
-		settings.Clients = &m.sharedClients
-	}
-	if s.SourceTopic() != "" && !m.job.isBounded() { // a bounded run reads no partition that was added later
-		step.growthWatcher = m.deployment.WatchGrowth(s, func() { step.Module.Client().ForceMetadataRefresh() })
-		m.growthWatchers = append(m.growthWatchers, step.growthWatcher)
-		settings.CountPartitions = step.growthWatcher.Count
-		settings.DefersCounts = step.growthWatcher.CanGrow()
-	}
-	if plan, ok := planBarrier(m.job.Description, s); ok {
-		m.addTakeoverChecks(plan.Upstream)
+func (m *Member) runAndClose(ctx context.Context, checkReady func() error) error {
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	detach := context.AfterFunc(m.closing, stop)
+	defer detach()
+	r := &taskGroup{member: m, ctx: running, stop: stop}
 
-		if s.Kind == definition.KindLookup {
-			m.addBackfillWaits(plan.Upstream)
-		} else { // the result of a join follows each corrected row, so it stays live once it has had its table
-			m.addFirstBackfillWaits(plan.Upstream)
+	var clusterWatch sync.WaitGroup
+	clusterWatch.Go(func() { r.report(m.deployment.Brokers().AwaitReplacement(running)) })
+
+	err := m.start(running)
+	r.report(err)
+	m.updateHealth(func(h *Health) { h.Starting = "" })
+	if err == nil {
+		close(m.started)
+		r.serve(checkReady)
+	}
+	stop()
+	clusterWatch.Wait()
+	m.closeModules()
+
+	if err := m.Health().Err; err != nil {
+		return err
+	}
+
+	// A stop is the normal end of other jobs, but for a bounded one, nil must mean that its results are complete.
+	if m.job.isBounded() && r.interrupted.Load() {
+		cause := cmp.Or(ctx.Err(), persistence.ErrClosed)
+		return m.job.wrap(fmt.Errorf("the bounded run was stopped before it was complete, and continues at the next start: %w", cause))
+	}
+	return nil
+}
+
+// start repeats the preparation until the steps can run. It waits for an outage as a module does.
+func (m *Member) start(ctx context.Context) error {
+	m.updateHealth(func(h *Health) { h.Starting = "checking the topics and the stored definition" })
+	requests := m.newStart()
+	defer m.outage.End()
+
+	err := requests.Retry(ctx, func() error {
+		_, err := kadm.NewClient(m.deployment.Client()).BrokerMetadata(ctx)
+		return err
+	})
+	if err != nil {
+		return cmp.Or(ctx.Err(), fmt.Errorf("connecting to the brokers: %w", err))
+	}
+	m.job.LogWarnings(m.log)
+
+	// A seed has answered, but the advertised addresses may still be wrong, so requests keeps its check for that.
+	group := m.steps[0].Group // also the prefix of that step's transactional IDs
+	err = requests.Retry(ctx, func() error {
+		return diagnose.CheckLogsExist(ctx, m.deployment.Client(), group, format.TransactionalID(group, 0))
+	})
+	if err != nil {
+		return cmp.Or(ctx.Err(), fmt.Errorf("finding the coordinators: %w", err))
+	}
+
+	prepare := func() error {
+		return requests.Retry(ctx, func() error { return m.deployment.Prepare(ctx, m.buildFlow) })
+	}
+	var last string
+	return admin.Await(ctx, prepare, func(reason string) {
+		m.outage.End() // the brokers have answered all requests of this attempt
+		if reason != last {
+			m.log.Info("the job is waiting to start", "reason", reason)
 		}
-		settings.Barrier = barrier.New(plan)
-		m.barriers = append(m.barriers, settings.Barrier)
+		last = reason
+		m.updateHealth(func(h *Health) { h.Starting = reason })
+	})
+}
+
+// newStart returns the retry loop for the requests of the start.
+func (m *Member) newStart() *outage.Start {
+	brokers := m.deployment.Brokers()
+	start := &outage.Start{
+		Tracker:        &m.outage,
+		Log:            m.log,
+		Timeout:        outage.Timeout(m.outageTimeout, m.job.isBounded()),
+		SuspectTimeout: admin.StartTimeout,
+		Unreachable:    brokers.Unreachable,
 	}
 
-	opts := append(m.job.optionsOf(s, slices.Concat(m.options, own)), partitionapi.Option(settings))
-	module, err := persistence.New(opts...)
-	if err != nil {
-		return err
+	// By default, a start fails if no broker has ever answered, because the addresses may be wrong. OutageTimeout asks it to wait.
+	if m.outageTimeout == 0 {
+		start.HasReachedCluster = func(ctx context.Context) bool { return brokers.HasReachedCluster(ctx, m.deployment.Client()) }
 	}
-	step.Module = module
-	m.steps = append(m.steps, step) // from here on, Close frees the module
+	return start
+}
 
-	// The stored layout and format are not known yet. The start builds the flow again if they differ.
-	if err := m.buildFlow(len(m.steps)-1, s, m.job.Format.OrNewest()); err != nil {
+// taskGroup is what the tasks of one call of Run share.
+type taskGroup struct {
+	member       *Member
+	ctx          context.Context
+	stop         context.CancelFunc
+	firstFailure sync.Once
+	interrupted  atomic.Bool // a task has returned the error of ctx
+}
+
+// report takes the result of a task. The first failure is recorded, and stops the others.
+func (r *taskGroup) report(err error) {
+	if err == nil {
+		return
+	}
+
+	// A bounded step that is stopped wraps the context's error, whereas other steps return nil.
+	m := r.member
+	wasStopped := err == r.ctx.Err() || (m.job.isBounded() && errors.Is(err, r.ctx.Err()))
+	if wasStopped {
+		r.interrupted.Store(true)
+		return
+	}
+
+	r.firstFailure.Do(func() {
+		m.log.Error("the job has failed; shutting down", "error", err)
+		m.updateHealth(func(h *Health) { h.Err = m.job.wrap(err) })
+	})
+	r.stop()
+}
+
+// serve runs the steps and the background tasks, and waits for them all.
+func (r *taskGroup) serve(checkReady func() error) {
+	m := r.member
+	var background sync.WaitGroup
+	background.Go(func() { r.report(m.maintainLinks(r.ctx)) })
+	background.Go(func() { m.watchShare(r.ctx) })
+	background.Go(func() { watchdog.LogWhenReady(r.ctx, m.log, checkReady) })
+	if !m.job.isBounded() {
+		background.Go(func() { r.report(m.runRedrives(r.ctx)) })
+		background.Go(func() { m.watchLinks(r.ctx) })
+		background.Go(func() { m.timeNeeds.Run(r.ctx, m.fetchNeeds) })
+		m.awaitRedrives(r.ctx)
+	}
+	for _, b := range m.barriers {
+		background.Go(func() { b.Run(r.ctx, m.newBarrierCluster()) })
+	}
+	for _, growthWatcher := range m.growthWatchers {
+		background.Go(func() { r.report(growthWatcher.Run(r.ctx)) })
+	}
+
+	m.forEachStep(func(s *Step) {
+		err := m.runStep(r.ctx, s)
+		r.report(m.job.withAdvice(s.Step, err))
+		if !m.job.isBounded() { // bounded steps finish one after another
+			r.stop()
+		}
+	})
+
+	r.stop()
+	background.Wait()
+	m.job.Misreads.Conclude()
+}
+
+// runStep runs a step's module. Each takeover first checks that no other version has changed the job.
+func (m *Member) runStep(ctx context.Context, s *Step) error {
+	if m.job.isBounded() { // only the flow's own Run can bound it, so maintainLinks alone notices another version
+		err := s.Flow().Run(ctx, s.Module)
+		s.finished.Store(err == nil)
 		return err
 	}
-	if err := checkNoRebuild(s, opts); err != nil {
-		return err
-	}
-	if len(m.steps) == 1 {
-		return m.deployment.Open(persistence.Resolve(opts...).Kafka, m.sharedClients.Brokers(), &m.clusterGuard)
+
+	return s.Module.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+		if err := partitionapi.Of(p).Retry(ctx, "reading the job's definition", m.deployment.CheckCurrent); err != nil {
+			return err
+		}
+		return s.Flow().Handle(ctx, p)
+	})
+}
+
+// maintainLinks purges the links soon after the start and then every minute, until ctx ends or the member is outdated.
+func (m *Member) maintainLinks(ctx context.Context) error {
+	backoff := wait.Backoff{First: 2 * time.Second, Max: time.Minute}
+	for backoff.Sleep(ctx) {
+		if err := m.deployment.CheckCurrent(ctx); errors.Is(err, deploy.ErrOutdated) { // another failure matters only to a takeover
+			return err
+		}
+
+		err := m.purge(ctx)
+		if ctx.Err() != nil {
+			break
+		}
+		if err != nil {
+			m.log.WarnContext(repeats.Limited, "deleting processed records failed, so the links grow; retrying", "error", err)
+		}
+		m.updateHealth(func(h *Health) { h.Purge = err })
 	}
 	return nil
-}
-
-// buildFlow gives a step that does not run yet a new flow.
-func (m *Member) buildFlow(step int, layout definition.Step, format definition.Format) error {
-	spec, err := m.job.Spec(layout, format)
-	if err != nil {
-		return err
-	}
-
-	// Before such a step drops state without a watermark, it must know that its senders are quiet, and not just behind.
-	if dropsOldState := spec.Time.Expiry() > 0; dropsOldState {
-		spec.AwaitSenders = m.awaitSendersOf(layout)
-	}
-	// Only Expiring promises a deletion. Any other step keeps a quiet partition's state, in case its producer only pauses.
-	if m.job.HasExpiringWindows(layout.Name) {
-		spec.CommittedExpiries = m.committedExpiriesOf(layout)
-	}
-	spec.IsAwaited = m.isAwaitedStep[layout.Name]
-	redriven.Configure(&spec, func() *kgo.Client { return m.deployment.Client() })
-	m.configureBackfill(&spec, layout)
-	if !spec.Bounded { // a bounded run does not watch its links
-		spec.LinkReadableSince = m.linkTails.ReadableSince
-		m.configureDemand(&spec, layout)
-	}
-
-	// Format 2 sends events in packs. Those of a pack share an offset, so their receiver needs a ledger.
-	if format >= definition.Format2 {
-		spec.HasLedger = len(spec.LinkInputs) > 0
-		spec.PackedPartitions = func(link string) int { return int(m.deployment.Prepared().Partitions[link]) }
-	}
-
-	f, err := engine.New(spec)
-	if err != nil {
-		return err
-	}
-	m.steps[step].flow.Store(f)
-	return nil
-}
-
-// Steps returns the steps in the order of the description. The caller must not modify the slice.
-func (m *Member) Steps() []*Step { return m.steps }
-
-// Health has the fields of stream.Health that concern the whole member.
-type Health struct {
-	Starting string
-	Stopped  bool
-	Err      error
-	Purge    error
-	Outage   *persistence.OutageInfo
-}
-
-// Health returns the member's status.
-func (m *Member) Health() Health {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	h := m.health
-	h.Stopped = wait.IsClosed(m.done)
-
-	// The tracker covers only the requests of the start. Afterward, each step's module reports its own outages.
-	report, isRetrying := m.outage.Current()
-	if isRetrying {
-		h.Starting = "retrying a failed request"
-	}
-	if report.IsNoticeable() {
-		h.Outage = &persistence.OutageInfo{Lasted: report.Lasted, Brokers: m.deployment.Brokers().Unreachable(), Err: m.clusterGuard.Explain(report.Cause())}
-		h.Starting = "waiting for the cluster"
-	}
-	return h
-}
-
-func (m *Member) updateHealth(update func(*Health)) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	update(&m.health)
 }
 
 // Close stops the member gracefully, and blocks until it has.
@@ -319,4 +376,44 @@ func (m *Member) forEachStep(f func(*Step)) {
 		running.Go(func() { f(s) })
 	}
 	running.Wait()
+}
+
+// Steps returns the steps in the order of the description. The caller must not modify the slice.
+func (m *Member) Steps() []*Step { return m.steps }
+
+func (m *Member) Misreads() *misread.Monitor { return m.job.Misreads }
+
+// Health has the fields of stream.Health that concern the whole member.
+type Health struct {
+	Starting string
+	Stopped  bool
+	Err      error
+	Purge    error
+	Outage   *persistence.OutageInfo
+}
+
+// Health returns the member's status.
+func (m *Member) Health() Health {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	h := m.health
+	h.Stopped = wait.IsClosed(m.done)
+
+	// The tracker covers only the requests of the start. Afterward, each step's module reports its own outages.
+	report, isRetrying := m.outage.Current()
+	if isRetrying {
+		h.Starting = "retrying a failed request"
+	}
+	if report.IsNoticeable() {
+		h.Outage = &persistence.OutageInfo{Lasted: report.Lasted, Brokers: m.deployment.Brokers().Unreachable(), Err: m.clusterGuard.Explain(report.Cause())}
+		h.Starting = "waiting for the cluster"
+	}
+	return h
+}
+
+func (m *Member) updateHealth(update func(*Health)) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	update(&m.health)
 }
