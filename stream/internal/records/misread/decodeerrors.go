@@ -189,3 +189,25 @@ func ExplainEmptyFields(t reflect.Type, data []byte) string {
 	}
 	return explanation.String()
 }
+
+// ExplainKeyError explains how to read a key in JSON that cannot be decoded into t without a codec.
+func ExplainKeyError(t reflect.Type, key []byte) string {
+	if len(key) == 0 {
+		return ""
+	}
+
+	switch format := formatOf(key); format.encoding {
+	case jsonString:
+		if decodesInto(t, key) {
+			return fmt.Sprintf("; it is a JSON string in quotes, which needs the codec flow.JSON[%v](1)", t)
+		}
+		return "; it is a JSON string in quotes, so read it as a string " + format.decodingAdvice()
+	case connectStruct, jsonObject, connectEnvelope:
+		return "; read such keys " + format.decodingAdvice()
+	}
+	return ""
+}
+
+func decodesInto(t reflect.Type, data []byte) bool {
+	return usercode.Guard(func() error { return json.Unmarshal(data, reflect.New(t).Interface()) }) == nil
+}

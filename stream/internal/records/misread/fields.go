@@ -9,6 +9,24 @@ import (
 	"github.com/kafkafence/persistence/internal/values/jsontype"
 )
 
+// observations has what one record shows, by subject: a field, a type or the time. A subject becomes Finding.Field.
+type observations map[string]observation
+
+func (e observations) add(subject string, s observation) {
+	if earlier, found := e[subject]; !found || s.verdict > earlier.verdict {
+		e[subject] = s
+	}
+}
+
+func (e observations) hasProblem() bool {
+	for _, s := range e {
+		if s.problem != "" {
+			return true
+		}
+	}
+	return false
+}
+
 // This file compares the names in one document with those of its type.
 
 // addValue adds what it observes about a value that is decoded into n.
@@ -108,19 +126,6 @@ func (e observations) addMisspellings(n *typeNode, members object, unread []stri
 	return found
 }
 
-// spelledLike returns the field whose name differs from a member's at most in spelling, or nil.
-func (n *typeNode) spelledLike(member string) *field {
-	spelling := spellingOf(member)
-	for _, fields := range [][]field{n.fields, n.unexported} {
-		for i := range fields {
-			if fields[i].spelling == spelling {
-				return &fields[i]
-			}
-		}
-	}
-	return nil
-}
-
 // tagFor returns the tag with which the field reads a member. It keeps the field's options.
 func (f *field) tagFor(member string) string {
 	return strings.Join(append([]string{member}, jsontype.TagOf(f.StructField).Options...), ",")
@@ -160,4 +165,132 @@ func quoteNames(names []string) string {
 		return fmt.Sprintf("%.40q and %d more", names[:limit], len(names)-limit)
 	}
 	return fmt.Sprintf("%.40q", names)
+}
+
+// This file finds the required fields that a document lacks. A history reports a field only if none of many documents has had it.
+
+// addAbsentFields records in e the required fields of n that a JSON value lacks. Call it after addValue for
+// the same value, because it skips the fields that already have an entry. It reports whether a member that no
+// field reads has a name similar to an absent field.
+func (e observations) addAbsentFields(n *typeNode, value any) (hasSimilar bool) {
+	visit := func(n *typeNode, value any) {
+		if n != nil && e.addAbsentFields(n, value) {
+			hasSimilar = true
+		}
+	}
+
+	elements, _ := value.([]any)
+	for _, element := range elements {
+		visit(n.elem, element)
+	}
+
+	members, _ := value.(object)
+	if len(members) == 0 { // an empty object says nothing about names
+		return hasSimilar
+	}
+
+	var unread []string
+	for name, member := range members {
+		if f := n.fieldFor(name); f != nil {
+			visit(f.node, member)
+		} else {
+			visit(n.elem, member)
+			unread = append(unread, name)
+		}
+	}
+	slices.Sort(unread) // so that a problem's text does not depend on the order of the map
+
+	for _, f := range n.fields {
+		if _, isObserved := e[f.label]; isObserved || f.isOptional {
+			continue
+		}
+		e.add(f.label, observation{absent, f.absenceProblem(unread)})
+		hasSimilar = hasSimilar || slices.ContainsFunc(unread, f.isSimilarTo)
+	}
+	return hasSimilar
+}
+
+// isSimilarTo reports whether one of the two names begins or ends with the other, as "amount_cents" does with "Cents".
+func (f *field) isSimilarTo(member string) bool {
+	short, long := f.spelling, spellingOf(member)
+	if len(short) > len(long) {
+		short, long = long, short
+	}
+	return len(short) > 1 && (strings.HasPrefix(long, short) || strings.HasSuffix(long, short))
+}
+
+// absenceProblem returns the problem of a field that no document has had. unread has the members of one document that no field reads.
+func (f *field) absenceProblem(unread []string) string {
+	remedy := "correct the producer"
+	if i := slices.IndexFunc(unread, f.isSimilarTo); i >= 0 {
+		remedy = fmt.Sprintf("if their %.100q is meant, give the field the tag `json:%.100q`", unread[i], f.tagFor(unread[i]))
+	} else if len(unread) > 0 {
+		remedy = fmt.Sprintf("if the value is in one of the JSON fields %s, give the field a tag with that name", quoteNames(unread))
+	}
+	return fmt.Sprintf("%s stays empty, because none of at least %d sampled documents has %q; %s; %s",
+		f.label, manySamples, f.JSONName, remedy, declareOptional)
+}
+
+const declareOptional = `if the field is optional, give its tag the option "omitzero"`
+
+// This file compares a record's key with the type into which it is decoded.
+
+// KeyReader says how a job decodes the keys of a topic.
+type KeyReader struct {
+	Type reflect.Type
+	// Document returns the JSON that is decoded into Type, or nil if the key has none.
+	Document func(key []byte) []byte
+}
+
+// addKey records in e whether a record's JSON key fits the struct n. The entries get the prefix "key ",
+// because the record's value may have the same type and must be judged separately.
+func (e observations) addKey(n *typeNode, key []byte) {
+	if !n.isStruct() {
+		return
+	}
+	members, isObject := parse(key).(object)
+	if !isObject {
+		return
+	}
+
+	own := observations{}
+	if isConnectEnvelope(members) && n.fieldFor("payload") == nil {
+		own.add(n.name+".*", observation{wrong, fmt.Sprintf("%s stays empty, because Kafka Connect has put its fields under \"payload\"; read the keys %s",
+			n.name, formatOfObject(key).decodingAdvice())})
+	} else {
+		own.addValue(n, members)
+	}
+	if !own.hasProblem() { // any other problem has a more exact remedy
+		own.addMissingFields(n, members)
+	}
+
+	for subject, s := range own {
+		if s.problem != "" {
+			s.problem = "in the records' keys, " + s.problem
+		}
+		e.add("key "+subject, s)
+	}
+}
+
+// addMissingFields adds the required fields that a key lacks. Unlike in a value, each one counts, because keys match only as a whole.
+func (e observations) addMissingFields(n *typeNode, members object) {
+	for _, f := range n.fields {
+		if _, isRead := e[f.label]; !isRead && !f.isOptional {
+			e.add(f.label, observation{suspect, fmt.Sprintf("%s stays empty, because documents have no %q; read a %s instead, "+
+				"or give the field's tag the option \"omitzero\" if it is optional", f.label, f.JSONName, keyTypeFor(members))})
+		}
+	}
+}
+
+// addBase64Columns adds what it observes about the columns of bytes that a row of the type n reads into strings.
+func (e observations) addBase64Columns(n *typeNode, columns []string) {
+	for _, column := range columns {
+		subject := n.name + ".*" // a map has no fields
+		if f := n.fieldFor(column); f != nil {
+			subject = f.label
+		}
+		e.add(subject, observation{wrong, fmt.Sprintf("%s gets the bytes of column %.100q in base64, which is right only if your code decodes it or "+
+			"matches it with a key; otherwise read it as a []byte, and in an existing job, also pass debezium.Table one more upgrade, "+
+			"which returns its input", subject, column)})
+	}
 }

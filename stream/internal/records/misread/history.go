@@ -20,15 +20,6 @@ type observation struct {
 	problem string // if the verdict is absent, suspect or wrong
 }
 
-// observations has what one record shows, by subject: a field, a type or the time. A subject becomes Finding.Field.
-type observations map[string]observation
-
-func (e observations) add(subject string, s observation) {
-	if earlier, found := e[subject]; !found || s.verdict > earlier.verdict {
-		e[subject] = s
-	}
-}
-
 const (
 	// suspicionDelay is how long a suspicion waits for a record that fits.
 	suspicionDelay = 5 * time.Second

@@ -95,14 +95,6 @@ func isPlaceholder(v reflect.Value) bool {
 	return true
 }
 
-// isDeletedRow reports whether a struct has the mark with which Debezium passes on the earlier row of a deletion.
-func (n *typeNode) isDeletedRow(v reflect.Value) bool {
-	return slices.ContainsFunc(n.fields, func(f field) bool {
-		part, _ := v.FieldByIndexErr(f.Index)
-		return f.isCalled("deleted") && isTrue(part)
-	})
-}
-
 func isDeletedMap(v reflect.Value) bool {
 	key := reflect.ValueOf(cdc.DeletedMark)
 	return v.Kind() == reflect.Map && v.Type().Key() == key.Type() && isTrue(v.MapIndex(key))

@@ -128,6 +128,27 @@ func (n *typeNode) fieldFor(member string) (found *field) {
 	return found
 }
 
+// spelledLike returns the field whose name differs from a member's at most in spelling, or nil.
+func (n *typeNode) spelledLike(member string) *field {
+	spelling := spellingOf(member)
+	for _, fields := range [][]field{n.fields, n.unexported} {
+		for i := range fields {
+			if fields[i].spelling == spelling {
+				return &fields[i]
+			}
+		}
+	}
+	return nil
+}
+
+// isDeletedRow reports whether a struct has the mark with which Debezium passes on the earlier row of a deletion.
+func (n *typeNode) isDeletedRow(v reflect.Value) bool {
+	return slices.ContainsFunc(n.fields, func(f field) bool {
+		part, _ := v.FieldByIndexErr(f.Index)
+		return f.isCalled("deleted") && isTrue(part)
+	})
+}
+
 // object is a JSON object in a result of parse.
 type object = map[string]any
 
