@@ -149,3 +149,31 @@ func (l LinkCodec) Decode(topic string, data []byte) (any, error) {
 	}
 	return value, nil
 }
+
+// This file takes nil pointers and tombstones past a codec that cannot carry them. No other value begins like these marks,
+// because versions start at 1.
+const (
+	nilMark       = "\x00"
+	tombstoneMark = "\x00\x00" // the key of the source's record follows
+)
+
+// EncodeTombstone is like Encode, for the value that Source.Tombstone has returned for a key.
+func (l LinkCodec) EncodeTombstone(value any, key []byte) ([]byte, error) {
+	if l.roundTripsNil == nil || l.codec.isNil(value) || l.codec.roundTrips(value) {
+		return l.Encode(value, nil)
+	}
+	return append([]byte(tombstoneMark), key...), nil
+}
+
+// WithTombstones returns a codec that decodes the results of EncodeTombstone with Source.Tombstone, which may be nil.
+func (l LinkCodec) WithTombstones(tombstone func(key []byte) (any, error)) LinkCodec {
+	l.tombstone = tombstone
+	return l
+}
+
+func (l LinkCodec) decodeTombstone(key []byte) (any, error) {
+	if l.tombstone == nil {
+		return nil, errors.New("stream: the event is a tombstone, but its source no longer has a Source.Tombstone for this type; set Source.Tombstone again")
+	}
+	return l.tombstone(key)
+}

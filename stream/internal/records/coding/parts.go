@@ -1,7 +1,6 @@
 package coding
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"path"
@@ -28,7 +27,8 @@ type Part struct {
 type fixedID string
 
 func (id fixedID) ID() string { return string(id) }
-func (fixedID) Version() int  { return 1 }
+
+func (fixedID) Version() int { return 1 }
 
 // isInstance reports whether t is an instance of the generic type of that name in package stream.
 func isInstance(t reflect.Type, name string) bool {
@@ -45,9 +45,6 @@ func IsComposite(t reflect.Type) bool {
 func IsOptional(t reflect.Type, f reflect.StructField) bool {
 	return IsPair(t) || (isInstance(t, "Row") && f.Name == "Value")
 }
-
-// InLinks returns the codec that encodes the values of c in links and stored rows.
-func (c *Codec) InLinks() *Codec { return cmp.Or(c.inLinks, c).Unframed() }
 
 // Composite returns the codec of a Pair, Windowed or Row. last has the codecs of its last fields.
 func Composite(t reflect.Type, last ...*Codec) *Codec {
