@@ -34,9 +34,6 @@ func (t Table) MapRows(hasFunction bool, valueType reflect.Type, f func(key, val
 	return t
 }
 
-// rowsIn returns the branch that has the table's changes in one of its senders.
-func (t Table) rowsIn(sender *graph.Step) *graph.Branch { return t.mapping.branchIn(sender) }
-
 // branchIn returns the branch with the results of m, which may be nil.
 func (m *mapping) branchIn(sender *graph.Step) *graph.Branch {
 	if m == nil {

@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"reflect"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/values/codecs"
+	"github.com/kafkafence/persistence/internal/values/shape"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
@@ -72,6 +74,81 @@ func (t Table) Changes(rowType reflect.Type, typed func(*untyped.Row) any) strea
 	return streams.Stream{Usage: j.NewUsage("Rows"), Branches: []*graph.Branch{changes}, Codec: coding.Composite(rowType, t.values.Codec)}
 }
 
+// To registers a topic as an output, and subscribes a writer that turns each change of the table into a record. A nil
+// codec stands for the table's own.
+func (t Table) To(name string, keyCodec, codec *coding.Codec) {
+	j := t.usage.Consume("To")
+	codec = cmp.Or(codec, t.values.Codec)
+	topic := newTableTopic(j, "To", name, t.Keys, cmp.Or(keyCodec, t.keyCodec), codec)
+	topic.IsOutput = true
+	j.CheckMessages(name, codec)
+	j.WatchOutput(name, topic.KeyCodec)
+	j.WatchOutput(name, topic.Values.Codec)
+	j.OutputCodecs[name] = append(j.OutputCodecs[name], topic.Values.Codec)
+
+	s := t.sharedSender()
+	s.AddTableOutput(name)
+	t.mapping.addToDefinition(s, name)
+
+	// A deploy notices changed fields by comparing encodings. If no step stores these rows, the definition needs the output's own encoding.
+	if !t.isStoredByStep() {
+		s.MappedOutputs[name] = outputEncoding(topic.Values.Codec)
+	}
+	if !topic.HasDefaultKeyCodec { // a deploy must not change the codec, because new keys would not replace the topic's rows
+		s.SetTableKey(name, codecs.Identity(topic.KeyCodec.Info))
+	}
+
+	t.rowsIn(s).Subscribe(name, func(c *fanout.FanOut, e untyped.Event, _ *fanout.Node) error {
+		r := e.Value.(*untyped.Row)
+		if r.Kind == rows.Final { // the row keeps its value, which the topic already has
+			return nil
+		}
+		record, err := topic.Record(r)
+		if err == nil {
+			c.Records = append(c.Records, record)
+		}
+		return err
+	})
+}
+
+func (t Table) isStoredByStep() bool { return t.mapping == nil && t.topic == nil }
+
+// outputEncoding describes the fields that a codec writes to a table's topic. No step reads them back, so any
+// type is allowed.
+func outputEncoding(codec *coding.Codec) *definition.Encoding {
+	codec = codec.Unframed()
+	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
+	e.SetSchema(codec.Info)
+
+	if e.Codec == coding.PlainJSON.ID() {
+		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)
+		e.Fields, _ = shape.Of(codec.ValueType) // without fields, a deploy finds no new one
+	}
+	return e
+}
+
+// senderFor returns the step that emits the table for the named operation, which gets its own reader of a topic.
+func (t Table) senderFor(operation, suffix string) *graph.Step {
+	if t.topic == nil {
+		return t.step
+	}
+	return t.topic.addSender(t.usage.Job, operation+suffix, operation)
+}
+
+// sharedSender returns the step that emits the table for the consumers that have no name.
+func (t Table) sharedSender() *graph.Step {
+	if t.topic == nil {
+		return t.step
+	}
+	if t.topic.sharedReader == nil {
+		t.topic.sharedReader = t.topic.addSender(t.usage.Job, "table-"+strings.ReplaceAll(t.topic.Name, ".", "_"), "")
+	}
+	return t.topic.sharedReader
+}
+
+// rowsIn returns the branch that has the table's changes in one of its senders.
+func (t Table) rowsIn(sender *graph.Step) *graph.Branch { return t.mapping.branchIn(sender) }
+
 // addLink returns a new link for messages that have the table's values.
 func (t Table) addLink(sender, to *graph.Step, side string) (topic string) {
 	return to.AddLink(sender, side, graph.LinkEncoding(to, t.values.Codec, "see Table.WithCodec"))
@@ -117,6 +194,19 @@ func (t Table) link(sender, to *graph.Step, side string, withFinal bool) (topic 
 	return topic
 }
 
+// rowSource says what the table's rows are when they reach a link.
+func (t Table) rowSource() definition.RowSource {
+	switch {
+	case t.topic != nil && t.values == t.topic.Values:
+		return definition.TopicRecords
+	case t.topic != nil:
+		return definition.TopicValues
+	case t.mapping != nil:
+		return definition.MappedResults
+	}
+	return definition.StepResults
+}
+
 // emitIfChanged emits the row of the call's key, unless it is the same as last. It returns the encoded row that the
 // consumers now have.
 func (t Table) emitIfChanged(k *call.Key, last string, value any, present bool) (string, error) {
@@ -148,17 +238,4 @@ func (t Table) declareStoredRows(encoded func(state codecs.Pointer) string) {
 func setRowLookups(s *graph.Step, rowIn func(state codecs.Pointer) (value any, present bool, err error)) {
 	s.StoredRow = func(k *call.Key) (any, bool, error) { return rowIn(k.State) }
 	s.QueriedRow = func(_ context.Context, _ *engine.Flow, a engine.Answer) (any, bool, error) { return rowIn(a.State) }
-}
-
-// rowSource says what the table's rows are when they reach a link.
-func (t Table) rowSource() definition.RowSource {
-	switch {
-	case t.topic != nil && t.values == t.topic.Values:
-		return definition.TopicRecords
-	case t.topic != nil:
-		return definition.TopicValues
-	case t.mapping != nil:
-		return definition.MappedResults
-	}
-	return definition.StepResults
 }

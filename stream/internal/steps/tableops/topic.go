@@ -6,20 +6,16 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/values/codecs"
-	"github.com/kafkafence/persistence/internal/values/shape"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/graph/eventtime"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
-	"github.com/kafkafence/persistence/stream/internal/records/fanout"
-	"github.com/kafkafence/persistence/stream/internal/records/rows"
 	"github.com/kafkafence/persistence/stream/internal/records/untyped"
 	"github.com/kafkafence/persistence/stream/internal/records/usertopic"
 	"github.com/kafkafence/persistence/stream/internal/steps/program"
@@ -58,14 +54,6 @@ func FromTable(j *graph.Job, name string, keys *untyped.KeyType, valueType refle
 	return Table{usage: j.NewUsage("FromTable"), Keys: keys, keyCodec: keyCodec, values: topic.Values, topic: topic}
 }
 
-// senderFor returns the step that emits the table for the named operation, which gets its own reader of a topic.
-func (t Table) senderFor(operation, suffix string) *graph.Step {
-	if t.topic == nil {
-		return t.step
-	}
-	return t.topic.addSender(t.usage.Job, operation+suffix, operation)
-}
-
 // addSender adds a step that emits the topic's rows, as a part of an operation, or of none.
 func (t *tableTopic) addSender(j *graph.Job, name, operation string) *graph.Step {
 	if t.NewestWins {
@@ -77,17 +65,6 @@ func (t *tableTopic) addSender(j *graph.Job, name, operation string) *graph.Step
 	s.SetKey(t.Keys.GoType)
 	t.setReader(s)
 	return s
-}
-
-// sharedSender returns the step that emits the table for the consumers that have no name.
-func (t Table) sharedSender() *graph.Step {
-	if t.topic == nil {
-		return t.step
-	}
-	if t.topic.sharedReader == nil {
-		t.topic.sharedReader = t.topic.addSender(t.usage.Job, "table-"+strings.ReplaceAll(t.topic.Name, ".", "_"), "")
-	}
-	return t.topic.sharedReader
 }
 
 // setReader completes a step without state that emits the topic's rows.
@@ -174,57 +151,4 @@ func (t *tableTopic) stateKey(record *kgo.Record) []byte {
 		return program.PlaceholderKey
 	}
 	return r.Key
-}
-
-// To registers a topic as an output, and subscribes a writer that turns each change of the table into a record. A nil
-// codec stands for the table's own.
-func (t Table) To(name string, keyCodec, codec *coding.Codec) {
-	j := t.usage.Consume("To")
-	codec = cmp.Or(codec, t.values.Codec)
-	topic := newTableTopic(j, "To", name, t.Keys, cmp.Or(keyCodec, t.keyCodec), codec)
-	topic.IsOutput = true
-	j.CheckMessages(name, codec)
-	j.WatchOutput(name, topic.KeyCodec)
-	j.WatchOutput(name, topic.Values.Codec)
-	j.OutputCodecs[name] = append(j.OutputCodecs[name], topic.Values.Codec)
-
-	s := t.sharedSender()
-	s.AddTableOutput(name)
-	t.mapping.addToDefinition(s, name)
-
-	// A deploy notices changed fields by comparing encodings. If no step stores these rows, the definition needs the output's own encoding.
-	if !t.isStoredByStep() {
-		s.MappedOutputs[name] = outputEncoding(topic.Values.Codec)
-	}
-	if !topic.HasDefaultKeyCodec { // a deploy must not change the codec, because new keys would not replace the topic's rows
-		s.SetTableKey(name, codecs.Identity(topic.KeyCodec.Info))
-	}
-
-	t.rowsIn(s).Subscribe(name, func(c *fanout.FanOut, e untyped.Event, _ *fanout.Node) error {
-		r := e.Value.(*untyped.Row)
-		if r.Kind == rows.Final { // the row keeps its value, which the topic already has
-			return nil
-		}
-		record, err := topic.Record(r)
-		if err == nil {
-			c.Records = append(c.Records, record)
-		}
-		return err
-	})
-}
-
-func (t Table) isStoredByStep() bool { return t.mapping == nil && t.topic == nil }
-
-// outputEncoding describes the fields that a codec writes to a table's topic. No step reads them back, so any
-// type is allowed.
-func outputEncoding(codec *coding.Codec) *definition.Encoding {
-	codec = codec.Unframed()
-	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
-	e.SetSchema(codec.Info)
-
-	if e.Codec == coding.PlainJSON.ID() {
-		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)
-		e.Fields, _ = shape.Of(codec.ValueType) // without fields, a deploy finds no new one
-	}
-	return e
 }
