@@ -13,7 +13,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
-// This file checks and reports the links that a deploy adds to an existing step, or removes from it.
+// This file checks that the job can continue from what the cluster contains: the steps' inputs, what the steps have sent, the topics
+// of tables, and the progress in the sources. The checks change nothing in the cluster, and are in the order in which nextDefinition
+// calls them. Those of lost topics are in loss.go, and those of partition counts in partitions.go.
 
 // checkInputs fails if the cluster rules out a change of inputs that the definition allows.
 func (d *Deployment) checkInputs(ctx context.Context, found clusterState) error {
@@ -95,9 +97,6 @@ func (d *Deployment) checkGainedInput(ctx context.Context, found clusterState, s
 	return nil
 }
 
-// This file keeps a step whose state is older than its links from sending events again. It looks up the facts, and
-// reconcile.SentRecords decides.
-
 // checkSenders fails if a partition without a commit for its present state topic would send events again. It runs before any
 // partition does, so that a newer backup can still be restored afterward.
 func (d *Deployment) checkSenders(ctx context.Context, found clusterState) error {
@@ -141,8 +140,6 @@ func (d *Deployment) CheckSender(ctx context.Context, s definition.Step, partiti
 	check := senderCheck{d: d, step: s, partitions: partitions}
 	return check.run(ctx, func(p int32, _ string) bool { return p == partition })
 }
-
-// This file has the checks of a table's changes that depend on what the topics contain.
 
 // checkTableOutputs fails if a step would begin to write a topic that has other rows, which it would never delete.
 func (d *Deployment) checkTableOutputs(ctx context.Context, stored definition.Description) error {
@@ -189,10 +186,10 @@ func (d *Deployment) checkSkippedUpgrades(ctx context.Context, stored definition
 	return nil
 }
 
-// This file decides where a step begins in a source partition for which its group has no offset. Usually the state topic
-// has its position. Without one, the definition tells a new partition from one whose progress is lost.
-
 // checkReaders returns the next definition's Readers. It fails if the progress of a source's step is lost.
+//
+// Readers decides where a step begins in a source partition for which its group has no offset. Usually the state topic has the
+// step's position. Without a position, Readers tells a new partition from a partition whose progress is lost.
 func (d *Deployment) checkReaders(ctx context.Context, found clusterState) (map[string]definition.ReaderStart, error) {
 	readers := make(map[string]definition.ReaderStart)
 	maps.Copy(readers, found.stored.Readers) // a removed source can return

@@ -3,6 +3,8 @@
 // [Deployment.Prepare] is the outline of a start. Its errors tell [admin.Await] whether to try again. While the job runs,
 // [Deployment.CheckCurrent] notices another version, and a [GrowthWatcher] notices added partitions.
 //
+// deploy.go has that outline, and stores the definition. checks.go, partitions.go and topics.go have the other parts of Prepare.
+//
 // The subfolders have the stored definition with its rules for changes, and the admin requests.
 package deploy
 

@@ -17,7 +17,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
-// This file decides how many partitions of its own topics each step uses.
+// This file decides how many partitions of its own topics each step uses, and checks that the step's keys fit that count.
 //
 // The count decides where a key's state is. So a step that reads links keeps the count that the definition has recorded before the
 // step first ran, and no member writes or owns a partition that was added later. A step that reads a source has the source's count.

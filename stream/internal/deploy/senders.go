@@ -16,6 +16,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
+// This file keeps a step whose state is older than its links from sending events again. It looks up the facts, and
+// reconcile.SentRecords decides.
+
 // senderCheck compares the state topic of one step with its links.
 type senderCheck struct {
 	d          *Deployment

@@ -24,6 +24,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/records/rows"
 )
 
+// This file checks the settings of the internal topics, creates or grows those topics, and lets them take the record sizes that
+// the sources take.
+
 // propagationTimeout is how long a start tolerates a finding that a lagging broker, or another member that is starting, can cause.
 const propagationTimeout = errdefs.TopicPropagation
 
@@ -283,8 +286,6 @@ func (d *Deployment) PrepareRedrives(ctx context.Context, s definition.Step) boo
 	}
 	return partitions[s.StateTopic] > 0
 }
-
-// This file lets the internal topics take the record sizes that the sources take.
 
 // maxEventBytes keeps a batch within a segment of an internal topic.
 const maxEventBytes = 60 << 20

@@ -16,7 +16,8 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
-// This file decides which steps the events of a lookup wait for.
+// This file decides which earlier steps a member waits for: before the events of a lookup, before a step drops old state, before
+// a backfill, and in CatchUp. Package barrier does the waiting.
 
 // planBarrier returns false if no input of a step waits for a table.
 //
@@ -122,8 +123,6 @@ func (m *Member) newBarrierCluster() barrier.Cluster {
 	mayGrow := func(topic string) bool { return !m.job.isBounded() && !isLink(topic) }
 	return admin.NewBarrierCluster(m.deployment.Client(), m.deployment.Prepared().Partitions, mayGrow)
 }
-
-// This file gives the steps the backfills of the stored definition, and waits for them.
 
 // backfillOf returns nothing before the start has ended.
 func (m *Member) backfillOf(step string) definition.Backfill {

@@ -28,6 +28,8 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/member/redriven"
 )
 
+// This file creates the module and the flow of each step, and gives them the settings that follow from the whole job.
+
 // Step is a member's part of one step.
 type Step struct {
 	definition.Step
@@ -269,8 +271,6 @@ func (p partitioner) ForTopic(topic string) kgo.TopicPartitioner {
 	}
 	return p.outputs.ForTopic(topic)
 }
-
-// This file connects the steps to package demand.
 
 // configureDemand lets a step announce only the times that later steps wait for, and declare what it waits for itself.
 func (m *Member) configureDemand(spec *call.Spec, layout definition.Step) {

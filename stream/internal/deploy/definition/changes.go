@@ -10,7 +10,12 @@ import (
 	"time"
 )
 
-// This file decides whether a job may continue from what an earlier version has stored, and run beside that version.
+// This file compares two versions of a job. It has four parts:
+//
+//   - Evolve decides whether the new version may continue from what the earlier version has stored.
+//   - The methods from checkTableReader on compare how the versions read and write the topics of tables.
+//   - WithStoredLayout adapts the new version's steps to their stored state.
+//   - OutdatedBy decides which steps of the two versions may run side by side.
 
 // Evolve returns the definition of the job that is described by proposed, or all reasons why it would misread what d
 // describes. removed is stream.Config.Removed. The result has the revision and the format of d.
@@ -54,7 +59,8 @@ func (d Definition) Evolve(proposed Description, removed []string) (Definition, 
 	return next, errors.Join(errs...)
 }
 
-// evolveStep returns what to store for one of the steps of proposed, and the reasons to refuse it. For replaced, see rowChanges.
+// evolveStep returns what to store for one of the steps of proposed, and the reasons to refuse it. replaced has the
+// links and state topics whose rows all get another schema from this deploy's backfills.
 func (d Definition) evolveStep(s Step, proposed Description, replaced map[string]bool) (_ Step, errs []error) {
 	if d.Description.IsReplaced(s.Name) {
 		return s, []error{fmt.Errorf("step %q was replaced when its table got TableTopic.NewestWins; keep that option", s.Name)}
@@ -266,6 +272,9 @@ func (c *comparison) compareInputs(stored Definition, old Step, merged *Step) {
 }
 
 // whyInputsCannotChange returns why a step cannot continue with the inputs of proposed, or "".
+//
+// A step never loses an input that it began with, because one of those is the primary input, to which its snapshots refer. A step
+// that reads links can gain further links of events, and can lose each gained link again, so the deploy can be rolled back.
 func (d Definition) whyInputsCannotChange(old, proposed Step) string {
 	gained, lost := proposed.InputsBeyond(old), old.InputsBeyond(proposed)
 	isOriginal := func(in Input) bool { return !d.WasAdded(in.Topic) }
@@ -330,7 +339,7 @@ func (d Definition) addedInputs(next Description) (added map[string]*Encoding) {
 	return added
 }
 
-// checkTableReader refuses a step of proposed that would read a table's topic wrongly, given what the job has read so far.
+// checkTableReader refuses a step of proposed that would read a table's topic wrongly, given what the stored version d has read.
 func (d Description) checkTableReader(s Step, proposed Description) error {
 	old, found := d.earlierReader(s, proposed)
 	if !found {
@@ -383,7 +392,7 @@ func (d Description) earlierReader(reader Step, proposed Description) (_ Step, f
 // KeyCodecChange is a step that reads the keys of a table's topic with another codec than before.
 type KeyCodecChange struct{ Step, Topic, From, To string }
 
-// ChangedKeyCodecs returns the tables whose KeyCodec differs between d and proposed. The change is allowed, because
+// ChangedKeyCodecs returns the tables whose KeyCodec differs between the stored version d and proposed. The change is allowed, because
 // the earlier codec may have produced the same keys, or none at all.
 func (d Description) ChangedKeyCodecs(proposed Description) (changes []KeyCodecChange) {
 	for _, s := range proposed.Steps {

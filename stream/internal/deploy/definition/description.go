@@ -9,6 +9,8 @@ import (
 	"time"
 )
 
+// This file has the graph of a job's steps, and answers questions about it. The other files decide with those answers.
+
 // Description mirrors stream.Description, which documents the fields.
 type Description struct {
 	Job             string
@@ -65,9 +67,6 @@ func (d Description) NeedsFixedKeys(reader Step) bool {
 	hasNewestStep := slices.ContainsFunc(d.Steps, func(s Step) bool { return s.Replaces != "" && s.Inputs[0].From == reader.Name })
 	return reader.ReadsRowsFrom(reader.SourceTopic()) && !hasNewestStep
 }
-
-// A new step gets only what its senders process from then on, unless they have stored a table. That can leave a step without the
-// earlier rows of its table for good, so new names are advised only where they do not lead to such a step.
 
 // StepsFeedingTable returns the steps that compute the table of an AsOf or the events of a Latest, directly or not. Other kinds have none.
 func (d Description) StepsFeedingTable(s Step) (steps []Step) {
@@ -245,11 +244,6 @@ func (s Step) InputLinks() (links []string) {
 	return links
 }
 
-// This file decides when a step keeps its state although its inputs change.
-//
-// A step never loses an input that it began with, because one of those is the primary input, to which its snapshots refer. A step
-// that reads links can gain further links of events, and can lose each gained link again, so the deploy can be rolled back.
-
 // InputsBeyond returns the inputs of s that another version of the step lacks.
 func (s Step) InputsBeyond(other Step) []Input {
 	return slices.DeleteFunc(slices.Clone(s.Inputs), func(in Input) bool { return slices.Contains(other.InputTopics(), in.Topic) })
@@ -331,11 +325,7 @@ func (s *Step) SetTableKey(topic, identity string) {
 // SetTables completes the description of a step. The step keeps the maps, which must not change afterwards.
 func (s *Step) SetTables(tables Tables) { s.tables = tables }
 
-// This file decides what a deploy means for the rows that a job has stored or written. If the row schema or the Revision of a table
-// differs from the stored one, its step computes again what it can, and rewrites its topics. A new field that no step can compute is
-// refused, or gets a notice.
-
-// Tables is what those decisions need to know about a step besides its stored description.
+// Tables is what the decisions in rowchanges.go need to know about a step besides its stored description.
 type Tables struct {
 	CanResend     bool                 // it has all rows of its table, and the run is not bounded
 	Resendable    []string             // the links and outputs to which it can then send them
@@ -369,8 +359,6 @@ type Input struct {
 
 	rereadRemedy string // see SetRereadRemedy; empty in a stored description
 }
-
-// This file compares how two versions of a job read and write the topics of tables. The receiver is the stored version.
 
 // DefaultKeyCodec identifies the encoding of a table's keys without a KeyCodec. No codec has that ID, because it has a space.
 const DefaultKeyCodec = "the default"

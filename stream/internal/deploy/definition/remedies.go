@@ -7,6 +7,11 @@ import (
 	"strings"
 )
 
+// This file words the remedies for a change that a job cannot apply: a new name for the job or for some steps, or a new Revision.
+//
+// A new step gets only what its senders process from then on, unless they have stored a table. That can leave a step without the
+// earlier rows of its table for good, so new names are advised only where they do not lead to such a step.
+
 // NewJobRemedy says how to start the whole job over, and what that loses.
 func (d Description) NewJobRemedy() string {
 	return "run the job under a new name, which repeats its outputs" + withNewTableTopics(d.Steps) + withExpiredHistory(d.Steps)
@@ -135,11 +140,11 @@ func (d Description) missedRowsRemedy(s Step) string {
 	return d.NewJobRemedy()
 }
 
-// This file names the changes that a backfill cannot apply, because the reader of a topic and updating windows do not send their rows
-// again. An operation keeps neither a row that group has left out, nor the input of a MapTable, and it calls foreignKey only when a row arrives.
-
 // unappliedChanges returns the changes of an operation's functions that its backfill cannot apply, as a condition to follow "if".
 // last is the operation's last step. The result is "" if the backfill applies every change, or if last is no Regroup or JoinTables.
+//
+// Such changes exist because the reader of a topic and updating windows do not send their rows again. An operation keeps neither a row
+// that group has left out, nor the input of a MapTable, and it calls foreignKey only when a row arrives.
 func (d Description) unappliedChanges(last Step) string {
 	if !computesFromRows(last) {
 		return ""

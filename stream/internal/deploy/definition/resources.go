@@ -11,6 +11,9 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/newtopic"
 )
 
+// This file derives the topics and ACLs of a job from its description. It decides the partition counts and settings of the internal
+// topics, whoever creates them, and which ACLs are optional.
+
 // Topic mirrors stream.Topic, which documents the fields.
 type Topic struct {
 	Name string
@@ -125,8 +128,6 @@ func (d Description) NeededSizes(event int32) map[string]int32 {
 
 // IsReserved reports whether a topic's name is among those that are reserved for a job's internal topics.
 func IsReserved(job, topic string) bool { return strings.HasPrefix(topic, job+".") }
-
-// This file decides the partition counts and settings of the internal topics, whoever creates them, and which ACLs are optional.
 
 // defaultMessageBytes is Kafka's default max.message.bytes.
 const defaultMessageBytes = 1<<20 + 12

@@ -6,6 +6,10 @@ import (
 	"slices"
 )
 
+// This file decides what a deploy means for the rows that a job has stored or written. If the row schema or the Revision of a table
+// differs from the stored one, its step computes again what it can, and rewrites its topics. A new field that no step can compute is
+// refused, or gets a notice.
+
 // Notice says what an accepted change means for the stored rows of a step.
 type Notice struct{ Summary, Step, Field, Meaning string }
 

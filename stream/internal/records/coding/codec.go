@@ -195,8 +195,6 @@ func (c *Codec) HasSchema() bool {
 	return c.framed != nil || isStorage
 }
 
-// This file chooses between the encodings of a codecs.Framed. Any other codec has only one.
-
 // WithFrame returns the codec that adds a registry's frame to the values of c, or c if original has no frame. c
 // must be the unframed codec of original.
 func (c *Codec) WithFrame(original any) *Codec {

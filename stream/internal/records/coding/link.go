@@ -150,7 +150,7 @@ func (l LinkCodec) Decode(topic string, data []byte) (any, error) {
 	return value, nil
 }
 
-// This file takes nil pointers and tombstones past a codec that cannot carry them. No other value begins like these marks,
+// These marks take nil pointers and tombstones past a codec that cannot carry them. No other value begins like a mark,
 // because versions start at 1.
 const (
 	nilMark       = "\x00"

@@ -9,7 +9,8 @@ import (
 	"strings"
 )
 
-// This file finds an envelope that only the documents have, or only their type.
+// This file finds an envelope that only the documents have, or only their type. It has special advice for Debezium's envelope,
+// because a type that only unwraps the new row would take a deletion for an empty row.
 
 // payloadNames are the members in which Kafka Connect, Debezium, CloudEvents and EventBridge put their payloads.
 var payloadNames = []string{"payload", "after", "data", "detail"}
@@ -274,8 +275,6 @@ func (n *typeNode) matchesObject(members object, outer *typeNode) bool {
 
 // rowBeforeChange is the member of Debezium's envelope that has the earlier row.
 const rowBeforeChange = "before"
-
-// This file has the advice for Debezium's envelope. A type that only unwraps the new row would take a deletion for an empty row.
 
 // debeziumTable names what reads such a topic as a table.
 const debeziumTable = "debezium.Table[K, V]() of package stream/debezium"

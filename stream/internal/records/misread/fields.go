@@ -9,6 +9,9 @@ import (
 	"github.com/kafkafence/persistence/internal/values/jsontype"
 )
 
+// This file compares the names in one record with those of its type: first the members of the value, then the required fields that
+// the value lacks, and then the key.
+
 // observations has what one record shows, by subject: a field, a type or the time. A subject becomes Finding.Field.
 type observations map[string]observation
 
@@ -26,8 +29,6 @@ func (e observations) hasProblem() bool {
 	}
 	return false
 }
-
-// This file compares the names in one document with those of its type.
 
 // addValue adds what it observes about a value that is decoded into n.
 func (e observations) addValue(n *typeNode, value any) {
@@ -167,11 +168,11 @@ func quoteNames(names []string) string {
 	return fmt.Sprintf("%.40q", names)
 }
 
-// This file finds the required fields that a document lacks. A history reports a field only if none of many documents has had it.
-
 // addAbsentFields records in e the required fields of n that a JSON value lacks. Call it after addValue for
 // the same value, because it skips the fields that already have an entry. It reports whether a member that no
 // field reads has a name similar to an absent field.
+//
+// A history reports an absent field only if none of many documents has had it.
 func (e observations) addAbsentFields(n *typeNode, value any) (hasSimilar bool) {
 	visit := func(n *typeNode, value any) {
 		if n != nil && e.addAbsentFields(n, value) {
@@ -232,8 +233,6 @@ func (f *field) absenceProblem(unread []string) string {
 }
 
 const declareOptional = `if the field is optional, give its tag the option "omitzero"`
-
-// This file compares a record's key with the type into which it is decoded.
 
 // KeyReader says how a job decodes the keys of a topic.
 type KeyReader struct {

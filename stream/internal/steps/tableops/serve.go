@@ -23,6 +23,9 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/records/untyped"
 )
 
+// This file answers the queries of a table. Its second half is for the tables of expiring windows, whose keys are of a type
+// stream.WindowKey.
+
 // Serve records a mistake unless a step's state has the whole table. Queries read that state, so they need nothing else.
 func (t Table) Serve() {
 	j := t.usage.Consume("Serve")
@@ -158,8 +161,6 @@ func (r TableReader) Locate(ctx context.Context, key any) (persistence.Location,
 	}
 	return location, nil
 }
-
-// This file answers the queries of a table of expiring windows, whose keys are of a type stream.WindowKey.
 
 // The fields of a stream.WindowKey.
 const (

@@ -22,7 +22,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/steps/publish"
 )
 
-// This file reads tables from the user's topics, and writes them there.
+// This file registers the user's topics that hold tables, and adds the steps that read them.
 
 // tableTopic is a table's topic together with its shared reader.
 type tableTopic struct {
