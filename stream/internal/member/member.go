@@ -4,6 +4,8 @@
 // purge and watch the links, watch the sources for added partitions, and replay dead letters. The first failure stops
 // them all.
 //
+// member.go has that life cycle. steps.go sets up each step, barriers.go decides what a step waits for, and redrive.go replays.
+//
 // The subfolders have the decisions that a running member needs from the whole job.
 package member
 
@@ -64,43 +66,44 @@ type Job struct {
 	StepOptions func(step string) []persistence.Option
 }
 
-func (j *Job) isBounded() bool { return j.Description.Bounded }
-
+func (j *Job) isBounded() bool      { return j.Description.Bounded }
 func (j *Job) hasDeadLetters() bool { return j.Description.DeadLetterTopic != "" }
-
 func (j *Job) wrap(err error) error { return fmt.Errorf("stream: job %q: %w", j.Description.Job, err) }
 
-// Member runs all steps of a job in one process; see stream.Member.
+// Member runs all steps of a job in one process. It implements stream.Member.
 type Member struct {
+	// New sets these, and they do not change afterward.
 	job            Job
-	options        []persistence.Option // for all steps
+	options        []persistence.Option // those that all steps get, before their own from Job.StepOptions
+	outageTimeout  time.Duration        // persistence.OutageTimeout, or 0 if it is not set
 	log            *slog.Logger
-	repeats        *repeats.Filter // of log and of the steps' loggers
-	deployment     *deploy.Deployment
-	steps          []*Step
-	barriers       []*barrier.Barrier
-	isAwaitedStep  map[string]bool // by name; a barrier waits for it
-	growthWatchers []*deploy.GrowthWatcher
-	sharedClients  clientset.Shared
-	clusterGuard   wire.ClusterGuard
-	commitBudget   commit.RoundBudget
-	spread         spread.Job
-	linkTails      admin.Tails
-	timeNeeds      *demand.Watcher
-	purger         admin.Purger
+	deployment     *deploy.Deployment      // prepares the cluster, and has the client for the member's own requests
+	steps          []*Step                 // in the order of the description, so senders come first
+	isAwaitedStep  map[string]bool         // by name, the steps whose commits a barrier waits for
+	barriers       []*barrier.Barrier      // one for each step with an input that waits for a table
+	growthWatchers []*deploy.GrowthWatcher // one for each step that reads a source; none in a bounded run
+	links          *linkKeeper
+	groups         stepGroups
+	spread         spread.Job // what the balancers of all steps need to compute the same plan
 
-	outage        outage.Tracker // of the start
-	outageTimeout time.Duration  // the option; 0 unless it is set
+	// The steps share these. Only New fills sharedClients, and each of the others has its own lock.
+	sharedClients clientset.Shared   // the clients of the steps that have no Kafka options of their own
+	clusterGuard  wire.ClusterGuard  // keeps all of the member's clients in one cluster
+	commitBudget  commit.RoundBudget // limits the steps' combined rate of commits, as paceOf decides
+	repeats       *repeats.Filter    // lets a repeated warning of the member or of any step pass once a minute
+	timeNeeds     *demand.Watcher    // tells senders which event times the later steps wait for
 
-	closing    context.Context // canceled by Close
-	beginClose context.CancelFunc
-	used       atomic.Bool   // Run or Close has been called
-	started    chan struct{} // closed once the deployment is prepared
-	done       chan struct{} // closed once the first of those calls has freed everything
-	closeErr   error         // read only after done is closed
+	// These are the life cycle. The first call of Run or Close frees the member, and other calls of Close wait for it.
+	used       atomic.Bool        // Run or Close has been called
+	closing    context.Context    // stops Run when it is canceled
+	beginClose context.CancelFunc // cancels closing
+	outage     outage.Tracker     // start records its failed requests here, and Health reports them; it has its own lock
+	started    chan struct{}      // closed by Run once the deployment is prepared
+	done       chan struct{}      // closed once the member is freed
 
-	mu     sync.Mutex
-	health Health
+	mu       sync.Mutex
+	health   Health // Run and its tasks set Starting, Err and Purge; the method Health adds the rest
+	closeErr error  // closeModules writes it under mu; it is read without mu once done is closed
 }
 
 // New creates a module for each step of a valid job, without connecting.
@@ -127,6 +130,7 @@ func New(job Job, opts []persistence.Option) (*Member, error) {
 		done:          make(chan struct{}),
 		health:        Health{Starting: "Run has not been called"},
 	}
+	m.links = &linkKeeper{description: job.Description, deployment: m.deployment}
 	m.closing, m.beginClose = context.WithCancel(context.Background())
 
 	for _, s := range job.Description.Steps {
@@ -136,8 +140,11 @@ func New(job Job, opts []persistence.Option) (*Member, error) {
 		}
 	}
 
+	m.links.steps = m.steps
+	m.groups = stepGroups{steps: m.steps, deployment: m.deployment, log: log}
+
 	// Only the modules know their instance IDs. They read this when they run.
-	m.spread = spread.Job{Key: spread.NewKey(m.instanceID()), Sizes: m.groupSizes}
+	m.spread = spread.Job{Key: spread.NewKey(m.groups.instanceID()), Sizes: m.groups.sizes}
 	return m, nil
 }
 
@@ -278,11 +285,11 @@ func (r *taskGroup) serve(checkReady func() error) {
 	m := r.member
 	var background sync.WaitGroup
 	background.Go(func() { r.report(m.maintainLinks(r.ctx)) })
-	background.Go(func() { m.watchShare(r.ctx) })
+	background.Go(func() { m.groups.watchShare(r.ctx) })
 	background.Go(func() { watchdog.LogWhenReady(r.ctx, m.log, checkReady) })
 	if !m.job.isBounded() {
 		background.Go(func() { r.report(m.runRedrives(r.ctx)) })
-		background.Go(func() { m.watchLinks(r.ctx) })
+		background.Go(func() { m.links.watch(r.ctx) })
 		background.Go(func() { m.timeNeeds.Run(r.ctx, m.fetchNeeds) })
 		m.awaitRedrives(r.ctx)
 	}
@@ -330,7 +337,7 @@ func (m *Member) maintainLinks(ctx context.Context) error {
 			return err
 		}
 
-		err := m.purge(ctx)
+		err := m.links.purge(ctx)
 		if ctx.Err() != nil {
 			break
 		}

@@ -2,22 +2,31 @@ package member
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 )
 
 // This file tells the balancers what they need to spread the steps over the members, and reports where the brokers
 // assign the partitions instead and leave them uneven.
 
+// stepGroups is a member's view of the consumer groups of its steps. It is immutable.
+type stepGroups struct {
+	steps      []*Step
+	deployment *deploy.Deployment // has the partition counts, and the client that asks for the number of members
+	log        *slog.Logger
+}
+
 // instanceID returns the lowest kgo.InstanceID of the steps, or "" if none has one. StepOptions can give each its own.
-func (m *Member) instanceID() string {
+func (g stepGroups) instanceID() string {
 	var ids []string
-	for _, s := range m.steps {
+	for _, s := range g.steps {
 		if id, _ := s.Module.Client().OptValue(kgo.InstanceID).(string); id != "" {
 			ids = append(ids, id)
 		}
@@ -29,10 +38,11 @@ func (m *Member) instanceID() string {
 	return slices.Min(ids)
 }
 
-func (m *Member) groupSizes() map[string]int32 {
-	prepared := m.deployment.Prepared()
-	sizes := make(map[string]int32, len(m.steps))
-	for _, s := range m.steps {
+// sizes returns the partition count of each group, by name.
+func (g stepGroups) sizes() map[string]int32 {
+	prepared := g.deployment.Prepared()
+	sizes := make(map[string]int32, len(g.steps))
+	for _, s := range g.steps {
 		sizes[s.Group] = prepared.Partitions[s.Inputs[0].Topic]
 		if s.growthWatcher != nil { // its source can grow
 			sizes[s.Group] = max(sizes[s.Group], s.growthWatcher.Known())
@@ -67,15 +77,15 @@ func (s assignmentShare) isExcessive() bool {
 
 // watchShare logs a warning if server-side assignment (KIP-848) leaves this member with an excessive share. It blocks until
 // it has warned or ctx ends, and returns at once if no warning is possible.
-func (m *Member) watchShare(ctx context.Context) {
-	if len(m.steps) == 1 || !slices.ContainsFunc(m.steps, (*Step).asksForServerSide) {
+func (g stepGroups) watchShare(ctx context.Context) {
+	if len(g.steps) == 1 || !slices.ContainsFunc(g.steps, (*Step).asksForServerSide) {
 		return
 	}
 
 	var last assignmentShare
 	var checks int
 	for wait.Sleep(ctx, shareInterval) {
-		current := m.currentShare(ctx)
+		current := g.currentShare(ctx)
 		if current != last {
 			checks = 0
 		}
@@ -83,7 +93,7 @@ func (m *Member) watchShare(ctx context.Context) {
 		checks++
 
 		if checks >= lastingChecks && current.isExcessive() {
-			m.log.Warn("the job's partitions are spread unevenly, because under KIP-848 the brokers assign each step independently; "+
+			g.log.Warn("the job's partitions are spread unevenly, because under KIP-848 the brokers assign each step independently; "+
 				"remove kgo.ServerSideBalancer to use the classic protocol, or give each step at least as many partitions as there are members",
 				"owned", current.owned, "partitions", current.partitions, "members", current.members)
 			return
@@ -97,11 +107,11 @@ func (s *Step) asksForServerSide() bool {
 }
 
 // currentShare returns the member's share. It asks the coordinators for the number of members, and blocks until they respond.
-func (m *Member) currentShare(ctx context.Context) assignmentShare {
-	sizes := m.groupSizes()
-	current := assignmentShare{smallest: int(sizes[m.steps[0].Group])}
+func (g stepGroups) currentShare(ctx context.Context) assignmentShare {
+	sizes := g.sizes()
+	current := assignmentShare{smallest: int(sizes[g.steps[0].Group])}
 	var groups []string
-	for _, s := range m.steps {
+	for _, s := range g.steps {
 		size := int(sizes[s.Group])
 		current.owned += len(s.Module.Health().Partitions)
 		current.partitions += size
@@ -112,7 +122,7 @@ func (m *Member) currentShare(ctx context.Context) assignmentShare {
 	}
 
 	if current.owned > 1 { // less is never excessive, so idle members need not ask
-		current.members = admin.StableGroupSize(ctx, m.deployment.Client(), groups)
+		current.members = admin.StableGroupSize(ctx, g.deployment.Client(), groups)
 	}
 	return current
 }

@@ -118,7 +118,7 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 	redriven.Configure(&spec, func() *kgo.Client { return m.deployment.Client() })
 	m.configureBackfill(&spec, layout)
 	if !spec.Bounded { // a bounded run does not watch its links
-		spec.LinkReadableSince = m.linkTails.ReadableSince
+		spec.LinkReadableSince = m.links.tails.ReadableSince
 		m.configureDemand(&spec, layout)
 	}
 
