@@ -46,23 +46,27 @@ type Job struct {
 
 // Deployment is one member's view of a job in a cluster. Once Prepare has succeeded, its other methods are safe for concurrent use.
 type Deployment struct {
+	// New and Open set these, and they do not change afterward.
 	job     Job
 	log     *slog.Logger
-	client  *kgo.Client
-	brokers *wire.BrokerWatch
+	client  *kgo.Client       // sends the admin requests and writes the definition; it joins no group
+	brokers *wire.BrokerWatch // watches the connections of client, and of the steps' clients if they share it
 
-	// Only Prepare changes these.
-	description       definition.Description // that of job, with the stored layout
-	format            definition.Format      // that of the steps
-	neededSizes       map[string]int32       // max.message.bytes by topic
-	hasSampledSources bool                   // the co-partitioned sources have passed their check
-	checkedCounts     map[string]int32       // by step, the partition count that its keys were found to fit
+	// Only Prepare changes these, and its attempts do not overlap, so they need no lock.
+	description       definition.Description // job.Description, adapted to the layout that the steps have stored
+	format            definition.Format      // the job format for which the steps' flows are built
+	neededSizes       map[string]int32       // by internal topic, the max.message.bytes that the sources' largest event needs
+	hasSampledSources bool                   // an attempt has found the co-partitioned sources' records in the right partitions
+	checkedCounts     map[string]int32       // by step, the partition count that an attempt has found its keys to fit
 	unverified        []string               // the internal topics whose settings the ACLs hide
-	prepared          atomic.Pointer[Prepared]
 
-	checkLock       chan struct{} // held during CheckCurrent; guards lastPassedCheck
-	checksBegun     atomic.Int64
-	lastPassedCheck int64 // the number of the last check that has passed
+	// prepared is what Prepare publishes to the steps. It is never nil.
+	prepared atomic.Pointer[Prepared]
+
+	// These let concurrent calls of CheckCurrent share one read of the definition.
+	checkLock       chan struct{} // held during a check; a channel, so that waiting for it can be canceled
+	checksBegun     atomic.Int64  // numbers the checks; raised under checkLock, and read without it
+	lastPassedCheck int64         // the number of the last check that has passed; guarded by checkLock
 }
 
 // Prepared is what the steps need to know of the result of [Deployment.Prepare]. It is immutable.

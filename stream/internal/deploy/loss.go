@@ -19,7 +19,7 @@ const SeeRecovery = `see "Recovering a job" in docs/jobs/running.md`
 type lossCheck struct {
 	client             *kgo.Client
 	description        definition.Description
-	restoresDefinition bool // see Job.RestoreDefinition
+	restoresDefinition bool // Config.RestoreDefinition is set
 }
 
 func newLossCheck(d *Deployment) lossCheck {

@@ -15,7 +15,7 @@ import (
 type Backfill struct {
 	Recomputed int            `json:",omitempty"` // the last deploy that makes it compute its results again
 	Resent     map[string]int `json:",omitempty"` // by link or output, the last deploy that makes it send all rows there
-	Added      map[string]int `json:",omitempty"` // likewise, the deploy that has added that consumer
+	Added      map[string]int `json:",omitempty"` // by link or output, the deploy that has added it
 	Revised    int            `json:",omitempty"` // the last of those deploys that has changed its Revision
 }
 

@@ -15,12 +15,14 @@ import (
 
 func TopicOf(job string) string { return job + ".definition" }
 
-// Definition is what the topic JOB.definition holds; see docs/internals/format.md.
+// Definition is what the topic JOB.definition holds; docs/internals/format.md specifies the record. Parse returns the stored definition.
+// Evolve derives the next one, and package deploy adds what only the cluster shows: TopicIDs, Partitions, Readers and Switching.
+// It has no lock, because each start and each check reads its own copy.
 type Definition struct {
-	Format      Format
-	Revision    int // 0 if nothing is stored
-	Description Description
-	Removed     []string `json:",omitempty"` // the steps whose names cannot be used again
+	Format      Format      // that of the job's links and state: Format1 or Format2
+	Revision    int         // counts the changes of the definition; 0 if nothing is stored
+	Description Description // the steps of the last deploy, whose encodings also cover what earlier deploys have written
+	Removed     []string    `json:",omitempty"` // the steps whose names cannot be used again
 
 	// TopicIDs has the links and state topics, which existed before their steps first ran. An ID is empty if the brokers have none.
 	TopicIDs map[string]string `json:",omitempty"`
@@ -41,10 +43,13 @@ type Definition struct {
 	// can share a backfill that release 0.8 has begun.
 	Postpones bool `json:",omitempty"`
 
-	// These are what the member that has started last has declared, by topic; see Tables. Release 0.7 drops them when it changes the
-	// definition. Unlike Input.Values, RowEncodings forgets a dropped field, so that a deploy notices its return.
-	RowEncodings  map[string]*Encoding `json:",omitempty"`
-	RowsMapTables map[string]int       `json:",omitempty"`
+	// The member that has started last has declared the next two fields. Release 0.7 drops them when it changes the definition.
+
+	// RowEncodings has, by link or output, the encoding of the rows that a dropped field would be missing from, such as those after a
+	// MapTable. Unlike Input.Values, it forgets a dropped field, so that a deploy notices the field's return.
+	RowEncodings map[string]*Encoding `json:",omitempty"`
+	// RowsMapTables has, by link from Table.Rows to a Latest, the number of MapTable operations before Table.Rows.
+	RowsMapTables map[string]int `json:",omitempty"`
 
 	// LostFields has, by link, a field that the rows have gained after the receiver had stored some without it. Release 0.7 drops it too.
 	LostFields map[string]string `json:",omitempty"`

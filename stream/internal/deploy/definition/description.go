@@ -11,16 +11,22 @@ import (
 
 // This file has the graph of a job's steps, and answers questions about it. The other files decide with those answers.
 
-// Description mirrors stream.Description, which documents the fields.
+// Description lists the steps of a job. Package assemble makes the declared description from the job's graph, and a [Definition] has
+// the stored description. It has no lock, so a method that changes it works on a copy.
+//
+// Its JSON must stay that of stream.Description, which is converted from it.
 type Description struct {
-	Job             string
-	Steps           []Step
+	Job             string // the job's name, which begins the names of its groups and internal topics
+	Steps           []Step // senders come before their receivers, so one pass can follow the graph
 	LateTopic       string
-	DeadLetterTopic string        `json:",omitempty"`
-	Bounded         bool          `json:",omitempty"`
-	LinkRetention   time.Duration `json:",omitempty"`
-	Partitions      int32         `json:",omitempty"`
-	Replication     int16         `json:",omitempty"`
+	DeadLetterTopic string `json:",omitempty"` // empty without Config.DeadLetters
+	Bounded         bool   `json:",omitempty"` // Config.Bounded; in a stored description, whether it was ever set
+
+	LinkRetention time.Duration `json:",omitempty"` // how long the links keep a record; 0 for no limit
+
+	// These apply only to new internal topics, and are not stored.
+	Partitions  int32 `json:",omitempty"` // for the steps that read links; 0 for the highest count of the sources
+	Replication int16 `json:",omitempty"` // 0 for the brokers' default
 }
 
 // Clone returns a copy that shares only the codecs and the Tables with d.
@@ -137,36 +143,46 @@ func (d Description) visitEncodingPairs(other Description, visit pairFunc) {
 	}
 }
 
-// Step mirrors stream.Step, which documents the fields.
+// Step describes one flow of a job, together with the stateless operations that follow it. The operations fill it in while the
+// user builds the job, and package assemble completes it.
+//
+// Its JSON must stay that of stream.Step, which is converted from it.
 type Step struct {
-	Name         string
-	Kind         string
-	Group        string
-	StateTopic   string
-	Inputs       []Input
-	Links        []string             `json:",omitempty"`
-	Outputs      []string             `json:",omitempty"`
-	Key          string               `json:",omitempty"`
-	State        *Encoding            `json:",omitempty"`
-	Windows      string               `json:",omitempty"`
-	InOrder      bool                 `json:",omitempty"`
-	Partitioner  string               `json:",omitempty"`
-	Collections  map[string]*Encoding `json:",omitempty"`
-	IdleTimeout  *time.Duration       `json:",omitempty"`
-	WaitsForTime bool                 `json:",omitempty"`
-	PartOf       string               `json:",omitempty"`
-	Replaces     string               `json:",omitempty"`
-	EmitsRows    bool                 `json:",omitempty"`
-	TableOutputs []string             `json:",omitempty"`
-	TableKeys    map[string]string    `json:",omitempty"`
-	MapTables    map[string]int       `json:",omitempty"`
-	Ranking      string               `json:",omitempty"`
-	Revision     int                  `json:",omitempty"`
+	Name       string
+	Kind       string // one of the Kind constants
+	Group      string // the consumer group, and the prefix of the transactional IDs and of the links that the step reads
+	StateTopic string
+	Inputs     []Input   // either sources or links, never both
+	Links      []string  `json:",omitempty"` // the links that the step writes
+	Outputs    []string  `json:",omitempty"` // the user's topics that the step writes
+	Key        string    `json:",omitempty"` // the structure of the key type
+	State      *Encoding `json:",omitempty"` // of a fold's state, an aggregate or a table's rows; nil if the step has none of those
+	Windows    string    `json:",omitempty"` // the windows, a join's kind and bounds, or a fold's grace period
+	InOrder    bool      `json:",omitempty"` // the step holds events back to process them in time order
 
-	ComputedOutputs map[string][]string `json:",omitempty"`
-	AlsoFixed       []string            `json:",omitempty"`
+	// Partitioner identifies the argument of CoPartitioned, and is empty for a step without that option.
+	Partitioner string `json:",omitempty"`
+	// Collections has a fold's maps, by name. A stored description keeps a removed map, because its entries remain.
+	Collections map[string]*Encoding `json:",omitempty"`
 
-	tables Tables // see SetTables; empty in a stored description
+	// These tell tools what the step waits for.
+	IdleTimeout  *time.Duration `json:",omitempty"` // that of the sources, or 0 if unset; nil if unknown, or if the step reads links
+	WaitsForTime bool           `json:",omitempty"` // some results of new events wait until time has advanced on all inputs
+
+	// These concern tables.
+	PartOf       string            `json:",omitempty"` // the operation for whose last step this step prepares rows
+	Replaces     string            `json:",omitempty"` // with NewestWins, the earlier step whose links this step writes
+	EmitsRows    bool              `json:",omitempty"` // the results are a table, or derive from Table.Rows
+	TableOutputs []string          `json:",omitempty"` // the Outputs that Table.To writes
+	TableKeys    map[string]string `json:",omitempty"` // by table output, the identity of its KeyCodec, unless that is the default
+	MapTables    map[string]int    `json:",omitempty"` // by input or output, the number of MapTable operations before it
+	Ranking      string            `json:",omitempty"` // the n of a Top and the kind of its scores, as in "top 5 by integer"
+	Revision     int               `json:",omitempty"` // the user's stream.Revision; another value makes the step compute its rows again
+
+	ComputedOutputs map[string][]string `json:",omitempty"` // the sorted topics of each ToTopics, by its name
+	AlsoFixed       []string            `json:",omitempty"` // the sorted topics of ComputedOutputs that a To writes too
+
+	tables Tables // which rows the step gets and can send again; set by SetTables, and empty in a stored description
 }
 
 // The values of Step.Kind.
@@ -357,7 +373,7 @@ type Input struct {
 	KeyCodec   string `json:",omitempty"`
 	IsDebezium bool   `json:",omitempty"`
 
-	rereadRemedy string // see SetRereadRemedy; empty in a stored description
+	rereadRemedy string // how to make the codec read the topic's older records; empty if it does, and in a stored description
 }
 
 // DefaultKeyCodec identifies the encoding of a table's keys without a KeyCodec. No codec has that ID, because it has a space.

@@ -16,28 +16,34 @@ import (
 	"github.com/kafkafence/persistence/internal/values/shape"
 )
 
-// Codec is a flow.Codec without its type. Its JSON is that of sources and outputs; see exactjson.External.
+// Codec is a flow.Codec without its type. Its JSON is exactjson.External, which is that of sources and outputs.
+//
+// A value can need other bytes in a link, in a state or as a key, so a Codec also holds its variants for those places. It does not
+// change once it is built, and so needs no lock. A method such as ForTopic returns a changed copy.
 type Codec struct {
 	codecs.Info // the flow.Codec, so that its optional methods can be found
 	ValueType   reflect.Type
-	Newest      int // the highest version that the codec reads
+	Newest      int // the highest version that the codec reads; with flow.WriteOlder, Version is lower
 	Encode      func(value any) ([]byte, error)
 	Decode      func(data []byte, version int) (any, error)
-	storedJSON  *Codec // the same codec with exactjson.Stored; nil unless it is the default or comes from flow.JSON
-	forKeys     *Codec // the same codec with exactjson.External.ForKeys; nil unless it comes from flow.JSON
 
-	// decodeCanonical is exactjson.External.DecodeCanonical for the newest version. It is nil if storedJSON is.
+	// These are set for the default codec and for flow.JSON, and are nil for other codecs.
+	storedJSON *Codec // the variant for what the job reads back, with exactjson.Stored
+	forKeys    *Codec // the variant that writes a record's key as encoding/json does; nil for the default codec too
+	// decodeCanonical decodes a source's record as the newest version, and also returns the JSON that a link can forward.
 	decodeCanonical func(data []byte) (value any, canonical exactjson.Canonical, err error)
 
-	framed   codecs.Framed // nil for other codecs
-	unframed *Codec        // replaces a framed codec in links and state
+	// WithFrame sets these for a codec whose records have a frame in the user's topics, such as a registry's schema ID.
+	framed   codecs.Framed // binds the codec to a topic, and removes the frame
+	unframed *Codec        // the variant for links and state, which have no frame
 
 	IsDefaultKeyCodec bool // it stands for a key codec that the user has left nil
 	IsDebezium        bool // it is from package stream/debezium, or replaces such a codec in links and state
 
-	Parts      []Part   // not nil if it encodes each part of a value with that part's codec
-	inLinks    *Codec   // replaces it in links and stored rows; may be nil
-	partCodecs []*Codec // of the parts of its values, even if it does not use them
+	// These are for values that have parts, such as a Pair or a list.
+	Parts      []Part   // not nil if the codec encodes each part with that part's codec
+	inLinks    *Codec   // the variant for links and stored rows, if JSON does not suit them; otherwise nil
+	partCodecs []*Codec // the codecs of the parts, even if this codec does not use them, so that Derive can find them
 }
 
 // Erase returns a codec of the user's without its type, or nil for nil. One from flow.JSON gets three variants, which differ in
@@ -195,7 +201,7 @@ func (c *Codec) HasSchema() bool {
 	return c.framed != nil || isStorage
 }
 
-// WithFrame returns the codec that adds a registry's frame to the values of c, or c if original has no frame. c
+// WithFrame returns the codec that adds a registry's frame to the values of c, or c if original is no codecs.Framed. c
 // must be the unframed codec of original.
 func (c *Codec) WithFrame(original any) *Codec {
 	framed, ok := original.(codecs.Framed)

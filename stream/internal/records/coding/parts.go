@@ -27,7 +27,7 @@ type Part struct {
 type fixedID string
 
 func (id fixedID) ID() string { return string(id) }
-func (fixedID) Version() int { return 1 }
+func (fixedID) Version() int  { return 1 }
 
 // isInstance reports whether t is an instance of the generic type of that name in package stream.
 func isInstance(t reflect.Type, name string) bool {

@@ -13,6 +13,7 @@ import (
 // the value lacks, and then the key.
 
 // observations has what one record shows, by subject: a field, a type or the time. A subject becomes Finding.Field.
+// The goroutine that examines the record fills the map, and each subject keeps its highest verdict.
 type observations map[string]observation
 
 func (e observations) add(subject string, s observation) {

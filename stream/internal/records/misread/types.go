@@ -13,22 +13,24 @@ import (
 
 // This file describes the types into which documents are decoded.
 
-// typeNode describes a type without its pointers. One that decodes itself has neither fields nor elements.
+// typeNode describes a type without its pointers. A type that decodes itself has neither fields nor elements. Only typeGraph.add
+// writes a node, so a finished graph needs no lock.
 type typeNode struct {
 	typ  reflect.Type
-	name string // of the type, or else of the field that declares it
+	name string // for messages and subjects, as in "main.Order"; an unnamed type has the label of the field that declares it
 
-	elem       *typeNode // of a slice, array or map
-	fields     []field
-	unexported []field // without nodes
+	elem       *typeNode // the elements of a slice, array or map; otherwise nil
+	fields     []field   // the fields of a struct that JSON is decoded into
+	unexported []field   // the fields that JSON skips, which can explain why a member is not read
 }
 
+// field is a field of a struct.
 type field struct {
 	jsontype.Field
-	node       *typeNode
-	label      string // as in "main.Order.Amount"
-	spelling   string
-	isOptional bool
+	node       *typeNode // describes the field's type; nil in typeNode.unexported
+	label      string    // the subject of its observations, as in "main.Order.Amount"
+	spelling   string    // the letters and digits of its JSON name, in lower case
+	isOptional bool      // its declaration shows that documents may lack it
 }
 
 func nodeOf(t reflect.Type) *typeNode { return typeGraph{}.add(t, "value") }

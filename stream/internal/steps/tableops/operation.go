@@ -15,17 +15,22 @@ import (
 
 // Operation is what Regroup, Top and JoinTables share. Each begins with a step that finds the group or
 // foreign key of each row. Total has only their last step.
+//
+// Package stream calls Begin, then SetTypes, and then one of the methods Regroup, Top, Join and Total, which adds the steps. Each of
+// those four is in the file of its operation. The fields do not change after SetTypes, so the steps read them without a lock.
 type Operation struct {
-	job            *graph.Job
-	function, name string
-	Options        stepopts.Options
-	input          Table
-	ref            RefFunc
+	// Begin sets these.
+	job      *graph.Job
+	function string           // the function of package stream, such as "Regroup", for messages
+	name     string           // the user's name for the operation, which its last step gets
+	Options  stepopts.Options // the user's options, which apply to the last step
+	input    Table            // the table that is read, or the left table of a join; a Total has none
 
-	// These describe the result.
-	keys      *untyped.KeyType
-	valueType reflect.Type
-	codec     *coding.Codec
+	// SetTypes sets these.
+	ref       RefFunc          // the user's group or foreignKey function; nil for a Total
+	keys      *untyped.KeyType // the keys of the result
+	valueType reflect.Type     // the type of the result's rows
+	codec     *coding.Codec    // the StateCodec; if it is nil, the result's codec derives from those of the inputs
 }
 
 // RefFunc returns the encoded group or foreign key of a row, or nil if it has none.

@@ -22,15 +22,18 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/steps/streams"
 )
 
-// Table is a stream.Table without its types. It comes from either a topic or a step.
+// Table is a stream.Table without its types. WithCodec and MapRows return changed copies, and a table does not change once the
+// job is built, so it needs no lock.
 type Table struct {
-	usage    *graph.Usage
-	Keys     *untyped.KeyType
-	keyCodec *coding.Codec // see graph.Branch
-	values   *coding.RowCodec
-	topic    *tableTopic
-	step     *graph.Step // the values of its results are of type *untyped.Row
-	mapping  *mapping    // turns the rows of the topic or step into the table's; nil without MapTable
+	usage    *graph.Usage     // has the job, and records whether an operation has consumed the table
+	Keys     *untyped.KeyType // encodes the keys for links and state
+	keyCodec *coding.Codec    // has decoded the keys from a user's topic, and is the default for writing them; may be nil
+	values   *coding.RowCodec // encodes the rows for links and state, after mapping
+
+	// The rows come from either topic or step, and the other field is nil.
+	topic   *tableTopic // the topic of a FromTable
+	step    *graph.Step // the step that computes the rows; the values of its results are of type *untyped.Row
+	mapping *mapping    // turns the rows of topic or step into the table's; nil without MapTable
 }
 
 // ResultTable returns the table of a step's results. A nil codec stands for JSON.
