@@ -11,6 +11,33 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// This file decides which time a partition of a sender announces to its links.
+//
+// The sender's partitions write to a link at different speeds, so an event's time does not show that the earlier events have
+// arrived. Each of them therefore announces its own time to the link's partitions, and a receiver takes the lowest.
+// Invariant: the source time of a partition's later events is at least the time that the partition has announced.
+//
+// For example, a sender has two partitions, P0 and P1, and no grace period or delay. P1 has read its input up to 10:07, but bob's
+// timer for 10:03 has not committed yet. The receiver counts the window from 10:00 to 10:05, and reads these records:
+//
+//	offset   record                     time of P0   time of P1   time of the link
+//	20       P0 announces 10:01         10:01        none         none
+//	21       P1 announces 10:03         10:01        10:03        10:01
+//	22       ann at 10:06, from P0      10:01        10:03        10:01
+//	23       P0 announces 10:06         10:06        10:03        10:03
+//	24       bob at 10:03, from P1      10:06        10:03        10:03
+//	25       P1 announces 10:07         10:06        10:07        10:06
+//
+// The window closes at offset 25, and includes the event that bob's timer has emitted. That takes a rule on each side:
+//
+//   - The receiver follows the lowest announced time (watermark.Clock.Announce). By the highest event time, as on an ordinary
+//     input, ann's event would close the window at offset 22.
+//   - The sender announces no time beyond an uncommitted timer (announceableTime). If P1 had announced 10:07 at offset 21, the
+//     window would close at offset 23.
+//
+// A receiver commits only the link's time. An owner that resumes at offset 24 knows 10:03, but not the time of P0. So it reads
+// the link backward, and finds 10:06 at offset 23 (chain.Receiver). In case that fails, senders also repeat an unchanged time.
+
 // Target is a link as one sender sees it.
 type Target struct {
 	Topic  string
@@ -23,7 +50,7 @@ type Target struct {
 	// Rekeyed is set if the link receives only copies of the inputs' events. Timers, Lag and Delay then do not apply.
 	Rekeyed    bool
 	Lag        int64 // how far the clock of the calls is behind the inputs
-	Delay      int64 // see Outputs
+	Delay      int64 // how far an output's time may be before that of its call
 	MarksStart bool  // the first announcement gets the header format.FlowStart
 	// Wait, if not nil, returns how far the link waits for events that are behind their inputs. It applies before Lag.
 	Wait func() format.Grace

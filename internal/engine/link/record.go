@@ -2,7 +2,7 @@
 // no clock. Times are Unix milliseconds.
 //
 // Each event in a link has its event time and the time of the partition that sent it. That partition also announces a
-// time to all partitions of the link. Invariant: the source time of every later event is at least the announced time.
+// time to all partitions of the link. announce.go has the invariant, and follows an example from the sender to the receiver.
 //
 // The subfolders have how a link's events are packed, and which of them have been processed.
 package link

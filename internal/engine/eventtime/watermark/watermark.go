@@ -166,7 +166,7 @@ const maxSources = 16
 // Announce records the time that a source partition has announced in input i, and raises the input to the
 // lowest time of all its source partitions. A partition that has announced nothing holds the input's time
 // where it is. The first announcement marks the input as rekeyed. Announce fails if the input would have more
-// than maxSources.
+// than maxSources. The example in link/announce.go follows these times through six records.
 func (c *Clock) Announce(i int, w format.Watermark) error {
 	in := &c.inputs[i]
 	times, known := in.sources[w.Source]

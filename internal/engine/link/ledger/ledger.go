@@ -1,9 +1,26 @@
 // Package ledger records which events of a partition's links are settled: their effects have committed, or they have none. All
 // others are unsettled. It does no I/O.
 //
-// The events of a pack share an offset, and a step takes events in the order of their times. So no source offset can say
-// which events a key contains. Instead, a link's committed offset stays before its first unsettled event, and the ledger lists what
-// is settled beyond it. The next owner reads those records again, and leaves the settled events out.
+// A flow skips the records up to the source offset in a key's snapshot. That fails for a link, because the events of a pack share
+// an offset, and a step takes them in the order of their times. For example, a step counts each key's events, and has read this:
+//
+//	offset    7, a pack                           8, a pack   9
+//	record    ann 10:01   ann 10:09   bob 10:02   bob 10:03   announces 10:05
+//	settled   yes         no          yes         yes
+//
+// The step has counted the events before 10:05, so ann has 1 and bob has 2. The event of 10:09 waits in memory. No source offset
+// describes ann's state. With offset 7, the next owner would skip 10:09, and ann would stay at 1. With a lower offset, it would
+// count 10:01 again, and ann would reach 3. So the step uses a ledger instead:
+//
+//  1. One transaction commits both counts, the offset 7, and a ledger. The ledger says that all events before offset 9 are
+//     settled, except in pack 7, which has the flags 1, 0, 1.
+//  2. The owner crashes. The next owner reads from offset 7, leaves out the three settled events, and lets 10:09 wait again.
+//  3. Offset 10 announces 10:10. The next transaction commits ann's count of 2, the offset 11, and a ledger without the exception.
+//
+// Invariant: no committed offset passes an unsettled event, and a transaction that writes an event's effect also writes a ledger
+// in which the event is settled.
+//
+// An owner calls the methods in this order:
 //
 //	Read       adds the next record of a link
 //	Offer      gives some events their positions in the scheduler
@@ -32,7 +49,7 @@ type Ledger struct {
 	changed     bool    // events are settled that no committed ledger lists
 	encoded     bool    // the current transaction has the result of Encode
 
-	offeredBytes int // see Offered
+	offeredBytes int // about how many bytes the records of offered can add to Encode
 }
 
 type input struct {
@@ -56,7 +73,7 @@ type CommitPoint struct {
 type Record struct {
 	input             *input
 	offset            int64
-	number            int64       // see input.count
+	number            int64       // counts the input's records with events, from 1
 	previous          CommitPoint // the record before it
 	settled           []byte
 	events, unsettled int

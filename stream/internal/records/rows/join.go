@@ -5,9 +5,7 @@ import (
 	"slices"
 )
 
-// A join has three steps. The first subscribes each left row to its foreign key, and sends the row to the last. The second has
-// the right rows, and answers each opening and closing of a subscription, and each change. The last keeps the left row and one
-// answer for each open subscription. So each path writes its own slot, and the order between the paths does not matter.
+// This file has the states of a join's three steps. tableops/join.go describes the steps, and follows one row through them.
 
 // Resubscribe returns the state of a left row in the first step: its foreign key and subscription. If the ID differs from the old
 // one, that subscription closes and the new one opens. newID must be random.
@@ -76,6 +74,7 @@ func ParseSubscriber(key string, value []byte) (Message, error) {
 
 // JoinState is the state of a left row in the last step.
 //
+// The row and its answers come by two paths, and each path writes its own fields, so their order does not matter in the end.
 // Left and the open answers decide the final result. But a lookup must see each change that has passed all three steps, even if
 // the row has already moved on in one path. So the result is that of the newest subscription for which both sides have arrived.
 type JoinState struct {
@@ -88,8 +87,8 @@ type JoinState struct {
 	HalfClosedIDs uint64
 }
 
-// These limit JoinState.Earlier, and likewise the closed answers, because in a backlog one path can be any number of moves
-// ahead.
+// These limits apply to JoinState.Earlier, and separately to the closed answers, because in a backlog one path can be any number
+// of moves ahead.
 const (
 	maxMoves     = 64
 	maxMoveBytes = 128 << 10

@@ -20,6 +20,36 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/steps/program"
 )
 
+// This file joins each row of a left table to the right row that its foreign key names. The two rows have different keys, so they
+// are in different partitions, and both can change. Say the left table has orders, and the right table has customers:
+//
+//	orders --> first step --- the order ---------------------------> last step --> results
+//	               |                                                    ^
+//	               +-- subscriptions --> second step --- answers -------+
+//	customers -------------------------> (keyed by customer)
+//
+// The first step subscribes each order to its customer, under a random ID. The second step answers when a subscription opens or
+// closes, and answers all subscribers when the customer changes. The last step keeps the order and one answer for each subscription.
+// Invariant: the result comes from the order's newest subscription for which both the order and an answer have arrived.
+//
+// For example, an order belongs to ann in Oslo, under subscription 7. It is then reassigned to bob in Rome, so the first step closes 7
+// and opens 9. Meanwhile ann moves to Bern. The answers of ann and bob come from different partitions, so the last step may get this:
+//
+//	message               order's subscription   answers            result
+//	(before)              7                      7: Oslo            ann, Oslo
+//	the order, with 9     9                      7: Oslo            unchanged
+//	answer 9: Rome        9                      7: Oslo, 9: Rome   bob, Rome
+//	answer 7: Bern        9                      7: Bern, 9: Rome   unchanged
+//	answer 7: closed      9                      9: Rome            unchanged
+//
+// If the step kept only the latest answer, Bern would replace Rome, and bob's order would keep ann's city. With an answer for each
+// subscription, any interleaving ends with Rome. An answer that arrives before its order is kept until the order follows.
+//
+// If Bern arrives between the order and Rome, the step first emits the order's previous row with Bern. Waiting for subscription 9
+// would hide ann's move from a lookup whose barrier has already passed that change.
+//
+// The folds here call the user's functions and codecs. The states and their decisions are in package rows, in its join.go.
+
 var foreignKeyState = newStateCodec("table-parent", rows.ForeignKeyState.Encode, rows.ParseForeignKeyState)
 
 var joinState = newStateCodec("table-joined", rows.JoinState.Encode, rows.ParseJoinState)
@@ -41,8 +71,7 @@ const (
 // it replaces are all lower.
 const minReplacementID = 1 << 56
 
-// Join adds the three steps of a JoinTables. The first subscribes each left row to its foreign key, the
-// second answers with the right row, and the last joins the two.
+// Join adds the three steps of a JoinTables.
 func (op *Operation) Join(right Table, join func(left any, right untyped.PairSide) (any, bool)) Table {
 	j := op.job
 	j.ConsumeAlso(right.usage, op.function)
@@ -75,7 +104,7 @@ func (op *Operation) Join(right Table, join func(left any, right untyped.PairSid
 	return t.result
 }
 
-// tableJoin has the folds of a JoinTables. Package rows describes its steps.
+// tableJoin has the folds of a JoinTables.
 type tableJoin struct {
 	*Operation
 	right, result Table
