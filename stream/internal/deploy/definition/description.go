@@ -156,7 +156,7 @@ type Step struct {
 	Links      []string  `json:",omitempty"` // the links that the step writes
 	Outputs    []string  `json:",omitempty"` // the user's topics that the step writes
 	Key        string    `json:",omitempty"` // the structure of the key type
-	State      *Encoding `json:",omitempty"` // of a fold's state, an aggregate or a table's rows; nil if the step has none of those
+	State      *Encoding `json:",omitempty"` // the user's values in the state: a fold's state, an aggregate or a result row; may be nil
 	Windows    string    `json:",omitempty"` // the windows, a join's kind and bounds, or a fold's grace period
 	InOrder    bool      `json:",omitempty"` // the step holds events back to process them in time order
 

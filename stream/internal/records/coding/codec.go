@@ -27,9 +27,9 @@ type Codec struct {
 	Encode      func(value any) ([]byte, error)
 	Decode      func(data []byte, version int) (any, error)
 
-	// These are set for the default codec and for flow.JSON, and are nil for other codecs.
+	// These are nil unless the codec is the default or comes from flow.JSON.
 	storedJSON *Codec // the variant for what the job reads back, with exactjson.Stored
-	forKeys    *Codec // the variant that writes a record's key as encoding/json does; nil for the default codec too
+	forKeys    *Codec // the variant that writes a record's key as encoding/json does; only flow.JSON has it
 	// decodeCanonical decodes a source's record as the newest version, and also returns the JSON that a link can forward.
 	decodeCanonical func(data []byte) (value any, canonical exactjson.Canonical, err error)
 
