@@ -8,6 +8,10 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
+// This file holds the two loops that process different keys concurrently. ProcessAtomically writes as in sequential.go.
+// The batches of Process commit while their records are unfinished, so applyForCall and submitForCall check each batch for
+// conflicts and replays before it is queued.
+
 // ProcessAtomically is for a function that waits for another service, and whose record keys share no state. For any other
 // function, use [Module.ProcessSequentially], which is faster and needs no rule about keys.
 //
@@ -26,9 +30,6 @@ import (
 func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.runProcessor(ctx, pollloop.ProcessAtomically, fn)
 }
-
-// This file holds Module.Process. Its batches commit while their records are unfinished, so applyForCall and submitForCall
-// check each batch for conflicts and replays before it takes the usual path in groupcommit.go or poll.go.
 
 // Process is like [Module.ProcessAtomically], except that each write commits by itself: [Module.Write] and [Module.Apply]
 // block until their transaction has committed. Choose Process if fn must act outside Kafka after the commit.

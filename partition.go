@@ -37,8 +37,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/watchdog"
 )
 
-// This file defines Partition, the handle of one ownership, and the side of it that flows use. Its write
-// methods are in groupcommit.go and its recovery methods in recovery.go.
+// This file defines Partition, the handle of one ownership. It also finds the ownership that a context belongs to, and ends with
+// the side of a Partition that flows use. The write methods are in groupcommit.go, and the recovery methods in recovery.go.
 
 // Partition is the handle to an assigned partition for one ownership. It is valid from the takeover
 // until the partition is released. After that its writes fail, even if the same member owns the
@@ -50,36 +50,37 @@ type Partition struct {
 	engineSide
 
 	m         *Module
-	ownership *ownership.Ownership // the state from the takeover to the release
-	tracker   *pollloop.Tracker    // the polled records, Module.Recover, Done and Submit
-	recovery  *recovery.Partition
-	watchdog  *watchdog.Partition
-	bounded   *bounded.Partition // nil unless the run is bounded
+	ownership *ownership.Ownership // the state from the takeover to the release, with the queue of writes
+	tracker   *pollloop.Tracker    // the polled records, and the states that the program reads and writes for them
+	recovery  *recovery.Partition  // reads the snapshots, or waits for the local copy
+	watchdog  *watchdog.Partition  // notices if the handler is stuck or the partition has stalled
+	bounded   *bounded.Partition   // the offsets at which a bounded run ends; nil in any other run
 
-	// Short names for fields of own.
+	// Short names for fields of ownership.
 	id     int32
 	log    *slog.Logger
 	inputs *consumer.Inputs
 
 	// The takeover sets these fields.
-	history          string                 // see format.Metadata.History
-	hasEarlierCommit bool                   // see partitionapi.Partition.HasEarlierCommit
+	history          string                 // names the snapshot log's history; a local copy of another history is discarded
+	hasEarlierCommit bool                   // the takeover has found the library's metadata of an earlier owner
 	loadedHandler    Handler                // what the PositionLoader has returned; nil without one
 	rebuildKeys      []snapshotlog.KnownKey // keys that a rebuild deletes before the handler starts
 	rebuilding       atomic.Bool            // set until rebuildKeys are deleted; nothing else may be written meanwhile
 
+	// The handler sets these fields, usually through a flow.
 	collections atomic.Bool                             // writes may contain the records of collections
-	eventTime   atomic.Pointer[func() *EventTimeHealth] // set by a flow
-	backlog     atomic.Pointer[ownerctx.Backlog]        // set by a flow with a ledger
-	timerWait   atomic.Value                            // the string for PartitionHealth.TimerWait
 	flowFields  *flowmeta.Fields                        // the engine's part of the commit metadata
-	external    atomic.Pointer[ExternalHealth]          // see ReportExternal
-	failing     failing.Tracker
+	eventTime   atomic.Pointer[func() *EventTimeHealth] // provides PartitionHealth.EventTime
+	backlog     atomic.Pointer[ownerctx.Backlog]        // the events that wait in a flow's ledger, for Health
+	timerWait   atomic.Value                            // the string for PartitionHealth.TimerWait
+	external    atomic.Pointer[ExternalHealth]          // the last argument of ReportExternal
+	failing     failing.Tracker                         // counts the dead letters for DeadLetterLimit
 
 	noPendingOffsets     chan struct{} // closed when no previous owner has a pending offset commit, or the takeover has failed
-	noPendingOffsetsOnce sync.Once
-	hasBegunClaim        atomic.Bool // from then on, a pending offset commit is this ownership's own
-	fetchingOnce         sync.Once
+	noPendingOffsetsOnce sync.Once     // closes noPendingOffsets
+	hasBegunClaim        atomic.Bool   // the takeover has begun its commit, so a pending offset commit is this ownership's own
+	fetchingOnce         sync.Once     // starts fetching at the first poll
 }
 
 // Poll blocks until input records are available and returns them in offset order. Records of several

@@ -16,9 +16,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
-// This file contains the API of internal/state/pollloop: Module.Poll, Submit, Flush, Done, and the lookup of an
-// ownership from a context. Module.Write and Module.Apply are in groupcommit.go, and Module.Recover is
-// in recovery.go.
+// This file holds what a program needs to run a loop of its own: Module.Poll, Done, Submit, Flush and Revoked. Module.Write and
+// Module.Apply are in groupcommit.go, and Module.Recover is in recovery.go.
 
 // Poll blocks until input records are available, and returns fewer than 1,000 of them. The caller owns the
 // records. The first call checks the cluster and joins the group.

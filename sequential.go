@@ -13,8 +13,9 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
-// This file holds the two atomic loops, Module.ProcessSequentially and Module.ProcessAtomically. addToCall gives each batch to
-// the running call, and internal/state/pollloop submits them as one batch when the function has returned.
+// This file holds the README's loop, Module.ProcessSequentially. runProcessor starts it as a handler that polls its partition and
+// calls the program's function for each record. addToCall gives each write to the running call, and Module.DeadLetter replaces
+// the call's writes. groupcommit.go follows a write from there to the broker.
 
 // ProcessSequentially joins the consumer group and calls fn for each input record. The states and outputs are those of calling
 // fn once for each record of the partition, in order. If fn returns nil, everything that it has written commits exactly once.
@@ -55,10 +56,7 @@ func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) e
 	return m.runProcessor(ctx, pollloop.ProcessSequentially, fn)
 }
 
-// This file contains the consume-transform-produce loop that Module.ProcessSequentially, Module.ProcessAtomically and Module.Process
-// share. Package internal/state/pollloop implements it as a handler that polls its partition and runs a call for each record.
-
-// runProcessor runs the module and calls fn for each record, until ctx ends or a call fails.
+// runProcessor runs the module and calls fn for each record, until ctx ends or a call fails. The loops in concurrent.go use it too.
 func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*kgo.Record) error) error {
 	if fn == nil {
 		return fmt.Errorf("persistence: %v: a function is required", kind)

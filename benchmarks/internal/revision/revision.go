@@ -29,7 +29,7 @@ func Build(ctx context.Context, revision, dir string) (*bench.Baseline, error) {
 	// If the revision is wrong, git archive reports it.
 	b := &bench.Baseline{Revision: revision, Executable: in("program"),
 		HasTables: declares(ctx, revision, "func Total[", "stream"), HasAllPrograms: contains(ctx, revision, release08),
-		HasAtomicCalls:     declares(ctx, revision, "func (m *Module) ProcessAtomically(", "atomic.go"),
+		HasAtomicCalls:     declares(ctx, revision, "func (m *Module) ProcessAtomically(", "*.go"),
 		HasSequentialCalls: declares(ctx, revision, "func (m *Module) ProcessSequentially(", "*.go")}
 
 	replace := []string{"go", "mod", "edit", "-replace", library + "=" + in("library")}

@@ -12,12 +12,14 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
 )
 
+// This file has the methods that a Call needs only under a dispatcher, that is, under ProcessAtomically and Process.
+
 // concurrentCall is the part of a Call that only a dispatcher needs.
 type concurrentCall struct {
-	dispatcher *dispatcher
+	dispatcher *dispatcher // runs the call
 	task       perkey.Task    // its Value is the Call
 	record     *kgo.Record    // nil once the call has begun
-	deferred   *deferredBatch // guarded by dispatcher.mu
+	deferred   *deferredBatch // the batch that waits for earlier records, or nil; guarded by dispatcher.mu
 
 	// The remaining fields are used only under Process.
 	fitsProgressList bool        // the call has started within the room of the progress list

@@ -213,12 +213,12 @@ func programFiles(t *testing.T, page string) (sources []string) {
 	return sources
 }
 
-// buildProgram compiles a program within this module.
-func buildProgram(t *testing.T, text string) (program string) {
+// buildProgram compiles a program within this module. flags are for go build.
+func buildProgram(t *testing.T, text string, flags ...string) (program string) {
 	t.Helper()
 	program = filepath.Join(t.TempDir(), "program")
 	require.NoError(t, os.WriteFile(program+".go", []byte(text), 0o600))
-	out, err := exec.Command("go", "build", "-o", program, program+".go").CombinedOutput()
+	out, err := exec.Command("go", slices.Concat([]string{"build"}, flags, []string{"-o", program, program + ".go"})...).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return program
 }
