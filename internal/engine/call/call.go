@@ -346,7 +346,7 @@ func (c *Call) fireTimer(ctx context.Context) error {
 		}
 
 		k.capTimestamps(c.env.End, c.env.Clock)
-		return k.checkTimerChain(c.env.End)
+		return c.env.End.checkTimerChain(k)
 	})
 	if err != nil || c.Outcome == Interrupted {
 		return err

@@ -38,7 +38,7 @@ func (k *Key) TimeHasEnded() bool { return k.scope.env.End.Reached.Load() }
 
 // checkTimerChain fails a successful timer call that continues an endless chain of timers. A call that removes an entry
 // from a collection cannot be repeated for ever and does not count. Neither does one that sets Attempt.TimersEnd.
-func (k *Key) checkTimerChain(end *EndOfTime) error {
+func (end *EndOfTime) checkTimerChain(k *Key) error {
 	if !end.Reached.Load() || k.now <= end.Newest.Load() {
 		return nil // up to the newest event, the timers would also have fired without the end
 	}
