@@ -49,20 +49,3 @@ func (c *Call) keepDeadline() error {
 	}
 	return nil
 }
-
-// ArrivedBy returns a time by which the call's event and the earlier events in the key's state had arrived, so that a new deadline
-// does not start too early. arrived is the event's range. The highest end of these ranges commits with the
-// key's state, so neither a takeover nor a rollback can lower it.
-func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
-	earlier := k.call.Entry.Carried().LatestArrival
-	isFuture := earlier > 0 && earlier > k.scope.env.Clock.Now().Add(DefaultMaxClockSkew).UnixMilli()
-	if isFuture { // a member had a wrong clock, whose time must not outlast a reset of event time
-		earlier = 0
-	}
-
-	// The estimate is kept even after an event has passed it, because an unsorted fold can still get older events from another partition.
-	latest := max(earlier, arrived.Latest)
-	k.setsArrival = true
-	k.ensureScratch().latestArrival = latest
-	return max(latest, k.orderTime)
-}

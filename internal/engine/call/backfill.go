@@ -3,8 +3,6 @@ package call
 import (
 	"slices"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -31,9 +29,6 @@ type RunningBackfill struct {
 // SetBackfill sets the result of Key.Backfill. No call may be running.
 func (e *Env) SetBackfill(running RunningBackfill) { e.backfill = running }
 
-// Backfill returns the state of the partition's backfill, which must not be modified.
-func (k *Key) Backfill() *RunningBackfill { return &k.scope.env.backfill }
-
 // Resume returns where a partition stands, given its last commit. A further deploy makes a running backfill start again.
 func (p BackfillPlan) Resume(committed format.Backfill) format.Backfill {
 	next := format.Backfill{Recomputed: p.Recomputed, Revised: p.Revised, Done: committed.Done}
@@ -58,10 +53,3 @@ func (p BackfillPlan) TopicsAfter(done int) (topics []string) {
 	slices.Sort(topics)
 	return topics
 }
-
-func (k *Key) Recomputed() uint64 { return uint64(k.scope.env.Recomputed) }
-
-// Emitted returns the call's outputs so far, which must not be modified.
-func (k *Key) Emitted() []*kgo.Record { return k.outputs }
-
-func (k *Key) Samplers() any { return k.scope.env.Spec.Samplers }

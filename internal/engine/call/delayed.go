@@ -3,39 +3,11 @@ package call
 import (
 	"encoding/binary"
 	"slices"
-	"time"
 
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate/waiting"
 	"github.com/kafkafence/persistence/internal/format"
 )
-
-// This file is about delayed events, which are behind the grace period but accepted.
-
-// Times describes the event of a call, in Unix milliseconds.
-type Times struct {
-	EventTime     int64 // the time that the event came with
-	OrderTime     int64 // the time at which it is folded; after EventTime for a delayed event
-	LinkOrderTime int64 // the same for its outputs in the links of timing.OneSourceDelayingLinks, or else OrderTime
-	Late          bool  // it is too late to be accepted, and must not change the state
-}
-
-func (k *Key) Times() Times {
-	t := k.scope.task
-	if t.lacksEventTime { // it is read only on demand, because that may call Spec.Timestamp
-		t.DelayedBy = max(t.OrderTime-k.scope.readEventTime(), 0)
-		t.lacksEventTime = false
-	}
-	return Times{EventTime: t.EventTime(), OrderTime: t.OrderTime, LinkOrderTime: k.scope.env.Spec.linkOrderTime(t), Late: t.Late}
-}
-
-// KeptFrom returns the watermark since which all of the partition's owners have had timing.Policy.KeepsClosedState. State that
-// closed before it may be gone.
-func (k *Key) KeptFrom() int64 { return k.scope.env.KeptFrom }
-
-// PastUntil returns the time after which an event is in the future. Except in a test, that is the wall clock.
-func (k *Key) PastUntil() time.Time { return wait.Later(time.Now(), k.scope.env.PastUntil) }
 
 func (s *Spec) linkOrderTime(t *Task) int64 {
 	if s.Time.OnlyDelayedLinks() == nil {

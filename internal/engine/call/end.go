@@ -7,10 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
-	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file has the rules that apply once event time has reached format.EndOfTime.
@@ -32,9 +30,6 @@ type EndOfTime struct {
 	chains    map[string]int // by key; see maxTimerChain
 	followUps map[string]int // by key, the rest of the allowance of maxFollowUps
 }
-
-// TimeHasEnded reports whether the partition's event time has ended, so that all timers fire.
-func (k *Key) TimeHasEnded() bool { return k.scope.env.End.Reached.Load() }
 
 // checkTimerChain fails a successful timer call that continues an endless chain of timers. A call that removes an entry
 // from a collection cannot be repeated for ever and does not count. Neither does one that sets Attempt.TimersEnd.
@@ -63,33 +58,6 @@ func (end *EndOfTime) checkTimerChain(k *Key) error {
 	return fmt.Errorf("the input has ended, but the key's timers keep setting new ones, "+
 		"%d times after the newest event and now at %s; keep the time of the key's last event in its state, "+
 		"and stop setting the timer some time after that event", maxTimerChain, time.UnixMilli(k.now).UTC().Format(time.RFC3339))
-}
-
-// capTimestamps applies to a timer that the end of time has fired before its due time has come. Outputs with a timestamp
-// between the present and that time get the present, because brokers reject timestamps in the future
-// (message.timestamp.after.max.ms, one hour by default since Kafka 4.0). Records for links have their time in a header.
-func (k *Key) capTimestamps(end *EndOfTime, clock *MachineClock) {
-	if !end.Reached.Load() {
-		return
-	}
-
-	now := wait.Later(clock.Now(), time.Now()).Truncate(time.Millisecond) // a simulated clock may be on either side of the real one
-	for i, r := range k.outputs {
-		if r != nil && r.Timestamp.After(now) && r.Timestamp.UnixMilli() <= k.now {
-			k.outputs[i] = new(*r)
-			k.outputs[i].Timestamp = now
-		}
-	}
-}
-
-// setsReachableTimer reports whether the call sets a timer that is due at the end of time.
-func (k *Key) setsReachableTimer() bool {
-	for _, at := range k.timers {
-		if at != 0 && at <= format.EndOfTime {
-			return true
-		}
-	}
-	return false
 }
 
 // removedEntries reports whether the attempt has lowered the number of entries in the key's collections.

@@ -101,68 +101,6 @@ func (c *Call) EndEventBatch(merged *Call) {
 	}
 }
 
-// EmitInEventBatch is a cheaper Emit for all outputs of an event. It copies the records for links, so the caller may reuse those. The fold
-// must then succeed without another effect. If it returns false, it has emitted nothing.
-func (k *Key) EmitInEventBatch(records []*kgo.Record) bool {
-	batch, t := k.call.EventBatch, k.scope.task
-	if batch == nil || k.hasEffect() { // an event with another effect does not join the batch
-		return false
-	}
-	if t.FromLink || t.Event.Context != nil { // a batch orders its outputs by their events' offsets, and passes no Context on
-		return false
-	}
-	if len(records) == 0 {
-		return true
-	}
-
-	// All records are checked before the first is added, because adding cannot be undone.
-	fits := batch.encodeFrames(k, records)
-	if !fits {
-		return false
-	}
-
-	for i, record := range records {
-		linkIndex := slices.Index(k.scope.env.Spec.Links, record.Topic)
-		if linkIndex < 0 { // a frame is a copy already
-			record = k.scope.event.detachOutput(record)
-		}
-		batch.add(record, linkIndex, batch.frames[i])
-	}
-	batch.Emitters++
-	batch.LastEmitter = t.Source
-	return true
-}
-
-// encodeFrames sets batch.frames for the records that go to links. It returns false if any record is unusual. That includes a large
-// one, because finding a rejected record in a batch takes another replay.
-func (batch *EventBatch) encodeFrames(k *Key, records []*kgo.Record) bool {
-	env, event := k.scope.env, k.scope.task.Event
-	for i, record := range records {
-		if limits.SizeOf(record) > pack.MaxEventBytes || slices.ContainsFunc(record.Headers, link.IsOwnHeader) {
-			return false
-		}
-		if i == len(batch.frames) {
-			batch.frames = append(batch.frames, nil)
-		}
-		if !slices.Contains(env.Spec.Links, record.Topic) {
-			continue
-		}
-
-		linkCall := k.linkTimes()
-		linkCall.InheritedTimestamp = event.Timestamp
-		times, err := env.links.Times(record, linkCall)
-		order := batch.order.Append(event.Offset).Append(int64(i))
-
-		e := pack.Event{Rekeyed: times, Order: order, Key: record.Key, Value: record.Value, Headers: record.Headers}
-		frame, fits := e.AppendFrame(batch.frames[i][:0])
-		if err != nil || !fits {
-			return false
-		}
-		batch.frames[i] = frame
-	}
-	return true
-}
-
 // add keeps one output of the batch. If the output is for Spec.Links[linkIndex], its encoded frame is copied into
 // that link's unrouted pack. A negative linkIndex stands for an ordinary topic, for which the record itself is kept.
 func (batch *EventBatch) add(record *kgo.Record, linkIndex int, frame pack.Frame) {

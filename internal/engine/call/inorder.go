@@ -114,12 +114,6 @@ func (c *Call) foldWaiting(ctx context.Context) error {
 	return nil
 }
 
-// WaitedBeforeTakeover reports whether the call folds a waiting event that is only in the state, because an earlier owner has
-// committed the offset past it.
-func (k *Key) WaitedBeforeTakeover() bool {
-	return k.call.Timer == timer.Waiting && k.input != nil && k.offset < k.input.Resume
-}
-
 // taskOf rebuilds the task of an event that has waited in its key's state, and takes the event's trace context
 // and decoded value out of Env.unstored if they are there. The task has no position, because the input offset
 // does not wait for a stored event.

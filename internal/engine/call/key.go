@@ -1,19 +1,22 @@
 package call
 
 import (
-	"bytes"
 	"fmt"
 	"math"
+	"reflect"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
-	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
+	"github.com/kafkafence/persistence/internal/engine/keystate/missingrows"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -113,6 +116,48 @@ func (a *Attempt) reset() {
 	}
 }
 
+// This file connects a Key to the public types that wrap it, and allocates Keys where there are none.
+
+// SealedKey is a Key whose methods are not promoted to a public type that embeds it.
+type SealedKey struct{ key Key }
+
+func Unseal(k *SealedKey) *Key { return &k.key }
+
+// KeyHolder is a *Key, or a pointer to a type that embeds a SealedKey.
+type KeyHolder interface{ heldKey() *Key }
+
+func KeyOf(holder KeyHolder) *Key { return holder.heldKey() }
+
+func (k *SealedKey) heldKey() *Key { return &k.key }
+func (k *Key) heldKey() *Key       { return k }
+
+// keysPerAllocation is the number of consecutive attempts whose Keys are allocated together.
+const keysPerAllocation = 8
+
+// defaultNewKey returns the default of Spec.NewKey. It reuses the memory that Attempt.State points to, so a fold must not
+// let the user's code keep that pointer. For reusesKey, see Spec.HidesKey.
+func defaultNewKey(codec codecs.Untyped, reusesKey bool) func(*Attempt) *Key {
+	zero := reflect.New(codec.Type()).Interface()
+	return func(a *Attempt) *Key {
+		if a.State == nil {
+			a.State = codec.Clone(zero)
+		} else {
+			codec.Copy(a.State, zero)
+		}
+
+		if len(a.unusedKeys) == 0 {
+			a.unusedKeys = make([]Key, keysPerAllocation)
+		}
+		k := &a.unusedKeys[0]
+		if reusesKey {
+			*k = Key{}
+		} else {
+			a.unusedKeys = a.unusedKeys[1:]
+		}
+		return k
+	}
+}
+
 func (k *Key) expired() bool { return k.Attempt == nil }
 
 func (k *Key) Key() []byte { return []byte(k.key) }
@@ -149,6 +194,23 @@ func (k *Key) EventCopier() func() *kgo.Record {
 	}
 }
 
+func (k *Key) EventID() string {
+	if k.input == nil {
+		return ""
+	}
+	k.eventIDs++
+	return eventID(k.input.Topic, k.partition, k.offset, int(k.eventIDs)-1)
+}
+
+// EventID returns an ID for one of an event's outputs, which is the same in each replay.
+func EventID(event *kgo.Record, index int) string {
+	return eventID(event.Topic, event.Partition, event.Offset, index)
+}
+
+func eventID(topic string, partition int32, offset int64, index int) string {
+	return fmt.Sprintf("%s/%d/%d/%d", topic, partition, offset, index)
+}
+
 func (k *Key) Exists() bool { return k.exists }
 
 func (k *Key) Delete() {
@@ -169,46 +231,6 @@ func (k *Key) Unchanged() {
 	}
 }
 
-// Emit adds records to the attempt's outputs, and does nothing once the Key has expired. Outputs can inherit a
-// link's headers from the event. A flow without links removes those headers, because they would make a receiver
-// wait for watermark records.
-func (k *Key) Emit(records ...*kgo.Record) {
-	if k.expired() {
-		return
-	}
-
-	first := k.addOutputs(records)
-	if t := k.scope.task; k.scope.env.links == nil && t != nil && !t.FromLink { // the event may still have the header of a Rekey
-		for i, r := range records {
-			k.outputs[first+i] = link.StripHeaders(r, t.OrderTime)
-		}
-	}
-}
-
-// addOutputs appends records to the outputs, adds the headers of those for links, and returns the index of the first.
-func (k *Key) addOutputs(records []*kgo.Record) (first int) {
-	if k.stateIsBytes { // a value may alias the state, which a later event may overwrite
-		for _, r := range records {
-			r.Value = bytes.Clone(r.Value)
-		}
-	}
-
-	first = len(k.outputs)
-	k.outputs = append(k.outputs, records...)
-	if k.scope.env.links != nil {
-		k.addLinkHeadersFrom(first)
-	}
-	return first
-}
-
-func (k *Key) EventID() string {
-	if k.input == nil {
-		return ""
-	}
-	k.eventIDs++
-	return eventID(k.input.Topic, k.partition, k.offset, int(k.eventIDs)-1)
-}
-
 func (k *Key) Now() time.Time {
 	if k.now > 0 || k.Clock() == timing.WatermarkClock { // a watermark of 0 is a time too
 		return time.UnixMilli(k.now)
@@ -216,14 +238,63 @@ func (k *Key) Now() time.Time {
 	return time.Now()
 }
 
-// EventID returns an ID for one of an event's outputs, which is the same in each replay.
-func EventID(event *kgo.Record, index int) string {
-	return eventID(event.Topic, event.Partition, event.Offset, index)
+// EventTime returns the ordering time of the call's event, or Now for a timer or tick. For a delayed event, see Times.
+func (k *Key) EventTime() time.Time {
+	if k.input == nil {
+		return k.Now()
+	}
+	return time.UnixMilli(k.orderTime)
 }
 
-func eventID(topic string, partition int32, offset int64, index int) string {
-	return fmt.Sprintf("%s/%d/%d/%d", topic, partition, offset, index)
+// This file is about delayed events, which are behind the grace period but accepted.
+
+// Times describes the event of a call, in Unix milliseconds.
+type Times struct {
+	EventTime     int64 // the time that the event came with
+	OrderTime     int64 // the time at which it is folded; after EventTime for a delayed event
+	LinkOrderTime int64 // the same for its outputs in the links of timing.OneSourceDelayingLinks, or else OrderTime
+	Late          bool  // it is too late to be accepted, and must not change the state
 }
+
+func (k *Key) Times() Times {
+	t := k.scope.task
+	if t.lacksEventTime { // it is read only on demand, because that may call Spec.Timestamp
+		t.DelayedBy = max(t.OrderTime-k.scope.readEventTime(), 0)
+		t.lacksEventTime = false
+	}
+	return Times{EventTime: t.EventTime(), OrderTime: t.OrderTime, LinkOrderTime: k.scope.env.Spec.linkOrderTime(t), Late: t.Late}
+}
+
+// KeptFrom returns the watermark since which all of the partition's owners have had timing.Policy.KeepsClosedState. State that
+// closed before it may be gone.
+func (k *Key) KeptFrom() int64 { return k.scope.env.KeptFrom }
+
+// PastUntil returns the time after which an event is in the future. Except in a test, that is the wall clock.
+func (k *Key) PastUntil() time.Time { return wait.Later(time.Now(), k.scope.env.PastUntil) }
+
+// ArrivedBy returns a time by which the call's event and the earlier events in the key's state had arrived, so that a new deadline
+// does not start too early. arrived is the event's range. The highest end of these ranges commits with the
+// key's state, so neither a takeover nor a rollback can lower it.
+func (k *Key) ArrivedBy(arrived arrival.Range) int64 {
+	earlier := k.call.Entry.Carried().LatestArrival
+	isFuture := earlier > 0 && earlier > k.scope.env.Clock.Now().Add(DefaultMaxClockSkew).UnixMilli()
+	if isFuture { // a member had a wrong clock, whose time must not outlast a reset of event time
+		earlier = 0
+	}
+
+	// The estimate is kept even after an event has passed it, because an unsorted fold can still get older events from another partition.
+	latest := max(earlier, arrived.Latest)
+	k.setsArrival = true
+	k.ensureScratch().latestArrival = latest
+	return max(latest, k.orderTime)
+}
+
+// TimeHasEnded reports whether the partition's event time has ended, so that all timers fire.
+func (k *Key) TimeHasEnded() bool { return k.scope.env.End.Reached.Load() }
+
+func (k *Key) Clock() timing.Clock { return timing.Clock(k.clock) }
+
+func (k *Key) SingleSource() bool { return k.singleSource }
 
 func (k *Key) SetTimer(name string, at time.Time) {
 	if !k.expired() { // timerDue needs the Attempt
@@ -250,6 +321,15 @@ func (k *Key) ExpireAt(at time.Time) {
 	k.setTimer(timer.Expiry, dueMillis(at))
 }
 
+// timerDue returns when a timer that is set to the given time is due. With links that is never before the call's
+// clock, because an earlier time may have been announced.
+func (k *Key) timerDue(at time.Time) int64 {
+	if links := k.scope.env.links; links != nil && len(links.Links) > 0 { // the topic of a Rekey ignores timers
+		return max(dueMillis(at), k.now)
+	}
+	return dueMillis(at)
+}
+
 // dueMillis converts a time to Unix milliseconds, rounding up so that no timer fires early. The
 // result is clamped between 1 and math.MaxInt64.
 func dueMillis(at time.Time) int64 {
@@ -269,6 +349,64 @@ func (k *Key) setTimer(name string, at int64) {
 	k.timers[name] = at
 }
 
+// setsReachableTimer reports whether the call sets a timer that is due at the end of time.
+func (k *Key) setsReachableTimer() bool {
+	for _, at := range k.timers {
+		if at != 0 && at <= format.EndOfTime {
+			return true
+		}
+	}
+	return false
+}
+
+// NextStage says that the event has passed all stages so far, and enters another.
+func (k *Key) NextStage() { k.scope.stages.current++ }
+
+// DeclineStage says that the current stage has not tried to process the event, which is therefore no success for it.
+func (k *Key) DeclineStage() { k.scope.stages.declined = true }
+
+// WaitedBeforeTakeover reports whether the call folds a waiting event that is only in the state, because an earlier owner has
+// committed the offset past it.
+func (k *Key) WaitedBeforeTakeover() bool {
+	return k.call.Timer == timer.Waiting && k.input != nil && k.offset < k.input.Resume
+}
+
+// MissingRows returns the missing rows of the key's partition. It requires Spec.RowReader.
+func (k *Key) MissingRows() *missingrows.Set { return k.scope.env.MissingRows }
+
+// Contains reports whether the key's state contains a record of the only input, so that a replay would skip it.
+func (k *Key) Contains(record *kgo.Record) bool { return record.Offset <= k.call.Entry.SourceOffset }
+
+// Backfill returns the state of the partition's backfill, which must not be modified.
+func (k *Key) Backfill() *RunningBackfill { return &k.scope.env.backfill }
+
+func (k *Key) Recomputed() uint64 { return uint64(k.scope.env.Recomputed) }
+
+func (k *Key) Samplers() any { return k.scope.env.Spec.Samplers }
+
+// Deferred is work that a fold needs only once for all events of a call, such as emitting the new value of a row.
+type Deferred interface {
+	// Finish runs after the last event, and its error fails the call. It alone decides whether Key.Unchanged applies to the call.
+	Finish(k *Key) error
+}
+
+// FinishDeferred runs Attempt.Deferred now, if it is set.
+func (k *Key) FinishDeferred() error {
+	deferred := k.Deferred
+	if deferred == nil {
+		return nil
+	}
+
+	k.Deferred = nil
+	k.skipped = false
+	k.unchanged = false
+
+	firstOutput := len(k.outputs)
+	err := deferred.Finish(k)
+	k.detachOutputsFrom(firstOutput)
+	return err
+}
+
 // hasEffect reports whether the call produced anything to commit.
 func (k *Key) hasEffect() bool {
 	changedState := !k.skipped && !k.readOnly()
@@ -282,27 +420,4 @@ func (k *Key) writesSnapshot() bool { return k.hasEffect() && !k.readOnly() }
 // something else that the snapshot holds.
 func (k *Key) readOnly() bool {
 	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0 && !k.scope.changedEntries()
-}
-
-// EventTime returns the ordering time of the call's event, or Now for a timer or tick. For a delayed event, see Times.
-func (k *Key) EventTime() time.Time {
-	if k.input == nil {
-		return k.Now()
-	}
-	return time.UnixMilli(k.orderTime)
-}
-
-func (k *Key) Clock() timing.Clock { return timing.Clock(k.clock) }
-
-func (k *Key) SingleSource() bool { return k.singleSource }
-
-func (k *Key) ReportLate(event *kgo.Record) {
-	if k.expired() || k.scope.task == nil || k.scope.late {
-		return // only an event can be late, and it is reported once
-	}
-
-	k.scope.late = true
-	if topic := k.scope.env.Spec.LateTopic; topic != "" {
-		k.Emit(failure.LateRecord(topic, CloneRecord(event), k.scope.task.OrderTime))
-	}
 }

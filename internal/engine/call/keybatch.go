@@ -96,29 +96,6 @@ func (t *Task) AppendSingles(tasks []Task) []Task {
 	return tasks
 }
 
-// Deferred is work that a fold needs only once for all events of a call, such as emitting the new value of a row.
-type Deferred interface {
-	// Finish runs after the last event, and its error fails the call. It alone decides whether Key.Unchanged applies to the call.
-	Finish(k *Key) error
-}
-
-// FinishDeferred runs Attempt.Deferred now, if it is set.
-func (k *Key) FinishDeferred() error {
-	deferred := k.Deferred
-	if deferred == nil {
-		return nil
-	}
-
-	k.Deferred = nil
-	k.skipped = false
-	k.unchanged = false
-
-	firstOutput := len(k.outputs)
-	err := deferred.Finish(k)
-	k.detachOutputsFrom(firstOutput)
-	return err
-}
-
 // takeKeyBatch folds several events of one key (c.Task and its KeyBatch) in one attempt, without retries. If the
 // attempt fails and can be undone, the outcome is Split: the scheduler repeats each event in a call of its own,
 // where Spec.Poison applies. Without rollback, a failure ends the flow.

@@ -11,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
-	"github.com/kafkafence/persistence/internal/engine/keystate/missingrows"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -175,12 +174,6 @@ type RowReader struct {
 	// Remove is like Apply for a record that can no longer be read. It makes the row a missing one, and emits its dead letter.
 	Remove func(*Key, *kgo.Record) error
 }
-
-// MissingRows returns the missing rows of the key's partition. It requires Spec.RowReader.
-func (k *Key) MissingRows() *missingrows.Set { return k.scope.env.MissingRows }
-
-// Contains reports whether the key's state contains a record of the only input, so that a replay would skip it.
-func (k *Key) Contains(record *kgo.Record) bool { return record.Offset <= k.call.Entry.SourceOffset }
 
 // NoTime is the clock of a step with timing.Rows.
 const NoTime = watermark.NoTime

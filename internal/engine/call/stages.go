@@ -16,12 +16,6 @@ type stages struct {
 	declined bool // see Key.DeclineStage
 }
 
-// NextStage says that the event has passed all stages so far, and enters another.
-func (k *Key) NextStage() { k.scope.stages.current++ }
-
-// DeclineStage says that the current stage has not tried to process the event, which is therefore no success for it.
-func (k *Key) DeclineStage() { k.scope.stages.declined = true }
-
 // count passes the outcome of each stage to a tracker, and returns its first error. callErr is nil if the call has succeeded.
 func (s stages) count(tracker *failing.Tracker, subject failing.Subject, at failing.Position, callErr error) (err error) {
 	last := s.current
