@@ -331,6 +331,28 @@ func (c *Call) unpackEvent(t *Task) *kgo.Record {
 	return event
 }
 
+// checkOvertakenTimers reports a timer that would have fired before the event if its link were a plain input, and that
+// the successful fold postpones or cancels.
+func (c *Call) checkOvertakenTimers() {
+	// With InOrder, an event waits for the earlier timers of its key. Those of timing.Expiring or of an arrival.Range are meant to stay behind.
+	policy := &c.env.Spec.Time
+	if !policy.HasWatermark() || policy.InOrder() || policy.Expiry() > 0 || c.Task.HasArrivalRange {
+		return
+	}
+
+	for _, t := range c.Entry.Timers() {
+		if t.At > c.Task.OrderTime {
+			return // the list is sorted, so the others are later too
+		}
+
+		at, set := c.k.timers[t.Name]
+		canceledOrPostponed := set && (at == 0 || at > t.At)
+		if c.k.deleted || canceledOrPostponed {
+			c.env.OnOvertakenTimer(c.Task, t)
+		}
+	}
+}
+
 // fireTimer runs Spec.Timer, and applies Spec.TimerPoison if that fails.
 func (c *Call) fireTimer(ctx context.Context) error {
 	spec := c.env.Spec
@@ -359,6 +381,57 @@ func (c *Call) fireTimer(ctx context.Context) error {
 	c.Cause.Timer = name
 	c.Outputs = []*kgo.Record{spec.TimerPoison.DeadLetterRecord(c.env.PlaceholderEvent(), []byte(c.Key), c.Cause)}
 	return c.updateTimers(nil)
+}
+
+// Visit runs a tick's visitor instead of Call.Run. If it reports a change, Call.ApplyVisit must follow. With undoable, a state that
+// cannot be encoded is an error of the visit.
+func (c *Call) Visit(visitor func(k *Key) error, undoable bool) (changed bool, err error) {
+	c.runPendingEncoding()
+
+	e := c.Entry
+	codec := c.env.Codec
+	if err := codec.CopyState(c.Key, e, c.KnownEncoding, &c.Before); err != nil {
+		return false, err
+	}
+
+	// The entry gets its saved bytes back in two cases. The second keeps a tick from leaving every state decoded in memory.
+	// It is deferred, because the visitor may panic.
+	succeeded := false
+	wasEncoded := e.Encoded != nil
+	defer func() {
+		mayBeDamaged := !succeeded && !codec.ShallowCopySafe // by changes in place
+		decodedOnlyToRead := wasEncoded && !changed
+		if mayBeDamaged || decodedOnlyToRead {
+			e.State = nil
+			e.Encoded = c.Before.Encoded
+		}
+	}()
+
+	if err := c.decode(true); err != nil {
+		if !failure.IsTransient(err) { // the tick is not at fault, and must neither pass the key over nor become a dead letter
+			err = failure.Fatal(err)
+		}
+		return false, err
+	}
+	c.newKey()
+	if err := c.scope.run(func() error { return visitor(c.k) }); err != nil {
+		return false, err
+	}
+	if err := c.encodeResult(undoable); err != nil {
+		return false, fmt.Errorf("the state of key %q cannot be encoded: %w", c.Key, err)
+	}
+
+	succeeded = true
+	return c.k.hasEffect(), nil
+}
+
+// ApplyVisit computes the result of a visit. It takes the key's current collections, which a nested visit may have changed.
+func (c *Call) ApplyVisit(collections *entries.Set) {
+	c.Collections = collections
+	c.FatalErr = c.apply()
+	if c.env.links != nil {
+		c.continueSequence()
+	}
 }
 
 // apply takes over the state, timers, collections and outputs that a successful attempt has left in its Key.
@@ -432,6 +505,98 @@ func (c *Call) removeState() {
 	}
 	c.setTimers(timers)
 	c.Collections = c.Collections.Cleared(c.Key)
+}
+
+// updateTimers removes the timer that has fired in a call, if any, and applies the due times in set.
+// c.Collections must have the call's other changes already. An error ends the flow.
+func (c *Call) updateTimers(set map[string]int64) (err error) {
+	fired := c.Timer != "" && c.Timer != timer.Waiting // foldWaiting reschedules that timer itself
+	list := c.currentTimers()
+	if !fired && len(set) == 0 && len(list) <= timer.MaxListed { // a recovered list can be longer
+		return nil
+	}
+
+	changes := make([]timer.Timer, 0, maxReusedItems)
+	if fired {
+		changes = append(changes, timer.Timer{Name: c.Timer}) // without a due time, it is removed
+	}
+	for name, at := range set {
+		changes = append(changes, timer.Timer{Name: name, At: at})
+	}
+
+	// Once a key has timers outside its snapshot, any change may concern one of those, however short the list is.
+	fitsInSnapshot := len(list)+len(set) <= timer.MaxListed && !timer.Overflows(c.scope.collections)
+	if fitsInSnapshot {
+		for _, t := range changes {
+			list = timer.With(list, t.Name, t.At)
+		}
+	} else {
+		editor := c.scope.journal.Edit(c.Key, c.Collections, c.env.Stored)
+		overflow := timer.OverflowOf(editor, c.env.Spec.hasTimerRecords())
+		list, err = overflow.Update(list, changes)
+		if err != nil {
+			return fmt.Errorf("flow: key %q: updating its timers: %w", c.Key, err)
+		}
+		c.takeEntries(editor, 0)
+	}
+	c.setTimers(list)
+	return nil
+}
+
+// currentTimers returns the key's timers, with the call's changes. Most events need not read them, which saves cache misses.
+func (c *Call) currentTimers() []timer.Timer {
+	if c.SetsTimers {
+		return c.Timers
+	}
+	return c.Entry.Timers()
+}
+
+func (c *Call) setTimers(list []timer.Timer) {
+	c.Timers = list
+	c.SetsTimers = true
+}
+
+// continueSequence corrects the orders of an applied call's outputs, and updates the key's sequence. It leaves out the
+// calls whose order can differ between replays.
+//
+// A key keeps its sequence only while a timer or a waiting event is due at the same time. It then has a snapshot, even
+// after Key.Delete, and the common call stores nothing. That suffices, because with Spec.InOrder all events of a time
+// wait in their key before the first is folded, unless their offsets order them. The exception is timing.Policy.IsPresorted.
+func (c *Call) continueSequence() {
+	sequence := c.Entry.Carried().Sequence
+	clock := max(c.Clock, 1) // events of time 0 are due at 1
+	nextDue := keystate.FirstDue(c.currentTimers())
+	if sequence == nil && nextDue > clock {
+		return // the key's only call at this time
+	}
+
+	isEvent := c.Task != nil
+	succeeded := c.k != nil && c.err == nil
+	sameInReplays := c.Timer != "" || (isEvent && c.env.Spec.Time.InOrder())
+	needsOrder := sameInReplays && len(c.Outputs) > 0
+	// A timer that this event has made due would sort before it, so the event starts a sequence even without outputs.
+	leadsTimer := isEvent && c.env.isPresorted
+	if succeeded && (needsOrder || leadsTimer) {
+		sequence = c.env.links.Continue(sequence, clock, c.k.linkCall().Order, c.Outputs, leadsTimer)
+	}
+
+	if sequence != nil && nextDue > sequence.Clock {
+		sequence = nil // the key's last call at that time
+	}
+	c.Entry.SetSequence(sequence)
+}
+
+// TimersSetUntil returns how many timers the call has set to the given time or an earlier one.
+func (c *Call) TimersSetUntil(now int64) (n int) {
+	if c.k == nil || c.err != nil {
+		return 0
+	}
+	for _, at := range c.k.timers {
+		if at != 0 && at <= now {
+			n++
+		}
+	}
+	return n
 }
 
 // ReadOnly reports whether the call succeeded and Key.Unchanged applies to it. The fold of a waiting event always

@@ -2,11 +2,16 @@ package call
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
+	"slices"
 	"sync"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/keystate/waiting"
 	"github.com/kafkafence/persistence/internal/engine/limits"
@@ -41,6 +46,47 @@ func (c *Call) storeIfEarly() (stored bool, err error) {
 
 	c.Cause = nil // rejected parts belong to a fold, and none runs now
 	return true, c.storeWaiting()
+}
+
+// maxSearchedEvents limits the waiting events among which isSuperseded looks for a newer one.
+const maxSearchedEvents = 1000
+
+// isSuperseded reports whether a delayed event is late after all, because
+// its key has a newer version of the row; see Spec.NewestWins. The fold would find the event late too,
+// but the event must not be stored until then, because release 0.4 would apply it after a takeover.
+func (c *Call) isSuperseded() (bool, error) {
+	t, versions := c.Task, c.env.Spec.NewestWins
+	if !slices.Contains(versions.Inputs, t.Event.Topic) {
+		return false, nil
+	}
+
+	editor := entries.Edit(c.Key, c.scope.collections, c.env.Stored)
+
+	// The newer event may have been folded already.
+	folded := editor.Range(versions.Collection, "", "")
+	for {
+		row, ok, err := folded.Next()
+		if err != nil {
+			return false, err
+		}
+		if !ok {
+			break
+		}
+		if at, _ := binary.Varint(row.Value); at > t.EventTime() {
+			return true, nil
+		}
+	}
+
+	// Or it may still be waiting, to be folded before this one.
+	event := waiting.Event{Record: t.Event, Time: t.OrderTime}
+	foldedSooner, err := waiting.Before(editor, c.Key, event, c.env.TieRanks[t.Source.Input], t.EventTime(), maxSearchedEvents)
+	for _, r := range foldedSooner {
+		times, _ := format.ParseRekeyed(format.RekeyedHeader(r))
+		if r.Topic == t.Event.Topic && times.EventTime > t.EventTime() {
+			return true, err
+		}
+	}
+	return false, err
 }
 
 // storeWaiting adds the event to its key's waiting events, and makes timer.Waiting due at the earliest of their times.
@@ -81,6 +127,45 @@ func (c *Call) scheduleWaiting(at int64) {
 		at = 1
 	}
 	c.setTimers(timer.With(c.currentTimers(), timer.Waiting, at))
+}
+
+// This file keeps an event whose arrival time is only an estimate from missing a deadline. The event precedes its key's timers from
+// its earliest arrival on, and new deadlines count from its latest arrival. Package arrival finds those two times.
+
+// keepDeadline keeps an event whose arrival time is only an estimate from missing a deadline. If one of the
+// key's waiting events may have arrived before the key's next timer, keepDeadline makes the waiting events due
+// one millisecond before that timer, so that they are folded first.
+func (c *Call) keepDeadline() error {
+	timers := c.currentTimers()
+	timerIsFirst := timer.DueAt(timers, timer.Waiting) != 0 && timers[0].Name != timer.Waiting
+	if !timerIsFirst {
+		return nil
+	}
+
+	deadline := timers[0].At
+	mayBeInTime := func(record *kgo.Record) bool {
+		arrived := arrival.RangeOf(record)
+		return arrived.Exists() && arrived.Earliest < deadline
+	}
+
+	var found bool
+	var err error
+	onlyStoredEvent := c.Task != nil && c.Timer == "" && c.Attempts == 0
+	switch {
+	case onlyStoredEvent: // earlier calls have examined the other waiting events
+		found = mayBeInTime(c.Task.Event)
+	case c.SetsTimers && deadline > c.Clock: // no event can precede a timer that is due immediately
+		editor := entries.Edit(c.Key, c.Collections, c.env.Stored)
+		found, err = waiting.Contains(editor, c.Key, maxSearchedEvents, mayBeInTime)
+	}
+	if err != nil {
+		return fmt.Errorf("flow: key %q: reading its waiting events: %w", c.Key, err)
+	}
+
+	if found {
+		c.scheduleWaiting(deadline - 1)
+	}
+	return nil
 }
 
 // foldWaiting folds the first waiting event of a key whose timer.Waiting is due.

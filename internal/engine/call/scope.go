@@ -7,6 +7,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -116,3 +117,26 @@ func (s *Scope) run(code func() error) (err error) {
 }
 
 func (s *Scope) changedEntries() bool { return s.editor != nil && s.editor.Changes > 0 }
+
+// readEventTime returns the event time of an event that has waited in its key's state. Only the ordering time was stored, which can
+// be later, so the event time is extracted from the record again. If Spec.Timestamp fails, the attempt is aborted.
+func (s *Scope) readEventTime() int64 {
+	t, spec := s.task, s.env.Spec
+	if t.FromLink {
+		times, _ := format.ParseRekeyed(format.RekeyedHeader(t.Event)) // it was valid on arrival
+		return times.EventTime
+	}
+	if spec.HasArrivalTime { // Spec.Timestamp would read this member's clock
+		return t.OrderTime
+	}
+	if spec.Timestamp == nil { // another producer has written to a link
+		return t.Event.Timestamp.UnixMilli()
+	}
+
+	at, decoded, err := spec.extractTime(t.Event)
+	if err != nil {
+		s.Abort(err)
+	}
+	t.Decoded = decoded // saves the fold from decoding the event again
+	return at.UnixMilli()
+}
