@@ -2,17 +2,18 @@ package call
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"runtime"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/base/slots"
+	"github.com/kafkafence/persistence/internal/base/failing"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
+	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
+	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
@@ -67,6 +68,172 @@ type Spec struct {
 	AsError func(*failure.Failure) error // converts a Failure to a *flow.FoldError
 }
 
+// OperationSettings are chosen by the operation of a job's step, as are the FoldPromises. They are final when it returns its
+// program.Program.
+type OperationSettings struct {
+	// NewestWins makes a delayed event late if its key has a newer one.
+	NewestWins Versions
+
+	// LinkDelayForDelayedEvents lets the link delay apply to the outputs of a delayed event too. Otherwise they get that event's
+	// ordering time in the link, which keeps them in the order of their calls.
+	LinkDelayForDelayedEvents bool
+
+	// RanksInputs orders the outputs of one time by Spec.LinkInputs first, as a receiver would that read those inputs itself.
+	RanksInputs bool
+
+	// RowReader is set if the only input is a table's topic. The fold must then tell Key.MissingRows the outcome of each record.
+	RowReader *RowReader
+
+	// Recompute applies the present functions to a key in a backfill. It calls Key.Skip if that changes nothing. It is nil if the
+	// step's keys need no visit for that. Like Resend, it runs in ticks, and only for keys that have a state.
+	Recompute func(*Key) error
+}
+
+// Versions describes events that replace each other by their event times, as the rows of a table do.
+type Versions struct {
+	Inputs     []string
+	Collection string // has what the fold has kept of those events; each entry starts with its time, as a varint
+}
+
+// RowReader lets a takeover bring back the rows whose records could not be decoded; see package missingrows. An error of KeyOf or
+// Decode is not the record's fault, and is retried.
+type RowReader struct {
+	// KeyOf returns what the records of one row have in common, or "" for a record of no row.
+	KeyOf func(*kgo.Record) (string, error)
+	// Decode returns why a record cannot be read, or nil. err is a failure that is not the record's fault.
+	// With isStored, the row is not missing, and only its stored copies have to be readable.
+	Decode func(record *kgo.Record, isStored bool) (cause, err error)
+	// Apply is the fold for a readable record. It runs in a tick, with the key that Spec.Key returns.
+	Apply func(*Key, *kgo.Record) error
+	// Remove is like Apply for a record that can no longer be read. It makes the row a missing one, and emits its dead letter.
+	Remove func(*Key, *kgo.Record) error
+}
+
+// FoldPromises let the engine leave out precautions that an arbitrary fold needs.
+type FoldPromises struct {
+	// KeepsEvent says that the fold assigns to no field of its record.
+	KeepsEvent bool
+
+	// KeepsValue says that the fold never modifies the bytes of an event's value, so a rollback needs no copy of them.
+	KeepsValue bool
+
+	// AlwaysEncodes says that every state can be encoded, in a few bytes, so an undoable call need not check that.
+	AlwaysEncodes bool
+
+	// StaysEncoded says that the codec is cheap and exact, and that a decoded state shares no memory with its bytes. A key then keeps
+	// only the bytes between its events. The commit needs the bytes anyway, and the garbage collector does not scan them.
+	StaysEncoded bool
+
+	// FoldsInEventBatches says that there is one input, that Spec.Key is constant, and that the fold has no state and does not keep its
+	// *kgo.Record. No event then overtakes another, and consecutive ones can share a call; see EventBatch.
+	FoldsInEventBatches bool
+
+	// FoldsInKeyBatches says that no result depends on the order between keys, that events are folded on arrival, and that the fold's
+	// timers only drop what no event can change. With HasLedger, the events of one key can then share a call; see BatchedEvent.
+	FoldsInKeyBatches bool
+}
+
+// StepSettings follow from the job's settings and the step's place in its graph. Package program sets them, and they are final when
+// graph.Step.Build returns. Times are Unix milliseconds.
+type StepSettings struct {
+	// IsJob says that the spec belongs to a job. The methods above say what follows from that.
+	IsJob   bool
+	Wording *wording.Job // nil words the messages for a flow
+
+	// CheckEvent gets each arriving event with its time and Task.Decoded, and the partition count of the inputs.
+	// An error that is not transient ends the flow, whatever Spec.Poison says.
+	CheckEvent func(event *kgo.Record, at int64, decoded any, partitions int) (newDecoded any, err error)
+
+	// HasArrivalTime says that Spec.Timestamp reads a clock; see dispatch/arrival.go. An event that would be behind then gets the time of its input.
+	HasArrivalTime bool
+
+	// KeepsDeadlines says that events carry their arrival.Range, because the timers of this step or a later one are deadlines.
+	KeepsDeadlines bool
+
+	// CallsServices says that calls can be slow, or fail for a while. Their outputs then wait for no other key's, and calls can be
+	// undone from the start, so that the first transient error needs no new takeover.
+	CallsServices bool
+
+	// LiveAge is the part of an event's age that is no sign of a backlog, because earlier steps have waited for that long.
+	LiveAge time.Duration
+
+	// LinkSource, if it is set, replaces the primary input as the sender's name in announcements. A link has only one sender, so a
+	// step that takes the place of another must keep that name.
+	LinkSource string
+
+	// UntimedInputs have records that are folded on arrival, at the watermark, whatever their timestamps. Such an input is not
+	// aligned, and keeps the watermark only from ending before it has ended itself. It requires WatermarkClock.
+	UntimedInputs []string
+
+	// UntimedLinks are among the UntimedInputs of their receivers, so they are told only of the end of time.
+	UntimedLinks []string
+
+	// Resend returns the records that give a key's row to some consumers, and must not change the key.
+	Resend func(k *Key, topics []string) ([]*kgo.Record, error)
+
+	// HidesKey says that user code never gets the Key, and that the fold keeps neither the Key nor a collection of it. Both then belong
+	// to one attempt at a time: they expire when the attempt ends, and the next attempt overwrites them.
+	HidesKey bool
+
+	// IsRowUpdate, if not nil, reports whether an output makes the earlier ones with its topic and key needless. Such an output
+	// must have another value than the previous one. A transaction then leaves some of them out.
+	IsRowUpdate func(output *kgo.Record) bool
+}
+
+// MemberSettings depend on the cluster, so a test driver has none. Package member sets them just before it starts the step's flow.
+type MemberSettings struct {
+	NeedSettings
+
+	// AwaitSenders returns once the flow's links have all that their senders make of the records that exist by now. Only timing.Expiring
+	// needs it. It is nil if there are no senders, and must be safe for concurrent use.
+	AwaitSenders func(context.Context) error
+
+	// CommittedExpiries returns what the partitions of a step under timing.Expiring have committed. If it is nil, a quiet partition
+	// follows only its own inputs. It must be safe for concurrent use.
+	CommittedExpiries func(context.Context) ([]format.Expiry, error)
+
+	// HasLedger lets the inputs have packs, and events wait in a queue instead of their keys; see package ledger. All inputs
+	// must be links, and Spec.Key must be nil. The fold must not keep its *kgo.Record, which is used again. A partition that has
+	// had this setting cannot run without it.
+	HasLedger bool
+
+	// PackedPartitions, if not nil, makes the links carry packs, and returns a link's partition count. Their receivers
+	// need HasLedger.
+	PackedPartitions func(link string) int
+
+	// LinkReadableSince saves announcements; see link.Target.ReadableSince.
+	LinkReadableSince func(link string) time.Time
+
+	// LinkAwaits saves announcements too; see link.Target.IsAwaited.
+	LinkAwaits func(topic string, a link.Advance) bool
+
+	// IgnoredLinks save announcements too; see link.Target.IsIgnored.
+	IgnoredLinks []string
+
+	// IsAddedPartition returns link.Target.IsAdded. It is nil if the flow's input cannot grow.
+	IsAddedPartition func(id int32) bool
+
+	// IsAwaited says that a barrier takes the committed offsets as proof that the outputs of the earlier records are written.
+	// Spec.Persist then does not apply.
+	IsAwaited bool
+
+	// BackfillPlan is called at each takeover. It is nil outside a job's member.
+	BackfillPlan func() BackfillPlan
+
+	// AwaitEarlierBackfills blocks until the step has processed what the backfills of earlier steps send, and fails only when ctx ends.
+	// It is required with BackfillPlan.
+	AwaitEarlierBackfills func(ctx context.Context) error
+}
+
+// NeedSettings make a flow that reads links say in its commits which times it waits for; see format.TimeNeed.
+type NeedSettings struct {
+	// DeclaresNoNeed says that only the expiry of a key can wait for the time.
+	DeclaresNoNeed bool
+	// QuietAfter is how long a partition must be unchanged before it declares its next timer, or 0 for never. Each such
+	// declaration costs a transaction.
+	QuietAfter time.Duration
+}
+
 // Tick gives Spec.Tick access to a partition's keys. flow.Tick documents the methods.
 type Tick interface {
 	Partition() int32
@@ -85,6 +252,13 @@ type Collection struct {
 	KeyType   func() string                 // see format.EntryTag
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
 	Codec     codecs.Info                   // if not nil, a codec of the same type that replaces the Map's in this flow
+}
+
+// TimerRecords is the name of the collection that flow.TimerRecords returns.
+const TimerRecords = "flow.TimerRecords"
+
+func (s *Spec) hasTimerRecords() bool {
+	return slices.ContainsFunc(s.Collections, func(c Collection) bool { return c.Map.Name() == TimerRecords })
 }
 
 // WrapFold makes the engine call around instead of Fold. It gets the replaced function.
@@ -115,52 +289,6 @@ func (s *Spec) foldOf(topic string) FoldFunc {
 	return s.Fold
 }
 
-func (s *Spec) checkTick() error {
-	switch {
-	case s.Tick == nil && s.TickEvery != 0:
-		return errors.New("TickEvery: requires Tick")
-	case s.Tick != nil && s.TickEvery < time.Millisecond:
-		return fmt.Errorf("TickEvery %v: must be at least 1ms when Tick is set", s.TickEvery)
-	}
-	return nil
-}
-
-// CheckBounds validates Workers and MaxInFlight of a flow or transform, and applies their defaults.
-func CheckBounds(invalid func(string, ...any), workers, inFlight *int, defaultInFlight int) {
-	if *workers == 0 {
-		*workers = slots.DefaultSize(runtime.GOMAXPROCS(0))
-	}
-	if *workers < 1 {
-		invalid("Workers %d: must be at least 1, or 0 for the default", *workers)
-	}
-	if *inFlight == 0 {
-		*inFlight = defaultInFlight
-	}
-	if *inFlight < 1 {
-		invalid("MaxInFlight %d: must be at least 1, or 0 for the default", *inFlight)
-	}
-}
-
-func (s *Spec) checkCollections(invalid func(string, ...any)) {
-	names := make(map[string]bool)
-	for i, c := range s.Collections {
-		if c.Map == nil {
-			invalid("Collections[%d]: is nil; use NewMap", i)
-			continue
-		}
-		if err := c.Check(); err != nil {
-			invalid("Collections[%d]: %w", i, err)
-			continue
-		}
-
-		name := c.Map.Name()
-		if names[name] {
-			invalid("Collections[%d]: the name %q is used twice; give each collection its own name", i, name)
-		}
-		names[name] = true
-	}
-}
-
 // KeyTypeOf returns the key type of the collection that an entry's record belongs to, or "" if the spec does not list it.
 func (s *Spec) KeyTypeOf(recordKey []byte) string {
 	id, _, _ := format.ParseKey(format.KindEntry, recordKey)
@@ -172,82 +300,63 @@ func (s *Spec) KeyTypeOf(recordKey []byte) string {
 	return ""
 }
 
-// CheckPortable is codecs.CheckPortable for the state and the collections of a prepared spec.
-func (s *Spec) CheckPortable() error {
-	errs := []error{codecs.CheckPortable(s.Codec)}
-	for _, c := range s.Collections {
-		errs = append(errs, c.Portable())
-	}
-	return errors.Join(errs...)
+// UsesCollections reports whether the flow needs snapshot format 2.
+func (s *Spec) UsesCollections() bool {
+	return len(s.Collections) > 0 || s.Time.InOrder() || s.HasLedger || s.RowReader != nil
 }
 
-// CheckEntryTag fails if an entry belongs to one of the collections, and that cannot decode it. The entries
-// of other collections are kept until their key is deleted.
-func (s *Spec) CheckEntryTag(tag string) error {
-	parsed, _ := format.ParseEntryTag(tag)
-	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag { // that tag only borrows the name, so that 0.4 refuses it
-		return s.checkWaitingTag(tag)
-	}
+// This file has the settings that flow.Spec does not offer. Each zero value gives the behavior that package flow documents.
 
-	for _, c := range s.Collections {
-		if c.Map.Name() == parsed.Collection {
-			if _, err := c.VersionOf(tag); err != nil {
-				return fmt.Errorf("flow: collection %q: %w", c.Map.Name(), err)
-			}
-		}
+// ManagedLinks reports whether each link has no other sender, keeps its records until they are processed, and never gets an event
+// twice. Its receiver judges outputs that are older than the link delay allows. The engine checks none of that.
+func (s *Spec) ManagedLinks() bool { return s.IsJob }
+
+// EmitsNewRecords reports whether each output is a new record, which the fold does not use again.
+func (s *Spec) EmitsNewRecords() bool { return s.IsJob }
+
+// FailsWithUpdate reports whether the fold fails if it begins a collection.Update and does not store it.
+func (s *Spec) FailsWithUpdate() bool { return s.IsJob }
+
+// AcceptsMissingTimestamp reports whether a record without a timestamp is checked against the member's clock. In a flow, SkewFromRecord rejects it.
+func (s *Spec) AcceptsMissingTimestamp() bool { return s.IsJob }
+
+// GrowsInBacklog reports whether due changes wait briefly for further ones, while there are many old events.
+func (s *Spec) GrowsInBacklog() bool { return s.IsJob }
+
+// NoTime is the clock of a step with timing.Rows.
+const NoTime = watermark.NoTime
+
+func (s *Spec) IsUntimed(topic string) bool { return slices.Contains(s.UntimedInputs, topic) }
+
+// HasTimedLinks reports whether a later step waits for the flow's time.
+func (s *Spec) HasTimedLinks() bool { return len(s.Links) > len(s.UntimedLinks) }
+
+// PlaceholderKey is a result of Spec.Key for the records that need no state. Errors show the record's own key instead.
+const PlaceholderKey = "(none)"
+
+// ReportedKey returns the key for the failure of an event, given that of its state.
+func ReportedKey(key []byte, event *kgo.Record) []byte {
+	if string(key) == PlaceholderKey && event != nil && len(event.Key) > 0 {
+		return slices.Clone(event.Key)
 	}
-	return nil
+	return key
 }
 
-// Prepare validates the spec and applies its defaults.
-func (s *Spec) Prepare() error {
-	errs := []error{codecs.Check(s.Codec)}
-	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
-
-	if loss := codecs.CheckLossless(s.Codec); loss != nil && codecs.JSONStoresNothing(s.Codec.Type()) {
-		errs = append(errs, loss)
-	}
-	if s.Fold == nil && len(s.Folds)+len(s.Rekey) == 0 {
-		invalid("Fold: required")
-	}
-	if s.Key == nil {
-		s.Key = func(e *kgo.Record) []byte { return e.Key }
+// FailingPositionOf returns the key and offset under which the outcome of an event counts toward
+// persistence.DeadLetterLimit. t is nil for a timer.
+func (s *Spec) FailingPositionOf(key string, t *Task) failing.Position {
+	at := failing.Position{Unordered: !s.FoldsInEventBatches, Key: key, Offset: -1}
+	if t != nil && t.HasInternalKey {
+		at.Key = ""
 	}
 
-	errs = append(errs, s.Persist.check(), s.checkTick(), s.Poison.Check("Poison"), s.TimerPoison.Check("TimerPoison"))
-	s.checkCollections(invalid)
-	s.checkEventTime(invalid)
-	s.checkInOrder(invalid)
-	s.checkRekey(invalid)
-	s.checkLinks(invalid)
-	s.checkTables(invalid)
-	CheckBounds(invalid, &s.Workers, &s.MaxInFlight, 10_000)
-	if s.Bounded {
-		s.IdleTimeout = 0 // an input that is fully processed ends instead
+	switch {
+	case t == nil:
+		// A timer has no offset.
+	case !s.HasLedger:
+		at.Offset = t.Source.Offset
+	case t.Position != keystate.NoPosition: // the events of a pack share their offset, so one bad key would seem to fill it
+		at.Offset = t.Position.Offset
 	}
-
-	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("%s: %w", s.Wording.FlowOrJob("flow: invalid Spec", "invalid settings"), err)
-	}
-
-	if s.NewKey == nil { // this comes last, because it needs a valid codec
-		s.NewKey = defaultNewKey(s.Codec, s.HidesKey)
-	}
-	return nil
-}
-
-// ClassifyRecoveryError converts a recovery error into the error that the partition handler returns. If the
-// snapshots need a different codec or release, only that partition is refused and the others keep
-// running.
-func ClassifyRecoveryError(err error) error {
-	if errors.Is(err, persistence.ErrStateless) {
-		return fmt.Errorf("flow: %w: a flow needs persistence.SnapshotTopic; without state, use Transform", err)
-	}
-
-	needsNewerCode := errors.Is(err, codecs.ErrNewerSnapshot) || errors.Is(err, format.ErrUnknownKind)
-	needsOtherSpec := errors.Is(err, codecs.ErrOtherCodec) || errors.Is(err, errWaitingEvents)
-	if needsNewerCode || needsOtherSpec {
-		return persistence.RefusePartition(err)
-	}
-	return err
+	return at
 }

@@ -4,55 +4,18 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
+	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
+	"github.com/kafkafence/persistence/internal/format"
 )
-
-func (s *Spec) checkLinks(invalid func(string, ...any)) {
-	if len(s.Links) > 0 && !s.Time.HasWatermark() {
-		invalid("Links: requires WatermarkClock")
-	}
-	if s.Time.LinkDelay() < 0 {
-		invalid("LinkDelay %v: must not be negative", s.Time.LinkDelay())
-	}
-	CheckLinkNames(invalid, s.Links, s.Poison.Topic, s.TimerPoison.Topic, s.LateTopic)
-}
-
-// CheckLinkNames validates the Links of a flow or transform, whose failed and late events go to otherOutputs.
-func CheckLinkNames(invalid func(string, ...any), links []string, otherOutputs ...string) {
-	for i, topic := range links {
-		switch {
-		case topic == "":
-			invalid("Links[%d]: is empty; name a topic", i)
-		case slices.Index(links, topic) < i:
-			invalid("Links[%d]: %q is listed twice", i, topic)
-		case slices.Contains(otherOutputs, topic):
-			invalid("Links[%d]: %q also receives dead letters or late events; use a new topic for the link", i, topic)
-		}
-	}
-}
-
-// CheckLinksNotConsumed fails if a link is one of the inputs. Its time would depend on itself, and never advance.
-func CheckLinksNotConsumed(targets []link.Target) error {
-	for _, t := range targets {
-		if !t.Rekeyed && slices.Contains(t.Inputs, t.Topic) {
-			return fmt.Errorf("flow: link %q is consumed by the service itself, so its time would wait for itself; "+
-				"consume it in another service, or use Spec.Rekey to change only the key", t.Topic)
-		}
-	}
-	return nil
-}
-
-// LinkTopics returns links as arguments for CheckOutputTopics.
-func LinkTopics(links []string) (all []OutputTopic) {
-	for _, topic := range links {
-		all = append(all, OutputTopic{"link", topic})
-	}
-	return all
-}
 
 // linkOutputs returns the settings for the headers of the records that calls emit to links, or nil if Spec.Links is
 // empty. A link that a Rekey writes is reserved for the forwarded events.
@@ -129,3 +92,81 @@ func (s *Spec) AllLinkInputs() []string {
 
 // ReadsManagedLinks reports whether the inputs are links that only the steps of a job write.
 func (s *Spec) ReadsManagedLinks() bool { return s.ManagedLinks() && len(s.LinkInputs) > 0 }
+
+func (s *Spec) linkOrderTime(t *Task) int64 {
+	if s.Time.OnlyDelayedLinks() == nil {
+		return t.OrderTime
+	}
+	return max(t.OrderTime-t.Waited, t.EventTime())
+}
+
+// Rekey is the engine's copy of flow.Rekey, which has the documentation.
+type Rekey struct {
+	From, To string
+	Key      func(event *kgo.Record) ([]byte, error)
+}
+
+// RekeyOf returns the Rekey of an input, or nil.
+func (s *Spec) RekeyOf(topic string) *Rekey {
+	if i := slices.IndexFunc(s.Rekey, func(r Rekey) bool { return r.From == topic }); i >= 0 {
+		return &s.Rekey[i]
+	}
+	return nil
+}
+
+// rekeyStateKeys are the state keys under which events are forwarded. They have no state, but their tombstones
+// hold the source offsets that keep a replay from forwarding an event twice.
+var rekeyStateKeys = func() (keys [16][]byte) {
+	for i := range keys {
+		keys[i] = strconv.AppendInt([]byte(format.RekeyLanePrefix), int64(i), 10)
+	}
+	return keys
+}()
+
+func (s *Spec) rekeysTo(topic string) bool {
+	return slices.ContainsFunc(s.Rekey, func(r Rekey) bool { return r.To == topic })
+}
+
+// emptyKeyError is the failure of an event for which Rekey.Key returns no key. It matches ErrNoKey.
+type emptyKeyError struct{ eventKey string }
+
+func (e emptyKeyError) Error() string {
+	return fmt.Sprintf("Rekey.Key returned an empty key for the event with key %.80q; return a key for every event, or set Spec.Poison", e.eventKey)
+}
+
+func (emptyKeyError) Is(target error) bool { return target == failure.ErrNoKey }
+
+// Forward returns the record that forwards a task's event, and the state key under which it is emitted.
+func (s *Spec) Forward(r *Rekey, t *Task) (forwarded *kgo.Record, stateKey []byte, err error) {
+	var key []byte
+	event := t.Event
+	err = usercode.Guard(func() (err error) {
+		key, err = r.Key(event)
+		return err
+	})
+	if err == nil && len(key) == 0 {
+		err = emptyKeyError{string(event.Key)}
+	}
+	if err != nil {
+		return nil, nil, fmt.Errorf("rekeying to %s: %w", r.To, err)
+	}
+
+	output := &kgo.Record{Topic: r.To, Key: key, Value: event.Value, Headers: event.Headers, Context: event.Context}
+	times := format.Rekeyed{EventTime: t.OrderTime, SourceTime: t.InputTime}
+	forwarded = link.Record(output, times, s.forwardedOrder(r, t))
+	return forwarded, rekeyStateKeys[format.Shard(key, len(rekeyStateKeys))], nil
+}
+
+// forwardedOrder returns what orders a forwarded event among those of its time. It is nil unless the spec asks for an order,
+// with InOrder or by listing the topic in Links.
+func (s *Spec) forwardedOrder(r *Rekey, t *Task) link.Order {
+	if !s.Time.InOrder() && !slices.Contains(s.Links, r.To) {
+		return nil
+	}
+
+	event := t.Event
+	if t.FromLink { // its offset depends on how the senders' writes have interleaved
+		return link.OrderOf(event).Output(0)
+	}
+	return link.EventOrder(event.Topic, event.Partition, event.Offset).Output(0)
+}

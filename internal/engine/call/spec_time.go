@@ -4,15 +4,18 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/lateness"
-	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
@@ -26,30 +29,6 @@ const DefaultMaxClockSkew = time.Minute
 
 // UncheckedSkew is a Spec.MaxClockSkew that accepts every time which a source can have accepted.
 const UncheckedSkew = 250 * 365 * 24 * time.Hour
-
-// checkEventTime validates the fields about event time, and applies their defaults.
-func (s *Spec) checkEventTime(invalid func(string, ...any)) {
-	switch {
-	case s.Time.Clock() < timing.WallClock || s.Time.Clock() > timing.WatermarkClock:
-		invalid("Clock %d: must be WallClock, StreamClock or WatermarkClock", s.Time.Clock())
-	case s.MaxClockSkew < 0:
-		invalid("MaxClockSkew %v: must be positive, or 0 for the default", s.MaxClockSkew)
-	case s.MaxClockSkew > 0 && !s.ChecksTimestamps():
-		invalid("MaxClockSkew %v: has no effect without Timestamp or WatermarkClock", s.MaxClockSkew)
-	case s.MaxClockSkew == 0:
-		s.MaxClockSkew = DefaultMaxClockSkew
-	}
-	if s.SkewFromRecord && s.Timestamp == nil {
-		invalid("SkewFromRecord: requires Timestamp, because an event's time is otherwise its record's timestamp and would always pass; " +
-			"for a check that every replay agrees on, set message.timestamp.type=LogAppendTime on the input")
-	}
-	if s.IdleTimeout != 0 && s.IdleTimeout < time.Second {
-		invalid("IdleTimeout %v: must be at least 1s, or 0 to wait for quiet inputs", s.IdleTimeout)
-	}
-	if s.IdleTimeout != 0 && !s.Time.HasWatermark() {
-		invalid("IdleTimeout %v: requires WatermarkClock", s.IdleTimeout)
-	}
-}
 
 // ReportSkewAboveGrace logs that an accepted event can make punctual ones late. That holds for most windows with the
 // default settings, so it is a warning only if the user has chosen the limit. A Grace of 0 may just be unset, and in a job it always is.
@@ -86,6 +65,7 @@ type Estimated struct{ Decoded any }
 type UndecodableError struct{ Err error }
 
 func (e UndecodableError) Error() string { return e.Err.Error() }
+
 func (e UndecodableError) Unwrap() error { return e.Err }
 
 // TimesOf extracts and validates an event's time. now is the member's clock. The error matches ErrTimestamp, unless the
@@ -206,4 +186,108 @@ func WithPoisonAdvice(err error, poison failure.Policy) error {
 		return err
 	}
 	return fmt.Errorf("%w; to set the event aside and continue, set Poison to flow.DeadLetters", err)
+}
+
+// IsOrdered reports whether a task's event is to be folded in time order.
+func (s *Spec) IsOrdered(t *Task) bool {
+	return s.Time.InOrder() && t.Forwarded == nil && t.Err == nil && len(t.Key) > 0 && !t.Late && !t.Untimed
+}
+
+// mustWait reports whether an event that has just arrived is to be stored with its key.
+func (s *Spec) mustWait(t *Task, e *keystate.Entry) bool {
+	if s.Time.StoresDelayed() && t.DelayedBy > 0 { // see timing.StoresDelayed
+		return true
+	}
+	if !s.Time.SortsNewEvents() || !s.IsOrdered(t) {
+		return false
+	}
+
+	// An event that is next in order must still follow the timers and waiting events that its key has up to its time.
+	return !t.isNextInOrder || keystate.FirstDue(e.Timers()) <= t.OrderTime
+}
+
+// MarkSorted replaces LookAhead for a due event that no later one is to be folded before. It returns false if LookAhead is
+// still needed: the outputs of a key's ties may then need a link.Sequence, for which those ties must meet in the key.
+func (s *Spec) MarkSorted(t *Task) bool {
+	t.isNextInOrder = t.OrderTime > 0 // an event of time 0 is due only at 1; see Call.scheduleWaiting
+	return len(s.Links) == 0 || (len(s.LinkInputs) == 1 && t.LinkOrder().SortsItsOutputs())
+}
+
+// LookAhead finds the events of one poll that Spec.InOrder can fold immediately, because they are due and no
+// later event of the poll must precede them. It marks those events as isNextInOrder, so a sorted backlog is hardly
+// stored. It also sets the clocks of each task.
+//
+// clock is the TimerClock after the poll, so all events up to that time have been dispatched.
+func (s *Spec) LookAhead(tasks []Task, clock int64) {
+	// A follower sums up the later tasks of the keys that share its slot.
+	type follower struct {
+		time  int64 // the lowest time; 0 if there is no task
+		input int32 // the input of all tasks with that time, if their offsets order them, and otherwise -1
+	}
+	if !s.Time.InOrder() {
+		return
+	}
+
+	// The loop runs backward, so followers and earliest describe the tasks after the current one.
+	// Keys that share a slot only make each other wait needlessly.
+	followers := make([]follower, 2*len(tasks)+1)
+	earliest := int64(timer.Never)
+	for i := len(tasks) - 1; i >= 0; i-- {
+		t := &tasks[i]
+		if s.IsOrdered(t) {
+			// Offsets do not order the ties in a link. An event of time 0 counts as one of time 1, so its offset cannot decide either.
+			own := follower{time: max(t.OrderTime, 1), input: t.Source.Input}
+			if t.FromLink || t.OrderTime == 0 {
+				own.input = -1
+			}
+
+			next := &followers[format.Shard(t.Key, len(followers))]
+			winsTieByOffset := own == *next && own.input >= 0
+			isFirstOfKey := next.time == 0 || own.time < next.time || winsTieByOffset
+			if isFirstOfKey {
+				*next = own
+			} else if own.time == next.time {
+				next.input = -1 // offsets do not decide this tie, so an earlier task of that time cannot win it either
+			}
+
+			// Earlier events of other keys count too, so that the partition's outputs are in time order.
+			t.isNextInOrder = isFirstOfKey && t.OrderTime > 0 && t.OrderTime <= min(clock, earliest)
+			t.InputTime = t.OrderTime
+			earliest = min(earliest, own.time)
+
+			if t.HasArrivalRange { // it must be stored before any further timer fires; see Call.keepDeadline
+				t.isNextInOrder = false
+				earliest = min(earliest, t.StreamTime+1)
+			}
+		}
+
+		// No timer may become due before the poll's events up to its time have been taken.
+		t.StreamTime = min(clock, earliest-1)
+	}
+}
+
+// tooLateToWait reports whether the engine reports an event as late instead of calling the fold.
+func (s *Spec) tooLateToWait(t *Task) bool { return t.Late && !s.Time.FoldReportsLate() }
+
+// tieRanks returns each input's rank among events of the same time: first those in Spec.TieOrder, then those in
+// mergeOrder, and then the others.
+func (s *Spec) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int, error) {
+	var topics []string
+	for _, in := range inputs {
+		topics = append(topics, in.Topic)
+	}
+	for _, topic := range s.TieOrder {
+		if !slices.Contains(topics, topic) {
+			return nil, fmt.Errorf("flow: Spec.TieOrder has %q, which is not among the input topics %q; "+
+				"remove it, or add the topic to kgo.ConsumeTopics", topic, topics)
+		}
+	}
+
+	// A topic's first occurrence is its rank. Those that neither list names begin with the primary input, and continue by name.
+	order := slices.Concat(s.TieOrder, mergeOrder, topics[:1], slices.Sorted(slices.Values(topics)))
+	ranks := make([]int, len(topics))
+	for i, topic := range topics {
+		ranks[i] = slices.Index(order, topic)
+	}
+	return ranks, nil
 }
