@@ -355,7 +355,7 @@ func (sched *Scheduler) Committed(t *Transaction, lastCommittedOffsets []int64) 
 	for i := range t.writes {
 		sched.endWrite(&t.writes[i], t.lastOffered.Offset)
 	}
-	sched.countPassingDeletions()
+	sched.deletions.countCommit()
 	for _, l := range t.deadLetters {
 		if l.key == nil { // an event with a key was finished when its call ended
 			sched.inbox.finish(limits.SizeOf(l.event))

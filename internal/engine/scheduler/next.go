@@ -208,7 +208,7 @@ func (sched *Scheduler) beginEvent(next *choice) *ScheduledCall {
 	} else {
 		sched.Cache.Use(e, t.Position.Offset)
 		if sched.Store.Contains(e, t.Source) {
-			sched.countInheritedDeletion(e, t.Source)
+			sched.deletions.countInherited(e, t.Source)
 			sched.inbox.finish(t.Bytes)
 			sched.inbox.pop()
 			return nil

@@ -82,7 +82,6 @@ func New(config Config) *Scheduler {
 		encodings:  newEncodings(config.Env.Spec, config.Store),
 		loader:     loader{cache: config.Cache, store: config.Store},
 		rejections: newRejections(),
-		deletions:  passingDeletions{limit: maxPassingDeletions, byCall: make(map[*ScheduledCall]int)},
 		flushUntil: -1,
 		offset:     inputOffset{firstPosition: config.Store.Inputs.FirstPosition(), committed: -1, through: keystate.Position{Offset: -1}},
 	}
@@ -94,6 +93,14 @@ func New(config Config) *Scheduler {
 		running:    &sched.running,
 		order:      &sched.order,
 		store:      config.Store,
+	}
+	sched.deletions = passingDeletions{
+		running:   &sched.running,
+		inbox:     &sched.inbox,
+		store:     config.Store,
+		hasLedger: sched.spec.HasLedger,
+		limit:     maxPassingDeletions,
+		byCall:    make(map[*ScheduledCall]int),
 	}
 	sched.Queries = Queries{scheduler: sched, committedOffset: inputs[0].Resume}
 	sched.updateMaxKeys()
