@@ -64,17 +64,6 @@ func (allInMemory) Measured(*keystate.Entry, int)                  {}
 func (allInMemory) EndWrite(*keystate.Entry, bool, *entries.Write) {}
 func (allInMemory) Committed(int64, []int64)                       {}
 
-// cacheNeedsSize is Cache.NeedsSize for a call that begins now. ch is the key's pending change, or nil.
-func (sched *Scheduler) cacheNeedsSize(e *keystate.Entry, ch *change) bool {
-	calls := 1
-	due := false
-	if ch != nil {
-		calls += ch.callCount
-		due = ch.due
-	}
-	return sched.Cache.NeedsSize(e, calls, due || sched.spec.Persist.ShouldFlush(calls, 0))
-}
-
 // loader reads the keys that calls need from the local store, one load at a time. Its methods need the scheduler's lock, which is
 // released for Load.Read.
 type loader struct {
@@ -111,34 +100,4 @@ func (l *loader) begin(next *choice, in *inbox) (load Load) {
 func (l *loader) end(load Load) error {
 	l.wait = nil
 	return load.Install()
-}
-
-// Loaded ends a load that has been read. An error ends the flow.
-func (sched *Scheduler) Loaded(l Load) error {
-	err := sched.loader.end(l)
-	if err != nil {
-		sched.Fail(err)
-	}
-	return err
-}
-
-// Pins reports whether a key must stay in memory. If the reason is a pending change, Pins makes that due and returns flushing,
-// so the cache can wait for the commit. A busy key is never flushing, because a stuck call must not block other keys.
-func (sched *Scheduler) Pins(key string, e *keystate.Entry) (pinned, flushing bool) {
-	if sched.running.busy(e) {
-		return true, false
-	}
-	if ch := sched.buffer.get(e); ch != nil {
-		sched.buffer.requestFlush(ch)
-		return true, true
-	}
-	return sched.rejections.affectsKey(key) || sched.overdue.has(e), false
-}
-
-func (sched *Scheduler) ChangedKeys(yield func(string) bool) {
-	for ch := range sched.buffer.all {
-		if !yield(ch.key) {
-			return
-		}
-	}
 }

@@ -1,8 +1,6 @@
 package scheduler
 
 import (
-	"errors"
-
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
@@ -115,44 +113,4 @@ func (t *Transaction) Encodings() (all []*call.Encoding) {
 		}
 	}
 	return all
-}
-
-// Encoded completes the snapshots of a transaction whose encodings have run. An error ends the flow.
-//
-// If a collection's entry turns out to be invalid, because its calls did not encode it, the key is rolled back as in Rejected. Its
-// replay finds the call at fault.
-func (sched *Scheduler) Encoded(t *Transaction) error {
-	invalid := make(map[int]bool)
-	for i := range t.writes {
-		write := &t.writes[i]
-		ch := write.change
-		encoding := write.encoding
-		if encoding == nil {
-			continue
-		}
-		write.encoding = nil
-		sched.encodings.release(ch.entry, encoding)
-
-		encoded, err := encoding.Result()
-		if errors.Is(err, call.ErrUnchecked) { // the replayed calls will each encode the entries that they change
-			invalid[i] = true
-			sched.rejections.callsToCheck[ch.key] = len(ch.calls)
-			continue
-		}
-		if err != nil {
-			sched.Fail(ch.asError(sched.Env, err))
-			return sched.err
-		}
-		if encoding.State != nil {
-			ch.encoded = encoded
-			sched.Store.Codec.SetState(&write.snapshot, encoded)
-			sched.Cache.Measured(ch.entry, len(encoded.Data))
-		}
-	}
-
-	if len(invalid) > 0 {
-		sched.rollBackWrites(t, func(i int) bool { return invalid[i] })
-		t.Shortened = true
-	}
-	return nil
 }

@@ -264,3 +264,26 @@ func (h *keyQueues) Pop() any {
 	*h = (*h)[:last]
 	return q
 }
+
+// takeEventBatch removes the joined events from the inbox, and returns one call for them. Its event has the position of the first, the
+// source offset of the last with outputs, and the size of all. With mayRollBack, it also keeps the events for a replay.
+func (in *inbox) takeEventBatch(s *ScheduledCall, mayRollBack bool) *ScheduledCall {
+	batch := s.EventBatch
+	merged := &ScheduledCall{schedule: s.schedule}
+	s.EndEventBatch(&merged.Call)
+	merged.Task = &merged.event
+	if batch.Emitters > 0 {
+		merged.event.Source = batch.LastEmitter
+	}
+
+	others := in.firstOffer()[:batch.Joined-1]
+	if mayRollBack {
+		merged.joined = append([]call.Task{s.event}, others...)
+	}
+	for range len(others) {
+		merged.event.Bytes += in.peek().Bytes
+		in.finish(0) // Scheduler.applyOutcome subtracts the size
+		in.pop()
+	}
+	return merged
+}

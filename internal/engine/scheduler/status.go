@@ -11,9 +11,6 @@ import (
 // Status reads a scheduler without changing it.
 type Status struct{ sched *Scheduler }
 
-// Status returns the interface for monitoring and backpressure.
-func (sched *Scheduler) Status() Status { return Status{sched} }
-
 // WaitReason returns why the next event is not being folded, or nil, as Scheduler.Next or Scheduler.Ready last found it.
 func (s Status) WaitReason() *stall.Wait {
 	sched := s.sched

@@ -41,8 +41,6 @@ func (t *tickState) callEnded(s *ScheduledCall) {
 // If AwaitsReplay is true after the commit that follows Begin, call Yield in place of End, and start again.
 type TickPause struct{ sched *Scheduler }
 
-func (sched *Scheduler) PauseForTick() TickPause { return TickPause{sched} }
-
 // Request holds back new calls, and reports whether the tick can begin. The caller repeats it until the result
 // is true. If the running calls miss a deadline, other keys continue until those slow calls have ended, and the
 // next attempt waits twice as long.

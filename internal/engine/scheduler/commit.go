@@ -2,6 +2,8 @@ package scheduler
 
 import (
 	"cmp"
+	"errors"
+	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -9,24 +11,14 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
 )
-
-// maxReleaseDelay is how long earlier calls may catch up after a revocation. The outputs that are still ahead of them are then
-// left to the next owner.
-const maxReleaseDelay = 2 * time.Second
-
-// Release lets only those calls begin that uncommitted outputs or ticks wait for, and makes all changes due. Collect then returns
-// transactions up to one that is final.
-func (sched *Scheduler) Release(now time.Time) {
-	sched.releaseBy = now.Add(maxReleaseDelay)
-}
-
-func (sched *Scheduler) isReleasing() bool { return !sched.releaseBy.IsZero() }
 
 // Flush makes all changes so far due, whatever Spec.Persist says.
 func (sched *Scheduler) Flush() { sched.flushUntil = sched.inbox.lastPosition() }
@@ -62,39 +54,6 @@ func (sched *Scheduler) Collect(now time.Time) (*Transaction, error) {
 		t.Final = sched.isReleasing() && sched.stopped && sched.running.active() == 0
 	}
 	return t, nil
-}
-
-// isCatchUpOver reports whether a release may stop all calls: none is running or awaited by an output or a tick, or the time is up.
-func (sched *Scheduler) isCatchUpOver(now time.Time) bool {
-	if !now.Before(sched.releaseBy) {
-		return true
-	}
-	if sched.running.active() > 0 {
-		return false
-	}
-
-	next := sched.completedPrefixEnd()
-	mayCauseReplay := sched.hasOrderedTicks() && sched.Env.RollbackEnabled && sched.hasChangesOfFreeKeys()
-	return !sched.order.awaits(next) && !sched.delaysRelease(next) && !mayCauseReplay
-}
-
-// hasChangesOfFreeKeys ignores the changes of keys that are in a call, which cannot be collected.
-func (sched *Scheduler) hasChangesOfFreeKeys() bool {
-	changes := sched.buffer.pending.len() + len(sched.buffer.deferred)
-	for _, s := range sched.running.all {
-		if sched.buffer.get(s.Entry) != nil {
-			changes--
-		}
-	}
-	return changes > 0
-}
-
-func (sched *Scheduler) hasOrderedTicks() bool { return sched.eventTime && sched.spec.Tick != nil }
-
-// delaysRelease reports whether a call is part of a replay that the next owner must not inherit. That owner would not know of the
-// later outputs, and its ticks would emit at the time of the replay.
-func (sched *Scheduler) delaysRelease(at sequenceKey) bool {
-	return sched.hasOrderedTicks() && sched.order.replaysBeforeCommitted(at)
 }
 
 // hasDueChanges reports whether anything is queued for the next transaction, or may be due because of Flush.
@@ -302,6 +261,54 @@ func (sched *Scheduler) holdForPages(t *Transaction) {
 	t.HoldsOffsets = true
 }
 
+// addCoverage tells a ledger which events a transaction settles. It is addOffset for each key by itself: a key's events are
+// settled up to its first one that is queued, in a call, or in a change that was not collected.
+func (sched *Scheduler) addCoverage(t *Transaction) {
+	if !sched.spec.HasLedger {
+		return
+	}
+	covered := &t.Covered
+
+	// A transaction from CollectOffset has no effect of an event beyond its offset, and a later collection settles the events that have none.
+	if !t.collected && (sched.buffer.hasChanges() || sched.buffer.hasDue()) {
+		covered.End = t.Through.Offset + 1
+		return
+	}
+
+	// New events are queued in order, so the first one ends the coverage for all keys.
+	covered.End = t.lastOffered.Offset + 1
+	if in := &sched.inbox; len(in.offers) > 0 {
+		covered.End = in.offers[0][in.head].Position.Offset
+	}
+	sched.inbox.coverKeyBatches(covered)
+
+	for key, q := range sched.inbox.byKey {
+		covered.ExcludeFrom(key, q.events[0].Position.Offset)
+	}
+	for _, s := range sched.running.all {
+		if s.isEvent() {
+			covered.ExcludeFrom(s.Key, s.event.Position.Offset)
+		}
+		if s.rejected != nil {
+			covered.ExcludeFrom(s.Key, s.rejected.firstEventToReplay().Offset)
+		}
+	}
+	for ch := sched.buffer.withEvents.head; ch != nil; ch = ch.next {
+		covered.ExcludeFrom(ch.key, ch.firstEvent.Offset)
+	}
+	excludeDeadLetters(covered, sched.offset.postponed)
+}
+
+// excludeDeadLetters excludes the events of standalone dead letters that a later transaction writes.
+func excludeDeadLetters(covered *ledger.Coverage, letters []deadLetter) {
+	for _, l := range letters {
+		if covered.Unsettled == nil {
+			covered.Unsettled = make(map[int64]bool)
+		}
+		covered.Unsettled[l.position.Offset] = true
+	}
+}
+
 // inputOffset tracks the committed offset, and the standalone dead letters that must commit together with it.
 type inputOffset struct {
 	firstPosition int64             // the position of the ownership's first event
@@ -345,6 +352,46 @@ func (o *inputOffset) takeDeadLetters(through int64) []deadLetter {
 
 	slices.SortFunc(taken, func(a, b deadLetter) int { return cmp.Compare(a.position.Offset, b.position.Offset) })
 	return taken
+}
+
+// Encoded completes the snapshots of a transaction whose encodings have run. An error ends the flow.
+//
+// If a collection's entry turns out to be invalid, because its calls did not encode it, the key is rolled back as in Rejected. Its
+// replay finds the call at fault.
+func (sched *Scheduler) Encoded(t *Transaction) error {
+	invalid := make(map[int]bool)
+	for i := range t.writes {
+		write := &t.writes[i]
+		ch := write.change
+		encoding := write.encoding
+		if encoding == nil {
+			continue
+		}
+		write.encoding = nil
+		sched.encodings.release(ch.entry, encoding)
+
+		encoded, err := encoding.Result()
+		if errors.Is(err, call.ErrUnchecked) { // the replayed calls will each encode the entries that they change
+			invalid[i] = true
+			sched.rejections.callsToCheck[ch.key] = len(ch.calls)
+			continue
+		}
+		if err != nil {
+			sched.Fail(ch.asError(sched.Env, err))
+			return sched.err
+		}
+		if encoding.State != nil {
+			ch.encoded = encoded
+			sched.Store.Codec.SetState(&write.snapshot, encoded)
+			sched.Cache.Measured(ch.entry, len(encoded.Data))
+		}
+	}
+
+	if len(invalid) > 0 {
+		sched.rollBackWrites(t, func(i int) bool { return invalid[i] })
+		t.Shortened = true
+	}
+	return nil
 }
 
 // Committed ends a transaction that has committed or is empty. It frees memory and answers queries. lastCommittedOffsets has the
@@ -421,4 +468,165 @@ func (sched *Scheduler) pruneCommitted(before int64, lastCommittedOffsets []int6
 		sched.rejections.pruneTimers(sched.Store)
 	}
 	sched.Cache.Committed(before, lastCommittedOffsets)
+}
+
+// Rejected removes from a transaction what the brokers will never accept, so that the rest can be sent again. An error ends the
+// flow.
+//
+// The key of a rejected record is rolled back and its calls are replayed. The first one that has caused a rejection then
+// fails, and later ones may succeed without it.
+func (sched *Scheduler) Rejected(t *Transaction, refused *persistence.RefusedError) error {
+	byWrite, err := t.rejectionsByWrite(refused)
+	if err != nil {
+		return err
+	}
+	if len(byWrite) == 0 {
+		return nil // only standalone dead letters were rejected, and rejectionsByWrite has made them smaller
+	}
+
+	for _, i := range slices.Sorted(maps.Keys(byWrite)) {
+		ch := t.writes[i].change
+		if err := sched.rejections.markFailedCall(ch, byWrite[i]); err != nil {
+			return ch.asError(sched.Env, err)
+		}
+	}
+
+	sched.rollBackWrites(t, func(i int) bool { return byWrite[i] != nil })
+	return nil
+}
+
+// rollBackWrites removes the writes with the indexes that rejects selects from a transaction, and rolls their keys back.
+func (sched *Scheduler) rollBackWrites(t *Transaction, rejects func(i int) bool) {
+	// Writes with outputs in time order are rolled back too, because the replay must come before those outputs.
+	var kept []pendingWrite
+	for i, write := range t.writes {
+		ch := write.change
+		isRejected := rejects(i)
+		if !isRejected && len(ch.emissions) == 0 {
+			kept = append(kept, write)
+			continue
+		}
+
+		if !isRejected { // the key is not at fault, so its failed calls must fail in the same way again
+			sched.rejections.keepCauses(ch.key, sched.buffer.loggedSince(ch))
+		}
+		firstReplayed := sched.rollBack(ch)
+		t.firstUncollected.LowerTo(firstReplayed)
+		t.Covered.ExcludeFrom(ch.key, firstReplayed.Offset)
+	}
+	t.writes = kept
+	if sched.eventTime {
+		sched.rollBackOutputs()
+		sched.order.beginReplay()
+	}
+
+	// The offset must stop before the replayed events, which may postpone dead letters.
+	sched.offset.setThrough(t)
+	excludeDeadLetters(&t.Covered, sched.offset.postponed)
+}
+
+// rollBack undoes a collected change and the key's later calls, and returns the first replayed event.
+func (sched *Scheduler) rollBack(ch *change) (firstReplayed keystate.Position) {
+	sched.order.dequeue(sched.buffer.get(ch.entry)) // onRejected merges the key's pending change into ch
+	sched.buffer.onRejected(ch)
+	sched.Cache.EndWrite(ch.entry, false, nil)
+
+	firstReplayed = ch.firstEventToReplay() // before revert clears the undo log
+	if s := sched.running.of(ch.entry); s != nil {
+		s.rejected = ch // rolled back when the call ends
+	} else {
+		sched.revert(ch)
+	}
+	return firstReplayed
+}
+
+// revertAfterCall completes a rollback that had to wait for a call. The brokers have rejected the state that the call started
+// from, so neither its result nor its failure counts, and its event is replayed with the earlier ones.
+func (sched *Scheduler) revertAfterCall(s *ScheduledCall) {
+	s.change = s.rejected
+	if s.isEvent() {
+		s.Cause = nil
+		sched.buffer.logUnbufferedCall(s)
+	}
+	sched.revert(s.change)
+}
+
+// revert restores a free key to the base of its pending change's undo log, and queues the logged events for replay.
+func (sched *Scheduler) revert(ch *change) {
+	e := ch.entry
+	sched.replay(ch.key, ch.tasks(), ch.timerClock)
+	sched.overdue.forget(e) // RollBack puts the key back in the timer index
+	sched.Store.RollBack(ch.key, e, ch.base)
+
+	// The replay emits the outputs again, so no output prefix waits for these and they hold no memory.
+	sched.order.dequeue(ch)
+	sched.buffer.releaseBytes(ch)
+	ch.dropResults()
+
+	if !ch.isFullyLogged {
+		// The calls before the undo log are not replayed, so their result still has to be written.
+		sched.buffer.requestFlush(ch)
+		return
+	}
+
+	// The whole change is undone. If it had created the key, no write follows that would free the entry.
+	sched.buffer.remove(ch)
+	if sched.Store.IsBlank(e) {
+		sched.dropBlank(ch.key)
+	}
+}
+
+// dropBlank frees the entry of a key that has no state, timers or source offsets.
+func (sched *Scheduler) dropBlank(key string) {
+	if sched.spec.HasLedger {
+		// Without source offsets, even a key whose tombstone has yet to commit is blank. The entry must outlast that commit.
+		sched.Store.AddTombstoneInOrder(key, sched.inbox.lastPosition())
+		return
+	}
+	sched.Store.Delete(key)
+}
+
+// maxReleaseDelay is how long earlier calls may catch up after a revocation. The outputs that are still ahead of them are then
+// left to the next owner.
+const maxReleaseDelay = 2 * time.Second
+
+// Release lets only those calls begin that uncommitted outputs or ticks wait for, and makes all changes due. Collect then returns
+// transactions up to one that is final.
+func (sched *Scheduler) Release(now time.Time) {
+	sched.releaseBy = now.Add(maxReleaseDelay)
+}
+
+func (sched *Scheduler) isReleasing() bool { return !sched.releaseBy.IsZero() }
+
+// isCatchUpOver reports whether a release may stop all calls: none is running or awaited by an output or a tick, or the time is up.
+func (sched *Scheduler) isCatchUpOver(now time.Time) bool {
+	if !now.Before(sched.releaseBy) {
+		return true
+	}
+	if sched.running.active() > 0 {
+		return false
+	}
+
+	next := sched.completedPrefixEnd()
+	mayCauseReplay := sched.hasOrderedTicks() && sched.Env.RollbackEnabled && sched.hasChangesOfFreeKeys()
+	return !sched.order.awaits(next) && !sched.delaysRelease(next) && !mayCauseReplay
+}
+
+// hasChangesOfFreeKeys ignores the changes of keys that are in a call, which cannot be collected.
+func (sched *Scheduler) hasChangesOfFreeKeys() bool {
+	changes := sched.buffer.pending.len() + len(sched.buffer.deferred)
+	for _, s := range sched.running.all {
+		if sched.buffer.get(s.Entry) != nil {
+			changes--
+		}
+	}
+	return changes > 0
+}
+
+func (sched *Scheduler) hasOrderedTicks() bool { return sched.eventTime && sched.spec.Tick != nil }
+
+// delaysRelease reports whether a call is part of a replay that the next owner must not inherit. That owner would not know of the
+// later outputs, and its ticks would emit at the time of the replay.
+func (sched *Scheduler) delaysRelease(at sequenceKey) bool {
+	return sched.hasOrderedTicks() && sched.order.replaysBeforeCommitted(at)
 }
