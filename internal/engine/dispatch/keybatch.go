@@ -1,14 +1,10 @@
 package dispatch
 
 import (
-	"bytes"
 	"sync"
-	"time"
 
 	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/engine/dispatch/queue"
 	"github.com/kafkafence/persistence/internal/engine/limits"
-	"github.com/kafkafence/persistence/internal/engine/link/pack"
 )
 
 // This file lets the events of one key in an offer share a task, with call.FoldPromises.FoldsInKeyBatches; see call.BatchedEvent.
@@ -33,48 +29,6 @@ type keyBatches struct {
 
 // keyBatchesPool keeps the memory of a backlog's offers only while there is one.
 var keyBatchesPool = sync.Pool{New: func() any { return &keyBatches{joinableTasks: make(map[uint64]int32)} }}
-
-// addToKeyBatch adds an event to its key's task in the next offer. If it returns false, the caller must give the event a task.
-func (d *Dispatcher) addToKeyBatch(e *queue.Event, from *queue.SourceRecord, wall time.Time) bool {
-	buffer := d.linkBuffer
-	batches := buffer.keyBatches
-	var frame pack.Frame
-	var key []byte
-	if e.Task != nil {
-		key = e.Task.Key
-	} else {
-		frame = from.Frame(*e)
-		_, key = frame.TimesAndKey()
-	}
-
-	// The position is the one that nextPosition assigns below. It is not taken yet, because the event may not join.
-	entry := buffer.ledger.Event(from.Entry, int(e.Index), key, d.lastPosition.Offset+1)
-
-	// An event with its own task may be late or bad, which a batched event cannot express. So it neither joins a batch nor begins one.
-	index, isJoinable := batches.joinableTasks[entry.KeyHash()]
-	if e.Task != nil || !isJoinable || !d.fitsKeyBatch(index, key, from) {
-		batches.noteTask(entry.KeyHash(), e.Task == nil)
-		return false
-	}
-
-	t := &buffer.tasks[index]
-	position := d.nextPosition(t.Position.StreamTime)
-	event := call.BatchedEvent{Frame: frame, Pack: from.Record, InputTime: t.InputTime, PositionDelta: int32(position.Offset - t.Position.Offset), Input: int16(from.Input)}
-	if !t.Untimed {
-		event.InputTime = d.expiry.inputTime(e.Time, wall)
-	}
-	batches.add(index, event)
-	buffer.ledgerEvents = append(buffer.ledgerEvents, entry)
-	return true
-}
-
-func (d *Dispatcher) fitsKeyBatch(index int32, key []byte, from *queue.SourceRecord) bool {
-	t := &d.linkBuffer.tasks[index]
-	hasRoom := d.linkBuffer.keyBatches.counts[index] < maxBatchedEvents
-
-	// The task was found by a hash, so it may be another key's. A batched event has no Untimed of its own, so it must agree with the task's.
-	return hasRoom && bytes.Equal(t.Key, key) && t.Untimed == d.clock.IsUntimed(int(from.Input))
-}
 
 // noteTask registers the next task. If the task begins no batch, the key's earlier batch ends, because later events must not pass the task.
 func (batches *keyBatches) noteTask(keyHash uint64, beginsBatch bool) {

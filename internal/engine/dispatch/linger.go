@@ -5,7 +5,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
@@ -82,41 +81,4 @@ func (d *liveDetector) observe(now time.Time, age time.Duration) {
 
 	isLive := !d.since.IsZero() && (age-d.age).Abs() <= elapsed/liveToleranceDivisor
 	*d = liveDetector{since: now, age: age, isLive: isLive}
-}
-
-// addUnread keeps the records of a poll for OfferBuffered. If the events of a key can share a call, it also updates the
-// statistics from which RemainingLinger decides whether the records are part of a backlog and should wait for more.
-func (d *Dispatcher) addUnread(records []*kgo.Record) {
-	buffer := d.linkBuffer
-	if len(buffer.unread) == 0 {
-		buffer.linger = linger{}
-	}
-	buffer.add(records)
-
-	if buffer.batchesByKey {
-		now := d.Machine.Now()
-		buffer.linger.add(records, now)
-		buffer.traffic.observe(now, d.ageOfUnread(now))
-	}
-}
-
-// ageOfUnread returns how long ago the newest unread events would have arrived without a backlog.
-func (d *Dispatcher) ageOfUnread(now time.Time) time.Duration {
-	expected := d.ExpectedArrival()
-	if !d.Spec.Time.HasOnlyRows() { // ExpectedArrival covers only the events that were read, which may have been long before these
-		expected = wait.Later(expected, time.UnixMilli(d.linkBuffer.linger.newest).Add(d.Spec.LiveAge))
-	}
-	return now.Sub(expected)
-}
-
-// RemainingLinger returns how much longer the polled records wait for more, if the result is positive. CanOfferBuffered is false until then.
-func (d *Dispatcher) RemainingLinger() time.Duration {
-	buffer := d.linkBuffer
-	mayLinger := buffer != nil && buffer.batchesByKey && !d.Spec.IsAwaited // lookups would wait too
-	if !mayLinger || buffer.traffic.isLive || len(buffer.unread) == 0 {
-		return 0
-	}
-
-	now := d.Machine.Now()
-	return buffer.linger.remaining(now, d.ageOfUnread(now), buffer.memoryLimit)
 }

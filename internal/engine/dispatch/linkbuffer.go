@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/dispatch/queue"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
@@ -112,19 +114,41 @@ func (buffer *linkBuffer) updateMemoryBudget() {
 	buffer.queue.SetLimit(buffer.memoryLimit)
 }
 
-// offerIsComplete reports whether the next batch of events for the scheduler is full. If the events of a key share a
-// call, the batch may grow beyond the usual size, as far as memory allows, so that each call gets more events.
-func (d *Dispatcher) offerIsComplete() bool {
+// addUnread keeps the records of a poll for OfferBuffered. If the events of a key can share a call, it also updates the
+// statistics from which RemainingLinger decides whether the records are part of a backlog and should wait for more.
+func (d *Dispatcher) addUnread(records []*kgo.Record) {
 	buffer := d.linkBuffer
-	if len(buffer.ledgerEvents) < min(eventsPerOffer, d.Spec.MaxInFlight) {
-		return false
+	if len(buffer.unread) == 0 {
+		buffer.linger = linger{}
 	}
-	if !buffer.batchesByKey {
-		return true
+	buffer.add(records)
+
+	if buffer.batchesByKey {
+		now := d.Machine.Now()
+		buffer.linger.add(records, now)
+		buffer.traffic.observe(now, d.ageOfUnread(now))
+	}
+}
+
+// ageOfUnread returns how long ago the newest unread events would have arrived without a backlog.
+func (d *Dispatcher) ageOfUnread(now time.Time) time.Duration {
+	expected := d.ExpectedArrival()
+	if !d.Spec.Time.HasOnlyRows() { // ExpectedArrival covers only the events that were read, which may have been long before these
+		expected = wait.Later(expected, time.UnixMilli(d.linkBuffer.linger.newest).Add(d.Spec.LiveAge))
+	}
+	return now.Sub(expected)
+}
+
+// RemainingLinger returns how much longer the polled records wait for more, if the result is positive. CanOfferBuffered is false until then.
+func (d *Dispatcher) RemainingLinger() time.Duration {
+	buffer := d.linkBuffer
+	mayLinger := buffer != nil && buffer.batchesByKey && !d.Spec.IsAwaited // lookups would wait too
+	if !mayLinger || buffer.traffic.isLive || len(buffer.unread) == 0 {
+		return 0
 	}
 
-	bytes := buffer.keyBatches.bytes + len(buffer.tasks)*limits.EventOverhead
-	return len(buffer.ledgerEvents) >= maxOfferEvents || len(buffer.tasks) >= maxOfferTasks || bytes >= buffer.memoryLimit
+	now := d.Machine.Now()
+	return buffer.linger.remaining(now, d.ageOfUnread(now), buffer.memoryLimit)
 }
 
 // CanOfferBuffered reports whether polled records or queued events are ready for OfferBuffered. Polling must then pause. It first
@@ -202,6 +226,21 @@ func (d *Dispatcher) OfferBuffered() error {
 	d.offerWithClock(buffer.tasks)
 	buffer.tasks = nil
 	return nil
+}
+
+// offerIsComplete reports whether the next batch of events for the scheduler is full. If the events of a key share a
+// call, the batch may grow beyond the usual size, as far as memory allows, so that each call gets more events.
+func (d *Dispatcher) offerIsComplete() bool {
+	buffer := d.linkBuffer
+	if len(buffer.ledgerEvents) < min(eventsPerOffer, d.Spec.MaxInFlight) {
+		return false
+	}
+	if !buffer.batchesByKey {
+		return true
+	}
+
+	bytes := buffer.keyBatches.bytes + len(buffer.tasks)*limits.EventOverhead
+	return len(buffer.ledgerEvents) >= maxOfferEvents || len(buffer.tasks) >= maxOfferTasks || bytes >= buffer.memoryLimit
 }
 
 // offeredWatermark returns the watermark that the scheduler may see. It does not pass an event in the queue.
@@ -368,6 +407,48 @@ func (d *Dispatcher) dequeueNext() {
 	if !isMarkEnough {
 		buffer.needsLookAhead = true
 	}
+}
+
+// addToKeyBatch adds an event to its key's task in the next offer. If it returns false, the caller must give the event a task.
+func (d *Dispatcher) addToKeyBatch(e *queue.Event, from *queue.SourceRecord, wall time.Time) bool {
+	buffer := d.linkBuffer
+	batches := buffer.keyBatches
+	var frame pack.Frame
+	var key []byte
+	if e.Task != nil {
+		key = e.Task.Key
+	} else {
+		frame = from.Frame(*e)
+		_, key = frame.TimesAndKey()
+	}
+
+	// The position is the one that nextPosition assigns below. It is not taken yet, because the event may not join.
+	entry := buffer.ledger.Event(from.Entry, int(e.Index), key, d.lastPosition.Offset+1)
+
+	// An event with its own task may be late or bad, which a batched event cannot express. So it neither joins a batch nor begins one.
+	index, isJoinable := batches.joinableTasks[entry.KeyHash()]
+	if e.Task != nil || !isJoinable || !d.fitsKeyBatch(index, key, from) {
+		batches.noteTask(entry.KeyHash(), e.Task == nil)
+		return false
+	}
+
+	t := &buffer.tasks[index]
+	position := d.nextPosition(t.Position.StreamTime)
+	event := call.BatchedEvent{Frame: frame, Pack: from.Record, InputTime: t.InputTime, PositionDelta: int32(position.Offset - t.Position.Offset), Input: int16(from.Input)}
+	if !t.Untimed {
+		event.InputTime = d.expiry.inputTime(e.Time, wall)
+	}
+	batches.add(index, event)
+	buffer.ledgerEvents = append(buffer.ledgerEvents, entry)
+	return true
+}
+
+func (d *Dispatcher) fitsKeyBatch(index int32, key []byte, from *queue.SourceRecord) bool {
+	t := &d.linkBuffer.tasks[index]
+	hasRoom := d.linkBuffer.keyBatches.counts[index] < maxBatchedEvents
+
+	// The task was found by a hash, so it may be another key's. A batched event has no Untimed of its own, so it must agree with the task's.
+	return hasRoom && bytes.Equal(t.Key, key) && t.Untimed == d.clock.IsUntimed(int(from.Input))
 }
 
 // addToOffer adds an event to the next offer, and returns its task. watermark is that before the event. expected is about how many
