@@ -17,11 +17,10 @@ package answers
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
-	"strconv"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -131,6 +130,68 @@ func (h *handler) stateBody(_ context.Context, a answer) (body []byte, contentTy
 	return body, contentType, err
 }
 
+func (h *handler) useTable(table *served.Table) {
+	h.flow = tableQueries{table: table, lastCommitted: h.lastCommitted, encoder: h.flow}
+	h.module = table.Module
+	h.table = table
+}
+
+func (h *handler) servesWindows() bool { return h.table != nil && h.table.Windows != nil }
+
+// storedKey returns the form in which the members store the key of a request.
+func (h *handler) storedKey(text string) (string, error) {
+	if h.table == nil {
+		return text, nil
+	}
+	return h.table.ParseKey(text)
+}
+
+// selectWindow makes the handler query only the window whose key has the given stored form. It returns the
+// grouping key, which routes the request.
+func (h *handler) selectWindow(stored string) (groupingKey string, _ error) {
+	w, err := served.ParseCursor(stored)
+	h.useTable(h.table.SelectWindow(w))
+	return w.Key, err
+}
+
+// storedCursor is storedKey for the start of a page, which may also be a Page.Next.
+func (h *handler) storedCursor(after string) (string, error) {
+	if h.table == nil || after == "" {
+		return after, nil
+	}
+	if _, err := h.table.FormatKey(after); err == nil { // it is in the stored form already
+		return after, nil
+	}
+	return h.table.ParseKey(after)
+}
+
+// formatKeys reverses storedKey for the states of a page. Page.Next is only a cursor, and stays as it is.
+func (h *handler) formatKeys(p Page) error {
+	if h.table == nil {
+		return nil
+	}
+
+	for i, s := range p.States {
+		text, err := h.table.FormatKey(s.Key)
+		if err != nil {
+			return &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("key %q cannot be encoded: %w", s.Key, err)}
+		}
+		p.States[i].Key = text
+	}
+	return nil
+}
+
+func (h *handler) encodeJSON(key string, state any) (json.RawMessage, error) {
+	body, _, err := h.flow.encode(state)
+	if err == nil && body != nil && !json.Valid(body) { // nil is null
+		err = errors.New("Handler.Encode returned invalid JSON")
+	}
+	if err != nil {
+		return nil, &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", key, err)}
+	}
+	return body, nil
+}
+
 // requestedKey returns the {key} of a valid request, and responds to any other.
 func requestedKey(w http.ResponseWriter, r *http.Request) (key string, ok bool) {
 	if !allowMethod(w, r) {
@@ -150,175 +211,4 @@ func allowMethod(w http.ResponseWriter, r *http.Request) bool {
 	w.Header().Set("Allow", "GET, HEAD")
 	http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
 	return false
-}
-
-// keyQuery routes a request about one key to the member that has the key.
-type keyQuery struct {
-	*handler
-	// body returns the response on that member, if the key has a state. Its error goes to writeError.
-	body func(context.Context, answer) (body []byte, contentType string, err error)
-	// writeAbsent, if not nil, replaces the response for a key that has no state.
-	writeAbsent  func(http.ResponseWriter)
-	isForEntries bool
-}
-
-func (h keyQuery) answerAbsent(w http.ResponseWriter, key string) {
-	if h.writeAbsent != nil {
-		h.writeAbsent(w)
-	} else {
-		writeNotFound(w, key)
-	}
-}
-
-func writeNotFound(w http.ResponseWriter, key string) {
-	http.Error(w, fmt.Sprintf("key %q has no state", key), http.StatusNotFound)
-}
-
-func (h keyQuery) serve(w http.ResponseWriter, r *http.Request, key string) {
-	ctx, cancel := context.WithTimeout(r.Context(), h.timeout)
-	defer cancel()
-	w.Header().Set(groupHeader, h.escapedGroup())
-	a, err := h.flow.get(ctx, key)
-	isForwarded, isSearch := r.Header.Get(forwardedHeader) != "", r.Header.Get(searchHeader) != ""
-	switch {
-	case isForwarded && errors.Is(err, flow.ErrElsewhere), isSearch && err == nil && !a.Exists:
-		h.searchForPeer(ctx, w, r, key, errors.Is(err, persistence.ErrPartitioner))
-	case errors.Is(err, persistence.ErrPartitioner):
-		h.search(ctx, w, r, key, misplacedKeys)
-	case errors.Is(err, flow.ErrElsewhere):
-		h.forward(ctx, w, r, key)
-	case err != nil:
-		writeError(w, classifyLocalError(ctx, err))
-	default:
-		h.writeAnswer(ctx, w, a)
-	}
-}
-
-func (h keyQuery) writeAnswer(ctx context.Context, w http.ResponseWriter, a answer) {
-	w.Header().Set(partitionHeader, strconv.Itoa(int(a.Partition)))
-	w.Header().Set(offsetHeader, strconv.FormatInt(a.Offset, 10))
-	if !a.Exists {
-		h.answerAbsent(w, a.Key)
-		return
-	}
-	body, contentType, err := h.body(ctx, a)
-	if err != nil {
-		writeError(w, err)
-		return
-	}
-	w.Header().Set("Content-Type", contentType)
-	w.Header().Set(lengthHeader, strconv.Itoa(len(body)))
-	_, _ = w.Write(body)
-}
-
-// forward handles a key that Flow.Get did not find on this member, by querying the owner of the
-// partition that the partitioner chooses for it.
-func (h keyQuery) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
-	switch loc, err := h.module.Locate(ctx, []byte(key)); {
-	case errors.Is(err, persistence.ErrPartitioner):
-		h.search(ctx, w, r, key, misplacedKeys)
-	case err != nil:
-		writeError(w, err)
-	case loc.Here:
-		if _, served := h.flow.statesAfter(ctx, "", 0); slices.Contains(served, loc.Partition) { // the key is not where the partitioner puts it
-			h.search(ctx, w, r, key, customKeys)
-		} else {
-			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", loc.Partition))
-		}
-	case loc.Address == "":
-		writeError(w, fmt.Errorf("partition %d is unassigned, or its owner has no persistence.Address", loc.Partition))
-	default:
-		h.queryOwner(ctx, w, r, key, loc)
-	}
-}
-
-// queryOwner forwards the request to a partition's owner and relays the response. If the response
-// shows that the key may be in another partition, it searches all members instead.
-func (h keyQuery) queryOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, loc persistence.Location) {
-	switch resp, err := h.queryPeer(ctx, r, loc.Address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, isForEntries: h.isForEntries}); {
-	case err != nil:
-		writeError(w, err)
-	case slices.Contains(resp.partitions(partitionsHeader), loc.Partition):
-		h.search(ctx, w, r, key, customKeys)
-	case slices.Contains(resp.partitions(searchedHeader), loc.Partition),
-		resp.status == http.StatusNotFound && resp.isLegacy() && h.module.Placement().Verify(ctx) != nil:
-		h.search(ctx, w, r, key, misplacedKeys)
-	default:
-		resp.relay(w)
-	}
-}
-
-// searchReason is why a key may be in any partition.
-type searchReason int
-
-const (
-	customKeys    searchReason = iota // flow.Spec.Key
-	misplacedKeys                     // persistence.ErrPartitioner; legacy members do not search for these
-)
-
-// searchForPeer answers another member's request for a key that Get did not find.
-func (h keyQuery) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
-	switch a, searched, err := h.flow.find(ctx, key); {
-	case err != nil:
-		writeError(w, classifyLocalError(ctx, err))
-	case a.Exists && r.Header.Get(searchHeader) != "":
-		h.writeAnswer(ctx, w, a)
-	default:
-		setPartitions(w.Header(), searchedHeader, searched)
-		if !misplaced { // a legacy member would start a search that skips its own partitions
-			setPartitions(w.Header(), partitionsHeader, searched)
-		}
-		writeError(w, fmt.Errorf("key %q was not found in the partitions that this member currently serves", key))
-	}
-}
-
-// search queries all members for a key. It responds with 404 only if every partition was searched.
-func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
-	local, searched, err := h.flow.find(ctx, key)
-	if err != nil {
-		writeError(w, classifyLocalError(ctx, err))
-		return
-	}
-	if local.Exists {
-		h.writeAnswer(ctx, w, local)
-		return
-	}
-
-	locations, err := h.module.Locations(ctx)
-	if err != nil {
-		writeError(w, err)
-		return
-	}
-	responses, err := queryAllPeers(locations, func(address string) (response, error) {
-		return h.queryPeer(ctx, r, address, peerRequest{
-			method:                r.Method,
-			uri:                   requestURI(r),
-			requiredHeader:        partitionHeader,
-			isForEntries:          h.isForEntries,
-			searchesAllPartitions: true,
-		})
-	})
-
-	for _, resp := range responses {
-		hasKeyButNotEntry := h.isForEntries && resp.status == http.StatusNotFound
-		if resp.status == http.StatusOK || hasKeyButNotEntry {
-			resp.relay(w)
-			return
-		}
-		searched = append(searched, resp.partitions(searchedHeader)...)
-		if reason == customKeys {
-			searched = append(searched, resp.partitions(partitionsHeader)...)
-		}
-	}
-
-	unsearched := slices.IndexFunc(locations, func(loc persistence.Location) bool { return !slices.Contains(searched, loc.Partition) })
-	switch {
-	case err != nil:
-		writeError(w, fmt.Errorf("searching for key %q: %w", key, err))
-	case unsearched >= 0:
-		writeError(w, fmt.Errorf("partition %d was not searched: it is being reassigned, "+
-			"or its owner has no persistence.Address or runs an older release", locations[unsearched].Partition))
-	default:
-		h.answerAbsent(w, key)
-	}
 }

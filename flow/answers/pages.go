@@ -144,17 +144,6 @@ func (h *handler) localPage(ctx context.Context, after string, limit int) (p Pag
 	return p, nil
 }
 
-func (h *handler) encodeJSON(key string, state any) (json.RawMessage, error) {
-	body, _, err := h.flow.encode(state)
-	if err == nil && body != nil && !json.Valid(body) { // nil is null
-		err = errors.New("Handler.Encode returned invalid JSON")
-	}
-	if err != nil {
-		return nil, &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", key, err)}
-	}
-	return body, nil
-}
-
 func (h *handler) addPeerPages(ctx context.Context, r *http.Request, uri string, local Page, limit int) (Page, error) {
 	locations, err := h.module.Locations(ctx)
 	if err == nil && len(locations) == 0 {

@@ -27,8 +27,6 @@ import (
 // has an empty list. The status is 400 for an invalid query.
 func (h *Handler[S]) Windows() http.Handler { return windowsHandler{h} }
 
-func (h *handler) servesWindows() bool { return h.table != nil && h.table.Windows != nil }
-
 type windowsHandler struct{ typed typedHandler }
 
 // windowPage is the response body of Handler.Windows. Next is zero on the last page.
