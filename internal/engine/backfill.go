@@ -71,12 +71,6 @@ func (d *driver) resumeBackfill() {
 		"keys_done", progress.Keys, "keys", progress.TotalKeys)
 }
 
-// rechecksRows reports whether a deploy has asked the reader of a table's topic to decode all of its rows again.
-func (d *driver) rechecksRows() bool {
-	spec := &d.f.spec
-	return spec.RowReader != nil && spec.BackfillPlan != nil && spec.BackfillPlan().Recomputed > d.p.Metadata().Backfill().Done
-}
-
 func completedBackfill(b format.Backfill) format.Backfill {
 	return format.Backfill{Recomputed: b.Recomputed, Resent: b.Resent, Revised: b.Revised, Done: max(b.Done, b.Target())}
 }
@@ -237,38 +231,4 @@ func (d *driver) backfillKey(t *tickCall, k *call.Key) (bytes int, err error) {
 		bytes += limits.SizeOf(record)
 	}
 	return bytes, nil
-}
-
-// BackfillStatus is the sum over a flow's partitions with a running backfill. It mirrors stream.BackfillHealth, which documents the fields.
-type BackfillStatus struct {
-	Recomputes bool
-	Topics     []string
-	Partitions int
-	Keys       int64
-	TotalKeys  int64
-}
-
-// Backfill sums up the running backfills of this member's partitions, or returns nil if there are none. It does
-// not block.
-func (f *Flow) Backfill() *BackfillStatus {
-	var status BackfillStatus
-	for _, d := range f.serving.all() {
-		progress := d.p.Metadata().Backfill()
-		if !progress.IsRunning() {
-			continue
-		}
-
-		status.Recomputes = status.Recomputes || d.backfill.Recomputes
-		status.Topics = append(status.Topics, d.backfill.topics...)
-		status.Partitions++
-		status.Keys += progress.Keys
-		status.TotalKeys += progress.TotalKeys
-	}
-	if status.Partitions == 0 {
-		return nil
-	}
-
-	slices.Sort(status.Topics)
-	status.Topics = slices.Compact(status.Topics)
-	return &status
 }

@@ -60,12 +60,6 @@ func (d *driver) serveBounded(ctx context.Context) {
 	})
 }
 
-// ticksHaveStopped reports whether the inputs or their event time have ended, so that no tick may begin.
-func (d *driver) ticksHaveStopped() bool {
-	haveEnded := d.bounded.allProcessed || d.dispatcher.WatermarkHasEnded()
-	return haveEnded && !d.isBackfilling() // one from before the run became bounded is finished first
-}
-
 // advanceBounded takes the next steps of a bounded run, and reports whether the partition has finished.
 func (d *driver) advanceBounded(state *loopState) (finished bool) {
 	run := d.bounded.run

@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -87,4 +88,38 @@ func (f *Flow) Stats() stats.Stats {
 	s := f.stats.Stats()
 	s.LateEvents = f.notices.LateEvents.Load()
 	return s
+}
+
+// BackfillStatus is the sum over a flow's partitions with a running backfill. It mirrors stream.BackfillHealth, which documents the fields.
+type BackfillStatus struct {
+	Recomputes bool
+	Topics     []string
+	Partitions int
+	Keys       int64
+	TotalKeys  int64
+}
+
+// Backfill sums up the running backfills of this member's partitions, or returns nil if there are none. It does
+// not block.
+func (f *Flow) Backfill() *BackfillStatus {
+	var status BackfillStatus
+	for _, d := range f.serving.all() {
+		progress := d.p.Metadata().Backfill()
+		if !progress.IsRunning() {
+			continue
+		}
+
+		status.Recomputes = status.Recomputes || d.backfill.Recomputes
+		status.Topics = append(status.Topics, d.backfill.topics...)
+		status.Partitions++
+		status.Keys += progress.Keys
+		status.TotalKeys += progress.TotalKeys
+	}
+	if status.Partitions == 0 {
+		return nil
+	}
+
+	slices.Sort(status.Topics)
+	status.Topics = slices.Compact(status.Topics)
+	return &status
 }

@@ -329,3 +329,9 @@ func (d *driver) handOverMissingRows(state *loopState) {
 		rows.Publish(true)
 	}
 }
+
+// rechecksRows reports whether a deploy has asked the reader of a table's topic to decode all of its rows again.
+func (d *driver) rechecksRows() bool {
+	spec := &d.f.spec
+	return spec.RowReader != nil && spec.BackfillPlan != nil && spec.BackfillPlan().Recomputed > d.p.Metadata().Backfill().Done
+}

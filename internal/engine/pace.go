@@ -4,18 +4,8 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/engine/chain"
+	"github.com/kafkafence/persistence/internal/engine/limits"
 )
-
-// This file makes a partition's transactions wait: for the member's next round, and until their ledgers are paid for.
-// Calls continue meanwhile, so the transaction grows.
-
-// isCommitAwaited reports whether the next transaction must not be delayed. The caller holds the lock.
-func (d *driver) isCommitAwaited(state *loopState) bool {
-	if d.f.spec.Bounded { // it has only a backlog, and someone waits for its end
-		return true
-	}
-	return d.scheduler.Status().NeedsCommit() || state.tickDue || d.pollLimit() != nil || d.pollWaitsForCommit()
-}
 
 // untilCommit returns how long to delay a transaction for which isCommitAwaited is false. Zero or less means no
 // delay. The transaction first waits until ledgerBudget allows another write of the ledger. untilCommit then
@@ -69,6 +59,35 @@ func (d *driver) applyCommitRound(state *loopState, c *commit, mayWait bool) {
 	if !c.Empty() && !c.HasMore { // changes that did not fit belong to the same round
 		state.round.Leave()
 	}
+}
+
+// letsTransactionGrow reports whether the due changes should wait. They do not if anything waits for their commit. The caller holds the lock.
+func (d *driver) letsTransactionGrow(state *loopState, now time.Time) bool {
+	if !d.f.spec.GrowsInBacklog() || !now.Before(state.growth.until) {
+		return false
+	}
+	return !d.scheduler.Status().NeedsCommit() && !d.pollWaitsForCommit()
+}
+
+// This file lets a job's transactions grow in a backlog. A larger one writes each changed key once for more events, fills its
+// packs, and shares its requests among more records.
+
+// growthTime is the time between the starts of two transactions in a backlog.
+const growthTime = limits.BacklogAge / limits.BacklogDelayShare
+
+// growth decides how long the next transaction waits for more changes.
+type growth struct {
+	previousEnd int64 // the last position of the previous transaction
+	until       time.Time
+}
+
+// collected notes a transaction up to a position. expected is when the newest event would have arrived without a backlog.
+func (g *growth) collected(through int64, expected, now time.Time) {
+	isBacklog := through-g.previousEnd >= limits.BacklogEvents && now.Sub(expected) >= limits.BacklogAge
+	if isBacklog {
+		g.until = now.Add(growthTime)
+	}
+	g.previousEnd = max(g.previousEnd, through)
 }
 
 const (
