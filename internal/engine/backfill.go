@@ -48,7 +48,7 @@ func (d *driver) resumeBackfill() {
 	d.backfill.topics = plan.TopicsAfter(lastDoneDeploy)
 	d.backfill.IsRevision = plan.LastRevision > lastDoneDeploy
 
-	removesRows := d.rechecksRows() && len(d.repairs.rows) > 0
+	removesRows := d.repairer.rechecksRows() && len(d.repairer.found.rows) > 0
 	hasWork := d.backfill.Recomputes || d.backfill.topics != nil || removesRows
 	if !hasWork {
 		d.p.Metadata().SetBackfill(completedBackfill(progress))

@@ -27,7 +27,7 @@ type commit struct {
 }
 
 func (d *driver) newCommit(t *scheduler.Transaction) *commit {
-	t.Entries = d.takeMissingRowEntries() // after the collection, so that these cover its events
+	t.Entries = d.repairer.takeEntries() // after the collection, so that these cover its events
 
 	c := &commit{Transaction: t, d: d}
 	c.chooseOffsets()

@@ -47,7 +47,7 @@ type driver struct {
 	alignment    *chain.Alignment
 	bounded      boundedState
 	cleaner      entries.Cleaner // used by the loop, or by the commit or tick that is running
-	repairs      rowRepairs
+	repairer     rowRepairer
 	backfill     backfill
 	backlog      *takeoverBacklog // nil unless the takeover has recovered wall-clock timers
 	txnSize      transactionSize
@@ -107,7 +107,7 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 	defer d.waits.Loop.Store(nil)
 
 	state := loopState{growth: growth{previousEnd: d.store.Inputs.FirstPosition()}}
-	d.planRepair(&state)
+	d.repairer.plan(&state)
 	pageDue := d.firstPageDue(ctx)
 	for {
 		d.alignment.Report()
@@ -155,7 +155,7 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 				err = nil
 			} else if state.ticking && err == nil {
 				d.endTick(&state)
-				d.planRepair(&state)
+				d.repairer.plan(&state)
 				pageDue = d.nextPageDue(state.tickBegan)
 			}
 		case <-d.wakeup: // these three only wake the loop, whose next pass finds what is due
@@ -227,7 +227,7 @@ func (d *driver) offer(events []call.Task, clock int64, last keystate.Position) 
 func (d *driver) release(state *loopState, reason error) {
 	if state.releaseErr == nil {
 		state.releaseErr = reason
-		d.handOverMissingRows(state)
+		d.repairer.handOver(state)
 		d.runner.Do(func() { d.scheduler.Release(d.f.clock.Now()) })
 	}
 }
@@ -315,7 +315,7 @@ func (d *driver) execute(ctx context.Context, state *loopState, next action) err
 	}
 	switch {
 	case next.tick && state.repairsRows:
-		start(func() error { return d.repairRows(ctx) }, callbackName("TableTopic.Codec"))
+		start(func() error { return d.repairer.repairRows(ctx) }, callbackName("TableTopic.Codec"))
 	case next.tick && d.isBackfilling(): // a job's step has no Spec.Tick
 		start(func() error { return d.backfillPage(ctx) }, callbackName("a function of the backfill"))
 	case next.tick:

@@ -24,7 +24,13 @@ import (
 //
 // After a change of the rows' type, the same ticks remove the rows that can no longer be decoded.
 
-// rowRepairs is what a takeover has found. It is used like driver.cleaner.
+// rowRepairer finds, restores and removes those rows. It does nothing without Spec.RowReader.
+type rowRepairer struct {
+	d     *driver
+	found rowRepairs // the takeover fills it; afterwards the running tick uses it, or the loop while no tick runs
+}
+
+// rowRepairs is what a takeover has found.
 type rowRepairs struct {
 	rows       []missingrows.Row // those that have yet to be restored or removed, in order
 	restored   int
@@ -51,11 +57,12 @@ const (
 
 // findMissingRows runs at a takeover, and finds out which of the table rows that earlier owners could not
 // decode are readable now. After a change of the rows' type, it also finds the rows that are no longer
-// readable. It leaves both kinds in d.repairs for repairRows, and commits any corrections to the stored list
+// readable. It leaves both kinds in r.found for repairRows, and commits any corrections to the stored list
 // of missing rows.
 //
 // It blocks while it reads the table's topic from the first record whose row may be missing.
-func (d *driver) findMissingRows(ctx context.Context) error {
+func (r *rowRepairer) findMissingRows(ctx context.Context) error {
+	d := r.d
 	if d.f.spec.RowReader == nil {
 		return nil
 	}
@@ -67,13 +74,13 @@ func (d *driver) findMissingRows(ctx context.Context) error {
 
 	// The scan goes beyond the committed offset, because a key's state can contain later records.
 	scan := missingrows.NewScan(stored, listed)
-	if d.rechecksRows() {
+	if r.rechecksRows() {
 		scan.Recheck()
 	}
 	next, hasRows := scan.First()
 	for isDone := !hasRows; !isDone; {
 		err := d.p.Retry(ctx, "looking for rows that could not be decoded", func(ctx context.Context) (err error) {
-			next, isDone, err = d.scanPortion(ctx, scan, next)
+			next, isDone, err = r.scanPortion(ctx, scan, next)
 			return err
 		})
 		if err != nil {
@@ -86,14 +93,14 @@ func (d *driver) findMissingRows(ctx context.Context) error {
 	}
 
 	offsets, changed := scan.Result()
-	if err := d.countBrokenRows(changed); err != nil {
+	if err := r.countBrokenRows(changed); err != nil {
 		return fmt.Errorf("flow: checking the stored rows of partition %d: %w", d.p.ID(), err)
 	}
-	d.repairs = rowRepairs{rows: changed, unreadable: scan.Unreadable()}
+	r.found = rowRepairs{rows: changed, unreadable: scan.Unreadable()}
 	d.env.MissingRows = missingrows.NewSet(offsets, listed, d.p.Metadata().SetMissingRows)
 
 	// The entries differ from the result if newer records have replaced rows, or if an earlier release has owned the partition.
-	for entries := range slices.Chunk(d.takeMissingRowEntries(), maxRepairRows) {
+	for entries := range slices.Chunk(r.takeEntries(), maxRepairRows) {
 		if err := d.p.Apply(ctx, persistence.Batch{Snapshots: entries}); err != nil {
 			return fmt.Errorf("flow: storing which rows are missing: %w", err)
 		}
@@ -103,20 +110,20 @@ func (d *driver) findMissingRows(ctx context.Context) error {
 	case len(changed) > 0:
 		d.env.MissingRows.Publish(true)
 	case stored.Count > 0:
-		d.finishRepair()
+		r.finish()
 	}
 	return nil
 }
 
-// takeMissingRowEntries returns the records that bring the stored list of undecodable rows up to date: an empty
+// takeEntries returns the records that bring the stored list of undecodable rows up to date: an empty
 // entry for each newly missing row, and a tombstone for each row that has left the list. Each change is
 // returned only once, so the records must commit in the next transaction.
-func (d *driver) takeMissingRowEntries() (records []persistence.Snapshot) {
-	if d.env.MissingRows == nil {
+func (r *rowRepairer) takeEntries() (records []persistence.Snapshot) {
+	if r.d.env.MissingRows == nil {
 		return nil
 	}
 
-	for _, entry := range d.env.MissingRows.TakeEntries() {
+	for _, entry := range r.d.env.MissingRows.TakeEntries() {
 		s := persistence.Snapshot{Key: format.MissingRowKey(entry.Offset), SourceOffset: format.Unknown, Headers: format.MissingRowHeaders()}
 		if entry.IsMissing {
 			s.Value = []byte{}
@@ -129,15 +136,15 @@ func (d *driver) takeMissingRowEntries() (records []persistence.Snapshot) {
 }
 
 // scanPortion adds the records from an offset on to a scan, and returns where to continue, also after an error.
-func (d *driver) scanPortion(ctx context.Context, scan *missingrows.Scan, from int64) (next int64, isDone bool, err error) {
-	reader := d.f.spec.RowReader
+func (r *rowRepairer) scanPortion(ctx context.Context, scan *missingrows.Scan, from int64) (next int64, isDone bool, err error) {
+	reader := r.d.f.spec.RowReader
 	next = from
 	scanned := 0
 	var recordErr error
-	err = d.p.ReadFrom(ctx, d.p.Topic(), from, func(record *kgo.Record) bool {
+	err = r.d.p.ReadFrom(ctx, r.d.p.Topic(), from, func(record *kgo.Record) bool {
 		var key string
 		if key, recordErr = reader.KeyOf(record); recordErr == nil && key != "" {
-			recordErr = scan.Add(key, record.Offset, func() (bool, error) { return d.isReadable(scan, record) })
+			recordErr = scan.Add(key, record.Offset, func() (bool, error) { return r.isReadable(scan, record) })
 		}
 		if recordErr != nil {
 			return false
@@ -154,14 +161,14 @@ func (d *driver) scanPortion(ctx context.Context, scan *missingrows.Scan, from i
 }
 
 // isReadable decodes a record for a scan, and notes the outcome for countBrokenRows.
-func (d *driver) isReadable(scan *missingrows.Scan, record *kgo.Record) (bool, error) {
+func (r *rowRepairer) isReadable(scan *missingrows.Scan, record *kgo.Record) (bool, error) {
 	isStored := !scan.MayBeMissing(record.Offset)
-	cause, err := d.f.spec.RowReader.Decode(record, isStored)
+	cause, err := r.d.f.spec.RowReader.Decode(record, isStored)
 	if err != nil {
 		return false, err
 	}
 
-	found := &d.repairs
+	found := &r.found
 	switch {
 	case cause != nil && isStored:
 		found.failures = append(found.failures, scanFailure{offset: record.Offset})
@@ -174,13 +181,13 @@ func (d *driver) isReadable(scan *missingrows.Scan, record *kgo.Record) (bool, e
 
 // countBrokenRows fails at persistence.DeadLetterLimit, before a wrong type has removed any row. changed is the result of the scan.
 // A record that a newer record has replaced does not count, because it becomes no dead letter.
-func (d *driver) countBrokenRows(changed []missingrows.Row) error {
+func (r *rowRepairer) countBrokenRows(changed []missingrows.Row) error {
 	count := func(cause error) error {
-		return d.p.Failing().Count(failing.Events(d.p.Topic()), failing.Position{}, cause)
+		return r.d.p.Failing().Count(failing.Events(r.d.p.Topic()), failing.Position{}, cause)
 	}
-	for _, failed := range d.repairs.failures {
+	for _, failed := range r.found.failures {
 		if _, isBroken := slices.BinarySearchFunc(changed, failed.offset, compareRowOffset); isBroken {
-			if err := count(d.repairs.lastCause); err != nil {
+			if err := count(r.found.lastCause); err != nil {
 				return err
 			}
 		}
@@ -193,26 +200,27 @@ func (d *driver) countBrokenRows(changed []missingrows.Row) error {
 
 func compareRowOffset(row missingrows.Row, offset int64) int { return cmp.Compare(row.Offset, offset) }
 
-// planRepair makes a tick due if rows have yet to be restored or removed. No tick may be running.
-func (d *driver) planRepair(state *loopState) {
-	if len(d.repairs.rows) > 0 && d.ticksHaveStopped() { // a bounded run has ended the table, so its rows stay as they are
-		d.finishRepair()
+// plan makes a tick due if rows have yet to be restored or removed. No tick may be running.
+func (r *rowRepairer) plan(state *loopState) {
+	if len(r.found.rows) > 0 && r.d.ticksHaveStopped() { // a bounded run has ended the table, so its rows stay as they are
+		r.finish()
 	}
 
-	state.repairsRows = len(d.repairs.rows) > 0
+	state.repairsRows = len(r.found.rows) > 0
 	state.tickDue = state.tickDue || state.repairsRows
 }
 
 // repairRows is the tick that restores or removes the next rows that findMissingRows has listed. It reads their
 // records from the table's topic again, and commits the effects in one transaction. After the last row, it
-// calls finishRepair.
-func (d *driver) repairRows(ctx context.Context) error {
+// calls finish.
+func (r *rowRepairer) repairRows(ctx context.Context) error {
+	d := r.d
 	defer d.waits.Begin(stall.WaitMissingRows)()
 
 	var records map[int64]*kgo.Record
 	var count int
 	err := d.p.Retry(ctx, "reading rows that could not be decoded", func(ctx context.Context) (err error) {
-		records, count, err = d.readRowsToRepair(ctx)
+		records, count, err = r.readRowsToRepair(ctx)
 		return err
 	})
 	if err != nil {
@@ -220,8 +228,8 @@ func (d *driver) repairRows(ctx context.Context) error {
 	}
 
 	tickErr, fatalErr := d.tickOnce(ctx, false, func(t *tickCall) error {
-		for _, row := range d.repairs.rows[:count] {
-			if err := d.repairRow(t, row, records[row.Offset]); err != nil {
+		for _, row := range r.found.rows[:count] {
+			if err := r.repairRow(t, row, records[row.Offset]); err != nil {
 				return fmt.Errorf("offset %d: %w", row.Offset, err)
 			}
 		}
@@ -236,9 +244,9 @@ func (d *driver) repairRows(ctx context.Context) error {
 			d.p.ID(), d.p.Topic(), tickErr)
 	}
 
-	d.repairs.rows = d.repairs.rows[count:]
-	if len(d.repairs.rows) == 0 {
-		d.finishRepair()
+	r.found.rows = r.found.rows[count:]
+	if len(r.found.rows) == 0 {
+		r.finish()
 	}
 	return nil
 }
@@ -248,7 +256,8 @@ func (d *driver) repairRows(ctx context.Context) error {
 //
 // record is nil if compaction has removed it. The row then has a newer record, so it only leaves the list of
 // missing rows.
-func (d *driver) repairRow(t *tickCall, row missingrows.Row, record *kgo.Record) error {
+func (r *rowRepairer) repairRow(t *tickCall, row missingrows.Row, record *kgo.Record) error {
+	d := r.d
 	if record == nil {
 		if !row.IsBroken {
 			d.env.MissingRows.MarkRestored(row.Key)
@@ -270,20 +279,20 @@ func (d *driver) repairRow(t *tickCall, row missingrows.Row, record *kgo.Record)
 		}
 
 		d.env.MissingRows.MarkRestored(row.Key)
-		d.repairs.restored++
+		r.found.restored++
 		return usercode.Guard(func() error { return spec.RowReader.Apply(k, record) })
 	})
 }
 
-// readRowsToRepair reads the records of the first count rows in d.repairs, as many as fit into one transaction,
+// readRowsToRepair reads the records of the first count rows in r.found, as many as fit into one transaction,
 // and returns the records by offset. A row whose record compaction has removed is counted, but is not in the
 // map. It fails only if it has reached no row, because a long read that starts over might never end.
-func (d *driver) readRowsToRepair(ctx context.Context) (records map[int64]*kgo.Record, count int, err error) {
-	rows := d.repairs.rows
+func (r *rowRepairer) readRowsToRepair(ctx context.Context) (records map[int64]*kgo.Record, count int, err error) {
+	rows := r.found.rows
 	records = make(map[int64]*kgo.Record)
 	bytes := 0
 	isFull := false
-	err = d.p.ReadFrom(ctx, d.p.Topic(), rows[0].Offset, func(record *kgo.Record) bool {
+	err = r.d.p.ReadFrom(ctx, r.d.p.Topic(), rows[0].Offset, func(record *kgo.Record) bool {
 		var needsRepair bool
 		count, needsRepair = slices.BinarySearchFunc(rows, record.Offset, compareRowOffset)
 		if needsRepair {
@@ -305,33 +314,33 @@ func (d *driver) readRowsToRepair(ctx context.Context) (records map[int64]*kgo.R
 	return records, len(rows), nil
 }
 
-// finishRepair logs how many undecodable rows were restored and how many remain missing, and publishes the
+// finish logs how many undecodable rows were restored and how many remain missing, and publishes the
 // missing rows in the commit metadata, which lets waiting lookups continue. The restored rows must have
 // committed.
-func (d *driver) finishRepair() {
-	if restored := d.repairs.restored; restored > 0 {
-		d.p.Logger().Info("rows that could not be decoded have returned", "rows", restored)
+func (r *rowRepairer) finish() {
+	if restored := r.found.restored; restored > 0 {
+		r.d.p.Logger().Info("rows that could not be decoded have returned", "rows", restored)
 	}
-	if unreadable := d.repairs.unreadable; unreadable > 0 {
-		d.p.Logger().Warn("rows of a table are missing, because their records cannot be decoded; the dead letters say why; "+
+	if unreadable := r.found.unreadable; unreadable > 0 {
+		r.d.p.Logger().Warn("rows of a table are missing, because their records cannot be decoded; the dead letters say why; "+
 			"deploy a program that can decode them, or write the rows again", "rows", unreadable)
 	}
 
-	d.repairs = rowRepairs{}
-	d.env.MissingRows.Publish(false)
+	r.found = rowRepairs{}
+	r.d.env.MissingRows.Publish(false)
 }
 
-// handOverMissingRows makes lookups wait for the next owner, whose program may be able to decode the missing rows.
-func (d *driver) handOverMissingRows(state *loopState) {
+// handOver makes lookups wait for the next owner, whose program may be able to decode the missing rows.
+func (r *rowRepairer) handOver(state *loopState) {
 	// A bounded run has no next owner, and rows that are being restored have made lookups wait already.
-	rows := d.env.MissingRows
-	if rows != nil && !rows.IsEmpty() && d.bounded.run == nil && !state.repairsRows {
+	rows := r.d.env.MissingRows
+	if rows != nil && !rows.IsEmpty() && r.d.bounded.run == nil && !state.repairsRows {
 		rows.Publish(true)
 	}
 }
 
 // rechecksRows reports whether a deploy has asked the reader of a table's topic to decode all of its rows again.
-func (d *driver) rechecksRows() bool {
-	spec := &d.f.spec
-	return spec.RowReader != nil && spec.BackfillPlan != nil && spec.BackfillPlan().Recomputed > d.p.Metadata().Backfill().Done
+func (r *rowRepairer) rechecksRows() bool {
+	spec := &r.d.f.spec
+	return spec.RowReader != nil && spec.BackfillPlan != nil && spec.BackfillPlan().Recomputed > r.d.p.Metadata().Backfill().Done
 }

@@ -30,16 +30,17 @@ func (p slowPartition) ReadFrom(_ context.Context, _ string, from int64, visit f
 
 func TestRowsReturnEvenIfNoSingleReadReachesAllOfThem(t *testing.T) {
 	d := &driver{p: slowPartition{newPartition(t, "in"), 0}}
-	d.repairs.rows = []missingrows.Row{{Offset: 3}, {Offset: 12}, {Offset: 13}, {Offset: 500}}
-	_, _, err := d.readRowsToRepair(t.Context())
+	d.repairer.d = d
+	d.repairer.found.rows = []missingrows.Row{{Offset: 3}, {Offset: 12}, {Offset: 13}, {Offset: 500}}
+	_, _, err := d.repairer.readRowsToRepair(t.Context())
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 
 	d.p = slowPartition{d.p, 10}
 	for _, want := range [][]int64{{3, 12}, {13}, {500}} {
-		records, count, err := d.readRowsToRepair(t.Context())
+		records, count, err := d.repairer.readRowsToRepair(t.Context())
 		require.NoError(t, err)
 		require.Equal(t, want, slices.Sorted(maps.Keys(records)))
 		require.Equal(t, len(want), count)
-		d.repairs.rows = d.repairs.rows[count:]
+		d.repairer.found.rows = d.repairer.found.rows[count:]
 	}
 }

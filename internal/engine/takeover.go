@@ -35,6 +35,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	}
 
 	d := &driver{f: f, p: p, eventMemory: p.OpenAccount(), wakeup: make(chan struct{}, 1), failed: make(chan error, 1)}
+	d.repairer.d = d
 	d.slots = f.slots.Join(p.Assigned())
 	defer func() {
 		if err != nil { // otherwise the runner leaves when it stops
@@ -61,7 +62,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 		d.links, err = chain.PrepareLinks(ctx, p, spec)
 	}
 	if err == nil {
-		err = d.findMissingRows(ctx)
+		err = d.repairer.findMissingRows(ctx)
 	}
 	if err != nil {
 		return nil, call.ClassifyRecoveryError(err)
