@@ -28,13 +28,16 @@ const (
 
 // backfill is what a partition has yet to do. It does not change after the takeover; the progress is in the commit metadata.
 type backfill struct {
+	d *driver
+
 	call.RunningBackfill          // as it is from the first page on
 	topics               []string // the consumers that get each row
 }
 
-// resumeBackfill decides at a takeover whether the partition has a backfill to run. If it has, the loop visits the keys later.
+// resume decides at a takeover whether the partition has a backfill to run. If it has, the loop visits the keys later.
 // Deploys are numbered, and the commit metadata has the last one whose backfill is done.
-func (d *driver) resumeBackfill() {
+func (b *backfill) resume() {
+	d := b.d
 	spec := &d.f.spec
 	if spec.BackfillPlan == nil {
 		return
@@ -44,12 +47,12 @@ func (d *driver) resumeBackfill() {
 	d.env.Recomputed = plan.Recomputed
 	progress := plan.Resume(d.p.Metadata().Backfill())
 	lastDoneDeploy := progress.Done
-	d.backfill.Recomputes = spec.Recompute != nil && plan.Recomputed > lastDoneDeploy
-	d.backfill.topics = plan.TopicsAfter(lastDoneDeploy)
-	d.backfill.IsRevision = plan.LastRevision > lastDoneDeploy
+	b.Recomputes = spec.Recompute != nil && plan.Recomputed > lastDoneDeploy
+	b.topics = plan.TopicsAfter(lastDoneDeploy)
+	b.IsRevision = plan.LastRevision > lastDoneDeploy
 
 	removesRows := d.repairer.rechecksRows() && len(d.repairer.found.rows) > 0
-	hasWork := d.backfill.Recomputes || d.backfill.topics != nil || removesRows
+	hasWork := b.Recomputes || b.topics != nil || removesRows
 	if !hasWork {
 		d.p.Metadata().SetBackfill(completedBackfill(progress))
 		return
@@ -57,7 +60,7 @@ func (d *driver) resumeBackfill() {
 
 	// Until the first page, the calls may have to allow for rows that earlier steps have yet to correct.
 	hasVisitedKeys := progress.Keys != 0
-	running := d.backfill.RunningBackfill
+	running := b.RunningBackfill
 	running.AwaitsEarlier = plan.Postpones && running.Recomputes && !hasVisitedKeys
 	d.env.SetBackfill(running)
 
@@ -67,7 +70,7 @@ func (d *driver) resumeBackfill() {
 		progress.TotalKeys = int64(counts.Keys)
 	}
 	d.p.Metadata().SetBackfill(progress)
-	d.p.Logger().Info("backfilling the stored rows", "recomputes", d.backfill.Recomputes, "topics", d.backfill.topics,
+	d.p.Logger().Info("backfilling the stored rows", "recomputes", b.Recomputes, "topics", b.topics,
 		"keys_done", progress.Keys, "keys", progress.TotalKeys)
 }
 
@@ -75,18 +78,18 @@ func completedBackfill(b format.Backfill) format.Backfill {
 	return format.Backfill{Recomputed: b.Recomputed, Resent: b.Resent, Revised: b.Revised, Done: max(b.Done, b.Target())}
 }
 
-func (d *driver) isBackfilling() bool { return d.p.Metadata().Backfill().IsRunning() }
+func (b *backfill) isRunning() bool { return b.d.p.Metadata().Backfill().IsRunning() }
 
 // firstPageDue returns a channel that delivers when the backfill may begin, or nil if there is none.
-func (d *driver) firstPageDue(ctx context.Context) <-chan time.Time {
-	if !d.isBackfilling() {
+func (b *backfill) firstPageDue(ctx context.Context) <-chan time.Time {
+	if !b.isRunning() {
 		return nil
 	}
 
 	due := make(chan time.Time, 1)
-	d.goroutines.Go(func() {
+	b.d.goroutines.Go(func() {
 		// The new functions must not get rows that an earlier step has yet to correct, such as the old sums of a Regroup.
-		if d.f.spec.AwaitEarlierBackfills(ctx) == nil {
+		if b.d.f.spec.AwaitEarlierBackfills(ctx) == nil {
 			due <- time.Now()
 		}
 	})
@@ -96,32 +99,33 @@ func (d *driver) firstPageDue(ctx context.Context) <-chan time.Time {
 // nextPageDue returns a channel that delivers when the next page of keys may be visited, or nil if no backfill
 // is running. began is the start of the previous tick. A tick pauses all events, so waiting events first get as
 // much time as that tick took, up to maxPageTime.
-func (d *driver) nextPageDue(began time.Time) <-chan time.Time {
-	if !d.isBackfilling() {
+func (b *backfill) nextPageDue(began time.Time) <-chan time.Time {
+	if !b.isRunning() {
 		return nil
 	}
 
 	var isIdle bool
-	d.runner.Do(func() { isIdle = d.scheduler.Status().IsIdle() })
-	if isIdle && !d.dispatcher.CanOfferBuffered() {
+	b.d.runner.Do(func() { isIdle = b.d.scheduler.Status().IsIdle() })
+	if isIdle && !b.d.dispatcher.CanOfferBuffered() {
 		return time.After(0)
 	}
 	return time.After(min(time.Since(began), maxPageTime))
 }
 
-// backfillPage is the tick that visits the next page of stored keys, and commits their outputs together with
+// runPage is the tick that visits the next page of stored keys, and commits their outputs together with
 // the backfill's progress. If no key is left, it marks the backfill as complete. It first commits all earlier
 // changes, so that a resent row never follows a newer version of that row.
-func (d *driver) backfillPage(ctx context.Context) error {
+func (b *backfill) runPage(ctx context.Context) error {
+	d := b.d
 	defer d.waits.Begin(stall.WaitBackfill)()
 	if err := d.commitBeforeTick(ctx, false); err != nil {
 		return err
 	}
 
-	d.env.SetBackfill(d.backfill.RunningBackfill)
+	d.env.SetBackfill(b.RunningBackfill)
 	metadata := d.p.Metadata()
 	progress := metadata.Backfill()
-	keys, err := d.keysAfter(ctx, progress.After)
+	keys, err := b.keysAfter(ctx, progress.After)
 	if err != nil {
 		return fmt.Errorf("flow: listing the keys of partition %d for a backfill: %w", d.p.ID(), err)
 	}
@@ -135,7 +139,7 @@ func (d *driver) backfillPage(ctx context.Context) error {
 
 	next := progress
 	tickErr, fatalErr := d.tickOnce(ctx, false, func(t *tickCall) error {
-		visited, err := d.visitPage(t, keys)
+		visited, err := b.visitPage(t, keys)
 		if err != nil {
 			return err
 		}
@@ -160,30 +164,30 @@ func (d *driver) backfillPage(ctx context.Context) error {
 }
 
 // keysAfter returns the keys for a page. All changes must have committed.
-func (d *driver) keysAfter(ctx context.Context, after string) ([]keystate.PageKey, error) {
-	if err := d.storage.catchUp(ctx); err != nil {
+func (b *backfill) keysAfter(ctx context.Context, after string) ([]keystate.PageKey, error) {
+	if err := b.d.storage.catchUp(ctx); err != nil {
 		return nil, err
 	}
 
 	page := keystate.PageBuilder{After: after, Size: maxPageKeys}
-	err := fillPage(ctx, &page, []*driver{d})
+	err := fillPage(ctx, &page, []*driver{b.d})
 	return page.SortedKeys(), err
 }
 
 // visitPage visits keys until the page is full, and returns their number, which is at least 1.
-func (d *driver) visitPage(t *tickCall, keys []keystate.PageKey) (visited int, _ error) {
+func (b *backfill) visitPage(t *tickCall, keys []keystate.PageKey) (visited int, _ error) {
 	began := time.Now()
 	bytes := 0
 	visit := func(k *call.Key) error {
 		return usercode.Guard(func() error {
-			size, err := d.backfillKey(t, k)
+			size, err := b.visitKey(t, k)
 			bytes += size
 			return err
 		})
 	}
 
 	for _, key := range keys {
-		if err := d.storage.visitKey(t, key.Key, visit); err != nil {
+		if err := b.d.storage.visitKey(t, key.Key, visit); err != nil {
 			return visited, fmt.Errorf("key %.100q: %w", key.Key, err)
 		}
 		visited++
@@ -196,16 +200,16 @@ func (d *driver) visitPage(t *tickCall, keys []keystate.PageKey) (visited int, _
 	return visited, nil
 }
 
-// backfillKey recomputes a key's row if the deploy requires that, and resends the row to the topics that need
+// visitKey recomputes a key's row if the deploy requires that, and resends the row to the topics that need
 // it. It returns the size of the outputs of both steps.
-func (d *driver) backfillKey(t *tickCall, k *call.Key) (bytes int, err error) {
-	spec := &d.f.spec
+func (b *backfill) visitKey(t *tickCall, k *call.Key) (bytes int, err error) {
+	spec := &b.d.f.spec
 	if !k.Exists() { // it was deleted, which all consumers have been told
 		k.Skip()
 		return 0, nil
 	}
 
-	if d.backfill.Recomputes {
+	if b.Recomputes {
 		err = spec.Recompute(k)
 	} else {
 		k.Skip()
@@ -215,8 +219,8 @@ func (d *driver) backfillKey(t *tickCall, k *call.Key) (bytes int, err error) {
 	}
 
 	outputs := k.Emitted()
-	if d.backfill.topics != nil {
-		resent, err := spec.Resend(k, d.backfill.topics)
+	if b.topics != nil {
+		resent, err := spec.Resend(k, b.topics)
 		if err != nil {
 			return 0, err
 		}

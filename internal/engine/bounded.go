@@ -63,7 +63,7 @@ func (d *driver) serveBounded(ctx context.Context) {
 // advanceBounded takes the next steps of a bounded run, and reports whether the partition has finished.
 func (d *driver) advanceBounded(state *loopState) (finished bool) {
 	run := d.bounded.run
-	if run.Finished() || state.releaseErr != nil || state.repairsRows || d.isBackfilling() {
+	if run.Finished() || state.releaseErr != nil || state.repairsRows || d.backfill.isRunning() {
 		return run.Finished()
 	}
 

@@ -108,7 +108,7 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 
 	state := loopState{growth: growth{previousEnd: d.store.Inputs.FirstPosition()}}
 	d.repairer.plan(&state)
-	pageDue := d.firstPageDue(ctx)
+	pageDue := d.backfill.firstPageDue(ctx)
 	for {
 		d.alignment.Report()
 		d.waits.Loop.Store(nil)
@@ -156,7 +156,7 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 			} else if state.ticking && err == nil {
 				d.endTick(&state)
 				d.repairer.plan(&state)
-				pageDue = d.nextPageDue(state.tickBegan)
+				pageDue = d.backfill.nextPageDue(state.tickBegan)
 			}
 		case <-d.wakeup: // these three only wake the loop, whose next pass finds what is due
 		case <-replanDue.C:
@@ -316,8 +316,8 @@ func (d *driver) execute(ctx context.Context, state *loopState, next action) err
 	switch {
 	case next.tick && state.repairsRows:
 		start(func() error { return d.repairer.repairRows(ctx) }, callbackName("TableTopic.Codec"))
-	case next.tick && d.isBackfilling(): // a job's step has no Spec.Tick
-		start(func() error { return d.backfillPage(ctx) }, callbackName("a function of the backfill"))
+	case next.tick && d.backfill.isRunning(): // a job's step has no Spec.Tick
+		start(func() error { return d.backfill.runPage(ctx) }, callbackName("a function of the backfill"))
 	case next.tick:
 		backOff := func(delay time.Duration) bool { return wait.SleepUnlessRevoked(ctx, d.p.Revoked(), delay) }
 		start(func() error { return d.tick(ctx, backOff) }, callbackName("Tick"))

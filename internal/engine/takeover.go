@@ -36,6 +36,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 
 	d := &driver{f: f, p: p, eventMemory: p.OpenAccount(), wakeup: make(chan struct{}, 1), failed: make(chan error, 1)}
 	d.repairer.d = d
+	d.backfill.d = d
 	d.slots = f.slots.Join(p.Assigned())
 	defer func() {
 		if err != nil { // otherwise the runner leaves when it stops
@@ -96,7 +97,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.env.OnLate = d.dispatcher.Reporter.Late
 	d.env.OnOvertakenTimer = d.dispatcher.Reporter.OvertakenTimer
 	d.resumeBounded()
-	d.resumeBackfill()
+	d.backfill.resume()
 	if err := d.holdRecoveredTimers(); err != nil {
 		return nil, call.ClassifyRecoveryError(err)
 	}

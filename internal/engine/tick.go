@@ -259,5 +259,5 @@ func (t *tickCall) visit(key string, e *keystate.Entry, visitor func(k *call.Key
 // ticksHaveStopped reports whether the inputs or their event time have ended, so that no tick may begin.
 func (d *driver) ticksHaveStopped() bool {
 	haveEnded := d.bounded.allProcessed || d.dispatcher.WatermarkHasEnded()
-	return haveEnded && !d.isBackfilling() // one from before the run became bounded is finished first
+	return haveEnded && !d.backfill.isRunning() // one from before the run became bounded is finished first
 }
