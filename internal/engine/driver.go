@@ -45,7 +45,7 @@ type driver struct {
 	links        *chain.Sender // nil without links and rekeyed topics
 	packer       *chain.Packer // nil unless the links carry packs
 	alignment    *chain.Alignment
-	bounded      boundedState
+	bounded      boundedRun
 	cleaner      entries.Cleaner // used by the loop, or by the commit or tick that is running
 	repairer     rowRepairer
 	backfill     backfill
@@ -174,7 +174,7 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 		case check := <-timeChecks:
 			d.dispatcher.FinishTimeCheck(check)
 		case <-endDue:
-			if d.advanceBounded(&state) {
+			if d.bounded.advance(&state) {
 				endDue = nil
 			}
 		case <-pageDue:

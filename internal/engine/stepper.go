@@ -188,7 +188,7 @@ func (s *Stepper) EndInputs() error {
 		}
 	}
 
-	d.endInputs(ends)
+	d.bounded.endInputs(ends)
 	for _, in := range d.p.Inputs() { // commits the declared times
 		if err := d.p.Advance(&kgo.Record{Topic: in.Topic, Partition: d.p.ID(), Offset: -1}); err != nil {
 			return err

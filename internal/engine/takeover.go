@@ -37,6 +37,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d := &driver{f: f, p: p, eventMemory: p.OpenAccount(), wakeup: make(chan struct{}, 1), failed: make(chan error, 1)}
 	d.repairer.d = d
 	d.backfill.d = d
+	d.bounded.d = d
 	d.slots = f.slots.Join(p.Assigned())
 	defer func() {
 		if err != nil { // otherwise the runner leaves when it stops
@@ -96,7 +97,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.env.KeptFrom = d.dispatcher.KeptFrom()
 	d.env.OnLate = d.dispatcher.Reporter.Late
 	d.env.OnOvertakenTimer = d.dispatcher.Reporter.OvertakenTimer
-	d.resumeBounded()
+	d.bounded.resume()
 	d.backfill.resume()
 	if err := d.holdRecoveredTimers(); err != nil {
 		return nil, call.ClassifyRecoveryError(err)
@@ -169,7 +170,7 @@ func (d *driver) serve(ctx context.Context) (err error) {
 	p.Watch(d.oldestCall, d.runner.GiveUpOn)
 	polled := make(chan partitionapi.PollResult)
 	d.spawn(func() { partitionapi.Poll(ctx, p, polled) }, callbackName("Timestamp"))
-	d.serveBounded(ctx)
+	d.bounded.serve(ctx)
 	d.serveBacklog(ctx)
 	d.spawn(func() { d.fail(d.run(ctx, polled)) }, callbackName("Key"))
 	return <-d.failed
