@@ -82,7 +82,7 @@ func (b *boundedRun) advance(state *loopState) (finished bool) {
 	if state.tickDue {
 		return false // a tick that has begun must not see the end of time
 	}
-	if d.awaitsRecoveredTimers() {
+	if d.timerHold.awaitsRecoveredTimers() {
 		return false
 	}
 	b.endInputs(ends)

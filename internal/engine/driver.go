@@ -49,7 +49,7 @@ type driver struct {
 	cleaner      entries.Cleaner // used by the loop, or by the commit or tick that is running
 	repairer     rowRepairer
 	backfill     backfill
-	backlog      *takeoverBacklog // nil unless the takeover has recovered wall-clock timers
+	timerHold    timerHold
 	txnSize      transactionSize
 	ledgerBudget ledgerBudget    // used like cleaner
 	eventMemory  *budget.Account // the memory of the unfinished events
@@ -211,11 +211,11 @@ func (d *driver) receive(state *loopState, got partitionapi.PollResult) error {
 	} else {
 		d.waits.Loop.Store(stall.WaitDispatch)
 	}
-	next := d.offsetsAfter(got.Events) // before the dispatch, because a fold may modify its record
+	next := d.timerHold.offsetsAfter(got.Events) // before the dispatch, because a fold may modify its record
 	if err := d.dispatcher.Dispatch(got.Events); err != nil {
 		return err
 	}
-	d.advanceBacklog(next)
+	d.timerHold.advanceBacklog(next)
 	return nil
 }
 
@@ -266,7 +266,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	switch {
 	case state.inFlight != nil || next.tick: // only one commit or tick runs at a time
 	case state.finalCommitBegun:
-		d.saveFinalTimerClock()
+		d.timerHold.saveFinalClock()
 		return next, state.releaseErr
 	case d.cleaner.Len() >= maxCleanupBacklog && state.releaseErr == nil:
 		next.commit, err = d.scheduler.CollectOffset() // changes wait until the cleanup has caught up
@@ -283,7 +283,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		}
 
 		d.flushIfPollWaits()
-		d.saveTimerClock()
+		d.timerHold.saveClock()
 		next.commit, err = d.scheduler.Collect(now)
 
 		// The next transaction may wait to grow, unless this one has left changes for it.

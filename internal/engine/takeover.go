@@ -38,6 +38,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.repairer.d = d
 	d.backfill.d = d
 	d.bounded.d = d
+	d.timerHold.d = d
 	d.slots = f.slots.Join(p.Assigned())
 	defer func() {
 		if err != nil { // otherwise the runner leaves when it stops
@@ -99,7 +100,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.env.OnOvertakenTimer = d.dispatcher.Reporter.OvertakenTimer
 	d.bounded.resume()
 	d.backfill.resume()
-	if err := d.holdRecoveredTimers(); err != nil {
+	if err := d.timerHold.begin(); err != nil {
 		return nil, call.ClassifyRecoveryError(err)
 	}
 	return d, nil
@@ -171,7 +172,7 @@ func (d *driver) serve(ctx context.Context) (err error) {
 	polled := make(chan partitionapi.PollResult)
 	d.spawn(func() { partitionapi.Poll(ctx, p, polled) }, callbackName("Timestamp"))
 	d.bounded.serve(ctx)
-	d.serveBacklog(ctx)
+	d.timerHold.serve(ctx)
 	d.spawn(func() { d.fail(d.run(ctx, polled)) }, callbackName("Key"))
 	return <-d.failed
 }

@@ -27,6 +27,12 @@ const (
 	staleTimerClock = 5 * time.Second
 )
 
+// timerHold does the I/O for the scheduler's hold on the recovered timers.
+type timerHold struct {
+	d       *driver
+	backlog *takeoverBacklog // set by begin; nil unless the takeover has recovered wall-clock timers
+}
+
 // takeoverBacklog has offsets by input. The runner's lock guards it.
 type takeoverBacklog struct {
 	next []int64 // after the last record that was dispatched
@@ -51,10 +57,11 @@ func (r recoveredTimers) clock(committed format.TimerClock) format.TimerClock {
 	return format.TimerClock{At: min(r.savedAt.UnixMilli(), r.earliest-1), Lag: math.MaxInt64}
 }
 
-func (d *driver) wallMillis() int64 { return d.f.clock.Wall(d.f.clock.Now()).UnixMilli() }
+func (h *timerHold) wallMillis() int64 { return h.d.f.clock.Wall(h.d.f.clock.Now()).UnixMilli() }
 
-// holdRecoveredTimers makes the recovered timers of the wall clock wait for the backlog. No call may have run yet.
-func (d *driver) holdRecoveredTimers() error {
+// begin makes the recovered timers of the wall clock wait for the backlog. No call may have run yet.
+func (h *timerHold) begin() error {
+	d := h.d
 	if d.f.spec.Time.Clock().FollowsEvents() {
 		return nil
 	}
@@ -65,61 +72,62 @@ func (d *driver) holdRecoveredTimers() error {
 
 	previous := recovered.clock(d.p.Metadata().Timers())
 	d.scheduler.HoldTimers(previous)
-	d.backlog = &takeoverBacklog{since: cmp.Or(previous.HeldSince, d.wallMillis())}
+	h.backlog = &takeoverBacklog{since: cmp.Or(previous.HeldSince, h.wallMillis())}
 	for _, in := range d.store.Inputs.All {
-		d.backlog.next = append(d.backlog.next, in.Resume)
+		h.backlog.next = append(h.backlog.next, in.Resume)
 	}
 	return nil
 }
 
-// saveTimerClock tells the next owner where the clock of its recovered timers begins, and whether it continues a hold. The caller
+// saveClock tells the next owner where the clock of its recovered timers begins, and whether it continues a hold. The caller
 // holds the lock.
-func (d *driver) saveTimerClock() {
-	hasTimers := d.backlog != nil || d.store.Timers.WasUsed()
+func (h *timerHold) saveClock() {
+	d := h.d
+	hasTimers := h.backlog != nil || d.store.Timers.WasUsed()
 	if !hasTimers || d.f.spec.Time.Clock().FollowsEvents() {
 		return
 	}
 
 	saved := d.p.Metadata().Timers()
-	saved.At = cmp.Or(d.scheduler.CommittedTimerClock(d.wallMillis()), saved.At)
+	saved.At = cmp.Or(d.scheduler.CommittedTimerClock(h.wallMillis()), saved.At)
 	if lag, isKnown := d.p.KnownLag(); isKnown {
 		saved.Lag = lag
 	}
 
 	saved.HeldSince = 0
 	if d.scheduler.Status().IsCatchingUp() {
-		saved.HeldSince = d.backlog.since
+		saved.HeldSince = h.backlog.since
 	}
 	d.p.Metadata().SetTimers(saved)
 }
 
-// saveFinalTimerClock follows the last transaction of a release. With Spec.Persist, that transaction has the clock of its oldest change,
+// saveFinalClock follows the last transaction of a release. With Spec.Persist, that transaction has the clock of its oldest change,
 // and the next owner would take the lag that has built up since for downtime. Only then is the clock worth another commit.
-func (d *driver) saveFinalTimerClock() {
-	committed := d.p.Metadata().Timers()
-	d.saveTimerClock()
+func (h *timerHold) saveFinalClock() {
+	committed := h.d.p.Metadata().Timers()
+	h.saveClock()
 
-	final := d.p.Metadata().Timers()
+	final := h.d.p.Metadata().Timers()
 	if final.Lag > 0 && final.At-committed.At > staleTimerClock.Milliseconds() {
-		d.p.Metadata().MarkChanged()
+		h.d.p.Metadata().MarkChanged()
 	}
 }
 
-// serveBacklog starts the goroutines that end the wait of the recovered timers, if there are any.
-func (d *driver) serveBacklog(ctx context.Context) {
-	if d.backlog != nil {
-		d.goroutines.Go(func() { d.findBacklogEnds(ctx) })
-		d.goroutines.Go(func() { d.watchBacklog(ctx) })
+// serve starts the goroutines that end the wait of the recovered timers, if there are any.
+func (h *timerHold) serve(ctx context.Context) {
+	if h.backlog != nil {
+		h.d.goroutines.Go(func() { h.findBacklogEnds(ctx) })
+		h.d.goroutines.Go(func() { h.watchBacklog(ctx) })
 	}
 }
 
 // findBacklogEnds asks the inputs' leaders until they have answered, or ctx ends. The events behind an open transaction are no part of
 // the backlog, because a running service would not have seen them either.
-func (d *driver) findBacklogEnds(ctx context.Context) {
-	inputs := d.store.Inputs.All
+func (h *timerHold) findBacklogEnds(ctx context.Context) {
+	inputs := h.d.store.Inputs.All
 	var ends []int64
 	for len(ends) < len(inputs) {
-		end, err := d.p.InputEnd(ctx, inputs[len(ends)].Topic, true)
+		end, err := h.d.p.InputEnd(ctx, inputs[len(ends)].Topic, true)
 		if err == nil {
 			ends = append(ends, end)
 		} else if !wait.Sleep(ctx, time.Second) {
@@ -127,61 +135,62 @@ func (d *driver) findBacklogEnds(ctx context.Context) {
 		}
 	}
 
-	d.runner.Do(func() {
-		d.backlog.ends = ends
-		d.checkBacklog()
+	h.d.runner.Do(func() {
+		h.backlog.ends = ends
+		h.checkBacklog()
 	})
 }
 
 // offsetsAfter returns the value of takeoverBacklog.next after the dispatch of polled records, or nil if no timer waits for them.
-func (d *driver) offsetsAfter(records []*kgo.Record) []int64 {
-	if d.backlog == nil || d.backlog.isOver.Load() {
+func (h *timerHold) offsetsAfter(records []*kgo.Record) []int64 {
+	if h.backlog == nil || h.backlog.isOver.Load() {
 		return nil
 	}
 
-	next := slices.Clone(d.backlog.next) // only the caller's goroutine changes it
+	next := slices.Clone(h.backlog.next) // only the caller's goroutine changes it
 	for _, r := range records {
-		next[d.store.Inputs.Index(r.Topic)] = r.Offset + 1
+		next[h.d.store.Inputs.Index(r.Topic)] = r.Offset + 1
 	}
 	return next
 }
 
 // advanceBacklog takes the result of offsetsAfter, once the records have been offered.
-func (d *driver) advanceBacklog(next []int64) {
+func (h *timerHold) advanceBacklog(next []int64) {
 	if next == nil {
 		return
 	}
-	d.runner.Do(func() {
-		d.backlog.next = next
-		d.checkBacklog()
+	h.d.runner.Do(func() {
+		h.backlog.next = next
+		h.checkBacklog()
 	})
 }
 
 // checkBacklog tells the scheduler if the whole backlog has been offered, and otherwise returns the number of offsets that are left, as
 // far as it is known. The caller holds the lock.
-func (d *driver) checkBacklog() (remaining int64) {
-	b := d.backlog
+func (h *timerHold) checkBacklog() (remaining int64) {
+	b := h.backlog
 	for input, end := range b.ends {
-		remaining += max(end-d.p.NextEventOffset(input, b.next[input]), 0)
+		remaining += max(end-h.d.p.NextEventOffset(input, b.next[input]), 0)
 	}
 	if b.ends != nil && remaining == 0 {
-		d.scheduler.EndBacklog()
+		h.d.scheduler.EndBacklog()
 	}
 	return remaining
 }
 
 // watchBacklog blocks until the recovered timers no longer wait, or ctx ends. It reports their wait, and ends it if the backlog is stuck.
-func (d *driver) watchBacklog(ctx context.Context) {
-	defer d.backlog.isOver.Store(true)
+func (h *timerHold) watchBacklog(ctx context.Context) {
+	d := h.d
+	defer h.backlog.isOver.Store(true)
 	defer d.p.ReportTimerWait("")
 
 	progress := backlogProgress{remaining: -1}
 	for wait.Sleep(ctx, backlogInterval) {
 		d.runner.Lock()
-		remaining := d.checkBacklog()
+		remaining := h.checkBacklog()
 		status := d.scheduler.Status()
 		awaitsPolls := !status.HasBacklogEnded()
-		isWaiting, isDue := status.HoldsTimers(d.wallMillis())
+		isWaiting, isDue := status.HoldsTimers(h.wallMillis())
 		folded, _ := status.Progress()
 		queued, _ := status.Unfinished()
 		d.runner.Unlock()
@@ -189,7 +198,7 @@ func (d *driver) watchBacklog(ctx context.Context) {
 		progress.observe(remaining, folded, queued, time.Now())
 		switch {
 		case !isWaiting:
-			d.wake() // for saveTimerClock
+			d.wake() // for saveClock
 			return
 		case awaitsPolls && time.Since(progress.at) >= stuckBacklogTimeout:
 			d.runner.Do(d.scheduler.EndBacklog)
@@ -224,9 +233,9 @@ func (p *backlogProgress) observe(remaining, folded int64, queued int, now time.
 }
 
 // awaitsRecoveredTimers reports whether a bounded run, whose inputs are processed, has yet to fire the timers that have waited for them.
-func (d *driver) awaitsRecoveredTimers() bool {
-	d.runner.Lock()
-	defer d.runner.Unlock()
-	d.scheduler.EndBacklog() // the run can end before the inputs do
-	return d.scheduler.Status().HasOverdueRecoveredTimers()
+func (h *timerHold) awaitsRecoveredTimers() bool {
+	h.d.runner.Lock()
+	defer h.d.runner.Unlock()
+	h.d.scheduler.EndBacklog() // the run can end before the inputs do
+	return h.d.scheduler.Status().HasOverdueRecoveredTimers()
 }
