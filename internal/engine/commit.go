@@ -133,7 +133,7 @@ func (c *commit) send(ctx context.Context) error {
 		b := c.Batch(c.offsets.LastOffsets)
 		if ledger, changed := c.d.dispatcher.Commits.Ledger(); changed {
 			b.Snapshots = append(b.Snapshots, ledger)
-			c.d.ledgerBudget.spend(len(ledger.Value), time.Now())
+			c.d.pacer.ledgerBudget.spend(len(ledger.Value), time.Now())
 		}
 		b.FurtherThrough = c.offsets.LastRecords
 		c.d.warnOfRetention(ctx, b.Outputs)

@@ -51,7 +51,7 @@ type driver struct {
 	backfill     backfill
 	timerHold    timerHold
 	txnSize      transactionSize
-	ledgerBudget ledgerBudget    // used like cleaner
+	pacer        pacer
 	eventMemory  *budget.Account // the memory of the unfinished events
 
 	goroutines sync.WaitGroup // the driver's goroutines
@@ -73,8 +73,6 @@ type loopState struct {
 	ticking          bool
 	tickBegan        time.Time
 	repairsRows      bool // the ticks restore or remove missing rows, and nothing is polled until they have
-	growth           growth
-	round            partitionapi.CommitRound
 	need             timeNeed
 	releaseErr       error // why the partition is being released; nil until then
 	finalCommitBegun bool  // the last transaction before the release has begun
@@ -106,7 +104,8 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 	close(alwaysDue)
 	defer d.waits.Loop.Store(nil)
 
-	state := loopState{growth: growth{previousEnd: d.store.Inputs.FirstPosition()}}
+	var state loopState
+	d.pacer.growth.previousEnd = d.store.Inputs.FirstPosition()
 	d.repairer.plan(&state)
 	pageDue := d.backfill.firstPageDue(ctx)
 	for {
@@ -237,7 +236,7 @@ type action struct {
 	commit      *scheduler.Transaction // nil while a commit or tick is running
 	tick        bool
 	mayWait     bool          // nothing waits for the next transaction
-	isPaced     bool          // the next transaction waits; see driver.untilCommit
+	isPaced     bool          // the next transaction waits; see pacer.untilCommit
 	pollLimit   *stall.Wait   // why polling must pause, or nil
 	replanAfter time.Duration // the longest time until the next plan, or 0 for no limit
 	lostOrder   string        // why outputs have left their time order since the last plan, or ""
@@ -270,12 +269,12 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		return next, state.releaseErr
 	case d.cleaner.Len() >= maxCleanupBacklog && state.releaseErr == nil:
 		next.commit, err = d.scheduler.CollectOffset() // changes wait until the cleanup has caught up
-	case d.letsTransactionGrow(state, now):
-		next.replanWithin(state.growth.until.Sub(now))
+	case d.pacer.letsTransactionGrow(now):
+		next.replanWithin(d.pacer.growth.until.Sub(now))
 	default:
 		next.mayWait = !d.isCommitAwaited(state)
 		if next.mayWait {
-			if rest := d.untilCommit(state, time.Now()); rest > 0 {
+			if rest := d.pacer.untilCommit(time.Now()); rest > 0 {
 				next.replanWithin(rest)
 				next.isPaced = true
 				break
@@ -289,7 +288,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		// The next transaction may wait to grow, unless this one has left changes for it.
 		tookAllChanges := err == nil && !next.commit.Empty() && !next.commit.HasMore
 		if tookAllChanges {
-			state.growth.collected(next.commit.Through.Offset, d.dispatcher.ExpectedArrival(), now)
+			d.pacer.growth.collected(next.commit.Through.Offset, d.dispatcher.ExpectedArrival(), now)
 		}
 	}
 
@@ -332,7 +331,7 @@ func (d *driver) execute(ctx context.Context, state *loopState, next action) err
 		return err
 	}
 
-	d.applyCommitRound(state, c, next.mayWait)
+	d.pacer.applyCommitRound(c, next.mayWait)
 	switch {
 	case !c.Empty():
 		start(func() error { return c.run(ctx) }, callbackName("DeadLettered"))

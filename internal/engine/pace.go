@@ -5,32 +5,42 @@ import (
 
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 )
+
+// pacer decides how long the next transaction waits.
+type pacer struct {
+	d            *driver
+	growth       growth                   // only the loop uses it
+	round        partitionapi.CommitRound // the member's round that the next transaction has joined; only the loop uses it
+	ledgerBudget ledgerBudget             // the running commit spends it, and the loop reads it while none is running
+}
 
 // untilCommit returns how long to delay a transaction for which isCommitAwaited is false. Zero or less means no
 // delay. The transaction first waits until ledgerBudget allows another write of the ledger. untilCommit then
 // joins the member's next round of commits (see persistence.TransactionInterval), and returns the time until
 // that round. The caller holds the lock.
-func (d *driver) untilCommit(state *loopState, now time.Time) time.Duration {
-	status := d.scheduler.Status()
+func (p *pacer) untilCommit(now time.Time) time.Duration {
+	status := p.d.scheduler.Status()
 	switch {
-	case state.round.IsJoined():
-		return state.round.Until(now)
+	case p.round.IsJoined():
+		return p.round.Until(now)
 	case !status.HasDueChanges(): // joining would use up a round that a later event may need
 		return 0
 	}
 
-	if d.ledgerBudget.remainingDelay(now, 0) > 0 {
-		if rest := d.ledgerBudget.remainingDelay(now, d.ledgerCredit(now)); rest > 0 {
+	if p.ledgerBudget.remainingDelay(now, 0) > 0 {
+		if rest := p.ledgerBudget.remainingDelay(now, p.ledgerCredit(now)); rest > 0 {
 			return rest
 		}
 	}
-	state.round.Join(d.p, now)
-	return state.round.Until(now)
+	p.round.Join(p.d.p, now)
+	return p.round.Until(now)
 }
 
 // ledgerCredit returns the number of ledgers by which the next transaction may exceed the budget. The caller holds the lock.
-func (d *driver) ledgerCredit(now time.Time) int {
+func (p *pacer) ledgerCredit(now time.Time) int {
+	d := p.d
 	atBest := &chain.Progress{Partition: d.p, Watermark: d.dispatcher.Watermark()}
 	switch {
 	case d.scheduler.Status().HasOutputs():
@@ -45,28 +55,28 @@ func (d *driver) ledgerCredit(now time.Time) int {
 // If the transaction may wait and has only watermark records, pace removes those records until the round
 // begins. A transaction that does write uses up the partition's round, so the next transaction must join a new
 // round.
-func (d *driver) applyCommitRound(state *loopState, c *commit, mayWait bool) {
+func (p *pacer) applyCommitRound(c *commit, mayWait bool) {
 	if mayWait && c.HasOnlyAnnouncements() {
 		now := time.Now()
-		state.round.Join(d.p, now)
-		if state.round.Until(now) > 0 {
-			d.links.Announcer.Withdraw()
+		p.round.Join(p.d.p, now)
+		if p.round.Until(now) > 0 {
+			p.d.links.Announcer.Withdraw()
 			c.Outputs = nil
-			d.wake() // the next plan waits for the round
+			p.d.wake() // the next plan waits for the round
 		}
 	}
 
 	if !c.Empty() && !c.HasMore { // changes that did not fit belong to the same round
-		state.round.Leave()
+		p.round.Leave()
 	}
 }
 
 // letsTransactionGrow reports whether the due changes should wait. They do not if anything waits for their commit. The caller holds the lock.
-func (d *driver) letsTransactionGrow(state *loopState, now time.Time) bool {
-	if !d.f.spec.GrowsInBacklog() || !now.Before(state.growth.until) {
+func (p *pacer) letsTransactionGrow(now time.Time) bool {
+	if !p.d.f.spec.GrowsInBacklog() || !now.Before(p.growth.until) {
 		return false
 	}
-	return !d.scheduler.Status().NeedsCommit() && !d.pollWaitsForCommit()
+	return !p.d.scheduler.Status().NeedsCommit() && !p.d.pollWaitsForCommit()
 }
 
 // This file lets a job's transactions grow in a backlog. A larger one writes each changed key once for more events, fills its

@@ -39,6 +39,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	d.backfill.d = d
 	d.bounded.d = d
 	d.timerHold.d = d
+	d.pacer.d = d
 	d.slots = f.slots.Join(p.Assigned())
 	defer func() {
 		if err != nil { // otherwise the runner leaves when it stops
