@@ -180,7 +180,7 @@ func (b *backfill) visitPage(t *tickCall, keys []keystate.PageKey) (visited int,
 	bytes := 0
 	visit := func(k *call.Key) error {
 		return usercode.Guard(func() error {
-			size, err := b.visitKey(t, k)
+			size, err := b.recomputeAndResend(t, k)
 			bytes += size
 			return err
 		})
@@ -200,9 +200,9 @@ func (b *backfill) visitPage(t *tickCall, keys []keystate.PageKey) (visited int,
 	return visited, nil
 }
 
-// visitKey recomputes a key's row if the deploy requires that, and resends the row to the topics that need
+// recomputeAndResend recomputes a key's row if the deploy requires that, and resends the row to the topics that need
 // it. It returns the size of the outputs of both steps.
-func (b *backfill) visitKey(t *tickCall, k *call.Key) (bytes int, err error) {
+func (b *backfill) recomputeAndResend(t *tickCall, k *call.Key) (bytes int, err error) {
 	spec := &b.d.f.spec
 	if !k.Exists() { // it was deleted, which all consumers have been told
 		k.Skip()

@@ -75,13 +75,13 @@ func (c *commit) apply(ctx context.Context, b persistence.Batch) error {
 		return d.p.Apply(ctx, b)
 	}
 	if c.isAtomic || chain.PartitionCount(d.placement) > 1 {
-		return d.applyPacked(ctx, b)
+		return c.applyPacked(ctx, b)
 	}
 
 	// The events of a flow with one partition announce their own time.
 	return applyUnpacked(b, func(b persistence.Batch) error {
 		d.links.Announcer.AnnounceInEvents(c.linkProgress(), b.Outputs)
-		return d.applyPacked(ctx, b)
+		return c.applyPacked(ctx, b)
 	})
 }
 
@@ -106,7 +106,8 @@ func applyUnpacked(b persistence.Batch, apply func(persistence.Batch) error) err
 // applyPacked commits a batch. If the links carry packs (records that hold many events), it packs the outputs
 // first, and if a pack is refused, it tries again with one record per event. The indexes in a
 // persistence.RefusedError refer to b.Outputs.
-func (d *driver) applyPacked(ctx context.Context, b persistence.Batch) error {
+func (c *commit) applyPacked(ctx context.Context, b persistence.Batch) error {
+	d := c.d
 	if d.packer == nil {
 		return applyUnpacked(b, func(b persistence.Batch) error { return d.p.Apply(ctx, b) })
 	}
