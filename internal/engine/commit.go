@@ -26,49 +26,12 @@ type commit struct {
 	tickFailure *failure.Failure // set if it carries the dead letter of a tick
 }
 
-func (d *driver) newCommit(t *scheduler.Transaction) *commit {
-	t.Entries = d.repairer.takeEntries() // after the collection, so that these cover its events
-
-	c := &commit{Transaction: t, d: d}
-	c.chooseOffsets()
-	return c
-}
-
 func (c *commit) chooseOffsets() {
 	c.offsets = c.d.dispatcher.Commits.OffsetsAt(c.Through, c.Covered)
 	if c.HoldsOffsets { // a record's outputs are incomplete, and a barrier would take its committed offset as proof that they are written
 		c.offsets.LastRecords = nil
 	}
 }
-
-// prepareCommit returns the commit for a collected transaction, and adds the watermark records that are due. If
-// cleansUp is set, it also adds tombstones for some entries of dropped collections, which may read the local
-// store.
-func (d *driver) prepareCommit(t *scheduler.Transaction, cleansUp bool) (*commit, error) {
-	c := d.newCommit(t)
-	if cleansUp && d.cleaner.Len() > 0 {
-		d.waits.Loop.Store(stall.WaitStoredGarbage)
-		defer d.waits.Loop.Store(nil)
-
-		_, written := t.Size() // deleting at least as many lets the cleanup keep up
-		tombstones, err := d.cleaner.Next(minCleanupRecords + written)
-		if err != nil {
-			return nil, fmt.Errorf("flow: deleting a dropped collection: %w", err)
-		}
-		t.Entries = append(t.Entries, tombstones...)
-	}
-
-	c.addAnnouncements()
-	return c, nil
-}
-
-const (
-	// minCleanupRecords is the number of tombstones for dropped collections that a transaction may add to its
-	// other records. It is small enough not to delay them noticeably.
-	minCleanupRecords = 4000
-	// maxCleanupBacklog is the number of dropped collections at which transactions do nothing but delete them.
-	maxCleanupBacklog = 50_000
-)
 
 // run commits the transaction. Unless that is atomic, it has the scheduler roll back the keys whose records are rejected, and tries
 // again with the rest. If the transaction is empty, run only moves the offsets, and does not wait for the brokers.

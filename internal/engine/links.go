@@ -62,12 +62,6 @@ func (c *commit) linkProgress() *chain.Progress {
 	return progress
 }
 
-func (d *driver) earliestUncollectedTimer() int64 {
-	d.runner.Lock()
-	defer d.runner.Unlock()
-	return d.scheduler.EarliestUncollectedTimer()
-}
-
 // apply commits a batch in the form that its links need. A persistence.RefusedError has the indexes of the given outputs.
 func (c *commit) apply(ctx context.Context, b persistence.Batch) error {
 	d := c.d

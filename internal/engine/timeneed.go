@@ -46,31 +46,3 @@ func (n *timeNeed) update(settings call.NeedSettings, state waitingState, now ti
 	}
 	return format.TimeNeed{}
 }
-
-// declareTimeNeed tells upstream steps which advances of event time the partition is waiting for, so that they
-// can save announcements. It updates the commit metadata only if that need has changed. The caller holds the
-// lock.
-func (d *driver) declareTimeNeed(need *timeNeed, now time.Time) {
-	spec := &d.f.spec
-	if !d.f.DeclaresTimeNeed() {
-		return
-	}
-
-	// All partitions run the same function, so a timer in one of them predicts timers in the others.
-	if d.store.Timers.WasUsed() && !d.f.hadTimer.Load() {
-		d.f.hadTimer.Store(true)
-	}
-
-	status := d.scheduler.Status()
-	state := waitingState{
-		isBusy:    !status.IsIdle() || d.dispatcher.Commits.Queued() > 0,
-		nextTimer: spec.Time.WatermarkAt(d.store.Timers.Earliest()),
-		hadTimer:  d.f.hadTimer.Load(),
-	}
-	state.finished, _ = status.Progress()
-
-	if current := need.update(spec.NeedSettings, state, now); current != need.declared {
-		need.declared = current
-		d.p.Metadata().SetTimeNeed(current)
-	}
-}
