@@ -3,8 +3,8 @@
 // A [Flow] has one driver for each partition that it owns. The driver does the I/O, and leaves the decisions to package scheduler.
 // docs/internals/engine.md follows one event from its poll to its commit.
 //
-//   - takeover.go connects a partition's parts, driver.go is its loop, and commit.go writes a transaction.
-//   - links.go, bounded.go, tick.go and storage*.go each connect one feature.
+//   - driver.go takes a partition over and runs its loop. commit.go writes a transaction, and pace.go decides when.
+//   - links.go, tick.go, timerhold.go, bounded.go, backfill.go, missingrows.go and storage*.go each connect one feature.
 //   - query*.go answers queries, and monitoring.go reports.
 //   - stepper.go replaces the loop for flow.TestDriver.
 package engine

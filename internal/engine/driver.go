@@ -509,13 +509,11 @@ func (d *driver) declareTimeNeed(need *timeNeed, now time.Time) {
 	}
 }
 
-// This file decides when polling pauses. Its callers hold the lock.
-
 // budgetInterval is how often a partition at its share of the memory budget checks whether the share has grown. Nothing else
 // wakes it if its events wait behind a stuck key.
 const budgetInterval = 250 * time.Millisecond
 
-// pollLimit returns why polling must pause, or nil.
+// pollLimit returns why polling must pause, or nil. The caller holds the lock.
 func (d *driver) pollLimit() *stall.Wait {
 	if limit := d.inFlightLimit(); limit != nil {
 		return limit
@@ -533,7 +531,7 @@ func (d *driver) pollLimit() *stall.Wait {
 }
 
 // inFlightLimit returns the limit that the queued and running events have reached, or nil. It also reports the
-// memory of those events to the member's budget, which all partitions share.
+// memory of those events to the member's budget, which all partitions share. The caller holds the lock.
 func (d *driver) inFlightLimit() *stall.Wait {
 	events, bytes := d.scheduler.Status().Unfinished()
 	memberFull := d.eventMemory.Full(bytes + events*limits.EventOverhead)
@@ -550,12 +548,14 @@ func (d *driver) inFlightLimit() *stall.Wait {
 
 // flushIfPollWaits overrides Spec.Persist if polling waits for the offset, which unwritten changes hold back. That is the case if
 // dead letters fill the in-flight limit, or source offsets the cache. It does the same for a ledger that has grown too large.
+// The caller holds the lock.
 func (d *driver) flushIfPollWaits() {
 	if d.pollWaitsForCommit() {
 		d.scheduler.Flush()
 	}
 }
 
+// pollWaitsForCommit reports whether polling is paused until a commit, or the ledger needs one. The caller holds the lock.
 func (d *driver) pollWaitsForCommit() bool {
 	onlyCommitMakesRoom := d.scheduler.Status().IsIdle() && d.inFlightLimit() != nil
 	return onlyCommitMakesRoom || d.storage.pollLimit() != nil || d.dispatcher.Commits.LedgerNeedsFlush()

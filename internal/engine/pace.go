@@ -79,13 +79,11 @@ func (p *pacer) letsTransactionGrow(now time.Time) bool {
 	return !p.d.scheduler.Status().NeedsCommit() && !p.d.pollWaitsForCommit()
 }
 
-// This file lets a job's transactions grow in a backlog. A larger one writes each changed key once for more events, fills its
-// packs, and shares its requests among more records.
-
 // growthTime is the time between the starts of two transactions in a backlog.
 const growthTime = limits.BacklogAge / limits.BacklogDelayShare
 
-// growth decides how long the next transaction waits for more changes.
+// growth decides how long the next transaction waits for more changes in a job's backlog. A larger transaction writes each changed key
+// once for more events, fills its packs, and shares its requests among more records.
 type growth struct {
 	previousEnd int64 // the last position of the previous transaction
 	until       time.Time

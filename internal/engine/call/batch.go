@@ -17,6 +17,9 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 )
 
+// This file has the two ways in which several events can share a call. An event batch has consecutive events of a fold without
+// state. A key batch has events of one key, which need not be consecutive.
+
 // EventBatch lets consecutive events share one call, with FoldPromises.FoldsInEventBatches. Each is folded as usual, with its own
 // attempts. An event joins the batch if it leaves nothing but what it has passed to Key.EmitInEventBatch. The first that does not
 // join ends the call, and has the call's Result to itself. So a batch needs no rules for failures and late events.

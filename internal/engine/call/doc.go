@@ -2,8 +2,8 @@
 //
 //   - spec*.go: the [Spec], with its validation and the rules that follow from it. Packages flow and stream each build one.
 //   - call.go and attempt.go: [Call.Run] folds an event or fires a timer, with retries, and leaves a [Result].
-//   - key*.go, scope.go, part.go and delivery.go: what a fold can do.
-//   - inorder.go, delayed.go, links.go, end.go, timers.go, eventbatch.go, keybatch.go and visit.go: what each feature adds.
+//   - inorder.go and batch.go: the calls of events that wait for their time, and of events that share a call.
+//   - key.go, emit.go, part.go and scope.go: what a fold can do with its [Key].
 //
 // The subfolders have what a call does with its key's collections.
 package call

@@ -14,6 +14,8 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 )
 
+// This file has the ways in which a fold emits records. A record for a link also gets its time and its order here.
+
 // Emit adds records to the attempt's outputs, and does nothing once the Key has expired. Outputs can inherit a
 // link's headers from the event. A flow without links removes those headers, because they would make a receiver
 // wait for watermark records.
@@ -59,8 +61,6 @@ func (k *Key) ReportLate(event *kgo.Record) {
 		k.Emit(failure.LateRecord(topic, CloneRecord(event), k.scope.task.OrderTime))
 	}
 }
-
-// This file gives the records that a call emits to links their time and their order.
 
 // AddLinkHeaders gives each record for a link in outputs[from:] its event time and its order among the events of
 // that time, and puts the resulting record in the original's place. describe returns the time and order of the

@@ -129,12 +129,12 @@ func (c *Call) scheduleWaiting(at int64) {
 	c.setTimers(timer.With(c.currentTimers(), timer.Waiting, at))
 }
 
-// This file keeps an event whose arrival time is only an estimate from missing a deadline. The event precedes its key's timers from
-// its earliest arrival on, and new deadlines count from its latest arrival. Package arrival finds those two times.
-
 // keepDeadline keeps an event whose arrival time is only an estimate from missing a deadline. If one of the
 // key's waiting events may have arrived before the key's next timer, keepDeadline makes the waiting events due
 // one millisecond before that timer, so that they are folded first.
+//
+// Package arrival finds an event's earliest and latest arrival. The event precedes its key's timers from the earliest arrival on,
+// and new deadlines count from the latest (Key.ArrivedBy).
 func (c *Call) keepDeadline() error {
 	timers := c.currentTimers()
 	timerIsFirst := timer.DueAt(timers, timer.Waiting) != 0 && timers[0].Name != timer.Waiting

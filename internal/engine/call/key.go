@@ -116,8 +116,6 @@ func (a *Attempt) reset() {
 	}
 }
 
-// This file connects a Key to the public types that wrap it, and allocates Keys where there are none.
-
 // SealedKey is a Key whose methods are not promoted to a public type that embeds it.
 type SealedKey struct{ key Key }
 
@@ -246,9 +244,7 @@ func (k *Key) EventTime() time.Time {
 	return time.UnixMilli(k.orderTime)
 }
 
-// This file is about delayed events, which are behind the grace period but accepted.
-
-// Times describes the event of a call, in Unix milliseconds.
+// Times describes the event of a call, in Unix milliseconds. A delayed event is behind the grace period, but accepted.
 type Times struct {
 	EventTime     int64 // the time that the event came with
 	OrderTime     int64 // the time at which it is folded; after EventTime for a delayed event

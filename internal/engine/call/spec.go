@@ -136,7 +136,7 @@ type FoldPromises struct {
 // StepSettings follow from the job's settings and the step's place in its graph. Package program sets them, and they are final when
 // graph.Step.Build returns. Times are Unix milliseconds.
 type StepSettings struct {
-	// IsJob says that the spec belongs to a job. The methods above say what follows from that.
+	// IsJob says that the spec belongs to a job. Spec.ManagedLinks and the four methods after it say what follows from that.
 	IsJob   bool
 	Wording *wording.Job // nil words the messages for a flow
 
@@ -304,8 +304,6 @@ func (s *Spec) KeyTypeOf(recordKey []byte) string {
 func (s *Spec) UsesCollections() bool {
 	return len(s.Collections) > 0 || s.Time.InOrder() || s.HasLedger || s.RowReader != nil
 }
-
-// This file has the settings that flow.Spec does not offer. Each zero value gives the behavior that package flow documents.
 
 // ManagedLinks reports whether each link has no other sender, keeps its records until they are processed, and never gets an event
 // twice. Its receiver judges outputs that are older than the link delay allows. The engine checks none of that.

@@ -25,6 +25,9 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
+// This file checks a Spec: by itself in Prepare, then against the cluster's topics, and at each takeover against the partition's
+// inputs and stored entries.
+
 // Prepare validates the spec and applies its defaults.
 func (s *Spec) Prepare() error {
 	errs := []error{codecs.Check(s.Codec)}
@@ -115,8 +118,6 @@ func (s *Spec) checkEventTime(invalid func(string, ...any)) {
 		invalid("IdleTimeout %v: requires WatermarkClock", s.IdleTimeout)
 	}
 }
-
-// This file has the rules of Spec.InOrder. The calls that apply them are in inorder.go.
 
 func (s *Spec) checkInOrder(invalid func(string, ...any)) {
 	if s.Time.Grace() < 0 {

@@ -17,6 +17,8 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// This file has what a Spec says about links and rekeyed topics.
+
 // linkOutputs returns the settings for the headers of the records that calls emit to links, or nil if Spec.Links is
 // empty. A link that a Rekey writes is reserved for the forwarded events.
 func (s *Spec) linkOutputs() *link.Outputs {

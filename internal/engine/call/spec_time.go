@@ -21,6 +21,8 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// This file has what a Spec says about time: how an event gets its time, and with InOrder, whether the event must wait.
+
 // ErrTimestamp is flow.ErrTimestamp.
 var ErrTimestamp = errdefs.ErrTimestamp
 

@@ -205,11 +205,10 @@ func (d *Dispatcher) wallClock() (now, latest time.Time) {
 	return now, wait.Later(latest, d.Partition.PastUntil())
 }
 
-// This file finds the key and the times of a record. Throughout, latest is the latest time that it can be on the wall clock, against
-// which timestamps are validated.
-
 // buildTask fills an empty task with a record's key and times, moves the clock, and decides whether the event is late. It returns false for
 // a watermark record, which needs no fold. An error ends the ownership; one that fails only this event is in t.Err.
+//
+// Here and in the functions below, latest is the latest time that it can be on the wall clock, against which timestamps are validated.
 func (d *Dispatcher) buildTask(t *call.Task, record *kgo.Record, now, latest time.Time) (isEvent bool, _ error) {
 	t.Event = record
 	t.Source = d.Inputs.SourceOf(record)

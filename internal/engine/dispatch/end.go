@@ -5,7 +5,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file ends the time of inputs, at the end of a bounded run or when a link's sender has ended.
+// The time of an input ends at the end of a bounded run, or when a link's sender has ended.
 
 // endTracker keeps the newest time before the end, which the outputs of the last timers get, and tells the calls when the end has come.
 type endTracker struct {

@@ -11,7 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file advances event time without a new record.
+// This file advances event time without a new record: by the periodic checks, and at the end of a bounded run.
 
 // WatermarkInterval is how often Dispatcher.MaintainWatermark must be called under WatermarkClock.
 const WatermarkInterval = 500 * time.Millisecond

@@ -12,6 +12,8 @@
 //
 // Calls overlap if Next is used again before Finish. The later calls of a busy key then wait, and others pass them.
 //
+// scheduler.go has the first three steps. commit.go has the others, and begins with an example.
+//
 // # Terms
 //
 //   - A key is busy from Next until Finish, and otherwise free.
@@ -54,11 +56,11 @@
 // # Event time
 //
 // Event time defines the sequence itself, so it is not confined to one place. Its machinery is in order.go and eventtime.go, and
-// these files also test Scheduler.orderTime:
+// these files also test Scheduler.eventTime:
 //
-//   - next.go: timers fire in sequence order instead of alternating with events, and no call passes an isolated key.
-//   - scheduler.go: outputOrder is told of each call that emits, ends or is stuck.
-//   - rollback.go: a rejection also rolls back the uncommitted outputs of other keys.
+//   - scheduler.go: timers fire in sequence order instead of alternating with events, and no call passes an isolated key.
+//     outputOrder is told of each call that emits, ends or is stuck.
+//   - commit.go: a rejection also rolls back the uncommitted outputs of other keys.
 //   - status.go: the events' clock decides which timers are due, and events and bounded runs wait for those.
 //
 // The subfolders have the goroutines that run the scheduler's calls, and the cache of its keys.

@@ -214,9 +214,6 @@ func (sched *Scheduler) markLatestConcurrent() {
 	sched.Store.Timers.Remove(&s.Entry.Scheduled) // the timers of a busy key must not fire; Finish puts them back
 }
 
-// This file lets consecutive events share a call; see call.EventBatch. Only new events do. Those of a rollback are replayed one by one,
-// so that a second rejection shows which of them is at fault.
-
 // waitsForOnlyKey reports whether all events wait for a running call. They must not be parked then, because an event batch may be
 // reading them, and because parked events form no batch.
 func (sched *Scheduler) waitsForOnlyKey() bool {
@@ -375,7 +372,8 @@ func (sched *Scheduler) beginEvent(next *choice) *ScheduledCall {
 	return s
 }
 
-// mayBeginEventBatch reports whether the event that is about to leave the inbox for the given call can begin an event batch.
+// mayBeginEventBatch reports whether the event that is about to leave the inbox for the given call can begin an event batch
+// (call.EventBatch). The events of a rollback cannot. They are replayed one by one, so that a second rejection shows which is at fault.
 func (sched *Scheduler) mayBeginEventBatch(s *ScheduledCall) bool {
 	if !sched.spec.FoldsInEventBatches || s.Key == "" {
 		return false

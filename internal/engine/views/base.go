@@ -279,8 +279,6 @@ func (v *viewBase) publishProgress(partition int32, p persistence.TableProgress)
 	v.partitions[partition] = p
 }
 
-// This file calls the user's codec and Config.Undecodable, and fails the view if a callback fails.
-
 // decodeRow decodes a record's value. It retries a transient error until ctx ends, and a fatal one fails the view.
 func decodeRow(ctx context.Context, v *viewBase, cfg *Config, key string, value []byte, headers []kgo.RecordHeader) (state codecs.Pointer, err error) {
 	v.observeRow(key)
