@@ -75,15 +75,15 @@ func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.untyped().serveState(w, r)
 }
 
-// handler is a Handler without its state type.
+// handler is a Handler without its state type. Each request gets its own, so it needs no lock, and useTable may change it.
 type handler struct {
-	flow           flowQueries
-	module         *persistence.Module
-	forwardHeaders []string
-	client         *http.Client
-	timeout        time.Duration
-	table          *served.Table // nil for a flow
-	lastCommitted  bool
+	flow           flowQueries         // reads and encodes this member's states, of a flow or of a table
+	module         *persistence.Module // knows the partitions' owners and their addresses
+	forwardHeaders []string            // copied to the requests to other members, in addition to Accept
+	client         *http.Client        // for those requests; nil for http.DefaultClient
+	timeout        time.Duration       // for the whole request, including forwarding
+	table          *served.Table       // converts keys between their text and their stored form; nil for a flow
+	lastCommitted  bool                // a query for a key does not wait for its pending change
 }
 
 // typedHandler is a *Handler of any state type.

@@ -35,40 +35,42 @@ import (
 // A failed transaction ends the ownership and discards all state in memory, so no later ownership builds on an uncommitted effect.
 // The exception is a record that the brokers will never accept; see scheduler.Scheduler.Rejected.
 type driver struct {
+	// takeOver and serve set the fields before the loop starts. A comment says who uses a field if it changes afterwards.
+
 	f         *Flow
 	p         partitionapi.Partition
-	placement *persistence.Placement // nil until the partition is served
-	env       *call.Env
-	slots     *slots.Slots
+	placement *persistence.Placement // which partition a key belongs to; nil until the partition is served
+	env       *call.Env              // what all calls of the ownership share
+	slots     *slots.Slots           // the partition's share of the member's workers
 
-	runner    *runner.Runner // its lock guards the scheduler and the store
-	scheduler *scheduler.Scheduler
-	store     *keystate.Store
+	runner    *runner.Runner       // runs the calls; "the lock" in this package is the runner's
+	scheduler *scheduler.Scheduler // guarded by the lock
+	store     *keystate.Store      // the keys in memory and their timers; guarded by the lock
 
-	storage      storage
-	storedLedger []byte // the ledger that storage.open has recovered for the dispatcher, or nil
-	dispatcher   *dispatch.Dispatcher
-	links        *chain.Sender // nil without links and rekeyed topics
-	packer       *chain.Packer // nil unless the links carry packs
-	alignment    *chain.Alignment
-	bounded      boundedRun
-	cleaner      entries.Cleaner // used by the loop, or by the commit or tick that is running
-	repairer     rowRepairer
-	backfill     backfill
-	timerHold    timerHold
-	txnSize      transactionSize
-	pacer        pacer
-	eventMemory  *budget.Account // the memory of the unfinished events
+	storage      storage              // where the keys are: all in memory, or in a local store
+	storedLedger []byte               // the ledger that storage.open has recovered for the dispatcher, or nil
+	dispatcher   *dispatch.Dispatcher // turns polled records into tasks; the loop drives it
+	links        *chain.Sender        // announces the time in each commit; nil without links and rekeyed topics
+	packer       *chain.Packer        // packs the outputs of the running commit; nil unless the links carry packs
+	alignment    *chain.Alignment     // the loop reports the inputs' times to it; nil without a watermark
+	bounded      boundedRun           // ends the inputs of a bounded run
+	cleaner      entries.Cleaner      // deletes dropped collections; used by the loop, or by the commit or tick that is running
+	repairer     rowRepairer          // restores the rows of a table that an earlier owner could not decode
+	backfill     backfill             // applies a deploy to the stored rows
+	timerHold    timerHold            // makes recovered wall-clock timers wait for the backlog
+	txnSize      transactionSize      // the scheduler's limits for one transaction, which each commit adjusts
+	pacer        pacer                // delays the transactions that nothing waits for
+	eventMemory  *budget.Account      // the memory of the unfinished events; the loop reports it under the lock
 
-	goroutines sync.WaitGroup // the driver's goroutines
+	goroutines sync.WaitGroup // serve waits for them before it returns
 	failed     chan error     // holds the error that ends the ownership
 	wakeup     chan struct{}  // makes the loop plan again
 
-	waits           stall.Waits
-	persistWait     *stall.Wait      // the current Persist interval
-	tickStart       wait.AtomicTime  // when the running Spec.Tick began; zero if none is running
-	orderLogged     time.Time        // when the log last said that outputs have left their order
-	pauseLogged     bool             // the log has reported the current pause at the limit on deletions
+	waits           stall.Waits      // what the partition is waiting for; any goroutine may write it, and the module's watchdog reads it
+	persistWait     *stall.Wait      // the current Persist interval; only the loop uses it
+	tickStart       wait.AtomicTime  // when the running Spec.Tick began, for the watchdog; zero if none is running
+	orderLogged     time.Time        // when the loop last logged that outputs have left their order
+	pauseLogged     bool             // the loop has logged the current pause at the limit on deletions
 	onTransientTick func(int, error) // reports a tick's transient error before its retry; nil if ticks cannot be undone
 }
 
@@ -249,12 +251,12 @@ func (d *driver) retryTransientErrors(ctx context.Context) {
 type loopState struct {
 	inFlight         chan error // delivers the result of the commit or tick that is running; nil if there is none
 	tickDue          bool       // a tick waits or is running
-	ticking          bool
-	tickBegan        time.Time
-	repairsRows      bool // the ticks restore or remove missing rows, and nothing is polled until they have
-	need             timeNeed
-	releaseErr       error // why the partition is being released; nil until then
-	finalCommitBegun bool  // the last transaction before the release has begun
+	ticking          bool       // inFlight belongs to a tick
+	tickBegan        time.Time  // the start of the running or latest tick
+	repairsRows      bool       // the ticks restore or remove missing rows, and nothing is polled until they have
+	need             timeNeed   // what the partition has last told earlier steps about the times that it waits for
+	releaseErr       error      // why the partition is being released; nil until then
+	finalCommitBegun bool       // the last transaction before the release has begun
 }
 
 // run is the driver's loop. It returns the error that ends the ownership.

@@ -21,24 +21,25 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
-// Flow has what the partitions of one member share.
+// Flow has what the partitions of one member share. It has no lock: each field is final before the first takeover, or is safe for
+// concurrent use.
 type Flow struct {
-	spec        call.Spec
-	slots       *slots.Pool // limits concurrent folds to Spec.Workers
-	stats       stats.Registry
-	notices     dispatch.Notices
-	serving     queryRegistry
-	aligned     chain.AlignedMembers
-	retention   *retention.Monitor
-	customKey   bool  // whether the user supplied Spec.Key
-	codecLoss   error // names the part of the state that the codec drops; nil if there is none
-	notPortable error // names a type whose JSON depends on the version of Go; nil if there is none
+	spec        call.Spec            // prepared by New, and final afterwards
+	slots       *slots.Pool          // limits concurrent folds to Spec.Workers
+	stats       stats.Registry       // sums up the current and past partitions
+	notices     dispatch.Notices     // counts late events, and limits the log lines that all partitions would repeat
+	serving     queryRegistry        // the drivers that answer queries
+	aligned     chain.AlignedMembers // keeps one partition from reading far ahead of the others in event time
+	retention   *retention.Monitor   // finds the outputs that Kafka would soon delete because of their event time
+	customKey   bool                 // whether the user supplied Spec.Key
+	codecLoss   error                // names the part of the state that the codec drops; nil if there is none
+	notPortable error                // names a type whose JSON depends on the version of Go; nil if there is none
 
-	keepCommitted atomic.Bool // LastCommitted has been called
+	keepCommitted atomic.Bool // LastCommitted has been called, so the schedulers keep the committed state of changed keys
 	hadTimer      atomic.Bool // a key has had a timer; set only with call.NeedSettings
 
-	clock     call.MachineClock
-	transient failure.Transient
+	clock     call.MachineClock // the source of time, which tests can replace
+	transient failure.Transient // whether a transient error was seen, after which new ownerships make their calls undoable
 }
 
 // New validates spec and applies its defaults. It takes ownership of the spec's maps and slices.

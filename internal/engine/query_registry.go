@@ -10,9 +10,9 @@ import (
 type queryRegistry struct {
 	mu             sync.Mutex
 	drivers        map[*driver]bool
-	modules        map[*persistence.Placement][]*driver // the result of byModule; nil after live has changed
+	modules        map[*persistence.Placement][]*driver // the result of byModule; nil after drivers has changed
 	modulesByGroup map[string]int                       // number of modules in Flow.Run, by consumer group
-	peak           int                                  // highest len(running) since it was last 0; a stopped group's keys are served elsewhere
+	peak           int                                  // highest len(modulesByGroup) since it was last 0; a stopped group's keys are served elsewhere
 }
 
 // addGroup registers a running module of a consumer group until remove is called.

@@ -210,7 +210,7 @@ type tickCall struct {
 	ctx      context.Context
 	pause    scheduler.TickPause
 	undoable bool
-	now      int64 // see scheduler.TickPause.BeginAttempt
+	now      int64 // the event time that the visits see
 
 	outputs  []*kgo.Record
 	changed  bool

@@ -217,7 +217,7 @@ func (h *timerHold) watchBacklog(ctx context.Context) {
 type backlogProgress struct {
 	at        time.Time
 	remaining int64 // the offsets that are not offered yet
-	folded    int64 // see scheduler.Status.Progress
+	folded    int64 // the number of events that have finished
 	offered   int64 // the value of folded once the backlog's offered events have finished
 }
 

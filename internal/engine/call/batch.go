@@ -37,10 +37,10 @@ type EventBatch struct {
 	bytes         int             // of outputs and unroutedPacks
 
 	// The events reuse this memory.
-	order  link.Order   // see link.PartitionOrder
+	order  link.Order   // the start of each output's order in a link: the input topic and the partition
 	frames []pack.Frame // by the index of the output
-	event  kgo.Record   // see cloneEvent
-	unused []byte       // see cloneBytes
+	event  kgo.Record   // the copy of the current event that the fold gets
+	unused []byte       // the rest of the block from which cloneBytes takes its copies
 }
 
 // maxEventBatchBytes ends a batch, because its outputs count toward the memory budget only afterwards.

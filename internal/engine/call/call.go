@@ -21,11 +21,11 @@ import (
 type Call struct {
 	// The scheduler sets these fields.
 	Key           string
-	Entry         *keystate.Entry
+	Entry         *keystate.Entry     // the key's state, timers and source offsets
 	Task          *Task               // the event; nil for a timer or tick
 	Timer         string              // stored name of the timer
 	Clock         int64               // the result of Key.Now for event time, in Unix milliseconds
-	Before        keystate.Checkpoint // see Call.Checkpoint; it has the state only if the call may have to be undone
+	Before        keystate.Checkpoint // the key before the call; it has the state only if the call may have to be undone
 	KnownEncoding keystate.Encoded    // the state's encoding before the call, if that is known
 	Cause         *failure.Cause      // why the call is dead-lettered; set in advance when a rejected one is repeated
 
@@ -35,20 +35,21 @@ type Call struct {
 
 	LeavesEncoded bool // the entry keeps only the bytes of the resulting state; see FoldPromises.StaysEncoded
 
-	BatchedUpTo int64       // see failing.Position
+	BatchedUpTo int64       // the highest position of an event that has succeeded in a key batch, or 0; for persistence.DeadLetterLimit
 	EventBatch  *EventBatch // not nil if further events may share the call
 
-	Result
+	Result // Run writes it, and the scheduler reads it afterwards
 
+	// Only the call's own methods and its Key write these fields.
 	env           *Env
-	host          Host
-	isMergedBatch bool // see Call.EndEventBatch
-	partPolicy    partPolicy
-	scope         Scope
-	journal       entries.Journal
-	k             *Key     // passed to the last attempt
-	attempt       *Attempt // that of k, or of an earlier call in this memory; nil if there was none
-	err           error    // error of the last attempt
+	host          Host            // the goroutine that runs the call; set by Run
+	isMergedBatch bool            // the call never ran, and stands for the joined events of an event batch
+	partPolicy    partPolicy      // how the parts of the call are retried, and what has become of them
+	scope         Scope           // what the Key and its collections can reach of the call
+	journal       entries.Journal // what the call has replaced in the collections, so that it can be undone
+	k             *Key            // passed to the last attempt
+	attempt       *Attempt        // that of k, or of an earlier call in this memory; nil if there was none
+	err           error           // error of the last attempt
 }
 
 // Outcome says what a call leaves to do.

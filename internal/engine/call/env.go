@@ -30,15 +30,15 @@ type Env struct {
 	Failing     *failing.Tracker // may be nil
 	MissingRows *missingrows.Set // nil without Spec.RowReader
 	Stored      entries.Store    // nil without a local store
-	KeptFrom    int64            // see Key.KeptFrom
-	Recomputed  int              // see Key.Recomputed
-	PastUntil   time.Time        // see extension.PastUntil
+	KeptFrom    int64            // the watermark since which all owners have kept closed state
+	Recomputed  int              // the last deploy that has asked the step to compute its results again
+	PastUntil   time.Time        // no event up to this time counts as being in the future; zero except in tests
 	TieRanks    []int            // each input's rank among events of the same time
 
 	RollbackEnabled  bool                     // the flow continues after failures, so calls must be undoable
-	OnTransient      func(int, error)         // see failure.Policy.Attempt
+	OnTransient      func(int, error)         // reports a transient error before its retry; nil if calls cannot be undone
 	OnLate           func(*Task)              // counts and logs a late event
-	OnOvertakenTimer func(*Task, timer.Timer) // see Call.checkOvertakenTimers
+	OnOvertakenTimer func(*Task, timer.Timer) // reports a timer that an event has overtaken, and then canceled or postponed
 
 	links        *link.Outputs // nil without Spec.Links
 	backfill     RunningBackfill

@@ -249,8 +249,8 @@ func (c *Call) reuseEncoding() {
 // unstoredFields is what a waiting event loses when it is stored.
 type unstoredFields struct {
 	context   context.Context // that of its record, which continues its trace
-	decoded   any             // see Task
-	delayedBy int64           // see Task
+	decoded   any             // what Spec.Timestamp or CheckEvent has decoded
+	delayedBy int64           // how far its ordering time is after its event time
 }
 
 // unstoredCache keeps the unstoredFields of waiting events in memory. It is safe for concurrent use.

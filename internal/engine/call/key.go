@@ -28,16 +28,17 @@ import (
 type Key struct {
 	*Attempt // nil once the Key has expired
 
+	// Call.newKey and Call.setEvent set these fields. Only the call's goroutine uses them, so they need no lock.
 	key          string
 	input        *persistence.Input // the event's input; nil for a timer or tick
 	offset       int64              // the event's offset
-	orderTime    int64
-	now          int64 // stream time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
-	partition    int32
-	eventIDs     int32 // number of EventID calls so far
-	clock        uint8 // a Clock
-	exists       bool
-	singleSource bool
+	orderTime    int64              // the time at which the event is folded, in Unix milliseconds
+	now          int64              // stream time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
+	partition    int32              // the call's partition, or the one from which a waiting event was read
+	eventIDs     int32              // number of EventID calls for the event so far
+	clock        uint8              // the flow's timing.Clock, in one byte to keep a Key small
+	exists       bool               // the key had a state before the event
+	singleSource bool               // the flow has one input, and the event did not come through a link
 }
 
 // Attempt records what one attempt of a call does to its key. It is reused together with its call.
@@ -48,21 +49,21 @@ type Attempt struct {
 	Slab   any            // memory for the next Keys
 
 	Deferred  Deferred // the fold may set it; nil at the call's first event
-	IsRewrite bool     // the fold may set it; see format.StreamRewrite
+	IsRewrite bool     // the fold sets it if only a backfill has caused its change (format.StreamRewrite)
 	TimersEnd bool     // a timer function sets it if its chain of timers is finite; see checkTimerChain
 
 	stateIsBytes bool // the state is a byte slice
-	deleted      bool
-	skipped      bool
-	unchanged    bool
+	deleted      bool // Key.Delete was called
+	skipped      bool // Key.Skip was called
+	unchanged    bool // Key.Unchanged was called
 	setsArrival  bool // Key.ArrivedBy was called
 
-	batchedTask Task       // the event of a key batch that is being folded
-	stages      []stages   // how far each event of a key batch has come
-	unusedKeys  []Key      // see defaultNewKey
-	unpacked    kgo.Record // the event, if it came in a pack
-	call        *Call
-	scope       *Scope
+	batchedTask Task             // the event of a key batch that is being folded
+	stages      []stages         // how far each event of a key batch has come
+	unusedKeys  []Key            // allocated by defaultNewKey for the next attempts
+	unpacked    kgo.Record       // the event, if it came in a pack
+	call        *Call            // the call that owns the Attempt
+	scope       *Scope           // points to that call's Scope
 	outputs     []*kgo.Record    // the next attempt reuses the array
 	timers      map[string]int64 // due times set by this attempt, by stored name; 0 cancels
 	scratch     *scratch         // nil until a job's step needs it
@@ -72,9 +73,9 @@ type Attempt struct {
 type scratch struct {
 	linkCall link.Call      // the result of Key.linkCall; it has no order before the attempt's first Send
 	order    [32]byte       // the order of the event that is being sent
-	editor   entries.Editor // see Scope.reusedEditor
+	editor   entries.Editor // the memory that Scope.reusedEditor points to
 
-	headerRanges []addressRange // see eventMemory
+	headerRanges []addressRange // the memory for eventMemory.headers
 
 	latestArrival int64 // the key's next keystate.Carried.LatestArrival, if Attempt.setsArrival is true
 }

@@ -19,7 +19,7 @@ type Scope struct {
 	timer       string           // the stored name of the timer that has fired
 	collections *entries.Set     // at the start of an attempt, which may modify them
 	journal     *entries.Journal // nil in a tick, whose visits can be nested
-	mustCheck   bool             // see Call.MustCheck
+	mustCheck   bool             // no entry may be left unchecked, because the key was rolled back for one
 	unchecked   bool             // LeaveUnchecked was called
 
 	// These fields belong to the current attempt.

@@ -28,37 +28,38 @@ type TimestampFunc = func(event *kgo.Record) (at time.Time, decoded any, err err
 // program for a job; each embedded group names its own writer. Other packages use WrapFold, WrapTimestamp and ForTestDriver.
 // A spec is final once Prepare has applied the defaults to the engine's copy.
 type Spec struct {
-	Codec          codecs.Untyped
-	Fold           FoldFunc
-	Folds          map[string]FoldFunc
-	Rekey          []Rekey
-	Links          []string
+	Codec          codecs.Untyped      // encodes a key's state
+	Fold           FoldFunc            // for the inputs that are in neither Folds nor Rekey
+	Folds          map[string]FoldFunc // by input topic
+	Rekey          []Rekey             // the inputs whose events are forwarded under another key instead of being folded
+	Links          []string            // the output topics to which the flow announces its time
 	Collections    []Collection
 	Timer          func(ctx context.Context, k *Key, name string) error
 	Tick           func(ctx context.Context, t Tick) error
 	TickEvery      time.Duration
-	Key            func(event *kgo.Record) []byte
-	Persist        Persist
-	Poison         failure.Policy
-	TimerPoison    failure.Policy
-	DeadLettered   func(cause *failure.Failure) // in a job, only the test driver sets it
-	Time           timing.Policy                // has the Clock, InOrder, Grace and LinkDelay of a flow.Spec
-	Timestamp      TimestampFunc
-	MaxClockSkew   time.Duration
-	SkewFromRecord bool
-	TieOrder       []string
-	IdleTimeout    time.Duration
-	LateTopic      string
-	Bounded        bool
-	LinkInputs     []string
-	Workers        int
-	MaxInFlight    int
+	Key            func(event *kgo.Record) []byte // returns the key of an event's state; by default the record's key
+	Persist        Persist                        // when a change without outputs is written
+	Poison         failure.Policy                 // retries and dead letters for events
+	TimerPoison    failure.Policy                 // retries and dead letters for timers and ticks
+	DeadLettered   func(cause *failure.Failure)   // called after a dead letter has committed; in a job, only the test driver sets it
+	Time           timing.Policy                  // has the Clock, InOrder, Grace and LinkDelay of a flow.Spec
+	Timestamp      TimestampFunc                  // nil selects the record's timestamp
+	MaxClockSkew   time.Duration                  // how far an event's time may be in the future
+	SkewFromRecord bool                           // MaxClockSkew counts from the record's timestamp instead of the member's clock
+	TieOrder       []string                       // with InOrder, the order of the inputs among events of the same time
+	IdleTimeout    time.Duration                  // how long a quiet input holds the watermark back; 0 for no limit
+	LateTopic      string                         // gets the late events; may be empty
+	Bounded        bool                           // the run stops at the end of its inputs
+	LinkInputs     []string                       // the inputs that are links
+	Workers        int                            // the limit on concurrent calls in the member
+	MaxInFlight    int                            // the number of a partition's unfinished events at which polling pauses
 
 	// IsTransform says that the spec only checks the times of a transform, whose user cannot change its settings.
 	IsTransform bool
 	// Samplers check the keys that the fold of a job's step computes. Package sampling sets them, and reads them with Key.Samplers.
 	Samplers any
 
+	// flow.Spec does not offer these settings. Each zero value gives the behavior that package flow documents.
 	OperationSettings
 	FoldPromises
 	StepSettings
@@ -249,7 +250,7 @@ type Collection struct {
 	Map       Map                           // nil if the element is nil
 	Check     func() error                  // validates the Map
 	Portable  func() error                  // codecs.CheckPortable for the Map
-	KeyType   func() string                 // see format.EntryTag
+	KeyType   func() string                 // returns the name of the key type for format.EntryTag
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
 	Codec     codecs.Info                   // if not nil, a codec of the same type that replaces the Map's in this flow
 }

@@ -57,7 +57,7 @@ func (s *Spec) ChecksTimestamps() bool { return s.Timestamp != nil || s.Time.Has
 type EventTimes struct {
 	format.Rekeyed // SourceTime is set only with IsRekeyed
 	IsRekeyed      bool
-	Decoded        any // see Task
+	Decoded        any // what Spec.Timestamp has decoded, for the fold; may be nil
 }
 
 // Estimated wraps what Spec.Timestamp has decoded, and says that the event's time must not move that of its input.

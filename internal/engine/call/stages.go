@@ -13,7 +13,7 @@ import (
 // stages is how far an attempt has come.
 type stages struct {
 	current  int
-	declined bool // see Key.DeclineStage
+	declined bool // the current stage has not tried to process the event
 }
 
 // count passes the outcome of each stage to a tracker, and returns its first error. callErr is nil if the call has succeeded.

@@ -20,7 +20,7 @@ type backlog struct {
 	inputs             []readHistory
 	queued             int
 	offered, committed int64 // the last positions
-	hasAdvanced        bool  // see stall.Advanced
+	hasAdvanced        bool  // since the last takeProgress, events have committed, or only queued events were left
 }
 
 func newBacklog(l *ledger.Ledger, topics []string) *backlog {

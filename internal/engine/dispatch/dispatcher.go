@@ -32,23 +32,25 @@ type Dispatcher struct {
 	Retry func(attempt func() error) // repeats an attempt while its error is transient; may be nil
 
 	// These are safe for concurrent use.
-	Commits  *Commits
-	Reporter *Reporter
+	Commits  *Commits  // maps a transaction's position to its input offsets
+	Reporter *Reporter // reports late events, and a watermark that is held back
 
-	sequencer  *sequencer
+	// After New, only the driver's loop changes the remaining fields, so they have no lock.
+
+	sequencer  *sequencer  // gives each record its position
 	linkBuffer *linkBuffer // replaces the sequencer with Spec.HasLedger; otherwise nil
 
-	clock         *inputTimes     // nil without WatermarkClock
-	receiver      *chain.Receiver // nil without WatermarkClock
-	grace         grace
-	idle          *idleTimeouts
-	wallClockWait *wallClockWait
-	jumps         jumps
-	arrivals      arrivals
-	expiry        *expiry
-	endTracker    endTracker
-	isIdle        atomic.Bool
-	isChecking    bool // a result of MaintainWatermark has not reached FinishTimeCheck yet
+	clock         *inputTimes     // the time of each input; nil without WatermarkClock
+	receiver      *chain.Receiver // applies watermark records to clock; nil without WatermarkClock
+	grace         grace           // the cutoff for late events; zero unless the engine detects those
+	idle          *idleTimeouts   // finds the quiet inputs; nil without Spec.IdleTimeout
+	wallClockWait *wallClockWait  // ends a default wait that no event ends; nil without such a wait
+	jumps         jumps           // the jumps in event time that do not count until the backlog is processed
+	arrivals      arrivals        // when records reached their logs; empty without Spec.HasArrivalTime
+	expiry        *expiry         // the clock of timers that only drop state; nil without timing.Expiring
+	endTracker    endTracker      // which inputs have reached the end of time
+	isIdle        atomic.Bool     // Spec.IdleTimeout has advanced all inputs since their last record; commits read it
+	isChecking    bool            // a result of MaintainWatermark has not reached FinishTimeCheck yet
 
 	partitions     int               // of the inputs at the takeover; 0 without a module
 	streamTime     int64             // the highest event time so far, or the watermark, in Unix milliseconds
@@ -67,12 +69,16 @@ type Config struct {
 	BoundedRun   *bounded.Partition // nil unless the run is bounded
 	ReservesKeys bool               // the partition has collections, so keys must not start with format.KeyPrefix
 	StoredLedger []byte             // the value of the record format.LedgerKey; nil if there is none
-	TieRanks     []int              // see call.Env
+	TieRanks     []int              // each input's rank among events of the same time
 
-	Count       func(record *kgo.Record, events int)                          // see chain.Alignment.Count
-	Offer       func(events []call.Task, clock int64, last keystate.Position) // see scheduler.Scheduler.Offer
-	Progress    func() (taken []int64, nextTimer int64)                       // see scheduler.Status.Taken and timer.Index.Earliest
-	StoredGrace func() (StoredGrace, error)                                   // examines the snapshots
+	// Count takes each polled record and the number of its events, for the alignment of the member's partitions.
+	Count func(record *kgo.Record, events int)
+	// Offer passes tasks to the scheduler, with the time up to which timers are due and the position of the last record.
+	Offer func(events []call.Task, clock int64, last keystate.Position)
+	// Progress returns how many events of each input have had their turn, and when the earliest timer is due.
+	Progress func() (taken []int64, nextTimer int64)
+	// StoredGrace returns what the snapshots show of an earlier owner's grace period.
+	StoredGrace func() (StoredGrace, error)
 }
 
 // New returns a dispatcher that continues from the partition's committed times and ledger. It passes the

@@ -39,8 +39,8 @@ type linkBuffer struct {
 	memoryLimit int          // what the budget allows for memory
 
 	batchesByKey bool
-	linger       linger       // only if batchesByKey
-	traffic      liveDetector // likewise
+	linger       linger       // the unread records that wait for more; only if batchesByKey
+	traffic      liveDetector // tells live traffic, which must not linger, from a backlog; only if batchesByKey
 
 	unread      []*kgo.Record
 	unreadBytes int

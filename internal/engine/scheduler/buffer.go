@@ -23,10 +23,10 @@ type writeBuffer struct {
 	standaloneDeadLetters []deadLetter
 
 	bufferedBytes      int  // size of the outputs and undo logs that wait for a commit, except those of keys that a collection found busy
-	unchargedBytes     int  // see noteFolded
+	unchargedBytes     int  // size of the folded events for which the next original in an undo log is charged
 	overFlushThreshold bool // checkFlushThreshold has triggered a flush; checked again after each commit
 
-	charge  func(bytes int) (limit int) // see Config.Charge
+	charge  func(bytes int) (limit int) // reports bufferedBytes to the memory budget, and returns its limit; may be nil
 	charged int                         // the last argument of charge
 	limit   int                         // the value of bufferedBytes at which calls wait
 }

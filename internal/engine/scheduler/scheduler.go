@@ -16,36 +16,36 @@ import (
 // lock for it and for all of its parts. Each part has one job, and the scheduler's own methods are the steps that span several.
 type Scheduler struct {
 	Config
-	spec      *call.Spec
-	eventTime bool // the events' timestamps drive the clock
+	spec      *call.Spec // Env.Spec
+	eventTime bool       // the events' timestamps drive the clock
 
-	inbox         inbox
-	running       runningCalls
-	overdue       overdueKeys
-	buffer        writeBuffer
-	encodings     encodings
-	loader        loader
-	offset        inputOffset
-	order         outputOrder
-	rejections    rejections
-	isolation     isolation
-	Queries       Queries
-	tick          tickState
-	timerProgress timerProgress
-	deletions     passingDeletions
-	hold          timerHold
-	savedClock    savedTimerClock
+	inbox         inbox            // the events whose calls have not begun
+	running       runningCalls     // the calls between Next and Finish
+	overdue       overdueKeys      // under event time, the keys whose last call has set a timer in its own past
+	buffer        writeBuffer      // the changes between Finish and Committed
+	encodings     encodings        // the work for codecs that must precede a key's next call
+	loader        loader           // the read from the local store that is in progress
+	offset        inputOffset      // the committed position, and the dead letters that wait for it
+	order         outputOrder      // under event time, which outputs may commit without overtaking earlier ones
+	rejections    rejections       // the calls that must fail in their replay, and the isolated keys
+	isolation     isolation        // which calls wait for the commit of an isolated key
+	Queries       Queries          // the reads of committed state that wait for a call or a commit
+	tick          tickState        // the pause of all calls for a tick
+	timerProgress timerProgress    // whether a series of due timers nears its end, for stall detection
+	deletions     passingDeletions // how many deletions have committed during each running call
+	hold          timerHold        // after a takeover, the wait of the recovered wall-clock timers for the backlog
+	savedClock    savedTimerClock  // the time from which the next owner's hold would begin
 
 	lastWasTimer bool        // the latest call was a timer's, so under the wall clock an event goes next
 	timerClock   int64       // the clock of the recovered timers when Next last chose a call
 	obstacle     *stall.Wait // why the last call that was chosen could not begin
-	releaseBy    time.Time   // zero until the partition is being released
+	releaseBy    time.Time   // when a release stops waiting for earlier calls; zero until Release
 	stopped      bool        // no call begins any more, and the queued events are left to the next owner
 	err          error       // ends the flow; once it is set, nothing more is collected
 
 	maxKeys        int   // the last result of Config.MaxKeys
 	committing     bool  // changes were collected, and are neither committed nor rolled back
-	isSendingPages bool  // see holdForPages
+	isSendingPages bool  // timers have yet to send some outputs of a table's record, so no event begins; set by holdForPages
 	flushUntil     int64 // the changes created up to this position are due, whatever Spec.Persist says; -1 for none
 }
 

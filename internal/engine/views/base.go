@@ -25,25 +25,25 @@ import (
 // lifecycle, the status and the calls of the Config's functions.
 type viewBase struct {
 	topic        string
-	logger       *slog.Logger // nil for slog.Default()
-	maxStaleness time.Duration
-	undecodable  func(key string, err error) error
+	logger       *slog.Logger                      // nil for slog.Default()
+	maxStaleness time.Duration                     // Ready fails if the view is staler; 0 for no limit
+	undecodable  func(key string, err error) error // Config.Undecodable; nil if no row may be skipped
 	// countUndecodable returns the numbers of keys whose undecodable row awaits Config.Undecodable, and that
 	// were skipped. It is called with mu held.
 	countUndecodable func() (undecided, skipped int)
 
-	ids schemaIDs
+	ids schemaIDs // for the warning about keys with different schema IDs
 
-	ready      chan struct{}
+	ready      chan struct{}           // closed when the first load has ended
 	done       chan struct{}           // closed when Run returns
 	failureCtx context.Context         // canceled, with the cause, when a Config callback or an undecodable row fails the view
 	setFailure context.CancelCauseFunc // cancels failureCtx, which makes Run return
-	transient  wait.Reminder           // of the codec's transient errors
+	transient  wait.Reminder           // spaces the log lines about the codec's transient errors
 	err        error                   // Run's result; read only after done is closed
 
-	mu         sync.RWMutex
-	partitions map[int32]persistence.TableProgress
-	startedAt  time.Time // when Run was called
+	mu         sync.RWMutex                        // guards the fields below, and the rows of a Memory
+	partitions map[int32]persistence.TableProgress // how far each partition has been read; the goroutines that follow the topic write it
+	startedAt  time.Time                           // when Run was called
 }
 
 // newViewBase validates cfg. It reports the problems in cfg together with errs.
