@@ -16,7 +16,29 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file finds the end of the backlog for which recovered wall-clock timers wait; see scheduler.Scheduler.HoldTimers.
+// After a takeover, the recovered wall-clock timers wait for the backlog, whose events may cancel them. scheduler/timerhold.go decides
+// which timer may fire. This file tells the scheduler where the backlog ends, and tells the next owner where the timers' clock stands.
+// The end is fixed once after the recovery, so that live traffic cannot hold the timers for ever.
+//
+// The example of scheduler/timerhold.go looks like this here. The previous owner has committed offset 70 and the time 10:00:30, and
+// this owner starts at 10:05:00:
+//
+//	offset   70    71    72    73              74
+//	record   cy    ann   bob   commit marker
+//	         ^ resume offset                   ^ last stable offset
+//
+//	step                                next   remaining   a commit saves
+//	begin holds the timers              70     unknown     At 10:00:30, HeldSince 10:05:00
+//	findBacklogEnds gets the end, 74    70     4           the same
+//	70 and 71 are offered               72     2           the same
+//	72 is offered, and 73 was fetched   73     0           the same; checkBacklog calls EndBacklog
+//	all three events have committed                        At follows the wall clock, HeldSince 0
+//
+// No poll returns the marker, so checkBacklog asks the partition to skip it. If the marker is fetched only after the last event,
+// watchBacklog notices that within backlogInterval.
+//
+// During the hold, a commit saves the held time and not the wall clock. If it saved 10:05:00 and this owner crashed after offset 70,
+// the third owner would fire ann's timer of 10:01:00 before it had read offset 71.
 
 const (
 	// stuckBacklogTimeout is how long timers wait for a backlog that makes no progress.

@@ -20,6 +20,38 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// This file decides what a transaction covers, and what is undone if the brokers reject one of its records.
+//
+// Calls end out of order, but an input has only one committed offset. The invariant is the package comment's offset rule: the offset
+// never passes an event whose effect is uncommitted. A key's snapshot may be ahead of the offset, because it names the last event
+// that it contains.
+//
+// Say each event emits one record, the clock is the wall clock, and Spec.Poison has a dead-letter topic. Below, ann@13 is a snapshot
+// of ann with source offset 13, and "offset" is the next event to read, which is Transaction.Through plus one:
+//
+//	event   10    11    12    13    14    15    16    17
+//	key     ann   bob   cy    ann   cy    cy    ann   cy
+//
+//	                                        snapshots             outputs              offset
+//	1. 10, 12 and 13 end; 11 is slow
+//	2. Collect, Committed                   ann@13 cy@12          10 12 13             11
+//	3. 11, 14, 15 and 16 end
+//	4. Collect                              bob@11 cy@15 ann@16   11 14 15 16          17
+//	5. 17 ends; output 14 is rejected
+//	6. Rejected, Committed                  bob@11 ann@16         11 16                14
+//	7. 14, 15 and 17 are replayed
+//	8. Collect, Committed                   cy@17                 dead letter, 15 17   18
+//
+// In step 2, an offset of 14 would lose event 11 in a crash, and waiting for bob would delay ann and cy. With an offset of 11, the
+// next owner folds 11, and skips 12 and 13 because the snapshots contain them.
+//
+// In step 6, dropping only the rejected record would commit a state of cy that contains a failed event. So Rejected removes cy's whole
+// write, and its undo log restores the state after 12. Event 17 is undone too, although it is not in the transaction, because it has
+// built on 14. The offset goes back to the first replayed event. In step 7, event 14 becomes a dead letter without another fold.
+//
+// Under event time, outputs must also stay in time order (outputOrder). Step 2 would then wait for bob, and step 6 would roll back
+// every key with uncommitted outputs.
+
 // Flush makes all changes so far due, whatever Spec.Persist says.
 func (sched *Scheduler) Flush() { sched.flushUntil = sched.inbox.lastPosition() }
 
@@ -471,10 +503,7 @@ func (sched *Scheduler) pruneCommitted(before int64, lastCommittedOffsets []int6
 }
 
 // Rejected removes from a transaction what the brokers will never accept, so that the rest can be sent again. An error ends the
-// flow.
-//
-// The key of a rejected record is rolled back and its calls are replayed. The first one that has caused a rejection then
-// fails, and later ones may succeed without it.
+// flow. In each key's replay, the first call that has caused a rejection fails, and later ones may succeed without it.
 func (sched *Scheduler) Rejected(t *Transaction, refused *persistence.RefusedError) error {
 	byWrite, err := t.rejectionsByWrite(refused)
 	if err != nil {

@@ -35,8 +35,7 @@
 //   - A standalone dead letter commits with the offset that passes its event. An event that a replay may accept needs its key
 //     instead, because a later snapshot of that key would cover the event before the dead letter has committed.
 //
-// The offset can also be behind a committed event. Its key's snapshot or the ledger then prevents a second fold, and must last
-// until the offset has passed the event.
+// The snapshot or ledger that prevents a second fold of a committed event must last until the offset has passed the event.
 //
 // # Features
 //

@@ -9,18 +9,34 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// timerHold keeps the wall-clock timers that a takeover has recovered from overtaking the backlog, which may cancel them.
+// After downtime, many wall-clock timers are overdue, and the events that would have canceled them are still unread. So the timers
+// that a takeover has recovered get a clock of their own, which is paused until the backlog has been processed. The invariant is that
+// downtime does not let a recovered timer overtake an event of its key that was written before the timer was due.
 //
-// Say a timer is due at 10:01:00, the owner crashes at 10:00:30, and the next owner starts at 10:05:00. The recovered timers then
-// have a clock of their own, which is paused at 10:00:30 until the backlog has been processed. So an event of 10:00:50 can still
-// cancel the timer. An event of 10:02:00 cannot: the timer fires before it, if both have the same key. The timestamps of other keys
-// release no timer, because one producer with a fast clock would release all of them.
+// Say each event cancels its key's timer. The timers of ann and bob are due at 10:01:00, and that of dee at 10:03:00. The owner
+// commits the time 10:00:30 and crashes. The next owner starts at 10:05:00, and would fire all three timers before its first poll.
+// With the hold, their clock stays at 10:00:30 until the backlog of offsets 70 to 72 has been processed:
 //
-// Say the previous owner had 500 events left when it crashed. It was lagging, and would not have waited for those either. The clock
-// runs while they are folded, so a lagging service's timers are late only by the downtime and lagAllowance.
+//	offset   key   written    what happens
+//	70       cy    10:04:00   the event is folded, and no timer fires
+//	71       ann   10:00:50   the event was in time, and cancels ann's timer
+//	72       bob   10:02:00   the event was too late, so bob's timer fires first
+//	end                       the clock moves to the wall clock, and dee's timer fires
 //
-// If the partition moves again at 10:06:00, the third owner continues the hold. It cannot tell which of the timers that are due after
-// 10:05:00 the second owner has set. Such a timer may have to flush a busy key, so it waits for at most one event of its key.
+// The timestamp of cy releases no timer of another key, because one producer with a fast clock would release all of them. Timers
+// that the new owner sets are not held.
+//
+// Say instead that the previous owner had 500 events left when it crashed, and that each takes 20 ms. It was lagging, and its timers
+// would not have waited for those events either. So the clock runs while they are folded, after a lagAllowance of 5 s. A timer that
+// was due at 10:00:32 fires at 10:05:07, and not at 10:05:10 after the last event. It is late only by the downtime and lagAllowance.
+//
+// If the partition moves again before the backlog has ended, the third owner continues the hold. It cannot tell which of the timers
+// that are due from 10:05:00 on the second owner has set. Such a timer may have to flush a busy key. So once the third owner has
+// folded events for lagAllowance, the timer waits for at most one event of its key.
+//
+// The driver finds the end of the backlog and commits the clock, in ../timerhold.go.
+
+// timerHold is the state of that wait. Its times are Unix milliseconds.
 type timerHold struct {
 	isActive  bool  // the timer index separates the recovered timers from the new ones
 	isWaiting bool  // when the last call was chosen, an event of the backlog could still begin or arrive
