@@ -563,9 +563,6 @@ func (d *driver) pollWaitsForCommit() bool {
 	return onlyCommitMakesRoom || d.storage.pollLimit() != nil || d.dispatcher.Commits.LedgerNeedsFlush()
 }
 
-// This file makes a partition's transactions wait: for the member's next round, and until their ledgers are paid for.
-// Calls continue meanwhile, so the transaction grows.
-
 // isCommitAwaited reports whether the next transaction must not be delayed. The caller holds the lock.
 func (d *driver) isCommitAwaited(state *loopState) bool {
 	if d.f.spec.Bounded { // it has only a backlog, and someone waits for its end

@@ -29,7 +29,7 @@ type Flow struct {
 	stats       stats.Registry       // sums up the current and past partitions
 	notices     dispatch.Notices     // counts late events, and limits the log lines that all partitions would repeat
 	serving     queryRegistry        // the drivers that answer queries
-	aligned     chain.AlignedMembers // keeps one partition from reading far ahead of the others in event time
+	aligned     chain.AlignedMembers // pauses the inputs that are far ahead of others in event time
 	retention   *retention.Monitor   // finds the outputs that Kafka would soon delete because of their event time
 	customKey   bool                 // whether the user supplied Spec.Key
 	codecLoss   error                // names the part of the state that the codec drops; nil if there is none

@@ -8,6 +8,9 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 )
 
+// This file makes a partition's transactions wait: for the member's next round, until their ledgers are paid for, and in a backlog
+// for more changes. Calls continue meanwhile, so the transaction grows.
+
 // pacer decides how long the next transaction waits.
 type pacer struct {
 	d            *driver

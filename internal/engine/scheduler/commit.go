@@ -49,8 +49,8 @@ import (
 // write, and its undo log restores the state after 12. Event 17 is undone too, although it is not in the transaction, because it has
 // built on 14. The offset goes back to the first replayed event. In step 7, event 14 becomes a dead letter without another fold.
 //
-// Under event time, outputs must also stay in time order (outputOrder). Step 2 would then wait for bob, and step 6 would roll back
-// every key with uncommitted outputs.
+// Under event time, outputs must also stay in time order (outputOrder). Step 2 would then wait for bob, for up to
+// maxOutputDelay, and step 6 would roll back every key with uncommitted outputs.
 
 // Flush makes all changes so far due, whatever Spec.Persist says.
 func (sched *Scheduler) Flush() { sched.flushUntil = sched.inbox.lastPosition() }
