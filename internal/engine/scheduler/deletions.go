@@ -1,6 +1,9 @@
 package scheduler
 
-import "github.com/kafkafence/persistence/internal/engine/keystate"
+import (
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/keystate"
+)
 
 // This file bounds the memory of the keys that are deleted while a stuck call holds the offset back.
 //
@@ -13,10 +16,10 @@ const maxPassingDeletions = 500_000
 // passingDeletions counts the deletions that have passed each running call. It only reads the other parts of its scheduler, and
 // needs the same lock.
 type passingDeletions struct {
-	running   *runningCalls
-	inbox     *inbox
-	store     *keystate.Store
-	hasLedger bool
+	running *runningCalls
+	inbox   *inbox
+	store   *keystate.Store
+	spec    *call.Spec
 
 	limit   int
 	recent  int                    // since the last commit
@@ -31,7 +34,7 @@ type passingDeletions struct {
 func (d *passingDeletions) countCommit() {
 	recent := d.recent
 	d.recent = 0
-	if recent == 0 || d.hasLedger {
+	if recent == 0 || d.spec.HasLedger {
 		return
 	}
 

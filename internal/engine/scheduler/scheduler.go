@@ -96,12 +96,12 @@ func New(config Config) *Scheduler {
 		store:      config.Store,
 	}
 	sched.deletions = passingDeletions{
-		running:   &sched.running,
-		inbox:     &sched.inbox,
-		store:     config.Store,
-		hasLedger: sched.spec.HasLedger,
-		limit:     maxPassingDeletions,
-		byCall:    make(map[*ScheduledCall]int),
+		running: &sched.running,
+		inbox:   &sched.inbox,
+		store:   config.Store,
+		spec:    sched.spec,
+		limit:   maxPassingDeletions,
+		byCall:  make(map[*ScheduledCall]int),
 	}
 	sched.Queries = Queries{scheduler: sched, committedOffset: inputs[0].Resume}
 	sched.updateMaxKeys()
