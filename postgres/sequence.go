@@ -1,10 +1,6 @@
 package postgres
 
-import (
-	"time"
-
-	"github.com/jackc/pgx/v5"
-)
+import "github.com/jackc/pgx/v5"
 
 // sequenceOrder says whether the sequence of the outbox's column seq numbers rows in the order of their insertion.
 type sequenceOrder int
@@ -36,15 +32,4 @@ func (db *database) querySequenceOrder(b *pgx.Batch, order *sequenceOrder) {
 		}
 		return nil
 	})
-}
-
-// reportBrokenOrder logs the remedy, at most once a minute. The relay goes on, because waiting would not renumber the rows.
-func (o *publisher) reportBrokenOrder() {
-	if time.Since(o.orderLoggedAt) < time.Minute {
-		return
-	}
-
-	o.orderLoggedAt = time.Now()
-	o.p.Logger().Error("the outbox has a cached or descending sequence, so rows can be published out of order",
-		"remedy", o.Schema.sql(`ALTER TABLE "persistence".outbox ALTER seq SET CACHE 1 SET INCREMENT 1`))
 }
