@@ -214,3 +214,33 @@ func (n *node) refusesNull(data []byte) bool {
 	}
 	return !n.unmarshals && n.Type.Size() > 0 && string(bytes.TrimSpace(data)) == "null"
 }
+
+// pointsToRaw reports whether the type is one or more pointers to a json.RawMessage.
+func (n *node) pointsToRaw() bool {
+	return n.Kind() == reflect.Pointer && n.hasRaw && (n.elem.Type == rawType || n.elem.pointsToRaw())
+}
+
+// mayPromoteRaw reports whether v may be written by the method of a json.RawMessage that it embeds.
+func (n *node) mayPromoteRaw(v reflect.Value) bool {
+	return n.hasRaw && n.embedsMarshaler && n.marshalsItself(v) && v.CanInterface()
+}
+
+// findField returns the field into which json.Unmarshal decodes a member, or -1. It tries the likely one first.
+func (n *node) findField(name []byte, likely int) (i int, isExact bool) {
+	if likely < len(n.fields) && n.fields[likely].name == string(name) {
+		return likely, true
+	}
+	text := string(name)
+	if likely < len(n.fields) && !n.hasCaseVariants && strings.EqualFold(n.fields[likely].name, text) {
+		return likely, false
+	}
+	if i, ok := n.byName[text]; ok {
+		return i, true
+	}
+	for i := range n.fields {
+		if strings.EqualFold(n.fields[i].name, text) {
+			return i, false
+		}
+	}
+	return -1, false
+}

@@ -172,11 +172,6 @@ func (w *rawWalker) walk(v reflect.Value, n *node, isPointedTo bool) {
 	}
 }
 
-// pointsToRaw reports whether the type is one or more pointers to a json.RawMessage.
-func (n *node) pointsToRaw() bool {
-	return n.Kind() == reflect.Pointer && n.hasRaw && (n.elem.Type == rawType || n.elem.pointsToRaw())
-}
-
 func (w *rawWalker) skip() { w.scanValue(nil, false) }
 
 func (w *rawWalker) walkList(v reflect.Value, n *node) {
@@ -251,11 +246,6 @@ func (w *rawWalker) write(raw []byte, isPointedTo bool) {
 		text = string(raw)
 	}
 	w.edits = append(w.edits, edit{start: start, end: w.at, text: text})
-}
-
-// mayPromoteRaw reports whether v may be written by the method of a json.RawMessage that it embeds.
-func (n *node) mayPromoteRaw(v reflect.Value) bool {
-	return n.hasRaw && n.embedsMarshaler && n.marshalsItself(v) && v.CanInterface()
 }
 
 // writePromoted replaces the next value of the document with what the method of v returns.

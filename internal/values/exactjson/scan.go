@@ -184,26 +184,6 @@ func (s *scanner) readName() []byte {
 	return []byte(name)
 }
 
-// findField returns the field into which json.Unmarshal decodes a member, or -1. It tries the likely one first.
-func (n *node) findField(name []byte, likely int) (i int, isExact bool) {
-	if likely < len(n.fields) && n.fields[likely].name == string(name) {
-		return likely, true
-	}
-	text := string(name)
-	if likely < len(n.fields) && !n.hasCaseVariants && strings.EqualFold(n.fields[likely].name, text) {
-		return likely, false
-	}
-	if i, ok := n.byName[text]; ok {
-		return i, true
-	}
-	for i := range n.fields {
-		if strings.EqualFold(n.fields[i].name, text) {
-			return i, false
-		}
-	}
-	return -1, false
-}
-
 func (s *scanner) refuseText(start int) {
 	err := fmt.Errorf("the text %.60q at byte %d is not valid UTF-8 or has half a surrogate pair, and JSON would change it; "+
 		"read it as a json.RawMessage, or convert it in a Source.Codec from flow.NewCodec", bytes.Trim(s.data[start:s.at], `"`), start)
