@@ -3,20 +3,10 @@
 package avro
 
 import (
-	"bytes"
-	"encoding/binary"
-	"encoding/json"
-	"fmt"
 	"reflect"
-	"slices"
-
-	"github.com/twmb/avro"
-	"github.com/twmb/franz-go/pkg/sr"
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/registry"
-	"github.com/kafkafence/persistence/registry/avro/internal/binding"
-	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
@@ -86,85 +76,3 @@ func Codec[T any](r *registry.Registry, schema string, options ...registry.Optio
 // Unchecked disables the check that the Go type matches its schema. A Go field that is missing from the
 // schema then stays zero and is never written, and null is decoded as the zero value.
 func Unchecked() registry.Option { return func(o *serde.Options) { o.Unchecked = true } }
-
-// format implements serde.Format.
-type format struct {
-	schema   *schema.Type
-	parsed   *avro.Schema // the same schema
-	text     string       // without white space
-	binding  *binding.Binding
-	setupErr error
-
-	debezium serde.DebeziumPart
-
-	hashPrefix     []byte  // the result of hashPrefix for text
-	embeddedPrefix []byte  // the result of embeddedPrefix for text
-	ownReader      *reader // of schema
-}
-
-// newFormat parses a schema and binds goType to it. If either step fails, the result has only setupErr,
-// which the codec reports when it is used.
-func newFormat(text string, goType reflect.Type, isUnchecked bool) *format {
-	f := new(format)
-	if err := f.parse(text); err != nil {
-		return &format{setupErr: fmt.Errorf("the Avro schema of %v is invalid: %w", goType, err)}
-	}
-
-	var err error
-	f.binding, err = binding.New(goType, f.schema, f.parsed, isUnchecked)
-	if err != nil {
-		return &format{setupErr: fmt.Errorf("the type does not fit its Avro schema: %w", err)}
-	}
-
-	f.hashPrefix = hashPrefix(f.text)
-	f.embeddedPrefix = embeddedPrefix(f.text)
-	f.ownReader = f.newReader(f.schema, true)
-	return f
-}
-
-// parse sets the codec's own schema. Unlike a writer's, it must be valid, except for its names, which registries do not all check.
-func (f *format) parse(text string) (err error) {
-	f.parsed, err = avro.Parse(text, avro.WithLaxNames(nil))
-	if err != nil {
-		return err
-	}
-	f.schema, err = schema.Parse(text)
-	if err != nil {
-		return err
-	}
-
-	var compact bytes.Buffer
-	err = json.Compact(&compact, []byte(text))
-	f.text = compact.String()
-	return err
-}
-
-func (f *format) Own() (sr.Schema, error) {
-	return sr.Schema{Type: sr.TypeAvro, Schema: f.text}, f.setupErr
-}
-
-func (f *format) parseWithReferences(schemas []sr.Schema) (*schema.Type, error) {
-	if schemas == nil {
-		return f.schema, nil
-	}
-
-	var texts []string
-	for _, s := range schemas {
-		texts = append(texts, s.Schema)
-	}
-	return schema.Parse(texts...)
-}
-
-// isBytes reports whether the whole schema is "bytes". Serializers write such a value without its length.
-func isBytes(t *schema.Type) bool { return t.Kind == schema.Bytes }
-
-func (f *format) Append(header []byte, value any) ([]byte, error) {
-	data, err := f.binding.Append(header, value)
-	if err == nil && isBytes(f.schema) {
-		_, lengthSize := binary.Varint(data[len(header):])
-		data = slices.Delete(data, len(header), len(header)+lengthSize)
-	}
-	return data, err
-}
-
-func (f *format) LossyBranches() []string { return f.binding.LossyBranches() }

@@ -66,8 +66,6 @@ type storage struct {
 	unreadablePrefixes sync.Map    // the prefixes of the values that must not be read
 }
 
-func (f *format) newStorage() serde.Storage { return &storage{format: f} }
-
 func (s *storage) Schema() string { return s.text }
 
 func (s *storage) Compare(writer, reader string) (lost string, _ error) {
