@@ -17,46 +17,6 @@ const (
 	maxDecimalSize = 32 << 10
 )
 
-// planDecimal returns the conversion between two decimal types. If the reader cannot hold every value of the
-// writer, it notes the types as incompatible, but still converts the values that fit.
-func (p *planner) planDecimal(w, r *schema.Type, path string) wire.Conversion {
-	if w.Scale > maxScale || w.Scale < -maxScale {
-		return p.refuse(fmt.Errorf("%s is written as a decimal whose scale is invalid or beyond %d", path, maxScale))
-	}
-
-	hasPrecision := w.Precision > 0
-	allFit := hasPrecision && r.Scale >= w.Scale && r.Precision-r.Scale >= w.Precision-w.Scale
-	if !allFit {
-		p.noteIncompatible(fmt.Errorf("%s is written as decimal(%d,%d), whose values do not all fit decimal(%d,%d) (keep at least as "+
-			"many digits on each side of the point)", path, w.Precision, w.Scale, r.Precision, r.Scale))
-	}
-
-	hasSameEncoding := w.Scale == r.Scale && w.Kind == r.Kind && w.Size == r.Size
-	if allFit && hasSameEncoding {
-		return copyValue(w)
-	}
-
-	p.changesBytes = true
-	return newDecimalConversion(w, r, path, powerOfTen(r.Precision)).convert
-}
-
-// planVariableDecimal converts Debezium's record for a decimal, in which each value has its own scale.
-func (p *planner) planVariableDecimal(_, r *schema.Type, path string) wire.Conversion {
-	p.noteIncompatible(fmt.Errorf("%s is written as a decimal of any scale, whose values do not all fit decimal(%d,%d)", path, r.Precision, r.Scale))
-	limit := powerOfTen(r.Precision)
-
-	return func(out []byte, in *wire.Input) []byte {
-		scale := in.Long()
-		if scale > maxScale || scale < -maxScale {
-			in.Fail(fmt.Errorf("%s is a decimal whose scale is beyond %d", path, maxScale))
-			return out
-		}
-
-		w := &schema.Type{Kind: schema.Bytes, Scale: int(scale)}
-		return newDecimalConversion(w, r, path, limit).convert(out, in)
-	}
-}
-
 func powerOfTen(exponent int) *big.Int {
 	return new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(exponent)), nil)
 }
