@@ -1,22 +1,14 @@
 package persistencetest
 
 import (
-	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/engine/partitionapi"
-	"github.com/kafkafence/persistence/internal/state/extension"
-	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // Service describes the service that [Check] tests.
@@ -395,165 +387,4 @@ func runWithoutFaults(t testing.TB, s Service, isJob bool) outcome {
 		t.Fatalf("%v", err)
 	}
 	return o
-}
-
-// scenarioRun is one run of a service on a fresh cluster.
-type scenarioRun struct {
-	*Cluster
-	testing.TB
-	service        Service
-	log            *kit.LogRecorder // shared by all members
-	startedAt      time.Time        // the first default timestamp
-	createdAt      time.Time        // later than startedAt if the clock has moved to the events' date
-	lastProducedAt time.Time
-	isJob          bool
-	target         target       // the step at which the scenario aims
-	nextEvent      int          // index in service.Events of the next event to produce
-	skipComparison bool         // set by a scenario that expects the service to fail
-	calledAPI      atomic.Int32 // a value of apiOfMethod, once a member has called that method
-
-	keyOrderErr     atomic.Pointer[error] // the first ErrKeyOrder with which a member has exited
-	expectedRepeats map[recordID]bool     // outputs that are not compared; see replayUncoveredRecords
-}
-
-// newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
-// that the service sets after the options that it receives.
-func newScenarioRun(t testing.TB, s Service, snapshotTopic string) *scenarioRun {
-	t.Helper()
-	start := time.Now() // read before the cluster starts, so that it is the same in every bubble
-	if date, found := presentDayOf(s.Events); found {
-		time.Sleep(time.Until(date))
-	}
-
-	c := newCluster(t, cmp.Or(s.Partitions, 2))
-	c.hasDate = true
-	c.clock.keepCurrentDate()
-	c.stateless = s.Stateless
-	if inputs := s.inputs(); len(inputs) > 0 {
-		c.SetInputs(inputs...)
-	}
-	if name := cmp.Or(snapshotTopic, s.SnapshotTopic); name != "" {
-		c.SetSnapshots(name)
-	}
-	for _, topic := range s.Outputs {
-		c.CreateTopic(topic)
-	}
-	c.compactTables(s.Outputs)
-	if s.Setup != nil {
-		s.Setup(c)
-	}
-	return &scenarioRun{Cluster: c, TB: t, service: s, log: c.env.LogRecorder(), startedAt: start, createdAt: time.Now()}
-}
-
-// Eventually waits for a condition for up to one minute plus Service.Rest. It polls at growing
-// intervals, because polling costs CPU time and virtual sleeping does not.
-func (r *scenarioRun) Eventually(what string, condition func() bool) {
-	r.Helper()
-	timeout := time.Minute + r.service.Rest
-	for start := time.Now(); !condition(); time.Sleep(max(20*time.Millisecond, time.Since(start)/20)) {
-		if time.Since(start) <= timeout {
-			continue
-		}
-
-		if err := r.keyOrderErr.Load(); err != nil {
-			r.Fatalf("waiting for %s: a member exited: %v", what, *err)
-		}
-		r.Fatalf("waiting for %s: timed out after %v of virtual time (one minute plus Service.Rest); if the service needs longer, increase Service.Rest", what, timeout)
-	}
-}
-
-// Settle waits until all produced events are committed. After the last event it also waits for
-// Service.Rest.
-func (r *scenarioRun) Settle(members ...*Member) {
-	r.Helper()
-	defer r.awaitAllTimes()()
-	r.Eventually(settleDescription+" (a handler or a loop around Module.Poll must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
-	if r.nextEvent == len(r.service.Events) {
-		time.Sleep(r.service.Rest)
-		if r.service.Rest > 0 && r.hasJob() { // an idle timeout may have set the first steps in motion
-			r.Eventually(settleDescription, r.settledCondition(members))
-		}
-	}
-}
-
-// start starts a member. It overrides two of the service's settings: RevokeTimeout, which may exceed
-// this cluster's session timeout, and RecoveryStallTimeout, which may be shorter than the time for
-// which a scenario blocks recovery.
-func (r *scenarioRun) start() *Member { return r.startWith(new(callInterceptor)) }
-
-func (r *scenarioRun) startWith(calls *callInterceptor, more ...persistence.Option) *Member {
-	wrap := func(fn func(*kgo.Record) error, method string) func(*kgo.Record) error {
-		r.calledAPI.Store(int32(apiOfMethod[method]))
-		return func(record *kgo.Record) error { return calls.call(fn, record) }
-	}
-	overrides := []persistence.Option{
-		persistence.Logger(r.log.Logger()),
-		persistence.RevokeTimeout(0),
-		persistence.RecoveryStallTimeout(3 * time.Minute),
-		partitionapi.Option(extension.Settings{WrapProcess: wrap}), // a job replaces these settings with its own
-	}
-
-	return r.Start(func(ctx context.Context, opts ...persistence.Option) error {
-		err := r.service.Run(ctx, slices.Concat(opts, overrides, more)...)
-		if errors.Is(err, persistence.ErrKeyOrder) {
-			r.keyOrderErr.CompareAndSwap(nil, &err)
-		}
-		return err
-	})
-}
-
-// stop shuts a member down, and fails the test if it returns an error other than a report of that
-// shutdown, as a loop around Module.Poll may.
-func (r *scenarioRun) stop(m *Member) {
-	r.Helper()
-	if err := m.Stop(); !isShutdown(err) {
-		r.Fatalf("a member exited: %v", err)
-	}
-}
-
-// isShutdown reports whether err is nil, or each error joined in it reports an orderly shutdown.
-func isShutdown(err error) bool {
-	switch err := err.(type) {
-	case nil:
-		return true
-	case *persistence.UnflushedError:
-		return false
-	case interface{ Unwrap() []error }:
-		return !slices.ContainsFunc(err.Unwrap(), func(err error) bool { return !isShutdown(err) })
-	}
-	if cause := errors.Unwrap(err); cause != nil {
-		return isShutdown(cause)
-	}
-	return errors.Is(err, context.Canceled) || errors.Is(err, persistence.ErrClosed)
-}
-
-// produce writes up to n of the remaining events to the input topic.
-func (r *scenarioRun) produce(n int) {
-	r.Helper()
-	for range min(n, len(r.service.Events)-r.nextEvent) {
-		e := *r.service.Events[r.nextEvent]
-		if e.Timestamp.IsZero() {
-			e.Timestamp = r.startedAt.Add(time.Duration(r.nextEvent) * time.Millisecond)
-		}
-		r.Produce(&e)
-		r.nextEvent++
-		r.lastProducedAt = time.Now()
-	}
-}
-
-// produceRemaining writes all events that have not been produced yet. A scenario ends with it, because the number of thirds
-// that precede a fault depends on the target step.
-func (r *scenarioRun) produceRemaining() {
-	r.Helper()
-	r.produce(len(r.service.Events))
-}
-
-// produceNextThird writes the next third of the events. The third call includes the remainder.
-func (r *scenarioRun) produceNextThird() {
-	r.Helper()
-	n := len(r.service.Events) / 3
-	if r.nextEvent == 2*n {
-		n = len(r.service.Events) - r.nextEvent
-	}
-	r.produce(n)
 }

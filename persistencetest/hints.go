@@ -3,9 +3,7 @@ package persistencetest
 import (
 	"cmp"
 	"fmt"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 )
@@ -131,36 +129,6 @@ func redeliveryHints(service api) hints {
 		extraOutput: rule + ". Put outputs into the batch that writes the state, or pass them to Submit",
 		external:    "a side effect is not idempotent, or " + rule,
 	}
-}
-
-// The library's warnings about a state that calls for different record keys have used out of order.
-const (
-	sharedReadMessage   = "a call has read a shared state"
-	sharedUpdateMessage = "a record updates a shared state after a later record"
-)
-
-// stateKeyPattern captures the state key of those warnings, and of the error ErrKeyOrder.
-var stateKeyPattern = regexp.MustCompile(`(?:state_key=|state key )("(?:[^"\\]|\\.)*"|\S+)`)
-
-// sharedStateKeys returns the state keys that the library has reported as shared during the run.
-func (r *scenarioRun) sharedStateKeys() (keys []string) {
-	reports := slices.Concat(r.log.Lines(sharedReadMessage), r.log.Lines(sharedUpdateMessage))
-	if err := r.keyOrderErr.Load(); err != nil {
-		reports = append(reports, (*err).Error())
-	}
-
-	for _, report := range reports {
-		match := stateKeyPattern.FindStringSubmatch(report)
-		if match == nil {
-			continue
-		}
-		key, err := strconv.Unquote(match[1])
-		if err != nil { // the log quotes only the keys that need it
-			key = match[1]
-		}
-		keys = append(keys, key)
-	}
-	return keys
 }
 
 // forRuns returns the hints for the differences between two runs. A report of a shared state replaces all other explanations.

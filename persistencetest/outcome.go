@@ -35,64 +35,6 @@ func (o outcome) usesProcess() bool {
 	return o.api == processAPI || o.api == atomicAPI || o.api == sequentialAPI
 }
 
-func (r *scenarioRun) outcome() outcome {
-	r.Helper()
-	if r.nextEvent < len(r.service.Events) {
-		r.Fatalf("the scenario has produced only %d of the %d events; this is a bug in persistencetest, not in the service", r.nextEvent, len(r.service.Events))
-	}
-
-	steps := graph(r.steps())
-	o := outcome{outputs: make(map[string][]*kgo.Record), isJob: steps[0].inJob(), lookupSources: steps.lookupSources(), unrepeatable: steps.unrepeatableOutputs()}
-	outputs := slices.Clone(r.service.Outputs)
-	for _, s := range steps {
-		o.rejectTopics, outputs = append(o.rejectTopics, s.rejectTopics...), slices.Concat(outputs, s.outputs, s.rejectTopics)
-	}
-	if !r.service.Stateless {
-		r.env.Settle()
-		repeatable := slices.DeleteFunc(slices.Clone(steps), func(s step) bool { return !steps.hasRepeatableState(s) })
-		state, entries := r.readState(repeatable)
-		o.state, o.entries = state, entriesByName(entries)
-		if topic := r.snapshotTopic(steps[0]); topic != steps[0].env.State {
-			o.snapshotTopic = topic
-		}
-	}
-	for _, topic := range slices.Compact(slices.Sorted(slices.Values(outputs))) {
-		switch {
-		case slices.Contains(o.unrepeatable, topic):
-		case slices.ContainsFunc(steps, func(s step) bool { return slices.Contains(s.tableOutputs, topic) }):
-			o.outputs[topic] = finalRows(r.Read(topic))
-		default:
-			o.outputs[topic] = slices.DeleteFunc(r.Read(topic), func(output *kgo.Record) bool { return r.expectedRepeats[idOf(output)] })
-		}
-	}
-	if r.service.External != nil {
-		o.external = maps.Clone(r.service.External())
-	}
-	o.api = r.findAPI(steps[0])
-	if o.api == sequentialAPI && !r.service.Stateless {
-		o.state = r.readStateByPartition(steps[0]) // each partition may have a shared state with the same key, such as a total
-	}
-	o.lateWarnings = r.log.Lines(lateEventMessage)
-	o.sharedStateKeys = r.sharedStateKeys()
-	return o
-}
-
-func (r *scenarioRun) findAPI(first step) api {
-	r.Helper()
-	called := api(r.calledAPI.Load())
-	isOfFlow := func(snapshot *kgo.Record) bool { return format.LastHeader(snapshot.Headers, format.FlowCodec) != nil }
-
-	switch {
-	case first.inJob():
-		return flowAPI
-	case called != ownLoopAPI || r.service.Stateless:
-		return called
-	case slices.ContainsFunc(r.Read(r.snapshotTopic(first)), isOfFlow):
-		return flowAPI
-	}
-	return ownLoopAPI
-}
-
 // withoutRepeatedDeadLetters returns records without the dead letters that an event has beyond those in want. It keeps all dead
 // letters of an event that has none in want.
 func withoutRepeatedDeadLetters(records, want []*kgo.Record) (kept []*kgo.Record) {

@@ -2,8 +2,11 @@ package persistencetest
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -13,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -136,7 +140,8 @@ func (r *scenarioRun) crash(key kmsg.Key, action kit.Action) {
 }
 
 func (r *scenarioRun) crashBeforeEndTxn() { r.crash(kmsg.EndTxn, kit.Hold) }
-func (r *scenarioRun) crashAfterEndTxn()  { r.crash(kmsg.EndTxn, kit.HoldReply) }
+
+func (r *scenarioRun) crashAfterEndTxn() { r.crash(kmsg.EndTxn, kit.HoldReply) }
 
 func (r *scenarioRun) rebalanceDuringTransaction() {
 	a := r.startAndSettle()
@@ -359,13 +364,196 @@ func (r *scenarioRun) truncation() {
 	r.skipComparison = true
 }
 
-// stopAllowingFenced stops the members. ErrFenced and ErrLost are not failures, because the scenario
-// may have fenced one of them.
-func (r *scenarioRun) stopAllowingFenced(members ...*Member) {
-	r.Helper()
-	for _, m := range members {
-		if err := m.Stop(); !isShutdown(err) && !errors.Is(err, persistence.ErrFenced) && !errors.Is(err, persistence.ErrLost) {
-			r.Errorf("a member exited: %v", err)
+// This file holds the scenarios that crash Module.ProcessSequentially, Module.ProcessAtomically or Module.Process while
+// records that have written are above the committed offset.
+//
+// Both scenarios crash after each event of a key. One crash at the end would miss mistakes, because a later write makes a state
+// contain all earlier records.
+
+// maxCrashes limits the cost of a scenario with many events.
+const maxCrashes = 100
+
+func (r *scenarioRun) crashBehindSlowRecord() {
+	r.produceBlockers()
+
+	for range maxCrashes {
+		calls := &callInterceptor{holdsBlockers: true}
+		r.produceDistinctKeys()
+		r.runAndCrash(calls)
+
+		isSequential := calls.started.Load() == 0 // as with MaxConcurrentCalls(1): no event can overtake a blocker
+		if isSequential || r.nextEvent == len(r.service.Events) {
+			break
 		}
+	}
+
+	r.processRemainingEvents()
+}
+
+// slowRecordReference gives the events the offsets that they have in crashBehindSlowRecord.
+func (r *scenarioRun) slowRecordReference() {
+	r.produceBlockers()
+	r.processRemainingEvents()
+}
+
+func (r *scenarioRun) crashBeforeReturn() {
+	r.produceRemaining()
+
+	var heldOnce sync.Map
+	for range maxCrashes {
+		calls := &callInterceptor{heldOnce: &heldOnce}
+		r.runAndCrash(calls)
+		if calls.held.Load() == 0 {
+			break
+		}
+	}
+
+	r.processRemainingEvents()
+}
+
+// runAndCrash starts a member, and crashes it when it has done all the work that the held calls allow.
+func (r *scenarioRun) runAndCrash(calls *callInterceptor) {
+	r.Helper()
+
+	// The service's own HandlerTimeout must not treat a held call as stuck.
+	m := r.startWith(calls, persistence.HandlerTimeout(stopTimeout, persistence.Report))
+	time.Sleep(idlePeriod) // saves most evaluations of isSettled, which sends requests
+
+	isSettled := r.settledCondition([]*Member{m})
+	r.Eventually("a call of the service's function to return, or all events to be committed", func() bool {
+		return calls.held.Load() > 0 || isSettled()
+	})
+	calls.awaitIdle()
+	if wait.IsClosed(m.done) {
+		r.Fatalf("a member exited: %v", m.err)
+	}
+
+	m.Crash()
+	_ = m.Stop() // a crashed member would otherwise spend CPU time on reconnecting
+}
+
+func (r *scenarioRun) produceDistinctKeys() {
+	r.Helper()
+	seen := make(map[string]bool)
+	for _, e := range r.service.Events[r.nextEvent:] {
+		if seen[string(e.Key)] {
+			return
+		}
+		seen[string(e.Key)] = true
+		r.produce(1)
+	}
+}
+
+// blockerHeader marks a blocker: an extra input record whose call keeps the committed offset from advancing. One of the
+// service's events cannot serve that purpose, because holding it would also hold the later events of its key.
+const blockerHeader = "persistencetest.blocker"
+
+func isBlocker(record *kgo.Record) bool {
+	return slices.ContainsFunc(record.Headers, func(h kgo.RecordHeader) bool { return h.Key == blockerHeader })
+}
+
+// produceBlockers writes a blocker to each input, in every partition that will get events. The blockers of a partition
+// share a key, so together they occupy one of the MaxConcurrentCalls.
+func (r *scenarioRun) produceBlockers() {
+	r.Helper()
+
+	earliest := r.startedAt // inputs are merged by timestamp, so a later blocker would reorder the events
+	var partitions []int32
+	for _, e := range r.service.Events {
+		partitions = append(partitions, r.partitionOf(e.Key))
+		if !e.Timestamp.IsZero() && e.Timestamp.Before(earliest) {
+			earliest = e.Timestamp
+		}
+	}
+	slices.Sort(partitions)
+
+	for _, partition := range slices.Compact(partitions) {
+		blocker := &kgo.Record{Key: r.blockerKey(partition), Timestamp: earliest, Headers: []kgo.RecordHeader{{Key: blockerHeader}}}
+		for _, input := range r.inputs() {
+			r.Cluster.produce(input, blocker)
+		}
+	}
+}
+
+// blockerKey returns a key that hashes to the partition.
+func (r *scenarioRun) blockerKey(partition int32) []byte {
+	for i := 0; ; i++ {
+		key := fmt.Append(nil, blockerHeader, i)
+		if r.partitionOf(key) == partition {
+			return key
+		}
+	}
+}
+
+// This file finds the outputs that Module.ProcessSequentially may repeat after an offset reset.
+//
+// A partition then resumes from the offset in its last snapshot. The records from there on have written no state, so they meet
+// the same states as before, and a correct function writes the same outputs again.
+
+// replayUncoveredRecords lets a member process the input after an offset reset, before any new event arrives. It notes the
+// outputs that repeat an earlier output, unless the member has also replayed a record that the snapshots cover.
+func (r *scenarioRun) replayUncoveredRecords() {
+	r.Helper()
+	coveredEnds := r.coveredEnds()
+	earlier := make(map[string][]*kgo.Record)
+	for _, topic := range r.service.Outputs {
+		earlier[topic] = r.Read(topic)
+	}
+
+	var replayedCovered atomic.Bool
+	m := r.startWith(&callInterceptor{onCall: func(id recordID) {
+		if id.offset < coveredEnds[id.topicPartition] {
+			replayedCovered.Store(true)
+		}
+	}})
+	r.Settle(m)
+	r.stop(m)
+	if replayedCovered.Load() {
+		return
+	}
+
+	r.expectedRepeats = make(map[recordID]bool)
+	for topic, originals := range earlier {
+		r.noteRepeats(originals, r.Read(topic))
+	}
+}
+
+// coveredEnds returns the offset below which the snapshots cover each input partition.
+func (r *scenarioRun) coveredEnds() map[topicPartition]int64 {
+	r.Helper()
+	inputsByID := make(map[string]string)
+	for _, input := range r.inputs() {
+		inputsByID[format.TopicID(r.env.Topic(input).ID)] = input
+	}
+
+	ends := make(map[topicPartition]int64)
+	for _, snapshot := range r.Read(r.env.State) {
+		primaryID, offsets := format.InputsOf(snapshot.Headers)
+		for input, offset := range offsets {
+			ends[topicPartition{input, snapshot.Partition}] = offset
+		}
+		if _, _, offset := format.SplitHeaders(snapshot.Headers); offset != format.Unknown {
+			ends[topicPartition{inputsByID[primaryID], snapshot.Partition}] = offset
+		}
+	}
+	return ends
+}
+
+// noteRepeats adds at most one repeat of each original to expectedRepeats. all holds the originals and the records of the replay.
+func (r *scenarioRun) noteRepeats(originals, all []*kgo.Record) {
+	equal := r.service.Equal
+	if equal == nil {
+		equal = sameKeyAndValue
+	}
+
+	unrepeated := slices.Clone(originals)
+	for _, output := range all {
+		isOriginal := slices.ContainsFunc(originals, func(original *kgo.Record) bool { return idOf(original) == idOf(output) })
+		i := slices.IndexFunc(unrepeated, func(original *kgo.Record) bool { return equal(original, output) })
+		if isOriginal || i < 0 {
+			continue
+		}
+		unrepeated = slices.Delete(unrepeated, i, i+1)
+		r.expectedRepeats[idOf(output)] = true
 	}
 }

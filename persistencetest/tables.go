@@ -1,7 +1,6 @@
 package persistencetest
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 	"strings"
@@ -138,11 +137,4 @@ func finalRows(records []*kgo.Record) (rows []*kgo.Record) {
 		}
 	}
 	return rows
-}
-
-// hasOnlyFixedTables reports whether all of a step's inputs are tables that no event changes, as after Cluster.CreateTable.
-func (r *scenarioRun) hasOnlyFixedTables(s step) bool {
-	_, sources := graph(r.steps()).upstreamOf(s.inputs())
-	reachesStep := func(e *kgo.Record) bool { return slices.Contains(sources, cmp.Or(e.Topic, r.env.Input)) }
-	return len(s.timedInputs()) == 0 && !slices.ContainsFunc(r.service.Events, reachesStep)
 }

@@ -1,6 +1,7 @@
 package persistencetest
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -197,4 +198,11 @@ func (r *scenarioRun) produceNextThirdUntil(done func() bool) {
 		}
 		r.produceNextThird()
 	}
+}
+
+// hasOnlyFixedTables reports whether all of a step's inputs are tables that no event changes, as after Cluster.CreateTable.
+func (r *scenarioRun) hasOnlyFixedTables(s step) bool {
+	_, sources := graph(r.steps()).upstreamOf(s.inputs())
+	reachesStep := func(e *kgo.Record) bool { return slices.Contains(sources, cmp.Or(e.Topic, r.env.Input)) }
+	return len(s.timedInputs()) == 0 && !slices.ContainsFunc(r.service.Events, reachesStep)
 }
