@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"net"
 	"os"
@@ -21,11 +20,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
@@ -160,339 +157,6 @@ func (c *Cluster) Kafka() []kgo.Opt {
 	return append([]kgo.Opt{kgo.SeedBrokers(c.env.Brokers...)}, c.env.Opts...)
 }
 
-// Produce writes copies of the events in order, and waits for their acknowledgment.
-//
-// An event goes to the input that its Topic names, or to [Cluster.Input] if Topic is empty.
-//
-// A test with a single input does not need [Cluster.SetInputs]. If you produce the first event before
-// [Cluster.Start] or directly after it, the event's Topic becomes the name of the input. After that point the
-// input keeps its name, and events with an unknown Topic are produced to Input. Using a second unknown Topic
-// fails the test.
-//
-// The partition is chosen by the default key hash of kgo and the Java producer, and Record.Partition
-// is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
-// replaced by the current virtual time. The first event can move that time; see [Bubble].
-func (c *Cluster) Produce(events ...*kgo.Record) {
-	c.env.Helper()
-
-	// The inputs are named first, because a waiting member subscribes as soon as the date is chosen.
-	topics := make([]string, len(events))
-	for i, e := range events {
-		topics[i] = c.resolveInput(e.Topic)
-	}
-	c.adoptDate(events)
-
-	for i, e := range events {
-		c.produce(topics[i], e)
-	}
-}
-
-func (c *Cluster) produce(topic string, r *kgo.Record) {
-	c.env.Helper()
-	record := *r
-	record.Topic, record.Partition = topic, c.partitionOf(r.Key)
-	require.NoError(c.env, c.env.Admin.ProduceSync(c.env.Ctx, &record).FirstErr())
-}
-
-func (c *Cluster) partitionOf(key []byte) int32 {
-	if key == nil {
-		key = []byte{} // a nil key would get a random partition
-	}
-	return int32(c.partitioner.Partition(&kgo.Record{Key: key}, int(c.env.Partitions)))
-}
-
-// Committed returns the group's committed offset for a partition of [Cluster.Input], or -1 if there
-// is none. See also [Cluster.CommittedOf].
-func (c *Cluster) Committed(partition int32) int64 {
-	c.env.Helper()
-	return c.CommittedOf(c.env.Input, partition)
-}
-
-// CommittedOf returns the group's committed offset for a partition of the given input topic, or -1
-// if there is none. For a job, it is the lowest offset among the steps that read the topic.
-func (c *Cluster) CommittedOf(input string, partition int32) int64 {
-	c.env.Helper()
-	var offsets []int64
-	for _, s := range c.steps() {
-		if !s.inJob() || slices.Contains(s.inputs(), input) {
-			env := s.env.Copy()
-			env.Input = input
-			offsets = append(offsets, env.Committed(partition).Offset)
-		}
-	}
-	if len(offsets) == 0 {
-		return -1
-	}
-	return slices.Min(offsets)
-}
-
-// snapshotTopic returns the snapshot topic that a step actually uses, since a service may override the
-// generated one.
-func (c *Cluster) snapshotTopic(s step) string {
-	c.env.Helper()
-	if s.inJob() {
-		return s.env.State
-	}
-	for _, env := range s.inputEnvs() { // the commit metadata of one of the inputs has the topic's ID
-		for id := range env.Partitions {
-			m, _ := format.ParseMetadata(env.Committed(id).Metadata) // a commit without the library's metadata names no topic
-			if m.Snapshots == "" || m.Snapshots == format.TopicID(env.Topic(env.State).ID) {
-				continue
-			}
-			topics, err := kadm.NewClient(env.Admin).ListTopics(env.Ctx)
-			require.NoError(env, err)
-			for name, t := range topics {
-				if format.TopicID(t.ID) == m.Snapshots {
-					return name
-				}
-			}
-		}
-	}
-	return c.env.State
-}
-
-// Read returns a topic's committed records, ordered by partition and offset. It omits the watermark records
-// of links and rekeyed topics. A job's link can pack several events into one Kafka record; Read returns them
-// as separate records with the same offset.
-func (c *Cluster) Read(topic string) (all []*kgo.Record) {
-	c.env.Helper()
-	topics, err := kadm.NewClient(c.env.Admin).ListTopics(c.env.Ctx, topic)
-	require.NoError(c.env, err)
-	require.NoError(c.env, topics[topic].Err, "reading topic %s", topic)
-	for id := range int32(len(topics[topic].Partitions)) {
-		for _, r := range c.readEvents(topic, id) {
-			events, err := pack.Unpack(r)
-			if err != nil { // in a topic that is not a link, the header of a pack has no meaning
-				events = []*kgo.Record{r}
-			}
-			all = append(all, events...)
-		}
-	}
-	return all
-}
-
-func (c *Cluster) readEvents(topic string, partition int32) []*kgo.Record {
-	c.env.Helper()
-	return slices.DeleteFunc(c.env.Read(topic, partition), format.IsWatermarkRecord)
-}
-
-// Eventually waits until condition returns true. After one minute of virtual time, it fails the test with a
-// message that includes what, a description of the condition. To wait longer, call time.Sleep first.
-func (c *Cluster) Eventually(what string, condition func() bool) {
-	c.env.Helper()
-	for start := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
-		if time.Since(start) > time.Minute {
-			c.env.Fatalf("waiting for %s: timed out after one minute of virtual time", what)
-		}
-	}
-}
-
-// Settle waits until the group has committed every event in the input topics. It fails the test
-// after one minute of virtual time, or with the members' errors if all of the given members exit
-// first.
-//
-// # Event time
-//
-// If the service uses event time and one of the members is running, Settle also waits for everything that the
-// events' times trigger: the watermark records of rekeyed topics, and the timers that are due according to
-// all of a partition's inputs. Settle does not wait for flow.Spec.IdleTimeout, so call time.Sleep first to
-// let it elapse. It also does not wait for a rekeyed topic's time to pass the wall clock plus
-// flow.Spec.MaxClockSkew.
-//
-// # Jobs
-//
-// For a job, Settle waits for the same conditions in every step, and until the job's default five-second wait
-// for out-of-order events has ended. For a bounded job, it waits until the members have returned. An event
-// that is waiting for event time to advance counts as settled once its step has stored it. This takes about a
-// second, or ten seconds if more than 1,000 events are waiting in a partition. When Settle returns, all
-// tables are up to date, but steps may not have dropped their expired state yet.
-//
-// With stream.Config.Feedback, Settle waits until no more events are fed back. With
-// stream.Source.ArrivalTime, or an IdleTimeout of one second, it also waits until event time has passed all
-// events. To reach a later deadline, call time.Sleep first.
-func (c *Cluster) Settle(members ...*Member) {
-	c.env.Helper()
-	defer c.awaitAllTimes()()
-	c.Eventually(settleDescription, c.settledCondition(members))
-}
-
-// awaitAllTimes makes the members of a job announce every advance of their time, until end is called.
-func (c *Cluster) awaitAllTimes() (end func()) {
-	c.activeSettleCalls.Add(1)
-	return func() { c.activeSettleCalls.Add(-1) }
-}
-
-const settleDescription = "all events, and any timers that they make due, to be committed"
-
-// settledCondition returns the condition for which one call of Settle waits.
-func (c *Cluster) settledCondition(members []*Member) func() bool {
-	// The times are fixed for as long as no event arrives, because an idle timeout raises them forever.
-	var times []inputTimes // by step
-	var timesAt map[groupPartition]int64
-	var arrivals arrivalWait
-	began := time.Now()
-	return func() bool {
-		c.env.Helper()
-
-		// Until a job has stored its definition, nothing shows that it reads a topic which is not among the cluster's inputs.
-		if c.hasTables && slices.ContainsFunc(members, (*Member).isStarting) && time.Since(began) < propagationDelay {
-			return false
-		}
-
-		steps := c.steps()
-		ends, ok := c.eventsCommitted(steps, members)
-		if !ok || countRunning(members) == 0 {
-			return ok
-		}
-		// A member that has not joined may be about to store another definition.
-		if steps[0].inJob() && (slices.ContainsFunc(members, (*Member).isStarting) || slices.ContainsFunc(steps, c.isBounded)) {
-			return false
-		}
-		if !c.arrivalTimesHavePassed(&arrivals, steps, ends) {
-			return false
-		}
-		if !maps.Equal(ends, timesAt) {
-			times, timesAt = nil, ends
-			for _, s := range steps {
-				times = append(times, c.committedTimes(s))
-			}
-		}
-		if !steps[0].inJob() && !slices.ContainsFunc(times, func(t inputTimes) bool { return len(t) > 0 }) {
-			return true
-		}
-		if !c.timesHavePropagated(steps, times) {
-			return false
-		}
-		ends, ok = c.eventsCommitted(c.steps(), members) // timers may have emitted to the inputs
-		return ok && maps.Equal(ends, timesAt)
-	}
-}
-
-func countRunning(members []*Member) (running int) {
-	for _, m := range members {
-		if !wait.IsClosed(m.done) {
-			running++
-		}
-	}
-	return running
-}
-
-// groupPartition is an input partition of one step.
-type groupPartition struct {
-	group string
-	topicPartition
-}
-
-// eventsCommitted reports whether every step has committed all of its input events, and if so returns the offset after each
-// partition's last event. It fails the test if events remain and none of the members is running.
-func (c *Cluster) eventsCommitted(steps []step, members []*Member) (ends map[groupPartition]int64, ok bool) {
-	c.env.Helper()
-	running := countRunning(members)
-	ends = make(map[groupPartition]int64)
-	for _, s := range steps {
-		if s.env.Partitions == 0 {
-			if running == 0 {
-				c.failWithoutMembers(s, members, "it has not created its topics")
-			}
-			return nil, false
-		}
-		// The offsets are read before the logs' ends, because a service may emit to its own inputs. Those
-		// events are in the log by the time that the offset of their cause is committed.
-		offsets := c.commitsOf(s)
-		for _, input := range s.inputs() {
-			for id := range s.env.Partitions {
-				if s.readsLinks && running > 0 && c.hasOpenTransaction(input, id) {
-					return nil, false
-				}
-				end, committed := c.endOfEvents(input, id), max(offsets[input][id].Offset, 0)
-				if committed > c.brokers.PartitionInfo(input, id).HighWatermark {
-					c.env.Fatalf("committed offset %d of partition %d of %s is past the end of the input (%d)", committed, id, input, end)
-				}
-				if committed >= end {
-					ends[groupPartition{s.env.Group, topicPartition{input, id}}] = end
-					continue
-				}
-				if running == 0 {
-					c.failWithoutMembers(s, members, fmt.Sprintf("committed offset %d of partition %d of %s has not reached the end of the input (%d)", committed, id, input, end))
-				}
-				return nil, false
-			}
-		}
-	}
-	return ends, true
-}
-
-// failWithoutMembers fails the test because a step has work left, and all members have exited.
-func (c *Cluster) failWithoutMembers(s step, members []*Member, work string) {
-	c.env.Helper()
-	if c.isBounded(s) && len(members) > 0 && !slices.ContainsFunc(members, func(m *Member) bool { return m.err != nil }) {
-		c.env.Fatalf("%s", boundedJobMessage)
-	}
-	for _, m := range members {
-		c.env.Errorf("a member exited: %v", m.err)
-	}
-	if s.inJob() {
-		work = fmt.Sprintf("in step %q, %s", s.name, work)
-	}
-	c.env.Fatalf("no member is running, but %s", work)
-}
-
-const boundedJobMessage = "the job is bounded, so it ignores the events that arrive after its start. For Check, build it without Config.Bounded, " +
-	"and close its windows with a later event in every partition. In a Bubble, produce all events before Start"
-
-// endOffsets holds a partition's high watermark and the offset after its last committed event. They
-// differ if the log ends in aborted records, transaction markers or watermark records, which the group need not commit.
-type endOffsets struct{ log, events int64 }
-
-// endOfEvents returns the offset after a partition's last committed event.
-func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
-	tp := topicPartition{topic, partition}
-	end := c.brokers.PartitionInfo(topic, partition).HighWatermark
-	if cached := c.endCache[tp]; cached.log == end {
-		return cached.events
-	}
-	s := endOffsets{log: end}
-	if events := c.readEvents(topic, partition); len(events) > 0 {
-		s.events = events[len(events)-1].Offset + 1
-	}
-	c.endCache[tp] = s
-	return s.events
-}
-
-// Rewind resets the group's offsets to the start of every input topic, like kafka-consumer-groups
-// --reset-offsets. The group must have no members. For a job, Rewind resets every step, after which any step
-// that feeds a downstream step refuses to run.
-func (c *Cluster) Rewind() {
-	c.env.Helper()
-	for _, s := range c.steps() {
-		c.rewind(s)
-	}
-}
-
-func (c *Cluster) rewind(s step) {
-	c.env.Helper()
-	for _, env := range s.inputEnvs() {
-		for id := range env.Partitions {
-			var start int64
-			if s.readsLinks { // a job deletes the records that it has processed
-				start = c.brokers.PartitionInfo(env.Input, id).LogStartOffset
-			}
-			env.SetOffset(id, start)
-		}
-	}
-}
-
-// Member is one instance of the service, started by [Cluster.Start].
-type Member struct {
-	cluster     *Cluster
-	net         *kit.Network
-	cancel      context.CancelFunc
-	done        chan struct{}
-	err         error
-	hasJoined   bool   // saves isStarting a search through all requests
-	releaseDisk func() // passes the contents of the local store on to the next member
-}
-
 const (
 	sessionTimeout    = 6 * time.Second
 	heartbeatInterval = 2 * time.Second
@@ -558,53 +222,299 @@ func (c *Cluster) Start(run Run) *Member {
 	return m
 }
 
-// isStarting reports whether the member is running, and has not tried to join a group yet.
-func (m *Member) isStarting() bool {
-	m.hasJoined = m.hasJoined || m.net.Count(0, kmsg.JoinGroup, kmsg.ConsumerGroupHeartbeat) > 0
-	return countRunning([]*Member{m}) > 0 && !m.hasJoined
-}
+// Produce writes copies of the events in order, and waits for their acknowledgment.
+//
+// An event goes to the input that its Topic names, or to [Cluster.Input] if Topic is empty.
+//
+// A test with a single input does not need [Cluster.SetInputs]. If you produce the first event before
+// [Cluster.Start] or directly after it, the event's Topic becomes the name of the input. After that point the
+// input keeps its name, and events with an unknown Topic are produced to Input. Using a second unknown Topic
+// fails the test.
+//
+// The partition is chosen by the default key hash of kgo and the Java producer, and Record.Partition
+// is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
+// replaced by the current virtual time. The first event can move that time; see [Bubble].
+func (c *Cluster) Produce(events ...*kgo.Record) {
+	c.env.Helper()
 
-// stopTimeout is far longer than a graceful shutdown takes. Waiting for it costs only a second or
-// two of CPU time.
-const stopTimeout = time.Hour
-
-// Stop shuts the member down gracefully by canceling its context, and returns the error of its
-// [Run]. It panics if Run does not return within one hour of virtual time, which usually means that
-// Run ignores its context.
-func (m *Member) Stop() error {
-	m.cancel()
-	if !m.exitsWithin(stopTimeout) {
-		// Fatalf would leave the bubble waiting for Run forever.
-		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to Module.Run, Module.Poll or Flow.Run", stopTimeout))
+	// The inputs are named first, because a waiting member subscribes as soon as the date is chosen.
+	topics := make([]string, len(events))
+	for i, e := range events {
+		topics[i] = c.resolveInput(e.Topic)
 	}
-	return m.err
-}
+	c.adoptDate(events)
 
-// exitsWithin waits up to d for the member's Run to return, and reports whether it did.
-func (m *Member) exitsWithin(d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-m.done:
-		return true
-	case <-t.C:
-		return false
+	for i, e := range events {
+		c.produce(topics[i], e)
 	}
 }
 
-// Wait waits for the member to exit on its own and returns the error of its [Run]. It fails the test
-// after one minute of virtual time.
-func (m *Member) Wait() error {
-	m.cluster.env.Helper()
-	if !m.exitsWithin(time.Minute) {
-		m.cluster.env.Fatalf("waiting for a member to exit: still running after one minute of virtual time")
-	}
-	return m.err
+func (c *Cluster) produce(topic string, r *kgo.Record) {
+	c.env.Helper()
+	record := *r
+	record.Topic, record.Partition = topic, c.partitionOf(r.Key)
+	require.NoError(c.env, c.env.Admin.ProduceSync(c.env.Ctx, &record).FirstErr())
 }
 
-// Crash simulates a killed process: it permanently disconnects the member, which cannot commit or
-// leave the group. Its partitions are reassigned after the session timeout of six seconds.
-func (m *Member) Crash() {
-	m.net.Cut()
-	m.releaseDisk()
+func (c *Cluster) partitionOf(key []byte) int32 {
+	if key == nil {
+		key = []byte{} // a nil key would get a random partition
+	}
+	return int32(c.partitioner.Partition(&kgo.Record{Key: key}, int(c.env.Partitions)))
+}
+
+// adoptDate lets the first events with a timestamp choose the date.
+func (c *Cluster) adoptDate(events []*kgo.Record) {
+	c.env.Helper()
+	if c.hasDate || !slices.ContainsFunc(events, hasTimestamp) {
+		return
+	}
+	c.hasDate = true
+
+	date, found := presentDayOf(events)
+	if !found {
+		c.clock.keepCurrentDate()
+		return
+	}
+
+	// The test's later events are not known yet, and the year leaves room for them. The clock does not follow those events, because
+	// that would fire timers between them, and an idle member takes real time for each virtual hour.
+	hasMoved := c.clock.setDateOnce(func() {
+		c.restartAt(date)
+		c.pastUntil = date.AddDate(1, 0, 0)
+	})
+	if !hasMoved && date.After(time.Now()) {
+		c.env.Logf("the events are dated %s, which is in the future, because the virtual clock is at %s. %s",
+			date.Format(time.DateOnly), time.Now().UTC().Format(time.DateOnly), dateAdvice)
+	}
+}
+
+// restartAt stops the brokers, sleeps until date, and starts new brokers with the same topics and records. No member may have run.
+func (c *Cluster) restartAt(date time.Time) {
+	c.env.Helper()
+	topics, err := kadm.NewClient(c.env.Admin).ListTopics(c.env.Ctx)
+	require.NoError(c.env, err)
+
+	configs := make(map[string]map[string]string)
+	var rows []*kgo.Record
+	for name, topic := range topics {
+		configs[name] = make(map[string]string)
+		for key, value := range c.brokers.TopicInfo(name).Configs {
+			configs[name][key] = *value
+		}
+		for id := range topic.Partitions {
+			rows = append(rows, c.env.Read(name, id)...)
+		}
+	}
+
+	c.env.Admin.Close()
+	c.brokers.Close()
+	time.Sleep(time.Until(date))
+	c.startBrokers(c.env.TB)
+	c.env.Admin = c.env.NewAdmin()
+
+	for name := range topics {
+		c.env.CreateTopic(name, c.env.Partitions, configs[name])
+	}
+	for _, row := range rows {
+		c.produce(row.Topic, &kgo.Record{Key: row.Key, Value: row.Value, Headers: row.Headers, Timestamp: row.Timestamp})
+	}
+}
+
+// Eventually waits until condition returns true. After one minute of virtual time, it fails the test with a
+// message that includes what, a description of the condition. To wait longer, call time.Sleep first.
+func (c *Cluster) Eventually(what string, condition func() bool) {
+	c.env.Helper()
+	for start := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
+		if time.Since(start) > time.Minute {
+			c.env.Fatalf("waiting for %s: timed out after one minute of virtual time", what)
+		}
+	}
+}
+
+// Rewind resets the group's offsets to the start of every input topic, like kafka-consumer-groups
+// --reset-offsets. The group must have no members. For a job, Rewind resets every step, after which any step
+// that feeds a downstream step refuses to run.
+func (c *Cluster) Rewind() {
+	c.env.Helper()
+	for _, s := range c.steps() {
+		c.rewind(s)
+	}
+}
+
+func (c *Cluster) rewind(s step) {
+	c.env.Helper()
+	for _, env := range s.inputEnvs() {
+		for id := range env.Partitions {
+			var start int64
+			if s.readsLinks { // a job deletes the records that it has processed
+				start = c.brokers.PartitionInfo(env.Input, id).LogStartOffset
+			}
+			env.SetOffset(id, start)
+		}
+	}
+}
+
+// Committed returns the group's committed offset for a partition of [Cluster.Input], or -1 if there
+// is none. See also [Cluster.CommittedOf].
+func (c *Cluster) Committed(partition int32) int64 {
+	c.env.Helper()
+	return c.CommittedOf(c.env.Input, partition)
+}
+
+// CommittedOf returns the group's committed offset for a partition of the given input topic, or -1
+// if there is none. For a job, it is the lowest offset among the steps that read the topic.
+func (c *Cluster) CommittedOf(input string, partition int32) int64 {
+	c.env.Helper()
+	var offsets []int64
+	for _, s := range c.steps() {
+		if !s.inJob() || slices.Contains(s.inputs(), input) {
+			env := s.env.Copy()
+			env.Input = input
+			offsets = append(offsets, env.Committed(partition).Offset)
+		}
+	}
+	if len(offsets) == 0 {
+		return -1
+	}
+	return slices.Min(offsets)
+}
+
+// Read returns a topic's committed records, ordered by partition and offset. It omits the watermark records
+// of links and rekeyed topics. A job's link can pack several events into one Kafka record; Read returns them
+// as separate records with the same offset.
+func (c *Cluster) Read(topic string) (all []*kgo.Record) {
+	c.env.Helper()
+	topics, err := kadm.NewClient(c.env.Admin).ListTopics(c.env.Ctx, topic)
+	require.NoError(c.env, err)
+	require.NoError(c.env, topics[topic].Err, "reading topic %s", topic)
+	for id := range int32(len(topics[topic].Partitions)) {
+		for _, r := range c.readEvents(topic, id) {
+			events, err := pack.Unpack(r)
+			if err != nil { // in a topic that is not a link, the header of a pack has no meaning
+				events = []*kgo.Record{r}
+			}
+			all = append(all, events...)
+		}
+	}
+	return all
+}
+
+func (c *Cluster) readEvents(topic string, partition int32) []*kgo.Record {
+	c.env.Helper()
+	return slices.DeleteFunc(c.env.Read(topic, partition), format.IsWatermarkRecord)
+}
+
+// snapshotTopic returns the snapshot topic that a step actually uses, since a service may override the
+// generated one.
+func (c *Cluster) snapshotTopic(s step) string {
+	c.env.Helper()
+	if s.inJob() {
+		return s.env.State
+	}
+	for _, env := range s.inputEnvs() { // the commit metadata of one of the inputs has the topic's ID
+		for id := range env.Partitions {
+			m, _ := format.ParseMetadata(env.Committed(id).Metadata) // a commit without the library's metadata names no topic
+			if m.Snapshots == "" || m.Snapshots == format.TopicID(env.Topic(env.State).ID) {
+				continue
+			}
+			topics, err := kadm.NewClient(env.Admin).ListTopics(env.Ctx)
+			require.NoError(env, err)
+			for name, t := range topics {
+				if format.TopicID(t.ID) == m.Snapshots {
+					return name
+				}
+			}
+		}
+	}
+	return c.env.State
+}
+
+// State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
+// keys are omitted. For a key's collections, see [Cluster.Entries].
+//
+// For a job, the result has the keys of all steps, each as JOB.STEP/KEY. If several partitions have a state with the
+// same key, the result has that of the highest partition; [Cluster.Read] returns the snapshots of all of them.
+func (c *Cluster) State() map[string]string {
+	c.env.Helper()
+	state, _ := c.readState(c.steps())
+	return state
+}
+
+// Entries returns the committed entries of one key's collection, which has the name passed to flow.NewMap.
+// Integer subkeys are in decimal, and values are as encoded by the service. The result is empty if the key or
+// the collection does not exist. For a job, key has the form JOB.STEP/KEY.
+func (c *Cluster) Entries(key, collection string) map[string]string {
+	c.env.Helper()
+	_, all := c.readState(c.steps())
+	entries := make(map[string]string)
+	for _, e := range all[key] {
+		if e.Collection == collection {
+			entries[subkeyText(e)] = string(e.Value)
+		}
+	}
+	return entries
+}
+
+func subkeyText(e format.Entry) string {
+	if decimal, ok := e.IntegerSubkey(); ok {
+		return decimal
+	}
+	return e.Subkey
+}
+
+// readState returns each key's value and visible entries in the given steps.
+func (c *Cluster) readState(steps []step) (state map[string]string, entries map[string][]format.Entry) {
+	c.env.Helper()
+	state, entries = make(map[string]string), make(map[string][]format.Entry)
+	for _, s := range steps {
+		c.readStateOf(s, state, entries)
+	}
+	return state, entries
+}
+
+func (c *Cluster) readStateOf(s step, state map[string]string, entries map[string][]format.Entry) {
+	c.env.Helper()
+	topic, prefix := c.snapshotTopic(s), ""
+	if s.inJob() {
+		prefix = s.env.Group + "/"
+	}
+	for partition := range s.env.Partitions {
+		values, contents := make(map[string]string), format.NewInventory()
+		for _, r := range c.env.Read(topic, partition) {
+			id, err := format.Identify(r)
+			if err == nil {
+				err = contents.Add(id, r, true)
+			}
+			require.NoError(c.env, err, "reading partition %d of %s", partition, topic)
+			switch {
+			case id.Kind != format.KindSnapshot:
+			case !format.HasState(r.Value, r.Headers):
+				delete(values, id.Key)
+			default:
+				values[id.Key] = string(r.Value)
+			}
+		}
+		for key, value := range values {
+			// The subkeys of waiting events have the offsets of links, which differ between runs.
+			state[prefix+key], entries[prefix+key] = value, slices.DeleteFunc(contents.Visible(key), func(e format.Entry) bool {
+				return e.Collection == format.WaitingCollection || e.Collection == format.TimerCollection
+			})
+		}
+	}
+}
+
+// readStateByPartition returns the values of a loop's states, each under its key and partition.
+func (c *Cluster) readStateByPartition(s step) map[string]string {
+	c.env.Helper()
+	state := make(map[string]string)
+	for _, r := range c.Read(c.snapshotTopic(s)) {
+		name := fmt.Sprintf("%s (partition %d)", r.Key, r.Partition)
+		if r.Value == nil {
+			delete(state, name)
+		} else {
+			state[name] = string(r.Value)
+		}
+	}
+	return state
 }

@@ -4,8 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -65,62 +63,4 @@ func (g *clockGate) canSetDate() bool {
 	g.lock <- struct{}{}
 	defer func() { <-g.lock }()
 	return !g.isDateFinal
-}
-
-// adoptDate lets the first events with a timestamp choose the date.
-func (c *Cluster) adoptDate(events []*kgo.Record) {
-	c.env.Helper()
-	if c.hasDate || !slices.ContainsFunc(events, hasTimestamp) {
-		return
-	}
-	c.hasDate = true
-
-	date, found := presentDayOf(events)
-	if !found {
-		c.clock.keepCurrentDate()
-		return
-	}
-
-	// The test's later events are not known yet, and the year leaves room for them. The clock does not follow those events, because
-	// that would fire timers between them, and an idle member takes real time for each virtual hour.
-	hasMoved := c.clock.setDateOnce(func() {
-		c.restartAt(date)
-		c.pastUntil = date.AddDate(1, 0, 0)
-	})
-	if !hasMoved && date.After(time.Now()) {
-		c.env.Logf("the events are dated %s, which is in the future, because the virtual clock is at %s. %s",
-			date.Format(time.DateOnly), time.Now().UTC().Format(time.DateOnly), dateAdvice)
-	}
-}
-
-// restartAt stops the brokers, sleeps until date, and starts new brokers with the same topics and records. No member may have run.
-func (c *Cluster) restartAt(date time.Time) {
-	c.env.Helper()
-	topics, err := kadm.NewClient(c.env.Admin).ListTopics(c.env.Ctx)
-	require.NoError(c.env, err)
-
-	configs := make(map[string]map[string]string)
-	var rows []*kgo.Record
-	for name, topic := range topics {
-		configs[name] = make(map[string]string)
-		for key, value := range c.brokers.TopicInfo(name).Configs {
-			configs[name][key] = *value
-		}
-		for id := range topic.Partitions {
-			rows = append(rows, c.env.Read(name, id)...)
-		}
-	}
-
-	c.env.Admin.Close()
-	c.brokers.Close()
-	time.Sleep(time.Until(date))
-	c.startBrokers(c.env.TB)
-	c.env.Admin = c.env.NewAdmin()
-
-	for name := range topics {
-		c.env.CreateTopic(name, c.env.Partitions, configs[name])
-	}
-	for _, row := range rows {
-		c.produce(row.Topic, &kgo.Record{Key: row.Key, Value: row.Value, Headers: row.Headers, Timestamp: row.Timestamp})
-	}
 }

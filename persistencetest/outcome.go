@@ -161,3 +161,19 @@ func (s Service) checkComparable(o outcome, snapshots []*kgo.Record) error {
 func isFlowJSON(h kgo.RecordHeader) bool {
 	return h.Key == "flow.codec" && bytes.HasPrefix(h.Value, []byte("json/"))
 }
+
+// entriesByName groups entries for compareValues: by a noun that names the collection and the subkey, and then by
+// key. Generations are left out, because they are random.
+func entriesByName(entries map[string][]format.Entry) map[string]map[string]string {
+	byName := make(map[string]map[string]string)
+	for key, all := range entries {
+		for _, e := range all {
+			name := fmt.Sprintf("entry %s[%q]", e.Collection, subkeyText(e))
+			if byName[name] == nil {
+				byName[name] = make(map[string]string)
+			}
+			byName[name][key] = string(e.Value)
+		}
+	}
+	return byName
+}

@@ -2,6 +2,7 @@ package persistencetest
 
 import (
 	"bytes"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -13,8 +14,225 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
 )
+
+// Settle waits until the group has committed every event in the input topics. It fails the test
+// after one minute of virtual time, or with the members' errors if all of the given members exit
+// first.
+//
+// # Event time
+//
+// If the service uses event time and one of the members is running, Settle also waits for everything that the
+// events' times trigger: the watermark records of rekeyed topics, and the timers that are due according to
+// all of a partition's inputs. Settle does not wait for flow.Spec.IdleTimeout, so call time.Sleep first to
+// let it elapse. It also does not wait for a rekeyed topic's time to pass the wall clock plus
+// flow.Spec.MaxClockSkew.
+//
+// # Jobs
+//
+// For a job, Settle waits for the same conditions in every step, and until the job's default five-second wait
+// for out-of-order events has ended. For a bounded job, it waits until the members have returned. An event
+// that is waiting for event time to advance counts as settled once its step has stored it. This takes about a
+// second, or ten seconds if more than 1,000 events are waiting in a partition. When Settle returns, all
+// tables are up to date, but steps may not have dropped their expired state yet.
+//
+// With stream.Config.Feedback, Settle waits until no more events are fed back. With
+// stream.Source.ArrivalTime, or an IdleTimeout of one second, it also waits until event time has passed all
+// events. To reach a later deadline, call time.Sleep first.
+func (c *Cluster) Settle(members ...*Member) {
+	c.env.Helper()
+	defer c.awaitAllTimes()()
+	c.Eventually(settleDescription, c.settledCondition(members))
+}
+
+// awaitAllTimes makes the members of a job announce every advance of their time, until end is called.
+func (c *Cluster) awaitAllTimes() (end func()) {
+	c.activeSettleCalls.Add(1)
+	return func() { c.activeSettleCalls.Add(-1) }
+}
+
+const settleDescription = "all events, and any timers that they make due, to be committed"
+
+// settledCondition returns the condition for which one call of Settle waits.
+func (c *Cluster) settledCondition(members []*Member) func() bool {
+	// The times are fixed for as long as no event arrives, because an idle timeout raises them forever.
+	var times []inputTimes // by step
+	var timesAt map[groupPartition]int64
+	var arrivals arrivalWait
+	began := time.Now()
+	return func() bool {
+		c.env.Helper()
+
+		// Until a job has stored its definition, nothing shows that it reads a topic which is not among the cluster's inputs.
+		if c.hasTables && slices.ContainsFunc(members, (*Member).isStarting) && time.Since(began) < propagationDelay {
+			return false
+		}
+
+		steps := c.steps()
+		ends, ok := c.eventsCommitted(steps, members)
+		if !ok || countRunning(members) == 0 {
+			return ok
+		}
+		// A member that has not joined may be about to store another definition.
+		if steps[0].inJob() && (slices.ContainsFunc(members, (*Member).isStarting) || slices.ContainsFunc(steps, c.isBounded)) {
+			return false
+		}
+		if !c.arrivalTimesHavePassed(&arrivals, steps, ends) {
+			return false
+		}
+		if !maps.Equal(ends, timesAt) {
+			times, timesAt = nil, ends
+			for _, s := range steps {
+				times = append(times, c.committedTimes(s))
+			}
+		}
+		if !steps[0].inJob() && !slices.ContainsFunc(times, func(t inputTimes) bool { return len(t) > 0 }) {
+			return true
+		}
+		if !c.timesHavePropagated(steps, times) {
+			return false
+		}
+		ends, ok = c.eventsCommitted(c.steps(), members) // timers may have emitted to the inputs
+		return ok && maps.Equal(ends, timesAt)
+	}
+}
+
+func countRunning(members []*Member) (running int) {
+	for _, m := range members {
+		if !wait.IsClosed(m.done) {
+			running++
+		}
+	}
+	return running
+}
+
+// groupPartition is an input partition of one step.
+type groupPartition struct {
+	group string
+	topicPartition
+}
+
+// eventsCommitted reports whether every step has committed all of its input events, and if so returns the offset after each
+// partition's last event. It fails the test if events remain and none of the members is running.
+func (c *Cluster) eventsCommitted(steps []step, members []*Member) (ends map[groupPartition]int64, ok bool) {
+	c.env.Helper()
+	running := countRunning(members)
+	ends = make(map[groupPartition]int64)
+	for _, s := range steps {
+		if s.env.Partitions == 0 {
+			if running == 0 {
+				c.failWithoutMembers(s, members, "it has not created its topics")
+			}
+			return nil, false
+		}
+		// The offsets are read before the logs' ends, because a service may emit to its own inputs. Those
+		// events are in the log by the time that the offset of their cause is committed.
+		offsets := c.commitsOf(s)
+		for _, input := range s.inputs() {
+			for id := range s.env.Partitions {
+				if s.readsLinks && running > 0 && c.hasOpenTransaction(input, id) {
+					return nil, false
+				}
+				end, committed := c.endOfEvents(input, id), max(offsets[input][id].Offset, 0)
+				if committed > c.brokers.PartitionInfo(input, id).HighWatermark {
+					c.env.Fatalf("committed offset %d of partition %d of %s is past the end of the input (%d)", committed, id, input, end)
+				}
+				if committed >= end {
+					ends[groupPartition{s.env.Group, topicPartition{input, id}}] = end
+					continue
+				}
+				if running == 0 {
+					c.failWithoutMembers(s, members, fmt.Sprintf("committed offset %d of partition %d of %s has not reached the end of the input (%d)", committed, id, input, end))
+				}
+				return nil, false
+			}
+		}
+	}
+	return ends, true
+}
+
+// failWithoutMembers fails the test because a step has work left, and all members have exited.
+func (c *Cluster) failWithoutMembers(s step, members []*Member, work string) {
+	c.env.Helper()
+	if c.isBounded(s) && len(members) > 0 && !slices.ContainsFunc(members, func(m *Member) bool { return m.err != nil }) {
+		c.env.Fatalf("%s", boundedJobMessage)
+	}
+	for _, m := range members {
+		c.env.Errorf("a member exited: %v", m.err)
+	}
+	if s.inJob() {
+		work = fmt.Sprintf("in step %q, %s", s.name, work)
+	}
+	c.env.Fatalf("no member is running, but %s", work)
+}
+
+const boundedJobMessage = "the job is bounded, so it ignores the events that arrive after its start. For Check, build it without Config.Bounded, " +
+	"and close its windows with a later event in every partition. In a Bubble, produce all events before Start"
+
+// endOffsets holds a partition's high watermark and the offset after its last committed event. They
+// differ if the log ends in aborted records, transaction markers or watermark records, which the group need not commit.
+type endOffsets struct{ log, events int64 }
+
+// endOfEvents returns the offset after a partition's last committed event.
+func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
+	tp := topicPartition{topic, partition}
+	end := c.brokers.PartitionInfo(topic, partition).HighWatermark
+	if cached := c.endCache[tp]; cached.log == end {
+		return cached.events
+	}
+	s := endOffsets{log: end}
+	if events := c.readEvents(topic, partition); len(events) > 0 {
+		s.events = events[len(events)-1].Offset + 1
+	}
+	c.endCache[tp] = s
+	return s.events
+}
+
+// This file lets Settle wait for the events of a source with stream.Source.ArrivalTime. A later step holds such an event until the
+// time of all its sources has passed it, which takes a second or two and needs no further event.
+
+// arrivalIdleTimeout is the idle timeout that a job's definition has for a source with ArrivalTime. Nothing else there shows the setting.
+const arrivalIdleTimeout = time.Second
+
+// arrivalWait is the state of that wait in one call of Settle.
+type arrivalWait struct {
+	sourceEnds map[groupPartition]int64
+	readBy     int64 // a time in Unix milliseconds by which the job had read the events up to sourceEnds
+}
+
+// arrivalTimesHavePassed reports whether each source with ArrivalTime has committed a later time than that of any event. ends is the
+// result of eventsCommitted.
+func (c *Cluster) arrivalTimesHavePassed(w *arrivalWait, steps []step, ends map[groupPartition]int64) bool {
+	c.env.Helper()
+	if !slices.ContainsFunc(steps, func(s step) bool { return s.readsLinks && s.waitsForTime }) {
+		return true
+	}
+
+	// Only a step that writes a link commits its time when it has no work.
+	senders := slices.DeleteFunc(slices.Clone(steps), func(s step) bool { return !s.hasArrivalTime || len(s.links) == 0 })
+	sourceEnds := maps.Clone(ends)
+	maps.DeleteFunc(sourceEnds, func(p groupPartition, _ int64) bool {
+		return !slices.ContainsFunc(senders, func(s step) bool { return s.env.Group == p.group })
+	})
+	if !maps.Equal(sourceEnds, w.sourceEnds) {
+		w.sourceEnds = sourceEnds
+		w.readBy = time.Now().UnixMilli()
+	}
+
+	for _, s := range senders {
+		times := c.committedTimes(s)
+		for _, input := range s.timedInputs() {
+			for id := range s.env.Partitions {
+				if times[topicPartition{input, id}] <= w.readBy {
+					return false
+				}
+			}
+		}
+	}
+	return true
+}
 
 // This file decides whether the effects that follow from event time have committed: the watermark records of
 // links and rekeyed topics, and the timers that are due. It uses only what the service has written to the cluster.
