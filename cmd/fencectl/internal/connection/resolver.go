@@ -2,9 +2,51 @@ package connection
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 	"unicode"
 )
+
+// resolver combines the flags, the file and the environment. It collects errors and warnings in the file's report.
+type resolver struct {
+	*Config
+	*file
+	givenFlags map[string]bool
+}
+
+func (r *resolver) resolve() {
+	if !r.givenFlags["brokers"] {
+		servers := r.get("bootstrap.servers", "metadata.broker.list")
+		if err := r.SetBrokers(servers.value); err != nil && servers.isSet() {
+			r.reject(servers, "%s: %v", servers.quoted(), err)
+		}
+	}
+
+	protocol := r.get("security.protocol")
+	name := strings.ToLower(protocol.value)
+	if protocol.isPresent() && !slices.Contains([]string{"plaintext", "ssl", "sasl_plaintext", "sasl_ssl"}, name) {
+		r.reject(protocol, "%s: must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL", protocol.quoted())
+	}
+	if len(r.errs) > 0 {
+		return // the remaining settings would be misreported as unused
+	}
+
+	r.selectListener(append(slices.Clone(r.listeners), name))
+	r.TLS = r.TLS || strings.HasSuffix(name, "ssl")
+	fileHasSASL := strings.HasPrefix(name, "sasl")
+	r.resolveTLS()
+	r.resolveSASL(fileHasSASL)
+
+	for _, listener := range r.listeners {
+		lacksTLS := strings.HasSuffix(listener, "ssl") && !r.TLS
+		lacksSASL := strings.HasPrefix(listener, "sasl") && !fileHasSASL && r.Mechanism == ""
+		if lacksTLS || lacksSASL {
+			r.errorf("a broker address starts with %s://, which does not enable TLS or SASL; set security.protocol, or pass --tls or --sasl", strings.ToUpper(listener))
+			break
+		}
+	}
+	r.reportUnused(protocol.isSet())
+}
 
 var (
 	securityWord = regexp.MustCompile(`(^|\.)(ssl|tls|sasl|security|https)(\.|$)`)
