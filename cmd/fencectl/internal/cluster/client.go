@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
@@ -108,4 +110,59 @@ func (c *Client) Offsets(ctx context.Context, group string) (kadm.OffsetResponse
 		return nil, fmt.Errorf("fetching offsets of group %s: %w", group, err)
 	}
 	return committed, nil
+}
+
+// GroupsOf returns all offsets of each group that has an offset for the topic, sorted by group. It omits the groups that the ACLs hide.
+func (c *Client) GroupsOf(ctx context.Context, topic string) ([]kadm.FetchOffsetsResponse, error) {
+	listed, err := c.Admin.ListGroups(ctx)
+	if err != nil && !errdefs.IsDenied(err) {
+		return nil, fmt.Errorf("listing the groups that may read topic %s: %w", topic, err)
+	}
+	groups := listed.Groups()
+	responses := wire.FetchManyOffsets(ctx, c.Kafka, groups...)
+
+	var found []kadm.FetchOffsetsResponse
+	for _, group := range groups {
+		response := responses[group]
+		if errdefs.IsDenied(response.Err) || errors.Is(response.Err, kerr.GroupIDNotFound) {
+			continue
+		}
+		if response.Err != nil {
+			return nil, fmt.Errorf("checking whether group %s reads topic %s: %w", group, topic, response.Err)
+		}
+		if len(response.Fetched[topic]) > 0 {
+			found = append(found, response)
+		}
+	}
+	return found, nil
+}
+
+// Producers returns a factory of transactional producers like those of a service, and the cluster's transaction.version.
+// opts are their connection options. Their connections close with c.
+func (c *Client) Producers(ctx context.Context, opts []kgo.Opt, timeout time.Duration, snapshots func() wire.Topic) (*producer.Clients, int16, error) {
+	version, err := wire.TransactionVersion(ctx, c.Kafka)
+	if err != nil {
+		return nil, 0, fmt.Errorf("reading transaction.version: %w", err)
+	}
+	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression())
+	if err != nil {
+		return nil, 0, err
+	}
+
+	connections := producer.NewConnections(func(version int16) []kgo.Opt {
+		return append(slices.Clone(opts), kgo.MaxVersions(wire.PinVersions(nil, version)))
+	}, c.Kafka)
+	context.AfterFunc(c.Kafka.Context(), connections.Close)
+
+	return &producer.Clients{Config: producer.Config{
+		Connections:           connections,
+		Topics:                wire.NewLeaderCache(c.Kafka, time.Second, ""),
+		Snapshots:             snapshots,
+		TransactionTimeout:    timeout,
+		RecordPartitioner:     kgo.ManualPartitioner(),
+		Compressor:            snappy,
+		ProducerBatchMaxBytes: func(string) int32 { return 1000012 },
+		ProduceRequestTimeout: 10 * time.Second,
+		UnknownTopicRetries:   4,
+	}}, version, nil
 }

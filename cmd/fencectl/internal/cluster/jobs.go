@@ -3,13 +3,17 @@ package cluster
 import (
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"maps"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // This file hides the partitions that someone has added to a job's links, and that the job does not use.
@@ -80,4 +84,55 @@ func FirstPartitions(t kadm.TopicDetail, count int32) kadm.TopicDetail {
 	t.Partitions = maps.Clone(t.Partitions)
 	maps.DeleteFunc(t.Partitions, func(id int32, _ kadm.PartitionDetail) bool { return count > 0 && id >= count })
 	return t
+}
+
+// ErrDamagedLedger means that it is unknown which events a job's step has processed.
+var ErrDamagedLedger = errors.New("the ledger cannot be read")
+
+const DamageRemedy = "If a newer release wrote it, upgrade fencectl; otherwise run the job under a new name"
+
+// ParseLedger parses the record format.LedgerKey, or nil if there is none. The error matches ErrDamagedLedger.
+func ParseLedger(r *kgo.Record) (ledger.Stored, error) {
+	if r == nil {
+		return nil, nil
+	}
+	stored, err := ledger.Parse(r.Value)
+	if err != nil {
+		return nil, fmt.Errorf("offset %d of partition %d of %s: %w: %w", r.Offset, r.Partition, r.Topic, ErrDamagedLedger, err)
+	}
+	return stored, nil
+}
+
+const (
+	sampleFetchBytes = 256 << 10
+	// maxLedgerDistance limits the search for a ledger. Each transaction that processes an event has one near its end.
+	maxLedgerDistance = 1024
+)
+
+// RecentLedger returns the newest ledger in a partition of a state topic, or nil if there is none near its end.
+func (c *Client) RecentLedger(ctx context.Context, topic string, partition int32) (ledger.Stored, error) {
+	start, _, err := c.OffsetRange(ctx, topic, partition)
+	if err != nil {
+		return nil, err
+	}
+	to, err := wire.ListOffset(ctx, c.Kafka, topic, partition, wire.LogEnd, true)
+	if err != nil {
+		return nil, ReadError(topic, partition, err)
+	}
+
+	var newest *kgo.Record
+	remember := visitAll(func(r *kgo.Record) {
+		if format.IsLedger(r.Key) {
+			newest = r
+		}
+	})
+	start = max(start, to-maxLedgerDistance)
+	for length := int64(16); newest == nil && to > start; length *= 8 {
+		from := max(start, to-length)
+		if err := c.ReadSample(ctx, topic, partition, from, to, remember); err != nil {
+			return nil, err
+		}
+		to = from
+	}
+	return ParseLedger(newest)
 }
