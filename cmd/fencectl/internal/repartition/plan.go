@@ -11,7 +11,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
@@ -58,37 +57,6 @@ type Plan struct {
 	evidence   keyEvidence
 }
 
-// InputPartitions returns the input's current partition count. It exceeds To if another expansion is pending.
-func (p *Plan) InputPartitions() int { return len(p.partitions) }
-
-type PartitionSummary struct {
-	Partition       int32
-	ResumeOffset    int64 // input offset at which the service resumes
-	KeysOut, KeysIn int
-	EntriesIn       int
-	BytesIn         int64
-}
-
-// Summary returns the effect of the move on partitions 0 to To-1. The plan must have no Problems.
-func (p *Plan) Summary() []PartitionSummary {
-	summary := make([]PartitionSummary, p.To)
-	for id := range summary {
-		summary[id].Partition, summary[id].ResumeOffset = int32(id), p.partitions[id].resumeOffset()
-	}
-	for _, record := range p.moves {
-		target := &summary[record.target]
-		target.BytesIn += int64(record.size)
-		switch record.kind {
-		case format.KindSnapshot:
-			summary[record.partition].KeysOut++
-			target.KeysIn++
-		case format.KindEntry:
-			target.EntriesIn++
-		}
-	}
-	return summary
-}
-
 // inputPartition has the offsets of one input partition at planning time.
 type inputPartition struct {
 	committed  wire.Commit      // the group's last commit; Offset is -1 if there is none
@@ -111,39 +79,6 @@ func (in *inputPartition) resumeOffset() int64 {
 	return in.committed.Offset
 }
 
-// metadataBeforeMove returns the fields that a partition inherits while it has only its own keys.
-func (p *Plan) metadataBeforeMove(partition int32) format.Metadata {
-	return p.inherit(partition, []format.Metadata{p.partitions[partition].metadata})
-}
-
-// metadataAfterMove returns the fields that a partition inherits from itself and from all partitions that its keys can come from.
-func (p *Plan) metadataAfterMove(partition int32) format.Metadata {
-	var sources []format.Metadata
-	for source := range p.From {
-		// If the count was multiplied, all keys of a partition come from one old partition.
-		if p.To%p.From != 0 || source == int(partition)%p.From {
-			sources = append(sources, p.partitions[source].metadata)
-		}
-	}
-
-	own := p.partitions[partition].metadata
-	if int(partition) >= p.From && own.StreamTime > 0 { // an interrupted run may have released the added partition
-		sources = append(sources, own)
-	}
-	return p.inherit(partition, sources)
-}
-
-func (p *Plan) inherit(partition int32, sources []format.Metadata) format.Metadata {
-	commits := commitfields.Commits{Own: p.partitions[partition].metadata, Sources: sources}
-	for _, old := range p.partitions[:p.From] {
-		commits.Old = append(commits.Old, old.metadata)
-	}
-
-	inherited := commitfields.Repartition(commits)
-	inherited.Format = max(inherited.Format, p.format)
-	return inherited
-}
-
 // snapshotRef locates the latest version of a snapshot, entry or cleanup record that must move.
 type snapshotRef struct {
 	kind              format.Kind
@@ -154,32 +89,6 @@ type snapshotRef struct {
 	size              int
 	timestamp         time.Time
 	requiredLimit     int // result of movedSize if it exceeds max.message.bytes, otherwise 0
-}
-
-func (p *Plan) newPartition(key string) int32 { return p.partitioner([]byte(key), p.To) }
-
-func (p *Plan) oldPartition(key string) int32 { return p.partitioner([]byte(key), p.From) }
-
-// countBefore returns the partition count before the expansion that added the partition, or From for
-// an old partition. Each lock records this value, so that a later run can rebuild partitionCounts.
-func (p *Plan) countBefore(partition int32) int {
-	n := p.From
-	for _, count := range p.partitionCounts {
-		if count <= int(partition) {
-			n = count
-		}
-	}
-	return n
-}
-
-func (p *Plan) addProblem(format string, args ...any) {
-	p.Problems = append(p.Problems, fmt.Sprintf(format, args...))
-}
-
-// Done reports whether the repartition is already complete. It is meaningful only if there are no
-// Problems.
-func (p *Plan) Done() bool {
-	return len(p.moves) == 0 && !p.Locked && len(p.snapshots.Partitions) == len(p.partitions)
 }
 
 // NewPlan reads all snapshots, the last input record of each, and the recent and unprocessed input records.
@@ -250,31 +159,6 @@ func (p *Plan) dropUnusedSnapshotPartitions(ctx context.Context) error {
 	return err
 }
 
-// checkInput compares the planned moves with what the service has processed, and with the input records from firstPartition on.
-func (p *Plan) checkInput(ctx context.Context, firstPartition int) error {
-	if err := p.checkTargets(ctx); err != nil || len(p.Problems) > 0 {
-		return err
-	}
-
-	p.expandedBy = time.Now()
-	for id := firstPartition; id < p.To; id++ {
-		if err := p.checkRecords(ctx, int32(id)); err != nil {
-			return err
-		}
-	}
-	p.HasBacklog = p.HasBacklog && !p.hasMisplacedRecords
-	switch {
-	case len(p.Problems) > 0 || p.cfg.SkipProducerChecks:
-	case time.Since(p.expandedBy) < MetadataMaxAge:
-		p.addProblem("no record in the new partitions of %s is older than %v, so producers may have stale metadata. Retry later, or pass --settled if the partitions are older than that or all producers were stopped or restarted since they were added",
-			p.cfg.Input, MetadataMaxAge)
-	case time.Since(p.latestTimestamp) > MetadataMaxAge: // timestamps may not reflect arrival times
-		p.addProblem("the latest record of %s has timestamp %s, too old to show whether producers have discovered the new partitions (the topic is idle, or records carry old timestamps). Pass --settled if the partitions are older than %v or all producers were stopped or restarted since they were added",
-			p.cfg.Input, cli.FormatTime(p.latestTimestamp), MetadataMaxAge)
-	}
-	return nil
-}
-
 // loadOffsets loads the committed offset and log range of each input partition, and determines the
 // partition counts to move from and to.
 func (p *Plan) loadOffsets(ctx context.Context) error {
@@ -329,4 +213,154 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 		p.client.Note("%s was expanded more than once, to %d partitions: the first move is from %d to %d", p.cfg.Input, len(p.partitions), p.From, p.To)
 	}
 	return nil
+}
+
+func (p *Plan) addProblem(format string, args ...any) {
+	p.Problems = append(p.Problems, fmt.Sprintf(format, args...))
+}
+
+// This file checks all pending expansions before the first move, so that a refusal changes nothing.
+
+// CanDrain reports whether the move is blocked by a backlog that the service can safely process.
+func (p *Plan) CanDrain() bool { return p.HasBacklog && !p.DrainUnsafe }
+
+// BlockedMove returns the plan of a pending expansion that has problems, or nil. The result is either p or a forecast.
+// A problem that no drain can solve takes precedence over an earlier backlog.
+func (p *Plan) BlockedMove(ctx context.Context) (*Plan, error) {
+	var firstToDrain *Plan
+	drained := 0 // the partitions below this number have no unprocessed records after the drains so far
+
+	for move := p; ; {
+		switch {
+		case move.CanDrain():
+			drained = move.From
+			if firstToDrain == nil {
+				firstToDrain = move
+			}
+		case len(move.Problems) > 0:
+			return move, nil
+		}
+		if move.To >= move.InputPartitions() {
+			return firstToDrain, nil
+		}
+
+		var err error
+		move, err = move.forecastNext(ctx, drained)
+		if err != nil {
+			return nil, err
+		}
+	}
+}
+
+// forecastNext checks the expansion that follows p, as if p had been executed. It does not check the states' keys again.
+func (p *Plan) forecastNext(ctx context.Context, drained int) (*Plan, error) {
+	next := new(*p)
+	next.IsForecast = true
+	next.partitionCounts = p.partitionCounts[1:]
+	next.From, next.To = next.partitionCounts[0], next.partitionCounts[1]
+	next.partitions = slices.Clone(p.partitions)
+	next.moves = make(map[string]snapshotRef)
+	next.Problems = nil
+	next.HasBacklog = false
+	next.DrainUnsafe = false
+	if drained > 0 {
+		next.cfg.SkipProducerChecks = true // the run after the drain checks the producers
+	}
+
+	for id := range next.snapshots.Partitions {
+		if _, err := next.scanSnapshots(ctx, id); err != nil {
+			return nil, err
+		}
+	}
+	next.checkSizes()
+	if len(next.Problems) > 0 {
+		return next, nil
+	}
+	return next, next.checkInput(ctx, drained)
+}
+
+// Done reports whether the repartition is already complete. It is meaningful only if there are no
+// Problems.
+func (p *Plan) Done() bool {
+	return len(p.moves) == 0 && !p.Locked && len(p.snapshots.Partitions) == len(p.partitions)
+}
+
+// InputPartitions returns the input's current partition count. It exceeds To if another expansion is pending.
+func (p *Plan) InputPartitions() int { return len(p.partitions) }
+
+type PartitionSummary struct {
+	Partition       int32
+	ResumeOffset    int64 // input offset at which the service resumes
+	KeysOut, KeysIn int
+	EntriesIn       int
+	BytesIn         int64
+}
+
+// Summary returns the effect of the move on partitions 0 to To-1. The plan must have no Problems.
+func (p *Plan) Summary() []PartitionSummary {
+	summary := make([]PartitionSummary, p.To)
+	for id := range summary {
+		summary[id].Partition, summary[id].ResumeOffset = int32(id), p.partitions[id].resumeOffset()
+	}
+	for _, record := range p.moves {
+		target := &summary[record.target]
+		target.BytesIn += int64(record.size)
+		switch record.kind {
+		case format.KindSnapshot:
+			summary[record.partition].KeysOut++
+			target.KeysIn++
+		case format.KindEntry:
+			target.EntriesIn++
+		}
+	}
+	return summary
+}
+
+func (p *Plan) newPartition(key string) int32 { return p.partitioner([]byte(key), p.To) }
+
+func (p *Plan) oldPartition(key string) int32 { return p.partitioner([]byte(key), p.From) }
+
+// countBefore returns the partition count before the expansion that added the partition, or From for
+// an old partition. Each lock records this value, so that a later run can rebuild partitionCounts.
+func (p *Plan) countBefore(partition int32) int {
+	n := p.From
+	for _, count := range p.partitionCounts {
+		if count <= int(partition) {
+			n = count
+		}
+	}
+	return n
+}
+
+// metadataBeforeMove returns the fields that a partition inherits while it has only its own keys.
+func (p *Plan) metadataBeforeMove(partition int32) format.Metadata {
+	return p.inherit(partition, []format.Metadata{p.partitions[partition].metadata})
+}
+
+// metadataAfterMove returns the fields that a partition inherits from itself and from all partitions that its keys can come from.
+func (p *Plan) metadataAfterMove(partition int32) format.Metadata {
+	var sources []format.Metadata
+	for source := range p.From {
+		// If the count was multiplied, all keys of a partition come from one old partition.
+		if p.To%p.From != 0 || source == int(partition)%p.From {
+			sources = append(sources, p.partitions[source].metadata)
+		}
+	}
+
+	own := p.partitions[partition].metadata
+	if int(partition) >= p.From && own.StreamTime > 0 { // an interrupted run may have released the added partition
+		sources = append(sources, own)
+	}
+	return p.inherit(partition, sources)
+}
+
+func (p *Plan) inherit(partition int32, sources []format.Metadata) format.Metadata {
+	commits := commitfields.Commits{Own: p.partitions[partition].metadata, Sources: sources}
+	for _, old := range p.partitions[:p.From] {
+		commits.Old = append(commits.Old, old.metadata)
+	}
+
+	inherited := commitfields.Repartition(commits)
+	inherited.Format = max(inherited.Format, p.format)
+	return inherited
 }
