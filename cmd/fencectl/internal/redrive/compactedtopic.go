@@ -176,16 +176,3 @@ func (x *compactedTopic) conflictWith(l DeadLetter) string {
 	}
 	return ""
 }
-
-// isAtOrAfter reports whether the original of l is known to be no older than the record at other.
-func (l DeadLetter) isAtOrAfter(other position) bool {
-	return l.Original == other.TopicPartition && other.offset >= 0 && l.OriginalOffset >= other.offset
-}
-
-// isCopyOf reports whether v, which is from the original partition, is the record that l stems from.
-func (l DeadLetter) isCopyOf(v keyVersion) bool {
-	if l.OriginalOffset < 0 { // an event that the flow had stored
-		return v.value == digestOf(l.Value)
-	}
-	return v.offset == l.OriginalOffset && v.timestamp == l.OriginalTime.UnixMilli() // a recreated topic reuses offsets
-}

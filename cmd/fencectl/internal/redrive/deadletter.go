@@ -1,6 +1,7 @@
 package redrive
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -199,4 +201,43 @@ func (c *Config) recordFor(l DeadLetter, to TopicPartition) *kgo.Record {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: format.FlowOriginal, Value: original})
 	}
 	return r
+}
+
+func (l DeadLetter) originalPosition() position { return position{l.Original, l.OriginalOffset} }
+
+func (l DeadLetter) recordID() recordID {
+	return recordID{l.originalPosition(), l.OriginalTime.UnixMilli(), l.orderInPack(), contentOf(l.Record)}
+}
+
+// matches reports whether record is the original of l. A recreated topic can have a different record
+// at the same offset.
+func (l DeadLetter) matches(record *kgo.Record) bool {
+	return record.Timestamp.UnixMilli() == l.OriginalTime.UnixMilli() &&
+		(l.omits(omittedKey) || bytes.Equal(record.Key, l.Key)) &&
+		(l.omits(omittedValue) || bytes.Equal(record.Value, l.Value))
+}
+
+// findIn returns the event of a pack that l references, or nil.
+func (l DeadLetter) findIn(packed *kgo.Record) (*kgo.Record, error) {
+	events, err := pack.Unpack(packed)
+	order := l.orderInPack()
+	for _, event := range events {
+		if string(format.LastHeader(event.Headers, format.FlowOrder)) == order && l.matches(event) {
+			return event, nil
+		}
+	}
+	return nil, err
+}
+
+// isAtOrAfter reports whether the original of l is known to be no older than the record at other.
+func (l DeadLetter) isAtOrAfter(other position) bool {
+	return l.Original == other.TopicPartition && other.offset >= 0 && l.OriginalOffset >= other.offset
+}
+
+// isCopyOf reports whether v, which is from the original partition, is the record that l stems from.
+func (l DeadLetter) isCopyOf(v keyVersion) bool {
+	if l.OriginalOffset < 0 { // an event that the flow had stored
+		return v.value == digestOf(l.Value)
+	}
+	return v.offset == l.OriginalOffset && v.timestamp == l.OriginalTime.UnixMilli() // a recreated topic reuses offsets
 }

@@ -1,7 +1,6 @@
 package redrive
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -13,7 +12,6 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
@@ -64,26 +62,6 @@ func (o *originalReader) restoreOmitted(ctx context.Context, l DeadLetter) (Dead
 	}
 	l.Record = &restored
 	return l, nil
-}
-
-// findIn returns the event of a pack that l references, or nil.
-func (l DeadLetter) findIn(packed *kgo.Record) (*kgo.Record, error) {
-	events, err := pack.Unpack(packed)
-	order := l.orderInPack()
-	for _, event := range events {
-		if string(format.LastHeader(event.Headers, format.FlowOrder)) == order && l.matches(event) {
-			return event, nil
-		}
-	}
-	return nil, err
-}
-
-// matches reports whether record is the original of l. A recreated topic can have a different record
-// at the same offset.
-func (l DeadLetter) matches(record *kgo.Record) bool {
-	return record.Timestamp.UnixMilli() == l.OriginalTime.UnixMilli() &&
-		(l.omits(omittedKey) || bytes.Equal(record.Key, l.Key)) &&
-		(l.omits(omittedValue) || bytes.Equal(record.Value, l.Value))
 }
 
 // read returns the committed record at offset, or nil if there is none.

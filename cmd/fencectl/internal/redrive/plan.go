@@ -13,6 +13,8 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream"
 )
 
 type Plan struct {
@@ -98,21 +100,19 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 	return p, nil
 }
 
-func (p *Plan) HasJob() bool { return len(p.jobs) > 0 }
-
-func (p *Plan) noteOnce(format string, args ...any) {
-	text := fmt.Sprintf(format, args...)
-	if !p.printedNotes[text] {
-		p.printedNotes[text] = true
-		p.client.Note("%s", text)
+// committedOffsets returns the redrive group's offsets. It returns a *cli.UsageError if the group
+// has offsets for another topic, since it then probably belongs to a service.
+func (p *Plan) committedOffsets(ctx context.Context) (kadm.OffsetResponses, error) {
+	committed, err := p.client.Offsets(ctx, p.cfg.Group)
+	if err != nil {
+		return nil, err
 	}
-}
-
-func (p *Plan) addProblemOnce(problem error) {
-	isReported := slices.ContainsFunc(p.Problems, func(other error) bool { return other.Error() == problem.Error() })
-	if !isReported {
-		p.Problems = append(p.Problems, problem)
+	for topic := range committed {
+		if topic != p.cfg.Topic {
+			return nil, &cli.UsageError{Err: fmt.Errorf("--group %q has offsets for topic %s, so another consumer uses it; omit --group or choose an unused group", p.cfg.Group, topic)}
+		}
 	}
+	return committed, nil
 }
 
 // add plans a selected dead letter.
@@ -199,17 +199,152 @@ func (p *Plan) lettersToWrite(ctx context.Context, l DeadLetter, originals *orig
 	return parts, nil
 }
 
-// committedOffsets returns the redrive group's offsets. It returns a *cli.UsageError if the group
-// has offsets for another topic, since it then probably belongs to a service.
-func (p *Plan) committedOffsets(ctx context.Context) (kadm.OffsetResponses, error) {
-	committed, err := p.client.Offsets(ctx, p.cfg.Group)
-	if err != nil {
-		return nil, err
-	}
-	for topic := range committed {
-		if topic != p.cfg.Topic {
-			return nil, &cli.UsageError{Err: fmt.Errorf("--group %q has offsets for topic %s, so another consumer uses it; omit --group or choose an unused group", p.cfg.Group, topic)}
+// This file checks that a job can take replayed records, and creates its redrive topic.
+
+// indexLateRecords adds a late event to p.firstLateRecords. For the first one, it reads the whole topic, including what was replayed.
+func (p *Plan) indexLateRecords(ctx context.Context, l DeadLetter) error {
+	if l.isLateEvent() && p.firstLateRecords == nil {
+		p.firstLateRecords = make(firstLateRecords)
+		p.lastMissedAt = make(map[missedEvent]int64)
+		for id := range int32(len(p.topic.Partitions)) {
+			err := p.client.ReadCommittedFrom(ctx, p.topic, id, 0, func(r *kgo.Record) bool {
+				if other, err := parseDeadLetter(r); err == nil {
+					p.firstLateRecords.add(other)
+					p.updateLastMissedAt(other)
+				}
+				return true
+			})
+			if err != nil {
+				return err
+			}
 		}
 	}
-	return committed, nil
+	p.firstLateRecords.add(l)
+	return nil
 }
+
+func (p *Plan) updateLastMissedAt(l DeadLetter) {
+	if !l.isLateEvent() {
+		return
+	}
+	for _, addressee := range l.stepGroups {
+		p.lastMissedAt[l.missedBy(addressee)] = max(p.lastMissedAt[l.missedBy(addressee)], l.Timestamp.UnixMilli())
+	}
+}
+
+// describeJob returns a job's stored description, which it reads once.
+func (p *Plan) describeJob(ctx context.Context, name string) (stream.Description, error) {
+	if w, known := p.jobs[name]; known {
+		return w.job, nil
+	}
+	job, err := stream.ReadDescription(ctx, p.client.Kafka, name)
+	if err == nil {
+		p.jobs[name] = newOutcomeWatcher(p.client, job)
+	}
+	return job, err
+}
+
+// checkJob adds a problem if l's job cannot take it. It checks each job and target once.
+func (p *Plan) checkJob(ctx context.Context, l DeadLetter) error {
+	route := [2]string{l.job, p.cfg.topicFor(l)}
+	if !l.isFromJob() || p.checkedTargets[route] {
+		return nil
+	}
+	p.checkedTargets[route] = true
+	job, err := p.describeJob(ctx, l.job)
+	switch {
+	case err != nil:
+		return err
+	case p.cfg.TargetTopic != "":
+		p.Problems = append(p.Problems, fmt.Errorf("the records of job %s go only to the steps and outputs that have missed them: omit --to", l.job))
+	case job.Bounded:
+		p.Problems = append(p.Problems, fmt.Errorf("job %s has run with Config.Bounded, and takes no records after its end: fix the cause, and run it under a new name", l.job))
+	case l.returnsToSource():
+		settings, err := p.settingsOf(ctx, l.Original.Topic)
+		if err != nil {
+			return err
+		}
+		if settings["message.timestamp.type"] == "LogAppendTime" && !p.cfg.UseCurrentTime {
+			p.Problems = append(p.Problems, fmt.Errorf("source %s has message.timestamp.type=LogAppendTime, so replayed events get the current time, "+
+				"and without Source.Time count in the current windows: pass --now to accept that", l.Original.Topic))
+		}
+		return p.checkReaders(ctx, job, l.Original.Topic)
+	}
+	return nil
+}
+
+// checkReaders adds a problem for each step that may not skip the records of a source that are replayed for others.
+func (p *Plan) checkReaders(ctx context.Context, job stream.Description, source string) error {
+	for _, step := range job.Steps {
+		if !reads(step, source) {
+			continue
+		}
+		committed, err := p.client.Offsets(ctx, step.Group)
+		if err != nil {
+			return err
+		}
+		if mayBeOlderRelease(committed, source) {
+			p.Problems = append(p.Problems, fmt.Errorf("step %s of job %s may run release 0.4, which would count the records replayed to topic %s twice: "+
+				"run all members with a later release, and wait until they are ready", step.Name, job.Job, source))
+		}
+	}
+	return nil
+}
+
+// mayBeOlderRelease reports whether release 0.4 may read a partition of a step's source. Later releases commit a grace period.
+func mayBeOlderRelease(committed kadm.OffsetResponses, source string) bool {
+	for partition, commit := range committed[source] {
+		m, _ := format.ParseMetadata(commit.Metadata)
+		if m.Primary != "" { // only the commit of the step's primary input has the grace period
+			m, _ = format.ParseMetadata(committed[m.Primary][partition].Metadata)
+		}
+		if m.Grace == nil {
+			return true
+		}
+	}
+	return len(committed[source]) == 0
+}
+
+// noteOutOfOrder names the steps that take l although they cannot tell whether they have had a newer event.
+func (p *Plan) noteOutOfOrder(l DeadLetter) {
+	for _, addressee := range l.addressees() {
+		for _, r := range l.recipientsOf(p.jobs[l.job].job, addressee) {
+			switch {
+			case r.Kind == "fold":
+				p.noteOnce("fold %s of job %s gets the replayed events after newer events; %s", r.Name, l.job, compareAdvice)
+			case r.isJoined && r.keepsNewest():
+				p.noteOnce("step %s of job %s gets the replayed events through a join, and cannot always tell that their pairs are old; "+
+					"if a source has ArrivalTime, or several events can have one timestamp, or the step has another key than the join, "+
+					"check the rows of the replayed keys until the join's range has passed", r.Name, l.job)
+			}
+		}
+	}
+}
+
+// This file finds the steps of a job that could mistake a replayed event for the newest event of its key.
+
+const compareAdvice = "code that keeps only a key's last value must compare times or versions, or the replay brings an old value back"
+
+// requireKnownPolicy blocks the replay if a record would be withheld only because the ACLs hide a topic's configuration.
+func (p *Plan) requireKnownPolicy(topic string) {
+	if problem := p.checkPolicyKnown(topic); problem != nil {
+		p.addProblemOnce(problem)
+	}
+}
+
+func (p *Plan) addProblemOnce(problem error) {
+	isReported := slices.ContainsFunc(p.Problems, func(other error) bool { return other.Error() == problem.Error() })
+	if !isReported {
+		p.Problems = append(p.Problems, problem)
+	}
+}
+
+func (p *Plan) noteOnce(format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	if !p.printedNotes[text] {
+		p.printedNotes[text] = true
+		p.client.Note("%s", text)
+	}
+}
+
+func (p *Plan) HasJob() bool { return len(p.jobs) > 0 }

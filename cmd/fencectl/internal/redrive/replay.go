@@ -4,12 +4,15 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -17,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/kafka/newtopic"
 	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
@@ -100,6 +104,48 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 	return r.tally, err
 }
 
+// createRedriveTopic creates a topic with the limits of the dead-letter topic, and waits until it has a leader. Its records
+// do not expire, because the job may be stopped.
+func (p *Plan) createRedriveTopic(ctx context.Context, name string) error {
+	inherited, err := p.client.OptionalTopicConfig(ctx, p.cfg.Topic)
+	if err != nil {
+		return err
+	}
+
+	jobName, _, _ := strings.Cut(name, ".")
+	job, err := p.describeJob(ctx, jobName)
+	if err != nil {
+		return err
+	}
+
+	configs := make(map[string]string)
+	for _, planned := range job.Plan().Topics {
+		if planned.Name == name {
+			configs = planned.Required
+		}
+	}
+	for _, setting := range []string{"max.message.bytes", "min.insync.replicas"} {
+		if value, found := inherited[setting]; found {
+			configs[setting] = value
+		}
+	}
+
+	spec := newtopic.Spec{Name: name, Partitions: 1, Replication: int16(p.topic.Partitions.NumReplicas()), Configs: configs}
+	if _, err := newtopic.Create(ctx, p.client.Admin, spec); err != nil {
+		return fmt.Errorf("creating topic %s with one partition: %w", name, err)
+	}
+
+	for {
+		t, err := p.client.Topic(kadm.WithAuthorizedOps(ctx), name) // bypasses the cache
+		if err == nil && len(t.Partitions) > 0 && t.Partitions[0].Leader >= 0 {
+			return nil
+		}
+		if !wait.Sleep(ctx, 50*time.Millisecond) {
+			return fmt.Errorf("waiting for topic %s: %w", name, errors.Join(context.Cause(ctx), err))
+		}
+	}
+}
+
 // handlePartition replays a partition up to its last planned offset, and then keeps the ownership
 // until the partition is revoked.
 func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition) error {
@@ -125,6 +171,19 @@ func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition
 	<-p.Revoked()
 	_, err := p.Poll(ctx) // returns immediately, with the reason that the ownership ended
 	return err
+}
+
+// noteTakeover records the progress that a partition has once earlier runs are fenced.
+func (r *replayer) noteTakeover(partition int32, progress int64) {
+	x := r.plan.duplicates
+	x.mu.Lock()
+	defer x.mu.Unlock()
+
+	x.setProgressLocked(partition, progress)
+	delete(r.notTakenOver, partition)
+	if len(r.notTakenOver) == 0 && !wait.IsClosed(x.takenOver) {
+		close(x.takenOver)
+	}
 }
 
 // endAfter returns the handler's result after a batch has failed. Module.Run only logs an error during its shutdown, so endAfter
@@ -201,6 +260,50 @@ func (r *replayer) replayBatch(handlerCtx context.Context, p *persistence.Partit
 		}
 	}
 	return n, nil
+}
+
+// commitDistinct passes the letters that repeat no replay to commit, which returns those that it has replayed. The other letters
+// are counted in tally. through is the last dead letter of the transaction.
+func (r *replayer) commitDistinct(ctx context.Context, through *kgo.Record, letters []DeadLetter, tally *Tally,
+	commit func([]DeadLetter) ([]DeadLetter, error)) ([]DeadLetter, error) {
+	x := r.plan.duplicates
+	if !slices.ContainsFunc(letters, x.isRepeated) {
+		return commit(letters)
+	}
+
+	// An earlier run can still replay the record from a partition that this run has not taken over.
+	select {
+	case <-x.takenOver:
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+
+	var distinct []DeadLetter
+	uncommitted := make(replaySet)
+	for _, l := range letters {
+		l, reason, err := r.plan.withoutReplayed(ctx, l, uncommitted, r.plan.client.ReadStable)
+		switch {
+		case err != nil:
+			return nil, err
+		case reason != nil:
+			tally.addLeftOut(l, reason)
+		default:
+			x.note(l, uncommitted)
+			distinct = append(distinct, l)
+		}
+	}
+
+	sent, err := commit(distinct)
+	if err != nil { // the transaction may have committed nevertheless
+		x.setProgressLocked(through.Partition, through.Offset+1)
+		return nil, err
+	}
+	for _, l := range sent {
+		x.note(l, x.replayed)
+	}
+	return sent, nil
 }
 
 // commitAccepted is like compactionGuard.commitSafe, but the letters that the brokers reject become failures too.

@@ -217,3 +217,24 @@ func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions i
 	}
 	return fitting, len(fitting) > 0 && len(keys) >= MinSampleKeys
 }
+
+// readKeysIfCompacted reads the keys of a target that may be compacted, unless that is done or Config.Overwrite is set.
+func (p *Plan) readKeysIfCompacted(ctx context.Context, l DeadLetter, to *target) error {
+	isJobsOwnTopic := l.usesRedriveTopic() || l.isFromLink()
+	if p.cfg.Overwrite || isJobsOwnTopic || to.partitions == 0 || to.compacted != nil {
+		return nil
+	}
+
+	topic := p.cfg.topicFor(l)
+	mayBeCompacted, err := p.mayBeCompacted(ctx, topic)
+	if err != nil || !mayBeCompacted {
+		return err
+	}
+
+	// The plan must not wait for an open transaction, because only Replay aborts the transaction of a killed run.
+	to.compacted = newCompactedTopic(p.client, topic)
+	if err := to.compacted.readCommitted(ctx); err != nil {
+		return fmt.Errorf("looking for newer records in a topic that may be compacted, which needs Read and DescribeConfigs: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,108 @@
+package redrive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// settingsOf returns a topic's configuration, which is empty if the topic does not exist, and nil if the ACLs hide it.
+func (p *Plan) settingsOf(ctx context.Context, topic string) (map[string]string, error) {
+	if settings, known := p.settings[topic]; known {
+		return settings, nil
+	}
+	settings, err := p.client.OptionalTopicConfig(ctx, topic)
+	if errors.Is(err, kerr.UnknownTopicOrPartition) {
+		settings = make(map[string]string)
+	} else if err != nil {
+		return nil, err
+	}
+	p.settings[topic] = settings
+	return settings, nil
+}
+
+// mayBeCompacted reports whether a topic is compacted, or the ACLs hide its configuration.
+func (p *Plan) mayBeCompacted(ctx context.Context, topic string) (bool, error) {
+	settings, err := p.settingsOf(ctx, topic)
+	return settings == nil || strings.Contains(settings["cleanup.policy"], "compact"), err
+}
+
+// checkPolicyKnown returns an error if the ACLs hide the configuration of a topic that the plan has seen.
+func (p *Plan) checkPolicyKnown(topic string) error {
+	if p.settings[topic] != nil {
+		return nil
+	}
+	return fmt.Errorf("cannot tell whether topic %s is compacted, in which case a replay could replace a record: "+
+		"grant DescribeConfigs on the topic, or pass --overwrite if no source or target is compacted", topic)
+}
+
+// This file keeps other services from counting an event twice when the event returns to its original topic.
+//
+// Only this library's services stop a replay, because they rely on getting each event once. Other consumers are named in a note.
+// In a compacted topic, the compactionGuard lets a copy only repeat the current value of its key, so the readers there also get just a note.
+
+// reader is a consumer group that has offsets for a topic.
+type reader struct {
+	group     string
+	isService bool // this library has committed the offsets
+	hasState  bool
+	isStep    bool // the group is a job's step, which skips the copies that are addressed to other steps
+
+	committed kadm.OffsetResponses // for all of the group's topics
+}
+
+// readersOf returns the readers of a topic that the ACLs reveal, sorted by group. It looks each topic up once.
+func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
+	if readers, known := p.readers[topic]; known {
+		return readers, nil
+	}
+
+	groups, err := p.client.GroupsOf(ctx, topic)
+	if err != nil {
+		return nil, err
+	}
+
+	var readers []reader
+	for _, group := range groups {
+		r, err := p.describeReader(ctx, group.Group, group.Fetched, topic)
+		if err != nil {
+			return nil, err
+		}
+		readers = append(readers, r)
+	}
+
+	p.readers[topic] = readers
+	return readers, nil
+}
+
+func (p *Plan) describeReader(ctx context.Context, group string, committed kadm.OffsetResponses, topic string) (reader, error) {
+	r := reader{group: group, committed: committed}
+	for _, commit := range committed[topic] {
+		meta, hasState := format.ParseMetadata(commit.Metadata)
+		r.hasState = r.hasState || hasState
+		r.isService = r.isService || hasState || meta.Owner != ""
+	}
+
+	job, _, isNamedLikeStep := strings.Cut(group, ".")
+	if !isNamedLikeStep || mayBeOlderRelease(committed, topic) {
+		return r, nil
+	}
+
+	// A flow with windows can have the name and the commits of a step, but it has no definition.
+	_, err := stream.ReadDescription(ctx, p.client.Kafka, job)
+	switch {
+	case err == nil, errdefs.IsDenied(err):
+		r.isStep = true
+	case !errors.Is(err, stream.ErrNoDescription):
+		return reader{}, err
+	}
+	return r, nil
+}
