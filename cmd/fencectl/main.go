@@ -10,9 +10,6 @@ import (
 	"os/signal"
 	"strings"
 	"syscall"
-
-	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
-	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 )
 
 const (
@@ -60,19 +57,6 @@ func findCommand(name string) (command, bool) {
 	return command{}, false
 }
 
-type session struct {
-	*settings
-	client *cluster.Client
-	out    *output
-	stderr io.Writer
-
-	stepPartitions map[string]int32 // see hideUnusedPartitions
-}
-
-func (s *session) note(format string, args ...any) {
-	fmt.Fprintf(s.stderr, "fencectl: "+format+"\n", args...)
-}
-
 // run executes a command line, given without the program name, and returns the exit status.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) == 0 {
@@ -110,57 +94,4 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	s := &session{settings: parsed, out: newOutput(stdout, parsed.json), stderr: stderr}
 	err = s.run(ctx, c)
 	return s.exitStatus(ctx, err)
-}
-
-// run connects to the cluster, executes the subcommand and flushes its output.
-func (s *session) run(ctx context.Context, c command) error {
-	for _, warning := range s.warnings {
-		s.note("warning: %s", warning)
-	}
-	if !c.offline {
-		defer s.noteOtherCluster()
-		cl, err := s.conn.Connect(ctx, s.timeout)
-		if err != nil {
-			return err
-		}
-		defer cl.Close()
-		s.client = cluster.NewClient(cl, s.note)
-		if c.name != "repartition" { // it explains why a link's added partitions get no state
-			if err := s.hideUnusedPartitionsOfStep(ctx); err != nil {
-				return err
-			}
-		}
-	}
-
-	err := c.run(ctx, s)
-	if flushErr := s.out.flush(); flushErr != nil {
-		err = errors.Join(err, fmt.Errorf("writing the output: %w", flushErr))
-	}
-	return err
-}
-
-// noteOtherCluster says if an address has led to another cluster. The error of a request to it only says that the connection
-// was closed.
-func (s *session) noteOtherCluster() {
-	if err := s.conn.OtherCluster(); err != nil {
-		s.note("%v", err)
-	}
-}
-
-func (s *session) exitStatus(ctx context.Context, err error) int {
-	var usage *cli.UsageError
-	switch {
-	case err == nil:
-		return exitOK
-	case errors.Is(err, errProblemFound):
-		return exitProblem
-	case errors.As(err, &usage):
-		s.note("%v", err)
-		return exitUsage
-	}
-	s.note("%v", err)
-	if cause := context.Cause(ctx); cause != nil && !errors.Is(err, cause) {
-		s.note("%v", cause)
-	}
-	return exitIncomplete
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -14,8 +13,6 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/internal/state/group/standby"
 )
 
 var ownersCommand = command{
@@ -173,65 +170,4 @@ func (s *session) printOwners(rows []ownerRow) {
 	if hasStandbys {
 		s.note("the lag of standbys is as of the last rebalance (%s); the members' health and metrics show the current lag", cli.FormatTime(reported))
 	}
-}
-
-type member struct {
-	ownerRow
-	partitions []int32
-	standbys   map[int32]standbyRow
-}
-
-// members returns the group's members under the classic or the KIP-848 protocol, or none if the
-// group does not exist. While a classic group is rebalancing, the assignments may be reported as
-// empty even though cooperative members keep processing.
-func (s *session) members(ctx context.Context) (members []member, rebalancing bool, err error) {
-	add := func(client, host, id string, instance *string, partitions []int32) {
-		m := member{ownerRow: ownerRow{Client: client, Host: host, Member: id}, partitions: partitions}
-		if instance != nil {
-			m.Instance = *instance
-		}
-		members = append(members, m)
-	}
-	consumerGroups, err := s.client.Admin.DescribeConsumerGroups(ctx, s.group)
-	if err = cmp.Or(err, consumerGroups[s.group].Err); err == nil {
-		for _, m := range consumerGroups[s.group].Members {
-			add(m.ClientID, m.ClientHost, m.MemberID, m.InstanceID, slices.Collect(maps.Keys(m.Assignment[s.input])))
-		}
-		return members, false, nil
-	}
-	if !errors.Is(err, kerr.GroupIDNotFound) && !wire.IsUnsupported(err) {
-		return nil, false, fmt.Errorf("describing group %s: %w", s.group, err)
-	}
-	// The group uses the classic protocol, or the brokers do not support KIP-848.
-	groups, err := s.client.Admin.DescribeGroups(ctx, s.group)
-	if err == nil {
-		err = groups[s.group].Err
-	}
-	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
-		return nil, false, fmt.Errorf("describing group %s: %w", s.group, err)
-	}
-	for _, m := range groups[s.group].Members {
-		var partitions []int32
-		if c, ok := m.Assigned.AsConsumer(); ok {
-			for _, t := range c.Topics {
-				if t.Topic == s.input {
-					partitions = append(partitions, t.Partitions...)
-				}
-			}
-		}
-		add(m.ClientID, m.ClientHost, m.MemberID, m.InstanceID, partitions)
-		usesStandbys := groups[s.group].Protocol == standby.ProtocolName
-		if join, ok := m.Join.AsConsumer(); ok && usesStandbys && slices.Contains(join.Topics, s.input) {
-			added := &members[len(members)-1]
-			added.standbys = standbysOf(m, added.ownerRow)
-		}
-	}
-	return members, slices.Contains([]string{"PreparingRebalance", "CompletingRebalance"}, groups[s.group].State), nil
-}
-
-// hasMembers reports whether any group, not only the session's, has members.
-func (s *session) hasMembers(ctx context.Context, group string) (bool, error) {
-	other := session{settings: &settings{group: group}, client: s.client}
-	members, _, err := other.members(ctx)
-	return len(members) > 0, err
 }

@@ -3,10 +3,7 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
-
-	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
@@ -90,44 +87,4 @@ func (s *session) completeTransaction(ctx context.Context, t diagnose.Transactio
 		s.note("restart the member that uses this transactional ID and try again; if no running member uses it, pass --producer-stopped")
 	}
 	return err == nil
-}
-
-func (s *session) transactionFinder() diagnose.Finder {
-	return diagnose.Finder{Client: s.client.Kafka, Prefix: s.prefix}
-}
-
-// findHanging searches the named topics, or else all readable ones, for the service's hanging
-// transactions. An error means that there may be more than it returns.
-func (s *session) findHanging(ctx context.Context, names ...string) ([]diagnose.Transaction, error) {
-	topics, err := s.client.Admin.ListTopicsWithInternal(ctx)
-	if err != nil {
-		return nil, fmt.Errorf("listing topics: %w", err)
-	}
-	var partitions []diagnose.Partition
-	var failures []error
-	for _, t := range topics.Sorted() {
-		if len(names) > 0 && !slices.Contains(names, t.Topic) {
-			continue
-		}
-		if t.Err != nil && !errors.Is(t.Err, kerr.TopicAuthorizationFailed) {
-			failures = append(failures, fmt.Errorf("topic %s: %w", t.Topic, t.Err))
-		}
-		for _, p := range t.Partitions.Sorted() {
-			if partition := (diagnose.Partition{Topic: t.Topic, ID: p.Partition}); p.Leader >= 0 {
-				partitions = append(partitions, partition)
-			} else {
-				failures = append(failures, fmt.Errorf("%v has no leader", partition))
-			}
-		}
-	}
-	found, unchecked, err := s.transactionFinder().Find(ctx, partitions)
-	for partition, err := range unchecked {
-		if !errors.Is(err, kerr.TopicAuthorizationFailed) {
-			failures = append(failures, fmt.Errorf("%v: %w", partition, err))
-		}
-	}
-	if len(failures) > 0 {
-		err = errors.Join(err, fmt.Errorf("%d partitions could not be searched for hanging transactions, for example: %w", len(failures), failures[0]))
-	}
-	return found, err
 }

@@ -4,13 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
-
-	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
@@ -181,25 +177,6 @@ func (s *session) inFlightWithoutSnapshots(ctx context.Context, shown []transact
 		rows = append(rows, transactionRow{Topic: s.snapshots, Partition: -1, OpenTransaction: open, EndsByItself: open.Expires()})
 	}
 	return rows, err
-}
-
-// describeByPrefix describes the transactional IDs that begin with --prefix and a dash.
-func (s *session) describeByPrefix(ctx context.Context) (kadm.DescribedTransactions, error) {
-	prefix := s.prefix + "-"
-	listed, err := s.client.Admin.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(prefix)+".*")
-	if err != nil {
-		return nil, fmt.Errorf("listing transactional IDs that begin with %s: %w", prefix, err)
-	}
-	// Brokers before Kafka 4.1 ignore the pattern.
-	ids := slices.DeleteFunc(listed.TransactionalIDs(), func(id string) bool { return !strings.HasPrefix(id, prefix) })
-	if len(ids) == 0 { // an empty list would describe all transactions
-		return nil, nil
-	}
-	described, err := s.client.Admin.DescribeTransactions(ctx, ids...)
-	if err != nil {
-		err = fmt.Errorf("describing transactional IDs that begin with %s: %w", prefix, err)
-	}
-	return described, err
 }
 
 func orDash(s string) string {

@@ -109,36 +109,6 @@ func isMigrated(e *persistence.MismatchError) bool {
 	return e.Mismatch == persistence.OffsetBehind && (e.Committable < 0 || e.Committable == e.Committed)
 }
 
-// inspect checks one partition and returns only mismatches that a second inspection
-// confirms. An inspection takes several requests, so a running service that commits between them can
-// cause a false mismatch.
-func (s *session) inspect(ctx context.Context, partition int32) (persistence.Inspection, error) {
-	first, err := s.inspectOnce(ctx, partition)
-	if err != nil || len(first.Mismatches) == 0 {
-		return first, err
-	}
-	second, err := s.inspectOnce(ctx, partition)
-	second.Errors = slices.DeleteFunc(second.Errors, func(e *persistence.MismatchError) bool {
-		return !slices.ContainsFunc(first.Errors, func(f *persistence.MismatchError) bool { return f.Mismatch == e.Mismatch && f.Topic == e.Topic })
-	})
-	second.Mismatches = nil
-	for _, e := range second.Errors {
-		second.Mismatches = append(second.Mismatches, e.Mismatch)
-	}
-	return second, err
-}
-
-func (s *session) inspectOnce(ctx context.Context, partition int32) (persistence.Inspection, error) {
-	found, err := persistence.Inspector{
-		Client: s.client.Kafka, Group: s.group, Input: s.input, Snapshots: s.snapshots, Partitions: []int32{partition},
-		StallTimeout: s.timeout * 9 / 10, // leave time to diagnose a stall
-	}.Inspect(ctx)
-	if err != nil {
-		return persistence.Inspection{}, err
-	}
-	return found[0], nil
-}
-
 func newVerifyRow(i persistence.Inspection) verifyRow {
 	row := verifyRow{Partition: i.Partition, Commit: "none", Metadata: i.Metadata, Committed: i.Committed, InputStart: i.InputStart, InputEnd: i.InputEnd,
 		SnapshotsStart: i.Start, SnapshotsEnd: i.End, VouchedEnd: i.VouchedEnd, CommittableOffset: i.Committable, SourceOffset: i.Source,

@@ -1,0 +1,98 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+)
+
+type session struct {
+	*settings
+	client *cluster.Client
+	out    *output
+	stderr io.Writer
+
+	stepPartitions map[string]int32 // see hideUnusedPartitions
+}
+
+// run connects to the cluster, executes the subcommand and flushes its output.
+func (s *session) run(ctx context.Context, c command) error {
+	for _, warning := range s.warnings {
+		s.note("warning: %s", warning)
+	}
+	if !c.offline {
+		defer s.noteOtherCluster()
+		cl, err := s.conn.Connect(ctx, s.timeout)
+		if err != nil {
+			return err
+		}
+		defer cl.Close()
+		s.client = cluster.NewClient(cl, s.note)
+		if c.name != "repartition" { // it explains why a link's added partitions get no state
+			if err := s.hideUnusedPartitionsOfStep(ctx); err != nil {
+				return err
+			}
+		}
+	}
+
+	err := c.run(ctx, s)
+	if flushErr := s.out.flush(); flushErr != nil {
+		err = errors.Join(err, fmt.Errorf("writing the output: %w", flushErr))
+	}
+	return err
+}
+
+// noteOtherCluster says if an address has led to another cluster. The error of a request to it only says that the connection
+// was closed.
+func (s *session) noteOtherCluster() {
+	if err := s.conn.OtherCluster(); err != nil {
+		s.note("%v", err)
+	}
+}
+
+func (s *session) exitStatus(ctx context.Context, err error) int {
+	var usage *cli.UsageError
+	switch {
+	case err == nil:
+		return exitOK
+	case errors.Is(err, errProblemFound):
+		return exitProblem
+	case errors.As(err, &usage):
+		s.note("%v", err)
+		return exitUsage
+	}
+	s.note("%v", err)
+	if cause := context.Cause(ctx); cause != nil && !errors.Is(err, cause) {
+		s.note("%v", cause)
+	}
+	return exitIncomplete
+}
+
+func (s *session) note(format string, args ...any) {
+	fmt.Fprintf(s.stderr, "fencectl: "+format+"\n", args...)
+}
+
+func (s *session) selectPartitions(ctx context.Context, name string) (kadm.TopicDetail, []int32, error) {
+	t, err := s.client.Topic(ctx, name)
+	if err != nil {
+		return t, nil, err
+	}
+	partitions, err := s.filterPartitions(t)
+	return t, partitions, err
+}
+
+func (s *session) filterPartitions(t kadm.TopicDetail) ([]int32, error) {
+	if s.partition < 0 {
+		return t.Partitions.Numbers(), nil
+	}
+	if _, ok := t.Partitions[s.partition]; !ok {
+		return nil, &cli.UsageError{Err: fmt.Errorf("--partition %d: topic %s has only partitions 0 to %d", s.partition, t.Topic, len(t.Partitions)-1)}
+	}
+	return []int32{s.partition}, nil
+}
