@@ -4,20 +4,19 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
 
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
-	"github.com/kafkafence/persistence/internal/kafka/newtopic"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
@@ -77,34 +76,6 @@ const (
 	statusFail checkStatus = "FAIL"
 )
 
-type checker struct {
-	*session
-	canceled func() error // returns non-nil once the command has timed out or was interrupted
-	failed   bool
-	step     string    // the step of a job that the session describes, or empty
-	findings []finding // those of a job, which are printed at the end
-
-	needsService bool // a check of --probe could not be made
-}
-
-// report prints or collects a finding, formatted from format and args. The remedy is omitted if the status is
-// ok.
-func (e *checker) report(check string, status checkStatus, remedy, format string, args ...any) {
-	if e.canceled() != nil {
-		return // a canceled request says nothing about the cluster
-	}
-	e.failed = e.failed || status == statusFail
-	f := finding{Step: e.step, Check: check, Status: status, Found: fmt.Sprintf(format, args...)}
-	if status != statusOK {
-		f.Remedy = remedy
-	}
-	if e.selectsJob() {
-		e.findings = append(e.findings, f)
-	} else {
-		e.out.line(f, "%s", f)
-	}
-}
-
 func (f finding) subject() string {
 	if f.Step == "" {
 		return f.Check
@@ -120,11 +91,14 @@ func (f finding) String() string {
 	return text
 }
 
-func (e *checker) expect(check string, passed bool, severity checkStatus, remedy, format string, args ...any) {
-	if passed {
-		severity = statusOK
-	}
-	e.report(check, severity, remedy, format, args...)
+type checker struct {
+	*session
+	canceled func() error // returns non-nil once the command has timed out or was interrupted
+	failed   bool
+	step     string    // the step of a job that the session describes, or empty
+	findings []finding // those of a job, which are printed at the end
+
+	needsService bool // a check of --probe could not be made
 }
 
 func runDoctor(ctx context.Context, s *session) error {
@@ -155,35 +129,244 @@ func runDoctor(ctx context.Context, s *session) error {
 	return nil
 }
 
-func (e *checker) checkService(ctx context.Context, survey *cluster.Survey) error {
-	all := slices.Concat(e.inputs(), e.outputTopics(), []string{e.snapshots})
-	available, err := e.checkAvailability(ctx, survey, requirements{topics: all, services: []*settings{e.settings}})
-	if !available {
-		return err
+// report prints or collects a finding, formatted from format and args. The remedy is omitted if the status is
+// ok.
+func (e *checker) report(check string, status checkStatus, remedy, format string, args ...any) {
+	if e.canceled() != nil {
+		return // a canceled request says nothing about the cluster
+	}
+	e.failed = e.failed || status == statusFail
+	f := finding{Step: e.step, Check: check, Status: status, Found: fmt.Sprintf(format, args...)}
+	if status != statusOK {
+		f.Remedy = remedy
+	}
+	if e.selectsJob() {
+		e.findings = append(e.findings, f)
+	} else {
+		e.out.line(f, "%s", f)
+	}
+}
+
+func (e *checker) expect(check string, passed bool, severity checkStatus, remedy, format string, args ...any) {
+	if passed {
+		severity = statusOK
+	}
+	e.report(check, severity, remedy, format, args...)
+}
+
+// reportOffsetLookup warns that a check lacks the group's offsets, unless the group does not exist or
+// checkGroupACLs reports the error.
+func (e *checker) reportOffsetLookup(check string, err error) {
+	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) && !errors.Is(err, kerr.GroupAuthorizationFailed) {
+		e.report(check, statusWarn, "Run doctor again", "cannot fetch the offsets of group %s: %v", e.group, err)
+	}
+}
+
+// This file has doctor's checks of the brokers, leaders and coordinators that a service needs. They come first, because
+// the other checks would wait for whatever is down.
+
+const restoreBrokers = "Start those brokers, or restore the network to them"
+
+type requirements struct {
+	topics   []string
+	services []*settings // the service, or each step of a job
+}
+
+// surveyBrokers reports the brokers that do not respond, and replaces the session's client by one that does not wait for
+// them. The caller must close the survey.
+func (e *checker) surveyBrokers(ctx context.Context) (*cluster.Survey, error) {
+	survey, err := e.client.Survey(ctx, e.timeout)
+	if err != nil {
+		return nil, err
+	}
+	e.client = survey.Client
+
+	severity := statusWarn // checkAvailability fails if the service needs one of them
+	if len(survey.Unreachable) == survey.Brokers {
+		severity = statusFail
+	}
+	for _, id := range slices.Sorted(maps.Keys(survey.Unreachable)) {
+		e.report(fmt.Sprint("broker ", id), severity, "Check that it is running, and that its advertised address can be reached from here", "%v", survey.Unreachable[id])
+	}
+	return survey, nil
+}
+
+// checkAvailability checks the partitions and the coordinators of a service. If they are not available, it also reports that
+// the other checks are skipped.
+func (e *checker) checkAvailability(ctx context.Context, survey *cluster.Survey, n requirements) (available bool, err error) {
+	topics := slices.Concat(n.topics, []string{diagnose.OffsetsTopic, diagnose.StateTopic})
+	metadata, err := survey.Metadata(ctx, slices.Compact(slices.Sorted(slices.Values(topics))))
+	if err != nil {
+		return false, err
 	}
 
-	if err := e.checkBrokers(ctx, survey); err != nil {
-		return err
-	}
-	partitions := e.checkTopics(ctx)
-	if partitions > 0 && int(e.partition) >= partitions {
-		return &cli.UsageError{Err: fmt.Errorf("--partition %d: the topic has only partitions 0 to %d", e.partition, partitions-1)}
-	}
-	e.checkPartitioner(ctx)
-	e.checkInputReplication(ctx)
-	e.checkOutputTopics(ctx)
-	e.checkACLs(ctx)
-	e.checkPrefix(ctx, partitions)
-	e.checkSnapshotsReadable(ctx, partitions)
-	if !e.checkOwnTransactions(ctx) {
-		e.checkOutputsReadable(ctx)
-		e.checkOffsetsStable(ctx)
+	groups, transactionalIDs := coordinatorKeys(n.services, metadata)
+	used := usedPartitions(metadata, map[string][]string{diagnose.OffsetsTopic: groups, diagnose.StateTopic: transactionalIDs})
+	e.reportMissingBrokers(metadata, used)
+	for _, topic := range slices.Sorted(maps.Keys(used)) {
+		e.checkLeaders(topic, used[topic], survey.Unreachable)
+		e.checkInSyncReplicas(ctx, survey, topic, used[topic])
 	}
 
-	if e.probe {
-		return e.reportProbeError(e.checkFence(ctx))
+	e.reportCoordinators("group coordinator", survey.UnavailableCoordinators(ctx, cluster.GroupCoordinator, groups))
+	e.reportCoordinators("transaction coordinator", survey.UnavailableCoordinators(ctx, cluster.TransactionCoordinator, transactionalIDs))
+
+	if e.failed {
+		e.reportSkippedChecks()
 	}
-	return nil
+	return !e.failed, nil
+}
+
+func (e *checker) reportSkippedChecks() {
+	e.report("other checks", statusWarn, "Run doctor again when the cluster has recovered", "skipped")
+}
+
+func (e *checker) reportMissingBrokers(metadata *kmsg.MetadataResponse, topics map[string][]partitionMetadata) {
+	for _, id := range missingBrokers(metadata.Brokers, topics) {
+		e.report(fmt.Sprint("broker ", id), statusWarn, "Start it, or reassign its partitions", "holds replicas, but is missing from the cluster's metadata")
+	}
+}
+
+// coordinatorKeys returns the groups of the services, and the transactional ID of each of their partitions.
+func coordinatorKeys(services []*settings, metadata *kmsg.MetadataResponse) (groups, transactionalIDs []string) {
+	for _, s := range services {
+		groups = append(groups, s.group)
+		for _, t := range metadata.Topics {
+			if t.Topic == nil || *t.Topic != s.input {
+				continue
+			}
+			for id := range int32(len(t.Partitions)) {
+				transactionalIDs = append(transactionalIDs, format.TransactionalID(s.prefix, id))
+			}
+		}
+	}
+	return groups, transactionalIDs
+}
+
+type partitionMetadata = kmsg.MetadataResponseTopicPartition
+
+// usedPartitions returns the partitions of each topic. Of a topic in keys, it returns only those that store one of its keys.
+// A topic that cannot be described has none; other checks report that.
+func usedPartitions(metadata *kmsg.MetadataResponse, keys map[string][]string) map[string][]partitionMetadata {
+	used := make(map[string][]partitionMetadata)
+	for _, t := range metadata.Topics {
+		if t.Topic == nil {
+			continue
+		}
+		stored, isInternal := keys[*t.Topic]
+		for _, p := range t.Partitions {
+			isStoredHere := func(key string) bool { return diagnose.PartitionOfKey(key, len(t.Partitions)) == p.Partition }
+			if !isInternal || slices.ContainsFunc(stored, isStoredHere) {
+				used[*t.Topic] = append(used[*t.Topic], p)
+			}
+		}
+	}
+	return used
+}
+
+// missingBrokers returns the brokers that hold replicas and are not listed. Kafka stops listing a broker that is down.
+func missingBrokers(listed []kmsg.MetadataResponseBroker, topics map[string][]partitionMetadata) []int32 {
+	missing := make(map[int32]bool)
+	for _, partitions := range topics {
+		for _, p := range partitions {
+			for _, id := range p.Replicas {
+				missing[id] = true
+			}
+		}
+	}
+	for _, b := range listed {
+		delete(missing, b.NodeID)
+	}
+	return slices.Sorted(maps.Keys(missing))
+}
+
+// partitionFault lists the partitions of a topic that have the same problem, and the brokers that cause it, both in order.
+type partitionFault struct{ partitions, brokers []int32 }
+
+func (f *partitionFault) add(partition int32, brokers ...int32) {
+	f.partitions = append(f.partitions, partition)
+	slices.Sort(f.partitions)
+	f.brokers = slices.Compact(slices.Sorted(slices.Values(append(f.brokers, brokers...))))
+}
+
+func isLeaderless(p partitionMetadata) bool {
+	return p.Leader < 0 || p.ErrorCode == kerr.LeaderNotAvailable.Code
+}
+
+func (e *checker) checkLeaders(topic string, partitions []partitionMetadata, unreachable map[int32]error) {
+	var leaderless, cutOff partitionFault
+	for _, p := range partitions {
+		switch {
+		case isLeaderless(p):
+			leaderless.add(p.Partition, p.Replicas...)
+		case unreachable[p.Leader] != nil:
+			cutOff.add(p.Partition, p.Leader)
+		}
+	}
+
+	check := "leaders of " + topic
+	if f := leaderless; len(f.partitions) > 0 {
+		e.report(check, statusFail, restoreBrokers, "partitions %v have no leader; their replicas are on brokers %v", f.partitions, f.brokers)
+	}
+	if f := cutOff; len(f.partitions) > 0 {
+		e.report(check, statusFail, restoreBrokers, "partitions %v are led by the unreachable brokers %v", f.partitions, f.brokers)
+	}
+}
+
+// checkInSyncReplicas checks the partitions that have a leader and lack replicas. checkSpareReplica covers a minimum that even
+// all replicas do not reach.
+func (e *checker) checkInSyncReplicas(ctx context.Context, survey *cluster.Survey, topic string, partitions []partitionMetadata) {
+	incomplete := slices.DeleteFunc(slices.Clone(partitions), func(p partitionMetadata) bool {
+		return isLeaderless(p) || len(p.ISR) >= len(p.Replicas)
+	})
+	if len(incomplete) == 0 {
+		return
+	}
+
+	settings, err := survey.TopicConfig(ctx, topic)
+	minimum, _ := strconv.Atoi(settings["min.insync.replicas"]) // 0 if it is unknown
+	var blocked, reduced partitionFault
+	for _, p := range incomplete {
+		lacking := slices.DeleteFunc(slices.Clone(p.Replicas), func(id int32) bool { return slices.Contains(p.ISR, id) })
+		if len(p.ISR) < minimum {
+			blocked.add(p.Partition, lacking...)
+		} else {
+			reduced.add(p.Partition, lacking...)
+		}
+	}
+
+	check := "replicas of " + topic
+	if f := blocked; len(f.partitions) > 0 {
+		e.report(check, statusFail, "Writes are rejected. "+restoreBrokers, "partitions %v are below min.insync.replicas %d without brokers %v", f.partitions, minimum, f.brokers)
+	}
+	if f := reduced; len(f.partitions) > 0 {
+		remedy := "The loss of another broker can stop the service"
+		if err != nil {
+			remedy = fmt.Sprintf("Writes are rejected if that is below min.insync.replicas, which cannot be read: %v", err)
+		}
+		e.report(check, statusWarn, remedy, "partitions %v lack the replicas on brokers %v", f.partitions, f.brokers)
+	}
+}
+
+// reportCoordinators reports one failure for each cause.
+func (e *checker) reportCoordinators(check string, unavailable map[string]error) {
+	const maxNamed = 3
+
+	byCause := make(map[string][]string)
+	for _, key := range slices.Sorted(maps.Keys(unavailable)) {
+		cause := unavailable[key].Error()
+		byCause[cause] = append(byCause[cause], key)
+	}
+
+	for _, cause := range slices.Sorted(maps.Keys(byCause)) {
+		keys := byCause[cause]
+		named := strings.Join(keys[:min(len(keys), maxNamed)], ", ")
+		if len(keys) > maxNamed {
+			named += fmt.Sprintf(" and %d more", len(keys)-maxNamed)
+		}
+		e.report(check, statusFail, "Restore the brokers that are down. In a new cluster, check that there are enough brokers for the "+
+			"replication factors of Kafka's internal topics", "unavailable for %s: %s", named, strings.TrimSuffix(cause, "."))
+	}
 }
 
 func (e *checker) checkBrokers(ctx context.Context, survey *cluster.Survey) error {
@@ -224,215 +407,5 @@ func (e *checker) checkTransactionTimeout(ctx context.Context) {
 		e.report(name, statusWarn, "Allow DescribeConfigs on the cluster, or check that the value is at least "+e.transactionTimeout.String(), "cannot check: %v", err)
 	default:
 		e.report(name, statusWarn, "Check that the value is at least "+e.transactionTimeout.String(), "not reported by the brokers")
-	}
-}
-
-// checkTopics checks the input and snapshot topics. It returns the partition count of the snapshot
-// topic, or else of the input, or 0 if neither can be described.
-func (e *checker) checkTopics(ctx context.Context) int {
-	input, inputErr := e.client.Topic(ctx, e.input)
-	if inputErr != nil {
-		e.report("input topic", statusFail, "Create it, or allow Describe on it", "%v", inputErr)
-	}
-	for _, name := range e.otherInputs {
-		if other, err := e.client.Topic(ctx, name); err != nil {
-			e.report("input topic", statusFail, "Create it, or allow Describe on it", "%v", err)
-		} else if inputErr == nil {
-			e.expect("partitions", len(other.Partitions) == len(input.Partitions), statusFail, "All inputs must have the same number of partitions",
-				"%s has %d, %s has %d", e.input, len(input.Partitions), name, len(other.Partitions))
-		}
-	}
-	snapshots, err := e.client.Topic(ctx, e.snapshots)
-	if err != nil {
-		e.report("snapshot topic", statusFail, "Create it with as many partitions as the input and cleanup.policy=compact, or let the service do so (CreateSnapshotTopic); or allow Describe on it", "%v", err)
-		return len(input.Partitions)
-	}
-	if inputErr == nil {
-		inputCount, snapshotCount := len(input.Partitions), len(snapshots.Partitions)
-		remedy := fmt.Sprintf("If partitions were added to %s, move the state with fencectl repartition (try --dry-run first). "+
-			"Do not add partitions to %s yourself: keys would restart with empty state. If there is no state yet, use a snapshot topic with %d partitions", e.input, e.snapshots, inputCount)
-		if inputCount < snapshotCount {
-			remedy = fmt.Sprintf("Use a snapshot topic with %d partitions", inputCount)
-		}
-		e.expect("partitions", inputCount == snapshotCount, statusFail, "The input and snapshot topics must be co-partitioned. "+remedy, "%s has %d, %s has %d", e.input, inputCount, e.snapshots, snapshotCount)
-		e.checkLocks(ctx)
-	}
-	e.checkSnapshotConfig(ctx, snapshots.Partitions.NumReplicas())
-	return len(snapshots.Partitions)
-}
-
-// checkInputReplication checks the replication of the inputs. checkTopics reports those that cannot be described,
-// and checkOutputTopics covers those that are also outputs.
-func (e *checker) checkInputReplication(ctx context.Context) {
-	for _, name := range e.inputs() {
-		if t, err := e.client.Topic(ctx, name); err == nil && !slices.Contains(e.outputTopics(), name) {
-			e.checkReplication(ctx, t, "Events can be lost with one broker: the topic needs three replicas, and only then a min.insync.replicas of 2")
-		}
-	}
-}
-
-// checkReplication checks that an input or output topic survives the loss of a broker. It returns the topic's
-// settings, or nil if they cannot be read.
-func (e *checker) checkReplication(ctx context.Context, t kadm.TopicDetail, remedy string) map[string]string {
-	check := "topic " + t.Topic
-	settings, err := e.client.TopicConfig(ctx, t.Topic)
-	if err != nil {
-		e.report(check, statusWarn, "Allow DescribeConfigs on it, to have its settings checked", "%d partitions; cannot check its configuration: %v", len(t.Partitions), err)
-		return nil
-	}
-	replicas := t.Partitions.NumReplicas()
-	e.expect(check, replicas >= 3 && settings["min.insync.replicas"] != "1", statusWarn, remedy,
-		"%d partitions, %d replicas, min.insync.replicas %s", len(t.Partitions), replicas, orDash(settings["min.insync.replicas"]))
-	e.checkSpareReplica(t.Topic, replicas, settings)
-	if settings["unclean.leader.election.enable"] == "true" {
-		e.report(check, statusWarn, "Set it to false, or a replica that lacks acknowledged records may become leader", "unclean.leader.election.enable is true")
-	}
-	return settings
-}
-
-// checkSpareReplica warns if a topic needs all its replicas, or more, to accept a write.
-func (e *checker) checkSpareReplica(topic string, replicas int, settings map[string]string) {
-	if insync, _ := strconv.Atoi(settings["min.insync.replicas"]); insync > 1 && insync >= replicas {
-		e.report("availability of topic "+topic, statusWarn, "Writes can be rejected, at the latest while one broker restarts: keep min.insync.replicas below the number of replicas",
-			"%d replicas, min.insync.replicas %d", replicas, insync)
-	}
-}
-
-// reportOffsetLookup warns that a check lacks the group's offsets, unless the group does not exist or
-// checkGroupACLs reports the error.
-func (e *checker) reportOffsetLookup(check string, err error) {
-	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) && !errors.Is(err, kerr.GroupAuthorizationFailed) {
-		e.report(check, statusWarn, "Run doctor again", "cannot fetch the offsets of group %s: %v", e.group, err)
-	}
-}
-
-// checkLocks fails if fencectl repartition or copy-state still locks any partition.
-func (e *checker) checkLocks(ctx context.Context) {
-	committed, err := e.client.Admin.FetchOffsetsForTopics(ctx, e.group, e.input)
-	if err != nil {
-		e.reportOffsetLookup("repartition", err)
-		return
-	}
-	var moving, copying int
-	committed.Each(func(o kadm.OffsetResponse) {
-		if _, locked := format.ParseRepartitionLock(o.Metadata); locked {
-			moving++
-		}
-		if meta, _ := format.ParseMetadata(o.Metadata); meta.IsCopyLock() {
-			copying++
-		}
-	})
-	if copying > 0 {
-		e.report("copy-state", statusFail, "Run fencectl copy-state again to resume it", "%d partitions are held by an unfinished copy", copying)
-	}
-	if moving > 0 {
-		e.report("repartition", statusFail, "Run fencectl repartition again to resume it", "%d partitions are held by an unfinished repartition", moving)
-	}
-}
-
-func (e *checker) checkSnapshotConfig(ctx context.Context, replicas int) {
-	e.expect("replication", replicas >= 3, statusWarn, "Three replicas survive the loss of one broker while another is being restarted", "%s has %d replicas", e.snapshots, replicas)
-	settings, err := e.client.TopicConfig(ctx, e.snapshots)
-	if err != nil {
-		e.report("snapshot topic's settings", statusWarn, "Allow DescribeConfigs on "+e.snapshots+"; its cleanup.policy must be compact", "cannot check: %v", err)
-		return
-	}
-	_, brokers, err := wire.Describe(ctx, e.client.Kafka, e.snapshots, 0)
-	if err != nil {
-		e.report("snapshot topic's settings", statusWarn, "Run doctor again", "cannot check: %v", err)
-		return
-	}
-	alter := func(setting string) string {
-		return alterCommand(kafkaopts.NewCluster(e.client.Kafka, brokers), e.snapshots, setting)
-	}
-	e.expect("cleanup.policy", settings["cleanup.policy"] == "compact", statusFail, "With delete, the state of keys that do not change is lost"+alter("cleanup.policy=compact"), "%s", settings["cleanup.policy"])
-	insync, _ := strconv.Atoi(settings["min.insync.replicas"])
-	remedy := "With 1, an acknowledged snapshot can be lost with one disk"
-	if replicas >= 3 {
-		remedy += alter("min.insync.replicas=2")
-	} else { // a minimum of 2 blocks writes with one replica, or with two when a broker is down
-		remedy += ": set 2 when the topic has three replicas, not before, or writes could be rejected"
-	}
-	e.expect("min.insync.replicas", insync >= 2, statusWarn, remedy, "%s", settings["min.insync.replicas"])
-	e.checkSpareReplica(e.snapshots, replicas, settings)
-	if bytes, _ := strconv.ParseInt(settings["segment.bytes"], 10, 64); bytes > newtopic.SegmentBytes {
-		if ms, _ := strconv.ParseInt(settings["segment.ms"], 10, 64); ms > newtopic.SegmentMillis {
-			e.report("segments", statusWarn, "The newest segment is never compacted, so large ones slow every restore"+alter(fmt.Sprint("segment.ms=", newtopic.SegmentMillis)), "segment.bytes %d, segment.ms %d", bytes, ms)
-		}
-	}
-	unclean := settings["unclean.leader.election.enable"]
-	e.expect("unclean.leader.election.enable", unclean != "true", statusWarn, "A replica that lacks acknowledged snapshots may become leader"+alter("unclean.leader.election.enable=false"), "%s", orDash(unclean))
-	if retention, ok := newtopic.ParseTombstoneRetention(settings["delete.retention.ms"]); ok {
-		least := newtopic.MinTombstoneRetention.Milliseconds()
-		e.expect("delete.retention.ms", retention.Milliseconds() >= least, statusWarn, "Local copies and views that were stopped for half of that time may have to be restored in full. Keep tombstones for at least 7 days"+
-			alter(fmt.Sprint("delete.retention.ms=", least)), "%s", settings["delete.retention.ms"])
-	}
-	e.report("max.message.bytes", statusOK, "", "%s: larger snapshots are rejected", orDash(settings["max.message.bytes"]))
-}
-
-// alterCommand returns the end of a remedy: the command that changes a topic's setting.
-func alterCommand(tool kafkaopts.Cluster, topic, setting string) string {
-	return tool.Settings() + ": " + tool.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", topic, "--add-config", setting)
-}
-
-// checkPrefix warns about transactional IDs that have the service's prefix but are not the
-// service's. It ignores those of siblings, which are the prefixes of a job's steps.
-func (e *checker) checkPrefix(ctx context.Context, partitions int, siblings ...string) {
-	known, err := e.describeByPrefix(ctx)
-	if err != nil {
-		e.report("prefix", statusWarn, "Allow Describe on TransactionalId "+e.prefix+"-*", "cannot check for other users of the prefix: %v", err)
-		return
-	}
-	var foreign []string
-	own := 0
-	for _, d := range known.Sorted() {
-		isProbeOf := func(prefix string) bool { return d.TxnID == format.ProbeTransactionalID(prefix) }
-		if isProbeOf(e.prefix) || slices.ContainsFunc(siblings, isProbeOf) {
-			continue
-		}
-
-		if partition, ok := format.ParseTransactionalID(e.prefix, d.TxnID); ok && (partitions == 0 || int(partition) < partitions) {
-			own++
-		} else if !slices.ContainsFunc(siblings, func(prefix string) bool {
-			_, ok := format.ParseTransactionalID(prefix, d.TxnID)
-			return ok && prefix != e.prefix
-		}) {
-			foreign = append(foreign, d.TxnID)
-		}
-	}
-	e.expect("prefix", len(foreign) == 0, statusWarn, "The other IDs may belong to another service: give each service its own prefix", "%d transactional IDs of the service, others that begin with %s-: %d %s",
-		own, e.prefix, len(foreign), strings.Join(foreign, " "))
-}
-
-// checkSnapshotsReadable reports conditions that would stall recovery, such as open or hanging
-// transactions.
-func (e *checker) checkSnapshotsReadable(ctx context.Context, partitions int) {
-	if partitions == 0 {
-		return
-	}
-	okMessage := fmt.Sprintf("all %d partitions can be read to their ends", partitions)
-	var selected []int32
-	if e.partition >= 0 {
-		okMessage, selected = fmt.Sprintf("partition %d can be read to its end", e.partition), []int32{e.partition}
-	}
-	diagnoses, err := persistence.Diagnose(ctx, e.client.Kafka, e.snapshots, selected...)
-	if err != nil {
-		e.report("snapshots", statusWarn, "Run doctor again", "cannot check readability: %v", err)
-		return
-	}
-	readable := 0
-	for _, d := range diagnoses {
-		name := fmt.Sprintf("snapshots, partition %d", d.Partition)
-		switch d.Condition {
-		case persistence.Readable:
-			readable++
-		case persistence.TransactionOpen, persistence.ConditionUnknown:
-			e.report(name, statusWarn, "", "%v", d)
-		default:
-			e.report(name, statusFail, "", "%v", d)
-		}
-	}
-	if readable == len(diagnoses) {
-		e.report("snapshots", statusOK, "", "%s", okMessage)
 	}
 }
