@@ -40,16 +40,19 @@ const (
 	omittedKey     = "key"
 )
 
-// DeadLetter is a record of the dead-letter topic with its parsed headers.
+// DeadLetter is a record of the dead-letter topic with its parsed headers. It is passed by value: a step that narrows the address,
+// or restores omitted parts, returns a copy. job.go and job_risks.go have the methods that apply only to a job's records.
 type DeadLetter struct {
-	*kgo.Record
-	Original         TopicPartition
-	OriginalOffset   int64     // -1 for a failed timer or tick, and for an event that the flow had stored
-	OriginalTime     time.Time // zero if there is no event to replay
-	ExceptionMessage string
+	*kgo.Record // the dead letter itself, so Topic, Partition and Offset are its position in the dead-letter topic
+
+	Original       TopicPartition // where the service read the record that failed
+	OriginalOffset int64          // -1 for a failed timer or tick, and for an event that the flow had stored
+	OriginalTime   time.Time      // zero if there is no event to replay
+
+	ExceptionMessage string   // the error of the failure, which Config.Match searches; may be empty
 	Attempts         int      // number of processing attempts, or 0 if unknown
-	omitted          []string // parts of the original record that the dead letter leaves out
-	address
+	omitted          []string // the parts of the original record that an oversized dead letter leaves out, such as omittedValue
+	address                   // the job, and those of its steps and outputs that have missed the record; zero without a job
 }
 
 func (l DeadLetter) omits(part string) bool { return slices.Contains(l.omitted, part) }

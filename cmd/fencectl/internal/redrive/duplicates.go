@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -69,34 +70,58 @@ type letterRef struct {
 	isSelected        bool  // it passes the filters
 }
 
-// duplicateIndex knows the original positions that a pending dead letter shares with another dead letter.
+// duplicateIndex knows the original positions that a pending dead letter shares with another dead letter, and which of those records
+// were replayed.
 type duplicateIndex struct {
-	letters    map[position][]letterRef // constant once it is built, like jobLetters and ends
+	cfg     *Config
+	client  *cluster.Client
+	topics  *topicCache
+	targets *targetSet
+
+	// These are constant once build has returned.
+	letters    map[position][]letterRef // the letters of each original position that has several
 	jobLetters map[string]recordID      // the record of each job's letter in letters, by DeadLetter.id
 	ends       map[int32]int64          // the offset after the last indexed pending letter of each partition
-	takenOver  chan struct{}            // closed once Replay has fenced the earlier runs in all partitions
 
-	mu       sync.Mutex      // lets one transaction at a time replay records that have several letters
-	progress map[int32]int64 // letters below these offsets may have been replayed without an entry in replayed
-	replayed replaySet       // the committed replays of this run, and those that receipts show
-	copies   map[position][]foundCopy
-	searches map[string]*search // by topic
+	takenOver chan struct{} // closed once Replay has fenced the earlier runs in all partitions
+
+	// mu lets one transaction at a time replay records that have several letters. It guards the fields below during Replay.
+	// NewPlan runs in one goroutine, and does not lock it.
+	mu       sync.Mutex
+	progress map[int32]int64          // letters below these offsets may have been replayed without an entry in replayed
+	replayed replaySet                // the committed replays of this run, and those that receipts show
+	copies   map[position][]foundCopy // the copies that the searches have found, by original position
+	searches map[string]*search       // by topic
 }
 
-// indexDuplicates reads the dead-letter topic. It keeps only the positions of pending letters, so replayed letters need no memory.
-func (p *Plan) indexDuplicates(ctx context.Context, committed kadm.OffsetResponses, partitions []int32) error {
-	x := &duplicateIndex{letters: make(map[position][]letterRef), jobLetters: make(map[string]recordID), ends: make(map[int32]int64),
-		takenOver: make(chan struct{}), progress: make(map[int32]int64), replayed: make(replaySet),
-		copies: make(map[position][]foundCopy), searches: make(map[string]*search)}
-	p.duplicates = x
-	for id, o := range committed[p.cfg.Topic] {
+func newDuplicateIndex(cfg *Config, client *cluster.Client, topics *topicCache, targets *targetSet) *duplicateIndex {
+	return &duplicateIndex{
+		cfg:        cfg,
+		client:     client,
+		topics:     topics,
+		targets:    targets,
+		letters:    make(map[position][]letterRef),
+		jobLetters: make(map[string]recordID),
+		ends:       make(map[int32]int64),
+		takenOver:  make(chan struct{}),
+		progress:   make(map[int32]int64),
+		replayed:   make(replaySet),
+		copies:     make(map[position][]foundCopy),
+		searches:   make(map[string]*search),
+	}
+}
+
+// build reads the dead-letter topic. partitions are those of the run. It keeps only the positions of pending letters, so replayed
+// letters need no memory.
+func (x *duplicateIndex) build(ctx context.Context, topic kadm.TopicDetail, committed kadm.OffsetResponses, partitions []int32) error {
+	for id, o := range committed[x.cfg.Topic] {
 		x.progress[id] = max(o.At, 0)
 	}
 
 	for _, id := range partitions {
-		err := p.client.ReadCommittedFrom(ctx, p.topic, id, x.progress[id], func(r *kgo.Record) (more bool) {
+		err := x.client.ReadCommittedFrom(ctx, topic, id, x.progress[id], func(r *kgo.Record) (more bool) {
 			x.ends[id] = r.Offset + 1
-			x.add(r, &p.cfg, true)
+			x.add(r, true)
 			return true
 		})
 		if err != nil {
@@ -104,18 +129,18 @@ func (p *Plan) indexDuplicates(ctx context.Context, committed kadm.OffsetRespons
 		}
 	}
 
-	for id := range int32(len(p.topic.Partitions)) {
+	for id := range int32(len(topic.Partitions)) {
 		isInRun := slices.Contains(partitions, id)
 		isFullyRead := isInRun && x.progress[id] == 0
 		if isFullyRead || len(x.letters) == 0 {
 			continue
 		}
 
-		err := p.client.ReadCommittedFrom(ctx, p.topic, id, 0, func(r *kgo.Record) (more bool) {
+		err := x.client.ReadCommittedFrom(ctx, topic, id, 0, func(r *kgo.Record) (more bool) {
 			if isInRun && r.Offset >= x.progress[id] {
 				return false
 			}
-			x.add(r, &p.cfg, false)
+			x.add(r, false)
 			return true
 		})
 		if err != nil {
@@ -137,7 +162,7 @@ func (p *Plan) indexDuplicates(ctx context.Context, committed kadm.OffsetRespons
 }
 
 // add indexes a letter. All pending letters of the run must come before the other letters.
-func (x *duplicateIndex) add(r *kgo.Record, cfg *Config, isPending bool) {
+func (x *duplicateIndex) add(r *kgo.Record, isPending bool) {
 	l, err := parseDeadLetter(r)
 	if err != nil || l.OriginalOffset < 0 || l.isLateEvent() { // firstLateRecords covers the late events
 		return
@@ -147,7 +172,7 @@ func (x *duplicateIndex) add(r *kgo.Record, cfg *Config, isPending bool) {
 		return
 	}
 
-	x.letters[at] = append(x.letters[at], letterRef{l.Partition, l.Offset, l.OriginalTime.UnixMilli(), isPending, cfg.selects(l)})
+	x.letters[at] = append(x.letters[at], letterRef{l.Partition, l.Offset, l.OriginalTime.UnixMilli(), isPending, x.cfg.selects(l)})
 	if l.isFromJob() {
 		record := l.recordID()
 		if l.omits(omittedValue) {
@@ -187,8 +212,7 @@ func (x *duplicateIndex) otherLetters(l DeadLetter) (isPassed, isIgnored bool) {
 
 // withoutReplayed returns a result of lettersToWrite without the addressees that have had its record, or else the reason to leave it
 // out. uncommitted has the replays that precede l in the plan or in its transaction. read is how to look for earlier replays.
-func (p *Plan) withoutReplayed(ctx context.Context, l DeadLetter, uncommitted replaySet, read partitionReader) (_ DeadLetter, reason, err error) {
-	x := p.duplicates
+func (x *duplicateIndex) withoutReplayed(ctx context.Context, l DeadLetter, uncommitted replaySet, read partitionReader) (_ DeadLetter, reason, err error) {
 	if !x.isRepeated(l) {
 		return l, nil, nil
 	}
@@ -204,11 +228,11 @@ func (p *Plan) withoutReplayed(ctx context.Context, l DeadLetter, uncommitted re
 		if hasHad(wholeLetter) {
 			return l, errDuplicate, nil
 		}
-		reason, err = p.checkEarlierCopies(ctx, l, read)
+		reason, err = x.checkEarlierCopies(ctx, l, read)
 		return l, reason, err
 	}
 
-	if reason, err = p.checkReceipts(ctx, l, read); err != nil {
+	if reason, err = x.checkReceipts(ctx, l, read); err != nil {
 		return l, nil, err
 	}
 	l.outputsAndLinks = slices.DeleteFunc(slices.Clone(l.outputsAndLinks), hasHad)
@@ -227,7 +251,7 @@ func (x *duplicateIndex) setProgressLocked(partition int32, offset int64) {
 	}
 }
 
-// This file looks for the copies and receipts that earlier runs have written for the records in a duplicateIndex.
+// The rest of this file looks for the copies and receipts that earlier runs have written for the records in a duplicateIndex.
 
 // partitionReader reads committed records. The plan must not wait for an open transaction, because only Replay aborts the transaction
 // of a killed run. Replay must wait, because a committed copy can follow an open transaction.
@@ -248,8 +272,7 @@ type foundCopy struct {
 }
 
 // search adds the new copies and receipts in a topic to the index. It reads all partitions, because a run can use any partitioner.
-func (p *Plan) search(ctx context.Context, topic string, read partitionReader) (*search, error) {
-	x := p.duplicates
+func (x *duplicateIndex) search(ctx context.Context, topic string, read partitionReader) (*search, error) {
 	if x.searches[topic] == nil {
 		x.searches[topic] = &search{starts: make(map[int32]int64), next: make(map[int32]int64)}
 	}
@@ -258,7 +281,7 @@ func (p *Plan) search(ctx context.Context, topic string, read partitionReader) (
 		return s, nil
 	}
 
-	t, err := p.client.Topic(kadm.WithAuthorizedOps(ctx), topic) // bypasses the cache
+	t, err := x.client.Topic(kadm.WithAuthorizedOps(ctx), topic) // bypasses the cache
 	for id := int32(0); err == nil && int(id) < len(t.Partitions); id++ {
 		err = read(ctx, t, id, s.next[id], func(r *kgo.Record) (more bool) {
 			x.addEvidence(r)
@@ -266,7 +289,7 @@ func (p *Plan) search(ctx context.Context, topic string, read partitionReader) (
 			return true
 		})
 		if err == nil {
-			s.starts[id], _, err = p.client.OffsetRange(ctx, topic, id)
+			s.starts[id], _, err = x.client.OffsetRange(ctx, topic, id)
 		}
 	}
 
@@ -292,30 +315,29 @@ func (x *duplicateIndex) addEvidence(r *kgo.Record) {
 }
 
 // checkReceipts indexes the receipts of l's job. It returns the reason to withhold l, or nil.
-func (p *Plan) checkReceipts(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
+func (x *duplicateIndex) checkReceipts(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
 	topic := format.RedriveTopic(l.job)
-	s, err := p.search(ctx, topic, read)
+	s, err := x.search(ctx, topic, read)
 	if err != nil {
 		return nil, err
 	}
 
-	isPassed, _ := p.duplicates.otherLetters(l)
+	isPassed, _ := x.otherLetters(l)
 	if isPassed && (s.isDenied || s.starts[0] > 0) {
-		return p.mayBeReplayed("the oldest records of topic %s are deleted or may not be read", topic), nil
+		return x.mayBeReplayed("the oldest records of topic %s are deleted or may not be read", topic), nil
 	}
 	return nil, nil
 }
 
 // checkEarlierCopies returns the reason to leave out a letter that no job has written, or nil.
-func (p *Plan) checkEarlierCopies(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
-	x := p.duplicates
+func (x *duplicateIndex) checkEarlierCopies(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
 	isPassed, isIgnored := x.otherLetters(l)
 	if !isIgnored { // the run handles all letters of the record, so it need not read the target
 		return nil, nil
 	}
 
-	topic := p.cfg.topicFor(l)
-	s, err := p.search(ctx, topic, read)
+	topic := x.cfg.topicFor(l)
+	s, err := x.search(ctx, topic, read)
 	if err != nil {
 		return nil, err
 	}
@@ -328,31 +350,31 @@ func (p *Plan) checkEarlierCopies(ctx context.Context, l DeadLetter, read partit
 	}
 
 	// A copy follows its original, so it outlasts the original in that partition. There, the compactionGuard finds a replaced copy too.
-	to := p.cfg.destination(l, p.targetOf(l))
+	to := x.cfg.destination(l, x.targets.targetOf(l))
 	firstPossible, isGuarded := int64(0), false
 	if to == l.Original {
-		firstPossible, isGuarded = l.OriginalOffset+1, !p.cfg.Overwrite
+		firstPossible, isGuarded = l.OriginalOffset+1, !x.cfg.Overwrite
 	}
-	mayBeCompacted, err := p.mayBeCompacted(ctx, topic)
+	mayBeCompacted, err := x.topics.mayBeCompacted(ctx, topic)
 	switch {
 	case err != nil:
 		return nil, err
 	case mayBeCopied:
-		return p.mayBeReplayed("topic %s has a copy with another timestamp", topic), nil
+		return x.mayBeReplayed("topic %s has a copy with another timestamp", topic), nil
 	case s.isDenied:
-		return p.mayBeReplayed("topic %s may not be read", topic), nil
+		return x.mayBeReplayed("topic %s may not be read", topic), nil
 	case s.starts[to.Partition] > firstPossible:
-		return p.mayBeReplayed("the oldest records of topic %s are deleted", topic), nil
+		return x.mayBeReplayed("the oldest records of topic %s are deleted", topic), nil
 	case mayBeCompacted && !isGuarded:
-		return p.mayBeReplayed("topic %s may be compacted", topic), nil
+		return x.mayBeReplayed("topic %s may be compacted", topic), nil
 	}
-	return p.checkOtherInputs(ctx, l, read)
+	return x.checkOtherInputs(ctx, l, read)
 }
 
 // checkOtherInputs returns the reason to withhold l if a run with another target has replayed it to a service that reads this target.
 // The letter is no certain duplicate, because it may be that of another service.
-func (p *Plan) checkOtherInputs(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
-	readers, err := p.readersOf(ctx, p.cfg.topicFor(l))
+func (x *duplicateIndex) checkOtherInputs(ctx context.Context, l DeadLetter, read partitionReader) (reason, err error) {
+	readers, err := x.topics.readersOf(ctx, x.cfg.topicFor(l))
 	if err != nil {
 		return nil, err
 	}
@@ -362,15 +384,15 @@ func (p *Plan) checkOtherInputs(ctx context.Context, l DeadLetter, read partitio
 			continue
 		}
 		for _, input := range slices.Sorted(maps.Keys(r.committed)) {
-			s, err := p.search(ctx, input, read)
+			s, err := x.search(ctx, input, read)
 			if err != nil {
 				return nil, err
 			}
 			if s.isDenied {
-				return p.mayBeReplayed("topic %s, an input of group %s, may not be read", input, r.group), nil
+				return x.mayBeReplayed("topic %s, an input of group %s, may not be read", input, r.group), nil
 			}
-			if _, mayBeCopied := p.duplicates.findCopy(l, input); mayBeCopied {
-				return p.mayBeReplayed("group %s has a copy in another input, topic %s", r.group, input), nil
+			if _, mayBeCopied := x.findCopy(l, input); mayBeCopied {
+				return x.mayBeReplayed("group %s has a copy in another input, topic %s", r.group, input), nil
 			}
 		}
 	}
@@ -393,8 +415,8 @@ func (x *duplicateIndex) findCopy(l DeadLetter, topic string) (isCopied, mayBeCo
 }
 
 // mayBeReplayed returns the reason to withhold a letter whose record may have a copy, or nil with Config.AllowDuplicates.
-func (p *Plan) mayBeReplayed(format string, args ...any) error {
-	if p.cfg.AllowDuplicates {
+func (x *duplicateIndex) mayBeReplayed(format string, args ...any) error {
+	if x.cfg.AllowDuplicates {
 		return nil
 	}
 	return fmt.Errorf("an earlier run may have replayed another dead letter of the record, and %s; if the event is still missing, pass --allow-duplicates; "+

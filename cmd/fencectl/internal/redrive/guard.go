@@ -40,7 +40,8 @@ func (t *target) checkCopy(l DeadLetter) error {
 
 // compactionGuard keeps the transactions of a replay from replacing newer records in compacted topics. It is safe for concurrent use.
 type compactionGuard struct {
-	plan *Plan
+	targets *targetSet
+	topics  *topicCache
 
 	topicsMu    sync.Mutex // lets one transaction at a time use the compacted topics
 	topicsInUse sync.Map   // the []*compactedTopic of each dead-letter partition's current transaction
@@ -82,7 +83,7 @@ func (g *compactionGuard) commitSafe(ctx context.Context, partition int32, lette
 // compactedTargetsOf returns the distinct topics that the letters are replayed to and that may be compacted.
 func (g *compactionGuard) compactedTargetsOf(letters []DeadLetter) (topics []*compactedTopic) {
 	for _, l := range letters {
-		topic := g.plan.targetOf(l).compacted
+		topic := g.targets.targetOf(l).compacted
 		if topic != nil && !slices.Contains(topics, topic) {
 			topics = append(topics, topic)
 		}
@@ -94,9 +95,9 @@ func (g *compactionGuard) compactedTargetsOf(letters []DeadLetter) (topics []*co
 // the target is compacted, because the progress must not pass an ordinary event.
 func (g *compactionGuard) filterSafe(letters []DeadLetter, tally *Tally) (safe []DeadLetter, _ error) {
 	for _, l := range letters {
-		to := g.plan.targetOf(l)
+		to := g.targets.targetOf(l)
 		if reason := to.checkCopy(l); reason != nil {
-			if err := g.plan.checkPolicyKnown(to.compacted.name); err != nil {
+			if err := g.topics.checkPolicyKnown(to.compacted.name); err != nil {
 				return nil, err
 			}
 			tally.addFailure(l, reason)

@@ -9,6 +9,9 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
+// This file follows a replayed record through the steps of a job. It finds the addressees that the record would not reach, and the
+// outputs and steps that could mistake the record for the newest of its key. It does no I/O.
+
 // unreachableIn returns those of l's addressees that a replay would not reach in a version of its job.
 func (l DeadLetter) unreachableIn(job stream.Description) []string {
 	sender := l.senderIn(job)

@@ -17,45 +17,66 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
+// Plan says which of the pending dead letters a run replays, and where to. NewPlan makes all decisions in one goroutine. Replay then
+// uses the plan in one goroutine for each partition. The parts that change meanwhile name their locks.
 type Plan struct {
 	// Tally predicts the outcome of Replay.
 	Tally Tally
 	// Problems are the reasons why nothing may be replayed.
 	Problems []error
 
-	cfg              Config
-	client           *cluster.Client
-	lastOffsets      map[int32]int64       // last offset to process, for each partition with pending dead letters
-	targets          map[string]*target    // by topic name
-	topic            kadm.TopicDetail      // the dead-letter topic
-	firstLateRecords firstLateRecords      // nil without a job's late events
-	lastMissedAt     map[missedEvent]int64 // the newest timestamp of the late records of each missed event; nil like firstLateRecords
-	checkedTargets   map[[2]string]bool    // by job and target topic
-	duplicateErrors  map[[2]string]error   // the results of copyReaders.check, by job and original topic
+	cfg    Config
+	client *cluster.Client
+	topic  kadm.TopicDetail // the dead-letter topic
+	topics *topicCache      // the configuration and the readers of the other topics
 
-	jobs          map[string]*outcomeWatcher // by name
-	withheld      withheldDeliveries
-	redriveTopics map[string]bool              // whether that of each job exists
-	settings      map[string]map[string]string // see settingsOf
-	readers       map[string][]reader          // see readersOf
-	printedNotes  map[string]bool
+	lastOffsets map[int32]int64    // the last offset to process, for each partition with pending dead letters
+	targets     *targetSet         // the limits of each target topic, and statistics about its planned records
+	withheld    withheldDeliveries // the addressees that must not get a letter, each with the reason
+	duplicates  *duplicateIndex    // the records that have several letters
+	planned     replaySet          // the planned replays of those records
 
-	duplicates *duplicateIndex
-	planned    replaySet // the planned replays of records that have several letters
+	// jobs has the description of each job that has a selected letter, and follows its replayed records. The key is the job's name.
+	// Replay adds the records under replayer.mu.
+	jobs          map[string]*outcomeWatcher
+	redriveTopics map[string]bool // whether each job's redrive topic exists, by topic name; Replay creates the missing topics
+
+	// These are nil until the plan meets a job's late event. indexLateRecords then fills them from the whole topic.
+	firstLateRecords firstLateRecords      // the late record that is replayed for each missed event
+	lastMissedAt     map[missedEvent]int64 // the newest timestamp of the late records of each missed event
+
+	// These keep a check or a note from being repeated for each letter.
+	checkedTargets  map[[2]string]bool  // the pairs of job and target topic that checkJob has checked
+	duplicateErrors map[[2]string]error // the results of copyReaders.check, by job and original topic
+	printedNotes    map[string]bool     // the texts that noteOnce has printed
 }
 
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
 // topic. It writes nothing. Failed validations are returned in Plan.Problems, not as an error.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.TopicDetail, partitions []int32) (*Plan, error) {
-	p := &Plan{cfg: cfg, client: client, topic: t, checkedTargets: make(map[[2]string]bool), duplicateErrors: make(map[[2]string]error),
-		jobs: make(map[string]*outcomeWatcher), withheld: make(withheldDeliveries), redriveTopics: make(map[string]bool),
-		settings: make(map[string]map[string]string), readers: make(map[string][]reader), printedNotes: make(map[string]bool),
-		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), planned: make(replaySet), Tally: newTally()}
+	p := &Plan{
+		Tally:           newTally(),
+		cfg:             cfg,
+		client:          client,
+		topic:           t,
+		topics:          newTopicCache(client),
+		lastOffsets:     make(map[int32]int64),
+		withheld:        make(withheldDeliveries),
+		planned:         make(replaySet),
+		jobs:            make(map[string]*outcomeWatcher),
+		redriveTopics:   make(map[string]bool),
+		checkedTargets:  make(map[[2]string]bool),
+		duplicateErrors: make(map[[2]string]error),
+		printedNotes:    make(map[string]bool),
+	}
+	p.targets = &targetSet{cfg: &p.cfg, client: client, topics: p.topics, byName: make(map[string]*target)}
+	p.duplicates = newDuplicateIndex(&p.cfg, client, p.topics, p.targets)
+
 	committed, err := p.committedOffsets(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if err := p.indexDuplicates(ctx, committed, partitions); err != nil {
+	if err := p.duplicates.build(ctx, t, committed, partitions); err != nil {
 		return nil, err
 	}
 
@@ -96,7 +117,7 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 			return nil, err
 		}
 	}
-	p.Problems = append(p.Problems, p.checkTargets(ctx)...)
+	p.Problems = append(p.Problems, p.targets.checkTargets(ctx)...)
 	return p, nil
 }
 
@@ -137,15 +158,15 @@ func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader)
 		if err := p.checkJob(ctx, l); err != nil {
 			return err
 		}
-		target, err := p.targetFor(ctx, l)
+		target, err := p.targets.targetFor(ctx, l)
 		if err != nil {
 			return err
 		}
-		if err := p.readKeysIfCompacted(ctx, l, target); err != nil {
+		if err := p.targets.readKeysIfCompacted(ctx, l, target); err != nil {
 			return err
 		}
 
-		l, reason, err := p.withoutReplayed(ctx, l, p.planned, p.client.ReadCommittedFrom)
+		l, reason, err := p.duplicates.withoutReplayed(ctx, l, p.planned, p.client.ReadCommittedFrom)
 		if err != nil {
 			return err
 		}
@@ -198,8 +219,6 @@ func (p *Plan) lettersToWrite(ctx context.Context, l DeadLetter, originals *orig
 	}
 	return parts, nil
 }
-
-// This file checks that a job can take replayed records, and creates its redrive topic.
 
 // indexLateRecords adds a late event to p.firstLateRecords. For the first one, it reads the whole topic, including what was replayed.
 func (p *Plan) indexLateRecords(ctx context.Context, l DeadLetter) error {
@@ -260,7 +279,7 @@ func (p *Plan) checkJob(ctx context.Context, l DeadLetter) error {
 	case job.Bounded:
 		p.Problems = append(p.Problems, fmt.Errorf("job %s has run with Config.Bounded, and takes no records after its end: fix the cause, and run it under a new name", l.job))
 	case l.returnsToSource():
-		settings, err := p.settingsOf(ctx, l.Original.Topic)
+		settings, err := p.topics.settingsOf(ctx, l.Original.Topic)
 		if err != nil {
 			return err
 		}
@@ -321,13 +340,11 @@ func (p *Plan) noteOutOfOrder(l DeadLetter) {
 	}
 }
 
-// This file finds the steps of a job that could mistake a replayed event for the newest event of its key.
-
 const compareAdvice = "code that keeps only a key's last value must compare times or versions, or the replay brings an old value back"
 
 // requireKnownPolicy blocks the replay if a record would be withheld only because the ACLs hide a topic's configuration.
 func (p *Plan) requireKnownPolicy(topic string) {
-	if problem := p.checkPolicyKnown(topic); problem != nil {
+	if problem := p.topics.checkPolicyKnown(topic); problem != nil {
 		p.addProblemOnce(problem)
 	}
 }

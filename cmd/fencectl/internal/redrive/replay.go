@@ -68,7 +68,7 @@ func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) 
 		w.startErr = w.noteEndOffsets(ctx)
 	}
 
-	guard := &compactionGuard{plan: p}
+	guard := &compactionGuard{targets: p.targets, topics: p.topics}
 	m, err := persistence.New(
 		persistence.Kafka(opts...),
 		persistence.Kafka(kgo.ConsumerGroup(p.cfg.Group), kgo.ConsumeTopics(p.cfg.Topic), kgo.RecordPartitioner(kgo.ManualPartitioner()),
@@ -283,7 +283,7 @@ func (r *replayer) commitDistinct(ctx context.Context, through *kgo.Record, lett
 	var distinct []DeadLetter
 	uncommitted := make(replaySet)
 	for _, l := range letters {
-		l, reason, err := r.plan.withoutReplayed(ctx, l, uncommitted, r.plan.client.ReadStable)
+		l, reason, err := x.withoutReplayed(ctx, l, uncommitted, r.plan.client.ReadStable)
 		switch {
 		case err != nil:
 			return nil, err
@@ -328,7 +328,7 @@ func (r *replayer) commitAccepted(ctx context.Context, partition int32, sent []D
 
 // destination returns the partition for l, using the partition counts seen by the plan.
 func (r *replayer) destination(l DeadLetter) TopicPartition {
-	return r.plan.cfg.destination(l, r.plan.targetOf(l))
+	return r.plan.cfg.destination(l, r.plan.targets.targetOf(l))
 }
 
 func (r *replayer) finishPartition(partition int32) {

@@ -44,7 +44,7 @@ func (t *Tally) addFailure(l DeadLetter, err error) {
 	t.Failures = append(t.Failures, failureOf(l, err))
 }
 
-// addLeftOut counts a letter for which Plan.withoutReplayed has returned a reason.
+// addLeftOut counts a letter for which duplicateIndex.withoutReplayed has returned a reason.
 func (t *Tally) addLeftOut(l DeadLetter, reason error) {
 	if errors.Is(reason, errDuplicate) {
 		t.Duplicates++

@@ -20,6 +20,15 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// targetSet has the topics that records are replayed to. NewPlan fills it. Replay changes only the compactedTopic of a
+// target, which has its own lock.
+type targetSet struct {
+	cfg    *Config
+	client *cluster.Client
+	topics *topicCache
+	byName map[string]*target
+}
+
 // target has the limits of a topic that records are replayed to, and statistics about those
 // records.
 type target struct {
@@ -54,33 +63,33 @@ func (c *Config) topicFor(l DeadLetter) string {
 }
 
 // targetOf returns the target topic of a letter that the plan has seen.
-func (p *Plan) targetOf(l DeadLetter) *target { return p.targets[p.cfg.topicFor(l)] }
+func (s *targetSet) targetOf(l DeadLetter) *target { return s.byName[s.cfg.topicFor(l)] }
 
 // targetFor returns the target topic of l, and describes the topic on first use.
-func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
-	name := p.cfg.topicFor(l)
-	if known := p.targets[name]; known != nil {
+func (s *targetSet) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
+	name := s.cfg.topicFor(l)
+	if known := s.byName[name]; known != nil {
 		return known, nil
 	}
-	t, err := p.client.Topic(ctx, name)
+	t, err := s.client.Topic(ctx, name)
 	if err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil, err
 	}
 	to := &target{partitions: len(t.Partitions), isLink: l.isFromLink(), firstByPartition: make(map[int32]DeadLetter), misplaced: make(map[string]int)}
 	if to.partitions > 0 {
-		settings, err := p.settingsOf(ctx, name)
+		settings, err := s.topics.settingsOf(ctx, name)
 		if err != nil {
 			return nil, err
 		}
 		to.maxMessageBytes, _ = strconv.Atoi(settings["max.message.bytes"])
-		if !p.cfg.UseCurrentTime && !l.usesRedriveTopic() {
+		if !s.cfg.UseCurrentTime && !l.usesRedriveTopic() {
 			to.retention = retention(settings)
 		}
 	}
 	if l.usesRedriveTopic() {
 		to.partitions = 1 // Replay creates the topic if it is missing
 	}
-	p.targets[name] = to
+	s.byName[name] = to
 	return to, nil
 }
 
@@ -135,9 +144,9 @@ func (t *target) add(l DeadLetter, to TopicPartition) {
 // checkTargets returns the problems that block the replay: missing topics or partitions, records
 // older than the retention, and keys that now belong in other partitions. Such keys block it only if
 // no partitioner is configured, and either one is detected or their state may have moved.
-func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
-	for _, name := range slices.Sorted(maps.Keys(p.targets)) {
-		t := p.targets[name]
+func (s *targetSet) checkTargets(ctx context.Context) (problems []error) {
+	for _, name := range slices.Sorted(maps.Keys(s.byName)) {
+		t := s.byName[name]
 		for _, id := range slices.Sorted(maps.Keys(t.firstByPartition)) {
 			switch l := t.firstByPartition[id]; {
 			case t.partitions == 0:
@@ -151,26 +160,26 @@ func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 		if t.expired > 0 {
 			problems = append(problems, fmt.Errorf("%d records are older than the retention of topic %s (retention.ms: %v) and could be deleted before they are consumed: pass --now to use the current time, or raise retention.ms", t.expired, name, t.retention))
 		}
-		if p.cfg.Partitioner != "" || t.partitions < 2 || t.isLink { // the keys of a link never move
+		if s.cfg.Partitioner != "" || t.partitions < 2 || t.isLink { // the keys of a link never move
 			continue
 		}
 
-		fitting, isCertain := p.detectPartitioner(ctx, name, t.partitions)
+		fitting, isCertain := s.detectPartitioner(ctx, name, t.partitions)
 		detected := cmp.Or(fitting...)
 		moving := slices.DeleteFunc(fitting, func(candidate string) bool { return t.misplaced[candidate] == 0 })
 		switch n := t.misplaced[cmp.Or(detected, partitioner.Default)]; {
 		case n > 0 && isCertain:
 			problems = append(problems, fmt.Errorf("%d records came from partitions of topic %s where their keys no longer belong, so the service would process them with empty state. Pass --partitioner %s to partition by key, or --partitioner %s to keep the original partitions",
 				n, name, detected, partitioner.Original))
-		case n > 0 && detected != "" && p.mayHaveMovedState(ctx, name):
+		case n > 0 && detected != "" && s.mayHaveMovedState(ctx, name):
 			problems = append(problems, fmt.Errorf("%d records came from partitions of topic %s where %s does not put their keys, and the last partition has too few keys to show the producers' partitioner. "+
 				"If partitions were added, the service would process the records with empty state. Name the producers' partitioner, such as --partitioner %[3]s, or pass --partitioner %s if no partitions were added",
 				n, name, detected, partitioner.Original))
 		case n > 0:
-			p.client.Note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
+			s.client.Note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
 				n, name)
-		case len(moving) > 0 && p.mayHaveMovedState(ctx, name): // a refusal would stop most replays to small topics that have never grown
-			p.client.Note("WARNING: the last partition of topic %s has too few keys to show the producers' partitioner, so the records keep their partitions, which is right for %s. "+
+		case len(moving) > 0 && s.mayHaveMovedState(ctx, name): // a refusal would stop most replays to small topics that have never grown
+			s.client.Note("WARNING: the last partition of topic %s has too few keys to show the producers' partitioner, so the records keep their partitions, which is right for %s. "+
 				"If the producers use %s and partitions were added since the failures, the service processes some records with empty state; name the partitioner with --partitioner",
 				name, detected, strings.Join(moving, " or "))
 		}
@@ -179,8 +188,8 @@ func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 }
 
 // mayHaveMovedState reports whether a topic has a reader whose state a repartition can move. A failed lookup rules nothing out.
-func (p *Plan) mayHaveMovedState(ctx context.Context, topic string) bool {
-	readers, err := p.readersOf(ctx, topic)
+func (s *targetSet) mayHaveMovedState(ctx context.Context, topic string) bool {
+	readers, err := s.topics.readersOf(ctx, topic)
 	return err != nil || slices.ContainsFunc(readers, func(r reader) bool { return r.hasState })
 }
 
@@ -195,10 +204,10 @@ const MinSampleKeys = 10
 // partition. Only that partition is certain to have been written entirely under the current
 // partition count. The result is empty if no known partitioner fits, or the partition cannot be read.
 // With too few keys, as immediately after an expansion, the result is not certain. The default comes first.
-func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions int) (fitting []string, isCertain bool) {
+func (s *targetSet) detectPartitioner(ctx context.Context, topic string, partitions int) (fitting []string, isCertain bool) {
 	last := int32(partitions - 1)
 	seen := make(map[string]bool)
-	err := p.client.ReadTail(ctx, topic, last, sampleSize, func(r *kgo.Record) {
+	err := s.client.ReadTail(ctx, topic, last, sampleSize, func(r *kgo.Record) {
 		if len(r.Key) > 0 && !r.Attrs.IsControl() {
 			seen[string(r.Key)] = true
 		}
@@ -219,20 +228,20 @@ func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions i
 }
 
 // readKeysIfCompacted reads the keys of a target that may be compacted, unless that is done or Config.Overwrite is set.
-func (p *Plan) readKeysIfCompacted(ctx context.Context, l DeadLetter, to *target) error {
+func (s *targetSet) readKeysIfCompacted(ctx context.Context, l DeadLetter, to *target) error {
 	isJobsOwnTopic := l.usesRedriveTopic() || l.isFromLink()
-	if p.cfg.Overwrite || isJobsOwnTopic || to.partitions == 0 || to.compacted != nil {
+	if s.cfg.Overwrite || isJobsOwnTopic || to.partitions == 0 || to.compacted != nil {
 		return nil
 	}
 
-	topic := p.cfg.topicFor(l)
-	mayBeCompacted, err := p.mayBeCompacted(ctx, topic)
+	topic := s.cfg.topicFor(l)
+	mayBeCompacted, err := s.topics.mayBeCompacted(ctx, topic)
 	if err != nil || !mayBeCompacted {
 		return err
 	}
 
 	// The plan must not wait for an open transaction, because only Replay aborts the transaction of a killed run.
-	to.compacted = newCompactedTopic(p.client, topic)
+	to.compacted = newCompactedTopic(s.client, topic)
 	if err := to.compacted.readCommitted(ctx); err != nil {
 		return fmt.Errorf("looking for newer records in a topic that may be compacted, which needs Read and DescribeConfigs: %w", err)
 	}

@@ -9,45 +9,53 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream"
 )
 
+// topicCache looks up the configuration and the readers of each topic once.
+// It has no lock. During Replay, only duplicateIndex.withoutReplayed looks topics up, under duplicateIndex.mu.
+type topicCache struct {
+	client   *cluster.Client
+	settings map[string]map[string]string // by topic; empty if the topic does not exist, and nil if the ACLs hide its configuration
+	readers  map[string][]reader          // by topic, sorted by group
+}
+
+func newTopicCache(client *cluster.Client) *topicCache {
+	return &topicCache{client: client, settings: make(map[string]map[string]string), readers: make(map[string][]reader)}
+}
+
 // settingsOf returns a topic's configuration, which is empty if the topic does not exist, and nil if the ACLs hide it.
-func (p *Plan) settingsOf(ctx context.Context, topic string) (map[string]string, error) {
-	if settings, known := p.settings[topic]; known {
+func (c *topicCache) settingsOf(ctx context.Context, topic string) (map[string]string, error) {
+	if settings, known := c.settings[topic]; known {
 		return settings, nil
 	}
-	settings, err := p.client.OptionalTopicConfig(ctx, topic)
+	settings, err := c.client.OptionalTopicConfig(ctx, topic)
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		settings = make(map[string]string)
 	} else if err != nil {
 		return nil, err
 	}
-	p.settings[topic] = settings
+	c.settings[topic] = settings
 	return settings, nil
 }
 
 // mayBeCompacted reports whether a topic is compacted, or the ACLs hide its configuration.
-func (p *Plan) mayBeCompacted(ctx context.Context, topic string) (bool, error) {
-	settings, err := p.settingsOf(ctx, topic)
+func (c *topicCache) mayBeCompacted(ctx context.Context, topic string) (bool, error) {
+	settings, err := c.settingsOf(ctx, topic)
 	return settings == nil || strings.Contains(settings["cleanup.policy"], "compact"), err
 }
 
 // checkPolicyKnown returns an error if the ACLs hide the configuration of a topic that the plan has seen.
-func (p *Plan) checkPolicyKnown(topic string) error {
-	if p.settings[topic] != nil {
+func (c *topicCache) checkPolicyKnown(topic string) error {
+	if c.settings[topic] != nil {
 		return nil
 	}
 	return fmt.Errorf("cannot tell whether topic %s is compacted, in which case a replay could replace a record: "+
 		"grant DescribeConfigs on the topic, or pass --overwrite if no source or target is compacted", topic)
 }
-
-// This file keeps other services from counting an event twice when the event returns to its original topic.
-//
-// Only this library's services stop a replay, because they rely on getting each event once. Other consumers are named in a note.
-// In a compacted topic, the compactionGuard lets a copy only repeat the current value of its key, so the readers there also get just a note.
 
 // reader is a consumer group that has offsets for a topic.
 type reader struct {
@@ -60,30 +68,30 @@ type reader struct {
 }
 
 // readersOf returns the readers of a topic that the ACLs reveal, sorted by group. It looks each topic up once.
-func (p *Plan) readersOf(ctx context.Context, topic string) ([]reader, error) {
-	if readers, known := p.readers[topic]; known {
+func (c *topicCache) readersOf(ctx context.Context, topic string) ([]reader, error) {
+	if readers, known := c.readers[topic]; known {
 		return readers, nil
 	}
 
-	groups, err := p.client.GroupsOf(ctx, topic)
+	groups, err := c.client.GroupsOf(ctx, topic)
 	if err != nil {
 		return nil, err
 	}
 
 	var readers []reader
 	for _, group := range groups {
-		r, err := p.describeReader(ctx, group.Group, group.Fetched, topic)
+		r, err := c.describeReader(ctx, group.Group, group.Fetched, topic)
 		if err != nil {
 			return nil, err
 		}
 		readers = append(readers, r)
 	}
 
-	p.readers[topic] = readers
+	c.readers[topic] = readers
 	return readers, nil
 }
 
-func (p *Plan) describeReader(ctx context.Context, group string, committed kadm.OffsetResponses, topic string) (reader, error) {
+func (c *topicCache) describeReader(ctx context.Context, group string, committed kadm.OffsetResponses, topic string) (reader, error) {
 	r := reader{group: group, committed: committed}
 	for _, commit := range committed[topic] {
 		meta, hasState := format.ParseMetadata(commit.Metadata)
@@ -97,7 +105,7 @@ func (p *Plan) describeReader(ctx context.Context, group string, committed kadm.
 	}
 
 	// A flow with windows can have the name and the commits of a step, but it has no definition.
-	_, err := stream.ReadDescription(ctx, p.client.Kafka, job)
+	_, err := stream.ReadDescription(ctx, c.client.Kafka, job)
 	switch {
 	case err == nil, errdefs.IsDenied(err):
 		r.isStep = true

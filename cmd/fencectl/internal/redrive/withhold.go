@@ -17,7 +17,11 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file finds who must not get a job's record, because they have had it, no longer exist, or because it could replace newer data.
+// This file finds who must not get a replayed record. Plan.add asks three questions, in this order:
+//
+//   - withhold: has an addressee in a job had the record, is the addressee gone, or could the record replace newer data there?
+//   - checkDuplicates: would another service process the event twice?
+//   - withholdRebuilt: has a rebuild retried the event already?
 
 type delivery struct{ letterID, addressee string }
 
@@ -85,7 +89,7 @@ func (p *Plan) withhold(ctx context.Context, l DeadLetter) error {
 		}
 
 		for _, r := range l.compactionRisks(job, addressee) {
-			mayBeCompacted, err := p.mayBeCompacted(ctx, r.topic)
+			mayBeCompacted, err := p.topics.mayBeCompacted(ctx, r.topic)
 			if err != nil {
 				return err
 			}
@@ -140,6 +144,9 @@ func (p *Plan) readReceipts(ctx context.Context, job string) error {
 }
 
 // checkDuplicates withholds l, or blocks the replay, if a service that has processed the original would also process the copy.
+//
+// Only this library's services stop a replay, because they rely on getting each event once. Other consumers are named in a note.
+// In a compacted topic, the compactionGuard lets a copy only repeat the current value of its key, so the readers there also get just a note.
 func (p *Plan) checkDuplicates(ctx context.Context, l DeadLetter) error {
 	topic := l.Original.Topic
 	returnsToInput := cmp.Or(p.cfg.TargetTopic, topic) == topic
@@ -209,11 +216,11 @@ func (p *Plan) noteCopyReaders(l DeadLetter, t copyReaders) {
 }
 
 func (p *Plan) copyReadersOf(ctx context.Context, l DeadLetter) (t copyReaders, _ error) {
-	readers, err := p.readersOf(ctx, l.Original.Topic)
+	readers, err := p.topics.readersOf(ctx, l.Original.Topic)
 	if err != nil {
 		return t, err
 	}
-	settings, err := p.settingsOf(ctx, l.Original.Topic)
+	settings, err := p.topics.settingsOf(ctx, l.Original.Topic)
 	if err != nil {
 		return t, err
 	}
@@ -238,15 +245,13 @@ func (p *Plan) copyReadersOf(ctx context.Context, l DeadLetter) (t copyReaders, 
 	return t, nil
 }
 
-// This file withholds the dead letters and late records that a rebuild has made obsolete. A rebuild retries each event that it reads,
-// and writes a new record if the event fails again.
-
-// withholdRebuilt withholds l from the services that have begun a rebuild since they missed its event.
+// withholdRebuilt withholds l from the services that have begun a rebuild since they missed its event. A rebuild retries each event
+// that it reads, and writes a new dead letter or late record if the event fails again.
 func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
 	if (l.isFromJob() && !l.returnsToSource()) || p.cfg.AllowDuplicates {
 		return nil
 	}
-	readers, err := p.readersOf(ctx, cmp.Or(p.cfg.TargetTopic, l.Original.Topic))
+	readers, err := p.topics.readersOf(ctx, cmp.Or(p.cfg.TargetTopic, l.Original.Topic))
 	if err != nil {
 		return err
 	}
