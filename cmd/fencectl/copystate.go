@@ -100,13 +100,13 @@ func runCopyState(ctx context.Context, s *session) error {
 	target := s
 	if len(to.conn.Brokers) > 0 || to.conn.CommandConfig != "" {
 		var err error
-		if target, err = s.connectToNewCluster(ctx); err != nil {
+		if target, err = connectToNewCluster(ctx, s); err != nil {
 			return err
 		}
 		defer target.client.Kafka.Close()
 	}
 
-	err := s.copyStateTo(ctx, target)
+	err := copyStateTo(ctx, s, target)
 	if refusal, isRefused := errors.AsType[copystate.Refusal](err); isRefused {
 		s.note("%v", refusal)
 		s.note("nothing was changed")
@@ -120,7 +120,7 @@ func runCopyState(ctx context.Context, s *session) error {
 }
 
 // connectToNewCluster returns a session for the new cluster, which does not receive the credentials of the old cluster.
-func (s *session) connectToNewCluster(ctx context.Context) (*session, error) {
+func connectToNewCluster(ctx context.Context, s *session) (*session, error) {
 	target, settings := *s, *s.settings
 	target.settings = &settings
 	settings.conn = s.copyState.conn
@@ -145,7 +145,7 @@ func (s *session) connectToNewCluster(ctx context.Context) (*session, error) {
 	return &target, nil
 }
 
-func (s *session) copyStateTo(ctx context.Context, target *session) error {
+func copyStateTo(ctx context.Context, s, target *session) error {
 	to := s.copyState
 	for _, side := range slices.Compact([]*session{s, target}) {
 		members, _, err := side.members(ctx)
@@ -183,7 +183,7 @@ func (s *session) copyStateTo(ctx context.Context, target *session) error {
 	if err != nil {
 		return err
 	}
-	if err := s.printCopyPlan(plan); err != nil || s.dryRun {
+	if err := printCopyPlan(s, plan); err != nil || s.dryRun {
 		return err
 	}
 
@@ -194,7 +194,7 @@ func (s *session) copyStateTo(ctx context.Context, target *session) error {
 	return nil
 }
 
-func (s *session) printCopyPlan(plan *copystate.Plan) error {
+func printCopyPlan(s *session, plan *copystate.Plan) error {
 	total := copyStateTotal{Total: true, DryRun: s.dryRun}
 	s.out.header("PARTITION", "INPUT", "KEYS", "NEWEST SNAPSHOT", "RESUMES AT", "EVENT TIME")
 	for _, r := range plan.Rows() {

@@ -91,14 +91,18 @@ func (f finding) String() string {
 	return text
 }
 
+// checker runs doctor's checks and reports their findings. This file has the checks of the cluster, which come first. checkService
+// and checkJob add the checks of topics, ACLs and transactions, and checkFence adds those of --probe.
+//
+// A checker is not safe for concurrent use, so checkEach gives each goroutine its own checker.
 type checker struct {
-	*session
+	*session              // describes the service, the whole job, or one step of the job
+	step     string       // the name of that step, or empty
 	canceled func() error // returns non-nil once the command has timed out or was interrupted
-	failed   bool
-	step     string    // the step of a job that the session describes, or empty
-	findings []finding // those of a job, which are printed at the end
 
-	needsService bool // a check of --probe could not be made
+	failed       bool      // a finding has statusFail, which determines the exit status
+	findings     []finding // a job's findings, which are printed at the end; a service's are printed immediately
+	needsService bool      // a check of --probe could not be made without the running service
 }
 
 func runDoctor(ctx context.Context, s *session) error {
@@ -162,9 +166,6 @@ func (e *checker) reportOffsetLookup(check string, err error) {
 	}
 }
 
-// This file has doctor's checks of the brokers, leaders and coordinators that a service needs. They come first, because
-// the other checks would wait for whatever is down.
-
 const restoreBrokers = "Start those brokers, or restore the network to them"
 
 type requirements struct {
@@ -192,7 +193,7 @@ func (e *checker) surveyBrokers(ctx context.Context) (*cluster.Survey, error) {
 }
 
 // checkAvailability checks the partitions and the coordinators of a service. If they are not available, it also reports that
-// the other checks are skipped.
+// the other checks are skipped, because those checks would wait for whatever is down.
 func (e *checker) checkAvailability(ctx context.Context, survey *cluster.Survey, n requirements) (available bool, err error) {
 	topics := slices.Concat(n.topics, []string{diagnose.OffsetsTopic, diagnose.StateTopic})
 	metadata, err := survey.Metadata(ctx, slices.Compact(slices.Sorted(slices.Values(topics))))

@@ -538,15 +538,15 @@ func (e *checker) checkStateWasMoved(ctx context.Context, step stream.Step, topi
 // checkProgress reports what keeps a job from emitting results.
 func (e *checker) checkProgress(ctx context.Context, job stream.Description) {
 	const check = "results"
-	stopped, membersErr := e.stoppedSteps(ctx, job)
+	stopped, membersErr := stoppedSteps(ctx, e.session, job)
 	if len(stopped) > 0 {
 		e.report("members", statusWarn, "Start the job, or see its log", "these steps have no members, and emit nothing: %s", strings.Join(stopped, ", "))
 	}
 
 	// The lag is read first, so that the times cover all records of a partition without lag.
 	readers := slices.DeleteFunc(slices.Clone(job.Steps), func(s stream.Step) bool { return isLink(s.Inputs[0]) })
-	rows, lagErr := e.measureInputs(ctx, readers)
-	times, timesErr := e.readJobTimes(ctx, job)
+	rows, lagErr := measureInputs(ctx, e.session, readers)
+	times, timesErr := readJobTimes(ctx, e.session, job)
 	if err := cmp.Or(membersErr, lagErr, timesErr); err != nil {
 		e.report(check, statusWarn, "Run fencectl lag --job "+job.Job, "cannot check: %v", err)
 		return
@@ -554,7 +554,7 @@ func (e *checker) checkProgress(ctx context.Context, job stream.Description) {
 
 	laterRows := sync.OnceValue(func() []lagRow {
 		wait.Sleep(ctx, quietInterval)
-		later, _ := e.measureInputs(ctx, readers) // without them, no partition counts as quiet
+		later, _ := measureInputs(ctx, e.session, readers) // without them, no partition counts as quiet
 		return later
 	})
 
@@ -618,7 +618,7 @@ func blockedTables(job stream.Description, rows []lagRow, laterRows func() []lag
 	return blocked
 }
 
-func (s *session) stoppedSteps(ctx context.Context, job stream.Description) (names []string, _ error) {
+func stoppedSteps(ctx context.Context, s *session, job stream.Description) (names []string, _ error) {
 	for _, step := range job.Steps {
 		running, err := s.hasMembers(ctx, step.Group)
 		if err != nil {

@@ -30,6 +30,8 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
+// This file has doctor's checks of a service, in the order in which checkService runs them. checkJob uses most of them too.
+
 func (e *checker) checkService(ctx context.Context, survey *cluster.Survey) error {
 	all := slices.Concat(e.inputs(), e.outputTopics(), []string{e.snapshots})
 	available, err := e.checkAvailability(ctx, survey, requirements{topics: all, services: []*settings{e.settings}})

@@ -41,7 +41,7 @@ type entryRow struct {
 
 func runEntries(ctx context.Context, s *session) error {
 	contents := make(map[int32]*format.Inventory)
-	snapshot, err := s.findSnapshot(ctx, func(id format.Identity, r *kgo.Record) error {
+	snapshot, err := findSnapshot(ctx, s, func(id format.Identity, r *kgo.Record) error {
 		if contents[r.Partition] == nil {
 			contents[r.Partition] = format.NewInventory()
 		}

@@ -42,7 +42,7 @@ type headerRow struct {
 }
 
 func runGet(ctx context.Context, s *session) error {
-	newest, err := s.findSnapshot(ctx, func(format.Identity, *kgo.Record) error { return nil })
+	newest, err := findSnapshot(ctx, s, func(format.Identity, *kgo.Record) error { return nil })
 	if err != nil {
 		return err
 	}
@@ -65,7 +65,7 @@ func runGet(ctx context.Context, s *session) error {
 
 // findSnapshot returns the latest committed snapshot of the requested key, and passes all of the key's records to
 // visit. If the key has no snapshot or was deleted, it says so and returns errProblemFound.
-func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisitor) (newest *kgo.Record, err error) {
+func findSnapshot(ctx context.Context, s *session, visit cluster.SnapshotVisitor) (newest *kgo.Record, err error) {
 	t, partitions, err := s.selectPartitions(ctx, s.snapshots)
 	if err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisito
 			hidden, newest = newest, found
 		}
 		if hidden != nil {
-			s.noteHidden(hidden, newest)
+			noteHidden(s, hidden, newest)
 		}
 	}
 	if newest == nil {
@@ -109,7 +109,7 @@ func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisito
 
 // noteHidden reports a key's record in another partition than the shown record. It does not report an older tombstone, which is
 // normal after a repartition.
-func (s *session) noteHidden(hidden, shown *kgo.Record) {
+func noteHidden(s *session, hidden, shown *kgo.Record) {
 	switch {
 	case hidden.Value != nil:
 		s.note("the key is in partition %d too; the newer one is shown; use --partition to select a partition", hidden.Partition)

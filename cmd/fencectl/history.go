@@ -62,7 +62,7 @@ func runHistory(ctx context.Context, s *session) error {
 	}
 	found := 0
 	for _, id := range partitions {
-		versions, err := s.versions(ctx, t, id)
+		versions, err := keyVersions(ctx, s, t, id)
 		if err != nil {
 			return err
 		}
@@ -85,9 +85,9 @@ func runHistory(ctx context.Context, s *session) error {
 	return nil
 }
 
-// versions returns all versions of the requested key in a partition, in one pass. A producer has one
+// keyVersions returns all versions of the requested key in a partition, in one pass. A producer has one
 // transaction at a time, so its next marker decides the status of all its undecided records.
-func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition int32) ([]versionRow, error) {
+func keyVersions(ctx context.Context, s *session, t kadm.TopicDetail, partition int32) ([]versionRow, error) {
 	var rows []versionRow
 	var formatErr error
 	undecided := make(map[int64][]int) // producer ID to indexes in rows

@@ -48,7 +48,7 @@ func runKeys(ctx context.Context, s *session) error {
 	s.out.header("PARTITION", "KEY", "SIZE", "SOURCE OFFSET", "LOG OFFSET", "TIME", "COLLECTIONS")
 	shown, total := 0, 0
 	for _, id := range partitions {
-		live, err := s.liveKeys(ctx, t, id)
+		live, err := liveKeys(ctx, s, t, id)
 		if err != nil {
 			return err
 		}
@@ -69,7 +69,7 @@ func runKeys(ctx context.Context, s *session) error {
 
 // liveKeys returns the latest committed snapshot of each key in a partition, sorted by formatted
 // key. Deleted keys are omitted.
-func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition int32) ([]keyRow, error) {
+func liveKeys(ctx context.Context, s *session, t kadm.TopicDetail, partition int32) ([]keyRow, error) {
 	live := make(map[string]keyRow)
 	err := s.client.ReadSnapshots(ctx, t, partition, func(id format.Identity, r *kgo.Record) error {
 		if id.Kind != format.KindSnapshot {

@@ -113,42 +113,42 @@ func (b logOffsets) lag(committed int64) int64 {
 }
 
 func runLag(ctx context.Context, s *session) error {
-	measure := s.measureLag
+	measure := measureLag
 	if s.selectsJob() {
-		measure = s.measureJobLag
+		measure = measureJobLag
 	}
-	rows, err := measure(ctx)
+	rows, err := measure(ctx, s)
 	if len(rows) > 0 {
-		s.printLag(rows)
+		printLag(s, rows)
 	}
 	return err
 }
 
 // measureJobLag returns the rows of all steps, with their backfills and warnings.
-func (s *session) measureJobLag(ctx context.Context) (rows []lagRow, err error) {
+func measureJobLag(ctx context.Context, s *session) (rows []lagRow, err error) {
 	job, err := s.describeJob(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	rows, err = s.measureInputs(ctx, job.Steps)
+	rows, err = measureInputs(ctx, s, job.Steps)
 	markBackfills(rows)
 
-	times, timesErr := s.readJobTimes(ctx, job)
+	times, timesErr := readJobTimes(ctx, s, job)
 	now := time.Now()
 	for i, row := range rows {
 		rows[i].Warning = times.warning(job.Job, row, now)
 	}
 
-	if err := s.countLinkEvents(ctx, job, rows); err != nil {
+	if err := countLinkEvents(ctx, s, job, rows); err != nil {
 		s.note("the lag of some links is in offsets, each of which may have many events: %v", err)
 	}
-	s.noteExtrapolatedLinks(rows)
+	noteExtrapolatedLinks(s, rows)
 	return rows, cmp.Or(err, timesErr)
 }
 
 // noteExtrapolatedLinks names each link whose lag is not a count. The note goes to stderr, because scripts parse LAG as a number.
-func (s *session) noteExtrapolatedLinks(rows []lagRow) {
+func noteExtrapolatedLinks(s *session, rows []lagRow) {
 	isNoted := make(map[string]bool)
 	for _, row := range rows {
 		if row.isExtrapolated && !isNoted[row.Topic] {
@@ -159,7 +159,7 @@ func (s *session) noteExtrapolatedLinks(rows []lagRow) {
 }
 
 // countLinkEvents converts the lag in the rows of links to events. If that fails for a row, it stays in offsets.
-func (s *session) countLinkEvents(ctx context.Context, job stream.Description, rows []lagRow) (firstErr error) {
+func countLinkEvents(ctx context.Context, s *session, job stream.Description, rows []lagRow) (firstErr error) {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout/2) // an estimate must not make the command fail
 	defer cancel()
 
@@ -174,14 +174,14 @@ func (s *session) countLinkEvents(ctx context.Context, job stream.Description, r
 
 	for i := range rows {
 		if row := &rows[i]; states[row.Topic] != "" && row.Lag > 0 {
-			firstErr = cmp.Or(firstErr, s.countEvents(ctx, states[row.Topic], row))
+			firstErr = cmp.Or(firstErr, countEvents(ctx, s, states[row.Topic], row))
 		}
 	}
 	return firstErr
 }
 
 // countEvents converts the lag of a link's partition from offsets to unprocessed events.
-func (s *session) countEvents(ctx context.Context, stateTopic string, row *lagRow) error {
+func countEvents(ctx context.Context, s *session, stateTopic string, row *lagRow) error {
 	stored, err := s.client.RecentLedger(ctx, stateTopic, row.Partition)
 	if err != nil {
 		return err
@@ -198,12 +198,12 @@ func (s *session) countEvents(ctx context.Context, stateTopic string, row *lagRo
 }
 
 // measureInputs returns the lag of each input partition of the steps. It continues after an input has failed.
-func (s *session) measureInputs(ctx context.Context, steps []stream.Step) (rows []lagRow, err error) {
+func measureInputs(ctx context.Context, s *session, steps []stream.Step) (rows []lagRow, err error) {
 	for _, step := range steps {
 		ofStep := s.forStep(step)
 		for _, in := range step.Inputs {
 			ofStep.input = in.Topic
-			measured, inputErr := ofStep.measureLag(ctx)
+			measured, inputErr := measureLag(ctx, ofStep)
 			for _, row := range measured {
 				row.Step, row.Topic = step.Name, in.Topic
 				rows = append(rows, row)
@@ -220,7 +220,7 @@ func (s *session) measureInputs(ctx context.Context, steps []stream.Step) (rows 
 }
 
 // printLag prints the rows and their total, in which a partition of a step with several inputs counts once.
-func (s *session) printLag(rows []lagRow) {
+func printLag(s *session, rows []lagRow) {
 	cells := func(step, topic string, others ...any) []any {
 		if !s.selectsJob() {
 			return others
@@ -264,7 +264,7 @@ func (s *session) printLag(rows []lagRow) {
 
 // measureLag returns a row for each selected partition of the input. If only some lookups fail, it returns the rows and
 // an error.
-func (s *session) measureLag(ctx context.Context) (rows []lagRow, err error) {
+func measureLag(ctx context.Context, s *session) (rows []lagRow, err error) {
 	input, partitions, err := s.selectPartitions(ctx, s.input)
 	if err != nil {
 		return nil, err
@@ -286,7 +286,7 @@ func (s *session) measureLag(ctx context.Context) (rows []lagRow, err error) {
 	if !hasOffsets {
 		s.note("group %s does not exist or has no committed offsets for topic %s", s.group, s.input)
 	}
-	logs, err := s.listOffsets(ctx)
+	logs, err := listOffsets(ctx, s)
 	if err != nil {
 		return nil, err
 	}
@@ -314,7 +314,7 @@ type offsetListings struct {
 	starts, stables, ends kadm.ListedOffsets
 }
 
-func (s *session) listOffsets(ctx context.Context) (l offsetListings, err error) {
+func listOffsets(ctx context.Context, s *session) (l offsetListings, err error) {
 	l.topics = []string{s.input, s.snapshots}
 	if l.starts, err = s.client.Admin.ListStartOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing log start offsets: %w", err)

@@ -60,11 +60,11 @@ type owners struct {
 }
 
 func runOwners(ctx context.Context, s *session) error {
-	found, err := s.readOwners(ctx)
+	found, err := readOwners(ctx, s)
 	if err != nil {
 		return err
 	}
-	s.printOwners(found.rows)
+	printOwners(s, found.rows)
 
 	if found.rebalancing != "" {
 		return fmt.Errorf("group %s is rebalancing, so its coordinator does not report assignments; try again", found.rebalancing)
@@ -76,10 +76,10 @@ func runOwners(ctx context.Context, s *session) error {
 	return nil
 }
 
-func (s *session) readOwners(ctx context.Context) (*owners, error) {
+func readOwners(ctx context.Context, s *session) (*owners, error) {
 	found := new(owners)
 	if !s.selectsJob() {
-		return found, s.addOwners(ctx, found, "")
+		return found, addOwners(ctx, s, found, "")
 	}
 
 	job, err := s.describeJob(ctx)
@@ -87,14 +87,14 @@ func (s *session) readOwners(ctx context.Context) (*owners, error) {
 		return nil, err
 	}
 	for _, step := range job.Steps {
-		if err := s.forStep(step).addOwners(ctx, found, step.Name); err != nil {
+		if err := addOwners(ctx, s.forStep(step), found, step.Name); err != nil {
 			return nil, fmt.Errorf("step %s: %w", step.Name, err)
 		}
 	}
 	return found, nil
 }
 
-func (s *session) addOwners(ctx context.Context, found *owners, step string) error {
+func addOwners(ctx context.Context, s *session, found *owners, step string) error {
 	_, partitions, err := s.selectPartitions(ctx, s.input)
 	if err != nil {
 		return err
@@ -145,7 +145,7 @@ func (s *session) addOwners(ctx context.Context, found *owners, step string) err
 	return nil
 }
 
-func (s *session) printOwners(rows []ownerRow) {
+func printOwners(s *session, rows []ownerRow) {
 	hasStandbys := slices.ContainsFunc(rows, func(row ownerRow) bool { return len(row.Standbys) > 0 })
 	shown := func(cells ...any) []any {
 		if !s.selectsJob() {

@@ -231,7 +231,7 @@ func runRedrive(ctx context.Context, s *session) error {
 	cfg := s.redrive
 	cfg.Group, cfg.Prefix, cfg.Partitioner = s.group, s.prefix, s.partitioner
 	if s.dryRun {
-		cfg.OnPlanned = s.printDeadLetter
+		cfg.OnPlanned = func(l redrive.DeadLetter, to redrive.TopicPartition) { printDeadLetter(s, l, to) }
 		s.out.header("PARTITION", "OFFSET", "KEY", "ORIGINAL TOPIC", "PARTITION", "OFFSET", "TIME", "TO", "ATTEMPTS", "WHY")
 	}
 	plan, err := redrive.NewPlan(ctx, s.client, cfg, t, partitions)
@@ -239,18 +239,18 @@ func runRedrive(ctx context.Context, s *session) error {
 		return err
 	}
 	if len(plan.Problems) > 0 {
-		return s.reportBlockedRedrive(plan.Problems)
+		return reportBlockedRedrive(s, plan.Problems)
 	}
 	if s.dryRun {
 		if plan.HasJob() {
 			s.note("a dry run cannot tell whether the job would find a record late, or fail again")
 		}
-		return s.printTally(plan.Tally, "would be replayed")
+		return printTally(s, plan.Tally, "would be replayed")
 	}
 	// The progress must pass a duplicate, which is recognized only while the record's other dead letter is retained.
 	if plan.Tally.TotalReplayed() == 0 && plan.Tally.Duplicates == 0 {
 		s.note("nothing to replay; the group's offsets are unchanged")
-		return s.printTally(plan.Tally, "replayed")
+		return printTally(s, plan.Tally, "replayed")
 	}
 	tally, err := plan.Replay(ctx, s.conn.ClientOptions(s.timeout), s.stderr)
 	plan.Confirm(ctx, &tally, s.hasMembers)
@@ -259,7 +259,7 @@ func runRedrive(ctx context.Context, s *session) error {
 	for _, to := range slices.SortedFunc(maps.Keys(tally.Replayed), compareTopicPartitions) {
 		s.out.row(replayedRow{to.Topic, to.Partition, tally.Replayed[to]}, to.Topic, to.Partition, tally.Replayed[to])
 	}
-	tallyErr := s.printTally(tally, "replayed")
+	tallyErr := printTally(s, tally, "replayed")
 	if err != nil {
 		return fmt.Errorf("replay incomplete: %w; run the command again to resume", err)
 	}
@@ -270,7 +270,7 @@ func compareTopicPartitions(a, b redrive.TopicPartition) int {
 	return cmp.Or(strings.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 }
 
-func (s *session) printTally(t redrive.Tally, verb string) error {
+func printTally(s *session, t redrive.Tally, verb string) error {
 	for _, failure := range t.Failures {
 		f := failedRow{Failed: true, Partition: failure.Partition, Offset: failure.Offset, OriginalTopic: failure.Original.Topic,
 			OriginalPartition: failure.Original.Partition, OriginalOffset: failure.OriginalOffset, Why: failure.Err.Error()}
@@ -299,7 +299,7 @@ func (s *session) printTally(t redrive.Tally, verb string) error {
 
 // printDeadLetter prints a row for --dry-run. The table shows only the first line of the exception
 // message, since a stack trace may follow.
-func (s *session) printDeadLetter(l redrive.DeadLetter, to redrive.TopicPartition) {
+func printDeadLetter(s *session, l redrive.DeadLetter, to redrive.TopicPartition) {
 	row := deadLetterRow{Partition: l.Partition, Offset: l.Offset, Key: s.keyFormat.format(l.Key), OriginalTopic: l.Original.Topic, OriginalPartition: l.Original.Partition,
 		OriginalOffset: l.OriginalOffset, OriginalTime: l.OriginalTime, To: to.Topic, Attempts: l.Attempts, Why: l.ExceptionMessage}
 	attempts := "-"
@@ -311,7 +311,7 @@ func (s *session) printDeadLetter(l redrive.DeadLetter, to redrive.TopicPartitio
 	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, cli.FormatTime(l.OriginalTime), row.To, attempts, why)
 }
 
-func (s *session) reportBlockedRedrive(problems []error) error {
+func reportBlockedRedrive(s *session, problems []error) error {
 	const maxShown = 10
 	for _, err := range problems[:min(maxShown, len(problems))] {
 		s.note("%v", err)

@@ -71,22 +71,20 @@ ACLs: those of the service, and Alter on the snapshot topic.`,
 }
 
 type repartitionSettings struct {
-	from     int // 0 means the snapshot topic's partition count
-	settled  bool
-	drain    bool
-	recorded int32 // see repartition.Config.Recorded
-	movedTo  int   // partition count reached by an earlier move of this run, or 0
+	from    int // 0 means the snapshot topic's partition count
+	settled bool
+	drain   bool
 }
 
 // snapshotsPerTransaction trades throughput against memory. Tests lower it to interrupt a move midway.
 var snapshotsPerTransaction = 1000
 
-func (s *session) repartitionConfig() repartition.Config {
+func (r *repartitionRun) config() repartition.Config {
 	return repartition.Config{
-		Group: s.group, Input: s.input, Snapshots: s.snapshots, Prefix: s.prefix,
-		Partitioner: s.partitioner, From: s.repartition.from, Recorded: s.repartition.recorded, SkipProducerChecks: s.repartition.settled,
-		TransactionTimeout: s.transactionTimeout, SnapshotsPerTransaction: snapshotsPerTransaction,
-		FormatKey: s.keyFormat.format, Inspect: s.inspect,
+		Group: r.group, Input: r.input, Snapshots: r.snapshots, Prefix: r.prefix,
+		Partitioner: r.partitioner, From: r.from, Recorded: r.recorded, SkipProducerChecks: r.repartition.settled,
+		TransactionTimeout: r.transactionTimeout, SnapshotsPerTransaction: snapshotsPerTransaction,
+		FormatKey: r.keyFormat.format, Inspect: r.inspect,
 	}
 }
 
@@ -109,8 +107,15 @@ type repartitionTotal struct {
 	Bytes   int64 `json:"bytes"`
 }
 
-// runRepartition moves the state for the earliest pending expansion of the input, and calls itself
-// for the next one.
+// repartitionRun is one run of the subcommand, which makes a move for each pending expansion of the input.
+type repartitionRun struct {
+	*session
+
+	from     int   // the value of --from, which applies only to the first move; 0 afterwards
+	recorded int32 // the partition count in the definition of the job that the service is a step of, or 0
+	movedTo  int   // the partition count that the last move of this run has reached, or 0
+}
+
 func runRepartition(ctx context.Context, s *session) error {
 	if s.partition >= 0 {
 		return &cli.UsageError{Err: fmt.Errorf("--partition %d is not allowed: repartition works on all partitions together", s.partition)}
@@ -118,25 +123,32 @@ func runRepartition(ctx context.Context, s *session) error {
 	if s.partitioner == partitioner.Original {
 		return &cli.UsageError{Err: fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", partitioner.Original)}
 	}
-	if s.snapshots == s.group+".state" { // the service may be a job's step
+
+	r := &repartitionRun{session: s, from: s.repartition.from}
+	return r.moveNext(ctx)
+}
+
+// moveNext moves the state for the earliest pending expansion of the input, and calls itself for the next expansion.
+func (r *repartitionRun) moveNext(ctx context.Context) error {
+	if r.snapshots == r.group+".state" { // the service may be a job's step
 		var err error
-		if s.repartition.recorded, err = s.recordedPartitions(ctx); err != nil {
+		if r.recorded, err = r.recordedPartitions(ctx); err != nil {
 			return err
 		}
 	}
 
-	all, _, err := s.members(ctx)
+	all, _, err := r.members(ctx)
 	members := len(all)
 	switch {
 	case err != nil:
 		return err
-	case s.dryRun:
-		return s.previewRepartition(ctx, members)
+	case r.dryRun:
+		return r.preview(ctx, members)
 	case members > 0:
-		s.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", s.group, members, s.repartitionProgress())
+		r.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", r.group, members, r.progress())
 		return errProblemFound
 	}
-	mover, err := repartition.NewMover(ctx, s.client, s.conn.ClientOptions(s.timeout), s.repartitionConfig())
+	mover, err := repartition.NewMover(ctx, r.client, r.conn.ClientOptions(r.timeout), r.config())
 	if err != nil {
 		return err
 	}
@@ -150,40 +162,40 @@ func runRepartition(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	drains := s.repartition.drain && blocked != nil && (blocked.CanDrain() || blocked.DrainsMismatch)
+	drains := r.repartition.drain && blocked != nil && (blocked.CanDrain() || blocked.DrainsMismatch)
 	switch {
 	case drains && blocked.IsForecast: // the service needs the state of this move to process that backlog
 	case drains:
-		return s.drain(ctx, mover, plan)
+		return r.drain(ctx, mover, plan)
 	case blocked != nil:
-		return s.reportBlockedMove(blocked, members)
-	case s.repartition.drain:
-		s.note("there is no backlog to drain: run this without --drain; %s", s.repartitionProgress())
+		return r.reportBlockedMove(blocked, members)
+	case r.repartition.drain:
+		r.note("there is no backlog to drain: run this without --drain; %s", r.progress())
 		return errProblemFound
 	}
 
-	s.printMovePlan(plan)
+	r.printMovePlan(plan)
 	if plan.Done() {
-		s.note("all state is in the correct partitions; there is nothing to do")
+		r.note("all state is in the correct partitions; there is nothing to do")
 		return nil
 	}
 	if err := mover.Move(ctx); err != nil {
 		return fmt.Errorf("repartition incomplete: %w; the service cannot start until it completes. Run the command again %s", err, beforeLocksExpire)
 	}
 	if plan.To < plan.InputPartitions() {
-		s.note("state was moved to %d partitions; continuing with the next expansion", plan.To)
+		r.note("state was moved to %d partitions; continuing with the next expansion", plan.To)
 		mover.Close()
-		s.repartition.from, s.repartition.movedTo = 0, plan.To
-		return runRepartition(ctx, s)
+		r.from, r.movedTo = 0, plan.To
+		return r.moveNext(ctx)
 	}
-	s.note("all state is in the correct partitions; start the service")
+	r.note("all state is in the correct partitions; start the service")
 	return nil
 }
 
-// previewRepartition implements --dry-run. It fences no producer, so it is safe while the service is
+// preview implements --dry-run. It fences no producer, so it is safe while the service is
 // running.
-func (s *session) previewRepartition(ctx context.Context, members int) error {
-	plan, err := repartition.NewPlan(ctx, s.client, s.repartitionConfig())
+func (r *repartitionRun) preview(ctx context.Context, members int) error {
+	plan, err := repartition.NewPlan(ctx, r.client, r.config())
 	if err != nil {
 		return err
 	}
@@ -193,23 +205,23 @@ func (s *session) previewRepartition(ctx context.Context, members int) error {
 	case err != nil:
 		return err
 	case blocked != nil:
-		return s.reportBlockedMove(blocked, members)
+		return r.reportBlockedMove(blocked, members)
 	}
-	s.printMovePlan(plan)
+	r.printMovePlan(plan)
 	result, flagsToDrop := "all checks passed", "--dry-run"
 	if plan.To < plan.InputPartitions() {
 		result = fmt.Sprintf("all checks passed for every move, of which the table shows the first, to %d partitions", plan.To)
 	}
-	if s.repartition.drain {
+	if r.repartition.drain {
 		flagsToDrop += " and --drain"
 	}
 	switch {
 	case plan.Done():
-		s.note("all state is in the correct partitions; there is nothing to do")
+		r.note("all state is in the correct partitions; there is nothing to do")
 	case members > 0:
-		s.note("%s; stop the service (group %s has %d members), and run this without %s", result, s.group, members, flagsToDrop)
+		r.note("%s; stop the service (group %s has %d members), and run this without %s", result, r.group, members, flagsToDrop)
 	default:
-		s.note("%s; run this without %s", result, flagsToDrop)
+		r.note("%s; run this without %s", result, flagsToDrop)
 	}
 	return nil
 }
@@ -218,68 +230,68 @@ func (s *session) previewRepartition(ctx context.Context, members int) error {
 // group, which the brokers eventually delete.
 const beforeLocksExpire = "before the group offsets that block the service expire (offsets.retention.minutes, 7 days by default)"
 
-// repartitionProgress describes what this run has moved, for the end of a failure message.
-func (s *session) repartitionProgress() string {
-	if n := s.repartition.movedTo; n > 0 {
+// progress describes what this run has moved, for the end of a failure message.
+func (r *repartitionRun) progress() string {
+	if n := r.movedTo; n > 0 {
 		return fmt.Sprintf("state was moved to %d partitions only; the service cannot start until the repartition is complete", n)
 	}
 	return "nothing was moved"
 }
 
-func (s *session) printMovePlan(plan *repartition.Plan) {
-	total := repartitionTotal{Total: true, DryRun: s.dryRun, From: plan.From, To: plan.To}
-	s.out.header("PARTITION", "GOES ON AT", "KEYS THAT LEAVE", "KEYS THAT COME", "BYTES THAT COME")
-	for _, r := range plan.Summary() {
-		total.Keys += r.KeysIn
-		total.Entries += r.EntriesIn
-		total.Bytes += r.BytesIn
-		s.out.row(repartitionRow(r), r.Partition, r.ResumeOffset, r.KeysOut, r.KeysIn, r.BytesIn)
+func (r *repartitionRun) printMovePlan(plan *repartition.Plan) {
+	total := repartitionTotal{Total: true, DryRun: r.dryRun, From: plan.From, To: plan.To}
+	r.out.header("PARTITION", "GOES ON AT", "KEYS THAT LEAVE", "KEYS THAT COME", "BYTES THAT COME")
+	for _, p := range plan.Summary() {
+		total.Keys += p.KeysIn
+		total.Entries += p.EntriesIn
+		total.Bytes += p.BytesIn
+		r.out.row(repartitionRow(p), p.Partition, p.ResumeOffset, p.KeysOut, p.KeysIn, p.BytesIn)
 	}
-	s.out.line(total, "from %d partitions to %d, %d keys with %d bytes move", total.From, total.To, total.Keys, total.Bytes)
+	r.out.line(total, "from %d partitions to %d, %d keys with %d bytes move", total.From, total.To, total.Keys, total.Bytes)
 	if total.Entries > 0 {
-		s.out.text("these bytes include %d entries of collections", total.Entries)
+		r.out.text("these bytes include %d entries of collections", total.Entries)
 	}
 }
 
-func (s *session) reportBlockedMove(plan *repartition.Plan, members int) error {
+func (r *repartitionRun) reportBlockedMove(plan *repartition.Plan, members int) error {
 	if plan.IsForecast {
-		s.note("the later move from %d partitions to %d is blocked", plan.From, plan.To)
+		r.note("the later move from %d partitions to %d is blocked", plan.From, plan.To)
 	}
 	for _, problem := range plan.Problems {
-		s.note("%s", problem)
+		r.note("%s", problem)
 	}
 	switch {
 	case plan.DrainsMismatch:
-		s.note("first check that group %s belongs to the service that writes %s: a wrong name also causes a mismatch, "+
-			"and a drain would then let the service start with state missing", s.group, s.snapshots)
-		s.note("the service must resolve the mismatch on its old partitions: stop it, run this with --drain and without --dry-run, and follow the printed steps")
+		r.note("first check that group %s belongs to the service that writes %s: a wrong name also causes a mismatch, "+
+			"and a drain would then let the service start with state missing", r.group, r.snapshots)
+		r.note("the service must resolve the mismatch on its old partitions: stop it, run this with --drain and without --dry-run, and follow the printed steps")
 	case !plan.HasBacklog:
 	case plan.DrainUnsafe:
-		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", plan.To, plan.From, repartition.FallbackAdvice(s.input))
+		r.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", plan.To, plan.From, repartition.FallbackAdvice(r.input))
 	case members > 0 && plan.IsForecast:
-		s.note("the service can process this backlog only after the first move: stop the service, run this with --drain and follow the printed steps")
+		r.note("the service can process this backlog only after the first move: stop the service, run this with --drain and follow the printed steps")
 	case members > 0:
-		s.note("the service is running and will process this backlog: repeat with --dry-run until all checks pass, then stop the service")
-	case s.repartition.drain: // only reached with --dry-run
-		s.note("the service must process this backlog first, but cannot start yet: run this without --dry-run and follow the printed steps")
-		s.printDrainSteps(plan)
+		r.note("the service is running and will process this backlog: repeat with --dry-run until all checks pass, then stop the service")
+	case r.repartition.drain: // only reached with --dry-run
+		r.note("the service must process this backlog first, but cannot start yet: run this without --dry-run and follow the printed steps")
+		r.printDrainSteps(plan)
 	default:
-		s.note("the service must process this backlog first, but cannot start yet: run this with --drain and follow the printed steps")
+		r.note("the service must process this backlog first, but cannot start yet: run this with --drain and follow the printed steps")
 	}
-	s.note("%s", s.repartitionProgress())
+	r.note("%s", r.progress())
 	if plan.Locked {
-		s.note("partitions are held by an unfinished repartition: resume it %s", beforeLocksExpire)
+		r.note("partitions are held by an unfinished repartition: resume it %s", beforeLocksExpire)
 	}
 	return errProblemFound
 }
 
 // drain implements --drain: it lets the service start on the old partitions only, to process their
 // backlog.
-func (s *session) drain(ctx context.Context, mover *repartition.Mover, plan *repartition.Plan) error {
+func (r *repartitionRun) drain(ctx context.Context, mover *repartition.Mover, plan *repartition.Plan) error {
 	if err := mover.PrepareDrain(ctx); err != nil {
 		return fmt.Errorf("preparing the drain: %w; run the command again %s", err, beforeLocksExpire)
 	}
-	s.printDrainSteps(plan)
+	r.printDrainSteps(plan)
 	return nil
 }
 
@@ -289,8 +301,8 @@ type drainRow struct {
 	Steps      []string `json:"steps"`
 }
 
-func (s *session) printDrainSteps(plan *repartition.Plan) {
-	row := drainRow{DryRun: s.dryRun, Partitions: plan.From}
+func (r *repartitionRun) printDrainSteps(plan *repartition.Plan) {
+	row := drainRow{DryRun: r.dryRun, Partitions: plan.From}
 	if plan.InputPartitions()%plan.From != 0 {
 		row.Steps = append(row.Steps, "Stop all producers until the last step. Otherwise their records would reach old partitions that do not have their keys' state.")
 	}
@@ -311,5 +323,5 @@ func (s *session) printDrainSteps(plan *repartition.Plan) {
 	for i, step := range row.Steps {
 		text += fmt.Sprintf("\n%d. %s", i+1, step)
 	}
-	s.out.line(row, "%s", text)
+	r.out.line(row, "%s", text)
 }

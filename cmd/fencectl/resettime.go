@@ -75,9 +75,15 @@ func runResetTime(ctx context.Context, s *session) error {
 			return errProblemFound
 		}
 	}
+
+	inspectStep := func(ctx context.Context, step stream.Step, primaryInput string, partition int32) (persistence.Inspection, error) {
+		ofStep := s.forStep(step)
+		ofStep.input = primaryInput
+		return ofStep.inspect(ctx, partition)
+	}
 	reset := make(map[string]bool) // by step
 	r := timereset.Resetter{Client: s.client, Options: s.conn.ClientOptions(s.timeout), TransactionTimeout: s.transactionTimeout,
-		Limit: time.Now().Add(wording.ResetTolerance), DryRun: s.dryRun, Inspect: s.inspectStep,
+		Limit: time.Now().Add(wording.ResetTolerance), DryRun: s.dryRun, Inspect: inspectStep,
 		OnReset: func(step, topic string, partition int32, was int64) {
 			reset[step] = true
 			row := resetRow{step, partition, newInputTime(topic, was)}
@@ -116,11 +122,4 @@ func runResetTime(ctx context.Context, s *session) error {
 		s.note("the time is reset; replay any late records with fencectl redrive --topic %s, and then start the job", job.LateTopic)
 	}
 	return nil
-}
-
-// inspectStep returns the confirmed mismatches of a partition of a step, which has the given primary input.
-func (s *session) inspectStep(ctx context.Context, step stream.Step, input string, partition int32) (persistence.Inspection, error) {
-	ofStep := s.forStep(step)
-	ofStep.input = input
-	return ofStep.inspect(ctx, partition)
 }

@@ -59,7 +59,7 @@ func runResolve(ctx context.Context, s *session) error {
 	}
 	remaining := len(found)
 	for _, t := range found {
-		if !s.dryRun && s.completeTransaction(ctx, t) {
+		if !s.dryRun && completeTransaction(ctx, s, t) {
 			remaining--
 			s.out.line(hangingRow{t, false}, "%v\n    completed", t)
 		} else {
@@ -75,7 +75,7 @@ func runResolve(ctx context.Context, s *session) error {
 	return errProblemFound
 }
 
-func (s *session) completeTransaction(ctx context.Context, t diagnose.Transaction) bool {
+func completeTransaction(ctx context.Context, s *session, t diagnose.Transaction) bool {
 	err := s.transactionFinder().Complete(ctx, t, diagnose.Assumptions{Outcome: s.outcome, ProducerStopped: s.producerStopped})
 	if err != nil {
 		s.note("completing transaction %s: %v", t.ID, err)

@@ -19,6 +19,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/group/standby"
 )
 
+// This file has the questions about a service that several subcommands ask: its members, its mismatches and its transactions.
+
 type member struct {
 	ownerRow
 	partitions []int32

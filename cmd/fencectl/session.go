@@ -12,13 +12,17 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 )
 
+// session is what a subcommand works with: its settings, the connection to the cluster, and its output. The methods here, in
+// job.go and in service.go serve several subcommands. A subcommand's own steps are in its file, and take the session as an argument.
 type session struct {
-	*settings
-	client *cluster.Client
-	out    *output
-	stderr io.Writer
+	*settings                 // a copy that forStep returns has its own settings, and shares the other fields
+	client    *cluster.Client // set by run; nil for an offline subcommand
+	out       *output         // takes the results; buffered until run flushes it
+	stderr    io.Writer       // takes the notes and warnings
 
-	stepPartitions map[string]int32 // see hideUnusedPartitions
+	// stepPartitions has the partition count that a job's definition records for each step, by the step's name.
+	// It is nil until hideUnusedPartitions has found such counts.
+	stepPartitions map[string]int32
 }
 
 // run connects to the cluster, executes the subcommand and flushes its output.

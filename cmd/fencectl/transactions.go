@@ -87,14 +87,14 @@ func runTransactions(ctx context.Context, s *session) error {
 		}
 	}
 	if s.prefix != "" {
-		inFlight, err := s.inFlightWithoutSnapshots(ctx, rows)
+		inFlight, err := inFlightWithoutSnapshots(ctx, s, rows)
 		if err != nil {
 			lookupErrs = append(lookupErrs, err)
 		}
 		rows = append(rows, inFlight...)
 	}
 	if len(rows) > 0 || len(lookupErrs) == 0 { // after a failed lookup, do not claim that none is open
-		s.printTransactions(rows)
+		printTransactions(s, rows)
 	}
 	if s.prefix != "" {
 		found, err := s.findHanging(ctx)
@@ -118,7 +118,7 @@ func runTransactions(ctx context.Context, s *session) error {
 	return nil
 }
 
-func (s *session) printTransactions(rows []transactionRow) {
+func printTransactions(s *session, rows []transactionRow) {
 	if len(rows) == 0 {
 		s.out.text("no transaction is open on %s", s.snapshots)
 		return
@@ -148,7 +148,7 @@ func (s *session) printTransactions(rows []transactionRow) {
 
 // inFlightWithoutSnapshots returns the service's in-flight transactions that are not in shown, the
 // transactions found on the snapshot partitions.
-func (s *session) inFlightWithoutSnapshots(ctx context.Context, shown []transactionRow) (rows []transactionRow, err error) {
+func inFlightWithoutSnapshots(ctx context.Context, s *session, shown []transactionRow) (rows []transactionRow, err error) {
 	described, err := s.describeByPrefix(ctx)
 	for _, d := range described.Sorted() {
 		partition, ok := format.ParseTransactionalID(s.prefix, d.TxnID)

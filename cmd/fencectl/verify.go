@@ -82,7 +82,7 @@ func runVerify(ctx context.Context, s *session) error {
 		}
 		inspection.Errors = slices.DeleteFunc(inspection.Errors, isMigrated)
 		row := newVerifyRow(inspection)
-		if inspectErr = s.verifyCollections(ctx, inspection, &row); inspectErr != nil {
+		if inspectErr = verifyCollections(ctx, s, inspection, &row); inspectErr != nil {
 			break
 		}
 		rows = append(rows, row)

@@ -22,7 +22,7 @@ const ledgerDamaged = "LedgerDamaged"
 const maxCollectionProblems = 20
 
 // verifyCollections compares a partition's snapshots with their entries, checks its ledger, and adds the result to row.
-func (s *session) verifyCollections(ctx context.Context, inspection persistence.Inspection, row *verifyRow) error {
+func verifyCollections(ctx context.Context, s *session, inspection persistence.Inspection, row *verifyRow) error {
 	meta, ours := format.ParseMetadata(inspection.Metadata)
 	if err := meta.CheckFormat(); err != nil {
 		return fmt.Errorf("partition %d of %s: %w", row.Partition, s.input, err)
@@ -36,14 +36,14 @@ func (s *session) verifyCollections(ctx context.Context, inspection persistence.
 	if meta.IsCopyLock() {
 		return nil // an unfinished copy lacks records, and is reported as such
 	}
-	report, ledger, err := s.checkCollections(ctx, row.Partition)
+	report, ledger, err := checkCollections(ctx, s, row.Partition)
 	if first := report.Problems; err == nil && len(first) > 0 {
 		// Compaction can remove an entry whose newer version is beyond the end of the read.
 		suspects := make(map[format.CollectionID]bool)
 		for _, p := range first {
 			suspects[p.CollectionID] = true
 		}
-		report, ledger, err = s.checkCollections(ctx, row.Partition)
+		report, ledger, err = checkCollections(ctx, s, row.Partition)
 		report.Problems = slices.DeleteFunc(report.Problems, func(p format.Problem) bool { return !suspects[p.CollectionID] })
 	}
 	if err != nil {
@@ -70,7 +70,7 @@ func (s *session) verifyCollections(ctx context.Context, inspection persistence.
 }
 
 // checkCollections also returns the partition's newest ledger, or nil.
-func (s *session) checkCollections(ctx context.Context, partition int32) (_ format.Report, ledger *kgo.Record, _ error) {
+func checkCollections(ctx context.Context, s *session, partition int32) (_ format.Report, ledger *kgo.Record, _ error) {
 	t, err := s.client.Topic(ctx, s.snapshots)
 	if err != nil {
 		return format.Report{}, nil, err

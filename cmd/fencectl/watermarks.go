@@ -140,7 +140,7 @@ func runWatermarks(ctx context.Context, s *session) error {
 		source := "-"
 		if !row.Ended {
 			row.Slowest = slowest.Topic
-			row.Source, err = s.slowestSource(ctx, slowest, id)
+			row.Source, err = slowestSource(ctx, s, slowest, id)
 			if err != nil {
 				readErrs = append(readErrs, err)
 				source = "?"
@@ -197,7 +197,7 @@ const (
 
 // slowestSource searches the records before an input's committed offset for the source partition that holds its time
 // back. It returns nil if they have no watermark records.
-func (s *session) slowestSource(ctx context.Context, in inputTime, partition int32) (found *sourcePartition, err error) {
+func slowestSource(ctx context.Context, s *session, in inputTime, partition int32) (found *sourcePartition, err error) {
 	if in.committed <= 0 {
 		return nil, nil
 	}

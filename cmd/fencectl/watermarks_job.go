@@ -40,7 +40,7 @@ func (in inputTime) isFuture(now time.Time) bool {
 	return in.Time.After(now.Add(wording.ResetTolerance))
 }
 
-func (s *session) readJobTimes(ctx context.Context, job stream.Description) (times jobTimes, _ error) {
+func readJobTimes(ctx context.Context, s *session, job stream.Description) (times jobTimes, _ error) {
 	for _, step := range job.Steps {
 		step = withoutTables(step)
 		if len(step.Inputs) == 0 {
@@ -127,7 +127,7 @@ func runJobWatermarks(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	times, err := s.readJobTimes(ctx, job)
+	times, err := readJobTimes(ctx, s, job)
 	if err != nil {
 		return err
 	}
