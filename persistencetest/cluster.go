@@ -54,21 +54,31 @@ type Run func(ctx context.Context, opts ...persistence.Option) error
 // input topic and a snapshot topic. Its methods fail the test on error and must be called from the
 // test's goroutine.
 type Cluster struct {
-	env               *kit.Env
-	brokers           *kfake.Cluster
-	dial              fakekafka.DialFunc // connects to brokers
-	clock             *clockGate
-	hasDate           bool      // an event with a timestamp has been produced, or Check has set the clock
-	pastUntil         time.Time // see extension.PastUntil; final once the clock's date is
-	stateless         bool
-	hasTables         bool // CreateTable was called
-	partitioner       kgo.TopicPartitioner
-	endCache          map[topicPartition]endOffsets // see endOfEvents
-	logCache          map[topicPartition]cachedLog  // see readCached
-	primaryInput      primaryInputState
-	machines          machinePool
-	jobs              jobFinder
-	activeSettleCalls atomic.Int32 // see awaitAllTimes
+	env          *kit.Env             // the test, the admin client, and the names of the service's group and topics
+	primaryInput primaryInputState    // whether env.Input can still be renamed; its mutex guards that name
+	stateless    bool                 // Check has set Service.Stateless, so the members get no snapshot topic
+	hasTables    bool                 // CreateTable was called
+	partitioner  kgo.TopicPartitioner // places the records of Produce and CreateTable by key
+
+	// restartAt replaces these when it moves the clock.
+	brokers *kfake.Cluster
+	dial    fakekafka.DialFunc // connects to brokers
+
+	clock   *clockGate // lets the virtual clock move to the events' date once, before any member runs
+	hasDate bool       // an event with a timestamp has been produced, or Check has set the clock
+	// pastUntil is the date up to which the members count no event as being in the future. It is zero unless Produce has moved
+	// the clock. It is written under the lock of clock, and a member reads it once the date is final.
+	pastUntil time.Time
+
+	machines machinePool // the local stores that stopped members leave to new members
+	jobs     jobFinder   // the definitions of the jobs that have run
+
+	// Settle evaluates its condition many times, so it reads a partition again only if the log has changed.
+	endCache map[topicPartition]endOffsets // where the events of each input partition end
+	logCache map[topicPartition]cachedLog  // the committed records of links and snapshot topics
+	// activeSettleCalls counts the calls of Settle that are waiting. While there is one, the members of a job announce every
+	// advance of their time.
+	activeSettleCalls atomic.Int32
 }
 
 type topicPartition struct {

@@ -10,7 +10,8 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 )
 
-// This file moves the virtual clock from the year 2000 to the date of a test's events.
+// This file decides whether and when the virtual clock moves from the year 2000 to the date of a test's events.
+// Cluster.adoptDate and newScenarioRun move it.
 //
 // The clock moves at most once, and only while no broker, client or member is running. Each of their tickers would otherwise fire
 // for all the years between.

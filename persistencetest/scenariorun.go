@@ -21,23 +21,28 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// scenarioRun is one run of a service on a fresh cluster.
+// scenarioRun is one run of a service on a fresh cluster. scenarios.go has the faults that it injects, and targets.go aims them
+// at one step of a job.
+//
+// The members write the atomic fields and log from their own goroutines. Only the test's goroutine writes the other fields.
 type scenarioRun struct {
 	*Cluster
 	testing.TB
-	service        Service
-	log            *kit.LogRecorder // shared by all members
-	startedAt      time.Time        // the first default timestamp
-	createdAt      time.Time        // later than startedAt if the clock has moved to the events' date
-	lastProducedAt time.Time
-	isJob          bool
-	target         target       // the step at which the scenario aims
-	nextEvent      int          // index in service.Events of the next event to produce
-	skipComparison bool         // set by a scenario that expects the service to fail
-	calledAPI      atomic.Int32 // a value of apiOfMethod, once a member has called that method
+	service Service
+	isJob   bool   // a run without faults has shown that the service is a job
+	target  target // the step at which the scenario aims
 
-	keyOrderErr     atomic.Pointer[error] // the first ErrKeyOrder with which a member has exited
-	expectedRepeats map[recordID]bool     // outputs that are not compared; see replayUncoveredRecords
+	startedAt      time.Time // the first default timestamp
+	createdAt      time.Time // later than startedAt if the clock has moved to the events' date
+	nextEvent      int       // index in service.Events of the next event to produce
+	lastProducedAt time.Time // when the latest event was produced; the advice about an IdleTimeout depends on it
+
+	log         *kit.LogRecorder      // shared by all members
+	calledAPI   atomic.Int32          // a value of apiOfMethod, once a member has called that method
+	keyOrderErr atomic.Pointer[error] // the first ErrKeyOrder with which a member has exited
+
+	skipComparison  bool              // set by a scenario that expects the service to fail
+	expectedRepeats map[recordID]bool // the outputs that ProcessSequentially has rightly repeated after an offset reset; they are not compared
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic

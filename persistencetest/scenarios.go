@@ -140,8 +140,7 @@ func (r *scenarioRun) crash(key kmsg.Key, action kit.Action) {
 }
 
 func (r *scenarioRun) crashBeforeEndTxn() { r.crash(kmsg.EndTxn, kit.Hold) }
-
-func (r *scenarioRun) crashAfterEndTxn() { r.crash(kmsg.EndTxn, kit.HoldReply) }
+func (r *scenarioRun) crashAfterEndTxn()  { r.crash(kmsg.EndTxn, kit.HoldReply) }
 
 func (r *scenarioRun) rebalanceDuringTransaction() {
 	a := r.startAndSettle()
@@ -364,7 +363,7 @@ func (r *scenarioRun) truncation() {
 	r.skipComparison = true
 }
 
-// This file holds the scenarios that crash Module.ProcessSequentially, Module.ProcessAtomically or Module.Process while
+// The next two scenarios crash Module.ProcessSequentially, Module.ProcessAtomically or Module.Process while
 // records that have written are above the committed offset.
 //
 // Both scenarios crash after each event of a key. One crash at the end would miss mistakes, because a later write makes a state
@@ -485,13 +484,11 @@ func (r *scenarioRun) blockerKey(partition int32) []byte {
 	}
 }
 
-// This file finds the outputs that Module.ProcessSequentially may repeat after an offset reset.
-//
-// A partition then resumes from the offset in its last snapshot. The records from there on have written no state, so they meet
-// the same states as before, and a correct function writes the same outputs again.
-
 // replayUncoveredRecords lets a member process the input after an offset reset, before any new event arrives. It notes the
 // outputs that repeat an earlier output, unless the member has also replayed a record that the snapshots cover.
+//
+// After the reset, Module.ProcessSequentially resumes each partition from the offset in its last snapshot. The records from there on
+// have written no state, so they meet the same states as before, and a correct function writes the same outputs again.
 func (r *scenarioRun) replayUncoveredRecords() {
 	r.Helper()
 	coveredEnds := r.coveredEnds()

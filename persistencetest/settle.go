@@ -190,13 +190,11 @@ func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
 	return s.events
 }
 
-// This file lets Settle wait for the events of a source with stream.Source.ArrivalTime. A later step holds such an event until the
-// time of all its sources has passed it, which takes a second or two and needs no further event.
-
 // arrivalIdleTimeout is the idle timeout that a job's definition has for a source with ArrivalTime. Nothing else there shows the setting.
 const arrivalIdleTimeout = time.Second
 
-// arrivalWait is the state of that wait in one call of Settle.
+// arrivalWait lets one call of Settle wait for the events of a source with stream.Source.ArrivalTime. A later step holds such an event
+// until the time of all its sources has passed it, which takes a second or two and needs no further event.
 type arrivalWait struct {
 	sourceEnds map[groupPartition]int64
 	readBy     int64 // a time in Unix milliseconds by which the job had read the events up to sourceEnds
@@ -234,7 +232,7 @@ func (c *Cluster) arrivalTimesHavePassed(w *arrivalWait, steps []step, ends map[
 	return true
 }
 
-// This file decides whether the effects that follow from event time have committed: the watermark records of
+// The rest of this file decides whether the effects that follow from event time have committed: the watermark records of
 // links and rekeyed topics, and the timers that are due. It uses only what the service has written to the cluster.
 
 // inputTimes holds the committed stream time of input partitions, in Unix milliseconds. Those without one are absent.

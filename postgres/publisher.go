@@ -32,19 +32,23 @@ import (
 //
 // So rows are published only if they were read together with the number of Kafka's last batch, which proves that all
 // published rows had been deleted. The exception is a readAhead, which leaves out the rows of that batch by their IDs.
+//
+// Only the goroutine of the partition's handler writes the fields. The goroutine of readDuring reads some of them meanwhile.
 type publisher struct {
-	*Relay
-	p     *persistence.Partition
-	db    *database
-	group string // "group/input/topic ID"; the topic ID tells clusters apart
+	*Relay                        // the settings
+	p      *persistence.Partition // partition 0 of the input, whose owner publishes
+	db     *database
+	group  string // "group/input/topic ID"; the topic ID tells clusters apart
 
-	series     series // the zero value until the snapshot topic has one
-	receipts   receipts
-	firstBatch int64 // the oldest batch from which on no receipt is missing
-	lastBatch  int64 // the newest batch that Kafka has, or 0
+	// recover loads these from the snapshot topic, and publish adds each batch that Kafka has committed.
+	series     series   // ties the receipts to one outbox; the zero value until the snapshot topic has one
+	receipts   receipts // by batch number; a receipt has the IDs of its rows only until they are deleted
+	firstBatch int64    // the oldest batch from which on no receipt is missing
+	lastBatch  int64    // the newest batch that Kafka has, or 0
 
-	cursor         cursor
-	ahead          *readAhead // the result of the next read; may be nil
+	// These determine the next read of the outbox.
+	cursor         cursor     // where the read starts, so that it skips the deleted rows
+	ahead          *readAhead // its result, if it was made during the last commit; otherwise nil
 	fullBatchRows  int        // number of rows in the last batch if it reached a limit, or else 0
 	loweredMaxRows int        // replaces defaultRelayBatch after Kafka has refused a receipt; 0 until then
 
@@ -370,10 +374,8 @@ func (o *publisher) readDuring(ctx context.Context, publishing []pgtype.UUID, co
 	return a
 }
 
-// This file handles a batch of the relay that Kafka has refused. Where it publishes only a part of the batch, the other rows
-// stay in the outbox for the next read.
-
-// handleFailedCommit takes the error of a commit of rows. It returns nil if the relay can go on.
+// handleFailedCommit takes the error of a commit of rows, such as Kafka's refusal of a record. It returns nil if the relay can go on.
+// If it publishes only a part of the batch, the other rows stay in the outbox for the next read.
 func (o *publisher) handleFailedCommit(ctx context.Context, rows []*row, err error) error {
 	if refused, ok := errors.AsType[*persistence.RefusedError](err); ok {
 		isReceipt := func(r persistence.RefusedRecord) bool { return r.Output < 0 }

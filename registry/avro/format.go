@@ -19,19 +19,22 @@ import (
 	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
-// format implements serde.Format.
+// format implements serde.Format for one schema and Go type. It does not change once Codec has returned. reader.go and debezium.go
+// have the methods that build the readers for other schemas.
 type format struct {
-	schema   *schema.Type
-	parsed   *avro.Schema // the same schema
-	text     string       // without white space
-	binding  *binding.Binding
-	setupErr error
+	// The codec's own schema, in three forms.
+	schema *schema.Type // for comparisons with other schemas
+	parsed *avro.Schema // for github.com/twmb/avro, which encodes and decodes the values
+	text   string       // the JSON without white space, which is registered and stored
 
-	debezium serde.DebeziumPart
+	binding  *binding.Binding   // converts between the Go type and the values of schema
+	debezium serde.DebeziumPart // whether the codec reads Debezium's keys or rows; 0 for any other producer
+	setupErr error              // why the codec cannot be used; Own returns it, and the other fields may then be zero
 
-	hashPrefix     []byte  // the result of hashPrefix for text
-	embeddedPrefix []byte  // the result of embeddedPrefix for text
-	ownReader      *reader // of schema
+	// A value in a link or a state begins with one of these prefixes.
+	hashPrefix     []byte  // names the schema by a hash, if the job's definition has the schema
+	embeddedPrefix []byte  // contains the compressed schema
+	ownReader      *reader // reads the stored values that have either prefix
 }
 
 // newFormat parses a schema and binds goType to it. If either step fails, the result has only setupErr,

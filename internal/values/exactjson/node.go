@@ -24,27 +24,31 @@ var (
 // node describes a type. It is immutable once nodeOf has returned it.
 type node struct {
 	Type reflect.Type
-	kind reflect.Kind
+	kind reflect.Kind // Type.Kind()
 
 	marshals        bool // encoding/json calls a method to encode any value of the type
 	pointerMarshals bool // encoding/json calls a method to encode an addressable value
 	unmarshals      bool // encoding/json calls a method to decode a value
 	embedsMarshaler bool // an embedded field has a marshal method, which may be promoted to the type
 
-	key, elem       *node
+	key  *node // a map's key; nil for other kinds
+	elem *node // the element of a map, pointer, slice or array; nil for other kinds
+
+	// Only a struct has these.
 	fields          []field        // those that JSON has, including promoted ones
-	byName          map[string]int // indexes of fields
+	byName          map[string]int // indexes in fields, by the name in JSON
 	ambiguous       []field        // dropped, because they have the same name at the same depth
 	hasCaseVariants bool           // two field names differ only in letter case
 	isOpaque        bool           // a struct with only unexported fields
-	isPlain         bool           // every value survives, apart from invalid UTF-8 and omitted fields
 
+	// These depend on the parts of the type, so nodeOf sets them once all nodes exist.
+	isPlain      bool // every value survives, apart from invalid UTF-8 and omitted fields
 	hasRaw       bool // the type is or contains a json.RawMessage
 	hasInterface bool // the type is or contains an interface
 
 	// Only the results of nodeOf have these.
-	quick   *quickjson.Codec // may be nil
-	targets *sync.Pool       // of pointers to zero values
+	quick   *quickjson.Codec // the fast path; nil if package quickjson does not support the type
+	targets *sync.Pool       // pointers to zero values, to decode into
 }
 
 // Kind saves the scanner a dynamic call.

@@ -26,12 +26,14 @@ const BatchOverhead = 61
 
 // Client reads from a cluster. It is safe for concurrent use if Note is.
 type Client struct {
-	Kafka *kgo.Client
-	Admin *kadm.Client
+	Kafka *kgo.Client  // the caller of NewClient closes it
+	Admin *kadm.Client // wraps Kafka
 	// Note prints a diagnostic line for the user.
 	Note func(format string, args ...any)
 
-	limits map[string]int32 // see LimitTopic
+	// limits has the number of partitions that Topic lists, by topic. Without an entry, or with 0, Topic lists all partitions.
+	// LimitTopic writes it without a lock, before any concurrent use.
+	limits map[string]int32
 }
 
 // NewClient wraps cl. The caller remains responsible for closing cl.

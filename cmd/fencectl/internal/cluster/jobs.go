@@ -16,7 +16,8 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// This file hides the partitions that someone has added to a job's links, and that the job does not use.
+// This file reads what a job stores about its steps: their partition counts and their ledgers. The counts serve to hide the
+// partitions that someone has added to a job's links, and that the job does not use.
 
 // StepPartitions returns the partition counts that a job's definition records, by step. It returns none if the definition is
 // missing or denied, or if only releases up to 0.10 have written it.

@@ -8,10 +8,11 @@ import (
 )
 
 // resolver combines the flags, the file and the environment. It collects errors and warnings in the file's report.
+// It lives for one call of Config.Resolve. tls.go and sasl.go have its two main steps.
 type resolver struct {
-	*Config
-	*file
-	givenFlags map[string]bool
+	*Config                    // has the flags and the environment; the resolver adds the file's settings, and the results
+	*file                      // --command-config; has no entries without that flag
+	givenFlags map[string]bool // the names of the flags on the command line, without dashes
 }
 
 func (r *resolver) resolve() {

@@ -17,6 +17,9 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
+// This file finds the records that must move, and checks that they can: each must fit into max.message.bytes, its key must have no
+// second state in the target partition, and the service must have processed the key's records in the old partition.
+
 // scanSnapshots reads a snapshot partition and adds the keys that must leave it to the plan. It adds
 // a problem if the keys do not fit the partitioner or the input's record keys. It returns the states for checkStateKeys.
 func (p *Plan) scanSnapshots(ctx context.Context, partition int32) (factsByKey, error) {

@@ -18,7 +18,8 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// Plan describes the move for one expansion of the input topic, and the problems that block it.
+// Plan describes the move for one expansion of the input topic, and the problems that block it. NewPlan runs the checks of
+// mismatch.go, check_moves.go and check_keys.go. A Plan is not safe for concurrent use.
 type Plan struct {
 	// From and To are the partition counts before and after the earliest expansion whose state has not been moved.
 	From, To int
@@ -39,22 +40,29 @@ type Plan struct {
 
 	cfg         Config
 	client      *cluster.Client
-	partitioner func(key []byte, n int) int32
+	partitioner func(key []byte, n int) int32 // the producers' partitioner, for n partitions
 
-	input, snapshots kadm.TopicDetail
-	maxMessageBytes  int                    // limit of the snapshot topic, or 0 if unknown
-	partitionCounts  []int                  // the input's partition count before each pending expansion, then its current count
-	partitions       []inputPartition       // indexed by partition
-	moves            map[string]snapshotRef // records to move, by record key
-	format           int                    // the highest snapshot format in the commits and records
-	hasPositions     bool                   // the service is a job's step that writes position records
+	input           kadm.TopicDetail
+	snapshots       kadm.TopicDetail // without the partitions that a job's step does not use; the Mover updates it when it adds partitions
+	maxMessageBytes int              // limit of the snapshot topic, or 0 if unknown
 
+	// loadOffsets sets these.
+	partitionCounts []int            // the input's partition count before each pending expansion, then its current count
+	partitions      []inputPartition // indexed by partition; the later checks add to each element
+	format          int              // the highest snapshot format in the commits; scanSnapshots raises it if it finds collections
+
+	// scanSnapshots sets these.
+	moves        map[string]snapshotRef // records to move, by record key
+	hasPositions bool                   // the service is a job's step that writes position records
+
+	// checkStateKeys collects these from all partitions, for checkPlacedKeys.
+	placedKeys map[string]placedState // the states that are in their keys' partitions, and that no record has confirmed
+	evidence   keyEvidence            // counts all states that are in their keys' partitions
+
+	// checkRecords collects these from all partitions, for checkInput.
 	expandedBy          time.Time // earliest timestamp seen in a new partition, or the planning time
 	latestTimestamp     time.Time // latest timestamp of the input records read
 	hasMisplacedRecords bool      // unprocessed records contradict the partitioner
-
-	placedKeys map[string]placedState // the states that await checkPlacedKeys
-	evidence   keyEvidence
 }
 
 // inputPartition has the offsets of one input partition at planning time.
@@ -219,13 +227,13 @@ func (p *Plan) addProblem(format string, args ...any) {
 	p.Problems = append(p.Problems, fmt.Sprintf(format, args...))
 }
 
-// This file checks all pending expansions before the first move, so that a refusal changes nothing.
-
 // CanDrain reports whether the move is blocked by a backlog that the service can safely process.
 func (p *Plan) CanDrain() bool { return p.HasBacklog && !p.DrainUnsafe }
 
 // BlockedMove returns the plan of a pending expansion that has problems, or nil. The result is either p or a forecast.
 // A problem that no drain can solve takes precedence over an earlier backlog.
+//
+// It checks all pending expansions before the first move, so that a refusal changes nothing.
 func (p *Plan) BlockedMove(ctx context.Context) (*Plan, error) {
 	var firstToDrain *Plan
 	drained := 0 // the partitions below this number have no unprocessed records after the drains so far

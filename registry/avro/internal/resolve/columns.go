@@ -148,7 +148,7 @@ func (p *planner) planVariableDecimal(_, r *schema.Type, path string) wire.Conve
 	}
 }
 
-// This file converts Debezium's dates and timestamps from and to text, and finds those that a reader cannot hold.
+// The rest of this file converts Debezium's dates and timestamps from and to text, and finds those that a reader cannot hold.
 
 func isTimestamp(t *schema.Type) bool {
 	return t.Kind == schema.Long && strings.Contains(logicalTypeOf(t), "timestamp-")

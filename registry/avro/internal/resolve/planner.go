@@ -14,14 +14,16 @@ import (
 	"github.com/kafkafence/persistence/registry/avro/internal/wire"
 )
 
+// planner walks a writer's and a reader's schema together, and builds the conversion of each part. It serves one call of resolve.
+// This file has Avro's rules, columns.go has the rules that Debezium adds, and remedies.go words the refusals.
 type planner struct {
-	Findings
+	Findings                               // the first finding of each kind so far
 	planned      map[pair]*wire.Conversion // for named types, which can be used many times and within themselves
-	changesBytes bool
+	changesBytes bool                      // a conversion so far rewrites or refuses some values, so resolve must not skip the conversions
 
 	columns *Columns     // nil unless the writer is Debezium
 	row     *schema.Type // the writer's record whose fields are columns; nil for a key of a single value
-	column  *schema.Type // the writer's type of the column that is being planned
+	column  *schema.Type // the writer's type of the column that is being planned; planRecord sets it for each field of row
 }
 
 type pair struct{ writer, reader *schema.Type }

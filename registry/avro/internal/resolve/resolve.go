@@ -17,7 +17,7 @@ type Findings struct {
 	Lost         string // what reading drops
 	Incompatible error  // why some values cannot be read as they are
 	Renamed      error  // a record loses one field and gains another
-	Misspelled   error  // likewise, and their names are nearly equal
+	Misspelled   error  // a record loses one field and gains another with a nearly equal name
 }
 
 // Refusal returns why a program must not change its own schema in this way.
