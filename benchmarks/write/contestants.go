@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -78,11 +77,10 @@ func (o *ours) close() error {
 
 // plain is a producer without a fence.
 type plain struct {
-	name        string
-	brokers     []string
-	singleBatch bool // produce all records from one goroutine, then flush
-	cl          *kgo.Client
-	state       string
+	name    string
+	brokers []string
+	cl      *kgo.Client
+	state   string
 }
 
 func (p *plain) String() string { return p.name }
@@ -95,19 +93,9 @@ func (p *plain) open(_ context.Context, _, state string, _ workload) (err error)
 }
 
 func (p *plain) write(ctx context.Context, w workload) (measurement, error) {
-	if !p.singleBatch {
-		return drive(w, func(partition int, key, value []byte) error {
-			return p.cl.ProduceSync(ctx, &kgo.Record{Topic: p.state, Partition: int32(partition), Key: key, Value: value}).FirstErr()
-		})
-	}
-	all := values(w.bytes)
-	var failed firstError
-	began := time.Now()
-	for i := range w.writes {
-		p.cl.Produce(ctx, &kgo.Record{Topic: p.state, Key: keyOf(i), Value: all[i%len(all)]}, func(_ *kgo.Record, err error) { failed.set(err) })
-	}
-	err := p.cl.Flush(ctx)
-	return throughput(w, time.Since(began)), errors.Join(err, failed.err)
+	return drive(w, func(partition int, key, value []byte) error {
+		return p.cl.ProduceSync(ctx, &kgo.Record{Topic: p.state, Partition: int32(partition), Key: key, Value: value}).FirstErr()
+	})
 }
 
 func (p *plain) close() error {

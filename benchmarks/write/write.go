@@ -4,11 +4,10 @@
 //
 //	ours            Partition.Write, from one goroutine or from one per write
 //	offset last     the same transaction in the usual order: record, offset, end
-//	plain           an idempotent franz-go producer, with no fence and no offset. In a burst, one
-//	                goroutine submits all records
+//	plain           an idempotent franz-go producer, with no fence and no offset
 //
-// A burst submits all writes at once, each from its own goroutine. In a steady load, each of a thousand goroutines
-// writes again as soon as its last write is acknowledged.
+// Every caller waits for its own write, whichever the contestant. A burst submits all writes at once, each from its own
+// goroutine. In a steady load, each of a thousand goroutines writes again as soon as its last write is acknowledged.
 //
 // In a round each contestant runs once, and the order is reversed from round to round. The first round only
 // warms up. Afterwards all records are read back and checked.
@@ -45,6 +44,11 @@ const (
 
 const steadyWriters = 1000
 
+const (
+	plainName   = "plain"
+	addedMetric = "added to the burst"
+)
+
 var workloads = []workload{
 	{"one-writer-500x50B", sequential, 500, 50, 1, false},
 	{"burst-500x50B", burst, 500, 50, 1, false},
@@ -64,7 +68,7 @@ func Cases() (all []bench.Case) {
 
 // contestants returns the contestants of a workload. The first is this library.
 func contestants(env bench.Env, w workload) []contestant {
-	all := []contestant{&ours{name: "ours", brokers: env.Brokers}, &plain{name: "plain", brokers: env.Brokers, singleBatch: w.kind == burst}}
+	all := []contestant{&ours{name: "ours", brokers: env.Brokers}, &plain{name: plainName, brokers: env.Brokers}}
 	switch {
 	case w.kind == sequential:
 		all = append(all, &offsetLast{ours: ours{name: "offset last", brokers: env.Brokers}})
@@ -120,7 +124,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 	return report(env.Out, w, names, rounds)
 }
 
-// report compares this library with each peer.
+// report compares this library with each peer. For a burst, it also writes how much longer than the plain producer this library took.
 func report(out *result.Lines, w workload, names []string, rounds map[string][]measurement) (err error) {
 	ours, each := rounds[names[0]], result.Each[measurement]
 	for _, peer := range names[1:] {
@@ -130,5 +134,18 @@ func report(out *result.Lines, w workload, names []string, rounds map[string][]m
 				out.Write(result.CompareTimes(w.name+"-p99", "ms", each(ours, p99), peer, each(rounds[peer], p99))))
 		}
 	}
+
+	if unfenced, ok := rounds[plainName]; ok && w.kind == burst {
+		err = errors.Join(err, out.Write(result.Measure(w.name, addedMetric, "ms", addedMillis(w, ours, unfenced))))
+	}
 	return err
+}
+
+// addedMillis returns how much longer this library took in each round. A value is negative if the peer took longer.
+func addedMillis(w workload, ours, peer []measurement) (added []float64) {
+	millis := func(m measurement) float64 { return 1000 * float64(w.writes) / m.rate }
+	for round := range ours {
+		added = append(added, millis(ours[round])-millis(peer[round]))
+	}
+	return added
 }

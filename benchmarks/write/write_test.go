@@ -18,13 +18,19 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 	tier.Long(t)
 	found := benchtest.Run(t, Cases(), 2, 0.005)
 	plain := []string{"plain"}
-	want := map[string][]string{"write-one-writer-500x50B": {"plain", "offset last"}, "write-burst-500x50B": plain,
-		"write-burst-2000x10KiB": {"plain", "ours, MaxWritesPerTransaction 1", "ours, MaxWritesPerTransaction 16", "ours, MaxWritesPerTransaction 256"}}
+	want := map[string][]string{"write-one-writer-500x50B": {"plain", "offset last"}, "write-burst-500x50B": {"plain", addedMetric},
+		"write-burst-2000x10KiB": {"plain", "ours, MaxWritesPerTransaction 1", "ours, MaxWritesPerTransaction 16", "ours, MaxWritesPerTransaction 256", addedMetric}}
 	shared := []string{"plain", "ours, each partition alone"}
 	for steady, peers := range map[string][]string{"write-steady-1-partition": plain, "write-steady-200-partitions": shared} {
 		want[steady], want[steady+"-p50"], want[steady+"-p99"] = peers, peers, peers
 	}
 	require.Equal(t, want, found)
+}
+
+func TestTheAddedTimeComparesTheBurstsOfOneRound(t *testing.T) {
+	ours := []measurement{{rate: 20_000}, {rate: 40_000}} // 100 ms and 50 ms
+	peer := []measurement{{rate: 25_000}, {rate: 20_000}} // 80 ms and 100 ms
+	require.Equal(t, []float64{20, -50}, addedMillis(workload{writes: 2_000}, ours, peer))
 }
 
 func TestWrongSnapshotsFail(t *testing.T) {
