@@ -128,6 +128,9 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 			}
 			for _, figure := range figures {
 				liveFigures[name+"-"+load.Name+"-"+figure] = defaults
+				if name == "live-loop-6-partitions" {
+					liveFigures[name+"-"+load.Name+"-"+figure+live.IntervalSuffix(live.LoopInterval)] = defaults
+				}
 			}
 		}
 	}

@@ -11,8 +11,9 @@ import (
 )
 
 const (
-	ours    = "ours"
-	streams = "kafka-streams exactly_once_v2, defaults"
+	ours       = "ours"
+	oursLonger = "ours, longer TransactionInterval"
+	streams    = "kafka-streams exactly_once_v2, defaults"
 
 	streamsWarmUp = 10 * time.Second // at scale 1
 )
@@ -24,6 +25,10 @@ type contestant func(ctx context.Context, s programs.Spec, partitions int, do fu
 func (w workload) contestants(env bench.Env) (map[string]contestant, []string) {
 	all := map[string]contestant{ours: inChild("")}
 	names := []string{ours}
+	if w.longerInterval > 0 {
+		all[oursLonger] = withInterval(w.longerInterval)
+		names = append(names, oursLonger)
+	}
 	if env.Java != nil {
 		all[streams] = inStreams(env.Java, 0)
 		names = append(names, streams)
@@ -75,6 +80,14 @@ func inChild(executable string) contestant {
 			}
 			return do(ctx, member{p, askForCount})
 		})
+	}
+}
+
+// withInterval runs this library with a TransactionInterval.
+func withInterval(d time.Duration) contestant {
+	return func(ctx context.Context, s programs.Spec, partitions int, do func(context.Context, member) error) error {
+		s.TransactionInterval = d
+		return inChild("")(ctx, s, partitions, do)
 	}
 }
 

@@ -3,6 +3,9 @@
 // README's loop on 6, and a job of twelve steps on 12. The loop's results are the counts in its snapshot topic, or in the
 // changelog of Kafka Streams. A baseline without ProcessSequentially runs ProcessAtomically there.
 //
+// On 6 partitions, the loop and the total run twice: with the library's defaults, and with a longer TransactionInterval
+// that gives about the rate of transactions of Kafka Streams. Both are compared with the same runs of Kafka Streams.
+//
 // A run starts one member on new topics, and gives it 2,000 events a second, then 50, and then none. Events have random
 // intervals, keys and partitions, and do not wait for results. For each load, the run waits until the member has caught up
 // and the earlier load has no more effects, and then measures an interval of eight seconds. Finally it checks every result.
@@ -23,8 +26,8 @@ package live
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
@@ -45,18 +48,37 @@ func Loads() []Load {
 	return []Load{{"2000-a-second", 2000, 5 * time.Second}, {"50-a-second", lightRate, 0}, {"idle", 0, 0}}
 }
 
+// These values of TransactionInterval give about eight transactions a second, as Kafka Streams has with its defaults.
+const (
+	LoopInterval = 125 * time.Millisecond
+
+	// Each of the total's two steps commits once per interval, and the library shortens the second step's interval
+	// by a tenth. That makes 4 + 4.4 transactions a second.
+	TotalInterval = 250 * time.Millisecond
+)
+
+// IntervalSuffix ends the names of the results that were measured with a TransactionInterval. It is empty for the default, 0.
+func IntervalSuffix(d time.Duration) string {
+	if d == 0 {
+		return ""
+	}
+	return "-with-interval-" + d.String()
+}
+
 // workload is the definition of a case.
 type workload struct {
 	program     program
 	partitions  int
 	countsLater bool // the first round also counts the connections after a minute
+
+	longerInterval time.Duration // the TransactionInterval of a further contestant; 0 if there is none
 }
 
 var workloads = []workload{
-	{program: readmeLoop, partitions: 6, countsLater: true},
+	{program: readmeLoop, partitions: 6, countsLater: true, longerInterval: LoopInterval},
 	{program: readmeFold, partitions: 6},
 	{program: readmeFold, partitions: 24},
-	{program: runningTotal, partitions: 6, countsLater: true},
+	{program: runningTotal, partitions: 6, countsLater: true, longerInterval: TotalInterval},
 	{program: runningTotal, partitions: 24, countsLater: true},
 	{program: finalCount, partitions: 6},
 	{program: finalCount, partitions: 24},
@@ -68,7 +90,7 @@ func (w workload) name() string {
 }
 
 // Cases returns the cases of this package. For every peer, each writes the comparisons CASE-LOAD-FIGURE and
-// CASE-start-connections. Some add CASE-later-connections.
+// CASE-start-connections. Some add CASE-later-connections, and CASE-LOAD-FIGURE with an [IntervalSuffix].
 func Cases() (all []bench.Case) {
 	for _, w := range workloads {
 		all = append(all, bench.Case{Name: w.name(), Run: w.compare})
@@ -85,7 +107,9 @@ func (w workload) compare(ctx context.Context, env bench.Env) error {
 	}
 
 	rounds, err := result.WarmRounds(names, env.Rounds, func(name string, round int) (measurement, error) {
-		got, err := w.measure(ctx, env, all[name], round)
+		// The wait for the later count lengthens a run by up to half, so only one round has it, and only with the defaults.
+		countsLater := w.countsLater && round == 0 && name != oursLonger
+		got, err := w.measure(ctx, env, all[name], round, countsLater)
 		if err != nil {
 			return got, fmt.Errorf("%s: %w", name, err)
 		}
@@ -98,13 +122,31 @@ func (w workload) compare(ctx context.Context, env bench.Env) error {
 	if err != nil {
 		return err
 	}
+	return env.Out.WriteAll(w.results(names, rounds))
+}
 
-	peers := names[min(1, len(names)-1):] // without a peer, this library is compared with itself
-	for _, other := range peers {
-		for _, load := range Loads() {
-			err = errors.Join(err, env.Out.WriteAll(comparisons(w.name(), load, rounds[ours], other, rounds[other])))
-		}
-		err = errors.Join(err, env.Out.WriteAll(compareConnections(w.name(), rounds[ours], other, rounds[other])))
+// results compares this library with each peer: first with its defaults, and then with the longer interval if that has run.
+func (w workload) results(names []string, rounds map[string][]measurement) (all []result.Compared) {
+	peers := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return name == ours || name == oursLonger })
+	if len(peers) == 0 {
+		peers = []string{ours} // without a peer, this library is compared with itself
 	}
-	return err
+
+	for _, peer := range peers {
+		for _, load := range Loads() {
+			all = append(all, comparisons(w.name(), load, rounds[ours], peer, rounds[peer])...)
+		}
+		all = append(all, compareConnections(w.name(), rounds[ours], peer, rounds[peer])...)
+
+		if !slices.Contains(names, oursLonger) {
+			continue
+		}
+		for _, load := range Loads() {
+			for _, c := range comparisons(w.name(), load, rounds[oursLonger], peer, rounds[peer]) {
+				c.Case += IntervalSuffix(w.longerInterval)
+				all = append(all, c)
+			}
+		}
+	}
+	return all
 }

@@ -2,8 +2,10 @@ package live
 
 import (
 	"bytes"
+	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -48,6 +50,9 @@ func TestEveryProgramWritesItsResults(t *testing.T) {
 			}
 			require.Positive(t, found["start-connections"])
 			require.Equal(t, w.countsLater, found["later-connections"] > 0)
+			if w.longerInterval > 0 {
+				require.Positive(t, found["50-a-second-p50"+IntervalSuffix(w.longerInterval)])
+			}
 			require.Contains(t, found, "idle-offsets")
 			require.NotContains(t, found, "idle-p50")
 			require.NotContains(t, found, "idle-broker-cpu")
@@ -65,6 +70,30 @@ func TestTheBaselineIsAContestant(t *testing.T) {
 	require.Equal(t, []string{"ours at main"}, peers(readmeLoop, bench.Baseline{HasAtomicCalls: true, HasSequentialCalls: true}))
 	require.Equal(t, []string{"ours at main, ProcessAtomically"}, peers(readmeLoop, bench.Baseline{HasAtomicCalls: true}))
 	require.Empty(t, peers(readmeLoop, bench.Baseline{}))
+}
+
+func TestBothIntervalsAreComparedWithTheSameRunOfThePeer(t *testing.T) {
+	oneRound := func(transactions int64) []measurement {
+		samples := make(map[Load]sample)
+		for _, load := range Loads() {
+			samples[load] = sample{took: time.Second, transactions: transactions}
+		}
+		return []measurement{{samples: samples}}
+	}
+	rounds := map[string][]measurement{ours: oneRound(50), oursLonger: oneRound(9), streams: oneRound(8)}
+	w := workload{program: readmeLoop, partitions: 6, longerInterval: LoopInterval}
+	transactions := func(names ...string) (found []string) {
+		for _, c := range w.results(names, rounds) {
+			if suffix, ok := strings.CutPrefix(c.Case, w.name()+"-50-a-second-transactions"); ok {
+				found = append(found, fmt.Sprintf("%v%s against %v", c.Ours, suffix, c.PeerValue))
+			}
+		}
+		return found
+	}
+
+	require.Equal(t, []string{"50 against 8", "9-with-interval-125ms against 8"}, transactions(ours, oursLonger, streams))
+	require.Equal(t, []string{"50 against 8"}, transactions(ours, streams))
+	require.Equal(t, []string{"50 against 50", "9-with-interval-125ms against 50"}, transactions(ours, oursLonger))
 }
 
 func TestOnlyAStateTopicMayHaveOtherKeys(t *testing.T) {

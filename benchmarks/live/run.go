@@ -74,8 +74,9 @@ func (w workload) createTopics(ctx context.Context, t *kafka.Topics, spec progra
 	return t.Create(ctx, w.program.resultTopic(spec), w.partitions, configs)
 }
 
-// measure runs a contestant once under all loads, and checks its results.
-func (w workload) measure(ctx context.Context, env bench.Env, serve contestant, round int) (got measurement, err error) {
+// measure runs a contestant once under all loads, and checks its results. With countsLater, it also counts the
+// connections after a minute.
+func (w workload) measure(ctx context.Context, env bench.Env, serve contestant, round int, countsLater bool) (got measurement, err error) {
 	err = w.withRun(ctx, env, round, func(ctx context.Context, r *run) error {
 		err := serve(ctx, r.spec, w.partitions, func(ctx context.Context, m member) (err error) {
 			began := time.Now()
@@ -84,8 +85,7 @@ func (w workload) measure(ctx context.Context, env bench.Env, serve contestant, 
 				return err
 			}
 
-			// The wait lengthens a run by up to half, so only one round has it.
-			if w.countsLater && round == 0 {
+			if countsLater {
 				got.laterConnections, err = r.connectionsAt(ctx, m, began.Add(r.scaled(laterAge)))
 				if err != nil {
 					return err

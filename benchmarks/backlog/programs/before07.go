@@ -2,7 +2,12 @@
 
 package programs
 
-import "github.com/kafkafence/persistence/stream"
+import (
+	"time"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/stream"
+)
 
 // writeBalances computes the README's balances with a revision that has no stream.Total, for the flag -against.
 func writeBalances(byAccount stream.Keyed[string, payment], add func(aggregate, cents int64) int64, topic string) {
@@ -11,4 +16,9 @@ func writeBalances(byAccount stream.Keyed[string, payment], add func(aggregate, 
 		k.Emit(k.State)
 		return nil
 	}, nil, stream.AnyOrder()).To(topic, nil, nil)
+}
+
+// transactionInterval is never called, because a baseline runs only with its default interval.
+func transactionInterval(time.Duration) persistence.Option {
+	panic("this revision has no TransactionInterval")
 }

@@ -48,6 +48,8 @@ type Spec struct {
 	Input   string // the input topic, or the argument of [NexmarkTopics]
 	Profile string // the file for a CPU profile, if any
 
+	TransactionInterval time.Duration // 0: the library's default
+
 	// PromptOffsets commits the offsets that no write carries after [CommitInterval], instead of after seconds.
 	// It applies to the programs that only count.
 	PromptOffsets bool
@@ -116,10 +118,14 @@ func (s Spec) Run(ctx context.Context) error {
 
 // Options returns the options that all programs have.
 func (s Spec) Options() []persistence.Option {
-	return append([]persistence.Option{
+	opts := []persistence.Option{
 		persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.WithHooks(&firstFetch{input: s.Input}, &sentRequests)),
 		persistence.Logger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
-	}, s.MoreOptions...)
+	}
+	if s.TransactionInterval > 0 {
+		opts = append(opts, transactionInterval(s.TransactionInterval))
+	}
+	return append(opts, s.MoreOptions...)
 }
 
 // firstFetch prints the line that starts the clock.
