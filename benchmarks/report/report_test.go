@@ -97,6 +97,15 @@ func TestTheLoopIsShownBesideKafkaStreams(t *testing.T) {
 	require.Contains(t, string(files[readmePath]), "|---|\n| Loop | 160 | Kafka Streams | 0.40 (0.20–0.80) |\n| Six Nexmark")
 }
 
+func TestTheReadmeLeadsWithItsLoop(t *testing.T) {
+	var outcomes []result.Outcome
+	for _, s := range headline.Suite() {
+		outcomes = append(outcomes, result.Outcome{Network: s.Network, Step: s.Name, Workload: s.Workload,
+			Compared: []result.Compared{compared(s.Case, "kafka-streams", 3)}})
+	}
+	require.Contains(t, string(generated(t, 1, outcomes...)[readmePath]), "|---|\n| `ProcessSequentially`, 10,000 uniform keys |")
+}
+
 func TestTheFootprintHasTheConnectionsAtTheStartAndLater(t *testing.T) {
 	const name, peer = "live-loop-6-partitions-", "kafka-streams"
 	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-loop-6", Workload: "Loop", Compared: []result.Compared{
