@@ -134,11 +134,11 @@ var deliberate = []fault{
 	}, search{seed: 1397, match: `a flow.*Inputs:0.*Stream:false.*TickEvery:0.*rewinds`},
 		trial{foundBy: "TestTheEventsOfAnExpiredKeyAreNotFoldedAgain"}},
 	{"a canceled timer fires", []edit{
-		{"internal/engine/call/timers.go", "timer.Timer{Name: name, At: at}", "timer.Timer{Name: name, At: max(at, 1)}"},
+		{"internal/engine/call/call.go", "timer.Timer{Name: name, At: at}", "timer.Timer{Name: name, At: max(at, 1)}"},
 	}, search{seed: 2, match: `a flow`},
 		trial{foundBy: "TestATimerSurvivesACrashAndFiresOnceUnlessItIsCanceled"}},
 	{"a timer fires twice", []edit{
-		{"internal/engine/call/timers.go", "\tif fired {\n", "\tif fired && rand.IntN(2) == 0 {\n"},
+		{"internal/engine/call/call.go", "\tif fired {\n", "\tif fired && rand.IntN(2) == 0 {\n"},
 	}, search{seed: 2, match: `a flow`},
 		trial{foundBy: "TestATimerSurvivesACrashAndFiresOnceUnlessItIsCanceled"}},
 	{"a query returns uncommitted state", []edit{
@@ -206,19 +206,19 @@ var deliberate = []fault{
 	}, search{seed: 11276, combined: true, match: `Module.Process: .MaxCalls:[^1].*stall`, kind: "OVERLAP"},
 		trial{concerns: theFence, foundBy: "TestTheCallsOfAKeyDoNotOverlapAcrossARebalance"}},
 	{"Process exceeds MaxConcurrentCalls", []edit{
-		{"processor.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
+		{"sequential.go", "NewSharedPool(m.cfg.maxCalls,", "NewSharedPool(m.cfg.maxCalls+1,"},
 	}, search{seed: 10, combined: true, match: `Module.Process: .MaxCalls:[^0]`, kind: "LIMIT"},
 		trial{foundBy: "TestProcessMakesAtMostMaxConcurrentCalls"}},
 	{"Process repeats the write of a replayed record", []edit{
-		{"internal/state/pollloop/replay.go", "return true, nil // no batch may follow", "return false, nil // no batch may follow"},
+		{"internal/state/pollloop/process_replay.go", "return true, nil // no batch may follow", "return false, nil // no batch may follow"},
 	}, search{seed: 32, combined: true, match: `OmitsContains:true`, kind: "OUTPUT"},
 		trial{concerns: theRecovery, foundBy: "TestProcessDoesNotRepeatTheWritesOfRedeliveredRecords"}},
 	{"Process commits outputs without a snapshot ahead of their offset", []edit{
-		{"internal/state/pollloop/deferred.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
+		{"internal/state/pollloop/concurrent_call.go", "|| d.queue.IsOldest(&c.task) {", "|| true {"},
 	}, search{seed: 2521, combined: true, match: `Module.Process:.*ReadOnly:.[0 ]*[13].*InOrder:true`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
 	{"ProcessAtomically commits the writes of a failed call", []edit{
-		{"internal/state/pollloop/atomic_conflicts.go",
+		{"internal/state/pollloop/concurrent_call.go",
 			"a.collect(record)\n\tif err != nil {\n", "a.collect(record)\n\tif err != nil {\n\t\t_ = a.submit()\n"},
 	}, search{seed: 1923, combined: true, match: `Module.ProcessAtomically.*its handlers fail`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestAFailedCallCommitsNothing"}},
@@ -253,7 +253,7 @@ var deliberate = []fault{
 	}, search{seed: 2, match: `RowCache:true`},
 		trial{concerns: theRecovery, foundBy: "TestALocalCopyServesTheLatestState"}},
 	{"a drain of the cache of rows is not atomic", []edit{
-		{"internal/state/rowcache/write.go",
+		{"internal/state/rowcache/cache.go",
 			"	return c.backend.Write(batch)\n",
 			"	for op := range batch.Ops {\n		_ = c.backend.Write(Batch{Ops: slices.Values([]store.Op{op})})\n	}\n	return nil\n"},
 	}, search{seed: 17, match: `stale.*RowCache:true.*crashes`},

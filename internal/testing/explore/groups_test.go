@@ -21,7 +21,7 @@ func TestExploreGroups(t *testing.T) {
 
 var inGroups = []fault{
 	{"the coverage lacks the members of a group that are beyond the next event", []edit{
-		{"internal/engine/scheduler/coverage.go", "\tsched.inbox.coverKeyBatches(covered)\n", ""},
+		{"internal/engine/scheduler/commit.go", "\tsched.inbox.coverKeyBatches(covered)\n", ""},
 	}, search{seed: 5, groups: true, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestAJobCountsEachEventOnceIfItCrashesAmongEventsThatShareARecord"}},
 }

@@ -15,7 +15,7 @@ var revertedFixes = []fault{
 		{"internal/engine/keystate/store.go", ".beyond(", ".Beyond("},
 	}, search{seed: 79, combined: true, match: `CacheBudget:1 .*[23] inputs, .API:flow`, kind: "HANG"}, trial{}},
 	{"reverted: an owner continues on purged state", []edit{
-		{"internal/state/localcopy/logstart.go", "\t\tif l.isOpen && l.ended.Load() == nil {\n", "\t\tif l.isOpen && false {\n"},
+		{"internal/state/localcopy/lease.go", "\t\tif l.isOpen && l.ended.Load() == nil {\n", "\t\tif l.isOpen && false {\n"},
 		{"internal/state/commit/logend.go", "\tif err == nil && start >= end {\n", "\tif err == nil && start >= end && false {\n"},
 	}, search{seed: 93, combined: true, match: purgeRunning, kind: "OUTPUT"},
 		trial{concerns: theRecovery, foundBy: "TestAnOwnerStopsIfAllItsSnapshotsAreDeleted"}},

@@ -45,7 +45,7 @@ func TestPlantedBugsAreFound(t *testing.T) {
 			symptom: "differs from its query",
 		},
 		{
-			name: "events that cancel out are skipped", file: "internal/engine/call/keybatch.go",
+			name: "events that cancel out are skipped", file: "internal/engine/call/batch.go",
 			correct: "case c.BatchedEvents == 0:", faulty: "case true:",
 			symptom: "differs from its query",
 		},
