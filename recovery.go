@@ -1,6 +1,7 @@
 package persistence
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -119,7 +120,8 @@ func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found
 		return Snapshot{Key: key, SourceOffset: offsets.NoPosition}, false, fmt.Errorf("persistence: Recover: %w", err)
 	}
 
-	s := pollloop.Snapshot{Key: key, SourceOffset: offsets.NoPosition}
+	// The program may build its next key in the same buffer before it writes this state.
+	s := pollloop.Snapshot{Key: bytes.Clone(key), SourceOffset: offsets.NoPosition}
 	err = p.tracker.Recover(ctx, &s) // waits for loadForLookups
 	state.copyFrom(&s)
 	return state, s.Value != nil, p.markIfReleased(err)

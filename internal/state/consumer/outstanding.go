@@ -230,7 +230,7 @@ func (o *Outstanding) nextRecords(taken []*kgo.Record, max int) []*kgo.Record {
 
 		o.mu.next[index] = r.Offset + 1
 		if hasBackpressure {
-			c.bytes = int32(min(len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers), maxOutstandingBytes))
+			c.bytes = int32(OutstandingSize(r))
 			o.mu.tracked = append(o.mu.tracked, c)
 			o.mu.bytes += int(c.bytes)
 		} else if countsNow {
@@ -352,6 +352,17 @@ func (o *Outstanding) Unpolled() int {
 func (o *Outstanding) Full() bool {
 	_, full := o.oldestAndFull()
 	return full
+}
+
+// WouldBeFull reports whether that many outstanding records, of that total OutstandingSize, reach the limit. Unlike Full, it
+// also works without backpressure.
+func (o *Outstanding) WouldBeFull(records, bytes int) bool {
+	return records >= o.limit || bytes >= maxOutstandingBytes
+}
+
+// OutstandingSize returns the bytes with which a record counts toward the limit.
+func OutstandingSize(r *kgo.Record) int {
+	return min(len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers), maxOutstandingBytes)
 }
 
 // Len returns the number of records from the oldest outstanding one on, and since when there have been

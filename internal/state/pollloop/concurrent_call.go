@@ -16,7 +16,7 @@ import (
 
 // concurrentCall is the part of a Call that only a dispatcher needs.
 type concurrentCall struct {
-	dispatcher *dispatcher // runs the call
+	dispatcher *dispatcher    // runs the call
 	task       perkey.Task    // its Value is the Call
 	record     *kgo.Record    // nil once the call has begun
 	deferred   *deferredBatch // the batch that waits for earlier records, or nil; guarded by dispatcher.mu
@@ -36,11 +36,12 @@ func (c *Call) runAtomically(record *kgo.Record) error {
 	defer a.stopWatchingForConflicts()
 
 	isReplay, err := a.collect(record)
+	if isReplay {
+		a.warnOfReplay(err)
+		return c.finish()
+	}
 	if err != nil {
 		return err
-	}
-	if isReplay {
-		return c.finish()
 	}
 
 	if err := a.checkReads(); err != nil {

@@ -177,10 +177,11 @@ func (b *runnerBase) pollBegun(ctx context.Context) (all []*kgo.Record, err erro
 		ends[input] = t.inheritedProgress[input].EndOf(format.RecordBegun)
 	}
 
+	bytes := 0
 	defer t.Outstanding.ReadAhead(nil)
 	for !t.Outstanding.HasPolledBelow(ends) {
-		// No call is running yet, so nothing would ever make room. Poll beyond the limit instead.
-		if t.Outstanding.Full() {
+		// No call is running yet, so nothing would ever make room. Beyond the limit, poll only the inputs with begun records.
+		if t.Outstanding.WouldBeFull(len(all), bytes) {
 			t.Outstanding.ReadAhead(ends)
 		}
 
@@ -192,6 +193,9 @@ func (b *runnerBase) pollBegun(ctx context.Context) (all []*kgo.Record, err erro
 			return nil, err
 		}
 		all = append(all, records...)
+		for _, r := range records {
+			bytes += consumer.OutstandingSize(r)
+		}
 	}
 	return all, nil
 }

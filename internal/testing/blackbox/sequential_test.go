@@ -480,3 +480,79 @@ func TestTheSequentialLoopRefusesToDropTheRestOfAHalfDoneRecord(t *testing.T) {
 		})
 	}
 }
+
+// Nothing shows that the call of Process would have gone on to write an output, so the loop cannot refuse the record.
+func TestTheSequentialLoopNamesEachBegunRecordThatItSkips(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		count := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") }
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", count)
+
+		p := runSequentially(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
+			return errors.Join(count(m, r), emitText(m, r, "counted"))
+		})
+		require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
+		require.Len(t, p.log.Lines("level=WARN", "Process had begun", "are lost", "at offset 0"), 1)
+		require.Empty(t, p.log.Lines("this is expected"))
+	})
+}
+
+// The order at offset 1 is left unfinished between the prices at the offsets 0 and 2.
+func TestTheSequentialLoopWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		quote := func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "tea" {
+				return increment(m, r, "tea")
+			}
+			textOf(m, r, "tea")
+			return nil
+		}
+		produceKeys(w, 0, "tea order tea")
+		require.ErrorIs(t, startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "order" {
+				time.Sleep(5 * time.Second) // lets the second price commit first
+				return errInjected
+			}
+			return quote(m, r)
+		}).result(t), errInjected)
+
+		p := runSequentially(t, w, 3, quote)
+		require.Len(t, p.log.Lines("level=WARN", "reads a shared state after a later record", "state_key=tea"), 1)
+	})
+}
+
+func TestTheSearchForABegunRecordDoesNotPollTheWholeBacklogOfAnotherInput(t *testing.T) {
+	const olderRecords = 200
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+		second := addSecondInput(w)
+		earlier := time.Now().Add(-time.Minute)
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") })
+		for range olderRecords {
+			require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: second, Key: []byte("b"), Timestamp: earlier}).FirstErr())
+		}
+
+		var calls, callsUpToBegun atomic.Int64
+		start.run(t, w, 1, func(_ *persistence.Module, r *kgo.Record) error {
+			if n := calls.Add(1); string(r.Key) == "a" {
+				callsUpToBegun.Store(n)
+			}
+			return nil
+		}, persistence.MaxOutstandingRecords(10), persistence.Kafka(kgo.FetchMaxPartitionBytes(1000)))
+		require.Less(t, callsUpToBegun.Load(), int64(olderRecords))
+	})
+}
+
+func TestRecoverDoesNotKeepTheCallersKey(t *testing.T) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceKeys(w, 0, "ann")
+		start.run(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
+			key := []byte("ann")
+			from, _, fromErr := m.Recover(r.Context, key)
+			copy(key, "bob")
+			to, _, toErr := m.Recover(r.Context, key)
+			return errors.Join(fromErr, toErr, m.Write(r.Context, from.Update(r, []byte("-10")), to.Update(r, []byte("10"))))
+		})
+		require.Equal(t, map[string]string{"ann": "-10", "bob": "10"}, w.Values(0))
+	})
+}

@@ -219,7 +219,7 @@ var deliberate = []fault{
 		trial{concerns: theGroupCommit, foundBy: "TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput"}},
 	{"ProcessAtomically commits the writes of a failed call", []edit{
 		{"internal/state/pollloop/concurrent_call.go",
-			"a.collect(record)\n\tif err != nil {\n", "a.collect(record)\n\tif err != nil {\n\t\t_ = a.submit()\n"},
+			"\t}\n\tif err != nil {\n", "\t}\n\tif err != nil {\n\t\t_ = a.submit()\n"},
 	}, search{seed: 1923, combined: true, match: `Module.ProcessAtomically.*its handlers fail`, kind: "OUTPUT"},
 		trial{concerns: theGroupCommit, foundBy: "TestAFailedCallCommitsNothing"}},
 	{"ProcessAtomically commits a state before its call has returned", []edit{
