@@ -58,9 +58,9 @@ func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) err
 // If fn returns nil, the record is marked as processed. A submitted batch also finishes the record, whatever fn returns
 // afterwards, so fn must not write again after Submit. Batch.Through is rejected.
 //
-// After [ErrNotOwned], or any error that results from a rebalance or a shutdown, Process keeps running, and the record is
-// redelivered. Any other error, or a panic, stops Process with an error that names the record. The batches that fn has
-// written stay committed, and no later record with the same key has been passed to fn.
+// If fn fails because a rebalance or a shutdown has ended the ownership of the record's partition, as with [ErrNotOwned],
+// Process keeps running, and the record is redelivered. Any other error, or a panic, stops Process with an error that names
+// the record. The batches that fn has written stay committed, and no later record with the same key has been passed to fn.
 //
 // At a shutdown or revocation, Process waits up to [RevokeTimeout] for the running calls. In the first quarter of that time,
 // it still starts calls for records that later records have overtaken.

@@ -102,9 +102,9 @@ func (k *Key[K, S, U]) CancelTimer(name string) { k.key.CancelTimer(name) }
 // default wait, so a key can expire before an earlier, out-of-order event has arrived. Set [Source.Wait] if
 // events can be out of order.
 //
-// With [AnyOrder], upstream steps start to forward every advance of event time only after a member's first call
-// of ExpireAt. If the fold has processed other events before, an expiry that is due within two seconds of that
-// first call can be delayed by up to two seconds.
+// With [AnyOrder] and no timer function, upstream steps stop forwarding every advance of event time once the fold
+// has processed events without setting an expiry. They resume after a call of ExpireAt, so an expiry that is due
+// within two seconds of that call can be delayed by up to two seconds.
 func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 	if !at.IsZero() {
 		k.err = cmp.Or(k.err, k.step.CheckExpiry(at, k.arrival))

@@ -17,7 +17,7 @@ type Source[T any] struct {
 	// the values between steps, unless you replace it with [Stream.WithCodec]. The default is JSON, with these
 	// rules:
 	//
-	//   - A byte order mark is skipped. If several field names differ only in case, an exact match is
+	//   - A UTF-8 byte order mark is skipped. If several field names differ only in case, an exact match is
 	//     preferred.
 	//   - A field that is null is treated as omitted. If a record's whole value is null, T must be a pointer,
 	//     map or slice, or [Source.Tombstone] must be set.

@@ -76,11 +76,12 @@ type TableTopic[K comparable, V any] struct {
 // # Moved keys
 //
 // The producers may use any partitioner, but all records of a key must be in the same partition, unless you set
-// [TableTopic.NewestWins]. Without NewestWins, an operation that finds a key in a second partition stops the
-// job.
+// [TableTopic.NewestWins]. Without NewestWins, a stateful operation or a Lookup that finds a key in a second
+// partition stops the job.
 //
 // A moved key can also go unnoticed, because a step remembers at most 65,536 deletions, and only in memory. A
-// [Table.To] or [Table.Rows] that is called directly on the result of FromTable only logs a warning. "fencectl
+// [Table.To] or [Table.Rows] that is called on the result of FromTable, directly or through MapTable, only logs a
+// warning. "fencectl
 // repartition" does not repair moved keys, because it does not move the topic's records.
 //
 // # Missing rows

@@ -15,7 +15,8 @@ import (
 //
 // The sender's partitions write to a link at different speeds, so an event's time does not show that the earlier events have
 // arrived. Each of them therefore announces its own time to the link's partitions, and a receiver takes the lowest.
-// Invariant: the source time of a partition's later events is at least the time that the partition has announced.
+// Invariant: the source time of a partition's later events is at least the time that the partition has announced. An event's
+// source time is the time at which the sender's partition stood when it emitted the event.
 //
 // For example, a sender has two partitions, P0 and P1, and no grace period or delay. P1 has read its input up to 10:07, but bob's
 // timer for 10:03 has not committed yet. The receiver counts the window from 10:00 to 10:05, and reads these records:
@@ -36,7 +37,8 @@ import (
 //     window would close at offset 23.
 //
 // A receiver commits only the link's time. An owner that resumes at offset 24 knows 10:03, but not the time of P0. So it reads
-// the link backward, and finds 10:06 at offset 23 (chain.Receiver). In case that fails, senders also repeat an unchanged time.
+// the link backward, and finds 10:06 at offset 23 (chain.Receiver). That record may have been deleted, so senders also
+// repeat an unchanged time.
 
 // Target is a link as one sender sees it.
 type Target struct {

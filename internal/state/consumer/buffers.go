@@ -35,8 +35,9 @@ import (
 // buffers soon hold 96 MiB. So the partitions take turns: awaitTurn stops the Poller at about 20 unfinished batches, and lets it poll
 // again when a partition has finished its batch. Meanwhile the broker rotates the partitions of the fetch session.
 //
-// A delayed poll also delays the partitions with live traffic, and calls that wait for I/O need many partitions at once. That is why
-// maxPollDelay is short. A member that processes less than one fetch in that time still ends up with a batch for each partition.
+// maxPollDelay is short, because a delayed poll also delays the partitions with live traffic. And if the program waits for I/O in
+// each call, it is fast only while many partitions have records. The price is that a very slow member gets more than it has finished
+// at each of these polls, and so still ends up with a batch for each partition.
 
 const (
 	// maxBufferedBytes is the most that an input takes from the budget. It is twice maxFetchMemory, so that a handler

@@ -76,13 +76,13 @@ func (a concurrentAtomicCall) isConcurrent() bool { return a.call.dispatcher.slo
 // checkReads checks the states that the function has read but not written, and remembers them for the earlier records that
 // are still unfinished.
 func (a concurrentAtomicCall) checkReads() error {
-	if !a.isConcurrent() {
-		return nil
-	}
-
 	d := a.call.dispatcher
 	for _, state := range a.states {
 		if !state.wasRead || state.isWritten {
+			continue
+		}
+		if !a.isConcurrent() {
+			a.warnIfOvertaken(state)
 			continue
 		}
 

@@ -10,13 +10,13 @@
 //
 //	the input          offsets 10 to 59
 //	the snapshot log   offsets 0 to 99, with bob's tombstone, whose source offset is 43;
-//	                   the last snapshot has the committable offset 40 in a header
+//	                   a header of the last snapshot repeats the offset 40 that committed with it
 //	the commit         offset 40; its metadata says that the log ends at 100, and that a replay needs 1 tombstone
 //
 // With the default choices, the next takeover decides as follows:
 //
 //	   what has happened since           Decide compares           mismatch             result
-//	1  nothing                           end 100, 1 tombstone      none                 resume at 40
+//	1  nothing                           end 100, recorded 100     none                 resume at 40
 //	2  the group's offset has expired    no offset, header 40      OffsetMissing        resume at 40
 //	3  a tool has set the offset to 50   offset 50, header 40      OffsetAhead          fail
 //	4  the snapshot log was truncated    end 90, recorded 100      SnapshotsTruncated   fail
@@ -29,7 +29,7 @@
 //
 // Decide asks for each read of the snapshot log by returning an incomplete Plan. In row 1, it asks only for the tombstones
 // (NeedTombstones). In rows 2 and 3, the commit's metadata is gone, so it first asks for a scan of the whole log (NeedScan).
-// The scan finds the committable offset, and a copy of the count in another header.
+// The scan finds the header with the offset 40, and a copy of the count in another header.
 //
 // The subfolders have the same checks for use outside a member.
 package reconcile

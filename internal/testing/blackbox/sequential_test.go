@@ -498,8 +498,8 @@ func TestTheSequentialLoopNamesEachBegunRecordThatItSkips(t *testing.T) {
 }
 
 // The order at offset 1 is left unfinished between the prices at the offsets 0 and 2.
-func TestTheSequentialLoopWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+func TestOneCallAtATimeWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
+	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
 		quote := func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "tea" {
 				return increment(m, r, "tea")
@@ -516,7 +516,7 @@ func TestTheSequentialLoopWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T
 			return quote(m, r)
 		}).result(t), errInjected)
 
-		p := runSequentially(t, w, 3, quote)
+		p := start.run(t, w, 3, quote, persistence.MaxConcurrentCalls(1))
 		require.Len(t, p.log.Lines("level=WARN", "reads a shared state after a later record", "state_key=tea"), 1)
 	})
 }
@@ -554,5 +554,21 @@ func TestRecoverDoesNotKeepTheCallersKey(t *testing.T) {
 			return errors.Join(fromErr, toErr, m.Write(r.Context, from.Update(r, []byte("-10")), to.Update(r, []byte("10"))))
 		})
 		require.Equal(t, map[string]string{"ann": "-10", "bob": "10"}, w.Values(0))
+	})
+}
+
+// The function fails before it shows that the credit is missing.
+func TestAnErrorDoesNotMakeTheSequentialLoopDropAHalfDoneRecord(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		debit := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") }
+		produceKeys(w, 0, "a")
+		leaveBegun(t, w, "a", debit)
+
+		p := startSequential(w, func(m *persistence.Module, r *kgo.Record) error { return errors.Join(debit(m, r), errInjected) })
+		w.Eventually("the record has failed or committed", func() bool { return p.hasEnded() || w.Committed(0).Offset == 1 })
+		err := p.stop(t)
+		require.ErrorIs(t, err, errInjected)
+		require.ErrorContains(t, err, "half done after Process")
+		require.Zero(t, w.Committed(0).Offset)
 	})
 }

@@ -2,7 +2,8 @@
 // others are unsettled. It does no I/O.
 //
 // A flow skips the records up to the source offset in a key's snapshot. That fails for a link, because the events of a pack share
-// an offset, and a step takes them in the order of their times. For example, a step counts each key's events, and has read this:
+// an offset, and may take effect in different transactions. For example, a step with InOrder counts each key's events in the order
+// of their times, and has read this:
 //
 //	offset    7, a pack                           8, a pack   9
 //	record    ann 10:01   ann 10:09   bob 10:02   bob 10:03   announces 10:05

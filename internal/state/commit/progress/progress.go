@@ -6,25 +6,26 @@
 // The invariant: a record is listed as finished no earlier than its last batch commits, and no later than any batch of a later
 // record of its key commits. At most one redelivered record of each key has therefore had an effect, and no later record of the key has.
 //
-// For example, under Process, bob's balance is 0, and a slow call for ann holds the committed offset at 40:
+// For example, a function under Process counts each key's visits by day. The state "day/bob" names bob's current day, which is
+// Monday. A slow call for ann holds the committed offset at 40:
 //
-//	offset   key   event         its call                          status in the list
-//	40       ann   deposit 10    is running, and has not written   unstarted
-//	41       bob   withdraw 50   has declined, without a write     finished
-//	42       bob   deposit 80    has written 80, and returned      finished
-//	43       cat   deposit 20    has written 20, and is running    begun
-//	44       ann   withdraw 5    waits for the call for 40         unstarted
+//	offset   key   event      its call                                status in the list
+//	40       ann   visit      is running, and has not written         unstarted
+//	41       bob   visit      has written monday/bob, and returned    finished
+//	42       bob   next day   has written day/bob, and returned       finished
+//	43       cat   visit      has written monday/cat, and is running  begun
+//	44       ann   visit      waits for the call for 40               unstarted
 //
-// Suppose that the owner crashes now. Offset 40 alone does not show that 41 was declined. If the next owner repeated 41, the call
-// would find the balance 80, and book the withdrawal. With the list, the next owner skips 41 and 42, and gets 40, 43 and 44 again.
-// Of these three records, only 43 has had an effect. By the invariant, 41 was listed no later than in the commit of bob's 80.
+// Suppose that the owner crashes now. If the next owner repeated 41, the call would find Tuesday in day/bob. The state tuesday/bob
+// does not contain the visit, so it would count on both days. With the list, the next owner skips 41 and 42, and gets 40, 43 and 44
+// again. Of these three records, only 43 has had an effect. By the invariant, 41 was listed no later than in the commit of day/bob.
 //
 // The list stores runs of equal statuses, and omits the unstarted records at its end. It changes like this:
 //
-//	                            Start   Runs
-//	as in the table             40      unstarted below 41, finished below 43, begun below 44
-//	Mark, when 40 finishes      40      finished below 43, begun below 44
-//	Advance, to commit 43       43      begun below 44
+//	                                 Start   Runs
+//	as in the table                  40      40 unstarted, 41 to 42 finished, 43 begun
+//	Mark, when 40 finishes           40      40 to 42 finished, 43 begun
+//	Advance, to the new offset 43    43      43 begun
 //
 // A commit has limited room for the list. The first list above needs 8 bits for its runs (format.RunBits), and 1,000 finished
 // records in a row need only 20. Forecast bounds the size before another record starts, and format.Progress has the encoding.

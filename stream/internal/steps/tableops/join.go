@@ -45,8 +45,8 @@ import (
 // If the step kept only the latest answer, Bern would replace Rome, and bob's order would keep ann's city. With an answer for each
 // subscription, any interleaving ends with Rome. An answer that arrives before its order is kept until the order follows.
 //
-// If Bern arrives between the order and Rome, the step first emits the order's previous row with Bern. Waiting for subscription 9
-// would hide ann's move from a lookup whose barrier has already passed that change.
+// If Bern arrives between the order and Rome, the step first emits the order's previous row with Bern. A downstream Lookup may
+// already have been promised all changes up to ann's move, so that change cannot wait for subscription 9.
 //
 // The folds here call the user's functions and codecs. The states and their decisions are in package rows, in its join.go.
 
