@@ -16,7 +16,7 @@ import (
 // The sender's partitions write to a link at different speeds, so an event's time does not show that the earlier events have
 // arrived. Each of them therefore announces its own time to the link's partitions, and a receiver takes the lowest.
 // Invariant: the source time of a partition's later events is at least the time that the partition has announced. An event's
-// source time is the time at which the sender's partition stood when it emitted the event.
+// source time is the time that its partition of the sender had reached with that event.
 //
 // For example, a sender has two partitions, P0 and P1, and no grace period or delay. P1 has read its input up to 10:07, but bob's
 // timer for 10:03 has not committed yet. The receiver counts the window from 10:00 to 10:05, and reads these records:
