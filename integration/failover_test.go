@@ -5,8 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -229,7 +227,7 @@ func (f *failover) keepDrainedState(w *kit.Env) {
 	require.NotContains(w, countEvents(w, nil), "old-0")
 
 	_, notes := previewCopy(w, "end")
-	require.NotContains(w, notes, "could be skipped")
+	require.NotRegexp(w, "no snapshot is as new|a later commit", notes) // the translated offsets can still be below the end
 	copyState(w, "end")
 	f.requireContinues(w, maps.Clone(f.sent))
 }
@@ -238,17 +236,11 @@ func (f *failover) keepDrainedState(w *kit.Env) {
 func (f *failover) keepState(w *kit.Env) {
 	require.NotContains(w, countEvents(w, nil), "old-0")
 
-	resumeAt := "translated"
+	resumeAt := fromFailoverGuide(w, `--resume-at (\w+) --dry-run`)
 	_, notes := previewCopy(w, resumeAt)
-	var advised []time.Time
-	for _, match := range regexp.MustCompile(`could be skipped.* pass --resume-at (\S+)`).FindAllStringSubmatch(notes, -1) {
-		at, err := time.Parse(time.RFC3339, match[1])
-		require.NoError(w, err)
-		advised = append(advised, at)
-	}
-	require.True(w, len(advised) > 0 || !f.way.hasLaggingState, "there was no warning")
-	if len(advised) > 0 {
-		resumeAt = slices.MinFunc(advised, time.Time.Compare).Format(time.RFC3339Nano)
+	require.NotContains(w, notes, "pass --resume-at", "the guide's choice needs no correction")
+	if f.way.hasLaggingState {
+		require.Contains(w, notes, "instead of the translated offset")
 	}
 
 	rows := copyState(w, resumeAt)
@@ -314,7 +306,7 @@ func copyState(w *kit.Env, resumeAt string) []copiedPartition {
 // runGuidesCopy runs the guide's command, with mode in the place of --dry-run.
 func runGuidesCopy(w *kit.Env, resumeAt, mode string) ([]copiedPartition, string) {
 	fill := strings.NewReplacer("--brokers HOST:PORT", "-o json", "--group orders", "--group "+w.Group, "--input orders", "--input "+w.Input,
-		"--prefix orders", "--prefix "+w.Prefix, "orders-state", w.State, "translated", resumeAt, "--dry-run", mode)
+		"--prefix orders", "--prefix "+w.Prefix, "orders-state", w.State, "cautious", resumeAt, "--dry-run", mode)
 	command := fill.Replace(fromFailoverGuide(w, `(?m)^ +fencectl (copy-state .*)`))
 	printed, notes := fencectl(w)(0, strings.Fields(command)...)
 	w.Log(command + "\n" + printed + notes)

@@ -32,14 +32,18 @@ Each new input needs the partition count and the partitioner of the old input.
   end         the service has processed all events, and the new input is their mirror
   translated  the offsets that the group has for the new input, such as those that a
               mirror has synced. They usually lag, so some events count twice
-  a time      the first event with that timestamp or a later one
+  cautious    like translated, but earlier in each partition whose snapshots may lack
+              events before that offset. Use this after an unplanned failover
+  preserved   the offsets in the snapshots, if the mirror preserves offsets
+  a time      the first event with that timestamp or a later one, in every partition
 An input that is still the same topic, with the same topic ID, keeps its offset. Under
 InOrder, an event of a new input can overtake a waiting event with the same time.
 
 The table shows when each partition's newest snapshot was written, and the timestamp of
 the event at which the service resumes. Warnings name the partitions in which events
-could be skipped, and do not change the exit status. Start with --dry-run, which changes
-nothing and works while the service is running. The copy requires an empty group.
+could be skipped, or which leave their translated offsets. They do not change the exit
+status. Start with --dry-run, which changes nothing and works while the service is
+running. The copy requires an empty group.
 
 The old snapshot topic is never changed. Pass a --timeout that suits the size of the
 state. If the command is killed or times out, run it again to resume. The service cannot
@@ -54,8 +58,9 @@ ACLs: those of the service in both clusters, and Create on the new snapshot topi
 	optional:      []string{"to-input", "to-brokers", "to-command-config", "resume-at", "reset-time", "dry-run", "transaction-timeout"},
 	severalInputs: true,
 	usages: map[string]string{
-		"input":   "all inputs of the service, separated by commas, with the primary input first",
-		"dry-run": "show what would be copied, and change nothing",
+		"input":     "all inputs of the service, separated by commas, with the primary input first",
+		"resume-at": "where each new input resumes: one of the names above, or a time such as 2027-01-04T09:00:00Z",
+		"dry-run":   "show what would be copied, and change nothing",
 	},
 	run: runCopyState,
 }
@@ -71,8 +76,9 @@ type copyStateSettings struct {
 func setResumeAt(s *settings, value string) error {
 	at, err := time.Parse(time.RFC3339, value)
 	isTime := err == nil && at.Unix() >= 0 // to the brokers, a negative timestamp means the start or the end
-	if !isTime && !slices.Contains([]string{copystate.Start, copystate.End, copystate.Translated}, value) {
-		return errors.New("must be start, end, translated, or a time since 1970 such as 2027-01-04T09:00:00Z")
+	names := []string{copystate.Start, copystate.End, copystate.Translated, copystate.Cautious, copystate.Preserved}
+	if !isTime && !slices.Contains(names, value) {
+		return errors.New("must be start, end, translated, cautious, preserved, or a time since 1970 such as 2027-01-04T09:00:00Z")
 	}
 	s.copyState.resumeAt = value
 	return nil

@@ -111,7 +111,7 @@ func TestACopyRefusesWrongTopicsBeforeAnyChange(t *testing.T) {
 
 		s.CreateTopic("wide", 2, nil)
 		s.expectRefusal("--to-input wide --resume-at start", "wide has 2 partitions, but state has 1")
-		s.expectRefusal("--to-input moved", "--resume-at start, end, translated or a time")
+		s.expectRefusal("--to-input moved", "choose its first event that the state lacks with --resume-at")
 		s.expectRefusal("--resume-at start", "applies to no input")
 		s.expectRefusal("--to-input moved --resume-at translated --to-snapshots state", "never changes")
 		s.put("moved", 0, "a", "")
@@ -215,9 +215,9 @@ func TestACopyOnAMirrorShowsTheTimesAndWarnsOfSkippedEvents(t *testing.T) {
 
 		printed = s.call(exitOK, s.copyCommand("--resume-at end --dry-run -o json"))
 		require.Contains(s, printed, `"offset":3,"may_skip":true}`)
-		require.Contains(s, printed, "offsets 2 to 2 of visits could be skipped")
+		require.Contains(s, printed, "offsets 1 to 2 of visits could be skipped, because no snapshot is as new as the event at offset 2")
 
-		require.NotContains(s, s.copyState("--resume-at "+written.Format(time.RFC3339)), "warning")
+		require.Contains(s, s.copyState("--resume-at "+written.Format(time.RFC3339)), "offsets 1 to 1 of visits could be skipped")
 		s.serve()
 		s.expect("out", "a 1", "a 2", "a 3")
 	})
@@ -250,7 +250,7 @@ func sequentialCounter(ctx context.Context, m *persistence.Module) error {
 }
 
 // The service was catching up, so all events are older than the newest snapshot.
-func TestTheTimeInAWarningResumesBeforeTheEventsThatTheMirroredStateLacks(t *testing.T) {
+func TestTheAdviceInAWarningResumesBeforeTheEventsThatTheMirroredStateLacks(t *testing.T) {
 	withService(t, sequentialCounter, func(s *operatedService) {
 		s.process(0)
 		mirrored := len(s.Read("state", 0))
@@ -265,7 +265,7 @@ func TestTheTimeInAWarningResumesBeforeTheEventsThatTheMirroredStateLacks(t *tes
 			flag = advice.FindStringSubmatch(printed)[1]
 		}
 
-		require.NotContains(s, s.copyState(flag), "warning")
+		require.NotContains(s, s.copyState(flag), "could be skipped")
 		s.serve()
 		s.expect("out", "a 1", "a 2", "a 3", "a 2", "a 3")
 	})
@@ -314,7 +314,7 @@ func TestAWarningOfNewerEventsDoesNotHideThatAFlowMayHaveLagged(t *testing.T) {
 
 		printed := s.call(exitOK, s.copyCommand("--resume-at translated --dry-run"))
 		require.Contains(s, printed, "no snapshot is as new")
-		require.Contains(s, printed, "If the flow was lagging")
+		require.Contains(s, printed, "If the service was lagging")
 	})
 }
 

@@ -18,6 +18,8 @@ const (
 	Start      = "start"
 	End        = "end"
 	Translated = "translated"
+	Cautious   = "cautious"
+	Preserved  = "preserved"
 )
 
 // Row describes one partition of one new input.
@@ -34,8 +36,8 @@ type Row struct {
 
 type position struct {
 	Row
-	choice       string // see format.StateCopy.ResumeAt
-	firstInDoubt int64  // see format.StateCopy
+	choice       string // Config.ResumeAt, or empty if the input keeps its offset
+	firstInDoubt int64  // what the commit keeps of the estimate, for a later run
 	inherited    string // the metadata of the old input's commit, if it describes the old snapshots
 }
 
@@ -51,13 +53,13 @@ func (p *Plan) Rows() (rows []Row) {
 
 func (p *Plan) chooseOffsets(ctx context.Context) error {
 	for i := range p.new.inputs {
-		p.stays = append(p.stays, slices.ContainsFunc(p.partitions, func(part *partition) bool { return p.showsThatInputStays(part, i) }))
+		p.stays = append(p.stays, p.inputStays(i))
 	}
 	replaced := slices.Index(p.stays, false)
 	switch {
 	case replaced >= 0 && p.cfg.ResumeAt == "":
-		return refuse("the snapshots' offsets do not apply to %s: choose its first event that the state lacks, with --resume-at start, end, translated or a time",
-			p.new.Inputs[replaced])
+		return refuse("the snapshots' offsets do not apply to %s: choose its first event that the state lacks with --resume-at, "+
+			"which fencectl help copy-state explains", p.new.Inputs[replaced])
 	case replaced < 0 && p.cfg.ResumeAt != "":
 		return refuse("--resume-at %s applies to no input, because the snapshots were made from these very topics, which keep their offsets: "+
 			"check --brokers and --to-input, or leave out --resume-at", p.cfg.ResumeAt)
@@ -76,6 +78,24 @@ func (p *Plan) chooseOffsets(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// inputStays reports whether all that the service has stored for an input was made from the new input itself. One partition
+// does not show that: a start on a mirror can commit for an empty partition before it fails on the others.
+func (p *Plan) inputStays(input int) bool {
+	stays := false
+	for _, part := range p.partitions {
+		meta, _ := format.ParseMetadata(p.new.commits[part.id][input].Metadata)
+		stored := part.summary.Input(input, p.old.Inputs[input])
+		hasUsedInput := meta.Input != "" || stored.Committable >= 0 || stored.Source >= 0
+		switch {
+		case p.showsThatInputStays(part, input):
+			stays = true
+		case hasUsedInput:
+			return false
+		}
+	}
+	return stays
 }
 
 // showsThatInputStays reports whether a partition's state was made from the new input itself, and not from another topic of that name.
@@ -125,17 +145,26 @@ func (p *Plan) choosePosition(ctx context.Context, part *partition, input int) (
 	if err != nil {
 		return in, err
 	}
+	var e estimate
 	if p.stays[input] {
 		in.Offset, err = p.keptOffset(part, input, processed, start)
-	} else {
+	} else if e, err = p.estimate(ctx, part, input); err == nil {
 		in.choice = p.cfg.ResumeAt
-		in.Offset, err = p.newOffset(ctx, part, input, start, end)
+		in.Offset, err = p.newOffset(ctx, part, input, e, start, end)
 	}
 	if err != nil {
 		return in, err
 	}
+
+	// Another choice would move the other partitions too, so these two take the nearest offset that exists.
+	if in.choice == Cautious || in.choice == Preserved {
+		if in.Offset < start {
+			p.warnOfSkip(&in, "events at offsets %d to %d of %s are deleted, so any of them that the state lacks are skipped", in.Offset, start-1, in.Input)
+		}
+		in.Offset = min(max(in.Offset, start), end)
+	}
 	if in.Offset < start || in.Offset > end {
-		return in, refuse("partition %d of %s would resume at offset %d, but has only offsets %d to %d: choose another --resume-at, "+
+		return in, refuse("partition %d of %s would resume at offset %d, but has only offsets %d to %d: pass --resume-at cautious, "+
 			"or run fencectl verify if the input stays", part.id, topic.Topic, in.Offset, start, end)
 	}
 
@@ -146,7 +175,12 @@ func (p *Plan) choosePosition(ctx context.Context, part *partition, input int) (
 	if err != nil || p.stays[input] {
 		return in, err
 	}
-	err = p.warnOfSkips(ctx, part, input, processed, &in)
+
+	in.firstInDoubt = e.toKeep(in)
+	if err := p.compareWithEstimate(ctx, input, e, &in); err != nil {
+		return in, err
+	}
+	err = p.warnOfUnprocessedOldEvents(ctx, input, processed, &in)
 	return in, err
 }
 
@@ -190,30 +224,43 @@ func (p *Plan) keptOffset(part *partition, input int, processed, start int64) (i
 }
 
 // newOffset applies Config.ResumeAt to an input whose log has the given range.
-func (p *Plan) newOffset(ctx context.Context, part *partition, input int, start, end int64) (offset int64, err error) {
+func (p *Plan) newOffset(ctx context.Context, part *partition, input int, e estimate, start, end int64) (int64, error) {
 	commit, name := p.new.commits[part.id][input], p.new.Inputs[input]
 	meta, _ := format.ParseMetadata(commit.Metadata)
+	isRepeated := p.isEarlierRun(meta) && meta.Copy.ResumeAt == p.cfg.ResumeAt && meta.Copy.OldEnd == part.scannedTo
 
 	switch p.cfg.ResumeAt {
 	case Start:
 		return start, nil
 	case End:
 		// A later run must not skip the events that have arrived since the first, unless the old snapshots have advanced too.
-		if p.isEarlierRun(meta) && meta.Copy.ResumeAt == End && meta.Copy.OldEnd == part.scannedTo {
+		if isRepeated {
 			return commit.Offset, nil
 		}
 		return p.offsetAt(ctx, name, part.id, wire.LogEnd)
-	case Translated:
-		switch {
-		case p.isEarlierRun(meta) && meta.Copy.ResumeAt != Translated:
-			err = refuse("an earlier copy has replaced the translated offsets of %s: pass a time as --resume-at", name)
-		case commit.Offset < 0 && start == end:
-			return start, nil
-		case commit.Offset < 0:
-			err = refuse("group %s has no translated offset for partition %d of %s: pass a time as --resume-at, "+
-				"or set that offset with kafka-consumer-groups.sh", p.cfg.Group, part.id, name)
+	case Preserved:
+		// The earlier run may have taken the offset from a commit that its lock has replaced.
+		if isRepeated {
+			return commit.Offset, nil
 		}
-		return commit.Offset, err
+		if stored := p.storedOffset(part, input); stored >= 0 {
+			return stored, nil
+		}
+		return start, nil
+	case Translated, Cautious:
+		hasNothingToRepeat := part.last == nil || start == end
+		switch {
+		case e.translated < 0 && hasNothingToRepeat:
+			return start, nil
+		case e.translated < 0:
+			return 0, refuse("group %s has no translated offset for partition %d of %s: set that offset to the first event that the state lacks, "+
+				"with kafka-consumer-groups.sh --reset-offsets --topic %[3]s:%[2]d", p.cfg.Group, part.id, name)
+		case p.cfg.ResumeAt == Cautious:
+			return e.cautious, nil
+		case p.isEarlierRun(meta) && meta.Copy.ResumeAt != Translated:
+			return 0, refuse("an earlier copy has replaced the translated offsets of %s: pass --resume-at cautious", name)
+		}
+		return e.translated, nil
 	}
 
 	at, err := time.Parse(time.RFC3339, p.cfg.ResumeAt)
@@ -221,6 +268,28 @@ func (p *Plan) newOffset(ctx context.Context, part *partition, input int, start,
 		return 0, err
 	}
 	return p.offsetAt(ctx, name, part.id, at.UnixMilli())
+}
+
+// storedOffset returns the offset that the service itself has stored for a partition: its commit if it has run on the new input,
+// or else the offset in its snapshots. It is negative if there is neither.
+func (p *Plan) storedOffset(part *partition, input int) int64 {
+	commit := p.new.commits[part.id][input]
+	meta, _ := format.ParseMetadata(commit.Metadata)
+	if !p.isEarlierRun(meta) && meta.Input == format.TopicID(p.new.inputs[input].ID) {
+		return commit.Offset
+	}
+	return p.containedOffset(part, input)
+}
+
+// containedOffset returns the offset of the old input below which the snapshots contain every event. It is negative if they show none.
+func (p *Plan) containedOffset(part *partition, input int) int64 {
+	// A blocking write commits before its record is finished, so the checkpoint can be behind the records that the state contains.
+	// But the highest source offset does not prove that the earlier records are finished.
+	contained := part.summary.Input(input, p.old.Inputs[input]).Committable
+	for part.sourcesAhead[inputOffset{input, max(contained, 0)}] && !part.omitsLastTransaction {
+		contained = max(contained, 0) + 1
+	}
+	return contained
 }
 
 // offsetAt returns the offset of a new input's first event from a timestamp on, or else its end.

@@ -23,7 +23,7 @@ import (
 type Config struct {
 	Group    string
 	Old, New Topics // they have the same number of inputs
-	// ResumeAt is Start, End, Translated or a time in RFC 3339. It is empty if the operator has not chosen a position.
+	// ResumeAt is Start, End, Translated, Cautious, Preserved or a time in RFC 3339. It is empty if the operator has not chosen a position.
 	ResumeAt   string
 	ResetsTime bool
 

@@ -6,111 +6,206 @@ import (
 	"slices"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file looks for signs that the state lacks events which the service will never read.
+// This file estimates which events of a new input the state lacks, and warns if the service would resume elsewhere.
+//
+// Invariant: a partition's estimate depends only on that partition, and no warning advises one position for all partitions.
+// A time that suits one partition would skip the backlog of a lagging partition, or repeat days of a busy partition.
 //
 // A mirror syncs the metadata of a commit together with its translated offset. The numbers in that metadata are those of the old
-// cluster, like the numbers in the mirrored snapshots. Suppose that the metadata says offset 1,050, the newest snapshot says 1,000, and
-// the translated offset is 300. The state then lacks up to 50 events, so only an offset of 250 or less is sure to skip nothing.
+// cluster, like the numbers in the mirrored snapshots. For a loop, their difference is the most events that the state can lack:
+//
+//	partition          commit   snapshots   translated   cautious
+//	0, current          1,050       1,000          300        250   the mirror may lack the snapshots of 50 events
+//	1, lagging            700         700           10         10   its backlog is older than its snapshots, and is still read
+//	2, quiet for days     403         400           90         87   3 events may have changed no state, and are read again
+//
+// The command cannot tell partition 2 from partition 0. A flow's commit has no offset of the old cluster, so the command compares
+// event times instead, and looks for events that are newer than the newest snapshot.
 
-func (p *Plan) warnOfSkips(ctx context.Context, part *partition, input int, processed int64, in *position) (err error) {
-	warnings := len(p.Warnings)
-	if in.firstInDoubt, err = p.compareWithSyncedCommit(ctx, part, input, in); err != nil {
-		return err
-	}
-	if err := p.warnOfEventsBeforeOffset(ctx, part, input, in); err != nil {
-		return err
-	}
-	if err := p.warnOfUnprocessedOldEvents(ctx, part, input, processed); err != nil {
-		return err
-	}
-	in.MaySkip = len(p.Warnings) > warnings
+// estimate is what the command knows about the events that the state contains, for one partition of one new input.
+type estimate struct {
+	translated int64 // the group's offset, or -1
+	cautious   int64 // the first offset in doubt, which is at most translated; -1 if there is no translated offset
+	newer      int64 // the first offset in doubt whose event is newer than all snapshots, or -1
 
-	if p.trustsUncheckedOffset(part, input, in) {
-		in.MaySkip = true
-		if in.firstInDoubt < 0 {
-			in.firstInDoubt = in.Offset // tells a later run to repeat the warning
+	reason      string // why the events from cautious on are in doubt
+	isUnchecked bool   // the state can lack events before cautious, without any sign of that
+}
+
+func (p *Plan) estimate(ctx context.Context, part *partition, input int) (e estimate, err error) {
+	commit := p.new.commits[part.id][input]
+	meta, hasState := format.ParseMetadata(commit.Metadata)
+	e = estimate{translated: commit.Offset, cautious: commit.Offset, reason: "they follow the group's offset"}
+
+	// Timestamps depend on the producers' clocks, so they do not overrule what offsets or an earlier run have settled.
+	isSettled := true
+	switch {
+	case p.isEarlierRun(meta):
+		e = keptEstimate(commit.Offset, meta.Copy)
+	case p.showsThatInputStays(part, input):
+		e.translated = p.storedOffset(part, input)
+		e.cautious = e.translated
+	case hasState:
+		isSettled = meta.Progress != ""
+		err = p.compareWithSyncedCommit(ctx, part, input, meta, &e)
+	default:
+		isSettled = false
+	}
+	if err != nil {
+		return e, err
+	}
+
+	var from int64
+	if isSettled {
+		from = e.cautious
+	}
+	if e.newer, err = p.firstNewerEvent(ctx, part, input, from); e.newer >= 0 {
+		e.cautious = min(e.cautious, e.newer)
+	}
+	return e, err
+}
+
+// compareWithSyncedCommit lowers e.cautious if the commit that the mirror has synced is ahead of the mirrored snapshots.
+func (p *Plan) compareWithSyncedCommit(ctx context.Context, part *partition, input int, synced format.Metadata, e *estimate) error {
+	progress, hasOffset := format.ParseProgress(synced.Progress)
+	stored := part.summary.Input(input, p.old.Inputs[input])
+
+	// Event time serves in the place of an offset, unless an event was still unfinished.
+	hasEventTime := synced.StreamTime > 0 && stored.Source < stored.Committable
+	e.isUnchecked = !hasOffset && !hasEventTime && e.translated > 0
+
+	lacking := progress.Start - max(p.containedOffset(part, input), 0)
+	switch {
+	case lacking > 0:
+		e.cautious = max(e.translated-lacking, 0)
+	case synced.StreamTime > stored.StreamTime:
+		atStoredTime, err := p.offsetAt(ctx, p.new.Inputs[input], part.id, max(stored.StreamTime, 0))
+		if err != nil {
+			return err
 		}
-		p.warnOnce(fmt.Sprintf("a flow's commits do not show whether the mirror has all of its snapshots. If the flow was lagging behind %s, "+
-			"events could be skipped: pass as --resume-at the time of the oldest NEWEST SNAPSHOT, less that lag", in.Input))
+		e.cautious = min(atStoredTime, e.translated)
+	default:
+		return nil
+	}
+	e.reason = "the group's offset belongs to a later commit than the newest snapshot"
+	return nil
+}
+
+// firstNewerEvent returns the offset of the first event from an offset on that is newer than all snapshots, or -1.
+// It passes over events with future timestamps if an older event follows them, because they can have arrived at any time.
+func (p *Plan) firstNewerEvent(ctx context.Context, part *partition, input int, from int64) (int64, error) {
+	var newestSnapshot time.Time
+	if part.last != nil {
+		newestSnapshot = part.last.Timestamp
+	}
+	listed, err := p.offsetAt(ctx, p.new.Inputs[input], part.id, max(newestSnapshot.UnixMilli()+1, 0))
+	if err != nil {
+		return -1, err
+	}
+
+	first, now := int64(-1), time.Now()
+	err = p.new.Client.ReadCommittedFrom(ctx, p.new.inputs[input], part.id, max(from, listed), func(r *kgo.Record) bool {
+		if !r.Timestamp.After(newestSnapshot) {
+			first = -1
+			return true
+		}
+		if first < 0 {
+			first = r.Offset
+		}
+		return r.Timestamp.After(now)
+	})
+	return first, err
+}
+
+// toKeep returns format.StateCopy.FirstInDoubt, from which a later run restores the estimate after the lock has replaced the synced commit.
+func (e estimate) toKeep(in position) int64 {
+	if followsGroup(in.choice) && in.Offset == e.cautious && !e.isUnchecked {
+		return -1
+	}
+	return e.cautious
+}
+
+// keptEstimate is the reverse of toKeep. offset is where the earlier run has let the service resume.
+func keptEstimate(offset int64, run format.StateCopy) estimate {
+	e := estimate{translated: run.FirstInDoubt, cautious: run.FirstInDoubt, reason: "an earlier run has found them in doubt"}
+	e.isUnchecked = run.FirstInDoubt >= 0 // the commit does not say which kind of doubt remains
+	if followsGroup(run.ResumeAt) {
+		e.translated = offset
+		if run.FirstInDoubt < 0 {
+			e.cautious = offset
+		}
+	}
+	return e
+}
+
+// followsGroup reports whether a value of Config.ResumeAt relies on the translated offsets.
+func followsGroup(choice string) bool { return choice == Translated || choice == Cautious }
+
+// compareWithEstimate warns of each difference between the chosen offset and the estimate.
+func (p *Plan) compareWithEstimate(ctx context.Context, input int, e estimate, in *position) error {
+	if e.isUnchecked && followsGroup(in.choice) {
+		in.MaySkip = true
+		p.warnOnce(fmt.Sprintf("the group's commits do not show whether the mirror has all snapshots. If the service was lagging behind %s, "+
+			"events could be skipped: for each lagging partition, subtract its lag from its NEWEST SNAPSHOT. If the result is before its EVENT TIME, "+
+			"set its offset to the result, with kafka-consumer-groups.sh --reset-offsets --topic %[1]s:PARTITION --to-datetime", in.Input))
+	}
+
+	inDoubt, reason, advice := e.cautious, e.reason, "pass --resume-at cautious"
+	if e.translated < 0 {
+		inDoubt, advice = e.newer, "set each partition's offset with kafka-consumer-groups.sh, and then use --resume-at translated"
+	}
+	if inDoubt < 0 {
+		return nil
+	}
+	explainsDifference := e.newer == inDoubt || (inDoubt == e.translated && e.newer < in.Offset)
+	if e.newer >= 0 && explainsDifference {
+		reason = fmt.Sprintf("no snapshot is as new as the event at offset %d", e.newer)
+	}
+
+	// Offsets can differ by transaction markers alone.
+	low, high := min(inDoubt, in.Offset), max(inDoubt, in.Offset)
+	first, err := firstRecord(ctx, p.new.Client, p.new.inputs[input], in.Partition, low)
+	if err != nil || first == nil {
+		return err
+	}
+	differs := first.Offset < high
+	switch {
+	case differs && in.Offset > inDoubt:
+		p.warnOfSkip(in, "events at offsets %d to %d of %s could be skipped, because %s; "+
+			"unless the service had processed them and all its snapshots are here, %s", first.Offset, high-1, in.Input, reason, advice)
+	case differs && e.translated >= 0:
+		p.warn(in.Partition, "events at offsets %d to %d of %s could count twice, because the group's offset is past them; "+
+			"unless the state lacks them, %s", first.Offset, high-1, in.Input, advice)
+	case first.Offset < e.translated:
+		p.warn(in.Partition, "%s resumes at offset %d instead of the translated offset %d, because %s; "+
+			"the events in between may have been processed, and their effects would then repeat", in.Input, in.Offset, e.translated, reason)
 	}
 	return nil
 }
 
-// compareWithSyncedCommit returns format.StateCopy.FirstInDoubt.
-func (p *Plan) compareWithSyncedCommit(ctx context.Context, part *partition, input int, in *position) (int64, error) {
-	translated := p.new.commits[part.id][input]
-	synced, _ := format.ParseMetadata(translated.Metadata)
-	progress, _ := format.ParseProgress(synced.Progress)
-	stored := part.summary.Input(input, p.old.Inputs[input])
-
-	// A blocking write commits before its record is finished, so the checkpoint can be behind the records that the state contains.
-	// But the highest source offset does not prove that the earlier records are finished.
-	contained := max(stored.Committable, 0)
-	for part.sourcesAhead[inputOffset{input, contained}] && !part.omitsLastTransaction {
-		contained++
-	}
-
-	switch {
-	case p.isEarlierRun(synced):
-		return synced.Copy.FirstInDoubt, nil
-	case progress.Start > contained:
-		return max(translated.Offset-(progress.Start-contained), 0), nil
-	case synced.StreamTime > stored.StreamTime:
-		atStoredTime, err := p.offsetAt(ctx, in.Input, part.id, max(stored.StreamTime, 0))
-		return min(atStoredTime, translated.Offset), err
-	}
-	return -1, nil
-}
-
-// trustsUncheckedOffset reports whether the service resumes at a translated offset whose commit cannot be compared with the snapshots.
-// A flow's commit has no offset of the old cluster. Its event time serves instead, unless an event was still unfinished.
-func (p *Plan) trustsUncheckedOffset(part *partition, input int, in *position) bool {
-	synced, hasState := format.ParseMetadata(p.new.commits[part.id][input].Metadata)
-	stored := part.summary.Input(input, p.old.Inputs[input])
-	isComparable := synced.Progress != "" || (synced.StreamTime > 0 && stored.Source < stored.Committable)
-	if p.isEarlierRun(synced) {
-		isComparable = synced.Copy.FirstInDoubt != in.Offset
-	}
-	return in.choice == Translated && in.Offset > 0 && hasState && !isComparable
-}
-
-// warnOfEventsBeforeOffset warns if the service resumes after an event that is in doubt, or is newer than all snapshots.
-func (p *Plan) warnOfEventsBeforeOffset(ctx context.Context, part *partition, input int, in *position) error {
-	from, err := p.offsetAt(ctx, in.Input, part.id, max(in.NewestSnapshot.UnixMilli()+1, 0))
-	if err != nil {
-		return err
-	}
-	reason := "no snapshot is as new as the first of them"
-	if in.firstInDoubt >= 0 && in.firstInDoubt < from {
-		from = in.firstInDoubt
-		reason = "the group's offset belongs to a later commit than the newest snapshot"
-	}
-
-	first, err := firstRecord(ctx, p.new.Client, p.new.inputs[input], part.id, from)
-	if first != nil && first.Offset < in.Offset {
-		p.warn(part.id, "events at offsets %d to %d of %s could be skipped, because %s; "+
-			"unless they have changed no state, pass --resume-at %s or an earlier time",
-			first.Offset, in.Offset-1, in.Input, reason, first.Timestamp.UTC().Format(time.RFC3339Nano))
-	}
-	return err
-}
-
 // warnOfUnprocessedOldEvents applies to a planned move, in which the old input still exists.
-func (p *Plan) warnOfUnprocessedOldEvents(ctx context.Context, part *partition, input int, processed int64) error {
+func (p *Plan) warnOfUnprocessedOldEvents(ctx context.Context, input int, processed int64, in *position) error {
 	old := p.old.inputs[input]
-	if _, exists := old.Partitions[part.id]; !exists || p.IsMirrored || old.ID == p.new.inputs[input].ID {
+	if _, exists := old.Partitions[in.Partition]; !exists || p.IsMirrored || old.ID == p.new.inputs[input].ID {
 		return nil
 	}
 
-	unprocessed, err := firstRecord(ctx, p.old.Client, old, part.id, processed)
+	unprocessed, err := firstRecord(ctx, p.old.Client, old, in.Partition, processed)
 	if unprocessed != nil {
-		p.warn(part.id, "events of the old input %s could be skipped, because the service has not processed it from offset %d on; "+
+		p.warnOfSkip(in, "events of the old input %s could be skipped, because the service has not processed it from offset %d on; "+
 			"stop its producers, and run the service until fencectl lag shows zero", old.Topic, unprocessed.Offset)
 	}
 	return err
+}
+
+func (p *Plan) warnOfSkip(in *position, format string, args ...any) {
+	in.MaySkip = true
+	p.warn(in.Partition, format, args...)
 }
 
 func (p *Plan) warn(partition int32, format string, args ...any) {

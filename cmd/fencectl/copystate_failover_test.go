@@ -1,0 +1,262 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/tier"
+)
+
+// These tests follow docs/operate/failover.md with partitions that are in different situations.
+
+// ignored is the key of the events that change no state.
+const ignored = "ignored"
+
+// tallyLoop adds a byte to a key's state for each event.
+func tallyLoop(ctx context.Context, m *persistence.Module) error {
+	return m.ProcessSequentially(ctx, func(r *kgo.Record) error {
+		if string(r.Key) == ignored {
+			return nil
+		}
+		state, _, err := m.Recover(r.Context, r.Key)
+		if err != nil {
+			return err
+		}
+		return m.Write(r.Context, state.Update(r, append(state.Value, '.')))
+	})
+}
+
+// tallyFlow is like tallyLoop. It has no event time.
+var tallyFlow = flowRunner(flow.Spec[[]byte]{Codec: flow.Bytes(), Fold: func(_ context.Context, k *flow.Key[[]byte], r *kgo.Record) error {
+	if string(r.Key) == ignored {
+		k.Skip()
+		return nil
+	}
+	k.State = append(k.State, '.')
+	return nil
+}})
+
+// withEachTally runs a test for a loop and for a flow, with two partitions.
+func withEachTally(t *testing.T, test func(*operatedService)) {
+	tier.Long(t)
+	for name, run := range map[string]func(context.Context, *persistence.Module) error{"loop": tallyLoop, "flow": tallyFlow} {
+		t.Run(name, func(t *testing.T) {
+			withJobFixture(t, 2, func(f *jobFixture) { test(&operatedService{f, "g", "state", []string{"visits"}, run}) })
+		})
+	}
+}
+
+// sendAged writes events that are as old as if they had waited in the input.
+func (s *operatedService) sendAged(partition int32, key string, count int, age time.Duration) {
+	for range count {
+		s.produce(&kgo.Record{Topic: "visits", Partition: partition, Key: []byte(key), Timestamp: time.Now().Add(-age)})
+		time.Sleep(10 * time.Millisecond) // gives each event its own timestamp
+	}
+}
+
+func (s *operatedService) tallies() map[string]int {
+	tallies := make(map[string]int)
+	for id := range s.Partitions {
+		for _, r := range s.Read(s.state, id) {
+			tallies[string(r.Key)] = len(r.Value)
+		}
+	}
+	return tallies
+}
+
+// resumeAtInGuide returns the first value of --resume-at after a heading of the failover guide.
+func (s *operatedService) resumeAtInGuide(heading string) string {
+	match := regexp.MustCompile(`(?s)# ` + heading + `\n.*?--resume-at (\w+)`).FindStringSubmatch(readPage(s, "docs/operate/failover.md"))
+	require.NotNil(s, match, heading)
+	return match[1]
+}
+
+func (s *operatedService) preview(resumeAt string) string {
+	s.Helper()
+	return s.call(exitOK, s.copyCommand("--dry-run --resume-at "+resumeAt))
+}
+
+// advisedResumeAt previews a copy, and returns the value of --resume-at that the warnings advise, or else the same value.
+func (s *operatedService) advisedResumeAt(resumeAt string) string {
+	if advice := regexp.MustCompile(`warning: .* pass --resume-at (\S+)`).FindStringSubmatch(s.preview(resumeAt)); advice != nil {
+		return advice[1]
+	}
+	return resumeAt
+}
+
+// keepState follows the guide and the command's advice, and then runs the service.
+func (s *operatedService) keepState() {
+	s.copyState("--resume-at " + s.advisedResumeAt(s.resumeAtInGuide("Keep the state")))
+	s.serve()
+}
+
+// syncGroup replaces the group's offsets.
+func (s *operatedService) syncGroup(offsets ...kadm.Offset) {
+	s.deleteGroupForRebuild(s.group)
+	require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, s.group, kadm.OffsetsList(offsets).Offsets()))
+}
+
+// commitOf returns the group's commit for a partition of the input.
+func (s *operatedService) commitOf(partition int32) kadm.Offset {
+	committed, err := s.admin.FetchOffsets(s.Ctx, s.group)
+	require.NoError(s, err)
+	commit := committed["visits"][partition]
+	return kadm.Offset{Topic: "visits", Partition: partition, At: commit.At, LeaderEpoch: -1, Metadata: commit.Metadata}
+}
+
+// Partition 1 has never had an event, so a refused start can commit the mirror's topic ID for it.
+func TestARefusedStartOnAMirrorDoesNotMakeTheOldOffsetsApply(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		const expired = 20
+		s.sendAged(0, "a", 50, 0)
+		s.serve()
+		s.sendAged(0, "a", 30, 0)
+		translated := s.commitOf(0)
+		translated.At -= expired
+		s.becomeMirror("visits", func(all []*kgo.Record) []*kgo.Record { return all[min(expired, len(all)):] })
+		s.becomeMirror("state", nil)
+		s.syncGroup(translated)
+
+		s.await("a commit for the empty partition", func() bool {
+			require.ErrorIs(s, s.tryServing(), persistence.InputRecreated)
+			return s.commitOf(1).Metadata != ""
+		})
+		s.expectRefusal("", "offsets do not apply to visits")
+		s.keepState()
+		require.Equal(s, map[string]int{"a": 80}, s.tallies())
+	})
+}
+
+// The mirror lacks two events that the snapshots of partition 1 contain. Partition 0 was lagging.
+func TestAStateIsKeptAfterAMirrorThatPreservesOffsetsWasRefused(t *testing.T) {
+	for _, isPartlyAccepted := range []bool{true, false} {
+		t.Run(fmt.Sprint(isPartlyAccepted), func(t *testing.T) {
+			withEachTally(t, func(s *operatedService) {
+				s.sendAged(0, "a", 10, time.Hour)
+				s.sendAged(1, "b", 10, 0)
+				s.serve()
+				s.becomeMirror("visits", func(all []*kgo.Record) []*kgo.Record { return all[:10-2*all[0].Partition] })
+				s.becomeMirror("state", nil)
+				s.deleteGroupForRebuild(s.group)
+				if isPartlyAccepted {
+					s.await("a commit for partition 0", func() bool {
+						require.Error(s, s.tryServing(persistence.OnMismatch(persistence.InputRecreated, persistence.Accept)))
+						return s.commitOf(0).Metadata != ""
+					})
+				}
+				s.sendAged(0, "a", 5, time.Hour)
+
+				s.preview("end")
+				s.expectRefusal("--resume-at cautious", "no translated offset")
+				require.NotContains(s, s.copyState("--resume-at "+s.resumeAtInGuide("A mirror that preserves offsets")), "warning: partition")
+				s.serve()
+				require.Equal(s, map[string]int{"a": 15, "b": 10}, s.tallies())
+			})
+		})
+	}
+}
+
+// failOverWithLag leaves partition 0 without its last snapshot, and partition 1 with 100 unprocessed events.
+func (s *operatedService) failOverWithLag() {
+	s.sendAged(0, "a", 10, 0)
+	s.sendAged(1, "b", 10, time.Hour)
+	s.serve()
+	mirrored := len(s.Read("state", 0))
+	s.sendAged(0, "a", 1, 0)
+	s.serve()
+	s.sendAged(1, "b", 100, time.Hour)
+
+	s.failOver(0, func(all []*kgo.Record) []*kgo.Record {
+		if all[0].Partition == 0 {
+			return all[:mirrored]
+		}
+		return all
+	})
+}
+
+func TestAMissingSnapshotSkipsNothingInALaggingPartition(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.failOverWithLag()
+		s.keepState()
+		require.Equal(s, map[string]int{"a": 11, "b": 110}, s.tallies())
+	})
+}
+
+func TestAQuietPartitionRepeatsNothingInABusyPartition(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.sendAged(1, "b", 1, 0)
+		s.serve()
+		s.sendAged(1, ignored, 1, 0)
+		s.sendAged(0, "a", 100, 0)
+		s.serve()
+		s.failOver(0, nil)
+
+		s.keepState()
+		require.Equal(s, map[string]int{"a": 100, "b": 1}, s.tallies())
+	})
+}
+
+func TestNoPartitionLeavesItsTranslatedOffsetInSilence(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		began := time.Now().UTC().Format(time.RFC3339)
+		s.failOverWithLag()
+
+		require.Contains(s, s.preview("end"), "partition 1: events at offsets 10 to 109 of visits could be skipped")
+		printed := s.preview(began)
+		require.Contains(s, printed, "partition 0: events at offsets 0 to 9 of visits could count twice")
+		require.Contains(s, printed, "partition 1: events at offsets 10 to 109 of visits could be skipped")
+		printed = s.preview("cautious")
+		require.Contains(s, printed, "partition 0: visits resumes at offset 10 instead of the translated offset 11")
+		require.NotContains(s, printed, "partition 1:")
+	})
+}
+
+func TestTheAdviceWorksAfterACopyHasReplacedTheTranslatedOffsets(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.failOverWithLag()
+		s.call(exitOK, s.copyCommand("--resume-at end"))
+
+		command := s.copyCommand("--resume-at cautious")
+		require.Contains(s, s.call(exitProblem, command), "pass a new name as --to-snapshots")
+		s.call(exitOK, strings.Replace(command, "state-new", "state-newer", 1))
+		s.state = "state-newer"
+		s.serve()
+		require.Equal(s, map[string]int{"a": 11, "b": 110}, s.tallies())
+	})
+}
+
+func TestAnOldEventWithAFutureTimestampRewindsNothing(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.sendAged(0, "a", 1, -24*time.Hour)
+		s.sendAged(0, "a", 10, 0)
+		s.serve()
+		s.failOver(0, nil)
+
+		s.keepState()
+		require.Equal(s, map[string]int{"a": 11}, s.tallies())
+	})
+}
+
+// A translated offset lags, so it can be below the start of a partition that has been quiet for long.
+func TestAPartitionWhoseEventsHaveExpiredNeedsNoOtherChoice(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.sendAged(0, "a", 5, 0)
+		s.serve()
+		s.failOver(2, nil)
+		s.deleteAllRecords("visits")
+
+		require.Contains(s, s.preview(s.resumeAtInGuide("Keep the state")), "offsets 3 to 4 of visits are deleted")
+		s.keepState()
+		require.Equal(s, map[string]int{"a": 5}, s.tallies())
+	})
+}
