@@ -58,9 +58,8 @@ ACLs: those of the service in both clusters, and Create on the new snapshot topi
 	optional:      []string{"to-input", "to-brokers", "to-command-config", "resume-at", "reset-time", "dry-run", "transaction-timeout"},
 	severalInputs: true,
 	usages: map[string]string{
-		"input":     "all inputs of the service, separated by commas, with the primary input first",
-		"resume-at": "where each new input resumes: one of the names above, or a time such as 2027-01-04T09:00:00Z",
-		"dry-run":   "show what would be copied, and change nothing",
+		"input":   "all inputs of the service, separated by commas, with the primary input first",
+		"dry-run": "show what would be copied, and change nothing",
 	},
 	run: runCopyState,
 }

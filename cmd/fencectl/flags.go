@@ -94,7 +94,7 @@ var options = []option{
 	{"to-input", "TOPIC,...", "the new inputs, in the order of --input (default: the same names)", false, listFlag(func(s *settings) *[]string { return &s.copyState.inputs }, "TOPIC")},
 	{"to-brokers", "HOST:PORT,...", "bootstrap servers of the new cluster (default: the same cluster)", false, func(s *settings, value string) error { return s.copyState.conn.SetBrokers(value) }},
 	{"to-command-config", "FILE", "client properties file for the new cluster, to which no other TLS or SASL option applies", false, stringFlag(func(s *settings) *string { return &s.copyState.conn.CommandConfig })},
-	{"resume-at", "POSITION", "where each new input resumes: start, end, translated, or a time such as 2027-01-04T09:00:00Z", false, setResumeAt},
+	{"resume-at", "POSITION", "where each new input resumes: one of the names above, or a time such as 2027-01-04T09:00:00Z", false, setResumeAt},
 	{"reset-time", "", "leave the event time behind, after a timestamp in the future", false, boolFlag(func(s *settings) *bool { return &s.copyState.resetsTime })},
 	{"transactional-id", "ID", "resolve only this transaction (default all)", false, stringFlag(func(s *settings) *string { return &s.transactionalID })},
 	{"outcome", "OUTCOME", "commit or abort, if the coordinator's log does not show it", false, setOutcome},

@@ -112,7 +112,7 @@ type StateCopy struct {
 	Topic    string // the new snapshot topic
 	ResumeAt string // how the operator has chosen the offset; empty if the input has kept its offset
 	OldEnd   int64  // the offset after the last record of the old snapshot partition
-	// FirstInDoubt is the input offset from which the mirror's commit has shown that the state may lack events, or -1.
+	// FirstInDoubt is the input offset from which the state may lack events, or -1.
 	FirstInDoubt int64
 }
 
