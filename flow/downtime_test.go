@@ -3,6 +3,7 @@ package flow_test
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -50,6 +51,18 @@ func withAlarms(t *testing.T, test func(s *alarmService)) {
 	})
 }
 
+// withEachWorkers runs a test with one worker, and with the default number.
+func withEachWorkers(t *testing.T, test func(s *alarmService)) {
+	for name, workers := range map[string]int{"one worker": 1, "default workers": 0} {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				s.spec.Workers = workers
+				test(s)
+			})
+		})
+	}
+}
+
 func runAlarmCommands(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
 	k.State++
 	for command := range strings.SplitSeq(string(event.Value), ",") {
@@ -89,6 +102,23 @@ func (s *alarmService) runUntilCommitted(all ...string) {
 	s.Produce(events(all...)...)
 	s.Settle(s.member)
 	require.NoError(s.t, s.member.Stop())
+}
+
+// runBriefly starts a member, and stops it as soon as it has committed an offset.
+func (s *alarmService) runBriefly() {
+	before := s.Committed(0)
+	s.start()
+	s.Eventually("an offset is committed", func() bool { return s.Committed(0) > before })
+	require.NoError(s.t, s.member.Stop())
+}
+
+// workOfOtherKeys returns events that take one second each, for ten keys without timers.
+func workOfOtherKeys(count int) []*kgo.Record {
+	var all []*kgo.Record
+	for i := range count {
+		all = append(all, keyed(fmt.Sprint("other", i%10), "work 1s"))
+	}
+	return all
 }
 
 func (s *alarmService) fired() []string { return pairs(s.Read("out")) }
@@ -413,10 +443,228 @@ func TestABusyKeyIsFlushedAfterACrashInTheCatchUp(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 
 		s.start()
-		time.Sleep(12 * time.Second) // a catch-up counts as long after 5 s
+		time.Sleep(12 * time.Second) // the key is flushed several times
 		s.member.Crash()
 		s.start()
 		require.Less(t, s.awaitTimer(), 20*time.Second)
+	})
+}
+
+// The timers are due just after the first short ownership, between two, and after the last. Each key has other events before its
+// cancellation, which the last owner reaches only after its other work.
+func TestShortLivedOwnersDoNotReleaseRecoveredTimers(t *testing.T) {
+	tier.Long(t)
+	for name, hasStore := range map[string]bool{"memory": false, "local store": true} {
+		t.Run(name, func(t *testing.T) {
+			withEachWorkers(t, func(s *alarmService) {
+				if hasStore {
+					s.useStoreWithoutCache()
+				}
+				s.runUntilCommitted("a=set due 15s", "b=set due 3m", "c=ttl 10m")
+				time.Sleep(10 * time.Second)
+				for range 2 {
+					s.Produce(events("a=work 1ms", "b=work 1ms", "c=work 1ms")...)
+					s.Produce(workOfOtherKeys(28)...)
+				}
+				s.Produce(events("a=cancel due", "b=cancel due", "c=ttl 1h")...)
+
+				for range 4 {
+					s.runBriefly()
+					time.Sleep(2 * time.Minute)
+				}
+				time.Sleep(20 * time.Minute)
+				s.requireNoTimerInCatchUp()
+				require.Equal(s.t, "4", s.State()["c"])
+			})
+		})
+	}
+}
+
+// The events of the downtime have timestamps from before the stop, so only their number shows that they are not lag.
+func TestAShortLivedOwnerDoesNotTurnDowntimeIntoLag(t *testing.T) {
+	tier.Long(t)
+	withEachWorkers(t, func(s *alarmService) {
+		s.runUntilCommitted("a=set due 5s")
+		for _, event := range workOfOtherKeys(55) {
+			event.Timestamp = time.Now().Add(-time.Hour)
+			s.Produce(event)
+		}
+		s.Produce(events("a=cancel due")...)
+		time.Sleep(time.Minute)
+
+		s.runBriefly()
+		s.requireNoTimerInCatchUp()
+	})
+}
+
+// The second owner folds the whole backlog, but commits only the output of another timer.
+func TestACatchUpThatWasNotCommittedDoesNotCountAsLag(t *testing.T) {
+	tier.Long(t)
+	withEachWorkers(t, func(s *alarmService) {
+		s.runUntilCommitted("a=set due 10s", "b=set due 1m")
+		time.Sleep(time.Second) // the backlog is newer than the stop
+		s.Produce(workOfOtherKeys(90)...)
+		s.Produce(events("a=cancel due")...)
+		time.Sleep(time.Minute)
+
+		s.spec.Persist = flow.Every(time.Hour)
+		s.start()
+		time.Sleep(100 * time.Second) // the catch-up ends
+		s.member.Crash()
+
+		s.start()
+		time.Sleep(100 * time.Second) // and so does its replay
+		require.Equal(s.t, []string{"b due after 1"}, s.fired())
+	})
+}
+
+// The second owner sets the timer, which has 5 s left when the partition moves. The rest of the backlog takes over a minute.
+func TestATimerFromACatchUpFiresAfterAMove(t *testing.T) {
+	tier.Long(t)
+	for name, variant := range map[string]struct{ hasStore, followsFailedStart bool }{
+		"a key without further events": {},
+		"after a failed start":         {followsFailedStart: true},
+		"a busy key in a local store":  {hasStore: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withEachWorkers(t, func(s *alarmService) {
+				if variant.hasStore {
+					s.useStoreWithoutCache()
+				}
+				s.runUntilCommitted("overdue=set due 1m", "distant=set due 24h")
+				time.Sleep(time.Second) // the backlog is newer than the stop
+				if variant.followsFailedStart {
+					s.Produce(events("other0=work 1s", "other0=work 1s", "other0=work 1s")...)
+					s.Produce(workOfOtherKeys(10)...)
+					s.runBriefly()
+				}
+				s.Produce(events("a=set flush 15s")...)
+				for range 30 {
+					s.Produce(workOfOtherKeys(10)...)
+					if variant.hasStore {
+						s.Produce(events("a=skip")...)
+					}
+				}
+				s.Produce(events("overdue=cancel due")...)
+				time.Sleep(10 * time.Minute)
+
+				s.start()
+				s.Eventually("the timer is committed", func() bool { return s.State()["a"] == "1" })
+				time.Sleep(10 * time.Second)
+				require.NoError(s.t, s.member.Stop())
+				require.Empty(s.t, s.fired())
+
+				time.Sleep(time.Minute)
+				s.start()
+				waited := s.awaitTimer()
+				require.Greater(s.t, waited, 10*time.Second, "the downtime must not count")
+				require.Less(s.t, waited, 30*time.Second)
+			})
+		})
+	}
+}
+
+// The short-lived owner removes the key's first timer. That exposes one which is due 5 s after its takeover, like a timer of its own.
+func TestATimerBehindAnOverdueOneIsNotTakenForANewOne(t *testing.T) {
+	tier.Long(t)
+	for name, variant := range map[string]struct {
+		byTick      bool
+		laterTimers int
+	}{
+		"an event":    {},
+		"a tick":      {byTick: true},
+		"many timers": {laterTimers: 200},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withEachWorkers(t, func(s *alarmService) {
+				s.useStoreWithoutCache()
+				s.spec.Collections = []flow.Collection{flow.TimerRecords()}
+				set := "a=set first 30s,set second 65s"
+				for i := range variant.laterTimers {
+					set += fmt.Sprintf(",set later%d 24h", i)
+				}
+				s.runUntilCommitted(set)
+				time.Sleep(time.Second) // the backlog is newer than the stop
+				if !variant.byTick {
+					s.Produce(events("a=cancel first")...)
+				}
+				s.Produce(workOfOtherKeys(55)...)
+				s.Produce(events("a=work 1ms", "a=cancel second")...)
+				time.Sleep(59 * time.Second)
+
+				if variant.byTick {
+					s.crashAfterTick(func(k *flow.Key[int]) { k.CancelTimer("first") })
+					s.useStoreWithoutCache() // the crashed member keeps its store open
+				} else {
+					s.runBriefly()
+				}
+				time.Sleep(time.Minute)
+				s.requireNoTimerInCatchUp()
+			})
+		})
+	}
+}
+
+// crashAfterTick starts a member, and crashes it when one tick has visited all keys and committed.
+func (s *alarmService) crashAfterTick(visit func(k *flow.Key[int])) {
+	s.spec.TickEvery = 1500 * time.Millisecond
+	s.spec.Tick = func(_ context.Context, tick *flow.Tick[int]) error {
+		return tick.Each(func(k *flow.Key[int]) error {
+			visit(k)
+			k.State = 100
+			return nil
+		})
+	}
+	s.start()
+	s.Eventually("the tick is committed", func() bool { return s.State()["a"] == "100" })
+	s.member.Crash()
+
+	s.spec.TickEvery = 0
+	s.spec.Tick = nil
+}
+
+// The other keys' events arrive during the slow call, and take over a minute. The timer has 10 s left at the stop.
+func TestASlowCallDoesNotTurnLagIntoDowntime(t *testing.T) {
+	tier.Long(t)
+	withEachWorkers(t, func(s *alarmService) {
+		s.start()
+		s.Produce(events("quiet=set flush 40s")...)
+		s.Settle(s.member)
+		s.Produce(events("slow=work 45s")...)
+		time.Sleep(time.Second) // the call is running
+		s.Produce(workOfOtherKeys(300)...)
+		time.Sleep(29 * time.Second)
+		_ = s.member.Stop() // it reports that it has given up on the slow call
+		require.Empty(s.t, s.fired())
+
+		limit := 30 * time.Second
+		if s.spec.Workers == 1 { // no timer could fire during the call, so their clock continues from its start
+			limit = 55 * time.Second
+		}
+		s.start()
+		require.Less(s.t, s.awaitTimer(), limit)
+	})
+}
+
+// The cancellation is the backlog's last event, and fails. The offset of the skipped event before it is committed afterwards.
+func TestARecoveredTimerWaitsForTheEventThatStoppedTheFlow(t *testing.T) {
+	withEachWorkers(t, func(s *alarmService) {
+		s.runUntilCommitted("a=set due 30s")
+		s.Produce(events("other=skip", "a=work 200ms,cancel due")...)
+		time.Sleep(time.Minute)
+
+		s.spec.Fold = func(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
+			err := runAlarmCommands(ctx, k, event)
+			if string(event.Key) == "a" {
+				return errors.New("a bug")
+			}
+			return err
+		}
+		s.start()
+		require.ErrorContains(s.t, s.member.Wait(), "a bug")
+
+		s.spec.Fold = runAlarmCommands
+		s.requireNoTimerInCatchUp()
 	})
 }
 

@@ -446,7 +446,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 	switch {
 	case state.inFlight != nil || next.tick: // only one commit or tick runs at a time
 	case state.finalCommitBegun:
-		d.timerHold.saveFinalClock()
+		d.timerHold.commitStaleClock()
 		return next, state.releaseErr
 	case d.cleaner.Len() >= maxCleanupBacklog && state.releaseErr == nil:
 		next.commit, err = d.scheduler.CollectOffset() // changes wait until the cleanup has caught up
@@ -465,6 +465,11 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		d.flushIfPollWaits()
 		d.timerHold.saveClock()
 		next.commit, err = d.scheduler.Collect(now)
+
+		awaitsCalls := state.releaseErr != nil && err == nil && next.commit.Empty() && !next.commit.Final
+		if awaitsCalls { // they may outlast the release, which then has no final commit
+			d.timerHold.commitStaleClock()
+		}
 
 		// The next transaction may wait to grow, unless this one has left changes for it.
 		tookAllChanges := err == nil && !next.commit.Empty() && !next.commit.HasMore

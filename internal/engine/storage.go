@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/dispatch"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/engine/scheduler/keycache"
@@ -41,6 +42,9 @@ type storage interface {
 	grace() (dispatch.StoredGrace, error)
 	// recoveredTimers describes the timers in the snapshots.
 	recoveredTimers() (recoveredTimers, error)
+	// firstTimerFrom returns the earliest due time, from the given one on, of the keys' first timers, or timer.Never. No call may
+	// have run yet.
+	firstTimerFrom(from int64) (int64, error)
 	// sampleKeys iterates over some or all stored keys, as evidence about the input's partitioner.
 	sampleKeys() iter.Seq[string]
 	// joinCachePool makes the cache share the member's memory budget until leave is called.
@@ -143,6 +147,16 @@ func (m *memoryStorage) missingRows() ([]int64, error) {
 
 func (m *memoryStorage) recoveredTimers() (recoveredTimers, error) {
 	return recoveredTimers{earliest: m.d.store.Timers.Earliest(), savedAt: m.savedAt}, nil
+}
+
+func (m *memoryStorage) firstTimerFrom(from int64) (int64, error) {
+	earliest := int64(timer.Never)
+	for _, timers := range m.d.store.Timers.All() {
+		if due := timers[0].At; due >= from {
+			earliest = min(earliest, due)
+		}
+	}
+	return earliest, nil
 }
 
 func (m *memoryStorage) findReservedKey(context.Context) (string, error) {

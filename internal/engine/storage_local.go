@@ -200,6 +200,14 @@ func (l *localStorage) recoveredTimers() (recoveredTimers, error) {
 	return recoveredTimers{earliest: first[0].At, savedAt: row.Timestamp}, err
 }
 
+func (l *localStorage) firstTimerFrom(from int64) (int64, error) {
+	first, err := l.lease.Timers(&localcopy.Timer{At: from}, 1) // no key is empty, so this precedes all timers of that time
+	if len(first) == 0 || err != nil {
+		return timer.Never, err
+	}
+	return first[0].At, nil
+}
+
 func (l *localStorage) sampleKeys() iter.Seq[string] {
 	rows, _ := l.lease.Rows(nil, placementSample) // an error of the store also ends the ownership
 	return func(yield func(string) bool) {

@@ -71,7 +71,10 @@ func (d *driver) yieldTick(state *loopState) {
 func (d *driver) collectAll(onlyDue bool) (*commit, error) {
 	var t *scheduler.Transaction
 	var err error
-	d.runner.Do(func() { t, err = d.scheduler.CollectAll(onlyDue) })
+	d.runner.Do(func() {
+		d.timerHold.saveGap()
+		t, err = d.scheduler.CollectAll(onlyDue)
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -28,17 +28,18 @@ import (
 //	         ^ resume offset                   ^ last stable offset
 //
 //	step                                next   remaining   a commit saves
-//	begin holds the timers              70     unknown     At 10:00:30, HeldSince 10:05:00
+//	begin holds the timers              70     unknown     At 10:00:30, StoppedAt 10:00:30, Lag 0
 //	findBacklogEnds gets the end, 74    70     4           the same
 //	70 and 71 are offered               72     2           the same
 //	72 is offered, and 73 was fetched   73     0           the same; checkBacklog calls EndBacklog
-//	all three events have committed                        At follows the wall clock, HeldSince 0
+//	all three events have committed                        At and StoppedAt follow the wall clock
 //
 // No poll returns the marker, so checkBacklog asks the partition to skip it. If the marker is fetched only after the last event,
 // watchBacklog notices that within backlogInterval.
 //
-// During the hold, a commit saves the held time and not the wall clock. If it saved 10:05:00 and this owner crashed after offset 70,
-// the third owner would fire ann's timer of 10:01:00 before it had read offset 71.
+// Until the backlog is committed, a commit describes the first stop and not this owner's, so a crash loop counts as one downtime.
+// If it saved 10:05:00 and this owner crashed after offset 70, the third owner would fire ann's timer of 10:01:00 before it had read
+// offset 71. If it saved the whole backlog as lag, the third owner would let the clock run in it.
 
 const (
 	// stuckBacklogTimeout is how long timers wait for a backlog that makes no progress.
@@ -60,8 +61,8 @@ type takeoverBacklog struct {
 	next []int64 // after the last record that was dispatched
 	ends []int64 // the last stable offsets after the recovery; nil until they are known
 
-	since  int64       // when the first of the successive owners that have found a backlog took over
-	isOver atomic.Bool // no timer waits for further records; it needs no lock
+	previousLag int64       // the number of its offsets that were waiting at the stop
+	isOver      atomic.Bool // no timer waits for further records; it needs no lock
 }
 
 // recoveredTimers describes the timers that a takeover has found.
@@ -76,7 +77,8 @@ func (r recoveredTimers) clock(committed format.TimerClock) format.TimerClock {
 	if committed.At > 0 {
 		return committed
 	}
-	return format.TimerClock{At: min(r.savedAt.UnixMilli(), r.earliest-1), Lag: math.MaxInt64}
+	at := min(r.savedAt.UnixMilli(), r.earliest-1)
+	return format.TimerClock{At: at, Lag: math.MaxInt64, StoppedAt: at}
 }
 
 func (h *timerHold) wallMillis() int64 { return h.d.f.clock.Wall(h.d.f.clock.Now()).UnixMilli() }
@@ -93,16 +95,34 @@ func (h *timerHold) begin() error {
 	}
 
 	previous := recovered.clock(d.p.Metadata().Timers())
-	d.scheduler.HoldTimers(previous)
-	h.backlog = &takeoverBacklog{since: cmp.Or(previous.HeldSince, h.wallMillis())}
+	gap, err := h.findGap(previous.Gap)
+	if err != nil {
+		return err
+	}
+
+	d.scheduler.HoldTimers(previous, gap)
+	h.backlog = &takeoverBacklog{previousLag: previous.Lag}
 	for _, in := range d.store.Inputs.All {
 		h.backlog.next = append(h.backlog.next, in.Resume)
 	}
 	return nil
 }
 
-// saveClock tells the next owner where the clock of its recovered timers begins, and whether it continues a hold. The caller
-// holds the lock.
+// findGap returns the gap for this ownership. That is the previous owner's if a timer is left in it, and otherwise one that begins now.
+func (h *timerHold) findGap(previous format.TimerGap) (format.TimerGap, error) {
+	if previous != (format.TimerGap{}) {
+		due, err := h.d.storage.firstTimerFrom(previous.From)
+		if err != nil || previous.Contains(due) {
+			return previous, err
+		}
+	}
+
+	now := h.wallMillis()
+	due, err := h.d.storage.firstTimerFrom(now)
+	return format.TimerGap{From: now, Until: due}, err
+}
+
+// saveClock tells the next owner how long its recovered timers must wait. The caller holds the lock.
 func (h *timerHold) saveClock() {
 	d := h.d
 	hasTimers := h.backlog != nil || d.store.Timers.WasUsed()
@@ -110,27 +130,56 @@ func (h *timerHold) saveClock() {
 		return
 	}
 
+	wall := h.wallMillis()
 	saved := d.p.Metadata().Timers()
-	saved.At = cmp.Or(d.scheduler.CommittedTimerClock(h.wallMillis()), saved.At)
-	if lag, isKnown := d.p.KnownLag(); isKnown {
-		saved.Lag = lag
-	}
+	saved.At = cmp.Or(d.scheduler.CommittedTimerClock(wall), saved.At)
+	saved.Gap = d.scheduler.Status().TimerGap()
 
-	saved.HeldSince = 0
-	if d.scheduler.Status().IsCatchingUp() {
-		saved.HeldSince = h.backlog.since
+	lag, isLagKnown := d.p.KnownLag()
+	if continuesDowntime := h.backlog != nil && !d.scheduler.Status().HasCommittedBacklog(); continuesDowntime {
+		saved.StoppedAt = max(saved.StoppedAt, saved.At)
+		lag = h.withoutDowntime(lag)
+	} else {
+		saved.StoppedAt = wall
+	}
+	if isLagKnown {
+		saved.Lag = lag
 	}
 	d.p.Metadata().SetTimers(saved)
 }
 
-// saveFinalClock follows the last transaction of a release. With Spec.Persist, that transaction has the clock of its oldest change,
-// and the next owner would take the lag that has built up since for downtime. Only then is the clock worth another commit.
-func (h *timerHold) saveFinalClock() {
-	committed := h.d.p.Metadata().Timers()
+// withoutDowntime subtracts from a lag the offsets that were written between the stop and the takeover.
+func (h *timerHold) withoutDowntime(lag int64) int64 {
+	b := h.backlog
+	if b.ends == nil { // their number is not known yet
+		return min(lag, b.previousLag)
+	}
+
+	var size int64
+	for input, end := range b.ends {
+		size += max(end-max(h.d.store.Inputs.All[input].Resume, 0), 0)
+	}
+	ofDowntime := max(size-b.previousLag, 0)
+	return max(lag-ofDowntime, 0)
+}
+
+// saveGap replaces saveClock for the transactions of a tick, whose visits can narrow the gap. The caller holds the lock.
+func (h *timerHold) saveGap() {
+	saved := h.d.p.Metadata().Timers()
+	saved.Gap = h.d.scheduler.Status().TimerGap()
+	h.d.p.Metadata().SetTimers(saved)
+}
+
+// commitStaleClock is saveClock for a release that has no changes left to commit. The committed clock can be old, because of
+// Spec.Persist or a slow call, and the next owner would take the lag that has built up since for downtime. Only then is the clock
+// worth another commit.
+func (h *timerHold) commitStaleClock() {
 	h.saveClock()
 
+	committed := h.d.p.Metadata().CommittedTimers()
 	final := h.d.p.Metadata().Timers()
-	if final.Lag > 0 && final.At-committed.At > staleTimerClock.Milliseconds() {
+	age := max(final.At-committed.At, final.StoppedAt-committed.StoppedAt)
+	if final.Lag > 0 && age > staleTimerClock.Milliseconds() {
 		h.d.p.Metadata().MarkChanged()
 	}
 }

@@ -341,7 +341,8 @@ func (m Metadata) String() string {
 		b = strconv.AppendInt(b, m.Watermark, 10)
 	}
 	if m.Timers.At > 0 {
-		b = fmt.Appendf(b, ";timers=%d,%d,%d", m.Timers.At, m.Timers.Lag, m.Timers.HeldSince)
+		b = append(b, ";timers="...)
+		b = m.Timers.appendTo(b)
 	}
 	if m.Grace != nil {
 		b = append(b, ";grace="...)

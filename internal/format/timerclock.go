@@ -1,21 +1,46 @@
 package format
 
+import "fmt"
+
 // TimerClock tells the next owner of a partition how long its recovered wall-clock timers must wait for the backlog. Times are in
 // milliseconds since 1970.
 type TimerClock struct {
-	// At is the time up to which timers had fired before any event began whose effect is not committed.
+	// At is a time up to which timers have fired. No event that has begun and is not committed can cancel a timer that is due by then.
 	At int64
-	// Lag is the number of offsets in the inputs that the owner knew of, and had not processed.
+	// Lag is the number of offsets in the inputs that the owner knew of, and had not processed. It omits those of a downtime.
 	Lag int64
-	// HeldSince is when recovered timers began to wait for a backlog that is not processed yet, or 0.
-	HeldSince int64
+	// StoppedAt is when the downtime begins if no commit follows, so only older events can be lag. It is not before At.
+	StoppedAt int64
+	// Gap is zero unless the owner was catching up.
+	Gap TimerGap
 }
 
-// parseTimerClock parses AT,LAG,HELD. It takes a missing or malformed number as 0, and returns zero without AT.
+// TimerGap is a range of due times that the timers from before a catch-up leave free. If a key's first timer is due in the range,
+// then that timer was set at From or later.
+type TimerGap struct {
+	From  int64 // the takeover of an owner that was catching up
+	Until int64 // exclusive
+}
+
+func (g TimerGap) Contains(due int64) bool { return g.From <= due && due < g.Until }
+
+// appendTo appends AT,LAG,STOPPED, and then FROM,UNTIL unless the gap is empty.
+func (c TimerClock) appendTo(b []byte) []byte {
+	b = fmt.Appendf(b, "%d,%d,%d", c.At, c.Lag, c.StoppedAt)
+	if c.Gap.From < c.Gap.Until {
+		b = fmt.Appendf(b, ",%d,%d", c.Gap.From, c.Gap.Until)
+	}
+	return b
+}
+
+// parseTimerClock is the inverse of appendTo. It takes a missing or malformed number as 0, and returns zero without AT.
 func parseTimerClock(value string) (c TimerClock) {
-	parseNumbers(value, &c.At, &c.Lag, &c.HeldSince)
+	parseNumbers(value, &c.At, &c.Lag, &c.StoppedAt, &c.Gap.From, &c.Gap.Until)
 	if c.At == 0 {
 		return TimerClock{}
+	}
+	if c.Gap.From == 0 || c.Gap.From >= c.Gap.Until {
+		c.Gap = TimerGap{}
 	}
 	return c
 }

@@ -66,7 +66,9 @@ func newSimDriver(w *world) *simDriver {
 	d.scheduler = scheduler.New(config)
 	d.scheduler.Offer(nil, d.timerClock(), keystate.Position{Offset: -1})
 	if w.holdsTimers {
-		d.scheduler.HoldTimers(format.TimerClock{At: w.now.UnixMilli() - 20, Lag: 10, HeldSince: int64(d.polled % 2)})
+		stop := w.now.UnixMilli() - 20
+		gap := format.TimerGap{From: stop, Until: stop + 1000*int64(d.polled%2)}
+		d.scheduler.HoldTimers(format.TimerClock{At: stop, Lag: 10, StoppedAt: stop}, gap)
 		d.endBacklogIfOffered()
 	}
 	return d

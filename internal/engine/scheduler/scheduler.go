@@ -601,6 +601,9 @@ func (sched *Scheduler) storeResult(s *ScheduledCall) {
 	}
 	if s.SetsTimers {
 		overflows := sched.hold.isActive && (timer.Overflows(s.Before.Collections) || timer.Overflows(s.Collections))
+		if sched.hold.isActive {
+			sched.hold.narrowGap(e.Scheduled, overflows)
+		}
 		sched.Store.Timers.UpdateByCall(s.Key, &e.Scheduled, s.Timers, overflows)
 	}
 	sched.Store.UpdateLen(e)

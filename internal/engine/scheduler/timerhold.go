@@ -3,15 +3,18 @@ package scheduler
 import (
 	"cmp"
 	"math"
+	"slices"
 
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
 // After downtime, many wall-clock timers are overdue, and the events that would have canceled them are still unread. So the timers
 // that a takeover has recovered get a clock of their own, which is paused until the backlog has been processed. The invariant is that
-// downtime does not let a recovered timer overtake an event of its key that was written before the timer was due.
+// downtime does not let a recovered timer overtake an event of its key that was written before the timer was due. Owners that do not
+// finish the backlog change nothing about that: no timer fires earlier than if the last owner had been the only one.
 //
 // Say each event cancels its key's timer. The timers of ann and bob are due at 10:01:00, and that of dee at 10:03:00. The owner
 // commits the time 10:00:30 and crashes. The next owner starts at 10:05:00, and would fire all three timers before its first poll.
@@ -30,9 +33,11 @@ import (
 // would not have waited for those events either. So the clock runs while they are folded, after a lagAllowance of 5 s. A timer that
 // was due at 10:00:32 fires at 10:05:07, and not at 10:05:10 after the last event. It is late only by the downtime and lagAllowance.
 //
-// If the partition moves again before the backlog has ended, the third owner continues the hold. It cannot tell which of the timers
-// that are due from 10:05:00 on the second owner has set. Such a timer may have to flush a busy key. So once the third owner has
-// folded events for lagAllowance, the timer waits for at most one event of its key.
+// Say instead that the backlog takes an hour, and that eve has a timer at 10:30:00. At 10:05:02, a fold sets a timer of 15 s to flush
+// fay, and then the partition moves. The third owner continues the hold, but a snapshot does not say when its timers were set. So the
+// second owner has committed a gap: no older timer is due from its takeover at 10:05:00 until 10:30:00. The timer at 10:05:17 must
+// then have been set for at most 17 s, and fires when the third owner has folded events for that long. A timer from 10:30:00 on waits
+// like eve's, whoever has set it.
 //
 // The driver finds the end of the backlog and commits the clock, in ../timerhold.go.
 
@@ -48,6 +53,9 @@ type timerHold struct {
 	oldEvents    int64             // the number of events that have begun, and were written before the stop
 	timeOnLag    int64             // the milliseconds spent on events that were waiting at the stop
 	lagEventTime int64             // when the latest event began, if it was such an event; otherwise 0
+
+	gap   format.TimerGap // the previous owner's, or one that begins at this takeover; calls can only narrow it
+	inGap []timer.Stored  // the timers in memory that were in the gap at the takeover, latest first; some may be gone
 }
 
 // lagAllowance is the time in milliseconds for the old events that any takeover can find: those that were in flight at the stop.
@@ -71,7 +79,7 @@ func (h *timerHold) heldClock(wall int64) int64 {
 // because after a crash in a catch-up it includes the events of the first downtime.
 func (h *timerHold) noteEvent(written, wall int64) {
 	h.firstEventAt = cmp.Or(h.firstEventAt, wall)
-	isOld := written < h.previous.At
+	isOld := written < h.previous.StoppedAt
 	if isOld { // newer events can overtake those of a busy key
 		h.oldEvents++
 	}
@@ -87,11 +95,49 @@ func (h *timerHold) noteEvent(written, wall int64) {
 	h.lagEventTime = wall
 }
 
+// isDueInGap reports whether a key's first timer is from a catch-up, and this owner has run for as long as that timer can have been
+// set for. The time of earlier owners does not count, because a crash loop would add it up without any progress.
+func (h *timerHold) isDueInGap(due, wall int64) bool {
+	return h.gap.Contains(due) && h.hasRunUntil(due, wall)
+}
+
+func (h *timerHold) hasRunUntil(due, wall int64) bool {
+	return h.firstEventAt > 0 && due <= min(h.gap.From+wall-h.firstEventAt, wall)
+}
+
+// narrowGap precedes a change of a key's timers. The gap was found from the keys' first timers, because a local store indexes no
+// others. So behind a timer from before the gap there can be old timers in it, which the change may make the first.
+func (h *timerHold) narrowGap(timers timer.Set, overflows bool) {
+	if timers.RecoveredDue() >= h.gap.From {
+		return
+	}
+
+	h.gap.Until = min(h.gap.Until, timers.RecoveredFrom(h.gap.From))
+	if overflows { // the other timers are not in memory
+		h.gap.Until = h.gap.From
+	}
+}
+
 // HoldTimers makes the present timers wait for the events that are offered until EndBacklog. It requires the wall clock, and no call
 // may have run yet.
-func (sched *Scheduler) HoldTimers(previous format.TimerClock) {
-	sched.hold = timerHold{isActive: true, isWaiting: true, previous: previous, end: math.MaxInt64}
+func (sched *Scheduler) HoldTimers(previous format.TimerClock, gap format.TimerGap) {
+	sched.hold = timerHold{isActive: true, isWaiting: true, previous: previous, end: math.MaxInt64, gap: gap}
+	sched.hold.inGap = timersIn(gap, &sched.Store.Timers)
 	sched.Store.Timers.SeparateNew()
+}
+
+// timersIn returns the timers in a gap, latest first.
+func timersIn(gap format.TimerGap, index *timer.Index) (found []timer.Stored) {
+	for key, timers := range index.All() {
+		for _, t := range timers {
+			if !gap.Contains(t.At) {
+				break
+			}
+			found = append(found, timer.Stored{At: t.At, Key: key})
+		}
+	}
+	slices.SortFunc(found, func(a, b timer.Stored) int { return cmp.Compare(b.At, a.At) })
+	return found
 }
 
 // EndBacklog says that held timers need not wait for events that are offered later. Only the first call counts.
@@ -114,6 +160,7 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 		hold.endedAt = cmp.Or(hold.endedAt, wall)
 		if timers.Earliest() > hold.endedAt && sched.inbox.firstPosition().Offset > hold.end {
 			hold.isActive = false
+			hold.inGap = nil
 			timers.MergeNew()
 			return isEvent && sched.lastWasTimer
 		}
@@ -121,7 +168,8 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 
 	if isEvent && next.entry != nil {
 		due := next.entry.Scheduled.RecoveredDue()
-		if due <= wall && sched.firesBeforeEvent(next, due) {
+		cameTooLate := due <= min(next.event.Event.Timestamp.UnixMilli(), wall)
+		if cameTooLate || hold.isDueInGap(due, wall) { // inGap lacks the keys of a local store
 			sched.chooseTimer(next, string(next.event.Key), due)
 			return true
 		}
@@ -129,6 +177,11 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 
 	if isEvent && sched.lastWasTimer {
 		return true // it is the event's turn
+	}
+
+	if key, due := sched.nextDueInGap(wall); due != timer.Never {
+		sched.chooseTimer(next, key, due)
+		return true
 	}
 
 	next.now = hold.clock(wall)
@@ -141,22 +194,21 @@ func (sched *Scheduler) chooseDuringHold(next *choice) (isFinal bool) {
 	return false
 }
 
-// firesBeforeEvent reports whether a recovered timer that is due must go before the chosen event of its key.
-func (sched *Scheduler) firesBeforeEvent(next *choice, due int64) bool {
-	if cameTooLate := next.event.Event.Timestamp.UnixMilli() >= due; cameTooLate {
-		return true
-	}
-
+// nextDueInGap returns a free key whose first timer is due by timerHold.isDueInGap. due is timer.Never if there is none.
+func (sched *Scheduler) nextDueInGap(wall int64) (key string, due int64) {
 	hold := &sched.hold
-	mayBeFromCatchUp := hold.previous.HeldSince > 0 && due >= hold.previous.HeldSince
-	isCatchUpLong := hold.firstEventAt > 0 && next.now-hold.firstEventAt >= lagAllowance
-	if !mayBeFromCatchUp || !isCatchUpLong {
-		return false
-	}
+	for i := len(hold.inGap) - 1; i >= 0 && hold.hasRunUntil(hold.inGap[i].At, wall); i-- {
+		key := hold.inGap[i].Key
+		e := sched.Store.Get(key)
 
-	input := next.event.Source.Input
-	firstOfOwnership := keystate.InputOffset{Input: input, Offset: max(sched.Store.Inputs.All[input].Resume, 0)}
-	return sched.Store.Contains(next.entry, firstOfOwnership)
+		isGone := e == nil || !hold.isDueInGap(e.Scheduled.RecoveredDue(), wall)
+		if isGone {
+			hold.inGap = slices.Delete(hold.inGap, i, i+1)
+		} else if !sched.running.busy(e) && !sched.skipsIsolatedKey(e) {
+			return key, e.Scheduled.RecoveredDue()
+		}
+	}
+	return "", timer.Never
 }
 
 // savedTimerClock is what Scheduler.CommittedTimerClock remembers.
@@ -172,8 +224,8 @@ type savedTimerClock struct {
 const timerClockInterval = 1000
 
 // CommittedTimerClock returns the time from which the next owner's held timers continue, or 0 if it is unknown. It is a time that the
-// clock had reached before any event began whose effect is not committed. So no event that is replayed can have canceled a timer that
-// was due by then. No transaction may be in flight.
+// clock has reached, such that no event that has begun and is not committed can cancel a timer that was due by then. No transaction
+// may be in flight.
 //
 // The committed offset cannot show that time. It stays behind the first waiting event of a busy key, while other keys move on.
 func (sched *Scheduler) CommittedTimerClock(wall int64) int64 {
@@ -199,7 +251,12 @@ func (sched *Scheduler) clockBeforeUncommittedEvents(wall int64) int64 {
 	}
 
 	for _, s := range sched.running.all {
-		clock = min(clock, s.timerClock)
+		mayCancelDueTimer := keystate.FirstDue(s.Entry.Timers()) <= wall || s.rejected != nil // a rollback restores other timers
+		if mayCancelDueTimer {
+			clock = min(clock, s.timerClock)
+		} else { // one slow call must not hold the clock back, but no timer fires while all workers are stuck
+			clock = min(clock, sched.timerClock)
+		}
 	}
 	for ch := sched.buffer.withEvents.head; ch != nil; ch = ch.next {
 		clock = min(clock, ch.timerClock)
@@ -252,3 +309,14 @@ func (s Status) HasBacklogEnded() bool { return s.sched.hold.end != math.MaxInt6
 
 // HasOverdueRecoveredTimers reports whether a hold has yet to end. It does once the timers that have waited have fired.
 func (s Status) HasOverdueRecoveredTimers() bool { return s.sched.hold.isActive && !s.sched.stopped }
+
+// HasCommittedBacklog reports whether the committed offsets have passed the backlog of a hold.
+func (s Status) HasCommittedBacklog() bool { return s.sched.offset.committed >= s.sched.hold.end }
+
+// TimerGap returns the gap for the next owner, which is zero after the catch-up.
+func (s Status) TimerGap() format.TimerGap {
+	if !s.IsCatchingUp() {
+		return format.TimerGap{}
+	}
+	return s.sched.hold.gap
+}

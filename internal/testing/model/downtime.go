@@ -9,7 +9,7 @@ const punctualMargin = 200
 // results must be those of a service that has stayed up.
 //
 // The program avoids the cases that need event time: no event is written during a catch-up, and the timers that the backlog sets are
-// due after the catch-up. If the partition moves again during the catch-up, no timer is due in the catch-up.
+// due after the catch-up. Short-lived owners interrupt the downtime, as in a crash loop, and the partition may move during the catch-up.
 func Downtime(seed uint64) Program {
 	r := rand.New(rand.NewPCG(seed, 2))
 	pick := func(all ...int) int { return all[r.IntN(len(all))] }
@@ -42,6 +42,13 @@ func Downtime(seed uint64) Program {
 		}
 	}
 
+	end := func() { add(Do([]string{"stop", "crash"}[r.IntN(2)])) }
+	ownBriefly := func(millis int) {
+		add(Do("start"))
+		add(Pause(millis))
+		end()
+	}
+
 	const uptime = 6000
 	pauses := make([]int, 2+r.IntN(5))
 	restartAt := uptime
@@ -49,11 +56,7 @@ func Downtime(seed uint64) Program {
 		pauses[i] = pick(300, 2000, 5000)
 		restartAt += pauses[i]
 	}
-	secondEnding := []string{"", "stop", "crash"}[r.IntN(3)]
-	lastDue := restartAt
-	if secondEnding == "" {
-		lastDue += 20_000
-	}
+	lastDue := restartAt + 20_000
 
 	// The timers are committed before the stop. They are due before the downtime, in it, in the catch-up, or later.
 	add(Do("start"))
@@ -68,7 +71,7 @@ func Downtime(seed uint64) Program {
 		sendChanges(2)
 		add(Pause(pick(1, 700)))
 	}
-	add(Do([]string{"stop", "crash"}[r.IntN(2)]))
+	end()
 
 	slowEvents := 0
 	for _, pause := range pauses {
@@ -78,13 +81,14 @@ func Downtime(seed uint64) Program {
 			send(Event{Key: []string{"slow", anyKey()}[r.IntN(2)], Slow: 8000})
 		}
 		sendChanges(1 + r.IntN(5))
+		for range pick(0, 0, 1, 3) {
+			ownBriefly(pick(100, 300, 1000))
+		}
 	}
 
-	add(Do("start"))
-	if secondEnding != "" {
-		add(Pause(pick(100, 3000, 10_000)))
-		add(Do(secondEnding))
-		add(Do("start"))
+	for range r.IntN(3) {
+		ownBriefly(pick(100, 3000, 10_000))
 	}
+	add(Do("start"))
 	return p
 }

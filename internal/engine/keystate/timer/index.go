@@ -1,6 +1,9 @@
 package timer
 
-import "container/heap"
+import (
+	"container/heap"
+	"iter"
+)
 
 // Index orders a partition's keys by their earliest timer. With a local store, the heap has only the cached keys, and
 // so do all methods but Earliest. The zero value is an empty index.
@@ -30,6 +33,17 @@ func (x *Index) Len() int { return len(x.heap) }
 
 // Peek returns the earliest timer and its key. The index must not be empty.
 func (x *Index) Peek() (key string, t Timer) { return x.heap[0].key, x.heap[0].timers[0] }
+
+// All iterates over the keys in no particular order, each with its sorted timers.
+func (x *Index) All() iter.Seq2[string, []Timer] {
+	return func(yield func(string, []Timer) bool) {
+		for _, kt := range x.heap {
+			if !yield(kt.key, kt.timers) {
+				return
+			}
+		}
+	}
+}
 
 // nextDue returns when the earliest timer is due. The index must not be empty.
 func (x *Index) nextDue() int64 { return x.heap[0].due }

@@ -48,6 +48,17 @@ func (s Set) RecoveredDue() int64 {
 	return s.scheduled.due
 }
 
+// RecoveredFrom returns the earliest due time, from the given one on, of a key's recovered timers, or Never. It also counts those that
+// have since been removed.
+func (s Set) RecoveredFrom(from int64) int64 {
+	for _, t := range s.scheduled.recoveredTimers() {
+		if t.At >= from {
+			return t.At
+		}
+	}
+	return Never
+}
+
 // UpdateByCall is Update for the result of a call, whose additions are new timers. overflows says that the key has, or just had, an
 // Overflow.
 func (x *Index) UpdateByCall(key string, s *Set, timers []Timer, overflows bool) {

@@ -18,10 +18,11 @@ import (
 type Fields struct {
 	commitSoon func()
 
-	mu        sync.Mutex
-	current   Values
-	staged    *format.Backfill // see StageBackfill; nil if there is none
-	committed int              // the Values.changes of the last commit
+	mu              sync.Mutex
+	current         Values
+	staged          *format.Backfill  // see StageBackfill; nil if there is none
+	committed       int               // the Values.changes of the last commit
+	committedTimers format.TimerClock // the Values.timers of the last commit
 }
 
 // New returns empty fields for a number of inputs. commitSoon requests a transaction, and must not block.
@@ -35,10 +36,16 @@ func (f *Fields) Inherit(previous format.Metadata) {
 	defer f.mu.Unlock()
 
 	f.current.watermark = previous.Watermark
-	f.current.timers = previous.Timers
 	f.current.grace = previous.Grace
 	f.current.backfill = previous.Backfill
 	f.current.hasLinks = previous.HasLinks
+
+	f.committedTimers = previous.Timers
+	f.current.timers = previous.Timers
+	if isFromTool := previous.Since == 0; isFromTool { // it may have added the keys of other partitions, and their timers
+		f.current.timers.Gap = format.TimerGap{}
+	}
+
 	if previous.Missing.Count > 0 {
 		f.current.missing = previous.Missing
 		f.current.missing.MayReturn = true // until the handler has tried to decode the records
@@ -80,6 +87,13 @@ func (f *Fields) Timers() format.TimerClock {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.current.timers
+}
+
+// CommittedTimers returns the value of Timers in the last commit.
+func (f *Fields) CommittedTimers() format.TimerClock {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.committedTimers
 }
 
 func (f *Fields) SetTimers(c format.TimerClock) {
@@ -184,11 +198,13 @@ func (f *Fields) SetMissingRows(missing format.MissingRows) {
 	}
 }
 
-// MarkChanged makes the fields a reason for a transaction, although the last change alone is none.
+// MarkChanged requests a transaction for the fields, although the last change alone is no reason for one.
 func (f *Fields) MarkChanged() {
 	f.mu.Lock()
-	defer f.mu.Unlock()
 	f.current.changes++
+	f.mu.Unlock()
+
+	f.commitSoon()
 }
 
 // HasUncommittedChange reports whether the fields are a reason for a transaction without records.
@@ -220,6 +236,7 @@ func (f *Fields) MarkCommitted(values Values) {
 	defer f.mu.Unlock()
 
 	f.committed = values.changes
+	f.committedTimers = values.timers
 	if values.isStaged && f.staged != nil { // the module's next commit must not take the progress back
 		f.current.backfill = values.backfill
 		f.staged = nil
