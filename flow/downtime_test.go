@@ -646,11 +646,11 @@ func TestASlowCallDoesNotTurnLagIntoDowntime(t *testing.T) {
 	})
 }
 
-// The cancellation is the backlog's last event, and fails. The offset of the skipped event before it is committed afterwards.
+// The cancellation is the backlog's last event, and fails. The offsets of the skipped events before it are committed afterwards.
 func TestARecoveredTimerWaitsForTheEventThatStoppedTheFlow(t *testing.T) {
 	withEachWorkers(t, func(s *alarmService) {
 		s.runUntilCommitted("a=set due 30s")
-		s.Produce(events("other=skip", "a=work 200ms,cancel due")...)
+		s.Produce(events("other=work 100ms,skip", "other=work 100ms,skip", "a=work 500ms,cancel due")...)
 		time.Sleep(time.Minute)
 
 		s.spec.Fold = func(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
@@ -660,6 +660,7 @@ func TestARecoveredTimerWaitsForTheEventThatStoppedTheFlow(t *testing.T) {
 			}
 			return err
 		}
+		s.options = append(s.options, persistence.CommitInterval(5*time.Second))
 		s.start()
 		require.ErrorContains(s.t, s.member.Wait(), "a bug")
 

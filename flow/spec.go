@@ -395,14 +395,19 @@ const (
 	// before its due time, and before the others. The wait ends early in these cases:
 	//
 	//   - The service was lagging when it stopped. Its timers are then late only by the downtime and about 5 s.
-	//     After a crash, the downtime begins with the oldest change that was not committed.
-	//   - The partition has moved again during a catch-up of over 5 s. A timer that is due after the first of these
-	//     takeovers then waits for at most one event of its key.
+	//     The downtime begins with the oldest change that was not committed, or when all workers became stuck.
+	//     It also includes an unfinished call whose key has a timer that is due.
 	//   - The backlog has made no progress for five minutes, which is logged.
 	//
 	// Timers that are set after the takeover do not wait, unless their key has an earlier timer that does.
 	// They can also wait if their key has been rolled back, has more than 128 timers, or has left the cache of a
 	// local store.
+	//
+	// If the partition moves again during the catch-up, as in a crash loop, the recovered timers keep waiting.
+	// So do the timers that were set in the catch-up, for the whole backlog, because a snapshot does not say when
+	// a timer was set. The exception is a timer that is due before all older timers, apart from those that were
+	// overdue at the takeover. Each later owner counts its time again from that takeover: if it was due 20 s after
+	// the takeover, it fires after 20 s of folding. With a local store, it then also needs an event of its key.
 	WallClock Clock = iota
 	// StreamClock is event time, which Kafka Streams calls stream time: the highest record timestamp
 	// seen in the partition. It does not advance while the partition is idle. A timer fires before the

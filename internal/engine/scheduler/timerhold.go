@@ -230,6 +230,10 @@ const timerClockInterval = 1000
 // The committed offset cannot show that time. It stays behind the first waiting event of a busy key, while other keys move on.
 func (sched *Scheduler) CommittedTimerClock(wall int64) int64 {
 	saved := &sched.savedClock
+	if sched.err != nil { // the failed event is neither running nor queued, and an offset may still commit
+		return saved.clock
+	}
+
 	isRecent := saved.foundAt <= wall && wall < saved.foundAt+timerClockInterval
 	if !isRecent || !sched.buffer.hasChanges() {
 		saved.clock = sched.clockBeforeUncommittedEvents(wall)

@@ -72,3 +72,15 @@ func TestStagedProgressCommitsWithItsPageAndNotBefore(t *testing.T) {
 	f.SetBackfill(format.Backfill{Resent: 1, Done: 1})
 	require.Equal(t, 2, requests, "only the start and the end are committed at once")
 }
+
+func TestOnlyAnOwnersTimerGapIsInherited(t *testing.T) {
+	clock := format.TimerClock{At: 10, StoppedAt: 10, Gap: format.TimerGap{From: 30, Until: 40}}
+
+	afterOwner := New(1, func() {})
+	afterOwner.Inherit(format.Metadata{Since: 1, Timers: clock})
+	require.Equal(t, clock, afterOwner.Timers())
+
+	afterTool := New(1, func() {})
+	afterTool.Inherit(format.Metadata{Timers: clock})
+	require.Equal(t, format.TimerClock{At: 10, StoppedAt: 10}, afterTool.Timers())
+}
