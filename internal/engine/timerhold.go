@@ -28,11 +28,11 @@ import (
 //	         ^ resume offset                   ^ last stable offset
 //
 //	step                                next   remaining   a commit saves
-//	begin holds the timers              70     unknown     At 10:00:30, StoppedAt 10:00:30, Lag 0
+//	begin holds the timers              70     unknown     At and StoppedAt 10:00:30, Lag 0, a Gap from 10:05:00
 //	findBacklogEnds gets the end, 74    70     4           the same
 //	70 and 71 are offered               72     2           the same
 //	72 is offered, and 73 was fetched   73     0           the same; checkBacklog calls EndBacklog
-//	all three events have committed                        At and StoppedAt follow the wall clock
+//	all three events have committed                        At and StoppedAt follow the wall clock, no Gap
 //
 // No poll returns the marker, so checkBacklog asks the partition to skip it. If the marker is fetched only after the last event,
 // watchBacklog notices that within backlogInterval.
