@@ -252,12 +252,48 @@ func TestAnExistingJobRecordsItsPartitionCounts(t *testing.T) {
 	})
 }
 
-func TestAnExistingJobWhoseTopicsHaveGrownIsRefused(t *testing.T) {
+func TestAnExistingJobKeepsThePartitionsThatItHasUsed(t *testing.T) {
+	tier.Long(t)
+	for _, part := range []string{siteLink, "j.sum.state", "j.sum"} {
+		t.Run(part, func(t *testing.T) {
+			atSiteWithEachFormat(t, 2, func(s *site, jobFormat int) {
+				j, sums := siteJob(stream.Config{Format: jobFormat}, "sum"), sumRounds{site: s}
+				m := s.start(j)
+				sums.next()
+				m.stop()
+				s.forgetPartitionCounts("j")
+
+				s.growOwnTopics(4, part)
+				m = s.start(j).ready()
+				sums.next()
+				require.ElementsMatch(s, []int32{0, 1}, ownedPartitions(m, "sum"))
+			})
+		})
+	}
+}
+
+// The member that runs stands for one of release 0.10 that has not noticed the partitions yet, or has just created the step.
+func TestAnExistingJobLeavesNoPartitionsUnusedThatARunningMemberCouldUse(t *testing.T) {
+	tier.Long(t)
+	atSite(t, 2, func(s *site) {
+		j, sums := siteJob(stream.Config{}, "sum"), sumRounds{site: s}
+		old := s.start(j)
+		sums.next()
+		s.forgetPartitionCounts("j")
+		s.growOwnTopics(4, "j.sum")
+		s.refuses(j, "group j.sum still has members")
+
+		old.stop()
+		s.start(j)
+		sums.next()
+	})
+}
+
+func TestAnExistingJobThatHasUsedAddedPartitionsIsRefused(t *testing.T) {
 	tier.Long(t)
 	for part, want := range map[string]string{
-		siteLink:      "have 2 and 4 partitions, but need the same count",
-		"j.sum.state": "of topic j.sum.state has the key",
-		"j.sum":       "of topic j.sum.state has the key",
+		siteLink: "have 2 and 4 partitions, but need the same count",
+		"j.sum":  "of topic j.sum.state has the key",
 	} {
 		atSite(t, 2, func(s *site) {
 			j, sums := siteJob(stream.Config{}, "sum"), sumRounds{site: s}
@@ -267,8 +303,35 @@ func TestAnExistingJobWhoseTopicsHaveGrownIsRefused(t *testing.T) {
 			s.forgetPartitionCounts("j")
 
 			s.growOwnTopics(4, part)
+			s.produceAll(&kgo.Record{Topic: siteLink, Partition: 3}) // like an announcement of release 0.10
 			s.refuses(j, want)
 			require.Len(s, s.storedFormats(), 1)
+		})
+	}
+}
+
+func TestDeletedStatesDoNotHideAMisplacedState(t *testing.T) {
+	tier.Long(t)
+	for name, values := range map[string][][]byte{"before compaction": {[]byte("1"), nil}, "after compaction": {nil}} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 2, func(s *site) {
+				j := siteJob(stream.Config{}, "sum")
+				s.start(j).ready().stop()
+				s.forgetPartitionCounts("j")
+
+				// All keys are in partition 0, as if the step had once had a single partition.
+				var states []*kgo.Record
+				for _, value := range values {
+					for i := range 6000 {
+						states = append(states, &kgo.Record{Topic: "j.sum.state", Key: fmt.Append(nil, "old", i), Value: value})
+					}
+				}
+				for _, key := range eightKeys {
+					states = append(states, &kgo.Record{Topic: "j.sum.state", Key: []byte(key), Value: []byte("1")})
+				}
+				s.produceAll(states...)
+				s.refuses(j, "partition 0 of topic j.sum.state has the key")
+			})
 		})
 	}
 }

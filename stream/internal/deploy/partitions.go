@@ -47,6 +47,9 @@ func (d *Deployment) usedPartitions(ctx context.Context, found clusterState, s d
 		if hasLostDefinition := found.stored.Revision == 0 && d.job.RestoreDefinition; hasLostDefinition {
 			return d.raiseToLastUsed(ctx, found, s, 0)
 		}
+		if recorded == 0 && found.stored.Description.Has(s.Name) {
+			return d.usedByEarlierRelease(ctx, found, s)
+		}
 		return recorded, nil
 	}
 
@@ -64,6 +67,27 @@ func (d *Deployment) usedPartitions(ctx context.Context, found clusterState, s d
 		return used, nil
 	}
 	return d.raiseToLastUsed(ctx, found, s, used)
+}
+
+// usedByEarlierRelease is usedPartitions for a step that reads links, and that only releases up to 0.10 have run. Their members use all
+// partitions as soon as they know of them, so a partition counts as unused only while the step has no members.
+func (d *Deployment) usedByEarlierRelease(ctx context.Context, found clusterState, s definition.Step) (int32, error) {
+	used, err := d.raiseToLastUsed(ctx, found, s, 0)
+	if err != nil || used == 0 {
+		return 0, err
+	}
+	hasUnused := slices.ContainsFunc(s.OwnTopics(), func(topic string) bool { return found.existing[topic] > used })
+	if !hasUnused {
+		return used, nil
+	}
+
+	running, err := admin.HasMembers(ctx, d.client, s.Group)
+	if running {
+		return 0, admin.Waitf(admin.StartTimeout, "step %q has used only %d partitions of its topics, but group %s still has members "+
+			"of release 0.10 or earlier, which would use the added partitions and lose the state of their keys; stop those members now",
+			s.Name, used, s.Group)
+	}
+	return used, err
 }
 
 // raiseToLastUsed raises a partition count until it includes each partition that the step has used.
@@ -148,7 +172,8 @@ const (
 )
 
 // checkKeys fails if a partition from first to before end has a state or an unprocessed event that count places elsewhere. It samples
-// the oldest records, which are those from before partitions were added.
+// the oldest records, which are those from before partitions were added. If the sample has a misplaced key whose state was deleted,
+// another count was once in use, so it reads the whole topic.
 func (d *Deployment) checkKeys(ctx context.Context, s definition.Step, topic string, count, first, end int32) error {
 	if first >= end {
 		return nil
@@ -159,7 +184,7 @@ func (d *Deployment) checkKeys(ctx context.Context, s definition.Step, topic str
 	}
 
 	sample := keySample{count: count, isState: topic == s.StateTopic, placed: make(map[string]bool), misplaced: make(map[string]bool)}
-	for p := first; p < end && len(sample.placed) < sampledKeys; p++ {
+	for p := first; p < end && !sample.hasPassed(); p++ {
 		sample.recordsLeft = max(maxSampledRecords/int(end-first), sampledKeys)
 		if err := cursor.ReadFrom(ctx, d.client, topic, p, commits[p].At, sample.add); err != nil {
 			return fmt.Errorf("reading partition %d of topic %s: %w", p, topic, err)
@@ -177,11 +202,16 @@ func (d *Deployment) checkKeys(ctx context.Context, s definition.Step, topic str
 
 // keySample sorts the keys of a link or state topic by whether they are in the right partition.
 type keySample struct {
-	count             int32
-	isState           bool
-	placed, misplaced map[string]bool
-	recordsLeft       int // in the current partition
+	count        int32
+	isState      bool
+	placed       map[string]bool // at most sampledKeys
+	misplaced    map[string]bool // without the deleted states
+	hadMisplaced bool            // some record had a misplaced key, if only a tombstone
+	recordsLeft  int             // in the current partition
 }
+
+// hasPassed reports whether the keys so far show that the topic has always had the count.
+func (k *keySample) hasPassed() bool { return len(k.placed) >= sampledKeys && !k.hadMisplaced }
 
 // add takes the next record of a partition, and reports whether the sample needs more of them.
 func (k *keySample) add(r *kgo.Record) (needsMore bool) {
@@ -189,18 +219,25 @@ func (k *keySample) add(r *kgo.Record) (needsMore bool) {
 	hasUserKey := r.Key != nil && (!k.isState || format.KindOf(r.Headers) == format.KindSnapshot)
 	switch {
 	case !hasUserKey: // an announcement, or a record of the library or of a collection
-	case k.isState && r.Value == nil:
-		delete(k.misplaced, string(r.Key))
-	case persistence.Murmur2(r.Key, int(k.count)) == int(r.Partition):
+	case persistence.Murmur2(r.Key, int(k.count)) != int(r.Partition):
+		k.addMisplaced(r)
+	case len(k.placed) < sampledKeys:
 		k.placed[string(r.Key)] = true
-	default:
-		k.misplaced[string(r.Key)] = true
 	}
 
-	if len(k.misplaced) > 0 {
-		return k.isState // a later tombstone may delete the state
+	if k.hadMisplaced {
+		return k.isState // only the end of the partition shows which states were deleted
 	}
-	return len(k.placed) < sampledKeys && k.recordsLeft > 0
+	return !k.hasPassed() && k.recordsLeft > 0
+}
+
+func (k *keySample) addMisplaced(r *kgo.Record) {
+	k.hadMisplaced = true
+	if k.isState && r.Value == nil {
+		delete(k.misplaced, string(r.Key))
+		return
+	}
+	k.misplaced[string(r.Key)] = true
 }
 
 // StartOverWithLinks is the remedy for a co-partitioned step that has run. A new step behind a link would lack the earlier events.
