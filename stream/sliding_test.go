@@ -91,6 +91,63 @@ func TestADelayedEventCountsInItsOpenSlidingWindows(t *testing.T) {
 	}
 }
 
+func TestTheFirstOpenSlidingWindowOfADelayedEventHasAResult(t *testing.T) {
+	for script, want := range map[string][]string{
+		"x120 a100":           {"x 60-120 1", "a 55-115 1"},
+		"x120 a100 a101 a102": {"x 60-120 1", "a 55-115 3", "a 100-160 2", "a 101-161 1"},
+		"x120 a100 x130 a101": {"x 60-120 1", "x 70-130 2", "x 120-180 1", "a 55-115 1", "a 65-125 2", "a 100-160 1"},
+		"x120 a100 a54":       {"x 60-120 1", "a 55-115 1"},
+	} {
+		t.Run(script, func(t *testing.T) {
+			directAndLinked(t, func(t *testing.T, keyed keyFunc) {
+				d := driverOf(t, slidingJob(stream.Config{}, noSettings, keyed, lastMinute))
+				sendScript(t, d, "visits", script)
+				require.NoError(t, d.AdvanceTo(second(3600)))
+				require.ElementsMatch(t, slices.Repeat(want, 3), valuesOf[string](t, d, "out"))
+				require.Zero(t, stream.StoredRecords(d))
+			})
+		})
+	}
+}
+
+// The time of a source can be ahead of the wall clock only without Source.Wait.
+func TestWhichEventsCountInSlidingWindowsBehindATimeInTheFuture(t *testing.T) {
+	tier.Long(t)
+	for name, c := range map[string]struct {
+		config  stream.Config
+		ahead   time.Duration
+		counted int
+	}{
+		"a time that can be reset": {stream.Config{}, 5 * time.Minute, 0},
+		"a slightly fast clock":    {stream.Config{}, 50 * time.Second, 3},
+		"a bounded run":            {stream.Config{Bounded: true}, 5 * time.Minute, 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			directAndLinked(t, func(t *testing.T, keyed keyFunc) {
+				atSite(t, 1, func(s *site) {
+					s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("x"), Value: []byte(`"x"`), Timestamp: time.Now().Add(c.ahead)},
+						&kgo.Record{Topic: "visits", Key: []byte("a"), Value: []byte(`"a"`), Timestamp: time.Now()})
+					s.start(slidingJob(c.config, noSettings, keyed, lastTenMinutes))
+					s.await("the late topic", func() bool { return s.partitions()["j.late"] > 0 })
+
+					late := s.awaitRecords("j.late", 3)
+					require.Len(s, partlyLate(s, late, s.epoch), c.counted)
+					require.Len(s, replaysOf("j", late), 3-c.counted)
+				})
+			})
+		})
+	}
+}
+
+func TestNoTimeIsInTheFutureForTheSlidingWindowsOfATestDriver(t *testing.T) {
+	nextYear := time.Now().AddDate(1, 0, 0)
+	d := driverOf(t, slidingJob(stream.Config{}, noSettings, throughLink, lastMinute))
+	require.NoError(t, stream.SendEvents(d, "visits", stream.Event[string]{Key: []byte("x"), Value: "x", Time: nextYear.Add(20 * time.Second)},
+		stream.Event[string]{Key: []byte("a"), Value: "a", Time: nextYear}))
+	require.NoError(t, d.EndInput())
+	require.Len(t, partlyLate(t, d.Late(), nextYear), 3)
+}
+
 func TestADelayedEventThatASlidingAggregateRefusesIsOnlyADeadLetter(t *testing.T) {
 	j := stream.NewJob("j", stream.Config{DeadLetters: true})
 	writeWords(stream.Aggregate("words", stream.ByRecordKey(stream.From(j, "visits", shortWait)), lastMinute, appendOrRefuse))
@@ -142,7 +199,7 @@ func TestItsOwnPartitionDecidesWhichSlidingWindowsAnEventMisses(t *testing.T) {
 					s.start(j)
 				}
 
-				want := []string{"a 180-780 1", "a 3180-180 1", "a 3420-420 3", "a 60-660 2"}
+				want := []string{"a 180-780 1", "a 3180-180 1", "a 3300-300 2", "a 3420-420 3", "a 60-660 2"}
 				require.Equal(s, slices.Sorted(slices.Values(slices.Repeat(want, 3))), s.spansOfA())
 				late := slices.Concat(s.Read("j.late", 0), s.Read("j.late", 1))
 				require.Equal(s, slices.Repeat([]string{"a 1m0s-4m59.999s"}, 3), partlyLate(s, late, s.epoch))
@@ -172,7 +229,7 @@ func TestARedrivenEventCountsOnceInItsOpenSlidingWindows(t *testing.T) {
 					s.redrive(late)
 					s.awaitQuietTopic("j.late")
 
-					want := []string{"a 180-780 1", "a 3180-180 1", "a 3420-420 3", "a 60-660 2"}
+					want := []string{"a 180-780 1", "a 3180-180 1", "a 3360-360 2", "a 3420-420 3", "a 60-660 2"}
 					require.Equal(s, slices.Sorted(slices.Values(slices.Repeat(want, 3))), s.spansOfA())
 					again := s.awaitRecords("j.late", len(late)+3)[len(late):]
 					require.Equal(s, slices.Repeat([]string{"a 1m0s-5m59.999s"}, 3), partlyLate(s, again, s.epoch))

@@ -35,8 +35,11 @@ type Windowed[K comparable, A any] struct {
 //
 // An event's first sliding window ends at the event itself, so every event that is delayed beyond the wait is late.
 // Unless the source sets [Source.Grace], the event still counts in the windows that are open by the time of its own
-// partition. "fencectl redrive" then refuses its record in JOB.late, whose header stream.missed-windows has the first
-// and the last end of the missed windows, as FIRST,LAST in Unix milliseconds.
+// partition, and the first of these windows has a result. "fencectl redrive" then refuses its record in JOB.late, whose
+// header stream.missed-windows has the first and the last end of the missed windows, as FIRST,LAST in Unix milliseconds.
+//
+// If a wrong timestamp has moved the partition's time more than a minute into the future, a delayed event counts in no
+// sliding window, so that you can replay the event after "fencectl reset-time".
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
 	s := eventops.BeginCount(name, in.keyed, reflect.TypeFor[K]())
 	output := func(k *call.Key, r windowing.Result[int64], at int64) error {

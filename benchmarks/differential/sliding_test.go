@@ -86,13 +86,15 @@ func TestSlidingWindowsOfTwoInputs(t *testing.T) {
 	})
 }
 
-// A job takes the grace period from its source. With Wait, a late event counts as in a flow, and with Grace in no window.
+// A job takes the grace period from its source. With Wait, a late event counts as in a flow, and its first open window has a result too.
+// With Grace, it counts in no window.
 func TestSlidingWindowsOfAJob(t *testing.T) {
 	forSliding(t, func(t *testing.T, g *generator, s sliding) int {
 		s.grace = max(s.grace, 1) // 0 selects the default wait
 		op, events := s.operator(), g.events(s.difference, left)
 
 		source, late, want := stream.Source[string]{Wait: millis(s.grace)}, runStreams(t, op, events).late, s.withLateEvents(t, events)
+		want = s.withFirstOpenWindows(want, events)
 		if g.IntN(2) == 0 {
 			source, late = stream.Source[string]{Grace: millis(s.grace)}, olderThan(events, s.grace)
 			punctual := runStreams(t, op, without(events, late))
@@ -176,6 +178,45 @@ func (s sliding) withLateEvents(t *testing.T, events []event) (results []result)
 		results = append(results, r)
 	}
 	return results
+}
+
+// withFirstOpenWindows adds the first open window of each late event to the results, unless they have it. Kafka Streams has no such window.
+func (s sliding) withFirstOpenWindows(results []result, events []event) []result {
+	now := inputTimes(events)
+	for i, late := range events {
+		end := now[i] - s.grace
+		start := end - s.difference
+		isPartlyLate := start > 0 && start <= late.time && late.time < end
+		exists := slices.ContainsFunc(results, func(r result) bool { return r.Key == late.key && r.Timestamp == end })
+		if !isPartlyLate || exists {
+			continue
+		}
+
+		var members []event
+		for j, e := range events {
+			if e.key == late.key && start <= e.time && e.time <= end && now[j] <= end+s.grace {
+				members = append(members, e)
+			}
+		}
+		results = append(results, result{Key: late.key, Timestamp: end, Value: fmt.Sprintf("%d..%d=%s", start, end, s.valueOf(members))})
+	}
+
+	return slices.SortedFunc(slices.Values(results), func(a, b result) int {
+		return cmp.Or(cmp.Compare(a.Key, b.Key), cmp.Compare(a.Timestamp, b.Timestamp))
+	})
+}
+
+// valueOf returns the count or the list of a window's events, which are given in their order of arrival.
+func (s sliding) valueOf(members []event) (value string) {
+	if s.counts {
+		return fmt.Sprint(len(members))
+	}
+
+	slices.SortStableFunc(members, func(a, b event) int { return cmp.Compare(a.time, b.time) })
+	for _, e := range members {
+		value += "+" + e.value
+	}
+	return value
 }
 
 // inOurForm gives each result of Kafka Streams the time of its window's end, and sorts its values by time. Values with the

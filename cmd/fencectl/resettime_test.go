@@ -117,6 +117,35 @@ func TestResetTimeKeepsAnEventFromTheFutureOutOfEarlierSlidingWindows(t *testing
 	})
 }
 
+// The time is less than a window ahead, so some windows of the current events are still open.
+func TestARedriveAfterAResetCountsInAllSlidingWindows(t *testing.T) {
+	for name, keyed := range map[string]func(stream.Stream[string]) stream.Keyed[string, string]{"link": byValue, "direct": stream.ByRecordKey[string]} {
+		t.Run(name, func(t *testing.T) {
+			withEachFormat(t, func(f *jobFixture) {
+				job := stream.NewJob("j", f.config)
+				counts := stream.Count("count", keyed(stream.From(job, "visits", stream.Source[string]{})), window.Sliding(time.Hour, 0))
+				stream.Map(counts, func(w stream.Windowed[string, int64]) string {
+					return fmt.Sprint(w.Key, " ", w.End.Sub(f.epoch), " ", w.Value)
+				}).To("out", nil, nil)
+
+				stop := f.start(job)
+				f.visit(0, 90, "fast") // the present is minute 60
+				f.visit(0, 55, "a")
+				f.visit(0, 56, "a")
+				f.awaitRecords("j.late", 2)
+				stop()
+				f.call(exitOK, resetTime)
+				f.call(exitOK, redriveLate)
+
+				f.start(job)
+				f.visit(0, 57, "a")
+				f.visit(0, 58, "z")
+				f.expect("out", "a 55m0s 1", "a 56m0s 2", "a 57m0s 3")
+			})
+		})
+	}
+}
+
 // The receiver's own time is right, but it would recall the announcement, and follow the other partition alone.
 func TestResetTimeOfOneSourcePartitionKeepsClosedWindowsClosed(t *testing.T) {
 	withJobFixture(t, 2, func(f *jobFixture) {

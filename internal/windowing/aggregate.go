@@ -46,8 +46,8 @@ type Aggregation[A any] struct {
 
 	// Exact makes session windows accept every event that does not belong to a closed session, and fail with
 	// ErrClosed for any other event. Sliding windows return ErrClosed or MissedWindows instead of reporting a late
-	// event. With other kinds of windows, the caller calls Windows.RefuseEvent before the fold instead, except if the
-	// windows form a table.
+	// event, and have a result where a delayed event enters. With other kinds of windows, the caller calls
+	// Windows.RefuseEvent before the fold instead, except if the windows form a table.
 	Exact bool
 
 	// Reread, if not nil, rebuilds an Event from its time and a copy of the record that the spec's fold
@@ -212,7 +212,7 @@ type aggregator[A any] struct {
 	outputSpan func(k *call.Key, w span, r Result[A], at int64) error
 	// onAdded, if not nil, is called once for each event that was added to a window. firstWindow is the lowest
 	// position of the windows that took the event, or 0 for a session. last is the aggregate of the last of
-	// those windows, or with sliding windows, the number of events that have the event's time.
+	// those windows, or with sliding windows, a number that grows with each event of the same time.
 	onAdded func(k *call.Key, event Event, position, firstWindow int64, last A)
 }
 

@@ -57,6 +57,11 @@ type change struct {
 	leaving       int64
 }
 
+// makesWindow gives an end a result without changing its count, as if an event left and entered again. A delayed event needs it if no
+// other event enters or leaves while it is in the window. enteringLater cannot make the window, because after reopenBefore that would
+// repeat a result.
+var makesWindow = change{enteringLater: 1, leaving: 1}
+
 var changeCodec = flow.NewCodec("change", 1, encodeChange, decodeChange)
 
 func encodeChange(c change) ([]byte, error) {
@@ -103,7 +108,7 @@ func openSliding(a *aggregator[int64]) openWindows[int64] {
 }
 
 // fold makes an event count in each of its windows that is still open, and reports the event as late if any of them has closed.
-// With Exact, it returns ErrClosed or MissedWindows instead of reporting the event.
+// With Exact, it returns ErrClosed or MissedWindows instead of reporting the event, and the event's first open window has a result.
 func (s *slidingWindows) fold(k *call.Key, event Event) error {
 	first, firstOpen, last := s.rules.assign(event.Time, event.Now)
 	if firstOpen > last {
@@ -128,6 +133,7 @@ func (s *slidingWindows) fold(k *call.Key, event Event) error {
 	}
 	if firstOpen > first {
 		if s.Exact {
+			s.addChange(k, firstOpen, makesWindow)
 			return MissedWindows{FirstEnd: first, LastEnd: firstOpen - 1}
 		}
 		k.ReportLate(event.Record)
@@ -154,7 +160,7 @@ func (s *slidingWindows) reopenBefore(k *call.Key, openEnd int64) {
 	state.setClosedWindow(0, 0)
 }
 
-// countEventsAt returns the number of the key's events that have the time at. Each is in one of two changes.
+// countEventsAt returns a number that grows with each of the key's events that has the time at. Each is in one of two changes.
 func (s *slidingWindows) countEventsAt(k *call.Key, at int64) int64 {
 	atEntry, _ := s.Of(k).Get(sortable(at))
 	atExit, _ := s.Of(k).Get(sortable(at + s.rules.difference + 1))
@@ -174,7 +180,7 @@ func (s *slidingWindows) closeFirst(k *call.Key, timer string) (bool, error) {
 	start := end - s.rules.difference
 	count := state.runningCount() + c.enteringOnTime + c.enteringLater - c.leaving
 
-	// A delayed event enters at an end that only says when it arrived, so it makes no window there.
+	// An event that enters later does so at an end that only says when it arrived. Only makesWindow gives that end a result.
 	isWindow := c.enteringOnTime > 0 || c.leaving > 0 || start == 0
 	if isWindow && count > 0 && timer == closeTimer {
 		w := span{start: start, end: end, from: start, to: end + 1}

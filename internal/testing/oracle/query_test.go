@@ -91,14 +91,15 @@ func hoppingWindows(s step, rows []row) map[int64][]row {
 }
 
 // slidingWindows returns the window that ends at each row, and the window that starts directly after it, unless that is empty.
-// A delayed row neither makes nor joins a window that it has missed.
+// A delayed row joins no window that it has missed, and makes the first window that it has not missed instead of its own.
 func slidingWindows(s step, rows []row) map[int64][]row {
 	windows := make(map[int64][]row)
 	for _, r := range rows {
-		for _, start := range []int64{r.At - s.Difference, r.At + 1} {
+		firstEnd := max(r.At, s.missedUpTo[r.ID]+1)
+		for _, start := range []int64{firstEnd - s.Difference, r.At + 1} {
 			end := start + s.Difference
 			members := where(rows, func(other row) bool { return start <= other.At && other.At <= end && end > s.missedUpTo[other.ID] })
-			if len(members) > 0 && end > s.missedUpTo[r.ID] {
+			if len(members) > 0 {
 				windows[start] = members
 			}
 		}
