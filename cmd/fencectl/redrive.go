@@ -142,11 +142,12 @@ These records are reported instead of replayed:
   - a record that contains neither an event nor a result;
   - a record for a step or output that no longer exists;
   - a row of a table;
-  - a late event that some of its hopping windows have already counted.
+  - a late event that some of its hopping or sliding windows have already counted.
 
 After the replay, the command watches a running job for up to 20 seconds. A record that
 is late or fails again is counted as failed instead of replayed, and the exit status is
-1. If the job is stopped, or the outcome is still unknown after that time, the record is
+1. An event that misses only some of its windows is counted as replayed, with a note.
+If the job is stopped, or the outcome is still unknown after that time, the record is
 counted as replayed but unconfirmed, which does not affect the exit status. For a flow,
 "replayed" means only that the record was written.
 

@@ -1,11 +1,14 @@
 package main
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -29,6 +32,27 @@ func TestRedriveReportsWhatIsLateAgain(t *testing.T) {
 
 		stop()
 		require.Regexp(f, `"replayed":2,.*"unconfirmed":2}\n.*has no members`, f.call(exitOK, redriveLate+" -o json"))
+	})
+}
+
+func TestRedriveReportsAnEventThatCountsInSomeWindowsAsReplayed(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		job := stream.NewJob("j", stream.Config{})
+		visits := stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{Grace: time.Minute}))
+		counts := stream.Count("count", visits, window.Sliding(10*time.Minute, 0))
+		stream.Map(counts, func(w stream.Windowed[string, int64]) string { return fmt.Sprint(w.Key, " ", w.Value) }).To("out", nil, nil)
+		f.start(job)
+		f.visit(0, 5, "a")
+		f.visit(0, 0, "a")
+		f.awaitRecords("j.late", 1)
+
+		text := f.call(exitOK, redriveLate)
+		require.Contains(f, text, "1 replayed, 0 skipped, 0 malformed, 0 failed\n")
+		require.Contains(f, text, fmt.Sprintf("has counted in j.count, except in the windows that end from %s to %s",
+			cli.FormatTime(f.minute(0)), cli.FormatTime(f.minute(4).Add(-time.Millisecond))))
+
+		f.visit(0, 7, "z")
+		f.expect("out", "a 1", "a 2")
 	})
 }
 

@@ -29,7 +29,7 @@ const (
 type MemberCheck func(ctx context.Context, group string) (bool, error)
 
 // Confirm waits for jobs to process what Replay has written, and corrects its tally. A record that is late or fails again becomes
-// a failure. If an outcome stays unknown, Confirm counts it as unconfirmed, and prints why.
+// a failure, unless it has counted in some windows. If an outcome stays unknown, Confirm counts it as unconfirmed, and prints why.
 func (p *Plan) Confirm(ctx context.Context, tally *Tally, hasMembers MemberCheck) {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
@@ -41,6 +41,9 @@ func (p *Plan) Confirm(ctx context.Context, tally *Tally, hasMembers MemberCheck
 				tally.Replayed[r.to]--
 				tally.Failures = append(tally.Failures, r.failure)
 			}
+		}
+		for _, note := range w.partlyCounted {
+			p.client.Note("%s", note)
 		}
 
 		unread, stored := w.countUnconfirmed(w.committed)

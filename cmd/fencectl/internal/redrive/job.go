@@ -58,6 +58,11 @@ func (l DeadLetter) orderInPack() string {
 	return string(format.LastHeader(l.Headers, format.FlowOrder))
 }
 
+// hasCounted reports whether l is the late record of an event that some of its windows have taken.
+func (l DeadLetter) hasCounted() bool {
+	return string(format.LastHeader(l.Headers, format.StreamNoReplay)) == format.NoReplayOfCounted
+}
+
 var (
 	errNoEvent       = errors.New("it has no event or result to replay, as after a failed timer")
 	errNoResult      = errors.New("the result could not be encoded, so it cannot be replayed")
@@ -75,7 +80,7 @@ func (l DeadLetter) split(first firstLateRecords) (parts []DeadLetter, _ error) 
 		return nil, fmt.Errorf("a row of a table cannot be replayed, because it could replace a newer one; "+
 			"deploy a program that can decode it, or write the current row of key %.100q to topic %s",
 			l.Key, l.Original.Topic)
-	case noReplay == format.NoReplayOfCounted:
+	case l.hasCounted():
 		return nil, errPartlyCounted
 	case isResult && len(codec) == 0:
 		return nil, errNoResult
@@ -188,7 +193,7 @@ func (f firstLateRecords) add(l DeadLetter) {
 	}
 
 	// After an offset reset, a step can count an event that it has reported as late before. No record may then replay that event.
-	if string(format.LastHeader(l.Headers, format.StreamNoReplay)) == format.NoReplayOfCounted {
+	if l.hasCounted() {
 		f[l.missedBy(string(format.LastHeader(l.Headers, format.StreamStep)))] = beforeAllLateRecords
 		return
 	}

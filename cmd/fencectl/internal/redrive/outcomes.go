@@ -4,10 +4,12 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/engine/keystate/waiting"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
@@ -18,7 +20,7 @@ import (
 //
 // The outcome cannot be predicted, because it depends on the job's code and state. A record is taken once all of its readers have
 // committed past it or marked it as processed in their ledgers, none has stored it for later, and no late record or dead letter
-// names it as its original.
+// names it as its original. The exception is the late record of an event that has counted in some of its windows.
 
 type position struct {
 	TopicPartition
@@ -56,7 +58,8 @@ type outcomes struct {
 	waitingEvents map[stateEntry]*replay         // those that wait for their event time
 	ledgers       map[TopicPartition]ledger.Link // the newest for each partition of a link
 
-	missedResults int // new late records and dead letters of results, which do not name the event that has caused them
+	missedResults int      // new late records and dead letters of results, which do not name the event that has caused them
+	partlyCounted []string // a note for each step that has taken a replay in only some of its windows
 }
 
 func (o *outcomes) redriveReaderGroup() string { return o.job.Job + "." + format.RedriveReader }
@@ -138,12 +141,28 @@ func (o *outcomes) observeLetter(r *kgo.Record) {
 		return
 	}
 
+	if l.hasCounted() { // an operator who took it for a failure would send the event again
+		o.partlyCounted = append(o.partlyCounted, describePartlyCounted(cause.failure, l))
+		return
+	}
+
 	outcome := "has failed"
 	if r.Topic == o.job.LateTopic {
 		outcome = "is late"
 	}
 	cause.failure.Err = fmt.Errorf("its replay %s in %s, and is now record %d of partition %d of %s",
 		outcome, format.LastHeader(r.Headers, format.StreamStep), r.Offset, r.Partition, r.Topic)
+}
+
+// describePartlyCounted says which windows the replay of a dead letter has missed, according to the replay's late record.
+func describePartlyCounted(replayed Failure, late DeadLetter) string {
+	missed := "the windows that were dropped" // updating windows give no range
+	var first, last int64
+	if _, err := fmt.Sscanf(string(format.LastHeader(late.Headers, format.StreamMissedWindows)), "%d,%d", &first, &last); err == nil {
+		missed = fmt.Sprintf("the windows that end from %s to %s", cli.FormatTime(time.UnixMilli(first)), cli.FormatTime(time.UnixMilli(last)))
+	}
+	return fmt.Sprintf("the replay of dead letter %d of partition %d has counted in %s, except in %s",
+		replayed.Offset, replayed.Partition, format.LastHeader(late.Headers, format.StreamStep), missed)
 }
 
 // countUnconfirmed counts the replays that are neither taken nor refused. committed is by group, and must be older than the records seen.
