@@ -501,21 +501,66 @@ func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics 
 func (e *checker) checkUnusedPartitions(ctx context.Context, step stream.Step, topics jobTopics) jobTopics {
 	used := e.stepPartitions[step.Name]
 	own := append(e.inputs(), e.snapshots)
-	if !isLink(step.Inputs[0]) {
+	readsLinks := isLink(step.Inputs[0])
+	switch {
+	case !readsLinks:
 		e.checkStateWasMoved(ctx, step, topics)
 		used = int32(len(topics[e.input].Partitions))
 		own = []string{e.snapshots}
+	case used == 0: // the job's next start records what the step has used so far
+		used = e.countUsedPartitions(ctx, own, topics)
 	}
 
 	topics = maps.Clone(topics)
 	for _, name := range own {
-		if count := len(topics[name].Partitions); used > 0 && count > int(used) {
-			e.report("unused partitions", statusWarn, "They do no harm, but do not run the job with release 0.10 or earlier",
-				"%s has %d partitions, of which the step uses the first %d", name, count, used)
-			topics[name] = cluster.FirstPartitions(topics[name], used)
+		count := len(topics[name].Partitions)
+		if used == 0 || count <= int(used) {
+			continue
 		}
+
+		isHarmless := !readsLinks || e.checkNoKeysInUnused(ctx, topics[name], used)
+		if isHarmless {
+			e.report(unusedCheck, statusWarn, "They do no harm, but do not run the job with release 0.10 or earlier",
+				"%s has %d partitions, of which the step uses the first %d", name, count, used)
+		}
+		topics[name] = cluster.FirstPartitions(topics[name], used)
 	}
 	return topics
+}
+
+const unusedCheck = "unused partitions"
+
+// countUsedPartitions returns how many partitions of its own topics a step has used, or 0 if it has used none or that is unknown.
+func (e *checker) countUsedPartitions(ctx context.Context, own []string, topics jobTopics) (used int32) {
+	for _, name := range own {
+		var err error
+		used, err = e.client.UsedPartitions(ctx, e.group, name, name, used, int32(len(topics[name].Partitions)))
+		if err != nil {
+			e.reportOffsetLookup(unusedCheck, err)
+			return 0
+		}
+	}
+	return used
+}
+
+// checkNoKeysInUnused fails if a member of release 0.10 has left keys in the unused partitions of a link or state topic.
+func (e *checker) checkNoKeysInUnused(ctx context.Context, topic kadm.TopicDetail, used int32) (passed bool) {
+	ctx, cancel := context.WithTimeout(ctx, e.timeout/8) // leaves time for the other checks
+	defer cancel()
+
+	for id := used; id < int32(len(topic.Partitions)); id++ {
+		hasKeys, err := e.client.HasKeys(ctx, e.group, topic, id, topic.Topic == e.snapshots)
+		switch {
+		case err != nil:
+			e.report(unusedCheck, statusWarn, "If release 0.10 or earlier has used them, the job refuses to start", "cannot check: %v", err)
+			return false
+		case hasKeys:
+			e.report(unusedCheck, statusFail, "The job refuses to start, and its error gives the remedy",
+				"partition %d of %s has keys, but the step uses only the first %d partitions", id, topic.Topic, used)
+			return false
+		}
+	}
+	return true
 }
 
 // checkStateWasMoved fails if a step keeps state under the keys of a source that has grown, and its state topic has only grown too.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"testing"
 	"time"
 
@@ -100,4 +101,102 @@ func TestCommandsIgnoreTheUnusedPartitionsOfAJob(t *testing.T) {
 			require.NotContains(f, text, "run fencectl doctor", command)
 		}
 	})
+}
+
+// forgetPartitionCounts leaves the job's definition as release 0.10 writes it.
+func (f *jobFixture) forgetPartitionCounts() {
+	const topic = "j.definition"
+	records := f.Read(topic, 0)
+	f.DeleteRecords(topic, 0, f.End(topic, 0))
+	for _, r := range records {
+		var stored map[string]any
+		require.NoError(f, json.Unmarshal(r.Value, &stored))
+		delete(stored, "Partitions")
+
+		value, _ := json.Marshal(stored)
+		f.produce(&kgo.Record{Topic: topic, Key: r.Key, Value: value})
+	}
+}
+
+func TestRepartitionRevivesAStepOfRelease10ThatHasNoState(t *testing.T) {
+	tier.Long(t)
+	withJobFixture(t, 2, func(f *jobFixture) {
+		job := stream.NewJob("j", stream.Config{})
+		runningTotal("sum", stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{}))).To("out", nil, nil)
+		f.start(job)()
+		f.forgetPartitionCounts()
+		f.Grow("visits", 2)
+		f.Grow("j.sum.state", 2)
+
+		require.ErrorContains(f, job.Run(f.Ctx, f.options()...), "--prefix j.sum --from 2,")
+		require.Contains(f, f.call(exitProblem, "doctor --job j"), "visits has 4, but the step's state is still in 2")
+		require.Contains(f, f.call(exitOK, repartitionSum+" --from 2"), "start the service")
+		require.Contains(f, f.call(exitOK, repartitionSum+" --from 2"), "nothing to do")
+		f.start(job)
+	})
+}
+
+const sumLink = "j.sum.in.source-visits"
+
+// stopLinkedSum runs and stops a job whose step "sum" reads a link.
+func (f *jobFixture) stopLinkedSum() *stream.Job {
+	job := stream.NewJob("j", stream.Config{})
+	runningTotal("sum", byValue(stream.From(job, "visits", stream.Source[string]{}))).To("out", nil, nil)
+	f.start(job)()
+	return job
+}
+
+func TestDoctorFindsTheUnusedPartitionsOfAJobOfRelease10(t *testing.T) {
+	tier.Long(t)
+	for _, topics := range [][]string{{sumLink}, {"j.sum.state"}, {sumLink, "j.sum.state"}} {
+		withJobFixture(t, 2, func(f *jobFixture) {
+			job := f.stopLinkedSum()
+			f.forgetPartitionCounts()
+			for _, topic := range topics {
+				f.Grow(topic, 2)
+			}
+
+			text := f.call(exitOK, "doctor --job j")
+			for _, topic := range topics {
+				require.Contains(f, text, topic+" has 4 partitions, of which the step uses the first 2")
+			}
+			f.start(job)
+		})
+	}
+}
+
+func TestDoctorFailsIfKeysInUnusedPartitionsStopTheJob(t *testing.T) {
+	tier.Long(t)
+	key, value := []byte("a"), []byte("1")
+	for name, c := range map[string]struct {
+		records   []*kgo.Record
+		isRefused bool
+	}{
+		"an event":        {[]*kgo.Record{{Topic: sumLink, Key: key, Value: value}}, true},
+		"a state":         {[]*kgo.Record{{Topic: "j.sum.state", Key: key, Value: value}}, true},
+		"a deleted state": {[]*kgo.Record{{Topic: "j.sum.state", Key: key, Value: value}, {Topic: "j.sum.state", Key: key}}, false},
+		"an announcement": {[]*kgo.Record{{Topic: sumLink}}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFixture(t, 2, func(f *jobFixture) {
+				job := f.stopLinkedSum()
+				f.Grow(sumLink, 2)
+				f.Grow("j.sum.state", 2)
+				f.producer = f.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()))
+				for _, r := range c.records {
+					r.Partition = 3
+					f.produce(r)
+				}
+
+				if !c.isRefused {
+					f.call(exitOK, "doctor --job j")
+					f.start(job)
+					return
+				}
+				text := f.call(exitProblem, "doctor --job j")
+				require.Contains(f, text, "partition 3 of "+c.records[0].Topic+" has keys")
+				require.ErrorIs(f, job.Run(f.Ctx, f.options()...), persistence.ErrPartitionMismatch)
+			})
+		})
+	}
 }

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -20,7 +21,7 @@ import (
 // partitions that someone has added to a job's links, and that the job does not use.
 
 // StepPartitions returns the partition counts that a job's definition records, by step. It returns none if the definition is
-// missing or denied, or if only releases up to 0.10 have written it.
+// missing or denied. Releases up to 0.10 record a count only for a step that reads a source, namely the count of its first run.
 func (c *Client) StepPartitions(ctx context.Context, job string) (map[string]int32, error) {
 	topic, err := c.Topic(ctx, job+".definition")
 
@@ -28,6 +29,7 @@ func (c *Client) StepPartitions(ctx context.Context, job string) (map[string]int
 	type definition struct {
 		Revision   int
 		Partitions map[string]int32
+		Readers    map[string]struct{ Initial, Inherited int32 }
 	}
 	var current definition
 	if err == nil {
@@ -38,6 +40,7 @@ func (c *Client) StepPartitions(ctx context.Context, job string) (map[string]int
 			}
 
 			current.Revision = d.Revision
+			current.Readers = d.Readers
 			if d.Partitions != nil {
 				current.Partitions = d.Partitions
 			}
@@ -48,12 +51,19 @@ func (c *Client) StepPartitions(ctx context.Context, job string) (map[string]int
 	if errdefs.IsUnknownTopic(err) || errdefs.IsDenied(err) {
 		return nil, nil
 	}
-	return current.Partitions, err
+
+	// The job takes the counts in the same order, and refuses to start until a repartition has gone on from its count.
+	counts := make(map[string]int32)
+	for step, start := range current.Readers {
+		counts[step] = cmp.Or(start.Initial, start.Inherited)
+	}
+	maps.Copy(counts, current.Partitions)
+	return counts, err
 }
 
-// UsedPartitions returns how many of the existing partitions of its state topic a step uses that reads a source. These are the recorded
-// ones, and those that a repartition has locked or written since.
-func (c *Client) UsedPartitions(ctx context.Context, group, source, stateTopic string, recorded, existing int32) (int32, error) {
+// UsedPartitions returns how many of the existing partitions of one of its own topics a step uses. These are the recorded ones, and
+// those that were written since, or for which a member or a repartition has committed an offset of the input.
+func (c *Client) UsedPartitions(ctx context.Context, group, input, ownTopic string, recorded, existing int32) (int32, error) {
 	committed, err := c.Offsets(ctx, group)
 	if err != nil {
 		return 0, err
@@ -61,15 +71,37 @@ func (c *Client) UsedPartitions(ctx context.Context, group, source, stateTopic s
 
 	used := recorded
 	for id := recorded; id < existing; id++ {
-		_, end, err := c.OffsetRange(ctx, stateTopic, id)
+		_, end, err := c.OffsetRange(ctx, ownTopic, id)
 		if err != nil {
 			return 0, err
 		}
-		if format.IsUsedPartition(committed[source][id].Metadata, end) {
+		if format.IsUsedPartition(committed[input][id].Metadata, end) {
 			used = id + 1
 		}
 	}
 	return used, nil
+}
+
+// HasKeys reports whether a partition of a step's state topic has a state, or one of its link has an event that the group has not passed.
+func (c *Client) HasKeys(ctx context.Context, group string, topic kadm.TopicDetail, partition int32, isState bool) (bool, error) {
+	committed, err := c.Offsets(ctx, group)
+	if err != nil {
+		return false, err
+	}
+
+	keys := make(map[string]bool)
+	err = c.ReadCommittedFrom(ctx, topic, partition, committed[topic.Topic][partition].At, func(r *kgo.Record) (more bool) {
+		hasUserKey := r.Key != nil && (!isState || format.KindOf(r.Headers) == format.KindSnapshot)
+		switch {
+		case !hasUserKey: // an announcement, or a record of the library or of a collection
+		case isState && r.Value == nil:
+			delete(keys, string(r.Key))
+		default:
+			keys[string(r.Key)] = true
+		}
+		return isState || len(keys) == 0 // a later tombstone may delete a state
+	})
+	return len(keys) > 0, err
 }
 
 // LimitTopic makes Topic list only the first partitions of a topic, unless their count is 0. It is not safe for concurrent use.
