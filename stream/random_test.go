@@ -278,9 +278,9 @@ func (o randomOperator) addPartitions(run int) {
 	}
 }
 
-// disturbOwnTopics adds partitions to some topics of half of the jobs. A quarter have to record their partition counts again.
+// disturbOwnTopics adds partitions to some topics of half of the jobs. Half of each half have to record their partition counts again.
 func (o randomOperator) disturbOwnTopics(seed uint64, run int) {
-	if seed%4 == 1 {
+	if seed%2 == 1 {
 		o.site.forgetPartitionCounts("random")
 	}
 	if seed%4 < 2 {

@@ -203,13 +203,14 @@ var remedies = map[string]func(*incident){
 		}
 		in.rename()
 	},
-	"a step's topics get different partition counts before the job records one": func(in *incident) {
+	"a step uses an added partition of a link before the job records its count": func(in *incident) {
 		s := in.statefulStep()
 		if s.Inputs[0].From == "" {
 			s = in.Steps[len(in.Steps)-1]
 		}
 		in.forgetPartitionCounts(in.Job)
 		in.grow(s.Inputs[0].Topic, 3)
+		in.produceAll(&kgo.Record{Topic: s.Inputs[0].Topic, Partition: 2}) // like an announcement of release 0.10
 		in.rename()
 	},
 	"a step changes": func(in *incident) {
