@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -258,5 +259,82 @@ func TestAPartitionWhoseEventsHaveExpiredNeedsNoOtherChoice(t *testing.T) {
 		require.Contains(s, s.preview(s.resumeAtInGuide("Keep the state")), "offsets 3 to 4 of visits are deleted")
 		s.keepState()
 		require.Equal(s, map[string]int{"a": 5}, s.tallies())
+	})
+}
+
+// The event's time passes between the preview and the copy.
+func TestAnEventFromAFastClockRewindsNothingInALaterRun(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.sendAged(0, "fast", 1, -5*time.Minute)
+		s.sendAged(0, "a", 10, 0)
+		s.serve()
+		s.failOver(0, nil)
+		time.Sleep(10 * time.Minute) // virtual time
+
+		s.keepState()
+		require.Equal(s, map[string]int{"fast": 1, "a": 10}, s.tallies())
+	})
+}
+
+// withBlockingTally runs a test for a tally under Process. While *isStuck is set, the calls for the key "slow" do not finish.
+func withBlockingTally(t *testing.T, test func(s *operatedService, isStuck *atomic.Bool)) {
+	tier.Long(t)
+	var isStuck atomic.Bool
+	run := func(ctx context.Context, m *persistence.Module) error {
+		return m.Process(ctx, func(r *kgo.Record) error {
+			if string(r.Key) == "slow" && isStuck.Load() {
+				<-r.Context.Done()
+				return r.Context.Err()
+			}
+			state, _, err := m.Recover(r.Context, r.Key)
+			if err != nil || state.Contains(r) {
+				return err
+			}
+			return m.Write(r.Context, state.Update(r, append(state.Value, '.')))
+		})
+	}
+	withJobFixture(t, 2, func(f *jobFixture) { test(&operatedService{f, "g", "state", []string{"visits"}, run}, &isStuck) })
+}
+
+// preserveOffsets fails over to a mirror that lacks the last event of partition 1, and deletes the group as the guide says.
+func (s *operatedService) preserveOffsets() {
+	s.becomeMirror("visits", func(all []*kgo.Record) []*kgo.Record { return all[:len(all)-int(all[0].Partition)] })
+	s.becomeMirror("state", nil)
+	s.deleteGroupForRebuild(s.group)
+}
+
+func TestPreservedOffsetsWarnOfEventsThatOvertookAnUnfinishedOne(t *testing.T) {
+	withBlockingTally(t, func(s *operatedService, isStuck *atomic.Bool) {
+		isStuck.Store(true)
+		s.sendAged(0, "slow", 1, 0)
+		s.sendAged(0, "a", 10, 0)
+		s.sendAged(1, "b", 10, 0)
+		_ = s.tryServing() // it ends with the call still running
+		s.preserveOffsets()
+
+		printed := s.preview("preserved")
+		require.Contains(s, printed, "partition 0: events at offsets 0 to 10 of visits could count twice")
+		require.NotContains(s, printed, "partition 1:")
+	})
+}
+
+// The last blocking write of partition 0 has committed with the offset 9. A refused start commits that offset again.
+func TestPreservedOffsetsRepeatNothingAfterARefusedStart(t *testing.T) {
+	withBlockingTally(t, func(s *operatedService, isStuck *atomic.Bool) {
+		s.sendAged(0, "slow", 10, 0)
+		s.sendAged(1, "b", 10, 0)
+		s.serve()
+		s.preserveOffsets()
+
+		isStuck.Store(true)
+		s.await("a commit for partition 0", func() bool {
+			require.Error(s, s.tryServing(persistence.OnMismatch(persistence.InputRecreated, persistence.Accept)))
+			return s.commitOf(0).Metadata != ""
+		})
+		isStuck.Store(false)
+
+		s.copyState("--resume-at preserved")
+		s.serve()
+		require.Equal(s, map[string]int{"slow": 10, "b": 10}, s.tallies())
 	})
 }

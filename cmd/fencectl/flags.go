@@ -25,9 +25,10 @@ type settings struct {
 	conn     connection.Config
 	warnings []string // printed before connecting
 
-	timeout   time.Duration
-	json      bool
-	partition int32 // -1 selects all partitions
+	timeout    time.Duration
+	hasTimeout bool // --timeout was given
+	json       bool
+	partition  int32 // -1 selects all partitions
 
 	job     string              // the name of a job whose definition is stored in the cluster
 	jobFile *stream.Description // nil without --job-file
@@ -297,6 +298,7 @@ func parse(c command, args []string) (*settings, error) {
 			errs = append(errs, err)
 		}
 	}
+	s.hasTimeout = given["timeout"]
 	errs = append(errs, s.conn.Resolve(given))
 	s.warnings = append(s.warnings, s.conn.Warnings...)
 	return s, errors.Join(errs...)

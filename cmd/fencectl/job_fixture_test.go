@@ -64,10 +64,10 @@ func (f *jobFixture) try(ctx context.Context, line string) (status int, printed 
 	parsed, err := parse(c, args[1:])
 	require.NoError(f, err)
 	parsed.conn.Extra = f.dialer
-	ctx, cancel := context.WithTimeout(ctx, parsed.timeout)
-	defer cancel()
 	var out, notes strings.Builder
 	s := &session{settings: parsed, out: newOutput(&out, parsed.json), stderr: &notes}
+	ctx, cancel := s.limitTime(ctx, c)
+	defer cancel()
 	status = s.exitStatus(ctx, s.run(ctx, c))
 	return status, out.String() + notes.String()
 }

@@ -40,6 +40,7 @@ type command struct {
 	jobOptions    []string          // names of the options that select a job, and then replace the required ones
 	usages        map[string]string // help texts that replace the default ones, by option name
 	severalInputs bool              // --input may name more than one topic
+	readsHistory  bool              // it first reads a topic of any size, which does not count toward the default --timeout
 	offline       bool              // it does not connect, so its session has no client
 	run           func(ctx context.Context, s *session) error
 }
@@ -89,9 +90,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		fmt.Fprintf(stderr, "for usage, run fencectl help %s\n", c.name)
 		return exitUsage
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, parsed.timeout, fmt.Errorf("timed out after %v; increase --timeout", parsed.timeout))
-	defer cancel()
 	s := &session{settings: parsed, out: newOutput(stdout, parsed.json), stderr: stderr}
+	ctx, cancel := s.limitTime(ctx, c)
+	defer cancel()
 	err = s.run(ctx, c)
 	return s.exitStatus(ctx, err)
 }

@@ -82,7 +82,8 @@ other dead letters as duplicates, even with --allow-duplicates. A replayed recor
 fails again has a new offset, so it is not a duplicate. Neither is a dead letter without
 an original offset.
 
-To find duplicates, the command reads the whole dead-letter topic. It recognizes a
+To find duplicates, the command reads the whole dead-letter topic. That does not count
+toward the default --timeout, as long as it makes progress. The command recognizes a
 duplicate only while the record's other dead letter is retained. If that dead letter is
 not part of the run, the command also reads the whole target topic, or JOB.redrive, to
 learn whether the record was replayed. Large topics can need a longer --timeout. The
@@ -173,7 +174,8 @@ ACLs:
 		"prefix":      "the redrive's own TransactionalIDPrefix, not the service's (default GROUP)",
 		"partitioner": "partition by key with murmur2 (Java, franz-go), fnv1a (Sarama) or crc32 (librdkafka), or force the original partition with original (default: the original partition, after checking that keys have not moved)",
 	},
-	run: runRedrive,
+	readsHistory: true,
+	run:          runRedrive,
 }
 
 type replayedRow struct {
@@ -231,6 +233,7 @@ func runRedrive(ctx context.Context, s *session) error {
 	}
 	cfg := s.redrive
 	cfg.Group, cfg.Prefix, cfg.Partitioner = s.group, s.prefix, s.partitioner
+	cfg.OnIndexed = s.restartTimeout
 	if s.dryRun {
 		cfg.OnPlanned = func(l redrive.DeadLetter, to redrive.TopicPartition) { printDeadLetter(s, l, to) }
 		s.out.header("PARTITION", "OFFSET", "KEY", "ORIGINAL TOPIC", "PARTITION", "OFFSET", "TIME", "TO", "ATTEMPTS", "WHY")

@@ -362,3 +362,25 @@ func TestRandomRedrivesReplayEachSelectedRecordOnce(t *testing.T) {
 		})
 	}
 }
+
+// Reading all dead letters takes a minute, although one is enough for --max 1.
+func TestTheSearchForDuplicatesDoesNotCountTowardTheDefaultTimeout(t *testing.T) {
+	tier.Long(t)
+	const letters, letterBytes = 480, 100_000
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.CreateTopic("orders-dead", 1, nil)
+		random := rand.NewChaCha8([32]byte{}) // keeps the letters from being compressed
+		for offset := range int64(letters) {
+			visit := &kgo.Record{Topic: "visits", Offset: offset, Value: make([]byte, letterBytes), Timestamp: time.Now()}
+			_, _ = random.Read(visit.Value)
+			f.produce(letterOf(visit, 0, "failed"))
+		}
+		network := f.NewNetwork()
+		network.LimitBandwidth(letters * letterBytes / 60)
+		f.dialer = []kgo.Opt{network.Opt()}
+
+		const command = "redrive --topic orders-dead --group fix --prefix fix --max 1 --dry-run"
+		require.Contains(f, f.call(exitOK, command), "would be replayed")
+		require.Contains(f, f.call(exitIncomplete, command+" --timeout 30s"), "timed out after 30s")
+	})
+}

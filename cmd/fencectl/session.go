@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 
@@ -20,9 +21,27 @@ type session struct {
 	out       *output         // takes the results; buffered until run flushes it
 	stderr    io.Writer       // takes the notes and warnings
 
+	restartTimeout func() // gives the subcommand its whole time limit again; nil unless limitTime allows that
+
 	// stepPartitions has the partition count that a job's definition records for each step, by the step's name.
 	// It is nil until hideUnusedPartitions has found such counts.
 	stepPartitions map[string]int32
+}
+
+// limitTime returns a context that ends after --timeout. For a subcommand that reads a history, the default limit can be restarted.
+func (s *session) limitTime(ctx context.Context, c command) (context.Context, context.CancelFunc) {
+	timedOut := fmt.Errorf("timed out after %v; increase --timeout", s.timeout)
+	if !c.readsHistory || s.hasTimeout {
+		return context.WithTimeoutCause(ctx, s.timeout, timedOut)
+	}
+
+	ctx, cancel := context.WithCancelCause(ctx)
+	timer := time.AfterFunc(s.timeout, func() { cancel(timedOut) })
+	s.restartTimeout = func() { timer.Reset(s.timeout) }
+	return ctx, func() {
+		timer.Stop()
+		cancel(nil)
+	}
 }
 
 // run connects to the cluster, executes the subcommand and flushes its output.

@@ -25,7 +25,7 @@ func testUnusedPartitions(t *testing.T, old, current string) {
 	deploy(t, "job", "partitions added before an upgrade", func(d *deployment) {
 		d.interruptJob(d.start(old))
 		growCounts(d)
-		d.requireRefusal("keys would continue without their state", current)
+		d.finishJob(d.start(current))
 	})
 	deploy(t, "job", "a rollback with unused partitions in a link", func(d *deployment) {
 		d.interruptJob(d.start(current))

@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -57,7 +58,7 @@ type Deployment struct {
 	format            definition.Format      // the job format for which the steps' flows are built
 	neededSizes       map[string]int32       // by internal topic, the max.message.bytes that the sources' largest event needs
 	hasSampledSources bool                   // an attempt has found the co-partitioned sources' records in the right partitions
-	checkedCounts     map[string]int32       // by step, the partition count that an attempt has found its keys to fit
+	checkedCounts     sync.Map               // by step, the partition count that an attempt has found its keys to fit
 	unverified        []string               // the internal topics whose settings the ACLs hide
 
 	// prepared is what Prepare publishes to the steps. It is never nil.
@@ -85,7 +86,6 @@ type Prepared struct {
 // New returns a deployment, which needs [Deployment.Open] before it can send requests.
 func New(job Job, log *slog.Logger) *Deployment {
 	d := &Deployment{job: job, log: log, description: job.Description, format: job.Format.OrNewest(), checkLock: make(chan struct{}, 1)}
-	d.checkedCounts = make(map[string]int32)
 	d.prepared.Store(new(Prepared))
 	return d
 }

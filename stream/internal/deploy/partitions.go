@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -121,16 +122,24 @@ func (d *Deployment) raiseToLastUsed(ctx context.Context, found clusterState, s 
 
 // checkPartitions returns the next definition's Partitions. It fails if a step would not find the state of its keys.
 func (d *Deployment) checkPartitions(ctx context.Context, found clusterState) (map[string]int32, error) {
+	steps := d.description.Steps
 	counts := make(map[string]int32)
-	for _, s := range d.description.Steps {
+	errs := make([]error, len(steps))
+
+	// The first start after an upgrade reads each partition of each step's topics, which takes many round trips.
+	var checks sync.WaitGroup
+	for i, s := range steps {
 		count := found.partitions[s.StateTopic]
 		counts[s.Name] = count
-		if count == 0 { // the definition is stored only once the topic exists
-			continue
+		if count > 0 { // the definition is stored only once the topic exists
+			checks.Go(func() { errs[i] = d.checkPartitionsOf(ctx, found, s, count) })
 		}
+	}
+	checks.Wait()
 
-		if err := d.checkPartitionsOf(ctx, found, s, count); err != nil {
-			return nil, fmt.Errorf("step %q: %w", s.Name, err)
+	for i, err := range errs {
+		if err != nil {
+			return nil, fmt.Errorf("step %q: %w", steps[i].Name, err)
 		}
 	}
 	return counts, nil
@@ -150,7 +159,8 @@ func (d *Deployment) checkPartitionsOf(ctx context.Context, found clusterState, 
 	case count < recorded:
 		return admin.Refusef("%w: its state is in %d partitions, but topic %s has only %d; restore all partitions, or %s",
 			persistence.ErrPartitionMismatch, recorded, s.StateTopic, count, d.description.RenameRemedy(s.Name))
-	case d.checkedCounts[s.Name] == count: // Prepare is repeated, and need not read the topics again
+	}
+	if checked, _ := d.checkedCounts.Load(s.Name); checked == count { // Prepare is repeated, and need not read the topics again
 		return nil
 	}
 
@@ -160,7 +170,7 @@ func (d *Deployment) checkPartitionsOf(ctx context.Context, found clusterState, 
 			return err
 		}
 	}
-	d.checkedCounts[s.Name] = count
+	d.checkedCounts.Store(s.Name, count)
 	return nil
 }
 

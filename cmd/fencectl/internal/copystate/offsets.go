@@ -176,6 +176,13 @@ func (p *Plan) choosePosition(ctx context.Context, part *partition, input int) (
 		return in, err
 	}
 
+	// The copy has no source offsets, so the service cannot recognize the events that had overtaken an unfinished one.
+	lastContained := min(part.summary.Input(input, p.old.Inputs[input]).Source, end-1)
+	if in.choice == Preserved && lastContained >= in.Offset {
+		p.warn(part.id, "events at offsets %d to %d of %s could count twice, because the state contains some of them, "+
+			"but the event at offset %[1]d was unfinished", in.Offset, lastContained, in.Input)
+	}
+
 	in.firstInDoubt = e.toKeep(in)
 	if err := p.compareWithEstimate(ctx, input, e, &in); err != nil {
 		return in, err
@@ -276,7 +283,7 @@ func (p *Plan) storedOffset(part *partition, input int) int64 {
 	commit := p.new.commits[part.id][input]
 	meta, _ := format.ParseMetadata(commit.Metadata)
 	if !p.isEarlierRun(meta) && meta.Input == format.TopicID(p.new.inputs[input].ID) {
-		return commit.Offset
+		return max(commit.Offset, p.containedOffset(part, input)) // a refused start can have committed before it replayed anything
 	}
 	return p.containedOffset(part, input)
 }

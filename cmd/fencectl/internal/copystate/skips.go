@@ -108,7 +108,12 @@ func (p *Plan) firstNewerEvent(ctx context.Context, part *partition, input int, 
 		return -1, err
 	}
 
-	first, now := int64(-1), time.Now()
+	failure, err := p.timeOfFailure(ctx, part.id, input, newestSnapshot)
+	if err != nil {
+		return -1, err
+	}
+
+	first := int64(-1)
 	err = p.new.Client.ReadCommittedFrom(ctx, p.new.inputs[input], part.id, max(from, listed), func(r *kgo.Record) bool {
 		if !r.Timestamp.After(newestSnapshot) {
 			first = -1
@@ -117,9 +122,26 @@ func (p *Plan) firstNewerEvent(ctx context.Context, part *partition, input int, 
 		if first < 0 {
 			first = r.Offset
 		}
-		return r.Timestamp.After(now)
+		return r.Timestamp.After(failure)
 	})
 	return first, err
+}
+
+// timeOfFailure returns the time beyond which an event's timestamp was in the future. The partition's last event shows that time.
+// The clock is only a limit, or a copy could decide differently than its preview.
+func (p *Plan) timeOfFailure(ctx context.Context, partition int32, input int, newestSnapshot time.Time) (time.Time, error) {
+	const (
+		tailOffsets = 16          // enough to find an event among transaction markers
+		tolerance   = time.Minute // for a last event that was delayed
+	)
+	var lastEvent time.Time
+	err := p.new.Client.ReadTail(ctx, p.new.Inputs[input], partition, tailOffsets, func(r *kgo.Record) { lastEvent = r.Timestamp })
+	if err != nil || lastEvent.IsZero() {
+		return time.Now(), err
+	}
+
+	failure := slices.MaxFunc([]time.Time{lastEvent, newestSnapshot.Add(tolerance)}, time.Time.Compare)
+	return slices.MinFunc([]time.Time{failure, time.Now()}, time.Time.Compare), nil
 }
 
 // toKeep returns format.StateCopy.FirstInDoubt, from which a later run restores the estimate after the lock has replaced the synced commit.

@@ -163,6 +163,10 @@ func (x *duplicateIndex) build(ctx context.Context, topic kadm.TopicDetail, comm
 
 // add indexes a letter. All pending letters of the run must come before the other letters.
 func (x *duplicateIndex) add(r *kgo.Record, isPending bool) {
+	if x.cfg.OnIndexed != nil {
+		x.cfg.OnIndexed()
+	}
+
 	l, err := parseDeadLetter(r)
 	if err != nil || l.OriginalOffset < 0 || l.isLateEvent() { // firstLateRecords covers the late events
 		return

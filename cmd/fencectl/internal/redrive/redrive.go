@@ -38,6 +38,8 @@ type Config struct {
 	// partitions, and the plan checks that their keys still belong there.
 	Partitioner string
 
+	// OnIndexed, if set, is called by NewPlan for each dead letter that it reads in the search for duplicates.
+	OnIndexed func()
 	// OnPlanned, if set, is called by NewPlan for each dead letter that it plans to replay.
 	OnPlanned func(l DeadLetter, to TopicPartition)
 }
