@@ -646,6 +646,32 @@ func TestASlowCallDoesNotTurnLagIntoDowntime(t *testing.T) {
 	})
 }
 
+// The fold's database is down from before the stop until after the timer is due. The cancellation was waiting at the stop, like lag.
+func TestAnOutageAroundARestartDoesNotCountAsLag(t *testing.T) {
+	withAlarms(t, func(s *alarmService) {
+		repairedAt := time.Now().Add(4 * time.Minute)
+		s.spec.Fold = func(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
+			if string(event.Key) == "other" {
+				if err := sleepCtx(ctx, time.Until(repairedAt)); err != nil {
+					return err
+				}
+			}
+			return runAlarmCommands(ctx, k, event)
+		}
+		s.start()
+		s.Produce(events("a=set due 1m")...)
+		s.Settle(s.member)
+		s.Produce(events("other=work 1ms", "other=work 1ms", "other=work 1ms", "a=cancel due")...)
+		time.Sleep(30 * time.Second) // the timer has 30 s left
+		_ = s.member.Stop()          // it reports that it has given up on the blocked call
+
+		s.start()
+		time.Sleep(time.Until(repairedAt))
+		s.Settle(s.member)
+		require.Empty(t, s.fired())
+	})
+}
+
 // The cancellation is the backlog's last event, and fails. The offsets of the skipped events before it are committed afterwards.
 func TestARecoveredTimerWaitsForTheEventThatStoppedTheFlow(t *testing.T) {
 	withEachWorkers(t, func(s *alarmService) {

@@ -396,7 +396,8 @@ const (
 	//
 	//   - The service was lagging when it stopped. Its timers are then late only by the downtime and about 5 s.
 	//     The downtime begins with the oldest change that was not committed, or when all workers became stuck.
-	//     It also includes an unfinished call whose key has a timer that is due.
+	//     It also includes an unfinished call whose key has a timer that is due, and each pause of a minute or
+	//     more between two of the waiting events, as in an outage of the fold's database.
 	//   - The backlog has made no progress for five minutes, which is logged.
 	//
 	// Timers that are set after the takeover do not wait, unless their key has an earlier timer that does.

@@ -62,6 +62,10 @@ type timerHold struct {
 // Only an owner that needs longer for them counts as lagging.
 const lagAllowance = 5000
 
+// outagePause is the time in milliseconds between two events from which it counts as downtime, and not as work on the lag. Only its
+// length tells a slow call from a call that waits for a database that is down.
+const outagePause = 60_000
+
 // clock returns the time up to which recovered timers are due.
 func (h *timerHold) clock(wall int64) int64 {
 	if !h.isWaiting {
@@ -89,8 +93,10 @@ func (h *timerHold) noteEvent(written, wall int64) {
 		h.lagEventTime = 0
 		return
 	}
-	if h.lagEventTime > 0 {
-		h.timeOnLag += max(wall-h.lagEventTime, 0)
+
+	pause := max(wall-h.lagEventTime, 0)
+	if h.lagEventTime > 0 && pause < outagePause {
+		h.timeOnLag += pause
 	}
 	h.lagEventTime = wall
 }
