@@ -672,6 +672,79 @@ func TestAnOutageAroundARestartDoesNotCountAsLag(t *testing.T) {
 	})
 }
 
+// The service is always 60 s behind, and moves every 25 s, so no owner finishes its own backlog. The third owner commits the first
+// one's backlog after 10 s.
+func TestATimerWaitsOnlyForTheBacklogOfTheFirstTakeoverAfterItWasDue(t *testing.T) {
+	tier.Long(t)
+	for name, topics := range map[string][]string{"one input": {""}, "two inputs": {"", "second"}, "an empty input": {"second"}} {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				if slices.Contains(topics, "second") {
+					s.CreateInput("second")
+					s.CreateInput("empty")
+				}
+				produceWork := func(seconds int) {
+					for i, event := range workOfOtherKeys(seconds) {
+						event.Topic = topics[i%len(topics)]
+						s.Produce(event)
+						time.Sleep(time.Second) // the pace of the traffic
+					}
+				}
+				s.runUntilCommitted("a=set due 30s", "b=set due 70s")
+				time.Sleep(time.Second) // the backlog is newer than the stop
+				produceWork(60)
+
+				for range 2 {
+					s.start()
+					produceWork(25)
+					require.NoError(t, s.member.Stop())
+				}
+				require.Empty(t, s.fired())
+
+				s.start()
+				produceWork(25)
+				require.Equal(t, []string{"a due after 1"}, s.fired(), "b was not due at the first takeover")
+				require.NoError(t, s.member.Stop())
+
+				for range 2 { // the backlog of the third takeover is committed after 60 s
+					s.start()
+					produceWork(25)
+					require.NoError(t, s.member.Stop())
+				}
+				require.Equal(t, []string{"a due after 1", "b due after 1"}, s.fired())
+			})
+		})
+	}
+}
+
+// The short-lived owners commit the backlog of one input, and only a part of the other's.
+func TestARecoveredTimerWaitsForTheBacklogOfEachInput(t *testing.T) {
+	tier.Long(t)
+	for name, topics := range map[string]struct{ short, long string }{"primary": {short: "second"}, "secondary": {long: "second"}} {
+		t.Run(name, func(t *testing.T) {
+			withAlarms(t, func(s *alarmService) {
+				s.CreateInput("second")
+				s.runUntilCommitted("a=set due 30s")
+				time.Sleep(time.Second) // the backlog is newer than the stop
+				s.Produce(&kgo.Record{Topic: topics.short, Key: []byte("other"), Value: []byte("work 1ms")})
+				time.Sleep(time.Second) // that event is the oldest
+				for _, event := range append(workOfOtherKeys(40), keyed("a", "cancel due")) {
+					event.Topic = topics.long
+					s.Produce(event)
+				}
+				time.Sleep(time.Minute)
+
+				for range 2 {
+					s.start()
+					time.Sleep(10 * time.Second) // a quarter of the backlog
+					require.NoError(t, s.member.Stop())
+				}
+				s.requireNoTimerInCatchUp()
+			})
+		})
+	}
+}
+
 // The cancellation is the backlog's last event, and fails. The offsets of the skipped events before it are committed afterwards.
 func TestARecoveredTimerWaitsForTheEventThatStoppedTheFlow(t *testing.T) {
 	withEachWorkers(t, func(s *alarmService) {

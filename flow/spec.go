@@ -409,6 +409,9 @@ const (
 	// a timer was set. The exception is a timer that is due before all older timers, apart from those that were
 	// overdue at the takeover. Each later owner counts its time again from that takeover: if it was due 20 s after
 	// the takeover, it fires after 20 s of folding. With a local store, it then also needs an event of its key.
+	//
+	// The timers that were due at the first of those takeovers stop waiting once its backlog has been committed, by
+	// whichever owner. The same then applies to that owner's takeover, so frequent moves cannot hold a timer for ever.
 	WallClock Clock = iota
 	// StreamClock is event time, which Kafka Streams calls stream time: the highest record timestamp
 	// seen in the partition. It does not advance while the partition is idle. A timer fires before the

@@ -29,10 +29,10 @@ import (
 //
 //	step                                next   remaining   a commit saves
 //	begin holds the timers              70     unknown     At and StoppedAt 10:00:30, Lag 0, a Gap from 10:05:00
-//	findBacklogEnds gets the end, 74    70     4           the same
+//	findBacklogEnds gets the end, 74    70     4           the same, and a TimerBacklog: 74 at 10:05:00
 //	70 and 71 are offered               72     2           the same
 //	72 is offered, and 73 was fetched   73     0           the same; checkBacklog calls EndBacklog
-//	all three events have committed                        At and StoppedAt follow the wall clock, no Gap
+//	all three events have committed                        At and StoppedAt follow the wall clock; no Gap or TimerBacklog
 //
 // No poll returns the marker, so checkBacklog asks the partition to skip it. If the marker is fetched only after the last event,
 // watchBacklog notices that within backlogInterval.
@@ -40,6 +40,11 @@ import (
 // Until the backlog is committed, a commit describes the first stop and not this owner's, so a crash loop counts as one downtime.
 // If it saved 10:05:00 and this owner crashed after offset 70, the third owner would fire ann's timer of 10:01:00 before it had read
 // offset 71. If it saved the whole backlog as lag, the third owner would let the clock run in it.
+//
+// A service that always lags may move before any owner has finished its own backlog. Say the third owner starts at 10:06:00, when the
+// input ends at 90. It inherits the TimerBacklog, and moves the timers' clock to 10:05:00 once offset 74 is committed. Only then does
+// it save its own, 90 at 10:06:00. A commit has room for one, so the takeovers in between are skipped, and a timer waits for at most
+// two backlogs.
 
 const (
 	// stuckBacklogTimeout is how long timers wait for a backlog that makes no progress.
@@ -61,6 +66,7 @@ type takeoverBacklog struct {
 	next []int64 // after the last record that was dispatched
 	ends []int64 // the last stable offsets after the recovery; nil until they are known
 
+	takenAt     int64       // the time of the takeover, which is before ends were read
 	previousLag int64       // the number of its offsets that were waiting at the stop
 	isOver      atomic.Bool // no timer waits for further records; it needs no lock
 }
@@ -101,7 +107,7 @@ func (h *timerHold) begin() error {
 	}
 
 	d.scheduler.HoldTimers(previous, gap)
-	h.backlog = &takeoverBacklog{previousLag: previous.Lag}
+	h.backlog = &takeoverBacklog{takenAt: h.wallMillis(), previousLag: previous.Lag}
 	for _, in := range d.store.Inputs.All {
 		h.backlog.next = append(h.backlog.next, in.Resume)
 	}
@@ -131,12 +137,16 @@ func (h *timerHold) saveClock() {
 	}
 
 	wall := h.wallMillis()
+	takenAt, isCommitted := h.committedTakeover()
+	releasedUntil := min(d.scheduler.ReleaseTimers(takenAt), wall)
+
 	saved := d.p.Metadata().Timers()
-	saved.At = cmp.Or(d.scheduler.CommittedTimerClock(wall), saved.At)
+	saved.At = max(cmp.Or(d.scheduler.CommittedTimerClock(wall), saved.At), releasedUntil)
 	saved.Gap = d.scheduler.Status().TimerGap()
 
 	lag, isLagKnown := d.p.KnownLag()
-	if continuesDowntime := h.backlog != nil && !d.scheduler.Status().HasCommittedBacklog(); continuesDowntime {
+	continuesDowntime := h.backlog != nil && !d.scheduler.Status().HasCommittedBacklog()
+	if continuesDowntime {
 		saved.StoppedAt = max(saved.StoppedAt, saved.At)
 		lag = h.withoutDowntime(lag)
 	} else {
@@ -146,6 +156,32 @@ func (h *timerHold) saveClock() {
 		saved.Lag = lag
 	}
 	d.p.Metadata().SetTimers(saved)
+
+	if !isCommitted { // if each owner saved its own backlog, the timers could wait for ever
+		return
+	}
+	for input := range d.store.Inputs.All {
+		var own format.TimerBacklog
+		if continuesDowntime && h.backlog.ends != nil {
+			own = format.TimerBacklog{TakenAt: h.backlog.takenAt, End: h.backlog.ends[input]}
+		}
+		d.p.Metadata().SetTimerBacklog(input, own)
+	}
+}
+
+// committedTakeover reports whether each input has committed its saved TimerBacklog, and if so returns the time of their takeover.
+// That time is 0 if an input has none, for example because it is new.
+func (h *timerHold) committedTakeover() (takenAt int64, isCommitted bool) {
+	takenAt = math.MaxInt64
+	for input := range h.d.store.Inputs.All {
+		backlog := h.d.p.Metadata().TimerBacklog(input)
+		firstUncommitted := h.d.p.NextEventOffset(input, 0)
+		if firstUncommitted < backlog.End {
+			return 0, false
+		}
+		takenAt = min(takenAt, backlog.TakenAt)
+	}
+	return takenAt, true
 }
 
 // withoutDowntime subtracts from a lag the offsets that were written between the stop and the takeover.

@@ -64,6 +64,8 @@ type Metadata struct {
 	Watermark int64
 	// Timers says where a flow's wall-clock timers have stopped. It is zero if that is unknown.
 	Timers TimerClock
+	// TimerBacklog is the part of this input that those timers are waiting for. It is zero if there is none.
+	TimerBacklog TimerBacklog
 	// Grace is how the owner decides which events are late, or nil if it leaves that to the application.
 	Grace *Grace
 	// Needs says which times of its links the owner is waiting for. It is set only in the commit of the primary input.
@@ -344,6 +346,10 @@ func (m Metadata) String() string {
 		b = append(b, ";timers="...)
 		b = m.Timers.appendTo(b)
 	}
+	if m.TimerBacklog.TakenAt > 0 {
+		b = append(b, ";timerbacklog="...)
+		b = m.TimerBacklog.appendTo(b)
+	}
 	if m.Grace != nil {
 		b = append(b, ";grace="...)
 		b = append(b, m.Grace.String()...)
@@ -485,6 +491,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Watermark = max(parseOffset([]byte(value)), 0)
 		case "timers":
 			m.Timers = parseTimerClock(value)
+		case "timerbacklog":
+			m.TimerBacklog = parseTimerBacklog(value)
 		case "grace":
 			m.Grace = parseGrace(value)
 		case "kept":

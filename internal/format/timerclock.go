@@ -1,6 +1,9 @@
 package format
 
-import "fmt"
+import (
+	"fmt"
+	"strings"
+)
 
 // TimerClock tells the next owner of a partition how long its recovered wall-clock timers must wait for the backlog. Times are in
 // milliseconds since 1970.
@@ -43,4 +46,24 @@ func parseTimerClock(value string) (c TimerClock) {
 		c.Gap = TimerGap{}
 	}
 	return c
+}
+
+// TimerBacklog is where an input ended at a takeover. Once every input has committed its End, no recovered timer that was due by
+// TakenAt has to wait.
+type TimerBacklog struct {
+	TakenAt int64 // in milliseconds since 1970
+	End     int64 // the last stable offset
+}
+
+// appendTo appends END,TAKEN.
+func (t TimerBacklog) appendTo(b []byte) []byte { return fmt.Appendf(b, "%d,%d", t.End, t.TakenAt) }
+
+// parseTimerBacklog is the inverse of appendTo. It returns zero for a malformed value.
+func parseTimerBacklog(value string) TimerBacklog {
+	end, takenAt, _ := strings.Cut(value, ",")
+	t := TimerBacklog{TakenAt: parseOffset([]byte(takenAt)), End: parseOffset([]byte(end))}
+	if t.TakenAt <= 0 || t.End < 0 {
+		return TimerBacklog{}
+	}
+	return t
 }

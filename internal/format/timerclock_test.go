@@ -21,3 +21,14 @@ func TestTheStoredFormOfATimerClock(t *testing.T) {
 		require.Equal(t, TimerClock{At: 10, Lag: 3, StoppedAt: 20}, parseTimerClock(text), "a malformed gap must release no timer")
 	}
 }
+
+func TestTheStoredFormOfATimerBacklog(t *testing.T) {
+	for text, backlog := range map[string]TimerBacklog{"74,10": {TakenAt: 10, End: 74}, "0,10": {TakenAt: 10}} {
+		require.Equal(t, text, string(backlog.appendTo(nil)))
+		require.Equal(t, backlog, parseTimerBacklog(text))
+	}
+
+	for _, text := range []string{"", "74", "x,10", ",10", "-1,10", "74,x"} {
+		require.Zero(t, parseTimerBacklog(text), "the malformed value %q must release no timer", text)
+	}
+}

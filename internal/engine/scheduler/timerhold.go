@@ -14,7 +14,8 @@ import (
 // After downtime, many wall-clock timers are overdue, and the events that would have canceled them are still unread. So the timers
 // that a takeover has recovered get a clock of their own, which is paused until the backlog has been processed. The invariant is that
 // downtime does not let a recovered timer overtake an event of its key that was written before the timer was due. Owners that do not
-// finish the backlog change nothing about that: no timer fires earlier than if the last owner had been the only one.
+// finish the backlog change nothing about that, but their progress adds up: once the events that existed at their first takeover have
+// committed, no timer that was due by then waits any more. The same then holds for the takeover of the owner that has committed them.
 //
 // Say each event cancels its key's timer. The timers of ann and bob are due at 10:01:00, and that of dee at 10:03:00. The owner
 // commits the time 10:00:30 and crashes. The next owner starts at 10:05:00, and would fire all three timers before its first poll.
@@ -39,7 +40,7 @@ import (
 // then have been set for at most 17 s, and fires when the third owner has folded events for that long. A timer from 10:30:00 on waits
 // like eve's, whoever has set it.
 //
-// The driver finds the end of the backlog and commits the clock, in ../timerhold.go.
+// The driver finds the end of the backlog, commits the clock, and follows the backlog of one takeover at a time, in ../timerhold.go.
 
 // timerHold is the state of that wait. Its times are Unix milliseconds.
 type timerHold struct {
@@ -53,6 +54,8 @@ type timerHold struct {
 	oldEvents    int64             // the number of events that have begun, and were written before the stop
 	timeOnLag    int64             // the milliseconds spent on events that were waiting at the stop
 	lagEventTime int64             // when the latest event began, if it was such an event; otherwise 0
+
+	releasedUntil int64 // the time of a takeover whose backlog has committed; 0 if none is known
 
 	gap   format.TimerGap // the previous owner's, or one that begins at this takeover; calls can only narrow it
 	inGap []timer.Stored  // the timers in memory that were in the gap at the takeover, latest first; some may be gone
@@ -76,7 +79,8 @@ func (h *timerHold) clock(wall int64) int64 {
 
 // heldClock returns the time of the timers whose keys still have events in the backlog.
 func (h *timerHold) heldClock(wall int64) int64 {
-	return min(h.previous.At+max(h.timeOnLag-lagAllowance, 0), wall)
+	afterLag := h.previous.At + max(h.timeOnLag-lagAllowance, 0)
+	return min(max(afterLag, h.releasedUntil), wall)
 }
 
 // noteEvent counts the time between two consecutive events that were waiting at the stop. Their number alone would not do,
@@ -149,6 +153,12 @@ func timersIn(gap format.TimerGap, index *timer.Index) (found []timer.Stored) {
 // EndBacklog says that held timers need not wait for events that are offered later. Only the first call counts.
 func (sched *Scheduler) EndBacklog() {
 	sched.hold.end = min(sched.hold.end, sched.inbox.lastOffered.Offset)
+}
+
+// ReleaseTimers says that the events which existed at a takeover have committed. It returns the latest such takeover.
+func (sched *Scheduler) ReleaseTimers(takenAt int64) (releasedUntil int64) {
+	sched.hold.releasedUntil = max(sched.hold.releasedUntil, takenAt)
+	return sched.hold.releasedUntil
 }
 
 // chooseDuringHold is given the next event, if any, and replaces it with a timer that must go first. Unless that choice is final, it

@@ -61,6 +61,8 @@ func (f *Fields) InheritInput(input int, previous format.Metadata, offset, resum
 		quietSince: inheritedTime{previous.QuietSince, offset},
 		jump:       inheritedTime{previous.Jump, offset},
 		delay:      inheritedTime{previous.ArrivalDelay, offset},
+
+		timerBacklog: previous.TimerBacklog,
 	}
 }
 
@@ -100,6 +102,18 @@ func (f *Fields) SetTimers(c format.TimerClock) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.current.timers = c
+}
+
+func (f *Fields) TimerBacklog(input int) format.TimerBacklog {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.current.inputs[input].timerBacklog
+}
+
+func (f *Fields) SetTimerBacklog(input int, backlog format.TimerBacklog) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.current.inputs[input].timerBacklog = backlog
 }
 
 // Grace returns Grace and Watermark. Grace is nil if no owner has set it, and must not be modified.
@@ -276,6 +290,7 @@ func (s *Values) CopyInputTo(m *format.Metadata, input int, offset int64) {
 	m.QuietSince = s.inputs[input].quietSince.at(offset)
 	m.Jump = s.inputs[input].jump.at(offset)
 	m.ArrivalDelay = s.inputs[input].delay.at(offset)
+	m.TimerBacklog = s.inputs[input].timerBacklog
 	if backlog := s.inputs[input].backlog; offset < backlog.End || backlog.IsRebuild() {
 		m.Backlog = backlog
 	}

@@ -28,5 +28,6 @@ type inputTimes struct {
 	resume                  int64 // the offset at which the ownership began
 	quietSince, jump, delay inheritedTime
 
-	backlog format.Backlog
+	backlog      format.Backlog
+	timerBacklog format.TimerBacklog
 }
