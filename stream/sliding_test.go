@@ -110,30 +110,59 @@ func TestTheFirstOpenSlidingWindowOfADelayedEventHasAResult(t *testing.T) {
 	}
 }
 
-// The time of a source can be ahead of the wall clock only without Source.Wait.
-func TestWhichEventsCountInSlidingWindowsBehindATimeInTheFuture(t *testing.T) {
+// sendBehindTheFuture sends an event that is ahead of the wall clock, and then a punctual event. The time of a source can follow the
+// first event only without Source.Wait.
+func (s *site) sendBehindTheFuture(ahead time.Duration) {
+	s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("x"), Value: []byte(`"x"`), Timestamp: time.Now().Add(ahead)},
+		&kgo.Record{Topic: "visits", Key: []byte("a"), Value: []byte(`"a"`), Timestamp: time.Now()})
+}
+
+func TestAnEventCountsInSlidingWindowsBehindATimeThatCannotBeReset(t *testing.T) {
 	tier.Long(t)
 	for name, c := range map[string]struct {
-		config  stream.Config
-		ahead   time.Duration
-		counted int
+		config stream.Config
+		ahead  time.Duration
 	}{
-		"a time that can be reset": {stream.Config{}, 5 * time.Minute, 0},
-		"a slightly fast clock":    {stream.Config{}, 50 * time.Second, 3},
-		"a bounded run":            {stream.Config{Bounded: true}, 5 * time.Minute, 3},
+		"a slightly fast clock": {stream.Config{}, 50 * time.Second},
+		"a bounded run":         {stream.Config{Bounded: true}, 5 * time.Minute},
 	} {
 		t.Run(name, func(t *testing.T) {
 			directAndLinked(t, func(t *testing.T, keyed keyFunc) {
 				atSite(t, 1, func(s *site) {
-					s.produceAll(&kgo.Record{Topic: "visits", Key: []byte("x"), Value: []byte(`"x"`), Timestamp: time.Now().Add(c.ahead)},
-						&kgo.Record{Topic: "visits", Key: []byte("a"), Value: []byte(`"a"`), Timestamp: time.Now()})
+					s.sendBehindTheFuture(c.ahead)
 					s.start(slidingJob(c.config, noSettings, keyed, lastTenMinutes))
 					s.await("the late topic", func() bool { return s.partitions()["j.late"] > 0 })
 
 					late := s.awaitRecords("j.late", 3)
-					require.Len(s, partlyLate(s, late, s.epoch), c.counted)
-					require.Len(s, replaysOf("j", late), 3-c.counted)
+					require.Len(s, partlyLate(s, late, s.epoch), 3)
+					require.Empty(s, replaysOf("j", late))
 				})
+			})
+		})
+	}
+}
+
+// The steps behind one link share a late record. It is written immediately, although an Aggregate stores its events until their time.
+func TestAnEventBehindATimeThatCanBeResetStaysReplayable(t *testing.T) {
+	tier.Long(t)
+	const ahead = 5 * time.Minute
+	for name, c := range map[string]struct {
+		keyed       keyFunc
+		lateRecords int
+	}{"direct": {stream.ByRecordKey[string], 2}, "linked": {throughLink, 1}} {
+		t.Run(name, func(t *testing.T) {
+			atSite(t, 1, func(s *site) {
+				began := time.Now()
+				s.sendBehindTheFuture(ahead)
+				s.start(slidingJob(stream.Config{}, noSettings, c.keyed, lastTenMinutes))
+				s.await("the late topic", func() bool { return s.partitions()["j.late"] > 0 })
+				s.awaitQuietTopic("j.late")
+				require.Less(s, time.Since(began), ahead-time.Minute)
+
+				late := s.Read("j.late", 0)
+				require.Len(s, late, c.lateRecords)
+				require.Empty(s, partlyLate(s, late, s.epoch))
+				require.Len(s, replaysOf("j", late), c.lateRecords)
 			})
 		})
 	}

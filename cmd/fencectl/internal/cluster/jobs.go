@@ -69,17 +69,16 @@ func (c *Client) UsedPartitions(ctx context.Context, group, input, ownTopic stri
 		return 0, err
 	}
 
-	used := recorded
-	for id := recorded; id < existing; id++ {
+	for id := existing - 1; id >= recorded; id-- {
 		_, end, err := c.OffsetRange(ctx, ownTopic, id)
 		if err != nil {
 			return 0, err
 		}
 		if format.IsUsedPartition(committed[input][id].Metadata, end) {
-			used = id + 1
+			return id + 1, nil
 		}
 	}
-	return used, nil
+	return recorded, nil
 }
 
 // HasKeys reports whether a partition of a step's state topic has a state, or one of its link has an event that the group has not passed.

@@ -38,6 +38,7 @@ import (
 type Arrival struct {
 	EventTime, OrderTime int64
 	LinkOrderTime        int64  // the ordering time of its results; see call.Times
+	CanBeReset           bool   // it is delayed, and its ordering time is in the future
 	Redriven             bool   // an operator has replayed it
 	Sequence             string // see format.StreamSequence
 	TimeRange            arrival.Range
@@ -59,6 +60,8 @@ func isLate(in *graph.StepInput, a Arrival) bool {
 	case !a.IsDelayed(), s.Kind == definition.KindSource, in.IsAsOfTable: // a source's step closes nothing, and an AsOf judges a row by its key's state
 		return false
 	case in.HasGrace && !a.Redriven: // Grace would make the replay of a late event late again
+		return true
+	case a.CanBeReset && s.FinalWindows != nil && s.FinalWindows.AreSliding(): // it must stay replayable into all its windows
 		return true
 	case s.HasTimer:
 		return a.OrderTime-a.EventTime > timerTolerance.Milliseconds() && !a.Redriven

@@ -10,10 +10,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
-	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/windowing"
 	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
@@ -178,7 +176,7 @@ func aggregateWindows(s *graph.Step, readers map[string]untyped.Reader, windows 
 
 		foldEvent := program.FoldIntoWindows(fold)
 		if windows.AreSliding() {
-			foldEvent = foldIntoSlidingWindows(s, fold, layout.TimerOffset())
+			foldEvent = foldIntoSlidingWindows(fold, layout.TimerOffset())
 		}
 		p.Fold = program.ReadEvents(s, readers, foldEvent)
 		return p, nil
@@ -187,24 +185,12 @@ func aggregateWindows(s *graph.Step, readers map[string]untyped.Reader, windows 
 
 // foldIntoSlidingWindows makes an event count in the windows that end at or after its ordering time. grace is that of the windows.
 // The key's clock would not do, because after a longer Grace was deployed, it is behind the windows that have closed.
-func foldIntoSlidingWindows(s *graph.Step, fold windowing.Fold, grace time.Duration) program.EventFold {
-	return func(ctx context.Context, k *call.Key, record *kgo.Record, e untyped.Event, a eventtime.Arrival) error {
+func foldIntoSlidingWindows(fold windowing.Fold, grace time.Duration) program.EventFold {
+	return func(_ context.Context, k *call.Key, record *kgo.Record, e untyped.Event, a eventtime.Arrival) error {
 		// A reset reopens the windows that the event has missed. Only an event that has counted in no window can be replayed into them.
-		if a.IsDelayed() && canBeReset(ctx, s, k, a.OrderTime) {
+		if a.CanBeReset {
 			return eventtime.ErrLate
 		}
 		return fold(k, windowing.Event{Record: record, Time: e.Time.UnixMilli(), Now: a.OrderTime + grace.Milliseconds(), Value: e.Value})
 	}
-}
-
-// canBeReset reports whether a time is so far in the future that fencectl reset-time would take it back.
-//
-// The log cannot tell, because an event from the future followed by punctual events looks like a punctual event followed by delayed
-// events. So a later run over the same log can decide differently. Source.Wait avoids that, because it keeps the time out of the future.
-func canBeReset(ctx context.Context, s *graph.Step, k *call.Key, at int64) bool {
-	isTestDriver := ownerctx.Handle[persistence.Partition](ctx) == nil
-	if s.Job.Config.Bounded || isTestDriver { // neither has a reset, and their results must not depend on the wall clock
-		return false
-	}
-	return at > k.PastUntil().Add(wording.ResetTolerance).UnixMilli()
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
+	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/windowing"
@@ -83,6 +84,7 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 	times := k.Times()
 	shift := eventtime.LegacyTimeShift(s, record) // release 0.5 has moved the times of some events in links
 	a := eventtime.Arrival{EventTime: times.EventTime - shift, OrderTime: times.OrderTime, LinkOrderTime: times.LinkOrderTime, Redriven: eventtime.RedriveHeader(record) != nil}
+	a.CanBeReset = a.IsDelayed() && canBeReset(ctx, s, k, a.OrderTime)
 	if s.Upstream.AnyWithArrivalTime {
 		a.TimeRange = arrival.RangeOf(record)
 	}
@@ -114,6 +116,18 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 	k.Unchanged()
 	k.Deliver(publish.LateEvent(s, a, nil))
 	return nil
+}
+
+// canBeReset reports whether a time is so far in the future that fencectl reset-time would take it back.
+//
+// The log cannot tell, because an event from the future followed by punctual events looks like a punctual event followed by delayed
+// events. So a later run over the same log can decide differently. Source.Wait avoids that, because it keeps the time out of the future.
+func canBeReset(ctx context.Context, s *graph.Step, k *call.Key, at int64) bool {
+	isTestDriver := ownerctx.Handle[persistence.Partition](ctx) == nil
+	if s.Job.Config.Bounded || isTestDriver { // neither has a reset, and their results must not depend on the wall clock
+		return false
+	}
+	return at > k.PastUntil().Add(wording.ResetTolerance).UnixMilli()
 }
 
 // skipsRedriven reports whether a record was replayed for other steps, and this step must skip it; see package redriven.
