@@ -1,8 +1,11 @@
 package stream_test
 
 import (
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -10,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -325,6 +329,62 @@ func TestChangingBetweenWaitGraceAndTheDefaultReopensNoWindow(t *testing.T) {
 				})
 			})
 		})
+	}
+}
+
+// The first version refuses a52, which the second would take at 56. The first version stops at a61. If it had committed the
+// fold of a58 or the end of the window by then, but not the refusal, a52 would follow those.
+func TestAnEventThatOnlyTheNextVersionAcceptsDoesNotFollowLaterCalls(t *testing.T) {
+	tier.Long(t)
+	failsForA52 := func(e stream.Event[string]) (time.Time, error) {
+		if e.Value == "a52" {
+			return time.Time{}, errors.New("a bad time")
+		}
+		return recordTime(e)
+	}
+	refusals := map[string]stream.Source[string]{
+		"late":         {Time: recordTime, Grace: 5 * time.Second},
+		"dead-letters": {Time: failsForA52, Wait: 5 * time.Second},
+	}
+	results := map[string][]string{"fold": {"a58", "a61"}, "window": {"a 0-60 1", "a 60-120 1"}}
+
+	newJob := func(step string, source stream.Source[string], check func(value string) error) *stream.Job {
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		in := stream.ByRecordKey(stream.From(j, "visits", source))
+		if step == "window" {
+			writeSpans(stream.Aggregate(step, in, byMinute, func(n int64, e stream.Event[string]) (int64, error) { return n + 1, check(e.Value) }))
+			return j
+		}
+		stream.Fold(step, in, func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+			k.Emit(e.Value)
+			return check(e.Value)
+		}, nil).To("out", nil, nil)
+		return j
+	}
+
+	for topic, refusing := range refusals {
+		for step, want := range results {
+			t.Run(topic+" "+step, func(t *testing.T) {
+				atSite(t, 1, func(s *site) {
+					s.visit("a58 a61 a52 y200")
+					var isRetrying atomic.Bool
+					first := s.start(newJob(step, refusing, func(value string) error {
+						if value == "a61" {
+							isRetrying.Store(true)
+							return persistence.ErrTransient
+						}
+						return nil
+					}))
+					s.await("the call of a61", isRetrying.Load)
+					first.stop()
+
+					s.start(newJob(step, stream.Source[string]{Time: recordTime, Wait: 5 * time.Second}, func(string) error { return nil }))
+					s.await("the result of a61", func() bool { return slices.Contains(s.outputs(), want[1]) })
+					require.Equal(t, want, s.outputs())
+					require.Len(t, s.Read("j."+topic, 0), 1)
+				})
+			})
+		}
 	}
 }
 

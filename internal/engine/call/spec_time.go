@@ -220,6 +220,11 @@ func (s *Spec) MarkSorted(t *Task) bool {
 // stored. It also sets the clocks of each task.
 //
 // clock is the TimerClock after the poll, so all events up to that time have been dispatched.
+//
+// No call may pass an event that the next owner might fold before that call. With a Grace of 5, take one key's events of the
+// times 58, 61, 52 and 200. The event of 52 is late, but an owner with a Wait of 5 would fold it at 56. If the fold of 58 or a
+// timer for 60 committed without the late record, that owner would go back in time. So the tasks up to the late event get the
+// clock that they would have if the poll ended there: 58 and 61 are stored, and their folds follow the late record.
 func (s *Spec) LookAhead(tasks []Task, clock int64) {
 	// A follower sums up the later tasks of the keys that share its slot.
 	type follower struct {
@@ -236,6 +241,10 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 	earliest := int64(timer.Never)
 	for i := len(tasks) - 1; i >= 0; i-- {
 		t := &tasks[i]
+		if s.nextOwnerMayAccept(t) {
+			clock = min(clock, t.StreamTime)
+		}
+
 		if s.IsOrdered(t) {
 			// Offsets do not order the ties in a link. An event of time 0 counts as one of time 1, so its offset cannot decide either.
 			own := follower{time: max(t.OrderTime, 1), input: t.Source.Input}
@@ -266,6 +275,12 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 		// No timer may become due before the poll's events up to its time have been taken.
 		t.StreamTime = min(clock, earliest-1)
 	}
+}
+
+// nextOwnerMayAccept reports whether a task's event is bad or late, but could be folded at a time that the clock has passed if
+// another version read it again. A flow's late event cannot, because no grace period reopens a closed time.
+func (s *Spec) nextOwnerMayAccept(t *Task) bool {
+	return t.Err != nil || (t.Late && s.Time.FoldReportsLate())
 }
 
 // tooLateToWait reports whether the engine reports an event as late instead of calling the fold.
