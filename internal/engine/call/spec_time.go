@@ -278,9 +278,11 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 }
 
 // nextOwnerMayAccept reports whether a task's event is bad or late, but could be folded at a time that the clock has passed if
-// another version read it again. A flow's late event cannot, because no grace period reopens a closed time.
+// another version read it again. A late event can only if a job replaces its Grace with a wait, because no longer period of the
+// same kind reopens a closed time.
 func (s *Spec) nextOwnerMayAccept(t *Task) bool {
-	return t.Err != nil || (t.Late && s.Time.FoldReportsLate())
+	isLateByGrace := t.Late && s.Time.FoldReportsLate() && s.Time.Grace() > 0
+	return t.Err != nil || isLateByGrace
 }
 
 // tooLateToWait reports whether the engine reports an event as late instead of calling the fold.
