@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 	"github.com/kafkafence/persistence/benchmarks/live"
@@ -12,8 +13,8 @@ import (
 // liveColumn is a column of the table of live traffic.
 type liveColumn struct {
 	title  string
-	figure string // ends the name of its results
-	format func(result.Compared) string
+	figure string                       // ends the name of its results
+	format func(result.Compared) string // only for the full table
 }
 
 var liveColumns = []liveColumn{
@@ -29,30 +30,49 @@ var liveColumns = []liveColumn{
 }
 
 var liveSummaryColumns = []liveColumn{
-	{"Transactions/s", "transactions", bothSides},
-	{"Broker CPU", "broker-cpu", bothSides},
-	{"Member CPU", "member-cpu", bothSides},
-	{"Median latency, ms", "p50", bothSides},
+	{title: "Transactions/s", figure: "transactions"},
+	{title: "Broker CPU", figure: "broker-cpu"},
+	{title: "Member CPU", figure: "member-cpu"},
+	{title: "Median latency, ms", figure: "p50"},
 }
 
-// Live lists the costs and the latency of live traffic.
-func (r *report) Live() string { return r.liveTable("live", liveColumns, live.Loads()) }
+// longerIntervals has the TransactionInterval of the steps that also run with a longer one than the default.
+var longerIntervals = map[string]time.Duration{
+	"local/live-loop-6":          live.LoopInterval,
+	"local/live-running-total-6": live.TotalInterval,
+}
 
-// LiveSummary is like Live, but has only the main steps and columns, and no idle service.
+// IntervalMillis returns a step's longer TransactionInterval.
+func (r *report) IntervalMillis(step string) int64 { return longerIntervals[step].Milliseconds() }
+
+// Live lists the costs and the latency of live traffic. A longer interval has its own rows.
+func (r *report) Live() string {
+	var steps []row
+	for _, step := range groups["live"] {
+		steps = append(steps, step)
+		if d, ok := longerIntervals[step.step]; ok {
+			step.suffix, step.detail = live.IntervalSuffix(d), fmt.Sprintf("every %d ms", d.Milliseconds())
+			steps = append(steps, step)
+		}
+	}
+	return r.liveTable(steps, liveColumns, live.Loads(), r.liveCell)
+}
+
+// LiveSummary has only the main steps and columns, and no idle service. A longer interval adds a figure to each cell.
 func (r *report) LiveSummary() string {
 	busy := slices.DeleteFunc(live.Loads(), func(load live.Load) bool { return load.Rate == 0 })
-	return r.liveTable("live-summary", liveSummaryColumns, busy)
+	return r.liveTable(groups["live-summary"], liveSummaryColumns, busy, r.liveSummaryCell)
 }
 
-// liveTable has a row for each step of a group and each load.
-func (r *report) liveTable(group string, columns []liveColumn, loads []live.Load) string {
+// liveTable has a row for each step and each load. It calls cell with a row that selects the cell's figure.
+func (r *report) liveTable(steps []row, columns []liveColumn, loads []live.Load, cell func(row, liveColumn) string) string {
 	header := []string{"Program, partitions", "Events/s"}
 	for _, column := range columns {
 		header = append(header, column.title)
 	}
 
 	t := table{header}
-	for _, step := range groups[group] {
+	for _, step := range steps {
 		title := r.title(step)
 		if _, ok := r.comparison(step); !ok {
 			t = append(t, append([]string{title, notMeasured}, make([]string, len(columns))...))
@@ -60,11 +80,40 @@ func (r *report) liveTable(group string, columns []liveColumn, loads []live.Load
 		}
 
 		for _, load := range slices.Backward(loads) {
-			t = append(t, append([]string{title, result.Number(float64(load.Rate))}, r.liveCells(step, load, columns)...))
+			cells := []string{title, result.Number(float64(load.Rate))}
+			for _, column := range columns {
+				of := step
+				of.suffix = "-" + load.Name + "-" + column.figure + step.suffix
+				cells = append(cells, cell(of, column))
+			}
+			t = append(t, cells)
 			title = "" // only the step's first row has it
 		}
 	}
 	return t.String()
+}
+
+func (r *report) liveCell(of row, column liveColumn) string {
+	if c, ok := r.comparison(of); ok {
+		return column.format(c)
+	}
+	return ""
+}
+
+// liveSummaryCell has this library's figure with its defaults, then with the step's longer interval if it has one, and then the peer's.
+func (r *report) liveSummaryCell(of row, _ liveColumn) string {
+	defaults, ok := r.comparison(of)
+	if !ok {
+		return ""
+	}
+
+	figures := []string{ourSide(defaults)}
+	if d, ok := longerIntervals[of.step]; ok {
+		of.suffix += live.IntervalSuffix(d)
+		figures = append(figures, r.figure(of, ourSide))
+	}
+	figures = append(figures, result.Number(defaults.PeerValue))
+	return strings.Join(figures, " / ")
 }
 
 // footprintColumn is a column of the table of connections and requests.
@@ -110,15 +159,12 @@ func (r *report) Connections(step string) string {
 	})
 }
 
-func (r *report) liveCells(of row, load live.Load, columns []liveColumn) []string {
-	cells := make([]string, len(columns))
-	for i, column := range columns {
-		of.suffix = "-" + load.Name + "-" + column.figure
-		if c, ok := r.comparison(of); ok {
-			cells[i] = column.format(c)
-		}
+// ourSide is bold if the peer won every round.
+func ourSide(c result.Compared) string {
+	if c.Max < 1 {
+		return "**" + result.Number(c.Ours) + "**"
 	}
-	return cells
+	return result.Number(c.Ours)
 }
 
 // bothSides is bold if the peer won every round.

@@ -148,12 +148,37 @@ func TestTheSummaryHasTheMainFiguresOfLiveTrafficAndRestarts(t *testing.T) {
 	)[summaryPath])
 
 	for _, want := range []string{
-		"| Big | 50 | **100 / 400** |  |  | 1,600 / 400 |\n|  | 2,000 |", "| `local/live-loop-6` | not measured |  |  |  |  |\n",
+		"| Big | 50 | **100** / 400 |  |  | 1,600 / 400 |\n|  | 2,000 |", "| `local/live-loop-6` | not measured |  |  |  |  |\n",
 		"the first start took 20 ms, against 70 ms for",
 		"had 800 connections to one broker at its start,", "and 4 after a minute. Kafka Streams had 400.",
 	} {
 		require.Contains(t, summary, want)
 	}
+}
+
+func TestALongerIntervalIsShownBetweenTheDefaultAndKafkaStreams(t *testing.T) {
+	const name, peer, longer = "live-loop-6-partitions-50-a-second-", "kafka-streams", "-with-interval-125ms"
+	files := generated(t, 1, result.Outcome{Network: "local", Step: "live-loop-6", Workload: "Loop, 6", Compared: []result.Compared{
+		compared(name+"transactions"+longer, peer, 1), compared(name+"transactions", peer, 0.25),
+		compared(name+"broker-cpu", peer, 2), compared(name+"broker-cpu"+longer, peer, 0.1),
+		compared(name+"p50", peer, 4), compared(name+"p50-with-interval-1s", peer, 4)}})
+
+	summary := string(files[summaryPath])
+	require.Contains(t, summary, "| Loop, 6 | 50 | **100** / 400 / 400 | 800 / **40** / 400 |  | 1,600 / not measured / 400 |\n")
+	require.Contains(t, summary, "`persistence.TransactionInterval(125 * time.Millisecond)`")
+
+	page := string(files[tablesPath])
+	require.Contains(t, page, "|  | 50 | **100 / 400** |  |  | 800 / 400 |")
+	require.Contains(t, page, "| Loop, 6, every 125 ms | 0 |  |  |  |  |  |  |  |  |  |\n|  | 50 | 400 / 400 |  |  | **40 / 400** |")
+	require.Contains(t, page, "| `local/live-running-total-6`, every 250 ms | not measured |")
+}
+
+func TestTheSummaryHasTheTimeThatABurstAdds(t *testing.T) {
+	summary := string(generated(t, 1, result.Outcome{Network: "local", Step: "burst",
+		Compared: []result.Compared{compared("burst", "plain", 50)},
+		Measured: []result.Measured{result.Measure("burst", "added", "ms", []float64{20, 12, 31})}})[summaryPath])
+	require.Contains(t, summary, "with 10 KiB each, took 100 ms.")
+	require.Contains(t, summary, "this library added 20 ms (12–31).")
 }
 
 func TestTheNexmarkMeanIsGeometricAndNeedsAllQueries(t *testing.T) {
