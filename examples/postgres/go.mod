@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270104130924-04cd7f6f2cc0
-	github.com/kafkafence/persistence/postgres v0.0.0-20270104130924-04cd7f6f2cc0
+	github.com/kafkafence/persistence v0.0.0-20270104134947-354f731e1ef1
+	github.com/kafkafence/persistence/postgres v0.0.0-20270104134947-354f731e1ef1
 	github.com/twmb/franz-go v1.22.5
 )
 
