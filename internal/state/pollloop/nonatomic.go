@@ -232,15 +232,6 @@ func (t *Tracker) NoteUnknownOutcome(ctx context.Context, w *commit.Write) {
 // HasDispatcher reports whether the ownership's calls have begun. The handle accepts writes a little earlier.
 func (t *Tracker) HasDispatcher() bool { return t.dispatcher.Load() != nil }
 
-// HotKey describes the key that currently holds the partition back, or returns "" if there is none. It provides
-// persistence.PartitionHealth.HotKey.
-func (t *Tracker) HotKey() string {
-	if description := t.hotKey.Load(); description != nil {
-		return *description
-	}
-	return ""
-}
-
 // Through contains the records that a batch completes, each with all earlier records of its input. Any may be nil.
 type Through struct {
 	Last    *kgo.Record
