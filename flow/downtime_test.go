@@ -461,7 +461,7 @@ func TestShortLivedOwnersDoNotReleaseRecoveredTimers(t *testing.T) {
 					s.useStoreWithoutCache()
 				}
 				s.runUntilCommitted("a=set due 15s", "b=set due 3m", "c=ttl 10m")
-				time.Sleep(10 * time.Second)
+				time.Sleep(10 * time.Second) // downtime
 				for range 2 {
 					s.Produce(events("a=work 1ms", "b=work 1ms", "c=work 1ms")...)
 					s.Produce(workOfOtherKeys(28)...)
@@ -470,9 +470,9 @@ func TestShortLivedOwnersDoNotReleaseRecoveredTimers(t *testing.T) {
 
 				for range 4 {
 					s.runBriefly()
-					time.Sleep(2 * time.Minute)
+					time.Sleep(2 * time.Minute) // the downtime between two restarts
 				}
-				time.Sleep(20 * time.Minute)
+				time.Sleep(20 * time.Minute) // downtime
 				s.requireNoTimerInCatchUp()
 				require.Equal(s.t, "4", s.State()["c"])
 			})
@@ -490,7 +490,7 @@ func TestAShortLivedOwnerDoesNotTurnDowntimeIntoLag(t *testing.T) {
 			s.Produce(event)
 		}
 		s.Produce(events("a=cancel due")...)
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // downtime
 
 		s.runBriefly()
 		s.requireNoTimerInCatchUp()
@@ -505,7 +505,7 @@ func TestACatchUpThatWasNotCommittedDoesNotCountAsLag(t *testing.T) {
 		time.Sleep(time.Second) // the backlog is newer than the stop
 		s.Produce(workOfOtherKeys(90)...)
 		s.Produce(events("a=cancel due")...)
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // downtime
 
 		s.spec.Persist = flow.Every(time.Hour)
 		s.start()
@@ -546,15 +546,15 @@ func TestATimerFromACatchUpFiresAfterAMove(t *testing.T) {
 					}
 				}
 				s.Produce(events("overdue=cancel due")...)
-				time.Sleep(10 * time.Minute)
+				time.Sleep(10 * time.Minute) // downtime
 
 				s.start()
 				s.Eventually("the timer is committed", func() bool { return s.State()["a"] == "1" })
-				time.Sleep(10 * time.Second)
+				time.Sleep(10 * time.Second) // the catch-up goes on, but the timer is not due yet
 				require.NoError(s.t, s.member.Stop())
 				require.Empty(s.t, s.fired())
 
-				time.Sleep(time.Minute)
+				time.Sleep(time.Minute) // downtime
 				s.start()
 				waited := s.awaitTimer()
 				require.Greater(s.t, waited, 10*time.Second, "the downtime must not count")
@@ -590,7 +590,7 @@ func TestATimerBehindAnOverdueOneIsNotTakenForANewOne(t *testing.T) {
 				}
 				s.Produce(workOfOtherKeys(55)...)
 				s.Produce(events("a=work 1ms", "a=cancel second")...)
-				time.Sleep(59 * time.Second)
+				time.Sleep(59 * time.Second) // downtime
 
 				if variant.byTick {
 					s.crashAfterTick(func(k *flow.Key[int]) { k.CancelTimer("first") })
@@ -598,7 +598,7 @@ func TestATimerBehindAnOverdueOneIsNotTakenForANewOne(t *testing.T) {
 				} else {
 					s.runBriefly()
 				}
-				time.Sleep(time.Minute)
+				time.Sleep(time.Minute) // downtime
 				s.requireNoTimerInCatchUp()
 			})
 		})
@@ -633,8 +633,8 @@ func TestASlowCallDoesNotTurnLagIntoDowntime(t *testing.T) {
 		s.Produce(events("slow=work 45s")...)
 		time.Sleep(time.Second) // the call is running
 		s.Produce(workOfOtherKeys(300)...)
-		time.Sleep(29 * time.Second)
-		_ = s.member.Stop() // it reports that it has given up on the slow call
+		time.Sleep(29 * time.Second) // the backlog builds up behind the slow call
+		_ = s.member.Stop()          // it reports that it has given up on the slow call
 		require.Empty(s.t, s.fired())
 
 		limit := 30 * time.Second
@@ -666,7 +666,7 @@ func TestAnOutageAroundARestartDoesNotCountAsLag(t *testing.T) {
 		_ = s.member.Stop()          // it reports that it has given up on the blocked call
 
 		s.start()
-		time.Sleep(time.Until(repairedAt))
+		time.Sleep(time.Until(repairedAt)) // the outage goes on after the restart
 		s.Settle(s.member)
 		require.Empty(t, s.fired())
 	})
@@ -732,7 +732,7 @@ func TestARecoveredTimerWaitsForTheBacklogOfEachInput(t *testing.T) {
 					event.Topic = topics.long
 					s.Produce(event)
 				}
-				time.Sleep(time.Minute)
+				time.Sleep(time.Minute) // downtime
 
 				for range 2 {
 					s.start()
@@ -750,7 +750,7 @@ func TestARecoveredTimerWaitsForTheEventThatStoppedTheFlow(t *testing.T) {
 	withEachWorkers(t, func(s *alarmService) {
 		s.runUntilCommitted("a=set due 30s")
 		s.Produce(events("other=work 100ms,skip", "other=work 100ms,skip", "a=work 500ms,cancel due")...)
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // downtime
 
 		s.spec.Fold = func(ctx context.Context, k *flow.Key[int], event *kgo.Record) error {
 			err := runAlarmCommands(ctx, k, event)

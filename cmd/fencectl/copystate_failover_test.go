@@ -269,7 +269,7 @@ func TestAnEventFromAFastClockRewindsNothingInALaterRun(t *testing.T) {
 		s.sendAged(0, "a", 10, 0)
 		s.serve()
 		s.failOver(0, nil)
-		time.Sleep(10 * time.Minute) // virtual time
+		time.Sleep(10 * time.Minute) // the clock passes the timestamp of the first event
 
 		s.keepState()
 		require.Equal(s, map[string]int{"fast": 1, "a": 10}, s.tallies())
