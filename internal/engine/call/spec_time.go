@@ -221,10 +221,11 @@ func (s *Spec) MarkSorted(t *Task) bool {
 //
 // clock is the TimerClock after the poll, so all events up to that time have been dispatched.
 //
-// No call may pass an event that the next owner might fold before that call. With a Grace of 5, take one key's events of the
-// times 58, 61, 52 and 200. The event of 52 is late, but an owner with a Wait of 5 would fold it at 56. If the fold of 58 or a
-// timer for 60 committed without the late record, that owner would go back in time. So the tasks up to the late event get the
-// clock that they would have if the poll ended there: 58 and 61 are stored, and their folds follow the late record.
+// The look-ahead stops at an event that this owner sets aside, but that the next version of the service might accept. Say the Grace
+// is 5, and a poll has one key's events of the times 58, 61, 52 and 200. The event of 52 is late. Suppose that the fold of 58
+// commits, and the member crashes before the late record does. A next owner with a Wait of 5 would read the event of 52 again, and
+// fold it after that of 58. So the tasks up to the late event get the clock that they would have if the poll ended there: 58 and
+// 61 are stored, and are folded only after the late record has been emitted.
 func (s *Spec) LookAhead(tasks []Task, clock int64) {
 	// A follower sums up the later tasks of the keys that share its slot.
 	type follower struct {

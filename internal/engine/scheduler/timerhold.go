@@ -37,8 +37,8 @@ import (
 // Say instead that the backlog takes an hour, and that eve has a timer at 10:30:00. At 10:05:02, a fold sets a timer of 15 s to flush
 // fay, and then the partition moves. The third owner continues the hold, but a snapshot does not say when its timers were set. So the
 // second owner has committed a gap: no older timer is due from its takeover at 10:05:00 until 10:30:00. The timer at 10:05:17 must
-// then have been set for at most 17 s, and fires when the third owner has folded events for that long. A timer from 10:30:00 on waits
-// like eve's, whoever has set it.
+// then have been set for at most 17 s, and fires when the third owner has folded events for that long. A timer that is due at 10:30:00
+// or later may be an old one like eve's, so it waits for the backlog even if the second owner has set it.
 //
 // The driver finds the end of the backlog, commits the clock, and follows the backlog of one takeover at a time, in ../timerhold.go.
 

@@ -11,8 +11,8 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/newtopic"
 )
 
-// This file derives the topics and ACLs of a job from its description. It decides the partition counts and settings of the internal
-// topics, whoever creates them, and which ACLs are optional.
+// This file derives the topics and ACLs of a job from its description. It decides which ACLs are optional, and the partition counts
+// and settings of the internal topics. Those are the same whether the job creates the topics or an operator does.
 
 // Topic mirrors stream.Topic, which documents the fields.
 type Topic struct {
