@@ -81,8 +81,7 @@ type TableTopic[K comparable, V any] struct {
 //
 // A moved key can also go unnoticed, because a step remembers at most 65,536 deletions, and only in memory. A
 // [Table.To] or [Table.Rows] that is called on the result of FromTable, directly or through MapTable, only logs a
-// warning. "fencectl
-// repartition" does not repair moved keys, because it does not move the topic's records.
+// warning. "fencectl repartition" does not repair moved keys, because it does not move the topic's records.
 //
 // # Missing rows
 //
