@@ -262,8 +262,8 @@ func TestAPartitionWhoseEventsHaveExpiredNeedsNoOtherChoice(t *testing.T) {
 	})
 }
 
-// The event's time passes between the preview and the copy.
-func TestAnEventFromAFastClockRewindsNothingInALaterRun(t *testing.T) {
+// Once its time has passed, the event looks like a punctual one that delayed events follow, as in the next test.
+func TestAnEventFromAFastClockRewindsNothingInSilence(t *testing.T) {
 	withEachTally(t, func(s *operatedService) {
 		s.sendAged(0, "fast", 1, -5*time.Minute)
 		s.sendAged(0, "a", 10, 0)
@@ -271,8 +271,32 @@ func TestAnEventFromAFastClockRewindsNothingInALaterRun(t *testing.T) {
 		s.failOver(0, nil)
 		time.Sleep(10 * time.Minute) // the clock passes the timestamp of the first event
 
+		isLoop := strings.Contains(s.commitOf(0).Metadata, ";progress=")
+		printed := s.copyState("--resume-at cautious")
+		s.serve()
+		if isLoop { // its commit has an offset, which settles the matter
+			require.Equal(s, map[string]int{"fast": 1, "a": 10}, s.tallies())
+			return
+		}
+		require.Contains(s, printed, "partition 0: visits resumes at offset 0 instead of the translated offset 11")
+		require.Equal(s, map[string]int{"fast": 2, "a": 20}, s.tallies())
+	})
+}
+
+// The mirror has the events and their commit, but lacks their snapshots.
+func TestADelayedLastEventHidesNoEventsThatTheMirroredStateLacks(t *testing.T) {
+	withEachTally(t, func(s *operatedService) {
+		s.sendAged(0, "a", 10, 0)
+		s.serve()
+		mirrored := len(s.Read("state", 0))
+		time.Sleep(5 * time.Minute) // the partition is quiet
+		s.sendAged(0, "a", 20, 0)
+		s.sendAged(0, "a", 1, 10*time.Minute)
+		s.serve()
+		s.failOver(0, func(all []*kgo.Record) []*kgo.Record { return all[:min(mirrored, len(all))] })
+
 		s.keepState()
-		require.Equal(s, map[string]int{"fast": 1, "a": 10}, s.tallies())
+		require.Equal(s, map[string]int{"a": 31}, s.tallies())
 	})
 }
 

@@ -98,6 +98,9 @@ func (p *Plan) compareWithSyncedCommit(ctx context.Context, part *partition, inp
 
 // firstNewerEvent returns the offset of the first event from an offset on that is newer than all snapshots, or -1.
 // It passes over events with future timestamps if an older event follows them, because they can have arrived at any time.
+//
+// An event whose timestamp has passed always counts, although it may come from a fast clock. The log cannot tell it from a punctual
+// event that delayed events follow, and a repeat with a warning is better than a skip.
 func (p *Plan) firstNewerEvent(ctx context.Context, part *partition, input int, from int64) (int64, error) {
 	var newestSnapshot time.Time
 	if part.last != nil {
@@ -108,11 +111,7 @@ func (p *Plan) firstNewerEvent(ctx context.Context, part *partition, input int, 
 		return -1, err
 	}
 
-	failure, err := p.timeOfFailure(ctx, part.id, input, newestSnapshot)
-	if err != nil {
-		return -1, err
-	}
-
+	now := time.Now()
 	first := int64(-1)
 	err = p.new.Client.ReadCommittedFrom(ctx, p.new.inputs[input], part.id, max(from, listed), func(r *kgo.Record) bool {
 		if !r.Timestamp.After(newestSnapshot) {
@@ -122,26 +121,9 @@ func (p *Plan) firstNewerEvent(ctx context.Context, part *partition, input int, 
 		if first < 0 {
 			first = r.Offset
 		}
-		return r.Timestamp.After(failure)
+		return r.Timestamp.After(now)
 	})
 	return first, err
-}
-
-// timeOfFailure returns the time beyond which an event's timestamp was in the future. The partition's last event shows that time.
-// The clock is only a limit, or a copy could decide differently than its preview.
-func (p *Plan) timeOfFailure(ctx context.Context, partition int32, input int, newestSnapshot time.Time) (time.Time, error) {
-	const (
-		tailOffsets = 16          // enough to find an event among transaction markers
-		tolerance   = time.Minute // for a last event that was delayed
-	)
-	var lastEvent time.Time
-	err := p.new.Client.ReadTail(ctx, p.new.Inputs[input], partition, tailOffsets, func(r *kgo.Record) { lastEvent = r.Timestamp })
-	if err != nil || lastEvent.IsZero() {
-		return time.Now(), err
-	}
-
-	failure := slices.MaxFunc([]time.Time{lastEvent, newestSnapshot.Add(tolerance)}, time.Time.Compare)
-	return slices.MinFunc([]time.Time{failure, time.Now()}, time.Time.Compare), nil
 }
 
 // toKeep returns format.StateCopy.FirstInDoubt, from which a later run restores the estimate after the lock has replaced the synced commit.
