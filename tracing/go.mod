@@ -5,7 +5,7 @@ go 1.26.0
 replace github.com/kafkafence/persistence => ..
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270104151723-3eca6e4c9f0b
+	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/franz-go v1.22.5
 	github.com/twmb/franz-go/plugin/kotel v1.7.1

@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270104151723-3eca6e4c9f0b
-	github.com/kafkafence/persistence/postgres v0.0.0-20270104151723-3eca6e4c9f0b
+	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence/postgres v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/twmb/franz-go v1.22.5
 )
 

@@ -9,9 +9,9 @@ replace (
 )
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270104151723-3eca6e4c9f0b
-	github.com/kafkafence/persistence/metrics v0.0.0-20270104151723-3eca6e4c9f0b
-	github.com/kafkafence/persistence/tracing v0.0.0-20270104151723-3eca6e4c9f0b
+	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence/metrics v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence/tracing v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/prometheus/client_golang v1.25.0
 	github.com/twmb/franz-go v1.22.5
 	github.com/twmb/franz-go/plugin/kotel v1.7.1
