@@ -10,12 +10,12 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit/progress"
 )
 
-// progressKeeper connects the progress lists of Module.Process to the transactions; see package progress. Its slices have one list
+// progressKeeper connects the progress lists of Module.Process to the transactions; see package progress. Its slices have one element
 // for each input, and are nil for the other APIs. Only the goroutine that commits uses it, except for maxBits.
 type progressKeeper struct {
 	trackers  Trackers
-	known     []format.Progress // true whether or not the next transaction commits
-	withBegun []format.Progress // known, plus the records that the planned transaction begins
+	known     []format.Progress // true whether or not the next transaction commits; a record's status here only rises
+	beginning []offsets.Ranges  // the records that the planned transaction begins
 	committed []format.Progress // in the last commit
 
 	room          atomic.Int64 // the bits that each list may have in a commit
@@ -31,7 +31,7 @@ func (k *progressKeeper) init(cfg *Config) {
 
 	k.trackers = cfg.Offsets
 	k.known = slices.Clone(cfg.Progress)
-	k.withBegun = slices.Clone(cfg.Progress)
+	k.beginning = make([]offsets.Ranges, len(cfg.Progress))
 	k.committed = cfg.Progress
 	for _, tracker := range k.trackers {
 		tracker.CollectFinished()
@@ -71,8 +71,9 @@ func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lis
 			}
 		}
 
-		k.withBegun[input] = progress.Mark(k.known[input], begun, format.RecordBegun)
-		list := progress.Advance(k.withBegun[input], positions[input].Offset)
+		k.beginning[input] = begun
+		list := progress.Mark(k.known[input], begun, format.RecordBegun)
+		list = progress.Advance(list, positions[input].Offset)
 		lists = append(lists, progress.Mark(list, submitted, format.RecordFinished))
 	}
 	return lists
@@ -80,7 +81,11 @@ func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lis
 
 // beforeEnd must be called just before the planned transaction's EndTxn. From then on, all lists show the
 // transaction's records as begun, because the transaction may commit without this owner ever learning of it.
-func (k *progressKeeper) beforeEnd() { copy(k.known, k.withBegun) }
+func (k *progressKeeper) beforeEnd() {
+	for input, records := range k.beginning {
+		k.known[input] = progress.Mark(k.known[input], records, format.RecordBegun)
+	}
+}
 
 // onCommitted records that the lists from plan have committed, and forgets the records below the committed
 // offsets.
