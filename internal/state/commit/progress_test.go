@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
@@ -26,6 +27,9 @@ func TestEachCommitListsTheRecordsThatFinishedBeforeItsWrite(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					m := newProgressModel(t, seed, checksGrowth)
 					for range 20 {
+						if m.rng.IntN(4) == 0 {
+							m.writeRejected(t)
+						}
 						m.writeAndCheck(t)
 					}
 				})
@@ -62,8 +66,11 @@ func newProgressModel(t *testing.T, seed uint64, checksGrowth bool) *progressMod
 		m.maybeFinishRecord()
 		return nil
 	}
-	m.onProduce = func(context.Context, int, []*kgo.Record) []error {
+	m.onProduce = func(_ context.Context, _ int, records []*kgo.Record) []error {
 		m.maybeFinishRecord()
+		if i := slices.IndexFunc(records, isInvalid); i >= 0 {
+			return []error{&producer.RecordError{Record: records[i], Err: kerr.InvalidRecord}}
+		}
 		if m.rng.IntN(10) == 0 {
 			return []error{kerr.NotEnoughReplicas}
 		}
@@ -94,15 +101,25 @@ func (m *progressModel) maybeFinishRecord() {
 	m.tracker.Finish(record.From, record.To)
 }
 
+// writeFor writes a snapshot for a record, and waits until the group commit is idle.
+func (m *progressModel) writeFor(record offsets.Range, key string) error {
+	defer synctest.Wait()
+	write := &Write{Snapshots: snapshotSlice{{Key: []byte(key), Value: []byte("v")}}, Record: record}
+	return m.queue.Submit(context.Background(), m.ctx, write, wrapWriteError)
+}
+
+// writeRejected makes a write that cannot have committed, so its record must not be listed as begun.
+func (m *progressModel) writeRejected(t *testing.T) {
+	require.ErrorIs(t, m.writeFor(m.pickRecord(), "invalid"), kerr.InvalidRecord)
+}
+
 // writeAndCheck commits a write of a random record. Each status in the committed list must have been true at some moment of the write.
 func (m *progressModel) writeAndCheck(t *testing.T) {
 	record := m.pickRecord()
 	m.statuses[record.From] = max(m.statuses[record.From], format.RecordBegun)
 	before := slices.Clone(m.statuses[:])
 
-	write := &Write{Snapshots: snapshotSlice{{Key: []byte("k"), Value: []byte("v")}}, Record: record}
-	require.NoError(t, m.queue.Submit(t.Context(), m.ctx, write, wrapWriteError))
-	synctest.Wait()
+	require.NoError(t, m.writeFor(record, "k"))
 
 	commits := m.commits()
 	metadata, ok := format.ParseMetadata(commits[len(commits)-1].pos.Metadata)
