@@ -220,8 +220,7 @@ type watchedClient struct {
 	// answered that. A client opens one connection to a broker at a time.
 	answeredHandshakes sync.Map
 
-	// lastAnswered has, by broker ID, the kmsg.Key of the last response.
-	lastAnswered sync.Map
+	responses lastResponses // for OnBrokerThrottle
 
 	// seedWaits has the func() that ends each wait for a seed: by net.Conn for a handshake, and by the seed's ID for a lookup.
 	seedWaits sync.Map
@@ -362,7 +361,7 @@ func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kg
 	switch {
 	case err == nil:
 		c.watch.status.noteResponse(broker.NodeID, kmsg.Key(key))
-		c.lastAnswered.Store(broker.NodeID, kmsg.Key(key))
+		c.responses.add(broker.NodeID, response{kmsg.Key(key), time.Now()})
 	case e2e.BytesWritten == 0 && c.watch.throttling.isDelaying(broker.NodeID):
 		// The request has not been sent, so the broker is not silent.
 	case isTimeout(err):
@@ -370,11 +369,10 @@ func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kg
 	}
 }
 
-// OnBrokerThrottle notes a throttled response. kgo does not pass its kind, but has just called OnBrokerE2E for it. A response on
-// another connection to the broker rarely comes in between. The wrong quota is then assumed for throttleMaxAge.
+// OnBrokerThrottle notes a throttled response. kgo does not pass its kind, but has just called OnBrokerE2E for it.
 func (c *watchedClient) OnBrokerThrottle(broker kgo.BrokerMetadata, delay time.Duration, _ bool) {
-	if key, ok := c.lastAnswered.Load(broker.NodeID); ok {
-		c.watch.throttling.noteThrottle(broker.NodeID, key.(kmsg.Key), delay)
+	if key, ok := c.responses.throttledKind(broker.NodeID); ok {
+		c.watch.throttling.noteThrottle(broker.NodeID, key, delay)
 	}
 }
 

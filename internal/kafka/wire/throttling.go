@@ -63,6 +63,47 @@ func quotaOf(key kmsg.Key) string {
 	return requestQuota
 }
 
+// decodeTime is how long kgo may take from reporting a small response to reporting that it was throttled.
+const decodeTime = time.Millisecond
+
+type response struct {
+	key kmsg.Key
+	at  time.Time
+}
+
+// lastResponses says which kind of response a report of throttling belongs to. The zero value is ready for concurrent use.
+//
+// That is the broker's last response, unless one on another connection has come in between. Suppose that a fetch and a heartbeat
+// are answered together. The fetch is then chosen, because requestQuota would throttle both, and consumerQuota only the fetch.
+// If kgo's goroutine is held up for longer than decodeTime, the wrong quota may be assumed for throttleMaxAge.
+type lastResponses struct {
+	mu       sync.Mutex
+	byBroker map[int32]response
+}
+
+func (l *lastResponses) add(broker int32, next response) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	last := l.byBroker[broker]
+	mayStillBeReported := next.at.Sub(last.at) < decodeTime
+	if mayStillBeReported && quotaOf(last.key) != requestQuota && quotaOf(next.key) == requestQuota {
+		return
+	}
+
+	if l.byBroker == nil {
+		l.byBroker = make(map[int32]response)
+	}
+	l.byBroker[broker] = next
+}
+
+func (l *lastResponses) throttledKind(broker int32) (_ kmsg.Key, isKnown bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	last, isKnown := l.byBroker[broker]
+	return last.key, isKnown
+}
+
 // brokerThrottle decides how much to fetch from one broker.
 type brokerThrottle struct {
 	delayedUntil map[string]time.Time // by quota, when the last delay ends

@@ -2,9 +2,11 @@ package wire
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
@@ -67,4 +69,30 @@ func TestTheResponsesOfOneBrokerDoNotRaiseTheLimitOfAnother(t *testing.T) {
 	require.EqualValues(t, firstFetchLimit, throttling.FetchLimit(1))
 	require.EqualValues(t, NoFetchLimit, throttling.FetchLimit(2))
 	require.EqualValues(t, firstFetchLimit, throttling.LowestFetchLimit())
+}
+
+// kgo reads each connection on its own goroutine, so another response can come between a response and the report of its throttling.
+func TestAResponseOnAnotherConnectionIsNotTakenForTheThrottledOne(t *testing.T) {
+	for name, c := range map[string]struct {
+		pause time.Duration // between the two responses
+		want  string
+	}{
+		"at the same moment": {0, consumerQuota},
+		"later":              {10 * time.Millisecond, requestQuota},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var watch BrokerWatch
+				client := watch.newClient()
+				broker := kgo.BrokerMetadata{NodeID: 1}
+
+				client.OnBrokerE2E(broker, kmsg.Fetch.Int16(), kgo.BrokerE2E{})
+				time.Sleep(c.pause)
+				client.OnBrokerE2E(broker, kmsg.Heartbeat.Int16(), kgo.BrokerE2E{})
+				client.OnBrokerThrottle(broker, time.Second, true)
+
+				require.Equal(t, []string{c.want}, watch.Throttling().Quotas())
+			})
+		})
+	}
 }
