@@ -248,9 +248,9 @@ func (e *explanations) add(key []byte, partition, n int) {
 
 // needTwoPartitioners reports whether a pair of partitioners explains significantly more keys than any single one.
 //
-// No partitioner has placed a derived key, but a second partitioner can match up to half of such keys by chance. So each key that both
-// partitioners miss cancels three matches of the second. For example, if the second partitioner matches 100 more keys and both miss 10,
-// then 70 keys count. If both miss 40, none do.
+// A state key such as total/ann is in the partition of the record key ann, so a partitioner matches it only by chance. A second
+// partitioner can match up to half of such keys. To discount those, three matches are subtracted for each key that both partitioners
+// miss. For example, if the second matches 100 more keys and both miss 10, then 70 keys count. If both miss 40, none do.
 func (e *explanations) needTwoPartitioners(n int) bool {
 	const weight = 4
 	fewest := [...]int64{1: math.MaxInt32, 2: math.MaxInt32, 3: 0} // by the size of the set

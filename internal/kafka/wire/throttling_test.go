@@ -87,7 +87,7 @@ func TestAResponseOnAnotherConnectionIsNotTakenForTheThrottledOne(t *testing.T) 
 				broker := kgo.BrokerMetadata{NodeID: 1}
 
 				client.OnBrokerE2E(broker, kmsg.Fetch.Int16(), kgo.BrokerE2E{})
-				time.Sleep(c.pause)
+				time.Sleep(c.pause) // the gap between the responses is the test's input, in virtual time
 				client.OnBrokerE2E(broker, kmsg.Heartbeat.Int16(), kgo.BrokerE2E{})
 				client.OnBrokerThrottle(broker, time.Second, true)
 
