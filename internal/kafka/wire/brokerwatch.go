@@ -371,7 +371,7 @@ func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kg
 
 // OnBrokerThrottle notes a throttled response. kgo does not pass its kind, but has just called OnBrokerE2E for it.
 func (c *watchedClient) OnBrokerThrottle(broker kgo.BrokerMetadata, delay time.Duration, _ bool) {
-	if key, ok := c.responses.throttledKind(broker.NodeID); ok {
+	if key, ok := c.responses.takeThrottledKind(broker.NodeID); ok {
 		c.watch.throttling.noteThrottle(broker.NodeID, key, delay)
 	}
 }

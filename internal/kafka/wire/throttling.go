@@ -27,6 +27,8 @@ import (
 //     batch, which a broker returns whatever the limit is.
 //   - A response raises the limit to twice its own size. The small responses of live traffic therefore do not undo what a recovery
 //     has learned.
+//   - While request_percentage applies too, fetches may ask for firstFetchLimit, and the limit is not halved. That quota throttles
+//     fetches of any size, and smaller fetches would need more requests.
 //   - The limit ends once the broker has throttled no fetch for throttleMaxAge.
 
 const (
@@ -68,14 +70,15 @@ const decodeTime = time.Millisecond
 
 type response struct {
 	key kmsg.Key
-	at  time.Time
+	at  time.Time // zero once its throttling has been reported
 }
 
 // lastResponses says which kind of response a report of throttling belongs to. The zero value is ready for concurrent use.
 //
 // That is the broker's last response, unless one on another connection has come in between. Suppose that a fetch and a heartbeat
 // are answered together. The fetch is then chosen, because requestQuota would throttle both, and consumerQuota only the fetch.
-// If kgo's goroutine is held up for longer than decodeTime, the wrong quota may be assumed for throttleMaxAge.
+// A write is preferred in the same way. The choice is wrong if only the heartbeat was throttled, or if kgo's goroutine is held up
+// for longer than decodeTime. The wrong quota is then assumed for throttleMaxAge, which affects the size of fetches but no result.
 type lastResponses struct {
 	mu       sync.Mutex
 	byBroker map[int32]response
@@ -97,10 +100,15 @@ func (l *lastResponses) add(broker int32, next response) {
 	l.byBroker[broker] = next
 }
 
-func (l *lastResponses) throttledKind(broker int32) (_ kmsg.Key, isKnown bool) {
+// takeThrottledKind returns the kind of the response that was just reported as throttled. Any response may replace it afterward.
+func (l *lastResponses) takeThrottledKind(broker int32) (_ kmsg.Key, isKnown bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	last, isKnown := l.byBroker[broker]
+	if isKnown {
+		l.byBroker[broker] = response{key: last.key}
+	}
 	return last.key, isKnown
 }
 
@@ -119,7 +127,7 @@ func (b *brokerThrottle) fetchLimit(now time.Time) int {
 	switch {
 	case !b.applies(consumerQuota, now):
 		return NoFetchLimit
-	case b.applies(requestQuota, now): // it throttles fetches of any size, and smaller fetches would need more requests
+	case b.applies(requestQuota, now):
 		return max(b.limit, firstFetchLimit)
 	}
 	return b.limit
@@ -130,6 +138,7 @@ func (b *brokerThrottle) noteThrottle(quota string, delay time.Duration, now tim
 	case quota != consumerQuota: // the request was not a fetch
 	case limit > firstFetchLimit:
 		b.setLimit(firstFetchLimit, now)
+	case b.applies(requestQuota, now): // the size may not be why the fetch was throttled
 	case now.Sub(b.limitSetAt) >= halvingInterval:
 		b.setLimit(max(limit/2, minFetchLimit), now)
 	}

@@ -46,6 +46,24 @@ func TestAQuotaOnRequestsDoesNotMakeFetchesTiny(t *testing.T) {
 	require.Equal(t, firstFetchLimit, b.fetchLimit(now))
 }
 
+func TestTheLearnedFetchLimitOutlastsAQuotaOnRequests(t *testing.T) {
+	now := time.Now()
+	b := brokerThrottle{delayedUntil: make(map[string]time.Time)}
+	for range 5 {
+		b.noteThrottle(consumerQuota, time.Second, now)
+		now = now.Add(halvingInterval)
+	}
+	require.Equal(t, 64<<10, b.fetchLimit(now))
+
+	b.noteThrottle(requestQuota, time.Second, now)
+	for b.applies(requestQuota, now) {
+		b.noteThrottle(consumerQuota, time.Second, now)
+		require.Equal(t, firstFetchLimit, b.fetchLimit(now))
+		now = now.Add(halvingInterval)
+	}
+	require.Equal(t, 64<<10, b.fetchLimit(now))
+}
+
 func TestReadersThatTakeTurnsUnderAQuotaKeepRoomForALargeBatch(t *testing.T) {
 	now := time.Now()
 	b := brokerThrottle{delayedUntil: make(map[string]time.Time)}
@@ -72,26 +90,38 @@ func TestTheResponsesOfOneBrokerDoNotRaiseTheLimitOfAnother(t *testing.T) {
 }
 
 // kgo reads each connection on its own goroutine, so another response can come between a response and the report of its throttling.
-func TestAResponseOnAnotherConnectionIsNotTakenForTheThrottledOne(t *testing.T) {
+func TestThrottlingIsAttributedToTheFetchOrWriteAmongSimultaneousResponses(t *testing.T) {
+	type step func(*watchedClient)
+	broker := kgo.BrokerMetadata{NodeID: 1}
+	answer := func(key kmsg.Key) step {
+		return func(c *watchedClient) { c.OnBrokerE2E(broker, key.Int16(), kgo.BrokerE2E{}) }
+	}
+	fetch, produce, heartbeat := answer(kmsg.Fetch), answer(kmsg.Produce), answer(kmsg.Heartbeat)
+	throttle := func(c *watchedClient) { c.OnBrokerThrottle(broker, time.Second, true) }
+	pause := func(*watchedClient) { time.Sleep(decodeTime) }
+
 	for name, c := range map[string]struct {
-		pause time.Duration // between the two responses
-		want  string
+		steps      []step
+		quotas     []string
+		fetchLimit int32
 	}{
-		"at the same moment": {0, consumerQuota},
-		"later":              {10 * time.Millisecond, requestQuota},
+		"a heartbeat after a fetch":  {[]step{fetch, heartbeat, throttle}, []string{consumerQuota}, firstFetchLimit},
+		"a heartbeat before a fetch": {[]step{heartbeat, fetch, throttle}, []string{consumerQuota}, firstFetchLimit},
+		"a heartbeat after a write":  {[]step{produce, heartbeat, throttle}, []string{producerQuota}, NoFetchLimit},
+		"a fetch after a write":      {[]step{produce, fetch, throttle}, []string{consumerQuota}, firstFetchLimit},
+		"a later heartbeat":          {[]step{fetch, pause, heartbeat, throttle}, []string{requestQuota}, NoFetchLimit},
+		"both throttled":             {[]step{fetch, throttle, heartbeat, throttle}, []string{consumerQuota, requestQuota}, firstFetchLimit},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var watch BrokerWatch
 				client := watch.newClient()
-				broker := kgo.BrokerMetadata{NodeID: 1}
+				for _, step := range c.steps {
+					step(client)
+				}
 
-				client.OnBrokerE2E(broker, kmsg.Fetch.Int16(), kgo.BrokerE2E{})
-				time.Sleep(c.pause) // the gap between the responses is the test's input, in virtual time
-				client.OnBrokerE2E(broker, kmsg.Heartbeat.Int16(), kgo.BrokerE2E{})
-				client.OnBrokerThrottle(broker, time.Second, true)
-
-				require.Equal(t, []string{c.want}, watch.Throttling().Quotas())
+				require.Equal(t, c.quotas, watch.Throttling().Quotas())
+				require.Equal(t, c.fetchLimit, watch.Throttling().FetchLimit(broker.NodeID))
 			})
 		})
 	}
