@@ -2,7 +2,6 @@ package scenario
 
 import (
 	"fmt"
-	"strings"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -54,16 +53,7 @@ func lateWithSeveralLeaders(sharing persistence.Sharing) func(*Env) {
 				Outputs: []*kgo.Record{{Topic: out, Value: []byte(value)}, {Topic: out, Partition: 1, Value: []byte(value)}}})
 		}
 		underTest := func(req kmsg.Request) bool { // a partition commits alone until it may share
-			var id string
-			switch r := req.(type) {
-			case *kmsg.AddPartitionsToTxnRequest:
-				id = r.TransactionalID
-			case *kmsg.ProduceRequest:
-				id = *r.TransactionID
-			case *kmsg.EndTxnRequest:
-				id = r.TransactionalID
-			}
-			return strings.Contains(id, "-shared-") == (sharing == persistence.ShareAlways)
+			return isOfSharedProducer(req) == (sharing == persistence.ShareAlways)
 		}
 		for _, key := range []kmsg.Key{kmsg.AddPartitionsToTxn, kmsg.Produce, kmsg.EndTxn} {
 			late := n.NextThat(key, kit.Delay, underTest)
@@ -71,7 +61,7 @@ func lateWithSeveralLeaders(sharing persistence.Sharing) func(*Env) {
 				require.NoError(w, write())
 				return late.Hits() > 0
 			})
-			end := n.NextThat(kmsg.EndTxn, kit.Hold, underTest)
+			end := holdEndOfWrite(n, underTest)
 			result, before := make(chan error, 1), int64(0)
 			w.Eventually("a later transaction is about to commit", func() bool {
 				w.Read(out, 0) // a broker may answer before it has written the marker

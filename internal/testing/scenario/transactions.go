@@ -561,19 +561,16 @@ func lateRequests(w *Env) {
 func lateShared(w *Env) {
 	n := w.NewNetwork()
 	o := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.SharedTransactions(persistence.ShareAlways)).Own()
-	shared := func(req kmsg.Request) bool {
-		return strings.Contains(req.(*kmsg.EndTxnRequest).TransactionalID, "-shared-")
-	}
 	var values []string
 	write := func() error {
 		values = append(values, fmt.Sprint(len(values)))
 		return o.Write(w.Ctx, snapshot("k", values[len(values)-1], 0))
 	}
-	late := n.NextThat(kmsg.EndTxn, kit.Delay, shared)
+	late := n.NextThat(kmsg.EndTxn, kit.Delay, isOfSharedProducer)
 	for late.Hits() == 0 {
 		require.NoError(w, write())
 	}
-	end := n.NextThat(kmsg.EndTxn, kit.Hold, shared)
+	end := holdEndOfWrite(n, isOfSharedProducer)
 	result, before := make(chan error, 1), int64(0)
 	for end.Hits() == 0 { // the partition may commit alone for a while
 		w.Read(w.State, 0) // a broker may answer before it has written the marker
@@ -589,6 +586,35 @@ func lateShared(w *Env) {
 	end.Release()
 	require.NoError(w, kit.Await(w, result))
 	require.Equal(w, values, w.committedValues(w.State, 0))
+}
+
+// isOfSharedProducer reports whether req is an AddPartitionsToTxn, Produce or EndTxn request of a shared transaction.
+func isOfSharedProducer(req kmsg.Request) bool {
+	var id string
+	switch r := req.(type) {
+	case *kmsg.AddPartitionsToTxnRequest:
+		id = r.TransactionalID
+	case *kmsg.ProduceRequest:
+		id = *r.TransactionID
+	case *kmsg.EndTxnRequest:
+		id = r.TransactionalID
+	}
+	return strings.Contains(id, "-shared-")
+}
+
+// holdEndOfWrite holds the EndTxn request of the next transaction with records whose requests match. An offset-only
+// commit can run between any two writes, and is not held.
+func holdEndOfWrite(n *kit.Network, match func(kmsg.Request) bool) *kit.Fault {
+	hasProduced := false
+	return n.NextThat(kit.Anything, kit.Hold, func(req kmsg.Request) bool {
+		switch req.(type) {
+		case *kmsg.ProduceRequest:
+			hasProduced = hasProduced || match(req)
+		case *kmsg.EndTxnRequest:
+			return hasProduced && match(req)
+		}
+		return false
+	})
 }
 
 // An offset-only commit can be delayed too, and its generation is still valid when it arrives.
