@@ -431,6 +431,9 @@ func startJob(t *testing.T, c *kafkatest.Cluster, opts ...kgo.Opt) *outageServic
 
 // startSink runs a sink, which writes only offsets to Kafka. So too few replicas affect the partition with its offsets, which
 // it does not share with the other services. The loss of a leader affects its input.
+//
+// Each transaction marker for that offsets partition takes 5 s to time out, and delays the coordinator's other markers for the same
+// broker. With the markers of three more groups, a healthy partition would wait 40 s for each transaction.
 func startSink(t *testing.T, c *kafkatest.Cluster, database *pgtest.Server, leaderless bool, others []*outageService) *outageService {
 	s := newOutageService(t, c, "the sink")
 	s.affected = []topicPartition{{s.Input, affectedPartition}}

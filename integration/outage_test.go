@@ -33,7 +33,7 @@ const (
 	healthyPartition  = 0
 	affectedPartition = 1
 
-	offsetsPartitions = 8
+	offsetsPartitions = 11 // one for the sink, even if the ten groups of the other services each have their own
 
 	stopLimit = 30 * time.Second // the default grace period of Kubernetes
 	// stopAfter is the time into the outage at which some services stop. Their writes are then still being retried.
@@ -77,8 +77,8 @@ func TestServicesOutliveAPartialOutage(t *testing.T) {
 func (o partialOutage) run(t *testing.T, c *kafkatest.Cluster, database *pgtest.Server) {
 	admin := newOutageEnv(t, c) // its input is only for probing
 	services := []*outageService{startWriting(t, c), startSubmitting(t, c), startProcessing(t, c), startFlow(t, c), startJob(t, c)}
-	services = append(services, startSink(t, c, database, o.leaderless, services))
 	stopping := []*outageService{startProcessing(t, c), startFlow(t, c), startJob(t, c)}
+	services = append(services, startSink(t, c, database, o.leaderless, slices.Concat(services, stopping)))
 	all := slices.Concat(services, stopping)
 	for _, s := range all {
 		s.awaitResults(s.sent())
