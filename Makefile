@@ -26,7 +26,7 @@ ci: test-short ## for each commit: the short tests, lint, the API check, a real 
 	@$(MAKE) -k -j $(JOBS) ci-servers ci-background
 	@MAKE=$(MAKE) tools/targets.sh race-acceptance test-selected which-kafka
 
-full: test-short test-long ## before a change is merged: all of ci, the long tests, the previous release and the newest Go
+full: test-short test-long ## before a change is merged: all of ci, the long tests, and compatibility with the previous release
 	@$(MAKE) -k -j $(JOBS) full-servers full-background
 	@MAKE=$(MAKE) tools/targets.sh race-quick which-kafka
 
@@ -35,14 +35,14 @@ test-all: full ## before a release: full, and the nightly checks; takes hours
 
 KAFKA_PORT = 9092
 
-kafka: ## a disposable broker on 127.0.0.1:9092; needs Docker, or Java 17 and Maven: TOPICS="a b:compact"
+kafka: ## a disposable broker on 127.0.0.1:9092; needs Docker, or Java 25 and Maven: TOPICS="a b:compact"
 	@cd integration && $(GO) build -o ../bin/devkafka ./kafkatest/devkafka
 	@bin/devkafka -port $(KAFKA_PORT) start $(TOPICS)
 
 postgres-example: ## the example in examples/postgres, on a disposable database; needs Docker or initdb
 	@cd integration && $(GO) run ./pgtest/withpostgres $(GO) -C ../examples/postgres run .
 
-bench: ## benchmarks on a real Kafka; needs Java 17 and Maven: BENCH="-case REGEXP", or -help
+bench: ## benchmarks on a real Kafka; needs Java 25 and Maven: BENCH="-case REGEXP", or -help
 	@cd benchmarks && $(GO) run . $(BENCH)
 
 include tools/make/checks.mk tools/make/nightly.mk tools/make/release.mk

@@ -207,7 +207,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	pattern := fs.String("case", "", "run only the cases whose name matches this `regexp`")
 	peers := fs.String("peers", "", "run only the peers whose name matches this `regexp`")
 	list := fs.Bool("list", false, "list the cases, or the steps of -headline, and exit")
-	fs.BoolVar(&cfg.java, "java", true, "include the Java peers, which need Java 17 and Maven")
+	fs.BoolVar(&cfg.java, "java", true, "include the Java peers, which need Java 25 and Maven")
 	fs.DurationVar(&cfg.warm, "warm", 20*time.Second, "how long to warm up the brokers; a new broker is several times slower")
 	fs.StringVar(&cfg.profile, "cpuprofile", "", "write a CPU profile to this `file`; in a throughput case, that of this library's last process")
 	fs.BoolVar(&cfg.headline, "headline", false, "run the suite of docs/reference/performance.md, which chooses its own cases, peers and networks")

@@ -37,7 +37,7 @@ func shell(w *kit.Env) func(command string) string {
 	w.Helper()
 	for _, program := range []string{"java", "mvn"} {
 		if _, err := exec.LookPath(program); err != nil {
-			w.Skipf("Kafka's own tools need Java 17 and Maven: %v", err)
+			w.Skipf("Kafka's own tools need Java 25 and Maven: %v", err)
 		}
 	}
 	jars, err := kafkatest.Jars(w.Ctx, kafkatest.DefaultVersion, w.Logf)

@@ -1,6 +1,6 @@
 module github.com/kafkafence/persistence/registry
 
-go 1.26.0
+go 1.27.0
 
 replace github.com/kafkafence/persistence => ..
 
@@ -8,15 +8,15 @@ require (
 	github.com/bufbuild/protocompile v0.14.1
 	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/stretchr/testify v1.12.1
-	github.com/twmb/avro v1.11.0
-	github.com/twmb/franz-go v1.22.5
+	github.com/twmb/avro v1.12.1
+	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/pkg/sr v1.9.0
 	google.golang.org/protobuf v1.36.12
 )
 
 require (
-	github.com/klauspost/compress v1.20.5 // indirect
-	github.com/pierrec/lz4/v4 v4.1.34 // indirect
+	github.com/klauspost/compress v1.21.1 // indirect
+	github.com/pierrec/lz4/v4 v4.2.1 // indirect
 	github.com/twmb/franz-go/pkg/kadm v1.20.1 // indirect
 	github.com/twmb/franz-go/pkg/kfake v0.0.0-20260918054303-01f206a7e32c // indirect
 	github.com/twmb/franz-go/pkg/kmsg v1.15.3 // indirect

@@ -96,7 +96,7 @@ func newestRecords(s *streamtest.Cluster, topic, prefix string) []string {
 // The file has what release 0.5 stored when it was built with Go 1.26. Each version of Go writes these bytes and restarts from
 // them, so it continues the work of any other.
 func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
-	tier.NewestGo(t)
+	tier.PreviousJSON(t)
 	keys := []string{"k\x80", "k\x81", "k\ufffd", "k<😀\x7f"}
 	streamtest.Run(t, 3, func(s *streamtest.Cluster) {
 		producer := s.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()))
@@ -145,7 +145,7 @@ func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
 }
 
 func TestATypeWhoseJSONDependsOnTheGoVersionIsReported(t *testing.T) {
-	tier.NewestGo(t)
+	tier.PreviousJSON(t)
 	type inLink struct{ json.Number }
 	type inState struct{ json.Number }
 	type inMap struct{ json.Number }

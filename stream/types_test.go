@@ -14,7 +14,7 @@ import (
 
 // The package holds values without their types, so only the compiler keeps the types of streams apart.
 func TestOnlyTheKeyTypeOfAKeyedCanBeConverted(t *testing.T) {
-	tier.NewestGo(t)
+	tier.PreviousJSON(t)
 	type userID string
 	require.True(t, convertible[stream.Keyed[string, int], stream.Keyed[userID, int]]())
 	require.False(t, convertible[stream.Keyed[string, int], stream.Keyed[string, bool]]())
@@ -27,7 +27,7 @@ func convertible[From, To any]() bool {
 }
 
 func TestAStreamOfAnInterfaceTypeCarriesNilAndNamesTheTypeThatFails(t *testing.T) {
-	tier.NewestGo(t)
+	tier.PreviousJSON(t)
 	j := stream.NewJob("j", stream.Config{})
 	values := []any{nil, "text", math.NaN()}
 	mapped := stream.Map(stream.From(j, "in", stream.Source[int]{}), func(i int) any { return values[i] })
@@ -44,7 +44,7 @@ func TestAStreamOfAnInterfaceTypeCarriesNilAndNamesTheTypeThatFails(t *testing.T
 }
 
 func TestAStateCodecOfAnotherTypeIsNamedByThatType(t *testing.T) {
-	tier.NewestGo(t)
+	tier.PreviousJSON(t)
 	j := stream.NewJob("j", stream.Config{})
 	fold := func(*stream.Key[string, *int, int], stream.Event[int]) error { return nil }
 	keyed := stream.ByRecordKey(stream.From(j, "in", stream.Source[int]{}))

@@ -1,7 +1,7 @@
 // The development tools, in a module of their own so that they reach nobody's go.sum.
 module github.com/kafkafence/persistence/tools
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	golang.org/x/vuln/cmd/govulncheck

@@ -34,7 +34,7 @@ install_client() {
 
 # Sets server and url. The registry keeps its data in memory, and logs the port that it has chosen.
 start_registry() {
-	mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy -DoutputDirectory="$fetched" \
+	mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy -DoutputDirectory="$fetched" \
 		-Dartifact="io.apicurio:apicurio-registry-app:$apicurio_version:tar.gz:all" || return
 	tar -xzf "$fetched"/*.tar.gz -C "$fetched" || return
 
@@ -54,7 +54,7 @@ start_registry() {
 }
 
 if ! install_client; then
-	report_untested "Confluent's Python client and a real registry were NOT tested: install Python 3.11 with venv and access to PyPI"
+	report_untested "Confluent's Python client and a real registry were NOT tested: install Python 3.15 with venv and access to PyPI"
 	exit $status
 fi
 
@@ -62,7 +62,7 @@ flags=(-python "$fetched/python/bin/python")
 if start_registry; then
 	flags+=(-apicurio "$url/apis/ccompat/v6")
 else
-	report_untested "a real registry was NOT tested: install Java 17, and Maven with access to Maven Central"
+	report_untested "a real registry was NOT tested: install Java 25, and Maven with access to Maven Central"
 fi
 
 "$@" "${flags[@]}" || status=1

@@ -42,14 +42,14 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v5
         with:
-          go-version: 1.26.x
+          go-version: 1.27.x
           check-latest: true
           cache-dependency-path: "**/go.sum"
       - if: matrix.servers
         uses: actions/setup-java@v4
         with:
           distribution: temurin
-          java-version: "17"
+          java-version: "25"
           cache: maven
       - if: matrix.servers
         name: Install PostgreSQL, PgBouncer and Prometheus
@@ -68,13 +68,13 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v5
         with:
-          go-version: 1.26.x
+          go-version: 1.27.x
           check-latest: true
           cache-dependency-path: "**/go.sum"
       - uses: actions/setup-java@v4
         with:
           distribution: temurin
-          java-version: "17"
+          java-version: "25"
           cache: maven
       - name: Install PostgreSQL and PgBouncer
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer
@@ -84,5 +84,5 @@ jobs:
           init-shell: none
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make nightly

@@ -9,7 +9,7 @@
 // Two tests instead run a job and Kafka Streams on a real Kafka. One has three producers and default options. The other
 // compares tables, and kills a member of the job.
 //
-// The tests need Java 17 and Maven. For a longer search, run
+// The tests need Java 25 and Maven. For a longer search, run
 //
 //	go test ./differential -seeds 2000
 package differential

@@ -1,6 +1,6 @@
 module github.com/kafkafence/persistence/examples/production
 
-go 1.26.0
+go 1.27.0
 
 replace (
 	github.com/kafkafence/persistence => ../..
@@ -13,7 +13,7 @@ require (
 	github.com/kafkafence/persistence/metrics v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/kafkafence/persistence/tracing v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/prometheus/client_golang v1.25.0
-	github.com/twmb/franz-go v1.22.5
+	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/plugin/kotel v1.7.1
 	github.com/twmb/franz-go/plugin/kprom v1.5.0
 	go.opentelemetry.io/otel v1.48.0
@@ -29,10 +29,10 @@ require (
 	github.com/go-logr/stdr v1.2.2 // indirect
 	github.com/google/uuid v1.6.0 // indirect
 	github.com/grpc-ecosystem/grpc-gateway/v2 v2.34.0 // indirect
-	github.com/klauspost/compress v1.20.5 // indirect
+	github.com/klauspost/compress v1.21.1 // indirect
 	github.com/munnerz/goautoneg v0.0.0-20191010083416-a7dc8b61c822 // indirect
 	github.com/pandatix/go-abnf v0.5.5 // indirect
-	github.com/pierrec/lz4/v4 v4.1.34 // indirect
+	github.com/pierrec/lz4/v4 v4.2.1 // indirect
 	github.com/prometheus/client_model v0.6.3 // indirect
 	github.com/prometheus/common v0.75.0 // indirect
 	github.com/prometheus/procfs v0.22.0 // indirect

@@ -1,6 +1,6 @@
 module github.com/kafkafence/persistence/examples/protobuf
 
-go 1.26.0
+go 1.27.0
 
 replace github.com/kafkafence/persistence => ../..
 
@@ -10,7 +10,7 @@ require (
 	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/kafkafence/persistence/registry v0.0.0-20270104200120-7e5f4dfef4db
 	github.com/stretchr/testify v1.12.1
-	github.com/twmb/franz-go v1.22.5
+	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/pkg/kfake v0.0.0-20260918054303-01f206a7e32c
 	go.uber.org/goleak v1.3.0
 	google.golang.org/protobuf v1.36.12
@@ -18,8 +18,8 @@ require (
 
 require (
 	github.com/bufbuild/protocompile v0.14.1 // indirect
-	github.com/klauspost/compress v1.20.5 // indirect
-	github.com/pierrec/lz4/v4 v4.1.34 // indirect
+	github.com/klauspost/compress v1.21.1 // indirect
+	github.com/pierrec/lz4/v4 v4.2.1 // indirect
 	github.com/twmb/franz-go/pkg/kadm v1.20.1 // indirect
 	github.com/twmb/franz-go/pkg/kmsg v1.15.3 // indirect
 	github.com/twmb/franz-go/pkg/sr v1.9.0 // indirect

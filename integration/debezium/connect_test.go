@@ -41,7 +41,7 @@ func requireTools(t *testing.T) {
 	for _, program := range []string{"java", "mvn"} {
 		_, err := exec.LookPath(program)
 		if err != nil && os.Getenv("REQUIRE_KAFKA") != "1" {
-			t.Skipf("Debezium was NOT tested: install Java 17 and Maven (set REQUIRE_KAFKA=1 to fail instead): %v", err)
+			t.Skipf("Debezium was NOT tested: install Java 25 and Maven (set REQUIRE_KAFKA=1 to fail instead): %v", err)
 		}
 		require.NoError(t, err)
 	}

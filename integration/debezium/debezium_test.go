@@ -1,4 +1,4 @@
-// Package debezium_test runs the guide's settings and code behind a real Debezium and PostgreSQL. It needs Java 17, Maven and initdb.
+// Package debezium_test runs the guide's settings and code behind a real Debezium and PostgreSQL. It needs Java 25, Maven and initdb.
 package debezium_test
 
 import (

@@ -51,7 +51,7 @@ func startRegistry(t *testing.T) string {
 func fetchRegistry(t *testing.T, dir string) string {
 	name := "apicurio-registry-app-" + registryVersion
 	for _, command := range [][]string{
-		{"mvn", "-q", "-B", "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy", "-DoutputDirectory=" + dir,
+		{"mvn", "-q", "-B", "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy", "-DoutputDirectory=" + dir,
 			"-Dartifact=io.apicurio:apicurio-registry-app:" + registryVersion + ":tar.gz:all"},
 		{"tar", "-xzf", filepath.Join(dir, name+"-all.tar.gz"), "-C", dir},
 	} {

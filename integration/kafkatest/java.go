@@ -60,11 +60,11 @@ var findJava = sync.OnceValues(func() (*java, error) {
 	} else if path, err := exec.LookPath("java"); err == nil {
 		j.path = path
 	} else {
-		return nil, errors.New("no java in PATH: install a Java 17 runtime, or set JAVA_HOME")
+		return nil, errors.New("no java in PATH: install a Java 25 runtime, or set JAVA_HOME")
 	}
 	out, err := exec.Command(j.path, "-version").CombinedOutput()
 	if err != nil {
-		return nil, fmt.Errorf("%s -version: %w: install a Java 17 runtime, or set JAVA_HOME", j.path, err)
+		return nil, fmt.Errorf("%s -version: %w: install a Java 25 runtime, or set JAVA_HOME", j.path, err)
 	}
 	j.text = string(out)
 	m := versionOutput.FindStringSubmatch(j.text)

@@ -10,7 +10,7 @@ ci-background:
 full-servers:
 	@MAKE=$(MAKE) tools/targets.sh suites postgres
 full-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest previous-modules newest-go-values race-build
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest previous-modules previous-json race-build
 
 # The tests that need only Go.
 
@@ -94,15 +94,16 @@ api-newest:
 previous-modules:
 	@GO=$(GO) tools/previousmodules.sh $(PREVIOUS_RELEASE) $(LIBRARY_MODULES)
 
-# Another toolchain compiles everything again, and these tests are brief, so optimizing would cost more than it saves.
-VALUE_TEST = GOTOOLCHAIN=$(NEWEST_GO) $(SUMMARIZE) $(TEST) -gcflags='all=-N -l -dwarf=false'
+# With nojsonv2, encoding/json is that of Go 1.26, with which earlier releases have stored data.
+# It compiles everything again, and these tests are brief, so optimizing would cost more than it saves.
+VALUE_TEST = GOEXPERIMENT=nojsonv2 $(SUMMARIZE) $(TEST) -gcflags='all=-N -l -dwarf=false'
 
-NEWEST_GO_PACKAGES = ./stream ./stream/internal/testing/tables
+PREVIOUS_JSON_PACKAGES = ./stream ./stream/internal/testing/tables
 
-.PHONY: newest-go-values
-newest-go-values:
+.PHONY: previous-json
+previous-json:
 	@$(VALUE_TEST) ./internal/values/... ./stream/internal/records/coding
-	@$(VALUE_TEST) -run '$(call marked,NewestGo,$(NEWEST_GO_PACKAGES))' $(NEWEST_GO_PACKAGES)
+	@$(VALUE_TEST) -run '$(call marked,PreviousJSON,$(PREVIOUS_JSON_PACKAGES))' $(PREVIOUS_JSON_PACKAGES)
 
 # The race detector. Each target that ends in -build fills the build cache for the target before it.
 

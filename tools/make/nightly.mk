@@ -7,14 +7,14 @@ nightly:
 # On two cores, explore outlasts the tests of the other lane, and then leaves one core idle. So api comes last there.
 nightly-servers:
 	@MAKE=$(MAKE) tools/targets.sh integration-slow bench-short postgres-race postgres-versions harness docker browser interop \
-		release-tests race newest-go newest-dependencies api
+		release-tests race default-build newest-dependencies api
 nightly-background:
 	@MAKE=$(MAKE) nice -n 19 tools/targets.sh explore
 
-integration-slow postgres-race harness newest-go: export NIGHTLY_TESTS = 1
+integration-slow postgres-race harness default-build: export NIGHTLY_TESTS = 1
 
 # Go's timeout limits a whole package. On two slow cores, the largest packages of these targets need more than the usual limit.
-integration-slow race newest-go: export PACKAGE_TIMEOUT = 90m
+integration-slow race default-build: export PACKAGE_TIMEOUT = 90m
 
 # The second command takes every package that no other target names.
 .PHONY: integration-slow
@@ -66,10 +66,10 @@ release-tests:
 race:
 	$(call RACE_TEST) $(SLOWEST_PACKAGES) $(RACE_PACKAGES)
 
-# This run has a build of its own in any case, so it uses the compiler's default flags, as users do.
-.PHONY: newest-go
-newest-go:
-	@GOTOOLCHAIN=$(NEWEST_GO) $(MAKE) test-long CHECK_GCFLAGS=
+# The other checks turn inlining off. This one uses the compiler's default flags, as users do.
+.PHONY: default-build
+default-build:
+	@$(MAKE) test-long CHECK_GCFLAGS=
 
 .PHONY: newest-dependencies
 newest-dependencies:

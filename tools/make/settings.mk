@@ -10,9 +10,6 @@ PACKAGE_TIMEOUT ?= 30m
 # The number of targets that run at once.
 JOBS = 2
 
-# go.mod has the oldest supported version of Go. The go command downloads this one as a module.
-NEWEST_GO = go1.27.3
-
 # Programs that were written against one of RELEASES keep working.
 RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f 44f733c 352364b f996f69b 37f26ca9 fa15c115 398cf374 c08ec69f
 PREVIOUS_RELEASE = $(lastword $(RELEASES))
@@ -38,7 +35,7 @@ CHECK_GOFLAGS := $(shell $(GO) env GOFLAGS) $(CHECK_GCFLAGS)
 $(CHECKS): export GOFLAGS = $(CHECK_GOFLAGS)
 
 # Much of the CPU time is garbage collection, in the compiler and in the tests. This setting does not affect the build cache.
-$(CHECKS) test nightly api newest-go newest-go-values: export GOGC = 400
+$(CHECKS) test nightly api default-build previous-json: export GOGC = 400
 
 # Only the short tests use Go's cache of results. Some of the others depend on servers, or build programs whose sources the
 # cache does not track.

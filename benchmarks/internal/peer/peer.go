@@ -116,7 +116,7 @@ var dir = sync.OnceValue(func() string {
 func Missing() error {
 	for _, tool := range []string{"java", "mvn"} {
 		if _, err := exec.LookPath(tool); err != nil {
-			return fmt.Errorf("the Java peers need Java 17 and Maven: %w", err)
+			return fmt.Errorf("the Java peers need Java 25 and Maven: %w", err)
 		}
 	}
 	return nil

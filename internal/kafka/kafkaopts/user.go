@@ -66,7 +66,6 @@ type User struct {
 const (
 	unsetInterval   = 987654321 * time.Nanosecond
 	unsetTxnTimeout = 987654 * time.Millisecond
-	unsetFetchBytes = -987654321
 	unsetGroup      = "\x00"
 )
 
@@ -85,7 +84,6 @@ func Read(opts []kgo.Opt) (User, error) {
 		kgo.AutoCommitInterval(unsetInterval),
 		kgo.TransactionTimeout(unsetTxnTimeout),
 		kgo.Balancers(unsetBalancer{kgo.RangeBalancer()}),
-		kgo.FetchMaxPartitionBytes(unsetFetchBytes),
 		kgo.FetchMaxWait(defaultFetchMaxWait),
 	}
 	cl, err := Inspect(slices.Concat(defaults, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
@@ -153,7 +151,7 @@ func Read(opts []kgo.Opt) (User, error) {
 	u.HeartbeatInterval, _ = cl.OptValue(kgo.HeartbeatInterval).(time.Duration)
 	u.fetchMinBytes, _ = cl.OptValue(kgo.FetchMinBytes).(int32)
 	u.FetchMaxWait, _ = cl.OptValue(kgo.FetchMaxWait).(time.Duration)
-	if size, _ := cl.OptValue(kgo.FetchMaxPartitionBytes).(int32); size == unsetFetchBytes {
+	if !setsFetchMaxPartitionBytes(opts) {
 		limit, _ := cl.OptValue(kgo.FetchMaxBytes).(int32)
 		u.AdaptiveFetchMaxBytes = int(limit)
 	}
@@ -180,6 +178,17 @@ func Read(opts []kgo.Opt) (User, error) {
 	}
 	u.keepOptions(opts, cl)
 	return u, errors.Join(errs...)
+}
+
+// setsFetchMaxPartitionBytes reports whether opts, which must be valid, have that option. No sentinel can show it, because kgo
+// refuses a size below 1 and lowers one above FetchMaxBytes. So it tries two defaults: a size of the user's replaces both.
+func setsFetchMaxPartitionBytes(opts []kgo.Opt) bool {
+	keepsDefault := func(size int32) bool {
+		defaults := []kgo.Opt{kgo.ConsumerGroup(unsetGroup), kgo.FetchMaxPartitionBytes(size)}
+		cl, err := Inspect(slices.Concat(defaults, opts))
+		return err == nil && cl.OptValue(kgo.FetchMaxPartitionBytes) == size
+	}
+	return !keepsDefault(1) || !keepsDefault(2)
 }
 
 // Start is the start position of a partition that has neither a committed offset nor snapshots.

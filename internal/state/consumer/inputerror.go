@@ -79,8 +79,6 @@ func classifyFetchError(err error, lasted time.Duration) error {
 		return fmt.Errorf("%w: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kgo.ErrMaxDecompress): // kgo does not retry
 		return unreadableError(err, "raise kgo.MaxDecompressBatchBytes")
-	case strings.HasPrefix(err.Error(), "unknown magic "): // kgo skips the batch, which would lose records
-		return unreadableError(err, corruptBatchRemedy)
 	case inGracePeriod:
 		return nil
 	case errors.Is(err, kerr.UnknownTopicID):

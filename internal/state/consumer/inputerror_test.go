@@ -26,7 +26,7 @@ func TestClassifyFetchError(t *testing.T) {
 		{&kgo.ErrDataLoss{}, errdefs.ErrInput, errdefs.ErrInput, ""},
 		{kerr.OffsetOutOfRange, errdefs.ErrInput, errdefs.ErrInput, ""},
 		{&kgo.ErrDecompressTooLarge{}, errdefs.ErrInputUnreadable, errdefs.ErrInputUnreadable, "MaxDecompressBatchBytes"},
-		{errors.New("unknown magic 7; message offset is 1 and length is 9, skipping and setting to next offset"), errdefs.ErrInputUnreadable, errdefs.ErrInputUnreadable, "corrupt"},
+		{errors.New("unknown magic 7"), nil, errdefs.ErrInputUnreadable, "corrupt"},
 		{kerr.UnknownTopicID, nil, errdefs.ErrInput, "deleted"},
 		{kerr.TopicAuthorizationFailed, nil, errdefs.ErrInputUnreadable, "allow Read"},
 		{kerr.SaslAuthenticationFailed, nil, nil, ""},
@@ -77,7 +77,7 @@ func TestErrorStreak(t *testing.T) {
 	require.Zero(t, tr.add(kerr.UnknownServerError, at(inputGracePeriod+streakGap+1)), "a new streak")
 }
 
-// kgo skips some corrupt batches. Their events would be lost, because the committed offset would pass them.
+// A corrupt batch is retried for inputGracePeriod. If kgo skipped it, its events would be lost, because the committed offset would pass them.
 func TestCorruptBatchIsNeverSkipped(t *testing.T) {
 	whole := batchOfOne(t, 5)
 	read := func(batch []byte) (kgo.FetchPartition, int64) {
@@ -88,19 +88,21 @@ func TestCorruptBatchIsNeverSkipped(t *testing.T) {
 	require.NoError(t, fp.Err)
 	require.Len(t, fp.Records, 1)
 	require.EqualValues(t, 6, next)
-	passed := 0
+
+	refused := 0
 	for i := range whole {
 		for bit := range 8 {
 			damaged := append([]byte(nil), whole...)
 			damaged[i] ^= 1 << bit
 			fp, next := read(damaged)
-			if fp.Err != nil && next > 5 {
-				passed++
-				require.Error(t, classifyFetchError(fp.Err, 0), "byte %d: %v", i, fp.Err)
+			if fp.Err != nil {
+				refused++
+				require.EqualValues(t, 5, next, "byte %d: %v", i, fp.Err)
+				require.ErrorIs(t, classifyFetchError(fp.Err, inputGracePeriod), errdefs.ErrInputUnreadable, "byte %d", i)
 			}
 		}
 	}
-	require.Positive(t, passed)
+	require.Positive(t, refused)
 }
 
 // batchOfOne returns an encoded record batch with one record.

@@ -133,7 +133,7 @@ func runTests(work string, selected []testID) (results, error) {
 		cmd.Env = append(os.Environ(), "GOWORK="+filepath.Join(work, "go.work"), "LONG_TESTS=1")
 		return cmd
 	}
-	for name, content := range map[string]string{"go.mod": "module " + extractedModule + "\n\ngo 1.26.0\n", "wording/wording.go": wordingPackage} {
+	for name, content := range map[string]string{"go.mod": "module " + extractedModule + "\n\ngo 1.27.0\n", "wording/wording.go": wordingPackage} {
 		if err := writeFile(filepath.Join(work, name), []byte(content)); err != nil {
 			return nil, err
 		}

@@ -34,7 +34,6 @@ func dryRun(t *testing.T, targets ...string) (commands []command) {
 		"--dry-run",
 		"GO=go",
 		"JOBS=1",                              // keeps the lines of two targets apart
-		"NEWEST_GO=local",                     // downloads no toolchain
 		"TESTFLAGS=-nightly=$(NIGHTLY_TESTS)", // a dry run does not print the environment
 	}
 	for line := range strings.Lines(runMake(t, append(args, targets...)...)) {

@@ -46,8 +46,9 @@ func OptIn(t testing.TB, flagName string) {
 // target runs the library's other packages whole.
 func Race(testing.TB) {}
 
-// NewestGo adds a test of package stream to make newest-go-values. It is for a test whose result can depend on the version of Go.
-func NewestGo(testing.TB) {}
+// PreviousJSON adds a test of package stream to make previous-json. It is for a test whose result can differ with the
+// encoding/json of Go 1.26.
+func PreviousJSON(testing.TB) {}
 
 // Explore adds a randomized test to make explore, which gives it more seeds. The target names the test's package and its flags.
 func Explore(testing.TB) {}

@@ -30,7 +30,7 @@ func HasAppendText(t reflect.Type) bool {
 }
 
 // HasUnmarshalJSONFrom reports whether t has that method, which only Go 1.27 and later call. It goes by the name,
-// because Go 1.26 lacks the interface.
+// because a build with GOEXPERIMENT=nojsonv2 lacks the interface.
 func HasUnmarshalJSONFrom(t reflect.Type) bool {
 	_, found := t.MethodByName("UnmarshalJSONFrom")
 	return found
@@ -57,7 +57,8 @@ func CallsUnmarshaler(t reflect.Type) bool {
 	return callsV2Methods && HasUnmarshalJSONFrom(t)
 }
 
-// callsV2Methods tells whether encoding/json also calls the methods that encoding/json/v2 knows, as it does from Go 1.27 on.
+// callsV2Methods tells whether encoding/json also calls the methods that encoding/json/v2 knows, as it does
+// unless the program is built with GOEXPERIMENT=nojsonv2.
 var callsV2Methods = func() bool {
 	data, _ := json.Marshal(appenderProbe{})
 	return string(data) == `""`

@@ -1,8 +1,5 @@
 package peers;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
-import java.io.IOException;
-import java.io.UncheckedIOException;
 import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
@@ -27,6 +24,9 @@ import org.apache.kafka.streams.processor.api.ProcessorContext;
 import org.apache.kafka.streams.processor.api.Record;
 import org.apache.kafka.streams.state.KeyValueStore;
 import org.apache.kafka.streams.state.Stores;
+import tools.jackson.databind.DeserializationFeature;
+import tools.jackson.databind.ObjectMapper;
+import tools.jackson.databind.json.JsonMapper;
 
 /** The counterparts of the Go packages programs and latency, apart from {@link AccountPrograms} and the Nexmark queries. */
 record Programs(StreamsBuilder builder, String input, String output) {
@@ -154,25 +154,15 @@ record Programs(StreamsBuilder builder, String input, String output) {
     }
 
     static <T> Serde<T> json(Class<T> type) {
-        return json(new ObjectMapper(), type);
+        return json(JsonMapper.builder().enable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES).build(), type);
     }
 
     static <T> Serde<T> json(ObjectMapper mapper, Class<T> type) {
         var writer = mapper.writerFor(type);
         var reader = mapper.readerFor(type);
-        return Serdes.serdeFrom((topic, value) -> {
-            try {
-                return value == null ? null : writer.writeValueAsBytes(value);
-            } catch (IOException e) {
-                throw new UncheckedIOException(e);
-            }
-        }, (topic, data) -> {
-            try {
-                return data == null ? null : reader.readValue(data);
-            } catch (IOException e) {
-                throw new UncheckedIOException(e);
-            }
-        });
+        return Serdes.serdeFrom(
+            (topic, value) -> value == null ? null : writer.writeValueAsBytes(value),
+            (topic, data) -> data == null ? null : reader.readValue(data));
     }
 
     private static final class Discounts implements Processor<byte[], byte[], byte[], byte[]> {
