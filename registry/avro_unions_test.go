@@ -88,7 +88,8 @@ func TestOneKindIsWrittenUnderAUnionOfReferences(t *testing.T) {
 
 // Release 0.6 passed over both kinds of version, and the bytes of a key must not change.
 func TestAKeyPrefersAValidVersionThatIsNoUnion(t *testing.T) {
-	for _, oldest := range []string{transferSchema, strings.Replace(depositSchema, `"long"`, `"long","default":"none"`, 1)} {
+	with := func(attribute string) string { return strings.Replace(depositSchema, `"long"`, `"long",`+attribute, 1) }
+	for _, oldest := range []string{transferSchema, with(`"default":"none"`), with(`"aliases":["cents"]`), with(`"aliases":["old","old"]`)} {
 		s := newServer()
 		s.SeedSchema("transfers-key", 1, 8, sr.Schema{Schema: oldest})
 		encode := func() []byte {
@@ -97,7 +98,7 @@ func TestAKeyPrefersAValidVersionThatIsNoUnion(t *testing.T) {
 		require.EqualValues(t, 8, codecs.SchemaID(encode()))
 
 		s.SeedSchema("transfers-key", 2, 9, sr.Schema{Schema: depositSchema})
-		require.EqualValues(t, 9, codecs.SchemaID(encode()))
+		require.EqualValues(t, 9, codecs.SchemaID(encode()), oldest)
 	}
 }
 

@@ -154,7 +154,7 @@ func (f *format) Fit(schemas []sr.Schema) ([]byte, error) {
 	if err := f.difference(registered); err != nil {
 		return nil, err
 	}
-	if !isValid(schemas) {
+	if !isValid(schemas) || registered.Contains(hasRedundantAlias) {
 		return nil, serde.ErrLooseFit
 	}
 	return nil, nil
@@ -175,4 +175,17 @@ func isValid(schemas []sr.Schema) bool {
 		}
 	}
 	return true
+}
+
+// hasRedundantAlias reports whether a field of a record has an alias that repeats the field's name or another of its aliases.
+// Package github.com/twmb/avro refused these aliases before v1.12, so keys got a later version of the subject, and must keep its ID.
+func hasRedundantAlias(record *schema.Type) bool {
+	for _, field := range record.Fields {
+		for i, alias := range field.Aliases {
+			if alias == field.Name || slices.Contains(field.Aliases[:i], alias) {
+				return true
+			}
+		}
+	}
+	return false
 }
