@@ -189,7 +189,6 @@ func invalidKafkaOptions() []invalidOption {
 		{"relative to a reset offset", kafka(kgo.ConsumeResetOffset(kgo.NewOffset().AtEnd().Relative(-10))), []string{"kgo.ConsumeStartOffset"}},
 		{"back in time", kafka(kgo.ConsumeStartOffset(kgo.LookbackOffset(time.Hour))), []string{"kgo.ConsumeStartOffset"}},
 		{"back in time by zero", kafka(kgo.ConsumeStartOffset(kgo.LookbackOffset(0))), []string{"kgo.ConsumeStartOffset"}},
-		{"a negative timestamp", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AfterMilli(-5))), []string{"kgo.ConsumeStartOffset"}},
 
 		{"cancelled produces", kafka(kgo.AllowIdempotentProduceCancellation()), []string{"ancel"}},
 		{"several topics, and racks", kafka(kgo.ConsumeTopics("in", "more"), kgo.BalanceRacks()), []string{"kgo.BalanceRacks", "with several inputs, remove the option"}},

@@ -3,6 +3,7 @@ package errdefs
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -25,6 +26,15 @@ func CodeOnly(err error) error {
 		return &rewordedError{code.Message, err}
 	}
 	return err
+}
+
+// WithoutSeekAdvice removes kgo's advice from the error for a batch that it cannot decode. Following it would lose records.
+func WithoutSeekAdvice(err error) error {
+	text, hasAdvice := strings.CutSuffix(err.Error(), "; use SetOffsets to move past it")
+	if !hasAdvice {
+		return err
+	}
+	return &rewordedError{text: text, err: err}
 }
 
 type rewordedError struct {

@@ -254,7 +254,7 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 		b.release = c.buffers.finishPart()
 	}
 	if fp.Err != nil {
-		return Batch{}, errdefs.Mark(errdefs.Suspect, fmt.Errorf("the batch after offset %d cannot be read: %w", position, fp.Err))
+		return Batch{}, errdefs.Mark(errdefs.Suspect, fmt.Errorf("the batch after offset %d cannot be read: %w", position, errdefs.WithoutSeekAdvice(fp.Err)))
 	}
 	b.Records = fp.Records
 	b.Next = max(next, position)
@@ -628,7 +628,7 @@ func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error)
 	for _, view := range views {
 		fp, _ := kgo.ProcessFetchPartition(c.decodeOptions(offset, view.level), rp.FetchResponseTopicPartition, c.decompressor, nil)
 		if fp.Err != nil {
-			return Open, errdefs.Mark(errdefs.Suspect, fmt.Errorf("the batch at offset %d cannot be read: %w", offset, fp.Err))
+			return Open, errdefs.Mark(errdefs.Suspect, fmt.Errorf("the batch at offset %d cannot be read: %w", offset, errdefs.WithoutSeekAdvice(fp.Err)))
 		}
 		if len(fp.Records) > 0 && fp.Records[0].Offset == offset {
 			return view.status, nil

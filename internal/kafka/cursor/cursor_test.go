@@ -864,12 +864,14 @@ func TestBatchThatFailsToDecompressIsNotSkipped(t *testing.T) {
 		require.NoError(t, cl.ProduceSync(b.Ctx, r).FirstErr())
 	}
 	c := New(b.client(kgo.WithDecompressor(&flakyDecompressor{Decompressor: kgo.DefaultDecompressor()})), b.topic, 0, 1<<20)
-	first, err := c.Fetch(b.Ctx, 0)
+	_, err := c.Fetch(b.Ctx, 0)
+	require.ErrorContains(t, err, "offset 1: unable to decompress batch: not now")
+	require.NotContains(t, err.Error(), "SetOffsets")
+
+	retried, err := c.Fetch(b.Ctx, 0)
 	require.NoError(t, err)
-	require.Equal(t, "a", string(first.Records[0].Key))
-	next, err := c.Fetch(b.Ctx, first.Next)
-	require.NoError(t, err)
-	require.Equal(t, "b", string(next.Records[0].Key))
+	require.Equal(t, "a", string(retried.Records[0].Key))
+	require.Equal(t, "b", string(retried.Records[1].Key))
 }
 
 // writeRandomLog writes plain batches and transactions. It returns the committed offsets and the log end.

@@ -87,10 +87,9 @@ func (u *User) nonConsumerOptions() []kgo.Opt {
 		// Run checks the brokers' versions itself. Transaction requests, and fetches that the leader must
 		// not redirect to a follower, use older versions on purpose.
 		kgo.MinVersions(nil),
-		// All partitions share one compressor. kgo reorders the codec slice in place, so each client needs a
-		// copy.
+		// All partitions share one compressor.
 		kgo.WithCompressor(u.Compressor),
-		kgo.ProducerBatchCompression(slices.Clone(u.Codecs)...),
+		kgo.ProducerBatchCompression(u.Codecs...),
 	})
 }
 

@@ -203,16 +203,14 @@ func newStart(o kgo.Offset) (Start, error) {
 	at := o.EpochOffset().Offset
 	for _, base := range []kgo.Offset{kgo.NewOffset(), kgo.NoResetOffset()} {
 		switch o {
-		case base.AtStart():
+		case base.AtStart(): // kgo also makes this of a negative AfterMilli
 			return Start{Timestamp: wire.LogStart, Exact: -1}, nil
 		case base.AtEnd():
 			return Start{Timestamp: wire.LogEnd, Exact: -1}, nil
 		case base.At(at):
 			return Start{Exact: at}, nil
 		case base.AfterMilli(at):
-			if at >= 0 {
-				return Start{Timestamp: at, Exact: -1}, nil
-			}
+			return Start{Timestamp: at, Exact: -1}, nil
 		}
 	}
 	return Start{}, fmt.Errorf("offset %v is not supported; use AtStart, AtEnd, At or AfterMilli", o)

@@ -28,6 +28,16 @@ type endpoint struct {
 
 func endpointOf(broker kgo.BrokerMetadata) endpoint { return endpoint{broker.Host, broker.Port} }
 
+// SeedAddresses returns the seeds of a client, which only needs to support OptValue. As in kgo, "a:9092, b:9092" is two seeds.
+func SeedAddresses(settings *kgo.Client) (addresses []string) {
+	for _, list := range settings.OptValue(kgo.SeedBrokers).([]string) {
+		for address := range strings.SplitSeq(strings.Trim(list, ", "), ",") {
+			addresses = append(addresses, strings.TrimSpace(address))
+		}
+	}
+	return addresses
+}
+
 // parseEndpoint takes an address that kgo has accepted.
 func parseEndpoint(address string) endpoint {
 	host, port, err := net.SplitHostPort(address)

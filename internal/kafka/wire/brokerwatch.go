@@ -52,7 +52,7 @@ type BrokerWatch struct {
 // probeOptions are for the short-lived clients that search for a seed. They must neither consume nor join a group.
 func NewBrokerWatch(settings *kgo.Client, probeOptions []kgo.Opt) *BrokerWatch {
 	w := &BrokerWatch{dial: settings.OptValue(kgo.Dialer).(dialFunc), usesTLS: UsesTLS(settings)}
-	for _, address := range settings.OptValue(kgo.SeedBrokers).([]string) {
+	for _, address := range SeedAddresses(settings) {
 		w.seeds.user = append(w.seeds.user, parseEndpoint(address))
 	}
 	w.seeds.probeOptions = probeOptions

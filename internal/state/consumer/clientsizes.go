@@ -12,8 +12,8 @@ import (
 
 // clientSizes sets the group consumer's fetch sizes: the wanted sizes, within the limit under a quota. It is safe for concurrent use.
 //
-// Only the size of the response is limited, because kgo does not send a partition's size again in a fetch session until the
-// partition's offset changes.
+// The limit applies to the response, and kgo lowers a partition's size to it. In a fetch session, the broker learns a
+// partition's new size only when the partition's offset changes.
 type clientSizes struct {
 	mu                  sync.Mutex
 	client              *kgo.Client // nil before attach

@@ -123,8 +123,8 @@ func (p *Poller) LimitDecoding(d kgo.Decompressor) kgo.Decompressor {
 	return limitedDecompressor{d, &p.sizer}
 }
 
-// errDecodingLimit ends the decoding of a response. kgo keeps a partition's earlier batches, and fetches the
-// failed batch again. If there was no earlier record, it reports the error and backs off.
+// errDecodingLimit ends the decoding of a response. kgo returns it together with a partition's earlier
+// records, and fetches the failed batch again after a backoff.
 var errDecodingLimit = errors.New("too many fetched records are waiting for a poll")
 
 // limitedDecompressor fails while the sizer is over its limit. kgo has no other way to stop decoding.

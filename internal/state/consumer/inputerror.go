@@ -94,7 +94,7 @@ func classifyFetchError(err error, lasted time.Duration) error {
 	case exceedsSizeLimit(err):
 		return unreadableError(err, "raise kgo.BrokerMaxReadBytes or kgo.BrokerMaxWriteBytes, or lower kgo.FetchMaxBytes")
 	}
-	return unreadableError(err, corruptBatchRemedy)
+	return unreadableError(errdefs.WithoutSeekAdvice(err), corruptBatchRemedy)
 }
 
 // exceedsSizeLimit reports whether a request or its response was too large for the client. kgo does not export these errors.

@@ -98,7 +98,9 @@ func TestCorruptBatchIsNeverSkipped(t *testing.T) {
 			if fp.Err != nil {
 				refused++
 				require.EqualValues(t, 5, next, "byte %d: %v", i, fp.Err)
-				require.ErrorIs(t, classifyFetchError(fp.Err, inputGracePeriod), errdefs.ErrInputUnreadable, "byte %d", i)
+				final := classifyFetchError(fp.Err, inputGracePeriod)
+				require.ErrorIs(t, final, errdefs.ErrInputUnreadable, "byte %d", i)
+				require.NotContains(t, final.Error(), "SetOffsets")
 			}
 		}
 	}

@@ -13,7 +13,7 @@ import (
 // Callbacks calls the user's rebalance callbacks. Its methods must be called from kgo's callbacks, which never overlap.
 //
 // Under KIP-848, kgo stores a new assignment as soon as a heartbeat returns it, and calls the callbacks later. If the member
-// leaves in between, kgo revokes the new assignment, although the callbacks know only the old one. So while the member
+// leaves in between, kgo can report the new assignment as lost, although the callbacks know only the old one. So while the member
 // leaves, the user's callback receives the partitions that it knows instead of those that kgo names. The module has released
 // all of them by then.
 type Callbacks struct {
@@ -44,7 +44,7 @@ func (c *Callbacks) Lost(ctx context.Context, cl *kgo.Client, lost map[string][]
 
 // forget removes partitions from known, and returns those to report to the user.
 func (c *Callbacks) forget(removed map[string][]int32) map[string][]int32 {
-	// Under KIP-848, kgo may revoke an assignment from a leaving member that the callbacks have not seen yet.
+	// Under KIP-848, kgo may report a leaving member's assignment as lost, which the callbacks have not seen yet.
 	// Report the partitions that the user knows instead.
 	if c.leaving.Load() {
 		all := c.known

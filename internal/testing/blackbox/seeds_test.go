@@ -93,6 +93,19 @@ func TestAStartDoesNotWaitForSilentSeeds(t *testing.T) {
 	}
 }
 
+func TestASeedCanBeAListWithCommas(t *testing.T) {
+	inSickCluster(t, func(c *sickCluster) {
+		c.addAliases("a:9092", "b:9092", "c:9092")
+		c.network.SetBroker("a:9092", kit.Unplugged)
+		c.network.SetBroker("b:9092", kit.Unplugged)
+		c.Produce(1, "1")
+
+		c.start(copyingServices["flow"], persistence.Kafka(kgo.SeedBrokers("a:9092", "b:9092, c:9092,"), kgo.FetchMinBytes(1)))
+		time.Sleep(8 * time.Second)
+		require.Len(c, c.Read(outputOf(1), 0), 1)
+	})
+}
+
 func TestAMemberWaitsOnceForASeedThatFallsSilent(t *testing.T) {
 	for name, state := range silentStates {
 		t.Run(name, func(t *testing.T) {

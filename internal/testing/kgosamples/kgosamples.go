@@ -156,7 +156,8 @@ func Given() map[string][]kgo.Opt {
 // change its behavior.
 func Overridden() (opts []kgo.Opt) {
 	for _, o := range kafkaopts.Policies {
-		if o.Treatment == kafkaopts.Overridden {
+		conflicts := o.Name == "ProducerOnDataLossDetected" // kgo refuses it beside StopProducerOnDataLossDetected
+		if o.Treatment == kafkaopts.Overridden && !conflicts {
 			opts = append(opts, Given()[o.Name]...)
 		}
 	}

@@ -2,9 +2,11 @@ package certstore
 
 import (
 	"bytes"
+	"crypto/sha1"
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"slices"
 	"unicode"
 
 	"github.com/pavlo-v-chernykh/keystore-go/v4"
@@ -17,14 +19,27 @@ func loadJKS(data []byte, password string) (keystore.KeyStore, error) {
 	if err != nil {
 		return store, err
 	}
-	switch err := store.Load(bytes.NewReader(data), encoded); {
+
+	reader := bytes.NewReader(data)
+	switch err := store.Load(reader, encoded); {
 	case err == nil:
+		return store, nil
 	case err.Error() != "got invalid digest": // Load checks the digest after it has read all entries
 		return store, fmt.Errorf("the JKS store is damaged: %w", err)
 	case password != "":
 		return store, ErrStorePassword
 	}
-	return store, nil
+
+	// Load keeps no entry unless the digest matches.
+	entries := data[:len(data)-reader.Len()-sha1.Size]
+	return store, store.Load(bytes.NewReader(withEmptyPasswordDigest(entries)), nil)
+}
+
+// withEmptyPasswordDigest returns a JKS store with the given entries, whose password is empty.
+func withEmptyPasswordDigest(entries []byte) []byte {
+	const salt = "Mighty Aphrodite" // fixed by the format
+	digest := sha1.Sum(slices.Concat([]byte(salt), entries))
+	return slices.Concat(entries, digest[:])
 }
 
 // jksPassword encodes a password for package keystore, which takes each byte for one character.
