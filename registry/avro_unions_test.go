@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	decoder "github.com/twmb/avro"
@@ -177,17 +176,11 @@ func TestOnlyAValueWhoseBranchWouldChangeIsRefused(t *testing.T) {
 	require.EqualValues(t, 5, must(avro.Codec[float64](reg, `["long","double"]`, writes).Decode(frame(0, "\x00\x0a"), 1)))
 	require.NoError(t, errorOf(avro.Codec[float64](reg, `["float","double"]`, writes).Decode(frame(0, "\x00\x00\x00\xc0\x7f"), 1)), "NaN")
 
-	// Both branches become a time.Time, which is written as a timestamp.
-	date, timestamp := frame(0, "\x00\x0a"), frame(0, "\x02\x0a")
-	times := avro.Codec[any](registry.ForTests(), dayOrTime, writes)
-	require.Equal(t, time.UnixMilli(5).UTC(), must(times.Decode(timestamp, 1)))
-	require.Equal(t, timestamp, must(times.Encode(time.UnixMilli(5))))
-
 	for want, err := range map[string]error{
 		"a long, which its Go type would write again as a double":                  errorOf(avro.Codec[json.Number](reg, `["double","long"]`, writes).Decode(frame(0, "\x02"+varint(1<<53+1)), 1)),
 		"a bank.Withdrawal, which its Go type would write again as a bank.Deposit": errorOf(avro.Codec[Amount](reg, transferSchema, writes).Decode(frame(0, withdrawal), 1)),
 		"struct{ Color *string `avro:\"Color\"`; String *string":                   errorOf(avro.Codec[any](reg, colorOrText, writes).Decode(frame(0, "\x00\x00"), 1)),
-		"Int *time.Time": errorOf(avro.Codec[any](reg, dayOrTime, writes).Decode(date, 1)),
+		"Long *time.Time": errorOf(avro.Codec[any](reg, dayOrTime, writes).Decode(frame(0, "\x02\x0a"), 1)),
 	} {
 		require.ErrorContains(t, err, want)
 		require.NotErrorIs(t, err, registry.ErrSetup)

@@ -63,9 +63,9 @@ import (
 //
 // # Limits
 //
-// A value may be nested about 1,000 levels deep. Each record, array, map and union struct counts as one
-// level. A value may contain up to 65,536 empty records and nulls outside unions, plus four for each byte of
-// its encoding. A type's full name may be up to 1,024 bytes long.
+// A value may be nested about 1,000 levels deep. Each record, array, map and union counts as one level, and a
+// union struct as up to three. A value may contain up to 65,536 empty records and nulls outside unions, plus
+// four for each byte of its encoding. A type's full name may be up to 1,024 bytes long.
 func Codec[T any](r *registry.Registry, schema string, options ...registry.Option) flow.Codec[T] {
 	o := serde.Apply(options)
 	f := newFormat(schema, reflect.TypeFor[T](), o.Unchecked)

@@ -14,9 +14,8 @@ import (
 	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
-// A Go type other than a union's struct does not record a value's branch. Encoding chooses a branch by the value's Go type
-// and fields, so a Withdrawal could become a Deposit that has the same fields. This file finds such a value when it is decoded, by
-// encoding it again.
+// A Go type other than a union's struct does not record a value's branch. Encoding takes the first branch that accepts the value,
+// so a Withdrawal could become a Deposit. This file finds such a value when it is decoded, by encoding it again.
 
 // wholeValue is the place of a union that is in no record.
 const wholeValue = "the value"
