@@ -44,8 +44,8 @@ func inCheckout(t *testing.T, commit string, build func(dir string)) {
 	build(c.dir)
 }
 
-// extractRelease returns a new directory with the source of a release. It gives the root module today's dependencies, which are
-// already downloaded and compiled.
+// extractRelease returns a new directory with the source of a release. It gives the root module today's dependencies, most of
+// which are already downloaded and compiled.
 func extractRelease(t *testing.T, commit string) string {
 	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
 		report := t.Skipf
@@ -59,8 +59,16 @@ func extractRelease(t *testing.T, commit string) string {
 	require.NoError(t, os.MkdirAll(dir, 0o700))
 	run(t, "../..", "git", "archive", "--output", filepath.Join(dir, "release.tar"), commit)
 	run(t, dir, "tar", "-xf", "release.tar")
-	run(t, "../..", "cp", "go.mod", "go.sum", dir)
+	copyDependencies(t, "../..", dir)
 	return dir
+}
+
+// copyDependencies gives the module in the directory to the dependencies of the one in from, except for franz-go.
+// Releases 0.3 to 0.11 do not start with a later version of that.
+func copyDependencies(t *testing.T, from, to string) {
+	const franzGo = "github.com/twmb/franz-go"
+	run(t, from, "cp", "go.mod", "go.sum", to)
+	run(t, to, "go", "mod", "edit", "-replace", franzGo+"="+franzGo+"@v1.22.5")
 }
 
 // copyProgram replaces the directory to with one that has the given files of the directory from.
@@ -73,7 +81,7 @@ func copyProgram(t *testing.T, from, to string, files []string) {
 // buildCommands builds commands of the module in dir, and returns the directory of the binaries.
 func buildCommands(t *testing.T, dir string, commands ...string) string {
 	binaries := t.TempDir()
-	run(t, dir, append([]string{"go", "build", "-buildvcs=false", "-o", binaries}, commands...)...)
+	run(t, dir, append([]string{"go", "build", "-mod=mod", "-buildvcs=false", "-o", binaries}, commands...)...)
 	return binaries
 }
 
@@ -92,7 +100,7 @@ func buildRelease(t *testing.T, commit string, files []string, commands ...strin
 func buildMember(t *testing.T, commit, module string, files ...string) (binary string) {
 	inCheckout(t, commit, func(dir string) {
 		nested := filepath.Join(dir, module)
-		run(t, filepath.Join("../..", module), "cp", "go.mod", "go.sum", nested)
+		copyDependencies(t, filepath.Join("../..", module), nested)
 		copyProgram(t, "testdata/member", filepath.Join(nested, "member"), files)
 		binary = filepath.Join(buildCommands(t, nested, "./member"), "member")
 	})

@@ -142,6 +142,11 @@ func Build(ctx context.Context, progress func(string, ...any)) error {
 	if !stale(dir()) {
 		return nil
 	}
+
+	// Maven keeps the jars of earlier versions, which would stay on the class path.
+	if err := os.RemoveAll(filepath.Join(target, "lib")); err != nil {
+		return err
+	}
 	progress("building %s with Maven", filepath.Base(dir()))
 	if out, err := exec.CommandContext(ctx, "mvn", "-q", "-B", "-f", filepath.Join(dir(), "pom.xml"), "package").CombinedOutput(); err != nil {
 		return fmt.Errorf("building the peers: %w\n%s", err, out)

@@ -12,6 +12,7 @@ import (
 
 const (
 	library   = "github.com/kafkafence/persistence"
+	franzGo   = "github.com/twmb/franz-go"
 	release08 = "37f26ca9" // from this commit on, all programs compile
 )
 
@@ -37,6 +38,11 @@ func Build(ctx context.Context, revision, dir string) (*bench.Baseline, error) {
 		for _, nested := range []string{"/integration", "/pebblestore", "/postgres"} {
 			replace = append(replace, "-replace", library+nested+"="+in("library"+nested))
 		}
+	}
+
+	// franz-go 1.22.6 refuses the negative fetch size that these revisions pass to it.
+	if declares(ctx, revision, "unsetFetchBytes = -", "internal") {
+		replace = append(replace, "-replace", franzGo+"="+franzGo+"@v1.22.5")
 	}
 
 	for _, args := range [][]string{

@@ -91,21 +91,30 @@ func TestOwnershipSeeksAfterASeekForItsPredecessor(t *testing.T) {
 // After a truncation, kgo resumes at the truncation point, which the handler has already passed. A late poll can
 // return those records before the error.
 func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
-	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
-		p.Primary.SetFetchedOffset(1)
-		p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
-		p.Primary.activate(&memberBuffers{budget: budget.New(256 << 20)})
-		part := func(p kgo.FetchPartition) kgo.Fetch {
-			return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
-		}
-		pollerOf(t, p).dispatchAll(kgo.Fetches{
-			part(kgo.FetchPartition{Records: []*kgo.Record{{Offset: 1}}}),
-			part(kgo.FetchPartition{Err: &kgo.ErrDataLoss{Topic: "in", ConsumedTo: 3, ResetTo: 1}}),
+	part := func(p kgo.FetchPartition) kgo.Fetch {
+		return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
+	}
+	for name, nextBatchErr := range map[string]error{
+		"a whole response":   nil,
+		"the decoding limit": errDecodingLimit,
+		"a corrupt batch":    errors.New("unable to decompress batch"),
+		"too large a batch":  &kgo.ErrDecompressTooLarge{},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
+				p.Primary.SetFetchedOffset(1)
+				p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
+				p.Primary.activate(&memberBuffers{budget: budget.New(256 << 20)})
+				pollerOf(t, p).dispatchAll(kgo.Fetches{
+					part(kgo.FetchPartition{Records: []*kgo.Record{{Offset: 1}}, Err: nextBatchErr}),
+					part(kgo.FetchPartition{Err: &kgo.ErrDataLoss{Topic: "in", ConsumedTo: 3, ResetTo: 1}}),
+				})
+				records, err := p.Poll(ctx)
+				require.ErrorIs(t, err, errdefs.ErrInput)
+				require.Empty(t, records)
+			})
 		})
-		records, err := p.Poll(ctx)
-		require.ErrorIs(t, err, errdefs.ErrInput)
-		require.Empty(t, records)
-	})
+	}
 }
 
 func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {

@@ -24,6 +24,9 @@ import org.apache.kafka.streams.processor.api.ProcessorContext;
 import org.apache.kafka.streams.processor.api.Record;
 import org.apache.kafka.streams.state.KeyValueStore;
 import org.apache.kafka.streams.state.Stores;
+import tools.jackson.core.StreamWriteFeature;
+import tools.jackson.core.json.JsonFactory;
+import tools.jackson.core.util.JsonRecyclerPools;
 import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.ObjectMapper;
 import tools.jackson.databind.json.JsonMapper;
@@ -154,7 +157,18 @@ record Programs(StreamsBuilder builder, String input, String output) {
     }
 
     static <T> Serde<T> json(Class<T> type) {
-        return json(JsonMapper.builder().enable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES).build(), type);
+        return json(fastMapper().build(), type);
+    }
+
+    /** Returns a builder with settings that are faster than Jackson's defaults. An unknown field fails the run. */
+    static JsonMapper.Builder fastMapper() {
+        var factory = JsonFactory.builder()
+            .recyclerPool(JsonRecyclerPools.threadLocalPool())
+            .enable(StreamWriteFeature.USE_FAST_DOUBLE_WRITER)
+            .build();
+        return JsonMapper.builder(factory)
+            .disable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
+            .enable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES);
     }
 
     static <T> Serde<T> json(ObjectMapper mapper, Class<T> type) {

@@ -3,12 +3,9 @@ package peers;
 import java.time.Instant;
 import java.util.List;
 import org.apache.kafka.common.serialization.Serde;
-import tools.jackson.core.StreamWriteFeature;
-import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.ObjectMapper;
 import tools.jackson.databind.PropertyNamingStrategies;
 import tools.jackson.databind.cfg.DateTimeFeature;
-import tools.jackson.databind.json.JsonMapper;
 
 /** The counterpart of Purchase in the Go package tablejobs. A field that it lacks fails the run. */
 record Purchase(String orderId, Instant createdAt, Instant paidAt, String currency, String coupon, Buyer customer, Address shipping,
@@ -33,10 +30,8 @@ record Purchase(String orderId, Instant createdAt, Instant paidAt, String curren
     }
 
     private static ObjectMapper mapper() {
-        return JsonMapper.builder()
-            .enable(StreamWriteFeature.USE_FAST_DOUBLE_WRITER)
+        return Programs.fastMapper()
             .enable(DateTimeFeature.WRITE_DATES_AS_TIMESTAMPS)
-            .enable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
             .propertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE)
             .build();
     }
