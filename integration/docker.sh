@@ -104,8 +104,8 @@ make_image() {
 	java=$(readlink -f "$(command -v "${JAVA_HOME:+$JAVA_HOME/bin/}java")") || return
 	java=${java%/bin/java}
 	libs=$(ldd /bin/sh "$java"/{bin/java,lib/server/libjvm.so} | grep -o '/[^ ]*\.so[^ :]*' | grep -v "^$java" | sort -u)
-	# A library in Kafka's jars still asks for this one, whose content is in libc now.
-	libs+=" $(dirname "$(grep -m 1 /libc.so <<<"$libs")")/libpthread.so.0"
+	# A library in Kafka's jars still asks for this one, whose content is in libc now. Some builds of Java link it too.
+	grep -q /libpthread.so <<<"$libs" || libs+=" $(dirname "$(grep -m 1 /libc.so <<<"$libs")")/libpthread.so.0"
 	# shellcheck disable=SC2086
 	tar -chP --exclude=src.zip --transform="s,^$jars,/opt/kafka/libs," \
 		"$java"/{bin,conf,lib} /bin/sh $libs "$jars" |
