@@ -108,7 +108,8 @@ func isConnectionError(err error) bool {
 	return isNetErr || wasClosedAtOnce || errdefs.IsInvalidCertificate(err) || err.Error() == "unknown broker"
 }
 
-const corruptBatchRemedy = "a batch is corrupt or needs another kgo.WithDecompressor; if no replica has an intact copy, move the group's offset past it and start once with OnMismatch(OffsetAhead, Accept)"
+const corruptBatchRemedy = "a batch is corrupt or needs another kgo.WithDecompressor; if no replica has an intact copy, " +
+	"move the group's offset past the batch's lastOffset, which kafka-dump-log.sh prints, and start once with OnMismatch(OffsetAhead, Accept)"
 
 func unreadableError(err error, remedy string) error {
 	return fmt.Errorf("%w: %w (%s)", errdefs.ErrInputUnreadable, err, remedy)

@@ -78,7 +78,11 @@ record TablePrograms(StreamsBuilder builder, Properties settings, String input, 
     void revenue() {
         tune();
 
-        // The inner join of Kafka Streams 4.4 can keep a result for ever. It discards a retraction if the order has changed again
+        // With the cache, Kafka Streams 4.4 can keep a result for ever. An order joins a new customer in the cache, and if
+        // that customer is deleted before the next commit, the cache forwards neither change.
+        settings.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 0L);
+
+        // So can its inner join. It discards a retraction if the order has changed again
         // meanwhile, and that change gets no answer if it has no customer either. The left join answers every change.
         KTable<String, Sale> sales = orders().leftJoin(customers(), TablePrograms::foreignKey, Sale::new, Materialized.with(STRING, SALE))
             .filter((id, sale) -> sale.Customer() != null);
