@@ -101,7 +101,9 @@ func TestASeedCanBeAListWithCommas(t *testing.T) {
 		c.Produce(1, "1")
 
 		c.start(copyingServices["flow"], persistence.Kafka(kgo.SeedBrokers("a:9092", "b:9092, c:9092,"), kgo.FetchMinBytes(1)))
-		time.Sleep(8 * time.Second)
+		began := time.Now()
+		c.Eventually("the output is committed", func() bool { return len(c.Read(outputOf(1), 0)) > 0 })
+		require.LessOrEqual(c, time.Since(began), 8*time.Second)
 		require.Len(c, c.Read(outputOf(1), 0), 1)
 	})
 }
