@@ -79,7 +79,11 @@ func (w *env) moveLeaders(ctx context.Context, rng *rand.Rand, names []string) e
 	var to kadm.AlterPartitionAssignmentsReq
 	var topics kadm.TopicsSet
 	for _, topic := range names {
-		id, first := rng.Int32N(partitions), rng.Int32N(3)
+		id := rng.Int32N(partitions)
+		if w.isCreatedByJob(topic) {
+			id %= jobPartitions // a partition that does not exist would fail the request, and no leader would be elected
+		}
+		first := rng.Int32N(3)
 		to.Assign(topic, id, []int32{first, (first + 1) % 3, (first + 2) % 3})
 		topics.Add(topic, id)
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -20,9 +21,14 @@ import (
 func (w *env) jobInput() string  { return w.group + "-job-in" }
 func (w *env) jobOutput() string { return w.group + "-job-out" }
 
+// jobPartitions is the partition count of the job's links. No state topic has fewer.
+const jobPartitions = memberCount
+
+func (w *env) isCreatedByJob(topic string) bool { return strings.HasPrefix(topic, w.group+"-job.") }
+
 // newJob returns the job that jobModel and tableModel describe. Its steps with state read links.
 func (w *env) newJob(persist flow.Persist) *stream.Job {
-	job := stream.NewJob(w.group+"-job", stream.Config{Persist: persist, Partitions: memberCount})
+	job := stream.NewJob(w.group+"-job", stream.Config{Persist: persist, Partitions: jobPartitions})
 	numbers := stream.From(job, w.jobInput(), stream.Source[int]{
 		Time:  func(e stream.Event[int]) (time.Time, error) { return timeOf(e.Value), nil },
 		Grace: disorder * time.Millisecond,

@@ -22,6 +22,7 @@
 //	kills.go      the faults with -store
 //	feed.go       produces numbered inputs
 //	reader.go     reads committed records as they arrive
+//	evidence.go   the logs and records that a failed run keeps
 //	check.go      compares the logs with a model, without I/O
 //	job.go        the job: a fold in time order, and a count that a second window rolls up
 //	jobcheck.go   compares the job's results with a model, without I/O
@@ -139,20 +140,37 @@ func (cfg config) nodes() []kafkatest.Option {
 
 // report runs the test, prints the result, and returns the exit status.
 func report(ctx context.Context, cfg config, cluster *kafkatest.Cluster, stdout io.Writer, logf func(string, ...any)) int {
-	res, err := soak(ctx, cfg, cluster, logf)
+	evidenceDir, err := os.MkdirTemp("", "soak-evidence-")
 	if err != nil {
 		fmt.Fprintln(stdout, "failed:", err)
 		return 1
 	}
-	fmt.Fprintln(stdout, res)
-	if !res.ok() {
-		return 1
+
+	res, err := soak(ctx, cfg, cluster, evidenceDir, logf)
+	if err == nil && res.ok() {
+		os.RemoveAll(evidenceDir)
+		fmt.Fprintln(stdout, res)
+		return 0
 	}
-	return 0
+
+	logf("the members' logs and the records are kept in %s", evidenceDir)
+	if err != nil {
+		fmt.Fprintln(stdout, "failed:", err)
+	} else {
+		fmt.Fprintln(stdout, res)
+	}
+	return 1
 }
 
 // soak runs the test. An error means that it could not finish; violations are in the result.
-func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func(string, ...any)) (result, error) {
+func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, evidenceDir string, logf func(string, ...any)) (result, error) {
+	runLog, err := os.Create(filepath.Join(evidenceDir, "run.log"))
+	if err != nil {
+		return result{}, err
+	}
+	defer runLog.Close()
+	logf = alsoLogTo(runLog, logf)
+
 	stores := make([]string, memberCount)
 	if cfg.store == "" {
 		logf("seed %d, fence %v, for %v", cfg.seed, cfg.fence, cfg.duration)
@@ -177,7 +195,17 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func
 	}
 	defer w.close()
 
-	members := newMembers(cfg, w, logf)
+	stopRecording, err := w.record(ctx, evidenceDir)
+	if err != nil {
+		return result{}, err
+	}
+	defer func() {
+		if err := stopRecording(); err != nil {
+			logf("records.log is incomplete: %v", err)
+		}
+	}()
+
+	members := newMembers(cfg, w, evidenceDir, logf)
 	defer members.killAll()
 	for _, store := range stores {
 		if _, err := members.start(store); err != nil {

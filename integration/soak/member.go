@@ -5,10 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"os/exec"
 	"os/signal"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -110,7 +110,7 @@ func moduleOptions(kafka []kgo.Opt) []persistence.Option {
 		// Without it, a member would exit if its network is cut before any broker has answered.
 		persistence.OutageTimeout(5 * time.Minute),
 		persistence.CommitInterval(500 * time.Millisecond),
-		persistence.Logger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
+		persistence.Logger(memberLogger()),
 	}
 }
 
@@ -178,6 +178,7 @@ type members struct {
 	unfenced bool // they do not use the library
 	spec     string
 	seed     uint64
+	logDir   string
 	logf     func(string, ...any)
 
 	mu      sync.Mutex
@@ -193,8 +194,8 @@ type member struct {
 	paused bool
 }
 
-func newMembers(cfg config, w *env, logf func(string, ...any)) *members {
-	return &members{spec: w.spec(cfg), seed: cfg.seed, unfenced: !cfg.fence, logf: logf}
+func newMembers(cfg config, w *env, logDir string, logf func(string, ...any)) *members {
+	return &members{spec: w.spec(cfg), seed: cfg.seed, unfenced: !cfg.fence, logDir: logDir, logf: logf}
 }
 
 // start starts a member with the given store directory, which may be empty.
@@ -203,8 +204,10 @@ func (ms *members) start(store string) (*member, error) {
 	defer ms.mu.Unlock()
 	ms.started++
 	m := &member{name: fmt.Sprintf("member %d", ms.started), store: store, events: newEvents()}
+	spec := fmt.Sprint(ms.spec, " ", ms.seed+uint64(ms.started))
+	logFile := filepath.Join(ms.logDir, fmt.Sprintf("member-%d.log", ms.started))
 	var err error
-	if m.Process, err = subprocess.StartSelf(m.events, fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)), storeEnv+"="+store); err != nil {
+	if m.Process, err = subprocess.StartSelf(m.events, memberEnv+"="+spec, storeEnv+"="+store, logFileEnv+"="+logFile); err != nil {
 		return nil, err
 	}
 	ms.running = append(ms.running, m)
