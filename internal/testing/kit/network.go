@@ -20,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 )
 
 // Network sits between clients and the cluster. It records their requests and responses, and injects
@@ -182,8 +183,8 @@ func (f *Fault) Release() {
 	})
 }
 
-// NonRetriable makes a lost request or response fail with an error that kgo does not retry, like a TLS
-// error.
+// NonRetriable makes a lost request or response fail with an error that neither kgo nor the library's producer
+// retries, like a TLS error.
 func (f *Fault) NonRetriable() *Fault {
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
@@ -315,7 +316,8 @@ func (n *Network) Count(from int, keys ...kmsg.Key) int {
 // Writes lists the API keys with which a partition owner changes records or offsets.
 var Writes = []kmsg.Key{kmsg.Produce, kmsg.OffsetCommit, kmsg.TxnOffsetCommit, kmsg.AddOffsetsToTxn, kmsg.AddPartitionsToTxn, kmsg.EndTxn}
 
-var errNonRetriable = errors.New("the connection broke")
+// errNonRetriable is marked, because the library's producer takes an unknown error for a transient one, and repeats the request.
+var errNonRetriable = errdefs.Mark(errdefs.Suspect, errors.New("the connection broke"))
 
 func connResetError(op string) error {
 	return &net.OpError{Op: op, Net: "tcp", Err: os.NewSyscallError(op, syscall.ECONNRESET)}

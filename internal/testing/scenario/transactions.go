@@ -145,7 +145,7 @@ type lostEndTxn struct {
 	what         string
 	do           kit.Action
 	then         string // what the test does after the loss; also the suffix of the scenario's name
-	nonRetriable bool   // kgo does not retry, so the library has to resolve the outcome
+	nonRetriable bool   // the request is not repeated, so the library has to resolve the outcome
 }
 
 func lostEndTxnScenarios() (all []Scenario) {
@@ -166,7 +166,8 @@ func (c lostEndTxn) run(w *Env) {
 	out := w.outputTopic(1, nil)
 	n := w.NewNetwork()
 	w.Produce(0, "a", "b")
-	m := w.StartKafka(true, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
+	log := w.LogRecorder()
+	m := w.StartKafka(true, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour), persistence.Logger(log.Logger()))
 	o := m.Own()
 	events := o.Events(w, 2)
 	batch := func(value string, through *kgo.Record) persistence.Batch {
@@ -203,6 +204,9 @@ func (c lostEndTxn) run(w *Env) {
 	require.Equal(w, []string{"1", "2"}, w.committedValues(w.State, 0))
 	require.Equal(w, []string{"1", "2"}, w.committedValues(out, 0))
 	require.EqualValues(w, 2, w.Committed(0).Offset)
+	if c.nonRetriable {
+		log.Await("EndTxn was not acknowledged")
+	}
 }
 
 // If any record of a batch is rejected, none of them is committed, and the offset does not move.
