@@ -117,6 +117,24 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	}
 }
 
+func TestAnOwnershipGetsNoOffsetTwice(t *testing.T) {
+	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
+		in := p.Primary
+		in.SetFetchedOffset(5)
+		in.Begin(offsets.Position{Offset: 5}, wire.Span{})
+		in.activate(&memberBuffers{budget: budget.New(256 << 20)})
+
+		in.deliver(fetched([]*kgo.Record{{Offset: 4}, {Offset: 5}, {Offset: 6}}, nil), maxFetchMemory)
+		in.deliver(fetched([]*kgo.Record{{Offset: 5}}, nil), maxFetchMemory)
+		in.deliver(fetched([]*kgo.Record{{Offset: 6}, {Offset: 7}}, nil), maxFetchMemory)
+
+		records, position, err := in.takeAll()
+		require.NoError(t, err)
+		require.Equal(t, []*kgo.Record{{Offset: 5}, {Offset: 6}, {Offset: 7}}, records)
+		require.EqualValues(t, 8, position)
+	})
+}
+
 func TestPassingEmptyOffsetsSkipsNoEvent(t *testing.T) {
 	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
 		in := p.Primary
