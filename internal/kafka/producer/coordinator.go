@@ -26,6 +26,9 @@ type coordinatorRequestor struct {
 	user            *connpool.User
 	retry           retryPolicy
 
+	// offsetsBroker is the broker that has answered the last TxnOffsetCommit.
+	offsetsBroker int32
+
 	// unanswered counts the tries that got no response. Below transaction.version 2 such a request may still be in flight, and
 	// take effect in a later transaction of the same producer epoch, even if its retry succeeded.
 	unanswered atomic.Int64
@@ -120,6 +123,9 @@ func (r *coordinatorRequestor) try(ctx context.Context, req kmsg.Request) (kmsg.
 	}
 	if lacksCoordinator(resp) {
 		r.coordinators.Forget(kind, name, broker)
+	}
+	if kind == wire.GroupCoordinator {
+		r.offsetsBroker = broker
 	}
 	return resp, nil
 }

@@ -47,6 +47,8 @@ func LeaveGroup(ctx context.Context, cl kmsg.Requestor, m Member) error {
 
 // CommittedOffsets fetches a group's committed offsets in one topic. Concurrent calls are batched
 // into one OffsetFetch.
+//
+// A result can be outdated. A broker that was paused or cut off answers from memory until it learns that it is no longer the coordinator.
 type CommittedOffsets struct {
 	stable, latest func(ctx context.Context, partition int32) (Commit, error)
 }
@@ -127,6 +129,41 @@ func fetchCommittedOffsets(ctx context.Context, cl *kgo.Client, group string, to
 			}
 		}
 	}
+}
+
+// LatestOffsetAt returns a partition's committed offset as one broker knows it, ignoring pending transactions. It sends one request.
+func LatestOffsetAt(ctx context.Context, broker kmsg.Requestor, group string, topic Topic, partition int32) (Commit, error) {
+	// Up to version 7, the request and its response have other fields. kgo converts them only if it chooses the broker itself.
+	r := offsetFetchRequest(group, topic, []int32{partition}, false)
+	r.Group = group
+	r.Topics = []kmsg.OffsetFetchRequestTopic{{Topic: topic.Name, Partitions: []int32{partition}}}
+
+	resp, err := r.RequestWith(ctx, broker)
+	if err != nil {
+		return Commit{}, err
+	}
+
+	code := resp.ErrorCode
+	var found []kmsg.OffsetFetchResponseTopicPartition
+	for _, t := range resp.Topics {
+		found = append(found, t.Partitions...)
+	}
+	for _, g := range resp.Groups {
+		code = g.ErrorCode
+		for _, t := range g.Topics {
+			for _, p := range t.Partitions {
+				found = append(found, kmsg.OffsetFetchResponseTopicPartition(p))
+			}
+		}
+	}
+
+	if err := kerr.ErrorForCode(code); err != nil {
+		return Commit{}, err
+	}
+	if len(found) != 1 || found[0].Partition != partition {
+		return Commit{}, missingPartitionError("OffsetFetch", partition, topic.Name)
+	}
+	return newCommit(found[0].Offset, found[0].LeaderEpoch, found[0].Metadata), kerr.ErrorForCode(found[0].ErrorCode)
 }
 
 func offsetFetchRequest(group string, topic Topic, partitions []int32, stable bool) *kmsg.OffsetFetchRequest {

@@ -32,7 +32,7 @@ type Broker struct {
 	// that the old one left open.
 	ReplaceProducer func(ctx context.Context, reason error) error
 	// StableCommit fetches the group's committed offset for the primary input. It fails with
-	// UNSTABLE_OFFSET_COMMIT while a transactional commit is pending.
+	// UNSTABLE_OFFSET_COMMIT while a transactional commit is pending. A former coordinator can return an outdated commit.
 	StableCommit func(ctx context.Context) (wire.Commit, error)
 	// LatestCommit is like StableCommit but ignores pending commits.
 	LatestCommit func(ctx context.Context) (wire.Commit, error)
@@ -70,8 +70,11 @@ type Txn struct {
 	CommitOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
 	// CommitOffsetsWhile is like CommitOffsets, but may call produce while it waits for the response. It may be nil.
 	CommitOffsetsWhile func(ctx context.Context, m wire.Member, commits []wire.Commit, produce func()) error
-	// Abort aborts the transaction. The producer must then be replaced. It is needed only with CommitOffsetsWhile
-	// or Config.CheckProduced.
+	// LastCommit may follow CommitOffsets. It is like Broker.LatestCommit, but its result cannot be outdated. It is nil in a
+	// shared transaction.
+	LastCommit func(ctx context.Context, m wire.Member) (wire.Commit, error)
+	// Abort aborts the transaction. The producer must then be replaced. It is needed only with CommitOffsetsWhile,
+	// LastCommit or Config.CheckProduced.
 	Abort func(ctx context.Context) error
 	// Produce sends the records, waits for their acknowledgements and sets their offsets. See
 	// producer.Producer.Produce for isolateRecords and the errors.

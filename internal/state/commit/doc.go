@@ -15,6 +15,7 @@
 //	  with a new producer or generation, check the last committer
 //	  TxnOffsetCommit, which stops a stale owner               transaction.go, metadata.go
 //	    if the generation is rejected, resend with the next one
+//	  with a new producer, confirm the last committer          fence.go
 //	  Produce the snapshots and outputs                        records.go
 //	  check that the snapshot log has lost nothing             logend.go
 //	  under Process, measure the metadata limit once           metadatalimit.go

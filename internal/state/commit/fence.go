@@ -39,6 +39,10 @@ import (
 // One check lasts until the generation or the producer changes. An owner that takes over after the check must bump the
 // epoch before it can commit, and the brokers then reject the previous owner's transactions.
 //
+// Reading the last commit is not enough by itself, because the broker that answers may be a former coordinator. If it was cut off
+// before step 3, it still names owner a, and would give a takeover the offset 40. Such a broker cannot accept an offset commit.
+// So once a new producer's first offsets are accepted, confirmLastCommitter repeats the check at the broker that has accepted them.
+//
 // The table leaves out that, from transaction.version 2 on, every transaction bumps the epoch too. The root package's
 // fence.go describes the whole fence, including the takeover's part.
 
@@ -51,11 +55,16 @@ type fence struct {
 	running bool
 	// verifiedMember is the member ID and generation at the last check that no other owner had committed.
 	verifiedMember wire.Member
+	// isConfirmed is set once confirmLastCommitter has passed for the partition's present producer.
+	isConfirmed bool
 }
 
 // onNewProducer makes the next offset commit check the last committer again, because another owner may have committed
 // before the new epoch.
-func (f *fence) onNewProducer() { f.verifiedMember = wire.Member{} }
+func (f *fence) onNewProducer() {
+	f.verifiedMember = wire.Member{}
+	f.isConfirmed = false
+}
 
 // liveMember returns the member ID and generation to send with a request. If nothing may be sent, it
 // stores the reason in a and returns false.
@@ -201,6 +210,34 @@ func (f *fence) verifyLastCommitter(ctx context.Context, generation int32) (outc
 		return committed, nil // here, committed only means that the check has passed
 	}
 	return generationRejected, f.reportNewOwner(generation, last)
+}
+
+// outdatedCommitPause delays the next takeover after one that may have read an outdated commit. The lookups need a moment to
+// leave a former coordinator.
+const outdatedCommitPause = 500 * time.Millisecond
+
+// confirmLastCommitter follows each accepted offset commit. For the first of a producer, it repeats verifyLastCommitter with a
+// commit that cannot be outdated. If another owner has committed, it aborts the transaction.
+func (f *fence) confirmLastCommitter(ctx context.Context, txn Txn, member wire.Member) (outcome, error) {
+	// A shared transaction needs no confirmation, because another owner's takeover would have ended its session.
+	if f.isConfirmed || txn.LastCommit == nil {
+		return committed, nil
+	}
+
+	last, err := txn.LastCommit(ctx, member)
+	if err != nil {
+		return classify(stageBegin, err), fmt.Errorf("fetching the committed offset to check for a newer owner: %w", err)
+	}
+	if f.cfg.IsLastCommitter(last) {
+		f.isConfirmed = true
+		return committed, nil
+	}
+
+	_ = txn.Abort(ctx) // if Abort fails, the next InitProducerID aborts the transaction
+	if !f.running {
+		wait.Sleep(ctx, outdatedCommitPause)
+	}
+	return generationRejected, f.reportNewOwner(member.Generation, last)
 }
 
 // reportNewOwner reports that this ownership is fenced because another owner has made the commit last. It

@@ -84,12 +84,13 @@ func (p *ownProducer) checkUnansweredRequests() {
 
 // offsetTrust tracks whether the group's committed offset can be trusted. Older group coordinators (seen with Kafka 3.3 and
 // 3.9) reject a delayed TxnOffsetCommit for its stale epoch, but also drop the offset commit that is pending at that
-// moment. The group's offset then lags behind the committed transaction. Only the goroutine that commits uses it.
+// moment. The group's offset then lags behind the committed transaction. The trust is also suspended once the resolver has
+// seen such a lag. Only the goroutine that commits uses it.
 type offsetTrust struct {
 	cfg *Config
 
-	unansweredAt time.Time          // when a request that could still reach the broker was last detected
-	recommitted  []offsets.Position // the positions last scheduled for a second commit
+	suspendedAt time.Time          // when suspend was last called
+	recommitted []offsets.Position // the positions last scheduled for a second commit
 }
 
 // maxRequestDelay is the assumed limit on how late an abandoned request can reach a broker.
@@ -97,12 +98,12 @@ const maxRequestDelay = 10 * time.Minute
 
 // suspend stops trusting the committed offset for maxRequestDelay, and schedules it to be committed again.
 func (t *offsetTrust) suspend() {
-	t.unansweredAt = time.Now()
+	t.suspendedAt = time.Now()
 	t.cfg.Offsets.markDirty()
 }
 
 // isSuspended reports whether the coordinator could drop the offset commit of a transaction that begins now.
-func (t *offsetTrust) isSuspended() bool { return time.Since(t.unansweredAt) < maxRequestDelay }
+func (t *offsetTrust) isSuspended() bool { return time.Since(t.suspendedAt) < maxRequestDelay }
 
 // recommitIfSuspended schedules a second commit of the given positions if the coordinator may have dropped the
 // first. The same positions are repeated only once, or each commit would trigger another.

@@ -31,10 +31,11 @@ type resolver struct {
 // ownership ends or no evidence is left.
 //
 // The transaction's offset commit was accepted, so it is pending until the transaction ends, which
-// replacing the producer forces. Once nothing is pending, the commit metadata names the last
-// transaction that committed. If a later commit has overwritten the metadata, the log shows whether
-// the attempt's probeRecord was committed. If it does not, and that commit is another owner's, the
-// ownership ends: the write has failed because the partition has moved.
+// replacing the producer forces. Once nothing is pending, commit metadata that names the transaction
+// proves that it has committed. Any other metadata proves nothing: a later commit may have overwritten it,
+// or a former coordinator may have answered. The log then shows whether the attempt's probeRecord was
+// committed. If it does not, and the last commit is another owner's, the ownership ends: the write has
+// failed because the partition has moved.
 func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.Time) attemptResult {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
@@ -49,22 +50,12 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 			return r.resolveAsUnknown(a, last, err)
 		}
 
-		stable, err := r.cfg.Broker.StableCommit(ctx)
-
-		// A pending offset commit may belong to this transaction, which replacing the producer forces to end.
-		// If the producer was already replaced or was fenced, the pending commit is another producer's and will
-		// end soon.
-		mayBeOpen := r.producer.replaceReason != nil && !errdefs.IsProducerFenced(a.err)
-		if errors.Is(err, kerr.UnstableOffsetCommit) && mayBeOpen {
-			err = r.producer.replace(ctx)
-			if err == nil {
-				continue
-			}
-		}
-
 		status := cursor.Open
+		stable, err := r.cfg.Broker.StableCommit(ctx)
+		mayBeOpen := errors.Is(err, kerr.UnstableOffsetCommit)
 		if err == nil {
 			last = stable
+			mayBeOpen = r.cfg.IsLastCommitter(last) // a former coordinator does not know that the offsets are pending
 			status, err = r.lookUpStatus(ctx, a, last)
 		}
 		switch status {
@@ -76,7 +67,19 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 			return r.resolveAsUnknown(a, last, err)
 		}
 
-		r.cfg.Log.WarnContext(repeats.Limited, "transaction outcome is still unknown; retrying the lookup", "error", err)
+		// Replacing the producer forces an open transaction to end. If the producer was already replaced or was
+		// fenced, a pending commit is another producer's and will end soon.
+		needsNewProducer := r.producer.replaceReason != nil && !errdefs.IsProducerFenced(a.err)
+		if mayBeOpen && needsNewProducer {
+			err = r.producer.replace(ctx)
+			if err == nil {
+				continue
+			}
+		}
+
+		if err != nil { // otherwise only the transaction's marker is outstanding
+			r.cfg.Log.WarnContext(repeats.Limited, "transaction outcome is still unknown; retrying the lookup", "error", err)
+		}
 		backoff.Sleep(ctx)
 	}
 }
@@ -86,22 +89,28 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 // possibly with an error, if the caller should try again.
 func (r *resolver) lookUpStatus(ctx context.Context, a attemptResult, last wire.Commit) (cursor.TxnStatus, error) {
 	metadata, _ := format.ParseMetadata(last.Metadata)
-	ownCommit := metadata.Owner == r.cfg.Owner
-	hasRecords := a.probeRecord != nil
-
-	switch {
-	case ownCommit && metadata.Transaction == a.name:
+	if metadata.Owner == r.cfg.Owner && metadata.Transaction == a.name {
 		return cursor.Committed, nil
-	case ownCommit && !a.offsetUnreliable, last == r.cfg.Inherited:
-		return cursor.Aborted, nil // the last commit is older than the transaction
-	case hasRecords:
-		// Another owner has overwritten the metadata, or the coordinator may have dropped the offset commit.
-		return r.lookUpRecordStatus(ctx, a.probeRecord, last)
-	case ownCommit:
+	}
+
+	lastIsOlder := r.cfg.IsLastCommitter(last)
+	switch {
+	case a.probeRecord == nil && lastIsOlder:
 		return cursor.Aborted, nil // this is not certain, but an offset-only commit is safe to repeat
-	default:
+	case a.probeRecord == nil:
 		return cursor.Gone, fmt.Errorf("a later commit (offset %d) has overwritten the transaction's commit metadata", last.Offset)
 	}
+
+	status, err := r.lookUpRecordStatus(ctx, a.probeRecord, last)
+	switch {
+	case status == cursor.Committed && lastIsOlder:
+		r.producer.offsetTrust.suspend() // the coordinator may have dropped the offsets, so commit them again
+	case status == cursor.Gone && lastIsOlder && !a.offsetUnreliable:
+		// Compaction removes aborted records, and a service may lack the Read ACL on its outputs.
+		// The coordinator's answer is then the only evidence.
+		return cursor.Aborted, nil
+	}
+	return status, err
 }
 
 // lookUpRecordStatus determines how a transaction has ended by reading one of its records from the log. It

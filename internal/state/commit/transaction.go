@@ -172,6 +172,9 @@ func (g *GroupCommit) sendOffsets(ctx context.Context, a *attemptResult, member 
 	}
 
 	result, err := g.fence.sendWithGeneration(ctx, a, member, send, records.abortIfStale)
+	if err == nil {
+		result, err = g.fence.confirmLastCommitter(ctx, records.txn, a.sender)
+	}
 	if err != nil {
 		records.checkLogBeforeAbort(ctx)
 		g.failAttempt(a, stageOffsets, err)

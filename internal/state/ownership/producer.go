@@ -94,6 +94,9 @@ func (o *Ownership) txn() commit.Txn {
 		CommitOffsetsWhile: func(ctx context.Context, member wire.Member, commits []wire.Commit, produce func()) error {
 			return o.producer().CommitOffsetsWhile(ctx, member, o.offsetsByInput(commits), produce)
 		},
+		LastCommit: func(ctx context.Context, member wire.Member) (wire.Commit, error) {
+			return o.producer().LastCommit(ctx, member.Group, o.Inputs.Primary.Topic.Topic, o.ID)
+		},
 		Produce: func(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error {
 			return o.producer().Produce(ctx, records, isolateRecords)
 		},
