@@ -78,7 +78,10 @@ func (t *takeover) fencePreviousOwners(ctx context.Context) error {
 	t.member = t.m.group.Current()
 	return t.ownership.Retry(ctx, "fetching the committed offset", func() (err error) {
 		t.lastCommit, err = t.fetchFinalCommit(ctx)
-		return err
+		if err != nil {
+			return err
+		}
+		return t.m.shared.CheckDecided(t.id) // a former coordinator would not report that transaction as pending
 	})
 }
 
@@ -104,14 +107,14 @@ func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 		return last, err
 	}
 
-	// Repeat, because a newer commit may name another shared producer. This member's shared producer is not
-	// fenced: it admits no ownership that has ended, and fencing it would fail the transaction of the
-	// member's other partitions.
-	fencedName := ""
+	// Repeat until the commit is the same before and after a fence. A newer commit may name another shared producer, or may
+	// have admitted its owner to a session that began after the fence. This member's shared producer is not fenced: it admits
+	// no ownership that has ended, and fencing it would fail the transaction of the member's other partitions.
+	var fencedAt wire.Commit
 	for {
 		meta, _ := format.ParseMetadata(last.Metadata)
 		namesOtherMember := meta.Shared != "" && meta.Shared != t.m.shared.Name
-		mustFence := namesOtherMember && meta.Shared != fencedName
+		mustFence := namesOtherMember && last != fencedAt
 		if !mustFence && !pending {
 			return last, nil
 		}
@@ -121,7 +124,7 @@ func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 			if err := t.m.producers.Fencer.Fence(ctx, id); err != nil {
 				return last, fmt.Errorf("fencing the shared producer of a previous owner: %w", err)
 			}
-			fencedName = meta.Shared
+			fencedAt = last
 		}
 
 		if pending && meta.Shared == t.m.shared.Name {

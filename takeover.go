@@ -657,6 +657,9 @@ func (t *takeover) commitConfig(facts reconcile.Facts) commit.Config {
 		Rebuild:                len(t.rebuildKeys) > 0,
 	}
 
+	for _, input := range facts.Secondary {
+		cfg.InheritedSecondary = append(cfg.InheritedSecondary, input.Committed)
+	}
 	if facts.Growth.To > 0 {
 		t.guardAgainstGrowth(&cfg, facts)
 	}

@@ -605,8 +605,18 @@ const (
 	Gone                       // the record is no longer in the log
 )
 
-// TxnStatus fetches the record at offset and returns the outcome of its transaction.
-func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error) {
+// AnyProducer is the ProducerID with which TxnStatus and FindMarker accept any record at an offset.
+const AnyProducer = -1
+
+// isProduced reports whether a fetched record is the one that was produced. After a truncation, another record can have its offset.
+func isProduced(fetched, produced *kgo.Record) bool {
+	sameProducer := fetched.ProducerID == produced.ProducerID && fetched.ProducerEpoch == produced.ProducerEpoch
+	return fetched.Offset == produced.Offset && (sameProducer || produced.ProducerID == AnyProducer)
+}
+
+// TxnStatus fetches a produced record of the cursor's partition, and returns the outcome of its transaction.
+func (c *Cursor) TxnStatus(ctx context.Context, produced *kgo.Record) (TxnStatus, error) {
+	offset := produced.Offset
 	rp, err := c.nextResponse(ctx, offset)
 	if err != nil {
 		c.invalidateLeader(err)
@@ -630,7 +640,7 @@ func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error)
 		if fp.Err != nil {
 			return Open, errdefs.Mark(errdefs.Suspect, fmt.Errorf("the batch at offset %d cannot be read: %w", offset, errdefs.WithoutSeekAdvice(fp.Err)))
 		}
-		if len(fp.Records) > 0 && fp.Records[0].Offset == offset {
+		if len(fp.Records) > 0 && isProduced(fp.Records[0], produced) {
 			return view.status, nil
 		}
 	}

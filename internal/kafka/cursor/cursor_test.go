@@ -470,7 +470,7 @@ func TestLeaderIsReadDespiteAPreferredReadReplica(t *testing.T) {
 	raw, err := b.cursor().Raw().Fetch(b.Ctx, 0)
 	require.NoError(t, err)
 	require.Len(t, raw.Records, 5)
-	status, err := b.cursor().TxnStatus(b.Ctx, 1)
+	status, err := b.cursor().TxnStatus(b.Ctx, anyRecordAt(1))
 	require.NoError(t, err)
 	require.Equal(t, Aborted, status)
 	require.Positive(t, sent.Load())
@@ -557,7 +557,7 @@ func TestCustomDecompressorIsUsed(t *testing.T) {
 	b.write(cl, "b")
 	_, err := b.cursor().Fetch(b.Ctx, 0)
 	require.Error(t, err, "the default decompressor cannot read the batch")
-	status, err := New(cl, b.topic, 0, 1<<20).TxnStatus(b.Ctx, 1)
+	status, err := New(cl, b.topic, 0, 1<<20).TxnStatus(b.Ctx, anyRecordAt(1))
 	require.NoError(t, err)
 	require.Equal(t, Committed, status)
 	for name, c := range map[string]*Cursor{"fresh": New(cl, b.topic, 0, 1), "reused": New(cl, b.topic, 0, 1).Reuse(true), "raw": New(cl, b.topic, 0, 1).Raw()} {
@@ -662,6 +662,10 @@ func TestASmallFetchReadsTheLogInPieces(t *testing.T) {
 	require.Equal(t, want, records, "a batch larger than the fetch is still returned whole")
 }
 
+func anyRecordAt(offset int64) *kgo.Record {
+	return &kgo.Record{Topic: "state", Offset: offset, ProducerID: AnyProducer}
+}
+
 func TestTxnStatus(t *testing.T) {
 	b := newFixture(t)
 	b.write(b.cl, "plain")                      // 0
@@ -672,7 +676,7 @@ func TestTxnStatus(t *testing.T) {
 	b.write(b.cl, "behind an open transaction") // 9
 	statuses := func() (all []TxnStatus) {
 		for offset := range int64(10) {
-			status, err := New(b.cl, wire.Topic{Name: b.topic.Name}, 0, 1<<20).TxnStatus(b.Ctx, offset) // without a topic ID
+			status, err := New(b.cl, wire.Topic{Name: b.topic.Name}, 0, 1<<20).TxnStatus(b.Ctx, anyRecordAt(offset)) // without a topic ID
 			require.NoError(t, err)
 			all = append(all, status)
 		}
@@ -683,7 +687,7 @@ func TestTxnStatus(t *testing.T) {
 	require.Equal(t, []TxnStatus{Committed, Committed, Committed, Gone, Aborted, Aborted, Gone, Committed, Aborted, Committed}, statuses())
 	b.Compact()
 	require.Equal(t, Gone, statuses()[1], "a newer record of its key has replaced it")
-	_, err := b.cursor().TxnStatus(b.Ctx, 1000)
+	_, err := b.cursor().TxnStatus(b.Ctx, anyRecordAt(1000))
 	require.ErrorIs(t, err, kerr.OffsetOutOfRange)
 }
 
@@ -987,7 +991,7 @@ func TestFindMarkerReadsPastOtherOpenTransactions(t *testing.T) {
 	b.transaction(kgo.TryCommit, "a") // 1, marker 2
 	b.transaction(kgo.TryAbort, "b")  // 3, marker 4
 	for offset, want := range map[int64][2]bool{0: {false, false}, 1: {true, true}, 3: {true, false}} {
-		found, committed, err := FindMarker(b.Ctx, b.cl, &kgo.Record{Topic: "state", Offset: offset})
+		found, committed, err := FindMarker(b.Ctx, b.cl, anyRecordAt(offset))
 		require.NoError(t, err)
 		require.Equal(t, want, [2]bool{found, committed}, "offset %d", offset)
 	}

@@ -55,7 +55,7 @@ func TestEmptyResponsesSkipOffsetsOnlyWithProof(t *testing.T) {
 			}
 			for _, cur := range []*Cursor{b.cursor(), b.cursor().Raw()} {
 				batch, err := cur.Fetch(b.Ctx, c.from)
-				status, statusErr := cur.TxnStatus(b.Ctx, c.from)
+				status, statusErr := cur.TxnStatus(b.Ctx, anyRecordAt(c.from))
 				if c.err == "" {
 					require.NoError(t, err)
 					require.Equal(t, c.end, batch.Next)

@@ -49,7 +49,7 @@ func Scan(ctx context.Context, cl *kgo.Client, topic string, partition int32, fr
 func FindMarker(ctx context.Context, cl *kgo.Client, produced *kgo.Record) (found, committed bool, err error) {
 	producer := int64(-1)
 	err = Scan(ctx, cl, produced.Topic, produced.Partition, produced.Offset, func(r *kgo.Record) bool {
-		if r.Offset == produced.Offset {
+		if isProduced(r, produced) {
 			producer = r.ProducerID
 		}
 

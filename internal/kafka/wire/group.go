@@ -105,7 +105,7 @@ func fetchCommittedOffsets(ctx context.Context, cl *kgo.Client, group string, to
 	// because OffsetFetch reports topic errors too.
 	_, _, _ = Describe(ctx, cl, topic.Name, 0)
 
-	r := offsetFetchRequest(group, topic, slices.Sorted(maps.Keys(results)), stable)
+	r := offsetFetchRequest(group, []Topic{topic}, slices.Sorted(maps.Keys(results)), stable)
 	resp, err := r.RequestWith(ctx, cl)
 	if err == nil {
 		err = kerr.ErrorForCode(resp.ErrorCode)
@@ -131,50 +131,71 @@ func fetchCommittedOffsets(ctx context.Context, cl *kgo.Client, group string, to
 	}
 }
 
-// LatestOffsetAt returns a partition's committed offset as one broker knows it, ignoring pending transactions. It sends one request.
-func LatestOffsetAt(ctx context.Context, broker kmsg.Requestor, group string, topic Topic, partition int32) (Commit, error) {
+// LatestOffsetsAt returns a partition's committed offset in each topic as one broker knows it, ignoring pending transactions.
+// It sends one request.
+func LatestOffsetsAt(ctx context.Context, broker kmsg.Requestor, group string, topics []Topic, partition int32) ([]Commit, error) {
 	// Up to version 7, the request and its response have other fields. kgo converts them only if it chooses the broker itself.
-	r := offsetFetchRequest(group, topic, []int32{partition}, false)
+	r := offsetFetchRequest(group, topics, []int32{partition}, false)
 	r.Group = group
-	r.Topics = []kmsg.OffsetFetchRequestTopic{{Topic: topic.Name, Partitions: []int32{partition}}}
+	for _, topic := range topics {
+		r.Topics = append(r.Topics, kmsg.OffsetFetchRequestTopic{Topic: topic.Name, Partitions: []int32{partition}})
+	}
 
 	resp, err := r.RequestWith(ctx, broker)
 	if err != nil {
-		return Commit{}, err
+		return nil, err
+	}
+	answer := groupOf(resp)
+	if err := kerr.ErrorForCode(answer.ErrorCode); err != nil {
+		return nil, err
 	}
 
-	code := resp.ErrorCode
-	var found []kmsg.OffsetFetchResponseTopicPartition
-	for _, t := range resp.Topics {
-		found = append(found, t.Partitions...)
-	}
-	for _, g := range resp.Groups {
-		code = g.ErrorCode
-		for _, t := range g.Topics {
-			for _, p := range t.Partitions {
-				found = append(found, kmsg.OffsetFetchResponseTopicPartition(p))
-			}
+	commits := make([]Commit, len(topics))
+	for i, topic := range topics {
+		at := slices.IndexFunc(answer.Topics, func(t kmsg.OffsetFetchResponseGroupTopic) bool {
+			isTopic := t.Topic == topic.Name || (t.Topic == "" && t.TopicID == topic.ID)
+			return isTopic && len(t.Partitions) == 1
+		})
+		if at < 0 {
+			return nil, missingPartitionError("OffsetFetch", partition, topic.Name)
 		}
-	}
 
-	if err := kerr.ErrorForCode(code); err != nil {
-		return Commit{}, err
+		p := answer.Topics[at].Partitions[0]
+		if err := kerr.ErrorForCode(p.ErrorCode); err != nil {
+			return nil, err
+		}
+		commits[i] = newCommit(p.Offset, p.LeaderEpoch, p.Metadata)
 	}
-	if len(found) != 1 || found[0].Partition != partition {
-		return Commit{}, missingPartitionError("OffsetFetch", partition, topic.Name)
-	}
-	return newCommit(found[0].Offset, found[0].LeaderEpoch, found[0].Metadata), kerr.ErrorForCode(found[0].ErrorCode)
+	return commits, nil
 }
 
-func offsetFetchRequest(group string, topic Topic, partitions []int32, stable bool) *kmsg.OffsetFetchRequest {
-	t := kmsg.NewOffsetFetchRequestGroupTopic()
-	t.Topic = topic.Name
-	t.TopicID = topic.ID
-	t.Partitions = partitions
+// groupOf returns the response for one group in the form of version 8 and later.
+func groupOf(resp *kmsg.OffsetFetchResponse) kmsg.OffsetFetchResponseGroup {
+	if len(resp.Groups) > 0 {
+		return resp.Groups[0]
+	}
 
+	group := kmsg.OffsetFetchResponseGroup{ErrorCode: resp.ErrorCode}
+	for _, t := range resp.Topics {
+		topic := kmsg.OffsetFetchResponseGroupTopic{Topic: t.Topic}
+		for _, p := range t.Partitions {
+			topic.Partitions = append(topic.Partitions, kmsg.OffsetFetchResponseGroupTopicPartition(p))
+		}
+		group.Topics = append(group.Topics, topic)
+	}
+	return group
+}
+
+func offsetFetchRequest(group string, topics []Topic, partitions []int32, stable bool) *kmsg.OffsetFetchRequest {
 	g := kmsg.NewOffsetFetchRequestGroup()
 	g.Group = group
-	g.Topics = append(g.Topics, t)
+	for _, topic := range topics {
+		t := kmsg.NewOffsetFetchRequestGroupTopic()
+		t.Topic = topic.Name
+		t.TopicID = topic.ID
+		t.Partitions = partitions
+		g.Topics = append(g.Topics, t)
+	}
 
 	r := kmsg.NewPtrOffsetFetchRequest()
 	r.RequireStable = stable

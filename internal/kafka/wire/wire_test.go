@@ -296,13 +296,14 @@ func TestStableOffsetWaitsForAPendingTransaction(t *testing.T) {
 }
 
 // The fields of OffsetFetch change in version 8, and topic IDs replace the names in version 10.
-func TestOneBrokerReturnsTheLatestOffsetInEachVersion(t *testing.T) {
+func TestOneBrokerReturnsTheLatestOffsetsInEachVersion(t *testing.T) {
 	b := newFixture(t)
 	m := b.join()
 	want := Commit{Offset: 3, Epoch: 1, Metadata: "before"}
-	b.commit(m, 1, want)
+	b.commit(m, 0, want)
+	topics := []Topic{{Name: "state", ID: b.TopicInfo("state").TopicID}, b.input}
 	tx := b.begin(2, "p")
-	require.NoError(t, TxnOffsetCommit(b.Ctx, tx.cl, tx.Producer, m, []Offsets{{b.input, map[int32]Commit{1: {Offset: 8}}}}))
+	require.NoError(t, TxnOffsetCommit(b.Ctx, tx.cl, tx.Producer, m, []Offsets{{b.input, map[int32]Commit{0: {Offset: 8}}}}))
 	coordinator := int(b.CoordinatorFor("group"))
 
 	for version := int16(7); version <= 10; version++ {
@@ -310,11 +311,11 @@ func TestOneBrokerReturnsTheLatestOffsetInEachVersion(t *testing.T) {
 		versions.SetMaxKeyVersion(kmsg.OffsetFetch.Int16(), version)
 		cl := b.Client(kgo.MaxVersions(versions))
 
-		got, err := LatestOffsetAt(b.Ctx, cl.Broker(coordinator), "group", b.input, 1)
+		got, err := LatestOffsetsAt(b.Ctx, cl.Broker(coordinator), "group", topics, 0)
 		require.NoError(t, err, "version %d", version)
-		require.Equal(t, want, got, "version %d", version)
+		require.Equal(t, []Commit{{Offset: -1, Epoch: -1}, want}, got, "version %d", version)
 
-		_, err = LatestOffsetAt(b.Ctx, cl.Broker(1-coordinator), "group", b.input, 1)
+		_, err = LatestOffsetsAt(b.Ctx, cl.Broker(1-coordinator), "group", topics, 0)
 		require.ErrorIs(t, err, kerr.NotCoordinator, "version %d", version)
 	}
 }

@@ -1,6 +1,7 @@
 package commit
 
 import (
+	"errors"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
@@ -54,6 +55,8 @@ func classify(s stage, err error) outcome {
 	switch {
 	case err == nil:
 		return committed
+	case errors.Is(err, errOtherParticipant): // at any stage, this means that EndTxn was not sent
+		return notCommitted
 	case s == stageEnd:
 		return outcomeUnknown
 	case s == stageOffsets && errdefs.IsMembershipError(err):

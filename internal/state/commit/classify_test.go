@@ -28,6 +28,7 @@ func TestClassifyErrorsAtEachStage(t *testing.T) {
 	same := func(err error, v outcome) row { return row{err, v, v, v, outcomeUnknown} }
 	rows := []row{
 		{nil, committed, committed, committed, committed},
+		{errOtherParticipant, notCommitted, notCommitted, notCommitted, notCommitted},
 		same(errors.New("anything else"), notCommitted),
 		same(io.EOF, notCommitted),
 		same(context.Canceled, notCommitted),

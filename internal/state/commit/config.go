@@ -70,11 +70,11 @@ type Txn struct {
 	CommitOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
 	// CommitOffsetsWhile is like CommitOffsets, but may call produce while it waits for the response. It may be nil.
 	CommitOffsetsWhile func(ctx context.Context, m wire.Member, commits []wire.Commit, produce func()) error
-	// LastCommit may follow CommitOffsets. It is like Broker.LatestCommit, but its result cannot be outdated. It is nil in a
-	// shared transaction.
-	LastCommit func(ctx context.Context, m wire.Member) (wire.Commit, error)
+	// LastCommits may follow CommitOffsets. It fetches the group's commit for each input, ignoring pending ones. Unlike that of
+	// Broker.LatestCommit, its result cannot be outdated. It is nil in a shared transaction.
+	LastCommits func(ctx context.Context, m wire.Member) ([]wire.Commit, error)
 	// Abort aborts the transaction. The producer must then be replaced. It is needed only with CommitOffsetsWhile,
-	// LastCommit or Config.CheckProduced.
+	// LastCommits or Config.CheckProduced.
 	Abort func(ctx context.Context) error
 	// Produce sends the records, waits for their acknowledgements and sets their offsets. See
 	// producer.Producer.Produce for isolateRecords and the errors.
@@ -116,6 +116,8 @@ type Config struct {
 	Member       wire.Member   // the membership before the inherited commit was fetched
 	FenceWait    time.Duration // wait for a new generation after a rejected one; see OwnershipWait
 	EndOwnership func(error)   // ends the ownership and fails the queued writes
+
+	InheritedSecondary []wire.Commit // the secondary inputs' commits at the takeover
 
 	// Batching and retries.
 	MaxRecords   int            // limit on the records in one transaction

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -212,30 +213,33 @@ func (f *fence) verifyLastCommitter(ctx context.Context, generation int32) (outc
 	return generationRejected, f.reportNewOwner(generation, last)
 }
 
-// outdatedCommitPause delays the next takeover after one that may have read an outdated commit. The lookups need a moment to
-// leave a former coordinator.
-const outdatedCommitPause = 500 * time.Millisecond
+var errOutdatedCommit = errors.New("the takeover has read an outdated commit, probably from a broker that is no longer the group coordinator")
 
-// confirmLastCommitter follows each accepted offset commit. For the first of a producer, it repeats verifyLastCommitter with a
-// commit that cannot be outdated. If another owner has committed, it aborts the transaction.
+// confirmLastCommitter follows each accepted offset commit. For the first of a producer, it repeats verifyLastCommitter with
+// commits that cannot be outdated. If they are another owner's, it aborts the transaction, and the ownership ends.
 func (f *fence) confirmLastCommitter(ctx context.Context, txn Txn, member wire.Member) (outcome, error) {
 	// A shared transaction needs no confirmation, because another owner's takeover would have ended its session.
-	if f.isConfirmed || txn.LastCommit == nil {
+	if f.isConfirmed || txn.LastCommits == nil {
 		return committed, nil
 	}
 
-	last, err := txn.LastCommit(ctx, member)
+	commits, err := txn.LastCommits(ctx, member)
 	if err != nil {
-		return classify(stageBegin, err), fmt.Errorf("fetching the committed offset to check for a newer owner: %w", err)
+		return classify(stageBegin, err), fmt.Errorf("confirming the committed offset: %w", err)
 	}
-	if f.cfg.IsLastCommitter(last) {
-		f.isConfirmed = true
+
+	// The takeover has looked each input up separately, so it may have asked different brokers.
+	last, secondary := commits[0], commits[1:]
+	hasOutdatedSecondary := last == f.cfg.Inherited && !slices.Equal(secondary, f.cfg.InheritedSecondary)
+	f.isConfirmed = f.cfg.IsLastCommitter(last) && !hasOutdatedSecondary
+	if f.isConfirmed {
 		return committed, nil
 	}
 
 	_ = txn.Abort(ctx) // if Abort fails, the next InitProducerID aborts the transaction
 	if !f.running {
-		wait.Sleep(ctx, outdatedCommitPause)
+		// A commit after the takeover's lookup would have fenced this producer. So the lookup was wrong, which is a fault of the cluster.
+		return notCommitted, f.cfg.Broker.Interrupt(errOutdatedCommit)
 	}
 	return generationRejected, f.reportNewOwner(member.Generation, last)
 }

@@ -338,12 +338,26 @@ func (l *fakeBroker) latest(context.Context) (wire.Commit, error) {
 	return wire.Commit{Metadata: l.mu.metadata}, nil
 }
 
-// txnStatus reports that compaction has removed the record, unless onTxnStatus is set.
+// txnStatus tells the truth about a produced record, unless onTxnStatus is set. Once another owner has committed, it reports that
+// compaction has removed the record. It reports the same for any other record.
 func (l *fakeBroker) txnStatus(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
 	if l.onTxnStatus != nil {
 		return l.onTxnStatus(ctx, r)
 	}
-	return cursor.Gone, nil
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	last, _ := format.ParseMetadata(l.mu.metadata)
+	isIn := func(tx *openTxn) bool { return tx != nil && slices.Contains(tx.records, r) }
+	switch {
+	case last.Owner == "another" || r.ProducerID == cursor.AnyProducer:
+		return cursor.Gone, nil
+	case slices.Contains(l.mu.log, r):
+		return cursor.Committed, nil
+	case isIn(l.mu.txn) || isIn(l.mu.shared):
+		return cursor.Open, nil
+	}
+	return cursor.Aborted, nil
 }
 
 func (l *fakeBroker) hasUnansweredRequest() bool {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -21,7 +20,7 @@ import (
 )
 
 // newFormerCoordinatorFixture returns a fixture whose lookups of the last commit go to a former coordinator whenever isAsked
-// returns true. That coordinator knows only the inherited commit. Txn.LastCommit and the log tell the truth.
+// returns true. That coordinator knows only the inherited commit. Txn.LastCommits tells the truth.
 func newFormerCoordinatorFixture(t *testing.T, isAsked func() bool, tweak ...func(*GroupCommit)) (r *fixture) {
 	type lookup = func(context.Context) (wire.Commit, error)
 
@@ -37,9 +36,10 @@ func newFormerCoordinatorFixture(t *testing.T, isAsked func() bool, tweak ...fun
 		latest := g.Broker.LatestCommit
 		g.Broker.StableCommit = sometimesOutdated(g.Broker.StableCommit)
 		g.Broker.LatestCommit = sometimesOutdated(latest)
-		g.Broker.LastCommit = func(ctx context.Context, _ wire.Member) (wire.Commit, error) {
+		g.Broker.LastCommits = func(ctx context.Context, _ wire.Member) ([]wire.Commit, error) {
 			r.countCall("confirm", false)
-			return latest(ctx)
+			last, err := latest(ctx)
+			return []wire.Commit{last}, err
 		}
 		g.Broker.Abort = func(context.Context) error {
 			r.countCall("abort", false)
@@ -47,21 +47,7 @@ func newFormerCoordinatorFixture(t *testing.T, isAsked func() bool, tweak ...fun
 			return nil
 		}
 	})...)
-	r.onTxnStatus = r.statusInLog
 	return r
-}
-
-func (l *fakeBroker) statusInLog(_ context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	switch {
-	case slices.Contains(l.mu.log, r):
-		return cursor.Committed, nil
-	case l.mu.txn != nil && slices.Contains(l.mu.txn.records, r):
-		return cursor.Open, nil
-	}
-	return cursor.Aborted, nil
 }
 
 func always() bool { return true }
@@ -109,22 +95,29 @@ func TestOffsetsAreCommittedAgainIfOnlyTheLogShowsTheirTransaction(t *testing.T)
 	})
 }
 
-// The coordinator's answer alone must not lead to a retry, and the wait for the log must not end the service.
+// The coordinator's answer alone must not lead to a retry. The next takeover finds out what has committed.
 func TestALogThatCannotShowTheOutcomeIsAnOutage(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newFixture(t, func(g *GroupCommit) {
-			g.Broker.Interrupt = func(cause error) error { return errdefs.WithCause(errdefs.ErrLost, cause) }
+	for name, reason := range map[string]error{
+		"no leader":       kerr.LeaderNotAvailable,
+		"a former leader": kerr.OffsetOutOfRange,
+		"no Read ACL":     kerr.TopicAuthorizationFailed,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r := newFormerCoordinatorFixture(t, always, func(g *GroupCommit) {
+					g.Broker.Interrupt = func(cause error) error { return errdefs.WithCause(errdefs.ErrLost, cause) }
+				})
+				r.onEnd = func(_ context.Context, n int) (bool, error) { return true, first(n, io.EOF) }
+				r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Open, reason }
+
+				err := r.write("a")
+
+				require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
+				require.ErrorIs(t, err, errdefs.ErrLost)
+				require.Equal(t, []string{"a"}, r.committed())
+			})
 		})
-		r.onEnd = func(context.Context, int) (bool, error) { return false, kerr.InvalidTxnState }
-		r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
-			return cursor.Open, kerr.LeaderNotAvailable
-		}
-
-		err := r.write("a")
-
-		require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
-		require.ErrorIs(t, err, errdefs.ErrLost)
-	})
+	}
 }
 
 func TestAFormerCoordinatorDoesNotHideANewerOwner(t *testing.T) {
@@ -169,9 +162,9 @@ func TestNothingCommitsWithoutTheConfirmation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lookups := 0
 		r := newFixture(t, func(g *GroupCommit) {
-			g.Broker.LastCommit = func(context.Context, wire.Member) (wire.Commit, error) {
+			g.Broker.LastCommits = func(context.Context, wire.Member) ([]wire.Commit, error) {
 				lookups++
-				return g.Inherited, first(lookups-1, kerr.NotCoordinator)
+				return []wire.Commit{g.Inherited}, first(lookups-1, kerr.NotCoordinator)
 			}
 		})
 

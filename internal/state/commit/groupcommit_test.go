@@ -1117,11 +1117,11 @@ func TestRepeatedCommitsStopAfterAWhile(t *testing.T) {
 // read.
 func TestCommittedOffsetIsReliableAgainAfterMaxRequestDelay(t *testing.T) {
 	for name, c := range map[string]struct {
-		since time.Duration
-		want  error
+		since   time.Duration
+		commits int
 	}{
-		"a request may still arrive": {maxRequestDelay - time.Second, errdefs.ErrUnknownOutcome},
-		"no request can arrive":      {maxRequestDelay, nil},
+		"a request may still arrive": {maxRequestDelay - time.Second, 2},
+		"no request can arrive":      {maxRequestDelay, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -1131,12 +1131,13 @@ func TestCommittedOffsetIsReliableAgainAfterMaxRequestDelay(t *testing.T) {
 				synctest.Wait()
 				time.Sleep(c.since)
 				synctest.Wait() // an offset refresh may be due at the same instant
-				ended := r.count("end")
-				r.onEnd = func(_ context.Context, n int) (bool, error) { return n > ended, first(n-ended, io.EOF) }
-				r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
-					return cursor.Open, kerr.TopicAuthorizationFailed
-				}
-				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}), c.want)
+				before := len(r.commits())
+
+				require.NoError(t, r.put(t.Context(), 3, "b"))
+				r.commit.CommitSoon()
+				synctest.Wait()
+
+				require.Len(t, r.commits(), before+c.commits)
 			})
 		})
 	}

@@ -300,7 +300,7 @@ func (l *snapshotLog) hasSnapshotAt(ctx context.Context, offset int64) (bool, er
 		return false, nil
 	}
 
-	snapshot := &kgo.Record{Topic: l.cfg.SnapshotTopic, Partition: l.cfg.Partition, Offset: offset}
+	snapshot := &kgo.Record{Topic: l.cfg.SnapshotTopic, Partition: l.cfg.Partition, Offset: offset, ProducerID: cursor.AnyProducer}
 	status, err := l.cfg.Broker.TxnStatus(ctx, snapshot)
 	if errors.Is(err, kerr.OffsetOutOfRange) { // the record was deleted
 		return false, nil

@@ -101,33 +101,27 @@ func (r *resolver) lookUpStatus(ctx context.Context, a attemptResult, last wire.
 		return cursor.Gone, fmt.Errorf("a later commit (offset %d) has overwritten the transaction's commit metadata", last.Offset)
 	}
 
-	status, err := r.lookUpRecordStatus(ctx, a.probeRecord, last)
-	switch {
-	case status == cursor.Committed && lastIsOlder:
+	status, err := r.lookUpRecordStatus(ctx, a.probeRecord)
+	if status == cursor.Committed && lastIsOlder {
 		r.producer.offsetTrust.suspend() // the coordinator may have dropped the offsets, so commit them again
-	case status == cursor.Gone && lastIsOlder && !a.offsetUnreliable:
-		// Compaction removes aborted records, and a service may lack the Read ACL on its outputs.
-		// The coordinator's answer is then the only evidence.
-		return cursor.Aborted, nil
 	}
 	return status, err
 }
 
 // lookUpRecordStatus determines how a transaction has ended by reading one of its records from the log. It
 // returns cursor.Gone with a reason if the record can never be read, and cursor.Open if the caller should try
-// again. last is only used in the error.
-func (r *resolver) lookUpRecordStatus(ctx context.Context, record *kgo.Record, last wire.Commit) (cursor.TxnStatus, error) {
+// again.
+func (r *resolver) lookUpRecordStatus(ctx context.Context, record *kgo.Record) (cursor.TxnStatus, error) {
 	status, err := r.cfg.Broker.TxnStatus(ctx, record)
 	switch {
 	case errdefs.IsNonRetriable(err):
 		return cursor.Gone, err // for example, an output topic has no Read ACL
 	case errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange):
-		return cursor.Gone, err // the record was deleted
+		return cursor.Gone, err // the record was deleted, or a former leader has answered
 	case err != nil:
 		return cursor.Open, err
 	case status == cursor.Gone:
-		return cursor.Gone, fmt.Errorf(
-			"the transaction's records were compacted away and a later commit (offset %d) has overwritten its commit metadata", last.Offset)
+		return cursor.Gone, errors.New("the transaction's records were compacted away or lost, and the group's last commit does not name it")
 	default:
 		return status, nil
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -63,6 +64,7 @@ type SharedCommitter struct {
 		sync.Mutex
 		session             *producerSession    // nil while there is no usable producer
 		txnMayBeOpen        bool                // the previous session may have left a transaction open
+		undecided           []int32             // the partitions of that transaction, if it may still commit
 		gate                chan struct{}       // closed when the next transaction starts to accept participants
 		atGate              int                 // number of partitions waiting for gate
 		waiting             []*participant      // participants queued for the next transaction
@@ -112,6 +114,7 @@ var (
 	errAssignmentUnknown  = errors.New("assignment for the current generation is not known yet; cannot join the shared transaction")
 	errSharedTimeout      = errors.New("shared transaction timed out")
 	errOtherParticipant   = errors.New("shared transaction failed because of another partition")
+	errUndecided          = errors.New("the member's last shared transaction may still commit, because its producer has not been replaced yet")
 	errHangingTransaction = errors.New("a transaction of the producer's epoch is hanging, " +
 		"and cannot be completed while the epoch is in use")
 	errUnansweredRequest = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
@@ -225,6 +228,7 @@ func (s *SharedCommitter) beginSession(ctx context.Context) {
 			s.mu.Lock()
 			s.mu.session = &producerSession{name: s.Name, producer: p}
 			s.mu.txnMayBeOpen = false
+			s.mu.undecided = nil
 			s.mu.Unlock()
 			return
 		}
@@ -328,6 +332,7 @@ func (s *SharedCommitter) endTransaction(ctx context.Context, session *producerS
 		return
 	}
 	if err := session.producer.End(ctx); err != nil {
+		s.markUndecided(joined)
 		s.replaceProducer(ctx, session, err)
 		joined.reply(opaqueSharedError(err))
 		return
@@ -345,6 +350,27 @@ func (s *SharedCommitter) endTransaction(ctx context.Context, session *producerS
 	if unanswered {
 		s.replaceProducer(ctx, session, errUnansweredRequest)
 	}
+}
+
+// markUndecided notes that the participants' transaction can commit until the next session has begun.
+func (s *SharedCommitter) markUndecided(joined participants) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, p := range joined {
+		s.mu.undecided = append(s.mu.undecided, p.partition)
+	}
+}
+
+// CheckDecided returns a transient error while a failed shared transaction could still commit for the partition. The member does
+// not fence its own shared ID, so it must not claim the partition again until then. CheckDecided does not block, and is safe for
+// concurrent use.
+func (s *SharedCommitter) CheckDecided(partition int32) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if slices.Contains(s.mu.undecided, partition) {
+		return errUndecided
+	}
+	return nil
 }
 
 // replaceProducer ends a failed session; the next session ends its open transaction. Below

@@ -47,9 +47,9 @@ type attemptResult struct {
 	rejected      map[*Write]error // writes that can never succeed; not empty if the outcome is recordsRejected
 	survivedFence *FenceInfo       // set if a generation was rejected and the attempt continued in the next
 
-	// Evidence for resolver.resolve, in case EndTxn fails.
-	probeRecord      *kgo.Record // last snapshot produced, or last output if there is no snapshot
-	offsetUnreliable bool        // offsetTrust was suspended when the attempt began
+	// probeRecord is the evidence for resolver.resolve, in case EndTxn fails. It is the last snapshot produced, or the last
+	// output if there is no snapshot.
+	probeRecord *kgo.Record
 }
 
 // attempt runs one transaction: it commits the offsets, produces the batch's records and sends
@@ -62,7 +62,6 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	g.noteFirstRecords(batch)
 	a.endsOutage = g.wouldEndOutage(batch)
 	batch, position := g.appendPosition(batch)
-	a.offsetUnreliable = g.offsetTrust.isSuspended()
 
 	member, ok := g.fence.liveMember(&a)
 	if !ok {

@@ -94,8 +94,8 @@ func (o *Ownership) txn() commit.Txn {
 		CommitOffsetsWhile: func(ctx context.Context, member wire.Member, commits []wire.Commit, produce func()) error {
 			return o.producer().CommitOffsetsWhile(ctx, member, o.offsetsByInput(commits), produce)
 		},
-		LastCommit: func(ctx context.Context, member wire.Member) (wire.Commit, error) {
-			return o.producer().LastCommit(ctx, member.Group, o.Inputs.Primary.Topic.Topic, o.ID)
+		LastCommits: func(ctx context.Context, member wire.Member) ([]wire.Commit, error) {
+			return o.producer().LastCommits(ctx, member.Group, o.Topics.All(), o.ID)
 		},
 		Produce: func(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error {
 			return o.producer().Produce(ctx, records, isolateRecords)
@@ -143,7 +143,7 @@ func (o *Ownership) replaceProducer(ctx context.Context, reason error, onRenewed
 
 // recordStatus looks up whether a produced record was committed.
 func (o *Ownership) recordStatus(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
-	status, err := cursor.New(o.Topics.Reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).TxnStatus(ctx, r.Offset)
+	status, err := cursor.New(o.Topics.Reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).TxnStatus(ctx, r)
 	if err != nil || status != cursor.Open {
 		return status, err
 	}

@@ -2,16 +2,20 @@ package blackbox
 
 import (
 	"context"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -49,26 +53,33 @@ func deposeCoordinator(w *kit.Env, cluster *kfake.Cluster, unaware time.Duration
 	})
 	answerAsFormer(kmsg.OffsetFetch, func(r kmsg.Request) kmsg.Response {
 		staleResponses.Add(1)
-		asked := r.(*kmsg.OffsetFetchRequest).Groups[0].Topics[0]
-		partition := kmsg.OffsetFetchResponseGroupTopicPartition{Offset: last.Offset, LeaderEpoch: last.Epoch, Metadata: &last.Metadata}
-		topic := kmsg.OffsetFetchResponseGroupTopic{Topic: asked.Topic, TopicID: asked.TopicID}
-		topic.Partitions = append(topic.Partitions, partition)
-		resp := r.ResponseKind().(*kmsg.OffsetFetchResponse)
-		resp.Groups = []kmsg.OffsetFetchResponseGroup{{Group: w.Group, Topics: []kmsg.OffsetFetchResponseGroupTopic{topic}}}
-		return resp
+		return offsetResponse(r, last)
 	})
 	return staleResponses
+}
+
+// offsetResponse answers an OffsetFetch for partition 0 of one topic.
+func offsetResponse(r kmsg.Request, commit wire.Commit) kmsg.Response {
+	asked := r.(*kmsg.OffsetFetchRequest).Groups[0]
+	partition := kmsg.OffsetFetchResponseGroupTopicPartition{Offset: commit.Offset, LeaderEpoch: commit.Epoch, Metadata: &commit.Metadata}
+	topic := kmsg.OffsetFetchResponseGroupTopic{Topic: asked.Topics[0].Topic, TopicID: asked.Topics[0].TopicID}
+	topic.Partitions = append(topic.Partitions, partition)
+
+	resp := r.ResponseKind().(*kmsg.OffsetFetchResponse)
+	resp.Groups = []kmsg.OffsetFetchResponseGroup{{Group: asked.Group, Topics: []kmsg.OffsetFetchResponseGroupTopic{topic}}}
+	return resp
 }
 
 // startCopying starts a service without state, which cannot recognize a repeated record. It returns once the record "a" is copied.
 func startCopying(w *kit.Env, n *kit.Network, opts ...persistence.Option) *persistence.Module {
 	w.CreateTopic("copies", 1, nil)
-	module, err := persistence.New(append(opts,
+	module, err := persistence.New(append([]persistence.Option{
 		persistence.Kafka(w.Opts...),
 		persistence.Kafka(n.Opt(), kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(w.Input)),
 		persistence.Stateless(),
 		persistence.TransactionalIDPrefix(w.Prefix),
-		persistence.Logger(w.LogRecorder().Logger()))...)
+		persistence.Logger(w.LogRecorder().Logger()),
+	}, opts...)...)
 	require.NoError(w, err)
 
 	ctx, stop := context.WithCancel(w.Ctx)
@@ -134,15 +145,184 @@ func TestAFormerCoordinatorDoesNotMakeATakeoverRepeatRecords(t *testing.T) {
 		trace := persistence.Trace{TakenOver: func(i persistence.TakeoverInfo) { takeovers <- i.Resume }}
 		module := startCopying(w, w.NewNetwork(), eagerRebalances, persistence.WithTrace(trace))
 		kit.Await(t, takeovers)
-		staleResponses := deposeCoordinator(w, cluster, 20*time.Second)
+		staleResponses := deposeCoordinator(w, cluster, 2*time.Minute) // longer than a takeover may be fenced
 		awaitCopied(w, "b")
 
 		module.Client().ForceRebalance()
+		time.Sleep(2 * time.Minute)
 		resume := kit.Await(t, takeovers)
 		awaitCopied(w, "c")
 
 		requireCopies(w, "a", "b", "c")
 		require.EqualValues(t, 2, resume)
 		require.Positive(t, staleResponses.Load())
+	})
+}
+
+// The paused broker may have led the output's partition too, and then has no such offset.
+func TestAnUnreadableOutputDoesNotMakeATransactionRepeat(t *testing.T) {
+	for _, code := range []*kerr.Error{kerr.OffsetOutOfRange, kerr.TopicAuthorizationFailed} {
+		t.Run(code.Message, func(t *testing.T) {
+			faketest.Bubble(t, func(t *testing.T) {
+				backend, cluster := kit.Virtual(t)
+				w := kit.NewEnv(t, backend, 1)
+				n := w.NewNetwork()
+				startCopying(w, n)
+				deposeCoordinator(w, cluster, 45*time.Second) // longer than EndTxn is repeated
+				awaitCopied(w, "b")
+
+				reads := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: "copies", Err: code, Count: -1})
+				lost := n.All(kmsg.EndTxn, kit.LoseReply)
+				w.Produce(0, "c")
+				require.NoError(t, reads.Wait(w.Ctx, 1))
+				lost.Release()
+				awaitCopied(w, "d")
+				reads.Remove()
+
+				requireCopies(w, "a", "b", "c", "d")
+			})
+		})
+	}
+}
+
+// A member does not fence its own shared producer, whose offsets a former coordinator does not know to be pending.
+func TestATakeoverWaitsForTheMembersUndecidedSharedTransaction(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, cluster := kit.Virtual(t)
+		w := kit.NewEnv(t, backend, 1)
+		n := w.NewNetwork()
+		cluster.ControlKey(kmsg.InitProducerID.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			r.(*kmsg.InitProducerIDRequest).TransactionTimeoutMillis = 60_000 // Kafka aborts some time after the timeout
+			return nil, nil, false
+		})
+		startCopying(w, n, persistence.SharedTransactions(persistence.ShareAlways), persistence.TransactionTimeout(4*time.Second))
+		awaitCopied(w, "b")
+		metadata, _ := format.ParseMetadata(w.Committed(0).Metadata)
+		require.NotEmpty(t, metadata.Shared)
+		deposeCoordinator(w, cluster, 25*time.Second)
+
+		lateEnd := n.AllThat(kmsg.EndTxn, kit.Delay, func(r kmsg.Request) bool {
+			return strings.Contains(r.(*kmsg.EndTxnRequest).TransactionalID, metadata.Shared)
+		})
+		lostInits := n.AllThat(kmsg.InitProducerID, kit.LoseRequest, func(r kmsg.Request) bool {
+			return strings.Contains(*r.(*kmsg.InitProducerIDRequest).TransactionalID, metadata.Shared)
+		})
+		w.Produce(0, "c")
+		lateEnd.Await()
+		time.Sleep(20 * time.Second) // the write times out, and the member takes the partition over again
+
+		lateEnd.Deliver()
+		lateEnd.Release()
+		lostInits.Release()
+		awaitCopied(w, "d")
+
+		requireCopies(w, "a", "b", "c", "d")
+	})
+}
+
+func TestAnOutdatedCommitOfASecondaryInputDoesNotMakeATakeoverRepeatRecords(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, cluster := kit.Virtual(t)
+		w := kit.NewEnv(t, backend, 1)
+		secondary := w.Copy()
+		secondary.Input = w.Input + "-secondary"
+		w.CreateTopic(secondary.Input, 1, nil)
+		module := startCopying(w, w.NewNetwork(), eagerRebalances, persistence.Kafka(kgo.ConsumeTopics(w.Input, secondary.Input)))
+		outdated := secondary.Committed(0)
+		awaitCopied(secondary, "b")
+
+		secondaryID := w.Topic(secondary.Input).ID
+		var wasAsked atomic.Bool
+		cluster.ControlKey(kmsg.OffsetFetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			asked := r.(*kmsg.OffsetFetchRequest).Groups[0].Topics
+			if len(asked) != 1 || asked[0].TopicID != secondaryID {
+				return nil, nil, false
+			}
+			wasAsked.Store(true)
+			return offsetResponse(r, outdated), nil, true
+		})
+		module.Client().ForceRebalance()
+		w.Eventually("the takeover has read the outdated commit", wasAsked.Load)
+		awaitCopied(secondary, "c")
+
+		requireCopies(w, "a", "b", "c")
+	})
+}
+
+// The output's log has lost an acknowledged record, and another producer has reused its offset.
+func TestAnotherProducersRecordDoesNotProveThatATransactionCommitted(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, cluster := kit.Virtual(t)
+		w := kit.NewEnv(t, backend, 1)
+		n := w.NewNetwork()
+		startCopying(w, n)
+		other := &kgo.Record{Topic: "copies", Value: []byte("other")}
+		require.NoError(t, w.Client().ProduceSync(w.Ctx, other).FirstErr())
+
+		cluster.ControlKey(kmsg.Produce.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			request := r.(*kmsg.ProduceRequest)
+			if request.TransactionID == nil {
+				return nil, nil, false
+			}
+			topic := kmsg.ProduceResponseTopic{Topic: request.Topics[0].Topic, TopicID: request.Topics[0].TopicID}
+			topic.Partitions = []kmsg.ProduceResponseTopicPartition{{BaseOffset: other.Offset}}
+			resp := r.ResponseKind().(*kmsg.ProduceResponse)
+			resp.Topics = append(resp.Topics, topic)
+			return resp, nil, true
+		})
+		lost := n.All(kmsg.EndTxn, kit.LoseRequest)
+		mark := n.Mark()
+		w.Produce(0, "b")
+		w.Eventually("the member looks the outcome up", func() bool { return n.Count(mark, kmsg.OffsetFetch) > 0 })
+		lost.Release()
+		awaitCopied(w, "c")
+
+		requireCopies(w, "a", "other", "b", "c")
+	})
+}
+
+// The test plays a previous owner that has a valid generation. Between the takeover's fence and its next lookup, that owner begins
+// another shared session, and makes the commit that admits the partition to it.
+func TestATakeoverFencesASharedSessionThatBeganDuringIt(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, _ := kit.Virtual(t)
+		w := kit.NewEnv(t, backend, 1)
+		n := w.NewNetwork()
+		module := startCopying(w, n, eagerRebalances, persistence.SharedTransactions(persistence.ShareNever))
+		metadata, _ := format.ParseMetadata(w.Committed(0).Metadata)
+		metadata.Owner = "previous"
+		metadata.Shared = "previous"
+		sharedID := format.SharedTransactionalID(w.Prefix, metadata.Shared)
+		ownID := format.TransactionalID(w.Prefix, 0)
+
+		initProducer := func(id string) wire.Producer {
+			p, err := wire.InitProducerID(w.Ctx, w.Admin, id, time.Minute)
+			require.NoError(t, err)
+			return p
+		}
+		commit := func(p wire.Producer, transaction string) error {
+			member := wire.Member{Group: w.Group}
+			member.ID, member.Generation = module.Client().GroupMetadata()
+			metadata.Transaction = transaction
+			offsets := wire.Offsets{Topic: w.Topic(w.Input), Partitions: map[int32]wire.Commit{0: {Offset: 1, Metadata: metadata.String()}}}
+			if err := wire.TxnOffsetCommit(w.Ctx, w.Admin, p, member, []wire.Offsets{offsets}); err != nil {
+				return err
+			}
+			_, err := wire.EndTxn(w.Ctx, w.Admin, p, true)
+			return err
+		}
+		require.NoError(t, commit(initProducer(ownID), "x"))
+
+		fence := n.NextThat(kmsg.InitProducerID, kit.HoldReply, func(r kmsg.Request) bool {
+			return *r.(*kmsg.InitProducerIDRequest).TransactionalID == sharedID
+		})
+		module.Client().ForceRebalance()
+		fence.Await()
+		session := initProducer(sharedID)
+		require.NoError(t, commit(initProducer(ownID), "y"))
+		fence.Release()
+		awaitCopied(w, "b")
+
+		require.ErrorIs(t, commit(session, "z"), kerr.ProducerFenced)
 	})
 }
