@@ -21,7 +21,7 @@ import (
 )
 
 // A seed repeats the faults but not their timing, so a failed run cannot be repeated. Each run therefore writes
-// these files to a temporary folder, which is removed only if the run passes:
+// these files to a temporary folder, which a failed run keeps:
 //
 //	run.log        the faults
 //	member-N.log   a member's log, from level INFO on

@@ -147,19 +147,22 @@ func report(ctx context.Context, cfg config, cluster *kafkatest.Cluster, stdout 
 	}
 
 	res, err := soak(ctx, cfg, cluster, evidenceDir, logf)
-	if err == nil && res.ok() {
+	hasPassed := err == nil && res.ok()
+	if hasPassed || !cfg.fence { // without the fence, a failure is expected
 		os.RemoveAll(evidenceDir)
-		fmt.Fprintln(stdout, res)
-		return 0
+	} else {
+		logf("the members' logs and the records are kept in %s", evidenceDir)
 	}
 
-	logf("the members' logs and the records are kept in %s", evidenceDir)
 	if err != nil {
 		fmt.Fprintln(stdout, "failed:", err)
-	} else {
-		fmt.Fprintln(stdout, res)
+		return 1
 	}
-	return 1
+	fmt.Fprintln(stdout, res)
+	if !hasPassed {
+		return 1
+	}
+	return 0
 }
 
 // soak runs the test. An error means that it could not finish; violations are in the result.
