@@ -264,7 +264,7 @@ func (g *GroupCommit) resolveOrPostpone(ctx context.Context, result *batchResult
 	g.unresolved = &a
 	g.Broker.EndIfCoordinatorLost(start)
 	ended := g.Broker.CheckOwned()
-	result.isOutage = ended == nil && errdefs.IsTransient(a.err) // the next takeover recovers whatever has committed
+	result.isOutage = ended == nil && !errdefs.IsNonRetriable(a.err) // the next takeover recovers whatever has committed
 	resolved.err = errdefs.WithCause(resolved.err, ended)
 	return resolved
 }
@@ -291,6 +291,9 @@ func (g *GroupCommit) resolvePrevious(ctx context.Context, deadline time.Time) e
 // resolveOutcome updates the ownership's state as after any other commit.
 func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadline time.Time) attemptResult {
 	a = g.resolver.resolve(ctx, a, deadline)
+	if a.outcome != outcomeUnknown && a.session != nil {
+		g.Shared.markDecided(g.Partition)
+	}
 	if a.outcome == committed {
 		g.onCommitted(a)
 	}

@@ -64,7 +64,7 @@ type SharedCommitter struct {
 		sync.Mutex
 		session             *producerSession    // nil while there is no usable producer
 		txnMayBeOpen        bool                // the previous session may have left a transaction open
-		undecided           []int32             // the partitions of that transaction, if it may still commit
+		undecided           []int32             // the partitions for which that transaction may still commit
 		gate                chan struct{}       // closed when the next transaction starts to accept participants
 		atGate              int                 // number of partitions waiting for gate
 		waiting             []*participant      // participants queued for the next transaction
@@ -361,6 +361,13 @@ func (s *SharedCommitter) markUndecided(joined participants) {
 	}
 }
 
+// markDecided notes that a partition has learned the outcome of its last shared transaction.
+func (s *SharedCommitter) markDecided(partition int32) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mu.undecided = slices.DeleteFunc(s.mu.undecided, func(id int32) bool { return id == partition })
+}
+
 // CheckDecided returns a transient error while a failed shared transaction could still commit for the partition. The member does
 // not fence its own shared ID, so it must not claim the partition again until then. CheckDecided does not block, and is safe for
 // concurrent use.
@@ -393,6 +400,9 @@ func (s *SharedCommitter) replaceProducer(ctx context.Context, session *producer
 	bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), SharedTimeout)
 	defer cancel()
 	s.beginSession(bounded)
+	if s.currentSession() == nil {
+		wait.Notify(s.wake) // Run must keep trying, because takeovers may be waiting in CheckDecided
+	}
 }
 
 // opaqueSharedError keeps the text of a shared producer's error but does not wrap it, so that

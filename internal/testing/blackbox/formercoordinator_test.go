@@ -2,7 +2,7 @@ package blackbox
 
 import (
 	"context"
-	"strings"
+	"fmt"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -185,6 +185,17 @@ func TestAnUnreadableOutputDoesNotMakeATransactionRepeat(t *testing.T) {
 	}
 }
 
+// failSharedID applies an action to each EndTxn of the shared ID that the last commit names, and loses each InitProducerID of that ID.
+func failSharedID(w *kit.Env, n *kit.Network, onEnd kit.Action) (ends, inits *kit.Fault) {
+	metadata, _ := format.ParseMetadata(w.Committed(0).Metadata)
+	require.NotEmpty(w, metadata.Shared)
+	id := format.SharedTransactionalID(w.Prefix, metadata.Shared)
+
+	ends = n.AllThat(kmsg.EndTxn, onEnd, func(r kmsg.Request) bool { return r.(*kmsg.EndTxnRequest).TransactionalID == id })
+	inits = n.AllThat(kmsg.InitProducerID, kit.LoseRequest, func(r kmsg.Request) bool { return *r.(*kmsg.InitProducerIDRequest).TransactionalID == id })
+	return ends, inits
+}
+
 // A member does not fence its own shared producer, whose offsets a former coordinator does not know to be pending.
 func TestATakeoverWaitsForTheMembersUndecidedSharedTransaction(t *testing.T) {
 	faketest.Bubble(t, func(t *testing.T) {
@@ -197,16 +208,9 @@ func TestATakeoverWaitsForTheMembersUndecidedSharedTransaction(t *testing.T) {
 		})
 		startCopying(w, n, persistence.SharedTransactions(persistence.ShareAlways), persistence.TransactionTimeout(4*time.Second))
 		awaitCopied(w, "b")
-		metadata, _ := format.ParseMetadata(w.Committed(0).Metadata)
-		require.NotEmpty(t, metadata.Shared)
 		deposeCoordinator(w, cluster, 25*time.Second)
 
-		lateEnd := n.AllThat(kmsg.EndTxn, kit.Delay, func(r kmsg.Request) bool {
-			return strings.Contains(r.(*kmsg.EndTxnRequest).TransactionalID, metadata.Shared)
-		})
-		lostInits := n.AllThat(kmsg.InitProducerID, kit.LoseRequest, func(r kmsg.Request) bool {
-			return strings.Contains(*r.(*kmsg.InitProducerIDRequest).TransactionalID, metadata.Shared)
-		})
+		lateEnd, lostInits := failSharedID(w, n, kit.Delay)
 		w.Produce(0, "c")
 		lateEnd.Await()
 		time.Sleep(20 * time.Second) // the write times out, and the member takes the partition over again
@@ -324,5 +328,72 @@ func TestATakeoverFencesASharedSessionThatBeganDuringIt(t *testing.T) {
 		awaitCopied(w, "b")
 
 		require.ErrorIs(t, commit(session, "z"), kerr.ProducerFenced)
+	})
+}
+
+// The takeover waits for the next shared session, so no commit is left that would start one.
+func TestAMemberResumesAfterAnOutageThatBeganAtASharedEndTxn(t *testing.T) {
+	for _, version := range []int{0, 2} {
+		t.Run(fmt.Sprint("transaction.version ", version), func(t *testing.T) {
+			faketest.Bubble(t, func(t *testing.T) {
+				backend, _ := kit.Virtual(t)
+				if version < 2 {
+					backend.LowerTransactionVersion(t, version)
+				}
+				w := kit.NewEnv(t, backend, 1)
+				n := w.NewNetwork()
+				startCopying(w, n, persistence.SharedTransactions(persistence.ShareAlways))
+				awaitCopied(w, "b")
+
+				lostEnds := n.All(kmsg.EndTxn, kit.LoseRequest)
+				n.All(kmsg.InitProducerID, kit.LoseRequest)
+				w.Produce(0, "c")
+				lostEnds.Await()
+				n.All(kmsg.OffsetFetch, kit.LoseRequest)
+				time.Sleep(2 * time.Minute) // the outage
+				n.Heal()
+				awaitCopied(w, "d")
+
+				requireCopies(w, "a", "b", "c", "d")
+			})
+		})
+	}
+}
+
+func TestATakeoverDoesNotWaitForASharedTransactionWhoseOutcomeIsKnown(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, _ := kit.Virtual(t)
+		w := kit.NewEnv(t, backend, 1)
+		n := w.NewNetwork()
+		module := startCopying(w, n, eagerRebalances, persistence.SharedTransactions(persistence.ShareAlways))
+		awaitCopied(w, "b")
+		failSharedID(w, n, kit.LoseReply)
+		awaitCopied(w, "c")
+		awaitCopied(w, "d") // on the partition's own producer
+
+		mark := n.Mark()
+		module.Client().ForceRebalance()
+		w.Eventually("the group has rebalanced", func() bool { return n.Count(mark, kmsg.SyncGroup) > 0 })
+		awaitCopied(w, "e")
+
+		requireCopies(w, "a", "b", "c", "d", "e")
+	})
+}
+
+// The outcome stays unknown, so the member takes the partition over again.
+func TestAServiceThatCannotReadItsOutputOutlivesAFailedEndTxn(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		backend, cluster := kit.Virtual(t)
+		w := kit.NewEnv(t, backend, 1)
+		n := w.NewNetwork()
+		startCopying(w, n)
+
+		reads := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: "copies", Err: kerr.TopicAuthorizationFailed, Count: -1})
+		n.Next(kmsg.EndTxn, kit.LoseRequest).NonRetriable()
+		awaitCopied(w, "b")
+		require.Positive(t, reads.Hits())
+		reads.Remove()
+
+		requireCopies(w, "a", "b")
 	})
 }
