@@ -167,6 +167,7 @@ func (t *takeover) setFence(cfg *commit.Config) {
 	// A commit that neither has this owner ID nor is the inherited one shows that another owner has taken over.
 	cfg.Owner = newOwnerID()
 	cfg.Inherited = t.lastCommit
+	cfg.InheritedSecondary = t.secondaryCommits
 	cfg.Member = t.member
 
 	cfg.EndOwnership = t.ownership.OnFenced

@@ -55,6 +55,8 @@ type takeover struct {
 	member     wire.Member // member ID and generation, read before lastCommit was fetched
 	lastCommit wire.Commit // the primary input's last commit before this takeover
 
+	secondaryCommits []wire.Commit // like lastCommit, for the other inputs
+
 	position       string // the commit metadata in the position record, if makePlan has read one
 	hasCollections bool   // makePlan has read the snapshots, and found records of collections that stay
 
@@ -75,6 +77,11 @@ func (p *Partition) takeOver() error {
 	if p.m.positionLoader != nil { // RunFrom
 		plan, err = t.loadPlan(&facts)
 	} else {
+		plan, err = t.makePlan(facts)
+	}
+	if errors.Is(err, errLostCommit) {
+		t.log.Warn("the group's offset is behind the step's last committed transaction; resuming from the position record", "offset", facts.Committed.Offset)
+		facts = facts.WithoutCommits()
 		plan, err = t.makePlan(facts)
 	}
 	if err != nil {
@@ -126,6 +133,9 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	})
 	if err != nil {
 		return facts, err
+	}
+	for _, input := range facts.Secondary {
+		t.secondaryCommits = append(t.secondaryCommits, input.Committed)
 	}
 
 	// If the input can grow, the previous owner may have reached its stream time with more partitions than this member knows.
@@ -185,8 +195,10 @@ func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
 	return errors.Join(errors.New("the snapshot topic lacks the marker of the last transaction"), t.m.producers.Guard.Err(t.id))
 }
 
+var errLostCommit = errors.New("the group has lost the offsets of a committed transaction")
+
 // makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
-// to delete.
+// to delete. It returns errLostCommit if the plan must be made without the group's commits.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	facts.SkipsFinished = t.tracker.Kind.Settings().UsesProgressLists
 	facts.ResumesAfterReset = t.resumesAfterReset()
@@ -194,6 +206,9 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	plan, err := t.decideWithScans(&facts)
 	if err != nil {
 		return reconcile.Plan{}, err
+	}
+	if plan.TrustsCommits() && facts.HasLostCommit() {
+		return reconcile.Plan{}, errLostCommit
 	}
 	t.tombstones = facts.Tombstones
 
@@ -437,7 +452,7 @@ func (t *takeover) applyPlan(facts reconcile.Facts, plan reconcile.Plan) error {
 	cfg := t.commitConfig(facts)
 	cfg.InputsFrom = facts.InputsFrom(plan)
 	t.setFence(&cfg)
-	previous := t.inheritMetadata(&cfg, plan)
+	previous := t.inheritMetadata(&cfg, facts, plan)
 	t.inheritProgress(&cfg, facts, previous, plan)
 	if err := t.beginBounded(&cfg, previous, plan); err != nil {
 		return fmt.Errorf("persistence: taking over %v: %w", t, err)
@@ -657,9 +672,6 @@ func (t *takeover) commitConfig(facts reconcile.Facts) commit.Config {
 		Rebuild:                len(t.rebuildKeys) > 0,
 	}
 
-	for _, input := range facts.Secondary {
-		cfg.InheritedSecondary = append(cfg.InheritedSecondary, input.Committed)
-	}
 	if facts.Growth.To > 0 {
 		t.guardAgainstGrowth(&cfg, facts)
 	}
@@ -708,8 +720,8 @@ func (t *takeover) guardAgainstGrowth(cfg *commit.Config, facts reconcile.Facts)
 // inheritMetadata returns the previous owner's commit metadata. Each commit replaces the metadata, so the
 // fields that must outlive an ownership are carried over to cfg and the partition. If the group's commit has no
 // metadata, as after the offset has expired, the metadata in the position record is used.
-func (t *takeover) inheritMetadata(cfg *commit.Config, plan reconcile.Plan) format.Metadata {
-	previous, hasState := format.ParseMetadata(t.lastCommit.Metadata)
+func (t *takeover) inheritMetadata(cfg *commit.Config, facts reconcile.Facts, plan reconcile.Plan) format.Metadata {
+	previous, hasState := format.ParseMetadata(facts.Committed.Metadata)
 	if !hasState && t.position != "" {
 		previous, hasState = format.ParseMetadata(t.position)
 	}

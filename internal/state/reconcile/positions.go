@@ -6,6 +6,8 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 // PositionRules describes a service that ends each transaction with a position record, as the steps of a job do.
@@ -27,6 +29,35 @@ func (f *Facts) Position() string {
 		return ""
 	}
 	return f.Scanned.Position
+}
+
+// HasLostCommit reports whether a step without state has committed a transaction after the group's last commit. Kafka can commit
+// the records and lose the offsets, for example if it skips a marker. The step could not recognize the events of a replay.
+// The result is false unless Decide has asked for the Tail, as it does if events and records follow the commit.
+func (f *Facts) HasLostCommit() bool {
+	if f.Positions == nil || !f.Positions.HasNoState || f.Tail == nil {
+		return false
+	}
+
+	for i, in := range f.Inputs() {
+		stored := f.Tail.Input(i, in.Input)
+		isSameTopic := !format.TopicIDsDiffer(stored.ID, in.InputID)
+		if isSameTopic && stored.Committable > in.Committed.Offset {
+			return true
+		}
+	}
+	return false
+}
+
+// WithoutCommits returns the facts as they would be if the group's offsets had expired, so that the position record replaces them.
+func (f Facts) WithoutCommits() Facts {
+	none := wire.Commit{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}
+	f.Committed = none
+	f.Secondary = slices.Clone(f.Secondary)
+	for i := range f.Secondary {
+		f.Secondary[i].Committed = none
+	}
+	return f
 }
 
 // HadJobFormat2 reports whether the last commit or the position has format.Metadata.JobFormat2.

@@ -35,6 +35,37 @@ func TestASourceWithOnlyOutputsSurvivesExpiredOffsets(t *testing.T) {
 	}
 }
 
+// Kafka can commit a transaction's records and lose its offsets, for example if it skips the marker in __consumer_offsets.
+func TestASourceRepeatsNothingIfItsLastOffsetCommitIsLost(t *testing.T) {
+	for name, c := range map[string]struct {
+		job  func() *stream.Job
+		want []string
+	}{
+		"an output": {streamtest.CopyJob, []string{"a", "b", "c"}},
+		"a link":    {func() *stream.Job { return streamtest.VisitJob(stream.Config{}, "sum") }, []string{"sum a 1", "sum b 1", "sum c 1"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+				process := func(visit string, results int) {
+					m := s.StartJob(c.job())
+					s.Send("visits", 0, 0, visit)
+					s.Expect(c.want[:results]...)
+					m.Stop()
+				}
+				process("a", 1)
+				earlier, err := s.Kadm.FetchOffsets(s.Ctx, "j.source-visits")
+				require.NoError(s, err)
+				process("b", 2)
+
+				require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, "j.source-visits", earlier.Offsets()))
+				process("c", 3)
+
+				require.Contains(s, s.Logged(), "resuming from the position record")
+			})
+		})
+	}
+}
+
 // Neither the late event nor the watermarks change a state.
 func TestExpiredOffsetsKeepTheTimeAndRepeatNoLateRecord(t *testing.T) {
 	tier.Long(t)
