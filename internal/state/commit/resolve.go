@@ -52,10 +52,9 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 
 		status := cursor.Open
 		stable, err := r.cfg.Broker.StableCommit(ctx)
-		mayBeOpen := errors.Is(err, kerr.UnstableOffsetCommit)
 		if err == nil {
 			last = stable
-			mayBeOpen = r.cfg.IsLastCommitter(last) // a former coordinator does not know that the offsets are pending
+			a.lacksOnlyProof = r.cfg.IsLastCommitter(last)
 			status, err = r.lookUpStatus(ctx, a, last)
 		}
 		switch status {
@@ -69,6 +68,7 @@ func (r *resolver) resolve(ctx context.Context, a attemptResult, deadline time.T
 
 		// Replacing the producer forces an open transaction to end. If the producer was already replaced or was
 		// fenced, a pending commit is another producer's and will end soon.
+		mayBeOpen := errors.Is(err, kerr.UnstableOffsetCommit) || a.lacksOnlyProof // a former coordinator sees no pending offsets
 		needsNewProducer := r.producer.replaceReason != nil && !errdefs.IsProducerFenced(a.err)
 		if mayBeOpen && needsNewProducer {
 			err = r.producer.replace(ctx)

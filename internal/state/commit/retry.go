@@ -264,7 +264,8 @@ func (g *GroupCommit) resolveOrPostpone(ctx context.Context, result *batchResult
 	g.unresolved = &a
 	g.Broker.EndIfCoordinatorLost(start)
 	ended := g.Broker.CheckOwned()
-	result.isOutage = ended == nil && !errdefs.IsNonRetriable(a.err) // the next takeover recovers whatever has committed
+	needsTakeover := errdefs.IsTransient(a.err) || resolved.lacksOnlyProof
+	result.isOutage = ended == nil && needsTakeover // the next takeover recovers whatever has committed
 	resolved.err = errdefs.WithCause(resolved.err, ended)
 	return resolved
 }

@@ -50,6 +50,8 @@ type attemptResult struct {
 	// probeRecord is the evidence for resolver.resolve, in case EndTxn fails. It is the last snapshot produced, or the last
 	// output if there is no snapshot.
 	probeRecord *kgo.Record
+	// lacksOnlyProof is set if the group's last commit suggests an abort, but the log has not confirmed it.
+	lacksOnlyProof bool
 }
 
 // attempt runs one transaction: it commits the offsets, produces the batch's records and sends

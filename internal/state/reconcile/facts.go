@@ -32,6 +32,8 @@ type Facts struct {
 	// EndsWithoutRecord is set if the last offset of the snapshot log has been read, and holds no committed record.
 	EndsWithoutRecord bool
 
+	ignoresCommits bool // see WithoutCommits
+
 	Growth Growth // zero for a job's step, and without state
 
 	InputFacts // the primary input
@@ -183,6 +185,13 @@ func (f *Facts) newCheck(index int, in InputFacts) *inputCheck {
 	summary := cmp.Or(f.Scanned, &snapshotlog.EmptySummary)
 	stored := summary.Input(index, in.Input)
 	meta, byLibrary := format.ParseMetadata(in.Committed.Metadata)
+
+	// The position replaces a missing offset. The highest offset would skip the rest of a rewind.
+	position := summary.PositionOffset(index, in.Input)
+	mayBeRewound := f.hasOnlyPositions() && !f.Positions.WritesLinks
+	if mayBeRewound && in.Committed.Offset < 0 && position >= 0 {
+		stored.Committable = position
+	}
 
 	return &inputCheck{
 		Agreement: Agreement{

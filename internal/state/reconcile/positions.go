@@ -1,6 +1,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -33,25 +34,36 @@ func (f *Facts) Position() string {
 
 // HasLostCommit reports whether a step without state has committed a transaction after the group's last commit. Kafka can commit
 // the records and lose the offsets, for example if it skips a marker. The step could not recognize the events of a replay.
-// The result is false unless Decide has asked for the Tail, as it does if events and records follow the commit.
+// Decide asks for the Tail or a scan if events and records follow the commit. Without either, the result is false.
 func (f *Facts) HasLostCommit() bool {
-	if f.Positions == nil || !f.Positions.HasNoState || f.Tail == nil {
+	summary := cmp.Or(f.Scanned, f.Tail)
+	if !f.hasOnlyPositions() || summary == nil {
+		return false
+	}
+
+	// A tool can move an offset back and keep its metadata, which then still records the position's end of the log.
+	commit, byLibrary := format.ParseMetadata(f.Committed.Metadata)
+	position, _ := format.ParseMetadata(summary.Position)
+	if !byLibrary || position.End <= commit.End {
 		return false
 	}
 
 	for i, in := range f.Inputs() {
-		stored := f.Tail.Input(i, in.Input)
-		isSameTopic := !format.TopicIDsDiffer(stored.ID, in.InputID)
-		if isSameTopic && stored.Committable > in.Committed.Offset {
+		isSameTopic := !format.TopicIDsDiffer(summary.Input(i, in.Input).ID, in.InputID)
+		if isSameTopic && summary.PositionOffset(i, in.Input) > in.Committed.Offset {
 			return true
 		}
 	}
 	return false
 }
 
+func (f *Facts) hasOnlyPositions() bool { return f.Positions != nil && f.Positions.HasNoState }
+
 // WithoutCommits returns the facts as they would be if the group's offsets had expired, so that the position record replaces them.
+// The choice for OffsetMissing does not apply, because the operator has made it for another situation.
 func (f Facts) WithoutCommits() Facts {
 	none := wire.Commit{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}
+	f.ignoresCommits = true
 	f.Committed = none
 	f.Secondary = slices.Clone(f.Secondary)
 	for i := range f.Secondary {

@@ -5,35 +5,41 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 )
 
 func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
+	endingAt := func(end int64) string { return format.Metadata{End: end}.String() }
 	for name, c := range map[string]struct {
 		change func(*Facts)
 		isLost bool
 	}{
-		"the position is the commit's own": {func(*Facts) {}, false},
-		"the primary input is ahead":       {func(f *Facts) { f.Tail.Committable++ }, true},
-		"a secondary input is ahead":       {func(f *Facts) { f.Tail.Secondary["second"]++ }, true},
-		"the position is behind":           {func(f *Facts) { f.Tail.Committable-- }, false},
-		"only aborted records follow":      {func(f *Facts) { *f.Tail = snapshotlog.EmptySummary }, false},
+		"the position has the commit's offsets": {func(*Facts) {}, false},
+		"the primary input is ahead":            {func(f *Facts) { f.Tail.LastCommittable++ }, true},
+		"a secondary input is ahead":            {func(f *Facts) { f.Tail.NewestSecondary["second"]++ }, true},
+		"the position is behind":                {func(f *Facts) { f.Tail.LastCommittable-- }, false},
+		"only aborted records follow":           {func(f *Facts) { *f.Tail = snapshotlog.EmptySummary }, false},
 		"the position is of another topic": {func(f *Facts) {
-			f.Tail.Committable++
+			f.Tail.LastCommittable++
 			f.Tail.InputID = "other"
 		}, false},
+		"a tool has rewound the offset and kept its metadata": {func(f *Facts) {
+			f.Committed = wire.Commit{Offset: 0, Metadata: f.Tail.Position}
+		}, false},
+		"a tool has set the offset": {func(f *Facts) { f.Committed = wire.Commit{Offset: 0} }, false},
 		"the step has state": {func(f *Facts) {
-			f.Tail.Committable++
+			f.Tail.LastCommittable++
 			f.Positions.HasNoState = false
 		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := Facts{
 				Positions:  &PositionRules{HasNoState: true},
-				InputFacts: InputFacts{Input: "first", InputID: "id", Committed: wire.Commit{Offset: 40}},
+				InputFacts: InputFacts{Input: "first", InputID: "id", Committed: wire.Commit{Offset: 40, Metadata: endingAt(100)}},
 				Secondary:  []InputFacts{{Input: "second", Committed: wire.Commit{Offset: 7}}},
-				Tail:       &snapshotlog.Summary{Committable: 40, InputID: "id", Secondary: map[string]int64{"second": 7}},
+				Tail:       &snapshotlog.Summary{Position: endingAt(102), LastCommittable: 40, InputID: "id", NewestSecondary: map[string]int64{"second": 7}},
 			}
 			c.change(&f)
 

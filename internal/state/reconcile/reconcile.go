@@ -203,8 +203,11 @@ func IsSourceAbove(source, inputEnd int64) bool { return source > 0 && source >=
 // the snapshots.
 func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 	choice := r.choice(m)
-	if r.Positions != nil && r.Positions.HasNoState {
+	if r.hasOnlyPositions() {
 		choice = r.choiceWithoutState(m, r.choice)
+	}
+	if m == OffsetMissing && r.ignoresCommits {
+		choice = Resume
 	}
 	if m == OffsetBehind && r.ResumesAfterReset && c.isCoveredBySnapshots() {
 		choice = Resume

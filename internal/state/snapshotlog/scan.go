@@ -30,7 +30,8 @@ type Summary struct {
 	Position        string  `json:"-"` // the commit metadata in the last record, if that is a position record; set by Scan
 	Deleted         string  `json:"-"` // the format.DeletedHeader of the last record; set by Scan
 
-	Ticks format.TickClock `json:"-"` // that of the last record; set by Scan
+	Ticks           format.TickClock `json:"-"` // that of the last record; set by Scan
+	LastCommittable int64            `json:"-"` // the primary input's committable offset in the last record; set by Scan
 
 	// EndsInsideTransaction says that the log lacks the end of this library's last transaction, as a copy can; set by Scan.
 	EndsInsideTransaction bool `json:"-"`
@@ -65,6 +66,19 @@ func (s *Summary) Input(index int, topic string) StoredInput {
 		StreamTime:  s.Inputs.StreamTimes[topic],
 		ID:          s.Inputs.IDs[topic],
 	}
+}
+
+// PositionOffset returns an input's offset in the position record that ends a scan, or offsets.NoPosition. After a rewind, it
+// is below the highest committable offset. The arguments are those of Input.
+func (s *Summary) PositionOffset(index int, topic string) int64 {
+	at, isStored := s.LastCommittable, true
+	if index > 0 {
+		at, isStored = s.NewestSecondary[topic]
+	}
+	if s.Position == "" || !isStored {
+		return offsets.NoPosition
+	}
+	return at
 }
 
 // Clone returns a copy that later calls of Add do not change.
@@ -166,6 +180,7 @@ func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 		summary.Kinds.Add(rec)
 		summary.EndsInsideTransaction = summary.ContinuesTransaction(rec)
 		summary.Position = format.PositionOf(rec)
+		_, _, summary.LastCommittable = format.SplitHeaders(rec.Headers)
 		summary.Ticks = format.TicksOf(rec.Headers)
 		summary.Deleted = string(format.LastHeader(rec.Headers, format.DeletedHeader))
 		return nil

@@ -37,18 +37,24 @@ func TestASourceWithOnlyOutputsSurvivesExpiredOffsets(t *testing.T) {
 
 // Kafka can commit a transaction's records and lose its offsets, for example if it skips the marker in __consumer_offsets.
 func TestASourceRepeatsNothingIfItsLastOffsetCommitIsLost(t *testing.T) {
+	copies := []string{"a", "b", "c"}
 	for name, c := range map[string]struct {
-		job  func() *stream.Job
-		want []string
+		job    func() *stream.Job
+		option persistence.Option
+		want   []string
 	}{
-		"an output": {streamtest.CopyJob, []string{"a", "b", "c"}},
-		"a link":    {func() *stream.Job { return streamtest.VisitJob(stream.Config{}, "sum") }, []string{"sum a 1", "sum b 1", "sum c 1"}},
+		"an output": {streamtest.CopyJob, nil, copies},
+		"a link":    {func() *stream.Job { return streamtest.VisitJob(stream.Config{}, "sum") }, nil, []string{"sum a 1", "sum b 1", "sum c 1"}},
+
+		"OffsetMissing=Fail":    {streamtest.CopyJob, persistence.OnMismatch(persistence.OffsetMissing, persistence.Fail), copies},
+		"OffsetMissing=Rebuild": {streamtest.CopyJob, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild), copies},
+		"the whole log is read": {streamtest.CopyJob, persistence.OnMismatch(persistence.SourceAboveInput, persistence.Refuse), copies},
 	} {
 		t.Run(name, func(t *testing.T) {
 			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 				process := func(visit string, results int) {
-					m := s.StartJob(c.job())
 					s.Send("visits", 0, 0, visit)
+					m := s.StartJob(c.job(), c.option)
 					s.Expect(c.want[:results]...)
 					m.Stop()
 				}
@@ -64,6 +70,25 @@ func TestASourceRepeatsNothingIfItsLastOffsetCommitIsLost(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Until compaction, the state topic also has the higher positions from before the rewind.
+func TestARewindContinuesAfterItsOffsetHasExpired(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.Send("visits", 0, 0, "a", "b")
+		m := s.StartJob(streamtest.CopyJob())
+		s.Expect("a", "b")
+		m.Stop()
+
+		s.SetSourceOffset(0)
+		failing := stream.NewJob("j", stream.Config{})
+		stream.From(failing, "visits", stream.Source[string]{}).Filter(func(string) bool { panic("a bad deploy") }).To("out", nil, nil)
+		require.ErrorContains(s, s.StartJob(failing).Wait(), "a bad deploy")
+		s.ExpireOffsets("j.source-visits")
+
+		s.StartJob(streamtest.CopyJob())
+		s.Expect("a", "b", "a", "b")
+	})
 }
 
 // Neither the late event nor the watermarks change a state.
