@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -183,6 +184,19 @@ func TestTheBacklogOfWindowsIsCopiedAfterADoubling(t *testing.T) {
 	})
 }
 
+// partitionZeroFirst makes the other partitions wait until partition 0 is claimed, which resolves its mismatch. The failure of
+// another partition could otherwise end the member before that.
+func partitionZeroFirst() persistence.Option {
+	claimed := make(chan struct{})
+	markClaimed := sync.OnceFunc(func() { close(claimed) })
+	return persistence.WithTrace(persistence.Trace{TakenOver: func(info persistence.TakeoverInfo) {
+		if info.Partition == 0 {
+			markClaimed()
+		}
+		<-claimed
+	}})
+}
+
 func TestADrainForAMismatchStopsAtRecordsThatWereNotChecked(t *testing.T) {
 	crosses := keyWith(t, "crosses", map[int]int32{2: 0, 3: 1})
 	withTwoPartitions(t, countUnless(never), func(s *operatedService) {
@@ -194,7 +208,7 @@ func TestADrainForAMismatchStopsAtRecordsThatWereNotChecked(t *testing.T) {
 		s.visit(1, 0, crosses)
 
 		for range 2 { // a restart must not clear the refusal
-			require.ErrorContains(s, s.tryServing(refuseLocked), "has received records since fencectl repartition --drain")
+			require.ErrorContains(s, s.tryServing(refuseLocked, partitionZeroFirst()), "has received records since fencectl repartition --drain")
 		}
 		s.call(exitOK, s.repartitionCommand())
 		s.serve()
