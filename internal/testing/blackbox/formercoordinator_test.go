@@ -149,7 +149,7 @@ func TestAFormerCoordinatorDoesNotMakeATakeoverRepeatRecords(t *testing.T) {
 		awaitCopied(w, "b")
 
 		module.Client().ForceRebalance()
-		time.Sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute) // the takeover cannot succeed until the former coordinator learns of its successor
 		resume := kit.Await(t, takeovers)
 		awaitCopied(w, "c")
 
