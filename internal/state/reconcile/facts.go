@@ -188,8 +188,7 @@ func (f *Facts) newCheck(index int, in InputFacts) *inputCheck {
 
 	// The position replaces a missing offset. The highest offset would skip the rest of a rewind.
 	position := summary.PositionOffset(index, in.Input)
-	mayBeRewound := f.hasOnlyPositions() && !f.Positions.WritesLinks
-	if mayBeRewound && in.Committed.Offset < 0 && position >= 0 {
+	if f.hasOnlyPositions() && in.Committed.Offset < 0 && position >= 0 {
 		stored.Committable = position
 	}
 

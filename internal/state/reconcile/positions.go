@@ -41,10 +41,10 @@ func (f *Facts) HasLostCommit() bool {
 		return false
 	}
 
-	// A tool can move an offset back and keep its metadata, which then still records the position's end of the log.
+	// A tool can move an offset back and keep its metadata. The log end in that metadata then still covers the position.
 	commit, byLibrary := format.ParseMetadata(f.Committed.Metadata)
-	position, _ := format.ParseMetadata(summary.Position)
-	if !byLibrary || position.End <= commit.End {
+	followsCommit := summary.LastOffset >= f.requiredEnd(commit.End, commit.Markers)
+	if !byLibrary || !followsCommit {
 		return false
 	}
 

@@ -19,8 +19,12 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 		"the position has the commit's offsets": {func(*Facts) {}, false},
 		"the primary input is ahead":            {func(f *Facts) { f.Tail.LastCommittable++ }, true},
 		"a secondary input is ahead":            {func(f *Facts) { f.Tail.NewestSecondary["second"]++ }, true},
-		"the position is behind":                {func(f *Facts) { f.Tail.LastCommittable-- }, false},
-		"only aborted records follow":           {func(f *Facts) { *f.Tail = snapshotlog.EmptySummary }, false},
+		"the position has the commit's log end": {func(f *Facts) {
+			f.Tail.LastCommittable++
+			f.Tail.Position = f.Committed.Metadata
+		}, true},
+		"the position is behind":      {func(f *Facts) { f.Tail.LastCommittable-- }, false},
+		"only aborted records follow": {func(f *Facts) { *f.Tail = snapshotlog.EmptySummary }, false},
 		"the position is of another topic": {func(f *Facts) {
 			f.Tail.LastCommittable++
 			f.Tail.InputID = "other"
@@ -39,7 +43,13 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 				Positions:  &PositionRules{HasNoState: true},
 				InputFacts: InputFacts{Input: "first", InputID: "id", Committed: wire.Commit{Offset: 40, Metadata: endingAt(100)}},
 				Secondary:  []InputFacts{{Input: "second", Committed: wire.Commit{Offset: 7}}},
-				Tail:       &snapshotlog.Summary{Position: endingAt(102), LastCommittable: 40, InputID: "id", NewestSecondary: map[string]int64{"second": 7}},
+				Tail: &snapshotlog.Summary{
+					Position:        endingAt(102),
+					LastOffset:      100,
+					LastCommittable: 40,
+					InputID:         "id",
+					NewestSecondary: map[string]int64{"second": 7},
+				},
 			}
 			c.change(&f)
 

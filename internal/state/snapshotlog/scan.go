@@ -31,6 +31,7 @@ type Summary struct {
 	Deleted         string  `json:"-"` // the format.DeletedHeader of the last record; set by Scan
 
 	Ticks           format.TickClock `json:"-"` // that of the last record; set by Scan
+	LastOffset      int64            `json:"-"` // the log offset of the last record; set by Scan
 	LastCommittable int64            `json:"-"` // the primary input's committable offset in the last record; set by Scan
 
 	// EndsInsideTransaction says that the log lacks the end of this library's last transaction, as a copy can; set by Scan.
@@ -180,6 +181,7 @@ func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 		summary.Kinds.Add(rec)
 		summary.EndsInsideTransaction = summary.ContinuesTransaction(rec)
 		summary.Position = format.PositionOf(rec)
+		summary.LastOffset = rec.Offset
 		_, _, summary.LastCommittable = format.SplitHeaders(rec.Headers)
 		summary.Ticks = format.TicksOf(rec.Headers)
 		summary.Deleted = string(format.LastHeader(rec.Headers, format.DeletedHeader))

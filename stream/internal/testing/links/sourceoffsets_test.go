@@ -2,12 +2,16 @@ package links
 
 import (
 	"context"
+	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
@@ -16,6 +20,14 @@ import (
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
+
+const sourceGroup = "j.source-visits"
+
+func sourceOffsets(s *streamtest.Cluster) kadm.Offsets {
+	fetched, err := s.Kadm.FetchOffsets(s.Ctx, sourceGroup)
+	require.NoError(s, err)
+	return fetched.Offsets()
+}
 
 func TestASourceWithOnlyOutputsSurvivesExpiredOffsets(t *testing.T) {
 	tier.Long(t)
@@ -27,7 +39,7 @@ func TestASourceWithOnlyOutputsSurvivesExpiredOffsets(t *testing.T) {
 			m.Stop()
 			s.Send("visits", 0, 0, "b")
 			s.Send("visits", 1, 0, "c")
-			s.ExpireOffsets("j.source-visits")
+			s.ExpireOffsets(sourceGroup)
 			s.StartJob(streamtest.CopyJob(), option)
 			s.Expect("a", "b", "c")
 			require.NotContains(s, s.Logged(), "mismatch")
@@ -59,17 +71,66 @@ func TestASourceRepeatsNothingIfItsLastOffsetCommitIsLost(t *testing.T) {
 					m.Stop()
 				}
 				process("a", 1)
-				earlier, err := s.Kadm.FetchOffsets(s.Ctx, "j.source-visits")
-				require.NoError(s, err)
+				earlier := sourceOffsets(s)
 				process("b", 2)
 
-				require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, "j.source-visits", earlier.Offsets()))
+				require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, sourceGroup, earlier))
 				process("c", 3)
 
 				require.Contains(s, s.Logged(), "resuming from the position record")
 			})
 		})
 	}
+}
+
+// A partition's first shared transaction amends the log end in its offsets, but not in its position record. That record then has
+// the same end as the commit before it.
+func TestASourceRepeatsNothingIfItsFirstSharedCommitIsLost(t *testing.T) {
+	const partitions = 8
+	streamtest.Run(t, partitions, func(s *streamtest.Cluster) {
+		var want []string
+		processInFirst := func(count int32) {
+			var records []*kgo.Record
+			for p := range count {
+				visit := fmt.Sprint("visit-", len(want))
+				want = append(want, visit)
+				records = append(records, &kgo.Record{Topic: "visits", Partition: p, Timestamp: s.Epoch, Value: fmt.Appendf(nil, "%q", visit)})
+			}
+			s.ProduceAll(records...)
+			s.Expect(want...)
+		}
+
+		m := s.StartJob(streamtest.CopyJob()).AwaitReady()
+		time.Sleep(5 * time.Second) // the claims must not count as commits that partitions make together
+		processInFirst(partitions)
+		processInFirst(partitions)
+		processInFirst(1) // partition 0 returns to its own producer
+		processInFirst(1)
+		earlier := sourceOffsets(s)
+		processInFirst(partitions)
+
+		stopWithoutFinalCommit(s, m)
+		require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, sourceGroup, earlier))
+		s.StartJob(streamtest.CopyJob())
+		processInFirst(partitions)
+	})
+}
+
+// stopWithoutFinalCommit leaves the topics and the offsets as a crash would.
+func stopWithoutFinalCommit(s *streamtest.Cluster, m *streamtest.Member) {
+	var hasStopped atomic.Bool
+	s.Fake.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+		s.Fake.KeepControl()
+		if hasStopped.Load() {
+			return nil, nil, false
+		}
+		return nil, kerr.NetworkException, true
+	})
+
+	m.Cancel()
+	_ = m.Wait()                // it may report the failed commit
+	time.Sleep(2 * time.Minute) // open transactions time out
+	hasStopped.Store(true)
 }
 
 // Until compaction, the state topic also has the higher positions from before the rewind.
@@ -84,11 +145,63 @@ func TestARewindContinuesAfterItsOffsetHasExpired(t *testing.T) {
 		failing := stream.NewJob("j", stream.Config{})
 		stream.From(failing, "visits", stream.Source[string]{}).Filter(func(string) bool { panic("a bad deploy") }).To("out", nil, nil)
 		require.ErrorContains(s, s.StartJob(failing).Wait(), "a bad deploy")
-		s.ExpireOffsets("j.source-visits")
+		s.ExpireOffsets(sourceGroup)
 
 		s.StartJob(streamtest.CopyJob())
 		s.Expect("a", "b", "a", "b")
 	})
+}
+
+// A source with a link cannot be rewound, but it can gain the link during a rewind.
+func TestARewindContinuesAfterItsSourceHasGainedALink(t *testing.T) {
+	for _, fault := range []string{"the commit is lost", "the offset expires"} {
+		t.Run(fault, func(t *testing.T) {
+			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+				newJob := func(hasLink bool, onVisit func()) *stream.Job {
+					j := stream.NewJob("j", stream.Config{})
+					visits := stream.From(j, "visits", stream.Source[string]{}).Filter(func(string) bool {
+						onVisit()
+						return true
+					})
+					visits.To("clicks", nil, nil)
+					if hasLink {
+						forward := func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+							k.Emit(e.Value)
+							return nil
+						}
+						stream.Fold("sum", streamtest.ByValue(visits), forward, nil, stream.AnyOrder()).To("out", nil, nil)
+					}
+					return j
+				}
+
+				var visits []string
+				for i := range 40 {
+					visits = append(visits, fmt.Sprint("visit-", i))
+				}
+				s.Send("visits", 0, 0, visits...)
+				m := s.StartJob(newJob(false, func() {}))
+				s.AwaitRecords("clicks", len(visits))
+				m.Stop()
+
+				s.SetSourceOffset(0)
+				require.ErrorContains(s, s.StartJob(newJob(false, func() { panic("a bad deploy") })).Wait(), "a bad deploy")
+				rewound := sourceOffsets(s)
+
+				m = s.StartJob(newJob(true, func() { time.Sleep(time.Second) }))
+				s.Await("an output", func() bool { return len(s.Outputs()) > 0 })
+				m.Stop()
+				require.Less(s, sourceOffsets(s)["visits"][0].At, int64(len(visits)))
+
+				if fault == "the commit is lost" {
+					require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, sourceGroup, rewound))
+				} else {
+					s.ExpireOffsets(sourceGroup)
+				}
+				s.StartJob(newJob(true, func() {}))
+				s.Expect(visits...)
+			})
+		})
+	}
 }
 
 // Neither the late event nor the watermarks change a state.
@@ -125,7 +238,7 @@ func TestABoundedRunStaysEndedWithoutItsOffsets(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		bounded := stream.Config{Bounded: true}
 		s.CountOneVisit(bounded)
-		s.ExpireOffsets("j.source-visits", "j.sum")
+		s.ExpireOffsets(sourceGroup, "j.sum")
 		s.Send("visits", 0, 1, "a")
 		require.NoError(s, s.StartJob(streamtest.VisitJob(bounded, "sum")).Wait())
 		s.Expect("sum a 1")
@@ -144,15 +257,15 @@ func TestAPositionIsNotTrustedAfterAnOwnerThatStoresNone(t *testing.T) {
 			return nil
 		}})
 		require.NoError(s, err)
-		module, err := persistence.New(s.MemberOptions(persistence.SnapshotTopic("j.source-visits.state"), persistence.TransactionalIDPrefix("j.source-visits"),
-			persistence.Kafka(kgo.ConsumerGroup("j.source-visits"), kgo.ConsumeTopics("visits")))...)
+		module, err := persistence.New(s.MemberOptions(persistence.SnapshotTopic("j.source-visits.state"), persistence.TransactionalIDPrefix(sourceGroup),
+			persistence.Kafka(kgo.ConsumerGroup(sourceGroup), kgo.ConsumeTopics("visits")))...)
 		require.NoError(s, err)
 		go plain.Run(s.Ctx, module)
 		s.Send("visits", 0, 0, "a")
 		s.Expect("a")
 		require.NoError(s, module.Close(s.Ctx))
 		s.Send("visits", 0, 0, "b")
-		s.ExpireOffsets("j.source-visits")
+		s.ExpireOffsets(sourceGroup)
 		s.RequireRefusal(streamtest.CopyJob(), "--group j.source-visits --topic visits:0 ")
 		s.SetSourceOffset(1)
 		s.StartJob(streamtest.CopyJob())
@@ -169,7 +282,7 @@ func TestASourceIsNeitherRewoundNorSkippedByAccident(t *testing.T) {
 		require.ErrorIs(s, s.StartJob(j).Wait(), persistence.OffsetAhead)
 		s.SetSourceOffset(0)
 		s.RequireRefusal(j, "would count twice; stop all members, and delete the group's offsets")
-		s.ExpireOffsets("j.source-visits")
+		s.ExpireOffsets(sourceGroup)
 		s.StartJob(j)
 		s.Expect("sum a 1", "sum b 1")
 	})
@@ -179,7 +292,7 @@ func TestTheEnvironmentCannotRebuildAStepWithALink(t *testing.T) {
 	t.Setenv("PERSISTENCE_ON_MISMATCH", "OffsetMissing=Rebuild")
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.CountOneVisit(stream.Config{})
-		s.ExpireOffsets("j.source-visits")
+		s.ExpireOffsets(sourceGroup)
 		s.RequireRefusal(streamtest.VisitJob(stream.Config{}, "sum"), "start without the choice Rebuild")
 	})
 }
@@ -190,7 +303,7 @@ func TestASourceWithOnlyOutputsReadsARecreatedTopic(t *testing.T) {
 		m := s.StartJob(streamtest.CopyJob())
 		s.Expect("a", "b")
 		m.Stop()
-		s.ExpireOffsets("j.source-visits")
+		s.ExpireOffsets(sourceGroup)
 		s.DeleteTopics("visits")
 		s.CreateTopic("visits", 1, nil)
 		s.Producer = nil
@@ -204,7 +317,7 @@ func TestASourceWithALinkContinuesInARecreatedTopicOnRequest(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.CountOneVisit(stream.Config{})
 		j := streamtest.VisitJob(stream.Config{}, "sum")
-		s.ExpireOffsets("j.source-visits")
+		s.ExpireOffsets(sourceGroup)
 		s.DeleteTopics("visits")
 		s.CreateTopic("visits", 1, nil)
 		s.Producer = nil
