@@ -203,8 +203,8 @@ func withRestartAdvice(err error, loop *pollloop.Settings, isLimitUnreadable fun
 }
 
 // UnflushedError lists the work that was not committed at shutdown because [RevokeTimeout] expired, a write
-// timed out, or the context passed to Close was canceled. [Module.Run] and [Module.Close] return it. The next
-// owner reprocesses the affected events.
+// timed out or has an unknown outcome, or the context passed to Close was canceled. [Module.Run] and [Module.Close] return it.
+// The next owner reprocesses the affected events.
 //
 // Partitions that were lost, for example because all brokers refuse connections, are not listed.
 type UnflushedError struct {

@@ -120,6 +120,29 @@ func TestALogThatCannotShowTheOutcomeIsAnOutage(t *testing.T) {
 	}
 }
 
+// Without the log's proof there is no retry, but the member must not fail either, whatever error EndTxn has returned.
+func TestAnAbortWithoutProofEndsOnlyTheOwnership(t *testing.T) {
+	for _, endErr := range []error{io.EOF, kerr.InvalidTxnState, kerr.ProducerFenced, kerr.TransactionalIDAuthorizationFailed} {
+		t.Run(endErr.Error(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r := newFixture(t, func(g *GroupCommit) {
+					g.Broker.Interrupt = func(cause error) error { return errdefs.WithCause(errdefs.ErrLost, cause) }
+				})
+				r.onEnd = func(_ context.Context, n int) (bool, error) {
+					r.abort()
+					return false, first(n, endErr)
+				}
+				r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
+					return cursor.Open, kerr.TopicAuthorizationFailed
+				}
+
+				require.ErrorIs(t, r.write("a"), errdefs.ErrLost)
+				require.Empty(t, r.committed())
+			})
+		})
+	}
+}
+
 func TestAFormerCoordinatorDoesNotHideANewerOwner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFormerCoordinatorFixture(t, always)
