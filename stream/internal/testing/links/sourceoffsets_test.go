@@ -128,8 +128,7 @@ func stopWithoutFinalCommit(s *streamtest.Cluster, m *streamtest.Member) {
 	})
 
 	m.Cancel()
-	_ = m.Wait()                // it may report the failed commit
-	time.Sleep(2 * time.Minute) // open transactions time out
+	_ = m.Wait() // it may report the failed commit
 	hasStopped.Store(true)
 }
 
@@ -187,6 +186,7 @@ func TestARewindContinuesAfterItsSourceHasGainedALink(t *testing.T) {
 				require.ErrorContains(s, s.StartJob(newJob(false, func() { panic("a bad deploy") })).Wait(), "a bad deploy")
 				rewound := sourceOffsets(s)
 
+				// A visit takes a second of virtual time, so that the member stops in the middle of the rewind.
 				m = s.StartJob(newJob(true, func() { time.Sleep(time.Second) }))
 				s.Await("an output", func() bool { return len(s.Outputs()) > 0 })
 				m.Stop()
