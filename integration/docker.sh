@@ -65,6 +65,13 @@ exercise() {
 	echo "Docker was exercised: the tests of package $package passed on $image"
 }
 
+# shared_libraries PROGRAM... lists the libraries that the programs load, and the loader's cache. Without the cache,
+# the loader misses a library outside its default directories, such as the libstdc++ of a newer GCC.
+shared_libraries() {
+	ldd "$@" | grep -o '/[^ ]*\.so[^ :]*' | sort -u
+	echo /etc/ld.so.cache
+}
+
 use_postgres() {
 	image=postgres:17-alpine
 	if ! docker pull --quiet "$image" >/dev/null 2>&1; then
@@ -79,7 +86,7 @@ make_postgres_image() {
 	local bin libs # words
 	bin=$(printf '%s\n' /usr/lib/postgresql/*/bin | tail -n 1)
 	[ -x "$bin/initdb" ] || return
-	libs=$(ldd /bin/sh "$bin"/{initdb,postgres} | grep -o '/[^ ]*\.so[^ :]*' | sort -u)
+	libs=$(shared_libraries /bin/sh "$bin"/{initdb,postgres})
 	mkdir -m 1777 "$work/tmp" && mkdir "$work/etc" && echo postgres:x:999:999::/tmp:/bin/sh >"$work/etc/passwd"
 	# shellcheck disable=SC2086
 	tar -chP --exclude=bitcode --exclude=man "${bin%/bin}" /usr/share/postgresql /bin/sh $libs -C "$work" tmp etc |
@@ -103,7 +110,7 @@ make_image() {
 	local java libs # words
 	java=$(readlink -f "$(command -v "${JAVA_HOME:+$JAVA_HOME/bin/}java")") || return
 	java=${java%/bin/java}
-	libs=$(ldd /bin/sh "$java"/{bin/java,lib/server/libjvm.so} | grep -o '/[^ ]*\.so[^ :]*' | grep -v "^$java" | sort -u)
+	libs=$(shared_libraries /bin/sh "$java"/{bin/java,lib/server/libjvm.so} | grep -v "^$java")
 	# A library in Kafka's jars still asks for this one, whose content is in libc now. Some builds of Java link it too.
 	grep -q /libpthread.so <<<"$libs" || libs+=" $(dirname "$(grep -m 1 /libc.so <<<"$libs")")/libpthread.so.0"
 	# shellcheck disable=SC2086
