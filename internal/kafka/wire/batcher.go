@@ -3,7 +3,10 @@ package wire
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/base/wait"
 )
 
 // batcher combines concurrent queries of type Q into one request, and returns an answer of type A to
@@ -14,14 +17,24 @@ import (
 type batcher[Q comparable, A any] struct {
 	send func(map[Q]result[A]) // sends one request, and stores a result under every key of the map
 
+	wasFast atomic.Bool // the last request took less than fastRequest
+
 	mu      sync.Mutex
 	waiting map[Q][]chan result[A] // the queries for the next request, each with its callers
-	running bool                   // a goroutine is in run
+	running bool                   // a goroutine is in run, or a caller of get will start one
 }
 
 // maxBatchWait limits how long queries wait for the previous request, which may be held up by a
 // broker that they do not need.
 const maxBatchWait = 50 * time.Millisecond
+
+// gatherDelay is how long the first query waits for others. Partitions take their steps together, because one
+// response wakes them all. Without the delay, one would send its query alone, and the others would lose a round trip.
+const gatherDelay = 100 * time.Microsecond
+
+// fastRequest is the duration of a request below which gatherDelay is skipped. An idle Go runtime rounds that delay up
+// to a millisecond, which can be more than the round trip that it saves.
+const fastRequest = 5 * time.Millisecond
 
 type result[A any] struct {
 	answer A
@@ -38,11 +51,16 @@ func (b *batcher[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 	reply := make(chan result[A], 1)
 	b.mu.Lock()
 	b.waiting[q] = append(b.waiting[q], reply)
-	if !b.running {
-		b.running = true
-		go b.run()
-	}
+	isFirst := !b.running
+	b.running = true
 	b.mu.Unlock()
+
+	if isFirst {
+		if !b.wasFast.Load() {
+			wait.Sleep(ctx, gatherDelay)
+		}
+		go b.run() // even if ctx has ended, because other queries may be waiting
+	}
 
 	select {
 	case r := <-reply:
@@ -92,7 +110,10 @@ func (b *batcher[Q, A]) answer(batch map[Q][]chan result[A]) {
 	for q := range batch {
 		results[q] = result[A]{}
 	}
+
+	began := time.Now()
 	b.send(results)
+	b.wasFast.Store(time.Since(began) < fastRequest)
 
 	for q, callers := range batch {
 		for _, reply := range callers {
