@@ -43,5 +43,6 @@ echo "newest-dependencies: changed modules: ${changed[*]}"
 if cmp -s go.mod "$checkout/go.mod"; then
 	"${MAKE:-make}" -k test-nested NESTED_MODULES="${changed[*]}"
 else
-	"${MAKE:-make}" test-long
+	# Only the given modules are updated, so the go.mod files of the copy disagree on purpose.
+	"${MAKE:-make}" test-long TESTFLAGS="${TESTFLAGS:-} -skip=TestAllModulesRequireTheSameVersions"
 fi
