@@ -39,6 +39,11 @@ for directory; do
 	cmp -s "$directory/go.mod" "$checkout/$directory/go.mod" || changed+=("$directory")
 done
 
+# These two are not tested here, but the test of the Makefile lists their packages, which needs a current go.mod.
+for directory in integration benchmarks; do
+	(cd "$directory" && "$go" mod tidy)
+done
+
 echo "newest-dependencies: changed modules: ${changed[*]}"
 if cmp -s go.mod "$checkout/go.mod"; then
 	"${MAKE:-make}" -k test-nested NESTED_MODULES="${changed[*]}"
