@@ -105,6 +105,8 @@ func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
 func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	ctx, cancel := t.phaseContext()
 	defer cancel()
+	ctx = wire.WithGathering(ctx) // the partitions of an assignment send the same lookups together
+
 	earlierOutage, _ := t.ownership.Outage.Current() // read first, because a successful step suspends the outage
 
 	if err = t.checkPartitionExists(ctx); err != nil {

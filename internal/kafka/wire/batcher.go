@@ -3,7 +3,6 @@ package wire
 import (
 	"context"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -17,8 +16,6 @@ import (
 type batcher[Q comparable, A any] struct {
 	send func(map[Q]result[A]) // sends one request, and stores a result under every key of the map
 
-	wasFast atomic.Bool // the last request took less than fastRequest
-
 	mu      sync.Mutex
 	waiting map[Q][]chan result[A] // the queries for the next request, each with its callers
 	running bool                   // a goroutine is in run, or a caller of get will start one
@@ -28,13 +25,19 @@ type batcher[Q comparable, A any] struct {
 // broker that they do not need.
 const maxBatchWait = 50 * time.Millisecond
 
-// gatherDelay is how long the first query waits for others. Partitions take their steps together, because one
-// response wakes them all. Without the delay, one would send its query alone, and the others would lose a round trip.
+// gatherDelay is how long a query under WithGathering waits for others. An idle Go runtime rounds it up to a millisecond.
 const gatherDelay = 100 * time.Microsecond
 
-// fastRequest is the duration of a request below which gatherDelay is skipped. An idle Go runtime rounds that delay up
-// to a millisecond, which can be more than the round trip that it saves.
-const fastRequest = 5 * time.Millisecond
+type gatheringKey struct{}
+
+// WithGathering returns a context for lookups that many goroutines begin at the same moment, as after a rebalance. Such a lookup
+// briefly waits for the others, unless a request is already in flight. Otherwise the first would be sent alone, and all others
+// would wait for an extra round trip.
+//
+// Do not use it while the application may hold a mutex: under testing/synctest, a goroutine that waits for the mutex stops the clock.
+func WithGathering(ctx context.Context) context.Context {
+	return context.WithValue(ctx, gatheringKey{}, true)
+}
 
 type result[A any] struct {
 	answer A
@@ -56,7 +59,7 @@ func (b *batcher[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 	b.mu.Unlock()
 
 	if isFirst {
-		if !b.wasFast.Load() {
+		if ctx.Value(gatheringKey{}) != nil {
 			wait.Sleep(ctx, gatherDelay)
 		}
 		go b.run() // even if ctx has ended, because other queries may be waiting
@@ -110,10 +113,7 @@ func (b *batcher[Q, A]) answer(batch map[Q][]chan result[A]) {
 	for q := range batch {
 		results[q] = result[A]{}
 	}
-
-	began := time.Now()
 	b.send(results)
-	b.wasFast.Store(time.Since(began) < fastRequest)
 
 	for q, callers := range batch {
 		for _, reply := range callers {

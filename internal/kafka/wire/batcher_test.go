@@ -45,11 +45,10 @@ func TestLookupsDuringARequestShareTheNext(t *testing.T) {
 			}()
 			synctest.Wait()
 		}
-		ask(1)
-		require.Equal(t, 1, <-a.requests)
-		for _, n := range []int{2, 3, 3, 4} {
+		for _, n := range []int{1, 2, 3, 3, 4} {
 			ask(n)
 		}
+		require.Equal(t, 1, <-a.requests, "the first is sent at once")
 		require.Empty(t, a.requests)
 		a.answer <- struct{}{}
 		require.Equal(t, 3, <-a.requests, "the others share a request, without duplicates")
@@ -65,63 +64,54 @@ func TestLookupsDuringARequestShareTheNext(t *testing.T) {
 	})
 }
 
-func TestSimultaneousLookupsShareOneRequest(t *testing.T) {
+func TestGatheringLookupsShareTheFirstRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newRecordingBatcher()
 		defer close(a.answer)
-
-		for range 2 { // before any request, and after a slow one
-			for n := range 3 {
-				go func() { _, _ = a.get(t.Context(), n) }()
-				synctest.Wait()
-			}
-			require.Equal(t, 3, <-a.requests)
-
-			time.Sleep(fastRequest) // the round trip
-			a.answer <- struct{}{}
+		for n := range 3 {
+			go func() { _, _ = a.get(WithGathering(t.Context()), n) }()
 			synctest.Wait()
 		}
+		require.Equal(t, 3, <-a.requests)
 	})
 }
 
-func TestLookupAfterAFastRequestIsSentAtOnce(t *testing.T) {
+func TestOtherLookupsDoNotWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newRecordingBatcher()
 		close(a.answer)
-		_, err := a.get(t.Context(), 1)
-		require.NoError(t, err)
-		synctest.Wait()
-
 		began := time.Now()
-		_, err = a.get(t.Context(), 2)
+		_, err := a.get(t.Context(), 1)
 		require.NoError(t, err)
 		require.Zero(t, time.Since(began))
 	})
 }
 
-func TestLookupIsAnsweredAlthoughTheFirstCallerHasLeft(t *testing.T) {
+func TestLookupIsSentWhenTheGatheringCallerLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newRecordingBatcher()
 		close(a.answer)
-		first, leave := context.WithCancel(t.Context())
+		began := time.Now()
+		first, leave := context.WithTimeout(WithGathering(t.Context()), gatherDelay/2)
+		defer leave()
 		go func() { _, _ = a.get(first, 1) }()
 		synctest.Wait()
 
-		time.AfterFunc(gatherDelay/2, leave)
 		square, err := a.get(t.Context(), 3)
 		require.NoError(t, err)
 		require.Equal(t, 9, square)
-		require.Equal(t, 2, <-a.requests)
+		require.Equal(t, gatherDelay/2, time.Since(began))
 	})
 }
 
 func TestSlowRequestDelaysOthersByAtMostMaxBatchWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newRecordingBatcher()
-		go func() { _, _ = a.get(t.Context(), 1) }()
-		require.Equal(t, 1, <-a.requests)
 		began := time.Now()
+		go func() { _, _ = a.get(t.Context(), 1) }()
+		synctest.Wait()
 		go func() { _, _ = a.get(t.Context(), 2) }()
+		require.Equal(t, 1, <-a.requests)
 		require.Equal(t, 1, <-a.requests, "the second is sent although the first has no response")
 		require.Equal(t, maxBatchWait, time.Since(began))
 		close(a.answer)

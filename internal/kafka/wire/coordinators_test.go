@@ -72,8 +72,7 @@ func TestALookupOfACoordinatorWaitsForASilentBrokerOnlyBrieflyAndOnce(t *testing
 			_, err := coordinators.Find(t.Context(), GroupCoordinator, strconv.Itoa(i))
 			require.NoError(t, err)
 		}
-		const gathering = 2 * gatherDelay // of the first lookup, and of the one after that slow lookup
-		require.Equal(t, askNextAfter+gathering, time.Since(began))
+		require.Equal(t, askNextAfter, time.Since(began))
 	})
 }
 
