@@ -39,7 +39,8 @@ for directory; do
 	cmp -s "$directory/go.mod" "$checkout/$directory/go.mod" || changed+=("$directory")
 done
 
-# These two are not tested here, but the test of the Makefile lists their packages, which needs a current go.mod.
+# The integration and benchmarks modules are not tested here, but the test of the Makefile lists their packages, which
+# needs a tidy go.mod.
 for directory in integration benchmarks; do
 	(cd "$directory" && "$go" mod tidy)
 done

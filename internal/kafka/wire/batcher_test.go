@@ -83,7 +83,14 @@ func TestOtherLookupsDoNotWait(t *testing.T) {
 		began := time.Now()
 		_, err := a.get(t.Context(), 1)
 		require.NoError(t, err)
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(began), "on an idle batcher")
+
+		synctest.Wait()
+		go func() { _, _ = a.get(WithGathering(t.Context()), 2) }()
+		synctest.Wait()
+		_, err = a.get(t.Context(), 3)
+		require.NoError(t, err)
+		require.Zero(t, time.Since(began), "while another lookup is gathering")
 	})
 }
 
@@ -97,7 +104,7 @@ func TestLookupIsSentWhenTheGatheringCallerLeaves(t *testing.T) {
 		go func() { _, _ = a.get(first, 1) }()
 		synctest.Wait()
 
-		square, err := a.get(t.Context(), 3)
+		square, err := a.get(WithGathering(t.Context()), 3)
 		require.NoError(t, err)
 		require.Equal(t, 9, square)
 		require.Equal(t, gatherDelay/2, time.Since(began))
