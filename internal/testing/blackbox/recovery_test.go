@@ -227,7 +227,7 @@ func TestRecoveryOfAShortLogTimesOutWithoutMetadata(t *testing.T) {
 		real := w.End(w.State, 0)
 		var reportedEnd atomic.Int64
 		overrideLogEnd(w, c, &reportedEnd)
-		var began time.Time
+		var began, ended time.Time
 		m := w.Start(false, persistence.RecoveryStallTimeout(limit), persistence.WithTrace(persistence.Trace{
 			TakenOver: func(persistence.TakeoverInfo) {
 				began = time.Now()
@@ -237,11 +237,13 @@ func TestRecoveryOfAShortLogTimesOutWithoutMetadata(t *testing.T) {
 					return nil, nil, true // no answer
 				})
 			},
+			// The member stops later, because it may wait in vain to leave the group on this cluster.
+			GivenUp: func(persistence.GiveUpInfo) { ended = time.Now() },
 		}))
 		<-m.Done()
 		var stalled *persistence.RecoveryStalledError
 		require.ErrorAs(w, m.Wait(), &stalled)
-		require.LessOrEqual(w, time.Since(began), limit+diagnosis+time.Second)
+		require.WithinRange(w, ended, began.Add(limit), began.Add(limit+diagnosis+time.Second))
 	})
 }
 
