@@ -14,8 +14,7 @@ import (
 var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWhoseLeaderIsGone|AFailingLookUpDoesNotHideAStall)|^1b02e0b\S* Test(RunEndsWhenAPartitionIsFenced|Versions)|^fb028ac/flow/window TestRandomPrograms` +
 	`|^352364b/stream TestBusyLiveEventsAreNoBacklogAfterAWait$` +
 	`|^fa15c115/\S+ TestOnlyAFunctionWithOtherStatesStaysWithinTheProgressList$` +
-	`|^fa15c115/\S+ Test(OrderIsGivenUpWithAWarningBeforeMemoryRunsOut|ABoundedRunWaitsForNoRound)$` +
-	`|^c08ec69f/\S+ TestRecoveryOfAShortLogTimesOutWithoutMetadata$`)
+	`|^fa15c115/\S+ Test(OrderIsGivenUpWithAWarningBeforeMemoryRunsOut|ABoundedRunWaitsForNoRound)$`)
 
 // endless matches the tests that never run, because they would wait for ever instead of failing: no fold begins after a tick
 // has called runtime.Goexit, and an event within a second of the last count of a source's partitions waits for no further count.
