@@ -105,7 +105,12 @@ func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
 func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	ctx, cancel := t.phaseContext()
 	defer cancel()
-	ctx = wire.WithGathering(ctx) // the partitions of an assignment send the same lookups together
+
+	// The partitions of an assignment send the same lookups together, which saves round trips. In a test with virtual time, those
+	// may cost nothing, and a wait would never end while the application's goroutines wait for the takeover in a sync.Once.
+	if t.m.preflightTime > 0 {
+		ctx = wire.WithGathering(ctx)
+	}
 
 	earlierOutage, _ := t.ownership.Outage.Current() // read first, because a successful step suspends the outage
 

@@ -78,6 +78,20 @@ func TestRoundTripsOfAStartDoNotGrowWithBrokersOrPartitions(t *testing.T) {
 	}
 }
 
+// Virtual time stops while a goroutine waits for a lock. A start that slept would therefore hang an application's test, if that
+// waits for its first partition in a sync.Once.
+func TestAStartTakesNoTimeIfTheNetworkTakesNone(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		began := time.Now()
+		takenOver := make(chan time.Time, 1)
+		w.Start(false, persistence.WithTrace(persistence.Trace{
+			TakenOver: func(persistence.TakeoverInfo) { takenOver <- time.Now() },
+		}))
+
+		require.Zero(w, kit.Await(w, takenOver).Sub(began))
+	})
+}
+
 // syncHook receives the time of each SyncGroup response.
 type syncHook chan time.Time
 
