@@ -19,6 +19,9 @@ type Metadata struct {
 	Markers int64
 	// NoMarkers is set if transaction markers may take no offset, and End counts none.
 	NoMarkers bool
+	// Offset repeats the committed offset in a job's source step, and is 0 otherwise. It reveals a tool that has moved the offset
+	// and kept the metadata.
+	Offset int64
 	// Owner uniquely identifies the ownership that made the commit.
 	Owner string
 	// Transaction identifies the commit's transaction among those of Owner; empty for a
@@ -314,6 +317,10 @@ func (m Metadata) String() string {
 		b = append(b, endField...)
 		b = strconv.AppendInt(b, m.End, 10)
 	}
+	if m.Offset > 0 {
+		b = append(b, ";offset="...)
+		b = strconv.AppendInt(b, m.Offset, 10)
+	}
 	if m.Owner != "" {
 		b = append(b, ";own="...)
 		b = append(b, m.Owner...)
@@ -539,6 +546,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 		switch name, value, _ := strings.Cut(field, "="); name {
 		case "end":
 			m.End = parseOffset([]byte(value))
+		case "offset":
+			m.Offset = max(parseOffset([]byte(value)), 0)
 		case "own":
 			m.Owner = value
 		case "txn":

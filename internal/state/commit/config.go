@@ -144,6 +144,7 @@ type Config struct {
 	MarkersMayTakeNoOffset bool  // markers may take no offset: the log is empty, or the last commit suggests it
 	Rebuild                bool  // the first writes are the tombstones of a rebuild
 	StoresPosition         bool  // each transaction ends with a position record; see format.PositionKey
+	RepeatsOffset          bool  // see format.Metadata.Offset
 	JobFormat2             bool  // see format.Metadata
 
 	Tombstones         *tombstones.Set // the inherited ones; the GroupCommit takes ownership. It is nil without snapshots

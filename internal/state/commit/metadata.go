@@ -117,6 +117,9 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 		commits[i] = wire.Commit{Offset: pos.Offset, Epoch: pos.Epoch}
 	}
 
+	if b.cfg.RepeatsOffset {
+		metadata.Offset = positions[0].Offset
+	}
 	metadata.StreamTime = b.cfg.Offsets[0].StreamTime.At(positions[0].Offset)
 	a.flowFields.CopyInputTo(&metadata, 0, positions[0].Offset)
 	metadata.Progress = b.encodeProgress(a, 0)

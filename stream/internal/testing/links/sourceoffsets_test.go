@@ -3,6 +3,7 @@ package links
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
@@ -286,6 +288,78 @@ func TestASourceIsNeitherRewoundNorSkippedByAccident(t *testing.T) {
 		s.StartJob(j)
 		s.Expect("sum a 1", "sum b 1")
 	})
+}
+
+// moveKeepingMetadata sets the source's offset as a program does that fetches the commit, changes its offset and commits it again.
+func moveKeepingMetadata(s *streamtest.Cluster, offset int64) {
+	commit := sourceOffsets(s)["visits"][0]
+	commit.At = offset
+	require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, sourceGroup, kadm.OffsetsList{commit}.Offsets()))
+}
+
+func TestASourceWithALinkRefusesARewindThatKeepsTheMetadata(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.CountOneVisit(stream.Config{})
+		j := streamtest.VisitJob(stream.Config{}, "sum")
+		s.Send("visits", 0, 0, "b")
+
+		moveKeepingMetadata(s, 0)
+		s.RequireRefusal(j, "would count twice; stop all members, and delete the group's offsets")
+
+		s.ExpireOffsets(sourceGroup)
+		s.StartJob(j)
+		s.Expect("sum a 1", "sum b 1")
+	})
+}
+
+func TestASourceWithOnlyOutputsFollowsARewindThatKeepsTheMetadata(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.Send("visits", 0, 0, "a", "b")
+		m := s.StartJob(streamtest.CopyJob())
+		s.Expect("a", "b")
+		m.Stop()
+
+		moveKeepingMetadata(s, 1)
+		s.StartJob(streamtest.CopyJob())
+		s.Expect("a", "b", "b")
+	})
+}
+
+// Between runs, an operator lowers the source's offset or deletes it, and follows the advice of a refusal.
+func TestEachVisitCountsOnceAfterRandomRewinds(t *testing.T) {
+	for seed := range faketest.Seeds(8) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+				random := rand.New(rand.NewPCG(seed, 0))
+				j := streamtest.VisitJob(stream.Config{Format: 1 + random.IntN(2)}, "sum")
+				sharing := faketest.Pick(random, nil, persistence.SharedTransactions(persistence.ShareAlways))
+
+				var want []string
+				for range 5 {
+					for range 1 + random.IntN(3) {
+						s.Send("visits", 0, 0, "a")
+						want = append(want, fmt.Sprint("sum a ", len(want)+1))
+					}
+					m := s.StartJob(j, sharing)
+					s.Expect(want...)
+					m.Stop()
+
+					lower := random.Int64N(int64(len(want)))
+					switch faketest.Pick(random, "nothing", "delete", "reset", "keep the metadata") {
+					case "nothing":
+						continue
+					case "reset":
+						s.SetSourceOffset(lower)
+						s.RequireRefusal(j, "would count twice")
+					case "keep the metadata":
+						moveKeepingMetadata(s, lower)
+						s.RequireRefusal(j, "would count twice")
+					}
+					s.ExpireOffsets(sourceGroup)
+				}
+			})
+		})
+	}
 }
 
 func TestTheEnvironmentCannotRebuildAStepWithALink(t *testing.T) {
