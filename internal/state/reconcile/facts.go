@@ -148,6 +148,14 @@ func (f *Facts) hasNoSnapshots() bool {
 // isUnscanned reports whether there are snapshots that have not been read.
 func (f *Facts) isUnscanned() bool { return f.Scanned == nil && !f.Snapshots.Empty() }
 
+// parseCommit is like format.ParseMetadata, but byLibrary is also false if a tool has lowered the offset and kept the metadata.
+// A mirror keeps the metadata too, but its offsets belong to another topic and cannot be compared.
+func (in *InputFacts) parseCommit() (meta format.Metadata, byLibrary bool) {
+	meta, byLibrary = format.ParseMetadata(in.Committed.Metadata)
+	isLowered := in.Committed.Offset < meta.Offset && !format.TopicIDsDiffer(meta.Input, in.InputID)
+	return meta, byLibrary && !isLowered
+}
+
 // inputCheck is one input's part of a reconciliation.
 type inputCheck struct {
 	Agreement
@@ -184,7 +192,7 @@ func (f *Facts) checks() []*inputCheck {
 func (f *Facts) newCheck(index int, in InputFacts) *inputCheck {
 	summary := cmp.Or(f.Scanned, &snapshotlog.EmptySummary)
 	stored := summary.Input(index, in.Input)
-	meta, byLibrary := format.ParseMetadata(in.Committed.Metadata)
+	meta, byLibrary := in.parseCommit()
 
 	// The position replaces a missing offset. The highest offset would skip the rest of a rewind.
 	position := summary.PositionOffset(index, in.Input)

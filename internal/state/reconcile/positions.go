@@ -121,15 +121,8 @@ func CheckNoReplay(f Facts, plan Plan) error {
 		}
 		return nil
 	}
-	if commit, byLibrary := format.ParseMetadata(f.Committed.Metadata); byLibrary {
-		// A tool can lower the offset and keep the metadata. A mirror does that too, but its offsets are those of another topic.
-		isLowered := f.Committed.Offset < commit.Offset && !format.TopicIDsDiffer(commit.Input, f.InputID)
-		isReplay := isLowered && plan.Resume[0].Offset < commit.Offset
-
-		// As below, an operator who has also deleted the state topic decides where to resume.
-		if isReplay && rules.WritesLinks && !f.hasNoSnapshots() {
-			return replayError(plan.Resume[0].Offset, commit.Offset)
-		}
+	commit, byLibrary := f.parseCommit()
+	if byLibrary {
 		return nil
 	}
 
@@ -144,20 +137,17 @@ func CheckNoReplay(f Facts, plan Plan) error {
 		return nil
 	}
 
+	processedEnd := max(f.Agreement().Committable, commit.Offset) // the state topic may come from an older backup
 	switch {
 	case f.hasNoSnapshots():
 		return nil // nothing shows that any event was processed
 	case missing && f.Position() == "":
 		return errors.New("the group has lost its offset, and the last owner stored no position; " +
 			"stop all members, and set the offset to the first event that was not processed")
-	case rules.WritesLinks && plan.Resume[0].Offset < f.Agreement().Committable:
-		return replayError(plan.Resume[0].Offset, f.Agreement().Committable)
+	case rules.WritesLinks && plan.Resume[0].Offset < processedEnd:
+		return fmt.Errorf("the group's offset was set to %d, "+
+			"but the events before %d have reached downstream steps and would count twice; stop all members, "+
+			"and delete the group's offsets", plan.Resume[0].Offset, processedEnd)
 	}
 	return nil
-}
-
-func replayError(resume, processedEnd int64) error {
-	return fmt.Errorf("the group's offset was set to %d, "+
-		"but the events before %d have reached downstream steps and would count twice; stop all members, "+
-		"and delete the group's offsets", resume, processedEnd)
 }

@@ -6,7 +6,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 )
@@ -59,39 +58,25 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 	}
 }
 
-func TestOnlyALoweredOffsetOfASourceWithALinkIsAReplay(t *testing.T) {
+func TestALoweredOffsetCountsAsSetByATool(t *testing.T) {
 	for name, c := range map[string]struct {
-		change    func(*Facts, *Plan)
-		isRefused bool
+		change    func(*InputFacts)
+		byLibrary bool
 	}{
-		"the offset is lowered":           {func(*Facts, *Plan) {}, true},
-		"the brokers have no topic IDs":   {func(f *Facts, _ *Plan) { f.InputID = "" }, true},
-		"the source has only outputs":     {func(f *Facts, _ *Plan) { f.Positions.WritesLinks = false }, false},
-		"a mirror has translated it":      {func(f *Facts, _ *Plan) { f.InputID = "other" }, false},
-		"the state topic was deleted":     {func(f *Facts, _ *Plan) { f.Snapshots = wire.Span{} }, false},
-		"retention has deleted the range": {func(_ *Facts, p *Plan) { p.Resume[0].Offset = 40 }, false},
-		"only the input was truncated":    {func(f *Facts, _ *Plan) { f.Committed.Offset = 40 }, false},
-		"an earlier release has committed": {func(f *Facts, _ *Plan) {
-			f.Committed.Metadata = format.Metadata{End: 100}.String()
-		}, false},
+		"the offset is lowered":         {func(*InputFacts) {}, false},
+		"the brokers have no topic IDs": {func(in *InputFacts) { in.InputID = "" }, false},
+		"the offset is unchanged":       {func(in *InputFacts) { in.Committed.Offset = 40 }, true},
+		"a mirror has translated it":    {func(in *InputFacts) { in.InputID = "other" }, true},
+		"the metadata has no offset":    {func(in *InputFacts) { in.Committed.Metadata = format.Metadata{End: 100}.String() }, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			metadata := format.Metadata{End: 100, Input: "id", Offset: 40}
-			f := Facts{
-				Positions:  &PositionRules{HasNoState: true, WritesLinks: true},
-				InputFacts: InputFacts{Input: "first", InputID: "id", Committed: wire.Commit{Offset: 39, Metadata: metadata.String()}},
-				Snapshots:  wire.Span{End: 100},
-			}
-			plan := Plan{Resume: []offsets.Position{{Offset: 39}}}
-			c.change(&f, &plan)
+			in := InputFacts{InputID: "id", Committed: wire.Commit{Offset: 39, Metadata: metadata.String()}}
+			c.change(&in)
 
-			err := CheckNoReplay(f, plan)
+			_, byLibrary := in.parseCommit()
 
-			if c.isRefused {
-				require.ErrorContains(t, err, "set to 39, but the events before 40")
-			} else {
-				require.NoError(t, err)
-			}
+			require.Equal(t, c.byLibrary, byLibrary)
 		})
 	}
 }

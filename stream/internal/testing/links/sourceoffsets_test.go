@@ -312,6 +312,27 @@ func TestASourceWithALinkRefusesARewindThatKeepsTheMetadata(t *testing.T) {
 	})
 }
 
+func TestKeptMetadataRevealsARewindToAnOlderBackup(t *testing.T) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		const stateTopic = sourceGroup + ".state"
+		s.CountOneVisit(stream.Config{})
+		backup := s.Read(stateTopic, 0)
+
+		j := streamtest.VisitJob(stream.Config{}, "sum")
+		s.Send("visits", 0, 0, "b")
+		m := s.StartJob(j)
+		s.Expect("sum a 1", "sum b 1")
+		m.Stop()
+
+		s.DeleteTopics(stateTopic)
+		s.CreateTopic(stateTopic, 1, map[string]string{"cleanup.policy": "compact"})
+		require.NoError(s, s.Client().ProduceSync(s.Ctx, backup...).FirstErr())
+		moveKeepingMetadata(s, 1)
+
+		s.RequireRefusal(j, "the events before 2 have reached downstream steps")
+	})
+}
+
 func TestASourceWithOnlyOutputsFollowsARewindThatKeepsTheMetadata(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.Send("visits", 0, 0, "a", "b")
@@ -322,6 +343,7 @@ func TestASourceWithOnlyOutputsFollowsARewindThatKeepsTheMetadata(t *testing.T) 
 		moveKeepingMetadata(s, 1)
 		s.StartJob(streamtest.CopyJob())
 		s.Expect("a", "b", "b")
+		require.Contains(s, s.Logged(), "OffsetBehind", "fencectl relies on this mismatch to refuse the partition")
 	})
 }
 
