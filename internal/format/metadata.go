@@ -19,9 +19,10 @@ type Metadata struct {
 	Markers int64
 	// NoMarkers is set if transaction markers may take no offset, and End counts none.
 	NoMarkers bool
-	// Offset repeats the committed offset in a job's source step, and is 0 otherwise. It reveals a tool that has moved the offset
-	// and kept the metadata.
-	Offset int64
+	// Offset repeats the committed offset, to reveal a tool that has moved the offset and kept the metadata. Only a job's source step
+	// sets HasOffset.
+	Offset    int64
+	HasOffset bool
 	// Owner uniquely identifies the ownership that made the commit.
 	Owner string
 	// Transaction identifies the commit's transaction among those of Owner; empty for a
@@ -317,7 +318,7 @@ func (m Metadata) String() string {
 		b = append(b, endField...)
 		b = strconv.AppendInt(b, m.End, 10)
 	}
-	if m.Offset > 0 {
+	if m.HasOffset {
 		b = append(b, ";offset="...)
 		b = strconv.AppendInt(b, m.Offset, 10)
 	}
@@ -547,6 +548,7 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 		case "end":
 			m.End = parseOffset([]byte(value))
 		case "offset":
+			m.HasOffset = true
 			m.Offset = max(parseOffset([]byte(value)), 0)
 		case "own":
 			m.Owner = value

@@ -118,7 +118,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 	}
 
 	if b.cfg.RepeatsOffset {
-		metadata.Offset = positions[0].Offset
+		metadata.Offset, metadata.HasOffset = positions[0].Offset, true
 	}
 	metadata.StreamTime = b.cfg.Offsets[0].StreamTime.At(positions[0].Offset)
 	a.flowFields.CopyInputTo(&metadata, 0, positions[0].Offset)

@@ -148,12 +148,13 @@ func (f *Facts) hasNoSnapshots() bool {
 // isUnscanned reports whether there are snapshots that have not been read.
 func (f *Facts) isUnscanned() bool { return f.Scanned == nil && !f.Snapshots.Empty() }
 
-// parseCommit is like format.ParseMetadata, but byLibrary is also false if a tool has lowered the offset and kept the metadata.
-// A mirror keeps the metadata too, but its offsets belong to another topic and cannot be compared.
+// parseCommit is like format.ParseMetadata, but byLibrary is also false if a tool has moved the offset and kept the metadata.
+// A mirror keeps the metadata too when it translates an offset, so the topic IDs must prove that the offsets can be compared.
 func (in *InputFacts) parseCommit() (meta format.Metadata, byLibrary bool) {
 	meta, byLibrary = format.ParseMetadata(in.Committed.Metadata)
-	isLowered := in.Committed.Offset < meta.Offset && !format.TopicIDsDiffer(meta.Input, in.InputID)
-	return meta, byLibrary && !isLowered
+	isSameTopic := meta.Input != "" && meta.Input == in.InputID
+	isMoved := meta.HasOffset && isSameTopic && in.Committed.Offset != meta.Offset
+	return meta, byLibrary && !isMoved
 }
 
 // inputCheck is one input's part of a reconciliation.

@@ -58,19 +58,23 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 	}
 }
 
-func TestALoweredOffsetCountsAsSetByATool(t *testing.T) {
+func TestAMovedOffsetCountsAsSetByATool(t *testing.T) {
 	for name, c := range map[string]struct {
 		change    func(*InputFacts)
 		byLibrary bool
 	}{
-		"the offset is lowered":         {func(*InputFacts) {}, false},
-		"the brokers have no topic IDs": {func(in *InputFacts) { in.InputID = "" }, false},
-		"the offset is unchanged":       {func(in *InputFacts) { in.Committed.Offset = 40 }, true},
-		"a mirror has translated it":    {func(in *InputFacts) { in.InputID = "other" }, true},
-		"the metadata has no offset":    {func(in *InputFacts) { in.Committed.Metadata = format.Metadata{End: 100}.String() }, true},
+		"the offset is lowered": {func(*InputFacts) {}, false},
+		"the offset is raised":  {func(in *InputFacts) { in.Committed.Offset = 41 }, false},
+		"the brokers have no topic IDs": {func(in *InputFacts) {
+			in.InputID = ""
+			in.Committed.Metadata = format.Metadata{End: 100, Offset: 40, HasOffset: true}.String()
+		}, true},
+		"the offset is unchanged":    {func(in *InputFacts) { in.Committed.Offset = 40 }, true},
+		"a mirror has translated it": {func(in *InputFacts) { in.InputID = "other" }, true},
+		"the metadata has no offset": {func(in *InputFacts) { in.Committed.Metadata = format.Metadata{End: 100, Input: "id"}.String() }, true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			metadata := format.Metadata{End: 100, Input: "id", Offset: 40}
+			metadata := format.Metadata{End: 100, Input: "id", Offset: 40, HasOffset: true}
 			in := InputFacts{InputID: "id", Committed: wire.Commit{Offset: 39, Metadata: metadata.String()}}
 			c.change(&in)
 

@@ -27,7 +27,7 @@ var rules = []rule{
 	{"End Input Snapshots", "end logend in input snap", setByCommand, neverReset, notCopied},
 	{"Markers NoMarkers", "markers nomarkers", dropped, neverReset, notCopied}, // the end that the command sets counts no unseen marker
 	{"InputsFrom HasInputsFrom", "infrom", dropped, neverReset, notCopied},     // the commands have checked the whole log
-	{"Offset", "offset", dropped, neverReset, notCopied},                       // only a job's source has it, and a time reset keeps the committed offset
+	{"Offset HasOffset", "offset", dropped, neverReset, notCopied},             // only a job's source has it, and a time reset keeps the committed offset
 	{"Owner Transaction", "own txn grown", setByCommand, neverReset, notCopied},
 	{"Partitions", "partitions", setByCommand, neverReset, copied},
 	{"InitialPartitions", "initial", dropped, neverReset, notCopied}, // the commands give each partition an offset

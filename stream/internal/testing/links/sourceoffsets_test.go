@@ -312,6 +312,31 @@ func TestASourceWithALinkRefusesARewindThatKeepsTheMetadata(t *testing.T) {
 	})
 }
 
+func TestASourceRefusesASkipThatKeepsTheMetadataUntilItIsUndone(t *testing.T) {
+	for _, processed := range []int64{0, 1} {
+		t.Run(fmt.Sprint("from offset ", processed), func(t *testing.T) {
+			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+				j := streamtest.VisitJob(stream.Config{}, "sum")
+				want := []string{"sum b 1"}
+				if processed > 0 {
+					s.CountOneVisit(stream.Config{})
+					want = append(want, "sum a 1")
+				} else {
+					s.StartJob(j).AwaitReady().Stop()
+				}
+				s.Send("visits", 0, 0, "b")
+
+				moveKeepingMetadata(s, processed+1)
+				require.ErrorIs(s, s.StartJob(j).Wait(), persistence.OffsetAhead)
+
+				moveKeepingMetadata(s, processed)
+				s.StartJob(j)
+				s.Expect(want...)
+			})
+		})
+	}
+}
+
 func TestKeptMetadataRevealsARewindToAnOlderBackup(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		const stateTopic = sourceGroup + ".state"
