@@ -13,10 +13,10 @@ require (
 	github.com/Shopify/toxiproxy/v2 v2.13.0
 	github.com/gofrs/flock v0.13.2
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/integration v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/pebblestore v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/postgres v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/integration v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/pebblestore v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/postgres v0.0.0-20270109070745-3a4b473192f1
 	github.com/rs/zerolog v1.36.0
 	github.com/shirou/gopsutil/v4 v4.26.12
 	github.com/stretchr/testify v1.12.1

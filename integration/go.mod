@@ -11,10 +11,10 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/pebblestore v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/postgres v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/registry v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/pebblestore v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/postgres v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/registry v0.0.0-20270109070745-3a4b473192f1
 	github.com/moby/moby/api v1.57.1
 	github.com/moby/moby/client v0.6.4
 	github.com/stretchr/testify v1.12.1

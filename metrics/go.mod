@@ -5,7 +5,7 @@ go 1.27.0
 replace github.com/kafkafence/persistence => ..
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
 	github.com/prometheus/client_golang v1.25.0
 	github.com/prometheus/common v0.75.0
 	github.com/stretchr/testify v1.12.1

@@ -7,7 +7,7 @@ replace github.com/kafkafence/persistence => ..
 require (
 	github.com/cockroachdb/pebble/v2 v2.1.7
 	github.com/gofrs/flock v0.13.2
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/franz-go v1.22.6
 	go.uber.org/goleak v1.3.0

@@ -6,7 +6,7 @@ replace github.com/kafkafence/persistence => ..
 
 require (
 	github.com/jackc/pgx/v5 v5.14.1
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
 	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/pkg/kadm v1.20.2
 )

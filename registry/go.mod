@@ -7,7 +7,7 @@ replace github.com/kafkafence/persistence => ..
 // twmb/avro stays at 1.11: version 1.12 writes some values in another branch of a union, which changes stored keys.
 require (
 	github.com/bufbuild/protocompile v0.14.1
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/avro v1.11.0
 	github.com/twmb/franz-go v1.22.6

@@ -9,9 +9,9 @@ replace (
 )
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/metrics v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/tracing v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/metrics v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/tracing v0.0.0-20270109070745-3a4b473192f1
 	github.com/prometheus/client_golang v1.25.0
 	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/plugin/kotel v1.8.1

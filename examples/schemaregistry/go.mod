@@ -7,8 +7,8 @@ replace github.com/kafkafence/persistence => ../..
 replace github.com/kafkafence/persistence/registry => ../../registry
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20270104200120-7e5f4dfef4db
-	github.com/kafkafence/persistence/registry v0.0.0-20270104200120-7e5f4dfef4db
+	github.com/kafkafence/persistence v0.0.0-20270109070745-3a4b473192f1
+	github.com/kafkafence/persistence/registry v0.0.0-20270109070745-3a4b473192f1
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/avro v1.11.0
 	github.com/twmb/franz-go v1.22.6
