@@ -22,11 +22,11 @@ else
 	@$(MAKE) test-short vet
 endif
 
-ci: test-short ## for each commit: the short tests, lint, the API check, a real Kafka and PostgreSQL, and the race detector
+ci: test-short ## for each commit: the short tests, lint, the manual's code, a real Kafka and PostgreSQL, and the race detector
 	@$(MAKE) -k -j $(JOBS) ci-servers ci-background
 	@MAKE=$(MAKE) tools/targets.sh race-acceptance test-selected which-kafka
 
-full: test-short test-long ## before a change is merged: all of ci, the long tests, and compatibility with the previous release
+full: test-short test-long ## before a change is merged: all of ci, the long tests, the stored archives and the previous release
 	@$(MAKE) -k -j $(JOBS) full-servers full-background
 	@MAKE=$(MAKE) tools/targets.sh race-quick which-kafka
 

@@ -12,7 +12,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
@@ -20,7 +19,6 @@ import (
 // These tests have unusual values and clusters that must not stop a job.
 
 func TestInvalidTextReachesAStepUnchanged(t *testing.T) {
-	tier.PreviousJSON(t)
 	type post struct{ User, Text string }
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[post]) {
 		j := stream.NewJob("j", stream.Config{})
@@ -39,7 +37,6 @@ func TestInvalidTextReachesAStepUnchanged(t *testing.T) {
 
 // Release 0.4 wrote null for a tombstone.
 func TestNullCanStandForATombstone(t *testing.T) {
-	tier.PreviousJSON(t)
 	type row struct{ Deleted bool }
 	j := stream.NewJob("j", stream.Config{})
 	printBehindLink(stream.From(j, "in", stream.Source[row]{Tombstone: func([]byte) (row, error) { return row{true}, nil }}))
@@ -59,7 +56,6 @@ type redacted string
 func (redacted) MarshalText() ([]byte, error) { return []byte("***"), nil }
 
 func TestFixedDecimalsSurviveAndAnOutputMayRoundOrRedact(t *testing.T) {
-	tier.PreviousJSON(t)
 	j := stream.NewJob("j", stream.Config{})
 	amounts := stream.Map(stream.From(j, "in", stream.Source[twoDecimals]{}), func(d twoDecimals) twoDecimals { return d + 0.2 })
 	stream.Fold("f", stream.By(amounts, func(twoDecimals) int { return 0 }), func(k *stream.Key[int, twoDecimals, []any], e stream.Event[twoDecimals]) error {
@@ -73,7 +69,6 @@ func TestFixedDecimalsSurviveAndAnOutputMayRoundOrRedact(t *testing.T) {
 }
 
 func TestASourceWithOnlyOutputsCanBeRewound(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		j := stream.NewJob("j", stream.Config{})
 		stream.From(j, "visits", stream.Source[string]{Grace: time.Second}).To("out", nil, nil)
@@ -102,7 +97,6 @@ func onSourceLookup(s *streamtest.Cluster, answer func(*kmsg.MetadataRequest) km
 }
 
 func TestAFailedLookupOfASourceDoesNotStopAJob(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		m := s.StartJob(streamtest.CopyJob()).AwaitReady()
 		var lookups atomic.Int32
@@ -122,7 +116,6 @@ func TestAFailedLookupOfASourceDoesNotStopAJob(t *testing.T) {
 }
 
 func TestSlowLookupsOfASourceAreNotAbandonedEachTime(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.StartJob(streamtest.CopyJob()).AwaitReady()
 		var lookups atomic.Int32
@@ -138,7 +131,6 @@ func TestSlowLookupsOfASourceAreNotAbandonedEachTime(t *testing.T) {
 }
 
 func TestAJobStartsWithoutTheConfigurationOfItsSource(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.Fake.ControlKey(kmsg.DescribeConfigs.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
 			s.Fake.KeepControl()
@@ -155,7 +147,6 @@ func TestAJobStartsWithoutTheConfigurationOfItsSource(t *testing.T) {
 }
 
 func TestALookupOfASourceThatHangsIsAStall(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		m := s.StartJob(streamtest.CopyJob()).AwaitReady()
 		s.Send("visits", 0, 0, "a") // the producer needs the lookup too

@@ -12,7 +12,6 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
@@ -55,7 +54,6 @@ func printBehindLink[T any](s stream.Stream[T]) {
 }
 
 func TestALinkForwardsWhatItCannotEncodeAgain(t *testing.T) {
-	tier.PreviousJSON(t)
 	type sale struct{ Price readCents }
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[sale]) {
 		j := stream.NewJob("j", stream.Config{})
@@ -68,7 +66,6 @@ func TestALinkForwardsWhatItCannotEncodeAgain(t *testing.T) {
 }
 
 func TestAValueThatWouldChangeIsRefusedEverywhere(t *testing.T) {
-	tier.PreviousJSON(t)
 	carryEverywhere[readCents](t, func(t *testing.T, err error) {
 		require.ErrorContains(t, err, "(stream_test.readCents) would change from 1250 to 125000")
 	})
@@ -117,7 +114,6 @@ func copyRecord[T any](t *testing.T, codec flow.Codec[T], value string) ([]T, er
 }
 
 func TestASourceKeepsLargeIntegers(t *testing.T) {
-	tier.PreviousJSON(t)
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[map[string]any]) {
 		got, err := copyRecord(t, codec, `{"id":1413617112501850121,"n":2}`)
 		require.NoError(t, err)
@@ -126,7 +122,6 @@ func TestASourceKeepsLargeIntegers(t *testing.T) {
 }
 
 func TestASourceRefusesWhatItsTypeCannotHold(t *testing.T) {
-	tier.PreviousJSON(t)
 	const latin1 = "\"M\xfcller\""
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[string]) {
 		for value, advice := range map[string]string{latin1: "not valid UTF-8", "null": "read a *string"} {
@@ -149,7 +144,6 @@ func TestASourceRefusesWhatItsTypeCannotHold(t *testing.T) {
 }
 
 func TestAWindowKeepsABinaryKey(t *testing.T) {
-	tier.PreviousJSON(t)
 	const key = "\x00\x80"
 	type lastCount = stream.Windowed[string, streamtest.WordCount]
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[lastCount]) {
@@ -168,7 +162,6 @@ func TestAWindowKeepsABinaryKey(t *testing.T) {
 
 // An encoder writes the escape \u0061 as "a", so the escape shows that a document was forwarded.
 func TestALinkForwardsOnlyCanonicalJSON(t *testing.T) {
-	tier.PreviousJSON(t)
 	type sale struct {
 		Shop  string
 		Cents int

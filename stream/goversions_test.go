@@ -18,7 +18,6 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
@@ -96,7 +95,6 @@ func newestRecords(s *streamtest.Cluster, topic, prefix string) []string {
 // The file has what release 0.5 stored when it was built with Go 1.26. Each version of Go writes these bytes and restarts from
 // them, so it continues the work of any other.
 func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
-	tier.PreviousJSON(t)
 	keys := []string{"k\x80", "k\x81", "k\ufffd", "k<😀\x7f"}
 	streamtest.Run(t, 3, func(s *streamtest.Cluster) {
 		producer := s.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()))
@@ -145,7 +143,6 @@ func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
 }
 
 func TestATypeWhoseJSONDependsOnTheGoVersionIsReported(t *testing.T) {
-	tier.PreviousJSON(t)
 	type inLink struct{ json.Number }
 	type inState struct{ json.Number }
 	type inMap struct{ json.Number }

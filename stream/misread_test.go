@@ -10,7 +10,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
@@ -35,7 +34,6 @@ func documentIn(topic, document string) *kgo.Record {
 }
 
 func TestAMemberReportsAProducerThatChanges(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		m := s.StartJob(remittanceJob(stream.Config{}, stream.Source[remittance]{})).AwaitReady()
 		produce := func(document string) {
@@ -65,7 +63,6 @@ func TestAMemberReportsAProducerThatChanges(t *testing.T) {
 }
 
 func TestAShortRunReportsAMisread(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.ProduceAll(documentIn("visits", `{"total":5}`))
 		m := s.StartJob(remittanceJob(stream.Config{Bounded: true}, stream.Source[remittance]{}))
@@ -75,7 +72,6 @@ func TestAShortRunReportsAMisread(t *testing.T) {
 }
 
 func TestTheDriverReportsMisreadsOfJSONOnly(t *testing.T) {
-	tier.PreviousJSON(t)
 	const envelope = `{"schema":{},"payload":{"amountCents":5}}`
 	misreadsWith := func(t *testing.T, codec flow.Codec[remittance]) []stream.Misread {
 		d := streamtest.DriverOf(t, remittanceJob(stream.Config{}, stream.Source[remittance]{Codec: codec}))
@@ -93,7 +89,6 @@ func TestTheDriverReportsMisreadsOfJSONOnly(t *testing.T) {
 }
 
 func TestAMisreadUnitIsReportedButNotSmallTimes(t *testing.T) {
-	tier.PreviousJSON(t)
 	misreadsOf := func(times ...int64) []stream.Misread {
 		j := stream.NewJob("j", stream.Config{})
 		millis := func(e stream.Event[int64]) (time.Time, error) { return time.UnixMilli(e.Value), nil }
@@ -111,7 +106,6 @@ func TestAMisreadUnitIsReportedButNotSmallTimes(t *testing.T) {
 }
 
 func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
-	tier.PreviousJSON(t)
 	refusal := func(source stream.Source[remittance], record *kgo.Record) error {
 		return streamtest.DriverOf(t, remittanceJob(stream.Config{}, source)).SendRecords(record)
 	}
@@ -128,7 +122,6 @@ func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
 }
 
 func TestAMemberReportsOnePlaceholderLateInATopic(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		var records []*kgo.Record
 		for _, topic := range []string{"visits", "clicks"} {

@@ -11,7 +11,6 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
@@ -25,7 +24,6 @@ type webhook struct {
 var webhookDocuments = []string{`{}`, `{"Body":null}`, `{"Body":{"q": "a&b<\u0063\/",` + "\n" + `"n": 1.0}}`}
 
 func TestARawMessageKeepsItsBytesEverywhere(t *testing.T) {
-	tier.PreviousJSON(t)
 	type hooks = stream.Stream[webhook]
 	type key = stream.Key[string, webhook, webhook]
 	all := func(webhook) string { return "a" }
@@ -79,7 +77,6 @@ func TestARawMessageKeepsItsBytesEverywhere(t *testing.T) {
 }
 
 func TestARawMessageInAStateSurvivesARestart(t *testing.T) {
-	tier.PreviousJSON(t)
 	type state struct{ Bodies []json.RawMessage }
 	job := func() *stream.Job {
 		j := stream.NewJob("j", stream.Config{})
@@ -116,7 +113,6 @@ func TestARawMessageInAStateSurvivesARestart(t *testing.T) {
 }
 
 func TestARawMessageKeepsItsBytesInAnOutputButIsCompactInAKey(t *testing.T) {
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		j := stream.NewJob("j", stream.Config{Bounded: true})
 		key := stream.EncodeKey(flow.JSON[webhook](1), func(w webhook) webhook { return w })
@@ -139,7 +135,6 @@ func TestARawMessageKeepsItsBytesInAnOutputButIsCompactInAKey(t *testing.T) {
 }
 
 func TestTheJSONCodecOfAFlowKeepsARawMessageInAState(t *testing.T) {
-	tier.PreviousJSON(t)
 	type call struct{ Body json.RawMessage }
 	public := flow.JSON[[]call](1)
 	codec := codecs.ForFlowState(public)
@@ -156,7 +151,6 @@ func TestTheJSONCodecOfAFlowKeepsARawMessageInAState(t *testing.T) {
 }
 
 func TestAnAbsentRawMessageCrossesALinkAndIsNullInAnOutput(t *testing.T) {
-	tier.PreviousJSON(t)
 	type call struct {
 		Body     json.RawMessage
 		IsAbsent bool

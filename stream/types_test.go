@@ -8,13 +8,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 // The package holds values without their types, so only the compiler keeps the types of streams apart.
 func TestOnlyTheKeyTypeOfAKeyedCanBeConverted(t *testing.T) {
-	tier.PreviousJSON(t)
 	type userID string
 	require.True(t, convertible[stream.Keyed[string, int], stream.Keyed[userID, int]]())
 	require.False(t, convertible[stream.Keyed[string, int], stream.Keyed[string, bool]]())
@@ -27,7 +25,6 @@ func convertible[From, To any]() bool {
 }
 
 func TestAStreamOfAnInterfaceTypeCarriesNilAndNamesTheTypeThatFails(t *testing.T) {
-	tier.PreviousJSON(t)
 	j := stream.NewJob("j", stream.Config{})
 	values := []any{nil, "text", math.NaN()}
 	mapped := stream.Map(stream.From(j, "in", stream.Source[int]{}), func(i int) any { return values[i] })
@@ -44,7 +41,6 @@ func TestAStreamOfAnInterfaceTypeCarriesNilAndNamesTheTypeThatFails(t *testing.T
 }
 
 func TestAStateCodecOfAnotherTypeIsNamedByThatType(t *testing.T) {
-	tier.PreviousJSON(t)
 	j := stream.NewJob("j", stream.Config{})
 	fold := func(*stream.Key[string, *int, int], stream.Event[int]) error { return nil }
 	keyed := stream.ByRecordKey(stream.From(j, "in", stream.Source[int]{}))

@@ -38,7 +38,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the compatibility checks build the releases from the history
+          fetch-depth: 0 # the tests of mixed groups build the previous release from the history
           persist-credentials: false
       - uses: actions/setup-go@v5
         with:

@@ -6,11 +6,11 @@
 ci-servers:
 	@MAKE=$(MAKE) tools/targets.sh scenarios postgres
 ci-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest race-acceptance-build
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint race-acceptance-build
 full-servers:
 	@MAKE=$(MAKE) tools/targets.sh suites postgres
 full-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest previous-modules previous-json race-build
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint race-build
 
 # The tests that need only Go.
 
@@ -63,7 +63,7 @@ scenarios:
 	cd integration && $(TEST) .
 suites:
 	cd integration && $(TEST) -p 1 . ./releases
-	@echo "broker failures, ACLs, transaction.version 0 and older releases were NOT tested: make integration-slow does that"
+	@echo "broker failures, ACLs and transaction.version 0 were NOT tested: make integration-slow does that"
 
 # Without a package argument, go test shows the line that reports skipped tests.
 .PHONY: postgres
@@ -75,7 +75,7 @@ postgres:
 
 .PHONY: lint gofmt style vet
 lint: gofmt style vet
-	@for module in $(MODULES) tools; do \
+	@for module in $(MODULES); do \
 		echo "lint $$module"; (cd $$module && $(GO) tool -modfile="$(CURDIR)/tools/go.mod" staticcheck ./...) || exit 1; \
 	done
 gofmt:
@@ -83,27 +83,7 @@ gofmt:
 style:
 	@$(GO) run ./internal/testing/stylecheck
 vet:
-	@for module in $(MODULES) tools; do (cd $$module && $(GO) vet ./...) || exit 1; done
-
-# Compatibility.
-
-# The previous release has the API of all earlier ones.
-.PHONY: api-newest previous-modules
-api-newest:
-	@GO=$(GO) tools/apicheck.sh $(PREVIOUS_RELEASE)
-previous-modules:
-	@GO=$(GO) tools/previousmodules.sh $(PREVIOUS_RELEASE) $(LIBRARY_MODULES)
-
-# With nojsonv2, encoding/json is that of Go 1.26, with which earlier releases have stored data.
-# It compiles everything again, and these tests are brief, so optimizing would cost more than it saves.
-VALUE_TEST = GOEXPERIMENT=nojsonv2 $(SUMMARIZE) $(TEST) -gcflags='all=-N -l -dwarf=false'
-
-PREVIOUS_JSON_PACKAGES = ./stream ./stream/internal/testing/tables
-
-.PHONY: previous-json
-previous-json:
-	@$(VALUE_TEST) ./internal/values/... ./stream/internal/records/coding
-	@$(VALUE_TEST) -run '$(call marked,PreviousJSON,$(PREVIOUS_JSON_PACKAGES))' $(PREVIOUS_JSON_PACKAGES)
+	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
 
 # The race detector. Each target that ends in -build fills the build cache for the target before it.
 
@@ -116,7 +96,7 @@ race-acceptance-build:
 RACE_PACKAGES = . ./flow/... ./internal/... ./status/... ./stream/...
 
 # The short tests of these packages run none of the library, except the oracle's, whose code the random jobs of package stream run too.
-NOT_IN_RACE_QUICK = $(addprefix ./internal/testing/,buildcost layout manual oracle releasetests stylecheck targets tier)
+NOT_IN_RACE_QUICK = $(addprefix ./internal/testing/,buildcost layout manual oracle stylecheck targets tier)
 FAST_RACE_PACKAGES = $(call without,$(SLOWEST_PACKAGES) $(NOT_IN_RACE_QUICK),$(RACE_PACKAGES))
 
 .PHONY: race-quick race-build

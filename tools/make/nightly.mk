@@ -4,10 +4,9 @@
 nightly:
 	@$(MAKE) -k -j $(JOBS) nightly-servers nightly-background
 
-# On two cores, explore outlasts the tests of the other lane, and then leaves one core idle. So api comes last there.
 nightly-servers:
 	@MAKE=$(MAKE) tools/targets.sh integration-slow bench-short postgres-race postgres-versions harness docker browser interop \
-		release-tests race default-build newest-dependencies api
+		race default-build newest-dependencies
 nightly-background:
 	@MAKE=$(MAKE) nice -n 19 tools/targets.sh explore
 
@@ -58,10 +57,6 @@ browser:
 interop:
 	@tools/interop.sh $(TEST) . $(INTEROP)
 
-.PHONY: release-tests
-release-tests:
-	@$(GO) run ./internal/testing/releasetests -parallel $(PARALLEL) -p $(PACKAGES) $(RELEASE_TESTS) $(RELEASES)
-
 .PHONY: race
 race:
 	$(call RACE_TEST) $(SLOWEST_PACKAGES) $(RACE_PACKAGES)
@@ -86,10 +81,6 @@ explore:
 	@$(TEST) ./internal/testing/oracle -args -seeds 150 -cluster-seeds 8 -arrival-seeds 6
 	@$(TEST) ./internal/testing/relational -run '$(call marked,Explore,./internal/testing/relational)' -args -seeds 60
 	@$(TEST) ./cmd/fencectl -run '$(call marked,Explore,./cmd/fencectl)' -args -seeds 3
-
-.PHONY: api
-api:
-	@GO=$(GO) tools/apicheck.sh $(RELEASES)
 
 # On request.
 

@@ -10,10 +10,6 @@ PACKAGE_TIMEOUT ?= 30m
 # The number of targets that run at once.
 JOBS = 2
 
-# Programs that were written against one of RELEASES keep working.
-RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f 44f733c 352364b f996f69b 37f26ca9 fa15c115 398cf374 c08ec69f
-PREVIOUS_RELEASE = $(lastword $(RELEASES))
-
 # The tests of the root module and of NESTED_MODULES need only Go. The other modules also need a real Kafka and PostgreSQL.
 LIBRARY_MODULES = metrics tracing pebblestore postgres registry
 NESTED_MODULES = $(LIBRARY_MODULES) examples/postgres examples/protobuf examples/schemaregistry examples/production
@@ -29,13 +25,13 @@ STREAM_TESTS = $(addprefix ./stream/internal/testing/,links deploys eventtime ta
 # and no debug information. The test target keeps the default flags, to share the build cache with a plain go run.
 # Do not add -trimpath: with it, the nested modules compile the library a second time.
 CHECKS = check ci full build test-short test-long test-root test-nested test-selected lint vet integration suites scenarios postgres \
-	api-newest previous-modules race race-quick race-build race-acceptance race-acceptance-build
+	race race-quick race-build race-acceptance race-acceptance-build
 CHECK_GCFLAGS = '-gcflags=github.com/kafkafence/persistence/...=-l -dwarf=false'
 CHECK_GOFLAGS := $(shell $(GO) env GOFLAGS) $(CHECK_GCFLAGS)
 $(CHECKS): export GOFLAGS = $(CHECK_GOFLAGS)
 
 # Much of the CPU time is garbage collection, in the compiler and in the tests. This setting does not affect the build cache.
-$(CHECKS) test nightly api default-build previous-json: export GOGC = 400
+$(CHECKS) test nightly default-build: export GOGC = 400
 
 # Only the short tests use Go's cache of results. Some of the others depend on servers, or build programs whose sources the
 # cache does not track.

@@ -229,15 +229,14 @@ func TestPagesAndSectionsThatSourcesNameExist(t *testing.T) {
 // Pages describe the current product. Only the release notes and the page on formats name a release's commit.
 func TestReleaseHashesStayOnTheirPages(t *testing.T) {
 	t.Chdir(root)
-	releases := regexp.MustCompile(`(?m)^RELEASES = (.+)$`).FindStringSubmatch(readText(t, "tools/make/settings.mk"))
-	require.NotNil(t, releases, "tools/make/settings.mk must list the releases")
+	releases := findAll(t, `(?m)^\| [\d.]+ \| ([0-9a-f]{7,}) \|`, readText(t, "docs/reference/releases.md"))
 	for _, page := range repositoryFiles(t, ".md") {
 		if page == "docs/reference/releases.md" || page == "docs/internals/format.md" {
 			continue
 		}
 		text := readText(t, page)
-		for hash := range strings.FieldsSeq(releases[1]) {
-			if strings.Contains(text, hash) {
+		for _, release := range releases {
+			if hash := release[1]; strings.Contains(text, hash) {
 				t.Errorf("%s names release %s; move that text to docs/reference/releases.md", page, hash)
 			}
 		}

@@ -18,7 +18,7 @@ const root = "../../.."
 var completeTargets = []string{"test-all", "planted-bugs", "idle-cost"}
 
 // selectingTargets has the target to which each mark of package tier adds a test.
-var selectingTargets = map[string]string{"Race": "race-quick", "PreviousJSON": "previous-json", "Explore": "explore", "Docker": "nightly"}
+var selectingTargets = map[string]string{"Race": "race-quick", "Explore": "explore", "Docker": "nightly"}
 
 func TestEachTestBelongsToATarget(t *testing.T) {
 	requireMake(t)

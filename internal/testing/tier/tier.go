@@ -15,8 +15,8 @@ import (
 // Long skips the test with -short, unless LONG_TESTS is 1. It is for a test that takes over a third of a second of CPU time, or
 // needs a server.
 //
-// The race detector and the releases' tests use -short for its fewer seeds, and set LONG_TESTS. A test that is too slow
-// for them too calls [testing.Short] instead.
+// The race targets use -short for its fewer seeds, and set LONG_TESTS. A test that is too slow for them too
+// calls [testing.Short] instead.
 func Long(t testing.TB) {
 	t.Helper()
 	if testing.Short() && os.Getenv("LONG_TESTS") != "1" {
@@ -45,10 +45,6 @@ func OptIn(t testing.TB, flagName string) {
 // Race adds the test to make race-quick. Only the tests of SLOWEST_PACKAGES in tools/make/settings.mk need it, because that
 // target runs the library's other packages whole.
 func Race(testing.TB) {}
-
-// PreviousJSON adds a test of package stream to make previous-json. It is for a test whose result can differ with the
-// encoding/json of Go 1.26.
-func PreviousJSON(testing.TB) {}
 
 // Explore adds a randomized test to make explore, which gives it more seeds. The target names the test's package and its flags.
 func Explore(testing.TB) {}

@@ -238,7 +238,6 @@ func servedKeyTypes() *streamtest.ServingJob {
 
 func TestKeysOfServedTables(t *testing.T) {
 	tier.Long(t)
-	tier.PreviousJSON(t)
 	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
 		g := serveOnTwo(s, servedKeyTypes)
 		for n := range servedKeys["strings"] {
