@@ -2,9 +2,7 @@ package main
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -72,22 +70,4 @@ func TestWarningsArePrinted(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, []byte("security.protocol=PLAINTEXT\nsasl.mechanism=PLAIN"), 0o600))
 	_, note := newFixture(t).call(exitOK, "keys", "--snapshots", "state", "--command-config", file)
 	require.Contains(t, note, "fencectl: warning: "+file+":2: sasl.mechanism: not used")
-}
-
-// fencectl shares the library's module, so nothing but this test keeps its dependencies out of users' programs.
-func TestLibraryUsersLinkOnlyFranzGo(t *testing.T) {
-	t.Parallel()
-	const module = "github.com/kafkafence/persistence"
-	linked := func(packages ...string) []string {
-		out, err := exec.Command("go", append([]string{"list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}"}, packages...)...).Output()
-		require.NoError(t, err)
-		return strings.Fields(string(out))
-	}
-	allowed := append(linked("github.com/twmb/franz-go/pkg/kgo", "github.com/twmb/franz-go/pkg/kadm"), module)
-	require.Subset(t, allowed, linked(module, module+"/flow/..."))
-	require.NotSubset(t, allowed, linked("."), "the check does not notice fencectl's dependencies")
-	testKit := linked(module + "/persistencetest")
-	for _, path := range []string{"software.sslmate.com/src/go-pkcs12", "github.com/pavlo-v-chernykh/keystore-go/v4", "github.com/youmark/pkcs8", "golang.org/x/oauth2"} {
-		require.NotContains(t, testKit, path)
-	}
 }

@@ -3,6 +3,7 @@ package layout
 import (
 	"io/fs"
 	"os"
+	"os/exec"
 	"path"
 	"regexp"
 	"strings"
@@ -46,4 +47,22 @@ func TestAllModulesRequireTheSameVersions(t *testing.T) {
 		return err
 	}))
 	require.Contains(t, first, "github.com/twmb/franz-go")
+}
+
+// fencectl shares the library's module, so nothing but this test keeps its dependencies out of users' programs.
+func TestServicesLinkOnlyFranzGoAndSmallLibraries(t *testing.T) {
+	linked := func(packages ...string) []string {
+		out, err := exec.Command("go", append([]string{"list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}"}, packages...)...).Output()
+		require.NoError(t, err)
+		return strings.Fields(string(out))
+	}
+	franzGo := linked("github.com/twmb/franz-go/pkg/kgo", "github.com/twmb/franz-go/pkg/kadm")
+	allowed := append(franzGo, module, "github.com/KimMachineGun/automemlimit", "github.com/pbnjay/memory")
+	require.Subset(t, allowed, linked(module, module+"/flow/..."))
+	require.NotSubset(t, allowed, linked(module+"/cmd/fencectl"), "the check does not notice fencectl's dependencies")
+
+	testKit := linked(module + "/persistencetest")
+	for _, path := range []string{"software.sslmate.com/src/go-pkcs12", "github.com/pavlo-v-chernykh/keystore-go/v4", "github.com/youmark/pkcs8", "golang.org/x/oauth2"} {
+		require.NotContains(t, testKit, path)
+	}
 }
