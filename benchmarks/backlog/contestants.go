@@ -99,7 +99,7 @@ type server func(ctx context.Context, s programs.Spec, measure func(context.Cont
 func inChild(program child.Program[programs.Spec, struct{}], executable, profile string) server {
 	return func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
 		s.Profile = profile
-		cmd, err := program.CommandOf(ctx, executable, s)
+		cmd, err := program.CommandOf(executable, s)
 		if err != nil {
 			return err
 		}

@@ -26,7 +26,7 @@ func (in *input) measure(ctx context.Context, c contestant) (sample contest.Samp
 	if err != nil {
 		return sample, err
 	}
-	defer func() { err = errors.Join(err, t.DeleteAll(), t.Close()) }()
+	defer func() { err = errors.Join(t.ExplainTimeout(ctx, err), t.DeleteAll(), t.Close()) }()
 	spec := programs.Spec{Program: c.program, Brokers: in.brokers, Name: t.Name, Input: in.Name, Partitions: in.partitions,
 		PromptOffsets: c.needsPromptOffsets()}
 	var configs map[string]*string

@@ -216,7 +216,7 @@ func (s *shop) awaitModel(side programs.Spec, process *peer.Process) {
 }
 
 func (s *shop) startMember(side programs.Spec) *peer.Process {
-	cmd, err := revenueMember.Command(s.Ctx, side)
+	cmd, err := revenueMember.Command(side)
 	require.NoError(s, err)
 	member, err := peer.StartCommand(cmd, nil)
 	require.NoError(s, err)

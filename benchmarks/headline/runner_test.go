@@ -1,6 +1,7 @@
 package headline
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -99,6 +100,15 @@ func TestAHungStepIsKilled(t *testing.T) {
 	require.ErrorContains(t, r.Run(t.Context()), "1 of 2 steps")
 	require.Equal(t, "the step reached its limit of 100ms", saved(t, r).Find("local/hangs").Error)
 	require.NotEmpty(t, saved(t, r).Find("local/works").Measured)
+}
+
+func TestAHungStepPrintsItsGoroutines(t *testing.T) {
+	var log bytes.Buffer
+	r := newRunner(t, "works", "hangs") // the first step starts the worker
+	r.Log = &log
+	r.Steps[1].Expected = (100*time.Millisecond - Step{}.limit()) / 2 // a limit of 100 ms
+	require.ErrorContains(t, r.Run(t.Context()), "1 of 2 steps")
+	require.Contains(t, log.String(), "headline.WorkerMain(")
 }
 
 func TestACaseTimesOutBeforeItsStepAndSaysWhy(t *testing.T) {

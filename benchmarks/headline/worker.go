@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
@@ -151,8 +152,13 @@ func (w *worker) do(ctx context.Context, r request) (o result.Outcome, err error
 		}
 		w.stop()
 	case <-ctx.Done():
-		w.stop()
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			_ = child.Quit(w.cmd.Process) // some members run in the worker, whose goroutines go to the log
+		} else {
+			w.stop()
+		}
 		<-done
+		w.stop()
 		err = context.Cause(ctx)
 	}
 	return result.Outcome{}, err

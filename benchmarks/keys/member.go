@@ -1,11 +1,10 @@
 package keys
 
 import (
-	"log/slog"
-
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
 )
 
 // service configures a group member with default settings. The snapshot topic has the group's name.
@@ -20,7 +19,7 @@ func (s service) module(t persistence.Trace) (*persistence.Module, error) {
 		persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.ConsumerGroup(s.Group), kgo.ConsumeTopics(s.Input), kgo.DisableClientMetrics()),
 		persistence.SnapshotTopic(s.Group), persistence.CreateSnapshotTopic(-1, nil),
 		persistence.TransactionalIDPrefix(s.Group),
-		persistence.Logger(slog.New(slog.DiscardHandler)),
+		persistence.Logger(child.Logger()),
 		persistence.WithTrace(t),
 	)
 }

@@ -208,7 +208,7 @@ func (r run) withBaselineJob(ctx context.Context, do func(context.Context) error
 // runProgram runs a program in a new process of the executable. If that is empty, it is this one.
 func (r run) runProgram(ctx context.Context, program, executable string, do func(context.Context) error) error {
 	spec := programs.Spec{Program: program, Brokers: r.env.Brokers, Name: r.Name, Input: r.input}
-	cmd, err := spec.Command(ctx, executable)
+	cmd, err := spec.Command(executable)
 	if err != nil {
 		return err
 	}

@@ -44,7 +44,7 @@ func toJSON(value any) string {
 
 func withTableJob(program string) contestant {
 	return func(r run, ctx context.Context, do func(context.Context) error) error {
-		cmd, err := tablejobs.Child.Command(ctx, programs.Spec{Program: program, Brokers: r.env.Brokers, Name: r.Name, Input: r.input})
+		cmd, err := tablejobs.Child.Command(programs.Spec{Program: program, Brokers: r.env.Brokers, Name: r.Name, Input: r.input})
 		if err != nil {
 			return err
 		}

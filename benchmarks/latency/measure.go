@@ -41,7 +41,7 @@ func (w workload) measure(ctx context.Context, env bench.Env, serve contestant) 
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, t.DeleteAll(), t.Close()) }()
+	defer func() { err = errors.Join(t.ExplainTimeout(ctx, err), t.DeleteAll(), t.Close()) }()
 	r := run{t, w, env, t.Name + "-in", programs.Spec{Name: t.Name}.Output()}
 	var outputConfigs map[string]*string
 	if w.isSnapshot {

@@ -60,7 +60,7 @@ func (w workload) baseline(b *bench.Baseline) (name string, serve contestant) {
 // inChild runs this library in a new process of the executable. If that is empty, it is this one.
 func inChild(executable string) contestant {
 	return func(ctx context.Context, s programs.Spec, _ int, do func(context.Context, member) error) error {
-		cmd, err := s.Command(ctx, executable)
+		cmd, err := s.Command(executable)
 		if err != nil {
 			return err
 		}

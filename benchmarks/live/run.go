@@ -41,7 +41,7 @@ func (w workload) withRun(ctx context.Context, env bench.Env, round int, do func
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, t.DeleteAll(), t.Close()) }()
+	defer func() { err = errors.Join(t.ExplainTimeout(ctx, err), t.DeleteAll(), t.Close()) }()
 
 	spec := programs.Spec{Program: w.program.name, Brokers: env.Brokers, Name: t.Name, Input: t.Name + "-in"}
 	if err := w.createTopics(ctx, t, spec); err != nil {

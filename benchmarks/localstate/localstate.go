@@ -122,6 +122,9 @@ func (s scenario) run(ctx context.Context, env bench.Env) (err error) {
 	}
 	defer func() {
 		for _, svc := range c.services {
+			if err != nil {
+				err = svc.abort(ctx, err)
+			}
 			err = errors.Join(err, svc.close())
 		}
 	}()

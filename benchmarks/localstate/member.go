@@ -17,6 +17,8 @@ type member interface {
 	// stop shuts the application down gracefully. stop and kill do nothing if it does not run.
 	stop(context.Context) error
 	kill()
+	// abort is like kill, and adds the member's log and stacks to a failure.
+	abort(ctx context.Context, failure error) error
 	status(context.Context) (status, error)
 	memory() (resident, peak int64, err error)
 	pid() int
@@ -80,6 +82,15 @@ func (p *process) kill() {
 		p.running.Kill()
 		p.running = nil
 	}
+}
+
+func (p *process) abort(ctx context.Context, failure error) error {
+	if p.running == nil {
+		return failure
+	}
+	defer p.kill()
+	p.unwatch()
+	return p.running.Abort(ctx, failure)
 }
 
 func (p *process) memory() (resident, peak int64, err error) { return child.MemoryOf(p.running.Pid()) }

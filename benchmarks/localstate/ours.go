@@ -29,7 +29,7 @@ type flowMember struct {
 
 func (m *flowMember) start(ctx context.Context) (time.Time, error) {
 	began := time.Now()
-	cmd, err := Member.CommandOf(ctx, m.executable, m.cfg)
+	cmd, err := Member.CommandOf(m.executable, m.cfg)
 	if err != nil {
 		return began, err
 	}

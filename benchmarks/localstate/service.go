@@ -241,6 +241,14 @@ func (s *service) checkState(ctx context.Context) error {
 }
 
 // close kills the members, and deletes their directories and the topics.
+// abort ends the members, and adds their logs and stacks to a failure.
+func (s *service) abort(ctx context.Context, failure error) error {
+	for _, m := range s.members {
+		failure = m.abort(ctx, failure)
+	}
+	return s.ExplainTimeout(ctx, failure)
+}
+
 func (s *service) close() error {
 	for _, m := range s.members {
 		m.kill()

@@ -14,13 +14,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
@@ -101,29 +101,21 @@ func measure(ctx context.Context, spec programs.Spec, in input) (float64, error)
 	ctx, cancel := context.WithTimeout(ctx, runTimeout)
 	defer cancel()
 
-	cmd, err := Child.Command(ctx, childSpec{Spec: spec, Events: in.events})
+	cmd, err := Child.Command(childSpec{Spec: spec, Events: in.events})
 	if err != nil {
 		return 0, err
 	}
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "GOGC=") || strings.HasPrefix(v, "GOMEMLIMIT=") })
-	cmd.Stderr = os.Stderr
-	if _, err := cmd.StdinPipe(); err != nil { // the child exits on EOF, so it cannot outlive its parent
-		return 0, err
-	}
-	if err := cmd.Start(); err != nil {
-		return 0, err
-	}
 
-	exited := make(chan error, 1)
-	go func() {
-		exited <- cmd.Wait()
-		cancel()
-	}()
-
-	resultErr := in.awaitResults(ctx, spec)
-	_, peak, memoryErr := child.MemoryOf(cmd.Process.Pid)
-	signalErr := cmd.Process.Signal(syscall.SIGTERM)
-	if err := errors.Join(resultErr, memoryErr, signalErr, <-exited); err != nil {
+	var peak int64
+	err = peer.RunCommand(ctx, cmd, func(ctx context.Context, p *peer.Process) (err error) {
+		if err := in.awaitResults(ctx, spec); err != nil {
+			return err
+		}
+		_, peak, err = child.MemoryOf(p.Pid())
+		return err
+	})
+	if err != nil {
 		return 0, fmt.Errorf("%s: %w", spec.Program, err)
 	}
 	return child.MiB(peak), nil

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -73,7 +72,7 @@ func (m member) migrate(ctx context.Context) error {
 // serve calls run with a module that has default settings, and closes it.
 func (m member) serve(ctx context.Context, run func(context.Context, *persistence.Module) error, opts ...persistence.Option) error {
 	module, err := persistence.New(append(opts, persistence.Kafka(kgo.SeedBrokers(m.Brokers...), kgo.ConsumerGroup(m.Group), kgo.ConsumeTopics(m.Input)),
-		persistence.TransactionalIDPrefix(m.Group), persistence.Logger(slog.New(slog.DiscardHandler)))...)
+		persistence.TransactionalIDPrefix(m.Group), persistence.Logger(child.Logger()))...)
 	if err != nil {
 		return err
 	}

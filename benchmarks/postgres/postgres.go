@@ -154,7 +154,7 @@ func (c session) withRun(ctx context.Context, spec memberSpec, do func(context.C
 	if r.Topics, err = kafka.NewTopics(c.Brokers, "postgres"); err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, r.Close()) }()
+	defer func() { err = errors.Join(r.ExplainTimeout(ctx, err), r.Close()) }()
 	r.spec.Brokers, r.spec.URL, r.spec.Group = c.Brokers, c.url, r.Name
 	return do(ctx, r)
 }
@@ -170,7 +170,7 @@ func (c session) migrate(ctx context.Context, executable string) error {
 
 // while runs the contestant's process for as long as do takes.
 func (r run) while(ctx context.Context, do func(context.Context, *peer.Process) error) error {
-	cmd, err := Child.CommandOf(ctx, r.spec.executable, r.spec)
+	cmd, err := Child.CommandOf(r.spec.executable, r.spec)
 	if err != nil {
 		return err
 	}

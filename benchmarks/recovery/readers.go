@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"hash/crc32"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
 )
 
 // summary describes the result of reading a log. It must equal the summary of what was written.
@@ -68,7 +68,7 @@ func (s service) forEachPartition(ctx context.Context, use func(context.Context,
 		persistence.Kafka(kgo.SeedBrokers(s.brokers...), kgo.ConsumerGroup(s.group), kgo.ConsumeTopics(s.input), kgo.DisableClientMetrics()),
 		persistence.SnapshotTopic(s.snapshots),
 		persistence.TransactionalIDPrefix(s.group),
-		persistence.Logger(slog.New(slog.DiscardHandler)),
+		persistence.Logger(child.Logger()),
 	}, opts...)...)
 	if err != nil {
 		return err

@@ -10,7 +10,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -132,7 +131,7 @@ func (sc scenario) runRound(ctx context.Context, t *kafka.Topics, g group, inter
 				run = func(ctx context.Context, s memberSpec) (struct{}, error) { return Child.Start(ctx, s) }
 			}
 			_, err := run(runCtx, s)
-			if sc.crash && runCtx.Err() != nil {
+			if sc.crash && errors.Is(runCtx.Err(), context.Canceled) {
 				err = nil // it was killed
 			}
 			if err != nil {
@@ -252,7 +251,7 @@ func runMember(ctx context.Context, s memberSpec) (empty struct{}, err error) {
 	if err != nil {
 		return empty, err
 	}
-	m, err := persistence.New(persistence.Kafka(opts...), persistence.Stateless(), persistence.TransactionalIDPrefix(s.Group), persistence.Logger(slog.New(slog.DiscardHandler)))
+	m, err := persistence.New(persistence.Kafka(opts...), persistence.Stateless(), persistence.TransactionalIDPrefix(s.Group), persistence.Logger(child.Logger()))
 	if err != nil {
 		return empty, err
 	}

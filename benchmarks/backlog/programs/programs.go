@@ -68,8 +68,8 @@ type Spec struct {
 }
 
 // Command returns the command that runs the program in an executable with [Child]. If that is empty, it is this one.
-func (s Spec) Command(ctx context.Context, executable string) (*exec.Cmd, error) {
-	return Child.CommandOf(ctx, executable, s)
+func (s Spec) Command(executable string) (*exec.Cmd, error) {
+	return Child.CommandOf(executable, s)
 }
 
 // Output returns the output topic, which must exist.

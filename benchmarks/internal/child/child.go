@@ -7,12 +7,14 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"os"
 	"os/exec"
 	"strings"
 	"syscall"
+	"time"
 )
 
 const flag = "-child"
@@ -29,24 +31,19 @@ func New[Spec, Report any](name string, fn func(context.Context, Spec) (Report, 
 }
 
 // Start runs a child and waits for its report. env is added to the parent's environment. The child is killed when
-// ctx ends.
+// ctx is canceled. If the child still runs at the deadline of ctx, the error has its log and its goroutines.
 func (p Program[Spec, Report]) Start(ctx context.Context, spec Spec, env ...string) (got Report, err error) {
-	return p.start(ctx, spec, (*os.Process).Kill, env)
+	return p.start(ctx, spec, os.Kill, env)
 }
 
-// Serve is like Start, but sends SIGTERM when ctx ends, and waits for the child to exit.
+// Serve is like Start, but sends SIGTERM when ctx is canceled, and waits for the child to exit.
 func (p Program[Spec, Report]) Serve(ctx context.Context, spec Spec) (got Report, err error) {
-	return p.start(ctx, spec, func(child *os.Process) error {
-		if err := child.Signal(syscall.SIGTERM); err != nil {
-			return err
-		}
-		return os.ErrProcessDone // makes Wait return the child's exit status instead of ctx.Err()
-	}, nil)
+	return p.start(ctx, spec, syscall.SIGTERM, nil)
 }
 
-// Command returns the command of a child, for a caller that reads its output while it runs. The child is
-// killed when ctx ends, and exits when its standard input ends.
-func (p Program[Spec, Report]) Command(ctx context.Context, spec Spec) (*exec.Cmd, error) {
+// Command returns the command of a child, for a caller that reads its output while it runs. The child exits when its
+// standard input ends.
+func (p Program[Spec, Report]) Command(spec Spec) (*exec.Cmd, error) {
 	encoded, err := json.Marshal(spec)
 	if err != nil {
 		return nil, err
@@ -55,12 +52,12 @@ func (p Program[Spec, Report]) Command(ctx context.Context, spec Spec) (*exec.Cm
 	if err != nil {
 		return nil, err
 	}
-	return exec.CommandContext(ctx, self, flag, p.name, string(encoded)), nil
+	return exec.Command(self, flag, p.name, string(encoded)), nil
 }
 
 // CommandOf is like Command, but runs another executable that passes the program to Main. If that is empty, it is this one.
-func (p Program[Spec, Report]) CommandOf(ctx context.Context, executable string, spec Spec) (*exec.Cmd, error) {
-	cmd, err := p.Command(ctx, spec)
+func (p Program[Spec, Report]) CommandOf(executable string, spec Spec) (*exec.Cmd, error) {
+	cmd, err := p.Command(spec)
 	if err != nil {
 		return nil, err
 	}
@@ -69,25 +66,49 @@ func (p Program[Spec, Report]) CommandOf(ctx context.Context, executable string,
 	return cmd, nil
 }
 
-func (p Program[Spec, Report]) start(ctx context.Context, spec Spec, stop func(*os.Process) error, env []string) (got Report, err error) {
-	cmd, err := p.Command(ctx, spec)
+func (p Program[Spec, Report]) start(ctx context.Context, spec Spec, stop os.Signal, env []string) (got Report, err error) {
+	cmd, err := p.Command(spec)
 	if err != nil {
 		return got, err
 	}
 	var stdout, stderr bytes.Buffer
 	cmd.Env = append(os.Environ(), env...)
-	cmd.Cancel = func() error { return stop(cmd.Process) }
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if _, err := cmd.StdinPipe(); err != nil { // the child exits on EOF, so it cannot outlive its parent
 		return got, err
 	}
-	if err := cmd.Run(); err != nil {
+	if err := runWithin(ctx, cmd, stop); err != nil {
 		return got, fmt.Errorf("the %s process failed: %w\n%s", p.name, err, stderr.Bytes())
 	}
 	if err := json.Unmarshal(stdout.Bytes(), &got); err != nil {
 		return got, fmt.Errorf("the %s process printed the invalid report %q: %w", p.name, stdout.Bytes(), err)
 	}
 	return got, nil
+}
+
+// runWithin runs a command, and sends it the signal when ctx is canceled. At the deadline of ctx it calls [Quit], also if the
+// process is hanging after that signal.
+func runWithin(ctx context.Context, cmd *exec.Cmd, stop os.Signal) error {
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+
+	unwatch := context.AfterFunc(ctx, func() {
+		if errors.Is(ctx.Err(), context.Canceled) {
+			_ = cmd.Process.Signal(stop)
+		}
+	})
+	defer unwatch()
+	if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
+		quit := time.AfterFunc(time.Until(deadline), func() { _ = Quit(cmd.Process) })
+		defer quit.Stop()
+	}
+
+	err := cmd.Wait()
+	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		return context.Cause(ctx)
+	}
+	return err
 }
 
 func (p Program[Spec, Report]) run(name, encoded string) (matched bool, err error) {
@@ -105,12 +126,14 @@ func (p Program[Spec, Report]) run(name, encoded string) (matched bool, err erro
 	return true, json.NewEncoder(os.Stdout).Encode(report)
 }
 
+func isChild() bool { return len(os.Args) == 4 && os.Args[1] == flag }
+
 // Main runs the requested program and exits, if this process was started as a child. Otherwise it returns. Call it
 // first in main or TestMain.
 func Main(programs ...interface {
 	run(name, spec string) (matched bool, err error)
 }) {
-	if len(os.Args) != 4 || os.Args[1] != flag {
+	if !isChild() {
 		return
 	}
 	go func() {

@@ -2,9 +2,11 @@ package child
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
 	"time"
 
@@ -29,10 +31,13 @@ var doubling = New("doubling", func(_ context.Context, n int) (a report, err err
 	return a, err
 })
 
-var waiting = New("waiting", func(context.Context, int) (int, error) {
+var waiting = New("waiting", waitForAnHour)
+
+func waitForAnHour(context.Context, int) (int, error) {
+	Logger().Warn("the last warning")
 	time.Sleep(time.Hour)
 	return 0, nil
-})
+}
 
 func TestMain(m *testing.M) {
 	Main(doubling, waiting)
@@ -52,6 +57,29 @@ func TestAFailedChildReportsItsError(t *testing.T) {
 	require.ErrorContains(t, err, "the doubling process failed: exit status 1\n-1 is negative, says me")
 	_, err = New("other", doubling.fn).Start(t.Context(), 1)
 	require.ErrorContains(t, err, "-child other: unknown program")
+}
+
+func TestAChildThatTimesOutReportsItsLogAndGoroutines(t *testing.T) {
+	// The timeout grows until the child has had the time to start.
+	for timeout := 100 * time.Millisecond; timeout < time.Minute; timeout *= 2 {
+		ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, errors.New("time is up"))
+		_, err := waiting.Start(ctx, 0)
+		cancel()
+
+		require.ErrorContains(t, err, "the waiting process failed: time is up\n")
+		if strings.Contains(err.Error(), "the last warning") {
+			require.ErrorContains(t, err, "child.waitForAnHour(")
+			return
+		}
+	}
+	t.Fatal("no error had the child's log")
+}
+
+func TestACanceledChildIsKilled(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err := waiting.Start(ctx, 0)
+	require.ErrorContains(t, err, "the waiting process failed: signal: killed")
 }
 
 func TestAChildExitsWithoutItsParent(t *testing.T) {

@@ -77,7 +77,7 @@ func clock(ctx context.Context, pid int, wait func() error) (took time.Duration,
 		beginWait()
 		select {
 		case waitErr := <-done:
-			err = errors.Join(waitErr, err) // a timeout also kills the process, whose signals then fail
+			err = errors.Join(waitErr, err) // if the process has ended, its signals fail too
 			finished = true
 		case <-time.After(timeSlice):
 			signal(syscall.SIGSTOP)

@@ -83,9 +83,12 @@ func (t *Topics) DeleteAll() error {
 	if err != nil {
 		return fmt.Errorf("listing the topics to delete: %w", err)
 	}
+	return t.Delete(t.own(topics.Names())...)
+}
 
-	isForeign := func(topic string) bool { return !strings.HasPrefix(topic, t.Name) }
-	return t.Delete(slices.DeleteFunc(topics.Names(), isForeign)...)
+// own keeps the names of the case's topics or groups.
+func (t *Topics) own(names []string) []string {
+	return slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, t.Name) })
 }
 
 // Close deletes the remaining topics and closes the client.

@@ -20,6 +20,7 @@ import (
 
 	"github.com/gofrs/flock"
 
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
@@ -58,7 +59,7 @@ func (j JVM) options() Options {
 		return Options{}
 	}
 	return Options{JVMArgs: []string{fmt.Sprintf("-Xms%dm", min(j.HeapMiB, initialHeapMiB)), fmt.Sprintf("-Xmx%dm", j.HeapMiB),
-		"-XX:+ExitOnOutOfMemoryError", "-XX:+DisplayVMOutputToStderr"}}
+		"-XX:+ExitOnOutOfMemoryError"}}
 }
 
 // Get returns the peer with this class and JVM, and starts it unless it is running.
@@ -100,6 +101,7 @@ func (p *Pool) Close() {
 
 // Process is a running peer.
 type Process struct {
+	cmd    *exec.Cmd
 	child  *subprocess.Process
 	stdin  io.WriteCloser
 	output chan string  // lines of standard output; closed when the process has ended
@@ -170,7 +172,8 @@ func (p *Pool) Start(ctx context.Context, class string, o Options) (*Process, er
 		return nil, err
 	}
 	target := filepath.Join(dir(), "target")
-	defaults := []string{fmt.Sprintf("-Xms%dm", initialHeapMiB), fmt.Sprintf("-Xmx%dm", FullHeapMiB), "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"}
+	defaults := []string{fmt.Sprintf("-Xms%dm", initialHeapMiB), fmt.Sprintf("-Xmx%dm", FullHeapMiB),
+		"-XX:+DisplayVMOutputToStderr", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"}
 	cmd := exec.Command("java", slices.Concat(defaults, o.JVMArgs,
 		[]string{"-cp", filepath.Join(target, "classes") + string(os.PathListSeparator) + filepath.Join(target, "lib", "*"), class, strings.Join(p.brokers, ",")})...)
 	cmd.Env = append(os.Environ(), o.Env...)
@@ -185,7 +188,7 @@ func StartCommand(cmd *exec.Cmd, onLine func(line string) bool) (*Process, error
 	if err != nil {
 		return nil, err
 	}
-	p := &Process{stdin: stdin, output: make(chan string, 100)}
+	p := &Process{cmd: cmd, stdin: stdin, output: make(chan string, 100)}
 	cmd.Stderr = &p.stderr
 	cmd.Stdout = subprocess.Lines(func(line string) {
 		if onLine == nil || !onLine(line) {
@@ -259,6 +262,7 @@ const exitTimeout = 10 * time.Second
 func (p *Process) Pid() int { return p.child.Pid() }
 
 // Signal sends a signal and waits until the process has ended. It returns an error unless the exit status is 0.
+// If ctx ends first, it calls Abort.
 func (p *Process) Signal(ctx context.Context, signal os.Signal) error {
 	if err := p.child.Signal(signal); err != nil {
 		return err
@@ -266,12 +270,26 @@ func (p *Process) Signal(ctx context.Context, signal os.Signal) error {
 	select {
 	case <-p.Ended():
 	case <-ctx.Done():
-		return fmt.Errorf("waiting for the process to end: %w", context.Cause(ctx))
+		return p.Abort(ctx, fmt.Errorf("waiting for the process to end: %w", context.Cause(ctx)))
 	}
 	if p.child.Wait() != nil {
 		return p.Failure()
 	}
 	return nil
+}
+
+// Abort ends the process after a failure, such as a timeout. It returns the failure, followed by the process's log and the stacks of its
+// goroutines or threads. It adds nothing if ctx was canceled, or if the process has already ended.
+func (p *Process) Abort(ctx context.Context, failure error) error {
+	if errors.Is(ctx.Err(), context.Canceled) || p.child.HasEnded() {
+		p.Kill()
+		return failure
+	}
+
+	_ = child.Quit(p.cmd.Process) // it fails only if the process has just ended
+	for range p.output {          // not Close, because the end of the input would end the process before it has printed its stacks
+	}
+	return fmt.Errorf("%w\nthe log and the stacks of process %d:\n%s", failure, p.Pid(), p.stderr.String())
 }
 
 // Kill ends the process with SIGKILL and waits for that. It does nothing if the process has ended.

@@ -10,7 +10,7 @@ import (
 )
 
 // RunCommand starts a command, calls do, and then stops the process with SIGTERM. It fails unless the
-// process exits with status 0. The context of do ends if the process does.
+// process exits with status 0. The context of do ends if the process does. If do fails, see [Process.Abort].
 func RunCommand(ctx context.Context, cmd *exec.Cmd, do func(context.Context, *Process) error) error {
 	p, err := StartCommand(cmd, nil)
 	if err != nil {
@@ -18,7 +18,7 @@ func RunCommand(ctx context.Context, cmd *exec.Cmd, do func(context.Context, *Pr
 	}
 	defer p.Kill()
 	if err := watch(ctx, p, do); err != nil {
-		return err
+		return p.Abort(ctx, err)
 	}
 	return p.Signal(ctx, syscall.SIGTERM)
 }
@@ -74,7 +74,7 @@ func (p *Pool) RunStreams(ctx context.Context, s Streams, do func(context.Contex
 		return nil
 	}
 
-	jvm.Kill() // the application may still be running
+	err = jvm.Abort(ctx, err) // the application may still be running
 	if strings.Contains(jvm.stderr.String(), "OutOfMemoryError") {
 		return errors.Join(ErrOutOfMemory, err)
 	}
