@@ -5,6 +5,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
@@ -174,7 +175,7 @@ func (b *Batch) takeChanges(checked *pollloop.CallBatch) {
 }
 
 // retake ends the ownership, so that the member takes the partition over again. That happens at most once for a partition,
-// so it needs neither the pause nor the watchdog's count of a handler's [RetakePartition].
+// so it needs neither the pause nor the watchdog's count of a handler's errdefs.RetakePartition.
 func (p *Partition) retake(cause error) {
 	if p.ownership.ReleaseReason() != nil { // a release that has begun keeps its reason, which decides whether a takeover follows
 		p.ownership.EndCalls()
@@ -182,5 +183,5 @@ func (p *Partition) retake(cause error) {
 	}
 
 	p.log.Warn("taking the partition over again, so its unfinished records are redelivered; ProcessSequentially and ProcessAtomically avoid this", "cause", cause)
-	p.ownership.Terminate(RetakePartition(cause))
+	p.ownership.Terminate(errdefs.RetakePartition(cause))
 }

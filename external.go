@@ -11,43 +11,24 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/extension"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 )
 
-// This file contains the hooks for handlers that keep their results in another system, such as a database.
+// This file contains the hooks for package postgres, which keeps its results in another system. Only ExternalHealth is public API.
 
-// Position is the offset at which processing of one input partition resumes.
-type Position struct {
-	Topic   string
-	TopicID string // as Kafka's tools print it; empty if unknown
-	Offset  int64  // the next offset to process
-	// LeaderEpoch is the leader epoch of the record before Offset, or a later epoch. It is -1 if it is unknown.
-	LeaderEpoch int32
-
-	// Initial is set only in the argument of a PositionLoader. It means that the group has no committed offset for
-	// this input, so Offset follows from kgo.ConsumeStartOffset.
-	Initial bool
-}
-
-// PositionLoader reads a partition's positions from an external system, such as a database. group holds the
+// positionLoader reads a partition's positions from an external system, such as a database. group holds the
 // consumer group's position for each input, and the loader may keep or modify the slice. The loader returns the
 // stored positions in the same order as group, and the handler to run for this ownership.
 //
 // The loader runs during the takeover, concurrently for different partitions, and may block until ctx is
 // canceled. It may call only these methods of p: ID, Topic, String, Logger, Revoked and ReportExternal. An
 // error from the loader ends Run, unless the partition is being released.
-type PositionLoader func(ctx context.Context, p *Partition, group []Position) ([]Position, Handler, error)
+type positionLoader func(ctx context.Context, p *Partition, group []extension.Position) ([]extension.Position, Handler, error)
 
 // RunFrom is like [Module.Run], for services that store their input positions in an external system. Each
 // ownership resumes from the positions that load returns, and the group's offsets are moved forwards or
 // backwards to match. The module must be [Stateless].
-//
-// RunFrom is a hook for sinks, and package postgres calls it for its users. A sink for another database also
-// needs:
-//
-//   - [Partition.Positions], to store its position while the input is idle.
-//   - [RetakePartition], to start over if the database rejects the owner or has reverted to an earlier state.
-//   - [Partition.ReportExternal], to report lag and outages.
 //
 // # Fencing the external system
 //
@@ -64,24 +45,22 @@ type PositionLoader func(ctx context.Context, p *Partition, group []Position) ([
 // If a loaded position does not exist in the input, RunFrom returns an error that wraps a [*MismatchError] with
 // [InputRecreated], [OffsetBelowInput] or [OffsetAboveInput]. The error's Committed field holds the loaded
 // offset. [OnMismatch] does not apply; correct the stored position instead.
-func (m *Module) RunFrom(ctx context.Context, load PositionLoader) error {
-	switch {
-	case load == nil:
-		return errors.New("persistence: RunFrom: a loader is required")
-	case !m.cfg.stateless:
+func (h moduleHooks) RunFrom(ctx context.Context, load positionLoader) error {
+	m := h.m
+	if !m.cfg.stateless {
 		return fmt.Errorf("persistence: the module has the snapshot topic %s, but its positions are stored in another system; use Stateless instead of SnapshotTopic", m.cfg.snapshotTopic)
 	}
 	return m.start(ctx, load, func(ctx context.Context, p *Partition) error { return p.loadedHandler(ctx, p) })
 }
 
-// loadPlan asks the PositionLoader of RunFrom where the inputs resume. It updates the input logs in facts, because the loader may take long.
+// loadPlan asks the positionLoader of RunFrom where the inputs resume. It updates the input logs in facts, because the loader may take long.
 func (t *takeover) loadPlan(facts *reconcile.Facts) (plan reconcile.Plan, err error) {
 	group, err := t.groupPositions(facts)
 	if err != nil {
 		return plan, err
 	}
 	stored, handler, err := t.m.positionLoader(t.ownership.TakeoverCtx, t.Partition, slices.Clone(group))
-	hasSameTopic := func(a, b Position) bool { return a.Topic == b.Topic }
+	hasSameTopic := func(a, b extension.Position) bool { return a.Topic == b.Topic }
 	if err == nil && (handler == nil || !slices.EqualFunc(group, stored, hasSameTopic)) {
 		err = fmt.Errorf("the loader must return a handler and one position for each input, in the order %v, but it returned %v", group, stored)
 	}
@@ -131,10 +110,10 @@ func (e *externalMismatch) Error() string {
 func (e *externalMismatch) Unwrap() error { return e.mismatch }
 
 // groupPositions returns the argument of the loader.
-func (t *takeover) groupPositions(facts *reconcile.Facts) ([]Position, error) {
-	var group []Position
+func (t *takeover) groupPositions(facts *reconcile.Facts) ([]extension.Position, error) {
+	var group []extension.Position
 	for i, f := range facts.Inputs() {
-		at := Position{Topic: f.Input, TopicID: f.InputID, Offset: f.Committed.Offset, LeaderEpoch: f.Committed.Epoch}
+		at := extension.Position{Topic: f.Input, TopicID: f.InputID, Offset: f.Committed.Offset, LeaderEpoch: f.Committed.Epoch}
 		at.Initial = at.Offset < 0
 		if at.Initial {
 			start, err := t.startPosition(t.inputs.All[i], f.InputLog, facts.Growth)
@@ -152,31 +131,17 @@ func (t *takeover) groupPositions(facts *reconcile.Facts) ([]Position, error) {
 // Positions returns the position up to which each input has been processed and can be committed. The result is
 // a new slice, with the primary input first. Positions does not block.
 //
-// A position advances past transaction markers and aborted records automatically. Under [Module.RunFrom], store
+// A position advances past transaction markers and aborted records automatically. Under RunFrom, store
 // the positions periodically even while the input is idle. Otherwise retention may delete a marker at the
 // stored position, and the next takeover would mistake the marker for a lost event.
-func (p *Partition) Positions() []Position {
-	all := make([]Position, len(p.inputs.All))
+func (p partitionHooks) Positions() []extension.Position {
+	all := make([]extension.Position, len(p.inputs.All))
 	for i, in := range p.inputs.All {
 		at := in.Offsets.Committable()
-		all[i] = Position{Topic: in.Topic.Name, TopicID: format.TopicID(in.Topic.ID), Offset: at.Offset, LeaderEpoch: at.Epoch}
+		all[i] = extension.Position{Topic: in.Topic.Name, TopicID: format.TopicID(in.Topic.ID), Offset: at.Offset, LeaderEpoch: at.Epoch}
 	}
 	return all
 }
-
-// RetakePartition wraps cause in an error that a [Handler] returns to start over without ending Run. Use it if
-// the handler no longer knows what is committed, or if an external system has rejected the handler as stale.
-//
-// The ownership ends immediately, as with [ErrLost], and nothing is flushed. If the partition is still
-// assigned, the member takes it over again after 100 ms.
-func RetakePartition(cause error) error {
-	if cause == nil {
-		return errRetake
-	}
-	return fmt.Errorf("%w: %w", errRetake, cause)
-}
-
-var errRetake = fmt.Errorf("%w: the handler asked for a new takeover", ErrLost)
 
 // retakePause keeps a handler that always asks for a new takeover from flooding the coordinators.
 const retakePause = 100 * time.Millisecond
@@ -202,7 +167,7 @@ type ExternalHealth struct {
 //
 // While h.Err is set, the member is not ready, and the handler does not count as stuck. If the handler itself
 // is to blame and should still count as stuck, give the error a method HandlerBlocked().
-func (p *Partition) ReportExternal(h ExternalHealth) {
+func (p partitionHooks) ReportExternal(h ExternalHealth) {
 	if p.isWaitingForExternal() {
 		p.ownership.MarkProgress() // HandlerTimeout starts again
 	}
@@ -215,9 +180,8 @@ func (p *Partition) ReportExternal(h ExternalHealth) {
 // failure before you write the dead letter.
 //
 // If the dead letter would exceed the limit, ReportOutcome returns an error that wraps cause. The handler
-// should return this error instead of writing the dead letter. [Module.ProcessSequentially], flows and package postgres
-// report their outcomes automatically.
-func (p *Partition) ReportOutcome(topic string, cause error) error {
+// should return this error instead of writing the dead letter.
+func (p partitionHooks) ReportOutcome(topic string, cause error) error {
 	return p.failing.Count(failing.Events(topic), failing.Position{}, cause)
 }
 

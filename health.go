@@ -52,8 +52,8 @@ func (m *Module) Health() Health {
 		h.WarmingUp, h.HandingOver = m.standbys.State()
 		h.HandingOver = h.HandingOver && !ended
 	}
-	h.Partitioner = asTextError(m.placement.monitor.Mismatch())
-	h.SplitKeys = m.placement.splits.Finding()
+	h.Partitioner = asTextError(m.placement.Mismatch())
+	h.SplitKeys = m.placement.Splits.Finding()
 	h.OtherCluster = asTextError(m.outages.Brokers.Cluster().OtherCluster())
 	h.Throttled = m.outages.Brokers.Throttling().Quotas()
 

@@ -8,7 +8,6 @@ import (
 	"math"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -40,7 +39,7 @@ import (
 // Its methods are safe for concurrent use, but Poll must be called sequentially to preserve the
 // order of records.
 type Partition struct {
-	engineSide
+	sealedPartitionHooks
 
 	m         *Module
 	ownership *ownership.Ownership // the state from the takeover to the release, with the queue of writes
@@ -61,7 +60,7 @@ type Partition struct {
 	history          string                 // names the snapshot log's history; a local copy of another history is discarded
 	hasEarlierCommit bool                   // the takeover has found the library's metadata of an earlier owner
 	appliedEnds      []int64                // see pollloop.TickStart
-	loadedHandler    Handler                // what the PositionLoader has returned; nil without one
+	loadedHandler    Handler                // what the positionLoader has returned; nil without one
 	rebuildKeys      []snapshotlog.KnownKey // keys that a rebuild deletes before the handler starts
 	rebuilding       atomic.Bool            // set until rebuildKeys are deleted; nothing else may be written meanwhile
 
@@ -133,21 +132,6 @@ func (p *Partition) ID() int32 { return p.id }
 // started with several topics, it is the topic whose name sorts first.
 func (p *Partition) Topic() string { return p.inputs.Primary.Topic.Name }
 
-// Input describes one input topic of a [Partition].
-type Input struct {
-	Topic  string
-	Resume int64 // offset at which this ownership started consuming
-}
-
-// Inputs returns all inputs in a new slice, the primary input first.
-func (p *Partition) Inputs() []Input {
-	all := make([]Input, len(p.inputs.All))
-	for i, in := range p.inputs.All {
-		all[i] = Input{in.Topic.Name, in.ResumePosition().Offset}
-	}
-	return all
-}
-
 // String returns the partition number and the primary input, as in "partition 3 of orders".
 func (p *Partition) String() string { return p.inputs.Primary.String() }
 
@@ -156,36 +140,6 @@ func (p *Partition) Logger() *slog.Logger { return p.log }
 
 // Resume returns the offset of the primary input at which this ownership started consuming.
 func (p *Partition) Resume() int64 { return p.inputs.Primary.ResumePosition().Offset }
-
-// SetStreamTime declares that the stream time of r's input is t once r and all earlier records are processed. t
-// is normally the highest timestamp of these records. Stream time never moves backwards.
-//
-// Every commit of an offset past r stores the time, in milliseconds, so call SetStreamTime before Advance or
-// Apply. The call does not block, and fails only for a record of another partition.
-//
-// SetStreamTime is a hook for frameworks built on this package. Package flow calls it for its users.
-func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
-	in, err := p.inputs.InputOf(r)
-	if err != nil {
-		return fmt.Errorf("persistence: SetStreamTime: %w", err)
-	}
-	in.Offsets.StreamTime.Raise(r.Offset+1, t.UnixMilli())
-	return nil
-}
-
-// StreamTime returns an input's stream time at its committable offset, as declared with SetStreamTime by this
-// owner or a previous owner. Call it after Recover, which restores the time from the snapshots if the last
-// commit did not include it. StreamTime does not block.
-//
-// The result is zero if no time is known, after a Rebuild, and for a topic that is not an input.
-func (p *Partition) StreamTime(topic string) time.Time {
-	if in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
-		if millis := in.Offsets.StreamTime.At(in.Offsets.Committable().Offset); millis > 0 {
-			return time.UnixMilli(millis)
-		}
-	}
-	return time.Time{}
-}
 
 // newPartition returns the handle of a new ownership. outages is the tracker of the partition's assignment, and firstBytes limits
 // the ownership's first transaction.
@@ -198,15 +152,15 @@ func (m *Module) newPartition(id int32, outages *outage.Tracker, firstBytes int)
 	own := ownership.New(member, id, consumer.Config{
 		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, Barrier: m.cfg.extension.Barrier,
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
-		Meter:         sealed.Open(m).Meter(id),
+		Meter:         m.throughput.Meter(id),
 	})
 	p := &Partition{m: m, ownership: own, id: id, log: own.Log, inputs: own.Inputs, noPendingOffsets: make(chan struct{})}
-	p.engineSide = sealed.New(&flowPartition{p})
+	p.sealedPartitionHooks = sealed.New(&partitionHooks{p})
 	own.HandlerCtx = ownerctx.With(own.HandlerCtx, p)
 	own.WriteError = p.writeError
 	own.Outage = outages
 	own.Size = txnsize.New(firstBytes, m.cfg.txnTimeout)
-	p.keys = &placement.Keys{Splits: m.placement.splits, Partition: id, Log: p.log}
+	p.keys = &placement.Keys{Splits: m.placement.Splits, Partition: id, Log: p.log}
 	p.tracker = m.loop.Track(own, p.trackerConfig())
 	p.recovery = recovery.New(own, p.recoveryConfig())
 	p.watchdog = m.watchdog.NewPartition(own, p.tracker, p.isWaitingForExternal)
@@ -249,7 +203,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 		Handle: p, Account: p.openAccount(), MaxOutstanding: m.cfg.maxOutstanding, MaxExempt: m.cfg.maxExempt, MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
 		RevokeTimeout: m.cfg.revokeTimeout, RecoverAtTakeover: m.cfg.recoverAtTakeover,
 		StartFetching: p.startFetching, Go: m.handlers.Go, SubmitFailed: p.submitFailed,
-		Observe: func(records []*kgo.Record) { m.placement.monitor.ObserveRecords(records) },
+		Observe: func(records []*kgo.Record) { m.placement.ObserveRecords(records) },
 		HandlerRunning: func() bool {
 			_, running := m.runningHandlers.Load(p)
 			return running

@@ -8,7 +8,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/outage"
-	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/txnsize"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -22,7 +21,7 @@ import (
 func offlineModule(cfg config, inputs ...string) *Module {
 	cfg.user.Topics = inputs
 	m := &Module{cfg: cfg, clients: new(clientset.Set), assigned: group.NewAssignments[*Partition]()}
-	m.statusSide = sealed.New(consumer.NewThroughput())
+	m.throughput = consumer.NewThroughput()
 	m.group = &group.Member{Client: new(kgo.Client)}
 	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, nil)
 	m.placement = newPlacement(&m.cfg, m.topics, m.assigned.Len)

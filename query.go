@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"log/slog"
 	"slices"
 	"sync"
@@ -79,7 +78,7 @@ func (p *Partition) get(ctx context.Context, key []byte) (state Snapshot, isOwnS
 }
 
 // GetOwnState is for package answers, which need not search the other partitions for the state of a record key.
-func (p flowPartition) GetOwnState(ctx context.Context, key []byte) (state Snapshot, isOwnState bool, err error) {
+func (p partitionHooks) GetOwnState(ctx context.Context, key []byte) (state Snapshot, isOwnState bool, err error) {
 	return p.get(ctx, key)
 }
 
@@ -162,7 +161,7 @@ func (m *Module) partitionOfKey(key []byte) (int32, error) {
 	if id < 0 {
 		return id, ErrPartitioner
 	}
-	return id, m.placement.monitor.Mismatch()
+	return id, m.placement.Mismatch()
 }
 
 // Locations returns the owner of every partition, indexed by partition number. It blocks like
@@ -180,58 +179,6 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 	}
 	return all, wait.Concurrently(lookups...)
 }
-
-// HasKey reports whether [InputPartitioner] maps key to this partition. It does not check whether
-// the key has state.
-func (p *Partition) HasKey(key []byte) bool { return p.m.placement.PartitionOf(key) == p.id }
-
-// Placement maps keys to partitions and checks that mapping against observed keys, for handlers that
-// serve interactive queries. Package flow does this for its users. Its methods are safe for
-// concurrent use.
-type Placement struct {
-	topics   *topics.Set
-	monitor  *placement.Monitor
-	verifier *placement.Verifier
-	splits   *placement.Splits
-}
-
-// Placement returns the module's Placement.
-func (m *Module) Placement() *Placement { return m.placement }
-
-// Placement returns the Placement of the partition's module.
-func (p *Partition) Placement() *Placement { return p.m.placement }
-
-// Partitions returns the inputs' partition count, or 0 before the module runs.
-func (p *Placement) Partitions() int {
-	n, _ := p.topics.Partitions()
-	return n
-}
-
-// PartitionOf returns the partition that [InputPartitioner] computes for key, or -1 if it is
-// unknown.
-func (p *Placement) PartitionOf(key []byte) int32 { return int32(p.monitor.PartitionOf(key)) }
-
-// Observe checks the keys of a partition's state against [InputPartitioner]; Health.Partitioner
-// reports a mismatch. Call it after a recovery.
-//
-// Observe is a hook for frameworks built on this package. Package flow calls it for its users.
-func (p *Placement) Observe(partition int32, keys iter.Seq[string]) {
-	p.monitor.ObserveStates(partition, keys)
-}
-
-// IgnoreRecordKeys turns off the sampling of input records, for a handler whose state keys differ
-// from the record keys. Call it before the first Poll.
-//
-// IgnoreRecordKeys is a hook for frameworks built on this package. Package flow calls it for its users.
-func (p *Placement) IgnoreRecordKeys() { p.monitor.IgnoreRecords() }
-
-// Verify checks whether [InputPartitioner] can be trusted. Call it when a key is missing from its expected
-// partition. If Verify returns nil, you can report the key as absent. If it returns [ErrPartitioner], the key
-// may be in another partition.
-//
-// Verify samples the newest snapshots of all partitions, which blocks for up to 2 s. It samples on every call
-// until enough keys (17 at most) have confirmed the partitioner, and once a minute after that.
-func (p *Placement) Verify(ctx context.Context) error { return p.verifier.Verify(ctx) }
 
 // locate returns the owner of a partition, from the local assignment or else from the last commit's
 // metadata.
@@ -259,33 +206,37 @@ func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	return location, nil
 }
 
-func newPlacement(cfg *config, t *topics.Set, assigned func() int) *Placement {
+func newPlacement(cfg *config, t *topics.Set, assigned func() int) *placement.Locator {
 	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.Primary().Name })
 	if cfg.inputPartitioner != nil {
 		assumed = placement.Checked(cfg.inputPartitioner)
 	}
 	hasQueries := cfg.address != "" || cfg.inputPartitioner != nil
+	partitions := func() int {
+		inputs, _ := t.Partitions()
+		return inputs
+	}
 
-	p := &Placement{topics: t}
-	p.monitor = placement.NewMonitor(placement.Config{
+	monitor := placement.NewMonitor(placement.Config{
 		Assumed:    assumed,
 		Inputs:     cfg.user.Topics,
 		Snapshots:  cfg.snapshotTopic,
-		Partitions: p.Partitions,
+		Partitions: partitions,
 		HasQueries: hasQueries,
 		Log:        cfg.logger,
 	})
-	p.splits = &placement.Splits{Assumed: assumed, Assigned: assigned, Partitions: p.Partitions, Describe: cfg.extension.DescribeSplitKey}
-	p.verifier = placement.NewVerifier(p.monitor, sync.OnceValue(func() *placement.Tail {
-		_, partitions := t.Partitions()
-		tail := placement.NewTail(t.Reader, t.Snapshot, partitions)
+	if cfg.stateless && !hasQueries {
+		monitor.IgnoreRecords() // no state, join or query depends on the partitioning
+	}
+
+	verifier := placement.NewVerifier(monitor, sync.OnceValue(func() *placement.Tail {
+		_, snapshots := t.Partitions()
+		tail := placement.NewTail(t.Reader, t.Snapshot, snapshots)
 		tail.Tombstones = true
 		return tail
 	}))
-	if cfg.stateless && !hasQueries {
-		p.IgnoreRecordKeys() // no state, join or query depends on the partitioning
-	}
-	return p
+	splits := &placement.Splits{Assumed: assumed, Assigned: assigned, Partitions: partitions, Describe: cfg.extension.DescribeSplitKey}
+	return &placement.Locator{Monitor: monitor, Verifier: verifier, Splits: splits}
 }
 
 // Table follows a compacted topic that another application writes, such as a service's snapshot

@@ -523,7 +523,7 @@ func (t *takeover) inheritBacklogs(facts reconcile.Facts, plan reconcile.Plan) {
 	primary := backlogs.ByTopic[facts.Input]
 	isRebuilding := primary.IsRebuild() && t.inputs.All[0].ResumePosition().Offset < primary.End
 	if keepsState && (mayBeRestored || isRebuilding) {
-		t.m.placement.monitor.WatchMovedKeys()
+		t.m.placement.WatchMovedKeys()
 	}
 }
 

@@ -47,7 +47,7 @@ type HandlerStuckError struct {
 	Partition int32
 	Records   int           // lower bound on the number of records waiting for the handler
 	Stuck     time.Duration // time since the last progress, or since the work in Doing began
-	Doing     string        // the stuck background work (see Partition.Watch), or empty
+	Doing     string        // the stuck call of a fold or of a loop's function, or empty
 }
 
 func (e *HandlerStuckError) Error() string {
@@ -58,23 +58,6 @@ func (e *HandlerStuckError) Error() string {
 	}
 	return fmt.Sprintf("persistence: the handler of partition %d of %s is stuck: %s; "+
 		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, detail)
-}
-
-// Watch extends [HandlerTimeout] to work that the handler runs in the background. Without it, a
-// handler that keeps polling looks healthy even if its workers are stuck.
-//
-// oldest returns the start time and a description of the oldest work item in progress, such as
-// "folding event 12", or the zero time if there is none. stuck, which may be nil, is called once for
-// each item that exceeds the timeout, so that the handler can continue without it. An item is
-// identified by its start time and description, so consecutive stuck items are each reported.
-//
-// Both functions are called sequentially from another goroutine, and must not block. They are called only if
-// HandlerTimeout is set or the handler is a flow, and never while the partition is being released. Call Watch
-// at most once per handle, before the first Poll.
-//
-// Watch is a hook for frameworks built on this package. Package flow calls it for its users.
-func (p *Partition) Watch(oldest func() (since time.Time, description string), stuck func(since time.Time)) {
-	p.watchdog.Watch(oldest, stuck)
 }
 
 // initWatchdog gives the watchdog the module's timeouts and partitions, and tells it what to do about a stuck handler.

@@ -18,6 +18,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -488,17 +490,17 @@ func TestOffsetsOfSeveralInputsAreRecoveredFromSnapshots(t *testing.T) {
 		}
 		f, err := flow.New(countingInputs())
 		require.NoError(t, err)
-		begun := make(chan []persistence.Input, 1)
+		begun := make(chan []consumer.Input, 1)
 		m = c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 			return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
 				if p.ID() == 0 {
-					begun <- p.Inputs()
+					begun <- sealed.Open(p).Inputs()
 				}
 				return f.Handle(ctx, p)
 			})
 		}, persistence.Kafka(kgo.ConsumeTopics(both...))))
 		c.Eventually("processing resumes", func() bool { return len(begun) > 0 })
-		require.Equal(t, []persistence.Input{{Topic: c.Input(), Resume: 7}, {Topic: "another", Resume: 10}}, <-begun)
+		require.Equal(t, []consumer.Input{{Topic: c.Input(), Resume: 7}, {Topic: "another", Resume: 10}}, <-begun)
 		c.Produce(keyed("c", "1"))
 		c.Settle(m)
 		require.NoError(t, m.Stop())

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/metrics"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -77,10 +78,10 @@ func TestExternalHealthIsExportedOnlyWhereItIsReported(t *testing.T) {
 			{report: persistence.ExternalHealth{Err: failure, Held: true, Rejected: 2}, held: 1, rejected: 2},
 			{report: persistence.ExternalHealth{Oldest: time.Now().Add(time.Hour), Rejected: 3}, rejected: 3},
 		} {
-			p.ReportExternal(c.report)
+			sealed.Open(p).ReportExternal(c.report)
 			require.Equal(t, map[string]float64{"lag_seconds": c.lag, "outage": c.outage, "held": c.held, "rejected_total": c.rejected}, shown())
 		}
-		p.ReportExternal(persistence.ExternalHealth{Conflicts: 4})
+		sealed.Open(p).ReportExternal(persistence.ExternalHealth{Conflicts: 4})
 		require.EqualValues(t, 4, shown()["conflicts_total"])
 		require.NoError(t, member.Stop())
 	})

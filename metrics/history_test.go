@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/metrics"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -64,7 +65,7 @@ func recordHistory(t *testing.T) *history {
 		withStandbys(func() { s.runFor(12 * time.Minute) })
 		sink, p := s.startSink()
 		for _, report := range []persistence.ExternalHealth{{}, {Oldest: time.Now(), Err: errors.New("restarting")}, {}} {
-			p.ReportExternal(report)
+			sealed.Open(p).ReportExternal(report)
 			s.runFor(time.Minute)
 		}
 		require.NoError(t, sink.Stop())
@@ -124,12 +125,12 @@ func recordHistory(t *testing.T) *history {
 
 		sink, p = s.startSink()
 		for _, held := range []bool{false, true} {
-			p.ReportExternal(persistence.ExternalHealth{Oldest: h.began, Err: errors.New("failure"), Held: held})
+			sealed.Open(p).ReportExternal(persistence.ExternalHealth{Oldest: h.began, Err: errors.New("failure"), Held: held})
 			s.runFor(4 * time.Minute)
 		}
-		p.ReportExternal(persistence.ExternalHealth{Rejected: 1, Conflicts: 1})
+		sealed.Open(p).ReportExternal(persistence.ExternalHealth{Rejected: 1, Conflicts: 1})
 		for range 20 {
-			require.NoError(t, p.ReportOutcome(p.Topic(), errors.New("failure")))
+			require.NoError(t, sealed.Open(p).ReportOutcome(p.Topic(), errors.New("failure")))
 		}
 		s.runFor(time.Minute)
 		require.NoError(t, sink.Stop())

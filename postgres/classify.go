@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 )
 
 type errorClass int
@@ -35,7 +36,7 @@ func permanentError(format string, args ...any) error {
 
 // retakeError formats an error that ends the ownership, but not Run.
 func retakeError(format string, args ...any) error {
-	return classifiedError{persistence.RetakePartition(fmt.Errorf(format, args...)), fatal}
+	return classifiedError{errdefs.RetakePartition(fmt.Errorf(format, args...)), fatal}
 }
 
 func classify(err error) errorClass {

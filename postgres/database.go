@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 const (
@@ -63,7 +64,7 @@ type database struct {
 
 func newDatabase(pool *pgxpool.Pool, schema Schema, timeout time.Duration, p *persistence.Partition, w *warnings) *database {
 	db := &database{pool: pool, schema: schema, timeout: cmp.Or(timeout, defaultTimeout), p: p, warnings: w}
-	p.ReportExternal(db.health)
+	sealed.Open(p).ReportExternal(db.health)
 	return db
 }
 
@@ -226,7 +227,7 @@ func (db *database) backOff(err error) error {
 func (db *database) reportOutage(err error) {
 	db.health.Err = fmt.Errorf("postgres: %w", err)
 	db.health.Held = errors.Is(err, errHeld)
-	db.p.ReportExternal(db.health)
+	sealed.Open(db.p).ReportExternal(db.health)
 
 	if !db.warnings.outage.shouldLog() {
 		return
@@ -264,26 +265,26 @@ func (db *database) succeeded() {
 
 	db.health.Err = nil
 	db.health.Held = false
-	db.p.ReportExternal(db.health)
+	sealed.Open(db.p).ReportExternal(db.health)
 }
 
 // setOldest reports the time of the oldest waiting record, which is zero if there is none.
 func (db *database) setOldest(t time.Time) {
 	if !t.Equal(db.health.Oldest) {
 		db.health.Oldest = t
-		db.p.ReportExternal(db.health)
+		sealed.Open(db.p).ReportExternal(db.health)
 	}
 }
 
 // countRejected reports one more dead letter, or row that was set aside.
 func (db *database) countRejected() {
 	db.health.Rejected++
-	db.p.ReportExternal(db.health)
+	sealed.Open(db.p).ReportExternal(db.health)
 }
 
 func (db *database) countConflict(err error) {
 	db.health.Conflicts++
-	db.p.ReportExternal(db.health)
+	sealed.Open(db.p).ReportExternal(db.health)
 
 	if db.warnings.conflict.shouldLog() {
 		db.p.Logger().Warn("retrying after a conflict with another transaction; "+

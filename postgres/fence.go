@@ -13,7 +13,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
 // fence holds one ownership's rows of the positions table, one for each input. A claim has three steps:
@@ -31,10 +32,10 @@ type fence struct {
 	db          *database
 	sink, group string
 
-	token        string                 // identifies this ownership
-	loadedTokens []string               // the tokens that load has read; nil once claim has replaced them
-	positions    []persistence.Position // the stored positions, the primary input first
-	proposed     []persistence.Position // the positions of the last transaction, which may have committed
+	token        string               // identifies this ownership
+	loadedTokens []string             // the tokens that load has read; nil once claim has replaced them
+	positions    []extension.Position // the stored positions, the primary input first
+	proposed     []extension.Position // the positions of the last transaction, which may have committed
 }
 
 // thisRow selects the row of one input. fence.queue provides its parameters.
@@ -47,7 +48,7 @@ func (f *fence) queue(b *pgx.Batch, topic, statement string, args ...any) *pgx.Q
 
 // indexOf returns the index of an event's input in f.positions.
 func (f *fence) indexOf(event *kgo.Record) int {
-	return slices.IndexFunc(f.positions, func(at persistence.Position) bool { return at.Topic == event.Topic })
+	return slices.IndexFunc(f.positions, func(at extension.Position) bool { return at.Topic == event.Topic })
 }
 
 // insertPosition creates an input's row at the offset $4, unless it exists. If another row shows that the topic once had too
@@ -63,7 +64,7 @@ const selectPosition = `SELECT token, next_offset, leader_epoch, topic_id, consu
 
 // load reads the tokens and positions. It creates the row of an input that the group has not consumed. That happens before
 // the group's first commit, so any other missing row was lost. partitions is the inputs' partition count.
-func (f *fence) load(ctx context.Context, group []persistence.Position, partitions int32) error {
+func (f *fence) load(ctx context.Context, group []extension.Position, partitions int32) error {
 	f.token = rand.Text()
 	f.positions = slices.Clone(group)
 	f.loadedTokens = make([]string, len(group))
@@ -96,7 +97,7 @@ func (f *fence) load(ctx context.Context, group []persistence.Position, partitio
 	})
 }
 
-func (f *fence) noPositionError(g persistence.Position, partitions int32) error {
+func (f *fence) noPositionError(g extension.Position, partitions int32) error {
 	table := f.db.schema.sql(`"persistence".positions`)
 	return permanentError("%w: the group is at offset %d of partition %d of %s, but sink %q has no position there. "+
 		"The sink was renamed, this is a different database, the database predates the sink or this partition, "+
@@ -147,12 +148,12 @@ func (f *fence) claim(ctx context.Context) error {
 
 // replaceTokens sets the token of each row, and returns the stored positions. The error is pgx.ErrNoRows if a row is missing or
 // has an unexpected token. If a row stays locked for a second, it fails, but ends the session with the lock for the next attempt.
-func (f *fence) replaceTokens(ctx context.Context) ([]persistence.Position, error) {
+func (f *fence) replaceTokens(ctx context.Context) ([]extension.Position, error) {
 	// The row may have the new token $4 already, from an earlier claim, or from an attempt whose reply was lost.
 	const setToken = `UPDATE "persistence".positions SET token = $4, topic_id = coalesce(nullif($6, ''), topic_id)` + thisRow + `
 		AND token IN ($4, $5) RETURNING next_offset, leader_epoch`
 
-	stored := f.db.p.Positions()
+	stored := sealed.Open(f.db.p).Positions()
 	var b pgx.Batch
 	b.Queue(`SELECT set_config('lock_timeout', '1s', true)`)
 	for i, at := range stored {
@@ -217,7 +218,7 @@ func (f *fence) verify(ctx context.Context) error {
 
 // commit moves the positions and runs body in one transaction. After an error that may hide a commit, call claim before the next.
 // Only a transaction for Apply has the connection's default isolation level.
-func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply bool, body func(context.Context, *Tx) error) error {
+func (f *fence) commit(ctx context.Context, to []extension.Position, forApply bool, body func(context.Context, *Tx) error) error {
 	f.proposed = to
 	err := f.db.withConn(ctx, func(ctx context.Context, conn *pgx.Conn) error {
 		id, err := f.begin(ctx, conn, to, forApply)
@@ -246,7 +247,7 @@ func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply 
 }
 
 // begin starts a transaction and moves the positions, in one round trip. It returns the transaction's ID.
-func (f *fence) begin(ctx context.Context, conn *pgx.Conn, to []persistence.Position, forApply bool) (id string, err error) {
+func (f *fence) begin(ctx context.Context, conn *pgx.Conn, to []extension.Position, forApply bool) (id string, err error) {
 	var b pgx.Batch
 	b.Queue(`BEGIN`)
 	if !forApply {

@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 )
 
 // publisher is the relay during one ownership. Kafka's fence excludes other publishers.
@@ -322,7 +323,7 @@ func (o *publisher) deleteLastBatch(ctx context.Context, rows []*row, ahead *rea
 func (o *publisher) apply(ctx context.Context, b persistence.Batch) error {
 	err := o.p.Apply(ctx, b)
 	if errors.Is(err, persistence.ErrUnknownOutcome) || errors.Is(err, persistence.ErrNotJoined) {
-		return persistence.RetakePartition(err)
+		return errdefs.RetakePartition(err)
 	}
 	return err
 }

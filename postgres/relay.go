@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 // Relay publishes each row of the outbox exactly once for read_committed consumers, and then deletes it. Each
@@ -117,7 +118,7 @@ func (r *Relay) runPublisher(ctx context.Context, m *persistence.Module, p *pers
 		Relay:    r,
 		p:        p,
 		db:       newDatabase(r.Pool, r.Schema, r.Timeout, p, w),
-		group:    groupOf(m) + "/" + p.Topic() + "/" + p.Positions()[0].TopicID,
+		group:    groupOf(m) + "/" + p.Topic() + "/" + sealed.Open(p).Positions()[0].TopicID,
 		receipts: receipts{},
 		cursor:   newCursor(),
 	}

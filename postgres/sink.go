@@ -16,6 +16,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
 // Sink applies each event of a module's inputs to the database exactly once. Do not change the fields after
@@ -120,7 +122,7 @@ func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
 	}
 
 	run := &sinkRun{Sink: s, module: m, runCtx: ctx}
-	err := m.RunFrom(ctx, run.load)
+	err := sealed.Open(m).RunFrom(ctx, run.load)
 	if e, ok := errors.AsType[*persistence.MismatchError](err); ok {
 		return fmt.Errorf("postgres: %w: %w\nUse a database that matches the input. Or %s", ErrMismatch, err, s.advice(e))
 	}
@@ -141,8 +143,8 @@ type sinkRun struct {
 
 // load is the [persistence.PositionLoader]. It waits for the database, and returns the stored positions and a new writer's handler.
 func (s *sinkRun) load(
-	ctx context.Context, p *persistence.Partition, group []persistence.Position,
-) ([]persistence.Position, persistence.Handler, error) {
+	ctx context.Context, p *persistence.Partition, group []extension.Position,
+) ([]extension.Position, persistence.Handler, error) {
 	db := newDatabase(s.Pool, s.Schema, s.Timeout, p, &s.warnings)
 	size := cmp.Or(s.MaxBatch, defaultSinkBatch)
 	w := &writer{
@@ -238,7 +240,7 @@ func (s *Sink) checkDeadLetters(ctx context.Context, m *persistence.Module, p *p
 }
 
 // checkNotCompacted refuses inputs from which compaction would remove events unnoticed.
-func checkNotCompacted(ctx context.Context, m *persistence.Module, p *persistence.Partition, inputs []persistence.Position) error {
+func checkNotCompacted(ctx context.Context, m *persistence.Module, p *persistence.Partition, inputs []extension.Position) error {
 	var topics []string
 	for _, in := range inputs {
 		topics = append(topics, in.Topic)

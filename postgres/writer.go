@@ -12,6 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/state/extension"
 )
 
 // idleCheck is how often a sink without events looks for a database that has gone back.
@@ -53,7 +55,7 @@ type rejectedEvent struct {
 // serve is the handler. It has one remedy for a rejection, an outage and an unknown outcome: claim the partition again, and
 // continue from the position that the claim has read.
 func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
-	if slices.ContainsFunc(w.fence.positions, func(at persistence.Position) bool { return at.Topic == w.DeadLetters }) {
+	if slices.ContainsFunc(w.fence.positions, func(at extension.Position) bool { return at.Topic == w.DeadLetters }) {
 		return fmt.Errorf("postgres: Sink.DeadLetters is %s, which is an input; use another topic", w.DeadLetters)
 	}
 
@@ -114,7 +116,7 @@ func (w *writer) writeNext(ctx context.Context) error {
 		w.batchSize.succeeded(time.Now(), len(batch), took)
 		for _, e := range batch {
 			if countsAsSuccess(e, w.lastRejected) {
-				_ = w.p.ReportOutcome(e.Topic, nil) // a success cannot exceed the DeadLetterLimit
+				_ = sealed.Open(w.p).ReportOutcome(e.Topic, nil) // a success cannot exceed the DeadLetterLimit
 			}
 		}
 	case len(batch) > 1 && mayDependOnEvent(err):
@@ -222,9 +224,9 @@ func (w *writer) poll(ctx context.Context) (err error) {
 }
 
 // positionsAfter returns the positions after a batch. Those of inputs that are not in the batch pass any transaction markers.
-func (w *writer) positionsAfter(batch []*kgo.Record) []persistence.Position {
+func (w *writer) positionsAfter(batch []*kgo.Record) []extension.Position {
 	to := slices.Clone(w.fence.positions)
-	for i, at := range w.p.Positions() {
+	for i, at := range sealed.Open(w.p).Positions() {
 		if at.Offset > to[i].Offset {
 			to[i] = at
 		}
@@ -290,7 +292,7 @@ func (w *writer) watchApply(ctx context.Context) (stop func()) {
 		defer close(reported)
 		w.db.health.Err = overdueError{fmt.Errorf("postgres: Sink.Apply has not returned within the Timeout of %v; "+
 			"pass its context to every call that can block", w.db.timeout)}
-		w.p.ReportExternal(w.db.health)
+		sealed.Open(w.p).ReportExternal(w.db.health)
 		w.p.Logger().Warn("waiting for Sink.Apply", "error", w.db.health.Err)
 	})
 
@@ -323,7 +325,7 @@ func (w *writer) reject(ctx context.Context, event *kgo.Record, cause error) err
 	rejected := rejectedEvent{topic: event.Topic, offset: event.Offset, hasValue: event.Value != nil}
 	if rejected != w.lastRejected {
 		w.lastRejected = rejected
-		w.deadLetterLimitErr = w.p.ReportOutcome(event.Topic, cause)
+		w.deadLetterLimitErr = sealed.Open(w.p).ReportOutcome(event.Topic, cause)
 	}
 	if w.deadLetterLimitErr != nil {
 		// The event is retried as in an outage. If Run ended instead, each restart would divert more events.

@@ -85,7 +85,7 @@ func groupOf(module *persistence.Module) string {
 
 func ratesOf(modules ...*persistence.Module) (rates []float64) {
 	for _, module := range modules {
-		rates = append(rates, sealed.Open(module).PerSecond())
+		rates = append(rates, sealed.Open(module).Throughput().PerSecond())
 	}
 	return rates
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 // keyQuery routes a request about one key to the member that has the key.
@@ -101,7 +102,7 @@ func (h keyQuery) queryOwner(ctx context.Context, w http.ResponseWriter, r *http
 	case slices.Contains(resp.partitions(partitionsHeader), loc.Partition):
 		h.search(ctx, w, r, key, customKeys)
 	case slices.Contains(resp.partitions(searchedHeader), loc.Partition),
-		resp.status == http.StatusNotFound && resp.isLegacy() && h.module.Placement().Verify(ctx) != nil:
+		resp.status == http.StatusNotFound && resp.isLegacy() && sealed.Open(h.module).Placement().Verify(ctx) != nil:
 		h.search(ctx, w, r, key, misplacedKeys)
 	default:
 		resp.relay(w)

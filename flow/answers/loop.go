@@ -91,7 +91,7 @@ func (h *handler) requestedPartition(r *http.Request) (int32, error) {
 	}
 
 	id, err := strconv.ParseUint(text, 10, 31)
-	count := h.module.Placement().Partitions() // 0 until the module runs, which results in status 503
+	count := sealed.Open(h.module).Placement().Partitions() // 0 until the module runs, which results in status 503
 	isTooHigh := count > 0 && int(id) >= count
 	if err != nil || isTooHigh {
 		return 0, fmt.Errorf("partition=%.64q: must be the number of a partition of the input", text)
@@ -106,7 +106,7 @@ func (s *loopSearch) excludes(partition int32) bool {
 // answerRecordKey responds if the key's expected partition has the state of a record key. Such a lookup then depends on no other
 // partition. After any other result it leaves the response to the search, which also reports the errors.
 func (s *loopSearch) answerRecordKey(ctx context.Context, w http.ResponseWriter, r *http.Request, isForwarded bool) (hasAnswered bool) {
-	if p, err := s.module.Partition(s.module.Placement().PartitionOf([]byte(s.key))); err == nil {
+	if p, err := s.module.Partition(sealed.Open(s.module).Placement().PartitionOf([]byte(s.key))); err == nil {
 		state, isOwnState, _ := sealed.Open(p).GetOwnState(ctx, []byte(s.key))
 		if isOwnState {
 			w.Header().Set(recordKeyHeader, "true")
@@ -191,7 +191,7 @@ func (s *loopSearch) searchPeers(ctx context.Context, r *http.Request) error {
 }
 
 func (h *handler) ownedPartitions() (owned []*persistence.Partition) {
-	for id := range int32(h.module.Placement().Partitions()) {
+	for id := range int32(sealed.Open(h.module).Placement().Partitions()) {
 		if p, err := h.module.Partition(id); err == nil {
 			owned = append(owned, p)
 		}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/answers"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -66,7 +67,7 @@ func withTwoLoops(t *testing.T, test func(h *hosts, count func(partition int32, 
 		recordKeys := make(map[int32][]byte)
 		for i := 0; len(recordKeys) < 4; i++ {
 			key := fmt.Append(nil, "r", i)
-			recordKeys[h.modules["a:80"].Placement().PartitionOf(key)] = key
+			recordKeys[sealed.Open(h.modules["a:80"]).Placement().PartitionOf(key)] = key
 		}
 		count := func(partition int32, key string) {
 			c.Produce(&kgo.Record{Key: recordKeys[partition], Value: []byte(key)})
@@ -163,7 +164,7 @@ func TestTheStateOfARecordKeyNeedsOnlyItsOwner(t *testing.T) {
 		for i := range 30 {
 			key := fmt.Sprint("k", i)
 			want := http.StatusOK
-			if slices.Contains(h.partitionsOf("c:80"), h.modules["a:80"].Placement().PartitionOf([]byte(key))) {
+			if slices.Contains(h.partitionsOf("c:80"), sealed.Open(h.modules["a:80"]).Placement().PartitionOf([]byte(key))) {
 				want = http.StatusBadGateway
 			}
 			require.Equal(t, want, h.get("a:80", key).Code, key)

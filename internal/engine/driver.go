@@ -10,8 +10,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/slots"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -25,6 +25,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/engine/scheduler/runner"
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/values/jsoncompat"
 )
 
@@ -39,9 +40,9 @@ type driver struct {
 
 	f         *Flow
 	p         partitionapi.Partition
-	placement *persistence.Placement // which partition a key belongs to; nil until the partition is served
-	env       *call.Env              // what all calls of the ownership share
-	slots     *slots.Slots           // the partition's share of the member's workers
+	placement *placement.Locator // which partition a key belongs to; nil until the partition is served
+	env       *call.Env          // what all calls of the ownership share
+	slots     *slots.Slots       // the partition's share of the member's workers
 
 	runner    *runner.Runner       // runs the calls; "the lock" in this package is the runner's
 	scheduler *scheduler.Scheduler // guarded by the lock
@@ -185,7 +186,7 @@ func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err err
 	if key != "" {
 		reason := fmt.Errorf("flow: enabling collections: key %.80q has a state, but %w; "+
 			"delete that key first, in a deploy without collections", key, dispatch.ErrReservedKey)
-		return false, persistence.RefusePartition(reason)
+		return false, errdefs.RefusePartition(reason)
 	}
 
 	d.p.EnableCollections()
@@ -200,9 +201,9 @@ func (d *driver) serve(ctx context.Context) (err error) {
 	// Keys are evidence about the input's partitioner, unless they come from Spec.Key.
 	d.placement = p.Placement()
 	if f.customKey {
-		d.placement.IgnoreRecordKeys()
+		d.placement.IgnoreRecords()
 	} else {
-		d.placement.Observe(p.ID(), d.storage.sampleKeys())
+		d.placement.ObserveStates(p.ID(), d.storage.sampleKeys())
 	}
 
 	if f.spec.Time.HasWatermark() {

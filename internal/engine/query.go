@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/engine/scheduler/keycache"
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -112,7 +113,7 @@ func (f *Flow) get(ctx context.Context, key string, read partitionReader) (Answe
 
 // getInModule is get for one module's partitions. It returns ErrElsewhere if it can neither find the key nor rule it out.
 func (f *Flow) getInModule(
-	ctx context.Context, key string, placement *persistence.Placement, drivers []*driver, read partitionReader,
+	ctx context.Context, key string, placement *placement.Locator, drivers []*driver, read partitionReader,
 ) (Answer, error) {
 	// The partitioner places records by their own keys, so it says nothing about a key from Spec.Key.
 	assumed := int32(-1)

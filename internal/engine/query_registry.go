@@ -3,16 +3,16 @@ package engine
 import (
 	"sync"
 
-	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 )
 
 // queryRegistry is the registry of the partitions for which a flow answers queries in this process.
 type queryRegistry struct {
 	mu             sync.Mutex
 	drivers        map[*driver]bool
-	modules        map[*persistence.Placement][]*driver // the result of byModule; nil after drivers has changed
-	modulesByGroup map[string]int                       // number of modules in Flow.Run, by consumer group
-	peak           int                                  // highest len(modulesByGroup) since it was last 0; a stopped group's keys are served elsewhere
+	modules        map[*placement.Locator][]*driver // the result of byModule; nil after drivers has changed
+	modulesByGroup map[string]int                   // number of modules in Flow.Run, by consumer group
+	peak           int                              // highest len(modulesByGroup) since it was last 0; a stopped group's keys are served elsewhere
 }
 
 // addGroup registers a running module of a consumer group until remove is called.
@@ -55,11 +55,11 @@ func (s *queryRegistry) all() (all []*driver) {
 }
 
 // byModule groups the partitions by their module's Placement. The caller must not modify the result.
-func (s *queryRegistry) byModule() map[*persistence.Placement][]*driver {
+func (s *queryRegistry) byModule() map[*placement.Locator][]*driver {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.modules == nil {
-		s.modules = make(map[*persistence.Placement][]*driver)
+		s.modules = make(map[*placement.Locator][]*driver)
 		for d := range s.drivers {
 			s.modules[d.placement] = append(s.modules[d.placement], d)
 		}

@@ -6,7 +6,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/failing"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/failure"
@@ -16,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -69,9 +69,9 @@ func (env *Env) Complete(mergeOrder []string) (err error) {
 func (env *Env) copiesEvents() bool { return env.RollbackEnabled || env.stateContainsBytes }
 
 // inputOf returns the input of a task. That of an event that has waited may no longer be among the inputs.
-func (env *Env) inputOf(t *Task) *persistence.Input {
+func (env *Env) inputOf(t *Task) *consumer.Input {
 	if t.Source.Input < 0 {
-		return &persistence.Input{Topic: t.Event.Topic}
+		return &consumer.Input{Topic: t.Event.Topic}
 	}
 	return &env.Inputs.All[t.Source.Input]
 }

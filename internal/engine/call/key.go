@@ -8,7 +8,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
@@ -17,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -30,15 +30,15 @@ type Key struct {
 
 	// Call.newKey and Call.setEvent set these fields. Only the call's goroutine uses them, so they need no lock.
 	key          string
-	input        *persistence.Input // the event's input; nil for a timer or tick
-	offset       int64              // the event's offset
-	orderTime    int64              // the time at which the event is folded, in Unix milliseconds
-	now          int64              // stream time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
-	partition    int32              // the call's partition, or the one from which a waiting event was read
-	eventIDs     int32              // number of EventID calls for the event so far
-	clock        uint8              // the flow's timing.Clock, in one byte to keep a Key small
-	exists       bool               // the key had a state before the event
-	singleSource bool               // the flow has one input, and the event did not come through a link
+	input        *consumer.Input // the event's input; nil for a timer or tick
+	offset       int64           // the event's offset
+	orderTime    int64           // the time at which the event is folded, in Unix milliseconds
+	now          int64           // stream time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
+	partition    int32           // the call's partition, or the one from which a waiting event was read
+	eventIDs     int32           // number of EventID calls for the event so far
+	clock        uint8           // the flow's timing.Clock, in one byte to keep a Key small
+	exists       bool            // the key had a state before the event
+	singleSource bool            // the flow has one input, and the event did not come through a link
 }
 
 // Attempt records what one attempt of a call does to its key. It is reused together with its call.

@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -356,12 +357,12 @@ func CheckLinksNotConsumed(targets []link.Target) error {
 
 // warnOfUnusedFold reports a Fold that gets no events because the topic with its rekeyed events is not consumed.
 func (s *Spec) warnOfUnusedFold(p partitionapi.Partition) {
-	usesFold := func(in persistence.Input) bool { return s.RekeyOf(in.Topic) == nil && s.Folds[in.Topic] == nil }
+	usesFold := func(in consumer.Input) bool { return s.RekeyOf(in.Topic) == nil && s.Folds[in.Topic] == nil }
 	if s.Fold == nil || slices.ContainsFunc(p.Inputs(), usesFold) {
 		return
 	}
 	for _, r := range s.Rekey {
-		if !slices.ContainsFunc(p.Inputs(), func(in persistence.Input) bool { return in.Topic == r.To }) {
+		if !slices.ContainsFunc(p.Inputs(), func(in consumer.Input) bool { return in.Topic == r.To }) {
 			p.Logger().Warn("Spec.Fold gets no events, "+
 				"because the service does not consume the topic that Spec.Rekey forwards the events to; "+
 				"add that topic to kgo.ConsumeTopics, or remove the fold if another service consumes it", "rekeyed_topic", r.To)
@@ -413,7 +414,7 @@ func ClassifyRecoveryError(err error) error {
 	needsNewerCode := errors.Is(err, codecs.ErrNewerSnapshot) || errors.Is(err, format.ErrUnknownKind)
 	needsOtherSpec := errors.Is(err, codecs.ErrOtherCodec) || errors.Is(err, errWaitingEvents)
 	if needsNewerCode || needsOtherSpec {
-		return persistence.RefusePartition(err)
+		return errdefs.RefusePartition(err)
 	}
 	return err
 }

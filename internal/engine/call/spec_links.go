@@ -9,12 +9,12 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // This file has what a Spec says about links and rekeyed topics.
@@ -43,7 +43,7 @@ func (s *Spec) linkOutputs() *link.Outputs {
 }
 
 // LinkTargets returns all topics to which a partition with the given inputs announces its time.
-func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
+func (s *Spec) LinkTargets(inputs []consumer.Input) (all []link.Target) {
 	// Several inputs can be rekeyed to one topic, and then share a target.
 	for _, r := range s.Rekey {
 		i := slices.IndexFunc(all, func(t link.Target) bool { return t.Topic == r.To })
@@ -69,7 +69,7 @@ func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
 
 // TargetsOf returns the targets for the links of outputs, which may be nil. The primary input names the sender, so
 // that adding an input does not make it another one.
-func TargetsOf(outputs *link.Outputs, inputs []persistence.Input, lag int64) (all []link.Target) {
+func TargetsOf(outputs *link.Outputs, inputs []consumer.Input, lag int64) (all []link.Target) {
 	if outputs == nil {
 		return nil
 	}

@@ -9,7 +9,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/lateness"
@@ -19,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // This file has what a Spec says about time: how an event gets its time, and with InOrder, whether the event must wait.
@@ -292,7 +292,7 @@ func (s *Spec) tooLateToWait(t *Task) bool { return t.Late && !s.Time.FoldReport
 
 // tieRanks returns each input's rank among events of the same time: first those in Spec.TieOrder, then those in
 // mergeOrder, and then the others.
-func (s *Spec) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int, error) {
+func (s *Spec) tieRanks(inputs []consumer.Input, mergeOrder []string) ([]int, error) {
 	var topics []string
 	for _, in := range inputs {
 		topics = append(topics, in.Topic)

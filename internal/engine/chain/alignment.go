@@ -7,12 +7,12 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/align"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 )
 
@@ -90,7 +90,7 @@ func (s AlignmentSpec) rekeyedTo(input string) string {
 // for concurrent use.
 type AlignedMembers struct {
 	mu       sync.Mutex
-	byModule map[*persistence.Placement]*align.Member
+	byModule map[*placement.Locator]*align.Member
 }
 
 // Alignment reports one ownership's progress to its member. Only the driver's loop calls Count and Report.
@@ -102,7 +102,7 @@ type Alignment struct {
 	delivered []align.Size // for each input, since the last report
 	times     []int64      // for each input, at the last report
 	members   *AlignedMembers
-	module    *persistence.Placement
+	module    *placement.Locator
 }
 
 // Join makes a partition's polls pause any input that is too far ahead in event time, until Alignment.Leave
@@ -128,7 +128,7 @@ func (a *AlignedMembers) Join(p partitionapi.Partition, spec AlignmentSpec, time
 	defer a.mu.Unlock()
 	module := p.Placement()
 	if a.byModule == nil {
-		a.byModule = make(map[*persistence.Placement]*align.Member)
+		a.byModule = make(map[*placement.Locator]*align.Member)
 	}
 	if a.byModule[module] == nil {
 		a.byModule[module] = align.NewMember(len(inputs), rules, limit, p.Assigned)

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/bounded"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
 )
@@ -43,7 +44,7 @@ func RunModule(ctx context.Context, module *persistence.Module, handler persiste
 // LinkInputs against the partition's inputs.
 func BoundedPartition(p partitionapi.Partition, isBounded bool, linkInputs []string) (*bounded.Partition, error) {
 	for _, topic := range linkInputs {
-		if !slices.ContainsFunc(p.Inputs(), func(in persistence.Input) bool { return in.Topic == topic }) {
+		if !slices.ContainsFunc(p.Inputs(), func(in consumer.Input) bool { return in.Topic == topic }) {
 			return nil, fmt.Errorf("flow: LinkInputs has %q, which is not an input; remove it, or add the topic to kgo.ConsumeTopics", topic)
 		}
 	}

@@ -9,13 +9,13 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // readBackTimeout limits a search for the announcements that an earlier owner has read. If it finds too few, the input's time
@@ -27,7 +27,7 @@ const readBackTimeout = 2 * time.Second
 type Receiver struct {
 	clock          *watermark.Clock
 	p              partitionapi.Partition
-	inputs         []persistence.Input
+	inputs         []consumer.Input
 	committedTimes []int64 // each input's time at the takeover
 	hasReadEarlier []bool  // by input; used only by Announce
 	searched       []bool  // by input; used only by MayBeLink, like isLink
@@ -35,7 +35,7 @@ type Receiver struct {
 }
 
 // NewReceiver returns the receiver of one ownership. clock must still be at the committed times.
-func NewReceiver(clock *watermark.Clock, p partitionapi.Partition, inputs []persistence.Input) *Receiver {
+func NewReceiver(clock *watermark.Clock, p partitionapi.Partition, inputs []consumer.Input) *Receiver {
 	n := len(inputs)
 	committed := make([]int64, n)
 	for i := range committed {

@@ -5,10 +5,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 )
 
@@ -54,7 +54,7 @@ func (s *Sender) StopThrottling() {
 //
 // Announcements are normally at least link.MinInterval apart. That interval is waived after enough outputs (see
 // outputsPerAnnouncement), so that in a backlog the receivers do not get too many events ahead of their time.
-func (s *Sender) Next(progress *Progress, outputs int, placement *persistence.Placement, now time.Time) []*kgo.Record {
+func (s *Sender) Next(progress *Progress, outputs int, placement *placement.Locator, now time.Time) []*kgo.Record {
 	partitions := PartitionCount(placement)
 	interval := link.MinInterval(partitions)
 	s.unannouncedOutputs += outputs
@@ -81,7 +81,7 @@ func (s *Sender) Next(progress *Progress, outputs int, placement *persistence.Pl
 }
 
 // MayAnnounce reports whether Next would return a record after a transaction without outputs. It accepts a nil receiver.
-func (s *Sender) MayAnnounce(progress *Progress, placement *persistence.Placement, now time.Time) bool {
+func (s *Sender) MayAnnounce(progress *Progress, placement *placement.Locator, now time.Time) bool {
 	if s == nil {
 		return false
 	}
@@ -93,7 +93,7 @@ func (s *Sender) MayAnnounce(progress *Progress, placement *persistence.Placemen
 }
 
 // PartitionCount returns the number of the sender's partitions. placement may be nil.
-func PartitionCount(placement *persistence.Placement) int {
+func PartitionCount(placement *placement.Locator) int {
 	if placement == nil {
 		return 1
 	}

@@ -10,12 +10,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // This file checks and prepares the links of a sender that takes a partition over.
@@ -141,7 +141,7 @@ func checkTarget(ctx context.Context, p partitionapi.Partition, t link.Target) e
 		return fmt.Errorf("flow: checking whether partition %d of %s has events for %s: %w", p.ID(), t.Source, t.Topic, lookupErr)
 	}
 
-	resume := p.Inputs()[slices.IndexFunc(p.Inputs(), func(in persistence.Input) bool { return slices.Contains(inputs, in.Topic) })].Resume
+	resume := p.Inputs()[slices.IndexFunc(p.Inputs(), func(in consumer.Input) bool { return slices.Contains(inputs, in.Topic) })].Resume
 	return fmt.Errorf("flow: %s partition %d of %s from offset %d, without a committed event time: "+
 		"%s still has events that were forwarded from it earlier, which would count twice; "+errdefs.MirrorAdvice+"; "+
 		"if the group's offset was moved or deleted by mistake, restore the earlier offset with its metadata, "+

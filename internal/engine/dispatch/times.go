@@ -6,19 +6,19 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // inputTimes is the watermark clock of a partition, together with what it takes to commit a time that no record has brought.
 type inputTimes struct {
 	*watermark.Clock
 	partition partitionapi.Partition
-	inputs    []persistence.Input
+	inputs    []consumer.Input
 }
 
 // raiseProcessed advances an input that has no uncommitted event. The time is then true at whichever offset commits next.

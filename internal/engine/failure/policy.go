@@ -9,11 +9,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // Policy is the retries and the dead-letter topic of a flow.ErrorPolicy. The zero value stops the flow at the first failure.
@@ -162,7 +162,7 @@ func ReadState(decode func() error) error {
 // CheckDeadLettersNotConsumed returns an error if a dead-letter topic is one of the inputs.
 func CheckDeadLettersNotConsumed(part partitionapi.Partition, policies ...Policy) error {
 	for _, p := range policies {
-		if slices.ContainsFunc(part.Inputs(), func(in persistence.Input) bool { return in.Topic == p.Topic }) {
+		if slices.ContainsFunc(part.Inputs(), func(in consumer.Input) bool { return in.Topic == p.Topic }) {
 			return fmt.Errorf("flow: dead-letter topic %q is consumed by the service itself, so each dead letter would fail again; use another topic", p.Topic)
 		}
 	}

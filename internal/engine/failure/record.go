@@ -8,8 +8,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 )
 
 const eventTimeHeader = format.FlowEventTime
@@ -20,7 +20,7 @@ const eventTimeHeader = format.FlowEventTime
 func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *kgo.Record {
 	r := &kgo.Record{Topic: p.Topic, Key: event.Key, Value: event.Value, Context: event.Context}
 	if key != nil {
-		persistence.PlaceBy(r, key)
+		producer.PlaceBy(r, key)
 	}
 
 	// A replayed event may still have the address of its earlier dead letter, which the new one replaces.

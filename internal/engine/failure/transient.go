@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 )
@@ -51,5 +52,5 @@ func (f *Transient) Retake(ctx context.Context, p partitionapi.Partition, err er
 	f.Seen.Store(true)
 	f.report(p.Logger(), err)
 	wait.SleepUnlessRevoked(ctx, p.Revoked(), time.Second)
-	return persistence.RetakePartition(err)
+	return errdefs.RetakePartition(err)
 }

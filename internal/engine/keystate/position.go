@@ -6,7 +6,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 // Position orders the events of a partition. With one input, Offset is the Kafka offset. With
@@ -40,7 +40,7 @@ type InputOffset struct {
 
 // Inputs describes the inputs of one ownership. It does not change after the recovery.
 type Inputs struct {
-	All    []persistence.Input
+	All    []consumer.Input
 	Former SourceOffsets // lower bounds on the committed offsets of topics that are no longer inputs
 
 	// HasLedger is that of call.Spec. Keys then keep the source offsets that they have from before, and get no new ones.
@@ -70,7 +70,7 @@ func (s *Inputs) CountsPositions() bool { return s.MultiInput() || s.HasLedger }
 
 // Index returns the index of a topic among the inputs, or -1.
 func (s *Inputs) Index(topic string) int {
-	return slices.IndexFunc(s.All, func(in persistence.Input) bool { return in.Topic == topic })
+	return slices.IndexFunc(s.All, func(in consumer.Input) bool { return in.Topic == topic })
 }
 
 // SourceOf returns the input and offset of a record.

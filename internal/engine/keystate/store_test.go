@@ -6,11 +6,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 )
 
 func TestCommittedSecondaryOffsetsArePruned(t *testing.T) {
-	s := NewStore(&Inputs{All: []persistence.Input{{Topic: "in"}, {Topic: "another"}}}, Codec{})
+	s := NewStore(&Inputs{All: []consumer.Input{{Topic: "in"}, {Topic: "another"}}}, Codec{})
 	const keys = 100_000
 	for i := range int64(keys) {
 		e := &Entry{SourceOffset: -1}
@@ -32,7 +32,7 @@ func TestCommittedSecondaryOffsetsArePruned(t *testing.T) {
 
 func TestADroppedKeyLeavesNoTombstone(t *testing.T) {
 	s := storeWithKeys(0)
-	s.Inputs.All = []persistence.Input{{Topic: "in"}}
+	s.Inputs.All = []consumer.Input{{Topic: "in"}}
 	s.Put("a", &Entry{SourceOffset: 2})
 	s.AddTombstone("a", 1)
 	never := func(*Entry) bool { return false }

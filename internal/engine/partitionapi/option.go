@@ -52,3 +52,8 @@ func FindAwaitsAllTimes(opts []persistence.Option) (_ AwaitsAllTimes, found bool
 	}
 	return func() bool { return false }, false
 }
+
+// Resolve returns the values that a module with these options would have. It does not connect.
+func Resolve(opts ...persistence.Option) extension.Resolved {
+	return sealed.Open(new(persistence.Module)).Resolve(opts)
+}

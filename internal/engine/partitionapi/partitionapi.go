@@ -44,7 +44,8 @@ type Partition interface {
 }
 
 type input interface {
-	Inputs() []persistence.Input
+	// Inputs returns all inputs, the primary input first. The caller must not modify the slice.
+	Inputs() []consumer.Input
 	Resume() int64
 	// Poll is like persistence.Partition.Poll, but does not track the records or set their contexts.
 	Poll(ctx context.Context) ([]*kgo.Record, error)
@@ -108,7 +109,13 @@ type state interface {
 }
 
 type eventTime interface {
+	// SetStreamTime declares that the stream time of r's input is t once r and all earlier records are processed. Stream time
+	// never moves backwards. Every commit of an offset past r stores the time, in milliseconds, so call SetStreamTime before
+	// Advance or Apply. The call does not block, and fails only for a record of another partition.
 	SetStreamTime(r *kgo.Record, t time.Time) error
+	// StreamTime returns an input's stream time at its committable offset, as this owner or a previous owner has declared it.
+	// Call it after Recover, which restores the time from the snapshots if the last commit did not include it. The result is
+	// zero if no time is known, after a Rebuild, and for a topic that is not an input. StreamTime does not block.
 	StreamTime(topic string) time.Time
 	// PastUntil returns extension.PastUntil, which is zero outside of tests.
 	PastUntil() time.Time
@@ -116,7 +123,7 @@ type eventTime interface {
 
 type member interface {
 	// Placement returns the module's placement, or nil without a module.
-	Placement() *persistence.Placement
+	Placement() *placement.Locator
 	// Client returns the module's client, or nil without a module.
 	Client() *kgo.Client
 	// OpenAccount returns a part of the member's memory budget, which lasts until the ownership ends, or nil without a module.
@@ -139,6 +146,12 @@ type member interface {
 
 type monitoring interface {
 	Logger() *slog.Logger
+	// Watch extends persistence.HandlerTimeout to background work. oldest returns the start time and a description of the oldest
+	// item in progress, such as "folding event 12", or the zero time. stuck, which may be nil, is called once for each item that
+	// exceeds the timeout. An item is identified by its start time and description.
+	//
+	// Another goroutine calls both functions sequentially, but not while the partition is being released. They must not block.
+	// Call Watch at most once, before the first Poll.
 	Watch(oldest func() (since time.Time, description string), stuck func(since time.Time))
 	// ReportWaits registers a function that returns what the flow is waiting for, apart from the call that it
 	// reports through Watch. Another goroutine calls it every few seconds, and it must not block.

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -35,7 +36,7 @@ func newFixture(t *testing.T, spec call.Spec) fixture {
 		return new(call.Key)
 	}
 	require.NoError(t, spec.Prepare())
-	store := keystate.NewStore(&keystate.Inputs{All: []persistence.Input{{Topic: "in"}}}, keystate.NewCodec(spec.Codec, nil))
+	store := keystate.NewStore(&keystate.Inputs{All: []consumer.Input{{Topic: "in"}}}, keystate.NewCodec(spec.Codec, nil))
 	env := &call.Env{
 		Spec: &spec, Inputs: store.Inputs, Codec: &store.Codec, Clock: new(call.MachineClock), Waits: new(stall.Waits), End: new(call.EndOfTime),
 		RollbackEnabled: spec.Poison.NeedsRollback() || spec.TimerPoison.NeedsRollback(),

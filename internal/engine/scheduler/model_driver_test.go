@@ -6,13 +6,13 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -42,7 +42,7 @@ type simDriver struct {
 func newSimDriver(w *world) *simDriver {
 	d := &simDriver{agenda: agenda{world: w}, spec: w.newSpec(), feed: newSimFeed(w), polled: w.brokers.offset}
 	w.log("take over at %d", d.polled)
-	inputs := &keystate.Inputs{All: []persistence.Input{{Topic: "in", Resume: int64(d.polled)}}, HasLedger: w.hasLedger}
+	inputs := &keystate.Inputs{All: []consumer.Input{{Topic: "in", Resume: int64(d.polled)}}, HasLedger: w.hasLedger}
 	d.store = keystate.NewStore(inputs, keystate.NewCodec(d.spec.Codec, d.spec.Time.StoredDelay()))
 	d.store.Codec.ShallowCopySafe = w.oneIn(2) // otherwise the state is treated like a map, which only the codec can copy
 	restorer := keystate.NewRecoverer(d.store)

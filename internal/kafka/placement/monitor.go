@@ -68,15 +68,19 @@ func NewMonitor(cfg Config) *Monitor {
 	return m
 }
 
+// Partitions returns the inputs' partition count, or 0 before the module runs.
+func (m *Monitor) Partitions() int { return m.cfg.Partitions() }
+
 // PartitionOf returns a key's assumed partition, or Unknown.
-func (m *Monitor) PartitionOf(key []byte) int {
+func (m *Monitor) PartitionOf(key []byte) int32 {
 	n := m.cfg.Partitions()
 	if n == 0 || key == nil {
 		return Unknown
 	}
-	return m.cfg.Assumed(key, n)
+	return int32(m.cfg.Assumed(key, n))
 }
 
+// IgnoreRecords turns off the sampling of input records, for a handler whose state keys differ from the record keys.
 func (m *Monitor) IgnoreRecords() { m.disabled.Store(true) }
 
 // WatchMovedKeys makes the monitor warn once of misplaced keys that added partitions explain. Call it if the member may be

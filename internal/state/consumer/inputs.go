@@ -29,6 +29,12 @@ type Config struct {
 	Meter         *Meter           // may be nil
 }
 
+// Input describes one input of an ownership to a flow.
+type Input struct {
+	Topic  string
+	Resume int64 // the offset at which this ownership started consuming
+}
+
 // Inputs contains the same partition of every input topic, for one ownership.
 type Inputs struct {
 	hasDerivedKeys atomic.Bool // see DeriveKeys

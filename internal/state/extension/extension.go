@@ -3,6 +3,7 @@ package extension
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -115,3 +116,29 @@ type PastUntil time.Time
 // TickObserver receives the *persistence.Module when it starts a loop with ticks. Package persistencetest sets it for every member,
 // so it is not in Settings either.
 type TickObserver func(module any)
+
+// Resolved has the values that some public options resolve to; see partitionapi.Resolve.
+type Resolved struct {
+	Logger          *slog.Logger
+	HasStore        bool
+	OutageTimeout   time.Duration        // 0 without that option
+	OnMismatch      []reconcile.Override // in the order of the options
+	HasKafkaOptions bool
+
+	// These fields are nil if persistence.New would reject the options.
+	Partitioner kgo.Partitioner // of output records
+	Kafka       []kgo.Opt       // for an additional client, which never joins the group
+}
+
+// Position is the offset at which processing of one input partition resumes. A sink stores it with its results.
+type Position struct {
+	Topic   string
+	TopicID string // as Kafka's tools print it; empty if unknown
+	Offset  int64  // the next offset to process
+	// LeaderEpoch is the leader epoch of the record before Offset, or a later epoch. It is -1 if it is unknown.
+	LeaderEpoch int32
+
+	// Initial is set only in the argument of the loader of RunFrom. It means that the group has no committed offset for
+	// this input, so Offset follows from kgo.ConsumeStartOffset.
+	Initial bool
+}

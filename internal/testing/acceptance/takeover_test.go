@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -105,7 +106,7 @@ func commitWithSnapshot(w *kit.Env, owner *kit.Owner) {
 
 func resumeOffsets(owner *kit.Owner) map[string]int64 {
 	offsets := make(map[string]int64)
-	for _, input := range owner.Inputs() {
+	for _, input := range sealed.Open(owner).Inputs() {
 		offsets[input.Topic] = input.Resume
 	}
 	return offsets

@@ -23,6 +23,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/state/extension"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -31,16 +34,16 @@ import (
 type fencedStore struct {
 	mu        sync.Mutex
 	token     string
-	positions map[string]persistence.Position // by input
-	values    map[string][]string             // by input
-	loads     [][]persistence.Position        // the argument of each call of load
+	positions map[string]extension.Position // by input
+	values    map[string][]string           // by input
+	loads     [][]extension.Position        // the argument of each call of load
 }
 
 func newFencedStore() *fencedStore {
-	return &fencedStore{positions: map[string]persistence.Position{}, values: map[string][]string{}}
+	return &fencedStore{positions: map[string]extension.Position{}, values: map[string][]string{}}
 }
 
-func (s *fencedStore) load(_ context.Context, _ *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+func (s *fencedStore) load(_ context.Context, _ *persistence.Partition, group []extension.Position) ([]extension.Position, persistence.Handler, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.loads = append(s.loads, slices.Clone(group))
@@ -60,7 +63,7 @@ func (s *fencedStore) load(_ context.Context, _ *persistence.Partition, group []
 				return err
 			}
 			for _, e := range events {
-				next := persistence.Position{Topic: e.Topic, TopicID: expected[e.Topic].TopicID, Offset: e.Offset + 1, LeaderEpoch: e.LeaderEpoch}
+				next := extension.Position{Topic: e.Topic, TopicID: expected[e.Topic].TopicID, Offset: e.Offset + 1, LeaderEpoch: e.LeaderEpoch}
 				err = s.update(token, expected, func() {
 					s.positions[e.Topic], expected[e.Topic] = next, next
 					s.values[e.Topic] = append(s.values[e.Topic], string(e.Value))
@@ -78,11 +81,11 @@ func (s *fencedStore) load(_ context.Context, _ *persistence.Partition, group []
 }
 
 // update calls change if the token and the positions are as expected.
-func (s *fencedStore) update(token string, positions map[string]persistence.Position, change func()) error {
+func (s *fencedStore) update(token string, positions map[string]extension.Position, change func()) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.token != token || !maps.Equal(s.positions, positions) {
-		return persistence.RetakePartition(errors.New("the store has rejected the owner"))
+		return errdefs.RetakePartition(errors.New("the store has rejected the owner"))
 	}
 	change()
 	return nil
@@ -97,7 +100,7 @@ func (s *fencedStore) restore(topic string, n int) {
 	s.positions[topic], s.values[topic] = at, s.values[topic][:n]
 }
 
-func (s *fencedStore) loaded() [][]persistence.Position {
+func (s *fencedStore) loaded() [][]extension.Position {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.loads)
@@ -116,6 +119,8 @@ func (s *fencedStore) await(w *kit.Env, topic string, want ...string) {
 	require.Equal(w, want, got)
 }
 
+type positionLoader = func(context.Context, *persistence.Partition, []extension.Position) ([]extension.Position, persistence.Handler, error)
+
 // loadingMember is a stateless module under RunFrom.
 type loadingMember struct {
 	*persistence.Module
@@ -123,7 +128,7 @@ type loadingMember struct {
 	wait   func() error // returns the errors of RunFrom and Close
 }
 
-func runFrom(w *kit.Env, load persistence.PositionLoader, kafka []kgo.Opt, opts ...persistence.Option) *loadingMember {
+func runFrom(w *kit.Env, load positionLoader, kafka []kgo.Opt, opts ...persistence.Option) *loadingMember {
 	w.Helper()
 	module, err := persistence.New(w.Options(kafka, append(opts, persistence.SnapshotTopic(""), persistence.Stateless())...)...)
 	require.NoError(w, err)
@@ -131,7 +136,7 @@ func runFrom(w *kit.Env, load persistence.PositionLoader, kafka []kgo.Opt, opts 
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		err = errors.Join(module.RunFrom(ctx, load), module.Close(context.Background()))
+		err = errors.Join(sealed.Open(module).RunFrom(ctx, load), module.Close(context.Background()))
 	}()
 	m := &loadingMember{module, cancel, func() error {
 		kit.Await(w, done)
@@ -147,8 +152,8 @@ func (m *loadingMember) stop() error {
 }
 
 // fromGroup returns a loader that keeps the group's positions.
-func fromGroup(h persistence.Handler) persistence.PositionLoader {
-	return func(_ context.Context, _ *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+func fromGroup(h persistence.Handler) positionLoader {
+	return func(_ context.Context, _ *persistence.Partition, group []extension.Position) ([]extension.Position, persistence.Handler, error) {
 		return group, h, nil
 	}
 }
@@ -197,7 +202,7 @@ func TestRunFromResumesEachInputAheadOfOrBehindTheGroup(t *testing.T) {
 
 			// The group follows the store before any event is processed.
 			takeovers := make(chan persistence.TakeoverInfo, 10)
-			m = runFrom(w, func(ctx context.Context, p *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+			m = runFrom(w, func(ctx context.Context, p *persistence.Partition, group []extension.Position) ([]extension.Position, persistence.Handler, error) {
 				stored, _, err := s.load(ctx, p, group)
 				return stored, pollUntilReleased, err
 			}, kafka, persistence.WithTrace(persistence.Trace{TakenOver: func(i persistence.TakeoverInfo) { takeovers <- i }}))
@@ -241,8 +246,8 @@ func TestTheLoaderLearnsWhetherTheGroupHasAnOffset(t *testing.T) {
 			require.Len(w, loads, 3)
 			id := loads[0][0].TopicID
 			require.Len(w, id, 22)
-			require.Equal(w, []persistence.Position{{Topic: w.Input, TopicID: id, Offset: want, LeaderEpoch: -1, Initial: true}}, loads[0])
-			require.Equal(w, []persistence.Position{{Topic: w.Input, TopicID: id, Offset: 3}}, loads[1])
+			require.Equal(w, []extension.Position{{Topic: w.Input, TopicID: id, Offset: want, LeaderEpoch: -1, Initial: true}}, loads[0])
+			require.Equal(w, []extension.Position{{Topic: w.Input, TopicID: id, Offset: 3}}, loads[1])
 			require.True(w, loads[2][0].Initial)
 		})
 	}
@@ -256,10 +261,10 @@ func awaitReadyAndStop(w *kit.Env, m *loadingMember) {
 
 func TestRunFromFailsIfTheInputLacksAStoredPosition(t *testing.T) {
 	tier.Long(t)
-	for mismatch, damage := range map[persistence.Mismatch]func(w *kit.Env, at *persistence.Position){
-		persistence.OffsetBelowInput: func(w *kit.Env, at *persistence.Position) { w.DeleteRecords(at.Topic, 0, 2); at.Offset = 1 },
-		persistence.OffsetAboveInput: func(_ *kit.Env, at *persistence.Position) { at.Offset = 4 },
-		persistence.InputRecreated:   func(_ *kit.Env, at *persistence.Position) { at.TopicID = "AAAAAAAAAAAAAAAAAAAAAg" },
+	for mismatch, damage := range map[persistence.Mismatch]func(w *kit.Env, at *extension.Position){
+		persistence.OffsetBelowInput: func(w *kit.Env, at *extension.Position) { w.DeleteRecords(at.Topic, 0, 2); at.Offset = 1 },
+		persistence.OffsetAboveInput: func(_ *kit.Env, at *extension.Position) { at.Offset = 4 },
+		persistence.InputRecreated:   func(_ *kit.Env, at *extension.Position) { at.TopicID = "AAAAAAAAAAAAAAAAAAAAAg" },
 	} {
 		for input := range 2 {
 			t.Run(fmt.Sprintf("%s/input %d", mismatch.String(), input), func(t *testing.T) {
@@ -300,36 +305,34 @@ func TestRunFromDetectsATruncatedInputThatHasGrownAgain(t *testing.T) {
 		require.NoError(w, c.MoveTopicPartition(w.Input, 0, (c.LeaderFor(w.Input, 0)+1)%3))
 		w.Produce(0, "b", "c", "d")
 		s := newFencedStore()
-		s.positions[w.Input] = persistence.Position{Topic: w.Input, Offset: 3, LeaderEpoch: 0}
+		s.positions[w.Input] = extension.Position{Topic: w.Input, Offset: 3, LeaderEpoch: 0}
 		require.ErrorIs(w, runFrom(w, s.load, nil).wait(), persistence.OffsetAboveInput)
 	})
 }
 
 func TestRunFromRejectsBadArgumentsAndResults(t *testing.T) {
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
-		require.ErrorContains(w, runFrom(w, nil, nil).wait(), "a loader is required")
-
 		stateful, err := persistence.New(w.Options(nil)...)
 		require.NoError(w, err)
-		require.ErrorContains(w, stateful.RunFrom(w.Ctx, newFencedStore().load), "use Stateless")
+		require.ErrorContains(w, sealed.Open(stateful).RunFrom(w.Ctx, newFencedStore().load), "use Stateless")
 		require.NoError(w, stateful.Close(w.Ctx))
 
 		w.Secondary = []string{"second"}
 		w.CreateTopic("second", 1, nil)
-		first, second := persistence.Position{Topic: w.Input, LeaderEpoch: -1}, persistence.Position{Topic: "second", LeaderEpoch: -1}
+		first, second := extension.Position{Topic: w.Input, LeaderEpoch: -1}, extension.Position{Topic: "second", LeaderEpoch: -1}
 		for _, c := range []struct {
-			positions []persistence.Position
+			positions []extension.Position
 			handler   persistence.Handler
 			err       error
 			want      string
 		}{
-			{[]persistence.Position{first, second}, pollUntilReleased, errors.New("no such table"), "no such table"},
-			{[]persistence.Position{first, second}, nil, nil, "must return a handler"},
-			{[]persistence.Position{first}, pollUntilReleased, nil, "one position for each input"},
-			{[]persistence.Position{second, first}, pollUntilReleased, nil, "in the order"},
-			{[]persistence.Position{first, {Topic: "second", Offset: -1, LeaderEpoch: -1}}, pollUntilReleased, nil, "offset -1"},
+			{[]extension.Position{first, second}, pollUntilReleased, errors.New("no such table"), "no such table"},
+			{[]extension.Position{first, second}, nil, nil, "must return a handler"},
+			{[]extension.Position{first}, pollUntilReleased, nil, "one position for each input"},
+			{[]extension.Position{second, first}, pollUntilReleased, nil, "in the order"},
+			{[]extension.Position{first, {Topic: "second", Offset: -1, LeaderEpoch: -1}}, pollUntilReleased, nil, "offset -1"},
 		} {
-			err := runFrom(w, func(context.Context, *persistence.Partition, []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+			err := runFrom(w, func(context.Context, *persistence.Partition, []extension.Position) ([]extension.Position, persistence.Handler, error) {
 				return c.positions, c.handler, c.err
 			}, nil).wait()
 			require.ErrorContains(w, err, c.want)
@@ -341,22 +344,22 @@ func TestRunFromRejectsBadArgumentsAndResults(t *testing.T) {
 func TestALoaderMayOutlastTheRecoveryStallTimeout(t *testing.T) {
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		s, entered, proceed := newFencedStore(), make(chan struct{}), make(chan struct{})
-		m := runFrom(w, func(ctx context.Context, p *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
-			p.ReportExternal(persistence.ExternalHealth{Err: errors.New("the store is down")})
+		m := runFrom(w, func(ctx context.Context, p *persistence.Partition, group []extension.Position) ([]extension.Position, persistence.Handler, error) {
+			sealed.Open(p).ReportExternal(persistence.ExternalHealth{Err: errors.New("the store is down")})
 			close(entered)
 			select {
 			case <-proceed:
 			case <-ctx.Done():
 				return nil, nil, ctx.Err()
 			}
-			p.ReportExternal(persistence.ExternalHealth{})
+			sealed.Open(p).ReportExternal(persistence.ExternalHealth{})
 			return s.load(ctx, p, group)
 		}, quietOptions(false), persistence.RecoveryStallTimeout(5*time.Second), persistence.HandlerTimeout(time.Second, persistence.EndRun))
 		kit.Await(w, entered)
 
 		// The position is beyond the end that the takeover saw before the load.
 		w.Produce(0, "a", "b", "c")
-		s.positions[w.Input] = persistence.Position{Topic: w.Input, Offset: 2, LeaderEpoch: -1}
+		s.positions[w.Input] = extension.Position{Topic: w.Input, Offset: 2, LeaderEpoch: -1}
 		time.Sleep(time.Minute)
 		h := m.Health()
 		require.NoError(w, h.Alive())
@@ -372,7 +375,7 @@ func TestALoaderMayOutlastTheRecoveryStallTimeout(t *testing.T) {
 func TestARevocationAndAShutdownCancelTheLoader(t *testing.T) {
 	underEachProtocol(t, 2, func(w *kit.Env, kafka []kgo.Opt) {
 		entered, canceled := make(chan int32, 10), make(chan int32, 10)
-		blocked := runFrom(w, func(ctx context.Context, p *persistence.Partition, _ []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+		blocked := runFrom(w, func(ctx context.Context, p *persistence.Partition, _ []extension.Position) ([]extension.Position, persistence.Handler, error) {
 			entered <- p.ID()
 			<-ctx.Done()
 			<-p.Revoked()
@@ -402,7 +405,7 @@ func TestALoadSurvivesARebalanceThatLeavesItsPartition(t *testing.T) {
 			served <- p.ID()
 			return pollUntilReleased(ctx, p)
 		}
-		slow := runFrom(w, func(ctx context.Context, _ *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+		slow := runFrom(w, func(ctx context.Context, _ *persistence.Partition, group []extension.Position) ([]extension.Position, persistence.Handler, error) {
 			entered <- struct{}{}
 			select {
 			case <-proceed:
@@ -427,7 +430,7 @@ func TestAStaleMemberWhoseLoadReturnsLateGetsNoHandler(t *testing.T) {
 		entered, proceed, returned := make(chan *persistence.Partition, 1), make(chan struct{}), make(chan error, 1)
 		var handled atomic.Bool
 		var loads atomic.Int32
-		stale := runFrom(w, func(ctx context.Context, p *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+		stale := runFrom(w, func(ctx context.Context, p *persistence.Partition, group []extension.Position) ([]extension.Position, persistence.Handler, error) {
 			if loads.Add(1) > 1 {
 				return s.load(ctx, p, group)
 			}
@@ -521,7 +524,7 @@ func TestRetakePartitionStartsOverFromWhatIsCommitted(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			return fmt.Errorf("wrapped: %w", persistence.RetakePartition(cause))
+			return fmt.Errorf("wrapped: %w", errdefs.RetakePartition(cause))
 		}, nil, persistence.CommitInterval(time.Minute), persistence.WithTrace(persistence.Trace{GivenUp: func(i persistence.GiveUpInfo) { released <- i.Reason }}))
 
 		previous := kit.Await(w, ownerships)
@@ -545,7 +548,7 @@ func TestRetakePartitionDuringAReleaseOnlyEndsTheOwnership(t *testing.T) {
 			return runFrom(w, fromGroup(func(ctx context.Context, p *persistence.Partition) error {
 				served <- p.ID()
 				_ = pollUntilReleased(ctx, p)
-				return persistence.RetakePartition(nil)
+				return errdefs.RetakePartition(errors.New("the store has rejected the owner"))
 			}), kafka), served
 		}
 		first, servedByFirst := start()
@@ -582,18 +585,18 @@ func TestPositionsPassMarkersButNoUnprocessedEvent(t *testing.T) {
 		}), nil)
 		p, event := kit.Await(w, owned), kit.Await(w, polled)
 		time.Sleep(5 * time.Second)
-		require.Zero(w, p.Positions()[0].Offset)
+		require.Zero(w, sealed.Open(p).Positions()[0].Offset)
 
 		require.NoError(w, p.Advance(event))
-		w.Eventually("the position to pass the markers", func() bool { return p.Positions()[0].Offset == 4 })
+		w.Eventually("the position to pass the markers", func() bool { return sealed.Open(p).Positions()[0].Offset == 4 })
 		topics, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, w.Input, "second")
 		require.NoError(w, err)
 		for i, topic := range []string{w.Input, "second"} {
-			at, id := p.Positions()[i], topics[topic].ID
+			at, id := sealed.Open(p).Positions()[i], topics[topic].ID
 			require.Equal(w, topic, at.Topic)
 			require.Equal(w, base64.RawURLEncoding.EncodeToString(id[:]), at.TopicID)
 		}
-		require.Zero(w, p.Positions()[1].Offset)
+		require.Zero(w, sealed.Open(p).Positions()[1].Offset)
 	})
 }
 
@@ -619,12 +622,12 @@ func TestReportExternalShowsInHealthAndSuspendsTheHandlerTimeout(t *testing.T) {
 		}
 		require.NotContains(w, asJSON(), "External")
 
-		p.ReportExternal(persistence.ExternalHealth{})
+		sealed.Open(p).ReportExternal(persistence.ExternalHealth{})
 		require.Contains(w, asJSON(), `"External":{}`)
 		require.NoError(w, m.Health().Ready())
 
 		down := errors.New("the store is down")
-		p.ReportExternal(persistence.ExternalHealth{Oldest: time.Unix(60, 0).UTC(), Err: down, Held: true, Rejected: 2})
+		sealed.Open(p).ReportExternal(persistence.ExternalHealth{Oldest: time.Unix(60, 0).UTC(), Err: down, Held: true, Rejected: 2})
 		time.Sleep(6 * timeout)
 		synctest.Wait()
 		h := m.Health()
@@ -636,7 +639,7 @@ func TestReportExternalShowsInHealthAndSuspendsTheHandlerTimeout(t *testing.T) {
 		h.Partitions[0].External.Rejected = 0
 		require.EqualValues(w, 2, m.Health().Partitions[0].External.Rejected, "Health must return a copy")
 
-		p.ReportExternal(persistence.ExternalHealth{})
+		sealed.Open(p).ReportExternal(persistence.ExternalHealth{})
 		time.Sleep(timeout / 2)
 		require.NoError(w, m.Health().Alive(), "the timeout starts again")
 		time.Sleep(timeout)

@@ -20,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -328,7 +329,7 @@ func TestHealthIsReadableAsJSON(t *testing.T) {
 		network.All(kmsg.JoinGroup, kit.Hold)
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 			if p.ID() == 1 {
-				return persistence.RefusePartition(errNewer)
+				return errdefs.RefusePartition(errNewer)
 			}
 			return poll(ctx, p)
 		}, []kgo.Opt{network.Opt()})

@@ -19,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -205,7 +206,7 @@ func TestTheNewestSnapshotsIdentifyThePrimaryInput(t *testing.T) {
 					}
 				}
 				m := w.Start(false, persistence.OnMismatch(persistence.InputRecreated, persistence.Accept))
-				require.Equal(w, w.Input, m.Own().Inputs()[0].Topic)
+				require.Equal(w, w.Input, sealed.Open(m.Own()).Inputs()[0].Topic)
 				require.NoError(w, m.Stop())
 			})
 		})

@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -63,7 +64,7 @@ func TestAHandlerMayRefuseItsPartition(t *testing.T) {
 			if _, err := p.Poll(ctx); err != nil {
 				return err
 			}
-			return persistence.RefusePartition(errNewer)
+			return errdefs.RefusePartition(errNewer)
 		}, []kgo.Opt{n.Opt()}, persistence.Logger(slog.New(slog.NewTextHandler(refusals, nil))),
 			persistence.WithTrace(persistence.Trace{GivenUp: func(i persistence.GiveUpInfo) { released.CompareAndSwap(nil, i) }}))
 		<-served
@@ -120,7 +121,7 @@ func TestARefusedPartitionIsTakenOverWhenReassigned(t *testing.T) {
 			first := calls[p.ID()] == 1
 			mu.Unlock()
 			if first {
-				return persistence.RefusePartition(errNewer)
+				return errdefs.RefusePartition(errNewer)
 			}
 			return poll(ctx, p)
 		}
@@ -152,7 +153,7 @@ func TestRefusingARevokedPartitionIsNotAFailure(t *testing.T) {
 			}
 			close(advanced)
 			<-p.Revoked()
-			return persistence.RefusePartition(nil)
+			return errdefs.RefusePartition(errNewer)
 		}, nil, persistence.CommitInterval(time.Hour))
 		<-advanced
 		require.NoError(w, m.Stop())
@@ -166,7 +167,7 @@ func TestAPartitionIsRefusedOnceWhateverTheReason(t *testing.T) {
 		var calls atomic.Int32
 		m := w.Handle(func(context.Context, *persistence.Partition) error {
 			calls.Add(1)
-			return persistence.RefusePartition(fmt.Errorf("of another service: %w", persistence.ErrFenced))
+			return errdefs.RefusePartition(fmt.Errorf("of another service: %w", persistence.ErrFenced))
 		}, nil)
 		w.Eventually("the partition is refused", func() bool {
 			h := m.Module.Health()

@@ -25,6 +25,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -690,7 +691,7 @@ func TestOutageTimeoutAppliesBetweenTwoOwnerships(t *testing.T) {
 		faultBegun := make(chan struct{})
 		retake := func(context.Context, *persistence.Partition) error {
 			<-faultBegun
-			return persistence.RetakePartition(errors.New("the handler's own store has failed"))
+			return errdefs.RetakePartition(errors.New("the handler's own store has failed"))
 		}
 		s := c.start(func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, retake) }, persistence.OutageTimeout(time.Minute))
 		c.feed(10 * time.Second)

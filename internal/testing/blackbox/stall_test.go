@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -383,7 +384,7 @@ func TestAHandlerThatKeepsRetakingItsPartitionIsAStall(t *testing.T) {
 			if repaired.Load() {
 				return nil
 			}
-			return persistence.RetakePartition(persistence.ErrTransient)
+			return errdefs.RetakePartition(persistence.ErrTransient)
 		}), nil, append(opts, persistence.HandlerTimeout(5*time.Second, persistence.Report))...).Module
 		awaitReady(w, m)
 		w.Produce(0, "a")

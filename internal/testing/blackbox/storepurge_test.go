@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -161,7 +162,7 @@ func TestARebuildOfAnEmptyLogKeepsNothingOfTheCopy(t *testing.T) {
 				m := w.Start(false, withStore(s)...)
 				o := m.Own()
 				event := o.Events(t, 1)[0]
-				require.NoError(t, o.SetStreamTime(event, time.Now()))
+				require.NoError(t, sealed.Open(o).SetStreamTime(event, time.Now()))
 				require.NoError(t, o.Apply(w.Ctx, persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(event, event.Key, nil)}, Through: event}))
 				time.Sleep(time.Second)
 				require.NoError(t, m.Stop())
@@ -172,7 +173,7 @@ func TestARebuildOfAnEmptyLogKeepsNothingOfTheCopy(t *testing.T) {
 				for range 2 { // the second takeover does not know about the rebuild
 					m = w.Start(false, withStore(s, persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild))...)
 					o = m.Own()
-					require.Zero(t, o.StreamTime(o.Topic()))
+					require.Zero(t, sealed.Open(o).StreamTime(o.Topic()))
 					recovered, _, err := m.Module.Recover(o.Ctx, event.Key)
 					require.NoError(t, err)
 					require.False(t, recovered.Contains(event))

@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -603,7 +604,7 @@ func TestSubmitCopiesThePlacementKey(t *testing.T) {
 		for i, r := range records[1:] {
 			output := &kgo.Record{Topic: "placed", Value: r.Key}
 			copy(buffer, r.Key)
-			if persistence.PlaceBy(output, buffer); i%2 == 0 {
+			if producer.PlaceBy(output, buffer); i%2 == 0 {
 				output.Context = context.WithValue(output.Context, span{}, i)
 			}
 			require.NoError(t, s.Submit(r, s.next(r, output, &kgo.Record{Topic: "placed", Key: r.Key, Value: r.Key})))

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -51,7 +52,7 @@ func (j *jobs) oldest() (time.Time, string) {
 
 func (j *jobs) handler(watched chan struct{}) persistence.Handler {
 	return func(ctx context.Context, p *persistence.Partition) error {
-		p.Watch(j.oldest, func(since time.Time) { j.stuck <- since })
+		sealed.Open(p).Watch(j.oldest, func(since time.Time) { j.stuck <- since })
 		p.Logger().Info("watched")
 		close(watched)
 		return poll(ctx, p)

@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/kafka/producer"
 )
 
 // SubmitAndOverwrite submits a deep copy of a record and its batch, and then overwrites all of that copy, like a
@@ -20,7 +21,7 @@ func SubmitAndOverwrite(m *persistence.Module, r *kgo.Record, b persistence.Batc
 	}
 	b.Outputs, b.FurtherThrough = s.records(b.Outputs), s.records(b.FurtherThrough)
 	for _, output := range b.Outputs {
-		persistence.PlaceBy(output, s.bytes(output.Key))
+		producer.PlaceBy(output, s.bytes(output.Key))
 	}
 	err := m.Submit(s.record(r), b)
 	for _, overwrite := range s {

@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/failure"
+	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
@@ -155,9 +156,10 @@ func (e rewordedError) Error() string { return e.message }
 func (e rewordedError) Unwrap() error { return e.cause }
 
 func checkNoRebuild(s definition.Step, opts []persistence.Option) error {
-	for mismatch, choice := range persistence.Resolve(opts...).Choices {
-		if choice == persistence.Rebuild && s.HasLinks() {
-			return fmt.Errorf("OnMismatch(%s, Rebuild): %s", mismatch.String(), noRebuild)
+	overrides := partitionapi.Resolve(opts...).OnMismatch
+	for _, o := range overrides {
+		if reconcile.Choose(o.Mismatch, overrides) == reconcile.Rebuild && s.HasLinks() {
+			return fmt.Errorf("OnMismatch(%s, Rebuild): %s", o.Mismatch, noRebuild)
 		}
 	}
 	return nil

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
@@ -72,7 +73,7 @@ func (k *linkKeeper) describe() map[string]admin.Link {
 	// Senders come before their receivers, so one pass suffices.
 	for _, s := range k.steps {
 		for _, topic := range s.Links {
-			senders[topic] = max(int(prepared.Partitions[s.StateTopic]), s.Module.Placement().Partitions()) // a source can grow
+			senders[topic] = max(int(prepared.Partitions[s.StateTopic]), sealed.Open(s.Module).Placement().Partitions()) // a source can grow
 		}
 		for _, in := range s.Inputs {
 			if in.From != "" {

@@ -109,8 +109,8 @@ type Member struct {
 // New creates a module for each step of a valid job, without connecting.
 func New(job Job, opts []persistence.Option) (*Member, error) {
 	opts = slices.Concat([]persistence.Option{persistence.MemoryBudget(0)}, opts) // one budget for all steps
-	common := persistence.Resolve(opts...)
-	if common.Store != nil {
+	common := partitionapi.Resolve(opts...)
+	if common.HasStore {
 		return nil, job.wrap(errors.New("LocalStore: steps cannot share a store; return a separate store for each step from Config.StepOptions"))
 	}
 

@@ -9,7 +9,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/link"
@@ -56,10 +55,9 @@ func (m *Member) addStep(s definition.Step) error {
 	step := &Step{Step: s}
 	settings := m.settingsOf(s)
 	settings.Spread = spread.Step{Job: &m.spread, Group: s.Group, IsFixed: s.SourceTopic() == ""}
-	ownKafkaOptions := sealed.Open(persistence.Resolve(own...))
 
 	// Steps can share their clients only if their Kafka options are the same.
-	if len(m.job.Description.Steps) > 1 && len(ownKafkaOptions) == 0 {
+	if len(m.job.Description.Steps) > 1 && !partitionapi.Resolve(own...).HasKafkaOptions {
 		settings.Clients = &m.sharedClients
 	}
 	if s.SourceTopic() != "" && !m.job.isBounded() { // a bounded run reads no partition that was added later
@@ -96,7 +94,7 @@ func (m *Member) addStep(s definition.Step) error {
 		return err
 	}
 	if len(m.steps) == 1 {
-		return m.deployment.Open(persistence.Resolve(opts...).Kafka, m.sharedClients.Brokers(), &m.clusterGuard)
+		return m.deployment.Open(partitionapi.Resolve(opts...).Kafka, m.sharedClients.Brokers(), &m.clusterGuard)
 	}
 	return nil
 }
@@ -260,7 +258,7 @@ func (j *Job) optionsOf(s definition.Step, given []persistence.Option) []persist
 	// kgo's default partitioner is right for links, and a module is faster with it than with one that it does not know.
 	// So it is replaced only if the user has set another, which then overrides this marker.
 	unset := partitioner{}
-	user := persistence.Resolve(slices.Concat([]persistence.Option{persistence.Kafka(kgo.RecordPartitioner(unset))}, opts)...)
+	user := partitionapi.Resolve(slices.Concat([]persistence.Option{persistence.Kafka(kgo.RecordPartitioner(unset))}, opts)...)
 	if user.Partitioner != unset {
 		opts = append(opts, persistence.Kafka(kgo.RecordPartitioner(partitioner{j.Description.Job, user.Partitioner})))
 	}

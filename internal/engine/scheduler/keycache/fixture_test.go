@@ -11,13 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/slots"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/localcopy"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/store"
@@ -79,7 +79,7 @@ func (m *member) partition(id int32) *partition {
 	slots := slots.NewPool(slotCount).Join(1)
 	require.True(m.t, slots.TryTake()) // that of the worker which runs the loads
 
-	inputs := &keystate.Inputs{All: []persistence.Input{{Topic: "in"}}}
+	inputs := &keystate.Inputs{All: []consumer.Input{{Topic: "in"}}}
 	codec := keystate.NewCodec(codecs.Erase(codecs.JSON[int](1)), nil)
 	p := &partition{t: m.t, changed: make(map[string]bool)}
 	p.Cache = New(Config{

@@ -12,13 +12,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/slots"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
@@ -127,7 +127,7 @@ func (p *partition) newSpec(opts options, unblocked <-chan struct{}) *call.Spec 
 
 func newScheduler(t *testing.T, spec *call.Spec, clock *call.MachineClock) *scheduler.Scheduler {
 	require.NoError(t, spec.Prepare())
-	inputs := &keystate.Inputs{All: []persistence.Input{{Topic: "in"}}}
+	inputs := &keystate.Inputs{All: []consumer.Input{{Topic: "in"}}}
 	store := keystate.NewStore(inputs, keystate.NewCodec(spec.Codec, nil))
 	env := &call.Env{
 		Spec:            spec,

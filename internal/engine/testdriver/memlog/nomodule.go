@@ -66,7 +66,7 @@ func (noModule) HasStore() bool { return false }
 func (noModule) OpenCopy(context.Context) (*localcopy.Lease, error) {
 	return nil, errors.ErrUnsupported
 }
-func (noModule) Placement() *persistence.Placement                   { return nil }
+func (noModule) Placement() *placement.Locator                       { return nil }
 func (noModule) Client() *kgo.Client                                 { return nil }
 func (noModule) OpenAccount() *budget.Account                        { return nil }
 func (noModule) TransactionSize() *txnsize.Limit                     { return nil }

@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/commit/flowmeta"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
@@ -20,7 +21,7 @@ type Partition struct {
 	noModule
 	log         *Log
 	now         *time.Time
-	inputs      []persistence.Input
+	inputs      []consumer.Input
 	metadata    *flowmeta.Fields
 	next        int                          // index in log.events of the next event to deliver
 	streamTimes map[string]pendingStreamTime // by topic
@@ -38,7 +39,7 @@ type pendingStreamTime struct {
 func (l *Log) Open(now *time.Time) *Partition {
 	p := &Partition{log: l, now: now, streamTimes: make(map[string]pendingStreamTime)}
 	for _, in := range l.inputs {
-		p.inputs = append(p.inputs, persistence.Input{Topic: in.topic, Resume: in.committed})
+		p.inputs = append(p.inputs, consumer.Input{Topic: in.topic, Resume: in.committed})
 	}
 
 	// Events commit in the order of their delivery, so the committed ones are a prefix.
@@ -87,12 +88,12 @@ func (p *Partition) TakeWritten() (written []persistence.Snapshot) {
 	return written
 }
 
-func (p *Partition) ID() int32                   { return 0 }
-func (p *Partition) Topic() string               { return p.inputs[0].Topic }
-func (p *Partition) Inputs() []persistence.Input { return p.inputs }
-func (p *Partition) Resume() int64               { return p.inputs[0].Resume }
-func (p *Partition) Revoked() <-chan struct{}    { return nil }
-func (p *Partition) Logger() *slog.Logger        { return slog.New(slog.DiscardHandler) }
+func (p *Partition) ID() int32                { return 0 }
+func (p *Partition) Topic() string            { return p.inputs[0].Topic }
+func (p *Partition) Inputs() []consumer.Input { return p.inputs }
+func (p *Partition) Resume() int64            { return p.inputs[0].Resume }
+func (p *Partition) Revoked() <-chan struct{} { return nil }
+func (p *Partition) Logger() *slog.Logger     { return slog.New(slog.DiscardHandler) }
 
 func (p *Partition) Recover(_ context.Context, each func(persistence.Snapshot) error, _ func()) (persistence.RecoveryInfo, error) {
 	for _, s := range p.log.Snapshots() {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/keystate/entries"
 	"github.com/kafkafence/persistence/internal/engine/served"
@@ -134,7 +135,7 @@ func getRow(ctx context.Context, table *served.Table, key string) (served.Row, e
 
 	// If the key's partition is unknown, a member that has all of them can still rule it out.
 	found, searched, findErr := table.Find(ctx, key)
-	hasSearchedAll := len(searched) > 0 && len(searched) == table.Module.Placement().Partitions()
+	hasSearchedAll := len(searched) > 0 && len(searched) == sealed.Open(table.Module).Placement().Partitions()
 	if findErr == nil && !found.Exists && hasSearchedAll {
 		return served.Row{Key: key, Partition: -1, Offset: -1}, nil
 	}
@@ -156,7 +157,7 @@ func (r TableReader) Locate(ctx context.Context, key any) (persistence.Location,
 	}
 
 	// The module does not sample the keys of this step's records, so it has not noticed another partitioner.
-	if err := module.Placement().Verify(ctx); err != nil {
+	if err := sealed.Open(module).Placement().Verify(ctx); err != nil {
 		unknown := persistence.Location{Topic: location.Topic, Partition: -1}
 		return unknown, fmt.Errorf("stream: the partition of key %.100q is not known: %w", stored, err)
 	}

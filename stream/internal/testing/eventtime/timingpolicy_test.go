@@ -14,9 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
@@ -253,7 +253,7 @@ func describeTime(t *testing.T, s *graph.Step, spec call.Spec) string {
 
 	add(spec.Time.TimerDelay() != 0, "timer-delay=%d", spec.Time.TimerDelay())
 	add(spec.Time.StoredDelay() != nil, "stored-delay=%s", spec.Time.StoredDelay())
-	for _, target := range spec.LinkTargets([]persistence.Input{{Topic: s.Inputs[0].Topic}}) {
+	for _, target := range spec.LinkTargets([]consumer.Input{{Topic: s.Inputs[0].Topic}}) {
 		add(true, "link(lag=%d delay=%d untimed=%v)", target.Lag, target.Delay, target.Untimed)
 	}
 	return strings.Join(words, " ")

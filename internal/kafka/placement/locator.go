@@ -1,0 +1,8 @@
+package placement
+
+// Locator maps keys to the partitions of one module, and checks that mapping against observed keys. It is safe for concurrent use.
+type Locator struct {
+	*Monitor
+	*Verifier
+	Splits *Splits
+}
