@@ -259,7 +259,7 @@ type PartitionHealth struct {
 
 	// Queued is the number of events that a job's step has read from its links (the topics between steps), and
 	// holds in memory until event time reaches them. The committed offsets stay behind these events for up to 3
-	// minutes, which counts as neither a stall nor lag. Queued is always 0 in job format 1.
+	// minutes, which counts as neither a stall nor lag.
 	Queued int `json:",omitempty"`
 
 	// MissingRows is the number of rows of a job's table that are missing or outdated, because records in this
@@ -532,7 +532,7 @@ type Lag struct {
 	End       int64 // high watermark
 
 	// Correction is the amount that Behind adds to the distance from Done to End. It is nonzero only for an
-	// owned partition of a link (a topic between the steps of a job) in job format 2. In a link, one offset can
+	// owned partition of a link (a topic between the steps of a job). In a link, one offset can
 	// hold many events, and Done stays behind the events that are queued in memory.
 	Correction int64 `json:",omitempty"`
 }

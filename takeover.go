@@ -231,9 +231,9 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		}
 	}
 
-	// A member with job format 1 must refuse the state of format 2 instead of misreading it.
-	if facts.HadJobFormat2() && !t.m.cfg.extension.HasJobFormat2() {
-		return reconcile.Plan{}, t.ownership.FormatError(errNeedsJobFormat2)
+	// Only a job can read the ledger and the packs of its steps.
+	if facts.HadJobFormat2() && !t.m.cfg.extension.IsPartOfJob {
+		return reconcile.Plan{}, t.ownership.FormatError(errBelongsToJob)
 	}
 	if err := planError(facts, plan); err != nil {
 		t.reportFindings(plan, false)
@@ -296,8 +296,8 @@ const errorOtherInputInBetween = "snapshots of another input topic lie between t
 	"in that case, stop the mirror that has written them, and rebuild the partition (see docs/operate/runbooks.md#rebuild-a-partition), " +
 	errdefs.RebuildCondition
 
-var errNeedsJobFormat2 = errors.New("the partition has job format 2, but this member does not; " +
-	"stop all members, and start the job with Config.Format set to 2")
+var errBelongsToJob = errors.New("the partition belongs to a step of a job, but this module is not part of a job; " +
+	"run the job, or give this module its own group and snapshot topic")
 
 // decideWithScans calls decide until it has enough facts for a plan. Reading snapshots is slow and usually
 // unnecessary, so the snapshot log, its tail or its tombstones are read and added to facts only when decide

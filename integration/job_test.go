@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -25,15 +26,15 @@ func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
 	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
-	const events, readBack = 17_000, 1 << 14
+	const events, eventBytes, keptBytes = 1500, 8000, 4 << 20
 	out := w.Input + "-out"
 	w.CreateTopic(out, 1, nil)
-	w.Produce(0, strings.Split(strings.Repeat("1", events), "")...)
+	w.Produce(0, slices.Repeat([]string{strings.Repeat("1", eventBytes)}, events)...)
 	start := func(steps ...string) *stream.Member {
-		j := stream.NewJob(w.Group, stream.Config{Format: 1}) // in packs, these events are too few bytes for a purge
-		numbers := stream.By(stream.From(j, w.Input, stream.Source[int]{}), func(n int) int { return n })
+		j := stream.NewJob(w.Group, stream.Config{})
+		all := stream.By(stream.From(j, w.Input, stream.Source[[]byte]{Codec: flow.Bytes()}), func([]byte) int { return 1 })
 		for _, name := range steps {
-			stream.Fold(name, numbers, func(k *stream.Key[int, int, int], _ stream.Event[int]) error {
+			stream.Fold(name, all, func(k *stream.Key[int, int, int], _ stream.Event[[]byte]) error {
 				if k.State++; k.State == events {
 					k.Emit(k.State)
 				}
@@ -54,13 +55,15 @@ func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
 	link, admin := first.Steps()[0].Links[0], kadm.NewClient(w.Admin)
 	w.Eventually("the result", func() bool { return first.Health().Err != nil || len(w.Read(out, 0)) == 1 })
 	require.NoError(t, first.Health().Err)
-	var logStart int64
 	w.Eventually("a purge", func() bool {
 		starts, _ := admin.ListStartOffsets(w.Ctx, link)
-		logStart = starts[link][0].Offset
-		return logStart > 0
+		return starts[link][0].Offset > 0
 	})
-	require.LessOrEqual(t, logStart, w.End(link, 0)-readBack)
+	kept := 0
+	for _, r := range w.Read(link, 0) {
+		kept += len(r.Key) + len(r.Value)
+	}
+	require.GreaterOrEqual(t, kept, keptBytes)
 	configs, err := admin.DescribeTopicConfigs(w.Ctx, link)
 	require.NoError(t, err)
 	var settings []string

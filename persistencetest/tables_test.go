@@ -180,15 +180,13 @@ func TestSettleWaitsForTheLastPageOfAJoin(t *testing.T) {
 	})
 }
 
-// A lookup stores nothing for an event, so only the ledger of format 2 can tell that it has seen one. In format 1 it is skipped.
+// A lookup stores nothing for an event, so only the ledger can tell that it has seen one.
 func TestALookupAtTheEndOfAJobPassesDuplicateDelivery(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	scenario := Scenarios()[slices.IndexFunc(Scenarios(), func(s Scenario) bool { return s.Name == "duplicate delivery" })]
-	for _, format := range []int{1, 2} {
-		job := stream.NewJob("site", stream.Config{Format: format})
-		visits := stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{}))
-		stream.Lookup("regions", visits, textTable(job, "customers")).To("regions", nil, nil)
-		t.Run(fmt.Sprint("format ", format), func(t *testing.T) { scenario.Check(t, lookupService(job.Run)) })
-	}
+	job := stream.NewJob("site", stream.Config{})
+	visits := stream.ByRecordKey(stream.From(job, "visits", stream.Source[string]{}))
+	stream.Lookup("regions", visits, textTable(job, "customers")).To("regions", nil, nil)
+	scenario.Check(t, lookupService(job.Run))
 }

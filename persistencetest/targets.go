@@ -23,7 +23,6 @@ type target struct {
 	worksOnlyInFirstThird bool // the other events give it no work
 	onlyFixedTables       bool // see scenarioRun.hasOnlyFixedTables
 	hasLookupResults      bool // it is a lookup with results, which are its work, since its events change no state
-	hasLedger             bool
 }
 
 func notForSources(t target) string {
@@ -39,8 +38,6 @@ func onlyBetweenLinkAndOutputs(t target) string {
 		return "a step that feeds another refuses to run after its offsets were reset"
 	case !t.readsLinks:
 		return "a step that reads a source repeats stateless outputs and late records after its offsets were reset"
-	case t.hasLookupResults && !t.hasLedger:
-		return "in format 1, a lookup repeats its results after its offsets were reset"
 	}
 	return ""
 }
@@ -92,7 +89,6 @@ func (r *scenarioRun) findTargets(m *Member) (all []target) {
 		all = append(all, target{
 			name: s.name, isSource: s.isSource, readsLinks: s.readsLinks, writesLinks: len(s.links) > 0,
 			worksOnlyInFirstThird: i < len(first) && first[i] == last[i], onlyFixedTables: r.hasOnlyFixedTables(s), hasLookupResults: r.countLookupResults(s) > 0,
-			hasLedger: s.readsLinks && slices.ContainsFunc(r.Read(s.env.State), func(record *kgo.Record) bool { return format.IsLedger(record.Key) }),
 		})
 	}
 	return all

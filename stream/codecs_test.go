@@ -318,8 +318,8 @@ func TestATombstonesTimestampMakesNoEventLate(t *testing.T) {
 
 func TestATombstoneWithoutATimeIsFoldedWhenItsPartitionIsIdle(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 1, func(s *streamtest.Cluster, config stream.Config) {
-		j := stream.NewJob("j", config)
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		j := stream.NewJob("j", stream.Config{})
 		in := stream.From(j, "visits", stream.Source[int64]{
 			Grace:       time.Second,
 			IdleTimeout: 5 * time.Second,

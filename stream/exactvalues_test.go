@@ -173,7 +173,7 @@ func TestALinkForwardsOnlyCanonicalJSON(t *testing.T) {
 
 	for _, source := range []stream.Source[sale]{{}, {Time: ownTime, Codec: flow.JSON[sale](1)}} {
 		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			j := stream.NewJob("j", stream.Config{Format: 1}) // its links have a record for each event
+			j := stream.NewJob("j", stream.Config{})
 			sales := stream.From(j, "visits", source)
 			addFold := func(name string, in stream.Stream[sale]) {
 				ignore := func(*streamtest.WordKey, stream.Event[sale]) error { return nil }
@@ -193,7 +193,7 @@ func TestALinkForwardsOnlyCanonicalJSON(t *testing.T) {
 				var got []string
 				s.Eventually("the link has all events", func() bool {
 					got = nil
-					for _, r := range s.Read("j."+name+".in.source-visits", 0) {
+					for _, r := range s.ReadUnpacked("j."+name+".in.source-visits", 0) {
 						if string(r.Key) == "a" {
 							got = append(got, string(r.Value[1:]))
 						}

@@ -64,7 +64,7 @@ func mixedJob() *stream.Job {
 		Value mixedValue
 	}
 
-	j := stream.NewJob("j", stream.Config{Format: 1})
+	j := stream.NewJob("j", stream.Config{})
 	visits := stream.From(j, "visits", stream.Source[string]{})
 	counts := stream.Count("minutes", stream.ByRecordKey(visits), window.Tumbling(time.Minute, 0))
 	byName := stream.By(counts, func(c streamtest.WordCount) key { return key{c.Key, mixed.At} })
@@ -83,7 +83,7 @@ func mixedJob() *stream.Job {
 func newestRecords(s *streamtest.Cluster, topic, prefix string) []string {
 	lines := make(map[string]string)
 	for partition := range s.Partitions {
-		for _, r := range s.Read(topic, partition) {
+		for _, r := range s.ReadUnpacked(topic, partition) {
 			if strings.HasPrefix(string(r.Key), prefix) {
 				lines[string(r.Key)] = fmt.Sprintf("%s %d %+q %+q", topic, partition, r.Key, r.Value)
 			}

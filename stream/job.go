@@ -68,11 +68,6 @@ type Config struct {
 	// kgo.Balancers, kgo.BalanceRacks or KIP-848, the unused partitions count toward a member's share, so the load
 	// can become uneven. To give a step more partitions, raise Partitions and replace the step; see
 	// docs/jobs/changes.md#replacing-a-step.
-	//
-	// Release 0.10 ignores the original count, so do not run it after partitions were added. If a step's topics have
-	// different counts, a member of 0.10 refuses to start. If they have all grown to the same count, it uses the new
-	// partitions, and most keys continue without their state. A later release then finds keys in the unused
-	// partitions, and refuses to start until you replace the step.
 	Partitions int32
 
 	// Replication is the replication factor of the internal topics. By default, the cluster chooses it.
@@ -95,26 +90,6 @@ type Config struct {
 	// interval, each step also delays event time by that interval. By default, a [Lookup] with no downstream
 	// step writes its copy of the table twice a second.
 	Persist flow.Persist
-
-	// Format selects the format of the job's internal topics. Format 2 is faster, but releases up to 0.5 can
-	// read only format 1.
-	//
-	//   - With 0, a new job uses format 2, and an existing job keeps its format.
-	//   - With 1, a new job uses format 1.
-	//   - With 2, a new job uses format 2. An existing job switches to format 2 once all of its members have
-	//     stopped, and keeps its state.
-	//
-	// A job cannot switch back to format 1, and a bounded run cannot switch at all. To switch a job:
-	//
-	//  1. Upgrade everything that reads the job's internal topics.
-	//  2. Stop all members. You do not need to drain the links first.
-	//  3. Start the members with Format set to 2. They wait up to 3 minutes for the old members to leave their
-	//     groups.
-	//
-	// If the switch is interrupted, start the members again. Afterward you can remove the setting. Check your alerts
-	// on consumer lag, because Kafka's own tools report a misleading lag in format 2; see
-	// docs/jobs/running.md#the-lag-of-links.
-	Format int
 
 	// Removed lists the steps that you have removed since an earlier version of the job. Run refuses to start
 	// if a step is missing and is not listed here. An entry is needed for only one deploy. For a table

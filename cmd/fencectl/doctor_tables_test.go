@@ -46,7 +46,7 @@ func (f *jobFixture) tableJob() *stream.Job {
 }
 
 func TestDoctorAndResetTimeOnAJobWithTables(t *testing.T) {
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		name := func(value string) *kgo.Record {
 			return &kgo.Record{Topic: "names", Key: []byte("a"), Value: fmt.Appendf(nil, "%q", value), Timestamp: f.minute(nextYear)}
 		}

@@ -24,18 +24,6 @@ const (
 	foldStep = " --group j.f --input " + foldLink + " --snapshots j.f.state"
 )
 
-// withEachFormat runs a test with one partition, and each value of f.config.Format.
-func withEachFormat(t *testing.T, test func(f *jobFixture)) {
-	for jobFormat := 1; jobFormat <= 2; jobFormat++ {
-		t.Run(fmt.Sprint("format ", jobFormat), func(t *testing.T) {
-			withJobFixture(t, 1, func(f *jobFixture) {
-				f.config.Format = jobFormat
-				test(f)
-			})
-		})
-	}
-}
-
 type textKey = stream.Key[string, string, string]
 
 // foldJob has the step "f" behind a link. An event's key is the first letter of its value.
@@ -68,9 +56,9 @@ func (f *jobFixture) linkEvents(link string) (all []*kgo.Record) {
 	return all
 }
 
-func (f *jobFixture) requirePacksInFormat2() {
+func (f *jobFixture) requirePacks() {
 	f.Helper()
-	require.Equal(f, f.config.Format != 1, slices.ContainsFunc(f.Read(foldLink, 0), pack.Is))
+	require.True(f, slices.ContainsFunc(f.Read(foldLink, 0), pack.Is))
 }
 
 func (f *jobFixture) foldHealth() persistence.PartitionHealth {
@@ -138,7 +126,7 @@ func TestQueuedEventsAreNeitherAStallNorLag(t *testing.T) {
 }
 
 func TestASlowPackIsNoStallAndItsLagIsInEvents(t *testing.T) {
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		f.setStepOptions(persistence.ProgressTimeout(3*time.Second), persistence.HandlerTimeout(2*time.Second, persistence.Report))
 		for i := range 30 {
 			f.produce(visitsAt(f.minute(i), "a")...)
@@ -154,7 +142,7 @@ func TestASlowPackIsNoStallAndItsLagIsInEvents(t *testing.T) {
 		require.InDelta(f, 15, byTool, 6)
 		f.awaitRecords("out", 29)
 		require.Empty(f, f.log.Lines("is stalled"))
-		f.requirePacksInFormat2()
+		f.requirePacks()
 	})
 }
 
@@ -185,7 +173,7 @@ func TestLagSaysWhenItExtrapolates(t *testing.T) {
 }
 
 func TestOneBadKeyInAPackDoesNotReachTheDeadLetterLimit(t *testing.T) {
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		f.config.DeadLetters = true
 		f.setStepOptions(persistence.DeadLetterLimit(20))
 		for i := range 60 {
@@ -205,14 +193,14 @@ func TestOneBadKeyInAPackDoesNotReachTheDeadLetterLimit(t *testing.T) {
 		f.start(job)
 
 		f.awaitRecords("j.dead-letters", 30)
-		f.requirePacksInFormat2()
+		f.requirePacks()
 	})
 }
 
 func TestResetTimeHonorsTheLedger(t *testing.T) {
 	for name, waiting := range map[string]int{"stored": 1, "queued": manyEvents} {
 		t.Run(name, func(t *testing.T) {
-			withEachFormat(t, func(f *jobFixture) {
+			withJobFixture(t, 1, func(f *jobFixture) {
 				var counted atomic.Int64
 				job := f.foldJob(stream.Source[string]{}, func(k *textKey, e stream.Event[string]) error {
 					if k.Key == "a" {
@@ -227,9 +215,9 @@ func TestResetTimeHonorsTheLedger(t *testing.T) {
 				stop := f.start(job)
 				f.expect("out", "a1")
 				time.Sleep(2 * time.Second) // a short queue is stored by now
-				require.Equal(f, f.config.Format == 2 && name == "queued", f.foldHealth().Queued > 0)
+				require.Equal(f, name == "queued", f.foldHealth().Queued > 0)
 				stop()
-				f.requirePacksInFormat2()
+				f.requirePacks()
 
 				require.Contains(f, f.call(exitOK, resetTime), "the time is reset")
 				require.Contains(f, f.call(exitOK, resetTime), "nothing to do")
@@ -244,7 +232,7 @@ func TestResetTimeHonorsTheLedger(t *testing.T) {
 }
 
 func TestRedriveTellsTheEventsOfAPackApart(t *testing.T) {
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		f.config.DeadLetters = true
 		var large []*kgo.Record
 		for i := range 3 { // too large for their dead letters
@@ -268,7 +256,7 @@ func TestRedriveTellsTheEventsOfAPackApart(t *testing.T) {
 		f.produce(large...)
 		f.awaitRecords("j.dead-letters", 2)
 		require.Empty(f, f.Read("j.dead-letters", 0)[0].Value)
-		f.requirePacksInFormat2()
+		f.requirePacks()
 
 		fixed.Store(true)
 		require.Contains(f, f.call(exitOK, redriveLetters), "2 replayed, 0 skipped, 0 malformed, 0 failed\n")

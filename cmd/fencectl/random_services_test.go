@@ -205,7 +205,7 @@ func (r *randomRun) visitsFor(name string) string {
 }
 
 func (r *randomRun) addJob(name string) (*randomService, *stream.Job) {
-	job := stream.NewJob(name, stream.Config{DeadLetters: true, Partitions: faketest.Pick[int32](r.inputs, 1, 2), Format: faketest.Pick(r.inputs, 1, 2)})
+	job := stream.NewJob(name, stream.Config{DeadLetters: true, Partitions: faketest.Pick[int32](r.inputs, 1, 2)})
 	s := &randomService{name: name, isJob: true, input: "visits", run: job.Run}
 	r.services = append(r.services, s)
 	return s, job

@@ -121,7 +121,7 @@ func TestResetTimeKeepsAnEventFromTheFutureOutOfEarlierSlidingWindows(t *testing
 func TestARedriveAfterAResetCountsInAllSlidingWindows(t *testing.T) {
 	for name, keyed := range map[string]func(stream.Stream[string]) stream.Keyed[string, string]{"link": byValue, "direct": stream.ByRecordKey[string]} {
 		t.Run(name, func(t *testing.T) {
-			withEachFormat(t, func(f *jobFixture) {
+			withJobFixture(t, 1, func(f *jobFixture) {
 				job := stream.NewJob("j", f.config)
 				counts := stream.Count("count", keyed(stream.From(job, "visits", stream.Source[string]{})), window.Sliding(time.Hour, 0))
 				stream.Map(counts, func(w stream.Windowed[string, int64]) string {
@@ -169,7 +169,7 @@ func TestResetTimeOfOneSourcePartitionKeepsClosedWindowsClosed(t *testing.T) {
 
 func TestResetTimeCountsTheUnprocessedEventsOfALinkOnce(t *testing.T) {
 	const link = "j.count.in.source-visits"
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		f.stopInTheFuture()
 		// As after a crash, the offset is before events that are in the state, and one event has not been read.
 		committed, err := f.admin.FetchOffsets(f.Ctx, "j.count")
@@ -195,7 +195,7 @@ func TestResetTimeCountsTheUnprocessedEventsOfALinkOnce(t *testing.T) {
 }
 
 func TestResetTimeReachesLocalStores(t *testing.T) {
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		stores := map[string]store.Store{"source-visits": store.Memory(1 << 20), "sum": store.Memory(1 << 20), "count": store.Memory(1 << 20)}
 		f.config.StepOptions = func(step string) []persistence.Option {
 			return []persistence.Option{persistence.LocalStore(stores[step])}
@@ -207,7 +207,7 @@ func TestResetTimeReachesLocalStores(t *testing.T) {
 }
 
 func TestResetTimeOutlastsCompactionAndTheOffsets(t *testing.T) {
-	withEachFormat(t, func(f *jobFixture) {
+	withJobFixture(t, 1, func(f *jobFixture) {
 		f.stopInTheFuture()
 		f.call(exitOK, resetTime)
 		f.cluster.Compact()

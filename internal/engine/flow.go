@@ -58,12 +58,17 @@ func New(spec call.Spec) (*Flow, error) {
 
 // Run verifies that the output topics exist, and runs the module with Handle.
 func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
+	return f.RunWith(ctx, module, f.Handle)
+}
+
+// RunWith is like Run, with a handler that wraps Handle.
+func (f *Flow) RunWith(ctx context.Context, module *persistence.Module, handler persistence.Handler) error {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	defer f.serving.addGroup(group)()
 	if err := call.CheckOutputTopics(ctx, module.Client(), f.spec.OutputTopics()...); err != nil {
 		return err
 	}
-	return chain.RunModule(ctx, module, f.Handle, f.spec.Bounded, f.spec.AllLinkInputs())
+	return chain.RunModule(ctx, module, handler, f.spec.Bounded, f.spec.AllLinkInputs())
 }
 
 // Handle recovers and processes one partition, and blocks until its ownership ends.

@@ -92,9 +92,6 @@ func (s *Spec) AllLinkInputs() []string {
 	return topics
 }
 
-// ReadsManagedLinks reports whether the inputs are links that only the steps of a job write.
-func (s *Spec) ReadsManagedLinks() bool { return s.ManagedLinks() && len(s.LinkInputs) > 0 }
-
 func (s *Spec) linkOrderTime(t *Task) int64 {
 	if s.Time.OnlyDelayedLinks() == nil {
 		return t.OrderTime

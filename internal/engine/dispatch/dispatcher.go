@@ -19,7 +19,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/limits"
 	"github.com/kafkafence/persistence/internal/engine/link"
-	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/consumer/bounded"
@@ -177,9 +176,6 @@ func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
 			d.arrivals.postponed = records[i:]
 			d.arrivals.awaitsScan = true
 			break
-		}
-		if d.Spec.ReadsManagedLinks() && pack.Is(record) { // its sender runs with a newer job format
-			return errNeedsLedger
 		}
 		d.Count(record, 1)
 

@@ -91,8 +91,8 @@ func resumeLinkBuffer(c *Config) (*linkBuffer, error) {
 const damageRemedy = `if a newer release wrote it, upgrade the library; otherwise give the step a new name, which abandons its state ` +
 	`(see "Replacing a step" in docs/jobs/changes.md)`
 
-var errNeedsLedger = errors.New("flow: the step has data of job format 2, but runs with format 1; " +
-	"stop all members, and start the job with Config.Format set to 2")
+var errNeedsLedger = errors.New("flow: the snapshot topic has the ledger of a job's step, which only that step can continue; " +
+	"run the job, or give this flow its own snapshot topic")
 
 func (buffer *linkBuffer) add(records []*kgo.Record) {
 	buffer.unread = append(buffer.unread, records...)

@@ -26,14 +26,12 @@ type Settings struct {
 	// send events to its links again. The takeover repeats it after a failed request.
 	CheckSent func(ctx context.Context, partition int32) error
 
-	// IsPartOfJob leaves it to the job's member to log that it is ready, and that it has stopped.
+	// IsPartOfJob leaves it to the job's member to log that it is ready, and that it has stopped. It also sets
+	// format.Metadata.JobFormat2 in the module's commits.
 	IsPartOfJob bool
 
 	// DescribeSplitKey is placement.Splits.Describe.
 	DescribeSplitKey func(key []byte) (warning string, shown []byte)
-
-	// JobFormat returns the format of the job that the module is a step of.
-	JobFormat func() int
 
 	// InitialPartitions returns the number of partitions to which kgo.ConsumeStartOffset applies. The others were added
 	// later, and are read from their start.
@@ -105,9 +103,6 @@ type TickClock struct {
 	Await     func(ctx context.Context, from time.Time) (now time.Time, ok bool)
 	PastUntil time.Time // replaces the option of that name
 }
-
-// HasJobFormat2 returns format.Metadata.JobFormat2 for the module's commits.
-func (s *Settings) HasJobFormat2() bool { return s.JobFormat != nil && s.JobFormat() == 2 }
 
 // PastUntil is a date up to which no event counts as being in the future, whatever the member's clock says. Package persistencetest
 // sets it, because a test's later events are ahead of the virtual clock. It is not in Settings, which a job replaces with its own.

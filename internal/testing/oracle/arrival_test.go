@@ -56,7 +56,6 @@ type fleet struct {
 	r        *rand.Rand
 	c        *persistencetest.Cluster
 	grouping string
-	format   int
 	sources  []string
 	skews    []time.Duration // by device
 
@@ -118,7 +117,7 @@ func TestJobsWithArrivalTimeReportOnlyWhatHappened(t *testing.T) {
 }
 
 func newFleet(t *testing.T, r *rand.Rand, grouping string) *fleet {
-	f := &fleet{t: t, r: r, grouping: grouping, format: faketest.Pick(r, 1, 2, 2), sources: []string{"a", "b"}, sent: make(map[string]int)}
+	f := &fleet{t: t, r: r, grouping: grouping, sources: []string{"a", "b"}, sent: make(map[string]int)}
 	if grouping == "ByRecordKey" || grouping == "AnyOrder" { // only the time order merges a device's sources
 		f.sources = f.sources[:1]
 	}
@@ -152,7 +151,7 @@ func (f *fleet) runAndCheck(obstruct func(*fleet)) {
 }
 
 func (f *fleet) job() *stream.Job {
-	job := stream.NewJob(jobName, stream.Config{Format: f.format})
+	job := stream.NewJob(jobName, stream.Config{})
 	from := func(topic string) stream.Stream[heartbeat] {
 		return stream.From(job, topic, stream.Source[heartbeat]{ArrivalTime: true})
 	}

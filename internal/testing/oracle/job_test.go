@@ -27,7 +27,7 @@ type (
 func millis(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
 func (p plan) job() *stream.Job {
-	config := stream.Config{DeadLetters: p.DeadLetters, Format: p.Format}
+	config := stream.Config{DeadLetters: p.DeadLetters}
 	if p.Gates {
 		config.Persist = flow.Every(time.Second) // a change without a result then commits later, and a crash can lose it
 	}

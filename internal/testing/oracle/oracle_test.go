@@ -17,7 +17,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -39,7 +38,6 @@ func forRandomJobs(t *testing.T, all []conditions, seeds uint64, test func(*test
 				t.Run(fmt.Sprint(seed), func(t *testing.T) {
 					r := rand.New(rand.NewPCG(seed, uint64(hash(c.Name))))
 					p := randomPlan(r, c)
-					p.Format = []int{2, 1, 2}[(i+int(seed))%3]
 					if (i+int(seed))%2 == 0 {
 						p.Routes = new(routes)
 					}
@@ -145,7 +143,6 @@ func TestRandomJobsEqualBatchQueriesOnACluster(t *testing.T) {
 				o.redriven = true
 			}
 			errs = append(errs, readCluster(p, c, o))
-			errs = append(errs, checkFormat(p, c, seen))
 			errs = append(errs, group.StopAll())
 		})
 
@@ -216,21 +213,4 @@ func readCluster(p plan, c *persistencetest.Cluster, o *outcome) error {
 		}
 	}
 	return nil
-}
-
-// checkFormat fails unless a step that has read links has a ledger in exactly the jobs of format 2.
-func checkFormat(p plan, c *persistencetest.Cluster, seen tally) error {
-	description, err := p.job().Describe()
-	for _, s := range description.Steps {
-		if s.Inputs[0].From == "" {
-			continue
-		}
-		state := c.Read(s.StateTopic)
-		hasLedger := slices.ContainsFunc(state, func(r *kgo.Record) bool { return format.IsLedger(r.Key) })
-		if len(state) > 0 && hasLedger != (p.Format == 2) {
-			return fmt.Errorf("step %s in format %d: has a ledger: %t", s.Name, p.Format, hasLedger)
-		}
-		seen[fmt.Sprint("steps that read links in format ", p.Format)]++
-	}
-	return err
 }

@@ -42,7 +42,6 @@ type plan struct {
 	IdleTimeout int64
 	DeadLetters bool
 	LocalStore  bool
-	Format      int
 	Routes      *routes // nil unless the steps also write to computed topics
 	Steps       []step
 	Tables      []table

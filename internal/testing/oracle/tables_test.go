@@ -45,7 +45,7 @@ func (t table) isRejected(r row) bool {
 }
 
 func randomTablePlan(r *rand.Rand, c conditions, expires bool) plan {
-	p := plan{conditions: c, Sources: sourceNames[:1+r.IntN(2)], DeadLetters: true, LocalStore: r.IntN(2) == 0, Format: 2}
+	p := plan{conditions: c, Sources: sourceNames[:1+r.IntN(2)], DeadLetters: true, LocalStore: r.IntN(2) == 0}
 	advance := faketest.Pick[int64](r, 10_000, 30_000)
 	for _, s := range []step{
 		{Name: "totals", Kind: total},

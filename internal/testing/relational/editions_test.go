@@ -218,7 +218,7 @@ func (r *run) changeJob() {
 		r.addOperation, r.addOperation, r.addOutput, r.addLookup,
 		r.revise, r.revise, r.revise, r.changeField, r.changeField, r.replaceOperation,
 	}
-	others := []func() string{r.removeOperation, r.removeOutput, r.removeOutput, r.switchFormat}
+	others := []func() string{r.removeOperation, r.removeOutput, r.removeOutput}
 
 	for range r.random.IntN(3) {
 		r.makeOneOf(slices.Concat(backfilled, others))
@@ -352,13 +352,4 @@ func (p *plan) listAsRemoved(t *table) {
 	if slices.Contains(p.lookups, t) {
 		p.removed = append(p.removed, t.lookupName())
 	}
-}
-
-func (r *run) switchFormat() string {
-	if r.format == 2 {
-		return ""
-	}
-
-	r.format = 2
-	return "switch to format 2"
 }

@@ -91,7 +91,6 @@ func TestRandomTableJobsFoldBacklogsInGroups(t *testing.T) {
 // randomBacklogPlan draws a job with a Total, updating windows and a Regroup, which all read links.
 func randomBacklogPlan(r *rand.Rand, seed uint64) *plan {
 	p := newPlan(r, seed)
-	p.format = 2
 	p.bounded = false
 	p.deadLetters = seed%4 < 3
 	p.calls = new(callCounts)

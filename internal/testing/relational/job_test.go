@@ -58,7 +58,7 @@ func (p *plan) stepOptions() []stream.StepOption {
 func (p *plan) job() *stream.Job { return p.draft().Job }
 
 func (p *plan) draft() *draft {
-	config := stream.Config{Format: p.format, DeadLetters: p.deadLetters, Bounded: p.bounded, Partitions: p.partitions}
+	config := stream.Config{DeadLetters: p.deadLetters, Bounded: p.bounded, Partitions: p.partitions}
 	config.Removed = slices.Clone(p.removed)
 	config.RestoreDefinition = p.restoresDefinition
 	if p.localStores {

@@ -194,7 +194,6 @@ func ranking(group string, list any, highest int64) row {
 
 // conditions are the settings of a job, none of which may change its results.
 type conditions struct {
-	format                                        int
 	localStores, deadLetters, otherCodec, bounded bool
 }
 
@@ -219,7 +218,6 @@ type plan struct {
 // newPlan returns a plan that only copies the tables' topics. The first three seeds have each condition both on and off.
 func newPlan(r *rand.Rand, seed uint64) *plan {
 	p := &plan{partitions: 2 + r.Int32N(2), conditions: conditions{
-		format:      2 - int(seed%2),
 		localStores: seed/2%2 == 1,
 		deadLetters: seed%3 == 1,
 		otherCodec:  seed%7%3 == 2,

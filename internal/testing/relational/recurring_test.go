@@ -88,7 +88,6 @@ func TestRandomAggregatesThatRecurEqualRelationalQueries(t *testing.T) {
 // randomRecurringPlan draws a job with one operation that folds in groups. It is small, so that it can have many faults.
 func randomRecurringPlan(r *rand.Rand, seed uint64) *plan {
 	p := newPlan(r, seed)
-	p.format = 2
 	p.bounded = false
 	p.obstacle = new(obstacle)
 	p.options = []persistence.Option{persistence.CommitInterval(200 * time.Millisecond)} // offsets without records commit before most faults

@@ -28,7 +28,7 @@ func Specs(j *graph.Job) (steps []*graph.Step, specs []call.Spec, err error) {
 	// A graph with mistakes can lack the functions and codecs that Build relies on.
 	if len(mistakes) == 0 {
 		for _, s := range steps {
-			spec, err := s.Build(s.Step, definition.Format(j.Config.Format).OrNewest())
+			spec, err := s.Build(s.Step)
 			if err == nil {
 				err = new(spec).Prepare() // on a copy, because the engine applies the defaults itself
 			}
@@ -65,15 +65,14 @@ func ForMember(j *graph.Job, description definition.Description) member.Job {
 			Misplacement: func(name string, record *kgo.Record, partitions int) string {
 				return program.SampleMisplacement(steps[name], record, partitions)
 			},
-			Format:            definition.Format(j.Config.Format),
 			Removed:           j.Config.Removed,
 			Feedback:          j.Config.Feedback,
 			RestoreDefinition: j.Config.RestoreDefinition,
 		},
-		// The member builds each spec only when it knows the stored layout and format.
-		Spec: func(layout definition.Step, format definition.Format) (call.Spec, error) {
+		// The member builds each spec only when it knows the stored layout.
+		Spec: func(layout definition.Step) (call.Spec, error) {
 			s := steps[layout.Name]
-			spec, err := s.Build(layout, format)
+			spec, err := s.Build(layout)
 			sampling.Attach(s, &spec, misreads)
 			return spec, err
 		},

@@ -39,7 +39,6 @@ type Job struct {
 	Misplacement func(step string, record *kgo.Record, partitions int) string
 
 	// These are from stream.Config.
-	Format            definition.Format
 	Removed           []string
 	Feedback          []string
 	RestoreDefinition bool
@@ -55,7 +54,6 @@ type Deployment struct {
 
 	// Only Prepare changes these, and its attempts do not overlap, so they need no lock.
 	description       definition.Description // job.Description, adapted to the layout that the steps have stored
-	format            definition.Format      // the job format for which the steps' flows are built
 	neededSizes       map[string]int32       // by internal topic, the max.message.bytes that the sources' largest event needs
 	hasSampledSources bool                   // an attempt has found the co-partitioned sources' records in the right partitions
 	checkedCounts     sync.Map               // by step, the partition count that an attempt has found its keys to fit
@@ -72,7 +70,6 @@ type Deployment struct {
 
 // Prepared is what the steps need to know of the result of [Deployment.Prepare]. It is immutable.
 type Prepared struct {
-	Format     definition.Format
 	Partitions map[string]int32                  // by topic, without the unused partitions of links and state topics
 	Sizes      map[string]int32                  // max.message.bytes by topic
 	Readers    map[string]definition.ReaderStart // by step
@@ -85,7 +82,7 @@ type Prepared struct {
 
 // New returns a deployment, which needs [Deployment.Open] before it can send requests.
 func New(job Job, log *slog.Logger) *Deployment {
-	d := &Deployment{job: job, log: log, description: job.Description, format: job.Format.OrNewest(), checkLock: make(chan struct{}, 1)}
+	d := &Deployment{job: job, log: log, description: job.Description, checkLock: make(chan struct{}, 1)}
 	d.prepared.Store(new(Prepared))
 	return d
 }
@@ -146,13 +143,13 @@ func (f clusterState) existingTopics(topics []string) (found []string) {
 	return found
 }
 
-type BuildFlowFunc func(step int, layout definition.Step, format definition.Format) error
+type BuildFlowFunc func(step int, layout definition.Step) error
 
 // Prepare makes one attempt to bring the cluster into the state that the steps need. It continues where an interrupted or
 // concurrent attempt stands. It creates nothing before all checks have passed, and stores the definition last, so a
 // version that fails here does not block the one before it.
 //
-// It calls buildFlow with the index of each step that has to run with another layout or format than it had so far.
+// It calls buildFlow with the index of each step that has to run with another layout than it had so far.
 func (d *Deployment) Prepare(ctx context.Context, buildFlow BuildFlowFunc) error {
 	found, err := d.inspect(ctx)
 	if err != nil {
@@ -195,7 +192,7 @@ func (d *Deployment) Prepare(ctx context.Context, buildFlow BuildFlowFunc) error
 	d.warnOfExpiringTables(ctx)
 	sizes, err := d.raiseMaxMessageBytes(ctx, d.neededSizes)
 	d.prepared.Store(&Prepared{
-		Format: d.format, Partitions: found.partitions, Sizes: sizes, Readers: next.Readers, Unverified: d.unverified,
+		Partitions: found.partitions, Sizes: sizes, Readers: next.Readers, Unverified: d.unverified,
 		Backfills: next.Backfills, LastBackfill: next.LastBackfill, Postpones: next.Postpones,
 	})
 	return err
@@ -240,16 +237,9 @@ func (d *Deployment) inspect(ctx context.Context) (clusterState, error) {
 	return found, err
 }
 
-// useLayout adapts the description, the format and the steps to what is stored.
+// useLayout adapts the description and the steps to what is stored.
 func (d *Deployment) useLayout(found clusterState, buildFlow BuildFlowFunc) error {
 	stored := found.stored.Description
-
-	// Without a stored definition, only this version can say whether the earlier run was bounded.
-	wasBounded := stored.Bounded || (found.stored.Revision == 0 && d.description.Bounded)
-	format, err := definition.ChooseFormat(found.format, d.job.Format, wasBounded)
-	if err != nil {
-		return err
-	}
 	description, err := d.job.Description.WithStoredLayout(stored, d.job.Traits)
 	if err != nil {
 		return err
@@ -258,14 +248,13 @@ func (d *Deployment) useLayout(found clusterState, buildFlow BuildFlowFunc) erro
 	for i, layout := range description.Steps {
 		built := d.description.Steps[i]
 		hasOtherLayout := layout.InOrder != built.InOrder || layout.Windows != built.Windows
-		if hasOtherLayout || format != d.format {
-			if err := buildFlow(i, layout, format); err != nil {
+		if hasOtherLayout {
+			if err := buildFlow(i, layout); err != nil {
 				return err
 			}
 		}
 	}
 	d.description = description
-	d.format = format
 	return nil
 }
 
@@ -275,10 +264,10 @@ func (d *Deployment) nextDefinition(ctx context.Context, found clusterState) (de
 	if err != nil {
 		return next, admin.Refusef("%w", err)
 	}
-	next.Format = d.format
+	next.Format = definition.Format2
 
-	// The first revision of a switch has this mark. The next attempt finds the new format stored, and clears it.
-	next.Switching = found.format != 0 && found.format != d.format
+	// The first revision of the switch has this mark. The next attempt finds format 2 stored, and clears it.
+	next.Switching = found.format == definition.Format1
 
 	next.TopicIDs = make(map[string]string)
 	for link := range next.AddedInputs { // a removed link may return
@@ -384,9 +373,12 @@ func (d *Deployment) checkRunningMembers(ctx context.Context, stored, next defin
 	return nil
 }
 
-// checkFormatSwitch returns nil if no step has members. A switch of the format writes two revisions, each after this check. The first
-// makes all later takeovers with the old format fail. The second check then proves that all earlier ownerships have ended: a
+// checkFormatSwitch returns nil if no step has members. The switch from format 1 writes two revisions, each after this check. The
+// first makes later takeovers with format 1 fail. The second check then proves that all earlier ownerships have ended: a
 // member that is only paused has left its group, and can commit nothing.
+//
+// A paused member of a bounded run may resume with format 1, without checking the definition. It then refuses each partition and
+// each pack that has format 2, and whatever it writes until then is valid in both formats.
 func (d *Deployment) checkFormatSwitch(ctx context.Context, steps []definition.Step) error {
 	for _, s := range steps {
 		running, err := admin.HasMembers(ctx, d.client, s.Group)
@@ -394,8 +386,8 @@ func (d *Deployment) checkFormatSwitch(ctx context.Context, steps []definition.S
 			return err
 		}
 		if running {
-			return admin.Waitf(admin.StartTimeout, "the job switches to format %d, but group %s still has members; stop all members first",
-				d.format, s.Group)
+			return admin.Waitf(admin.StartTimeout, "the job's topics have format 1, and cannot switch to format 2 while group %s still has members; "+
+				"stop all members instead of rolling this deploy, and the next start switches the job and keeps its state", s.Group)
 		}
 	}
 	return nil
@@ -414,7 +406,10 @@ func (d *Deployment) storeDefinition(ctx context.Context, stored, next definitio
 		return fmt.Errorf("writing topic %s: %w", record.Topic, err)
 	}
 
-	d.log.Info("wrote the job's definition", "revision", next.Revision, "format", int(next.Format))
+	d.log.Info("wrote the job's definition", "revision", next.Revision)
+	if stored.Switching {
+		d.log.Info("switched the job's topics from format 1 to format 2")
+	}
 	for _, s := range stored.Description.Steps {
 		if !d.description.Has(s.Name) {
 			d.log.Warn("removing a step, whose state and unprocessed events are abandoned; "+
@@ -507,8 +502,8 @@ func (d *Deployment) CheckCurrent(ctx context.Context) error {
 	}
 
 	// A definition that is lost shows no other version. It is for the next start to deal with that loss.
-	if stored.Revision > 0 && stored.Format != d.format {
-		return admin.Refusef("%w its format from %d to %d; restart this member", ErrOutdated, d.format, stored.Format)
+	if stored.Revision > 0 && stored.Format != definition.Format2 {
+		return admin.Refusef("%w its format from %d to %d; restart this member", ErrOutdated, definition.Format2, stored.Format)
 	}
 	if outdated := d.description.OutdatedBy(stored.Description); len(outdated) > 0 && stored.Revision > 0 {
 		return admin.Refusef("%w what step %q reads or writes; run only that version", ErrOutdated, outdated[0].Name)

@@ -45,11 +45,10 @@ func (d *Deployment) withoutUnused(ctx context.Context, found clusterState) (map
 func (d *Deployment) usedPartitions(ctx context.Context, found clusterState, s definition.Step) (int32, error) {
 	recorded := found.stored.Partitions[s.Name]
 	if s.SourceTopic() == "" {
-		if hasLostDefinition := found.stored.Revision == 0 && d.job.RestoreDefinition; hasLostDefinition {
+		hasLostDefinition := found.stored.Revision == 0 && d.job.RestoreDefinition
+		lacksCount := recorded == 0 && found.stored.Description.Has(s.Name)
+		if hasLostDefinition || lacksCount {
 			return d.raiseToLastUsed(ctx, found, s, 0)
-		}
-		if recorded == 0 && found.stored.Description.Has(s.Name) {
-			return d.usedByEarlierRelease(ctx, found, s)
 		}
 		return recorded, nil
 	}
@@ -68,27 +67,6 @@ func (d *Deployment) usedPartitions(ctx context.Context, found clusterState, s d
 		return used, nil
 	}
 	return d.raiseToLastUsed(ctx, found, s, used)
-}
-
-// usedByEarlierRelease is usedPartitions for a step that reads links, and that only releases up to 0.10 have run. Their members use all
-// partitions as soon as they know of them, so a partition counts as unused only while the step has no members.
-func (d *Deployment) usedByEarlierRelease(ctx context.Context, found clusterState, s definition.Step) (int32, error) {
-	used, err := d.raiseToLastUsed(ctx, found, s, 0)
-	if err != nil || used == 0 {
-		return 0, err
-	}
-	hasUnused := slices.ContainsFunc(s.OwnTopics(), func(topic string) bool { return found.existing[topic] > used })
-	if !hasUnused {
-		return used, nil
-	}
-
-	running, err := admin.HasMembers(ctx, d.client, s.Group)
-	if running {
-		return 0, admin.Waitf(admin.StartTimeout, "step %q has used only %d partitions of its topics, but group %s still has members "+
-			"of release 0.10 or earlier, which would use the added partitions and lose the state of their keys; stop those members now",
-			s.Name, used, s.Group)
-	}
-	return used, err
 }
 
 // raiseToLastUsed raises a partition count until it includes each partition that the step has used.

@@ -39,7 +39,6 @@ type Config struct {
 	Replication       int16
 	LinkRetention     time.Duration
 	Persist           flow.Persist
-	Format            int
 	Removed           []string
 	Feedback          []string
 	RestoreDefinition bool
@@ -55,9 +54,6 @@ func NewJob(name string, config Config) Job {
 	}
 	if config.LinkRetention != 0 && config.LinkRetention < time.Hour { // even a healthy step keeps waiting events in its link for minutes
 		j.Failf("Config: LinkRetention %v: must be at least an hour, or 0 for unlimited retention", config.LinkRetention)
-	}
-	if config.Format < 0 || config.Format > int(definition.Format2) {
-		j.Failf("Config: Format %d: must be 1 or 2, or 0 to keep the job's format", config.Format)
 	}
 	return j
 }

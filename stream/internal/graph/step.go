@@ -54,10 +54,9 @@ type Step struct {
 	TableFacts
 
 	// Build returns a new spec. layout is Step, apart from the changes of
-	// definition.Description.WithStoredLayout. The format decides only how state is stored. A member adds the
-	// ledger and the packs, which the test driver lacks.
+	// definition.Description.WithStoredLayout. A member adds the ledger and the packs, which the test driver lacks.
 	// Package program sets it, before the operation returns.
-	Build func(layout definition.Step, format definition.Format) (call.Spec, error)
+	Build func(layout definition.Step) (call.Spec, error)
 }
 
 // OptionFacts are set by package stepopts, as are State, Collections and Revision. They are final when the operation returns.

@@ -129,7 +129,7 @@ func (j *Job) explainMismatch(s definition.Step, err error) error {
 			"would leave their events out of the results. Otherwise Accept loses nothing, because the job purges only processed records, "+
 			"unless the state topic is an old copy or someone else has deleted records")
 	case inputHasChanged && s.SourceTopic() == "":
-		lines = append(lines, "In job format 2, a copy of the snapshots does not help, because its ledger describes the old link: replace the step")
+		lines = append(lines, "A copy of the snapshots does not help, because its ledger describes the old link: replace the step")
 	}
 	return rewordedError{err, strings.Join(append(lines, noRebuild), "\n")}
 }

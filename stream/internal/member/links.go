@@ -79,8 +79,7 @@ func (k *linkKeeper) describe() map[string]admin.Link {
 			if in.From != "" {
 				links[in.Topic] = admin.Link{
 					Senders: senders[in.Topic], Group: s.Group, Untimed: in.IsTable,
-					HasPacks: prepared.Format >= definition.Format2, Bounded: k.description.Bounded,
-					Expires: k.description.LinkRetention > 0,
+					Bounded: k.description.Bounded, Expires: k.description.LinkRetention > 0,
 				}
 			}
 		}

@@ -49,7 +49,7 @@ type Job struct {
 	deploy.Job
 
 	// Spec returns a new spec for the step that layout names.
-	Spec func(layout definition.Step, format definition.Format) (call.Spec, error)
+	Spec func(layout definition.Step) (call.Spec, error)
 	// Demands has the steps that get their time from links, by name.
 	Demands map[string]*demand.Step
 	// RedriveSpec returns the spec of the flow that reads the topic JOB.redrive.
@@ -315,18 +315,19 @@ func (r *taskGroup) serve(checkReady func() error) {
 
 // runStep runs a step's module. Each takeover first checks that no other version has changed the job.
 func (m *Member) runStep(ctx context.Context, s *Step) error {
-	if m.job.isBounded() { // only the flow's own Run can bound it, so maintainLinks alone notices another version
-		err := s.Flow().Run(ctx, s.Module)
-		s.finished.Store(err == nil)
-		return err
-	}
-
-	return s.Module.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+	handle := func(ctx context.Context, p *persistence.Partition) error {
 		if err := partitionapi.Of(p).Retry(ctx, "reading the job's definition", m.deployment.CheckCurrent); err != nil {
 			return err
 		}
 		return s.Flow().Handle(ctx, p)
-	})
+	}
+	if !m.job.isBounded() {
+		return s.Module.Run(ctx, handle)
+	}
+
+	err := s.Flow().RunWith(ctx, s.Module, handle) // only the flow can bound a run
+	s.finished.Store(err == nil)
+	return err
 }
 
 // maintainLinks purges the links soon after the start and then every minute, until ctx ends or the member is outdated.

@@ -37,7 +37,7 @@ type Step struct {
 	Module *persistence.Module
 
 	growthWatcher *deploy.GrowthWatcher       // nil unless the step reads a source that can grow
-	flow          atomic.Pointer[engine.Flow] // replaced before it runs if the stored layout or format differs
+	flow          atomic.Pointer[engine.Flow] // replaced before it runs if the stored layout differs
 	finished      atomic.Bool
 }
 
@@ -86,8 +86,8 @@ func (m *Member) addStep(s definition.Step) error {
 	step.Module = module
 	m.steps = append(m.steps, step) // from here on, Close frees the module
 
-	// The stored layout and format are not known yet. The start builds the flow again if they differ.
-	if err := m.buildFlow(len(m.steps)-1, s, m.job.Format.OrNewest()); err != nil {
+	// The stored layout is not known yet. The start builds the flow again if it differs.
+	if err := m.buildFlow(len(m.steps)-1, s); err != nil {
 		return err
 	}
 	if err := checkNoRebuild(s, opts); err != nil {
@@ -100,8 +100,8 @@ func (m *Member) addStep(s definition.Step) error {
 }
 
 // buildFlow gives a step that does not run yet a new flow.
-func (m *Member) buildFlow(step int, layout definition.Step, format definition.Format) error {
-	spec, err := m.job.Spec(layout, format)
+func (m *Member) buildFlow(step int, layout definition.Step) error {
+	spec, err := m.job.Spec(layout)
 	if err != nil {
 		return err
 	}
@@ -122,11 +122,9 @@ func (m *Member) buildFlow(step int, layout definition.Step, format definition.F
 		m.configureDemand(&spec, layout)
 	}
 
-	// Format 2 sends events in packs. Those of a pack share an offset, so their receiver needs a ledger.
-	if format >= definition.Format2 {
-		spec.HasLedger = len(spec.LinkInputs) > 0
-		spec.PackedPartitions = func(link string) int { return int(m.deployment.Prepared().Partitions[link]) }
-	}
+	// Links carry packs. The events of a pack share an offset, so their receiver needs a ledger.
+	spec.HasLedger = len(spec.LinkInputs) > 0
+	spec.PackedPartitions = func(link string) int { return int(m.deployment.Prepared().Partitions[link]) }
 
 	f, err := engine.New(spec)
 	if err != nil {
@@ -163,7 +161,6 @@ func (m *Member) settingsOf(s definition.Step) extension.Settings {
 		Repeats:           m.repeats,
 		IsAwaited:         m.isAwaitedStep[s.Name],
 		Pace:              func(option time.Duration, isSet bool) commit.Pace { return m.paceOf(s, option, isSet) },
-		JobFormat:         func() int { return int(m.deployment.Prepared().Format) },
 		InitialPartitions: func() int32 { return m.deployment.Prepared().Readers[s.Name].Initial },
 		UsedPartitions:    m.usedPartitions,
 		MaxRecordBytes:    func(topic string) int32 { return m.deployment.Prepared().Sizes[topic] },

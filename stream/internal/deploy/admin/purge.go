@@ -24,7 +24,7 @@ const (
 	// watermarkTimeout is twice the interval at which a sender repeats its time while the link grows.
 	watermarkTimeout = time.Minute
 
-	// keptBytes is how much a purge keeps of the processed records of a link with packs: at least this, and about three times
+	// keptBytes is how much a purge keeps of the processed records of a link: at least this, and about three times
 	// as much at most. With small events, that is more than format.RecallOffsets of them.
 	keptBytes = 4 << 20
 	// measuredOffsets is the fewest new offsets that are worth reading for their size, so that a quiet link is rarely read.
@@ -74,16 +74,11 @@ func (p *Purger) firstOffsetToKeep(ctx context.Context, cl *kgo.Client, at linkP
 }
 
 // keepFromBySize returns the first offset to keep so that a new owner can still read back the most recent processed
-// records. For a link with packs (records that hold several events), it also reads the newly committed
-// records, and keeps track of their size in p.sizes.
+// records. It reads the newly committed records, and keeps track of their size in p.sizes.
 func (p *Purger) keepFromBySize(ctx context.Context, cl *kgo.Client, at linkPartition, link Link, committed int64) (int64, error) {
 	byOffsets := committed - format.RecallOffsets
 
 	// With packs, that many offsets could hold 1 GiB, so their size limits them too.
-	if !link.HasPacks {
-		return byOffsets, nil
-	}
-
 	g := p.sizes[at]
 	if committed < g.to { // a tool has moved the offset back
 		g = sizeTracker{}

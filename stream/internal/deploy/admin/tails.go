@@ -32,12 +32,11 @@ type Tails struct {
 }
 
 type Link struct {
-	Senders  int    // the sender's partition count
-	Group    string // the receiver's group
-	HasPacks bool
-	Bounded  bool // its senders stop at the end of a bounded run, so it is not purged by age
-	Expires  bool // it has a limited retention, so the cluster need not allow a purge
-	Untimed  bool // it carries rows, so its senders repeat no time, and nobody looks for one
+	Senders int    // the sender's partition count
+	Group   string // the receiver's group
+	Bounded bool   // its senders stop at the end of a bounded run, so it is not purged by age
+	Expires bool   // it has a limited retention, so the cluster need not allow a purge
+	Untimed bool   // it carries rows, so its senders repeat no time, and nobody looks for one
 }
 
 // tailLength returns the most offsets that a tail has in a partition. A purge keeps at least as many.

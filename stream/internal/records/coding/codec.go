@@ -2,14 +2,12 @@
 package coding
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
 	"reflect"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
 	"github.com/kafkafence/persistence/internal/values/quickjson"
@@ -288,38 +286,4 @@ func (c *Codec) InLinks() *Codec { return cmp.Or(c.inLinks, c).Unframed() }
 // isNil reports whether a value is the nil of the codec's pointer or interface type. An interface that holds a nil pointer is not.
 func (c *Codec) isNil(value any) bool {
 	return value == nil || (c.ValueType.Kind() == reflect.Pointer && reflect.ValueOf(value).IsNil())
-}
-
-// roundTrips reports whether a value is known to be unchanged after encoding and decoding. If so, a link need not
-// replace the value with a mark, such as nilMark, which releases up to 0.5 could not read.
-func (c *Codec) roundTrips(value any) bool {
-	if c.HasSchema() {
-		return false // those releases have no such codec, so a mark is always safe
-	}
-
-	// A codec need not expect a nil pointer or a tombstone's value. If it fails or panics, the mark takes the value past it.
-	var survives bool
-	err := usercode.Guard(func() (err error) {
-		survives, err = c.decodesToEqual(value)
-		return err
-	})
-	return err == nil && survives
-}
-
-// decodesToEqual reports whether a value equals the result of encoding and decoding it.
-func (c *Codec) decodesToEqual(value any) (bool, error) {
-	data, err := c.Encode(value)
-	if err != nil {
-		return false, err
-	}
-	decoded, err := c.Decode(bytes.Clone(data), c.Version()) // the bytes may be part of the value, and Decode may modify them
-	if err != nil {
-		return false, err
-	}
-
-	// A Protobuf message remembers that it was encoded, so the two can be equal only if both were.
-	if _, err := c.Encode(decoded); err != nil {
-		return false, err
-	}
-	return reflect.DeepEqual(value, decoded), nil
 }

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
-	"sync"
 
 	"github.com/kafkafence/persistence/internal/values/exactjson"
 )
@@ -21,17 +20,14 @@ type LinkCodec struct {
 	encodeDecoded func(value any, original []byte) ([]byte, error)
 	ownsEncoded   bool // no function of the user's returns the encoded bytes, so they may be changed
 
-	roundTripsNil func() bool // nil for JSON, which needs no marks
-	tombstone     func(key []byte) (any, error)
+	usesMarks bool // the codec is not the job's own JSON, so it may fail on a nil pointer or a tombstone's value
+	tombstone func(key []byte) (any, error)
 }
 
 // NewLinkCodec returns the encoding for the values of a codec, with the codec's variant for what the job reads back.
 func NewLinkCodec(codec *Codec) LinkCodec {
 	codec = codec.InLinks()
-	l := LinkCodec{codec: cmp.Or(codec.storedJSON, codec)}
-	if codec.storedJSON == nil { // it is not the job's own JSON, so it may fail on a nil pointer
-		l.roundTripsNil = sync.OnceValue(func() bool { return codec.roundTrips(reflect.Zero(codec.ValueType).Interface()) })
-	}
+	l := LinkCodec{codec: cmp.Or(codec.storedJSON, codec), usesMarks: codec.storedJSON == nil}
 
 	_, stored := exactjson.For(codec.ValueType)
 	switch {
@@ -64,7 +60,7 @@ func (l LinkCodec) Encode(value any, original []byte) (data []byte, err error) {
 	switch {
 	case l.codec == nil:
 		return []byte{}, nil
-	case l.roundTripsNil != nil && l.codec.isNil(value) && !l.roundTripsNil():
+	case l.usesMarks && l.codec.isNil(value):
 		return []byte(nilMark), nil
 	case original != nil && l.encodeDecoded != nil:
 		data, err = l.encodeDecoded(value, original)
@@ -150,7 +146,7 @@ func (l LinkCodec) Decode(topic string, data []byte) (any, error) {
 	return value, nil
 }
 
-// These marks take nil pointers and tombstones past a codec that cannot carry them. No other value begins like a mark,
+// These marks take nil pointers and tombstones past a codec that may not carry them. No other value begins like a mark,
 // because versions start at 1.
 const (
 	nilMark       = "\x00"
@@ -159,7 +155,7 @@ const (
 
 // EncodeTombstone is like Encode, for the value that Source.Tombstone has returned for a key.
 func (l LinkCodec) EncodeTombstone(value any, key []byte) ([]byte, error) {
-	if l.roundTripsNil == nil || l.codec.isNil(value) || l.codec.roundTrips(value) {
+	if !l.usesMarks || l.codec.isNil(value) {
 		return l.Encode(value, nil)
 	}
 	return append([]byte(tombstoneMark), key...), nil

@@ -9,18 +9,15 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-func TestOnlyAValueThatItsCodecLosesGetsAMark(t *testing.T) {
-	json := flow.JSON[*int](1)
-	decode := func(data []byte) (*int, error) { return json.Decode(data, 1) }
-	refuse := func(*int) ([]byte, error) { return nil, errors.New("refused") }
+func TestNilPointersAndTombstonesBypassTheUsersCodec(t *testing.T) {
+	decode := func([]byte) (*int, error) { return nil, errors.New("refused") }
+	encode := func(*int) ([]byte, error) { return nil, errors.New("refused") }
+	link := NewLinkCodec(Erase(flow.NewCodec("own", 1, encode, decode)))
 
-	for want, encode := range map[[2]string]func(*int) ([]byte, error){{"\x01null", "\x017"}: json.Encode, {"\x00", "\x00\x00k"}: refuse} {
-		link := NewLinkCodec(Erase(flow.NewCodec("own", 1, encode, decode)))
-		for i, value := range []*int{nil, new(7)} {
-			data, err := link.EncodeTombstone(value, []byte("k"))
-			require.NoError(t, err)
-			require.Equal(t, want[i], string(data))
-		}
+	for want, value := range map[string]*int{"\x00": nil, "\x00\x00k": new(7)} {
+		data, err := link.EncodeTombstone(value, []byte("k"))
+		require.NoError(t, err)
+		require.Equal(t, want, string(data))
 	}
 }
 

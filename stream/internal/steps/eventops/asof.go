@@ -70,7 +70,7 @@ func hasGraceOrTime(source *usertopic.Source) bool { return source.Grace > 0 || 
 
 // newProgram returns the step's fold, which joins each event and stores each row. If the table remembers
 // deletions, the program also has a tick that removes the old deletions.
-func (a *asOfStep) newProgram(definition.Step, definition.Format) (program.Program, error) {
+func (a *asOfStep) newProgram(definition.Step) (program.Program, error) {
 	op, table, err := windowing.AsOf(graph.RightSide, 0)
 	if err != nil {
 		return program.Program{}, err

@@ -74,7 +74,7 @@ func setFold(s *graph.Step, readers map[string]untyped.Reader, f FoldFuncs) {
 		s.SetWindows(fmt.Sprintf("grace(%v)", s.Grace()))
 	}
 
-	program.SetBuild(s, func(layout definition.Step, _ definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(layout definition.Step) (program.Program, error) {
 		shared := &FoldStep{Step: s}
 		if !layout.InOrder {
 			shared.TimerDelay = layout.TimerOffset()

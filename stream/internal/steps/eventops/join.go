@@ -34,7 +34,7 @@ func Join(name, operation string, left, right streams.Keyed, types untyped.JoinT
 	stream := streams.Results(s, u, coding.Composite(types.Result, left.Codec, right.Codec))
 	sides := joinSides{left.Link(s, graph.LeftSide, true), right.Link(s, graph.RightSide, true), s, types.Pair}
 
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		var linkDelay time.Duration // known once the operation exists
 		joinSpec := windowing.JoinSpec{Kind: joinKind, Left: graph.LeftSide, Right: graph.RightSide, Before: within.Before, After: within.After, Exact: true}
 		if eventtime.ExpectsDelayed(s) { // a source without Grace lets delayed events in, which need their partners for longer

@@ -32,7 +32,7 @@ func BeginCount(name string, in streams.Keyed, key reflect.Type) *graph.Step {
 // PublishWindow.
 func CompleteCount(s *graph.Step, in streams.Keyed, windows windowing.Windows,
 	output func(*call.Key, windowing.Result[int64], int64) error, result reflect.Type) streams.Stream {
-	newCount := func(windows windowing.Windows, _ definition.Format) (windowing.Operation, windowing.Fold, error) {
+	newCount := func(windows windowing.Windows) (windowing.Operation, windowing.Fold, error) {
 		isExact := eventtime.ExpectsDelayed(s) || windows.AreSliding() // even behind a Grace, a replayed event can miss some sliding windows
 		return windowing.Count(windowing.Aggregation[int64]{Windows: windows, Output: output, Exact: isExact})
 	}
@@ -67,7 +67,7 @@ func CompleteAggregate(s *graph.Step, in streams.Keyed, windows windowing.Window
 }
 
 // newAggregationFunc returns an aggregation for windows that have their grace period.
-type newAggregationFunc func(windowing.Windows, definition.Format) (windowing.Operation, windowing.Fold, error)
+type newAggregationFunc func(windowing.Windows) (windowing.Operation, windowing.Fold, error)
 
 // newAggregate completes an aggregation that has a codec, Add and Output.
 func newAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Pointer], readers map[string]untyped.Reader,
@@ -88,16 +88,13 @@ func newAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Pointer], 
 		return windowing.Event{Record: record, Time: at, Value: e.Value}, err
 	}
 
-	return func(windows windowing.Windows, format definition.Format) (windowing.Operation, windowing.Fold, error) {
+	return func(windows windowing.Windows) (windowing.Operation, windowing.Fold, error) {
 		a := partial
 		a.Windows = windows
 		a.Exact = eventtime.ExpectsDelayed(s)
 		// Aggregate refuses AnyOrder for sessions, and in time order an event can only extend the newest one.
 		a.Merge = func(_, _ codecs.Pointer) codecs.Pointer {
 			panic("stream: an event in time order has connected two sessions")
-		}
-		if format == definition.Format1 { // releases up to 0.5 can run such a job, and cannot read a window in a key's state
-			return windowing.Aggregate(a)
 		}
 		return windowing.AggregateInState(a)
 	}
@@ -121,7 +118,7 @@ func newSlidingAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Poi
 		return windowing.Event{Record: record, Time: at, Value: e.Value}, err
 	}
 
-	return func(windows windowing.Windows, _ definition.Format) (windowing.Operation, windowing.Fold, error) {
+	return func(windows windowing.Windows) (windowing.Operation, windowing.Fold, error) {
 		a := partial
 		a.Windows = windows
 		a.InOrder = s.InOrder
@@ -157,8 +154,8 @@ func aggregateWindows(s *graph.Step, readers map[string]untyped.Reader, windows 
 		s.SetWindows(windows.WithGrace(s.Grace()).String())
 	}
 
-	program.SetBuild(s, func(layout definition.Step, format definition.Format) (program.Program, error) {
-		op, fold, err := newAggregation(windows.WithGrace(layout.TimerOffset()), format)
+	program.SetBuild(s, func(layout definition.Step) (program.Program, error) {
+		op, fold, err := newAggregation(windows.WithGrace(layout.TimerOffset()))
 		if err != nil {
 			return program.Program{}, err
 		}

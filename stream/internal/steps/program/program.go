@@ -41,9 +41,9 @@ type Program struct {
 }
 
 // SetBuild gives a step its Build function, which completes a new program from newProgram. See graph.Step.Build for the arguments.
-func SetBuild(s *graph.Step, newProgram func(layout definition.Step, format definition.Format) (Program, error)) {
-	s.Build = func(layout definition.Step, format definition.Format) (call.Spec, error) {
-		p, err := newProgram(layout, format)
+func SetBuild(s *graph.Step, newProgram func(layout definition.Step) (Program, error)) {
+	s.Build = func(layout definition.Step) (call.Spec, error) {
+		p, err := newProgram(layout)
 		if err != nil {
 			return call.Spec{}, err
 		}

@@ -50,7 +50,7 @@ func From(j *graph.Job, source *usertopic.Source, t reflect.Type) Stream {
 	s.Results.SourceCodec = source.Codec
 	j.KnownCodecs = append(j.KnownCodecs, source.Codec)
 
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		p := program.Program{Codec: codecs.Erase(program.NoState)}
 		p.KeepsEvent = true          // the fold assigns to no field of its record, so it needs no copy
 		p.FoldsInEventBatches = true // there is no state, and program.keyOf gives all records one key, so they can share a call

@@ -36,7 +36,7 @@ func Latest(name string, in streams.Keyed, keys *untyped.KeyType, valueType refl
 	result.declareStoredRows(func(state codecs.Pointer) string { return state.(*rows.Latest).Value })
 	stepopts.SetRowState(s, result.values.Codec, "see Stream.WithCodec")
 
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		l := &latestStep{result: result, isDeleted: isDeleted, keepsDeletions: isDeleted != nil && !s.ReadsOnlyRows()}
 		p := program.Program{Codec: latestState, Fold: l.warnOfResurrectedRows(program.ReadEvents(s, readers, l.fold))}
 		if l.keepsDeletions {

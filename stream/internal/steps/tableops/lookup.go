@@ -53,7 +53,7 @@ func Lookup(name string, events streams.Keyed, t Table, types untyped.JoinTypes)
 		return publish.Result(s, k, untyped.WithValue(e, types.Pair(untyped.PairSide{Value: e.Value, Present: true}, right)), a, e.Time)
 	}
 
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		foldEvent := program.ReadEvents(s, readers, pair)
 		p := program.Program{Codec: rowState}
 		p.RanksInputs = len(readers) > 1 // later steps order the results of one time as they would the merged events

@@ -56,7 +56,7 @@ func setRowFold(s *graph.Step, p program.Program, fold func(*call.Key, *kgo.Reco
 		detectRewrite(k, record)
 		return fold(k, record)
 	}
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) { return p, nil })
+	program.SetBuild(s, func(definition.Step) (program.Program, error) { return p, nil })
 }
 
 // send emits a copy of an encoded message to the next step of an operation.

@@ -70,7 +70,7 @@ func (t *tableTopic) addSender(j *graph.Job, name, operation string) *graph.Step
 // setReader completes a step without state that emits the topic's rows.
 func (t *tableTopic) setReader(s *graph.Step) {
 	t.connectAsInput(s)
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		p := program.Program{Codec: codecs.Erase(program.NoState)}
 		p.KeepsEvent = true          // the fold only reads its record, so it needs no copy
 		p.FoldsInEventBatches = true // there is no state, and program.keyOf gives all records one key, so they can share a call

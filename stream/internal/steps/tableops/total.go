@@ -47,7 +47,7 @@ func (op *Operation) Total(in streams.Keyed, errDeleteKey error, add func(sum an
 		return err
 	}
 
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		return program.Program{Codec: rowState, FoldPromises: foldsKeyBatches, Fold: program.ReadEvents(s, readers, fold)}, nil
 	})
 	return result

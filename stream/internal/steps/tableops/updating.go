@@ -84,7 +84,7 @@ func (u UpdatingStep) complete(in streams.Keyed, withValues bool, query windowin
 		s.DropPeriod = u.Windows.EndPeriod(grace)
 	}
 
-	program.SetBuild(s, func(definition.Step, definition.Format) (program.Program, error) {
+	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		op, fold, err := newWindows()
 		if err != nil {
 			return program.Program{}, err

@@ -87,17 +87,15 @@ func TestABackfillRepeatsNoRowAfterAStopOrACrash(t *testing.T) {
 	tier.Long(t)
 	for name, c := range map[string]struct {
 		crashes bool
-		format  int
 		grows   bool
 	}{
-		"after a stop":              {format: 2},
-		"after a crash":             {format: 2, crashes: true},
-		"after a crash in format 1": {format: 1, crashes: true},
-		"with unused partitions":    {format: 2, grows: true},
+		"after a stop":           {},
+		"after a crash":          {crashes: true},
+		"with unused partitions": {grows: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-				config := stream.Config{Format: c.format}
+				config := stream.Config{}
 				fillVisits(s)
 				load(s, config, writeJoined)
 				if c.grows {
@@ -210,12 +208,10 @@ func TestABackfillEmitsNoPartialSum(t *testing.T) {
 	tier.Long(t)
 	for name, c := range map[string]struct {
 		plain, taxed func(draft)
-		config       stream.Config
 	}{
-		"a sum gains a field, in format 1": {
-			config: stream.Config{Format: 1},
-			plain:  writeSummedPrices[streamtest.PlainAmount],
-			taxed:  func(d draft) { sumPrices[streamtest.TaxedAmount](d, slowPriceOf).ToTopic(d.topic("out")) },
+		"a sum gains a field": {
+			plain: writeSummedPrices[streamtest.PlainAmount],
+			taxed: func(d draft) { sumPrices[streamtest.TaxedAmount](d, slowPriceOf).ToTopic(d.topic("out")) },
 		},
 		"a join and its sum gain a field": {
 			plain: func(d draft) { sumAll(d, joinPrices[streamtest.PlainAmount](d, priceOf)) },
@@ -225,10 +221,10 @@ func TestABackfillEmitsNoPartialSum(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			streamtest.Run(t, 2, func(s *streamtest.Cluster) {
 				fillVisits(s)
-				load(s, c.config, c.plain)
+				load(s, stream.Config{}, c.plain)
 				earlier := len(s.Outputs())
 
-				m := s.StartJob(jobOf(s, c.config, c.taxed)).AwaitReady()
+				m := s.StartJob(jobOf(s, stream.Config{}, c.taxed)).AwaitReady()
 				time.Sleep(2 * timePerRow)
 				s.ChangeTable(0, "19")
 				caughtUp(m)
@@ -385,7 +381,7 @@ func TestOnlyABackfillGivesTheDefinitionFormat3(t *testing.T) {
 	plain := func(d draft) { asWords(totalPrices[streamtest.PlainAmount](d, priceOf)).ToTopic(d.topic("totals")) }
 	taxed := func(d draft) { asWords(totalPrices[streamtest.TaxedAmount](d, priceOf)).ToTopic(d.topic("totals")) }
 
-	streamtest.InEachJobFormat(t, 1, func(s *streamtest.Cluster, config stream.Config) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		newest := func() (stored formats) {
 			records := s.Read("j.definition", 0)
 			require.NoError(s, json.Unmarshal(records[len(records)-1].Value, &stored))
@@ -393,16 +389,13 @@ func TestOnlyABackfillGivesTheDefinitionFormat3(t *testing.T) {
 		}
 
 		sendFirstInputs(s)
-		load(s, config, job(7, plain))
-		require.Equal(s, formats{Format: config.Format}, newest(), "a new job with a revision")
+		load(s, stream.Config{}, job(7, plain))
+		require.Equal(s, formats{Format: 2}, newest(), "a new job with a revision")
 
 		load(s, stream.Config{}, job(7, taxed))
-		require.Equal(s, formats{Format: config.Format}, newest(), "a new field of a Total whose topic keeps its form")
+		require.Equal(s, formats{Format: 2}, newest(), "a new field of a Total whose topic keeps its form")
 
 		load(s, stream.Config{}, job(8, taxed))
-		require.Equal(s, formats{Format: 3, JobFormat: config.Format}, newest())
-
-		load(s, stream.Config{Format: 2}, job(8, taxed))
 		require.Equal(s, formats{Format: 3, JobFormat: 2}, newest())
 	})
 }

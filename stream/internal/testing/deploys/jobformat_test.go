@@ -2,7 +2,6 @@ package deploys
 
 import (
 	"encoding/json"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -15,7 +14,6 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
@@ -30,168 +28,127 @@ func storedFormats(s *streamtest.Cluster) (formats []int) {
 	return formats
 }
 
-func hasLedger(s *streamtest.Cluster, step string) bool {
-	return slices.ContainsFunc(s.Read("j."+step+".state", 0), func(r *kgo.Record) bool { return format.IsLedger(r.Key) })
-}
+// The tests of the switch only relabel a job as format 1. The archives in integration/releases have the links and state of that format.
 
-// rewind sets a group's offsets to the starts of the topics, as an operator's tool does.
-func rewind(s *streamtest.Cluster, group string, topics ...string) {
-	starts, err := s.Kadm.ListStartOffsets(s.Ctx, topics...)
-	require.NoError(s, err)
-	require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, group, starts.Offsets()))
-}
-
-// awaitRefusal stops the member once it has refused a partition for the given reason.
-func awaitRefusal(m *streamtest.Member, reason string) {
-	m.Cluster.Helper()
-	m.Cluster.Await("a refusal", func() bool {
-		for _, step := range m.Health().Steps {
-			for _, p := range step.Health.Partitions {
-				if p.Err != nil && strings.Contains(p.Err.Error(), reason) {
-					return true
-				}
-			}
-		}
-		return false
-	})
-	m.Stop()
-}
-
-func TestANewJobGetsFormat2AndCannotReturn(t *testing.T) {
-	for _, restore := range []bool{false, true} {
+func TestAJobOfFormat1SwitchesByItself(t *testing.T) {
+	for _, config := range []stream.Config{{}, {Bounded: true}} {
 		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			s.CountOneVisit(stream.Config{RestoreDefinition: restore})
-			s.RequireRefusal(streamtest.VisitJob(stream.Config{Format: 1}, "sum"), "Config.Format is 1, but the job has format 2")
-			require.Equal(s, []int{2}, storedFormats(s))
+			s.CountOneVisit(stream.Config{})
+			s.LabelAsFormat1("source-visits", "sum")
+
+			s.Send("visits", 0, 0, "a")
+			m := s.StartJob(streamtest.VisitJob(config, "sum"))
+			s.Expect("sum a 1", "sum a 2")
+			if config.Bounded {
+				require.NoError(s, m.Wait())
+			}
+			require.Equal(s, []int{1, 2, 2}, storedFormats(s))
+			require.Contains(s, s.Logged(), "switched the job's topics from format 1 to format 2")
 		})
 	}
-
-	_, err := streamtest.VisitJob(stream.Config{Format: 3}, "sum").Describe()
-	require.ErrorContains(t, err, "Format 3: must be 1 or 2")
 }
 
-func TestAJobKeepsItsFormatEvenWithoutDefinitionAndOffsets(t *testing.T) {
-	tier.Long(t)
-	streamtest.InEachJobFormat(t, 1, func(s *streamtest.Cluster, config stream.Config) {
-		s.CountOneVisit(config)
-		s.StartJob(streamtest.VisitJob(stream.Config{}, "sum")).AwaitReady().Stop()
-
-		s.DeleteTopics("j.definition")
-		s.ExpireOffsets("j.source-visits", "j.sum")
-		if config.Format == 2 {
-			s.RequireRefusal(streamtest.VisitJob(stream.Config{RestoreDefinition: true, Format: 1}, "sum"), "the job has format 2")
-		}
-
-		s.Send("visits", 0, 0, "a")
-		s.StartJob(streamtest.VisitJob(stream.Config{RestoreDefinition: true}, "sum"))
-		s.Expect("sum a 1", "sum a 2")
-		require.Equal(s, []int{config.Format}, storedFormats(s))
-		require.Equal(s, config.Format == 2, hasLedger(s, "sum"))
-	})
-}
-
-// An older release that restores a definition always writes format 1.
-func TestAPartitionOfFormat2IsRefusedUnderADefinitionOfFormat1(t *testing.T) {
+func TestAFinishedBoundedRunOfFormat1SwitchesAndStaysFinished(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		j := streamtest.VisitJob(stream.Config{}, "direct")
+		bounded := stream.Config{Bounded: true}
+		s.CountOneVisit(bounded)
+		s.LabelAsFormat1("source-visits", "sum")
+
 		s.Send("visits", 0, 0, "a")
-		s.StartJob(j).AwaitReady().Stop()
-		stored := string(s.Read("j.definition", 0)[0].Value)
-		wrong := strings.Replace(stored, `"Format":2,"Revision":1`, `"Format":1,"Revision":2`, 1)
-		s.ProduceAll(&kgo.Record{Topic: "j.definition", Key: []byte("wrong"), Value: []byte(wrong)})
-
-		awaitRefusal(s.StartJob(j), "the partition has job format 2")
-		s.ExpireOffsets("j.direct")
-		awaitRefusal(s.StartJob(j), "the partition has job format 2")
-
-		s.Send("visits", 0, 1, "a")
-		s.StartJob(streamtest.VisitJob(stream.Config{Format: 2}, "direct"))
-		s.Expect("direct a 1")
+		require.NoError(s, s.StartJob(streamtest.VisitJob(bounded, "sum")).Wait())
+		require.Equal(s, []string{"sum a 1"}, s.Outputs())
+		require.Equal(s, []int{1, 2, 2}, storedFormats(s))
 	})
 }
 
-func TestASwitchKeepsStateWaitingEventsAndSourceOffsets(t *testing.T) {
-	tier.Long(t)
-	job := func(jobFormat int) *stream.Job {
-		j := stream.NewJob("j", stream.Config{Format: jobFormat})
-		events := stream.Merge(stream.From(j, "visits", stream.Source[string]{}), stream.From(j, "clicks", stream.Source[string]{}))
-		stream.Fold("text", stream.By(events, func(string) string { return "all" }), func(k *stream.Key[string, string, string], e stream.Event[string]) error {
-			k.State += e.Value
-			k.Emit(k.State)
-			return nil
-		}, nil).To("out", nil, nil)
-		return j
+func TestALostDefinitionIsRestoredWithASwitchOnlyIfTheJobHasFormat1(t *testing.T) {
+	for hasFormat1, want := range map[bool][]int{false: {2}, true: {2, 2}} {
+		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+			s.CountOneVisit(stream.Config{})
+			if hasFormat1 {
+				s.LabelAsFormat1("source-visits", "sum")
+			}
+			s.DeleteTopics("j.definition")
+			s.ExpireOffsets("j.source-visits", "j.sum")
+
+			s.Send("visits", 0, 0, "a")
+			s.StartJob(streamtest.VisitJob(stream.Config{RestoreDefinition: true}, "sum"))
+			s.Expect("sum a 1", "sum a 2")
+			require.Equal(s, want, storedFormats(s))
+		})
 	}
+}
+
+// joinGroup adds a member to the group of the step "sum" that commits nothing, and returns a function that removes it.
+func joinGroup(s *streamtest.Cluster) (leave func()) {
+	client := s.Client(kgo.ConsumerGroup("j.sum"), kgo.ConsumeTopics(streamtest.SumLink), kgo.DisableAutoCommit())
+	s.Await("a member of the group", func() bool {
+		id, _ := client.GroupMetadata()
+		return id != ""
+	})
+	return client.Close
+}
+
+func TestTheSwitchIsRefusedWhileAMemberRuns(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		j := streamtest.VisitJob(stream.Config{}, "sum")
+		s.CountOneVisit(stream.Config{})
+		s.LabelAsFormat1("source-visits", "sum")
+		leave := joinGroup(s)
+
+		s.RequireRefusal(j, "cannot switch to format 2 while group j.sum still has members; stop all members")
+		require.Equal(s, []int{1}, storedFormats(s), "the running members are not disturbed")
+
+		m := s.StartJob(j)
+		s.Await("the reason", func() bool { return strings.Contains(m.Health().Starting, "the job's topics have format 1") })
+		leave()
 		s.Send("visits", 0, 0, "a")
-		s.Send("clicks", 0, 1, "b")
-		s.Send("visits", 0, 4, "d")
-		s.Send("visits", 0, 8, "f")
-		old := s.StartJob(job(1))
-		s.Expect("a")
-
-		m := s.StartJob(job(2))
-		s.Await("the reason", func() bool { return strings.Contains(m.Health().Starting, "the job switches to format 2") })
-		require.Equal(s, []int{1}, storedFormats(s))
-		old.Stop()
-		m.AwaitReady()
-		s.Send("clicks", 0, 2, "c")
-		s.Send("clicks", 0, 6, "e")
-		s.Expect("a", "ab", "abc", "abcd")
-		m.Stop()
-		require.True(s, hasLedger(s, "text"))
-
-		rewind(s, "j.text", "j.text.in.source-visits", "j.text.in.source-clicks")
-		s.Send("visits", 0, 10, "-")
-		s.Send("clicks", 0, 10, "-")
-		s.StartJob(job(0))
-		s.Expect("a", "ab", "abc", "abcd", "abcde", "abcdef")
-		require.Empty(s, s.Read("j.late", 0))
+		s.Expect("sum a 1", "sum a 2")
 	})
 }
 
-func TestASwitchWaitsForAMemberThatJoinsDuringIt(t *testing.T) {
+func TestTheSwitchWaitsForAMemberThatJoinsDuringIt(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		s.CountOneVisit(stream.Config{Format: 1})
+		j := streamtest.VisitJob(stream.Config{}, "sum")
+		s.CountOneVisit(stream.Config{})
+		s.LabelAsFormat1("source-visits", "sum")
+
 		network := s.NewNetwork()
 		held := network.Next(kmsg.Produce, kit.Hold)
-		m := s.StartJob(streamtest.VisitJob(stream.Config{Format: 2}, "sum"), persistence.Kafka(network.Opt()))
+		m := s.StartJob(j, persistence.Kafka(network.Opt()))
 		held.Await()
-		old := s.StartJob(streamtest.VisitJob(stream.Config{}, "sum")).AwaitReady()
+		leave := joinGroup(s)
 		held.Release()
 
 		s.Await("the reason", func() bool { return strings.Contains(m.Health().Starting, "still has members") })
 		m.Stop()
 		require.Equal(s, []int{1, 2}, storedFormats(s))
-		require.ErrorContains(s, old.Wait(), "has changed its format from 1 to 2")
+		leave()
 
 		s.Send("visits", 0, 0, "a")
-		s.StartJob(streamtest.VisitJob(stream.Config{}, "sum")) // any member completes the switch
+		s.StartJob(j) // any member completes the switch
 		s.Expect("sum a 1", "sum a 2")
 		require.Equal(s, []int{1, 2, 2}, storedFormats(s))
 	})
 }
 
-func TestTheFirstDefinitionDecidesTheFormatOfANewJob(t *testing.T) {
+func TestATakeoverOfABoundedRunChecksTheDefinition(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.Send("visits", 0, 0, "a")
 		network := s.NewNetwork()
-		held := network.Next(kmsg.Produce, kit.Hold)
-		slow := s.StartJob(streamtest.VisitJob(stream.Config{}, "sum"), persistence.Kafka(network.Opt()))
+		held := network.Next(kmsg.JoinGroup, kit.Hold)
+		j := stream.NewJob("j", stream.Config{Bounded: true})
+		stream.From(j, "visits", stream.Source[string]{}).To("out", nil, nil)
+		m := s.StartJob(j, persistence.Kafka(network.Opt()))
 		held.Await()
-		s.CountOneVisit(stream.Config{Format: 1})
+
+		stored := string(s.Read("j.definition", 0)[0].Value)
+		changed := strings.Replace(stored, `"Format":2,"Revision":1`, `"Format":1,"Revision":2`, 1)
+		s.ProduceAll(&kgo.Record{Topic: "j.definition", Key: []byte("changed"), Value: []byte(changed)})
 		held.Release()
 
-		slow.AwaitReady()
-		s.Send("visits", 0, 0, "a")
-		s.Expect("sum a 1", "sum a 2")
-		require.False(s, hasLedger(s, "sum"))
-	})
-}
-
-func TestABoundedRunCannotSwitch(t *testing.T) {
-	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		s.CountOneVisit(stream.Config{Bounded: true, Format: 1})
-		s.RequireRefusal(streamtest.VisitJob(stream.Config{Bounded: true, Format: 2}, "sum"), "the bounded run began with format 1")
+		require.ErrorContains(s, m.Wait(), "another version of the job has changed its format")
+		require.Empty(s, s.Outputs())
 	})
 }
 

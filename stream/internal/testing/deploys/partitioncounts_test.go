@@ -43,8 +43,8 @@ func TestTotalsContinueAfterAJobsTopicsHaveGrown(t *testing.T) {
 	tier.Long(t)
 	for _, parts := range [][]string{{".in."}, {".state"}, {"j."}} {
 		t.Run(fmt.Sprint(parts), func(t *testing.T) {
-			streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-				j, sums := streamtest.VisitJob(config, "sum"), sumRounds{Cluster: s}
+			streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+				j, sums := streamtest.VisitJob(stream.Config{}, "sum"), sumRounds{Cluster: s}
 				m := s.StartJob(j, noticesPartitionsSoon)
 				sums.next()
 
@@ -194,15 +194,15 @@ func TestThePartitionCountsSurviveTheirDefinition(t *testing.T) {
 }
 
 func TestAnExistingJobRecordsItsPartitionCounts(t *testing.T) {
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-		j, sums := streamtest.VisitJob(config, "sum"), sumRounds{Cluster: s}
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		j, sums := streamtest.VisitJob(stream.Config{}, "sum"), sumRounds{Cluster: s}
 		m := s.StartJob(j)
 		sums.next()
 		m.Stop()
 		s.ForgetPartitionCounts("j")
 
 		s.StartJob(j).AwaitReady().Stop()
-		require.Equal(s, []int{config.Format, config.Format}, storedFormats(s), "release 0.10 can read the new revision")
+		require.Equal(s, []int{2, 2}, storedFormats(s))
 		s.GrowOwnTopics(4, "j.sum")
 		s.StartJob(j)
 		sums.next()
@@ -213,8 +213,8 @@ func TestAnExistingJobKeepsThePartitionsThatItHasUsed(t *testing.T) {
 	tier.Long(t)
 	for _, part := range []string{streamtest.SumLink, "j.sum.state", "j.sum"} {
 		t.Run(part, func(t *testing.T) {
-			streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-				j, sums := streamtest.VisitJob(config, "sum"), sumRounds{Cluster: s}
+			streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+				j, sums := streamtest.VisitJob(stream.Config{}, "sum"), sumRounds{Cluster: s}
 				m := s.StartJob(j)
 				sums.next()
 				m.Stop()
@@ -227,23 +227,6 @@ func TestAnExistingJobKeepsThePartitionsThatItHasUsed(t *testing.T) {
 			})
 		})
 	}
-}
-
-// The member that runs stands for one of release 0.10 that has not noticed the partitions yet, or has just created the step.
-func TestAnExistingJobLeavesNoPartitionsUnusedThatARunningMemberCouldUse(t *testing.T) {
-	tier.Long(t)
-	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
-		j, sums := streamtest.VisitJob(stream.Config{}, "sum"), sumRounds{Cluster: s}
-		old := s.StartJob(j)
-		sums.next()
-		s.ForgetPartitionCounts("j")
-		s.GrowOwnTopics(4, "j.sum")
-		s.RequireRefusal(j, "group j.sum still has members")
-
-		old.Stop()
-		s.StartJob(j)
-		sums.next()
-	})
 }
 
 func TestAnExistingJobThatHasUsedAddedPartitionsIsRefused(t *testing.T) {

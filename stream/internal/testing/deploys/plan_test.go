@@ -157,7 +157,7 @@ j.sum.in.source-visits: partitions=3 cleanup.policy=delete retention.bytes=-1 re
 }
 
 func TestAJobWithLinkRetentionRunsWithOnlyReadAndWrite(t *testing.T) {
-	j := streamtest.VisitJob(stream.Config{Format: 1, LinkRetention: time.Hour}, "sum")
+	j := streamtest.VisitJob(stream.Config{LinkRetention: time.Hour}, "sum")
 	plan := planOf(t, j)
 	streamtest.RunWithACLs(t, 1, requiredACLs(plan), func(s *streamtest.Cluster, user persistence.Option) {
 		for _, topic := range plan.Topics {

@@ -96,7 +96,7 @@ func deadNumbers(s *streamtest.Cluster) (all []string) {
 func TestAGrowingAggregateCostsLinearWork(t *testing.T) {
 	tier.Long(t)
 	for _, windows := range []window.Windows{window.Tumbling(time.Hour, 0), window.Hopping(2*time.Hour, time.Hour, 0), window.Sessions(time.Minute, 0)} {
-		for i, config := range []stream.Config{{Format: 2}, {Format: 1, DeadLetters: true}, streamtest.WithLocalStores(stream.Config{Format: 2, DeadLetters: true}, true)} {
+		for i, config := range []stream.Config{{}, {DeadLetters: true}, streamtest.WithLocalStores(stream.Config{DeadLetters: true}, true)} {
 			t.Run(fmt.Sprint(windows, i), func(t *testing.T) {
 				streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 					calls := make(map[int]int)
@@ -128,23 +128,21 @@ func TestAGrowingAggregateCostsLinearWork(t *testing.T) {
 
 func TestALargeAggregateThatBecomesInvalidCostsOnlyTheEventAtFault(t *testing.T) {
 	tier.Long(t)
-	for format := 1; format <= 2; format++ {
-		for _, bad := range []int{100, 990} { // a later event finds the first, and the end of the window the second
-			t.Run(fmt.Sprint(format, " ", bad), func(t *testing.T) {
-				streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-					config := streamtest.WithLocalStores(stream.Config{Format: format, DeadLetters: true}, bad == 100)
-					collectVisitors(s, config, window.Tumbling(time.Hour, 0), func(v *visitors, n int) error {
-						delete(v.Spent, visitorID{byte((n - 70) >> 8), byte(n - 70)})
-						if n == bad {
-							v.Score = math.NaN()
-						}
-						return nil
-					})
-					require.Equal(s, []string{fmt.Sprint(bad)}, deadNumbers(s))
-					require.Equal(s, []string{map[int]string{100: "71", 990: "70"}[bad]}, s.Outputs())
+	for _, bad := range []int{100, 990} { // a later event finds the first, and the end of the window the second
+		t.Run(fmt.Sprint(bad), func(t *testing.T) {
+			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+				config := streamtest.WithLocalStores(stream.Config{DeadLetters: true}, bad == 100)
+				collectVisitors(s, config, window.Tumbling(time.Hour, 0), func(v *visitors, n int) error {
+					delete(v.Spent, visitorID{byte((n - 70) >> 8), byte(n - 70)})
+					if n == bad {
+						v.Score = math.NaN()
+					}
+					return nil
 				})
+				require.Equal(s, []string{fmt.Sprint(bad)}, deadNumbers(s))
+				require.Equal(s, []string{map[int]string{100: "71", 990: "70"}[bad]}, s.Outputs())
 			})
-		}
+		})
 	}
 }
 
@@ -163,30 +161,28 @@ func TestAnEventThatFailsOnlyWhenItIsAddedAgainIsNotLost(t *testing.T) {
 	})
 }
 
-// In format 2, this aggregate also outgrows the key's state.
+// This aggregate also outgrows the key's state.
 func TestACommitFindsTheEventThatHasMadeAnAggregateTooLargeOrInvalid(t *testing.T) {
 	tier.Long(t)
-	for format := 1; format <= 2; format++ {
-		for _, poison := range []string{strings.Repeat("x", 2*streamtest.LargeRecord), "\xff"} {
-			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-				job := stream.NewJob("j", stream.Config{Format: format, DeadLetters: true, Persist: flow.Every(time.Second)})
-				in := stream.By(stream.From(job, "visits", stream.Source[int]{}), func(int) string { return "all" })
-				texts := stream.Aggregate("all", in, window.Tumbling(time.Minute, 0), func(text string, e stream.Event[int]) (string, error) {
-					if e.Value == 15 {
-						return text + poison, nil
-					}
-					return text + strings.Repeat("x", 100), nil
-				}, stream.AnyOrder())
-				stream.Map(texts, func(w stream.Windowed[string, string]) int { return len(w.Value) }).To("out", nil, nil)
+	for _, poison := range []string{strings.Repeat("x", 2*streamtest.LargeRecord), "\xff"} {
+		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+			job := stream.NewJob("j", stream.Config{DeadLetters: true, Persist: flow.Every(time.Second)})
+			in := stream.By(stream.From(job, "visits", stream.Source[int]{}), func(int) string { return "all" })
+			texts := stream.Aggregate("all", in, window.Tumbling(time.Minute, 0), func(text string, e stream.Event[int]) (string, error) {
+				if e.Value == 15 {
+					return text + poison, nil
+				}
+				return text + strings.Repeat("x", 100), nil
+			}, stream.AnyOrder())
+			stream.Map(texts, func(w stream.Windowed[string, string]) int { return len(w.Value) }).To("out", nil, nil)
 
-				sendSeries(s, 20)
-				s.StartJob(job, persistence.Kafka(streamtest.Uncompressed)).AwaitReady()
-				s.Await("a dead letter", func() bool { return len(deadNumbers(s)) > 0 })
-				s.Epoch = s.Epoch.Add(10 * time.Minute)
-				sendSeries(s, 1)
-				s.Expect("1900")
-				require.Equal(s, []string{"15"}, deadNumbers(s))
-			})
-		}
+			sendSeries(s, 20)
+			s.StartJob(job, persistence.Kafka(streamtest.Uncompressed)).AwaitReady()
+			s.Await("a dead letter", func() bool { return len(deadNumbers(s)) > 0 })
+			s.Epoch = s.Epoch.Add(10 * time.Minute)
+			sendSeries(s, 1)
+			s.Expect("1900")
+			require.Equal(s, []string{"15"}, deadNumbers(s))
+		})
 	}
 }

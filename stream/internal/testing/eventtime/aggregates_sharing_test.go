@@ -2,7 +2,6 @@ package eventtime
 
 import (
 	"errors"
-	"fmt"
 	"testing"
 	"time"
 
@@ -20,8 +19,8 @@ type sharingSums struct {
 	Next        *sharingSums `json:",omitempty"`
 }
 
-// Job format 1 keeps each aggregate in the collection, and format 2 keeps a small one in the key's state.
-func TestAnAggregateThatSharesMemoryIsTheSameInTheStateAndInTheCollection(t *testing.T) {
+// An aggregate in the key's state must behave as if each event had decoded it anew.
+func TestAnAggregateInTheStateSharesNoMemory(t *testing.T) {
 	tier.Long(t)
 	template := sharingSums{Left: []int{0}, Right: []int{0}, Next: &sharingSums{Left: []int{0}}}
 	for name, c := range map[string]struct {
@@ -58,15 +57,13 @@ func TestAnAggregateThatSharesMemoryIsTheSameInTheStateAndInTheCollection(t *tes
 			return a, nil
 		}, `{"Left":[4],"Right":null}`},
 	} {
-		for _, jobFormat := range []int{1, 2} {
-			t.Run(fmt.Sprint(name, ", format ", jobFormat), func(t *testing.T) {
-				streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-					config := stream.Config{Format: jobFormat, DeadLetters: name == "with the state before a failure"}
-					require.NoError(s, aggregateSeries(s, config, 5, func(n int) int { return n }, window.Tumbling(time.Hour, 0), c.add))
-					require.Equal(s, []string{c.want}, s.Outputs())
-					require.Equal(s, []int{0, 0}, []int{template.Left[0], template.Next.Left[0]}, "the template")
-				})
+		t.Run(name, func(t *testing.T) {
+			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+				config := stream.Config{DeadLetters: name == "with the state before a failure"}
+				require.NoError(s, aggregateSeries(s, config, 5, func(n int) int { return n }, window.Tumbling(time.Hour, 0), c.add))
+				require.Equal(s, []string{c.want}, s.Outputs())
+				require.Equal(s, []int{0, 0}, []int{template.Left[0], template.Next.Left[0]}, "the template")
 			})
-		}
+		})
 	}
 }

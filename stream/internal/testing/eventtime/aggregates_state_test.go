@@ -1,6 +1,7 @@
 package eventtime
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"testing"
@@ -44,27 +45,29 @@ func lastWindowState(s *streamtest.Cluster) (state string) {
 	return state
 }
 
-func TestTheNewestWindowSurvivesChangesOfFormatAndType(t *testing.T) {
+func TestTheNewestWindowSurvivesChangesOfItsType(t *testing.T) {
 	tier.Long(t)
 	for _, local := range []bool{false, true} {
 		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			config := streamtest.WithLocalStores(stream.Config{Format: 1, DeadLetters: local}, local)
-			count := func(n int) int { return n + 1 }
-			runByMinute(s, config, flow.JSON[int](1), count, 0, 2)
+			config := streamtest.WithLocalStores(stream.Config{DeadLetters: local}, local)
+
+			// A type with a map stays in the collection, where job format 1 has stored every aggregate.
+			countInMap := func(m map[string]int) map[string]int { return map[string]int{"n": m["n"] + 1} }
+			runByMinute(s, config, flow.JSON[map[string]int](1), countInMap, 0, 2)
 			require.Empty(s, lastWindowState(s))
 
-			config.Format = 2
-			runByMinute(s, config, flow.JSON[int](1), count, 2, 1, 3, 0, 4, 3, 4)
-			require.Equal(s, "\x012", lastWindowState(s))
+			toCount := func(data []byte) ([]byte, error) { return bytes.Trim(data, `{"n:}`), nil }
+			count := func(n int) int { return n + 1 }
+			runByMinute(s, config, flow.JSON[int](2, toCount), count, 2, 1, 3, 0, 4, 3, 4)
+			require.Equal(s, "\x032", lastWindowState(s))
 
 			toSlice := func(data []byte) ([]byte, error) { return fmt.Appendf(nil, "[%s]", data), nil }
-			runByMinute(s, config, flow.JSON[[]int](2, toSlice), func(all []int) []int { return append(all, 0) }, 4, 20, 20)
+			runByMinute(s, config, flow.JSON[[]int](3, toCount, toSlice), func(all []int) []int { return append(all, 0) }, 4, 20, 20)
 			require.Equal(s, []string{"0=[2]", "1=[1]", "2=[2]", "3=[2]", "4=[2 0]"}, s.Outputs())
-			require.Equal(s, "\x03[0,0]", lastWindowState(s))
+			require.Equal(s, "\x05[0,0]", lastWindowState(s))
 
-			// A type with a map stays in the collection, as any with a reference does in release 0.6.
 			toMap := func(data []byte) ([]byte, error) { return fmt.Appendf(nil, `{"a":%s}`, data), nil }
-			runByMinute(s, config, flow.JSON[map[string][]int](3, toSlice, toMap), func(m map[string][]int) map[string][]int { return m }, 20, 40)
+			runByMinute(s, config, flow.JSON[map[string][]int](4, toCount, toSlice, toMap), func(m map[string][]int) map[string][]int { return m }, 20, 40)
 			require.Equal(s, "20=map[a:[0 0]]", s.Outputs()[5])
 			require.Empty(s, lastWindowState(s))
 		})

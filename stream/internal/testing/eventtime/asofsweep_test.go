@@ -34,8 +34,8 @@ func sendRow(s *streamtest.Cluster, minute int, key, value string) {
 func TestAnAsOfForgetsADeletionAfterADay(t *testing.T) {
 	tier.Long(t)
 	for name, config := range map[string]stream.Config{
-		"in memory":   {Format: 2},
-		"local store": streamtest.WithLocalStores(stream.Config{Format: 1, DeadLetters: true}, true),
+		"in memory":   {},
+		"local store": streamtest.WithLocalStores(stream.Config{DeadLetters: true}, true),
 	} {
 		t.Run(name, func(t *testing.T) {
 			streamtest.Run(t, 1, func(s *streamtest.Cluster) {

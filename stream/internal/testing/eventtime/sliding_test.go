@@ -222,8 +222,8 @@ func TestItsOwnPartitionDecidesWhichSlidingWindowsAnEventMisses(t *testing.T) {
 	tier.Long(t)
 	for _, other := range []string{"ahead", "behind", "in the backlog"} {
 		t.Run(other, func(t *testing.T) {
-			streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-				j := slidingJob(config, stream.Source[string]{Wait: time.Minute}, streamtest.ThroughLink, lastTenMinutes)
+			streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+				j := slidingJob(stream.Config{}, stream.Source[string]{Wait: time.Minute}, streamtest.ThroughLink, lastTenMinutes)
 				s.Send("visits", 0, 6, "b")
 				sendOther := func() {
 					s.Send("visits", 1, 3, "a")

@@ -212,7 +212,7 @@ func (p timingPlan) describeSteps(t *testing.T) (lines []string) {
 		}
 
 		for i, s := range steps {
-			spec, err := s.Build(continued.Steps[i], definition.Format2)
+			spec, err := s.Build(continued.Steps[i])
 			require.NoError(t, err, p)
 			lines = append(lines, describeTime(t, s, spec))
 			if earlier == p {

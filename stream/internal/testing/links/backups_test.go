@@ -35,7 +35,6 @@ var senderKinds = []string{hasNoState, readsSource, readsLink, readsTable}
 type relay struct {
 	*streamtest.Cluster
 	kind    string
-	format  int
 	name    string
 	sender  stream.Step
 	sent    int // the records so far
@@ -43,9 +42,9 @@ type relay struct {
 	minute  int // the time of the next records
 }
 
-func withRelay(t *testing.T, kind string, format int, test func(*relay)) {
+func withRelay(t *testing.T, kind string, test func(*relay)) {
 	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
-		r := &relay{Cluster: s, kind: kind, format: format, name: "j"}
+		r := &relay{Cluster: s, kind: kind, name: "j"}
 		description, err := r.job().Describe()
 		require.NoError(s, err)
 		for _, step := range description.Steps {
@@ -57,19 +56,18 @@ func withRelay(t *testing.T, kind string, format int, test func(*relay)) {
 	})
 }
 
-// forEachSender runs a test for each kind of sender, in alternating job formats. With -short it runs only the first and the third.
-func forEachSender(t *testing.T, firstFormat int, test func(*relay)) {
+// forEachSender runs a test for each kind of sender. With -short it runs only the first and the third.
+func forEachSender(t *testing.T, test func(*relay)) {
 	for i, kind := range senderKinds {
 		if testing.Short() && i%2 == 1 {
 			continue
 		}
-		format := 1 + (firstFormat-1+i)%2
-		t.Run(fmt.Sprint(kind, " in format ", format), func(t *testing.T) { withRelay(t, kind, format, test) })
+		t.Run(kind, func(t *testing.T) { withRelay(t, kind, test) })
 	}
 }
 
 func (r *relay) job() *stream.Job {
-	j := stream.NewJob(r.name, stream.Config{Format: r.format, RestoreDefinition: true})
+	j := stream.NewJob(r.name, stream.Config{RestoreDefinition: true})
 	if r.kind == readsTable {
 		rows := stream.FromTable(j, "visits", stream.TableTopic[string, string]{})
 		group := func(_, value string) (string, bool) { return "all", value == "counted" }
@@ -181,7 +179,7 @@ func onLostState(choice persistence.Choice) []persistence.Option {
 
 func TestAnOldBackupIsRefusedUntilItsRemedyIsFollowed(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 2, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
 		r.process("counted", 0, 1)
@@ -209,7 +207,7 @@ func TestAnOldBackupIsRefusedUntilItsRemedyIsFollowed(t *testing.T) {
 
 func TestAJobWithAnOldBackupRunsUnderANewName(t *testing.T) {
 	tier.Long(t)
-	withRelay(t, readsLink, 2, func(r *relay) {
+	withRelay(t, readsLink, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
 		r.process("counted", 0, 1)
@@ -223,7 +221,7 @@ func TestAJobWithAnOldBackupRunsUnderANewName(t *testing.T) {
 
 func TestAnOldBackupIsRefusedWhateverTheGroupHas(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 1, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
 		oldOffsets := r.offsets()
@@ -246,7 +244,7 @@ func TestAnOldBackupIsRefusedWhateverTheGroupHas(t *testing.T) {
 
 func TestOnePartitionThatIsBehindIsRefused(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 2, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
 		r.process("counted", 1)
@@ -261,7 +259,7 @@ func TestOnePartitionThatIsBehindIsRefused(t *testing.T) {
 func TestLostSnapshotsAreNotReplayedIntoALink(t *testing.T) {
 	tier.Long(t)
 	for _, keepsSome := range []bool{false, true} {
-		withRelay(t, readsLink, 2, func(r *relay) {
+		withRelay(t, readsLink, func(r *relay) {
 			r.process("counted", 0, 1)
 			old := r.backup()
 			r.process("counted", 0, 1)
@@ -279,7 +277,7 @@ func TestLostSnapshotsAreNotReplayedIntoALink(t *testing.T) {
 
 func TestAnOldBackupIsRefusedAfterThePurgeOfItsEvents(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 1, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
 		r.process("counted", 0, 1)
@@ -298,7 +296,7 @@ func TestAnOldBackupIsRefusedAfterThePurgeOfItsEvents(t *testing.T) {
 
 func TestABackupOfRelease06IsComparedToo(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 2, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := streamtest.FromRelease06(r.backup())
 		for _, p := range []int32{0, 1} {
@@ -323,7 +321,7 @@ func TestABackupOfRelease06IsComparedToo(t *testing.T) {
 
 func TestARestoreThatRepeatsNothingIsAccepted(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 1, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		old := r.backup()
 		r.minute++
@@ -352,7 +350,7 @@ func TestARestoreThatRepeatsNothingIsAccepted(t *testing.T) {
 
 func TestARestoreOfAllStepsIsAccepted(t *testing.T) {
 	tier.Long(t)
-	forEachSender(t, 2, func(r *relay) {
+	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
 		r.process("counted", 1)
 
@@ -370,7 +368,7 @@ func TestARandomRestoreIsExactOrRefused(t *testing.T) {
 	tier.Race(t)
 	streamtest.ForRandomSeeds(t, 10, func(t *testing.T, seed uint64) {
 		random := rand.New(rand.NewPCG(seed, 1))
-		withRelay(t, faketest.Pick(random, senderKinds...), 1+random.IntN(2), func(r *relay) {
+		withRelay(t, faketest.Pick(random, senderKinds...), func(r *relay) {
 			r.process("counted", 0, 1)
 			network := r.NewNetwork()
 			network.SetRoundTrip(4 * time.Millisecond) // so that a backup or the crash can come during a transaction

@@ -58,7 +58,7 @@ func TestTheListedACLsSufficeAndEachIsNeeded(t *testing.T) {
 						return
 					}
 					s.SendBulk()
-					m := s.StartJob(streamtest.VisitJob(stream.Config{Format: 1}, "sum"), user)
+					m := s.StartJob(streamtest.VisitJob(stream.Config{}, "sum"), user)
 					s.Await("a failed purge", func() bool { return m.Health().Purge != nil })
 					require.ErrorIs(s, m.Health().Purge, kerr.TopicAuthorizationFailed)
 					require.ErrorContains(s, m.Health().Purge, streamtest.SumLink)
@@ -93,7 +93,7 @@ func TestAJobThatCannotReadItsSettingsRefusesExpiredState(t *testing.T) {
 // Source partition 1 is quiet, so the only record with its time precedes the offsets that a receiver reads back.
 func TestPurgingKeepsWhatFlowsReadBack(t *testing.T) {
 	streamtest.RunWithACLs(t, 2, siteACLs(t), func(s *streamtest.Cluster, user persistence.Option) {
-		j := streamtest.VisitJob(stream.Config{Format: 1, Partitions: 1}, "sum")
+		j := streamtest.VisitJob(stream.Config{Partitions: 1}, "sum")
 		s.Send("visits", 1, 0, "a")
 		m := s.StartJob(j, user)
 		s.Expect("sum a 1")
@@ -101,10 +101,7 @@ func TestPurgingKeepsWhatFlowsReadBack(t *testing.T) {
 		s.Await("a purge", func() bool { return s.LinkStart() > 0 })
 		m.Stop()
 		require.NoError(s, m.Health().Purge)
-		committed, err := s.Kadm.FetchOffsets(s.Ctx, "j.sum")
-		require.NoError(s, err)
-		require.LessOrEqual(s, s.LinkStart(), committed[streamtest.SumLink][0].At-streamtest.ReadBack)
-		require.Greater(s, s.LinkStart(), int64(500))
+		require.False(s, slices.ContainsFunc(s.Read(streamtest.SumLink, 0), func(r *kgo.Record) bool { return string(r.Key) == "a" }))
 
 		deleted, err := s.Kadm.DeleteOffsets(s.Ctx, "j.source-visits", kadm.TopicsSet{"visits": {1: {}}})
 		require.NoError(s, err)
@@ -115,12 +112,26 @@ func TestPurgingKeepsWhatFlowsReadBack(t *testing.T) {
 	})
 }
 
+func TestAPurgeOfSmallRecordsKeepsTheOffsetsThatFlowsReadBack(t *testing.T) {
+	tier.Long(t)
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		const surplus = 500
+		s.CreateTopic(streamtest.SumLink, 1, nil)
+		s.Send(streamtest.SumLink, 0, 0, slices.Repeat([]string{"a"}, format.RecallOffsets+surplus)...)
+		require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, "j.sum", s.Ends(streamtest.SumLink)))
+
+		link := admin.Link{Senders: 1, Group: "j.sum", Untimed: true}
+		require.NoError(s, new(admin.Purger).Purge(s.Ctx, s.Producer, streamtest.SumLink, link, []int32{0}))
+		require.EqualValues(s, surplus, s.LinkStart())
+	})
+}
+
 func TestABoundedRunKeepsItsEndAndItsUnprocessedRecordsThroughAPurge(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.SendBulk()
 		s.Send("visits", 0, 0, "last")
 		release := make(chan struct{})
-		j := stream.NewJob("j", stream.Config{Format: 1, Bounded: true})
+		j := stream.NewJob("j", stream.Config{Bounded: true})
 		all := stream.By(stream.From(j, "visits", stream.Source[string]{}), func(key string) string { return key })
 		stream.Fold("sum", all, func(k *stream.Key[string, int, string], _ stream.Event[string]) error {
 			if k.Key == "last" {
@@ -145,7 +156,7 @@ func TestABoundedRunKeepsItsEndAndItsUnprocessedRecordsThroughAPurge(t *testing.
 }
 
 // Source partition 1 is quiet, so the purge must leave its time for the next owner.
-func TestThePurgeOfFormat2IsBoundedInBytes(t *testing.T) {
+func TestThePurgeIsBoundedInBytes(t *testing.T) {
 	tier.Long(t)
 	const eventBytes, keptBytes = 8000, 4 << 20
 	j := stream.NewJob("j", stream.Config{Partitions: 1})
@@ -182,9 +193,9 @@ func TestThePurgeOfFormat2IsBoundedInBytes(t *testing.T) {
 // The purger runs without the job, whose idle time would be costly to simulate.
 func TestBackupsAreStillComparedAfterAQuietLinkWasPurged(t *testing.T) {
 	tier.Long(t)
-	for i, kind := range []string{readsSource, readsTable} {
+	for _, kind := range []string{readsSource, readsTable} {
 		t.Run(kind, func(t *testing.T) {
-			withRelay(t, kind, 1+i, func(r *relay) {
+			withRelay(t, kind, func(r *relay) {
 				r.process("counted", 0, 1)
 				old := r.backup()
 				r.minute++
@@ -196,7 +207,7 @@ func TestBackupsAreStillComparedAfterAQuietLinkWasPurged(t *testing.T) {
 
 				var purger admin.Purger
 				topic := r.sender.Links[0]
-				link := admin.Link{Senders: 2, Group: "j.total", HasPacks: r.format == 2, Untimed: kind == readsTable}
+				link := admin.Link{Senders: 2, Group: "j.total", Untimed: kind == readsTable}
 				for _, keepsEvents := range []bool{true, true, false} {
 					require.NoError(r, purger.Purge(r.Ctx, r.Producer, topic, link, []int32{0, 1}))
 					kept := slices.Concat(r.Read(topic, 0), r.Read(topic, 1))

@@ -105,8 +105,8 @@ func sendCompressed(s *streamtest.Cluster, text string) {
 }
 
 // lengthJob sends each event through a link, and writes its length.
-func lengthJob(format int) *stream.Job {
-	j := stream.NewJob("j", stream.Config{Format: format})
+func lengthJob() *stream.Job {
+	j := stream.NewJob("j", stream.Config{})
 	byInitial := stream.By(stream.From(j, "visits", stream.Source[string]{}), func(text string) string { return text[:1] })
 	stream.Fold("length", byInitial, func(k *stream.Key[string, int, string], e stream.Event[string]) error {
 		k.Emit(strconv.Itoa(len(e.Value)))
@@ -117,15 +117,13 @@ func lengthJob(format int) *stream.Job {
 
 func TestAnEventThatFitsOnlyWhenCompressedPassesALink(t *testing.T) {
 	tier.Long(t)
-	for _, format := range []int{1, 2} {
-		streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-			s.Send("visits", 0, 0, "a")
-			sendCompressed(s, strings.Repeat("x", streamtest.LargeRecord))
-			s.Send("visits", 0, 0, "bc")
-			s.StartJob(lengthJob(format))
-			s.Expect("1", "1200000", "2")
-		})
-	}
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.Send("visits", 0, 0, "a")
+		sendCompressed(s, strings.Repeat("x", streamtest.LargeRecord))
+		s.Send("visits", 0, 0, "bc")
+		s.StartJob(lengthJob())
+		s.Expect("1", "1200000", "2")
+	})
 }
 
 // Snappy, the default, reduces the event to a half, and gzip to a third.
@@ -139,10 +137,10 @@ func TestAnEventThatTheJobCompressesTooLittleSaysSo(t *testing.T) {
 		}
 		sendCompressed(s, string(genome))
 
-		require.ErrorContains(s, s.StartJob(lengthJob(0)).Wait(), "after compression with kgo.ProducerBatchCompression")
-		require.ErrorContains(s, s.StartJob(lengthJob(0), persistence.Kafka(streamtest.Uncompressed)).Wait(), "counts before compression")
+		require.ErrorContains(s, s.StartJob(lengthJob()).Wait(), "after compression with kgo.ProducerBatchCompression")
+		require.ErrorContains(s, s.StartJob(lengthJob(), persistence.Kafka(streamtest.Uncompressed)).Wait(), "counts before compression")
 
-		s.StartJob(lengthJob(0), persistence.Kafka(kgo.ProducerBatchCompression(kgo.GzipCompression())))
+		s.StartJob(lengthJob(), persistence.Kafka(kgo.ProducerBatchCompression(kgo.GzipCompression())))
 		s.Expect("2600000")
 	})
 }

@@ -247,10 +247,10 @@ func TestABoundedRunStaysEndedWithoutItsOffsets(t *testing.T) {
 	})
 }
 
-// In release 0.4, a step is a plain flow, like the one here.
+// A plain flow leaves what a step without positions has stored.
 func TestAPositionIsNotTrustedAfterAnOwnerThatStoresNone(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		first := stream.NewJob("j", stream.Config{Format: 1}) // a plain flow refuses format 2
+		first := stream.NewJob("j", stream.Config{})
 		stream.From(first, "visits", stream.Source[string]{}).To("out", nil, nil)
 		s.StartJob(first).AwaitReady().Stop()
 		plain, err := flow.New(flow.Spec[[]byte]{Codec: flow.Bytes(), Fold: func(_ context.Context, k *flow.Key[[]byte], r *kgo.Record) error {
@@ -259,9 +259,18 @@ func TestAPositionIsNotTrustedAfterAnOwnerThatStoresNone(t *testing.T) {
 			return nil
 		}})
 		require.NoError(s, err)
-		module, err := persistence.New(s.MemberOptions(persistence.SnapshotTopic("j.source-visits.state"), persistence.TransactionalIDPrefix(sourceGroup),
-			persistence.Kafka(kgo.ConsumerGroup(sourceGroup), kgo.ConsumeTopics("visits")))...)
-		require.NoError(s, err)
+		newModule := func() *persistence.Module {
+			module, err := persistence.New(s.MemberOptions(persistence.SnapshotTopic("j.source-visits.state"), persistence.TransactionalIDPrefix(sourceGroup),
+				persistence.Kafka(kgo.ConsumerGroup(sourceGroup), kgo.ConsumeTopics("visits")))...)
+			require.NoError(s, err)
+			return module
+		}
+		refused := newModule()
+		require.ErrorContains(s, plain.Run(s.Ctx, refused), "the partition belongs to a step of a job")
+		require.NoError(s, refused.Close(s.Ctx))
+
+		s.LabelAsFormat1("source-visits")
+		module := newModule()
 		go plain.Run(s.Ctx, module)
 		s.Send("visits", 0, 0, "a")
 		s.Expect("a")
@@ -378,7 +387,7 @@ func TestEachVisitCountsOnceAfterRandomRewinds(t *testing.T) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 				random := rand.New(rand.NewPCG(seed, 0))
-				j := streamtest.VisitJob(stream.Config{Format: 1 + random.IntN(2)}, "sum")
+				j := streamtest.VisitJob(stream.Config{}, "sum")
 				sharing := faketest.Pick(random, nil, persistence.SharedTransactions(persistence.ShareAlways))
 
 				var want []string

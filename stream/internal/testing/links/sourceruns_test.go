@@ -90,15 +90,13 @@ func sendThroughSource(t *testing.T, config stream.Config, partitions int32, asB
 	return written
 }
 
-func TestRunsAndPacksChangeNothingThatASourceWrites(t *testing.T) {
+func TestRunsChangeNothingThatASourceWrites(t *testing.T) {
 	tier.Long(t)
 	for _, partitions := range []int32{1, 2} {
 		for _, deadLetters := range []bool{false, true} {
-			want := sendThroughSource(t, stream.Config{Format: 1, DeadLetters: deadLetters}, partitions, false)
-			for _, jobFormat := range []int{1, 2} {
-				config := stream.Config{Format: jobFormat, DeadLetters: deadLetters}
-				require.Equal(t, want, sendThroughSource(t, config, partitions, true), "%d partitions, %+v", partitions, config)
-			}
+			config := stream.Config{DeadLetters: deadLetters}
+			want := sendThroughSource(t, config, partitions, false)
+			require.Equal(t, want, sendThroughSource(t, config, partitions, true), "%d partitions, %+v", partitions, config)
 		}
 	}
 }

@@ -148,9 +148,6 @@ func (c *randomCluster) write(batches ...[]*kgo.Record) {
 // runRandomJob runs one bounded member on a backlog, or else two members on live traffic, of which one crashes.
 func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map[string][]string) {
 	config := streamtest.WithLocalStores(stream.Config{Bounded: !live, DeadLetters: seed%3 == 1}, localStores)
-	if (seed%3 == 0 && !live) || (seed%3 == 2 && live) { // so the order of ties is also compared between the formats
-		config.Format = 1
-	}
 	j := randomPlan{seed: seed, config: config, operations: 3, partitions: [2]int32{3, 2}, coPartitioned: seed%4 >= 2}.draw()
 	run := func(ctx context.Context, opts ...persistence.Option) error {
 		if live == (seed%4 == 0 || seed%4 == 3) { // every buffer is full with one record
@@ -205,7 +202,6 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 					}
 				}
 				plan.config = streamtest.WithLocalStores(plan.config, random.IntN(2) == 0)
-				plan.config.Format = formatOfRun(seed, plan.run)
 				if plan.run > 0 {
 					seen.noteTakeover(o, expires, plan.config.StepOptions != nil)
 				}
@@ -216,14 +212,6 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 			o.checkReplays(plan.repaired)
 		})
 	})
-}
-
-// formatOfRun keeps a fifth of the jobs in format 1, and switches another fifth after their first run.
-func formatOfRun(seed uint64, run int) int {
-	if seed%5 == 2 || (seed%5 == 1 && run == 0) {
-		return 1
-	}
-	return 2
 }
 
 // randomOperator runs the versions of a random job.

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -126,12 +127,22 @@ func (s *Cluster) ChangeTable(partition int32, changes string) {
 	s.ProduceAll(RowRecords("visits", partition, changes)...)
 }
 
-// SendBulk writes enough events for a purge in format 1.
+// ReadUnpacked returns the records of a partition, with the events of each pack in its place.
+func (s *Cluster) ReadUnpacked(topic string, partition int32) (all []*kgo.Record) {
+	for _, r := range s.Read(topic, partition) {
+		events, err := pack.Unpack(r)
+		require.NoError(s, err)
+		all = append(all, events...)
+	}
+	return all
+}
+
+// SendBulk writes enough events for a purge, which keeps 4 MiB.
 func (s *Cluster) SendBulk() {
 	if testing.Short() {
 		s.Skip("a purge needs many records")
 	}
-	s.Send("visits", 0, 0, slices.Repeat([]string{"bulk"}, ReadBack+500)...)
+	s.Send("visits", 0, 0, slices.Repeat([]string{bulkKey}, 1500)...)
 }
 
 // NumberRecord returns a record in the partition that a partitioner chooses.

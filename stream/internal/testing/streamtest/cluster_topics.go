@@ -1,6 +1,7 @@
 package streamtest
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -10,6 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file inspects and changes a Cluster's topics.
@@ -100,6 +103,44 @@ func (s *Cluster) ForgetPartitionCounts(job string) {
 	s.DeleteRecordsBefore(s.Ends(topic))
 	for _, r := range records {
 		s.ProduceAll(s.AsRelease10(r, 0))
+	}
+}
+
+// LabelAsFormat1 removes the marks of job format 2 from the definition of the stopped job "j", and from the commits and the positions
+// in partition 0 of its steps.
+func (s *Cluster) LabelAsFormat1(steps ...string) {
+	revisions := s.Read("j.definition", 0)
+	s.DeleteRecordsBefore(s.Ends("j.definition"))
+	for _, r := range revisions {
+		s.ProduceAll(&kgo.Record{Topic: r.Topic, Key: r.Key, Value: bytes.Replace(r.Value, []byte(`"Format":2`), []byte(`"Format":1`), 1)})
+	}
+
+	for _, step := range steps {
+		group := "j." + step
+		records := s.Read(group+".state", 0)
+		last := records[len(records)-1]
+		position, _ := format.ParseMetadata(format.PositionOf(last))
+		position.JobFormat2 = false
+		written, _ := format.PositionTime(last)
+		headers := format.PositionHeaders(position, written)
+		for _, h := range last.Headers {
+			if format.LastHeader(headers, h.Key) == nil {
+				headers = append(headers, h)
+			}
+		}
+		s.ProduceAll(&kgo.Record{Topic: last.Topic, Key: last.Key, Value: last.Value, Headers: headers})
+
+		fetched, err := s.Kadm.FetchOffsets(s.Ctx, group)
+		require.NoError(s, err)
+		commits := fetched.Offsets()
+		commits.Each(func(o kadm.Offset) {
+			commit, _ := format.ParseMetadata(o.Metadata)
+			commit.JobFormat2 = false
+			commit.End = s.End(last.Topic, 0)
+			o.Metadata = commit.String()
+			commits[o.Topic][o.Partition] = o
+		})
+		require.NoError(s, s.Kadm.CommitAllOffsets(s.Ctx, group, commits))
 	}
 }
 

@@ -2,9 +2,11 @@ package streamtest
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -35,7 +37,7 @@ func VisitJob(config stream.Config, steps ...string) *stream.Job {
 					return fmt.Errorf("a bad key")
 				}
 				k.State++
-				if k.Key != "bulk" {
+				if k.Key != bulkKey {
 					k.Emit(fmt.Sprint("sum ", k.Key, " ", k.State))
 				}
 				return nil
@@ -55,8 +57,8 @@ const (
 	SumLink  = "j.sum.in.source-visits"
 )
 
-// ReadBack is the number of offsets that a purge leaves in a link of format 1.
-const ReadBack = 1 << 14
+// bulkKey is the key of the events of SendBulk. Each of them is too large for a pack.
+var bulkKey = strings.Repeat("b", pack.MaxEventBytes/2)
 
 func ClickLookupJob(config stream.Config) *stream.Job {
 	j := stream.NewJob("j", config)

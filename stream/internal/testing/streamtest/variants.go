@@ -17,18 +17,13 @@ import (
 
 // This file has the settings with which a test can run, and functions that run it with each.
 
-// InEachJobFormat runs a subtest for each value of Config.Format that selects one.
-func InEachJobFormat(t *testing.T, partitions int32, test func(*Cluster, stream.Config)) {
-	for format := 1; format <= 2; format++ {
-		t.Run(fmt.Sprint("format ", format), func(t *testing.T) {
-			Run(t, partitions, func(s *Cluster) { test(s, stream.Config{Format: format}) })
+// InMemoryAndWithStores runs a subtest without local stores and a subtest with them, each with one partition.
+func InMemoryAndWithStores(t *testing.T, test func(*Cluster, stream.Config)) {
+	for name, hasStores := range map[string]bool{"in memory": false, "with stores": true} {
+		t.Run(name, func(t *testing.T) {
+			Run(t, 1, func(s *Cluster) { test(s, WithLocalStores(stream.Config{}, hasStores)) })
 		})
 	}
-}
-
-// InMemoryAndWithStores is InEachJobFormat with one partition, and with local stores in format 2.
-func InMemoryAndWithStores(t *testing.T, test func(*Cluster, stream.Config)) {
-	InEachJobFormat(t, 1, func(s *Cluster, config stream.Config) { test(s, WithLocalStores(config, config.Format == 2)) })
 }
 
 func WithLocalStores(config stream.Config, enabled bool) stream.Config {

@@ -38,13 +38,13 @@ func waitingForTable(m *streamtest.Member) (waiting persistence.PartitionHealth)
 
 func TestBarrierLoadsAWholeTableWhateverItsTimestamps(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
 		for key, at := range map[string]time.Time{"a": time.UnixMilli(-1), "b": time.UnixMilli(5), "c": time.Now().AddDate(100, 0, 0)} {
 			row := streamtest.ClickRow(0, key, "1")
 			row.Timestamp = at
 			s.ProduceAll(row)
 		}
-		s.StartJob(streamtest.ClickLookupJob(config), persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))).AwaitReady()
+		s.StartJob(streamtest.ClickLookupJob(stream.Config{}), persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))).AwaitReady()
 		s.Send("visits", 0, 0, "a", "b", "c")
 		s.Expect("a=1", "b=1", "c=1")
 
@@ -65,8 +65,8 @@ func TestBarrierLoadsAWholeTableWhateverItsTimestamps(t *testing.T) {
 
 func TestBarrierWaitsForARowBehindAnOpenTransaction(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-		m := s.StartJob(streamtest.ClickLookupJob(config), persistence.ProgressTimeout(10*time.Second)).AwaitReady()
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		m := s.StartJob(streamtest.ClickLookupJob(stream.Config{}), persistence.ProgressTimeout(10*time.Second)).AwaitReady()
 		open := s.Foreign("open")
 		require.NoError(s, open.BeginTransaction())
 		require.NoError(s, open.ProduceSync(s.Ctx, streamtest.ClickRow(0, "a", "aborted")).FirstErr())
@@ -166,8 +166,8 @@ func TestBarrierIsPromptAndCostsLittleWhileIdle(t *testing.T) {
 
 func TestALookupWritesABusyRowRarelyAndStillSeesItsLastChange(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 1, func(s *streamtest.Cluster, config stream.Config) {
-		s.StartJob(streamtest.ClickLookupJob(config)).AwaitReady()
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
+		s.StartJob(streamtest.ClickLookupJob(stream.Config{})).AwaitReady()
 		for i := range 100 {
 			s.ProduceAll(streamtest.ClickRow(0, "a", fmt.Sprint(i)))
 			time.Sleep(20 * time.Millisecond) // each change could have its own transaction
@@ -180,12 +180,12 @@ func TestALookupWritesABusyRowRarelyAndStillSeesItsLastChange(t *testing.T) {
 
 func TestBarrierDoesNotTakeALongLoadForAProblem(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 1, func(s *streamtest.Cluster, config stream.Config) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		slow := flow.NewCodec("slow", 1, func(v string) ([]byte, error) { return []byte(v), nil }, func(data []byte) (string, error) {
 			time.Sleep(5 * time.Second) // makes the load long
 			return strings.Trim(string(data), `"`), nil
 		})
-		j := stream.NewJob("j", config)
+		j := stream.NewJob("j", stream.Config{})
 		table := stream.FromTable(j, "clicks", stream.TableTopic[string, string]{Codec: slow}).WithCodec(flow.JSON[string](1))
 		found := stream.By(streamtest.LookUpVisits(j, table), func(result string) string { return result })
 		stream.Count("minutes", found, window.Tumbling(time.Minute, 0)).To("out", nil, nil)
@@ -204,7 +204,7 @@ func TestBarrierDoesNotTakeALongLoadForAProblem(t *testing.T) {
 
 func TestBarrierCoversThePagesOfAJoinThroughATakeover(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 1, func(s *streamtest.Cluster, config stream.Config) {
+	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		const orders = 60
 		padding := strings.Repeat(" ", 450<<10) // so that a page has few rows
 		s.CreateTopic("orders", 1, nil)
@@ -215,7 +215,7 @@ func TestBarrierCoversThePagesOfAJoinThroughATakeover(t *testing.T) {
 		s.Send("orders", 0, 0, keys...)
 
 		var joined atomic.Int64
-		j := stream.NewJob("j", config)
+		j := stream.NewJob("j", stream.Config{})
 		streamtest.LookUpVisits(j, stream.JoinTables("join", stream.FromTable(j, "orders", stream.TableTopic[string, string]{}),
 			stream.FromTable(j, "clicks", stream.TableTopic[string, []byte]{Codec: flow.Bytes()}),
 			func(string, string) (string, bool) { return "hot", true },
@@ -256,8 +256,8 @@ func TestBarrierCoversThePagesOfAJoinThroughATakeover(t *testing.T) {
 }
 
 func TestBarrierEndsWithABoundedTableThatHasGrown(t *testing.T) {
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-		config.Bounded = true
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		config := stream.Config{Bounded: true}
 		j := stream.NewJob("j", config)
 		resume := make(chan struct{})
 		visits := stream.By(stream.From(j, "visits", stream.Source[string]{}), func(key string) string {
@@ -281,8 +281,8 @@ func TestBarrierEndsWithABoundedTableThatHasGrown(t *testing.T) {
 
 func TestBarrierAllowsChainedLookupsOfOneSourceInTwoMembers(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-		j := stream.NewJob("j", config)
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		j := stream.NewJob("j", stream.Config{})
 		never := func(string) bool { return false }
 		self := func(key string) string { return key }
 		visits := stream.From(j, "visits", stream.Source[string]{})

@@ -66,7 +66,7 @@ func TestMissingRowsReturnOnceAMemberCanDecodeThem(t *testing.T) {
 		use    string
 		config stream.Config
 	}{
-		{"copy", stream.Config{Format: 1}},
+		{"copy", stream.Config{}},
 		{"regroup", stream.Config{}},
 		{"right side", stream.Config{}},
 		{"left side", stream.Config{}},

@@ -224,9 +224,9 @@ func TestAnEventCountsOnceInItsOpenHoppingWindows(t *testing.T) {
 
 func TestUpdatingWindowsExpireBesideAnEmptyPartition(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
 		newJob := func() *stream.Job {
-			j := stream.NewJob("j", config)
+			j := stream.NewJob("j", stream.Config{})
 			visits := streamtest.ThroughLink(stream.From(j, "visits", streamtest.NoSettings))
 			stream.UpdatingCount("n", visits, streamtest.ByMinute).To("out", nil)
 			stream.Count("final", visits, streamtest.ByMinute).To("clicks", nil, nil)
@@ -307,8 +307,8 @@ func TestAnEventFromTheFutureDropsNoUpdatingWindow(t *testing.T) {
 // The lookup announces only the time of the slower partition, so the count cannot see that the other one is in the future.
 func TestAnEventFromTheFutureDropsNoUpdatingWindowBehindALookup(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-		j := stream.NewJob("j", config)
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		j := stream.NewJob("j", stream.Config{})
 		found := stream.Lookup("lookup", streamtest.VisitsByValue(j), streamtest.ClickTable(j))
 		stream.UpdatingCount("n", stream.ByRecordKey(found), streamtest.ByMinute).To("out", nil)
 		s.Epoch = s.Epoch.AddDate(0, 0, -5)
@@ -328,8 +328,8 @@ func TestAnEventFromTheFutureDropsNoUpdatingWindowBehindALookup(t *testing.T) {
 
 func TestABoundedRollUpCombinesUpdatesAndKeepsNoWindow(t *testing.T) {
 	tier.Long(t)
-	streamtest.InEachJobFormat(t, 2, func(s *streamtest.Cluster, config stream.Config) {
-		j := stream.NewJob("j", streamtest.WithLocalStores(stream.Config{Format: config.Format, Bounded: true}, config.Format == 1))
+	streamtest.Run(t, 2, func(s *streamtest.Cluster) {
+		j := stream.NewJob("j", streamtest.WithLocalStores(stream.Config{Bounded: true}, true))
 		hours := stream.UpdatingCount("hours", streamtest.ThroughLink(stream.From(j, "visits", streamtest.NoSettings)), window.Tumbling(time.Hour, 0))
 		hours.To("clicks", nil)
 		rollUpIntoDays(hours)
