@@ -73,8 +73,8 @@ postgres:
 
 # Static checks.
 
-.PHONY: lint gofmt style vet
-lint: gofmt style vet
+.PHONY: lint gofmt style vet gofix
+lint: gofmt style vet gofix
 	@for module in $(MODULES); do \
 		echo "lint $$module"; (cd $$module && $(GO) tool -modfile="$(CURDIR)/tools/go.mod" staticcheck ./...) || exit 1; \
 	done
@@ -84,6 +84,10 @@ style:
 	@$(GO) run ./internal/testing/stylecheck
 vet:
 	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
+gofix:
+	@for module in $(MODULES); do \
+		(cd $$module && $(GO) fix -diff ./...) || { echo "to apply these changes, run: go -C $$module fix ./..."; exit 1; }; \
+	done
 
 # The race detector. Each target that ends in -build fills the build cache for the target before it.
 
