@@ -162,8 +162,7 @@ func (k *Key[S]) SetTimer(name string, at time.Time) { call.Unseal(&k.sealedKey)
 // # Changing a running service
 //
 // Existing timers are kept when you add the collection. If you remove it again, a key keeps its timer records
-// until it has no timers left. Timer records prevent a rollback of the library, so upgrade all members first;
-// see docs/operate/upgrades.md.
+// until it has no timers left.
 func TimerRecords() Collection { return timerRecords }
 
 // timerRecords only marks a spec, and never has entries.

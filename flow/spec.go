@@ -96,8 +96,7 @@ type Spec[S any] struct {
 	// held back by the same duration. The constructors in package window set LinkDelay for you.
 	LinkDelay time.Duration
 
-	// Collections lists the maps that each key has beside its state; see [Map]. Setting it switches the
-	// snapshot topic to a format that earlier releases of the library refuse; see docs/operate/upgrades.md.
+	// Collections lists the maps that each key has beside its state; see [Map]. Setting it adds a new kind of record to the snapshot topic.
 	// docs/flows/changes.md explains how to prepare your own consumers of the topic.
 	//
 	// If you remove a map from the list, its entries stay stored until their key is deleted. To free them
@@ -285,8 +284,7 @@ type Spec[S any] struct {
 	// If a downstream flow is not bounded, it closes its windows when the link ends, passes the end on, logs
 	// a warning and keeps running. Any later event from that input fails with [ErrTimestamp].
 	//
-	// See docs/flows/chains.md for the procedure, docs/operate/upgrades.md for rollbacks, and
-	// [TestDriver.EndInput] for unit tests.
+	// See docs/flows/chains.md for the procedure, and [TestDriver.EndInput] for unit tests.
 	Bounded bool
 
 	// LinkInputs lists the inputs that upstream services write as links or rekeyed topics. A bounded run

@@ -202,10 +202,10 @@ func TestEachPageIsInItsIndex(t *testing.T) {
 }
 
 // Comments, messages and scripts name pages by their path from the repository's root. They name a section
-// by its anchor after the path, or by its title in quotes before it.
+// by its anchor after the path, or by its title in quotes before it. A path after a colon, as in git show COMMIT:PATH, is in the history.
 func TestPagesAndSectionsThatSourcesNameExist(t *testing.T) {
 	t.Chdir(root)
-	reference := regexp.MustCompile(`(?:"([^"\n]+)" in )?\b(docs/[\w/-]+\.md)\b(?:#([\w-]+))?`)
+	reference := regexp.MustCompile(`(?:"([^"\n]+)" in |^|[^:])\b(docs/[\w/-]+\.md)\b(?:#([\w-]+))?`)
 	files := repositoryFiles(t, ".go", ".md", ".tmpl", ".sh", ".yaml", ".yml", ".json", ".txt", ".java", ".mk")
 	for _, file := range append(files, "Makefile", ".ci/run", ".ci/full", ".ci/nightly") {
 		for _, match := range reference.FindAllStringSubmatch(readText(t, file), -1) {
@@ -226,18 +226,18 @@ func TestPagesAndSectionsThatSourcesNameExist(t *testing.T) {
 	}
 }
 
-// Pages describe the current product. Only the release notes and the page on formats name a release's commit.
+// Pages describe the current product. Only the changelog and the page on formats name a release's commit.
 func TestReleaseHashesStayOnTheirPages(t *testing.T) {
 	t.Chdir(root)
-	releases := findAll(t, `(?m)^\| [\d.]+ \| ([0-9a-f]{7,}) \|`, readText(t, "docs/reference/releases.md"))
+	releases := findAll(t, `(?m)^\| [\d.]+ \| ([0-9a-f]{7,}) \|`, readText(t, "CHANGELOG.md"))
 	for _, page := range repositoryFiles(t, ".md") {
-		if page == "docs/reference/releases.md" || page == "docs/internals/format.md" {
+		if page == "CHANGELOG.md" || page == "docs/internals/format.md" {
 			continue
 		}
 		text := readText(t, page)
 		for _, release := range releases {
 			if hash := release[1]; strings.Contains(text, hash) {
-				t.Errorf("%s names release %s; move that text to docs/reference/releases.md", page, hash)
+				t.Errorf("%s names release %s; move that text to CHANGELOG.md", page, hash)
 			}
 		}
 	}
