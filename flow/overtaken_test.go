@@ -163,7 +163,7 @@ func TestAReplayRepeatsALookupOnlyIfNothingOfItHasCommitted(t *testing.T) {
 					return nil
 				}
 
-				price, err := h.flow.LastCommitted(ctx, "price")
+				price, err := h.flow.Get(ctx, "price")
 				switch {
 				case err != nil:
 					return err

@@ -46,9 +46,9 @@ func publicAnswers[S any](answers iter.Seq2[engine.Answer, error]) iter.Seq2[Ans
 // It returns [ErrElsewhere] if another member serves the key's partition, or if this member has not finished
 // recovering the partition.
 //
-// Get may wait for a commit, at most until ctx is done; use [Flow.LastCommitted] to avoid the wait. Get is
-// safe for concurrent use, and folds continue while it waits. Do not call it from the flow's own folds,
-// timers or ticks, because it may wait for them to return.
+// Get may wait for a commit, at most until ctx is done. It is safe for concurrent use, and folds continue while
+// it waits. Do not call it from the flow's own folds, timers or ticks, because it may wait for them to return.
+// To read states without waiting, use a [View] of the snapshot topic.
 //
 // # Freshness
 //
@@ -79,23 +79,6 @@ func publicAnswers[S any](answers iter.Seq2[engine.Answer, error]) iter.Seq2[Ans
 // fails, Get returns ErrElsewhere together with the cause.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 	a, err := f.engine.Get(ctx, key)
-	return publicAnswer[S](a), err
-}
-
-// LastCommitted returns a key's state as of its last commit. Unlike [Flow.Get], it does not wait for
-// uncommitted changes or a running fold, and does not trigger a write. It verifies absent keys and returns
-// errors in the same way as Get, and is safe for concurrent use.
-//
-// The state can be stale for as long as Spec.Persist delays writes, and can briefly lag behind outputs that
-// consumers already see. While this member keeps the partition, a later call never returns an older state of
-// the key.
-//
-// With a [persistence.LocalStore], LastCommitted reads from the store. Without a store, the flow retains the
-// committed state of each key that has uncommitted changes, which costs one copy or encoding per written
-// snapshot. The flow starts retaining states at the first call of LastCommitted. For a key that already had
-// uncommitted changes at that point, LastCommitted behaves like Get until the key commits.
-func (f *Flow[S]) LastCommitted(ctx context.Context, key string) (Answer[S], error) {
-	a, err := f.engine.LastCommitted(ctx, key)
 	return publicAnswer[S](a), err
 }
 

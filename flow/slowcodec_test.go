@@ -77,42 +77,35 @@ func TestAHungCodecIsReportedAndItsSnapshotHasNoLaterEvent(t *testing.T) {
 }
 
 func TestACodecThatHangsInAQueryBlocksOnlyItsKey(t *testing.T) {
-	for name, query := range map[string]func(*flow.Flow[countsByKey], context.Context, string) (flow.Answer[countsByKey], error){
-		"Get":           (*flow.Flow[countsByKey]).Get,
-		"LastCommitted": (*flow.Flow[countsByKey]).LastCommitted,
-	} {
-		t.Run(name, func(t *testing.T) {
-			bubble(t, func(c *persistencetest.Cluster) {
-				hold, release := context.WithCancel(context.Background())
-				defer release()
-				var hangsNext atomic.Bool
-				f, err := flow.New(countingInPlace(func(countsByKey) {
-					if hangsNext.Swap(false) {
-						<-hold.Done()
-					}
-				}))
-				require.NoError(t, err)
-				m := c.Start(runOnModule(f.Run))
-				c.Produce(events("a=")...)
-				c.Settle(m)
+	bubble(t, func(c *persistencetest.Cluster) {
+		hold, release := context.WithCancel(context.Background())
+		defer release()
+		var hangsNext atomic.Bool
+		f, err := flow.New(countingInPlace(func(countsByKey) {
+			if hangsNext.Swap(false) {
+				<-hold.Done()
+			}
+		}))
+		require.NoError(t, err)
+		m := c.Start(runOnModule(f.Run))
+		c.Produce(events("a=")...)
+		c.Settle(m)
 
-				hangsNext.Store(true)
-				answered := make(chan countsByKey, 1)
-				go func() {
-					answer, _ := query(f, context.Background(), "a")
-					answered <- answer.State
-				}()
-				c.Eventually("the query is in the codec", func() bool { return !hangsNext.Load() })
-				c.Produce(events("a=", "b=")...)
-				c.Eventually("the other key is committed", func() bool { return c.State()["b"] != "" })
+		hangsNext.Store(true)
+		answered := make(chan countsByKey, 1)
+		go func() {
+			answer, _ := f.Get(context.Background(), "a")
+			answered <- answer.State
+		}()
+		c.Eventually("the query is in the codec", func() bool { return !hangsNext.Load() })
+		c.Produce(events("a=", "b=")...)
+		c.Eventually("the other key is committed", func() bool { return c.State()["b"] != "" })
 
-				release()
-				require.Equal(t, countsByKey{"a": 1}, <-answered)
-				c.Settle(m)
-				require.Equal(t, `{"a":2}`, c.State()["a"])
-			})
-		})
-	}
+		release()
+		require.Equal(t, countsByKey{"a": 1}, <-answered)
+		c.Settle(m)
+		require.Equal(t, `{"a":2}`, c.State()["a"])
+	})
 }
 
 func TestACallThatWaitsForAHungCodecLeavesItsWorkerToOtherPartitions(t *testing.T) {

@@ -45,8 +45,7 @@ func (s ServedTable[K, V]) On(m *Member) TableReader[K, V] {
 // To let any member answer HTTP queries for any key, use the TableReader as the Table of a handler from package
 // flow/answers. In URLs and pages of results, keys then have the default form that [TableTopic.KeyCodec]
 // describes, such as 42 or {"Shop":"a","Day":3}. A row whose key is the empty string appears in pages, but has
-// no URL of its own. Pages can select keys by prefix only if the keys are strings. For a [Top] and for windows, the
-// handler waits for a key's uncommitted changes even if LastCommitted is set.
+// no URL of its own. Pages can select keys by prefix only if the keys are strings.
 type TableReader[K comparable, V any] struct {
 	served.Typed[V]
 	reader tableops.TableReader

@@ -77,10 +77,6 @@ type Handler[S any] struct {
 	Client *http.Client
 	// Patience is the timeout for each request, including forwarding. The default is 5 seconds.
 	Patience time.Duration
-	// LastCommitted makes this member answer with [flow.Flow.LastCommitted], which does not wait for a key's
-	// pending changes to commit. Requests for pages and entries still wait, as does the search for a key that
-	// is not in its expected partition. It has no effect on a loop.
-	LastCommitted bool
 	// Table is the job's table to query; see stream.Table.Serve. Set it instead of Flow and Module. The
 	// handler serves each row as a state, and responds with status 400 if the requested key is not of the
 	// table's key type. [Entries] does not support tables.
@@ -100,7 +96,6 @@ type handler struct {
 	client         *http.Client        // for those requests; nil for http.DefaultClient
 	timeout        time.Duration       // for the whole request, including forwarding
 	table          *served.Table       // converts keys between their text and their stored form; nil for a flow
-	lastCommitted  bool                // a query for a key does not wait for its pending change
 	loop           decoder             // nil except for a loop, of which the field flow only encodes the states
 	hasEncode      bool                // Handler.Encode is set
 }
@@ -115,7 +110,7 @@ func (h *Handler[S]) source() flow.Source { return h.Flow }
 
 func (h *Handler[S]) untyped() *handler {
 	untyped := &handler{flow: typedQueries[S]{h}, module: h.Module, forwardHeaders: h.Forward, client: h.Client,
-		timeout: cmp.Or(h.Patience, 5*time.Second), lastCommitted: h.LastCommitted, hasEncode: h.Encode != nil}
+		timeout: cmp.Or(h.Patience, 5*time.Second), hasEncode: h.Encode != nil}
 	if h.Table != nil {
 		untyped.useTable(served.Open[S](h.Table))
 	} else if h.Flow == nil {
@@ -156,7 +151,7 @@ func (h *handler) stateBody(_ context.Context, a answer) (body []byte, contentTy
 }
 
 func (h *handler) useTable(table *served.Table) {
-	h.flow = tableQueries{table: table, lastCommitted: h.lastCommitted, encoder: h.flow}
+	h.flow = tableQueries{table: table, encoder: h.flow}
 	h.module = table.Module
 	h.table = table
 }

@@ -545,25 +545,3 @@ func TestA404FromAMemberWithoutTheHandlerIsNotAnAbsentKey(t *testing.T) {
 		require.Positive(t, codes[http.StatusBadGateway], codes)
 	})
 }
-
-func TestLastCommittedIsServedWithoutAWrite(t *testing.T) {
-	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
-		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.Every(time.Hour),
-			Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error { k.State++; return nil }})
-		require.NoError(t, err)
-		h := &answers.Handler[int]{Flow: f}
-		serve(c, h)
-		for _, step := range []struct {
-			lastCommitted bool
-			want          string
-		}{{true, "1"}, {true, "1"}, {false, "3"}} { // the first read waits, because the key is already changed
-			c.Produce(&kgo.Record{Key: []byte("k"), Value: []byte("v")})
-			time.Sleep(10 * time.Second)
-			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/", nil)
-			r.SetPathValue("key", "k")
-			h.LastCommitted = step.lastCommitted
-			h.ServeHTTP(w, r)
-			require.JSONEq(t, step.want, w.Body.String())
-		}
-	})
-}

@@ -12,15 +12,11 @@ type Table[S any] interface{ served.Of[S] }
 
 // tableQueries implements flowQueries for a table. Members exchange its keys in their stored form, which also orders the pages.
 type tableQueries struct {
-	table         *served.Table
-	lastCommitted bool
+	table *served.Table
 	encoder
 }
 
 func (q tableQueries) get(ctx context.Context, key string) (answer, error) {
-	if q.lastCommitted {
-		return q.table.LastCommitted(ctx, key)
-	}
 	return q.table.Get(ctx, key)
 }
 

@@ -17,7 +17,6 @@ type answer = served.Row
 
 // flowQueries has the methods of a Handler's flow, and its Encode function.
 type flowQueries interface {
-	// get calls Get or LastCommitted.
 	get(ctx context.Context, key string) (answer, error)
 	find(ctx context.Context, key string) (a answer, searched []int32, err error)
 	// statesAfter may end after the last key with the prefix. It does not skip the keys before the first.
@@ -41,11 +40,7 @@ func eraseAnswer[S any](a flow.Answer[S]) answer {
 }
 
 func (q typedQueries[S]) get(ctx context.Context, key string) (answer, error) {
-	get := q.h.Flow.Get
-	if q.h.LastCommitted {
-		get = q.h.Flow.LastCommitted
-	}
-	a, err := get(ctx, key)
+	a, err := q.h.Flow.Get(ctx, key)
 	return eraseAnswer(a), err
 }
 

@@ -137,7 +137,7 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 		// Results must fit both the member's memory budget and one transaction.
 		Charge:  func(bytes int) int { return min(results.Set(bytes), d.txnSize.limit.Bytes()) },
 		MaxKeys: d.txnSize.maxKeys,
-		Recycle: dispatch.RecycleTasks, OnFlush: d.wake, KeepsCommitted: f.keepCommitted.Load,
+		Recycle: dispatch.RecycleTasks, OnFlush: d.wake,
 	})
 	d.runner = runner.New(runner.Config{
 		Scheduler: d.scheduler, Clock: &f.clock, Slots: d.slots, Waits: &d.waits, Revoked: p.Revoked(), Meter: p.Meter(),

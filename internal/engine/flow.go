@@ -35,8 +35,7 @@ type Flow struct {
 	codecLoss   error                // names the part of the state that the codec drops; nil if there is none
 	notPortable error                // names a type whose JSON depends on the version of Go; nil if there is none
 
-	keepCommitted atomic.Bool // LastCommitted has been called, so the schedulers keep the committed state of changed keys
-	hadTimer      atomic.Bool // a key has had a timer; set only with call.NeedSettings
+	hadTimer atomic.Bool // a key has had a timer; set only with call.NeedSettings
 
 	clock     call.MachineClock // the source of time, which tests can replace
 	transient failure.Transient // whether a transient error was seen, after which new ownerships make their calls undoable

@@ -31,15 +31,6 @@ func (f *Flow) Get(ctx context.Context, key string) (Answer, error) {
 	return f.get(ctx, key, func(d *driver) (Answer, error) { return d.get(ctx, key) })
 }
 
-// LastCommitted is Get without waiting for a commit, where that is possible.
-func (f *Flow) LastCommitted(ctx context.Context, key string) (Answer, error) {
-	// From the first call on, the partitions keep the committed state of each key that they change.
-	if !f.keepCommitted.Load() {
-		f.keepCommitted.Store(true)
-	}
-	return f.get(ctx, key, func(d *driver) (Answer, error) { return d.lastCommitted(ctx, key) })
-}
-
 // ReadEntries returns the committed entries of a key that q selects. It blocks and fails as Get does.
 func (f *Flow) ReadEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
 	read := func(d *driver) (Answer, error) {

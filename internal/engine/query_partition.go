@@ -97,22 +97,6 @@ func (d *driver) answerOf(key string, result scheduler.QueryResult) (a Answer, e
 	return a, err
 }
 
-// lastCommitted is get without waiting for a commit, where that is possible.
-func (d *driver) lastCommitted(ctx context.Context, key string) (Answer, error) {
-	var result scheduler.QueryResult
-	known := false
-	d.runner.Do(func() { result, known = d.scheduler.Queries.LastCommitted(key) })
-	if !known { // the scheduler has not kept the committed state
-		return d.get(ctx, key)
-	}
-
-	result = d.completeQuery(key, result)
-	if result.NeedsEncoding() && result.Err != nil { // the codec has failed, but the key's next commit may have a state
-		return d.get(ctx, key)
-	}
-	return d.answerOf(key, result)
-}
-
 // lacksState reports whether a key is known to have no committed state, without waiting for a commit. If not, only a query can tell.
 func (d *driver) lacksState(key string) bool {
 	d.runner.Lock()

@@ -42,7 +42,7 @@ func newFixture(t *testing.T, spec call.Spec) fixture {
 		RollbackEnabled: spec.Poison.NeedsRollback() || spec.TimerPoison.NeedsRollback(),
 	}
 	require.NoError(t, env.Complete(nil))
-	return fixture{New(Config{Env: env, Store: store, Recycle: func([]call.Task) {}, OnFlush: func() {}, KeepsCommitted: func() bool { return false }}), t}
+	return fixture{New(Config{Env: env, Store: store, Recycle: func([]call.Task) {}, OnFlush: func() {}}), t}
 }
 
 func folding(t *testing.T, fold func(*call.Key, *kgo.Record) error) fixture {

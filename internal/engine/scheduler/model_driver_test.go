@@ -25,10 +25,9 @@ type simDriver struct {
 	scheduler *scheduler.Scheduler
 	feed      *simFeed
 
-	polled         int // the offset of the next record
-	review         *agendaItem
-	queries        []*scheduler.Query // the unanswered ones
-	keepsCommitted bool
+	polled  int // the offset of the next record
+	review  *agendaItem
+	queries []*scheduler.Query // the unanswered ones
 
 	hasRolledBack     bool
 	replayedPastTimer bool // see brokers.reportLostOrder
@@ -55,7 +54,7 @@ func newSimDriver(w *world) *simDriver {
 		Waits: new(stall.Waits), End: new(call.EndOfTime), RollbackEnabled: w.failures, IsEnding: func() bool { return d.releasing },
 	}
 	mustSucceed(env.Complete(nil))
-	config := scheduler.Config{Env: env, Store: d.store, Recycle: func([]call.Task) {}, OnFlush: d.wake, KeepsCommitted: func() bool { return d.keepsCommitted }}
+	config := scheduler.Config{Env: env, Store: d.store, Recycle: func([]call.Task) {}, OnFlush: d.wake}
 	if w.oneIn(3) { // other partitions change the share of the memory budget at any time
 		config.Charge = func(int) int { return oneOf(w, 1, 600, 2000, 10_000) }
 	}
@@ -219,14 +218,6 @@ func (d *simDriver) query() {
 		}
 		want := d.brokers.key(q.Key).state
 		d.after(d.upTo(20*time.Millisecond), func() { d.checkAnswer(q.Key, r, want) }) // the key may have changed by then
-	}
-	mayKeepCommitted := d.rows == "" || d.oneIn(5) // that ends write-through for the ownership
-	if mayKeepCommitted && d.oneIn(2) {
-		d.keepsCommitted = true
-		if r, ok := d.scheduler.Queries.LastCommitted(q.Key); ok {
-			q.Reply(r)
-			return
-		}
 	}
 	d.queries = append(d.queries, q)
 	d.scheduler.Queries.Submit(q)

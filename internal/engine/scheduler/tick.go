@@ -125,7 +125,6 @@ func (p TickPause) BeginVisit(key string, e *keystate.Entry, now int64) *Schedul
 	if isNew {
 		e = &keystate.Entry{SourceOffset: -1} // not put in the store yet, because the visit may have no effect
 	}
-	sched.Queries.beforeCall(key, e)
 
 	s := new(ScheduledCall)
 	s.init(sched, key, e, sched.buffer.get(e), sched.tick.at)
@@ -149,9 +148,6 @@ func (p TickPause) Visit(s *ScheduledCall, visitor func(*call.Key) error) (chang
 // A visitor may itself visit all keys, including its own. So what BeginVisit has noted about the key can be out of date.
 func (p TickPause) EndVisit(s *ScheduledCall, changed bool) error {
 	sched := p.sched
-
-	// BeginVisit has kept the committed state for queries. This comes last, because it keeps that only for a pending change.
-	defer sched.Queries.afterCall(s.Key, s.Entry)
 	if !changed {
 		return nil // a visit that has only read or has failed must not cause a snapshot
 	}

@@ -208,20 +208,6 @@ func TestAQueryIsAnsweredAlthoughEachTransactionHasItsKey(t *testing.T) {
 	require.Equal(t, `{"n":2}`, answer)
 }
 
-func TestLastCommittedDoesNotShowTheTail(t *testing.T) {
-	c := newRowStep(t)
-	c.fold("k")
-	c.KeepsCommitted = func() bool { return true }
-	_, known := c.Queries.LastCommitted("k")
-	require.False(t, known)
-
-	c.commit(c.collectDue())
-	c.fold("k")
-	result, known := c.Queries.LastCommitted("k")
-	require.True(t, known)
-	require.Equal(t, `{"n":1}`, string(result.Encoded.Data))
-}
-
 func TestNoCallIsWrittenThroughAheadOfItsKeysDeferredWrite(t *testing.T) {
 	c := newRowStep(t, func(spec *call.Spec) {
 		spec.Fold = func(_ context.Context, k *call.Key, e *kgo.Record) error {

@@ -92,13 +92,6 @@ func (t *Table) Get(ctx context.Context, key string) (Row, error) {
 	return t.rowOf(ctx, f, a, err)
 }
 
-// LastCommitted returns the committed row of a key, where possible without waiting for a commit.
-func (t *Table) LastCommitted(ctx context.Context, key string) (Row, error) {
-	f := t.Flow()
-	a, err := f.LastCommitted(ctx, key)
-	return t.rowOf(ctx, f, a, err)
-}
-
 // Find looks for a key's row in all of this member's partitions. If none has it, searched lists them.
 func (t *Table) Find(ctx context.Context, key string) (_ Row, searched []int32, _ error) {
 	f := t.Flow()

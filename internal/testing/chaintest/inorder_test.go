@@ -192,11 +192,9 @@ func TestInOrderHidesWaitingEventsFromReaders(t *testing.T) {
 						states[a.Key] = a.State
 					}
 					require.Equal(t, map[string]string{"k": "a"}, states)
-					for _, get := range []func(context.Context, string) (flow.Answer[string], error){f.Get, f.LastCommitted} {
-						a, err := get(ctx, "waits")
-						require.NoError(t, err)
-						require.False(t, a.Exists())
-					}
+					a, err := f.Get(ctx, "waits")
+					require.NoError(t, err)
+					require.False(t, a.Exists())
 					require.Equal(t, 1, f.Stats().Keys)
 					require.EqualValues(t, 100, f.Stats().Watermark.UnixMilli())
 					require.NoError(t, member.Stop())

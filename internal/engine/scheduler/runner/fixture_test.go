@@ -141,11 +141,10 @@ func newScheduler(t *testing.T, spec *call.Spec, clock *call.MachineClock) *sche
 	require.NoError(t, env.Complete(nil))
 
 	return scheduler.New(scheduler.Config{
-		Env:            env,
-		Store:          store,
-		Recycle:        func([]call.Task) {},
-		OnFlush:        func() {},
-		KeepsCommitted: func() bool { return false },
+		Env:     env,
+		Store:   store,
+		Recycle: func([]call.Task) {},
+		OnFlush: func() {},
 	})
 }
 

@@ -25,7 +25,7 @@ type TableAccess struct {
 
 	Reader any // the TableReader
 
-	Rows, LastCommitted, Pages, Windows http.Handler
+	Rows, Pages, Windows http.Handler
 }
 
 func NewServingJob() *ServingJob {
@@ -41,7 +41,7 @@ func (j *ServingJob) Linked(topic string) stream.Keyed[string, int64] {
 	return stream.ByDecodedKey[string](j.Numbers(topic), nil)
 }
 
-// ServeAs serves a table at /NAME, /NAME/{key}, /NAME/{key}/windows and /last/NAME/{key}.
+// ServeAs serves a table at /NAME, /NAME/{key} and /NAME/{key}/windows.
 func ServeAs[K comparable, V any](j *ServingJob, name string, table stream.Table[K, V]) {
 	served := table.Serve()
 	j.Tables[name] = func(m *stream.Member, client *http.Client) TableAccess {
@@ -57,12 +57,11 @@ func ServeAs[K comparable, V any](j *ServingJob, name string, table stream.Table
 				row, encodeErr := json.Marshal(a.State)
 				return string(row), a.Partition, errors.Join(err, encodeErr)
 			},
-			Locate:        func(ctx context.Context, key any) (persistence.Location, error) { return reader.Locate(ctx, key.(K)) },
-			Rows:          handler,
-			LastCommitted: &answers.Handler[V]{Table: reader, Client: client, LastCommitted: true},
-			Pages:         handler.Pages(),
-			Windows:       handler.Windows(),
-			Reader:        reader,
+			Locate:  func(ctx context.Context, key any) (persistence.Location, error) { return reader.Locate(ctx, key.(K)) },
+			Rows:    handler,
+			Pages:   handler.Pages(),
+			Windows: handler.Windows(),
+			Reader:  reader,
 		}
 	}
 }

@@ -66,7 +66,6 @@ func (g *servingGroup) newHost(m *stream.Member, j *streamtest.ServingJob) *serv
 		h.mux.Handle("GET /"+name, table.Pages)
 		h.mux.Handle("GET /"+name+"/{key}", table.Rows)
 		h.mux.Handle("GET /"+name+"/{key}/windows", table.Windows)
-		h.mux.Handle("GET /last/"+name+"/{key}", table.LastCommitted)
 	}
 	return h
 }
@@ -187,18 +186,16 @@ func pageKey(s answers.State) string {
 func (g *servingGroup) requireResponses(table, key, want string) {
 	g.Helper()
 	for _, h := range g.running() {
-		for _, prefix := range []string{"/", "/last/"} {
-			uri := prefix + table + "/" + url.PathEscape(key)
-			w := h.request(uri)
-			if want == "" {
-				require.Equal(g, http.StatusNotFound, w.Code, "%s%s: %s", h.address, uri, w.Body)
-				require.Contains(g, w.Body.String(), "has no state")
-				continue
-			}
-
-			require.Equal(g, http.StatusOK, w.Code, "%s%s: %s", h.address, uri, w.Body)
-			require.Equal(g, want, w.Body.String(), "%s%s", h.address, uri)
+		uri := "/" + table + "/" + url.PathEscape(key)
+		w := h.request(uri)
+		if want == "" {
+			require.Equal(g, http.StatusNotFound, w.Code, "%s%s: %s", h.address, uri, w.Body)
+			require.Contains(g, w.Body.String(), "has no state")
+			continue
 		}
+
+		require.Equal(g, http.StatusOK, w.Code, "%s%s: %s", h.address, uri, w.Body)
+		require.Equal(g, want, w.Body.String(), "%s%s", h.address, uri)
 	}
 }
 

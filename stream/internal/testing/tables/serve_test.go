@@ -544,7 +544,7 @@ func TestAPanicInMapTableFailsOnlyItsQuery(t *testing.T) {
 
 		var failures error
 		for _, h := range g.hosts {
-			for _, uri := range []string{"/mapped/k0", "/last/mapped/k0", "/mapped"} {
+			for _, uri := range []string{"/mapped/k0", "/mapped"} {
 				w := h.request(uri)
 				require.Equal(s, http.StatusInternalServerError, w.Code, "%s", w.Body)
 				require.Contains(s, w.Body.String(), "a bad row")
@@ -569,7 +569,7 @@ func TestQueriesOfAMemberThatIsNotRunning(t *testing.T) {
 			location, err := h.tables["totals"].Locate(s.Ctx, "k0")
 			require.False(s, err == nil && location.Here)
 
-			for _, uri := range []string{"/totals/k0", "/last/totals/k0", "/totals"} {
+			for _, uri := range []string{"/totals/k0", "/totals"} {
 				w := h.request(uri)
 				require.Equal(s, http.StatusServiceUnavailable, w.Code, "%s: %s", uri, w.Body)
 			}

@@ -21,31 +21,9 @@ import (
 	"github.com/kafkafence/persistence/store"
 )
 
-func TestLastCommittedNeitherWaitsNorWrites(t *testing.T) {
-	inMemoryAndStored(t, func(t *testing.T, c *persistencetest.Cluster, local func() []persistence.Option) {
-		spec := counter(nil)
-		spec.Persist = flow.Every(time.Hour)
-		f, err := flow.New(spec)
-		require.NoError(t, err)
-		_, err = f.LastCommitted(context.Background(), "k")
-		require.ErrorIs(t, err, flow.ErrElsewhere)
-		c.Start(runOnModule(f.Run, local()...))
-		for want := range 3 {
-			c.Produce(events("k=")...)
-			time.Sleep(10 * time.Second)
-			began := time.Now()
-			a, err := f.LastCommitted(context.Background(), "k")
-			require.Equal(t, []any{want, want > 0, int64(want), nil, began}, []any{a.State, a.Exists(), a.Offset, err, time.Now()})
-			require.Len(t, c.Read(c.Snapshots()), want)
-			a, _ = f.Get(context.Background(), "k")
-			require.Equal(t, want+1, a.State)
-		}
-	})
-}
-
 // Folds, timers and ticks change a slice in place, slowly, and some of them fail or are rejected. Every read must equal
 // a snapshot that is committed at that moment, and once the service is idle, the newest one.
-func TestLastCommittedAgreesWithTheLog(t *testing.T) {
+func TestGetAgreesWithTheLog(t *testing.T) {
 	for seed := *modelSeed; seed < *modelSeed+faketest.Seeds(*modelPrograms); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			storeTest(t, 1, func(c *persistencetest.Cluster) { readWhileFolding(t, c, rand.New(rand.NewPCG(seed, 0))) })
@@ -106,28 +84,25 @@ func readWhileFolding(t *testing.T, c *persistencetest.Cluster, random *rand.Ran
 		at         time.Time
 	}
 	var readings []reading
-	read := func(key string) (waited bool) {
-		began := time.Now()
-		a, err := f.LastCommitted(context.Background(), key)
+	read := func(key string) {
+		a, err := f.Get(context.Background(), key)
 		require.NoError(t, err)
 		state := ""
 		if a.Exists() {
 			state = fmt.Sprint(a.State)
 		}
 		readings = append(readings, reading{key, state, time.Now()})
-		return time.Since(began) > 0
 	}
-	keys, firstRead := []string{"a", "b", "c"}, random.IntN(3)
-	for round := range 8 {
+	keys := []string{"a", "b", "c"}
+	for range 8 {
 		var burst []*kgo.Record
 		for range 12 {
 			burst = append(burst, keyed(keys[random.IntN(3)], strings.Split("skip,delete,expire,reject,fail,,,", ",")[random.IntN(8)]))
 		}
 		produceAll(t, c, burst)
 		for range 60 {
-			if time.Sleep(2 * time.Millisecond); round >= firstRead && read(keys[random.IntN(3)]) {
-				require.Less(t, round, firstRead+3, "only the first reads may wait")
-			}
+			time.Sleep(2 * time.Millisecond)
+			read(keys[random.IntN(3)])
 		}
 	}
 	c.Settle(m)
