@@ -413,24 +413,6 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	require.Contains(t, w.Body.String(), "needs {key}")
 }
 
-// A member of the previous release would take the cursor for the key, and merge pages in the wrong order.
-func TestBinaryKeysAreNotSentToThePreviousRelease(t *testing.T) {
-	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
-		h := newHosts()
-		m := h.start(c, "a:80")
-		h.awaitServing(c, 1)
-		c.Produce(&kgo.Record{Key: []byte("k\xff"), Value: []byte("1")})
-		c.Settle(m)
-		w := httptest.NewRecorder()
-		r := httptest.NewRequest(http.MethodGet, "/counts", nil)
-		r.Header.Set("Persistence-Forwarded", "1")
-		h.of["a:80"].ServeHTTP(w, r)
-		require.Equal(t, http.StatusInternalServerError, w.Code)
-		require.Contains(t, w.Body.String(), "is not UTF-8")
-		require.NoError(t, m.Stop())
-	})
-}
-
 // A permanent error is not reported as retriable, whichever member returns it.
 func TestAnotherMembersFailureIsPassedOn(t *testing.T) {
 	withTwoMembers(t, func(c *persistencetest.Cluster, h *hosts, a, b *persistencetest.Member) {

@@ -6,8 +6,7 @@ import (
 	"unicode/utf8"
 )
 
-// cursorPrefix marks a base64-encoded key. It sorts before letters and digits, so that a legacy
-// member, which treats the cursor as a plain key, repeats such keys instead of skipping them.
+// cursorPrefix marks a base64-encoded key.
 const cursorPrefix = "-base64-"
 
 // encodeCursor returns the pagination cursor for a key. It is the key itself unless that is invalid
@@ -29,15 +28,14 @@ func decodeCursor(cursor string) string {
 	return cursor
 }
 
-// encodeKeys makes a page's keys valid UTF-8, and reports whether any was not.
-func (p *Page) encodeKeys() (binary bool) {
+// encodeKeys makes a page's keys valid UTF-8.
+func (p *Page) encodeKeys() {
 	for i := range p.States {
 		if s := &p.States[i]; !utf8.ValidString(s.Key) {
-			s.Key, s.BinaryKey, binary = encodeCursor(s.Key), []byte(s.Key), true
+			s.Key, s.BinaryKey = encodeCursor(s.Key), []byte(s.Key)
 		}
 	}
 	p.Next = encodeCursor(p.Next)
-	return binary
 }
 
 // decodeKeys reverses encodeKeys.

@@ -154,15 +154,15 @@ func TestAMemberWithoutTheEntriesRouteDoesNotMakeAnEntryAbsent(t *testing.T) {
 			w.Header().Set("Persistence-Partition", "0")
 			w.WriteHeader(http.StatusNotFound)
 		})
-		for _, old := range []http.Handler{http.NewServeMux(), stateRoute} {
+		for _, other := range []http.Handler{http.NewServeMux(), stateRoute} {
 			h.mu.Lock()
-			h.of["b:80"] = old
+			h.of["b:80"] = other
 			h.mu.Unlock()
 			forwarded := 0
 			for i := range 20 {
 				if w := h.get("a:80", fmt.Sprint("k", i, "/words/a")); w.Code != http.StatusOK {
 					require.Equal(t, http.StatusBadGateway, w.Code)
-					require.Contains(t, w.Body.String(), "upgrade it, and register answers.Entries")
+					require.Contains(t, w.Body.String(), "register answers.Entries")
 					forwarded++
 				}
 			}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 // keyQuery routes a request about one key to the member that has the key.
@@ -31,9 +30,9 @@ func (h keyQuery) serve(w http.ResponseWriter, r *http.Request, key string) {
 	isForwarded, isSearch := r.Header.Get(forwardedHeader) != "", r.Header.Get(searchHeader) != ""
 	switch {
 	case isForwarded && errors.Is(err, flow.ErrElsewhere), isSearch && err == nil && !a.Exists:
-		h.searchForPeer(ctx, w, r, key, errors.Is(err, persistence.ErrPartitioner))
+		h.searchForPeer(ctx, w, r, key)
 	case errors.Is(err, persistence.ErrPartitioner):
-		h.search(ctx, w, r, key, misplacedKeys)
+		h.search(ctx, w, r, key)
 	case errors.Is(err, flow.ErrElsewhere):
 		h.forward(ctx, w, r, key)
 	case err != nil:
@@ -77,12 +76,12 @@ func writeNotFound(w http.ResponseWriter, key string) {
 func (h keyQuery) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
 	switch loc, err := h.module.Locate(ctx, []byte(key)); {
 	case errors.Is(err, persistence.ErrPartitioner):
-		h.search(ctx, w, r, key, misplacedKeys)
+		h.search(ctx, w, r, key)
 	case err != nil:
 		writeError(w, err)
 	case loc.Here:
 		if _, served := h.flow.statesAfter(ctx, "", "", 0); slices.Contains(served, loc.Partition) { // the key is not where the partitioner puts it
-			h.search(ctx, w, r, key, customKeys)
+			h.search(ctx, w, r, key)
 		} else {
 			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", loc.Partition))
 		}
@@ -99,26 +98,15 @@ func (h keyQuery) queryOwner(ctx context.Context, w http.ResponseWriter, r *http
 	switch resp, err := h.queryPeer(ctx, r, loc.Address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, isForEntries: h.isForEntries}); {
 	case err != nil:
 		writeError(w, err)
-	case slices.Contains(resp.partitions(partitionsHeader), loc.Partition):
-		h.search(ctx, w, r, key, customKeys)
-	case slices.Contains(resp.partitions(searchedHeader), loc.Partition),
-		resp.status == http.StatusNotFound && resp.isLegacy() && sealed.Open(h.module).Placement().Verify(ctx) != nil:
-		h.search(ctx, w, r, key, misplacedKeys)
+	case slices.Contains(resp.partitions(searchedHeader), loc.Partition):
+		h.search(ctx, w, r, key)
 	default:
 		resp.relay(w)
 	}
 }
 
-// searchReason is why a key may be in any partition.
-type searchReason int
-
-const (
-	customKeys    searchReason = iota // flow.Spec.Key
-	misplacedKeys                     // persistence.ErrPartitioner; legacy members do not search for these
-)
-
 // searchForPeer answers another member's request for a key that Get did not find.
-func (h keyQuery) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
+func (h keyQuery) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
 	switch a, searched, err := h.flow.find(ctx, key); {
 	case err != nil:
 		writeError(w, classifyLocalError(ctx, err))
@@ -126,15 +114,13 @@ func (h keyQuery) searchForPeer(ctx context.Context, w http.ResponseWriter, r *h
 		h.writeAnswer(ctx, w, a)
 	default:
 		setPartitions(w.Header(), searchedHeader, searched)
-		if !misplaced { // a legacy member would start a search that skips its own partitions
-			setPartitions(w.Header(), partitionsHeader, searched)
-		}
+		setPartitions(w.Header(), partitionsHeader, searched)
 		writeError(w, fmt.Errorf("key %q was not found in the partitions that this member currently serves", key))
 	}
 }
 
 // search queries all members for a key. It responds with 404 only if every partition was searched.
-func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
+func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
 	local, searched, err := h.flow.find(ctx, key)
 	if err != nil {
 		writeError(w, classifyLocalError(ctx, err))
@@ -167,9 +153,6 @@ func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Req
 			return
 		}
 		searched = append(searched, resp.partitions(searchedHeader)...)
-		if reason == customKeys {
-			searched = append(searched, resp.partitions(partitionsHeader)...)
-		}
 	}
 
 	unsearched := slices.IndexFunc(locations, func(loc persistence.Location) bool { return !slices.Contains(searched, loc.Partition) })
@@ -177,8 +160,8 @@ func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Req
 	case err != nil:
 		writeError(w, fmt.Errorf("searching for key %q: %w", key, err))
 	case unsearched >= 0:
-		writeError(w, fmt.Errorf("partition %d was not searched: it is being reassigned, "+
-			"or its owner has no persistence.Address or runs an older release", locations[unsearched].Partition))
+		writeError(w, fmt.Errorf("partition %d was not searched: it is being reassigned, or its owner has no persistence.Address",
+			locations[unsearched].Partition))
 	default:
 		h.answerAbsent(w, key)
 	}

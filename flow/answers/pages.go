@@ -38,9 +38,6 @@ import (
 //
 // ?prefix= lists only the keys that begin with the given bytes. Send it with each page's request. The cost of a page does not
 // depend on the number of other keys. A table accepts a prefix only if its keys are strings without a text encoding of their own.
-//
-// During an upgrade from a release without prefixes, send the request to an upgraded member. An older member responds with
-// status 500 if it has to ask an upgraded member, and otherwise ignores the prefix.
 func (h *Handler[S]) Pages() http.Handler { return pagesHandler{h} }
 
 type pagesHandler struct{ typed typedHandler }
@@ -95,19 +92,15 @@ func (h *handler) servePage(w http.ResponseWriter, r *http.Request) {
 	defer cancel()
 	w.Header().Set(groupHeader, h.escapedGroup())
 	after, forwarded := query.Get("after"), r.Header.Get(forwardedHeader) != ""
-	if !forwarded { // members send each other the key itself, which legacy members understand too
+	if !forwarded { // members send each other the key itself, not a cursor
 		after, err = h.storedCursor(decodeCursor(after))
 	}
 	if err != nil {
 		http.Error(w, "after: "+err.Error(), http.StatusBadRequest)
 		return
 	}
-	if forwarded && prefix != "" && r.Header.Get(prefixHeader) == "" { // that member would add all of its own keys to the page
-		http.Error(w, "the requesting member's release cannot list by prefix; ask an upgraded member", http.StatusInternalServerError)
-		return
-	}
 
-	// A member that ignores the prefix still starts at this cursor, and keepPrefix drops the keys that it lists in excess.
+	// A few keys can lie between this cursor and the prefix. They are dropped from the merged page.
 	after = max(after, ordered.Before(prefix))
 	p, err := h.localPage(ctx, prefix, after, limit)
 	if err == nil && !forwarded {
@@ -115,27 +108,17 @@ func (h *handler) servePage(w http.ResponseWriter, r *http.Request) {
 	}
 	if err == nil && !forwarded {
 		err = h.formatKeys(p)
-		p.keepPrefix(prefix)
+		p.States = slices.DeleteFunc(p.States, func(s State) bool { return !strings.HasPrefix(s.Key, prefix) })
 	}
 	if err != nil {
 		writeError(w, err)
 		return
 	}
-	if binary := p.encodeKeys(); binary && forwarded && r.Header.Get(groupHeader) == "" {
-		http.Error(w, "a key is not UTF-8, and the requesting member's release cannot list it; ask an upgraded member", http.StatusInternalServerError)
-		return
-	}
+
+	p.encodeKeys()
 	setPartitions(w.Header(), partitionsHeader, p.partitions)
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(p) // it fails only if the client has left
-}
-
-// keepPrefix removes the states whose keys lack the prefix, and makes the page the last if no later key can have the prefix.
-func (p *Page) keepPrefix(prefix string) {
-	p.States = slices.DeleteFunc(p.States, func(s State) bool { return !strings.HasPrefix(s.Key, prefix) })
-	if ordered.IsPast(p.Next, prefix) {
-		p.Next = ""
-	}
 }
 
 func parsePageQuery(r *http.Request) (query url.Values, limit int, err error) {
@@ -225,9 +208,7 @@ func (h *handler) fetchPage(ctx context.Context, r *http.Request, address, uri s
 		return p, &statusError{status: http.StatusBadGateway, error: fmt.Errorf("the member at %s: %w", address, err)}
 	}
 	p.partitions = resp.partitions(partitionsHeader)
-	if !resp.isLegacy() {
-		p.decodeKeys()
-	}
+	p.decodeKeys()
 	return p, nil
 }
 

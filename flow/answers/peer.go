@@ -19,20 +19,18 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 )
 
-// Headers of the protocol between members. A legacy member runs an earlier release of this package
-// and knows only the first four.
+// Headers of the protocol between members.
 const (
 	partitionHeader  = "Persistence-Partition"
 	offsetHeader     = "Persistence-Offset"
 	forwardedHeader  = "Persistence-Forwarded"  // the request must not be forwarded again
-	partitionsHeader = "Persistence-Partitions" // the partitions that a page covers, or that were searched for a custom key (flow.Spec.Key)
-
-	groupHeader    = "Persistence-Group"    // the sender's consumer group, in requests and responses
-	lengthHeader   = "Persistence-Length"   // size of the encoded state; unlike Content-Length, it survives proxies and compression
-	searchHeader   = "Persistence-Search"   // the request is for all of the member's partitions
-	searchedHeader = "Persistence-Searched" // the partitions that were searched; in a flow, without finding the key
-	entriesHeader  = "Persistence-Entries"  // the response is from Entries, not from another route that matches the path
-	prefixHeader   = "Persistence-Prefix"   // the request is from a member whose pages apply ?prefix=
+	partitionsHeader = "Persistence-Partitions" // the partitions that a page covers, or that a flow has searched for a key
+	groupHeader      = "Persistence-Group"      // the sender's consumer group, in requests and responses
+	lengthHeader     = "Persistence-Length"     // size of the encoded state; unlike Content-Length, it survives proxies and compression
+	searchHeader     = "Persistence-Search"     // the request is for all of the member's partitions
+	searchedHeader   = "Persistence-Searched"   // the partitions that were searched; in a flow, without finding the key
+	entriesHeader    = "Persistence-Entries"    // the response is from Entries, not from another route that matches the path
+	prefixHeader     = "Persistence-Prefix"     // a member of release 0.12 refuses a forwarded ?prefix= without it
 
 	maxBody = 64 << 20
 )
@@ -127,7 +125,7 @@ func (r response) validate(q peerRequest, group string) error {
 	}
 	reachedHandler := r.status == http.StatusOK || r.status == http.StatusNotFound || len(r.header.Values(searchedHeader))+len(r.header.Values(partitionsHeader)) > 0
 	if q.isForEntries && reachedHandler && r.header.Get(entriesHeader) == "" {
-		return fmt.Errorf("status %d without the header %s: it does not serve entries at this path; upgrade it, and register answers.Entries on every member", r.status, entriesHeader)
+		return fmt.Errorf("status %d without the header %s: it does not serve entries at this path; register answers.Entries on every member", r.status, entriesHeader)
 	}
 	switch r.status {
 	case http.StatusServiceUnavailable:
@@ -153,9 +151,6 @@ func (r response) validate(q peerRequest, group string) error {
 func (r response) asError() error {
 	return fmt.Errorf("status %d: %.1000s", r.status, bytes.TrimSpace(r.body))
 }
-
-// isLegacy reports whether the response is from a release that predates groupHeader.
-func (r response) isLegacy() bool { return r.header.Get(groupHeader) == "" }
 
 func (r response) relay(w http.ResponseWriter) {
 	copyHeaders(w.Header(), r.header, "Content-Type", "Retry-After", partitionHeader, offsetHeader)

@@ -58,16 +58,6 @@ func randomKey(rng *rand.Rand, parts int) (key string) {
 	return key
 }
 
-// ignoringPrefix makes a member list pages as earlier releases do.
-func ignoringPrefix(h http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		query := r.URL.Query()
-		query.Del("prefix")
-		r.URL.RawQuery = query.Encode()
-		h.ServeHTTP(w, r)
-	})
-}
-
 func TestPagesWithAPrefixEqualASortedMap(t *testing.T) {
 	for seed := range faketest.Seeds(5) {
 		withTwoMembers(t, func(c *persistencetest.Cluster, h *hosts, a, b *persistencetest.Member) {
@@ -84,21 +74,18 @@ func TestPagesWithAPrefixEqualASortedMap(t *testing.T) {
 			}
 			c.Settle(a, b)
 
-			for _, peer := range []http.Handler{h.of["b:80"], ignoringPrefix(h.of["b:80"])} {
-				h.of["b:80"] = peer
-				for range 40 {
-					prefix, limit := randomKey(rng, rng.IntN(3)), 1+rng.IntN(12)
-					var want, got []string
-					for _, key := range slices.Sorted(maps.Keys(model)) {
-						if strings.HasPrefix(key, prefix) {
-							want = append(want, fmt.Sprintf("%q=%d", key, model[key]))
-						}
+			for range 80 {
+				prefix, limit := randomKey(rng, rng.IntN(3)), 1+rng.IntN(12)
+				var want, got []string
+				for _, key := range slices.Sorted(maps.Keys(model)) {
+					if strings.HasPrefix(key, prefix) {
+						want = append(want, fmt.Sprintf("%q=%d", key, model[key]))
 					}
-					for _, s := range listPages(t, h.of["a:80"], prefix, limit) {
-						got = append(got, fmt.Sprintf("%q=%s", s.Key, s.State))
-					}
-					require.Equal(t, want, got, "seed %d, prefix %q, limit %d", seed, prefix, limit)
 				}
+				for _, s := range listPages(t, h.of["a:80"], prefix, limit) {
+					got = append(got, fmt.Sprintf("%q=%s", s.Key, s.State))
+				}
+				require.Equal(t, want, got, "seed %d, prefix %q, limit %d", seed, prefix, limit)
 			}
 		})
 	}
@@ -111,23 +98,8 @@ func TestAListingEndsWithItsPrefix(t *testing.T) {
 		}
 		c.Settle(a, b)
 
-		for _, peer := range []http.Handler{h.of["b:80"], ignoringPrefix(h.of["b:80"])} {
-			h.of["b:80"] = peer
-			h.asked = nil
-			require.Len(t, listPages(t, h.of["a:80"], "k4", 4), 10)
-			require.Len(t, h.asked, 3)
-		}
-	})
-}
-
-// Such a member would add its own keys to the page, whatever their prefix.
-func TestAPrefixFromAnEarlierReleaseIsRefused(t *testing.T) {
-	withTwoMembers(t, func(_ *persistencetest.Cluster, h *hosts, _, _ *persistencetest.Member) {
-		r := httptest.NewRequest(http.MethodGet, "/counts?prefix=k", nil)
-		r.Header.Set("Persistence-Forwarded", "1")
-		w := httptest.NewRecorder()
-		h.of["a:80"].ServeHTTP(w, r)
-		require.Equal(t, http.StatusInternalServerError, w.Code)
-		require.Contains(t, w.Body.String(), "ask an upgraded member")
+		require.Len(t, listPages(t, h.of["a:80"], "k4", 4), 10)
+		require.Len(t, h.asked, 3)
+		require.NotEmpty(t, h.asked[0].Header.Get("Persistence-Prefix"))
 	})
 }

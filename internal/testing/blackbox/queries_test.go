@@ -300,11 +300,7 @@ func TestForwardedResponsesAreValidated(t *testing.T) {
 			peer http.HandlerFunc
 			want int
 		}{
-			"previous release": {altered(func(w *httptest.ResponseRecorder) {
-				for _, name := range []string{"Group", "Length", "Searched"} {
-					w.Header().Del("Persistence-" + name)
-				}
-			}), 200},
+			"intact":        {altered(func(*httptest.ResponseRecorder) {}), 200},
 			"truncated":     {altered(func(w *httptest.ResponseRecorder) { w.Body.Truncate(w.Body.Len() / 2) }), 502},
 			"another group": {altered(func(w *httptest.ResponseRecorder) { w.Header().Set("Persistence-Group", "staging") }), 502},
 			"foreign page":  {func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "{}") }, 502},
@@ -323,28 +319,6 @@ func TestForwardedResponsesAreValidated(t *testing.T) {
 				assert.EqualValues(s, 1, s.forwarded.Load(), name)
 			}
 		}
-	})
-}
-
-// A member of the previous release looks only in a key's assumed partition, but lists all its partitions as searched.
-func TestPreviousReleaseIsNotTrustedAboutMisplacedKeys(t *testing.T) {
-	withQueryService(t, 2, func(s *queryService) {
-		s.restart(2)
-		local, remote := s.members[0], s.members[1]
-		here, there := s.keyOf(local), s.keyOf(remote)
-		partition := persistence.Murmur2([]byte(there), 2)
-		remote.handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			header, status := "Persistence-Partitions", http.StatusServiceUnavailable
-			if r.URL.Path == "/keys/"+there {
-				header, status = "Persistence-Partition", http.StatusNotFound
-			}
-			w.Header().Set(header, fmt.Sprint(partition))
-			w.WriteHeader(status)
-		})
-		require.Equal(s, http.StatusNotFound, local.get("/keys/"+there).Code)
-		s.send(s.Input, func([]byte, int) int { return partition }, here)
-		require.Equal(s, http.StatusServiceUnavailable, local.get("/keys/"+there).Code)
-		require.Equal(s, http.StatusServiceUnavailable, local.get("/keys/"+here).Code)
 	})
 }
 
