@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
@@ -33,7 +34,7 @@ func TestEverySpecFieldReachesTheEngine(t *testing.T) {
 		Tick:           func(context.Context, *Tick[int]) error { return nil },
 		TickEvery:      time.Second,
 		Key:            func(*kgo.Record) []byte { return nil },
-		Persist:        EveryN(2),
+		Persist:        Every(time.Second),
 		Poison:         DeadLetters("events"),
 		TimerPoison:    DeadLetters("timers"),
 		DeadLettered:   func(*FoldError) {},
@@ -83,7 +84,7 @@ func TestEveryStatsFieldReachesTheUser(t *testing.T) {
 
 func TestEveryAnswerFieldReachesTheUser(t *testing.T) {
 	require.Equal(t, reflect.TypeFor[engine.Answer]().NumField(), reflect.TypeFor[Answer[int]]().NumField())
-	require.Equal(t, Answer[int]{"a", 1, true, 2, 3}, publicAnswer[int](engine.Answer{Key: "a", State: new(1), Exists: true, Partition: 2, Offset: 3}))
+	require.Equal(t, Answer[int]{"a", 1, 2, 3, sealed.New(true)}, publicAnswer[int](engine.Answer{Key: "a", State: new(1), Exists: true, Partition: 2, Offset: 3}))
 }
 
 func TestTheEngineNumbersTheClocksAlike(t *testing.T) {

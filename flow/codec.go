@@ -91,10 +91,6 @@ func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
 	return codecs.WriteOlder(c, older)
 }
 
-// NewestVersion returns the highest schema version that c can decode. It equals c.Version() for all codecs
-// except the ones returned by [WriteOlder].
-func NewestVersion[S any](c Codec[S]) int { return codecs.MaxReadableVersion(c) }
-
 // ErrNewerSnapshot means that a snapshot was written by a newer release: its schema version is higher than
 // the codec can read. The member refuses the partition, as with [persistence.RefusePartition], and leaves it
 // unchanged. Run the newer release, or make this release's codec support the version. Deploying with

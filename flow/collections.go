@@ -29,11 +29,7 @@ type Map[K MapKey, V any] struct {
 }
 
 // Collection is a [Map] of any key and value type.
-type Collection interface {
-	// Name returns the name under which the collection is stored.
-	Name() string
-	holdsDefinition
-}
+type Collection interface{ holdsDefinition }
 
 // These let the library's other packages reach the engine's part of a Map.
 type (
@@ -51,9 +47,6 @@ func NewMap[K MapKey, V any](name string, codec Codec[V]) *Map[K, V] {
 	codec = codecs.ForFlowState(codec)
 	return &Map[K, V]{collection.Seal(collection.Define(name, codec, reflect.TypeFor[K](), reflect.TypeFor[V]())), codec}
 }
-
-// Name returns the name that was passed to NewMap.
-func (m *Map[K, V]) Name() string { return m.definition().Name() }
 
 func (m *Map[K, V]) definition() *collection.Definition {
 	return collection.Unseal(&m.sealedDefinition)
@@ -243,9 +236,9 @@ func readCollection(ctx context.Context, d *collection.Definition, source Source
 }
 
 func (f *Flow[S]) readEntries(ctx context.Context, key string, q entries.Query) ([]entries.Row, error) {
-	return f.engine.ReadEntries(ctx, key, q)
+	return f.engine().ReadEntries(ctx, key, q)
 }
 
 func (d *TestDriver[S]) readEntries(_ context.Context, key string, q entries.Query) ([]entries.Row, error) {
-	return d.driver.Log.Entries(key, q)
+	return d.driver().Log.Entries(key, q)
 }

@@ -187,7 +187,7 @@ func TestRandomProgramsWithCollections(t *testing.T) {
 func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 	random := rand.New(rand.NewPCG(seed, 0))
 	spec := flow.Spec[string]{Codec: flow.JSON[string](1), Fold: foldMapScript, Collections: []flow.Collection{randomMaps[0], randomMaps[1], largeEntries},
-		Workers: 1 + random.IntN(3), Persist: []flow.Persist{flow.EveryEvent(), flow.EveryN(4)}[random.IntN(2)]}
+		Workers: 1 + random.IntN(3), Persist: []flow.Persist{flow.Every(0), flow.Every(100 * time.Millisecond)}[random.IntN(2)]}
 	// A large entry is not rejected if its key is deleted before it is written, so no program has both.
 	endings := [][]string{{"delete"}, {"delete", "fail", "large output"}, {"fail", "large entry", "large output"}}[random.IntN(3)]
 	if len(endings) > 1 {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -100,7 +101,7 @@ func TestAMapIsOrderedByItsKeysAndOverridesSkip(t *testing.T) {
 	require.NoError(t, d.Restart())
 	require.NoError(t, d.Send(events("k=read")...))
 	require.Equal(t, [][]int{{-300, -1, 3, 256}, {-1, 3, 256}, {-1, 3}, {3, 4}}, [][]int{all, from, between, visited})
-	require.NoError(t, d.Replay())
+	require.NoError(t, sealed.Open(d).Replay())
 	require.Equal(t, map[int]float64{-300: 2, -1: 2, 3: 2, 4: 4}, numbersOf(t, d, "k"))
 	require.Equal(t, map[string]int{"k": 5, "other": 1}, d.States())
 

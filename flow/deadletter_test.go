@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -485,7 +486,7 @@ func TestACallThatAStopInterruptsMakesNoDeadLetter(t *testing.T) {
 		},
 		"a part": func(request func() error) persistencetest.Run {
 			spec := counter(func(k *flow.Key[int], e *kgo.Record) error {
-				_ = k.Try(request, func() *kgo.Record { return e }) // the call must fail even so
+				_ = call.KeyOf(k).Try(request, func() *kgo.Record { return e }) // the call must fail even so
 				k.Emit(done())
 				return nil
 			})

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 )
@@ -43,7 +44,7 @@ func failingIn(place string) (runner, []persistence.Option) {
 	spec := counter(func(k *flow.Key[int], e *kgo.Record) error {
 		switch place {
 		case "part":
-			return k.Try(func() error { return check(e.Value) }, func() *kgo.Record { return e })
+			return call.KeyOf(k).Try(func() error { return check(e.Value) }, func() *kgo.Record { return e })
 		case "timer":
 			k.SetTimer(string(e.Value), time.Now())
 		case "output":

@@ -25,7 +25,9 @@
 // its in-memory state is discarded and the next owner recovers the committed state.
 // Application code never has to roll back state.
 //
-// Resetting the group's offsets does not change the state; see [TestDriver.Replay].
+// Resetting the group's offsets does not change the state. Only two kinds of output
+// are produced again, because no snapshot records their events: outputs emitted with
+// [Key.Unchanged], and the dead letters of events whose key is missing or too large.
 // To fold the events again, rebuild the state as described in docs/operate/runbooks.md.
 //
 // Side effects outside Kafka are not part of the transaction, and a fold may run

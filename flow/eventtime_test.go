@@ -14,6 +14,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -73,7 +75,7 @@ func TestLatenessIsPerInputAndTimersFollowTheSlowestInput(t *testing.T) {
 	require.NoError(t, d.Send(inTopic("slow", "k=30", "k=59")...))
 	require.Empty(t, d.Outputs("out"))
 	require.NoError(t, d.Send(inTopic("slow", "other=60")...))
-	require.NoError(t, d.Replay())
+	require.NoError(t, sealed.Open(d).Replay())
 	require.Equal(t, []string{"k@0=3"}, values(d.Outputs("out")))
 	late := d.Outputs("late")
 	require.Equal(t, []string{"k20"}, pairs(late))
@@ -258,7 +260,7 @@ func TestRekeyedEventsKeepTheirTimeAndAreForwardedOnce(t *testing.T) {
 	spec.Fold = func(ctx context.Context, k *flow.Key[map[string]int], e *kgo.Record) error {
 		require.Equal(t, k.EventTime(), e.Timestamp)
 		require.Empty(t, e.Headers)
-		require.False(t, k.SingleSource())
+		require.False(t, call.KeyOf(k).SingleSource())
 		return fold(ctx, k, e)
 	}
 	d, err := flow.NewTestDriver(spec, flow.TestConfig{})
@@ -266,7 +268,7 @@ func TestRekeyedEventsKeepTheirTimeAndAreForwardedOnce(t *testing.T) {
 	require.NoError(t, d.Send(inTopic("views", "a=1 page", "=2 page", "a=3", "b=70 page", "a=4 page", "b=130 other")...))
 	require.Equal(t, []string{"page@0=2", "page@1=1"}, values(d.Outputs("out")))
 	require.ErrorIs(t, d.DeadLetters()[0], flow.ErrNoKey)
-	require.NoError(t, d.Replay())
+	require.NoError(t, sealed.Open(d).Replay())
 	require.Equal(t, map[string]map[string]int{"page": {}, "other": {"2": 1}}, d.States())
 }
 

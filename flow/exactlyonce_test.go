@@ -341,7 +341,7 @@ func TestRollbackWorksIfTheStateAliasesTheSnapshot(t *testing.T) {
 
 // Earlier and later events of the key succeed, as do other keys.
 func TestAnUnwritableResultFailsOnlyItsEvent(t *testing.T) {
-	for name, policy := range map[string]flow.Persist{"each": flow.EveryEvent(), "of three": flow.EveryN(3), "in 5 s": flow.Every(5 * time.Second)} {
+	for name, policy := range map[string]flow.Persist{"each": flow.Every(0), "in 5 s": flow.Every(5 * time.Second)} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
 				spec := flow.Spec[[]float64]{Codec: flow.JSON[[]float64](1), Persist: policy, Poison: flow.DeadLetters("dead"),

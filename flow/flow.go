@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine"
 )
 
@@ -23,9 +24,14 @@ import (
 // not encode can be lost between two folds. A changed key is always written before it is evicted, regardless
 // of Spec.Persist.
 type Flow[S any] struct {
-	_      [0]*S // prevents conversions to a Flow of another type
-	engine *engine.Flow
+	_ [0]*S // prevents conversions to a Flow of another type
+	sealedFlow
 }
+
+// sealedFlow lets package answers reach the engine.
+type sealedFlow = sealed.Value[*engine.Flow]
+
+func (f *Flow[S]) engine() *engine.Flow { return sealed.Open(f.sealedFlow) }
 
 // New validates spec, applies its defaults and returns a Flow. The error lists all invalid fields.
 func New[S any](spec Spec[S]) (*Flow[S], error) {
@@ -33,7 +39,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Flow[S]{engine: f}, nil
+	return &Flow[S]{sealedFlow: sealed.New(f)}, nil
 }
 
 // Run runs the flow on a module. It verifies that the Spec's dead-letter, late-event and rekeyed topics
@@ -47,12 +53,12 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 // With Spec.Bounded, Run returns nil only when the whole consumer group has finished. If Run is stopped
 // earlier, it returns an error that matches ctx.Err() or [persistence.ErrClosed].
 func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
-	return f.engine.Run(ctx, module)
+	return f.engine().Run(ctx, module)
 }
 
 // Handle recovers and processes one partition, and blocks until its ownership ends. It is a
 // [persistence.Handler] for callers that use Module.Run directly instead of [Flow.Run]. It fails
 // if Spec.Bounded is set.
 func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
-	return f.engine.Handle(ctx, p)
+	return f.engine().Handle(ctx, p)
 }

@@ -27,7 +27,7 @@ import (
 func TestEachPolicyPersistsEverythingOnce(t *testing.T) {
 	tier.Long(t)
 	for name, policy := range map[string]flow.Persist{
-		"each event": flow.EveryEvent(), "every three": flow.EveryN(3), "every 20 ms": flow.Every(20 * time.Millisecond), "every hour": flow.Every(time.Hour),
+		"each event": flow.Every(0), "every 20 ms": flow.Every(20 * time.Millisecond), "every hour": flow.Every(time.Hour),
 	} {
 		t.Run(name, func(t *testing.T) {
 			persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
@@ -447,10 +447,10 @@ func TestAllInvalidFieldsOfASpecAreReported(t *testing.T) {
 	for _, s := range []string{"Codec: required", "Fold: required", "Every(1ns): must be at least 1ms", "Workers -1", "MaxInFlight -2", "Retry(-1, 0s)"} {
 		require.ErrorContains(t, err, s)
 	}
-	_, err = flow.New(flow.Spec[int]{Codec: flow.JSON[int](3, func(b []byte) ([]byte, error) { return b, nil }), Persist: flow.EveryN(-1),
+	_, err = flow.New(flow.Spec[int]{Codec: flow.JSON[int](3, func(b []byte) ([]byte, error) { return b, nil }), Persist: flow.Every(-time.Second),
 		Fold: func(context.Context, *flow.Key[int], *kgo.Record) error { return nil }})
 	require.ErrorContains(t, err, "1 upgrades for version 3: pass 2")
-	require.ErrorContains(t, err, "EveryN(-1)")
+	require.ErrorContains(t, err, "Every(-1s)")
 }
 
 // EventID returns the same values each time that an event is folded.

@@ -195,13 +195,6 @@ func (k *Key[S]) Now() time.Time { return call.Unseal(&k.sealedKey).Now() }
 // has the time that the upstream service assigned to it. In a timer or tick, EventTime returns [Key.Now].
 func (k *Key[S]) EventTime() time.Time { return call.Unseal(&k.sealedKey).EventTime() }
 
-// Clock returns Spec.Clock.
-func (k *Key[S]) Clock() Clock { return Clock(call.Unseal(&k.sealedKey).Clock()) }
-
-// SingleSource reports whether the current event comes from the flow's only input, and was not rekeyed. The
-// events of its key then arrive in the same order in every replay.
-func (k *Key[S]) SingleSource() bool { return call.Unseal(&k.sealedKey).SingleSource() }
-
 // ReportLate reports that the current event arrived too late to be used. The event is counted in
 // Stats.LateEvents and included in a summary in the log. Calling ReportLate again in the same fold has no
 // effect.
@@ -209,29 +202,6 @@ func (k *Key[S]) SingleSource() bool { return call.Unseal(&k.sealedKey).SingleSo
 // If Spec.LateTopic is set, the event is also emitted to that topic. Like any output, this causes the key to
 // be written even if the fold calls [Key.Skip]. Call [Key.Delete] if the key should have no state.
 func (k *Key[S]) ReportLate(event *kgo.Record) { call.Unseal(&k.sealedKey).ReportLate(event) }
-
-// Try runs part, a piece of a fold or timer that may fail without failing the whole call. Use it, for
-// example, to process each of several stored events independently.
-//
-// If part returns an error, panics, or emits a record that the brokers reject, the error policy is applied to
-// part alone: part is retried as the policy specifies, its outputs are replaced by a dead letter, and Try
-// returns nil. Changes that part has made to the state, timers or collections are not undone, so make these
-// changes after everything that can fail.
-//
-// If Try returns an error, the whole call has failed, and you must return the error immediately. Calls of Try
-// must not be nested, and a fold that runs again for the same event must make the same calls of Try.
-//
-// The event function supplies the dead letter's Topic, Key, Value and Headers. The dead letter has no
-// original offset. The flow takes ownership of the returned record. Set its Timestamp to the event time if
-// you want "fencectl redrive" to replay it.
-//
-// # Without dead letters
-//
-// In a tick, or if the error policy does not end in [DeadLetters], Try simply calls part and returns its
-// result.
-func (k *Key[S]) Try(part func() error, event func() *kgo.Record) error {
-	return call.Unseal(&k.sealedKey).Try(part, event)
-}
 
 // Tick gives access to a partition's keys during one call of Spec.Tick. It must not be used after
 // that call returns, or by other goroutines.

@@ -97,7 +97,7 @@ func startStored[S any](t *testing.T, c *persistencetest.Cluster, spec flow.Spec
 // serve waits until the flow answers queries for n partitions.
 func (m *storedFlow[S]) serve(c *persistencetest.Cluster, n int) {
 	c.Eventually("the partitions to be served", func() bool {
-		_, partitions := m.After(context.Background(), "", 1)
+		_, partitions, _ := m.Page(context.Background(), "", 0)
 		return len(partitions) == n
 	})
 }
@@ -192,12 +192,12 @@ func TestMemoryStaysWithinTheBudgetOfAStore(t *testing.T) {
 		fold    func(k *flow.Key[[]byte])
 		states  int
 	}{
-		"changed keys":   {flow.EveryEvent(), func(*flow.Key[[]byte]) {}, keys},
+		"changed keys":   {flow.Every(0), func(*flow.Key[[]byte]) {}, keys},
 		"delayed writes": {flow.Every(20 * time.Second), func(*flow.Key[[]byte]) {}, keys},
 		"large states":   {flow.Every(20 * time.Second), func(k *flow.Key[[]byte]) { k.State = make([]byte, 2000) }, keys},
-		"timers":         {flow.EveryEvent(), func(k *flow.Key[[]byte]) { k.ExpireAt(k.Now().Add(time.Hour)) }, keys},
-		"deleted keys":   {flow.EveryEvent(), (*flow.Key[[]byte]).Delete, 0},
-		"skipped events": {flow.EveryEvent(), (*flow.Key[[]byte]).Skip, 0},
+		"timers":         {flow.Every(0), func(k *flow.Key[[]byte]) { k.ExpireAt(k.Now().Add(time.Hour)) }, keys},
+		"deleted keys":   {flow.Every(0), (*flow.Key[[]byte]).Delete, 0},
+		"skipped events": {flow.Every(0), (*flow.Key[[]byte]).Skip, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			storeTest(t, 1, func(cluster *persistencetest.Cluster) {
@@ -242,7 +242,7 @@ func TestAFewLargeStatesStayCachedWithManyWorkers(t *testing.T) {
 
 // Each partition in turn gets keys that fill most of the cache, and then goes idle.
 func TestCacheSpaceMovesToTheActivePartition(t *testing.T) {
-	for name, persist := range map[string]flow.Persist{"written states": flow.EveryEvent(), "unwritten states": flow.Every(time.Hour)} {
+	for name, persist := range map[string]flow.Persist{"written states": flow.Every(0), "unwritten states": flow.Every(time.Hour)} {
 		t.Run(name, func(t *testing.T) {
 			storeTest(t, 3, func(c *persistencetest.Cluster) {
 				const budget, keys = 512 << 10, 100
@@ -484,7 +484,7 @@ func TestQueriesSeeStoredAndUnwrittenKeys(t *testing.T) {
 			for i := range 40 {
 				key := numberedKey(i)
 				a, err := m.Get(ctx, key)
-				found, _, findErr := m.Find(ctx, key)
+				found, findErr := m.Find(ctx, key)
 				require.NoError(t, errors.Join(err, findErr))
 				require.Equal(t, []any{want[key], want[key] > 0, want[key]}, []any{a.State, a.Exists(), found.State})
 			}

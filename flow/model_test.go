@@ -395,12 +395,12 @@ func TestSmallPrograms(t *testing.T) {
 		"the first fold of a key is stuck, and then skips": {Timeout: 1000, Steps: []step{
 			model.Do("start"), model.Send(task{N: 1, Key: "a", Do: "skip", Slow: 12_000}), model.Send(task{N: 2, Key: "a", Do: "once", Emit: 1}), model.Send(task{N: 3, Key: "b", Do: "skip", Slow: 5000})}},
 		"a fold forwards the event that it was given": {Steps: []step{model.Send(task{N: 1, Key: "a", Forward: true, Emit: 1})}},
-		"a state cannot be encoded":                   {DeadLetters: true, EveryN: 3, Steps: []step{model.Send(task{N: 1, Key: "a", Emit: 1}), model.Send(task{N: 2, Key: "a", Fault: "unencodable"}), model.Send(task{N: 3, Key: "a", Emit: 1})}},
-		"a state is too large":                        {DeadLetters: true, EveryN: 3, Steps: []step{model.Send(task{N: 1, Key: "a", Emit: 1}), model.Send(task{N: 2, Key: "a", Fault: "large"}), model.Send(task{N: 3, Key: "a", Emit: 1})}},
+		"a state cannot be encoded":                   {DeadLetters: true, Every: 1000, Steps: []step{model.Send(task{N: 1, Key: "a", Emit: 1}), model.Send(task{N: 2, Key: "a", Fault: "unencodable"}), model.Send(task{N: 3, Key: "a", Emit: 1})}},
+		"a state is too large":                        {DeadLetters: true, Every: 1000, Steps: []step{model.Send(task{N: 1, Key: "a", Emit: 1}), model.Send(task{N: 2, Key: "a", Fault: "large"}), model.Send(task{N: 3, Key: "a", Emit: 1})}},
 		"an output is too large":                      {DeadLetters: true, Steps: []step{model.Send(task{N: 1, Key: "a", Emit: 1}), model.Send(task{N: 2, Key: "a", Fault: "large output"}), model.Send(task{N: 3, Key: "a", Emit: 1})}},
 		"a dead letter follows a state that is too large": {DeadLetters: true, Steps: []step{
 			model.Send(task{N: 1, Key: "a", Do: "delete", Emit: 1}), model.Send(task{N: 2, Key: "a", Fault: "large"}), model.Send(task{N: 3, Key: "a", Fail: -1})}},
-		"a tick visits a state that is too large": {DeadLetters: true, EveryN: 3, TickEvery: 500, Steps: []step{
+		"a tick visits a state that is too large": {DeadLetters: true, Every: 1000, TickEvery: 500, Steps: []step{
 			model.Do("start"), model.Send(task{N: 1, Key: "a", Add: 5}), model.Send(task{N: 2, Key: "a", Fault: "large"})}},
 		"a dead letter waits for another key's event": {DeadLetters: true, Workers: []int{4}, Steps: []step{
 			model.Send(task{N: 1}), model.Send(task{N: 2, Key: "d", Do: "skip"}), model.Send(task{N: 3}), model.Send(task{N: 4})}},

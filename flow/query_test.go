@@ -78,7 +78,7 @@ func TestGetReturnsTheLatestCommittedState(t *testing.T) {
 				c.Settle(m)
 				a, err := f.Get(context.Background(), "k1")
 				require.NoError(t, err)
-				require.Equal(t, flow.Answer[int]{Key: "k1", State: 100, There: true, Offset: 300}, a)
+				require.Equal(t, []any{"k1", 100, true, int32(0), int64(300)}, []any{a.Key, a.State, a.Exists(), a.Partition, a.Offset})
 				all := make(map[string]int)
 				for a, err := range f.All(context.Background()) {
 					require.NoError(t, err)

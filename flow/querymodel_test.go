@@ -42,7 +42,7 @@ func readWhileFolding(t *testing.T, c *persistencetest.Cluster, random *rand.Ran
 		return err
 	}
 	spec := flow.Spec[[]int]{Codec: flow.JSON[[]int](1), Workers: 1 + random.IntN(2), Poison: flow.DeadLetters("dead"),
-		Persist: []flow.Persist{flow.EveryEvent(), flow.Every(100 * time.Millisecond)}[random.IntN(2)],
+		Persist: []flow.Persist{flow.Every(0), flow.Every(100 * time.Millisecond)}[random.IntN(2)],
 		Fold: func(ctx context.Context, k *flow.Key[[]int], e *kgo.Record) error {
 			switch string(e.Value) {
 			case "skip":

@@ -76,7 +76,7 @@ func TestKeysThatAreReadAheadAreNeverStale(t *testing.T) {
 				}
 				var ticks atomic.Int64
 				spec := flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 1 + r.IntN(2), Poison: flow.DeadLetters("dead"), TickEvery: 150 * time.Millisecond,
-					Persist: []flow.Persist{flow.EveryEvent(), flow.Every(time.Second)}[r.IntN(2)],
+					Persist: []flow.Persist{flow.Every(0), flow.Every(time.Second)}[r.IntN(2)],
 					Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 						next := k.State + 1
 						switch kind, _, _ := strings.Cut(string(e.Value), "-"); kind {

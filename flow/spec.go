@@ -131,10 +131,10 @@ type Spec[S any] struct {
 	// custom keys cannot be redistributed when partitions are added, so start with enough partitions.
 	Key func(event *kgo.Record) []byte
 
-	// Persist controls how often changed state is written. The default is [EveryEvent]. Persist does not
-	// delay outputs: they commit right away, together with the state that includes their event. All changed
-	// state is written when the partition is released. To batch more writes by delaying the transactions
-	// themselves, see [persistence.TransactionLinger].
+	// Persist controls how often changed state is written; see [Every]. By default, a key is written after
+	// each of its events. Persist does not delay outputs: they commit right away, together with the state that
+	// includes their event. All changed state is written when the partition is released. To batch more writes by
+	// delaying the transactions themselves, see [persistence.TransactionLinger].
 	Persist Persist
 
 	// Poison is the policy for a poison pill: an event whose fold fails, or whose result can never be
@@ -496,20 +496,14 @@ type Rekey struct {
 	Key func(event *kgo.Record) ([]byte, error)
 }
 
-// Persist is a policy for when snapshots are written. The zero value is [EveryEvent]. Under any
-// policy, a key is also written when it emits outputs, when it is queried, when too much memory is
+// Persist is a policy for when snapshots are written. With the zero value, a flow writes a key's state after
+// each of its events. Events folded while a transaction is in flight go into the next one, as one snapshot per key.
+//
+// Under any policy, a key is also written when it emits outputs, when it is queried, when too much memory is
 // buffered, when a timer fires in a flow with Spec.Links, when a tick commits, when it is evicted from
 // the cache of a local store, and when the partition is released.
 type Persist call.Persist
 
-// EveryEvent writes a key's state after each of its events. Events folded while a transaction is in
-// flight go into the next one, as one snapshot per key.
-func EveryEvent() Persist { return Persist(call.EveryEvent()) }
-
-// EveryN writes a key's state after every n events of that key. In addition, all changed keys are written
-// every 5 s, because an unwritten key holds back the committed offset. EveryN(0) writes only every 5 s.
-func EveryN(n int) Persist { return Persist(call.EveryN(n)) }
-
 // Every writes the state of all changed keys at the given interval, which must be at least 1 ms. As a special
-// case, Every(0) is the same as [EveryEvent].
+// case, Every(0) writes a key's state after each of its events.
 func Every(interval time.Duration) Persist { return Persist(call.Every(interval)) }

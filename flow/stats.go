@@ -8,7 +8,7 @@ import (
 
 // Stats returns the flow's current metrics. It is safe for concurrent use and does not wait for
 // folds.
-func (f *Flow[S]) Stats() Stats { return publicStats(f.engine.Stats()) }
+func (f *Flow[S]) Stats() Stats { return publicStats(f.engine().Stats()) }
 
 // Stats returns the transform's current metrics. It is safe for concurrent use and does not wait for
 // Each.
@@ -49,38 +49,12 @@ type Stats struct {
 
 func publicStats(s stats.Stats) Stats { return Stats(stats.Export(s, Durations(s.Calls))) }
 
-// Add adds the metrics of another flow or transform to s.
-func (s *Stats) Add(more Stats) {
-	(*stats.Durations)(&s.Calls).Add(stats.Durations(more.Calls))
-	for cause, n := range more.DeadLetters {
-		if s.DeadLetters == nil {
-			s.DeadLetters = make(map[string]uint64)
-		}
-		s.DeadLetters[cause] += n
-	}
-	s.InFlight += more.InFlight
-	s.Queued += more.Queued
-	s.Keys += more.Keys
-	s.Unsaved += more.Unsaved
-	s.TimersDue += more.TimersDue
-	s.LateEvents += more.LateEvents
-	s.Watermark = stats.LowerWatermark(s.Watermark, more.Watermark)
-}
-
 // Durations is a histogram of call durations.
 type Durations struct {
 	Total time.Duration
 	// Buckets counts each call once, in the first bucket whose Bound it does not exceed. The last bucket
 	// counts all longer calls.
 	Buckets [13]uint64
-}
-
-// Count returns the total number of calls.
-func (d Durations) Count() (n uint64) {
-	for _, b := range d.Buckets {
-		n += b
-	}
-	return n
 }
 
 // Bound returns a bucket's inclusive upper bound: 4 µs for the first, growing by a factor of 4 up

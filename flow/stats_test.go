@@ -55,7 +55,7 @@ func TestStatsOfAFlow(t *testing.T) {
 		require.Equal(t, 3, s.Keys)
 		require.Zero(t, s.InFlight+s.Unsaved+s.TimersDue)
 
-		before := s.Calls.Count()
+		before := callsIn(s)
 		c.Produce(event("a", "stands"), event("a", "good"))
 		time.Sleep(time.Second)
 		require.Equal(t, 2, f.Stats().InFlight)
@@ -63,9 +63,16 @@ func TestStatsOfAFlow(t *testing.T) {
 		c.Settle(m)
 		require.NoError(t, m.Stop())
 		s = f.Stats()
-		require.Equal(t, before+2, s.Calls.Count(), "the counters keep their values")
+		require.Equal(t, before+2, callsIn(s), "the counters keep their values")
 		require.Zero(t, s.Keys)
 	})
+}
+
+func callsIn(s flow.Stats) (n uint64) {
+	for _, calls := range s.Calls.Buckets {
+		n += calls
+	}
+	return n
 }
 
 func TestStatsOfATransform(t *testing.T) {
@@ -89,7 +96,7 @@ func TestStatsOfATransform(t *testing.T) {
 		close(standing)
 		c.Settle(m)
 		require.Zero(t, tr.Stats().InFlight)
-		require.EqualValues(t, 2, tr.Stats().Calls.Count())
+		require.EqualValues(t, 2, callsIn(tr.Stats()))
 		require.NoError(t, m.Stop())
 	})
 }

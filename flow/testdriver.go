@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/testdriver"
@@ -29,10 +30,15 @@ import (
 // An error that wraps persistence.ErrTransient also stops the driver, whereas Run retries the call until it
 // succeeds. The driver makes only the attempts that a [Retry] policy allows, and writes no dead letter.
 type TestDriver[S any] struct {
-	_           [0]*S // prevents conversions to a TestDriver of another type
-	driver      *testdriver.Driver
+	_ [0]*S // prevents conversions to a TestDriver of another type
+	sealedDriver
 	deadLetters *deadLetterLog
 }
+
+// sealedDriver lets the library's own tests reach the driver.
+type sealedDriver = sealed.Value[*testdriver.Driver]
+
+func (d *TestDriver[S]) driver() *testdriver.Driver { return sealed.Open(d.sealedDriver) }
 
 // TestConfig describes the environment of a [TestDriver]. All fields are optional.
 type TestConfig struct {
@@ -61,7 +67,7 @@ func NewTestDriver[S any](spec Spec[S], config TestConfig) (*TestDriver[S], erro
 	if err != nil {
 		return nil, err
 	}
-	return &TestDriver[S]{driver: driver, deadLetters: deadLetters}, nil
+	return &TestDriver[S]{sealedDriver: sealed.New(driver), deadLetters: deadLetters}, nil
 }
 
 // UpgradeTestDriver tests the deployment of a new release, for example one with a new codec version or
@@ -69,11 +75,11 @@ func NewTestDriver[S any](spec Spec[S], config TestConfig) (*TestDriver[S], erro
 // letters and clock, as after [TestDriver.Restart]. old is not changed.
 func UpgradeTestDriver[Old, S any](old *TestDriver[Old], spec Spec[S]) (*TestDriver[S], error) {
 	deadLetters := &deadLetterLog{old.DeadLetters()}
-	driver, err := old.driver.Upgrade(deadLetters.observe(spec.internal))
+	driver, err := old.driver().Upgrade(deadLetters.observe(spec.internal))
 	if err != nil {
 		return nil, err
 	}
-	return &TestDriver[S]{driver: driver, deadLetters: deadLetters}, nil
+	return &TestDriver[S]{sealedDriver: sealed.New(driver), deadLetters: deadLetters}, nil
 }
 
 // deadLetterLog collects the causes of a TestDriver's dead letters.
@@ -107,7 +113,7 @@ func (l *deadLetterLog) observe(newSpec func() call.Spec) func() call.Spec {
 // To break infinite loops, the driver stops with an error if one event causes more than about 100,000 further
 // folds and timer calls. Calls that remove stored keys or entries, for example to close a window, do not
 // count.
-func (d *TestDriver[S]) Send(events ...*kgo.Record) error { return d.driver.Send(events...) }
+func (d *TestDriver[S]) Send(events ...*kgo.Record) error { return d.driver().Send(events...) }
 
 // Advance moves the simulated clock forward. It stops at each timer, expiry and tick on the way, so
 // each runs at its due time. Timers run before a tick that is due at the same time.
@@ -115,42 +121,33 @@ func (d *TestDriver[S]) Send(events ...*kgo.Record) error { return d.driver.Send
 // Event time follows the events' timestamps, so with an event-time clock, Advance drives only ticks and
 // Spec.IdleTimeout. To fire an event-time timer, send an event whose time is past the due time. With
 // [WatermarkClock], every input must reach the due time.
-func (d *TestDriver[S]) Advance(by time.Duration) error { return d.driver.Advance(by) }
+func (d *TestDriver[S]) Advance(by time.Duration) error { return d.driver().Advance(by) }
 
 // EndInput ends all inputs as a bounded run does, whether or not Spec.Bounded is set. All event-time timers
 // fire, which closes all windows, and the end of event time is signaled on the links. Later calls of Send and
 // Advance return an error.
-func (d *TestDriver[S]) EndInput() error { return d.driver.EndInput() }
+func (d *TestDriver[S]) EndInput() error { return d.driver().EndInput() }
 
 // Restart discards everything in memory and recovers from the committed snapshots. It then folds the
 // uncommitted events, so an event that stopped the driver is tried again. The next tick is due after
 // Spec.TickEvery.
-func (d *TestDriver[S]) Restart() error { return d.driver.Restart() }
-
-// Replay resets the committed offsets to the beginning and restarts, so that every event is redelivered. As
-// in a real service, events that a snapshot already includes are skipped. Only two kinds of output are
-// produced again, because no snapshot records their events: outputs emitted with [Key.Unchanged], and the
-// dead letters of events whose key is missing or too large to write.
-func (d *TestDriver[S]) Replay() error {
-	d.driver.Log.Rewind()
-	return d.Restart()
-}
+func (d *TestDriver[S]) Restart() error { return d.driver().Restart() }
 
 // Now returns the time of the simulated clock. [Key.Now] returns it in whole milliseconds.
-func (d *TestDriver[S]) Now() time.Time { return d.driver.Now() }
+func (d *TestDriver[S]) Now() time.Time { return d.driver().Now() }
 
 // State returns a key's state, decoded from its committed snapshot, and reports whether the key exists. The
 // result shares no memory with the state that folds receive, but repeated calls may return the same maps and
 // slices.
 func (d *TestDriver[S]) State(key string) (state S, exists bool) {
-	decoded, exists := d.driver.Keys[key]
+	decoded, exists := d.driver().Keys[key]
 	return codecs.Value[S](decoded.State), exists
 }
 
 // States returns the result of [TestDriver.State] for every key that has a state, in a new map.
 func (d *TestDriver[S]) States() map[string]S {
-	states := make(map[string]S, len(d.driver.Keys))
-	for key, decoded := range d.driver.Keys {
+	states := make(map[string]S, len(d.driver().Keys))
+	for key, decoded := range d.driver().Keys {
 		states[key] = codecs.Value[S](decoded.State)
 	}
 	return states
@@ -158,20 +155,13 @@ func (d *TestDriver[S]) States() map[string]S {
 
 // Timers returns the due times of a key's timers by name, in a new map, or nil if it has none.
 func (d *TestDriver[S]) Timers(key string) map[string]time.Time {
-	return maps.Clone(d.driver.Keys[key].Timers)
+	return maps.Clone(d.driver().Keys[key].Timers)
 }
-
-// Expiry returns the time set with [Key.ExpireAt], or the zero time if the key does not expire.
-func (d *TestDriver[S]) Expiry(key string) time.Time { return d.driver.Keys[key].Expiry }
 
 // Outputs returns copies of all records committed to a topic so far, oldest first. It works for dead-letter
 // topics too. The records are returned as they were emitted: the driver does not assign a partition, offset
 // or timestamp.
-func (d *TestDriver[S]) Outputs(topic string) []*kgo.Record { return d.driver.Log.Outputs(topic) }
-
-// TakeOutputs returns the records committed to any topic since its last call, oldest first, including the
-// watermark records of links. The driver forgets them, so Outputs no longer returns them.
-func (d *TestDriver[S]) TakeOutputs() []*kgo.Record { return d.driver.Log.TakeOutputs() }
+func (d *TestDriver[S]) Outputs(topic string) []*kgo.Record { return d.driver().Log.Outputs(topic) }
 
 // DeadLetters returns the causes of all dead letters committed so far, oldest first.
 func (d *TestDriver[S]) DeadLetters() []*FoldError { return slices.Clone(d.deadLetters.causes) }

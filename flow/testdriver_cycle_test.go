@@ -29,7 +29,7 @@ func TestDriverReportsACycleButNotALongInput(t *testing.T) {
 	for _, cycle := range []string{"timer", "output"} {
 		d, err := NewTestDriver(spec, TestConfig{})
 		require.NoError(t, err)
-		d.driver.MaxSteps = 10
+		d.driver().MaxSteps = 10
 		require.NoError(t, d.Send(slices.Repeat([]*kgo.Record{{Key: []byte("a")}}, 100)...))
 		require.ErrorContains(t, d.Send(&kgo.Record{Key: []byte("a"), Value: []byte(cycle)}), "still busy after 10 steps", cycle)
 	}
@@ -60,7 +60,7 @@ func TestDriverReportsACycleButNotTheRemovalOfManyEntries(t *testing.T) {
 			},
 		}, TestConfig{})
 		require.NoError(t, err)
-		d.driver.MaxSteps = 10
+		d.driver().MaxSteps = 10
 		return d.Send(&kgo.Record{Key: []byte("a")})
 	}
 	require.NoError(t, run(func(*Key[int]) {}))

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -76,7 +77,7 @@ func TestTheDriverAgreesWithTheModel(t *testing.T) {
 				case "round":
 					require.NoError(t, d.Advance(time.UnixMilli(began+model.RoundTime).Sub(d.Now())))
 				case "replay":
-					require.NoError(t, d.Replay())
+					require.NoError(t, sealed.Open(d).Replay())
 				default:
 					require.NoError(t, d.Restart())
 				}
@@ -103,7 +104,7 @@ func compareWithService(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 	random := rand.New(rand.NewPCG(seed, 1))
 	p := model.RandomService(random)
 	p.Inputs, p.Stream, p.Timeless = 1+random.IntN(2), seed%2 == 0, true
-	p.EveryN, p.Every, p.TickEvery, p.Timeout, p.Backoff = 0, 0, 0, 0, 1
+	p.Every, p.TickEvery, p.Timeout, p.Backoff = 0, 0, 0, 1
 	service := &modelRun{program: program(p), c: c}
 	inputs := []string{c.Input(), "second"}[:p.Inputs]
 	for _, topic := range inputs[1:] {
@@ -134,7 +135,7 @@ func compareWithService(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 		case 1:
 			require.NoError(t, service.stop())
 			c.Rewind()
-			require.NoError(t, d.Replay())
+			require.NoError(t, sealed.Open(d).Replay())
 			service.start()
 			advance(joinTime)
 		default:

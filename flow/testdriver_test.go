@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 type intFold = func(context.Context, *flow.Key[int], *kgo.Record) error
@@ -95,7 +96,7 @@ func TestDriverRunsTimersExpiryAndTicksAtTheirDueTimes(t *testing.T) {
 	}, flow.TestConfig{Start: start})
 	require.NoError(t, d.Send(keyValue("a", "")))
 	require.Equal(t, map[string]time.Time{"": d.Now().Add(3 * time.Hour), "late": d.Now().Add(4 * time.Hour)}, d.Timers("a"))
-	require.Equal(t, d.Now().Add(5*time.Hour), d.Expiry("a"))
+	require.Equal(t, d.Now().Add(5*time.Hour), sealed.Open(d).Keys["a"].Expiry)
 
 	require.NoError(t, d.Advance(5*time.Hour-time.Nanosecond))
 	require.Equal(t, []string{"tick 2h0m0s", "timer  3h0m0s", "timer late 4h0m0s", "tick 4h0m0s"}, calls)
@@ -105,7 +106,7 @@ func TestDriverRunsTimersExpiryAndTicksAtTheirDueTimes(t *testing.T) {
 	require.NoError(t, d.Advance(time.Nanosecond))
 	_, exists = d.State("a")
 	require.False(t, exists)
-	require.Zero(t, d.Expiry("a"))
+	require.Zero(t, sealed.Open(d).Keys["a"].Expiry)
 }
 
 func TestDriverKeepsStreamTimeAcrossARestart(t *testing.T) {
@@ -221,7 +222,7 @@ func TestDriverReplaysOnlyEventsThatNoSnapshotIncludes(t *testing.T) {
 	}}, flow.TestConfig{})
 	require.NoError(t, errors.Join(d.Send(keyValue("a", "1"), keyValue("a", "100")), d.Restart()))
 	require.Equal(t, []string{"1", "101"}, outputValues(d, "out"))
-	require.NoError(t, d.Replay())
+	require.NoError(t, sealed.Open(d).Replay())
 	require.Equal(t, []string{"1", "101", "101"}, outputValues(d, "out"))
 	require.Equal(t, map[string]int{"a": 1}, d.States())
 }

@@ -337,7 +337,7 @@ func TestAKeyThatIsAlwaysBusyIsCommitted(t *testing.T) {
 	for name, c := range map[string]struct {
 		persist flow.Persist
 		behind  int
-	}{"each": {flow.EveryEvent(), 3}, "each second": {flow.Every(time.Second), 22}} {
+	}{"each": {flow.Every(0), 3}, "each second": {flow.Every(time.Second), 22}} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(cluster *persistencetest.Cluster) {
 				behind := 0

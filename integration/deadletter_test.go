@@ -23,7 +23,7 @@ import (
 func TestFourBadEventsAreFourDeadLetters(t *testing.T) {
 	tier.Long(t)
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	for name, policy := range map[string]flow.Persist{"each event": flow.EveryEvent(), "at intervals": flow.Every(time.Second)} {
+	for name, policy := range map[string]flow.Persist{"each event": flow.Every(0), "at intervals": flow.Every(time.Second)} {
 		t.Run(name, func(t *testing.T) {
 			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 			out, dead := w.Input+"-out", w.Input+"-dead"

@@ -24,7 +24,7 @@ func TestAFlowIsExactlyOnceWhileMembersJoinAndLeave(t *testing.T) {
 	tier.Long(t)
 	const partitions, keys, events = 4, 10, 1600
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	for name, policy := range map[string]flow.Persist{"each event": flow.EveryEvent(), "at intervals": flow.Every(30 * time.Millisecond)} {
+	for name, policy := range map[string]flow.Persist{"each event": flow.Every(0), "at intervals": flow.Every(30 * time.Millisecond)} {
 		t.Run(name, func(t *testing.T) {
 			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, partitions)
 			output := w.Input + "-out"

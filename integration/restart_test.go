@@ -75,7 +75,7 @@ func startCountingService(t *testing.T, c *kafkatest.Cluster, protocol []kgo.Opt
 	w.Ctx = t.Context()
 	s := &countingService{Env: w, output: w.Input + "-out"}
 	w.CreateTopic(s.output, 1, nil)
-	counter, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.EveryEvent(),
+	counter, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.Every(0),
 		Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 			k.State++
 			k.Emit(&kgo.Record{Topic: s.output, Key: e.Key, Value: []byte(strconv.Itoa(k.State))})

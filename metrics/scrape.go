@@ -150,16 +150,15 @@ func (c *Collector) cachedLag() []persistence.Lag {
 }
 
 func (c *Collector) collectFlows(ch chan<- prometheus.Metric, sendGauge func(m scrapeMetric, value float64, labels ...string)) {
-	var total flow.Stats
-	for _, f := range c.flows {
-		total.Add(f.Stats())
+	total := sumStats(c.flows)
+	buckets, count := make(map[float64]uint64), uint64(0)
+	for i, n := range total.Calls.Buckets {
+		count += n
+		if i < len(total.Calls.Buckets)-1 { // the last bucket has no bound
+			buckets[total.Calls.Bound(i).Seconds()] = count
+		}
 	}
-	buckets, cumulative := make(map[float64]uint64), uint64(0)
-	for i, n := range total.Calls.Buckets[:len(total.Calls.Buckets)-1] {
-		cumulative += n
-		buckets[total.Calls.Bound(i).Seconds()] = cumulative
-	}
-	ch <- prometheus.MustNewConstHistogram(c.desc(calls), total.Calls.Count(), total.Calls.Total.Seconds(), buckets)
+	ch <- prometheus.MustNewConstHistogram(c.desc(calls), count, total.Calls.Total.Seconds(), buckets)
 	for cause, n := range total.DeadLetters {
 		ch <- prometheus.MustNewConstMetric(c.desc(deadLetters), prometheus.CounterValue, float64(n), cause)
 	}
@@ -173,6 +172,34 @@ func (c *Collector) collectFlows(ch chan<- prometheus.Metric, sendGauge func(m s
 		hasEnded := total.Watermark.Year() >= 9999
 		sendGauge(watermark, unixSeconds(total.Watermark, hasEnded))
 	}
+}
+
+// sumStats adds up the current metrics of flows. The watermark is the lowest one that is not zero.
+func sumStats(flows []Flow) flow.Stats {
+	total := flow.Stats{DeadLetters: make(map[string]uint64)}
+	for _, f := range flows {
+		s := f.Stats()
+		total.Calls.Total += s.Calls.Total
+		for i, n := range s.Calls.Buckets {
+			total.Calls.Buckets[i] += n
+		}
+		for cause, n := range s.DeadLetters {
+			total.DeadLetters[cause] += n
+		}
+
+		total.InFlight += s.InFlight
+		total.Queued += s.Queued
+		total.Keys += s.Keys
+		total.Unsaved += s.Unsaved
+		total.TimersDue += s.TimersDue
+		total.LateEvents += s.LateEvents
+
+		isLower := !s.Watermark.IsZero() && s.Watermark.Before(total.Watermark)
+		if isLower || total.Watermark.IsZero() {
+			total.Watermark = s.Watermark
+		}
+	}
+	return total
 }
 
 func partitionLabel(partition int32) string { return strconv.Itoa(int(partition)) }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/served"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
 	"github.com/kafkafence/persistence/stream/internal/steps/tableops"
@@ -60,8 +61,9 @@ type TableReader[K comparable, V any] struct {
 // a key may be in any partition, so ErrElsewhere can also mean that no member has the key.
 func (r TableReader[K, V]) Get(ctx context.Context, key K) (flow.Answer[V], error) {
 	row, err := r.reader.Get(ctx, key)
-	//lint:ignore SA1019 the field is how Exists gets its result
-	return flow.Answer[V]{Key: row.Key, State: coding.As[V](row.State), There: row.Exists, Partition: row.Partition, Offset: row.Offset}, err
+	answer := flow.Answer[V]{Key: row.Key, State: coding.As[V](row.State), Partition: row.Partition, Offset: row.Offset}
+	sealed.Set(&answer, row.Exists)
+	return answer, err
 }
 
 // Locate returns the member that owns the key's partition. It blocks and fails in the same cases as

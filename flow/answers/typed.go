@@ -7,7 +7,10 @@ import (
 	"reflect"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/served"
+	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
 // This file erases the types of states and entries, so that the rest of the package is compiled once.
@@ -35,24 +38,25 @@ type decoder interface {
 
 type typedQueries[S any] struct{ h *Handler[S] }
 
-func eraseAnswer[S any](a flow.Answer[S]) answer {
-	return answer{Key: a.Key, State: a.State, Exists: a.Exists(), Partition: a.Partition, Offset: a.Offset}
+// eraseAnswer replaces the engine's pointer by the state itself.
+func eraseAnswer[S any](a engine.Answer) answer {
+	return answer{Key: a.Key, State: codecs.Value[S](a.State), Exists: a.Exists, Partition: a.Partition, Offset: a.Offset}
 }
 
 func (q typedQueries[S]) get(ctx context.Context, key string) (answer, error) {
-	a, err := q.h.Flow.Get(ctx, key)
-	return eraseAnswer(a), err
+	a, err := sealed.Open(q.h.Flow).Get(ctx, key)
+	return eraseAnswer[S](a), err
 }
 
 func (q typedQueries[S]) find(ctx context.Context, key string) (answer, []int32, error) {
-	a, searched, err := q.h.Flow.Find(ctx, key)
-	return eraseAnswer(a), searched, err
+	a, searched, err := sealed.Open(q.h.Flow).Find(ctx, key)
+	return eraseAnswer[S](a), searched, err
 }
 
 func (q typedQueries[S]) statesAfter(ctx context.Context, _, key string, n int) (iter.Seq2[answer, error], []int32) {
-	states, partitions := q.h.Flow.After(ctx, key, n)
+	states, partitions := sealed.Open(q.h.Flow).After(ctx, key, n)
 	return func(yield func(answer, error) bool) {
-		states(func(a flow.Answer[S], err error) bool { return yield(eraseAnswer(a), err) })
+		states(func(a engine.Answer, err error) bool { return yield(eraseAnswer[S](a), err) })
 	}, partitions
 }
 

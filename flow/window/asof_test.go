@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -43,12 +44,12 @@ func TestAsOfJoinEmitsAllOfOutputs(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, d.Send(asOfRecord("flights", "k", "early", 5), asOfRecord("flights", "k", "flight", 20), asOfRecord("weather", "k", "fog", 10)))
 	require.NoError(t, d.EndInput())
-	outputs := d.TakeOutputs()
+	outputs := sealed.Open(d).Log.TakeOutputs()
 	require.Equal(t, []string{"flight", "fog"}, values(outputs))
 	for _, r := range outputs {
 		require.Equal(t, "k@20", fmt.Sprintf("%s@%d", r.Key, r.Timestamp.UnixMilli()))
 	}
-	require.Empty(t, d.TakeOutputs())
+	require.Empty(t, sealed.Open(d).Log.TakeOutputs())
 	require.Empty(t, d.Outputs("results"))
 
 	join.Output = func(_, _ *kgo.Record) (*kgo.Record, error) { return nil, nil }

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -179,7 +180,7 @@ func TestAReplayedDuplicateIsNotLate(t *testing.T) {
 	d := drive(t, must(window.Deduplicate(window.Deduplication{Period: 5 * ms, Grace: 3 * ms, Output: forward})))
 	d.send("", 128, 123)
 	d.watermark(132)
-	require.NoError(t, d.Replay())
+	require.NoError(t, sealed.Open(d).Replay())
 	d.expect("128")
 	d.expectLate()
 }
@@ -194,7 +195,7 @@ func TestReplayStartsAtTheTimeOfTheLastSnapshot(t *testing.T) {
 			return nil
 		}}, flow.TestConfig{})
 	require.NoError(t, err)
-	require.NoError(t, errors.Join(d.Send(event("", "k", 128), event("", "k", 123), event("", "k", 132)), d.Replay()))
+	require.NoError(t, errors.Join(d.Send(event("", "k", 128), event("", "k", 123), event("", "k", 132)), sealed.Open(d).Replay()))
 	require.Equal(t, []int64{128, 128, 132, 128, 132}, times)
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/windowing"
 )
 
@@ -36,7 +37,7 @@ func newSpec(op windowing.Operation, fold windowing.Fold, err error) (flow.Spec[
 
 func publicFold(fold windowing.Fold) foldFunc {
 	return func(_ context.Context, k *flow.Key[State], event *kgo.Record) error {
-		if k.Clock() != flow.WatermarkClock {
+		if call.KeyOf(k).Clock() != timing.WatermarkClock {
 			return windowing.ErrClock
 		}
 		return fold(call.KeyOf(k), windowing.Event{Record: event, Time: k.EventTime().UnixMilli(), Now: k.Now().UnixMilli()})

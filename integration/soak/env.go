@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -51,7 +52,7 @@ func newEnv(ctx context.Context, cfg config, brokers []string) (*env, error) {
 		w.checked = append(w.checked, process.output, process.dead)
 		states = append(states, process.state)
 
-		job, err := w.newJob(persistPolicy(cfg.persist)).Describe()
+		job, err := w.newJob(flow.Every(cfg.persist)).Describe()
 		if err != nil {
 			return nil, err
 		}

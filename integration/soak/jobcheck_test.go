@@ -13,7 +13,7 @@ import (
 // validJobLogs runs the job without Kafka, for two windows of the roll-up.
 func validJobLogs(t *testing.T) (l jobLogs) {
 	w := &env{group: "soak"}
-	d, err := stream.NewTestDriver(w.newJob(flow.EveryEvent()))
+	d, err := stream.NewTestDriver(w.newJob(flow.Every(0)))
 	require.NoError(t, err)
 	for n := range 1100 {
 		l.inputs = append(l.inputs, n)

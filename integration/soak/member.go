@@ -74,7 +74,7 @@ func runServices(ctx context.Context, w env, every time.Duration, newNetwork fun
 	go func() { ended <- runFenced(ctx, w, every, newNetwork()) }()
 	go func() { ended <- runProcess(ctx, w.forProcess(), newNetwork()) }()
 	go func() {
-		ended <- w.newJob(persistPolicy(every)).Run(ctx, moduleOptions(append(consumerOptions(w), newNetwork()))...)
+		ended <- w.newJob(flow.Every(every)).Run(ctx, moduleOptions(append(consumerOptions(w), newNetwork()))...)
 	}()
 
 	first := <-ended
@@ -114,13 +114,6 @@ func moduleOptions(kafka []kgo.Opt) []persistence.Option {
 	}
 }
 
-func persistPolicy(every time.Duration) flow.Persist {
-	if every > 0 {
-		return flow.Every(every)
-	}
-	return flow.EveryEvent()
-}
-
 var errPoison = errors.New("poison input")
 
 // paddedState is a state as it is stored.
@@ -138,7 +131,7 @@ func (w *env) outputRecord(key []byte, number int, after state) *kgo.Record {
 func runFenced(ctx context.Context, w env, every time.Duration, kafka kgo.Opt, disk ...persistence.Option) error {
 	f, err := flow.New(flow.Spec[paddedState]{
 		Codec:   flow.JSON[paddedState](1),
-		Persist: persistPolicy(every),
+		Persist: flow.Every(every),
 		Poison:  flow.DeadLetters(w.dead),
 		Fold: func(_ context.Context, k *flow.Key[paddedState], e *kgo.Record) error {
 			number := numberOf(e.Value)

@@ -190,6 +190,8 @@ func (f *Flow) All(ctx context.Context) iter.Seq2[Answer, error] {
 
 // After yields the committed states of the first n keys above key, in key order, and returns the sorted
 // partitions that it searches. It yields more than n states only if several partitions have the last key.
+//
+// Without a local store, the first call sorts the keys. Later calls use that index, which takes 16 bytes per key.
 func (f *Flow) After(ctx context.Context, key string, n int) (states iter.Seq2[Answer, error], partitions []int32) {
 	serving := f.serving.all()
 	for _, d := range serving {

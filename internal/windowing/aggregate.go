@@ -186,7 +186,7 @@ func (a *Aggregation[A]) check() problems {
 		p.add("Emit %d: must be window.Final or window.Updates", a.Emit)
 	}
 	if a.Codec == nil {
-		p.add("Codec: required; use flow.JSON, flow.Bytes or flow.NewCodec, formerly flow.Using")
+		p.add("Codec: required; use flow.JSON, flow.Bytes or flow.NewCodec")
 	}
 	if a.Add == nil {
 		p.add("Add: required")

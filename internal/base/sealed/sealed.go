@@ -16,4 +16,9 @@ func New[T any](value T) Value[T] { return Value[T]{value} }
 // Open returns the argument of New.
 func Open[T any](holder Holder[T]) T { return holder.open() }
 
+// Set replaces the value that target embeds.
+func Set[T any](target interface{ set(T) }, value T) { target.set(value) }
+
 func (v Value[T]) open() T { return v.value }
+
+func (v *Value[T]) set(value T) { v.value = value }

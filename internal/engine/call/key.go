@@ -21,7 +21,7 @@ import (
 )
 
 // Key is the engine's part of the flow.Key that one attempt of a call passes to user code. flow.Key documents the
-// exported methods.
+// methods that it shares.
 //
 // A program may wrongly keep a Key, so a Key is never reused. It holds only facts about its own call, and loses its
 // Attempt before that is reused. Changes made through it afterwards are ignored.
@@ -296,6 +296,8 @@ func (k *Key) TimeHasEnded() bool { return k.scope.env.End.Reached.Load() }
 
 func (k *Key) Clock() timing.Clock { return timing.Clock(k.clock) }
 
+// SingleSource reports whether the current event comes from the flow's only input, and was not rekeyed. The
+// events of its key then arrive in the same order in every replay.
 func (k *Key) SingleSource() bool { return k.singleSource }
 
 func (k *Key) SetTimer(name string, at time.Time) {

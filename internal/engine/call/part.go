@@ -46,8 +46,11 @@ type PartResult struct {
 // Try runs part, and applies the call's policy to it alone. If the part finally fails, a dead letter of the record that event
 // returns replaces its outputs, and Try returns nil. Its other changes remain. Try blocks during the pauses between retries.
 //
-// An error means that the whole call has failed. Without a dead-letter topic, and in a tick, Try only returns the result of part.
-// Calls must not be nested. flow.Key.Try has the rules for users.
+// The dead letter has no original offset. "fencectl redrive" replays it only if the record's Timestamp is set to the event time.
+//
+// An error means that the whole call has failed, and the caller must return it immediately. Without a dead-letter topic, and in
+// a tick, Try only returns the result of part. Calls must not be nested, and a fold that runs again for the same event must make
+// the same calls.
 func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 	if k.expired() || k.call.partPolicy.policy == nil {
 		return part()

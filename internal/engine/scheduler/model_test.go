@@ -186,7 +186,7 @@ func newWorld(seed uint64, trace *strings.Builder) *world {
 	clock := oneOf(w, timing.WallClock, timing.StreamClock, timing.WatermarkClock)
 	w.settings = settings{
 		clock: clock, workers: oneOf(w, 1, 2, 3, 4, 16), keys: oneOf(w, 1, 2, 3, 5, 20),
-		persist: oneOf(w, call.EveryEvent(), call.EveryN(3), call.Every(30*time.Millisecond), call.Every(5*time.Second)),
+		persist: oneOf(w, call.EveryEvent(), call.Every(3*time.Millisecond), call.Every(30*time.Millisecond), call.Every(5*time.Second)),
 		links:   clock.FollowsEvents() && w.oneIn(2), ticks: w.oneIn(4), cache: clock != timing.WatermarkClock && w.oneIn(4), heavy: w.oneIn(5),
 		failures: !w.oneIn(3), knownLimit: w.oneIn(2), slowCalls: w.oneIn(5), stuckCalls: w.oneIn(4), takeovers: w.oneIn(2),
 	}

@@ -56,7 +56,7 @@ type changeAllocator struct {
 
 // newChangeAllocator uses slabs only if every change commits soon. Otherwise each delayed change could keep a whole slab alive.
 func newChangeAllocator(persist call.Persist) changeAllocator {
-	commitsEveryCall := persist.ShouldFlush(1, 0)
+	commitsEveryCall := persist.ShouldFlush(0)
 	commitsEverySecond := persist.Interval() > 0 && persist.Interval() <= time.Second
 	return changeAllocator{usesSlabs: commitsEveryCall || commitsEverySecond}
 }

@@ -17,7 +17,7 @@ import (
 )
 
 // Table is one member's part of a table. Keys are in the form in which the step stores them. Its methods block and fail like those
-// of flow.Flow, and are safe for concurrent use.
+// of engine.Flow, and are safe for concurrent use.
 type Table struct {
 	Module *persistence.Module
 	Flow   func() *engine.Flow // a member's start can replace the flow
@@ -105,7 +105,7 @@ func (t *Table) Find(ctx context.Context, key string) (_ Row, searched []int32, 
 }
 
 // After lists up to n rows whose keys follow key, and returns the partitions that it reads, like
-// flow.Flow.After. Callers take a short page for the end, so After reads past the keys that have a state but
+// engine.Flow.After. Callers take a short page for the end, so After reads past the keys that have a state but
 // no row until it has n rows. The listing fails with scheduler.ErrElsewhere if the member's partitions change
 // meanwhile. It ends after the last key with the prefix, which must be empty unless StoresKeysAsText is set.
 func (t *Table) After(ctx context.Context, prefix, key string, n int) (rows iter.Seq2[Row, error], partitions []int32) {

@@ -188,6 +188,12 @@ func (d *Driver) Restart() error {
 	return d.err
 }
 
+// Replay resets the committed offsets to the beginning and restarts, so that every event is redelivered.
+func (d *Driver) Replay() error {
+	d.Log.Rewind()
+	return d.Restart()
+}
+
 // restart replaces the engine with a new one that recovers from the committed snapshots, as after a takeover.
 // It then processes the uncommitted events and the due timers.
 func (d *Driver) restart() (err error) {

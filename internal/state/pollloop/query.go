@@ -15,7 +15,7 @@ import (
 // This file answers queries from outside the loop. They see only committed states, and wait for no call.
 
 var (
-	errQueryUnderRun = errors.New("the module runs a flow or a handler, which has the states itself; query a flow with Flow.Get or Flow.Page")
+	errQueryUnderRun = errors.New("the module runs a flow or a handler, which has the states itself; query a flow with Flow.Get or Flow.All")
 	errNotLoaded     = errors.New("the partition's states are no longer loaded")
 )
 

@@ -76,7 +76,7 @@ func TestFlowSurvivesRandomOutages(t *testing.T) {
 					conn, err := w.Dial(ctx, network, host)
 					return outageConn{conn, &down}, err
 				})
-				counter, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.EveryEvent(),
+				counter, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.Every(0),
 					Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error {
 						k.State++
 						k.Emit(&kgo.Record{Topic: "out", Value: []byte(strconv.Itoa(k.State))})

@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -171,9 +172,9 @@ func TestAQueryWaitsForNoRound(t *testing.T) {
 		m.sendSteadily(500 * time.Millisecond)
 		began := time.Now()
 		last := m.sent.Load()
-		answer, _, err := queried.Find(m.Ctx, strconv.FormatInt(last, 10))
+		answer, _, err := sealed.Open(queried).Find(m.Ctx, strconv.FormatInt(last, 10))
 		require.NoError(t, err)
-		require.Equal(t, 1, answer.State)
+		require.Equal(t, new(1), answer.State)
 		require.Less(t, time.Since(began), 20*time.Millisecond)
 	})
 }

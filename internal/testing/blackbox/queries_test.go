@@ -27,6 +27,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/answers"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -85,7 +86,7 @@ func (s *queryService) restart(members int) {
 	}
 	s.Eventually("the partitions are served and balanced", func() bool {
 		return !slices.ContainsFunc(s.members, func(m *queryMember) bool {
-			_, served, _ := m.flow.Page(s.Ctx, "", 0)
+			_, served := sealed.Open(m.flow).After(s.Ctx, "", 0)
 			return len(served) != int(s.Partitions)/members
 		})
 	})
@@ -102,8 +103,10 @@ func (s *queryService) send(topic string, by kgo.PartitionerHasher, keys ...stri
 	s.Eventually("all records are folded", func() bool { return s.folded.Load() >= s.sent })
 	synctest.Wait() // a fold counts itself before it returns, and a page waits only for the changes of folds that have returned
 	for _, m := range s.members {
-		_, _, err := m.flow.Page(s.Ctx, "", 1000)
-		require.NoError(s, err)
+		page, _ := sealed.Open(m.flow).After(s.Ctx, "", 1000)
+		for _, err := range page {
+			require.NoError(s, err)
+		}
 	}
 }
 

@@ -74,7 +74,7 @@ func boundedJob(w *boundedWorld, rng *rand.Rand, seed uint64) []persistencetest.
 	count := boundedCount(w)
 	fold, closeWindow := count.Fold, count.Timer
 	count.Fold, count.Timer = boundedSlow(pause, fold), boundedSlow(pause, closeWindow)
-	count.Persist = flow.EveryN(1 + 9*rng.IntN(2))
+	count.Persist = flow.Every(time.Duration(rng.IntN(2)) * time.Second)
 	last := func(inputs ...string) persistencetest.Run {
 		run := w.step("count", boundedFlow(count), inputs)
 		if seed%2 == 0 {

@@ -162,7 +162,7 @@ func TestAFiniteBacklogYieldsItsLastWindows(t *testing.T) {
 	boundedBubble(t, 3, func(w *boundedWorld) { // the last partition is empty
 		w.put(slices.Concat(boundedEvents(0, 1, 2, 61), boundedEvents(1, 5))...)
 		spec := boundedCount(t)
-		spec.Persist, spec.IdleTimeout = flow.EveryN(1000), time.Second
+		spec.Persist, spec.IdleTimeout = flow.Every(5*time.Second), time.Second
 		run := w.step("", boundedFlow(spec), boundedIn)
 		require.NoError(t, w.Start(run).Wait())
 		want := []string{"p0:0=2", "p0:1=1", "p1:0=1"}

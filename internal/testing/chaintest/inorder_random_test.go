@@ -77,7 +77,7 @@ func inOrderKey(prefix string, partition, partitions int32) string {
 func newInOrderProgram(seed uint64, rng *rand.Rand) *inOrderProgram {
 	p := &inOrderProgram{
 		partitions: 1 + rng.Int32N(2), workers: 1 + rng.IntN(3), grace: faketest.Pick[int64](rng, 0, 3, 20), localStore: seed%2 == 1,
-		deadLetters: seed/2%2 == 1, backlog: rng.IntN(3) == 0, persist: faketest.Pick(rng, flow.EveryEvent(), flow.EveryN(5), flow.Every(time.Second)),
+		deadLetters: seed/2%2 == 1, backlog: rng.IntN(3) == 0, persist: faketest.Pick(rng, flow.Every(0), flow.Every(20*time.Millisecond), flow.Every(time.Second)),
 		tieOrder: faketest.Pick(rng, []string{"a", "b", "link"}, []string{"link", "b", "a"}),
 	}
 	// A link holds the watermark back until the other inputs are read, so only programs without one fold many events at once.

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -67,7 +68,7 @@ func TestInOrderWaitsUntilTheWatermarkExceedsTheGracePeriod(t *testing.T) {
 	require.NoError(t, d.Send(inOrderRecord("other", "", 15), inOrderRecord("k", "c", 5), inOrderRecord("k", "late", 4), inOrderRecord("new", "late", 4)))
 	require.Equal(t, map[string]string{"k": "a"}, d.States())
 	require.Empty(t, d.Timers("k"))
-	require.NoError(t, d.Replay())
+	require.NoError(t, sealed.Open(d).Replay())
 	require.NoError(t, d.Send(inOrderRecord("other", "", 16)))
 	require.Equal(t, map[string]string{"k": "abc"}, d.States())
 	require.Len(t, d.Outputs("late"), 2)

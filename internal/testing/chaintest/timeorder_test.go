@@ -130,7 +130,7 @@ func (b orderBacklog) spec(r *rand.Rand) flow.Spec[orderState] {
 	}
 	spec := flow.Spec[orderState]{
 		Codec: flow.JSON[orderState](1), Workers: b.workers, Clock: []flow.Clock{flow.StreamClock, flow.WatermarkClock}[r.IntN(2)],
-		Persist: []flow.Persist{flow.EveryEvent(), flow.EveryN(5), flow.Every(40 * time.Millisecond)}[r.IntN(3)],
+		Persist: []flow.Persist{flow.Every(0), flow.Every(time.Second), flow.Every(40 * time.Millisecond)}[r.IntN(3)],
 		Fold: func(_ context.Context, k key, e *kgo.Record) error {
 			delay(k)
 			switch k.State.Events++; string(e.Value) {

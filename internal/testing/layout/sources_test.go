@@ -28,7 +28,7 @@ func TestPackageFlowHoldsOnlyThePublicAPI(t *testing.T) {
 	pkg, err := build.ImportDir(filepath.Join(root, "flow"), 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go spec.go flow.go key.go errorpolicy.go codec.go collections.go query.go
-		stats.go transform.go view.go testdriver.go deprecated.go`), pkg.GoFiles, "new machinery belongs in an internal package")
+		stats.go transform.go view.go testdriver.go`), pkg.GoFiles, "new machinery belongs in an internal package")
 }
 
 func TestPackageStreamHoldsOnlyThePublicAPI(t *testing.T) {

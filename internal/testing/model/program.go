@@ -20,8 +20,7 @@ type Program struct {
 	Inputs           int   // number of input topics; 0 means one
 	Workers          []int // worker count of each member, in turn
 	MaxInFlight      int
-	EveryN           int  // persist every N events; if 0, Every applies
-	Every            int  // persist interval in ms; if this and EveryN are 0, EveryEvent applies
+	Every            int  // persist interval in ms; 0 writes after each event
 	Retries          int  // retries of a failed fold
 	Backoff          int  // ms between retries
 	DeadLetters      bool // a fold that still fails becomes a dead letter, instead of ending the flow
@@ -82,11 +81,8 @@ func RandomService(r *rand.Rand) Program {
 	oneIn := func(n int) bool { return r.IntN(n) == 0 }
 	pick := func(all ...int) int { return all[r.IntN(len(all))] }
 	p := Program{Workers: []int{1 + r.IntN(8), 1 + r.IntN(8)}, MaxInFlight: pick(1, 3, 10_000), CodecAliases: oneIn(2)}
-	switch r.IntN(4) {
-	case 0:
-		p.EveryN = 1 + r.IntN(4)
-	case 1:
-		p.Every = pick(10, 1000, 7000)
+	if oneIn(2) {
+		p.Every = pick(1, 10, 1000, 7000)
 	}
 	if !oneIn(3) {
 		p.Retries, p.Backoff = r.IntN(4), pick(1, 300, 1500)

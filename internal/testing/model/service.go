@@ -49,12 +49,7 @@ func (p Program) Options() (all []persistence.Option) {
 func (r *Service) Spec() flow.Spec[State] {
 	p := r.Program
 	s := flow.Spec[State]{Codec: codec{p.CodecAliases}, Fold: r.fold, Timer: r.timer, MaxInFlight: p.MaxInFlight}
-	switch {
-	case p.EveryN > 0:
-		s.Persist = flow.EveryN(p.EveryN)
-	case p.Every > 0:
-		s.Persist = flow.Every(millis(p.Every))
-	}
+	s.Persist = flow.Every(millis(p.Every))
 	if p.DeadLetters {
 		s.Poison = flow.DeadLetters(r.prefix + "dead")
 	}

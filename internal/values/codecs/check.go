@@ -12,7 +12,7 @@ import (
 // Check validates a codec's ID, version and functions.
 func Check(c Info) error {
 	if c == nil {
-		return errors.New("Codec: required; use flow.JSON, flow.Bytes or flow.NewCodec, formerly flow.Using")
+		return errors.New("Codec: required; use flow.JSON, flow.Bytes or flow.NewCodec")
 	}
 	if err := Mistake(c); err != nil {
 		return fmt.Errorf("Codec: %w", err)

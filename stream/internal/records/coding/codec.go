@@ -72,7 +72,7 @@ func EraseUnchanged[T any](c flow.Codec[T]) *Codec {
 	return &Codec{
 		Info:      c,
 		ValueType: reflect.TypeFor[T](),
-		Newest:    flow.NewestVersion(c),
+		Newest:    codecs.MaxReadableVersion(c),
 		Encode:    func(value any) ([]byte, error) { return c.Encode(As[T](value)) },
 		Decode:    func(data []byte, version int) (any, error) { return c.Decode(data, version) },
 	}
