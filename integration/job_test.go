@@ -17,6 +17,8 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
@@ -52,7 +54,7 @@ func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
 		return m
 	}
 	first := start("sum")
-	link, admin := first.Steps()[0].Links[0], kadm.NewClient(w.Admin)
+	link, admin := sealed.Open(first).Steps()[0].Links[0], kadm.NewClient(w.Admin)
 	w.Eventually("the result", func() bool { return first.Health().Err != nil || len(w.Read(out, 0)) == 1 })
 	require.NoError(t, first.Health().Err)
 	w.Eventually("a purge", func() bool {
@@ -76,9 +78,9 @@ func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
 	w.Eventually("the change waits", func() bool { return strings.Contains(second.Health().Starting, "still has members") })
 	require.NoError(t, first.Close())
 	w.Eventually("the change is applied", func() bool { return second.Health().Ready() == nil })
-	stored, err := stream.ReadDescription(w.Ctx, w.Admin, w.Group)
+	stored, err := definition.Parse(w.Group, w.Read(definition.TopicOf(w.Group), 0))
 	require.NoError(t, err)
-	require.Equal(t, second.Description(), stored)
+	require.Equal(t, sealed.Open(second).Description().Topics(), stored.Description.Topics())
 }
 
 func TestALargeEventPassesALinkAndWaitsInAStateTopic(t *testing.T) {

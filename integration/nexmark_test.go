@@ -48,8 +48,8 @@ func TestNexmarkGivesTheSameResultsLiveFromABacklogAndWithTwoMembers(t *testing.
 					t.Fatal("a member has ended:", <-ended)
 				}
 				for _, m := range members {
-					for _, step := range m.Steps() {
-						if h := step.Module.Health(); h.Ready() != nil || len(h.Partitions) != nexmarkPartitions/len(members) {
+					for _, step := range m.Health().Steps {
+						if h := step.Health; h.Ready() != nil || len(h.Partitions) != nexmarkPartitions/len(members) {
 							return false
 						}
 					}

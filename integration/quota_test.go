@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -129,7 +130,7 @@ func (s *quotaSite) startJob() quotaMember {
 
 	source := "source-" + s.Input
 	inputs := []groupInput{{s.Group + "." + source, s.Input}, {s.Group + ".balance", s.Group + ".balance.in." + source}}
-	return quotaMember{m.Steps()[1].Module.Health, inputs}
+	return quotaMember{sealed.Open(m).Steps()[1].Module.Health, inputs}
 }
 
 // pay writes payments for new accounts. Their names and notes have the given sizes, and hardly compress.

@@ -5,6 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -16,7 +17,7 @@ import (
 // seconds, however many steps there are, and omits the consumer lag.
 func NewJob(member *stream.Member) prometheus.Collector {
 	job := jobCollector{member: member}
-	for _, s := range member.Steps() {
+	for _, s := range sealed.Open(member).Steps() {
 		job.steps = append(job.steps, New(s.Module, s))
 	}
 	return job
@@ -26,7 +27,7 @@ var backfillRemaining = scrapeMetric{"backfill_remaining_keys", "Estimated numbe
 
 type jobCollector struct {
 	member *stream.Member
-	steps  []*Collector // in the order of Member.Steps
+	steps  []*Collector // in the order of Health.Steps
 }
 
 func (job jobCollector) Describe(ch chan<- *prometheus.Desc) {

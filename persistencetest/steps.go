@@ -1,15 +1,14 @@
 package persistencetest
 
 import (
-	"encoding/json"
 	"slices"
 	"strings"
 	"sync"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -29,7 +28,7 @@ type step struct {
 
 	hasArrivalTime bool // it reads sources with stream.Source.ArrivalTime, or with an equally short IdleTimeout
 
-	// These are as in stream.Step and stream.Input.
+	// These are as in definition.Step and definition.Input.
 	kind                        string
 	waitsForTime, emitsRows     bool
 	tableInputs, awaitingInputs []string
@@ -80,22 +79,6 @@ func (c *Cluster) isBounded(s step) bool {
 	return false
 }
 
-// definition is the part of a stream.Description that a Cluster needs. That package is not imported, so that the tests of
-// package flow can import this one.
-type definition struct {
-	Steps []struct {
-		Name, Kind, Group, StateTopic string
-		Inputs                        []struct {
-			Topic, From          string
-			IsTable, AwaitsTable bool
-		}
-		Links, Outputs, TableOutputs []string
-		WaitsForTime, EmitsRows      bool
-		IdleTimeout                  time.Duration
-	}
-	LateTopic, DeadLetterTopic string
-}
-
 const definitionSuffix = ".definition"
 
 // jobFinder tracks the topics that may hold a job's definition.
@@ -106,8 +89,8 @@ type jobFinder struct {
 }
 
 type storedDefinition struct {
-	definition
-	version logVersion // of the topic when it was read
+	description definition.Description
+	version     logVersion // of the topic when it was read
 }
 
 // watch notes the topics that clients create, so that a cluster without a job never has to search for one.
@@ -138,32 +121,22 @@ func (f *jobFinder) isStateTopic(topic string) bool {
 }
 
 // definitionIn returns the current definition in a topic. It has no steps if there is none.
-func (c *Cluster) definitionIn(topic string) definition {
+func (c *Cluster) definitionIn(topic string) definition.Description {
 	c.env.Helper()
 	info, log, stored := c.brokers.TopicInfo(topic), c.brokers.PartitionInfo(topic, 0), c.jobs.read[topic]
 	if info == nil || log == nil || log.LastStableOffset < log.HighWatermark {
-		return stored.definition
+		return stored.description
 	}
 
 	// The end alone would not show that the topic was lost and restored.
 	version := logVersion{info.TopicID, log.LogStartOffset, log.HighWatermark}
 	if version == stored.version {
-		return stored.definition
+		return stored.description
 	}
 
-	stored = storedDefinition{version: version}
-	revision := 0
-	for _, r := range c.env.Read(topic, 0) {
-		var record struct {
-			Revision    int
-			Description definition
-		}
-		if json.Unmarshal(r.Value, &record) == nil && record.Revision == revision+1 { // the first record of each revision counts
-			stored.definition, revision = record.Description, record.Revision
-		}
-	}
-	c.jobs.read[topic] = stored
-	return stored.definition
+	current, _ := definition.Parse(strings.TrimSuffix(topic, definitionSuffix), c.env.Read(topic, 0)) // a job reports the error itself
+	c.jobs.read[topic] = storedDefinition{current.Description, version}
+	return current.Description
 }
 
 // steps returns the steps that run in the cluster, senders before their receivers. A step whose topics do not all exist
@@ -191,8 +164,8 @@ func (c *Cluster) steps() (all []step) {
 			if slices.ContainsFunc(slices.Concat(inputs, d.Links), func(name string) bool { return c.brokers.TopicInfo(name) == nil }) {
 				env.Partitions = 0
 			}
-			all = append(all, step{env: env, name: d.Name, isSource: d.Kind == "source", readsLinks: d.Inputs[0].From != "",
-				links: d.Links, outputs: d.Outputs, rejectTopics: reports, hasArrivalTime: d.IdleTimeout == arrivalIdleTimeout,
+			all = append(all, step{env: env, name: d.Name, isSource: d.Kind == definition.KindSource, readsLinks: d.Inputs[0].From != "",
+				links: d.Links, outputs: d.Outputs, rejectTopics: reports, hasArrivalTime: d.IdleTimeout != nil && *d.IdleTimeout == arrivalIdleTimeout,
 				kind: d.Kind, waitsForTime: d.WaitsForTime, emitsRows: d.EmitsRows, tableInputs: tables, awaitingInputs: awaiting, tableOutputs: d.TableOutputs})
 		}
 	}

@@ -6,23 +6,19 @@ import (
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/definition"
 )
 
 // This file decides what Check can compare in a job with tables. Their final rows are the same in every run. The updates that
 // lead there are not, and neither is a lookup of a row that changes after its event.
 
-// The kinds of steps that need special treatment; see stream.Step.
-const (
-	kindLookup     = "lookup"
-	kindLatest     = "latest"
-	kindFold       = "fold"
-	kindTotal      = "total"
-	updatingPrefix = "updating-"
-)
+// updatingPrefix begins the kind of each step with updating windows.
+const updatingPrefix = "updating-"
 
 // timersOnlyDropState reports whether no result depends on the step's timers.
 func (s step) timersOnlyDropState() bool {
-	return s.kind == kindLatest || strings.HasPrefix(s.kind, updatingPrefix)
+	return s.kind == definition.KindLatest || strings.HasPrefix(s.kind, updatingPrefix)
 }
 
 // timedInputs returns the inputs that have an event time.
@@ -54,7 +50,7 @@ func (g graph) withUpstream(s step) []step {
 }
 
 func (s step) lookupTableInputs() []string {
-	if s.kind != kindLookup {
+	if s.kind != definition.KindLookup {
 		return nil
 	}
 	return slices.DeleteFunc(s.inputs(), func(topic string) bool { return slices.Contains(s.awaitingInputs, topic) })
@@ -86,9 +82,9 @@ func lookupRowsFirst(events []*kgo.Record, lookupSources []string) []*kgo.Record
 // dependsOnTiming reports whether a step can give other results in each run, even after lookupRowsFirst.
 func (g graph) dependsOnTiming(s step) bool {
 	switch s.kind {
-	case kindFold, kindTotal:
+	case definition.KindFold, definition.KindTotal:
 		return len(s.tableInputs) > 0
-	case kindLookup:
+	case definition.KindLookup:
 		tableSteps, _ := g.upstreamOf(s.lookupTableInputs())
 		_, eventSources := g.upstreamOf(s.awaitingInputs)
 

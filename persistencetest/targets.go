@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -59,7 +60,7 @@ func (r *scenarioRun) workDone() (all []int64) {
 
 func (r *scenarioRun) countLookupResults(s step) (count int64) {
 	r.Helper()
-	if s.kind != kindLookup {
+	if s.kind != definition.KindLookup {
 		return 0
 	}
 	for _, topic := range slices.Concat(s.links, s.outputs) {

@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -200,7 +201,7 @@ func tableOutputsIn(req *kmsg.ProduceRequest) (topics []string) {
 	if err := record.ReadFrom(batch.Records); err != nil {
 		return nil
 	}
-	var stored struct{ Description definition }
+	var stored struct{ Description definition.Description }
 	if err := json.Unmarshal(record.Value, &stored); err != nil {
 		return nil
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/registry"
 	"github.com/kafkafence/persistence/registry/avro"
@@ -364,7 +365,7 @@ func TestKeysWindowsAndCollectionsTakeTheCodecs(t *testing.T) {
 	require.Equal(t, "tea", must(key.Decode(results[0].Key, 1)))
 	require.True(t, s.SubjectExists("cents-key"))
 
-	last := must(job.Describe()).Steps[2]
+	last := sealed.Open(must(job.Describe())).Steps[2]
 	require.Equal(t, `"long"`, last.Collections["days"].Schema)
 	require.Equal(t, `"long"`, last.Inputs[0].Values.Parts["Value"].Schema)
 }

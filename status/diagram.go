@@ -5,8 +5,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/status/internal/layout"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file draws a job as a graph of its topics and steps. Links appear as arrows. No arrow points back, so a topic
@@ -35,7 +35,7 @@ type node struct {
 	Step        *stepView // nil for a topic
 }
 
-func newDiagram(steps []stream.Step, views []stepView) (d diagram) {
+func newDiagram(steps []definition.Step, views []stepView) (d diagram) {
 	var graph []layout.Node
 	add := func(n node, height int, from ...int) int {
 		n.Label = shorten(n.Name)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -158,7 +159,7 @@ func newPage(s snapshot) page {
 	return p
 }
 
-func newStepView(step stream.Step, h persistence.Health, f brokerData, now time.Time, idleTimeout time.Duration) stepView {
+func newStepView(step definition.Step, h persistence.Health, f brokerData, now time.Time, idleTimeout time.Duration) stepView {
 	v := stepView{Name: step.Name, Group: step.Group, Reasons: stepReasons(h)}
 	lags := make(map[int32][]persistence.Lag)
 	for _, l := range f.lag {
@@ -173,7 +174,7 @@ func newStepView(step stream.Step, h persistence.Health, f brokerData, now time.
 		if isStalled(p) || transactions.worst() > healthy {
 			v.stalledStep = step.Name
 		}
-		if step.Kind == "source" && errors.Is(p.Err, persistence.ErrPartitionMismatch) { // the log's remedy is for steps with state
+		if step.Kind == definition.KindSource && errors.Is(p.Err, persistence.ErrPartitionMismatch) { // the log's remedy is for steps with state
 			r.Reasons = reasons{{failing, "Partitions were added to the source. The job takes them on by itself; if this lasts, see the log."}}
 		}
 		if inputs := lags[p.Partition]; len(inputs) > 0 && len(inputs) >= len(step.Inputs) { // a partial sum would understate it
@@ -230,9 +231,9 @@ func newStepView(step stream.Step, h persistence.Health, f brokerData, now time.
 
 // followStalledSender marks a step that processes no events because an upstream step is stalled. Otherwise it would appear idle.
 // earlier has the views of the step's senders.
-func (v *stepView) followStalledSender(step stream.Step, earlier []stepView, rate float64) {
+func (v *stepView) followStalledSender(step definition.Step, earlier []stepView, rate float64) {
 	i := slices.IndexFunc(earlier, func(sender stepView) bool {
-		return sender.stalledStep != "" && slices.ContainsFunc(step.Inputs, func(in stream.Input) bool { return in.From == sender.Name })
+		return sender.stalledStep != "" && slices.ContainsFunc(step.Inputs, func(in definition.Input) bool { return in.From == sender.Name })
 	})
 	if i < 0 || rate > 0 || v.stalledStep != "" {
 		return

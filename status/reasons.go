@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/outage"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/stream"
@@ -283,11 +284,11 @@ func externalReason(h *persistence.ExternalHealth) reason {
 }
 
 // transactionReasons explains the open transactions that a partition has reached in its inputs.
-func transactionReasons(step stream.Step, p persistence.PartitionHealth, lags []persistence.Lag, f brokerData) (r reasons) {
+func transactionReasons(step definition.Step, p persistence.PartitionHealth, lags []persistence.Lag, f brokerData) (r reasons) {
 	for _, l := range lags {
 		since, isOpen := f.openSince[transactionOf(l)]
 		hasReached := l.Done >= l.Stable || p.Queued > 0 // Done stays behind queued events
-		isLink := slices.ContainsFunc(step.Inputs, func(in stream.Input) bool { return in.Topic == l.Topic && in.From != "" })
+		isLink := slices.ContainsFunc(step.Inputs, func(in definition.Input) bool { return in.Topic == l.Topic && in.From != "" })
 		switch age := f.at.Sub(since); {
 		case !isOpen || !hasReached: // no transaction holds this input up
 		case age >= longTransaction, isLink && age >= longLinkTransaction:
@@ -301,7 +302,7 @@ func transactionReasons(step stream.Step, p persistence.PartitionHealth, lags []
 }
 
 // idleTimeouts returns, by step, how long a quiet source partition may hold back the step's time. Senders precede their receivers in steps.
-func idleTimeouts(steps []stream.Step) map[string]time.Duration {
+func idleTimeouts(steps []definition.Step) map[string]time.Duration {
 	timeouts := make(map[string]time.Duration)
 	for _, step := range steps {
 		if step.IdleTimeout != nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
@@ -176,8 +177,8 @@ func TestAnotherProducersTransactionIsNormalForAMinute(t *testing.T) {
 }
 
 func TestAWaitWithinTheSourcesIdleTimeoutIsNormal(t *testing.T) {
-	steps := []stream.Step{
-		{Name: "source", IdleTimeout: new(30 * time.Second)}, {Name: "count", Inputs: []stream.Input{{From: "source"}}},
+	steps := []definition.Step{
+		{Name: "source", IdleTimeout: new(30 * time.Second)}, {Name: "count", Inputs: []definition.Input{{From: "source"}}},
 		{Name: "unrelated", IdleTimeout: new(time.Hour)},
 	}
 	for delay, want := range map[time.Duration]level{35 * time.Second: healthy, 45 * time.Second: waiting} {

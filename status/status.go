@@ -37,6 +37,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -50,13 +51,13 @@ import (
 func Job(member *stream.Member) http.Handler {
 	var modules []*persistence.Module
 	var lookups []*lookup
-	for _, s := range member.Steps() {
+	for _, s := range sealed.Open(member).Steps() {
 		modules = append(modules, s.Module)
 		lookups = append(lookups, newLookup(s.Module))
 	}
 	return handler(func(ctx context.Context) snapshot {
 		fetched := awaitAll(ctx, lookups...)
-		return snapshot{at: time.Now(), job: member.Description(), health: member.Health(), brokerData: fetched, rates: ratesOf(modules...)}
+		return snapshot{at: time.Now(), job: sealed.Open(member).Description(), health: member.Health(), brokerData: fetched, rates: ratesOf(modules...)}
 	})
 }
 
@@ -66,11 +67,11 @@ func Module(module *persistence.Module) http.Handler {
 	lookup, group := newLookup(module), groupOf(module)
 	return handler(func(ctx context.Context) snapshot {
 		fetched := awaitAll(ctx, lookup)
-		step := stream.Step{Name: group, Kind: kindModule, Group: group}
+		step := definition.Step{Name: group, Kind: kindModule, Group: group}
 		for _, topic := range slices.Sorted(slices.Values(module.Client().GetConsumeTopics())) {
-			step.Inputs = append(step.Inputs, stream.Input{Topic: topic})
+			step.Inputs = append(step.Inputs, definition.Input{Topic: topic})
 		}
-		return snapshot{at: time.Now(), job: stream.Description{Job: group, Steps: []stream.Step{step}},
+		return snapshot{at: time.Now(), job: definition.Description{Job: group, Steps: []definition.Step{step}},
 			health: stream.Health{Steps: []stream.StepHealth{{Step: group, Health: module.Health()}}}, brokerData: fetched, rates: ratesOf(module)}
 	})
 }
@@ -93,7 +94,7 @@ func ratesOf(modules ...*persistence.Module) (rates []float64) {
 // snapshot is everything that a page shows. Its steps, their health, brokerData and rates are in the same order.
 type snapshot struct {
 	at         time.Time
-	job        stream.Description
+	job        definition.Description
 	health     stream.Health
 	brokerData []brokerData
 	rates      []float64

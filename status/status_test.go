@@ -27,6 +27,8 @@ import (
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/outage"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -244,7 +246,7 @@ func withMarkup() snapshot {
 			EventTime: &persistence.EventTimeHealth{HeldBack: true, Remedy: markup}})
 	}
 	return snapshot{
-		job:        stream.Description{Job: markup, Steps: []stream.Step{{Name: markup, Group: markup, Inputs: []stream.Input{{Topic: markup}}, Outputs: []string{markup}}}},
+		job:        definition.Description{Job: markup, Steps: []definition.Step{{Name: markup, Group: markup, Inputs: []definition.Input{{Topic: markup}}, Outputs: []string{markup}}}},
 		health:     stream.Health{Err: secret, Purge: secret, Steps: []stream.StepHealth{{Health: h}}},
 		brokerData: make([]brokerData, 1),
 		rates:      make([]float64, 1),
@@ -383,7 +385,7 @@ func TestLagIsUnknownUnlessAllInputsHaveAnswered(t *testing.T) {
 func serving(t *testing.T, job *stream.Job) snapshot {
 	description, err := job.Describe()
 	require.NoError(t, err)
-	s := snapshot{at: time.Date(2026, 3, 2, 9, 30, 12, 0, time.UTC), job: description}
+	s := snapshot{at: time.Date(2026, 3, 2, 9, 30, 12, 0, time.UTC), job: sealed.Open(description)}
 	for i, step := range description.Steps {
 		h, f := persistence.Health{Joined: true}, brokerData{at: s.at}
 		for _, id := range []int32{0, 2} {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -116,10 +117,10 @@ func TestOnlyPairsThatJSONCannotStoreHaveParts(t *testing.T) {
 	texts := stream.ByRecordKey(stream.From(j, "texts", stream.Source[string]{Codec: framedText}))
 	streamtest.BehindLink("plain", stream.AsOf("a", texts, texts, nil))
 	streamtest.BehindLink("mixed", stream.AsOf("b", texts, stream.ByRecordKey(protoTextsOf(j, "in")), nil))
-	d, err := j.Describe()
+	d, err := streamtest.Describe(j)
 	require.NoError(t, err)
 
-	values := make(map[string]*stream.Encoding)
+	values := make(map[string]*definition.Encoding)
 	for _, s := range d.Steps {
 		values[s.Name] = s.Inputs[0].Values
 	}

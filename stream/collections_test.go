@@ -6,8 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 func TestChangesOfACollection(t *testing.T) {

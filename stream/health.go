@@ -32,7 +32,7 @@ type Health struct {
 	// Misreads lists the data that this member appears to read incorrectly from the job's sources and tables,
 	// followed by the data that readers of the job's outputs may miss. It does not affect Ready or Alive.
 	Misreads []Misread `json:",omitempty"`
-	// Steps holds the status of each step, in the same order as [Member.Steps].
+	// Steps holds the status of each step, with upstream steps before downstream steps.
 	Steps []StepHealth
 }
 

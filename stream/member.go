@@ -4,10 +4,8 @@ import (
 	"context"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/engine/stats"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/member"
 	"github.com/kafkafence/persistence/stream/internal/records/misread"
@@ -26,26 +24,15 @@ func (j *Job) Run(ctx context.Context, opts ...persistence.Option) error {
 // are divided between this member and the members in other processes. The methods of Member are safe for
 // concurrent use.
 type Member struct {
-	job      *graph.Job
-	declared definition.Description
-	running  *member.Member
+	job     *graph.Job
+	running *member.Member
 
 	missedFields *misread.Outputs
+	sealedMember
 }
 
-// MemberStep is one step as it runs in a member. You can use Module to observe the step, but do not run or
-// close the module.
-type MemberStep struct {
-	Step
-	Module  *persistence.Module
-	running *member.Step
-}
-
-// Stats returns the metrics of the step's flow.
-func (s MemberStep) Stats() flow.Stats {
-	current := s.running.Flow().Stats()
-	return flow.Stats(stats.Export(current, flow.Durations(current.Calls)))
-}
+// sealedMember gives packages metrics and status the running steps. They reach them through sealed.Open, which users cannot call.
+type sealedMember = sealed.Value[*member.Member]
 
 // NewMember validates the job and creates a module for each step, without connecting to Kafka. opts apply to
 // every module, and must specify the brokers. The job sets the consumer groups, topics and transactional IDs
@@ -67,20 +54,7 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Member{job: &j.graph, declared: description, running: running, missedFields: j.graph.MissedFields}, nil
-}
-
-// Description returns the result of [Job.Describe].
-func (m *Member) Description() Description { return mirror[Description](m.declared) }
-
-// Steps returns the member's steps, with upstream steps before downstream steps.
-func (m *Member) Steps() []MemberStep {
-	described := m.Description().Steps
-	steps := make([]MemberStep, len(described))
-	for i, s := range m.running.Steps() {
-		steps[i] = MemberStep{Step: described[i], Module: s.Module, running: s}
-	}
-	return steps
+	return &Member{job: &j.graph, running: running, missedFields: j.graph.MissedFields, sealedMember: sealed.New(running)}, nil
 }
 
 // Run checks the job against its stored definition, creates the internal topics, and runs all steps. It blocks

@@ -48,7 +48,7 @@ func TestToTopicsCallsItsFunctionOnceAndDeclaresEveryTopic(t *testing.T) {
 	require.Equal(t, []string{"t99", "t99"}, streamtest.ValuesOf[string](t, d, "t99"))
 	require.Empty(t, streamtest.ValuesOf[string](t, d, "t50"))
 
-	description, err := j.Describe()
+	description, err := streamtest.Describe(j)
 	require.NoError(t, err)
 	for _, step := range description.Steps {
 		require.Equal(t, hundredTopics(), step.Outputs)

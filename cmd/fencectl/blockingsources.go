@@ -5,6 +5,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link"
 )
 
@@ -22,7 +23,7 @@ type blockingSource struct {
 // mayWaitFor reports whether some of the step's own results may come only when the time of a source advances.
 func (t stepTimes) mayWaitFor(source sourceTime) bool {
 	if source.idleTimeout == nil { // such a definition lacks WaitsForTime too
-		return t.Kind != kindSource
+		return t.Kind != definition.KindSource
 	}
 	return t.WaitsForTime
 }
@@ -107,7 +108,7 @@ func (o blockingSource) toCheck(now time.Time) string {
 // warning says why the source partition in row keeps results from coming, or returns "".
 func (j jobTimes) warning(job string, row lagRow, now time.Time) string {
 	for _, t := range j {
-		usesTime := t.Kind != kindSource || len(t.Links) > 0
+		usesTime := t.Kind != definition.KindSource || len(t.Links) > 0
 		if source := t.sources[row.inputPartition()]; usesTime && source.isFuture(now) {
 			return fmt.Sprintf("the time of partition %d of %s is %s, so current events are late in step %s; stop the job and run fencectl reset-time --job %s",
 				row.Partition, row.Topic, source.text(), row.Step, job)

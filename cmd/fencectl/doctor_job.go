@@ -20,31 +20,15 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/newtopic"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file has doctor's checks of a job. It checks the cluster and each topic once, and then each step.
-
-// The values of stream.Topic.Role that have checks of their own.
-const (
-	roleSource       = "source"
-	roleOutput       = "output"
-	roleLink         = "link"
-	roleState        = "state"
-	roleLate         = "late"
-	roleDeadLetters  = "dead-letters"
-	roleDefinition   = "definition"
-	roleRedrive      = "redrive"
-	roleRedriveState = "redrive-state"
-)
-
-// kindSource is the stream.Step.Kind of a step that reads a source and stores nothing.
-const kindSource = "source"
 
 type jobTopics kadm.TopicDetails
 
@@ -54,8 +38,8 @@ func (t jobTopics) exists(name string) bool {
 }
 
 // willBeCreated reports whether a topic is known to be missing, and is one of those that the job creates.
-func (t jobTopics) willBeCreated(topic stream.Topic) bool {
-	return errors.Is(t[topic.Name].Err, kerr.UnknownTopicOrPartition) && topic.Role != roleSource && topic.Role != roleOutput
+func (t jobTopics) willBeCreated(topic definition.Topic) bool {
+	return errors.Is(t[topic.Name].Err, kerr.UnknownTopicOrPartition) && topic.IsInternal()
 }
 
 func (e *checker) checkJob(ctx context.Context, survey *cluster.Survey) error {
@@ -88,9 +72,11 @@ func (e *checker) checkJob(ctx context.Context, survey *cluster.Survey) error {
 		return err
 	}
 	if e.jobFile != nil { // describeJob has not read the stored definition
-		if err := e.hideUnusedPartitions(ctx, job); err != nil {
+		counts, err := e.client.StepPartitions(ctx, job.Job)
+		if err != nil {
 			return err
 		}
+		e.hideUnusedPartitions(job, counts)
 	}
 	topics, err := e.listTopics(ctx, names)
 	if err != nil {
@@ -103,9 +89,9 @@ func (e *checker) checkJob(ctx context.Context, survey *cluster.Survey) error {
 		case topics.willBeCreated(t):
 			missing = append(missing, t.Name)
 		case !topics.exists(t.Name): // checkJobTopic reports it
-		case t.Role == roleSource:
+		case t.Role == definition.RoleSource:
 			sources = append(sources, t.Name)
-		case t.Role != roleState && t.Role != roleDefinition:
+		case t.Role != definition.RoleState && t.Role != definition.RoleDefinition:
 			e.outputs = append(e.outputs, t.Name)
 		}
 	}
@@ -114,20 +100,20 @@ func (e *checker) checkJob(ctx context.Context, survey *cluster.Survey) error {
 	}
 
 	plan := job.Plan()
-	checkEach(e, job.Topics(), func(e *checker, t stream.Topic) { e.checkJobTopic(ctx, t, requiredSettings(plan, t), topics) })
+	checkEach(e, job.Topics(), func(e *checker, t definition.Topic) { e.checkJobTopic(ctx, t, requiredSettings(plan, t), topics) })
 	if err := e.checkOptionalTopics(ctx, plan); err != nil {
 		return err
 	}
 	e.checkCreation(ctx, missing)
 	hasAuthorizer := e.checkAuthorizer(ctx)
 	if hasAuthorizer {
-		checkEach(e, job.Topics(), func(e *checker, t stream.Topic) {
+		checkEach(e, job.Topics(), func(e *checker, t definition.Topic) {
 			e.checkJobTopicACLs(ctx, job, t, requiredOperations(plan, t), topics)
 		})
 		e.checkRecommendedACLs(ctx)
 	}
 	var hanging atomic.Bool
-	checkEach(e, job.Steps, func(e *checker, step stream.Step) {
+	checkEach(e, job.Steps, func(e *checker, step definition.Step) {
 		e.session, e.step = e.forStep(step), step.Name
 		partitions := e.checkStepTopics(ctx, step, topics)
 		if hasAuthorizer {
@@ -139,7 +125,7 @@ func (e *checker) checkJob(ctx context.Context, survey *cluster.Survey) error {
 		e.checkSnapshotsReadable(ctx, partitions)
 		e.checkLedgers(ctx, step, partitions)
 		e.checkMissingRows(ctx, step)
-		if in := step.Inputs[0]; step.Kind != kindSource && !isLink(in) && !in.IsTable {
+		if in := step.Inputs[0]; step.Kind != definition.KindSource && !isLink(in) && !in.IsTable {
 			e.checkSplitKeys(ctx)
 		}
 		if e.checkOwnTransactions(ctx, slices.Concat(step.Links, step.Outputs, []string{step.StateTopic, job.LateTopic, job.DeadLetterTopic, diagnose.OffsetsTopic})...) {
@@ -181,8 +167,8 @@ func (e *checker) checkDefinitionReadable(ctx context.Context, survey *cluster.S
 }
 
 // checkEventTime reports the first input of a step whose committed time is in the future.
-func (e *checker) checkEventTime(ctx context.Context, job string, step stream.Step, partitions int) {
-	if step.Kind == kindSource && len(step.Links) == 0 { // it does not use the time
+func (e *checker) checkEventTime(ctx context.Context, job string, step definition.Step, partitions int) {
+	if step.Kind == definition.KindSource && len(step.Links) == 0 { // it does not use the time
 		return
 	}
 	committed, err := e.client.Offsets(ctx, step.Group)
@@ -203,7 +189,7 @@ func (e *checker) checkEventTime(ctx context.Context, job string, step stream.St
 }
 
 // checkLedgers reports the first damaged ledger of a step. It reads only the ends of the state topic, unlike verify.
-func (e *checker) checkLedgers(ctx context.Context, step stream.Step, partitions int) {
+func (e *checker) checkLedgers(ctx context.Context, step definition.Step, partitions int) {
 	if !isLink(step.Inputs[0]) {
 		return
 	}
@@ -224,7 +210,7 @@ func (e *checker) checkLedgers(ctx context.Context, step stream.Step, partitions
 }
 
 // checkMissingRows reports the rows that a step which reads a table's topic could not decode.
-func (e *checker) checkMissingRows(ctx context.Context, step stream.Step) {
+func (e *checker) checkMissingRows(ctx context.Context, step definition.Step) {
 	const check = "missing rows"
 	input := step.Inputs[0]
 	if isLink(input) || !input.IsTable {
@@ -320,7 +306,7 @@ func condense(all []finding) (short []finding) {
 }
 
 // requiredSettings returns nil for a source or an output.
-func requiredSettings(plan stream.Plan, t stream.Topic) map[string]string {
+func requiredSettings(plan definition.Plan, t definition.Topic) map[string]string {
 	for _, planned := range plan.Topics {
 		if planned.Name == t.Name {
 			return planned.Required
@@ -329,7 +315,7 @@ func requiredSettings(plan stream.Plan, t stream.Topic) map[string]string {
 	return nil
 }
 
-func (e *checker) checkOptionalTopics(ctx context.Context, plan stream.Plan) error {
+func (e *checker) checkOptionalTopics(ctx context.Context, plan definition.Plan) error {
 	for _, t := range plan.Topics {
 		if !t.Optional {
 			continue
@@ -340,7 +326,7 @@ func (e *checker) checkOptionalTopics(ctx context.Context, plan stream.Plan) err
 			return err
 		}
 		if topics.exists(t.Name) {
-			e.checkJobTopic(ctx, stream.Topic{Name: t.Name, Role: t.Role}, t.Required, topics)
+			e.checkJobTopic(ctx, definition.Topic{Name: t.Name, Role: t.Role}, t.Required, topics)
 		}
 	}
 	return nil
@@ -348,7 +334,7 @@ func (e *checker) checkOptionalTopics(ctx context.Context, plan stream.Plan) err
 
 // checkJobTopic checks that a topic exists or will be created, and has the settings for its role. checkStepTopics checks
 // the settings of state topics.
-func (e *checker) checkJobTopic(ctx context.Context, t stream.Topic, required map[string]string, topics jobTopics) {
+func (e *checker) checkJobTopic(ctx context.Context, t definition.Topic, required map[string]string, topics jobTopics) {
 	check := "topic " + t.Name
 	switch {
 	case topics.willBeCreated(t):
@@ -356,12 +342,12 @@ func (e *checker) checkJobTopic(ctx context.Context, t stream.Topic, required ma
 		return
 	case !topics.exists(t.Name):
 		remedy := "Allow Describe on it"
-		if t.Role == roleSource || t.Role == roleOutput {
+		if t.Role == definition.RoleSource || t.Role == definition.RoleOutput {
 			remedy = "Create it, or allow Describe on it"
 		}
 		e.report(check, statusFail, remedy, "cannot describe this %s topic: %v", t.Role, cmp.Or(topics[t.Name].Err, errMissingFromResponse))
 		return
-	case t.Role == roleState:
+	case t.Role == definition.RoleState:
 		return
 	}
 	settings := e.checkReplication(ctx, topics[t.Name], "Three replicas with min.insync.replicas=2 survive the loss of one broker while another is being restarted")
@@ -382,15 +368,15 @@ func (e *checker) checkJobTopic(ctx context.Context, t stream.Topic, required ma
 		}
 	}
 	switch t.Role {
-	case roleLink:
+	case definition.RoleLink:
 		require("The brokers could delete unprocessed events, which only Config.LinkRetention allows, and only after that time")
-	case roleRedrive, roleRedriveState:
+	case definition.RoleRedrive, definition.RoleRedriveState:
 		require("If the brokers delete its records, a dead letter can be replayed twice")
-	case roleDefinition:
+	case definition.RoleDefinition:
 		require("Without its stored definition, the job cannot refuse a change that misreads its state")
-	case roleLate:
+	case definition.RoleLate:
 		require("A compacted topic keeps only the last late record of each key, and rejects records without a key")
-	case roleDeadLetters:
+	case definition.RoleDeadLetters:
 		e.checkDeadLetterConfig(ctx, settings)
 	}
 }
@@ -428,14 +414,14 @@ func (e *checker) checkCreation(ctx context.Context, missing []string) {
 }
 
 // checkJobTopicACLs checks the operations that the job needs on a topic, apart from creating it.
-func (e *checker) checkJobTopicACLs(ctx context.Context, job stream.Description, t stream.Topic, required operations, topics jobTopics) {
+func (e *checker) checkJobTopicACLs(ctx context.Context, job definition.Description, t definition.Topic, required operations, topics jobTopics) {
 	authorized, err := e.authorizedOperations(ctx, t.Name)
 	if topics.willBeCreated(t) && errors.Is(err, kerr.UnknownTopicOrPartition) && authorized != math.MinInt32 {
 		err = nil // Kafka reports the operations on a missing topic too
 	}
 	e.reportACLs("topic "+t.Name, required, authorized, err)
 
-	followsSource := slices.ContainsFunc(job.Steps, func(s stream.Step) bool { return s.Kind == kindSource && s.StateTopic == t.Name })
+	followsSource := slices.ContainsFunc(job.Steps, func(s definition.Step) bool { return s.Kind == definition.KindSource && s.StateTopic == t.Name })
 	deniesAlter := err == nil && authorized != math.MinInt32 && len(operations{kmsg.ACLOperationAlter}.missing(authorized)) > 0
 	if followsSource && deniesAlter {
 		e.report("optional ACLs of topic "+t.Name, statusWarn, "If the source gains partitions, the job stops until you add as many to this topic", "ALTER is missing")
@@ -443,7 +429,7 @@ func (e *checker) checkJobTopicACLs(ctx context.Context, job stream.Description,
 }
 
 // requiredOperations selects the operations on one topic that are not optional.
-func requiredOperations(plan stream.Plan, t stream.Topic) operations {
+func requiredOperations(plan definition.Plan, t definition.Topic) operations {
 	required := operations{kmsg.ACLOperationDescribe}
 	for _, acl := range plan.ACLs {
 		coversName := acl.Name == t.Name || (acl.Prefixed && strings.HasPrefix(t.Name, acl.Name))
@@ -452,7 +438,7 @@ func requiredOperations(plan stream.Plan, t stream.Topic) operations {
 		}
 
 		op, err := kmsg.ParseACLOperation(acl.Operation)
-		isUnused := op == kmsg.ACLOperationDelete && t.Role != roleLink // the ACL covers all internal topics, but only links are purged
+		isUnused := op == kmsg.ACLOperationDelete && t.Role != definition.RoleLink // the ACL covers all internal topics, but only links are purged
 		if err == nil && !isUnused {
 			required = append(required, op)
 		}
@@ -464,7 +450,7 @@ func requiredOperations(plan stream.Plan, t stream.Topic) operations {
 
 // checkStepTopics checks that the existing topics of a step fit together, and the settings of its state topic. It
 // returns the number of that topic's partitions that the step uses, or 0 if it does not exist.
-func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics jobTopics) int {
+func (e *checker) checkStepTopics(ctx context.Context, step definition.Step, topics jobTopics) int {
 	topics = e.checkUnusedPartitions(ctx, step, topics)
 
 	var counts []string
@@ -476,7 +462,7 @@ func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics 
 	}
 	switch {
 	case len(counts) < 2: // there is nothing to compare
-	case step.Kind == kindSource && len(topics[e.input].Partitions) > len(topics[e.snapshots].Partitions):
+	case step.Kind == definition.KindSource && len(topics[e.input].Partitions) > len(topics[e.snapshots].Partitions):
 		e.report("partitions", statusWarn, "The job extends the state topic by itself when it runs", "%s", strings.Join(counts, ", "))
 	default:
 		e.expect("partitions", len(distinct) == 1, statusFail, "A step's inputs and its state topic must have the same number of partitions. "+
@@ -501,7 +487,7 @@ func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics 
 }
 
 // checkUnusedPartitions reports the partitions of a step's own topics that the step does not use, and returns the topics without them.
-func (e *checker) checkUnusedPartitions(ctx context.Context, step stream.Step, topics jobTopics) jobTopics {
+func (e *checker) checkUnusedPartitions(ctx context.Context, step definition.Step, topics jobTopics) jobTopics {
 	used := e.stepPartitions[step.Name]
 	own := append(e.inputs(), e.snapshots)
 	readsLinks := isLink(step.Inputs[0])
@@ -567,11 +553,11 @@ func (e *checker) checkNoKeysInUnused(ctx context.Context, topic kadm.TopicDetai
 }
 
 // checkStateWasMoved fails if a step keeps state under the keys of a source that has grown, and its state topic has only grown too.
-func (e *checker) checkStateWasMoved(ctx context.Context, step stream.Step, topics jobTopics) {
+func (e *checker) checkStateWasMoved(ctx context.Context, step definition.Step, topics jobTopics) {
 	recorded := int(e.stepPartitions[step.Name])
 	count := len(topics[e.input].Partitions)
 	haveBothGrown := recorded > 0 && count > recorded && len(topics[e.snapshots].Partitions) >= count
-	if step.Kind == kindSource || !haveBothGrown {
+	if step.Kind == definition.KindSource || !haveBothGrown {
 		return
 	}
 
@@ -584,7 +570,7 @@ func (e *checker) checkStateWasMoved(ctx context.Context, step stream.Step, topi
 }
 
 // checkProgress reports what keeps a job from emitting results.
-func (e *checker) checkProgress(ctx context.Context, job stream.Description) {
+func (e *checker) checkProgress(ctx context.Context, job definition.Description) {
 	const check = "results"
 	stopped, membersErr := stoppedSteps(ctx, e.session, job)
 	if len(stopped) > 0 {
@@ -592,7 +578,7 @@ func (e *checker) checkProgress(ctx context.Context, job stream.Description) {
 	}
 
 	// The lag is read first, so that the times cover all records of a partition without lag.
-	readers := slices.DeleteFunc(slices.Clone(job.Steps), func(s stream.Step) bool { return isLink(s.Inputs[0]) })
+	readers := slices.DeleteFunc(slices.Clone(job.Steps), func(s definition.Step) bool { return isLink(s.Inputs[0]) })
 	rows, lagErr := measureInputs(ctx, e.session, readers)
 	times, timesErr := readJobTimes(ctx, e.session, job)
 	if err := cmp.Or(membersErr, lagErr, timesErr); err != nil {
@@ -646,7 +632,7 @@ func staysQuiet(row lagRow, laterRows []lagRow) bool {
 }
 
 // blockedTables returns a partition of each table's topic that has the same open transaction in a later measurement.
-func blockedTables(job stream.Description, rows []lagRow, laterRows func() []lagRow) (blocked []lagRow) {
+func blockedTables(job definition.Description, rows []lagRow, laterRows func() []lagRow) (blocked []lagRow) {
 	unreported := make(map[string]bool)
 	for _, step := range job.Steps {
 		for _, in := range step.Inputs {
@@ -666,7 +652,7 @@ func blockedTables(job stream.Description, rows []lagRow, laterRows func() []lag
 	return blocked
 }
 
-func stoppedSteps(ctx context.Context, s *session, job stream.Description) (names []string, _ error) {
+func stoppedSteps(ctx context.Context, s *session, job definition.Description) (names []string, _ error) {
 	for _, step := range job.Steps {
 		running, err := s.hasMembers(ctx, step.Group)
 		if err != nil {

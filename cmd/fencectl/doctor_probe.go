@@ -11,9 +11,9 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/probe"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file has the checks of doctor --probe.
@@ -31,14 +31,14 @@ const fenceCheck = "fence, "
 var errNeedsService = errors.New("some checks need the running service")
 
 // checkJobFence probes with the first step that has a state topic. One step is enough, because all steps use the same brokers.
-func (e *checker) checkJobFence(ctx context.Context, job stream.Description, topics jobTopics) error {
-	first := slices.IndexFunc(job.Steps, func(step stream.Step) bool { return topics.exists(step.StateTopic) })
+func (e *checker) checkJobFence(ctx context.Context, job definition.Description, topics jobTopics) error {
+	first := slices.IndexFunc(job.Steps, func(step definition.Step) bool { return topics.exists(step.StateTopic) })
 	if first < 0 {
 		return e.reportProbeError(errors.New("the job has no state topic yet; start the job, or create its topics"))
 	}
 
 	var err error
-	checkEach(e, job.Steps[first:first+1], func(e *checker, step stream.Step) {
+	checkEach(e, job.Steps[first:first+1], func(e *checker, step definition.Step) {
 		e.session, e.step = e.forStep(step), step.Name
 		err = e.checkFence(ctx)
 	})

@@ -9,12 +9,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
 )
 
 func TestOnlyALastingTransactionBlocksATable(t *testing.T) {
-	job := stream.Description{Steps: []stream.Step{{Inputs: []stream.Input{{Topic: "orders"}, {Topic: "customers", IsTable: true}}}}}
-	require.Equal(t, []stream.Input{{Topic: "orders"}}, withoutTables(job.Steps[0]).Inputs)
+	job := definition.Description{Steps: []definition.Step{{Inputs: []definition.Input{{Topic: "orders"}, {Topic: "customers", IsTable: true}}}}}
+	require.Equal(t, []definition.Input{{Topic: "orders"}}, withoutTables(job.Steps[0]).Inputs)
 
 	at := func(stable int64) func() []lagRow {
 		log := logOffsets{LastStableOffset: stable, HighWatermark: 9}

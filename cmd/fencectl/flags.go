@@ -15,8 +15,8 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // settings has the values parsed from the command line, the environment and --command-config. The
@@ -30,8 +30,8 @@ type settings struct {
 	json       bool
 	partition  int32 // -1 selects all partitions
 
-	job     string              // the name of a job whose definition is stored in the cluster
-	jobFile *stream.Description // nil without --job-file
+	job     string                  // the name of a job whose definition is stored in the cluster
+	jobFile *definition.Description // nil without --job-file
 
 	group              string
 	input              string

@@ -9,14 +9,15 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kafkafence/persistence/stream"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/definition"
 )
 
 // This file turns --job and --job-file into the settings of each step.
 
 func (s *settings) selectsJob() bool { return s.job != "" || s.jobFile != nil }
 
-func isLink(in stream.Input) bool { return in.From != "" }
+func isLink(in definition.Input) bool { return in.From != "" }
 
 // checkJobOptions rejects the options that have no meaning beside selected, which is the option that names the job.
 func checkJobOptions(selected string, given map[string]bool) error {
@@ -40,7 +41,7 @@ func setJobFile(s *settings, path string) error {
 	if err != nil {
 		return err
 	}
-	s.jobFile = new(stream.Description)
+	s.jobFile = new(definition.Description)
 	if err = json.Unmarshal(text, s.jobFile); err == nil {
 		err = checkDescription(*s.jobFile)
 	}
@@ -52,7 +53,7 @@ func setJobFile(s *settings, path string) error {
 
 // checkDescription checks that a description has the names that the subcommands use. To the brokers, an empty name or
 // list can mean all topics.
-func checkDescription(d stream.Description) error {
+func checkDescription(d definition.Description) error {
 	if d.Job == "" || d.LateTopic == "" || len(d.Steps) == 0 {
 		return errors.New("the description lacks Job, LateTopic or Steps")
 	}
@@ -68,26 +69,28 @@ func checkDescription(d stream.Description) error {
 	return nil
 }
 
-func (s *session) describeJob(ctx context.Context) (stream.Description, error) {
+func (s *session) describeJob(ctx context.Context) (definition.Description, error) {
 	if s.jobFile != nil {
 		return *s.jobFile, nil
 	}
-	d, err := stream.ReadDescription(ctx, s.client.Kafka, s.job)
-	if errors.Is(err, stream.ErrNoDescription) {
-		return d, fmt.Errorf("%w; check the name, or check a job that has not run yet with fencectl doctor --job-file", err)
+	stored, err := s.client.Definition(ctx, s.job)
+	if errors.Is(err, cluster.ErrNoDefinition) {
+		err = fmt.Errorf("%w; check the name, or check a job that has not run yet with fencectl doctor --job-file", err)
 	}
 	if err == nil {
-		err = checkDescription(d)
+		err = checkDescription(stored.Description)
 	}
-	if err == nil {
-		err = s.hideUnusedPartitions(ctx, d)
+	if err != nil {
+		return definition.Description{}, err
 	}
-	return d, err
+
+	s.hideUnusedPartitions(stored.Description, stored.PartitionCounts())
+	return stored.Description, nil
 }
 
 // hideUnusedPartitions sets stepPartitions, and limits the topics of each step that reads links to the step's count.
-func (s *session) hideUnusedPartitions(ctx context.Context, job stream.Description) (err error) {
-	s.stepPartitions, err = s.client.StepPartitions(ctx, job.Job)
+func (s *session) hideUnusedPartitions(job definition.Description, counts map[string]int32) {
+	s.stepPartitions = counts
 	for _, step := range job.Steps {
 		if !isLink(step.Inputs[0]) {
 			continue
@@ -98,7 +101,6 @@ func (s *session) hideUnusedPartitions(ctx context.Context, job stream.Descripti
 			s.client.LimitTopic(in.Topic, s.stepPartitions[step.Name])
 		}
 	}
-	return err
 }
 
 // hideUnusedPartitionsOfStep is hideUnusedPartitions for a step that the options describe as a service.
@@ -126,7 +128,7 @@ func (s *session) recordedPartitions(ctx context.Context) (int32, error) {
 }
 
 // forStep returns a copy of the session whose settings describe the inputs and the state of a step as a service.
-func (s *session) forStep(step stream.Step) *session {
+func (s *session) forStep(step definition.Step) *session {
 	stepSession, settings := *s, *s.settings
 	settings.group, settings.prefix, settings.snapshots = step.Group, step.Group, step.StateTopic
 	settings.input, settings.otherInputs = step.Inputs[0].Topic, nil

@@ -19,6 +19,8 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -37,12 +39,12 @@ func writeFile(t *testing.T, text []byte) string {
 	return path
 }
 
-func shopFile(t *testing.T) (stream.Description, string) {
+func shopFile(t *testing.T) (definition.Description, string) {
 	d, err := shopJob().Describe()
 	require.NoError(t, err)
 	text, err := json.Marshal(d)
 	require.NoError(t, err)
-	return d, writeFile(t, text)
+	return sealed.Open(d), writeFile(t, text)
 }
 
 func TestDoctorAndLagAcceptAJob(t *testing.T) {

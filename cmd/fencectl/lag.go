@@ -11,8 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/linklag"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 var lagCommand = command{
@@ -159,7 +159,7 @@ func noteExtrapolatedLinks(s *session, rows []lagRow) {
 }
 
 // countLinkEvents converts the lag in the rows of links to events. If that fails for a row, it stays in offsets.
-func countLinkEvents(ctx context.Context, s *session, job stream.Description, rows []lagRow) (firstErr error) {
+func countLinkEvents(ctx context.Context, s *session, job definition.Description, rows []lagRow) (firstErr error) {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout/2) // an estimate must not make the command fail
 	defer cancel()
 
@@ -198,7 +198,7 @@ func countEvents(ctx context.Context, s *session, stateTopic string, row *lagRow
 }
 
 // measureInputs returns the lag of each input partition of the steps. It continues after an input has failed.
-func measureInputs(ctx context.Context, s *session, steps []stream.Step) (rows []lagRow, err error) {
+func measureInputs(ctx context.Context, s *session, steps []definition.Step) (rows []lagRow, err error) {
 	for _, step := range steps {
 		ofStep := s.forStep(step)
 		for _, in := range step.Inputs {

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream"
@@ -67,7 +68,7 @@ func (f *jobFixture) foldHealth() persistence.PartitionHealth {
 
 // foldLag returns the lag of the link according to the member and to fencectl.
 func (f *jobFixture) foldLag() (byMember, byTool int64) {
-	lags, err := f.member.Steps()[1].Module.Lag(f.Ctx)
+	lags, err := sealed.Open(f.member).Steps()[1].Module.Lag(f.Ctx)
 	require.NoError(f, err)
 
 	var row lagRow
@@ -111,7 +112,7 @@ func TestQueuedEventsAreNeitherAStallNorLag(t *testing.T) {
 
 		require.Empty(f, f.log.Lines("is stalled"))
 		require.Equal(f, manyEvents+10, f.foldHealth().Queued)
-		require.Equal(f, manyEvents+10, f.member.Steps()[1].Stats().Queued)
+		require.Equal(f, manyEvents+10, sealed.Open(f.member).Steps()[1].Stats().Queued)
 		byMember, byTool := f.foldLag()
 		require.Zero(f, byMember)
 		require.InDelta(f, manyEvents+10, byTool, 20)

@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection"
-	"github.com/kafkafence/persistence/stream"
+	"github.com/kafkafence/persistence/internal/definition"
 )
 
 func TestDoctorAcceptsThePlannedTopicsAndTheRequiredACLs(t *testing.T) {
@@ -25,7 +25,7 @@ func TestDoctorAcceptsThePlannedTopicsAndTheRequiredACLs(t *testing.T) {
 	var out bytes.Buffer
 	require.Equal(t, exitOK, run(t.Context(), []string{"plan", "--job-file", file}, &out, &out), out.String())
 	require.NotContains(t, out.String(), "null")
-	var plan stream.Plan
+	var plan definition.Plan
 	require.NoError(t, json.Unmarshal(out.Bytes(), &plan))
 
 	var acls []kfake.ACL

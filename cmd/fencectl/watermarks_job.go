@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file follows the committed times of a job's steps back to its sources.
@@ -18,7 +18,7 @@ import (
 type jobTimes []stepTimes
 
 type stepTimes struct {
-	stream.Step
+	definition.Step
 	rows    []watermarkRow                // by partition
 	slowest sourceTime                    // the source partition that holds its lowest watermark back
 	sources map[inputPartition]sourceTime // all source partitions that lead to it
@@ -40,7 +40,7 @@ func (in inputTime) isFuture(now time.Time) bool {
 	return in.Time.After(now.Add(wording.ResetTolerance))
 }
 
-func readJobTimes(ctx context.Context, s *session, job stream.Description) (times jobTimes, _ error) {
+func readJobTimes(ctx context.Context, s *session, job definition.Description) (times jobTimes, _ error) {
 	for _, step := range job.Steps {
 		step = withoutTables(step)
 		if len(step.Inputs) == 0 {
@@ -69,8 +69,8 @@ func readJobTimes(ctx context.Context, s *session, job stream.Description) (time
 }
 
 // withoutTables returns a step with only the inputs that have an event time.
-func withoutTables(step stream.Step) stream.Step {
-	step.Inputs = slices.DeleteFunc(slices.Clone(step.Inputs), func(in stream.Input) bool { return in.IsTable })
+func withoutTables(step definition.Step) definition.Step {
+	step.Inputs = slices.DeleteFunc(slices.Clone(step.Inputs), func(in definition.Input) bool { return in.IsTable })
 	return step
 }
 
@@ -88,7 +88,7 @@ func raiseToWatermark(links []inputTime) {
 
 // traceToSources finds the watermark of each partition of a step, and the source partition that holds it back. j must have the step's
 // senders. partitions has the times of the step's inputs.
-func (j jobTimes) traceToSources(step stream.Step, partitions [][]inputTime) stepTimes {
+func (j jobTimes) traceToSources(step definition.Step, partitions [][]inputTime) stepTimes {
 	t := stepTimes{Step: step, sources: make(map[inputPartition]sourceTime)}
 	var lowest int64
 	for id, inputs := range partitions {

@@ -19,13 +19,14 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
 
 // printedPlan returns the output of fencectl plan.
-func (s *secured) printedPlan(job *stream.Job) (plan stream.Plan) {
+func (s *secured) printedPlan(job *stream.Job) (plan definition.Plan) {
 	description, err := job.Describe()
 	require.NoError(s, err)
 	text, err := json.Marshal(description)
@@ -38,7 +39,7 @@ func (s *secured) printedPlan(job *stream.Job) (plan stream.Plan) {
 }
 
 // apply creates a plan's topics and its required ACLs. sources has the partition count of each source.
-func (s *secured) apply(plan stream.Plan, user string, sources map[string]int32) {
+func (s *secured) apply(plan definition.Plan, user string, sources map[string]int32) {
 	for _, topic := range plan.Topics {
 		for _, source := range topic.PartitionsLike {
 			topic.Partitions = max(topic.Partitions, sources[source])

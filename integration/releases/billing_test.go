@@ -7,10 +7,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file hands a job over while its topics hold what release 352364b was the first to store: packs that are partly
@@ -132,7 +132,7 @@ func (d *deployment) storedLedger(step jobStep, partition int32) ledger.Stored {
 func (d *deployment) requireBillingCodecs() {
 	d.Helper()
 	steps := d.jobDescription().Steps
-	i := slices.IndexFunc(steps, func(s stream.Step) bool { return s.Name == string(accountsLink.receiver) })
+	i := slices.IndexFunc(steps, func(s definition.Step) bool { return s.Name == string(accountsLink.receiver) })
 	parts := steps[i].Inputs[0].Values.Parts
 	require.Equal(d, "avro", parts["Left"].Codec)
 	require.Equal(d, "protobuf", parts["Right"].Codec)

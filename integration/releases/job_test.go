@@ -12,8 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file hands a job over between a release and the current code. It spells out the names and headers of
@@ -72,11 +72,12 @@ func (d *deployment) awaitEmptyGroups() {
 	}
 }
 
-func (d *deployment) jobDescription() stream.Description {
+func (d *deployment) jobDescription() definition.Description {
 	d.Helper()
-	description, err := stream.ReadDescription(d.Ctx, d.Admin, "job")
+	stored, err := definition.Parse("job", d.Read(definition.TopicOf("job"), 0))
 	require.NoError(d, err)
-	return description
+	require.Positive(d, stored.Revision, "the job has no definition")
+	return stored.Description
 }
 
 func (d *deployment) deleteGroups(groups ...string) {

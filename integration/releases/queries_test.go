@@ -16,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/answers"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 )
@@ -124,7 +125,7 @@ func (s *totalsServer) requireOwnKeysOnly(other *member, refusal int) {
 	s.d.await("the server has one partition of each step", func() bool { return s.hasPartitions(1) })
 	require.NoError(s.d, s.CatchUp(s.d.Ctx))
 
-	for _, step := range s.Steps() {
+	for _, step := range sealed.Open(s.Member).Steps() {
 		if !slices.Contains(totalsTables, step.Name) {
 			continue
 		}
@@ -142,8 +143,8 @@ func (s *totalsServer) requireOwnKeysOnly(other *member, refusal int) {
 }
 
 func (s *totalsServer) hasPartitions(n int) bool {
-	return !slices.ContainsFunc(s.Steps(), func(step stream.MemberStep) bool {
-		health := step.Module.Health()
+	return !slices.ContainsFunc(s.Health().Steps, func(step stream.StepHealth) bool {
+		health := step.Health
 		return health.Ready() != nil || len(health.Partitions) != n
 	})
 }

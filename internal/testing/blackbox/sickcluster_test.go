@@ -26,6 +26,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -441,7 +442,7 @@ func TestAJobsTakeoverSurvivesServerErrors(t *testing.T) {
 		c.feed(10 * time.Second)
 
 		heal := c.answer(kerr.UnknownServerError, "job.definition", kmsg.Fetch)
-		for _, step := range member.Steps() {
+		for _, step := range sealed.Open(member).Steps() {
 			id, _ := step.Module.Client().GroupMetadata()
 			c.Group = step.Group
 			c.Evict(id)

@@ -97,9 +97,10 @@ var layers = []layer{
 	{dir: "flow"},
 	{dir: "internal/windowing"},
 	{dir: "flow/window"},
+	{dir: "internal/definition", only: []string{"internal/format", "internal/kafka", "internal/values"}},
 	{dir: "stream", levels: [][]string{
 		{"misread"},
-		{"admin", "coding", "definition", "demand", "redriven", "rows", "splitkeys"},
+		{"admin", "coding", "demand", "redriven", "rows", "splitkeys"},
 		{"deploy", "untyped"},
 		{"fanout", "member", "usertopic"},
 		{"graph"},

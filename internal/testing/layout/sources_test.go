@@ -36,7 +36,7 @@ func TestPackageStreamHoldsOnlyThePublicAPI(t *testing.T) {
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`
 		asof.go calls.go copartition.go description.go doc.go fold.go health.go job.go join.go keyed.go maptable.go
-		member.go options.go outerjoin.go output.go plan.go serve.go source.go stream.go table.go testdriver.go
+		member.go options.go outerjoin.go output.go serve.go source.go stream.go table.go testdriver.go
 		top.go total.go untyped.go updating.go window.go`), pkg.GoFiles, "new machinery belongs in an internal package")
 }
 

@@ -75,7 +75,7 @@ func TestEachFieldOfAStepHasOneWriter(t *testing.T) {
 	_, _ = load(module + "/stream")
 
 	writersOf := map[types.Object]string{}
-	for _, dir := range []string{"stream/internal/graph", "stream/internal/deploy/definition", "internal/engine/call"} {
+	for _, dir := range []string{"stream/internal/graph", "internal/definition", "internal/engine/call"} {
 		for name, writer := range writers {
 			if typeName, isInPackage := strings.CutPrefix(name, path.Base(dir)+"."); isInPackage && !strings.Contains(typeName, ".") {
 				for field := range checked[dir].Scope().Lookup(typeName).Type().Underlying().(*types.Struct).Fields() {

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 

@@ -4,8 +4,8 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/values/jsoncompat"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 

@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 // This file checks that the job can continue from what the cluster contains: the steps' inputs, what the steps have sent, the topics

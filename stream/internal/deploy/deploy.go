@@ -5,7 +5,7 @@
 //
 // deploy.go has that outline, and stores the definition. checks.go, partitions.go and topics.go have the other parts of Prepare.
 //
-// The subfolders have the stored definition with its rules for changes, and the admin requests.
+// Package definition has the rules for changes, and package admin has the requests.
 package deploy
 
 import (
@@ -23,11 +23,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 // Job is what a deployment knows of a job.

@@ -10,8 +10,8 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 // This file lets a job follow a source to which partitions are added.

@@ -11,11 +11,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 // This file decides how many partitions of its own topics each step uses, and checks that the step's keys fit that count.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/records/usertopic"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
 	"github.com/kafkafence/persistence/stream/internal/records/misread"
 	"github.com/kafkafence/persistence/stream/internal/records/usertopic"

@@ -9,8 +9,8 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/failure"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 func TestDeadLettersAreNotAdvisedForAStateThatIsTooLarge(t *testing.T) {

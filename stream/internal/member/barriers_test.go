@@ -5,8 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 func TestABarrierEndsAtAStepThatWaitsForEventTime(t *testing.T) {

@@ -10,10 +10,10 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 )
 
 // linkKeeper purges a job's links and watches their tails, for one member.

@@ -26,6 +26,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/outage"
 	"github.com/kafkafence/persistence/internal/base/repeats"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
@@ -39,7 +40,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/watchdog"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/member/demand"
 	"github.com/kafkafence/persistence/stream/internal/records/misread"
 )
@@ -385,6 +385,9 @@ func (m *Member) forEachStep(f func(*Step)) {
 	}
 	running.Wait()
 }
+
+// Description returns the declared description. The caller must not modify it.
+func (m *Member) Description() definition.Description { return m.job.Description }
 
 // Steps returns the steps in the order of the description. The caller must not modify the slice.
 func (m *Member) Steps() []*Step { return m.steps }

@@ -9,10 +9,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
+	"github.com/kafkafence/persistence/internal/engine/stats"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/barrier"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -22,7 +25,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/member/demand"
 	"github.com/kafkafence/persistence/stream/internal/member/redriven"
 	"github.com/kafkafence/persistence/stream/internal/records/rows"
@@ -42,6 +44,12 @@ type Step struct {
 }
 
 func (s *Step) Flow() *engine.Flow { return s.flow.Load() }
+
+// Stats returns the metrics of the step's flow.
+func (s *Step) Stats() flow.Stats {
+	current := s.Flow().Stats()
+	return flow.Stats(stats.Export(current, flow.Durations(current.Calls)))
+}
 
 func (s *Step) Finished() bool { return s.finished.Load() }
 

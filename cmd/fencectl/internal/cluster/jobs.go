@@ -1,9 +1,7 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -12,53 +10,45 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// This file reads what a job stores about its steps: their partition counts and their ledgers. The counts serve to hide the
-// partitions that someone has added to a job's links, and that the job does not use.
+// This file reads what a job stores about its steps: its definition and their ledgers. The definition's partition counts serve to
+// hide the partitions that someone has added to a job's links, and that the job does not use.
+
+// ErrNoDefinition means that a job has never run in the cluster, or that its topic JOB.definition was deleted.
+var ErrNoDefinition = errors.New("the cluster has no definition of the job")
+
+// Definition returns what a job has stored about itself, as definition.Parse does, or ErrNoDefinition.
+func (c *Client) Definition(ctx context.Context, job string) (definition.Definition, error) {
+	var records []*kgo.Record
+	topic, err := c.Topic(ctx, definition.TopicOf(job))
+	if err == nil {
+		err = c.ReadCommittedFrom(ctx, topic, 0, 0, visitAll(func(r *kgo.Record) { records = append(records, r) }))
+	}
+	if err != nil && !errdefs.IsUnknownTopic(err) {
+		return definition.Definition{}, fmt.Errorf("job %q: %w", job, err)
+	}
+
+	stored, err := definition.Parse(job, records)
+	if err == nil && stored.Revision == 0 {
+		err = fmt.Errorf("job %q: %w", job, ErrNoDefinition)
+	}
+	return stored, err
+}
 
 // StepPartitions returns the partition counts that a job's definition records, by step. It returns none if the definition is
-// missing or denied. Releases up to 0.10 record a count only for a step that reads a source, namely the count of its first run.
+// missing or denied, and ignores the topic from its first damaged record on.
 func (c *Client) StepPartitions(ctx context.Context, job string) (map[string]int32, error) {
-	topic, err := c.Topic(ctx, job+".definition")
-
-	// These fields are not part of stream.Description; see docs/internals/format.md.
-	type definition struct {
-		Revision   int
-		Partitions map[string]int32
-		Readers    map[string]struct{ Initial, Inherited int32 }
+	stored, err := c.Definition(ctx, job)
+	isUnavailable := errdefs.IsDenied(err) || errors.Is(err, ErrNoDefinition) || errors.Is(err, definition.ErrDamaged)
+	if err != nil && !isUnavailable {
+		return nil, err
 	}
-	var current definition
-	if err == nil {
-		err = c.ReadCommittedFrom(ctx, topic, 0, 0, func(r *kgo.Record) bool {
-			var d definition
-			if json.Unmarshal(r.Value, &d) != nil || d.Revision != current.Revision+1 {
-				return true
-			}
-
-			current.Revision = d.Revision
-			current.Readers = d.Readers
-			if d.Partitions != nil {
-				current.Partitions = d.Partitions
-			}
-			return true
-		})
-	}
-
-	if errdefs.IsUnknownTopic(err) || errdefs.IsDenied(err) {
-		return nil, nil
-	}
-
-	// The job takes the counts in the same order, and refuses to start until a repartition has gone on from its count.
-	counts := make(map[string]int32)
-	for step, start := range current.Readers {
-		counts[step] = cmp.Or(start.Initial, start.Inherited)
-	}
-	maps.Copy(counts, current.Partitions)
-	return counts, err
+	return stored.PartitionCounts(), nil
 }
 
 // UsedPartitions returns how many of the existing partitions of one of its own topics a step uses. These are the recorded ones, and

@@ -13,9 +13,9 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file reads a job's topics after a replay, until the outcomes are known.
@@ -74,7 +74,7 @@ type outcomeWatcher struct {
 	committed   map[string]kadm.OffsetResponses // by group, from before the last complete read
 }
 
-func newOutcomeWatcher(client *cluster.Client, job stream.Description) *outcomeWatcher {
+func newOutcomeWatcher(client *cluster.Client, job definition.Description) *outcomeWatcher {
 	return &outcomeWatcher{
 		outcomes: outcomes{
 			job:           job,

@@ -10,10 +10,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/keystate/waiting"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file derives from a job's topics what has become of the replayed records. It does no I/O.
@@ -51,7 +51,7 @@ type stateEntry struct {
 
 // outcomes follows the replays for one job.
 type outcomes struct {
-	job           stream.Description
+	job           definition.Description
 	replays       []*replay
 	unlocated     map[digest][]*replay // by fingerprint, until their offsets are known
 	byPosition    map[position]*replay

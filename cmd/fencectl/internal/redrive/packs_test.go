@@ -7,9 +7,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 var packedLink = TopicPartition{Topic: "j.f.in.s"}
@@ -27,7 +27,7 @@ func TestLateEventsOfOnePackAreNoDuplicates(t *testing.T) {
 }
 
 func TestALedgerConfirmsAReplayBeyondTheOffset(t *testing.T) {
-	w := newOutcomeWatcher(nil, stream.Description{Job: "j"})
+	w := newOutcomeWatcher(nil, definition.Description{Job: "j"})
 	for offset := range int64(3) {
 		w.replays = append(w.replays, &replay{reads: []groupRead{{"j.f", position{packedLink, offset}}}})
 	}

@@ -13,8 +13,8 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // Plan says which of the pending dead letters a run replays, and where to. NewPlan makes all decisions in one goroutine. Replay then
@@ -252,15 +252,15 @@ func (p *Plan) updateLastMissedAt(l DeadLetter) {
 }
 
 // describeJob returns a job's stored description, which it reads once.
-func (p *Plan) describeJob(ctx context.Context, name string) (stream.Description, error) {
+func (p *Plan) describeJob(ctx context.Context, name string) (definition.Description, error) {
 	if w, known := p.jobs[name]; known {
 		return w.job, nil
 	}
-	job, err := stream.ReadDescription(ctx, p.client.Kafka, name)
+	stored, err := p.client.Definition(ctx, name)
 	if err == nil {
-		p.jobs[name] = newOutcomeWatcher(p.client, job)
+		p.jobs[name] = newOutcomeWatcher(p.client, stored.Description)
 	}
-	return job, err
+	return stored.Description, err
 }
 
 // checkJob adds a problem if l's job cannot take it. It checks each job and target once.
@@ -293,7 +293,7 @@ func (p *Plan) checkJob(ctx context.Context, l DeadLetter) error {
 }
 
 // checkReaders adds a problem for each step that may not skip the records of a source that are replayed for others.
-func (p *Plan) checkReaders(ctx context.Context, job stream.Description, source string) error {
+func (p *Plan) checkReaders(ctx context.Context, job definition.Description, source string) error {
 	for _, step := range job.Steps {
 		if !reads(step, source) {
 			continue

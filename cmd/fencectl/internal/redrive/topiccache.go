@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // topicCache looks up the configuration and the readers of each topic once.
@@ -105,11 +104,11 @@ func (c *topicCache) describeReader(ctx context.Context, group string, committed
 	}
 
 	// A flow with windows can have the name and the commits of a step, but it has no definition.
-	_, err := stream.ReadDescription(ctx, c.client.Kafka, job)
+	_, err := c.client.Definition(ctx, job)
 	switch {
 	case err == nil, errdefs.IsDenied(err):
 		r.isStep = true
-	case !errors.Is(err, stream.ErrNoDescription):
+	case !errors.Is(err, cluster.ErrNoDefinition):
 		return reader{}, err
 	}
 	return r, nil

@@ -13,8 +13,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file finds who must not get a replayed record. Plan.add asks three questions, in this order:
@@ -231,7 +231,7 @@ func (p *Plan) copyReadersOf(ctx context.Context, l DeadLetter) (t copyReaders, 
 	}
 	for _, r := range readers {
 		if l.isFromJob() {
-			isOwnStep := slices.ContainsFunc(p.jobs[l.job].job.Steps, func(s stream.Step) bool { return s.Group == r.group })
+			isOwnStep := slices.ContainsFunc(p.jobs[l.job].job.Steps, func(s definition.Step) bool { return s.Group == r.group })
 			if r.isStep || isOwnStep {
 				continue
 			}

@@ -3,23 +3,14 @@ package timereset
 import (
 	"bytes"
 	"encoding/binary"
-	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/windowing"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // This file reads and corrects the times of the rows that an AsOf has applied. It does no I/O.
-
-const kindAsOf = "as-of join"
-
-// isAsOfTable reports whether an input of a step has the rows of an AsOf.
-func isAsOfTable(step stream.Step, topic string) bool {
-	return step.Kind == kindAsOf && strings.HasPrefix(topic, step.Group+".right")
-}
 
 // storedRows has rows and deletions, by record key.
 type storedRows map[string]storedRow

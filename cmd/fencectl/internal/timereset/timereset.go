@@ -20,11 +20,11 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // Resetter resets the steps of a job that has no members.
@@ -38,7 +38,7 @@ type Resetter struct {
 
 	// Inspect checks a partition of a step, given its primary input. The job may be running during a dry run, so Inspect must
 	// leave out the false mismatches that a concurrent commit causes.
-	Inspect func(ctx context.Context, step stream.Step, input string, partition int32) (persistence.Inspection, error)
+	Inspect func(ctx context.Context, step definition.Step, input string, partition int32) (persistence.Inspection, error)
 }
 
 // input is one partition of a step's input.
@@ -53,16 +53,16 @@ type input struct {
 
 // Check fails if ResetStep would refuse a partition of the step. It ends the step's open transactions, and changes nothing else.
 // Call it for senders first.
-func (r *Resetter) Check(ctx context.Context, step stream.Step) error {
+func (r *Resetter) Check(ctx context.Context, step definition.Step) error {
 	return r.eachPartition(ctx, step, (*partition).prepare)
 }
 
 // ResetStep resets all partitions of a step. Call it for senders first, because it also ends their open transactions.
-func (r *Resetter) ResetStep(ctx context.Context, step stream.Step) error {
+func (r *Resetter) ResetStep(ctx context.Context, step definition.Step) error {
 	return r.eachPartition(ctx, step, (*partition).reset)
 }
 
-func (r *Resetter) eachPartition(ctx context.Context, step stream.Step, do func(*partition, context.Context) error) error {
+func (r *Resetter) eachPartition(ctx context.Context, step definition.Step, do func(*partition, context.Context) error) error {
 	state, err := r.Client.Topic(ctx, step.StateTopic)
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ func (r *Resetter) eachPartition(ctx context.Context, step stream.Step, do func(
 
 type partition struct {
 	*Resetter
-	step     stream.Step
+	step     definition.Step
 	state    kadm.TopicDetail
 	id       int32
 	producer *producer.Producer
@@ -174,7 +174,7 @@ func (p *partition) readInputs(ctx context.Context) error {
 	return nil
 }
 
-func (p *partition) readInput(ctx context.Context, described stream.Input) (in *input, err error) {
+func (p *partition) readInput(ctx context.Context, described definition.Input) (in *input, err error) {
 	in = new(input)
 	if in.topic, err = p.Client.Topic(ctx, described.Topic); err != nil {
 		return nil, err
@@ -223,7 +223,7 @@ func (p *partition) write(ctx context.Context) error {
 	state := newStateIndex()
 	err := p.Client.ReadStableSnapshots(ctx, p.state, p.id, func(_ format.Identity, r *kgo.Record) error {
 		state.add(r, p.inputs, limit)
-		if p.step.Kind == kindAsOf {
+		if p.step.Kind == definition.KindAsOf {
 			state.rows.add(r, limit)
 		}
 		return nil
@@ -284,7 +284,7 @@ func (p *partition) dropProcessed(state *stateIndex) error {
 }
 
 // KeepsFutureEvents reports whether an event from the future keeps its time in a step, because that selects its window or partners.
-func KeepsFutureEvents(step stream.Step) bool {
+func KeepsFutureEvents(step definition.Step) bool {
 	return slices.Contains([]string{"count", "aggregate", "join", "updating-count", "updating-aggregate"}, step.Kind)
 }
 
@@ -346,7 +346,7 @@ func (p *partition) boundsOf(in *input, state *stateIndex) moveBounds {
 		limit:        limit,
 		minOrderTime: lowestResetTime(p.inputs[0].oldMetadata.Watermark, limit),
 		lastValid:    cmp.Or(valid.millis, state.valid.millis, now),
-		isTable:      isAsOfTable(p.step, in.topic.Topic),
+		isTable:      p.step.IsAsOfTable(in.topic.Topic),
 		rowsAfter:    valid.beforeJump,
 		indexInPack:  indexes,
 	}

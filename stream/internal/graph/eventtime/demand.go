@@ -3,7 +3,7 @@ package eventtime
 import (
 	"time"
 
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/member/demand"
 )

@@ -3,9 +3,9 @@ package eventtime
 import (
 	"time"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
 	"github.com/kafkafence/persistence/internal/windowing"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 

@@ -6,8 +6,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 

@@ -2,12 +2,12 @@ package stepopts
 
 import (
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/call/collection"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
 	"github.com/kafkafence/persistence/internal/values/shape"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 

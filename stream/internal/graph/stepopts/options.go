@@ -4,7 +4,7 @@ import (
 	"reflect"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
 )

@@ -3,8 +3,8 @@ package publish
 import (
 	"time"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/graph/eventtime"
 	"github.com/kafkafence/persistence/stream/internal/records/fanout"

@@ -9,7 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/records/coding"
 	"github.com/kafkafence/persistence/stream/internal/records/fanout"

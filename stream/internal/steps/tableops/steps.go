@@ -6,9 +6,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/values/codecs"
-	"github.com/kafkafence/persistence/stream/internal/deploy/definition"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/graph/eventtime"
 	"github.com/kafkafence/persistence/stream/internal/records/rows"

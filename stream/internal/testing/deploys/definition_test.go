@@ -1,6 +1,7 @@
 package deploys
 
 import (
+	"encoding/json"
 	"slices"
 	"strings"
 	"testing"
@@ -10,24 +11,36 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
+// decoded returns the description that the JSON of a value holds.
+func decoded(s *streamtest.Cluster, value any) (d stream.Description) {
+	data, err := json.Marshal(value)
+	require.NoError(s, err)
+	require.NoError(s, json.Unmarshal(data, &d))
+	return d
+}
+
+func storedDescription(s *streamtest.Cluster) stream.Description {
+	stored, err := definition.Parse("j", s.Read("j.definition", 0))
+	require.NoError(s, err)
+	return decoded(s, stored.Description)
+}
+
 func TestAJobStoresItsDescriptionOnce(t *testing.T) {
 	tier.Race(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		_, err := stream.ReadDescription(s.Ctx, s.Admin, "j")
-		require.ErrorIs(s, err, stream.ErrNoDescription)
 		j := streamtest.VisitJob(stream.Config{DeadLetters: true}, "sum", "direct")
 		s.StartJob(j).AwaitReady().Stop()
 		m := s.StartJob(j).AwaitReady()
 		m.Description().Steps[0].Links[0] = "changed by the caller"
-		stored, err := stream.ReadDescription(s.Ctx, s.Admin, "j")
-		require.NoError(s, err)
-		require.Equal(s, m.Description(), stored)
+		stored := storedDescription(s)
+		require.Equal(s, decoded(s, m.Description()), stored)
 		require.EqualValues(s, 1, s.End("j.definition", 0))
 
 		require.Equal(s, []string{"j.source-visits", "j.sum", "j.direct"}, stored.Groups())
@@ -115,9 +128,8 @@ func TestOfTwoDefinitionsThatAreWrittenAtOnceTheFirstWins(t *testing.T) {
 		held.Release()
 		require.ErrorContains(s, slow.Wait(), `step "minutes" has run before`)
 		require.EqualValues(s, 2, s.End("j.definition", 0))
-		stored, err := stream.ReadDescription(s.Ctx, s.Admin, "j")
-		require.NoError(s, err)
-		require.Equal(s, fast.Description(), stored)
+		stored := storedDescription(s)
+		require.Equal(s, decoded(s, fast.Description()), stored)
 	})
 }
 

@@ -10,21 +10,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
-func planOf(t *testing.T, j *stream.Job) stream.Plan {
+func planOf(t *testing.T, j *stream.Job) definition.Plan {
 	d, err := j.Describe()
 	require.NoError(t, err)
-	return d.Plan()
+	return sealed.Open(d).Plan()
 }
 
-func requiredACLs(plan stream.Plan) (acls []stream.ACL) {
+func requiredACLs(plan definition.Plan) (acls []definition.ACL) {
 	for _, acl := range plan.ACLs {
 		if !acl.Optional {
-			acls = append(acls, stream.ACL{Resource: acl.Resource, Name: acl.Name, Prefixed: acl.Prefixed, Operations: []string{acl.Operation}})
+			acls = append(acls, definition.ACL{Resource: acl.Resource, Name: acl.Name, Prefixed: acl.Prefixed, Operations: []string{acl.Operation}})
 		}
 	}
 	return acls
@@ -37,7 +39,7 @@ type topicSetup struct {
 }
 
 // createPlanned creates a topic under another name, as the manual's Terraform example does, and returns that name.
-func createPlanned(s *streamtest.Cluster, topic stream.PlannedTopic, sources map[string]int32) string {
+func createPlanned(s *streamtest.Cluster, topic definition.PlannedTopic, sources map[string]int32) string {
 	for _, source := range topic.PartitionsLike {
 		topic.Partitions = max(topic.Partitions, sources[source])
 	}

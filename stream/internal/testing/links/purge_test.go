@@ -13,6 +13,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
@@ -20,10 +22,10 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
-func siteACLs(t *testing.T) []stream.ACL {
+func siteACLs(t *testing.T) []definition.ACL {
 	d, err := streamtest.VisitJob(stream.Config{}, "sum").Describe()
 	require.NoError(t, err)
-	return d.ACLs()
+	return sealed.Open(d).ACLs()
 }
 
 func TestTheListedACLsSufficeAndEachIsNeeded(t *testing.T) {

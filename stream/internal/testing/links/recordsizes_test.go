@@ -13,6 +13,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
@@ -51,7 +53,7 @@ func TestInternalTopicsTakeWhatTheSourcesTake(t *testing.T) {
 	tier.Long(t)
 	d, err := largeRecordJob().Describe()
 	require.NoError(t, err)
-	acls := append(d.ACLs(), stream.ACL{Resource: "topic", Name: "visits", Operations: []string{"DescribeConfigs"}})
+	acls := append(sealed.Open(d).ACLs(), definition.ACL{Resource: "topic", Name: "visits", Operations: []string{"DescribeConfigs"}})
 	t.Run("new topics", func(t *testing.T) {
 		streamtest.RunWithACLs(t, 1, acls, func(s *streamtest.Cluster, user persistence.Option) {
 			s.SetMaxMessageBytes("1200100", "visits")
@@ -59,7 +61,7 @@ func TestInternalTopicsTakeWhatTheSourcesTake(t *testing.T) {
 		})
 	})
 	t.Run("existing topics", func(t *testing.T) {
-		streamtest.RunWithACLs(t, 1, append(acls, stream.ACL{Resource: "topic", Name: "j.", Prefixed: true, Operations: []string{"AlterConfigs"}}), func(s *streamtest.Cluster, user persistence.Option) {
+		streamtest.RunWithACLs(t, 1, append(acls, definition.ACL{Resource: "topic", Name: "j.", Prefixed: true, Operations: []string{"AlterConfigs"}}), func(s *streamtest.Cluster, user persistence.Option) {
 			s.StartJob(largeRecordJob(), user).AwaitReady().Stop()
 			s.SetMaxMessageBytes("1200100", "visits")
 			passesLargeRecords(s, user)

@@ -31,7 +31,7 @@ func (j *randomJob) logOnFailure(t testing.TB) {
 		for _, s := range j.sources {
 			t.Logf("source %s: Time %v, period %v, as Wait %v, partitions %v", s.topic, s.hasTime, s.period, s.usesWait, s.partitions)
 		}
-		description, _ := j.Describe()
+		description, _ := streamtest.Describe(j.Job)
 		for _, s := range description.Steps {
 			t.Logf("step %s %s: in order %v, first input %s, writes %v %v", s.Name, s.Windows, s.InOrder, s.Inputs[0].Topic, s.Links, s.Outputs)
 		}

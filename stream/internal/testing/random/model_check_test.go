@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
@@ -68,7 +68,7 @@ func (o randomOutcome) check() (orders map[string][]string) {
 		o.checkAccount(name, got, misses[name])
 	}
 	if o.predictable && len(o.replayed) == 0 {
-		description, err := o.Describe()
+		description, err := streamtest.Describe(o.Job)
 		require.NoError(o.t, err)
 		for _, s := range description.Steps { // the first difference is the cause of the others
 			for _, topic := range s.Outputs {
@@ -110,7 +110,7 @@ func (o randomOutcome) checkModel(topic string, got []modelEvent) {
 // checkResultsAtOnce needs a job that has processed all input but lastRecords. A fold that reads a source without Wait or
 // Grace has nothing to wait for.
 func (o randomOutcome) checkResultsAtOnce() {
-	description, err := o.Describe()
+	description, err := streamtest.Describe(o.Job)
 	require.NoError(o.t, err)
 	for _, s := range description.Steps {
 		if from := o.senders["random.source-"+s.Inputs[0].Topic]; from != nil && s.Partitioner == "" && from.source.period[0] == 0 && o.senders[s.Group].eager {
@@ -121,10 +121,10 @@ func (o randomOutcome) checkResultsAtOnce() {
 
 // checkReplays checks that a fold takes every replayed event, and that no dead letter remains after a repair.
 func (o randomOutcome) checkReplays(repaired bool) {
-	description, err := o.Describe()
+	description, err := streamtest.Describe(o.Job)
 	require.NoError(o.t, err)
 	for name, misses := range o.misses() {
-		isFold := slices.ContainsFunc(description.Steps, func(s stream.Step) bool { return s.Kind == "fold" && strings.HasPrefix(name, s.Group+".") })
+		isFold := slices.ContainsFunc(description.Steps, func(s definition.Step) bool { return s.Kind == "fold" && strings.HasPrefix(name, s.Group+".") })
 		for _, m := range misses {
 			if m.replayed {
 				continue

@@ -12,8 +12,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/stream"
+	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
 // This file draws the graph of a random job, and models how events get from their senders to their consumers.
@@ -45,8 +47,8 @@ type randomJob struct {
 	keys   []string
 	names  int
 
-	skewsDefaults bool                   // sources with the default wait have events out of order too
-	layout        map[string]stream.Step // by name, from an earlier draw; see isHeld
+	skewsDefaults bool                       // sources with the default wait have events out of order too
+	layout        map[string]definition.Step // by name, from an earlier draw; see isHeld
 	needsLayout   bool
 
 	input      []*kgo.Record // of all runs, and then lastRecords
@@ -135,9 +137,9 @@ func (p randomPlan) draw() *randomJob {
 	return j
 }
 
-func (j *randomJob) steps() map[string]stream.Step {
-	description, _ := j.Describe() // running the job reports the error
-	steps := map[string]stream.Step{}
+func (j *randomJob) steps() map[string]definition.Step {
+	description, _ := streamtest.Describe(j.Job) // running the job reports the error
+	steps := map[string]definition.Step{}
 	for _, s := range description.Steps {
 		steps[s.Name] = s
 	}
@@ -162,7 +164,7 @@ func (j *randomJob) hold(s *sender, isInnerJoin bool, events []modelEvent) {
 	}
 }
 
-func (p randomPlan) drawWith(layout map[string]stream.Step) *randomJob {
+func (p randomPlan) drawWith(layout map[string]definition.Step) *randomJob {
 	j := &randomJob{Job: stream.NewJob("random", p.config), randomPlan: p, random: rand.New(rand.NewPCG(p.seed, 0)), predictable: !p.hurried || !p.changesGrace,
 		layout: layout, senders: map[string]*sender{}, consumers: map[string]*consumer{}, want: map[string][]modelEvent{}}
 	j.unit = faketest.Pick[int64](j.random, 1, 10_000)

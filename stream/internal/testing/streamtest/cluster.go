@@ -19,8 +19,8 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/testing/kit"
-	"github.com/kafkafence/persistence/stream"
 )
 
 // Cluster is an in-process cluster in virtual time, with the topics of VisitJob.
@@ -67,7 +67,7 @@ func RunWithBrokers(t *testing.T, brokerCount int, partitions int32, kafka []kgo
 }
 
 // RunWithACLs passes test the option of a user who has exactly the given ACLs.
-func RunWithACLs(t *testing.T, partitions int32, acls []stream.ACL, test func(s *Cluster, user persistence.Option)) {
+func RunWithACLs(t *testing.T, partitions int32, acls []definition.ACL, test func(s *Cluster, user persistence.Option)) {
 	var granted []kfake.ACL
 	for _, acl := range acls {
 		for _, name := range acl.Operations {

@@ -34,7 +34,7 @@ func (s *Cluster) StartJob(j *stream.Job, opts ...persistence.Option) *Member {
 		err = m.Run(ctx)
 	}()
 	s.Cleanup(func() { cancel(); <-done })
-	return &Member{m, s, cancel, func() error {
+	return &Member{m, j, s, cancel, func() error {
 		s.Helper()
 		select {
 		case <-done:

@@ -9,7 +9,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
+	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/jobdriver"
 )
@@ -28,6 +30,9 @@ func insideOf(d *stream.TestDriver) *jobdriver.Driver {
 
 // GraphOf returns the job's steps and their connections.
 func GraphOf(j *stream.Job) *graph.Job { return privateField[graph.Job](j, "graph") }
+
+// Describe is like Job.Describe, but returns everything that a deploy stores.
+func Describe(j *stream.Job) (definition.Description, error) { return assemble.Describe(GraphOf(j)) }
 
 // UnreadRecords returns what the job has written to an output, JOB.late or JOB.dead-letters.
 func UnreadRecords(d *stream.TestDriver, topic string) []*kgo.Record {

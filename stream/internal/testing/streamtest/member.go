@@ -5,15 +5,26 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/stream"
+	"github.com/kafkafence/persistence/stream/internal/member"
 )
 
 // Member is a member that runs in its own goroutine.
 type Member struct {
 	*stream.Member
+	job     *stream.Job
 	Cluster *Cluster
 	Cancel  context.CancelFunc
 	Wait    func() error // returns the result of Run
+}
+
+func (m *Member) Steps() []*member.Step { return sealed.Open(m.Member).Steps() }
+
+func (m *Member) Description() stream.Description {
+	description, err := m.job.Describe()
+	require.NoError(m.Cluster, err)
+	return description
 }
 
 func (m *Member) AwaitReady() *Member {

@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/assemble"
 	"github.com/kafkafence/persistence/stream/internal/graph"
+	"github.com/kafkafence/persistence/stream/internal/member"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
@@ -96,9 +97,9 @@ var countingTables = map[string]func(*stream.Job, *updateCounter) stream.Table[s
 	},
 }
 
-func stepHealth(m *streamtest.Member, name string) stream.MemberStep {
+func stepHealth(m *streamtest.Member, name string) *member.Step {
 	steps := m.Steps()
-	return steps[slices.IndexFunc(steps, func(s stream.MemberStep) bool { return s.Name == name })]
+	return steps[slices.IndexFunc(steps, func(s *member.Step) bool { return s.Name == name })]
 }
 
 func callsOf(m *streamtest.Member, step string) (calls uint64) {

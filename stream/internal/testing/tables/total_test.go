@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
@@ -35,9 +36,9 @@ func TestATotalTakesEachEventAtOnceUnlessGraceMakesItLate(t *testing.T) {
 			require.Equal(t, c.want, changeRows[int64](t, d, "visits", ""))
 			require.Equal(t, c.late, strings.Join(streamtest.MissedBy(d.Late()), ","))
 
-			description, err := j.Describe()
+			description, err := streamtest.Describe(j)
 			require.NoError(t, err)
-			require.False(t, slices.ContainsFunc(description.Steps, func(s stream.Step) bool { return s.WaitsForTime }))
+			require.False(t, slices.ContainsFunc(description.Steps, func(s definition.Step) bool { return s.WaitsForTime }))
 		}
 	})
 }

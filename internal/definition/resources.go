@@ -14,22 +14,24 @@ import (
 // This file derives the topics and ACLs of a job from its description. It decides which ACLs are optional, and the partition counts
 // and settings of the internal topics. Those are the same whether the job creates the topics or an operator does.
 
-// Topic mirrors stream.Topic, which documents the fields.
+// Topic is a topic that a job uses.
 type Topic struct {
 	Name string
 	Role string
 }
 
-// The values of Topic.Role that decisions depend on.
+// The values of Topic.Role, and of PlannedTopic.Role.
 const (
-	RoleSource     = "source"
-	RoleOutput     = "output"
-	RoleLink       = "link"
-	RoleState      = "state"
-	RoleDefinition = "definition"
+	RoleSource      = "source"
+	RoleOutput      = "output"
+	RoleLink        = "link"
+	RoleState       = "state"
+	RoleLate        = "late"
+	RoleDeadLetters = "dead-letters"
+	RoleDefinition  = "definition"
 
-	roleRedrive      = "redrive"
-	roleRedriveState = "redrive-state"
+	RoleRedrive      = "redrive"
+	RoleRedriveState = "redrive-state"
 )
 
 // IsInternal reports whether the job creates the topic.
@@ -37,9 +39,9 @@ func (t Topic) IsInternal() bool { return t.Role != RoleSource && t.Role != Role
 
 // Topics returns the topics that the job uses, sorted by name.
 func (d Description) Topics() []Topic {
-	all := []Topic{{TopicOf(d.Job), RoleDefinition}, {d.LateTopic, "late"}}
+	all := []Topic{{TopicOf(d.Job), RoleDefinition}, {d.LateTopic, RoleLate}}
 	if d.DeadLetterTopic != "" {
-		all = append(all, Topic{d.DeadLetterTopic, "dead-letters"})
+		all = append(all, Topic{d.DeadLetterTopic, RoleDeadLetters})
 	}
 	for _, s := range d.Steps {
 		all = append(all, Topic{s.StateTopic, RoleState})
@@ -58,6 +60,14 @@ func (d Description) Topics() []Topic {
 	return slices.Compact(all)
 }
 
+// Groups returns the consumer groups, in the order of the steps.
+func (d Description) Groups() (groups []string) {
+	for _, s := range d.Steps {
+		groups = append(groups, s.Group)
+	}
+	return groups
+}
+
 // StatefulTopics returns the topics that cannot be created again without a loss. A source's state topic only repeats its offsets.
 func (d Description) StatefulTopics() (topics []string) {
 	for _, s := range d.Steps {
@@ -68,12 +78,12 @@ func (d Description) StatefulTopics() (topics []string) {
 	return topics
 }
 
-// ACL mirrors stream.ACL, which documents the fields.
+// ACL is a permission that a job needs.
 type ACL struct {
-	Resource   string
+	Resource   string // "topic", "group" or "transactional-id"
 	Name       string
-	Prefixed   bool
-	Operations []string
+	Prefixed   bool     // whether the ACL covers all names that start with Name
+	Operations []string // as kafka-acls.sh names them, such as "Read"
 }
 
 // ACLs returns the permissions that the job needs.
@@ -132,17 +142,42 @@ func IsReserved(job, topic string) bool { return strings.HasPrefix(topic, job+".
 // defaultMessageBytes is Kafka's default max.message.bytes.
 const defaultMessageBytes = 1<<20 + 12
 
-// PlannedTopic mirrors stream.PlannedTopic, which documents the fields.
+// Plan lists the topics and ACLs to create before a job's first start, for clusters where the job is not
+// allowed to create topics. "fencectl plan" prints the plan as JSON.
+type Plan struct {
+	Topics []PlannedTopic `json:"topics"` // the internal topics, sorted by name; sources and outputs are not included
+	ACLs   []PlannedACL   `json:"acls"`
+}
+
+// Plan returns the job's internal topics and ACLs. It needs a declared description, because a stored one lacks Partitions and Replication.
+func (d Description) Plan() Plan { return Plan{Topics: d.PlannedTopics(), ACLs: d.PlannedACLs()} }
+
+// PlannedTopic is an internal topic of a job.
 type PlannedTopic struct {
-	Name           string
-	Role           string
-	Step           string
-	Optional       bool
-	Partitions     int32
-	PartitionsLike []string
-	Replication    int16
-	Required       map[string]string
-	Recommended    map[string]string
+	Name     string `json:"name"`
+	Role     string `json:"role"`     // as in [Topic], or "redrive" or "redrive-state"
+	Step     string `json:"step"`     // the step that reads this link or state topic; empty for other roles
+	Optional bool   `json:"optional"` // only "fencectl redrive" needs the topic
+
+	// Partitions is the partition count. If it is 0, use the highest partition count among the source topics in
+	// PartitionsLike. All topics of a new Step need the same partition count. A link that you add to an existing
+	// step needs at least the step's count. Do not apply a changed count to a topic that exists.
+	Partitions     int32    `json:"partitions"`
+	PartitionsLike []string `json:"partitions_like"`
+
+	Replication int16 `json:"replication"` // -1 is the cluster's default
+
+	// Required holds the topic settings that keep Kafka from deleting records that the job needs. The job also
+	// accepts a longer retention.
+	Required map[string]string `json:"required"`
+
+	// Recommended holds the topic settings that you can omit if the cluster rejects them. The values assume
+	// Kafka's defaults. If a source's max.message.bytes is higher than the default, raise the recommended value
+	// by the same amount.
+	//
+	// If Replication is -1, the values also assume three replicas, and so include min.insync.replicas=2. Set
+	// Config.Replication if your topics have fewer replicas.
+	Recommended map[string]string `json:"recommended"`
 }
 
 // Spec returns the request for the topic. minMessageBytes is its entry in [Description.NeededSizes].
@@ -157,7 +192,7 @@ func RedriveStateTopic(job string) string { return job + ".redrive-state" }
 func (d Description) PlannedTopics() (planned []PlannedTopic) {
 	topics := slices.DeleteFunc(d.Topics(), func(t Topic) bool { return !t.IsInternal() })
 	if !d.Bounded { // a bounded run takes no replayed records
-		topics = append(topics, Topic{format.RedriveTopic(d.Job), roleRedrive}, Topic{RedriveStateTopic(d.Job), roleRedriveState})
+		topics = append(topics, Topic{format.RedriveTopic(d.Job), RoleRedrive}, Topic{RedriveStateTopic(d.Job), RoleRedriveState})
 	}
 	slices.SortFunc(topics, func(a, b Topic) int { return cmp.Compare(a.Name, b.Name) })
 
@@ -185,7 +220,7 @@ func (d Description) planTopic(topic Topic, reader Step) PlannedTopic {
 		Name:           topic.Name,
 		Role:           topic.Role,
 		Step:           reader.Name,
-		Optional:       topic.Role == roleRedrive || topic.Role == roleRedriveState,
+		Optional:       topic.Role == RoleRedrive || topic.Role == RoleRedriveState,
 		PartitionsLike: []string{}, // a list in JSON, even if it is empty
 		Replication:    cmp.Or(d.Replication, -1),
 		Required:       d.requiredSettings(topic.Role),
@@ -215,11 +250,11 @@ func (d Description) topicsWithRole(role string) (names []string) {
 
 func (d Description) requiredSettings(role string) map[string]string {
 	switch role {
-	case RoleDefinition, RoleState, roleRedriveState:
+	case RoleDefinition, RoleState, RoleRedriveState:
 		return map[string]string{"cleanup.policy": "compact"}
 	case RoleLink:
 		return retentionSettings(d.LinkRetention)
-	case roleRedrive: // its records must not expire, because they keep a dead letter from being replayed twice
+	case RoleRedrive: // its records must not expire, because they keep a dead letter from being replayed twice
 		return retentionSettings(0)
 	}
 	return map[string]string{"cleanup.policy": "delete"}
@@ -265,14 +300,15 @@ func (s Step) PartitionCountTopic(partitions map[string]int32) string {
 	return links[0]
 }
 
-// PlannedACL mirrors stream.PlannedACL, which documents the fields.
+// PlannedACL is a job's permission for one operation. Resource, Name and Prefixed have the same meaning as in
+// [ACL].
 type PlannedACL struct {
-	Resource  string
-	Name      string
-	Prefixed  bool
-	Operation string
-	Optional  bool
-	Purpose   string
+	Resource  string `json:"resource"`
+	Name      string `json:"name"`
+	Prefixed  bool   `json:"prefixed"`
+	Operation string `json:"operation"`
+	Optional  bool   `json:"optional"` // the job runs without this ACL, once its topics exist
+	Purpose   string `json:"purpose"`  // what the job does with an optional ACL
 }
 
 // PlannedACLs returns each operation of [Description.ACLs], and then the recommended operations.

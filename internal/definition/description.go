@@ -14,7 +14,7 @@ import (
 // Description lists the steps of a job. Package assemble makes the declared description from the job's graph, and a [Definition] has
 // the stored description. It has no lock, so a method that changes it works on a copy.
 //
-// Its JSON must stay that of stream.Description, which is converted from it.
+// Its JSON is also that of stream.Description, which fencectl reads with --job-file.
 type Description struct {
 	Job             string // the job's name, which begins the names of its groups and internal topics
 	Steps           []Step // senders come before their receivers, so one pass can follow the graph
@@ -78,7 +78,7 @@ func (d Description) NeedsFixedKeys(reader Step) bool {
 func (d Description) StepsFeedingTable(s Step) (steps []Step) {
 	sends := make(map[string]bool)
 	for _, in := range s.Inputs {
-		if s.isAsOfTable(in) || s.Kind == KindLatest {
+		if s.IsAsOfTable(in.Topic) || s.Kind == KindLatest {
 			sends[in.From] = true
 		}
 	}
@@ -145,8 +145,6 @@ func (d Description) visitEncodingPairs(other Description, visit pairFunc) {
 
 // Step describes one flow of a job, together with the stateless operations that follow it. The operations fill it in while the
 // user builds the job, and package assemble completes it.
-//
-// Its JSON must stay that of stream.Step, which is converted from it.
 type Step struct {
 	Name       string
 	Kind       string // one of the Kind constants
@@ -269,7 +267,7 @@ func (s Step) InputsBeyond(other Step) []Input {
 func (s Step) rankedInputs() []string {
 	var first, others []string
 	for _, in := range s.Inputs {
-		if s.isAsOfTable(in) {
+		if s.IsAsOfTable(in.Topic) {
 			first = append(first, in.Topic)
 		} else if !in.IsTable {
 			others = append(others, in.Topic)
@@ -281,8 +279,9 @@ func (s Step) rankedInputs() []string {
 // RightSide names a join's second input in its links. For an AsOf, that is the table.
 const RightSide = "right"
 
-func (s Step) isAsOfTable(in Input) bool {
-	return s.Kind == KindAsOf && strings.HasPrefix(in.Topic, s.Group+"."+RightSide)
+// IsAsOfTable reports whether an input of the step has the rows of an AsOf.
+func (s Step) IsAsOfTable(topic string) bool {
+	return s.Kind == KindAsOf && strings.HasPrefix(topic, s.Group+"."+RightSide)
 }
 
 // OwnTopics returns the topics that exist only for this step.
@@ -361,17 +360,18 @@ const (
 	MappedResults                  // those after a MapTable
 )
 
-// Input mirrors stream.Input, which documents the fields.
+// Input is a topic that a step consumes.
 type Input struct {
 	Topic  string
-	From   string    `json:",omitempty"`
-	Values *Encoding `json:",omitempty"`
+	From   string    `json:",omitempty"` // the step that writes the topic; empty for a source topic
+	Values *Encoding `json:",omitempty"` // nil for a source topic, or if the step needs only keys
 
-	IsTable     bool `json:",omitempty"`
-	AwaitsTable bool `json:",omitempty"`
+	IsTable     bool `json:",omitempty"` // the topic carries the rows of a table, which have no event time
+	AwaitsTable bool `json:",omitempty"` // each record waits until the step's table has all rows written before it
 
-	KeyCodec   string `json:",omitempty"`
-	IsDebezium bool   `json:",omitempty"`
+	// These describe the codecs of a FromTable's topic. A stored description may lack both.
+	KeyCodec   string `json:",omitempty"` // identifies the KeyCodec, or is DefaultKeyCodec; a change is logged
+	IsDebezium bool   `json:",omitempty"` // the Codec is from package stream/debezium; a deploy cannot change this
 
 	rereadRemedy string // how to make the codec read the topic's older records; empty if it does, and in a stored description
 }

@@ -7,7 +7,9 @@ package definition
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -87,8 +89,11 @@ func (d Definition) Encode() []byte {
 	return data
 }
 
+// ErrDamaged marks the error for a record that is not a definition of the job.
+var ErrDamaged = errors.New("not a definition of this job")
+
 // Parse returns the current definition. A record counts only if it has the next revision, so of two members that
-// change the same revision, the first wins.
+// change the same revision, the first wins. With [ErrDamaged], Parse also returns the definition before the damaged record.
 func Parse(job string, records []*kgo.Record) (Definition, error) {
 	var current Definition
 	for _, r := range records {
@@ -105,8 +110,8 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 			return Definition{}, fmt.Errorf("topic %s has a definition in format %d, but this release reads up to format %d; upgrade the library",
 				TopicOf(job), stored.Format, formatWithComputedOutputs)
 		case err != nil || d.Format < Format1 || d.Format > Format2 || !describesJob:
-			return Definition{}, fmt.Errorf("offset %d of topic %s is not a definition of this job; delete the topic, and start the unchanged "+
-				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job))
+			return current, fmt.Errorf("offset %d of topic %s is %w; delete the topic, and start the unchanged "+
+				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job), ErrDamaged)
 		case d.Revision == current.Revision+1:
 			d.markRevisions(current) // release 0.8 does not store those marks
 			if d.Partitions == nil {
@@ -116,6 +121,17 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 		}
 	}
 	return current, nil
+}
+
+// PartitionCounts returns the recorded partition count of each step, by name. A definition without Partitions has a count only for a
+// step that reads a source, namely the count of its first run.
+func (d Definition) PartitionCounts() map[string]int32 {
+	counts := make(map[string]int32)
+	for step, start := range d.Readers {
+		counts[step] = cmp.Or(start.Initial, start.Inherited)
+	}
+	maps.Copy(counts, d.Partitions)
+	return counts
 }
 
 // WasAdded reports whether a deploy has added a link to an existing step. The step may have lost the link since.

@@ -9,20 +9,21 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
-// Encoding mirrors stream.Encoding, which documents the fields.
+// Encoding describes how stored values are serialized.
 type Encoding struct {
 	Codec    string
-	Version  int
-	Reads    int
-	Fields   map[string]string         `json:",omitempty"`
-	Upgrades bool                      `json:",omitempty"`
-	Earlier  map[int]map[string]string `json:",omitempty"`
-	Key      string                    `json:",omitempty"`
+	Version  int                       // the version that is written; in a stored description, the highest so far
+	Reads    int                       // the highest version that can be read, which Fields describes; see flow.WriteOlder
+	Fields   map[string]string         `json:",omitempty"` // for JSON, the kind of value at each path, such as "$.Price": "integer"
+	Upgrades bool                      `json:",omitempty"` // for JSON, earlier versions pass through a flow.Upgrade
+	Earlier  map[int]map[string]string `json:",omitempty"` // in a stored description, the Fields of earlier versions
+	Key      string                    `json:",omitempty"` // for a collection, the kind of its keys: "string", "int" or "uint"
 
+	// Parts has the encoding of each field if Codec is "parts", or the encoding of the items if Codec is "list".
 	Parts map[string]*Encoding `json:",omitempty"`
 
-	Schema      string          `json:",omitempty"`
-	Schemas     []string        `json:",omitempty"`
+	Schema      string          `json:",omitempty"` // the schema that an Avro or Protobuf codec from the registry module writes
+	Schemas     []string        `json:",omitempty"` // in a stored description, each Schema so far, oldest first
 	schemaCodec codecs.Evolving // the codec with that Schema; nil in a stored description
 
 	// Numbers has the sorted paths in Fields that have a json.Number. A stored description keeps a path until an upgrade converts it.
