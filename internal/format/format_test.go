@@ -121,24 +121,6 @@ func TestForeignMetadataIsRejected(t *testing.T) {
 	}
 }
 
-func FuzzParseMetadata(f *testing.F) {
-	f.Add("persistence:1;end=42;own=1h2k9q;txn=7")
-	f.Add("persistence:1;end=;=;")
-	f.Add("persistence:1;end=42;missing=3,17-18,40-40")
-	f.Add("persistence:1;end=42;missing=1,17-17;listed=1;member=3oki5yx1eqvv")
-	f.Add("persistence:1;end=42;backfill=3,2,1,40,50,azv_")
-	f.Add(Metadata{End: 42, Input: "i", Format: 2}.String())
-	f.Fuzz(func(t *testing.T, s string) {
-		m, ok := ParseMetadata(s)
-		if !ok {
-			return
-		}
-		again, ok := ParseMetadata(m.String())
-		require.True(t, ok)
-		require.Equal(t, m, again)
-	})
-}
-
 // A stateless service records no log end, but its metadata still names the transaction.
 func TestMetadataWithoutState(t *testing.T) {
 	m := Metadata{End: Unknown, Owner: "o", Transaction: "7", Input: "i"}

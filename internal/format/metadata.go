@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Metadata is the content of the metadata string of an offset commit.
+// Metadata is the content of the metadata string of an offset commit. storedMetadata.table says how each field is stored.
 type Metadata struct {
 	// End is a lower bound of the snapshot partition's log end once this
 	// commit is in effect: a later high watermark below it means that
@@ -148,6 +148,20 @@ const (
 	SomeKeys                  // a record has had a key, or the owner is a flow, which can take keys from the values
 )
 
+func (k KeyUse) encode() string {
+	if k == NoKeys {
+		return "0"
+	}
+	return "1"
+}
+
+func parseKeyUse(value string) KeyUse {
+	if value == "0" {
+		return NoKeys
+	}
+	return SomeKeys
+}
+
 // StateCopy describes a run of fencectl copy-state.
 type StateCopy struct {
 	Topic    string // the new snapshot topic
@@ -155,6 +169,10 @@ type StateCopy struct {
 	OldEnd   int64  // the offset after the last record of the old snapshot partition
 	// FirstInDoubt is the input offset from which the state may lack events, or -1.
 	FirstInDoubt int64
+}
+
+func (c StateCopy) encode() string {
+	return c.Topic + "," + encodeNumbers(c.OldEnd, c.FirstInDoubt) + "," + c.ResumeAt
 }
 
 func parseStateCopy(value string) StateCopy {
@@ -213,27 +231,30 @@ const (
 // jobSentinel replaces the other sentinels for Metadata.JobFormat2.
 const jobSentinel = "(job format 2: upgrade the library)"
 
-// hasSentinel reports whether the metadata needs a sentinel: values that make earlier releases refuse the partition.
+// hasSentinel reports whether the metadata needs a sentinel: values that make a reader refuse the partition unless it knows them.
 func (m Metadata) hasSentinel() bool {
 	return m.Format >= CollectionsFormat || m.Bounded != nil || m.JobFormat2
 }
 
-// appendSentinel appends the fields that make earlier releases refuse a partition. Releases from eb5b0df on
-// always refuse a first input that it does not consume. Release 1b02e0b knows only end and in: it finds two
-// mismatches, and stops unless OnMismatch overrides both.
-func (m Metadata) appendSentinel(b []byte) []byte {
-	b = append(b, ";first="...)
+// writeSentinel fills the fields "first", "end" and "in". To a reader that does not know the sentinel, they name a primary input
+// that it does not consume, and two mismatches. The real end and input are stored under other names.
+func (m Metadata) writeSentinel(c *fieldCodec) {
+	c.out.WriteString(";first=")
 	switch {
 	case m.JobFormat2:
-		b = strconv.AppendInt(append(b, jobSentinel+";format="...), int64(m.Format), 10)
+		c.out.WriteString(jobSentinel + ";format=")
+		c.writeNumber(int64(m.Format))
 	case m.Bounded == nil:
-		b = append(strconv.AppendInt(append(b, sentinelPrefix...), int64(m.Format), 10), sentinelSuffix...)
+		c.out.WriteString(sentinelPrefix)
+		c.writeNumber(int64(m.Format))
+		c.out.WriteString(sentinelSuffix)
 	case m.Format >= CollectionsFormat:
-		b = strconv.AppendInt(append(b, boundedSentinel+";format="...), int64(m.Format), 10)
+		c.out.WriteString(boundedSentinel + ";format=")
+		c.writeNumber(int64(m.Format))
 	default:
-		b = append(b, boundedSentinel...)
+		c.out.WriteString(boundedSentinel)
 	}
-	return append(b, ";end=9223372036854775807;in=none"...)
+	c.out.WriteString(";end=9223372036854775807;in=none")
 }
 
 // parseSentinel returns the snapshot format that the value of the field "first" names, or 0.
@@ -299,423 +320,65 @@ const metadataV1 = "persistence:1"
 // String encodes the metadata, for example
 // "persistence:1;end=42;own=1h2k9q;txn=7;in=AAAAAAAAQACAAAAAAAAAAQ;snap=AAAAAAAAQACAAAAAAAAAAg".
 func (m Metadata) String() string {
-	b := make([]byte, 0, 128)
-	b = append(b, metadataV1...)
+	c := fieldCodec{mode: writing}
+	c.out.Grow(192) // enough for a loop's commit
+	c.out.WriteString(metadataV1)
 
-	// The largest offset makes releases that do not know the field "rebuilding" refuse the partition.
+	s := storedMetadata{Metadata: m, logEnd: Unknown}
 	if m.Rebuilding {
-		m.End = math.MaxInt64
+		s.End = math.MaxInt64
 	}
-
-	// A sentinel fills the fields "first", "end" and "in" with values that earlier releases refuse. The real
-	// end and input are then written under other names.
-	endField, inputField := ";end=", ";in="
 	if m.hasSentinel() {
-		b = m.appendSentinel(b)
-		endField, inputField, m.Primary = ";logend=", ";input=", ""
-	}
-	if m.End != Unknown {
-		b = append(b, endField...)
-		b = strconv.AppendInt(b, m.End, 10)
-	}
-	if m.HasOffset {
-		b = append(b, ";offset="...)
-		b = strconv.AppendInt(b, m.Offset, 10)
-	}
-	if m.Owner != "" {
-		b = append(b, ";own="...)
-		b = append(b, m.Owner...)
-	}
-	if m.Transaction != "" {
-		b = append(b, ";txn="...)
-		b = append(b, m.Transaction...)
-	}
-	if m.Input != "" {
-		b = append(b, inputField...)
-		b = append(b, m.Input...)
-	}
-	if m.Snapshots != "" {
-		b = append(b, ";snap="...)
-		b = append(b, m.Snapshots...)
-	}
-	if m.HasInputsFrom {
-		b = append(b, ";infrom="...)
-		b = strconv.AppendInt(b, m.InputsFrom, 10)
-	}
-	if m.Generation > 0 {
-		b = append(b, ";gen="...)
-		b = strconv.AppendInt(b, int64(m.Generation), 10)
-	}
-	if m.Since > 0 {
-		b = append(b, ";since="...)
-		b = strconv.AppendInt(b, m.Since, 10)
-	}
-	if m.Address != "" {
-		b = append(b, ";addr="...)
-		b = append(b, m.Address...)
-	}
-	if m.Shared != "" {
-		b = append(b, ";shared="...)
-		b = append(b, m.Shared...)
-	}
-	if len(m.Secondary) > 0 {
-		b = append(b, ";further="...)
-		b = append(b, strings.Join(m.Secondary, ",")...)
-	}
-	if len(m.SecondaryIDs) > 0 {
-		b = append(b, ";ids="...)
-		b = append(b, strings.Join(m.SecondaryIDs, ",")...)
-	}
-	if len(m.Former) > 0 {
-		b = append(b, ";former="...)
-		b = append(b, strings.Join(m.Former, ",")...)
-	}
-	if m.Primary != "" {
-		b = append(b, ";first="...)
-		b = append(b, m.Primary...)
-	}
-	if m.PrimaryEnd > 0 {
-		b = append(b, ";firstend="...)
-		b = strconv.AppendInt(b, m.PrimaryEnd, 10)
-	}
-	if m.StreamTime > 0 {
-		b = append(b, ";time="...)
-		b = strconv.AppendInt(b, m.StreamTime, 10)
-	}
-	if m.QuietSince > 0 {
-		b = append(b, ";quiet="...)
-		b = strconv.AppendInt(b, m.QuietSince, 10)
-	}
-	if m.Jump > 0 {
-		b = append(b, ";jump="...)
-		b = strconv.AppendInt(b, m.Jump, 10)
-	}
-	if m.ArrivalDelay > 0 {
-		b = append(b, ";delay="...)
-		b = strconv.AppendInt(b, m.ArrivalDelay, 10)
-	}
-	if m.Backlog != (Backlog{}) {
-		b = append(b, ";backlog="...)
-		b = append(b, m.Backlog.String()...)
-	}
-	if m.Watermark > 0 {
-		b = append(b, ";watermark="...)
-		b = strconv.AppendInt(b, m.Watermark, 10)
-	}
-	if m.Timers.At > 0 {
-		b = append(b, ";timers="...)
-		b = m.Timers.appendTo(b)
-	}
-	if m.TimerBacklog.TakenAt > 0 {
-		b = append(b, ";timerbacklog="...)
-		b = m.TimerBacklog.appendTo(b)
-	}
-	if m.TimerLagEnd > 0 {
-		b = append(b, ";timerlag="...)
-		b = strconv.AppendInt(b, m.TimerLagEnd, 10)
-	}
-	if m.Ticks.Time > 0 {
-		b = append(b, ";ticks="...)
-		b = m.Ticks.appendTo(b)
+		m.writeSentinel(&c)
+		s.logEnd, s.input = s.End, s.Input
+		s.End, s.Input, s.Primary = Unknown, "", ""
 	}
 	if m.Grace != nil {
-		b = append(b, ";grace="...)
-		b = append(b, m.Grace.String()...)
-	}
-	if m.Grace != nil && m.Grace.KeptFrom > 0 {
-		b = append(b, ";kept="...)
-		b = strconv.AppendInt(b, m.Grace.KeptFrom, 10)
-	}
-	if m.Grace != nil && m.Grace.Expiry != (Expiry{}) {
-		b = append(b, ";expiry="...)
-		b = append(b, m.Grace.Expiry.String()...)
-	}
-	if m.Needs.Kind != NeedsAll {
-		b = append(b, ";needs="...)
-		b = append(b, m.Needs.String()...)
-	}
-	if m.Missing.Count > 0 {
-		b = append(b, ";missing="...)
-		b = append(b, m.Missing.String()...)
-	}
-	if m.Missing.Count > 0 && m.Missing.IsListed {
-		b = append(b, ";listed=1"...)
-	}
-	if m.Missing.Count > 0 && m.Missing.MayReturn {
-		b = append(b, ";returning=1"...)
-	}
-	if m.Missing.Count > 0 && m.Member != "" {
-		b = append(b, ";member="...)
-		b = append(b, m.Member...)
-	}
-	if m.Backfill != (Backfill{}) {
-		b = append(b, ";backfill="...)
-		b = append(b, m.Backfill.String()...)
-	}
-	if m.Backfill.Revised > 0 {
-		b = append(b, ";revised="...)
-		b = strconv.AppendInt(b, int64(m.Backfill.Revised), 10)
-	}
-	if m.Tombstones.Exist() {
-		b = append(b, ";tombstones="...)
-		b = append(b, m.Tombstones.String()...)
-	}
-	if m.Tombstones.Exist() && len(m.Tombstones.Counts) > 0 {
-		b = append(b, ";deleted="...)
-		b = appendTombstoneCounts(b, m.Tombstones.Counts)
-	}
-	if m.History != "" {
-		b = append(b, ";history="...)
-		b = append(b, m.History...)
-	}
-	if m.Progress != "" {
-		b = append(b, ";progress="...)
-		b = append(b, m.Progress...)
-	}
-	if m.ProgressRoom > 0 {
-		b = append(b, ";room="...)
-		b = strconv.AppendInt(b, int64(m.ProgressRoom), 10)
-	}
-	if m.Markers > 0 {
-		b = append(b, ";markers="...)
-		b = strconv.AppendInt(b, m.Markers, 10)
-	}
-	if m.NoMarkers {
-		b = append(b, ";nomarkers=1"...)
-	}
-	if m.RecoversKeys {
-		b = append(b, ";recover=1"...)
-	}
-	if m.Partitions > 0 {
-		b = append(b, ";partitions="...)
-		b = strconv.AppendInt(b, int64(m.Partitions), 10)
-	}
-	if m.InitialPartitions > 0 {
-		b = append(b, ";initial="...)
-		b = strconv.AppendInt(b, int64(m.InitialPartitions), 10)
-	}
-	switch m.Keys {
-	case NoKeys:
-		b = append(b, ";keys=0"...)
-	case SomeKeys:
-		b = append(b, ";keys=1"...)
-	}
-	if m.Draining {
-		b = append(b, ";drain="...)
-		b = strconv.AppendInt(b, m.DrainEnd, 10)
-	}
-	separator := ";drainends="
-	for _, end := range m.DrainEnds {
-		b = append(b, separator...)
-		b = strconv.AppendInt(b, end, 10)
-		separator = ","
-	}
-	if m.BacklogIn != "" {
-		b = append(b, ";backlogin="...)
-		b = append(b, m.BacklogIn...)
-	}
-	if m.HasLinks {
-		b = append(b, ";links=1"...)
-	}
-	if m.Copy.Topic != "" {
-		b = fmt.Appendf(b, ";copy=%s,%d,%d,%s", m.Copy.Topic, m.Copy.OldEnd, m.Copy.FirstInDoubt, m.Copy.ResumeAt)
-	}
-	if m.Rebuilding {
-		b = append(b, ";rebuilding=1"...)
+		s.keptFrom, s.expiry = m.Grace.KeptFrom, m.Grace.Expiry
 	}
 	if m.Bounded != nil {
-		b = m.Bounded.appendFields(b)
+		s.run = *m.Bounded
 	}
-	return string(b)
+
+	s.table(&c)
+	return c.out.String()
 }
 
 // ParseMetadata parses the output of Metadata.String, skipping unknown fields. ok is false if the
 // metadata records no snapshot log end, as when another program, an operator's tool or a stateless
 // service committed the offset. For a stateless service, m still has the other fields.
-func ParseMetadata(s string) (m Metadata, ok bool) {
-	version, rest, _ := strings.Cut(s, ";")
+func ParseMetadata(encoded string) (m Metadata, ok bool) {
+	version, fields, _ := strings.Cut(encoded, ";")
 	if version != metadataV1 {
 		return Metadata{}, false
 	}
-	m.End = Unknown
-	logEnd, input := m.End, "" // replace end and in after a sentinel has taken those
-	var run BoundedRun
-	var hasRun bool
-	var keptFrom int64
-	var expiry Expiry
-	for field := range strings.SplitSeq(rest, ";") {
-		switch name, value, _ := strings.Cut(field, "="); name {
-		case "end":
-			m.End = parseOffset([]byte(value))
-		case "offset":
-			m.HasOffset = true
-			m.Offset = max(parseOffset([]byte(value)), 0)
-		case "own":
-			m.Owner = value
-		case "txn":
-			m.Transaction = value
-		case "in":
-			m.Input = value
-		case "logend":
-			logEnd = parseOffset([]byte(value))
-		case "input":
-			input = value
-		case "snap":
-			m.Snapshots = value
-		case "infrom":
-			m.HasInputsFrom = true
-			m.InputsFrom = max(parseOffset([]byte(value)), 0)
-		case "addr":
-			m.Address = value
-		case "shared":
-			m.Shared = value
-		case "further":
-			m.Secondary = strings.Split(value, ",")
-		case "ids":
-			m.SecondaryIDs = strings.Split(value, ",")
-		case "former":
-			m.Former = strings.Split(value, ",")
-		case "first":
-			m.Primary = value
-		case "firstend":
-			m.PrimaryEnd = max(parseOffset([]byte(value)), 0)
-		case "time":
-			m.StreamTime = max(parseOffset([]byte(value)), 0)
-		case "quiet":
-			m.QuietSince = max(parseOffset([]byte(value)), 0)
-		case "jump":
-			m.Jump = max(parseOffset([]byte(value)), 0)
-		case "delay":
-			m.ArrivalDelay = max(parseOffset([]byte(value)), 0)
-		case "backlog":
-			m.Backlog = parseBacklog(value)
-		case "watermark":
-			m.Watermark = max(parseOffset([]byte(value)), 0)
-		case "timers":
-			m.Timers = parseTimerClock(value)
-		case "timerbacklog":
-			m.TimerBacklog = parseTimerBacklog(value)
-		case "timerlag":
-			m.TimerLagEnd = max(parseOffset([]byte(value)), 0)
-		case "ticks":
-			m.Ticks = parseTickClock(value)
-		case "grace":
-			m.Grace = parseGrace(value)
-		case "kept":
-			keptFrom = max(parseOffset([]byte(value)), 0)
-		case "expiry":
-			expiry = parseExpiry(value)
-		case "needs":
-			m.Needs = parseTimeNeed(value)
-		case "missing":
-			m.Missing = parseMissingRows(value)
-		case "listed": // this field and the next two follow "missing"
-			m.Missing.IsListed = m.Missing.Count > 0
-		case "returning":
-			m.Missing.MayReturn = m.Missing.Count > 0
-		case "member":
-			if m.Missing.Count > 0 {
-				m.Member = value
-			}
-		case "backfill":
-			m.Backfill = parseBackfill(value)
-		case "revised": // this field follows "backfill"
-			if n, err := strconv.ParseInt(value, 10, 32); err == nil {
-				m.Backfill.Revised = max(int(n), 0)
-			}
-		case "tombstones":
-			m.Tombstones = parseNeededTombstones(value)
-		case "deleted": // this field follows "tombstones"
-			if m.Tombstones.Exist() {
-				m.Tombstones.Counts = parseTombstoneCounts(value)
-			}
-		case "rebuilding":
-			m.Rebuilding = true
-		case "markers":
-			m.Markers = max(parseOffset([]byte(value)), 0)
-		case "nomarkers":
-			m.NoMarkers = true
-		case "recover":
-			m.RecoversKeys = true
-		case "partitions":
-			if n, err := strconv.ParseInt(value, 10, 32); err == nil {
-				m.Partitions = max(int(n), 0)
-			}
-		case "initial":
-			if n, err := strconv.ParseInt(value, 10, 32); err == nil {
-				m.InitialPartitions = max(int(n), 0)
-			}
-		case "keys":
-			m.Keys = SomeKeys
-			if value == "0" {
-				m.Keys = NoKeys
-			}
-		case "drain":
-			m.Draining = true
-			m.DrainEnd = max(parseOffset([]byte(value)), 0)
-		case "drainends":
-			for end := range strings.SplitSeq(value, ",") {
-				m.DrainEnds = append(m.DrainEnds, max(parseOffset([]byte(end)), 0))
-			}
-		case "backlogin":
-			m.BacklogIn = value
-		case "links":
-			m.HasLinks = true
-		case "copy":
-			m.Copy = parseStateCopy(value)
-		case "progress":
-			m.Progress = value
-		case "room":
-			if n, err := strconv.ParseUint(value, 10, 16); err == nil {
-				m.ProgressRoom = int(n)
-			}
-		case "history":
-			m.History = value
-		case "format":
-			m.Format = int(max(parseOffset([]byte(value)), 0))
-		case "bounded", "newest", "stage":
-			run.parseField(name, value)
-			hasRun = true
-		case "since":
-			m.Since = max(parseOffset([]byte(value)), 0)
-		case "gen":
-			if n, err := strconv.ParseInt(value, 10, 32); err == nil {
-				m.Generation = max(int32(n), 0)
-			}
-		}
-	}
+
+	s := storedMetadata{End: Unknown, logEnd: Unknown}
+	c := fieldCodec{mode: parsing}
+	c.parse(fields, &s)
+
+	m = s.Metadata
 	if m.Grace != nil {
-		m.Grace.KeptFrom = keptFrom
-		m.Grace.Expiry = expiry
+		m.Grace.KeptFrom, m.Grace.Expiry = s.keptFrom, s.expiry
 	}
 
-	// Instead of a topic, the field "first" may hold a sentinel, which names a format that earlier releases
-	// must refuse; see appendSentinel.
+	// Instead of a topic, the field "first" may hold a sentinel.
 	switch m.Primary {
 	case jobSentinel:
 		m.JobFormat2 = true
-		if hasRun {
-			m.Bounded = new(run)
+		if c.rules&ofBoundedRun != 0 {
+			m.Bounded = new(s.run)
 		}
 	case boundedSentinel:
-		m.Bounded = new(run)
+		m.Bounded = new(s.run)
 	default:
 		m.Format = parseSentinel(m.Primary)
 	}
 	if m.hasSentinel() {
-		m.Primary, m.End, m.Input = "", logEnd, input
+		m.Primary, m.End, m.Input = "", s.logEnd, s.input
 	}
 	if m.Rebuilding {
 		m.End = math.MaxInt64
 	}
 	return m, m.End != Unknown
-}
-
-// parseNumbers stores the comma-separated numbers of a metadata field in order. It takes a missing or malformed number as 0.
-func parseNumbers(value string, numbers ...*int64) {
-	for _, number := range numbers {
-		var text string
-		text, value, _ = strings.Cut(value, ",")
-		*number = max(parseOffset([]byte(text)), 0)
-	}
 }

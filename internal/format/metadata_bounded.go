@@ -1,10 +1,5 @@
 package format
 
-import (
-	"strconv"
-	"strings"
-)
-
 // BoundedRun is one partition's part of a bounded run.
 type BoundedRun struct {
 	Ends   []InputEnd // of the primary input, and then in the order of Metadata.Secondary
@@ -29,44 +24,6 @@ const (
 
 // boundedSentinel is to a bounded run what the sentinel of a snapshot format is to that format.
 const boundedSentinel = "(bounded run: upgrade the library)"
-
-// appendFields appends, for example, ";bounded=120,L7,L;newest=1700000000000;stage=1".
-func (r *BoundedRun) appendFields(b []byte) []byte {
-	b = append(b, ";bounded="...)
-	for i, end := range r.Ends {
-		if i > 0 {
-			b = append(b, ',')
-		}
-		if end.Link {
-			b = append(b, 'L')
-		}
-		if end.Offset != Unknown {
-			b = strconv.AppendInt(b, end.Offset, 10)
-		}
-	}
-	if r.Newest > 0 {
-		b = strconv.AppendInt(append(b, ";newest="...), r.Newest, 10)
-	}
-	if r.Stage != Running {
-		b = strconv.AppendInt(append(b, ";stage="...), int64(r.Stage), 10)
-	}
-	return b
-}
-
-// parseField reads one field of the commit metadata, such as bounded=120,L7. A malformed time or stage counts as 0.
-func (r *BoundedRun) parseField(name, value string) {
-	switch name {
-	case "bounded":
-		for end := range strings.SplitSeq(value, ",") {
-			offset, link := strings.CutPrefix(end, "L")
-			r.Ends = append(r.Ends, InputEnd{parseOffset([]byte(offset)), link})
-		}
-	case "newest":
-		r.Newest = max(parseOffset([]byte(value)), 0)
-	case "stage":
-		r.Stage = BoundedStage(max(parseOffset([]byte(value)), 0))
-	}
-}
 
 // EndOf returns the end of an input in the bounded run of m, and whether the run has that input. primary is the name of
 // the primary input.

@@ -6,7 +6,10 @@ import (
 	"strings"
 )
 
-const repartitionLockField = ";grown="
+const (
+	repartitionLockName  = "grown"
+	repartitionLockField = ";" + repartitionLockName + "="
+)
 
 // RepartitionLock encodes m as a commit that blocks takeovers while state is repartitioned, given the previous partition
 // count. It sets End to the largest offset, so that releases which do not know the lock also refuse the partition.

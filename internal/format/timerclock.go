@@ -1,7 +1,6 @@
 package format
 
 import (
-	"fmt"
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -29,16 +28,15 @@ type TimerGap struct {
 
 func (g TimerGap) Contains(due int64) bool { return g.From <= due && due < g.Until }
 
-// appendTo appends AT,LAG,STOPPED, and then FROM,UNTIL unless the gap is empty.
-func (c TimerClock) appendTo(b []byte) []byte {
-	b = fmt.Appendf(b, "%d,%d,%d", c.At, c.Lag, c.StoppedAt)
+// encode returns AT,LAG,STOPPED, and then FROM,UNTIL unless the gap is empty.
+func (c TimerClock) encode() string {
 	if c.Gap.From < c.Gap.Until {
-		b = fmt.Appendf(b, ",%d,%d", c.Gap.From, c.Gap.Until)
+		return encodeNumbers(c.At, c.Lag, c.StoppedAt, c.Gap.From, c.Gap.Until)
 	}
-	return b
+	return encodeNumbers(c.At, c.Lag, c.StoppedAt)
 }
 
-// parseTimerClock is the inverse of appendTo. It takes a missing or malformed number as 0, and returns zero without AT.
+// parseTimerClock is the inverse of encode. It takes a missing or malformed number as 0, and returns zero without AT.
 func parseTimerClock(value string) (c TimerClock) {
 	parseNumbers(value, &c.At, &c.Lag, &c.StoppedAt, &c.Gap.From, &c.Gap.Until)
 	if c.At == 0 {
@@ -57,10 +55,10 @@ type TimerBacklog struct {
 	End     int64 // the last stable offset
 }
 
-// appendTo appends END,TAKEN.
-func (t TimerBacklog) appendTo(b []byte) []byte { return fmt.Appendf(b, "%d,%d", t.End, t.TakenAt) }
+// encode returns END,TAKEN.
+func (t TimerBacklog) encode() string { return encodeNumbers(t.End, t.TakenAt) }
 
-// parseTimerBacklog is the inverse of appendTo. It returns zero for a malformed value.
+// parseTimerBacklog is the inverse of encode. It returns zero for a malformed value.
 func parseTimerBacklog(value string) TimerBacklog {
 	end, takenAt, _ := strings.Cut(value, ",")
 	t := TimerBacklog{TakenAt: parseOffset([]byte(takenAt)), End: parseOffset([]byte(end))}
@@ -79,10 +77,8 @@ type TickClock struct {
 	Intervals int64
 }
 
-// appendTo appends TIME,UNFINISHED,INTERVALS.
-func (c TickClock) appendTo(b []byte) []byte {
-	return fmt.Appendf(b, "%d,%d,%d", c.Time, c.Unfinished, c.Intervals)
-}
+// encode returns TIME,UNFINISHED,INTERVALS.
+func (c TickClock) encode() string { return encodeNumbers(c.Time, c.Unfinished, c.Intervals) }
 
 // TicksHeader is the header beside CommittableOffset that holds the TickClock of the same transaction.
 const TicksHeader = "persistence.ticks"
@@ -95,7 +91,7 @@ func AppendTicks(hs []kgo.RecordHeader, c TickClock) []kgo.RecordHeader {
 	if c.Time == 0 {
 		return hs
 	}
-	return append(hs, kgo.RecordHeader{Key: TicksHeader, Value: c.appendTo(nil)})
+	return append(hs, kgo.RecordHeader{Key: TicksHeader, Value: []byte(c.encode())})
 }
 
 // TicksOf returns the clock in a record's TicksHeader, or zero.
@@ -103,7 +99,7 @@ func TicksOf(hs []kgo.RecordHeader) TickClock {
 	return parseTickClock(string(LastHeader(hs, TicksHeader)))
 }
 
-// parseTickClock is the inverse of appendTo. It takes a missing or malformed number as 0, and returns zero without TIME.
+// parseTickClock is the inverse of encode. It takes a missing or malformed number as 0, and returns zero without TIME.
 func parseTickClock(value string) (c TickClock) {
 	parseNumbers(value, &c.Time, &c.Unfinished, &c.Intervals)
 	if c.Time == 0 {

@@ -13,7 +13,7 @@ func TestTheStoredFormOfATimerClock(t *testing.T) {
 		"10,0,10,30,40":                  {At: 10, StoppedAt: 10, Gap: TimerGap{From: 30, Until: 40}},
 		"10,0,10,30,9223372036854775807": {At: 10, StoppedAt: 10, Gap: TimerGap{From: 30, Until: math.MaxInt64}},
 	} {
-		require.Equal(t, text, string(clock.appendTo(nil)))
+		require.Equal(t, text, clock.encode())
 		require.Equal(t, clock, parseTimerClock(text))
 	}
 
@@ -36,7 +36,7 @@ func TestTheStoredFormOfTheEndOfTheLag(t *testing.T) {
 
 func TestTheStoredFormOfATimerBacklog(t *testing.T) {
 	for text, backlog := range map[string]TimerBacklog{"74,10": {TakenAt: 10, End: 74}, "0,10": {TakenAt: 10}} {
-		require.Equal(t, text, string(backlog.appendTo(nil)))
+		require.Equal(t, text, backlog.encode())
 		require.Equal(t, backlog, parseTimerBacklog(text))
 	}
 
@@ -47,7 +47,7 @@ func TestTheStoredFormOfATimerBacklog(t *testing.T) {
 
 func TestTheStoredFormOfATickClock(t *testing.T) {
 	clock := TickClock{Time: 60, Unfinished: 2, Intervals: 77}
-	require.Equal(t, "60,2,77", string(clock.appendTo(nil)))
+	require.Equal(t, "60,2,77", clock.encode())
 	require.Equal(t, clock, parseTickClock("60,2,77"))
 
 	require.Equal(t, TickClock{Time: 60}, parseTickClock("60,-1,x"))

@@ -29,9 +29,7 @@ type TombstoneCount struct {
 func (t NeededTombstones) Exist() bool { return t.Since > 0 }
 
 // String returns the value of the field "tombstones" in the commit metadata, such as "1796812800,42".
-func (t NeededTombstones) String() string {
-	return strconv.FormatInt(t.Since, 10) + "," + strconv.FormatInt(t.From, 10)
-}
+func (t NeededTombstones) String() string { return encodeNumbers(t.Since, t.From) }
 
 // parseNeededTombstones reverses NeededTombstones.String. It returns the zero value for anything else.
 func parseNeededTombstones(value string) NeededTombstones {
@@ -53,7 +51,7 @@ func AppendDeleted(hs []kgo.RecordHeader, counts []TombstoneCount, secondary []s
 		return hs
 	}
 
-	value := appendTombstoneCounts(nil, counts)
+	value := []byte(encodeTombstoneCounts(counts))
 	for _, topic := range secondary {
 		value = append(append(value, ';'), topic...)
 	}
@@ -67,9 +65,10 @@ func ParseDeleted(value string) Metadata {
 	return Metadata{Tombstones: NeededTombstones{Since: 1, Counts: parseTombstoneCounts(parts[0])}, Secondary: parts[1:]}
 }
 
-// appendTombstoneCounts appends the value of the field "deleted": OFFSET:AHEAD or OFFSET:AHEAD:BEGUN for each input, separated by
+// encodeTombstoneCounts returns the value of the field "deleted": OFFSET:AHEAD or OFFSET:AHEAD:BEGUN for each input, separated by
 // commas. The element of an input that needs no tombstone is empty.
-func appendTombstoneCounts(b []byte, counts []TombstoneCount) []byte {
+func encodeTombstoneCounts(counts []TombstoneCount) string {
+	b := make([]byte, 0, 128)
 	for i, count := range counts {
 		if i > 0 {
 			b = append(b, ',')
@@ -84,10 +83,10 @@ func appendTombstoneCounts(b []byte, counts []TombstoneCount) []byte {
 			b = strconv.AppendInt(append(b, ':'), count.Begun, 10)
 		}
 	}
-	return b
+	return string(b)
 }
 
-// parseTombstoneCounts reverses appendTombstoneCounts. An empty or malformed element becomes the zero value.
+// parseTombstoneCounts reverses encodeTombstoneCounts. An empty or malformed element becomes the zero value.
 func parseTombstoneCounts(value string) (counts []TombstoneCount) {
 	for element := range strings.SplitSeq(value, ",") {
 		offset, rest, _ := strings.Cut(element, ":")

@@ -2,7 +2,6 @@ package commitfields
 
 import (
 	"reflect"
-	"slices"
 	"strings"
 	"testing"
 
@@ -11,39 +10,12 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// fieldsOf returns the names of a struct's fields. It replaces a field by its parts if a rule names any part.
-func fieldsOf(t reflect.Type, prefix string, ruled []string) (names []string) {
-	if t.Kind() == reflect.Pointer {
-		t = t.Elem()
-	}
-	for field := range t.Fields() {
-		name := prefix + field.Name
-		if slices.ContainsFunc(ruled, func(r string) bool { return strings.HasPrefix(r, name+".") }) {
-			names = append(names, fieldsOf(field.Type, name+".", ruled)...)
-		} else {
-			names = append(names, name)
-		}
-	}
-	return names
-}
-
-func TestEachFieldHasOneRule(t *testing.T) {
-	var ruled []string
-	for _, r := range rules {
-		ruled = append(ruled, strings.Fields(r.fields)...)
-		require.NotZero(t, r.reset, r.fields)
-		require.NotZero(t, r.copy, r.fields)
-	}
-	require.ElementsMatch(t, fieldsOf(reflect.TypeFor[format.Metadata](), "", ruled), ruled,
-		"say in rules what each tool does with a new field of format.Metadata")
-}
-
 // fill sets all parts of a value to something other than zero.
 func fill(v reflect.Value) {
 	switch v.Kind() {
 	case reflect.Struct:
-		for i := range v.NumField() {
-			fill(v.Field(i))
+		for _, field := range v.Fields() {
+			fill(field)
 		}
 	case reflect.Pointer:
 		v.Set(reflect.New(v.Type().Elem()))
@@ -65,29 +37,20 @@ func fullMetadata() (m format.Metadata) {
 	return m
 }
 
+const jobSentinel = "first=(job format 2: upgrade the library);format=2;end=9223372036854775807;in=none"
+
 func TestEachStoredFieldHasARule(t *testing.T) {
-	for _, field := range strings.Split(fullMetadata().RepartitionLock(1), ";")[1:] {
-		_, isKnown := ruleOf(field)
-		require.True(t, isKnown, field)
-	}
+	require.NoError(t, checkKnown(fullMetadata().RepartitionLock(1), "move"))
 }
 
-func TestAPartitionWithOneSourceKeepsEachMergedField(t *testing.T) {
+func TestAPartitionWithOneSourceInheritsExactlyTheRepartitionedFields(t *testing.T) {
 	before := fullMetadata()
 	before.Backfill = format.Backfill{Recomputed: 3, Resent: 2, Revised: 1, Done: 3} // a running backfill would start again
 	after := Repartition(Commits{Own: before, Sources: []format.Metadata{before}, Old: []format.Metadata{before}})
 
-	for _, r := range rules {
-		for path := range strings.FieldsSeq(r.fields) {
-			name, _, _ := strings.Cut(path, ".")
-			got := reflect.ValueOf(after).FieldByName(name).Interface()
-			if r.repartition.merge == nil {
-				require.Zero(t, got, name)
-			} else {
-				require.Equal(t, reflect.ValueOf(before).FieldByName(name).Interface(), got, name)
-			}
-		}
-	}
+	want := removeIf(before.String(), func(rule format.Rule) bool { return rule&format.Repartitioned == 0 })
+	inherited := strings.Replace(after.String(), ";logend=0", "", 1) // the command sets the end
+	require.Equal(t, strings.Replace(want, ";format=2", ";"+jobSentinel, 1), inherited)
 }
 
 func TestMergedTimesReopenNothing(t *testing.T) {

@@ -4,20 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
-	"strings"
 
 	"github.com/kafkafence/persistence/internal/format"
-)
-
-// copyRule says whether the commit of a new input inherits a field from that of the old input.
-type copyRule int
-
-const (
-	notCopied copyRule = iota + 1 // the field is dropped, set by the command, or refused
-	copied
-	copiedTime         // unless the operator resets the event time
-	copiedIfInputStays // the field has offsets of the input
 )
 
 // The errors for services whose state can never be copied. Their records can reveal them too.
@@ -62,12 +50,16 @@ func CheckCopy(metadata string) error {
 
 // Copy returns the fields of the encoded metadata that a copy of the state inherits. Repeating it on its result changes nothing.
 func Copy(metadata string, keepsTime, inputStays bool) format.Metadata {
-	isCopied := map[copyRule]bool{copied: true, copiedTime: keepsTime, copiedIfInputStays: inputStays}
-	kept := slices.DeleteFunc(strings.Split(metadata, ";"), func(field string) bool {
-		r, isKnown := ruleOf(field)
-		return isKnown && !isCopied[r.copy] // the version has no rule
-	})
-	m, _ := format.ParseMetadata(strings.Join(kept, ";"))
+	copied := format.Copied
+	if keepsTime {
+		copied |= format.CopiedWithTime
+	}
+	if inputStays {
+		copied |= format.CopiedIfInputStays
+	}
+
+	kept := removeIf(metadata, func(rule format.Rule) bool { return rule&copied == 0 })
+	m, _ := format.ParseMetadata(kept)
 	return m
 }
 

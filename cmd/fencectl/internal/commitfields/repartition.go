@@ -14,65 +14,62 @@ type Commits struct {
 	Old     []format.Metadata // of all partitions from before the expansion
 }
 
-// repartitionRule is what a repartition does with a field. Without a merge function, the field is not inherited.
-type repartitionRule struct {
-	check func(format.Metadata) error
-	merge func(next *format.Metadata, from Commits)
+// ErrRebuilding is the only refusal that the service can end by running.
+var ErrRebuilding = errors.New("cannot repartition a service whose rebuild has deleted only some snapshots")
+
+// CheckRepartition returns an error, which includes the remedy, if a repartition cannot keep all fields of the encoded metadata.
+func CheckRepartition(metadata string) error {
+	m, hasState := format.ParseMetadata(metadata)
+	switch {
+	case m.Bounded != nil:
+		return errors.New("cannot repartition a bounded run, whose ends belong to the present partitions: start a new service on the expanded input")
+	case len(m.Secondary) > 0 || m.Primary != "":
+		return errors.New("cannot repartition a service with several inputs: copy each input to a new topic with the desired partition count, " +
+			"partitioned by key, and start the service from scratch on those topics")
+	case m.Missing.Count > 0:
+		return fmt.Errorf("cannot repartition a step that reads a table's topic and has %d undecodable rows, whose records stay in their old "+
+			"partition: set NewestWins in the topic's TableTopic instead", m.Missing.Count)
+	case m.Rebuilding:
+		return ErrRebuilding
+	case m.IsCopyLock():
+		return errors.New("cannot repartition a service whose state is only partly copied: run fencectl copy-state again")
+	case !hasState:
+		return nil
+	}
+	return checkKnown(metadata, "repartition")
 }
 
-var (
-	dropped      = repartitionRule{}
-	setByCommand = repartitionRule{}
-)
+// Repartition returns the fields that a partition inherits in a repartition, which are those marked format.Repartitioned. The commits
+// must have passed CheckRepartition. Repeating it on its own results changes nothing, so an interrupted repartition can resume.
+func Repartition(from Commits) format.Metadata {
+	// These fields describe the partition's own logs, whose records do not move. The move adds its own tombstones.
+	own := from.Own
+	next := format.Metadata{Progress: own.Progress, ProgressRoom: own.ProgressRoom, Tombstones: own.Tombstones, Backlog: own.Backlog, Former: own.Former}
 
-func merged(merge func(*format.Metadata, Commits)) repartitionRule {
-	return repartitionRule{merge: merge}
+	// These say what the keys have been through, and follow the keys to their new partitions. No time goes back for any key.
+	for _, m := range from.Sources {
+		next.StreamTime = max(next.StreamTime, m.StreamTime)
+		next.Jump = max(next.Jump, m.Jump)
+		next.Watermark = max(next.Watermark, m.Watermark)
+		next.RecoversKeys = next.RecoversKeys || m.RecoversKeys
+		next.HasLinks = next.HasLinks || m.HasLinks
+	}
+	shortestQuiet(&next, from)
+	earliestTimerClock(&next, from)
+	earliestTickClock(&next, from)
+	strictestGrace(&next, from)
+	latestKeptFrom(&next, from)
+	latestExpiry(&next, from)
+
+	newestFormat(&next, from)
+	restartedBackfill(&next, from)
+	return next
 }
-
-func refused(check func(format.Metadata) error) repartitionRule {
-	return repartitionRule{check: check}
-}
-
-func ownProgress(next *format.Metadata, from Commits) { next.Progress = from.Own.Progress }
-
-func ownProgressRoom(next *format.Metadata, from Commits) { next.ProgressRoom = from.Own.ProgressRoom }
-
-func ownTombstones(next *format.Metadata, from Commits) { next.Tombstones = from.Own.Tombstones }
-
-func ownBacklog(next *format.Metadata, from Commits) { next.Backlog = from.Own.Backlog }
-
-func ownFormerInputs(next *format.Metadata, from Commits) { next.Former = from.Own.Former }
 
 func newestFormat(next *format.Metadata, from Commits) {
 	for _, m := range from.Old {
 		next.Format = max(next.Format, m.Format)
 		next.JobFormat2 = next.JobFormat2 || m.JobFormat2
-	}
-}
-
-func anyRecoversKeys(next *format.Metadata, from Commits) {
-	for _, m := range from.Sources {
-		next.RecoversKeys = next.RecoversKeys || m.RecoversKeys
-	}
-}
-
-func anyHasLinks(next *format.Metadata, from Commits) {
-	for _, m := range from.Sources {
-		next.HasLinks = next.HasLinks || m.HasLinks
-	}
-}
-
-// latestStreamTime keeps the time from going back for any key.
-func latestStreamTime(next *format.Metadata, from Commits) {
-	for _, m := range from.Sources {
-		next.StreamTime = max(next.StreamTime, m.StreamTime)
-		next.Jump = max(next.Jump, m.Jump)
-	}
-}
-
-func latestWatermark(next *format.Metadata, from Commits) {
-	for _, m := range from.Sources {
-		next.Watermark = max(next.Watermark, m.Watermark)
 	}
 }
 
@@ -107,8 +104,8 @@ func shortestQuiet(next *format.Metadata, from Commits) {
 	next.QuietSince = latest
 }
 
-// graces returns the Grace of each source that has one. It returns nil if a source has processed events without a Grace, as early
-// releases do, because only the next owner can infer which windows have closed there.
+// graces returns the Grace of each source that has one. It returns nil if a source has processed events without a Grace,
+// because only the next owner can infer which windows have closed there.
 func (c Commits) graces() (all []format.Grace) {
 	for _, m := range c.Sources {
 		switch {
@@ -121,7 +118,7 @@ func (c Commits) graces() (all []format.Grace) {
 	return all
 }
 
-// strictestGrace reopens no window that has closed in any source. It creates next.Grace for the rules that follow it.
+// strictestGrace reopens no window that has closed in any source. It creates next.Grace for latestKeptFrom and latestExpiry.
 func strictestGrace(next *format.Metadata, from Commits) {
 	for _, g := range from.graces() {
 		if next.Grace == nil {
@@ -173,44 +170,4 @@ func restartedBackfill(next *format.Metadata, from Commits) {
 			next.Backfill.Done = m.Backfill.Done
 		}
 	}
-}
-
-func boundedRun(m format.Metadata) error {
-	if m.Bounded == nil {
-		return nil
-	}
-	return errors.New("cannot repartition a bounded run, whose ends belong to the present partitions: start a new service on the expanded input")
-}
-
-func severalInputs(m format.Metadata) error {
-	if len(m.Secondary) == 0 && m.Primary == "" {
-		return nil
-	}
-	return errors.New("cannot repartition a service with several inputs: copy each input to a new topic with the desired partition count, " +
-		"partitioned by key, and start the service from scratch on those topics")
-}
-
-func missingRows(m format.Metadata) error {
-	if m.Missing.Count == 0 {
-		return nil
-	}
-	return fmt.Errorf("cannot repartition a step that reads a table's topic and has %d undecodable rows, whose records stay in their old "+
-		"partition: set NewestWins in the topic's TableTopic instead", m.Missing.Count)
-}
-
-func unfinishedCopy(m format.Metadata) error {
-	if !m.IsCopyLock() {
-		return nil
-	}
-	return errors.New("cannot repartition a service whose state is only partly copied: run fencectl copy-state again")
-}
-
-// ErrRebuilding is the only refusal that the service can end by running.
-var ErrRebuilding = errors.New("cannot repartition a service whose rebuild has deleted only some snapshots")
-
-func unfinishedRebuild(m format.Metadata) error {
-	if !m.Rebuilding {
-		return nil
-	}
-	return ErrRebuilding
 }

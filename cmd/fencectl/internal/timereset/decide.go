@@ -29,7 +29,7 @@ func lowestResetTime(watermark, limit int64) int64 {
 func resetMetadata(metadata string, watermark, limit int64) string {
 	m, _ := format.ParseMetadata(metadata)
 	if m.Watermark > limit {
-		metadata = commitfields.Remove(metadata, commitfields.WithWatermark)
+		metadata = commitfields.Remove(metadata, format.ResetWithWatermark)
 		if m.Grace != nil { // without the time up to which windows have closed
 			metadata += ";grace=" + format.Grace{Period: m.Grace.Period}.String()
 		}
@@ -40,7 +40,7 @@ func resetMetadata(metadata string, watermark, limit int64) string {
 		streamTime = lowestResetTime(watermark, limit)
 	}
 	if max(m.StreamTime, m.Jump) > limit {
-		metadata = commitfields.Remove(metadata, commitfields.WithStreamTime) + ";time=" + strconv.FormatInt(streamTime, 10)
+		metadata = commitfields.Remove(metadata, format.ResetWithStreamTime) + ";time=" + strconv.FormatInt(streamTime, 10)
 	}
 	return metadata
 }

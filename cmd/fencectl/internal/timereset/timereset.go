@@ -241,7 +241,7 @@ func (p *partition) write(ctx context.Context) error {
 			return err
 		}
 		primary := &p.inputs[0].commit
-		primary.Metadata = commitfields.Remove(primary.Metadata, commitfields.WithStateCopy)
+		primary.Metadata = commitfields.Remove(primary.Metadata, format.ResetWithState)
 	}
 	var offsets []wire.Offsets
 	for _, in := range p.inputs {
