@@ -1,7 +1,6 @@
 package persistence
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -46,27 +45,20 @@ func withStallDeadline(cfg snapshotlog.Config, timeout time.Duration) snapshotlo
 
 // warnIfBlocked logs why a recovery is waiting, unless the partition has become readable.
 func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
-	if d := newDiagnosis(f); d.Condition != Readable {
+	if d := diagnose.Explain(f); d.Condition != Readable {
 		log.WarnContext(repeats.Limited, "recovery is waiting for the snapshot partition to become readable", "target", f.Target,
 			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
 	}
 }
 
 func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
-	d := newDiagnosis(f)
-	if d.Condition == Readable {
-		// The facts were collected after the stall, and show no cause in the partition.
-		d.Condition = ConditionUnknown
-		d.Finding += " now; " + cmp.Or(f.Throttling, "the cause of the stall is unknown")
-	}
-
 	return &RecoveryStalledError{
 		Topic:     f.Topic,
 		Partition: f.Partition,
 		Target:    f.Target,
 		Position:  position,
 		Stalled:   stalled,
-		Diagnosis: d,
+		Diagnosis: diagnose.ExplainStall(f),
 		Cause:     cause,
 	}
 }
@@ -85,7 +77,7 @@ func isStalledByOutage(err error) bool {
 		return stalled.Cause == nil || errdefs.IsTransient(stalled.Cause) // rejected credentials also make a leader unreachable
 	case TransactionOpen:
 		// The coordinator keeps trying to write the markers of a transaction that has ended.
-		return len(d.Transactions) > 0 && diagnose.OpenTransaction(d.Transactions[0]).AwaitsMarkers()
+		return len(d.Transactions) > 0 && d.Transactions[0].AwaitsMarkers()
 	case ConditionUnknown:
 		return errdefs.IsTransient(stalled.Cause)
 	}

@@ -68,7 +68,7 @@ func TestErrorMessagesGiveLocationCauseAndRemedy(t *testing.T) {
 }
 
 func TestAStalledRecoveryErrorOmitsUnknownFacts(t *testing.T) {
-	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: newDiagnosis(diagnose.Facts{Topic: "state", Target: -1, Leaderless: true, Bounds: wire.NoBounds, Notes: []string{"everything: no broker"}})}
+	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: diagnose.Explain(diagnose.Facts{Topic: "state", Target: -1, Leaderless: true, Bounds: wire.NoBounds, Notes: []string{"everything: no broker"}})}
 	require.Equal(t, "persistence: recovery of partition 0 of snapshot topic state made no progress for 0s (leader unreachable)\n"+
 		"position -1, target -1, log start -1, last stable offset -1, high watermark -1\n"+
 		"the partition has no leader; its replicas are on brokers []\nLookups that failed: everything: no broker\nRestart one of those brokers, then check the partition:\n  "+

@@ -289,7 +289,7 @@ func ExamplePartition_Recover() {
 		if err != nil {
 			return err
 		}
-		return p.Delete(ctx, []byte("pear"), 3)
+		return p.Write(ctx, persistence.Snapshot{Key: []byte("pear"), SourceOffset: 3}) // no Value deletes the key
 	})
 
 	own(cluster, func(ctx context.Context, p *persistence.Partition) error {
@@ -314,32 +314,6 @@ func ExamplePartition_Recover() {
 	// pear=1 as of event 2
 	// pear= as of event 3
 	// 3 snapshots, 1 deletion: map[apple:2]
-}
-
-// RecoverMap returns only the newest snapshot of each key.
-func ExamplePartition_RecoverMap() {
-	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
-	defer cluster.Close()
-	produce(cluster, "orders", "apple", "apple", "pear")
-
-	own(cluster, func(ctx context.Context, p *persistence.Partition) error {
-		err := p.Write(ctx,
-			persistence.Snapshot{Key: []byte("apple"), Value: []byte("1"), SourceOffset: 0},
-			persistence.Snapshot{Key: []byte("apple"), Value: []byte("2"), SourceOffset: 1},
-			persistence.Snapshot{Key: []byte("pear"), Value: []byte("1"), SourceOffset: 2},
-		)
-		if err != nil {
-			return err
-		}
-		state, _, err := p.RecoverMap(ctx)
-		for key, s := range state {
-			fmt.Printf("%s: %s\n", key, s.Value)
-		}
-		return err
-	})
-	// Unordered output:
-	// apple: 2
-	// pear: 1
 }
 
 // This example serves readiness and liveness probes. A member is not ready until it has joined the
@@ -384,43 +358,6 @@ func ExampleModule_Health() {
 	// Output:
 	// /readyz 503: not a member of the group
 	// /livez 200: ok
-}
-
-// Diagnose finds the open transaction that would block a recovery.
-func ExampleDiagnose() {
-	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders-count"))
-	defer cluster.Close()
-	ctx := context.Background()
-	client, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.TransactionalID("migration"))
-	if err != nil {
-		fmt.Println(err)
-		return
-	}
-	defer client.Close()
-	if err := client.BeginTransaction(); err != nil {
-		fmt.Println(err)
-		return
-	}
-	err = client.ProduceSync(ctx, &kgo.Record{Topic: "orders-count", Key: []byte("apple")}).FirstErr() // the transaction stays open
-	if err != nil {
-		fmt.Println(err)
-		return
-	}
-
-	diagnoses, err := persistence.Diagnose(ctx, client, "orders-count")
-	if err != nil {
-		fmt.Println(err)
-		return
-	}
-	for _, d := range diagnoses {
-		fmt.Printf("partition %d: %v", d.Partition, d.Condition)
-		for _, t := range d.Transactions {
-			fmt.Printf(": %s, open since offset %d, times out %v after it began", t.TransactionalID, t.StartOffset, t.Timeout)
-		}
-		fmt.Println()
-	}
-	// Output:
-	// partition 0: transaction open: migration, open since offset 0, times out 40s after it began
 }
 
 // Apply commits snapshots, outputs and the input offset atomically.

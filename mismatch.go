@@ -1,22 +1,14 @@
 package persistence
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
-	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
-	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 )
 
-// This file defines the inconsistencies that a takeover can find, the choices for handling them, and
-// Inspector, which finds them from outside the group. internal/state/reconcile detects and explains them.
+// This file defines the inconsistencies that a takeover can find, and the choices for handling them.
+// internal/state/reconcile detects and explains them.
 
 // Mismatch is a kind of inconsistency between the group's committed offset, the snapshots and the
 // input log. A takeover detects mismatches and applies the [Choice] set with [OnMismatch]. The
@@ -183,69 +175,6 @@ func (e *MismatchError) Unwrap() []error {
 		return []error{e.Mismatch, ErrInput}
 	}
 	return []error{e.Mismatch}
-}
-
-// Inspector runs the consistency checks of a takeover without joining the group. Client, Group,
-// Input and Snapshots are required.
-type Inspector struct {
-	Client    *kgo.Client // any client of the cluster that is not consuming; the caller closes it
-	Group     string
-	Input     string // primary input topic (Partition.Topic); secondary inputs are found in the stored data
-	Snapshots string // snapshot topic
-	// Partitions selects the partitions to inspect. The default is all partitions of Input.
-	Partitions []int32
-	// StallTimeout is how long the scan of a partition may make no progress. The default is 3 min.
-	StallTimeout time.Duration
-}
-
-// Inspect checks the partitions one at a time, and blocks until it has read all their snapshots. It
-// is read-only. A running service can change the data during the check, so trust a mismatch only if
-// a second call reports it too. It needs the Read ACL on the snapshot topic, and Describe on the
-// inputs and the group.
-//
-// Mismatches are results, not errors. If a lookup fails, a scan stalls ([*RecoveryStalledError]) or a newer
-// release wrote the state ([ErrSnapshotFormat]), Inspect returns the error together with the results so far.
-func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
-	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
-		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
-			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
-	}
-	service := inspect.Service{Client: i.Client, Group: i.Group, Input: i.Input, Snapshots: i.Snapshots}
-	service.NewReader = func(topic wire.Topic, partition int32) *snapshotlog.Reader {
-		return newStandaloneReader(i.Client, topic, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
-	}
-	results, err := service.Inspect(ctx, i.Partitions)
-	var all []Inspection
-	for _, r := range results {
-		found := Inspection{Agreement: Agreement(r.Agreement), Snapshots: RecoveryInfo(r.Scan)}
-		for _, f := range r.Findings {
-			found.Mismatches = append(found.Mismatches, Mismatch(f.Mismatch))
-			found.Errors = append(found.Errors, newMismatchError(f))
-		}
-		all = append(all, found)
-	}
-	return all, err
-}
-
-// Inspect calls [Inspector.Inspect] with the default timeout, for the given partitions or, if none
-// is given, for all.
-//
-// Deprecated: Use [Inspector.Inspect].
-func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string, partitions ...int32) ([]Inspection, error) {
-	return Inspector{Client: cl, Group: group, Input: input, Snapshots: snapshots, Partitions: partitions}.Inspect(ctx)
-}
-
-// Inspection is the result of [Inspector.Inspect] for one partition.
-type Inspection struct {
-	// Agreement describes the primary input.
-	Agreement
-	// Mismatches lists what a takeover would find now, in any input. It is empty if the partition is
-	// consistent.
-	Mismatches []Mismatch
-	// Errors has the details of each element of Mismatches, including its input.
-	Errors []*MismatchError
-	// Snapshots contains the statistics of the snapshot scan, which count the records of collections too.
-	Snapshots RecoveryInfo
 }
 
 func (e *MismatchError) finding() reconcile.Finding {

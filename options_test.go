@@ -66,7 +66,6 @@ func TestDefaultsMatchTheDocumentation(t *testing.T) {
 	require.Equal(t, 32<<20, c.recoveryMaxBytes)
 	require.EqualValues(t, 32<<20/3, c.fetchBytes(1), "alone")
 	require.EqualValues(t, 32<<20/24, c.fetchBytes(8))
-	require.False(t, c.uncopied)
 	require.Empty(t, c.onMismatch)
 	require.Equal(t, []string{"in"}, c.user.Topics)
 	require.Equal(t, "orders", c.user.Group)
@@ -85,7 +84,7 @@ func TestOptionsReachTheConfiguration(t *testing.T) {
 	c, err := configOf(t, validOptions(t,
 		nil, // an optional option
 		CommitInterval(10*time.Millisecond), MaxWritesPerTransaction(1), MaxBytesPerTransaction(1), RecoveryStallTimeout(time.Millisecond),
-		RecoveryConcurrency(1), RevokeTimeout(time.Second), TransactionTimeout(time.Second), OnMismatch(OffsetAhead, Resume), OnMismatch(OffsetAhead, Accept), RecoveryMaxBytes(300<<10), UncopiedSnapshots(), Logger(logger),
+		RecoveryConcurrency(1), RevokeTimeout(time.Second), TransactionTimeout(time.Second), OnMismatch(OffsetAhead, Resume), OnMismatch(OffsetAhead, Accept), RecoveryMaxBytes(300<<10), Logger(logger),
 		CreateSnapshotTopic(3, map[string]string{"segment.bytes": "1000"}),
 		WithTrace(Trace{GivenUp: func(GiveUpInfo) { called = true }}),
 		SnapshotTopic("A.b_c-9"),     // a later one replaces an earlier one
@@ -102,7 +101,6 @@ func TestOptionsReachTheConfiguration(t *testing.T) {
 	require.Equal(t, Accept, c.choice(OffsetAhead))
 	require.Equal(t, Fail, c.choice(OffsetBelowInput))
 	require.EqualValues(t, 100<<10, c.fetchBytes(1))
-	require.True(t, c.uncopied)
 	require.True(t, c.createTopic)
 	require.EqualValues(t, 3, c.replication)
 	require.Equal(t, map[string]string{"segment.bytes": "1000"}, c.topicConfigs)

@@ -2,31 +2,22 @@ package persistence
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"slices"
 	"sync"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/diagnose"
-	"github.com/kafkafence/persistence/internal/kafka/follow"
-	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/state/pollloop"
-	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
 // This file has the ways to read state from outside a loop. For an interactive query, Get and Page read this member's states,
-// Placement maps a key to its partition, and Locate finds that partition's owner. A Table follows the snapshot topic instead.
+// and Locate finds the member that owns a key's partition.
 
 // Get returns the committed state of a record key, for a caller outside the loop, such as an HTTP handler. It waits for the
 // partition's recovery until ctx is canceled, but not for a call or a commit. The caller owns the returned bytes. The fields
@@ -237,147 +228,4 @@ func newPlacement(cfg *config, t *topics.Set, assigned func() int) *placement.Lo
 	}))
 	splits := &placement.Splits{Assumed: assumed, Assigned: assigned, Partitions: partitions, Describe: cfg.extension.DescribeSplitKey}
 	return &placement.Locator{Monitor: monitor, Verifier: verifier, Splits: splits}
-}
-
-// Table follows a compacted topic that another application writes, such as a service's snapshot
-// topic. The caller maintains its own copy of the data through the callbacks; flow.View is a
-// ready-made in-memory copy. A Table omits the entries of a flow's collections.
-//
-// Callbacks run sequentially for one partition and concurrently for different partitions. A slow callback
-// delays the other partitions with the same leader by up to a second per fetch, or by more if several
-// partitions are slow at the same time.
-type Table struct {
-	Topic string // required
-	// Each receives the committed records of a partition, oldest first. A later record of a key replaces
-	// an earlier one, and a nil Value deletes the key. Each may retain the bytes. Returning an error
-	// ends Follow. Required.
-	Each func(partition int32, s Snapshot) error
-	// Forget must discard the copy of a partition. It is called if the log was truncated or recreated,
-	// or tombstones may have expired unread. The whole partition is then delivered again. Required.
-	Forget func(partition int32)
-	// CaughtUp is called when a partition has been loaded, initially and after each Forget. May be nil.
-	CaughtUp func(partition int32)
-	// Ready is called once, when all partitions have caught up. May be nil.
-	Ready func()
-	// StallTimeout is how long Follow retries without progress during the initial load. The default is 3
-	// min.
-	StallTimeout time.Duration
-	// Logger is slog.Default() by default.
-	Logger *slog.Logger
-	// Trim is called when retention or DeleteRecords has raised the log start. It must drop the partition's rows whose
-	// LogOffset is lower. If it is nil, Forget is called instead.
-	Trim func(partition int32, logStart int64)
-	// Remove, if set, is called instead of Each for tombstones that carry this library's headers. Remove the
-	// key only from the given partition: after a repartition, the key may be live in another partition.
-	Remove func(partition int32, key []byte)
-	// Progress is called for each new partition and after each fetch, including empty and failed ones.
-	// May be nil.
-	Progress func(partition int32, p TableProgress)
-}
-
-// TableProgress reports how up to date the copy of a partition is.
-type TableProgress struct {
-	Position int64 // the next offset to read
-	End      int64 // the last high watermark seen
-	// AsOf is the time up to which the copy is complete: all records committed before AsOf have been delivered,
-	// and all partitions added before AsOf have been reported. It is zero until the partition is first loaded.
-	AsOf    time.Time
-	Loading bool  // the partition is being loaded; CaughtUp will follow
-	Removed bool  // the topic was recreated without this partition
-	Err     error // error of the last attempt, which will be retried
-}
-
-// Follow loads the table and then delivers its changes. It blocks until ctx or the context of
-// kgo.WithContext is canceled, and then returns nil.
-//
-// Follow creates its own client from the options, ignoring group and topic options. Hooks that
-// register with a client, such as kprom, need a separate instance. It needs the Read and
-// DescribeConfigs ACLs on the topic.
-//
-// Before Ready, Follow fails if the topic is missing, not compacted or not authorized, or after
-// StallTimeout without progress (with a [*RecoveryStalledError] once the partitions are known).
-// After Ready, it retries all broker errors and reports them to Progress and the log. An error from
-// Each, [ErrSnapshotFormat] or kgo.ErrMaxDecompress ends it at any time. So does a minute in which the
-// brokers' addresses lead only to another cluster; see [Health.OtherCluster].
-func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
-	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
-		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and StallTimeout must not be negative; got Topic %q, Each set: %t, Forget set: %t, StallTimeout %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
-	}
-	if err := kafkaopts.WithTableClient(ctx, kafka, t.follow); err != nil {
-		return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
-	}
-	return nil
-}
-
-// follow returns nil when ctx ends.
-func (t Table) follow(ctx context.Context, cl *kgo.Client) error {
-	log, timeout := cmp.Or(t.Logger, slog.Default()).With("topic", t.Topic), cmp.Or(t.StallTimeout, defaults().stallTimeout)
-	err := follow.Run(ctx, follow.Config{Client: cl, Topic: t.Topic, Sink: tableSink{ctx, t}, Logger: log, StallTimeout: timeout})
-	if ctx.Err() != nil {
-		return nil
-	}
-	if s, ok := errors.AsType[*follow.StalledError](err); ok {
-		err = newStalledError(diagnose.Collect(ctx, cl, t.Topic, s.Partition, s.Target, s.LeaderEpoch), s.Position, time.Since(s.Since), s.Cause)
-	}
-	return err
-}
-
-type tableSink struct {
-	ctx   context.Context
-	table Table
-}
-
-func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
-	snapshotlog.CopyBytes(records)
-	reserved := func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) }
-	for _, r := range records {
-		if !format.HasState(r.Value, r.Headers) {
-			r.Value = nil // the key of a flow may have only waiting events
-		}
-		var kinds snapshotlog.Kinds
-		switch kind, _ := kinds.Add(r); {
-		case s.ctx.Err() != nil:
-			return s.ctx.Err()
-		case r.Key == nil: // a record without a key belongs to no row
-		case kinds.Unknown != nil:
-			return fmt.Errorf("offset %d of partition %d: %w: %w", r.Offset, partition, ErrSnapshotFormat, kinds.Unknown)
-		case kind != format.KindSnapshot: // a table has only the keys' snapshots, not the records of their collections
-		case r.Value == nil && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
-			s.table.Remove(partition, r.Key)
-		default:
-			headers, source, _ := format.SplitHeaders(r.Headers)
-			if err := s.table.Each(partition, Snapshot{Key: r.Key, Value: r.Value, SourceOffset: source, Headers: headers, LogOffset: r.Offset, Timestamp: r.Timestamp}); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}
-
-func (s tableSink) Trim(partition int32, logStart int64) bool {
-	if s.table.Trim == nil {
-		return false
-	}
-	s.table.Trim(partition, logStart)
-	return true
-}
-
-func (s tableSink) Discard(partition int32) { s.table.Forget(partition) }
-
-func (s tableSink) Loaded(partition int32) {
-	if s.table.CaughtUp != nil {
-		s.table.CaughtUp(partition)
-	}
-}
-
-func (s tableSink) Progress(partition int32, p follow.Progress) {
-	if s.table.Progress != nil {
-		s.table.Progress(partition, TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading, Removed: p.Removed, Err: p.Err})
-	}
-}
-
-func (s tableSink) Ready() {
-	if s.table.Ready != nil {
-		s.table.Ready()
-	}
 }

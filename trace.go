@@ -64,11 +64,6 @@ func (m *Module) AddTrace(t Trace) error {
 	return nil
 }
 
-// Follow is the earlier name of [Module.AddTrace].
-//
-// Deprecated: Use [Module.AddTrace].
-func (m *Module) Follow(t Trace) error { return m.AddTrace(t) }
-
 // TakeoverInfo describes a takeover.
 type TakeoverInfo struct {
 	Topic         string

@@ -27,7 +27,7 @@ func TestMergedTracesAreCalledInOrder(t *testing.T) {
 	require.Equal(t, []string{"first", "second"}, calls)
 }
 
-func TestAddTraceAndFollowAppendHooksUntilRun(t *testing.T) {
+func TestTraceHooksAccumulateUntilRun(t *testing.T) {
 	var calls []string
 	record := func(name string) Trace {
 		return Trace{TakenOver: func(TakeoverInfo) { calls = append(calls, name) }}
@@ -35,11 +35,11 @@ func TestAddTraceAndFollowAppendHooksUntilRun(t *testing.T) {
 	cluster := fakekafka.Must(kfake.NumBrokers(1), kfake.SeedTopics(1, "in"))
 	defer cluster.Close()
 	m, err := New(Kafka(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in")),
-		Stateless(), TransactionalIDPrefix("trace"), Logger(slog.New(slog.DiscardHandler)), WithTrace(record("WithTrace")))
+		Stateless(), TransactionalIDPrefix("trace"), Logger(slog.New(slog.DiscardHandler)),
+		WithTrace(record("first option")), WithTrace(record("second option")))
 	require.NoError(t, err)
 	defer m.Close(context.Background())
 	require.NoError(t, m.AddTrace(record("AddTrace")))
-	require.NoError(t, m.Follow(record("Follow")))
 
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
@@ -48,7 +48,6 @@ func TestAddTraceAndFollowAppendHooksUntilRun(t *testing.T) {
 		<-p.Revoked()
 		return nil
 	}))
-	require.Equal(t, []string{"WithTrace", "AddTrace", "Follow"}, calls)
+	require.Equal(t, []string{"first option", "second option", "AddTrace"}, calls)
 	require.ErrorContains(t, m.AddTrace(Trace{}), "before Run")
-	require.ErrorContains(t, m.Follow(Trace{}), "before Run")
 }

@@ -19,6 +19,8 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
@@ -258,16 +260,16 @@ func TestAnInspectionShowsExpiredTombstones(t *testing.T) {
 		groups, err := admin.ListGroups(context.Background())
 		require.NoError(t, err)
 		group := groups.Groups()[0]
-		inspect := func() persistence.Inspection {
-			found, err := persistence.Inspector{Client: client, Group: group, Input: s.Input(), Snapshots: s.Snapshots()}.Inspect(context.Background())
+		inspect := func() inspect.Result {
+			found, err := inspect.Service{Client: client, Group: group, Input: s.Input(), Snapshots: s.Snapshots()}.Inspect(context.Background())
 			require.NoError(t, err)
 			return found[0]
 		}
 
-		require.Empty(t, inspect().Mismatches)
+		require.Empty(t, kit.Mismatches(inspect()))
 		time.Sleep(3 * tombstoneRetention)
 		found := inspect()
-		require.Equal(t, []persistence.Mismatch{persistence.TombstonesExpired}, found.Mismatches)
+		require.Equal(t, []persistence.Mismatch{persistence.TombstonesExpired}, kit.Mismatches(found))
 	})
 }
 
@@ -373,13 +375,13 @@ func TestAKeyThatReturnsDuringAnInspectionIsNoMismatch(t *testing.T) {
 
 		groups, err := kadm.NewClient(client).ListGroups(context.Background())
 		require.NoError(t, err)
-		inspector := persistence.Inspector{Client: client, Group: groups.Groups()[0], Input: s.Input(), Snapshots: s.Snapshots()}
+		inspector := inspect.Service{Client: client, Group: groups.Groups()[0], Input: s.Input(), Snapshots: s.Snapshots()}
 
 		s.start()
 		s.Produce(events("other=1")...)
 		s.Eventually("the member runs", func() bool { return len(s.Read("out")) == 5 })
 
-		var found []persistence.Inspection
+		var found []inspect.Result
 		var inspection sync.WaitGroup
 		inspection.Go(func() { found, err = inspector.Inspect(context.Background()) })
 		<-hasReadCommit
@@ -389,7 +391,7 @@ func TestAKeyThatReturnsDuringAnInspectionIsNoMismatch(t *testing.T) {
 
 		inspection.Wait()
 		require.NoError(t, err)
-		require.Empty(t, found[0].Mismatches)
+		require.Empty(t, kit.Mismatches(found[0]))
 	})
 }
 

@@ -149,9 +149,13 @@ func NewView[S any](t ViewConfig[S]) (*View[S], error) {
 // module's options can be reused. Hooks that register per-client state, such as kprom, need a
 // separate instance.
 //
-// Broker errors are retried; see [View.Status]. Run fails on the errors of
-// [persistence.Table.Follow], on an undecodable row (for example [ErrNewerSnapshot] or
-// [ErrOtherCodec]), and on a panic in ViewConfig.Changed.
+// Run needs the Read and DescribeConfigs ACLs on the topic. Until the view is ready, Run fails if the topic is missing, not
+// compacted or not authorized, or after ViewConfig.StallTimeout without progress. Later, all broker errors are retried; see
+// [View.Status].
+//
+// At any time, Run fails on an undecodable row (for example [ErrNewerSnapshot] or [ErrOtherCodec]), on
+// [persistence.ErrSnapshotFormat] or kgo.ErrMaxDecompress, and on a panic in ViewConfig.Changed. It also fails after a minute in
+// which the brokers' addresses lead only to another cluster.
 //
 // A view always fetches from partition leaders, regardless of kgo.Rack. It requests up to 8 MiB from each
 // leader, or kgo.FetchMaxBytes if that is less. It does not call kgo's per-record fetch hooks.

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -101,7 +102,7 @@ func TestDiagnoseReportsThatTheOnlyReplicaIsDown(t *testing.T) {
 	var d persistence.Diagnosis
 	diagnosed := func(want persistence.Condition, finding string) func() bool {
 		return func() bool {
-			all, err := persistence.Diagnose(w.Ctx, w.Admin, topic)
+			all, err := diagnose.Topic(w.Ctx, w.Admin, topic)
 			if errors.Is(err, kerr.UnknownTopicOrPartition) { // not every broker knows the topic yet
 				return false
 			}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -58,9 +59,9 @@ func shell(w *kit.Env) func(command string) string {
 }
 
 // diagnose logs and returns the diagnosis of each snapshot partition.
-func diagnose(w *kit.Env) []persistence.Diagnosis {
+func diagnoseAll(w *kit.Env) []persistence.Diagnosis {
 	w.Helper()
-	all, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
+	all, err := diagnose.Topic(w.Ctx, w.Admin, w.State)
 	require.NoError(w, err)
 	for _, d := range all {
 		w.Log(d)
@@ -92,7 +93,7 @@ func TestATransactionHiddenByACLsIsNotReportedAsHanging(t *testing.T) {
 		_, err := adm.DescribeTransactions(w.Ctx, alive.ID)
 		return err != nil
 	})
-	for id, d := range diagnose(w) {
+	for id, d := range diagnoseAll(w) {
 		require.Equal(t, persistence.TransactionOpen, d.Condition)
 		require.False(t, d.Transactions[0].Hanging)
 		require.Empty(t, d.Transactions[0].TransactionalID)
@@ -108,7 +109,7 @@ func TestATransactionHiddenByACLsIsNotReportedAsHanging(t *testing.T) {
 		_, err := adm.DescribeTransactions(w.Ctx, alive.ID)
 		return err == nil
 	})
-	all := diagnose(w)
+	all := diagnoseAll(w)
 	require.Equal(t, persistence.TransactionOpen, all[0].Condition)
 	require.Equal(t, alive.ID, all[0].Transactions[0].TransactionalID)
 	require.Equal(t, persistence.TransactionHanging, all[1].Condition)
@@ -118,7 +119,7 @@ func TestATransactionHiddenByACLsIsNotReportedAsHanging(t *testing.T) {
 		run(d.Commands[0])
 	}
 	w.Settle()
-	for _, d := range diagnose(w) {
+	for _, d := range diagnoseAll(w) {
 		require.Equal(t, persistence.Readable, d.Condition)
 	}
 	require.Error(t, alive.EndTransaction(w.Ctx, kgo.TryCommit), "its producer was fenced, as the advice says")

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
@@ -73,7 +74,7 @@ func handler(fold func(counts map[string]persistence.Snapshot, e *kgo.Record) (p
 
 func handle(fold func(counts map[string]persistence.Snapshot, e *kgo.Record) (persistence.Snapshot, bool)) persistence.Handler {
 	return func(ctx context.Context, p *persistence.Partition) error {
-		counts, _, err := p.RecoverMap(ctx)
+		counts, err := kit.RecoverStates(ctx, p)
 		if err != nil {
 			return err
 		}
@@ -117,7 +118,7 @@ func deduplicatingFold(counts map[string]persistence.Snapshot, e *kgo.Record) (p
 // eachEvent is a counting handler that calls write for each new event and the snapshot that it causes.
 func eachEvent(write func(context.Context, *persistence.Partition, *kgo.Record, persistence.Snapshot) error) Service {
 	h := func(ctx context.Context, p *persistence.Partition) error {
-		counts, _, err := p.RecoverMap(ctx)
+		counts, err := kit.RecoverStates(ctx, p)
 		for err == nil {
 			var events []*kgo.Record
 			events, err = p.Poll(ctx)

@@ -15,14 +15,9 @@ import (
 // These cases compare recovery with other readers. Each reads the committed records of the same log, from
 // start to end, into maps of each key's newest value:
 //
-//	ours                      Recover with its defaults: every snapshot is a copy
-//	ours, uncopied            Recover with UncopiedSnapshots: slices of the fetched batches
-//	kgo-loop                  a kgo consumer with its defaults, and a copy of each value that it stores
-//	kgo-loop-16MiB            the same, and fetches 16 MiB per partition instead of 1 MiB
-//	kgo-loop-16MiB-uncopied   the same, and stores slices of the fetched batches
-//
-// Readers that store copies are compared with each other, and so are readers that store slices, which retain
-// the whole fetched batch.
+//	ours             Recover, which delivers copies of the snapshots
+//	kgo-loop         a kgo consumer with its defaults, and a copy of each value that it stores
+//	kgo-loop-16MiB   the same, and fetches 16 MiB per partition instead of 1 MiB
 //
 // In a round each reader runs once, and the order is reversed from round to round. Garbage is collected before
 // each clock starts, but the memory is not returned to the operating system. The clocks exclude
@@ -31,18 +26,14 @@ import (
 // A reader reads the log once.
 type reader func(context.Context) (summary, time.Duration, error)
 
-// contestant is a named reader. A peer also names the variant of this library that it is compared with.
+// contestant is a named reader.
 type contestant struct {
-	name         string
-	read         reader
-	comparedWith string
+	name string
+	read reader
 }
 
-// The variants of this library.
-const (
-	ours         = "ours"
-	oursUncopied = "ours, uncopied"
-)
+// ours names this library. The other contestants are its peers.
+const ours = "ours"
 
 // comparison is the definition of a case with peers.
 type comparison struct {
@@ -53,26 +44,20 @@ type comparison struct {
 func (c comparison) run(ctx context.Context, env bench.Env) error {
 	c.dataset = c.dataset.scaled(env.Scale)
 	return c.dataset.withTopics(ctx, env.Brokers, func(t *topics) error {
-		first := service{brokers: env.Brokers, input: t.input, snapshots: t.snapshots, group: t.snapshots + "-copied", partitions: c.dataset.partitions}
-		second := first
-		second.group = t.snapshots + "-uncopied"
-		return first.withAllPartitions(ctx, func(ctx context.Context, copied []*persistence.Partition) error {
-			return second.withAllPartitions(ctx, func(ctx context.Context, uncopied []*persistence.Partition) error {
-				return c.compare(ctx, env, contestants(env, t, copied, uncopied), t.written)
-			}, persistence.UncopiedSnapshots())
+		s := service{brokers: env.Brokers, input: t.input, snapshots: t.snapshots, group: t.snapshots + "-group", partitions: c.dataset.partitions}
+		return s.withAllPartitions(ctx, func(ctx context.Context, partitions []*persistence.Partition) error {
+			return c.compare(ctx, env, contestants(env, t, partitions), t.written)
 		})
 	})
 }
 
-func contestants(env bench.Env, t *topics, copied, uncopied []*persistence.Partition) []contestant {
+func contestants(env bench.Env, t *topics, partitions []*persistence.Partition) []contestant {
 	all := []contestant{
-		{"kgo-loop-16MiB-uncopied", loop{env.Brokers, t, 16 << 20, false}.read, oursUncopied},
-		{oursUncopied, recoverAll(uncopied), ""},
-		{"kgo-loop-16MiB", loop{env.Brokers, t, 16 << 20, true}.read, ours},
-		{ours, recoverAll(copied), ""},
-		{"kgo-loop", loop{env.Brokers, t, kgoDefaultBytes, true}.read, ours},
+		{"kgo-loop-16MiB", loop{env.Brokers, t, 16 << 20}.read},
+		{ours, recoverAll(partitions)},
+		{"kgo-loop", loop{env.Brokers, t, kgoDefaultBytes}.read},
 	}
-	return slices.DeleteFunc(all, func(c contestant) bool { return c.comparedWith != "" && !env.Includes(c.name) })
+	return slices.DeleteFunc(all, func(c contestant) bool { return c.name != ours && !env.Includes(c.name) })
 }
 
 // compare runs the rounds and writes the results. Every reader must find want.
@@ -100,14 +85,10 @@ func (c comparison) compare(ctx context.Context, env bench.Env, all []contestant
 		env.Progress("%s: %-36s %.0f records/s (%.0f to %.0f)", c.name, one.name, result.Median(rates), slices.Min(rates), slices.Max(rates))
 	}
 	for _, one := range all {
-		name := c.name
-		switch one.comparedWith {
-		case "":
+		if one.name == ours {
 			continue
-		case oursUncopied:
-			name += "-uncopied"
 		}
-		if err := env.Out.Write(result.Compare(name, "records/s", perSecond[one.comparedWith], one.name, perSecond[one.name])); err != nil {
+		if err := env.Out.Write(result.Compare(c.name, "records/s", perSecond[ours], one.name, perSecond[one.name])); err != nil {
 			return err
 		}
 	}

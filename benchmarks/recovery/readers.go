@@ -97,7 +97,7 @@ func (s service) forEachPartition(ctx context.Context, use func(context.Context,
 }
 
 // withAllPartitions takes over all partitions, and then calls use once with all of them.
-func (s service) withAllPartitions(ctx context.Context, use func(context.Context, []*persistence.Partition) error, opts ...persistence.Option) error {
+func (s service) withAllPartitions(ctx context.Context, use func(context.Context, []*persistence.Partition) error) error {
 	var mu sync.Mutex
 	var all []*persistence.Partition
 	return s.forEachPartition(ctx, func(ctx context.Context, p *persistence.Partition) error {
@@ -109,7 +109,7 @@ func (s service) withAllPartitions(ctx context.Context, use func(context.Context
 			return nil
 		}
 		return use(ctx, all)
-	}, opts...)
+	})
 }
 
 // recoverAll returns a reader that recovers the partitions concurrently.
@@ -138,9 +138,6 @@ type loop struct {
 	brokers    []string
 	topics     *topics
 	fetchBytes int32
-	// clone makes the loop copy the values that it stores. Otherwise each value is a slice that retains its whole
-	// fetched batch.
-	clone bool
 }
 
 const kgoDefaultBytes = 1 << 20
@@ -179,10 +176,7 @@ func (l loop) read(ctx context.Context) (summary, time.Duration, error) {
 					continue
 				}
 				records++
-				value := r.Value
-				if l.clone {
-					value = bytes.Clone(value)
-				}
+				value := bytes.Clone(r.Value) // a slice would retain its whole fetched batch
 				fold(state, r.Key, value)
 			}
 			if n := len(p.Records); n > 0 && p.Records[n-1].Offset+1 >= remaining[p.Partition] {

@@ -82,7 +82,7 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 	for _, c := range []string{"100000x1KiB", "100000x1KiB-zstd", "100000x1KiB-16-partitions", "2000000x100B", "2000000x100B-zstd",
 		"20000x10KiB", "20000x10KiB-zstd", "1GiB-of-10KiB"} {
 		c = "recovery-" + c
-		want = append(want, c+"-uncopied kgo-loop-16MiB-uncopied", c+" kgo-loop-16MiB", c+" kgo-loop")
+		want = append(want, c+" kgo-loop-16MiB", c+" kgo-loop")
 	}
 	for _, c := range []string{"", "-zstd", "-16-partitions", "-16-partitions-zstd"} {
 		c = "recovery-memory" + c
@@ -111,7 +111,7 @@ func TestAReaderWithAWrongResultFailsTheCase(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var out bytes.Buffer
-			readers := []contestant{{"loop", c.bad, ours}, {ours, good, ""}}
+			readers := []contestant{{"loop", c.bad}, {ours, good}}
 			err := comparison{"case", dataset{records: 5, keys: 3}}.compare(t.Context(), bench.Env{Rounds: 1, Out: result.NewLines(&out), Progress: t.Logf}, readers, summary{5, 3, 300, 77})
 			require.ErrorContains(t, err, c.wantErr)
 			require.Empty(t, out.String())

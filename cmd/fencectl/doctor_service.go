@@ -18,7 +18,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
@@ -519,7 +518,7 @@ func (e *checker) checkSnapshotsReadable(ctx context.Context, partitions int) {
 	if e.partition >= 0 {
 		okMessage, selected = fmt.Sprintf("partition %d can be read to its end", e.partition), []int32{e.partition}
 	}
-	diagnoses, err := persistence.Diagnose(ctx, e.client.Kafka, e.snapshots, selected...)
+	diagnoses, err := diagnose.Topic(ctx, e.client.Kafka, e.snapshots, selected...)
 	if err != nil {
 		e.report("snapshots", statusWarn, "Run doctor again", "cannot check readability: %v", err)
 		return
@@ -528,9 +527,9 @@ func (e *checker) checkSnapshotsReadable(ctx context.Context, partitions int) {
 	for _, d := range diagnoses {
 		name := fmt.Sprintf("snapshots, partition %d", d.Partition)
 		switch d.Condition {
-		case persistence.Readable:
+		case diagnose.Readable:
 			readable++
-		case persistence.TransactionOpen, persistence.ConditionUnknown:
+		case diagnose.TransactionOpen, diagnose.ConditionUnknown:
 			e.report(name, statusWarn, "", "%v", d)
 		default:
 			e.report(name, statusFail, "", "%v", d)
@@ -559,14 +558,14 @@ func (e *checker) checkOwnTransactions(ctx context.Context, topics ...string) (h
 func (e *checker) checkOutputsReadable(ctx context.Context) {
 	const check = "transactions"
 	for _, topic := range e.outputTopics() {
-		diagnoses, err := persistence.Diagnose(ctx, e.client.Kafka, topic)
+		diagnoses, err := diagnose.Topic(ctx, e.client.Kafka, topic)
 		if err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) && !errors.Is(err, kerr.TopicAuthorizationFailed) { // checkOutputTopics reports those
 			e.report(check, statusWarn, "Run doctor again", "cannot check: %v", err)
 		}
 		for _, d := range diagnoses {
-			if d.Condition == persistence.TransactionHanging {
+			if d.Condition == diagnose.TransactionHanging {
 				e.report(check, statusFail, "", "partition %d of %s: %v", d.Partition, topic, d)
-			} else if d.Condition != persistence.Readable && len(d.Notes) > 0 {
+			} else if d.Condition != diagnose.Readable && len(d.Notes) > 0 {
 				e.report(check, statusWarn, "", "partition %d of %s: %v", d.Partition, topic, d)
 			}
 		}

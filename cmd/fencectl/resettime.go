@@ -6,10 +6,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/timereset"
 	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 var resetTimeCommand = command{
@@ -82,7 +82,7 @@ func runResetTime(ctx context.Context, s *session) error {
 		}
 	}
 
-	inspectStep := func(ctx context.Context, step definition.Step, primaryInput string, partition int32) (persistence.Inspection, error) {
+	inspectStep := func(ctx context.Context, step definition.Step, primaryInput string, partition int32) (inspect.Result, error) {
 		ofStep := s.forStep(step)
 		ofStep.input = primaryInput
 		return ofStep.inspect(ctx, partition)

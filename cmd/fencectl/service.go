@@ -13,10 +13,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/group/standby"
+	"github.com/kafkafence/persistence/internal/state/reconcile"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 // This file has the questions about a service that several subcommands ask: its members, its mismatches and its transactions.
@@ -85,29 +86,25 @@ func (s *session) hasMembers(ctx context.Context, group string) (bool, error) {
 // inspect checks one partition and returns only mismatches that a second inspection
 // confirms. An inspection takes several requests, so a running service that commits between them can
 // cause a false mismatch.
-func (s *session) inspect(ctx context.Context, partition int32) (persistence.Inspection, error) {
+func (s *session) inspect(ctx context.Context, partition int32) (inspect.Result, error) {
 	first, err := s.inspectOnce(ctx, partition)
-	if err != nil || len(first.Mismatches) == 0 {
+	if err != nil || len(first.Findings) == 0 {
 		return first, err
 	}
 	second, err := s.inspectOnce(ctx, partition)
-	second.Errors = slices.DeleteFunc(second.Errors, func(e *persistence.MismatchError) bool {
-		return !slices.ContainsFunc(first.Errors, func(f *persistence.MismatchError) bool { return f.Mismatch == e.Mismatch && f.Topic == e.Topic })
+	second.Findings = slices.DeleteFunc(second.Findings, func(again reconcile.Finding) bool {
+		return !slices.ContainsFunc(first.Findings, func(f reconcile.Finding) bool { return f.Mismatch == again.Mismatch && f.Topic == again.Topic })
 	})
-	second.Mismatches = nil
-	for _, e := range second.Errors {
-		second.Mismatches = append(second.Mismatches, e.Mismatch)
-	}
 	return second, err
 }
 
-func (s *session) inspectOnce(ctx context.Context, partition int32) (persistence.Inspection, error) {
-	found, err := persistence.Inspector{
-		Client: s.client.Kafka, Group: s.group, Input: s.input, Snapshots: s.snapshots, Partitions: []int32{partition},
+func (s *session) inspectOnce(ctx context.Context, partition int32) (inspect.Result, error) {
+	found, err := inspect.Service{
+		Client: s.client.Kafka, Group: s.group, Input: s.input, Snapshots: s.snapshots,
 		StallTimeout: s.timeout * 9 / 10, // leave time to diagnose a stall
-	}.Inspect(ctx)
+	}.Inspect(ctx, partition)
 	if err != nil {
-		return persistence.Inspection{}, err
+		return inspect.Result{}, err
 	}
 	return found[0], nil
 }

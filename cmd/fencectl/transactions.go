@@ -42,7 +42,7 @@ __consumer_offsets.`,
 type transactionRow struct {
 	Topic     string `json:"topic"`
 	Partition int32  `json:"partition"`
-	persistence.OpenTransaction
+	diagnose.OpenTransaction
 	EndsByItself time.Time             `json:"ends_by_itself,omitzero"`
 	Condition    persistence.Condition `json:"condition,omitempty"` // condition of the partition; set only on its first transaction
 	Advice       string                `json:"advice,omitempty"`
@@ -63,7 +63,7 @@ func runTransactions(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	diagnoses, err := persistence.Diagnose(ctx, s.client.Kafka, s.snapshots, partitions...)
+	diagnoses, err := diagnose.Topic(ctx, s.client.Kafka, s.snapshots, partitions...)
 	if err != nil {
 		return err
 	}
@@ -82,7 +82,7 @@ func runTransactions(ctx context.Context, s *session) error {
 		for _, note := range d.Notes {
 			lookupErrs = append(lookupErrs, fmt.Errorf("partition %d of topic %s: %s", d.Partition, d.Topic, note))
 		}
-		if d.Condition != persistence.Readable && len(d.Transactions) == 0 {
+		if d.Condition != diagnose.Readable && len(d.Transactions) == 0 {
 			lookupErrs = append(lookupErrs, fmt.Errorf("partition %d of topic %s: %v", d.Partition, d.Topic, d))
 		}
 	}
@@ -161,7 +161,7 @@ func inFlightWithoutSnapshots(ctx context.Context, s *session, shown []transacti
 			continue
 		}
 
-		open := persistence.OpenTransaction{
+		open := diagnose.OpenTransaction{
 			ProducerID:       d.ProducerID,
 			ProducerEpoch:    d.ProducerEpoch,
 			CoordinatorEpoch: -1,

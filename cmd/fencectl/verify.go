@@ -4,8 +4,9 @@ import (
 	"context"
 	"slices"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/reconcile"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 var verifyCommand = command{
@@ -75,12 +76,12 @@ func runVerify(ctx context.Context, s *session) error {
 			inspectErr = err // still report the partitions inspected so far
 			break
 		}
-		for _, e := range inspection.Errors {
+		for _, e := range inspection.Findings {
 			if isMigrated(e) {
 				s.note("partition %d of %s: another program committed offset %d, as expected after a migration; the service logs OffsetBehind once and resumes there", id, e.Topic, e.Committed)
 			}
 		}
-		inspection.Errors = slices.DeleteFunc(inspection.Errors, isMigrated)
+		inspection.Findings = slices.DeleteFunc(inspection.Findings, isMigrated)
 		row := newVerifyRow(inspection)
 		if inspectErr = verifyCollections(ctx, s, inspection, &row); inspectErr != nil {
 			break
@@ -105,22 +106,22 @@ func runVerify(ctx context.Context, s *session) error {
 }
 
 // isMigrated reports whether the only finding is that the commit is foreign: no snapshot contradicts its offset.
-func isMigrated(e *persistence.MismatchError) bool {
-	return e.Mismatch == persistence.OffsetBehind && (e.Committable < 0 || e.Committable == e.Committed)
+func isMigrated(e reconcile.Finding) bool {
+	return e.Mismatch == reconcile.OffsetBehind && (e.Committable < 0 || e.Committable == e.Committed)
 }
 
-func newVerifyRow(i persistence.Inspection) verifyRow {
+func newVerifyRow(i inspect.Result) verifyRow {
 	row := verifyRow{Partition: i.Partition, Commit: "none", Metadata: i.Metadata, Committed: i.Committed, InputStart: i.InputStart, InputEnd: i.InputEnd,
 		SnapshotsStart: i.Start, SnapshotsEnd: i.End, VouchedEnd: i.VouchedEnd, CommittableOffset: i.Committable, SourceOffset: i.Source,
-		Records: i.Snapshots.Records, Tombstones: i.Snapshots.Tombstones, Mismatches: []mismatchRow{}}
+		Records: i.Scan.Records, Tombstones: i.Scan.Tombstones, Mismatches: []mismatchRow{}}
 	if i.Committed >= 0 {
 		row.Commit = "foreign"
 		if _, ours := format.ParseMetadata(i.Metadata); ours {
 			row.Commit = "ours"
 		}
 	}
-	for _, e := range i.Errors {
-		row.Mismatches = append(row.Mismatches, mismatchRow{e.Mismatch.String(), e.Error()})
+	for _, e := range i.Findings {
+		row.Mismatches = append(row.Mismatches, mismatchRow{e.Mismatch.String(), e.Explain()})
 	}
 	return row
 }

@@ -7,9 +7,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 // collectionsDamaged names the mismatch between a snapshot and its entries. Takeovers do not check for it, so it
@@ -22,7 +22,7 @@ const ledgerDamaged = "LedgerDamaged"
 const maxCollectionProblems = 20
 
 // verifyCollections compares a partition's snapshots with their entries, checks its ledger, and adds the result to row.
-func verifyCollections(ctx context.Context, s *session, inspection persistence.Inspection, row *verifyRow) error {
+func verifyCollections(ctx context.Context, s *session, inspection inspect.Result, row *verifyRow) error {
 	meta, ours := format.ParseMetadata(inspection.Metadata)
 	if err := meta.CheckFormat(); err != nil {
 		return fmt.Errorf("partition %d of %s: %w", row.Partition, s.input, err)

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/follow"
 	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -42,9 +43,9 @@ type viewBase struct {
 	transient  wait.Reminder           // spaces the log lines about the codec's transient errors
 	err        error                   // Run's result; read only after done is closed
 
-	mu         sync.RWMutex                        // guards the fields below, and the rows of a Memory
-	partitions map[int32]persistence.TableProgress // how far each partition has been read; the goroutines that follow the topic write it
-	startedAt  time.Time                           // when Run was called
+	mu         sync.RWMutex              // guards the fields below, and the rows of a Memory
+	partitions map[int32]follow.Progress // how far each partition has been read; the goroutines that follow the topic write it
+	startedAt  time.Time                 // when Run was called
 }
 
 // newViewBase validates cfg. It reports the problems in cfg together with errs.
@@ -53,7 +54,7 @@ func newViewBase(cfg Config, errs ...error) (*viewBase, error) {
 		return nil, fmt.Errorf("flow: invalid ViewConfig: %w", err)
 	}
 	v := &viewBase{topic: cfg.Topic, logger: cfg.Logger, maxStaleness: cfg.MaxStaleness, undecodable: cfg.Undecodable,
-		ready: make(chan struct{}), done: make(chan struct{}), partitions: make(map[int32]persistence.TableProgress)}
+		ready: make(chan struct{}), done: make(chan struct{}), partitions: make(map[int32]follow.Progress)}
 	v.failureCtx, v.setFailure = context.WithCancelCause(context.Background())
 	v.ids.isWatching.Store(codecs.IsFramed(cfg.Codec))
 	return v, nil
@@ -128,7 +129,7 @@ func (v *viewBase) withClient(ctx context.Context, kafka []kgo.Opt, read func(co
 	return nil
 }
 
-// diagnose adds the cause to the error of a stalled load, if it can be looked up. It returns other errors unchanged.
+// diagnose adds the cause to the error of a stalled load. It returns other errors unchanged.
 func (v *viewBase) diagnose(ctx context.Context, cl *kgo.Client, err error) error {
 	s, stalled := errors.AsType[*follow.StalledError](err)
 	if !stalled {
@@ -137,41 +138,16 @@ func (v *viewBase) diagnose(ctx context.Context, cl *kgo.Client, err error) erro
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
 
-	e := &persistence.RecoveryStalledError{
+	facts := diagnose.Collect(ctx, cl, v.topic, s.Partition, s.Target, s.LeaderEpoch)
+	return &persistence.RecoveryStalledError{
 		Topic:     v.topic,
 		Partition: s.Partition,
 		Target:    s.Target,
 		Position:  s.Position,
 		Stalled:   time.Since(s.Since),
+		Diagnosis: diagnose.ExplainStall(facts),
 		Cause:     s.Cause,
 	}
-
-	found, err := persistence.Diagnose(ctx, cl, v.topic, s.Partition)
-	if err != nil {
-		e.Diagnosis = persistence.Diagnosis{
-			Condition:        persistence.ConditionUnknown,
-			Topic:            v.topic,
-			Partition:        s.Partition,
-			Target:           s.Target,
-			LogStart:         -1,
-			LastStableOffset: -1,
-			HighWatermark:    -1,
-			Leader:           -1,
-			LeaderEpoch:      -1,
-			LostFrom:         -1,
-			TargetEpoch:      -1,
-			Finding:          "the cause of the stall is unknown",
-			Notes:            []string{err.Error()},
-		}
-		return e
-	}
-
-	e.Diagnosis = found[0]
-	if e.Diagnosis.Condition == persistence.Readable { // that it is readable now does not explain the stall
-		e.Diagnosis.Condition = persistence.ConditionUnknown
-		e.Diagnosis.Finding += " now; " + cmp.Or(wire.ThrottlingOf(cl).Finding(), "the cause of the stall is unknown")
-	}
-	return e
 }
 
 // Status has the fields of flow.ViewStatus.
@@ -191,7 +167,7 @@ func (v *viewBase) Status() Status {
 
 	var s Status
 	for id, p := range v.partitions {
-		s.Lag += p.End - p.Position
+		s.Lag += p.End - p.Next
 		if p.Err != nil && s.Err == nil {
 			s.Err = fmt.Errorf("partition %d: %w", id, p.Err)
 		}
@@ -264,7 +240,7 @@ func (v *viewBase) oldestAsOf() (asOf time.Time, loading bool) {
 
 // recordLoading records whether a partition is loading, but not yet its position. It completes p for
 // publishProgress. The caller holds mu.
-func (v *viewBase) recordLoading(partition int32, p *persistence.TableProgress) {
+func (v *viewBase) recordLoading(partition int32, p *follow.Progress) {
 	last, known := v.partitions[partition]
 	if !known {
 		last.AsOf, _ = v.oldestAsOf() // a new partition had no records at the view's current AsOf
@@ -275,7 +251,7 @@ func (v *viewBase) recordLoading(partition int32, p *persistence.TableProgress) 
 }
 
 // publishProgress makes a partition's position visible to Status and Sync. The caller holds mu.
-func (v *viewBase) publishProgress(partition int32, p persistence.TableProgress) {
+func (v *viewBase) publishProgress(partition int32, p follow.Progress) {
 	if p.Removed {
 		delete(v.partitions, partition)
 		return

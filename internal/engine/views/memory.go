@@ -8,7 +8,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/engine/views/viewrows"
 	"github.com/kafkafence/persistence/internal/kafka/follow"
@@ -155,11 +154,11 @@ const tombstoneGrace = time.Minute
 // recordProgress stores a partition's read position. It first applies Config.Undecodable to rows that
 // are now known to have no correction, so that Status and Sync never report progress past an
 // unhandled row. It also expires old tombstones.
-func (v *Memory) recordProgress(partition int32, p persistence.TableProgress) {
+func (v *Memory) recordProgress(partition int32, p follow.Progress) {
 	v.mu.Lock()
 	v.recordLoading(partition, &p)
 	if !p.Loading {
-		v.rows.Reached(partition, p.Position, p.End)
+		v.rows.Reached(partition, p.Next, p.End)
 	}
 	undecided, _ := v.rows.Undecodable()
 	v.mu.Unlock()

@@ -7,7 +7,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/views/viewrows"
 	"github.com/kafkafence/persistence/internal/format"
@@ -102,7 +101,7 @@ func (v memorySink) Loaded(partition int32) {
 
 func (v memorySink) Progress(partition int32, p follow.Progress) {
 	v.retryUnknownSchemas(partition)
-	v.recordProgress(partition, persistence.TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading, Removed: p.Removed, Err: p.Err})
+	v.recordProgress(partition, p)
 }
 
 func (v memorySink) Ready() { v.markReady() }

@@ -13,7 +13,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/ordered"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/base/wait"
@@ -45,7 +44,7 @@ func NewStored(cfg Config, s store.Store) (*Stored, error) {
 		errs = append(errs, errors.New("the store is nil; pass one, or use NewView for a view in memory"))
 	}
 	if cfg.Changed != nil {
-		errs = append(errs, errors.New("a StoredView does not support Changed, because a restart does not deliver the stored rows again; use NewView or persistence.Table"))
+		errs = append(errs, errors.New("a StoredView does not support Changed, because a restart does not deliver the stored rows again; use NewView"))
 	}
 
 	c, err := newViewBase(cfg, errs...)
@@ -83,7 +82,8 @@ func (v *Stored) follow(ctx context.Context, cl *kgo.Client) error {
 // recordProgress applies Config.Undecodable before it publishes a position, so that Status and Sync never
 // report progress past an unhandled row.
 func (v *Stored) recordProgress(partition int32, p follow.Progress) {
-	progress := persistence.TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading || p.Resuming, Removed: p.Removed, Err: p.Err}
+	progress := p
+	progress.Loading = p.Loading || p.Resuming
 	v.mu.Lock()
 	v.recordLoading(partition, &progress)
 	v.mu.Unlock()
@@ -102,7 +102,7 @@ func (v *Stored) endLoad() {
 		current := r.Partitions()
 		v.mu.Lock()
 		// A cleared store no longer knows the partitions that a recreated topic has lost.
-		maps.DeleteFunc(v.partitions, func(id int32, _ persistence.TableProgress) bool { return !slices.Contains(current, id) })
+		maps.DeleteFunc(v.partitions, func(id int32, _ follow.Progress) bool { return !slices.Contains(current, id) })
 		v.mu.Unlock()
 	}
 	v.markReady()

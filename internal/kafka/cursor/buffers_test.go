@@ -15,13 +15,11 @@ import (
 // Released memory is reused, and unreleased memory is not.
 func TestReleasedMemoryIsUsedAgain(t *testing.T) {
 	for name, c := range map[string]struct {
-		bytes bool
 		codec kgo.CompressionCodec
 		again bool // the decompression buffers are reused
 	}{
-		"compressed":       {true, kgo.ZstdCompression(), true},
-		"compressed, kept": {false, kgo.ZstdCompression(), false},
-		"uncompressed":     {true, kgo.NoCompression(), false},
+		"compressed":   {kgo.ZstdCompression(), true},
+		"uncompressed": {kgo.NoCompression(), false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := newFixture(t)
@@ -30,7 +28,7 @@ func TestReleasedMemoryIsUsedAgain(t *testing.T) {
 			for i := range 4 {
 				require.NoError(t, cl.ProduceSync(b.Ctx, &kgo.Record{Key: fmt.Append(nil, i), Value: value}).FirstErr())
 			}
-			cur := b.cursor().Reuse(c.bytes)
+			cur := b.cursor().Reuse()
 			// read returns the addresses of the first record and of all values.
 			read := func(release bool) (*kgo.Record, map[*byte]bool) {
 				batch, err := cur.Fetch(b.Ctx, 0)
@@ -66,7 +64,7 @@ func TestReleasedRecordsDoNotRetainTheResponse(t *testing.T) {
 	b := newFixture(t)
 	plain := b.client(kgo.ProducerBatchCompression(kgo.NoCompression()))
 	require.NoError(t, plain.ProduceSync(b.Ctx, &kgo.Record{Key: []byte("k"), Value: make([]byte, 100_000)}).FirstErr())
-	c := b.cursor().Reuse(true)
+	c := b.cursor().Reuse()
 	batch, err := c.Fetch(b.Ctx, 0)
 	require.NoError(t, err)
 	at := weak.Make(&batch.Records[0].Value[0])

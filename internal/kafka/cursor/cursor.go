@@ -124,12 +124,12 @@ func (c *Cursor) Raw() *Cursor {
 	return c
 }
 
-// Reuse makes Fetch recycle the kgo.Record structs of released batches and, if bytes is set, their
+// Reuse makes Fetch recycle the kgo.Record structs of released batches, and their
 // decompression buffers. The output of a user's decompressor is never recycled, because the cursor
 // does not own it. It returns c.
-func (c *Cursor) Reuse(bytes bool) *Cursor {
+func (c *Cursor) Reuse() *Cursor {
 	c.buffers = new(buffers)
-	if bytes && c.decompressor == defaultDecompressor {
+	if c.decompressor == defaultDecompressor {
 		c.decompressor = newPooledDecompressor(c.buffers)
 	}
 	return c

@@ -560,7 +560,7 @@ func TestCustomDecompressorIsUsed(t *testing.T) {
 	status, err := New(cl, b.topic, 0, 1<<20).TxnStatus(b.Ctx, anyRecordAt(1))
 	require.NoError(t, err)
 	require.Equal(t, Committed, status)
-	for name, c := range map[string]*Cursor{"fresh": New(cl, b.topic, 0, 1), "reused": New(cl, b.topic, 0, 1).Reuse(true), "raw": New(cl, b.topic, 0, 1).Raw()} {
+	for name, c := range map[string]*Cursor{"fresh": New(cl, b.topic, 0, 1), "reused": New(cl, b.topic, 0, 1).Reuse(), "raw": New(cl, b.topic, 0, 1).Raw()} {
 		for range 3 {
 			for position, want := range []string{"value of a", "value of b"} {
 				batch, err := c.Fetch(b.Ctx, int64(position))

@@ -46,8 +46,15 @@ func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32,
 // the timeouts of an unresponsive broker overlap.
 const maxConcurrentDiagnoses = 32
 
-// CollectTopic calls Collect, without a target, for the given partitions or else for all.
-func CollectTopic(ctx context.Context, cl *kgo.Client, topic string, partitions []int32) ([]Facts, error) {
+// Topic returns a Diagnosis of each given partition of a topic, or else of all, with the high watermark as the target. It fails
+// only if the topic cannot be looked up, a partition does not exist, or ctx ends.
+func Topic(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) (all []Diagnosis, err error) {
+	defer func() {
+		if err != nil {
+			all, err = nil, fmt.Errorf("diagnosing topic %s: %w", topic, err)
+		}
+	}()
+
 	metadata, err := DescribeTopic(ctx, cl, topic)
 	if err != nil {
 		return nil, err
@@ -60,13 +67,13 @@ func CollectTopic(ctx context.Context, cl *kgo.Client, topic string, partitions 
 			return nil, fmt.Errorf("it has no partition %d, only 0 to %d", id, len(metadata.Partitions)-1)
 		}
 	}
-	all := make([]Facts, len(partitions))
+	all = make([]Diagnosis, len(partitions))
 	var wg sync.WaitGroup
 	slots := make(chan struct{}, maxConcurrentDiagnoses)
 	for i, id := range partitions {
 		slots <- struct{}{}
 		wg.Go(func() {
-			all[i] = Collect(ctx, cl, topic, id, -1, wire.NoEpoch)
+			all[i] = Explain(Collect(ctx, cl, topic, id, -1, wire.NoEpoch))
 			<-slots
 		})
 	}
@@ -337,25 +344,4 @@ type Facts struct {
 
 	Transactions []OpenTransaction
 	Notes        []string
-}
-
-// OpenTransaction mirrors the root package's type of the same name.
-type OpenTransaction struct {
-	// These fields come from the partition's leader (DescribeProducers, KIP-664).
-	ProducerID       int64
-	ProducerEpoch    int16
-	CoordinatorEpoch int32
-	StartOffset      int64 // the transaction's first offset in this partition
-	LastWritten      time.Time
-
-	// These fields come from the coordinator (ListTransactions, DescribeTransactions). If no coordinator
-	// reported the transaction, Coordinator is -1 and the others are zero.
-	Coordinator     int32 // broker ID
-	TransactionalID string
-	State           string
-	Started         time.Time
-	Timeout         time.Duration // transaction.timeout.ms
-
-	// Hanging is set only if it is certain that no coordinator will end the transaction.
-	Hanging bool
 }

@@ -114,10 +114,10 @@ func (f *fetcher) send(ctx context.Context, d delivery) bool {
 	return true
 }
 
-// CopyBytes replaces the keys, values and user header values of records with copies. Fetched records
+// copyBytes replaces the keys, values and user header values of records with copies. Fetched records
 // share one buffer, and retaining any slice of it keeps all of it in memory. The fetcher does the
 // copying, because the Reader's goroutine is busy with the receiver.
-func CopyBytes(records []*kgo.Record) {
+func copyBytes(records []*kgo.Record) {
 	for _, r := range records {
 		r.Key = bytes.Clone(r.Key)
 		r.Value = bytes.Clone(r.Value)
@@ -157,7 +157,7 @@ func (f *fetcher) checkTruncation(ctx context.Context, b cursor.Batch) (fetchAct
 // run fetches up to the target. Unless ctx ends, its last delivery has done or err set.
 func (f *fetcher) run(ctx context.Context) {
 	r := f.reader
-	cur := cursor.New(r.Client, r.Topic, r.Partition, 0).Reuse(r.Keep != KeepSlices)
+	cur := cursor.New(r.Client, r.Topic, r.Partition, 0).Reuse()
 	stopReadAhead := cur.ReadAhead(ctx)
 	defer stopReadAhead()
 
@@ -276,8 +276,8 @@ func (f *fetcher) checkRange(ctx context.Context) (action fetchAction, logStart 
 
 // advance moves the position past a batch, and sends its records to the Reader. It returns false if ctx ends first.
 func (f *fetcher) advance(ctx context.Context, b cursor.Batch) bool {
-	if f.reader.Keep == KeepCopies {
-		CopyBytes(b.Records)
+	if f.reader.CopiesBytes {
+		copyBytes(b.Records)
 	}
 
 	f.extendTarget(b)

@@ -19,7 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
-// Hooks report progress and build the public error types. Started, Progress, Done and Attempted may be nil.
+// Hooks report progress and build the public error types. All but Stalled may be nil.
 type Hooks struct {
 	Started, Progress, Done func(Progress)
 	// Attempted is called with the result of each request, and the time when it began.
@@ -46,7 +46,7 @@ type Config struct {
 	TailOffsets  int64 // read only this many offsets before the target; 0 reads all
 	StallTimeout time.Duration
 	FetchBytes   func(running int) int32
-	Keep         KeepMode
+	CopiesBytes  bool   // the receiver may retain the bytes of records after its callback returns
 	Slots        *Slots // limits concurrent recoveries; nil for no limit
 	Pool         *Pool  // supplies the client for fetching; required with Slots
 	Log          *slog.Logger
@@ -68,16 +68,6 @@ type Reader struct {
 	extendsTarget bool             // a gap raises the target; see fetcher.extendTarget
 	liveKeys      *cursor.LiveKeys // of the delivered records; nil until DrainVerified starts over
 }
-
-// KeepMode says whether the receiver may retain the bytes of records after its callback returns.
-// With the zero value, it must not.
-type KeepMode int
-
-const (
-	keepNothing KeepMode = iota
-	KeepCopies           // the receiver gets copies that it may retain
-	KeepSlices           // the receiver gets slices of the fetch buffer that it may retain
-)
 
 // CaptureHighWatermark looks up the log's current high watermark, and makes it the target of DrainVerified.
 func (r *Reader) CaptureHighWatermark(ctx context.Context) error {
@@ -146,7 +136,7 @@ func compactedError(took, retention time.Duration) error {
 // silent returns a new reader that logs nothing and reports no progress. Its receiver must not retain bytes.
 func (r *Reader) silent() *Reader {
 	silent := &Reader{Config: r.Config}
-	silent.Keep = keepNothing
+	silent.CopiesBytes = false
 	silent.Log = slog.New(slog.DiscardHandler)
 	silent.OnUpdate = func(*Progress) {}
 	silent.Hooks = Hooks{Blocked: r.Hooks.Blocked, Stalled: r.Hooks.Stalled}
@@ -175,7 +165,7 @@ func (r *Reader) verify(ctx context.Context, receive func(*kgo.Record) error) (i
 		return second.Info.Records == r.Info.Records, err
 	}
 
-	second.Keep = r.Keep
+	second.CopiesBytes = r.CopiesBytes
 	second.extendsTarget = true
 	hasRestarted := false
 	compare := func(rec *kgo.Record) error {
@@ -475,7 +465,7 @@ func (r *Reader) fatalError(err error) error {
 // warnIfBlocked calls Hooks.Blocked if an open transaction holds the last stable offset below the
 // target.
 func (r *Reader) warnIfBlocked(ctx context.Context, target int64) {
-	if r.stableOffset >= target {
+	if r.stableOffset >= target || r.Hooks.Blocked == nil {
 		return
 	}
 

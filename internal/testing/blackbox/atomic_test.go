@@ -140,7 +140,7 @@ func TestAnAtomicCallReadsItsOwnWrites(t *testing.T) {
 
 			assert.NoError(t, handle.Write(context.Background(), read("a").Update(r, []byte{})))
 			assert.Equal(t, []byte{}, read("a").Value)
-			assert.NoError(t, handle.Delete(r.Context, []byte("y/a"), -1))
+			assert.NoError(t, handle.Write(r.Context, persistence.NewSnapshot(nil, []byte("y/a"), nil)))
 			assert.Nil(t, read("y/a").Value)
 
 			assert.Empty(t, w.Values(0), "nothing commits before the return")
@@ -165,7 +165,7 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 		}, "remove Advance and Batch.Through"},
 		"Advance": {func(m *persistence.Module, r *kgo.Record) error { return handle(m).Advance(r) }, "remove Advance"},
 		"another context": {func(m *persistence.Module, r *kgo.Record) error {
-			return handle(m).Delete(context.Background(), r.Key, r.Offset)
+			return handle(m).Write(context.Background(), persistence.Snapshot{Key: r.Key, SourceOffset: r.Offset})
 		}, "pass the record's Context"},
 		"an invalid output": {func(m *persistence.Module, r *kgo.Record) error {
 			return m.Apply(r.Context, persistence.Batch{Outputs: []*kgo.Record{{}}})

@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -94,7 +95,7 @@ func TestADiagnosisDoesNotBlameTheNewLeaderForTheOldOne(t *testing.T) {
 		f.giveOnly("snapshots")
 		cl := f.Client(f.network.Opt())
 		diagnose := func() persistence.Diagnosis {
-			all, err := persistence.Diagnose(f.Ctx, cl, f.State)
+			all, err := diagnose.Topic(f.Ctx, cl, f.State)
 			require.NoError(t, err)
 			return all[0]
 		}

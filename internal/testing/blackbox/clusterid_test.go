@@ -172,11 +172,6 @@ var replaceableServices = map[string]func(*sickCluster, ...kgo.Opt) *runningServ
 		require.NoError(c, err)
 		return c.run(func(ctx context.Context) error { return view.Run(ctx, append(opts, c.network.Opt())...) })
 	},
-	"table": func(c *sickCluster, opts ...kgo.Opt) *runningService {
-		table := persistence.Table{Topic: c.State, Logger: slog.New(slog.DiscardHandler), Forget: func(int32) {},
-			Each: func(int32, persistence.Snapshot) error { return nil }}
-		return c.run(func(ctx context.Context) error { return table.Follow(ctx, append(opts, c.network.Opt())...) })
-	},
 }
 
 // requireEndsAsReplaced expects that the service's addresses have just begun to lead only to the twin.

@@ -14,6 +14,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -210,7 +212,7 @@ func TestDiagnoseReportsPartialResults(t *testing.T) {
 					c.broken(w, cluster)
 				}
 				began := time.Now()
-				all, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
+				all, err := diagnose.Topic(w.Ctx, w.Client(), w.State)
 				require.NoError(w, err)
 				require.Less(w, time.Since(began), time.Minute)
 				require.Len(w, all, 1)
@@ -255,7 +257,7 @@ func abortAll(w *kit.Env) {
 func TestDiagnoseFailsForATopicThatCannotBeLookedUp(t *testing.T) {
 	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Metadata}, Topic: w.State, Err: kerr.TopicAuthorizationFailed, Count: -1})
-		_, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
+		_, err := diagnose.Topic(w.Ctx, w.Client(), w.State)
 		require.ErrorIs(w, err, kerr.TopicAuthorizationFailed)
 		require.ErrorContains(w, err, w.State)
 	})
@@ -267,7 +269,7 @@ func TestDiagnoseFailsIfNoBrokerResponds(t *testing.T) {
 			dropRequests(c, node, kmsg.Metadata)
 		}
 		began := time.Now()
-		_, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
+		_, err := diagnose.Topic(w.Ctx, w.Admin, w.State)
 		require.ErrorContains(w, err, "diagnosing topic "+w.State+": no broker is reachable: ")
 		require.Less(w, time.Since(began), 30*time.Second)
 	})
@@ -278,7 +280,7 @@ func TestDiagnoseChecksPartitionsConcurrently(t *testing.T) {
 	inVirtualTime(t, 30, func(w *kit.Env, c *kfake.Cluster) {
 		dropRequests(c, 0, kmsg.ListOffsets)
 		began := time.Now()
-		all, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
+		all, err := diagnose.Topic(w.Ctx, w.Client(), w.State)
 		require.NoError(w, err)
 		require.Less(w, time.Since(began), 15*time.Second)
 		conditions := make(map[persistence.Condition]int)
@@ -301,27 +303,19 @@ func TestDiagnoseEndsWithItsContext(t *testing.T) {
 		ctx, cancel := context.WithTimeout(w.Ctx, 2*time.Second)
 		defer cancel()
 		began := time.Now()
-		_, err := persistence.Diagnose(ctx, w.Client(), w.State)
+		_, err := diagnose.Topic(ctx, w.Client(), w.State)
 		require.ErrorIs(w, err, context.DeadlineExceeded)
 		require.Less(w, time.Since(began), 3*time.Second)
 	})
 }
 
-// An Inspector can have a shorter stall timeout than a service.
 func TestAnInspectionEndsAtItsStallTimeout(t *testing.T) {
 	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		w.Foreign("open").Begin("k", "1")
 		began := time.Now()
-		_, err := persistence.Inspector{Client: w.Admin, Group: w.Group, Input: w.Input, Snapshots: w.State, StallTimeout: 5 * time.Second}.Inspect(w.Ctx)
-		var stalled *persistence.RecoveryStalledError
-		require.ErrorAs(w, err, &stalled)
-		require.Equal(w, persistence.TransactionOpen, stalled.Diagnosis.Condition)
+		_, err := inspect.Service{Client: w.Admin, Group: w.Group, Input: w.Input, Snapshots: w.State, StallTimeout: 5 * time.Second}.Inspect(w.Ctx)
+		require.ErrorContains(w, err, "(transaction open)\nan open transaction holds the last stable offset")
 		require.InDelta(w, 5, time.Since(began).Seconds(), 1)
 	})
-}
-
-func TestAnInspectorReportsMissingFields(t *testing.T) {
-	_, err := persistence.Inspector{Group: "g", Input: "in"}.Inspect(t.Context())
-	require.EqualError(t, err, `persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: false, Group "g", Input "in", Snapshots "", StallTimeout 0s`)
 }

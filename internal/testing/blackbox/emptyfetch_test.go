@@ -32,7 +32,7 @@ func recoverWithEmptyFetches(t *testing.T, empty func(offset int64) bool) (keys 
 		}
 		answerFetchesEmpty(c, w.State, empty)
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
-			state, _, err := p.RecoverMap(ctx)
+			state, err := kit.RecoverStates(ctx, p)
 			keys = len(state)
 			return cmp.Or(err, kit.ErrDone)
 		}, nil, persistence.RecoveryConcurrency(1), persistence.RecoveryMaxBytes(256<<10))

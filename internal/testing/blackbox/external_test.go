@@ -504,7 +504,7 @@ func TestRetakePartitionStartsOverFromWhatIsCommitted(t *testing.T) {
 		w.Produce(0, "a", "b")
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 			began := time.Now()
-			state, _, err := p.RecoverMap(ctx)
+			state, err := kit.RecoverStates(ctx, p)
 			if err != nil {
 				return err
 			}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 func TestAFailedLookupDoesNotRuleOutATruncatedInput(t *testing.T) {
@@ -28,10 +29,10 @@ func TestAFailedLookupDoesNotRuleOutATruncatedInput(t *testing.T) {
 		cl := w.Client()
 
 		fault := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.OffsetForLeaderEpoch}, Err: kerr.NotLeaderForPartition, Count: -1})
-		_, err := persistence.Inspector{Client: cl, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
+		_, err := inspect.Service{Client: cl, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
 		require.ErrorIs(t, err, kerr.NotLeaderForPartition)
 		fault.Remove()
-		_, err = persistence.Inspector{Client: cl, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
+		_, err = inspect.Service{Client: cl, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
 		require.NoError(t, err)
 	})
 }

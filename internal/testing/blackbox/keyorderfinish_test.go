@@ -133,10 +133,10 @@ func TestContainsDeclaresThatARecordBelongsInAnotherKey(t *testing.T) {
 func TestAWriteForNoRecordDoesNotMakeAnotherStale(t *testing.T) {
 	for name, write := range map[string]batchHandler{
 		"a delete at the previous offset": func(ctx context.Context, _ poller, p *persistence.Partition, r []*kgo.Record) error {
-			return p.Delete(ctx, r[0].Key, r[0].Offset-1)
+			return p.Write(ctx, persistence.Snapshot{Key: r[0].Key, SourceOffset: r[0].Offset - 1})
 		},
 		"a delete at the same offset": func(ctx context.Context, _ poller, p *persistence.Partition, r []*kgo.Record) error {
-			return p.Delete(ctx, r[0].Key, r[0].Offset)
+			return p.Write(ctx, persistence.Snapshot{Key: r[0].Key, SourceOffset: r[0].Offset})
 		},
 		"an update from its own Recover": func(ctx context.Context, m poller, _ *persistence.Partition, r []*kgo.Record) error {
 			s, _, err := m.Recover(ctx, r[0].Key)

@@ -48,12 +48,12 @@ func TestCallsAfterAWriteThatTimedOutAreNotRetriable(t *testing.T) {
 			assert.True(c, kerr.IsRetriable(timedOut))
 
 			_, _, recoverKey := m.Recover(event.Context, event.Key)
-			_, _, recoverAll := p.RecoverMap(ctx)
+			_, recoverAll := kit.RecoverStates(ctx, p)
 			_, poll := p.Poll(ctx)
 			for call, err := range map[string]error{
 				"Write": m.Write(event.Context, snapshot), "Apply": m.Apply(event.Context, batch), "Submit": m.Submit(event, batch),
 				"Recover": recoverKey, "Done": m.Done(event), "Flush": m.Flush(ctx),
-				"Partition.Write": p.Write(ctx, snapshot), "Partition.Apply": p.Apply(ctx, batch), "Partition.Delete": p.Delete(ctx, event.Key, 0),
+				"Partition.Write": p.Write(ctx, snapshot), "Partition.Apply": p.Apply(ctx, batch),
 				"Partition.Recover": recoverAll, "Partition.Poll": poll, "Partition.Done": p.Done(event), "Partition.Advance": p.Advance(event),
 			} {
 				assert.ErrorIs(c, err, persistence.ErrNotOwned, call)

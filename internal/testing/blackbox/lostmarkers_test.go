@@ -17,6 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -57,7 +58,7 @@ func TestLostMarkersAreWrittenOnlyWithKnownOutcome(t *testing.T) {
 			time.Sleep(7 * time.Second)
 			require.True(t, logs.Has("level=ERROR", "shared-gone", "fencectl resolve"))
 			require.ErrorContains(t, m.Module.Health().Ready(), "shared-gone")
-			diagnoses, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
+			diagnoses, err := diagnose.Topic(w.Ctx, w.Admin, w.State)
 			require.NoError(t, err)
 			require.Equal(t, []string{"fencectl resolve --prefix '" + w.Prefix + "'"}, diagnoses[0].Commands)
 

@@ -14,7 +14,9 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
 )
@@ -188,9 +190,9 @@ func TestEachChoiceAppliesToStraySnapshots(t *testing.T) {
 		require.ErrorContains(s, refusal, "They may have replaced newer states")
 		require.NotRegexp(s, "copy-state|Resume|failover.md", refusal.Error())
 
-		found, err := persistence.Inspector{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
+		found, err := inspect.Service{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
 		require.NoError(s, err)
-		require.Equal(s, []persistence.Mismatch{persistence.InputRecreated}, found[0].Mismatches)
+		require.Equal(s, []persistence.Mismatch{persistence.InputRecreated}, kit.Mismatches(found[0]))
 
 		var log faketest.Log
 		requireRefused := func(m *persistence.Module) {

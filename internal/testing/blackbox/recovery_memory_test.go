@@ -38,41 +38,29 @@ func TestARecoveryFetchesAtMostItsShareOfRecoveryMaxBytes(t *testing.T) {
 	require.NoError(w, m.Stop())
 }
 
-// Retaining a small snapshot does not retain the rest of its fetch response, unless UncopiedSnapshots is
-// set.
 func TestARetainedSnapshotDoesNotRetainItsFetchResponse(t *testing.T) {
-	for name, c := range map[string]struct {
-		opts            []persistence.Option
-		retainsResponse bool
-	}{
-		"copied":   {nil, false},
-		"uncopied": {[]persistence.Option{persistence.UncopiedSnapshots()}, true},
-	} {
-		t.Run(name, func(t *testing.T) {
-			w, _ := realTimeEnv(t, 1)
-			plain := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(10*time.Millisecond))
-			require.NoError(w, plain.ProduceSync(w.Ctx,
-				&kgo.Record{Topic: w.State, Key: []byte("small"), Value: []byte("1")},
-				&kgo.Record{Topic: w.State, Key: []byte("large"), Value: make([]byte, 500_000)}).FirstErr())
-			require.Len(w, w.Read(w.State, 0), 2)
+	w, _ := realTimeEnv(t, 1)
+	plain := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(10*time.Millisecond))
+	require.NoError(w, plain.ProduceSync(w.Ctx,
+		&kgo.Record{Topic: w.State, Key: []byte("small"), Value: []byte("1")},
+		&kgo.Record{Topic: w.State, Key: []byte("large"), Value: make([]byte, 500_000)}).FirstErr())
+	require.Len(w, w.Read(w.State, 0), 2)
 
-			var small []byte
-			var large weak.Pointer[byte]
-			m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
-				_, err := p.Recover(ctx, func(s persistence.Snapshot) error {
-					if string(s.Key) == "small" {
-						small = s.Value
-					} else {
-						large = weak.Make(&s.Value[0])
-					}
-					return nil
-				}, func() {})
-				return cmp.Or(err, kit.ErrDone)
-			}, nil, c.opts...)
-			require.ErrorIs(w, m.Wait(), kit.ErrDone)
-			runtime.GC()
-			require.Equal(w, c.retainsResponse, large.Value() != nil)
-			require.Equal(w, "1", string(small))
-		})
-	}
+	var small []byte
+	var large weak.Pointer[byte]
+	m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+		_, err := p.Recover(ctx, func(s persistence.Snapshot) error {
+			if string(s.Key) == "small" {
+				small = s.Value
+			} else {
+				large = weak.Make(&s.Value[0])
+			}
+			return nil
+		}, func() {})
+		return cmp.Or(err, kit.ErrDone)
+	}, nil)
+	require.ErrorIs(w, m.Wait(), kit.ErrDone)
+	runtime.GC()
+	require.Nil(w, large.Value())
+	require.Equal(w, "1", string(small))
 }

@@ -5,8 +5,9 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"log/slog"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -20,6 +21,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
@@ -89,36 +91,25 @@ func TestRecoveryStopsInsideABatchThatCrossesTheTarget(t *testing.T) {
 	require.NoError(w, m.Stop())
 }
 
-// A table loads up to the initial log end, and follows from there. That offset may be in the middle of a
+// A view loads up to the initial log end, and follows from there. That offset may be in the middle of a
 // batch.
-func TestATableFollowsFromTheMiddleOfABatch(t *testing.T) {
-	w, c := endsInsideABatch(t)
-	ctx, stop := context.WithCancel(context.Background())
-	delivered, ended := make(chan string, 10), make(chan error, 1)
-	table := persistence.Table{Topic: w.State, Forget: func(int32) {}, Each: func(_ int32, s persistence.Snapshot) error {
-		delivered <- string(s.Key)
-		return nil
-	}}
-	go func() { ended <- table.Follow(ctx, kgo.SeedBrokers(c.ListenAddrs()...)) }()
-	for _, key := range []string{"seed", "a", "b", "c", "d"} {
-		require.Equal(t, key, kit.Await(t, delivered))
-	}
-	stop()
-	require.NoError(t, <-ended)
+func TestAViewFollowsFromTheMiddleOfABatch(t *testing.T) {
+	w, _ := endsInsideABatch(t)
+	view := follow(w).view
+	w.Eventually("the view has the whole batch", func() bool {
+		return slices.Equal(slices.Sorted(maps.Keys(maps.Collect(view.All()))), []string{"a", "b", "c", "d", "seed"})
+	})
 }
 
-// The clients of a table may have a context of their own.
-func TestATableStopsWhenItsClientsContextEnds(t *testing.T) {
-	w, c := realTimeEnv(t, 1)
+// The clients of a view may have a context of their own.
+func TestAViewStopsWhenItsClientsContextEnds(t *testing.T) {
+	w, _ := realTimeEnv(t, 1)
 	w.Seed()
 	clients, stop := context.WithCancel(context.Background())
-	ready, ended := make(chan struct{}), make(chan error, 1)
-	table := persistence.Table{Topic: w.State, Forget: func(int32) {}, Each: func(int32, persistence.Snapshot) error { return nil },
-		Ready: func() { close(ready) }, Logger: slog.New(slog.DiscardHandler)}
-	go func() { ended <- table.Follow(w.Ctx, kgo.SeedBrokers(c.ListenAddrs()...), kgo.WithContext(clients)) }()
-	kit.Await(t, ready)
+	c := follow(w, kgo.WithContext(clients))
+	kit.Await(t, c.ready)
 	stop()
-	require.NoError(t, kit.Await(t, ended))
+	require.NoError(t, kit.Await(t, c.ended))
 }
 
 func TestRecoveryOverACompactionGap(t *testing.T) {
@@ -258,7 +249,7 @@ func TestAnOwnerRecoversItsWritesDespiteAnOutdatedLogEnd(t *testing.T) {
 		require.NoError(w, own.Write(w.Ctx, persistence.Snapshot{Key: []byte("a"), Value: []byte("1")}))
 		reportedEnd.Store(before)
 		time.AfterFunc(30*time.Second, func() { reportedEnd.Store(-1) })
-		state, _, err := own.RecoverMap(w.Ctx)
+		state, err := kit.RecoverStates(w.Ctx, own.Partition)
 		require.NoError(w, err)
 		require.Contains(w, state, "a")
 	})
@@ -272,7 +263,7 @@ func TestAnOwnersRecoveryFailsIfTheTopicWasRecreated(t *testing.T) {
 		require.NoError(w, own.Write(w.Ctx, persistence.Snapshot{Key: []byte("a"), Value: []byte("1")}))
 		w.Recreate(w.State)
 		began := time.Now()
-		_, _, err := own.RecoverMap(w.Ctx)
+		_, err := kit.RecoverStates(w.Ctx, own.Partition)
 		require.ErrorContains(w, err, "recreated")
 		require.Less(w, time.Since(began), 10*time.Second)
 	})
@@ -702,9 +693,9 @@ func TestATruncatedInputFailsWithoutAReset(t *testing.T) {
 		require.ErrorIs(w, err, persistence.OffsetAboveInput)
 		require.ErrorContains(w, err, "OnMismatch(OffsetAboveInput, Rebuild)")
 
-		found, err := persistence.Inspector{Client: w.Admin, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
+		found, err := inspect.Service{Client: w.Admin, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
 		require.NoError(w, err)
-		require.Contains(w, found[0].Mismatches, persistence.OffsetAboveInput, "Inspect reports the same mismatch as the takeover")
+		require.Contains(w, kit.Mismatches(found[0]), persistence.OffsetAboveInput, "Inspect reports the same mismatch as the takeover")
 		require.EqualValues(w, 1, found[0].InputEnd)
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"regexp"
 	"slices"
@@ -22,6 +23,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/ownerctx"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -183,7 +185,7 @@ func TestANewerSnapshotFormatIsRefused(t *testing.T) {
 		requireFormatRefusal(s.Env, m.Module, "format 3")
 		require.NoError(s, m.Stop())
 		require.Equal(s, before, s.Committed(0))
-		_, err := persistence.Inspector{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
+		_, err := inspect.Service{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
 		require.ErrorIs(s, err, persistence.ErrSnapshotFormat)
 	})
 	runWithEachStore(t, "by a record kind", func(s *tally, opts ...persistence.Option) {
@@ -192,7 +194,7 @@ func TestANewerSnapshotFormatIsRefused(t *testing.T) {
 		requireFormatRefusal(s.Env, m.Module, `unknown record kind "index"`)
 		require.NoError(s, m.Stop())
 		require.NoError(s, s.requireFlowRefusal(`unknown record kind "index"`, opts))
-		_, err := persistence.Inspector{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
+		_, err := inspect.Service{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
 		require.ErrorIs(s, err, persistence.ErrSnapshotFormat)
 
 		s.DeleteGroup()
@@ -257,28 +259,15 @@ func TestOnlyAFlowRecoversCollections(t *testing.T) {
 	}
 }
 
-func TestATableOmitsCollections(t *testing.T) {
+func TestAViewOmitsCollections(t *testing.T) {
 	runTally(t, "and fails on an unknown kind", func(s *tally) {
 		s.writeCollections(itemEntry("a", []byte("1")), itemEntry("a", nil), itemsCleanup(), headOfK())
-		follow := func() (seen []format.Kind, err error) {
-			ctx, stop := context.WithCancel(s.Ctx)
-			defer stop()
-			err = persistence.Table{Topic: s.State, Ready: stop, Forget: func(int32) {},
-				Remove: func(_ int32, key []byte) { s.Errorf("Remove was called for %q", key) },
-				Each: func(_ int32, got persistence.Snapshot) error {
-					seen = append(seen, format.KindOf(got.Headers))
-					return nil
-				},
-			}.Follow(ctx, append(slices.Clone(s.Opts), kgo.SeedBrokers(s.Brokers...))...)
-			return seen, err
-		}
-		seen, err := follow()
-		require.NoError(s, err)
-		require.Equal(s, []format.Kind{format.KindSnapshot}, seen)
+		c := follow(s.Env)
+		kit.Await(s, c.ready)
+		require.Equal(s, []string{"k"}, slices.Collect(maps.Keys(maps.Collect(c.view.All()))))
 
 		s.writeCollections(futureRecord())
-		_, err = follow()
-		require.ErrorIs(s, err, persistence.ErrSnapshotFormat)
+		require.ErrorIs(s, kit.Await(s, c.ended), persistence.ErrSnapshotFormat)
 	})
 }
 
@@ -376,9 +365,9 @@ func TestReconciliationWithCollections(t *testing.T) {
 			takeOver(persistence.OffsetMissing)
 			s.SetOffset(0, 2)
 			takeOver(persistence.OffsetBehind)
-			found, err := persistence.Inspector{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
+			found, err := inspect.Service{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
 			require.NoError(s, err)
-			require.Empty(s, found[0].Mismatches)
+			require.Empty(s, kit.Mismatches(found[0]))
 
 			s.Put("foreign", "1")
 			s.requireMismatch(s.Start(false).Wait(), persistence.ForeignSnapshots, "sales")

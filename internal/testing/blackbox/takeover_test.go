@@ -22,6 +22,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -163,9 +164,9 @@ func TestMismatchesAreDetectedPerInput(t *testing.T) {
 			s.send(kept, "read", 5)
 			require.NoError(s, s.drain())
 			s.deleteOffset(lost)
-			found, err := persistence.Inspector{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
+			found, err := inspect.Service{Client: s.Admin, Group: s.Group, Input: s.Input, Snapshots: s.State}.Inspect(s.Ctx)
 			require.NoError(s, err)
-			require.Equal(s, []persistence.Mismatch{persistence.OffsetMissing}, found[0].Mismatches)
+			require.Equal(s, []persistence.Mismatch{persistence.OffsetMissing}, kit.Mismatches(found[0]))
 			require.NoError(s, s.drain())
 			require.Len(s, s.Read("out", 0), 14)
 		})

@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -151,7 +152,7 @@ func TestOnlyAClientThatSeesEveryTransactionReportsOneAsHanging(t *testing.T) {
 				if c.breaks != nil {
 					c.breaks(w, cluster)
 				}
-				all, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
+				all, err := diagnose.Topic(w.Ctx, w.Client(), w.State)
 				require.NoError(w, err)
 				d := all[0]
 				require.Equal(w, c.want, d.Condition, "%v", d)

@@ -184,7 +184,7 @@ func (s *runner) disturb(ctx context.Context, l *member) error {
 
 // handle is the handler for Module.Run. It commits each poll in one batch, or submits each event.
 func (s *counting) handle(ctx context.Context, m *persistence.Module, p *persistence.Partition, l *member) error {
-	states, _, err := p.RecoverMap(ctx)
+	states, err := kit.RecoverStates(ctx, p)
 	for err == nil {
 		var events []*kgo.Record
 		if events, err = p.Poll(ctx); err != nil {

@@ -22,6 +22,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/subprocess"
 )
 
@@ -315,7 +316,7 @@ func rebuild(t *testing.T, cluster *kfake.Cluster) {
 func counts(t *testing.T, cluster *kfake.Cluster) map[string]string {
 	counts := make(map[string]string)
 	own(t, cluster, func(ctx context.Context, p *persistence.Partition) error {
-		state, _, err := p.RecoverMap(ctx)
+		state, err := kit.RecoverStates(ctx, p)
 		for key, s := range state {
 			counts[key] = string(s.Value)
 			if customer := new(struct{ Orders json.Number }); json.Unmarshal(s.Value, customer) == nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -413,7 +414,7 @@ func (w *Env) recoverCells(cells []*endingCell) []stalledCell {
 	}
 	require.NoError(w, shortTimeout.Stop())
 
-	diagnoses, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
+	diagnoses, err := diagnose.Topic(w.Ctx, w.Admin, w.State)
 	require.NoError(w, err)
 	for _, c := range cells {
 		want := persistence.Readable
@@ -565,7 +566,7 @@ func diagnoseOpenTransaction(w *Env) {
 	second.BeginOn(0)
 	w.Put("upper", "1")
 
-	all, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
+	all, err := diagnose.Topic(w.Ctx, w.Admin, w.State)
 	require.NoError(w, err)
 	require.Len(w, all, 3)
 	coordinators := kadm.NewClient(w.Admin).FindTxnCoordinators(w.Ctx, first.ID, second.ID)
@@ -613,20 +614,20 @@ func diagnoseOpenTransaction(w *Env) {
 		require.Equal(w, []string{fmt.Sprintf("kafka-transactions.sh --bootstrap-server %s forceTerminateTransaction --transactionalId %s",
 			strings.Join(w.Brokers, ","), first.ID)}, d.Commands)
 	}
-	some, err := persistence.Diagnose(w.Ctx, w.Admin, w.State, 2, 1)
+	some, err := diagnose.Topic(w.Ctx, w.Admin, w.State, 2, 1)
 	require.NoError(w, err)
 	require.Equal(w, []int32{2, 1}, []int32{some[0].Partition, some[1].Partition})
 
 	w.finish(first.Client, kgo.TryCommit, 0, 2)
-	some, err = persistence.Diagnose(w.Ctx, w.Admin, w.State)
+	some, err = diagnose.Topic(w.Ctx, w.Admin, w.State)
 	require.NoError(w, err)
 	require.Equal(w, persistence.Readable, some[2].Condition)
 	require.Equal(w, second.ID, some[0].Transactions[0].TransactionalID)
 	second.End(kgo.TryAbort)
 
-	_, err = persistence.Diagnose(w.Ctx, w.Admin, w.State, 1, 3)
-	require.EqualError(w, err, fmt.Sprintf("persistence: diagnosing topic %s: it has no partition 3, only 0 to 2", w.State))
-	_, err = persistence.Diagnose(w.Ctx, w.Admin, w.State+"-missing")
+	_, err = diagnose.Topic(w.Ctx, w.Admin, w.State, 1, 3)
+	require.EqualError(w, err, fmt.Sprintf("diagnosing topic %s: it has no partition 3, only 0 to 2", w.State))
+	_, err = diagnose.Topic(w.Ctx, w.Admin, w.State+"-missing")
 	require.ErrorIs(w, err, kerr.UnknownTopicOrPartition)
 }
 

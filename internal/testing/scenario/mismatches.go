@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -397,13 +398,13 @@ func (d mismatchCase) run(w *Env, choice persistence.Choice, want outcome) {
 	require.ErrorIs(w, err, kit.ErrDone)
 	require.Equal(w, want, got)
 
-	found, err := persistence.Inspector{Client: w.Admin, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
+	found, err := inspect.Service{Client: w.Admin, Group: w.Group, Input: w.Input, Snapshots: w.State}.Inspect(w.Ctx)
 	require.NoError(w, err)
 	if choice == persistence.Accept && d.mismatch == persistence.SourceAboveInput {
-		require.Equal(w, []persistence.Mismatch{d.mismatch}, found[0].Mismatches, "accepting this mismatch does not remove it")
+		require.Equal(w, []persistence.Mismatch{d.mismatch}, kit.Mismatches(found[0]), "accepting this mismatch does not remove it")
 		return
 	}
-	require.Empty(w, found[0].Mismatches, "no mismatch remains")
+	require.Empty(w, kit.Mismatches(found[0]), "no mismatch remains")
 	again, err := w.fold()
 	require.ErrorIs(w, err, kit.ErrDone)
 	require.Equal(w, want.state, again.state)
@@ -465,7 +466,7 @@ func (w *Env) fold(opts ...persistence.Option) (outcome, error) {
 	var processed []string
 	err := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 		result.resume = p.Resume()
-		state, _, err := p.RecoverMap(ctx)
+		state, err := kit.RecoverStates(ctx, p)
 		if err != nil {
 			return err
 		}

@@ -154,7 +154,7 @@ func tombstonesAndKeyless(w *Env) {
 	require.EqualValues(w, 1, o.Recovered.Keyless)
 	require.EqualValues(w, 1, o.Recovered.Tombstones)
 	require.EqualValues(w, 3, o.Recovered.Records)
-	require.NoError(w, o.Delete(w.Ctx, []byte("b"), -1))
+	require.NoError(w, o.Write(w.Ctx, persistence.Snapshot{Key: []byte("b"), SourceOffset: -1}))
 	require.NoError(w, m.Stop())
 
 	m = w.Start(false)

@@ -6,8 +6,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/reconcile"
 )
 
 // This file handles mismatches between offsets and snapshots. Only the service can resolve a mismatch, but it cannot start while the
@@ -28,12 +28,12 @@ func (p *Plan) checkConsistency(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		for _, m := range found.Mismatches {
-			if m == persistence.PartitionCountChanged { // the move resolves it
+		for _, f := range found.Findings {
+			if f.Mismatch == reconcile.PartitionCountChanged { // the move resolves it
 				isBlocked = p.From < len(p.partitions)
 				continue
 			}
-			p.addProblem("partition %d of %s is inconsistent with its snapshots (%s: %v); fix that first, as advised by fencectl verify", id, p.cfg.Input, m.String(), m)
+			p.addProblem("partition %d of %s is inconsistent with its snapshots (%s: %v); fix that first, as advised by fencectl verify", id, p.cfg.Input, f.Mismatch, f.Mismatch.Cause())
 			replayFrom[id] = min(replayFrom[id], found.Committable)
 		}
 	}

@@ -49,8 +49,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 type Config struct {
@@ -73,7 +73,7 @@ type Config struct {
 
 	FormatKey func(key []byte) string
 	// Inspect compares a partition's committed offset with its snapshots and its input log.
-	Inspect func(ctx context.Context, partition int32) (persistence.Inspection, error)
+	Inspect func(ctx context.Context, partition int32) (inspect.Result, error)
 }
 
 func (c Config) partitionerName() string { return cmp.Or(c.Partitioner, partitioner.Default) }

@@ -17,7 +17,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/commitfields"
 	"github.com/kafkafence/persistence/internal/definition"
@@ -25,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 )
 
 // Resetter resets the steps of a job that has no members.
@@ -38,7 +38,7 @@ type Resetter struct {
 
 	// Inspect checks a partition of a step, given its primary input. The job may be running during a dry run, so Inspect must
 	// leave out the false mismatches that a concurrent commit causes.
-	Inspect func(ctx context.Context, step definition.Step, input string, partition int32) (persistence.Inspection, error)
+	Inspect func(ctx context.Context, step definition.Step, input string, partition int32) (inspect.Result, error)
 }
 
 // input is one partition of a step's input.
@@ -208,13 +208,13 @@ func (p *partition) readInput(ctx context.Context, described definition.Input) (
 // lost events or lost state from that takeover.
 func (p *partition) checkConsistency(ctx context.Context) error {
 	found, err := p.Inspect(ctx, p.step, p.inputs[0].topic.Topic, p.id)
-	if err != nil || len(found.Errors) == 0 {
+	if err != nil || len(found.Findings) == 0 {
 		return err
 	}
 
-	first := found.Errors[0]
-	return fmt.Errorf("input %s has the mismatch %s (%w); start the job, follow the advice in its error, and stop it once it is ready",
-		first.Topic, first.Mismatch.String(), first.Mismatch)
+	first := found.Findings[0]
+	return fmt.Errorf("input %s has the mismatch %s (%s); start the job, follow the advice in its error, and stop it once it is ready",
+		first.Topic, first.Mismatch, first.Mismatch.Cause())
 }
 
 // write commits the reset. After an error, the next reset or owner aborts the transaction.

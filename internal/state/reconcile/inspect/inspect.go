@@ -4,40 +4,45 @@ package inspect
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
 	"github.com/kafkafence/persistence/internal/state/topics"
 )
 
-// Service names what to inspect; see persistence.Inspector.
+// Service names what to inspect.
 type Service struct {
-	Client    *kgo.Client
-	Group     string
-	Input     string // the primary input
-	Snapshots string
-	NewReader func(snapshots wire.Topic, partition int32) *snapshotlog.Reader
+	Client       *kgo.Client // any client of the cluster that is not consuming
+	Group        string
+	Input        string // the primary input; secondary inputs are found in the stored data
+	Snapshots    string
+	StallTimeout time.Duration // how long the scan of a partition may make no progress; one minute by default
 }
 
 // Result is what a takeover of one partition would find.
 type Result struct {
-	Agreement reconcile.Agreement // of the primary input
-	Findings  []reconcile.Finding
-	Scan      snapshotlog.Progress
+	reconcile.Agreement                      // of the primary input
+	Findings            []reconcile.Finding  // of all inputs; empty if the partition is consistent
+	Scan                snapshotlog.Progress // counts the records of collections too
 }
 
-// Inspect checks the given partitions, or else all, one at a time. With an error, it returns the results so far.
-func (s Service) Inspect(ctx context.Context, partitions []int32) ([]Result, error) {
+// Inspect checks the given partitions, or else all, one at a time, and reads all their snapshots. With an error, it returns the
+// results so far. A running service can change the data during the check, so trust a finding only if a second call reports it too.
+func (s Service) Inspect(ctx context.Context, partitions ...int32) ([]Result, error) {
 	listed, err := kadm.NewClient(s.Client).ListTopics(kadm.WithAuthorizedOps(ctx), s.Input, s.Snapshots) // WithAuthorizedOps bypasses kgo's metadata cache
 	if err != nil {
 		return nil, fmt.Errorf("persistence: inspecting %s and %s: %w", s.Input, s.Snapshots, err)
@@ -86,7 +91,7 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 	if err := LookUpGrowth(ctx, wire.NewCommittedOffsets(s.Client, s.Group, input), checkpoints, snapshotPartitions, &facts); err != nil {
 		return Result{}, err
 	}
-	r := s.NewReader(snapshots, partition)
+	r := s.newReader(snapshots, partition)
 	summary, err := r.Scan(ctx, facts.Snapshots.End)
 	if err != nil {
 		return Result{}, err
@@ -133,6 +138,28 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 		return Result{}, err
 	}
 	return Result{facts.Agreement(), findings, r.Info}, nil
+}
+
+const scanFetchBytes = 10 << 20
+
+func (s Service) newReader(snapshots wire.Topic, partition int32) *snapshotlog.Reader {
+	return &snapshotlog.Reader{Config: snapshotlog.Config{
+		Client:       s.Client,
+		List:         wire.NewLister(s.Client),
+		Topic:        snapshots,
+		Partition:    partition,
+		StallTimeout: cmp.Or(s.StallTimeout, time.Minute),
+		FetchBytes:   func(int) int32 { return scanFetchBytes },
+		Log:          slog.New(slog.DiscardHandler),
+		Hooks:        snapshotlog.Hooks{Stalled: stalledError},
+		OnUpdate:     func(*snapshotlog.Progress) {},
+	}}
+}
+
+func stalledError(facts diagnose.Facts, position int64, stalled time.Duration, cause error) error {
+	d := diagnose.ExplainStall(facts)
+	summary := fmt.Errorf("the scan made no progress at offset %d for %v (%v)", position, stalled.Round(time.Millisecond), d.Condition)
+	return errors.Join(summary, cause, errors.New(d.String())) // d is last, because it may end in a command to copy
 }
 
 // confirmExpiry removes TombstonesExpired from the findings if an owner has committed during the inspection. That owner may have
