@@ -175,7 +175,7 @@ func (b *Batch) takeChanges(checked *pollloop.CallBatch) {
 }
 
 // retake ends the ownership, so that the member takes the partition over again. That happens at most once for a partition,
-// so it needs neither the pause nor the watchdog's count of a handler's errdefs.RetakePartition.
+// so it needs neither the pause nor the watchdog's count of a retake that a handler has requested.
 func (p *Partition) retake(cause error) {
 	if p.ownership.ReleaseReason() != nil { // a release that has begun keeps its reason, which decides whether a takeover follows
 		p.ownership.EndCalls()

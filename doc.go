@@ -64,7 +64,7 @@
 //
 // Most programs need only [Module], [Option] and [Snapshot]. The other types serve specific tasks:
 //
-//   - Writing a handler per partition: [Handler], [Partition], [Batch] and [Input].
+//   - Writing a handler per partition: [Handler], [Partition] and [Batch].
 //   - Handling errors: [WriteError], [SubmitError], [RefusedError], [UnflushedError], [RecoveryStalledError]
 //     and [HandlerStuckError], and sentinel errors such as [ErrNotOwned].
 //   - Tuning a service: [Sharing] and [StuckChoice], which are arguments of options.
@@ -72,12 +72,9 @@
 //     [PartitionHealth], [Stage], [StallInfo], [OutageInfo], [EventTimeHealth] and [StoreHealth].
 //   - Exporting metrics and traces: [Trace] and the arguments of its hooks, such as [TakeoverInfo],
 //     [RecoveryInfo] and [TransactionInfo].
-//   - Reading state that another process owns: [Location] and [Placement] to route a query, or [Table] to keep
-//     a copy.
-//   - Troubleshooting and repairing a service: [Mismatch], [MismatchError], [Choice] and [Inspector] if offsets
-//     and snapshots disagree, and [Diagnosis] and [Condition] if a partition cannot be read.
-//   - Building a sink or a framework on this package: [Position], [PositionLoader], [ExternalHealth] and
-//     [Settings].
+//   - Routing a query to the member that owns its key: [Location].
+//   - Troubleshooting and repairing a service: [Mismatch], [MismatchError] and [Choice] if offsets and snapshots
+//     disagree, and [Diagnosis] and [Condition] if a partition cannot be read.
 //
 // # Packages that build on this one
 //

@@ -116,8 +116,8 @@ var (
 
 	// ErrSnapshotFormat means that this program cannot interpret a partition's state. Either a newer release
 	// wrote the state, or the state includes a flow's collections and the handler is not a flow. The partition
-	// is refused, as with RefusePartition, and keeps its state and offset. Table.Follow and Inspector.Inspect
-	// return this error only for state that a newer release wrote.
+	// is refused (see StageRefused), and keeps its state and offset. A flow.View returns this error only for
+	// state that a newer release wrote.
 	ErrSnapshotFormat = errdefs.ErrSnapshotFormat
 
 	// ErrInput means that the offset to read is not in the input log, because retention deleted it or
@@ -131,7 +131,7 @@ var (
 	ErrInputUnreadable = errdefs.ErrInputUnreadable
 )
 
-// WriteError is the error type of the Write, Delete and Apply methods of [Partition] and [Module]. It
+// WriteError is the error type of the Write and Apply methods of [Partition] and [Module]. It
 // wraps the cause. If errors.Is(err, ErrUnknownOutcome), the write may have committed; otherwise it
 // did not and never will.
 type WriteError struct {

@@ -273,7 +273,7 @@ type PartitionHealth struct {
 	// EventTime is set once a flow with flow.WatermarkClock has recovered the partition. A job's tables have no
 	// event time, so EventTime omits the inputs that are tables, and is nil for a step that reads only tables.
 	EventTime *EventTimeHealth `json:",omitempty"`
-	// External is set if the handler calls Partition.ReportExternal, as package postgres does.
+	// External is set for a partition of a sink or relay of package postgres.
 	External *ExternalHealth `json:",omitempty"`
 }
 
@@ -436,7 +436,7 @@ type StallInfo struct {
 	WaitingFor string // a description of Reasons, with offsets and limits
 }
 
-// SlowCallInfo describes the longest-running call of a flow or a job, or the oldest work item of [Partition.Watch].
+// SlowCallInfo describes the longest-running call of a flow, a job or a loop's function.
 // It is refreshed twelve times per [ProgressTimeout], and affects neither readiness nor liveness.
 type SlowCallInfo struct {
 	Doing   string // such as `folding event 12, key "a"`; the wording may change

@@ -132,8 +132,8 @@ func (p *Partition) Done(record *kgo.Record) error {
 // The record is marked as processed when the batch has committed, so do not call [Module.Done] for it.
 // Submitting an empty batch is equivalent to calling Done.
 //
-// Submit works under [Module.Process], with [Module.Poll] and in a [Handler]. It copies the batch, including
-// the keys passed to [PlaceBy], so you may reuse the bytes. Under [Module.ProcessSequentially] and
+// Submit works under [Module.Process], with [Module.Poll] and in a [Handler]. It copies the batch, so you may
+// reuse the bytes. Under [Module.ProcessSequentially] and
 // [Module.ProcessAtomically], Submit only adds the batch to its call, as Apply does, and the rest of this comment does not apply.
 //
 // [Module.Recover] returns submitted snapshots immediately, even before they have committed. Call

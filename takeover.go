@@ -841,7 +841,7 @@ func (t *takeover) inheritTombstones(cfg *commit.Config, facts reconcile.Facts, 
 	t.recovery.ExpectTombstones(t.tombstones)
 
 	// Without counts, the takeover cannot prove that a tombstone is missing, so it only reports the risk.
-	isUncounted := !t.tombstones.Query.HasCounts // release 0.8 made the last commit
+	isUncounted := !t.tombstones.Query.HasCounts // the last commit has no counts
 	age := time.Since(t.tombstones.Query.Since)
 	retention := t.m.topics.ProvenRetention
 	if isUncounted && t.tombstones.IsCompacted && age > retention {

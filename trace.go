@@ -70,7 +70,7 @@ type TakeoverInfo struct {
 	Partition     int32
 	Generation    int32
 	Resume        int64  // the input offset that processing resumes from
-	ResumeFrom    string // "committed", "snapshots", "start policy", "input start", or "external" under Module.RunFrom
+	ResumeFrom    string // "committed", "snapshots", "start policy", "input start", or "external" for a PostgreSQL sink
 	HighWatermark int64  // high watermark of the snapshot partition
 	Took          time.Duration
 }
@@ -82,7 +82,7 @@ type MismatchInfo struct {
 }
 
 // GiveUpInfo describes the release of a partition. Reason is or wraps [ErrRevoked], [ErrLost],
-// [ErrFenced], [ErrClosed], or the error that the handler passed to [RefusePartition].
+// [ErrFenced], [ErrClosed], or the reason why the partition is refused; see [StageRefused].
 type GiveUpInfo struct {
 	Topic     string
 	Partition int32
@@ -115,7 +115,7 @@ type TransactionInfo struct {
 	Topic      string
 	Partition  int32
 	Generation int32
-	Writes     int // number of Write, Delete, Apply and Submit calls that it completed
+	Writes     int // number of Write, Apply and Submit calls that it completed
 	Records    int // number of snapshots and outputs; submitted snapshots of one key count once
 	Offset     int64
 	Attempts   int

@@ -92,11 +92,11 @@ func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
 }
 
 // ErrNewerSnapshot means that a snapshot was written by a newer release: its schema version is higher than
-// the codec can read. The member refuses the partition, as with [persistence.RefusePartition], and leaves it
+// the codec can read. The member refuses the partition (see [persistence.StageRefused]), and leaves it
 // unchanged. Run the newer release, or make this release's codec support the version. Deploying with
 // [WriteOlder] prevents this error.
 var ErrNewerSnapshot = codecs.ErrNewerSnapshot
 
 // ErrOtherCodec means that a snapshot was written by a codec with a different ID. The partition is
-// refused, as with [persistence.RefusePartition], and left unchanged.
+// refused (see [persistence.StageRefused]), and left unchanged.
 var ErrOtherCodec = codecs.ErrOtherCodec

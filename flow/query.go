@@ -65,7 +65,7 @@ func publicAnswer[S any](a engine.Answer) Answer[S] {
 // if it serves the key's partition in every module.
 //
 // A member that does not serve all partitions verifies the partitioner before it reports a key as absent,
-// which may involve a request to the brokers; see [persistence.Placement.Verify]. If the verification fails,
+// which may sample the snapshot topic for up to 2 s. If the verification fails,
 // the error matches both ErrElsewhere and [persistence.ErrPartitioner]. The handlers of package answers then
 // search all members for the key.
 //

@@ -21,7 +21,7 @@ import (
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/integration/pgtest"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	diagnosis "github.com/kafkafence/persistence/internal/kafka/diagnose"
+	"github.com/kafkafence/persistence/internal/kafka/diagnose"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 	"github.com/kafkafence/persistence/stream"
@@ -442,7 +442,7 @@ func startSink(t *testing.T, c *kafkatest.Cluster, database *pgtest.Server, lead
 			s.Group = fmt.Sprint(s.Prefix, "-", n)
 		}
 		s.groups = []string{s.Group}
-		s.affected = []topicPartition{{diagnosis.OffsetsTopic, offsetsPartitionOf(s.Group)}}
+		s.affected = []topicPartition{{diagnose.OffsetsTopic, offsetsPartitionOf(s.Group)}}
 		s.losesOffsets = true
 	}
 
@@ -488,5 +488,5 @@ func sharesOffsetsPartition(group string, services []*outageService) bool {
 }
 
 func offsetsPartitionOf(group string) int32 {
-	return diagnosis.PartitionOfKey(group, offsetsPartitions)
+	return diagnose.PartitionOfKey(group, offsetsPartitions)
 }

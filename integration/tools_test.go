@@ -58,7 +58,7 @@ func shell(w *kit.Env) func(command string) string {
 	}
 }
 
-// diagnose logs and returns the diagnosis of each snapshot partition.
+// diagnoseAll logs and returns the diagnosis of each snapshot partition.
 func diagnoseAll(w *kit.Env) []persistence.Diagnosis {
 	w.Helper()
 	all, err := diagnose.Topic(w.Ctx, w.Admin, w.State)
@@ -70,7 +70,7 @@ func diagnoseAll(w *kit.Env) []persistence.Diagnosis {
 }
 
 // A client must assume that a transaction hidden by ACLs is alive. Once it may describe all transactions,
-// Diagnose identifies the live one and reports the other as hanging.
+// The diagnosis identifies the live one and reports the other as hanging.
 func TestATransactionHiddenByACLsIsNotReportedAsHanging(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()

@@ -22,7 +22,7 @@ func Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
 //
 // Enqueue stores each record's Topic, which is required, and its Key, Value, Headers, Timestamp and
 // Partition. It does not retain the records. The relay's partitioner decides whether Partition is used. The
-// record's Context is not stored, so [persistence.PlaceBy] has no effect.
+// record's Context is not stored.
 //
 // # Ordering
 //

@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 )
 
-// storedReceipt is a receipt as releases store it. It must stay readable.
+// storedReceipt is a receipt as it is stored. It must stay readable.
 var storedReceipt, _ = hex.DecodeString("01" + "0000018bcfe5687b" + "000102030405060708090a0b0c0d0e0f" + "ff000000000000000000000000000000")
 
 func TestReceiptFormat(t *testing.T) {

@@ -141,7 +141,7 @@ type sinkRun struct {
 	deadLettersChecked atomic.Bool
 }
 
-// load is the [persistence.PositionLoader]. It waits for the database, and returns the stored positions and a new writer's handler.
+// load is the argument of RunFrom. It waits for the database, and returns the stored positions and a new writer's handler.
 func (s *sinkRun) load(
 	ctx context.Context, p *persistence.Partition, group []extension.Position,
 ) ([]extension.Position, persistence.Handler, error) {

@@ -281,7 +281,7 @@ func (w *writer) callApply(ctx context.Context, tx *Tx, events []*kgo.Record) (e
 // overdueError is the report of a call of Apply that ignores its context.
 type overdueError struct{ error }
 
-// HandlerBlocked keeps HandlerTimeout running; see [persistence.Partition.ReportExternal].
+// HandlerBlocked keeps HandlerTimeout running; see ReportExternal in the root package.
 func (overdueError) HandlerBlocked() {}
 
 // watchApply reports a call that outlasts the deadline of ctx by a second. The caller must not use w.db until stop returns.

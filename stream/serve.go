@@ -69,7 +69,7 @@ func (r TableReader[K, V]) Get(ctx context.Context, key K) (flow.Answer[V], erro
 // Locate returns the member that owns the key's partition. It blocks and fails in the same cases as
 // [persistence.Module.Locate].
 //
-// If the step's input is grouped with [ByRecordKey], Locate also calls [persistence.Placement.Verify]. The
+// If the step's input is grouped with [ByRecordKey], Locate also verifies the partitioner, for up to 2 s. The
 // error then matches [persistence.ErrPartitioner] if the source's producers do not partition the keys as
 // [persistence.InputPartitioner] declares. In that case, ask every member for the key, as the HTTP handlers do.
 func (r TableReader[K, V]) Locate(ctx context.Context, key K) (persistence.Location, error) {

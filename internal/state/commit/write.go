@@ -28,7 +28,7 @@ type SnapshotList interface {
 	At(i int) Snapshot
 }
 
-// Write is one call of Partition.Write, Delete or Apply, or several of Module.Submit. It commits atomically.
+// Write is one call of Partition.Write or Apply, or several of Module.Submit. It commits atomically.
 type Write struct {
 	Snapshots SnapshotList // never nil
 	Outputs   []*kgo.Record

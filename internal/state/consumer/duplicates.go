@@ -20,7 +20,7 @@ func (b Backlogs) mayDuplicateOriginal(r *kgo.Record) bool {
 	}
 
 	original := format.LastHeader(r.Headers, format.FlowOriginal)
-	if original == nil { // release 0.8 marks only the copies for jobs, and does not name their originals
+	if original == nil { // a copy without this header is marked only if it is for a job
 		return format.LastHeader(r.Headers, format.StreamRedrive) != nil && b.ByTopic[r.Topic].IsRebuild()
 	}
 

@@ -1,4 +1,5 @@
-// Package extension has the settings of a module that are not public options. Pass them with partitionapi.Option.
+// Package extension has the types that the library's other packages exchange with a module, and its users do not. Settings are the
+// options that are not public; pass them with partitionapi.Option.
 package extension
 
 import (

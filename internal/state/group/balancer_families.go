@@ -13,7 +13,7 @@ type Subscriber struct {
 	Meta *kmsg.ConsumerMemberMetadata
 }
 
-// family is a set of members whose subscriptions overlap, directly or through other members: the releases of one
+// family is a set of members whose subscriptions overlap, directly or through other members: the versions of one
 // service. Families share no topic, and each divides all partition numbers among its own members.
 type family struct {
 	members []Subscriber // in the order of the group's members

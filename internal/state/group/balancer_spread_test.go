@@ -15,7 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// jobBalancer returns the balancer of a step. Without a key, it behaves like that of release 0.6.
+// jobBalancer returns the balancer of a step. Without a key, it ignores the other steps of the job.
 func jobBalancer(key spread.Key, sizes map[string]int32, step string) *Balancer {
 	b := NewBalancer()
 	if key != 0 {

@@ -88,7 +88,7 @@ func (s *Summary) actionFor(tombstone *Row, needs tombstoneNeeds) tombstoneActio
 }
 
 // noteDropped records that a tombstone is not stored. The first one with a source offset raises the layout
-// version, because a release that does not know Summary.Dropped would fold replayed events again.
+// version, because a reader that ignores Summary.Dropped would fold replayed events again.
 func (w *writer) noteDropped(tombstone *Row) {
 	for input, source := range sourcesOf(tombstone) {
 		if w.summary.Dropped == nil {

@@ -4,7 +4,7 @@
 // A stuck handler would keep its partition indefinitely, because kgo keeps sending heartbeats and has
 // no max.poll.interval.ms. The watchdog therefore samples each partition. A handler is stuck if records
 // are waiting and it has not polled, advanced or written for HandlerTimeout, or if background work
-// reported through Partition.Watch has run for that long. Waiting for a write or a recovery does not
+// reported through [Partition.Watch] has run for that long. Waiting for a write or a recovery does not
 // count, because those have their own timeouts.
 //
 // The package also logs when a member first becomes ready, and when it has stopped.
@@ -128,7 +128,7 @@ func (w *Watchdog) BlockedCallback() error {
 		return fmt.Errorf(format, "a rebalance callback or Trace.GivenUp", d.Round(time.Second))
 	}
 	if d := w.watching.Elapsed(); d-w.HandlerAllowance() > w.ProgressTimeout {
-		return fmt.Errorf(format, "Trace.HandlerStuck, a function of Partition.Watch or the logger", d.Round(time.Second))
+		return fmt.Errorf(format, "Trace.HandlerStuck or the logger", d.Round(time.Second))
 	}
 	return nil
 }

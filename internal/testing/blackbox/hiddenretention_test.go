@@ -231,7 +231,7 @@ func TestAnExpiredTombstoneIsAMismatchWithHiddenRetention(t *testing.T) {
 func TestAnUncountedTombstoneIsReportedWithHiddenRetention(t *testing.T) {
 	withExpiredTombstone(t, func(w *kit.Env) {
 		meta, _ := format.ParseMetadata(w.Committed(0).Metadata)
-		meta.Tombstones.Counts = nil // as in a commit of release 0.8
+		meta.Tombstones.Counts = nil // a commit without counts
 		commit := kadm.Offset{Topic: w.Input, LeaderEpoch: -1, Metadata: meta.String()}
 		require.NoError(w, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, kadm.Offsets{w.Input: {0: commit}}))
 

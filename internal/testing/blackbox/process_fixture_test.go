@@ -171,7 +171,7 @@ func outputValues(w *kit.Env) (values []string) {
 	return values
 }
 
-// removeProgressLists commits the group's offsets again, as a release without progress lists would have. The group must be empty.
+// removeProgressLists commits the group's offsets again, without their progress lists. The group must be empty.
 func removeProgressLists(w *kit.Env) {
 	admin := kadm.NewClient(w.Admin)
 	fetched, err := admin.FetchOffsets(w.Ctx, w.Group)
@@ -186,8 +186,7 @@ func removeProgressLists(w *kit.Env) {
 	require.NoError(w, admin.CommitAllOffsets(w.Ctx, w.Group, stripped))
 }
 
-// processOnlyInAPollLoop processes the record at one offset and finishes none. Like an earlier release, it stores no progress list
-// and no writers.
+// processOnlyInAPollLoop processes the record at one offset and finishes none. It stores no progress list and no writers.
 func processOnlyInAPollLoop(w *kit.Env, offset int64, process processFunc) {
 	m, err := persistence.New(w.Options(quietOptions(false), persistence.RevokeTimeout(time.Second))...)
 	require.NoError(w, err)

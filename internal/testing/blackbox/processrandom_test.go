@@ -67,7 +67,7 @@ type runConditions struct {
 	hasTwoInputs   bool
 	hasSkewedTimes bool // timestamps disagree with the order of arrival, so owners merge the inputs differently
 	hasStore       bool
-	isUpgrade      bool // the first round finds a backlog, and a clean commit without the progress field
+	isUnlisted     bool // the first round finds a backlog, and a clean commit without the progress field
 	losesProgress  bool // the progress field is also removed after crashes
 }
 
@@ -96,7 +96,7 @@ func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout, i
 		hasTwoInputs:   r.IntN(2) == 0,
 		hasSkewedTimes: r.IntN(3) > 0,
 		hasStore:       r.IntN(3) == 0,
-		isUpgrade:      r.IntN(4) == 0,
+		isUnlisted:     r.IntN(4) == 0,
 		losesProgress:  layout == crowdedTotal || (hasOneState && r.IntN(3) == 0),
 	}
 
@@ -143,7 +143,7 @@ func (run *programRun) logf(format string, args ...any) {
 }
 
 func (run *programRun) play() {
-	if run.isUpgrade {
+	if run.isUnlisted {
 		run.produce(scriptsPerRound / 2)
 		run.catchUp(1)
 		run.removeProgress()
@@ -440,7 +440,7 @@ func (run *programRun) logCommits() {
 
 var progressMetadata = regexp.MustCompile(`;progress=[^;]*`)
 
-// removeProgress makes the last commit look as if an older release had made it.
+// removeProgress removes the progress field from the last commit.
 func (run *programRun) removeProgress() {
 	time.Sleep(15 * time.Second) // the session and the open transaction of a crashed member expire
 

@@ -107,7 +107,7 @@ func TestAReplayOfAWriteWithoutRecoverRepeatsNoOutput(t *testing.T) {
 	})
 }
 
-// An earlier release stores only a source offset, which may be that of any record key.
+// A state without writers has only a source offset, which may be that of any record key.
 func TestAReplayToAStateWithoutWritersFailsWithoutContains(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		countUnder := func(skipsReplays bool) processFunc {

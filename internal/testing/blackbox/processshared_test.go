@@ -30,7 +30,7 @@ func countInSum(m *persistence.Module, r *kgo.Record) error {
 	return m.Apply(r.Context, persistence.Batch{Snapshots: snapshots, Outputs: offsetOutput(r)})
 }
 
-// leaveUnlistedBacklog leaves a snapshot and a commit without a progress list, as an earlier release does.
+// leaveUnlistedBacklog leaves a snapshot and a commit without a progress list.
 func leaveUnlistedBacklog(w *kit.Env) {
 	processOnlyInAPollLoop(w, 0, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "old") })
 }
@@ -38,8 +38,8 @@ func leaveUnlistedBacklog(w *kit.Env) {
 func TestASharedStateStaysExactWhenTheListIsLost(t *testing.T) {
 	tier.Long(t)
 	for name, c := range map[string]struct {
-		records   int
-		isUpgrade bool
+		records    int
+		isUnlisted bool
 	}{
 		"the replay adds one writer too many":   {9, false},
 		"forgotten writers have overtaken one":  {20, false},
@@ -48,7 +48,7 @@ func TestASharedStateStaysExactWhenTheListIsLost(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, distinctKeys(c.records))
-				if c.isUpgrade {
+				if c.isUnlisted {
 					leaveUnlistedBacklog(w)
 				}
 
@@ -70,8 +70,8 @@ func TestASharedStateBesideAPrivateStateIsReported(t *testing.T) {
 }
 
 func TestARepeatedBlindWriteIsReportedAndKeepsABegunWriter(t *testing.T) {
-	for _, isUpgrade := range []bool{false, true} {
-		t.Run(fmt.Sprint("upgrade ", isUpgrade), func(t *testing.T) {
+	for _, isUnlisted := range []bool{false, true} {
+		t.Run(fmt.Sprint("unlisted backlog ", isUnlisted), func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				process := func(m *persistence.Module, r *kgo.Record) error {
 					if string(r.Key) != "reset" {
@@ -82,7 +82,7 @@ func TestARepeatedBlindWriteIsReportedAndKeepsABegunWriter(t *testing.T) {
 				}
 
 				produceKeys(w, 0, "reset a")
-				if isUpgrade {
+				if isUnlisted {
 					leaveUnlistedBacklog(w)
 				}
 				first := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {

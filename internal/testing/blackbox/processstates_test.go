@@ -213,15 +213,15 @@ func TestAnOvertakenRecordStillUpdatesASharedState(t *testing.T) {
 		"the overtaking record's state":  {"a a s", "s s"},
 		"a key that includes the others": {"7 s17", "1 s17"},
 	} {
-		for _, isUpgrade := range []bool{false, true} {
-			t.Run(fmt.Sprint(name, ", upgrade ", isUpgrade), func(t *testing.T) {
+		for _, isUnlisted := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", unlisted backlog ", isUnlisted), func(t *testing.T) {
 				processTest(t, 1, func(t *testing.T, w *kit.Env) {
 					count := func(m *persistence.Module, r *kgo.Record) error {
 						return countUnderKeys(m, r, strings.Fields(string(r.Value))...)
 					}
 
 					produceCommands(w, w.Input, commands...)
-					if isUpgrade {
+					if isUnlisted {
 						processOnlyInAPollLoop(w, 0, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "old") })
 					}
 					failAtFirstRecord(t, w, count)

@@ -375,7 +375,7 @@ func TestReconciliationWithCollections(t *testing.T) {
 			s.requireMismatch(s.Start(false).Wait(), persistence.SnapshotsEmptied, "sales")
 		})
 	}
-	runWithEachStore(t, "an earlier release has dropped the format", func(s *tally, opts ...persistence.Option) {
+	runWithEachStore(t, "a commit has dropped the format", func(s *tally, opts ...persistence.Option) {
 		s.writeCollections(itemEntry("a", []byte("1")), headOfK())
 		meta, _ := format.ParseMetadata(s.Committed(0).Metadata)
 		meta.Format = 0

@@ -285,7 +285,7 @@ func TestRebuildDeletesInBoundedTransactions(t *testing.T) {
 			require.ErrorIs(s, err, persistence.ErrNotOwned)
 			require.NoError(s, m.Stop())
 			require.Contains(s, s.Values(0), "999")
-			require.Contains(s, s.Committed(0).Metadata, "end=9223372036854775807", "earlier releases must refuse the partition")
+			require.Contains(s, s.Committed(0).Metadata, "end=9223372036854775807", "a reader that ignores the rebuild's field must refuse the partition")
 			meanwhile(s)
 			require.NoError(s, s.drain())
 			s.DeleteGroup()

@@ -85,7 +85,7 @@ func (s Step) Key() Key {
 type Member struct {
 	ID         string
 	InstanceID *string
-	Key        Key // 0 from a release that sends none
+	Key        Key // 0 if the subscription has none
 }
 
 // Extra returns the set of the IDs of the members that get one of the group's extra partitions. It has count%len(members)
@@ -116,7 +116,7 @@ func (s Step) Extra(count int32, members []Member) map[string]bool {
 
 // withKeys returns a copy of members in which each has a key, in ascending order of those.
 //
-// A static member without a key gets the one that it will send after its upgrade. Other members have nothing in common
+// A static member without a key gets the one that follows from its instance ID. Other members have nothing in common
 // across groups, so they are numbered. All leaders then plan with the same keys, and the members that have sent one get
 // their exact share. A number means another member in each group, so the others share the rest evenly only on average.
 func withKeys(members []Member) []Member {

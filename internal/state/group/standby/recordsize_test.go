@@ -99,7 +99,7 @@ func TestReportsAreFullWhereTheyFitOrTheLeaderNeedsThem(t *testing.T) {
 	member.orders.Members = 100
 	require.True(t, member.report().Abridged)
 	member.orders.Members = 0
-	require.False(t, member.report().Abridged, "for a leader of an earlier release")
+	require.False(t, member.report().Abridged, "under orders without the group's size")
 
 	fresh := newWireGroup(t, 1, 1000).managers[0]
 	fresh.tracker.Standbys = 2
@@ -107,7 +107,7 @@ func TestReportsAreFullWhereTheyFitOrTheLeaderNeedsThem(t *testing.T) {
 	require.False(t, fresh.tracker.report().Abridged, "before the first orders, with few standbys")
 }
 
-func TestAbridgedUserDataIsStableAndReadableByEarlierReleases(t *testing.T) {
+func TestAbridgedUserDataIsStableAndReadableWithoutItsRuns(t *testing.T) {
 	report := Report{Process: 7, Time: time.UnixMilli(256), Standbys: 2, ReadsRuns: true, Abridged: true, Copies: []Copy{
 		{0, Warm | Standby, 64, 0}, {1, Warm | Standby, 99, 3}, {2, Warm | Owned, 64, 0}, {4, Recovering, 50, -1}, {5, Recovering, 0, -1}}}
 	data := report.Encode()
@@ -115,7 +115,7 @@ func TestAbridgedUserDataIsStableAndReadableByEarlierReleases(t *testing.T) {
 	parsed, err := ParseReport(data)
 	require.NoError(t, err)
 	require.Equal(t, []Copy{{0, Warm | Standby, unreportedPosition, -1}, {1, Warm | Standby, unreportedPosition, -1}, {2, Warm | Owned, 64, 0}, {4, Recovering, 1, -1}, {5, Recovering, 0, -1}}, parsed.Copies)
-	data[1] &= 0b1 // the flags that release fb028ac knows
+	data[1] &= 0b1 // without the flags for runs
 	parsed, err = ParseReport(data)
 	require.NoError(t, err)
 	require.Equal(t, report.Copies[2:3], parsed.Copies)
@@ -143,7 +143,7 @@ func TestAGroupThatTheCoordinatorCannotStoreFailsWithTheLimit(t *testing.T) {
 	for members, tooLarge := range map[int]bool{2: false, 100: true} {
 		g := newWireGroup(t, members, 1300)
 		for _, m := range g.managers {
-			m.tracker.hasOrders = true // as under a leader of an earlier release
+			m.tracker.hasOrders = true // orders without the group's size
 		}
 		g.plan()
 		g.managers[0].OnGroupManageError(kerr.CoordinatorNotAvailable)

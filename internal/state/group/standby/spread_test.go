@@ -9,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/group/spread"
 )
 
-// Release 0.6 parses a report like this code, except that it ignores the key's flag and what follows the copies.
+// A report stays valid for a parser that ignores the key's flag and what follows the copies.
 func TestTheKeyIsATrailingFieldOfTheReport(t *testing.T) {
 	const keyFlag = 8
 	for _, abridged := range []bool{false, true} {

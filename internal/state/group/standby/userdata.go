@@ -33,11 +33,10 @@ type Report struct {
 	Copies   []Copy    // in ascending order
 
 	ReadsRuns bool // the process can parse abridged Orders
-	// Abridged omits the positions and lags of standbys and unused copies. A leader that predates it does not see
-	// those copies at all.
+	// Abridged omits the positions and lags of standbys and unused copies. It requires Orders.Members.
 	Abridged bool
 
-	Key spread.Key // 0 outside a job, and from a release that predates it
+	Key spread.Key // 0 outside a job, and in a report without this field
 }
 
 // Copy describes a member's local copy of a partition.
@@ -62,7 +61,7 @@ const (
 	Incoming                         // listed in Orders.IncomingOnceWarm
 	Promised                         // listed in Orders.PromisedInSecondRound
 	Overdue                          // still catching up after the time limit, and to be owned nevertheless
-	Owned                            // the member owns the partition; not set by all releases
+	Owned                            // the member owns the partition; an owner's report may lack this flag
 )
 
 // nonEmpty marks a run of copies that have a position.
@@ -86,9 +85,8 @@ type Orders struct {
 	IncomingOnceWarm      []int32 // partitions that the member receives once its copies are warm
 	Standby               []int32 // partitions to follow in case their owner fails
 
-	Members int32 // the size of the group; 0 from a leader that cannot parse an abridged Report
-	// Abridged encodes Standby as runs, and requires Report.ReadsRuns. A process that predates it may still inherit
-	// these orders. It sees no standbys but a second round, so it rejoins and gets its own.
+	Members int32 // the size of the group; 0 in orders without this field, which rule out an abridged Report
+	// Abridged encodes Standby as runs, and requires Report.ReadsRuns.
 	Abridged bool
 }
 
@@ -178,9 +176,8 @@ func (o Orders) Encode() []byte {
 		}
 	}
 
-	// A process that predates abridged orders may inherit them, and would see no standbys. Abridged orders
-	// therefore always announce a second round, which makes that process rejoin. The last flag has the true
-	// value.
+	// Abridged orders always set the first flag, so that a parser that ignores the runs rejoins to get its standbys. The last
+	// flag has the true value of SecondRound.
 	flags := packFlags(o.SecondRound || o.Abridged, o.Alone, o.Leaving, o.AllLeaving, o.Members > 0, o.Abridged, o.Abridged && o.SecondRound)
 	b := kbin.AppendUint32(kbin.AppendInt64([]byte{userDataVersion, flags}, o.Process), o.Layout)
 	for _, ids := range [][]int32{o.PromisedInSecondRound, o.IncomingOnceWarm, listed} {
@@ -214,7 +211,7 @@ func ParseOrders(data []byte) (Orders, error) {
 		p.require(len(o.Standby) == 0)
 		p.eachInRuns(false, func(id int32, _ CopyFlags) { o.Standby = append(o.Standby, id) })
 
-		// Abridged orders always set the ordinary flag, for older releases; see Encode.
+		// Abridged orders always set the ordinary flag; see Encode.
 		o.SecondRound = abridgedSecondRound
 	}
 	if err := p.finish(); err != nil {

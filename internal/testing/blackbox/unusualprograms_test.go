@@ -11,7 +11,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// This file has programs that gave right results with an earlier release, and that a later check must not stop.
+// This file has unusual programs that give right results, and that no check may stop.
 
 func TestInputsWithoutSharedKeysMayHaveDifferentPartitioners(t *testing.T) {
 	withQueryService(t, 4, func(s *queryService) {
