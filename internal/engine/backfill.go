@@ -106,8 +106,10 @@ func (b *backfill) nextPageDue(began time.Time) <-chan time.Time {
 
 	var isIdle bool
 	b.d.runner.Do(func() { isIdle = b.d.scheduler.Status().IsIdle() })
-	if isIdle && !b.d.dispatcher.CanOfferBuffered() {
-		return time.After(0)
+	if isIdle {
+		if hasEvents, _ := b.d.dispatcher.CanOfferBuffered(); !hasEvents {
+			return time.After(0)
+		}
 	}
 	return time.After(min(time.Since(began), maxPageTime))
 }

@@ -302,23 +302,20 @@ func (d *driver) run(ctx context.Context, polled <-chan partitionapi.PollResult)
 			return err
 		}
 
-		// This precedes CanOfferBuffered, so that lingering which ends in between still wakes the loop.
-		if rest := d.dispatcher.RemainingLinger(); rest > 0 {
-			next.replanWithin(rest)
-		}
-		if next.replanAfter > 0 {
-			replanDue.Reset(next.replanAfter)
-		}
-
 		// The dispatcher may still have polled events. Those go first, in portions, so that the other cases get their turns.
 		in := polled
 		var offerDue <-chan struct{}
 		pausesPolling := next.pollLimit != nil || state.releaseErr != nil || state.repairsRows
 		if pausesPolling {
 			in = nil
-		} else if d.dispatcher.CanOfferBuffered() {
+		} else if isReady, askAgainIn := d.dispatcher.CanOfferBuffered(); isReady {
 			in = nil
 			offerDue = alwaysDue
+		} else if askAgainIn > 0 {
+			next.replanWithin(askAgainIn)
+		}
+		if next.replanAfter > 0 {
+			replanDue.Reset(next.replanAfter)
 		}
 
 		select {

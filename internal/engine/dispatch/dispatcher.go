@@ -163,7 +163,7 @@ func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
 	d.isIdle.Store(false)
 	if d.linkBuffer != nil {
 		d.addUnread(records)
-		if d.RemainingLinger() > 0 {
+		if d.remainingLinger() > 0 {
 			return nil
 		}
 		return d.OfferBuffered()

@@ -115,7 +115,7 @@ func (buffer *linkBuffer) updateMemoryBudget() {
 }
 
 // addUnread keeps the records of a poll for OfferBuffered. If the events of a key can share a call, it also updates the
-// statistics from which RemainingLinger decides whether the records are part of a backlog and should wait for more.
+// statistics from which remainingLinger decides whether the records are part of a backlog and should wait for more.
 func (d *Dispatcher) addUnread(records []*kgo.Record) {
 	buffer := d.linkBuffer
 	if len(buffer.unread) == 0 {
@@ -139,8 +139,8 @@ func (d *Dispatcher) ageOfUnread(now time.Time) time.Duration {
 	return now.Sub(expected)
 }
 
-// RemainingLinger returns how much longer the polled records wait for more, if the result is positive. CanOfferBuffered is false until then.
-func (d *Dispatcher) RemainingLinger() time.Duration {
+// remainingLinger returns how much longer the polled records wait for more, if the result is positive.
+func (d *Dispatcher) remainingLinger() time.Duration {
 	buffer := d.linkBuffer
 	mayLinger := buffer != nil && buffer.batchesByKey && !d.Spec.IsAwaited // lookups would wait too
 	if !mayLinger || buffer.traffic.isLive || len(buffer.unread) == 0 {
@@ -151,21 +151,25 @@ func (d *Dispatcher) RemainingLinger() time.Duration {
 	return buffer.linger.remaining(now, d.ageOfUnread(now), buffer.memoryLimit)
 }
 
-// CanOfferBuffered reports whether polled records or queued events are ready for OfferBuffered. Polling must then pause. It first
-// brings the queue's clock up to date, and if no work is left, notes that for stall detection.
-func (d *Dispatcher) CanOfferBuffered() bool {
+// CanOfferBuffered reports whether polled records or queued events are ready for OfferBuffered. Polling must then pause. If
+// records wait for more instead, askAgainIn is positive. Both results come from one reading of the clock, because records can
+// begin and cease to linger as time passes.
+//
+// It first brings the queue's clock up to date, and if no work is left, notes that for stall detection.
+func (d *Dispatcher) CanOfferBuffered() (isReady bool, askAgainIn time.Duration) {
 	buffer := d.linkBuffer
 	if buffer == nil {
-		return len(d.arrivals.postponed) > 0 && !d.arrivals.awaitsScan
+		return len(d.arrivals.postponed) > 0 && !d.arrivals.awaitsScan, 0
 	}
 
 	d.advanceQueue(d.Machine.Now())
 	if len(buffer.unread) > 0 || buffer.queue.HasNext() {
-		return d.RemainingLinger() <= 0
+		rest := max(d.remainingLinger(), 0)
+		return rest == 0, rest
 	}
 
 	buffer.backlog.noteIdle()
-	return false
+	return false, 0
 }
 
 func (d *Dispatcher) advanceQueue(now time.Time) {
