@@ -137,7 +137,7 @@ func (s *alarmService) timerWait() string {
 	return ""
 }
 
-// eraseCommitMetadata leaves the offset as a tool or an earlier release commits it: without the time of the stop.
+// eraseCommitMetadata leaves the offset as a tool commits it: without the time of the stop.
 func (s *alarmService) eraseCommitMetadata() {
 	client, err := kgo.NewClient(s.Kafka()...)
 	require.NoError(s.t, err)

@@ -211,8 +211,8 @@ func TestAPartitionMissingFromOneInputIsRefused(t *testing.T) {
 func TestAnInputIsAddedAndRemovedWhileTheServiceRuns(t *testing.T) {
 	tier.Long(t)
 	kinds := map[string][]kgo.Opt{
-		"members of this release":                                nil,
-		"members of the previous release, with another balancer": {kgo.Balancers(kgo.CooperativeStickyBalancer())},
+		"the default balancer":              nil,
+		"old members with another balancer": {kgo.Balancers(kgo.CooperativeStickyBalancer())},
 	}
 	for name, old := range kinds {
 		t.Run(name, func(t *testing.T) {

@@ -207,9 +207,8 @@ type Spec[S any] struct {
 	// fits in its input topic can be stored. An event that is in order and already due when it is polled is
 	// not stored.
 	//
-	// As with Collections, earlier releases of the library refuse the snapshot topic. A flow without InOrder
-	// also refuses it while events are waiting, so only updated members can serve such partitions during a deploy;
-	// see docs/flows/changes.md. Before you turn InOrder off again, stop the producers. Then wait until the input
+	// A flow without InOrder refuses a partition in which events are waiting, so only updated members can serve it during a
+	// deploy; see docs/flows/changes.md. Before you turn InOrder off again, stop the producers. Then wait until the input
 	// partitions are idle, which requires IdleTimeout, and all waiting events have been folded.
 	//
 	// Windows do not need InOrder for reproducible final results. InOrder makes their intermediate updates

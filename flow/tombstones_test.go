@@ -288,7 +288,7 @@ func TestACommitWithoutCountsIsAMismatchOnlyIfATombstoneIsCertainlyLost(t *testi
 		withStuckKey(t, func(s *stuckService) {
 			s.process(t, lastEvent)
 
-			// Release 0.8 declares tombstones even in the transaction that replaces the last of them.
+			// A stored commit may declare tombstones although its transaction has replaced the last of them.
 			client := admin(t, s.Cluster)
 			defer client.Close()
 			groups, err := client.ListGroups(context.Background())

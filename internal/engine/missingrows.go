@@ -88,7 +88,7 @@ func (r *rowRepairer) findMissingRows(ctx context.Context) error {
 		}
 	}
 	if surplus := scan.Surplus(); surplus > 0 {
-		d.p.Logger().Warn("release 0.7 has stored only ranges for the rows that it could not decode, so the rows between them are emitted again; "+
+		d.p.Logger().Warn("only ranges of offsets are stored for the rows that could not be decoded, so the rows between them are emitted again; "+
 			"a result that counts the changes from Table.Rows includes them twice", "rows", surplus)
 	}
 
@@ -99,7 +99,7 @@ func (r *rowRepairer) findMissingRows(ctx context.Context) error {
 	r.found = rowRepairs{rows: changed, unreadable: scan.Unreadable()}
 	d.env.MissingRows = missingrows.NewSet(offsets, listed, d.p.Metadata().SetMissingRows)
 
-	// The entries differ from the result if newer records have replaced rows, or if an earlier release has owned the partition.
+	// The entries differ from the result if newer records have replaced rows, or if only the ranges were stored.
 	for entries := range slices.Chunk(r.takeEntries(), maxRepairRows) {
 		if err := d.p.Apply(ctx, persistence.Batch{Snapshots: entries}); err != nil {
 			return fmt.Errorf("flow: storing which rows are missing: %w", err)

@@ -79,7 +79,7 @@ type recoveredTimers struct {
 	savedAt  time.Time // the timestamp of one of the partition's snapshots
 }
 
-// clock returns where the previous owner's timers have stopped. The commit says so, unless it is from a tool or an earlier release. A time
+// clock returns where the previous owner's timers have stopped. The commit says so, unless it lacks that field, as a tool's does. A time
 // at which the owner was running and no recovered timer was due is then the best lower bound, and any older event may be lag.
 func (r recoveredTimers) clock(committed format.TimerClock) format.TimerClock {
 	if committed.At > 0 {

@@ -374,7 +374,7 @@ func (s *Spec) warnOfUnusedFold(p partitionapi.Partition) {
 // of other collections are kept until their key is deleted.
 func (s *Spec) CheckEntryTag(tag string) error {
 	parsed, _ := format.ParseEntryTag(tag)
-	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag { // that tag only borrows the name, so that 0.4 refuses it
+	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag { // that tag only borrows the name
 		return s.checkWaitingTag(tag)
 	}
 

@@ -37,19 +37,19 @@ func resumeGrace(c *Config, committed int64) (grace, error) {
 	return g, nil
 }
 
-// inferGrace returns the grace period of an earlier owner that has committed none, because it ran an older release or its
+// inferGrace returns the grace period of an earlier owner that has left none, because its commit lacks the field or its
 // offsets have expired. Without evidence, it returns the present one.
 func inferGrace(c *Config) (int64, error) {
 	policy := &c.Spec.Time
 	if !policy.InOrder() && c.Partition.HasEarlierCommit() {
-		return policy.GraceInTimers(), nil // older releases refuse any other grace period
+		return policy.GraceInTimers(), nil // an owner that commits without the field refuses any other grace period
 	}
 
 	stored, err := c.StoredGrace()
 	if stored.known || err != nil {
 		return stored.period, err
 	}
-	return policy.Grace().Milliseconds(), nil // older releases have no wait, and assuming one would reopen their last windows
+	return policy.Grace().Milliseconds(), nil // an owner that commits without the field has no wait, and assuming one would reopen their last windows
 }
 
 func (g *grace) saveToMetadata() { g.partition.Metadata().SetGrace(g.Grace) }

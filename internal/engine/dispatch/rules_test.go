@@ -3,6 +3,7 @@ package dispatch_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -17,7 +18,10 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
+	"github.com/kafkafence/persistence/internal/engine/limits"
+	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
+	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/engine/testdriver/memlog"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -77,7 +81,7 @@ func (p *partition) takeOver(spec call.Spec) {
 	var err error
 	p.Dispatcher, err = dispatch.New(dispatch.Config{
 		Spec: &spec, Partition: p.owned, Inputs: &keystate.Inputs{All: inputs}, Machine: &call.MachineClock{Simulated: &p.now},
-		Notices: new(dispatch.Notices), End: new(call.EndOfTime), ReservesKeys: true,
+		Notices: new(dispatch.Notices), End: new(call.EndOfTime), ReservesKeys: true, TieRanks: make([]int, len(inputs)),
 		Count: func(*kgo.Record, int) {},
 		Offer: func(tasks []call.Task, clock int64, _ keystate.Position) {
 			p.offered = append(p.offered, tasks...)
@@ -337,6 +341,52 @@ func TestARowHasNoTime(t *testing.T) {
 		require.EqualValues(t, call.NoTime, task.OrderTime)
 	}
 	require.EqualValues(t, call.NoTime, p.clock)
+}
+
+// packOfRows returns a pack of rows with consecutive keys.
+func packOfRows(t *testing.T, first, rows int64, written time.Time) *kgo.Record {
+	var b pack.Builder
+	for i := first; i < first+rows; i++ {
+		row := link.Record(&kgo.Record{Key: fmt.Append(nil, i), Value: []byte("1")}, format.Rekeyed{}, link.EventOrder("in", 0, i))
+		var e pack.Event
+		require.True(t, e.SetRecord(row))
+		require.True(t, b.Add(&e))
+	}
+
+	r := b.Finish("rows")
+	r.Timestamp = written
+	return r
+}
+
+// The loop sleeps unless it is told to offer or to ask again, so the rest of a poll must always get one of these answers.
+func TestTheRestOfAPollThatAgesIntoABacklogIsOfferedAfterItsLinger(t *testing.T) {
+	const packs, rowsPerPack = 10, 1000 // more keys than one offer takes
+	spec := call.Spec{Time: timing.Rows(true)}
+	spec.UntimedInputs, spec.HasLedger, spec.FoldsInKeyBatches = []string{"rows"}, true, true
+	p := newPartition(t, spec, "rows")
+
+	var polled []*kgo.Record
+	for i := range int64(packs) {
+		r := packOfRows(t, i*rowsPerPack, rowsPerPack, p.now.Add(-limits.BacklogAge+time.Millisecond))
+		r.Offset = i
+		polled = append(polled, r)
+	}
+	require.NoError(t, p.Dispatch(polled))
+	isReady, askAgainIn := p.CanOfferBuffered()
+	require.True(t, isReady)
+	require.Zero(t, askAgainIn)
+
+	p.now = p.now.Add(time.Millisecond)
+	isReady, askAgainIn = p.CanOfferBuffered()
+	require.False(t, isReady)
+	for !isReady {
+		require.Positive(t, askAgainIn)
+		p.now = p.now.Add(askAgainIn)
+		isReady, askAgainIn = p.CanOfferBuffered()
+	}
+
+	require.NoError(t, p.OfferBuffered())
+	require.Len(t, p.offered, packs*rowsPerPack)
 }
 
 func TestAReplayedEventArrivesAfterTheTimersThatHaveFired(t *testing.T) {

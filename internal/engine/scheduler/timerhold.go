@@ -80,8 +80,8 @@ type timerHold struct {
 // Takeover is what a hold begins with.
 type Takeover struct {
 	Previous format.TimerClock // what the previous owner has committed
-	// LagEnds has, by input, the offset after the last event that was waiting at the stop. It is nil after a commit of a tool or an
-	// earlier release.
+	// LagEnds has, by input, the offset after the last event that was waiting at the stop. It is nil after a commit without
+	// a timer clock, such as a tool's.
 	LagEnds          []int64
 	Gap              format.TimerGap // the previous owner's, or one that begins at this takeover
 	MaxSnapshotBytes int

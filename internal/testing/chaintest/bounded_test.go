@@ -187,8 +187,8 @@ func TestAFiniteBacklogYieldsItsLastWindows(t *testing.T) {
 	})
 }
 
-// Release 0.3 does not know the text in the field "first", just as this release does not know another text.
-func TestAnEarlierReleaseRefusesABoundedPartition(t *testing.T) {
+// A bounded run stores a text in the commit's field "first". Another text there is from a format that is not known.
+func TestACommitWithAnUnknownTextInItsFirstFieldIsRefused(t *testing.T) {
 	boundedBubble(t, 1, func(w *boundedWorld) {
 		w.put(boundedEvents(0, 1)...)
 		run := w.step("count", boundedFlow(boundedCount(t)), boundedIn)

@@ -222,7 +222,7 @@ func TestInOrderHidesWaitingEventsFromReaders(t *testing.T) {
 				}
 				require.Equal(t, map[string]string{"k": "a"}, states)
 
-				// Earlier releases refuse a snapshot whose tag is not exactly ID/VERSION.
+				// The tag marks the snapshots of keys with waiting events.
 				tags := map[string]string{}
 				for _, r := range c.Read(c.Snapshots()) {
 					tags[string(r.Key)] = string(format.LastHeader(r.Headers, format.FlowCodec))

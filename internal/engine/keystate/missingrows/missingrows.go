@@ -2,7 +2,7 @@
 // It does no I/O.
 //
 // Only the offsets of those records are stored: each as an entry of the snapshot topic, and all as a few ranges in the commit metadata.
-// The entries commit with the records' effects, so they are exact. The ranges are a summary, and all that release 0.7 knows.
+// The entries commit with the records' effects, so they are exact. The ranges are a summary, but a stored partition may have only those.
 //
 // A new owner reads the topic from the first offset: a [Scan] finds the records that are still their keys' last, and which of them
 // its program can read.

@@ -95,7 +95,7 @@ func TestANewOwnerFindsEveryMissingRow(t *testing.T) {
 		require.Equal(t, wantMissing, missing, "seed %d", seed)
 		require.Equal(t, wantReadable, readable, "seed %d", seed)
 
-		// Release 0.7 leaves only the ranges, which may have further rows.
+		// A partition without entries has only the ranges, which may have further rows.
 		stored.IsListed = false
 		scan := NewScan(stored, nil)
 		missing, readable = scanAll(scan)
