@@ -901,8 +901,8 @@ func (b *fixture) writeRandomLog(rng *rand.Rand) (committed []int64, end int64) 
 	return committed, end
 }
 
-// A caller that continues after errors gets each record of the range once, in order.
-func TestRangeMatchesModel(t *testing.T) {
+// A caller that retries gets each record of the range once, in order.
+func TestReadMatchesModel(t *testing.T) {
 	for seed := range faketest.Seeds(2) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		b := newFixture(t)
@@ -920,13 +920,12 @@ func TestRangeMatchesModel(t *testing.T) {
 				}
 			}
 			position, faults := from, 0
-			for batch, err := range c.Range(b.Ctx, from, to) {
+			retry := Retry{If: func(err error) bool {
+				faults--
+				return errors.Is(err, kerr.KafkaStorageError)
+			}}
+			err := c.Read(b.Ctx, from, to, retry, func(batch Batch) bool {
 				require.Less(t, position, to, "seed %d: fetched after the end of the range", seed)
-				if err != nil {
-					require.ErrorIs(t, err, kerr.KafkaStorageError, "seed %d", seed)
-					faults--
-					continue
-				}
 				require.Greater(t, batch.Next, position, "seed %d", seed)
 				position = batch.Next
 				for _, r := range batch.Records {
@@ -938,7 +937,9 @@ func TestRangeMatchesModel(t *testing.T) {
 					b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: "state", Err: kerr.KafkaStorageError})
 					faults++
 				}
-			}
+				return true
+			})
+			require.NoError(t, err, "seed %d", seed)
 			require.Equal(t, want, got, "seed %d, offsets %d to %d, raw %t", seed, from, to, raw)
 			require.GreaterOrEqual(t, position, to, "seed %d", seed)
 			require.Zero(t, faults, "seed %d: each failed fetch yields one error", seed)
@@ -946,34 +947,49 @@ func TestRangeMatchesModel(t *testing.T) {
 	}
 }
 
-func TestRangeReportsNoProgressAtAnOpenTransaction(t *testing.T) {
+func TestReadReportsNoProgressAtAnOpenTransaction(t *testing.T) {
 	b := newFixture(t)
 	b.write(b.cl, "a")
 	end := b.open("b")
 	var got []string
-	for batch, err := range b.cursor().Range(b.Ctx, 0, 2) {
-		if err != nil {
-			require.ErrorIs(t, err, ErrNoProgress)
-			require.NotContains(t, got, "no progress")
-			got = append(got, "no progress")
-			end(kgo.TryCommit)
-		}
-		for _, r := range batch.Records {
-			got = append(got, string(r.Key))
-		}
-	}
+	retry := Retry{If: func(err error) bool {
+		require.ErrorIs(t, err, ErrNoProgress)
+		require.NotContains(t, got, "no progress")
+		got = append(got, "no progress")
+		end(kgo.TryCommit)
+		return true
+	}}
+	require.NoError(t, b.cursor().Read(b.Ctx, 0, 2, retry, EachRecord(func(r *kgo.Record) bool {
+		got = append(got, string(r.Key))
+		return true
+	})))
 	require.Equal(t, []string{"a", "no progress", "b"}, got)
 }
 
-func TestRangeSkipsACompactedTailButScanFails(t *testing.T) {
+func TestReadEndsWithTheContextDuringAPause(t *testing.T) {
+	b := newFixture(t)
+	b.open("a")
+	ctx, cancel := context.WithCancelCause(b.Ctx)
+	cause := errors.New("the caller has given up")
+	retry := Retry{Pause: time.Hour, If: func(error) bool {
+		cancel(cause)
+		return true
+	}}
+
+	err := b.cursor().Read(ctx, 0, 1, retry, func(Batch) bool { return true })
+	require.ErrorIs(t, err, cause)
+	require.ErrorIs(t, err, ErrNoProgress)
+}
+
+func TestReadSkipsACompactedTailButScanFails(t *testing.T) {
 	b := newFixture(t)
 	b.write(b.cl, "a", "b")
 	b.answerEmpty(9, func(offset int64) bool { return offset >= 2 })
 	var positions []int64
-	for batch, err := range b.cursor().Range(b.Ctx, 0, 9) {
-		require.NoError(t, err)
+	require.NoError(t, b.cursor().Read(b.Ctx, 0, 9, Retry{}, func(batch Batch) bool {
 		positions = append(positions, batch.Next)
-	}
+		return true
+	}))
 	require.Equal(t, []int64{2, 9}, positions)
 
 	b.ControlKey(kmsg.ListOffsets.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {

@@ -8,11 +8,16 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
 const findFetchBytes = 1 << 20
+
+// retryThrottled repeats throttled fetches. A quota throttles every long read, so a caller that started over would never reach the end.
+var retryThrottled = Retry{
+	If:    func(err error) bool { return errors.Is(err, ErrThrottled) },
+	Pause: 10 * time.Millisecond, // kgo also waits for as long as the broker has asked
+}
 
 // ReadFrom visits a partition's committed records from an offset to the current last stable offset, while visit returns true. It leaves
 // out offsets that the log does not have, and retries only throttled fetches. The client must not consume.
@@ -23,20 +28,7 @@ func ReadFrom(ctx context.Context, cl *kgo.Client, topic string, partition int32
 	}
 
 	c := New(cl, wire.Topic{Name: topic}, partition, findFetchBytes)
-	for b, err := range c.Range(ctx, max(from, log.Start), log.Stable) {
-		if waitOutQuota(ctx, err) {
-			continue
-		}
-		if err != nil {
-			return err
-		}
-		for _, record := range b.Records {
-			if record.Offset >= from && !visit(record) { // a batch can begin before the range
-				return nil
-			}
-		}
-	}
-	return nil
+	return c.Read(ctx, max(from, log.Start), log.Stable, retryThrottled, EachRecord(visit))
 }
 
 // ReadBack visits a partition's committed records from offset from to before offset to, the newest first, while visit
@@ -76,13 +68,6 @@ func ReadBack(ctx context.Context, cl *kgo.Client, topic string, partition int32
 	return nil
 }
 
-// waitOutQuota pauses after a throttled fetch, and reports whether to repeat the fetch. A quota throttles every long read, so a caller
-// that started over would never reach the end.
-func waitOutQuota(ctx context.Context, err error) bool {
-	const pause = 10 * time.Millisecond // kgo also waits for as long as the broker has asked
-	return errors.Is(err, ErrThrottled) && wait.Sleep(ctx, pause)
-}
-
 // ReadBack keeps one range of offsets in memory at a time. The ranges grow between these sizes, while the bytes allow it.
 const (
 	minReadBackOffsets = 16
@@ -100,13 +85,7 @@ type bufferedRange struct {
 // readRangeSuffix reads a range of offsets, and returns as much of its end as fits maxReadBackBytes, but at least one batch.
 func (c *Cursor) readRangeSuffix(ctx context.Context, from, to int64) (bufferedRange, error) {
 	r := bufferedRange{start: from}
-	for b, err := range c.Range(ctx, from, to) {
-		if waitOutQuota(ctx, err) {
-			continue
-		}
-		if err != nil {
-			return bufferedRange{}, err
-		}
+	err := c.Read(ctx, from, to, retryThrottled, func(b Batch) bool {
 		r.batches = append(r.batches, b)
 		r.bytes += retainedBytes(b)
 
@@ -115,8 +94,9 @@ func (c *Cursor) readRangeSuffix(ctx context.Context, from, to int64) (bufferedR
 			r.bytes -= retainedBytes(r.batches[0])
 			r.batches = slices.Delete(r.batches, 0, 1)
 		}
-	}
-	return r, nil
+		return true
+	})
+	return r, err
 }
 
 // retainedBytes returns about how much memory a batch keeps, whether it was compressed or not.
@@ -139,19 +119,16 @@ func SkipOlder(ctx context.Context, cl *kgo.Client, topic string, partition int3
 	from = max(from, log.Start)
 
 	c := New(cl, wire.Topic{Name: topic}, partition, findFetchBytes)
-	for b, err := range c.Range(ctx, from, log.Stable) {
-		if waitOutQuota(ctx, err) {
-			continue
-		}
-		if err != nil {
-			return from, false, err
-		}
+	offset, isDone = from, from >= log.Stable
+	err = c.Read(ctx, from, log.Stable, retryThrottled, func(b Batch) bool {
 		for _, record := range b.Records {
-			if record.Offset >= from && record.Timestamp.UnixMilli() >= timestamp {
-				return record.Offset, true, nil
+			if record.Timestamp.UnixMilli() >= timestamp {
+				offset, isDone = record.Offset, true
+				return false
 			}
 		}
-		return b.Next, b.Next >= log.Stable, nil
-	}
-	return from, true, nil
+		offset, isDone = b.Next, b.Next >= log.Stable
+		return b.Next == from // only to let Read report the lack of progress
+	})
+	return offset, isDone, err
 }

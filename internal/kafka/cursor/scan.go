@@ -1,8 +1,8 @@
 package cursor
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -27,21 +27,16 @@ func Scan(ctx context.Context, cl *kgo.Client, topic string, partition int32, fr
 	c.metadataStale = true // without retries, a cached leader that is outdated would fail the scan
 	c.hooks = nil          // keeps Kafka's internal topics out of the user's fetch metrics
 
-	for b, err := range c.Range(ctx, from, end) {
-		if err != nil && !errors.Is(err, ErrNoProgress) {
-			return err
-		}
-		if b.Bytes == 0 { // also after ErrNoProgress
-			return fmt.Errorf("fetching partition %d of %s: no records at offset %d, below the high watermark %d", partition, topic, from, end)
-		}
-		for _, r := range b.Records {
-			if !visit(r) {
-				return nil
-			}
+	var gapErr error
+	err = c.Read(ctx, from, end, Retry{}, func(b Batch) bool {
+		if b.Bytes == 0 {
+			gapErr = fmt.Errorf("fetching partition %d of %s: no records at offset %d, below the high watermark %d", partition, topic, from, end)
+			return false
 		}
 		from = b.Next
-	}
-	return nil
+		return EachRecord(visit)(b)
+	})
+	return cmp.Or(err, gapErr)
 }
 
 // FindMarker looks for the marker that ended the transaction of a produced record. Unlike a

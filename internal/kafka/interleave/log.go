@@ -69,18 +69,9 @@ func (l *Log) scan(ctx context.Context, from, to int64) Answer {
 	a := Answer{Next: from, Epoch: wire.NoEpoch}
 	size := int32(scanBytes)
 	c.SetMaxBytes(size)
-	for b, err := range c.Range(ctx, from, to) {
-		switch {
-		case errors.Is(err, cursor.ErrNoProgress):
-			return a
-		case errors.Is(err, cursor.ErrEmptyResponse):
-			// The next scan reuses the cursor, which keeps its progress in proving that the rest of the log is
-			// empty.
-			l.unfinished = c
-		}
-		if err != nil || len(b.Records) > 0 {
-			a.Err = err
-			return a
+	a.Err = c.Read(ctx, from, to, cursor.Retry{}, func(b cursor.Batch) bool {
+		if len(b.Records) > 0 || b.Next == a.Next {
+			return false
 		}
 
 		a.Next = b.Next
@@ -91,6 +82,12 @@ func (l *Log) scan(ctx context.Context, from, to int64) Answer {
 
 		size = min(2*size, 1<<20)
 		c.SetMaxBytes(size)
+		return true
+	})
+
+	// The next scan reuses the cursor, which keeps its progress in proving that the rest of the log is empty.
+	if errors.Is(a.Err, cursor.ErrEmptyResponse) {
+		l.unfinished = c
 	}
 	return a
 }

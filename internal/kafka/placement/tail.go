@@ -83,16 +83,11 @@ func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, 
 	length := int64(max(minTailOffsets, t.Offsets/len(t.next)))
 	position := max(start, t.next[id], end-length)
 	stalls := 0
-	for b, err := range c.Range(ctx, position, end) {
-		if err != nil {
-			stalls++
-			if stalls == tailAttempts || errdefs.IsRejection(err) || ctx.Err() != nil {
-				return nil, err
-			}
-			time.Sleep(20 * time.Millisecond)
-			continue
-		}
-
+	retry := cursor.Retry{Pause: 20 * time.Millisecond, If: func(err error) bool {
+		stalls++
+		return stalls < tailAttempts && !errdefs.IsRejection(err) && ctx.Err() == nil
+	}}
+	err = c.Read(ctx, position, end, retry, func(b cursor.Batch) bool {
 		for _, r := range b.Records {
 			switch {
 			case r.Attrs.IsControl() || format.HasKeyPrefix(r.Key): // markers and the records of collections do not have the user's keys
@@ -103,6 +98,10 @@ func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, 
 			}
 		}
 		position = b.Next
+		return true
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	t.next[id] = position

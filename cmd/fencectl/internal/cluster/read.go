@@ -42,7 +42,7 @@ func (c *Client) ReadCommittedFrom(ctx context.Context, t kadm.TopicDetail, part
 	end = stable // unlike the high watermark, it is never inside a transaction
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
 	defer cur.ReadAhead(ctx)()
-	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
+	return readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
 }
 
 // ReadStable visits the committed records from an offset to the current high watermark, until visit returns false. It first blocks
@@ -69,14 +69,14 @@ func (c *Client) ReadStable(ctx context.Context, t kadm.TopicDetail, partition i
 
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
 	defer cur.ReadAhead(ctx)()
-	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
+	return readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
 }
 
 // ReadAt returns the committed record at offset, which must be below the last stable offset. It returns nil if the
 // record was aborted or removed, or if the topic was recreated.
 func (c *Client) ReadAt(ctx context.Context, t kadm.TopicDetail, partition int32, offset int64) (record *kgo.Record, err error) {
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, 1) // brokers return at least one batch
-	err = c.readRange(ctx, cur, t.Topic, partition, offset, offset+1, func(r *kgo.Record) bool {
+	err = readRange(ctx, cur, t.Topic, partition, offset, offset+1, func(r *kgo.Record) bool {
 		record = r
 		return false
 	})
@@ -89,7 +89,7 @@ func (c *Client) ReadAt(ctx context.Context, t kadm.TopicDetail, partition int32
 // ReadSample visits the committed records in a range of stable offsets, until visit returns false. Its fetches are small.
 func (c *Client) ReadSample(ctx context.Context, topic string, partition int32, from, to int64, visit func(*kgo.Record) (more bool)) error {
 	cur := cursor.New(c.Kafka, wire.Topic{Name: topic}, partition, sampleFetchBytes)
-	return c.readRange(ctx, cur, topic, partition, from, to, visit)
+	return readRange(ctx, cur, topic, partition, from, to, visit)
 }
 
 // SnapshotVisitor receives a record of the snapshot topic. An error ends the read.
@@ -137,7 +137,7 @@ func (c *Client) ReadUncommittedFrom(ctx context.Context, t kadm.TopicDetail, pa
 		return err
 	}
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes).Raw()
-	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visitAll(visit))
+	return readRange(ctx, cur, t.Topic, partition, max(start, from), end, visitAll(visit))
 }
 
 // ReadTail visits the records at a partition's last n offsets, including uncommitted ones and markers.
@@ -147,7 +147,7 @@ func (c *Client) ReadTail(ctx context.Context, topic string, partition int32, n 
 		return err
 	}
 	cur := cursor.New(c.Kafka, wire.Topic{Name: topic}, partition, fetchBytes).Raw()
-	return c.readRange(ctx, cur, topic, partition, max(start, end-n), end, visitAll(visit))
+	return readRange(ctx, cur, topic, partition, max(start, end-n), end, visitAll(visit))
 }
 
 // OffsetRange returns a partition's log start offset and high watermark.
@@ -160,24 +160,13 @@ func (c *Client) OffsetRange(ctx context.Context, topic string, partition int32)
 
 // readRange visits the records with offsets in [from, to). It retries empty responses and transient
 // errors until ctx is done.
-func (c *Client) readRange(ctx context.Context, cur *cursor.Cursor, topic string, partition int32, from, to int64, visit func(*kgo.Record) (more bool)) error {
-	for batch, err := range cur.Range(ctx, from, to) {
-		switch {
-		case err == nil:
-			for _, r := range batch.Records {
-				if r.Offset < to && !visit(r) {
-					return nil
-				}
-			}
-		case errdefs.IsRejection(err):
-			return ReadError(topic, partition, err)
-		default: // the leader is changing or has not caught up
-			if !wait.Sleep(ctx, 20*time.Millisecond) {
-				return ReadError(topic, partition, errors.Join(context.Cause(ctx), err))
-			}
-		}
+func readRange(ctx context.Context, cur *cursor.Cursor, topic string, partition int32, from, to int64, visit func(*kgo.Record) (more bool)) error {
+	retry := cursor.Retry{
+		If:    func(err error) bool { return !errdefs.IsRejection(err) }, // the leader is changing or has not caught up
+		Pause: 20 * time.Millisecond,
 	}
-	return nil
+	visitInRange := func(r *kgo.Record) bool { return r.Offset < to && visit(r) }
+	return ReadError(topic, partition, cur.Read(ctx, from, to, retry, cursor.EachRecord(visitInRange)))
 }
 
 func visitAll(visit func(*kgo.Record)) func(*kgo.Record) (more bool) {

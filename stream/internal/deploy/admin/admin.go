@@ -8,6 +8,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"math"
 	"log/slog"
 	"maps"
 	"slices"
@@ -21,7 +22,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence/internal/base/errdefs"
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/cursor"
 	"github.com/kafkafence/persistence/internal/kafka/newtopic"
@@ -260,6 +260,11 @@ func Read(ctx context.Context, cl *kgo.Client, topic string) (all []*kgo.Record,
 
 const scanFetchBytes = 1 << 20
 
+// awaitRecords treats an empty or throttled response below the log's end like an open transaction.
+var awaitRecords = cursor.Retry{Pause: time.Second, If: func(err error) bool {
+	return errors.Is(err, cursor.ErrNoProgress) || errors.Is(err, cursor.ErrEmptyResponse) || errors.Is(err, cursor.ErrThrottled)
+}}
+
 // scan visits the committed records of partition 0 from an offset or the log's start on, while visit returns true. It stops at
 // the log's end unless follow is set.
 func scan(ctx context.Context, cl *kgo.Client, topic string, offset int64, follow bool, visit func(*kgo.Record) bool) error {
@@ -268,8 +273,12 @@ func scan(ctx context.Context, cl *kgo.Client, topic string, offset int64, follo
 		return err
 	}
 
+	visitToEnd := func(b cursor.Batch) bool {
+		offset = b.Next
+		return cursor.EachRecord(visit)(b) && (follow || b.Next < b.HighWatermark)
+	}
 	for {
-		batch, err := c.Fetch(ctx, offset)
+		err := c.Read(ctx, offset, math.MaxInt64, awaitRecords, visitToEnd)
 
 		// The records at the offset may have been deleted, even during the scan.
 		if errors.Is(err, kerr.OffsetOutOfRange) {
@@ -280,27 +289,10 @@ func scan(ctx context.Context, cl *kgo.Client, topic string, offset int64, follo
 			}
 			err = cmp.Or(listErr, err)
 		}
-		// An empty or throttled response below the log's end is no failure. It is awaited below, like an open transaction.
-		isEmpty := errors.Is(err, cursor.ErrEmptyResponse) || errors.Is(err, cursor.ErrThrottled)
-		if err != nil && !isEmpty {
-			return fmt.Errorf("reading topic %s: %w", topic, err)
+		if err != nil {
+			return fmt.Errorf("reading topic %s: %w", topic, cmp.Or(ctx.Err(), err))
 		}
-
-		for _, r := range batch.Records {
-			if !visit(r) {
-				return nil
-			}
-		}
-
-		reachedEnd := err == nil && batch.Next >= batch.HighWatermark
-		if reachedEnd && !follow {
-			return nil
-		}
-		if batch.Next > offset {
-			offset = batch.Next
-		} else if !wait.Sleep(ctx, time.Second) {
-			return ctx.Err()
-		}
+		return nil
 	}
 }
 
