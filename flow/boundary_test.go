@@ -88,7 +88,7 @@ func TestEveryAnswerFieldReachesTheUser(t *testing.T) {
 }
 
 func TestTheEngineNumbersTheClocksAlike(t *testing.T) {
-	require.Equal(t, []Clock{WallClock, StreamClock, WatermarkClock}, []Clock{Clock(timing.WallClock), Clock(timing.StreamClock), Clock(timing.WatermarkClock)})
+	require.Equal(t, []Clock{WallClock, WatermarkClock}, []Clock{Clock(timing.WallClock), Clock(timing.WatermarkClock)})
 }
 
 func TestKeysComeInSlabsUnlessAStateCouldKeepOneAlive(t *testing.T) {

@@ -83,26 +83,24 @@ func TestLatenessIsPerInputAndTimersFollowTheSlowestInput(t *testing.T) {
 }
 
 func TestAnUnusableTimestampMovesNoClock(t *testing.T) {
-	for _, clock := range []flow.Clock{flow.WatermarkClock, flow.StreamClock} {
-		bubble(t, func(c *persistencetest.Cluster) {
-			spec := minuteCounts()
-			spec.Clock, spec.Poison = clock, flow.Retry(3, time.Hour, flow.DeadLetters("dead"))
-			spec.Timestamp = func(e *kgo.Record) (time.Time, error) {
-				switch string(e.Value) {
-				case "missing":
-					return time.Time{}, nil
-				case "panic":
-					panic("failed")
-				}
-				return secondsInValue(e)
+	bubble(t, func(c *persistencetest.Cluster) {
+		spec := minuteCounts()
+		spec.Poison = flow.Retry(3, time.Hour, flow.DeadLetters("dead"))
+		spec.Timestamp = func(e *kgo.Record) (time.Time, error) {
+			switch string(e.Value) {
+			case "missing":
+				return time.Time{}, nil
+			case "panic":
+				panic("failed")
 			}
-			spec.DeadLettered = func(cause *flow.FoldError) { require.ErrorIs(t, cause, flow.ErrTimestamp) }
-			c.Produce(events("k=1", "k=missing", "k=panic", "k=text", "other=6600", "k=2", "k=60")...)
-			c.Settle(c.Start(service(spec)))
-			require.Equal(t, []string{"k@0=2"}, values(c.Read("out")))
-			require.ElementsMatch(t, []string{"missing", "panic", "text", "6600"}, values(c.Read("dead")))
-		})
-	}
+			return secondsInValue(e)
+		}
+		spec.DeadLettered = func(cause *flow.FoldError) { require.ErrorIs(t, cause, flow.ErrTimestamp) }
+		c.Produce(events("k=1", "k=missing", "k=panic", "k=text", "other=6600", "k=2", "k=60")...)
+		c.Settle(c.Start(service(spec)))
+		require.Equal(t, []string{"k@0=2"}, values(c.Read("out")))
+		require.ElementsMatch(t, []string{"missing", "panic", "text", "6600"}, values(c.Read("dead")))
+	})
 }
 
 func TestAFlowThatStopsAtAMissingTimeSaysHowToContinue(t *testing.T) {
@@ -302,9 +300,9 @@ func TestInvalidEventTimeSettingsAreRejected(t *testing.T) {
 	type spec = flow.Spec[map[string]int]
 	for want, change := range map[string]func(*spec){
 		"MaxClockSkew -1s":          func(s *spec) { s.MaxClockSkew = -time.Second },
-		"has no effect without":     func(s *spec) { s.MaxClockSkew, s.Clock, s.Timestamp = time.Second, flow.StreamClock, nil },
+		"has no effect without":     func(s *spec) { s.MaxClockSkew, s.Clock, s.Timestamp = time.Second, flow.WallClock, nil },
 		"IdleTimeout 1ms":           func(s *spec) { s.IdleTimeout = time.Millisecond },
-		"1s: requires Watermark":    func(s *spec) { s.IdleTimeout, s.Clock = time.Second, flow.StreamClock },
+		"1s: requires Watermark":    func(s *spec) { s.IdleTimeout, s.Clock = time.Second, flow.WallClock },
 		"Rekey: requires Watermark": func(s *spec) { s.Rekey, s.Clock = bySecondWord("input"), flow.WallClock },
 		"are required":              func(s *spec) { s.Rekey = []flow.Rekey{{From: "input"}} },
 		"in a cycle":                func(s *spec) { s.Rekey = []flow.Rekey{{From: "a", To: "b", Key: key}, {From: "b", To: "a", Key: key}} },

@@ -68,7 +68,7 @@ func TestAKeptKeyNeitherShowsNorChangesAnotherKey(t *testing.T) {
 		var keys []keptKey
 		var records keptRecords
 		seen := flow.NewMap[string]("seen", flow.JSON[int](1))
-		f := c.Start(service(flow.Spec[string]{Codec: flow.JSON[string](1), Workers: 1, Clock: flow.StreamClock, Collections: []flow.Collection{seen},
+		f := c.Start(service(flow.Spec[string]{Codec: flow.JSON[string](1), Workers: 1, Clock: flow.WatermarkClock, Collections: []flow.Collection{seen},
 			Fold: func(_ context.Context, k *flow.Key[string], e *kgo.Record) error {
 				if len(keys) > 0 {
 					old := keys[len(keys)-1]

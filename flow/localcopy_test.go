@@ -332,7 +332,7 @@ func TestStoredTimersFireInStreamOrder(t *testing.T) {
 					record("event", k)
 					return nil
 				})
-				spec.Clock, spec.Workers = flow.StreamClock, c.workers
+				spec.Clock, spec.Workers = flow.WatermarkClock, c.workers
 				spec.Timer = func(_ context.Context, k *flow.Key[int], _ string) error { record("timer", k); return nil }
 				r, s := rand.New(rand.NewPCG(uint64(seed), 0)), newTestStore(c.budget)
 				now, due := time.Now().UnixMilli(), make(map[string]int64)

@@ -29,7 +29,7 @@ func clockReporter(before func(*kgo.Record) error) flow.Spec[int] {
 		k.Emit(&kgo.Record{Topic: "out", Value: fmt.Appendf(nil, "%s@%d", e.Value, k.Now().UnixMilli())})
 		return before(e)
 	})
-	spec.Clock, spec.Workers = flow.StreamClock, 3
+	spec.Clock, spec.Workers = flow.WatermarkClock, 3
 	return spec
 }
 
@@ -47,8 +47,8 @@ func deleteGroups(t *testing.T, c *persistencetest.Cluster) {
 	require.NoError(t, errors.Join(err, deleted.Error()))
 }
 
-// Each fold must see the highest timestamp up to its event. The service fails in a slow fold, so that
-// other keys have committed later events than the offset it restarts from.
+// Each fold must see the highest timestamp of its input up to its event. The service fails in a slow fold, so
+// that other keys have committed later events than the offset it restarts from.
 func TestStreamTimeDoesNotDependOnRestarts(t *testing.T) {
 	tier.Long(t)
 	for seed := range faketest.Seeds(20) {
@@ -60,13 +60,13 @@ func TestStreamTimeDoesNotDependOnRestarts(t *testing.T) {
 				inputs = append(inputs, "second")
 			}
 			var want []string
-			clock, base := int64(0), time.Now().UnixMilli()
+			clocks, base := map[string]int64{}, time.Now().UnixMilli()
 			for round := range 3 {
 				topic := inputs[r.IntN(len(inputs))]
 				for i := range 8 {
 					name, millis := fmt.Sprint(round, "-", i), base+int64(len(want))*10+r.Int64N(100)
-					clock = max(clock, millis)
-					want = append(want, fmt.Sprint(name, "@", clock))
+					clocks[topic] = max(clocks[topic], millis)
+					want = append(want, fmt.Sprint(name, "@", clocks[topic]))
 					c.Produce(eventAt(topic, strconv.Itoa(r.IntN(6)), name, millis))
 				}
 				failing := fmt.Sprint(round, "-", r.IntN(8))
@@ -103,7 +103,7 @@ func TestSkippedEventsAdvanceStreamTimeAndARebuildResetsIt(t *testing.T) {
 			}
 			return nil
 		})
-		spec.Clock = flow.StreamClock
+		spec.Clock = flow.WatermarkClock
 		drain := func(opts ...persistence.Option) {
 			m := c.Start(service(spec, opts...))
 			c.Settle(m)
@@ -205,7 +205,7 @@ func TestAStoredTimerNeedsItsHandlerAndFiresOnce(t *testing.T) {
 		return nil
 	}
 
-	for name, clock := range map[string]flow.Clock{"wall": flow.WallClock, "stream": flow.StreamClock, "watermark": flow.WatermarkClock} {
+	for name, clock := range map[string]flow.Clock{"wall": flow.WallClock, "watermark": flow.WatermarkClock} {
 		for _, hasStore := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s/store=%t", name, hasStore), func(t *testing.T) {
 				bubble(t, func(c *persistencetest.Cluster) {

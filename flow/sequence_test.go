@@ -29,7 +29,7 @@ func TestAStallBehindAStuckKeyIsNotBlamedOnTimers(t *testing.T) {
 			return nil
 		})
 		spec.Workers = 2
-		spec.Clock = flow.StreamClock
+		spec.Clock = flow.WatermarkClock
 		spec.Timer = func(context.Context, *flow.Key[int], string) error { return nil }
 		m := startWatched(c, must(flow.New(spec)))
 		c.Produce(keyed("stuck", ""), keyed("stuck", ""), keyed("other", ""))

@@ -426,19 +426,6 @@ const (
 	// The timers that were due at the first of those takeovers stop waiting once its backlog has been committed, by
 	// whichever owner. The same then applies to that owner's takeover, so frequent moves cannot hold a timer for ever.
 	WallClock Clock = iota
-	// StreamClock is event time, which Kafka Streams calls stream time: the highest record timestamp
-	// seen in the partition. It does not advance while the partition is idle. A timer fires before the
-	// first event with a later timestamp, so replays give the same result as long as no events are out
-	// of order.
-	//
-	// Stream time is committed with the input offset and survives restarts and rebalances. Only
-	// [persistence.Rebuild] resets it. With several inputs it is the maximum over all of them, so it
-	// depends on the order in which late events are merged.
-	//
-	// A timer that reschedules itself relative to [Key.Now] fires once for every interval in a gap
-	// between two events: millions of times if one timestamp is years ahead. Set the timer in Fold to
-	// make it fire only once.
-	StreamClock
 	// WatermarkClock is event time that does not depend on restarts or on the order in which inputs are
 	// merged. Package window builds on this clock.
 	//
@@ -449,6 +436,9 @@ const (
 	//
 	// An input without events holds back all timers; see Spec.IdleTimeout. Event times are validated before
 	// they advance the clock; see [ErrTimestamp].
+	//
+	// A timer that reschedules itself relative to [Key.Now] fires once for every interval in a gap between two
+	// events. Set the timer in Fold to make it fire only once.
 	//
 	// Events that are read ahead of the watermark accumulate in the state. To limit this, a member pauses an
 	// input that is ahead of its other inputs in event time, both with this clock and in a transform with

@@ -112,7 +112,7 @@ func TestDriverRunsTimersExpiryAndTicksAtTheirDueTimes(t *testing.T) {
 func TestDriverKeepsStreamTimeAcrossARestart(t *testing.T) {
 	var calls []string
 	d := newTestDriver(t, flow.Spec[int]{
-		Clock: flow.StreamClock,
+		Clock: flow.WatermarkClock,
 		Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error {
 			calls = append(calls, fmt.Sprint("fold ", k.Now().Unix()))
 			k.SetTimer("close", k.Now().Add(10*time.Second))

@@ -269,7 +269,7 @@ func TestAStateThatATickCannotReadEndsTheFlow(t *testing.T) {
 func TestStreamTimeOfATickDoesNotAdvanceWithoutEvents(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		ticks := make(chan time.Time, 1000)
-		spec := flow.Spec[time.Time]{Codec: flow.JSON[time.Time](1), Clock: flow.StreamClock,
+		spec := flow.Spec[time.Time]{Codec: flow.JSON[time.Time](1), Clock: flow.WatermarkClock,
 			Fold: func(_ context.Context, k *flow.Key[time.Time], e *kgo.Record) error {
 				k.State = e.Timestamp
 				return nil

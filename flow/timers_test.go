@@ -67,7 +67,7 @@ func TestTimersAndEventsDoNotStarveEachOther(t *testing.T) {
 // Due times are stored in milliseconds, but may be set with a finer precision. A timer must not see an earlier
 // Key.Now.
 func TestATimerIsNotCalledBeforeItsTime(t *testing.T) {
-	for name, clock := range map[string]flow.Clock{"wall clock": flow.WallClock, "stream clock": flow.StreamClock} {
+	for name, clock := range map[string]flow.Clock{"wall clock": flow.WallClock, "watermark": flow.WatermarkClock} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
 				spec := flow.Spec[time.Time]{Codec: flow.JSON[time.Time](1), Clock: clock,
@@ -197,7 +197,7 @@ func TestTimersFollowStreamTime(t *testing.T) {
 	for _, workers := range []int{1, 3, 8} {
 		bubble(t, func(c *persistencetest.Cluster) {
 			// Sessions that end after ten minutes without an event.
-			spec := flow.Spec[string]{Codec: flow.JSON[string](1), Clock: flow.StreamClock, Workers: workers,
+			spec := flow.Spec[string]{Codec: flow.JSON[string](1), Clock: flow.WatermarkClock, Workers: workers,
 				Fold: func(_ context.Context, k *flow.Key[string], e *kgo.Record) error {
 					k.State += string(e.Value)
 					k.SetTimer("end", e.Timestamp.Add(10*time.Minute))

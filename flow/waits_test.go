@@ -270,7 +270,7 @@ func TestALongRunOfDueTimersIsNoStall(t *testing.T) {
 			k.SetTimer("t", e.Timestamp.Add(time.Second))
 			return nil
 		})
-		spec.Clock, spec.Workers = flow.StreamClock, 1
+		spec.Clock, spec.Workers = flow.WatermarkClock, 1
 		spec.Timer = func(context.Context, *flow.Key[int], string) error { time.Sleep(3 * time.Second); return nil }
 		m := startWatched(c, must(flow.New(spec)))
 		produceKeys(t, c, 15)
@@ -302,7 +302,7 @@ func TestTimersThatCatchUpAreAStallOnlyIfTheirTimeDoesNotAdvance(t *testing.T) {
 					k.SetTimer("t", k.Now().Add(time.Minute))
 					return nil
 				})
-				spec.Clock = flow.StreamClock
+				spec.Clock = flow.WatermarkClock
 				spec.Workers = 1
 				spec.Persist = flow.Every(time.Second)
 				spec.Timer = func(_ context.Context, k *flow.Key[int], _ string) error {

@@ -60,7 +60,7 @@ type reminded struct{ Events, Reminders int }
 func foldWithTimers(ctx context.Context, w *kit.Env) error {
 	reminders, err := flow.New(flow.Spec[reminded]{
 		Codec: flow.JSON[reminded](1),
-		Clock: flow.StreamClock,
+		Clock: flow.WatermarkClock,
 		Fold: func(_ context.Context, k *flow.Key[reminded], event *kgo.Record) error {
 			k.State.Events++
 			if k.State.Events == 1 {

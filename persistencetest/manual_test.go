@@ -191,7 +191,7 @@ func TestCheckAcceptsThePatternsOfTheManual(t *testing.T) {
 	var sink, totals, mailer database
 	for name, s := range map[string]Service{
 		"windows": {Run: service(countPerMinute), Outputs: []string{"counts", "late-events"}, Rest: 6 * time.Minute},
-		"state TTL": {Run: jsonFlow(flow.Spec[int]{Clock: flow.StreamClock, Fold: func(ctx context.Context, k key, e *kgo.Record) error {
+		"state TTL": {Run: jsonFlow(flow.Spec[int]{Clock: flow.WatermarkClock, Fold: func(ctx context.Context, k key, e *kgo.Record) error {
 			k.ExpireAt(k.Now().Add(80 * time.Second))
 			return add(ctx, k, e)
 		}})},

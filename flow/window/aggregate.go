@@ -81,15 +81,6 @@ func Count(windows Windows, emit Emit, output func(Result[int64]) (*kgo.Record, 
 	return newSpec(windowing.Count(a, checkOutputs(output != nil, false)))
 }
 
-// CountOutputs is like [Count], but outputs returns any number of records for a result.
-func CountOutputs(windows Windows, emit Emit, outputs func(Result[int64]) ([]*kgo.Record, error)) (flow.Spec[State], error) {
-	emitCount := func(k *call.Key, r windowing.Result[int64], at int64) error {
-		return emitter{k, at}.all(outputs(Result[int64](r)))
-	}
-	a := windowing.Aggregation[int64]{Windows: windowing.Windows(windows), Emit: windowing.Emit(emit), Output: emitCount}
-	return newSpec(windowing.Count(a, checkOutputs(false, outputs != nil)))
-}
-
 // Aggregate returns a spec that aggregates the events of each key and window. The error lists all
 // invalid fields.
 func Aggregate[A any](a Aggregation[A]) (flow.Spec[State], error) {

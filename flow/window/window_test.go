@@ -369,7 +369,7 @@ func TestAFailedResultDoesNotBlockLaterWindows(t *testing.T) {
 
 func TestAChangedClockFails(t *testing.T) {
 	s := count(t, window.Tumbling(ms, 0), window.Final)
-	s.Clock = flow.StreamClock
+	s.Clock = flow.WallClock
 	d, err := flow.NewTestDriver(s, flow.TestConfig{})
 	require.NoError(t, err)
 	require.ErrorContains(t, d.Send(event("", "k", 1)), "windows need flow.WatermarkClock")

@@ -83,11 +83,6 @@ func Months(zone *time.Location, grace time.Duration) Windows {
 	return Windows(windowing.Months(zone, grace))
 }
 
-// WithGrace returns the same windows with another grace period.
-func (w Windows) WithGrace(grace time.Duration) Windows {
-	return Windows(windowing.Windows(w).WithGrace(grace))
-}
-
 // Expiring returns the same windows with a retention, for stream.UpdatingCount and stream.UpdatingAggregate.
 // Their table then deletes a window's row when the window's grace period has passed, and can be served. All
 // other operations refuse such windows.

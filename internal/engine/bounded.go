@@ -135,7 +135,7 @@ func (b *boundedRun) logRemainingTimers() {
 // endInputs ends the event time of each input whose item in ends is not format.Unknown. The wall clock has no end, so
 // with that clock it stops all calls once every input has ended.
 func (b *boundedRun) endInputs(ends []int64) {
-	if b.d.f.spec.Time.Clock().FollowsEvents() {
+	if b.d.f.spec.Time.HasWatermark() {
 		b.d.dispatcher.EndInputs(ends)
 	} else if !slices.Contains(ends, format.Unknown) {
 		b.d.runner.Do(b.d.scheduler.Stop) // timers of the wall clock never run out

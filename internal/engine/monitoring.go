@@ -147,7 +147,7 @@ func newRetentionMonitor(spec *call.Spec) *retention.Monitor {
 
 // warnOfRetention logs the outputs that Kafka would soon delete because of their event time.
 func (d *driver) warnOfRetention(ctx context.Context, outputs []*kgo.Record) {
-	if !d.f.spec.Time.Clock().FollowsEvents() {
+	if !d.f.spec.Time.HasWatermark() {
 		return
 	}
 	d.f.retention.Check(ctx, d.p.Client(), outputs, func(f retention.Finding) {

@@ -94,7 +94,7 @@ func (h *timerHold) wallMillis() int64 { return h.d.f.clock.Wall(h.d.f.clock.Now
 // begin makes the recovered timers of the wall clock wait for the backlog. No call may have run yet.
 func (h *timerHold) begin() error {
 	d := h.d
-	if d.f.spec.Time.Clock().FollowsEvents() {
+	if d.f.spec.Time.HasWatermark() {
 		return nil
 	}
 	recovered, err := d.storage.recoveredTimers()
@@ -145,7 +145,7 @@ func (h *timerHold) findGap(previous format.TimerGap) (format.TimerGap, error) {
 func (h *timerHold) saveClock() {
 	d := h.d
 	hasTimers := h.backlog != nil || d.store.Timers.WasUsed()
-	if !hasTimers || d.f.spec.Time.Clock().FollowsEvents() {
+	if !hasTimers || d.f.spec.Time.HasWatermark() {
 		return
 	}
 

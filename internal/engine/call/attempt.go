@@ -8,7 +8,6 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/failing"
 	"github.com/kafkafence/persistence/internal/base/usercode"
-	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
 	"github.com/kafkafence/persistence/internal/engine/keystate/timer"
@@ -235,8 +234,6 @@ func (c *Call) now(clock int64) int64 {
 		return spec.Time.TimerClock(clock)
 	case spec.Time.HasWatermark():
 		return clock
-	case spec.Time.Clock() == timing.StreamClock:
-		return max(clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
 	case c.env.Clock.Simulated != nil:
 		return c.env.Clock.Simulated.UnixMilli()
 	}

@@ -33,7 +33,7 @@ type Key struct {
 	input        *consumer.Input // the event's input; nil for a timer or tick
 	offset       int64           // the event's offset
 	orderTime    int64           // the time at which the event is folded, in Unix milliseconds
-	now          int64           // stream time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
+	now          int64           // event time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
 	partition    int32           // the call's partition, or the one from which a waiting event was read
 	eventIDs     int32           // number of EventID calls for the event so far
 	clock        uint8           // the flow's timing.Clock, in one byte to keep a Key small

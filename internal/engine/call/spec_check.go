@@ -99,8 +99,8 @@ func (s *Spec) checkCollections(invalid func(string, ...any)) {
 // checkEventTime validates the fields about event time, and applies their defaults.
 func (s *Spec) checkEventTime(invalid func(string, ...any)) {
 	switch {
-	case s.Time.Clock() < timing.WallClock || s.Time.Clock() > timing.WatermarkClock:
-		invalid("Clock %d: must be WallClock, StreamClock or WatermarkClock", s.Time.Clock())
+	case s.Time.Clock() != timing.WallClock && s.Time.Clock() != timing.WatermarkClock:
+		invalid("Clock %d: must be WallClock or WatermarkClock", s.Time.Clock())
 	case s.MaxClockSkew < 0:
 		invalid("MaxClockSkew %v: must be positive, or 0 for the default", s.MaxClockSkew)
 	case s.MaxClockSkew > 0 && !s.ChecksTimestamps():

@@ -13,7 +13,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/arrival"
-	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/keystate"
@@ -110,19 +109,13 @@ func New(config Config) (*Dispatcher, error) {
 // resumeTime continues the event time of the previous owner.
 func (d *Dispatcher) resumeTime() (err error) {
 	policy := &d.Spec.Time
-	if !policy.Clock().FollowsEvents() {
-		return nil
-	}
-
-	inputs, highest := committedTimes(&d.Config)
-	if !policy.HasWatermark() { // StreamClock has one time for all inputs
-		d.streamTime = highest
+	if !policy.HasWatermark() {
 		return nil
 	}
 
 	_, d.inheritedTime = d.Partition.Metadata().Grace()
 	now := d.Machine.Now()
-	d.clock = &inputTimes{watermark.New(inputs, now), d.Partition, d.Inputs.All}
+	d.clock = &inputTimes{watermark.New(committedTimes(&d.Config), now), d.Partition, d.Inputs.All}
 	d.receiver = chain.NewReceiver(d.clock.Clock, d.Partition, d.Inputs.All)
 	if d.Spec.HasArrivalTime {
 		d.resumeArrivals()
@@ -408,16 +401,13 @@ func (d *Dispatcher) announce(t *call.Task, latest time.Time) error {
 	switch {
 	case format.IsPurgeReceipt(t.Event):
 		return nil
-	case d.clock == nil: // the other clocks have no use for it
+	case d.clock == nil: // the wall clock has no use for it
 		w, err := format.WatermarkOf(t.Event)
 		if err != nil {
 			return err
 		}
 
 		d.Reporter.observeAnnouncement(t.Event, w)
-		if w.Partitions > 1 && d.Spec.Time.Clock() == timing.StreamClock {
-			d.Reporter.unorderedLink(t.Event.Topic)
-		}
 		return nil
 	case d.clock.IsUntimed(input):
 		// Only the end matters, and any other announcement would make the receiver search the link for earlier ones.

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/engine/chain"
-	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -161,27 +160,14 @@ func (d *Dispatcher) WatermarkHasEnded() bool {
 }
 
 // EndInputs ends the event time of the inputs that are processed. ends has the end offset of each such input, and
-// format.Unknown for the others.
+// format.Unknown for the others. It requires WatermarkClock.
 func (d *Dispatcher) EndInputs(ends []int64) {
-	if d.Spec.Time.Clock() == timing.StreamClock {
-		d.endTracker.raiseNewestEventTime(d.streamTime)
-
-		// The highest time of any input is that of the partition, so one that ended early would end the others too.
-		if slices.Contains(ends, format.Unknown) {
-			return
-		}
-		d.End.Reached.Store(true)
-		d.streamTime = max(d.streamTime, format.EndOfTime)
-	}
-
 	for i, end := range ends {
 		if end == format.Unknown {
 			continue
 		}
 		chain.SetEndOfTime(d.Partition, d.Inputs.All[i].Topic, end)
-		if d.clock != nil {
-			d.clock.Raise(i, format.EndOfTime)
-		}
+		d.clock.Raise(i, format.EndOfTime)
 	}
 	d.offerWithClock(nil)
 }

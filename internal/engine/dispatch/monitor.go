@@ -288,7 +288,7 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 // Notices counts a flow's late events, and limits the log lines about event time that its partitions would all repeat. The zero value
 // is ready for concurrent use.
 type Notices struct {
-	skew, overtakenTimer, unorderedLink, wrongTimestamps sync.Once
+	skew, overtakenTimer, wrongTimestamps sync.Once
 
 	ahead wait.Reminder
 	idle  wait.Reminder

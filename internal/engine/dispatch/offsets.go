@@ -39,7 +39,7 @@ func (c *Commits) OffsetsAt(through keystate.Position, covered ledger.Coverage) 
 		o.Watermark = through.StreamTime
 	}
 
-	if c.config.Spec.Time.Clock().FollowsEvents() {
+	if c.config.Spec.Time.HasWatermark() {
 		for _, e := range o.LastRecords {
 			_ = c.config.Partition.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
 		}

@@ -202,15 +202,6 @@ func (r *Reporter) observeAnnouncement(record *kgo.Record, w format.Watermark) {
 	r.hasAnnounced[sender] = w.Time > 0
 }
 
-// unorderedLink logs, once per flow, that StreamClock reads a link with several source partitions.
-func (r *Reporter) unorderedLink(topic string) {
-	r.config.Notices.unorderedLink.Do(func() {
-		r.config.Partition.Logger().Warn("StreamClock cannot follow a link with several source partitions, "+
-			"so timers can fire early or not at all, and a backlog gives different results than live traffic; "+
-			"use WatermarkClock with Spec.InOrder", "input", topic)
-	})
-}
-
 // minReportedOutage keeps an ordinary rebalance from causing a warning. No estimate is wrong by more than its outage.
 const minReportedOutage = 10 * time.Second
 

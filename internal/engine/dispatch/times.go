@@ -6,7 +6,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/watermark"
 	"github.com/kafkafence/persistence/internal/engine/eventtime/wording"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
@@ -30,17 +29,16 @@ func (t *inputTimes) raiseProcessed(input int, to int64) {
 
 // chooseMergeOrder makes the partition merge its inputs by event time, where they have one.
 func chooseMergeOrder(c *Config) {
-	hasTimes := c.Spec.ChecksTimestamps() || c.Spec.Time.Clock() == timing.StreamClock
-
 	// Rows have no time to compare, so a flow with any merges its links in the order of writing, which starves none.
-	if hasTimes && len(c.Spec.UntimedInputs) == 0 {
+	if c.Spec.ChecksTimestamps() && len(c.Spec.UntimedInputs) == 0 {
 		c.Partition.MergeBy(c.Spec.MergeTime)
 	}
 }
 
-// committedTimes returns the inputs as the previous owner has left them, and the highest of their times. It
-// warns if that time is more than an hour in the future.
-func committedTimes(c *Config) (inputs []watermark.Input, highest int64) {
+// committedTimes returns the inputs as the previous owner has left them. It warns if one of their times is more than an
+// hour in the future.
+func committedTimes(c *Config) (inputs []watermark.Input) {
+	var highest int64
 	links := c.Spec.AllLinkInputs()
 	for _, in := range c.Inputs.All {
 		committed := max(c.Partition.StreamTime(in.Topic).UnixMilli(), 0) // the zero time is before 1970
@@ -55,5 +53,5 @@ func committedTimes(c *Config) (inputs []watermark.Input, highest int64) {
 		c.Partition.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and "+
 			c.Spec.Wording.FlowOrJob("see docs/operate/runbooks.md#reset-event-time for how to reset it", "then "+wording.ResetAdvice), "stream_time", at)
 	}
-	return inputs, highest
+	return inputs
 }

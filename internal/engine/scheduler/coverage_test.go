@@ -32,7 +32,7 @@ func TestSkippedEventsAreSettledBesideAStuckKey(t *testing.T) {
 func TestWithALedgerARejectedTimerFailsAlthoughEachReplayMovesIt(t *testing.T) {
 	due := int64(100)
 	c := newFixture(t, call.Spec{
-		Time: timing.Flow(timing.StreamClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"), Poison: failure.DeadLetters("dead"),
+		Time: timing.Flow(timing.WatermarkClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"), Poison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, _ *kgo.Record) error {
 			due++
 			k.SetTimer("jittered", time.UnixMilli(due))

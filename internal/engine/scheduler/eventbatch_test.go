@@ -44,7 +44,7 @@ func TestRandomEventBatchesCommitEachEventOnceAndInOrder(t *testing.T) {
 	longest := 0
 	for seed := range uint64(300) {
 		random := rand.New(rand.NewPCG(seed, 0))
-		spec := call.Spec{Fold: foldInRun, Poison: failure.DeadLetters("dead"), Time: timing.Flow(timing.StreamClock, false, 0, 0), Workers: 2}
+		spec := call.Spec{Fold: foldInRun, Poison: failure.DeadLetters("dead"), Time: timing.Flow(timing.WatermarkClock, false, 0, 0), Workers: 2}
 		spec.FoldsInEventBatches = true
 		c := newFixture(t, spec)
 

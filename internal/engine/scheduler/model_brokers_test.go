@@ -64,7 +64,7 @@ func newBrokers(w *world) *brokers {
 }
 
 func (b *brokers) timeOf(e *inputEvent) int64 {
-	if b.clock == timing.WatermarkClock {
+	if b.inOrder {
 		return e.time
 	}
 	return e.streamTime
@@ -128,7 +128,7 @@ func (b *brokers) commit(batch persistence.Batch, offset int) {
 		violated("the offset goes back from %d to %d", b.offset, offset)
 	}
 	b.offset = offset
-	if b.clock != timing.WatermarkClock { // with InOrder, an event's offset can commit before its fold
+	if !b.inOrder { // with InOrder, an event's offset can commit before its fold
 		b.checkOffset()
 	}
 }
@@ -212,7 +212,7 @@ func (b *brokers) applyEvent(k *keyModel, e effect) {
 	k.events = k.events[1:]
 	k.time = b.timeOf(e.event)
 	b.done[e.event.offset] = true
-	if b.clock.FollowsEvents() && k.hasTimerBefore(k.time+1) {
+	if b.clock == timing.WatermarkClock && k.hasTimerBefore(k.time+1) {
 		violated("event %d has passed a timer of %s", e.event.offset, e.key)
 	}
 	b.checkTime(e, k.time)
@@ -231,7 +231,7 @@ func (b *brokers) applyTimer(k *keyModel, e effect) {
 	if !ok || k.hasTimerBefore(t.due) || t.due > b.now.UnixMilli() {
 		violated("timer %q is not the next of %s", e.fired, e.key)
 	}
-	if b.clock.FollowsEvents() && len(k.events) > 0 && b.timeOf(k.events[0]) < t.due {
+	if b.clock == timing.WatermarkClock && len(k.events) > 0 && b.timeOf(k.events[0]) < t.due {
 		violated("timer %q has passed event %d of %s", e.fired, k.events[0].offset, e.key)
 	}
 	delete(k.timers, e.fired)
@@ -255,7 +255,7 @@ func (b *brokers) checkTime(e effect, at int64) {
 	if at < b.announced {
 		violated("a call of %s at %d follows the announcement of %d", e.key, at, b.announced)
 	}
-	if !e.emitted || !b.clock.FollowsEvents() {
+	if !e.emitted || b.clock == timing.WallClock {
 		return
 	}
 	if at < b.outputTime && b.disorder == "" {

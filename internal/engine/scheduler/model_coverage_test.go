@@ -5,7 +5,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/engine/call"
-	"github.com/kafkafence/persistence/internal/engine/eventtime/timing"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/format"
@@ -68,7 +67,7 @@ func (f *simFeed) commit(t *scheduler.Transaction, batch persistence.Batch) {
 	for _, e := range f.input {
 		isCommitted := f.brokers.done[e.offset] || f.brokers.stored[e.offset]
 		isSettled := f.pack.IsSettled(e.offset)
-		if isSettled && f.clock != timing.WatermarkClock { // with InOrder, an event is settled once it waits
+		if isSettled && !f.inOrder { // with InOrder, an event is settled once it waits
 			f.brokers.checkSkip(e)
 		}
 

@@ -45,7 +45,8 @@ func TestRandomSchedulesOfRowsMatchTheModel(t *testing.T) {
 // becomeRows turns the settings into those of a step of rows.
 func (w *world) becomeRows() {
 	w.rows = oneOf(w, alwaysThrough, alwaysThrough, sometimesThrough, sometimesThrough, neverThrough)
-	w.clock = timing.StreamClock // for the checks, which then take the events of a key in the order of their offsets
+	w.clock = timing.WatermarkClock
+	w.inOrder = false // for the checks, which then take the events of a key in the order of their offsets
 	w.keys = oneOf(w, 2, 5, 20, 60)
 	w.staysEncoded = true
 	w.hasLedger = w.oneIn(2)

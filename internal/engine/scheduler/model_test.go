@@ -86,7 +86,8 @@ func TestASeedReproducesItsSchedule(t *testing.T) {
 
 // settings are the features and faults of a scenario.
 type settings struct {
-	clock                             timing.Clock // WatermarkClock implies Spec.InOrder
+	clock                             timing.Clock
+	inOrder                           bool
 	workers, keys                     int
 	persist                           call.Persist
 	links, ticks, cache, heavy        bool
@@ -183,16 +184,17 @@ func (w *world) upTo(d time.Duration) time.Duration { return time.Duration(w.ran
 func newWorld(seed uint64, trace *strings.Builder) *world {
 	w := &world{rand: rand.New(rand.NewPCG(seed, 0)), trace: trace, now: time.Unix(3600, 0), effects: make([]effect, 1)}
 	w.firedPast = make(map[string]bool)
-	clock := oneOf(w, timing.WallClock, timing.StreamClock, timing.WatermarkClock)
+	timed := oneOf(w, settings{clock: timing.WallClock}, settings{clock: timing.WatermarkClock}, settings{clock: timing.WatermarkClock, inOrder: true})
+	clock, inOrder := timed.clock, timed.inOrder
 	w.settings = settings{
-		clock: clock, workers: oneOf(w, 1, 2, 3, 4, 16), keys: oneOf(w, 1, 2, 3, 5, 20),
+		clock: clock, inOrder: inOrder, workers: oneOf(w, 1, 2, 3, 4, 16), keys: oneOf(w, 1, 2, 3, 5, 20),
 		persist: oneOf(w, call.EveryEvent(), call.Every(3*time.Millisecond), call.Every(30*time.Millisecond), call.Every(5*time.Second)),
-		links:   clock.FollowsEvents() && w.oneIn(2), ticks: w.oneIn(4), cache: clock != timing.WatermarkClock && w.oneIn(4), heavy: w.oneIn(5),
+		links:   clock == timing.WatermarkClock && w.oneIn(2), ticks: w.oneIn(4), cache: !inOrder && w.oneIn(4), heavy: w.oneIn(5),
 		failures: !w.oneIn(3), knownLimit: w.oneIn(2), slowCalls: w.oneIn(5), stuckCalls: w.oneIn(4), takeovers: w.oneIn(2),
 	}
-	w.hasLedger = clock.FollowsEvents() && seed%2 == 0
-	w.keyBatches = w.hasLedger && clock == timing.StreamClock && seed%3 > 0
-	w.toggles = clock != timing.WatermarkClock && seed%5 > 2 // the check of waiting events needs each one's effect
+	w.hasLedger = clock == timing.WatermarkClock && seed%2 == 0
+	w.keyBatches = w.hasLedger && !inOrder && seed%3 > 0
+	w.toggles = !inOrder && seed%5 > 2 // the check of waiting events needs each one's effect
 	w.staysEncoded = seed%7 > 4
 	w.holdsTimers = clock == timing.WallClock && seed%3 == 2
 	if seed >= firstRowSeed {
@@ -305,7 +307,7 @@ func (w *world) newSpec() *call.Spec {
 	}
 	spec.HasLedger = w.hasLedger
 	spec.StaysEncoded = w.staysEncoded
-	if w.clock == timing.WatermarkClock {
+	if w.inOrder {
 		spec.Time = timing.Flow(w.clock, true, maxJitter*time.Millisecond, 0)
 	}
 	if w.rows != "" {

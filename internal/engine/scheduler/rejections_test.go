@@ -46,7 +46,7 @@ func TestReplayedEventIsCountedOnce(t *testing.T) {
 func TestOffsetDoesNotPassEventsAfterARejectedTimer(t *testing.T) {
 	for name, skipped := range map[string]bool{"an effect": false, "none": true} {
 		t.Run(name, func(t *testing.T) {
-			c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
+			c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
 				Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 					if e.Offset == 0 {
 						*k.State.(*counts) = make(counts)
@@ -135,7 +135,7 @@ func TestRejectedTimerFiresAgainAfterAnEventMovedIt(t *testing.T) {
 
 // The event may have been skipped because of the timer's effect. If that is rejected, the event is folded again.
 func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
-	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 			switch e.Offset {
 			case 0:
@@ -208,7 +208,7 @@ func TestTimersOfAnIsolatedKeyAreCommittedSeparately(t *testing.T) {
 // This applies to event time.
 func TestLaterEventsDoNotOvertakeTheTimerOfAnIsolatedKey(t *testing.T) {
 	var order []string
-	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0), Poison: failure.DeadLetters("dead"), TimerPoison: failure.DeadLetters("dead"),
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), Poison: failure.DeadLetters("dead"), TimerPoison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 			order = append(order, strconv.FormatInt(e.Offset, 10))
 			switch e.Offset {
@@ -360,7 +360,7 @@ func commitAll(t *testing.T, c fixture) (topics []string) {
 }
 
 func TestTwoCallsOfATimerCanBeRejected(t *testing.T) {
-	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 			*k.State.(*counts) = make(counts)
 			k.SetTimer("t", time.UnixMilli(10*e.Offset+5))
@@ -378,7 +378,7 @@ func TestTwoCallsOfATimerCanBeRejected(t *testing.T) {
 }
 
 func TestOnlyTheRejectedCallOfARepeatingTimerFails(t *testing.T) {
-	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), TimerPoison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, _ *kgo.Record) error {
 			*k.State.(*counts) = make(counts)
 			k.SetTimer("t", time.UnixMilli(5))
@@ -466,7 +466,7 @@ func TestCollectReportsUndoableChangesThatRemainBeforeATick(t *testing.T) {
 
 // A timer succeeds, sets itself again and then fails. A later event of the key is rejected, so both calls are replayed.
 func TestReplayDoesNotGiveATimersFailureToItsEarlierCall(t *testing.T) {
-	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0), Poison: failure.DeadLetters("dead"), TimerPoison: failure.DeadLetters("dead"),
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), Poison: failure.DeadLetters("dead"), TimerPoison: failure.DeadLetters("dead"),
 		Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 			if e.Offset == 0 {
 				*k.State.(*counts) = make(counts)

@@ -159,7 +159,7 @@ func TestKeyIsInTheTimerIndexOnce(t *testing.T) {
 
 func TestRepeatingTimerFiresAtMostOncePerMillisecond(t *testing.T) {
 	calls := 0
-	c := newFixture(t, call.Spec{Time: timing.Flow(timing.StreamClock, false, 0, 0),
+	c := newFixture(t, call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0),
 		Fold: func(_ context.Context, k *call.Key, _ *kgo.Record) error {
 			k.SetTimer("t", k.Now())
 			return nil

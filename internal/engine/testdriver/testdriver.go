@@ -269,7 +269,7 @@ func (d *Driver) runUntilIdle() error {
 			return err
 		}
 		if !budget.spend(before, len(d.stored)) {
-			return fmt.Errorf("flow: TestDriver: still busy after %d steps at %v; look for a timer that keeps setting itself to a time that is already due (with StreamClock, after a long gap between timestamps), or for a cycle of outputs to an input topic", d.MaxSteps, d.now)
+			return fmt.Errorf("flow: TestDriver: still busy after %d steps at %v; look for a timer that keeps setting itself to a time that is already due (with WatermarkClock, after a long gap between timestamps), or for a cycle of outputs to an input topic", d.MaxSteps, d.now)
 		}
 	}
 }

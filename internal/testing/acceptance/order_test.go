@@ -22,7 +22,7 @@ func TestTheEventsOfAKeyStayInOrderIfAStopInterruptsARetry(t *testing.T) {
 			k.Emit(&kgo.Record{Topic: "out", Key: k.Key(), Value: fmt.Append(nil, k.State)})
 			return err
 		}
-		return flow.Spec[int]{Fold: foldAndReport, Clock: flow.StreamClock, Workers: 2, Poison: flow.Retry(3, time.Minute, flow.Stop())}
+		return flow.Spec[int]{Fold: foldAndReport, Clock: flow.WatermarkClock, Workers: 2, Poison: flow.Retry(3, time.Minute, flow.Stop())}
 	}
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
 		c.CreateTopic("out")

@@ -296,8 +296,8 @@ func TestABoundedRunRefusesHandleAndUnknownLinkInputs(t *testing.T) {
 
 // boundedPeriodic returns a flow whose timer fires every second from a key's first event until the given time after
 // its last one.
-func boundedPeriodic(clock flow.Clock, after time.Duration) flow.Spec[int64] {
-	return flow.Spec[int64]{Codec: flow.JSON[int64](1), Clock: clock,
+func boundedPeriodic(after time.Duration) flow.Spec[int64] {
+	return flow.Spec[int64]{Codec: flow.JSON[int64](1), Clock: flow.WatermarkClock,
 		Fold: func(_ context.Context, k *flow.Key[int64], _ *kgo.Record) error {
 			if k.State = k.EventTime().Unix(); !k.Exists() {
 				k.SetTimer("beat", k.EventTime().Add(time.Second))
@@ -314,20 +314,18 @@ func boundedPeriodic(clock flow.Clock, after time.Duration) flow.Spec[int64] {
 
 func TestTimersAtTheEndOfTime(t *testing.T) {
 	const forever = 100 * 365 * 24 * time.Hour
-	for name, clock := range map[string]flow.Clock{"StreamClock": flow.StreamClock, "WatermarkClock": flow.WatermarkClock} {
-		t.Run(name, func(t *testing.T) {
-			boundedBubble(t, 1, func(w *boundedWorld) {
-				w.put(boundedEvents(0, 1, 2)...)
-				finite, endless := boundedPeriodic(clock, 3*time.Second), boundedPeriodic(clock, forever)
-				finite.Bounded, endless.Bounded = true, true
-				require.NoError(t, w.Start(w.step("finite", boundedFlow(finite), boundedIn)).Wait())
-				require.Len(t, w.results(), 4, "three calls come after the last event")
-				require.ErrorContains(t, w.Start(w.step("endless", boundedFlow(endless), boundedIn)).Wait(), "the key's timers keep setting new ones")
-			})
+	t.Run("only an endless series fails", func(t *testing.T) {
+		boundedBubble(t, 1, func(w *boundedWorld) {
+			w.put(boundedEvents(0, 1, 2)...)
+			finite, endless := boundedPeriodic(3*time.Second), boundedPeriodic(forever)
+			finite.Bounded, endless.Bounded = true, true
+			require.NoError(t, w.Start(w.step("finite", boundedFlow(finite), boundedIn)).Wait())
+			require.Len(t, w.results(), 4, "three calls come after the last event")
+			require.ErrorContains(t, w.Start(w.step("endless", boundedFlow(endless), boundedIn)).Wait(), "the key's timers keep setting new ones")
 		})
-	}
+	})
 	t.Run("the limit counts from the newest event", func(t *testing.T) {
-		spec := boundedPeriodic(flow.WatermarkClock, forever)
+		spec := boundedPeriodic(forever)
 		spec.TimerPoison = flow.DeadLetters("dead")
 		d, err := flow.NewTestDriver(spec, flow.TestConfig{Inputs: []string{"in", "quiet"}})
 		require.NoError(t, err)

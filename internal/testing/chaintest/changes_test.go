@@ -16,7 +16,7 @@ import (
 
 func TestATimerWithoutAHandlerFollowsTimerPoison(t *testing.T) {
 	linkCluster(t, 1, func(c *persistencetest.Cluster) {
-		spec := receiverReminders(flow.StreamClock)
+		spec := receiverReminders()
 		start := func() *persistencetest.Member { return c.Start(linkService("reminders", linkFlow(t, spec), "in")) }
 
 		m := start()
@@ -38,7 +38,7 @@ func TestATimerWithoutAHandlerFollowsTimerPoison(t *testing.T) {
 
 func TestTimersContinueAfterALinkIsTurnedOff(t *testing.T) {
 	linkCluster(t, 1, func(c *persistencetest.Cluster) {
-		sends, receives := receiverForwarder(), receiverReminders(flow.WatermarkClock)
+		sends, receives := receiverForwarder(), receiverReminders()
 		receives.LinkInputs = []string{"link"}
 		sender := c.Start(linkService("sender", linkFlow(t, sends), "in"))
 		receiver := c.Start(linkService("receiver", linkFlow(t, receives), "link"))

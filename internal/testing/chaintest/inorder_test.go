@@ -46,7 +46,7 @@ func inOrderDriver[S any](t *testing.T, spec flow.Spec[S], config flow.TestConfi
 
 func TestInOrderRejectsInvalidSpecs(t *testing.T) {
 	for want, change := range map[string]func(*flow.Spec[string]){
-		"InOrder: requires WatermarkClock":  func(s *flow.Spec[string]) { s.Clock = flow.StreamClock },
+		"InOrder: requires WatermarkClock":  func(s *flow.Spec[string]) { s.Clock = flow.WallClock },
 		"Grace -1s: must not be negative":   func(s *flow.Spec[string]) { s.Grace = -time.Second },
 		"has no effect without InOrder":     func(s *flow.Spec[string]) { s.InOrder, s.TieOrder = false, []string{"input"} },
 		`TieOrder "input": listed twice`:    func(s *flow.Spec[string]) { s.TieOrder = []string{"input", "input"} },

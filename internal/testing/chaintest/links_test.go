@@ -235,7 +235,7 @@ func TestRekeyAddsTheTieOrderOnlyOnRequest(t *testing.T) {
 
 func TestInvalidLinksAreRejected(t *testing.T) {
 	for want, change := range map[string]func(*flow.Spec[int]){
-		"Links: requires WatermarkClock": func(s *flow.Spec[int]) { s.Clock = flow.StreamClock },
+		"Links: requires WatermarkClock": func(s *flow.Spec[int]) { s.Clock = flow.WallClock },
 		"must not be negative":           func(s *flow.Spec[int]) { s.LinkDelay = -1 },
 		"is empty":                       func(s *flow.Spec[int]) { s.Links = []string{""} },
 		"listed twice":                   func(s *flow.Spec[int]) { s.Links = []string{"a", "a"} },

@@ -20,8 +20,8 @@ import (
 )
 
 // receiverReminders emits a key and the time to "out" when the key has had no event for 2 s.
-func receiverReminders(clock flow.Clock) flow.Spec[int] {
-	return flow.Spec[int]{Codec: flow.JSON[int](1), Clock: clock,
+func receiverReminders() flow.Spec[int] {
+	return flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock,
 		Fold: func(_ context.Context, k linkKey, _ *kgo.Record) error {
 			k.SetTimer("remind", k.EventTime().Add(2*time.Second))
 			return nil
@@ -64,29 +64,27 @@ func TestTimersFireOverALinkWithOneSourcePartitionAsOverAPlainTopic(t *testing.T
 		return []*kgo.Record{linkEvent("a", 10), linkEvent("a", 15), linkEvent("a", 20), linkEvent("b", 25)}
 	}
 	want := []string{"a 12", "a 17", "a 22"}
-	for name, clock := range map[string]flow.Clock{"StreamClock": flow.StreamClock, "WatermarkClock": flow.WatermarkClock} {
-		for kind, sender := range map[string]linkStep{"transform": linkCopier(t, "link", "link"), "flow": linkFlow(t, receiverForwarder())} {
-			t.Run(name+" after a "+kind, func(t *testing.T) {
-				linkCluster(t, 1, func(c *persistencetest.Cluster) {
-					c.Produce(events()...)
-					c.Start(linkService("sender", sender, "in"))
-					c.Start(linkService("receiver", linkFlow(t, receiverReminders(clock)), "link"))
-					c.Eventually("all reminders", func() bool { return len(c.Read("out")) >= len(want) })
-					require.Equal(t, want, receiverValues(c.Read("out")))
-				})
+	for kind, sender := range map[string]linkStep{"transform": linkCopier(t, "link", "link"), "flow": linkFlow(t, receiverForwarder())} {
+		t.Run("after a "+kind, func(t *testing.T) {
+			linkCluster(t, 1, func(c *persistencetest.Cluster) {
+				c.Produce(events()...)
+				c.Start(linkService("sender", sender, "in"))
+				c.Start(linkService("receiver", linkFlow(t, receiverReminders()), "link"))
+				c.Eventually("all reminders", func() bool { return len(c.Read("out")) >= len(want) })
+				require.Equal(t, want, receiverValues(c.Read("out")))
 			})
-		}
-		t.Run(name+" in a TestDriver", func(t *testing.T) {
-			first, second := linkDriver(t, receiverForwarder()), linkDriver(t, receiverReminders(clock), "link")
-			require.NoError(t, first.Send(events()...))
-			require.NoError(t, second.Send(first.Outputs("link")...))
-			require.Equal(t, want, receiverValues(second.Outputs("out")))
 		})
 	}
+	t.Run("in a TestDriver", func(t *testing.T) {
+		first, second := linkDriver(t, receiverForwarder()), linkDriver(t, receiverReminders(), "link")
+		require.NoError(t, first.Send(events()...))
+		require.NoError(t, second.Send(first.Outputs("link")...))
+		require.Equal(t, want, receiverValues(second.Outputs("out")))
+	})
 }
 
 func TestEveryClockSeesTheEventTimeOfALink(t *testing.T) {
-	for _, clock := range []flow.Clock{flow.WallClock, flow.StreamClock} {
+	for _, clock := range []flow.Clock{flow.WallClock, flow.WatermarkClock} {
 		var seen []int64
 		d := linkDriver(t, flow.Spec[int]{Codec: flow.JSON[int](1), Clock: clock, Fold: func(_ context.Context, k linkKey, e *kgo.Record) error {
 			seen = append(seen, k.EventTime().Unix(), e.Timestamp.Unix())
@@ -98,34 +96,30 @@ func TestEveryClockSeesTheEventTimeOfALink(t *testing.T) {
 }
 
 func TestTimersThatALinkCannotOrderAreReportedOnce(t *testing.T) {
-	const overtaken, streamClock = "set Spec.InOrder", "StreamClock cannot follow"
-	inOrder := receiverReminders(flow.WatermarkClock)
+	inOrder := receiverReminders()
 	inOrder.InOrder = true
 	for name, test := range map[string]struct {
 		spec     flow.Spec[int]
 		gap      int64
-		warnings map[string]int
+		warnings int
 	}{
-		"replaced after it is due":  {receiverReminders(flow.WatermarkClock), 5, map[string]int{overtaken: 1}},
-		"replaced before it is due": {receiverReminders(flow.WatermarkClock), 1, nil},
-		"InOrder":                   {inOrder, 5, nil},
-		"StreamClock":               {receiverReminders(flow.StreamClock), 5, map[string]int{streamClock: 1}},
+		"replaced after it is due":  {receiverReminders(), 5, 1},
+		"replaced before it is due": {receiverReminders(), 1, 0},
+		"InOrder":                   {inOrder, 5, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			linkCluster(t, 1, func(c *persistencetest.Cluster) {
 				c.Produce(receiverWatermark(0, 2, 1), receiverWatermark(1, 2, 1), receiverEvent("a", 10), receiverEvent("a", 10+test.gap), receiverEvent("a", 10+2*test.gap))
 				m := lateStart(t, c, test.spec)
 				c.Settle(m.Member)
-				for _, text := range []string{overtaken, streamClock} {
-					require.Len(t, m.log.Lines(text), test.warnings[text], text)
-				}
+				require.Len(t, m.log.Lines("set Spec.InOrder"), test.warnings)
 			})
 		})
 	}
 }
 
 func TestTheDeadLettersOfALinkAreNotALinkUntilTheyAreSentBack(t *testing.T) {
-	spec := receiverReminders(flow.WatermarkClock)
+	spec := receiverReminders()
 	spec.Poison = flow.DeadLetters("dead")
 	spec.Fold = func(context.Context, linkKey, *kgo.Record) error { return errors.New("failed") }
 	d := linkDriver(t, spec, "link")
@@ -134,12 +128,12 @@ func TestTheDeadLettersOfALinkAreNotALinkUntilTheyAreSentBack(t *testing.T) {
 	for i, r := range letters {
 		r.Timestamp = time.Unix(int64(100*(i+1)), 0)
 	}
-	monitor := linkDriver(t, receiverReminders(flow.WatermarkClock), "dead")
+	monitor := linkDriver(t, receiverReminders(), "dead")
 	require.NoError(t, monitor.Send(letters...))
 	require.Equal(t, []string{"a 102"}, receiverValues(monitor.Outputs("out")))
 
 	withoutOrigin := slices.DeleteFunc(slices.Clone(letters[1].Headers), func(h kgo.RecordHeader) bool { return strings.HasPrefix(h.Key, "kafka_dlt-") })
-	d = linkDriver(t, receiverReminders(flow.WatermarkClock), "link")
+	d = linkDriver(t, receiverReminders(), "link")
 	require.NoError(t, d.Send(&kgo.Record{Key: []byte("a"), Headers: letters[0].Headers}, &kgo.Record{Key: []byte("b"), Headers: withoutOrigin}, linkWatermark(10)))
 	require.Equal(t, []string{"a 3", "b 4"}, receiverValues(d.Outputs("out")))
 }
@@ -147,7 +141,7 @@ func TestTheDeadLettersOfALinkAreNotALinkUntilTheyAreSentBack(t *testing.T) {
 func TestAFormerLinkIsReportedAsSuch(t *testing.T) {
 	linkCluster(t, 1, func(c *persistencetest.Cluster) {
 		c.Produce(receiverEvent("a", 10), linkWatermark(10), linkEvent("b", 20))
-		h := lateStart(t, c, receiverReminders(flow.WatermarkClock)).after(70 * time.Second)
+		h := lateStart(t, c, receiverReminders()).after(70 * time.Second)
 		require.True(t, h.HeldBack)
 		require.Contains(t, h.Remedy, "in is a link, but gets events without a link's headers")
 	})
@@ -157,7 +151,7 @@ func TestSettleAllowsForTheCapOnAnAnnouncedTime(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.SetInputs("in", "link")
 		c.CreateTopic("out")
-		spec := receiverReminders(flow.WatermarkClock)
+		spec := receiverReminders()
 		spec.Timestamp, spec.SkewFromRecord = func(e *kgo.Record) (time.Time, error) { return e.Timestamp, nil }, true
 		spec.Rekey = []flow.Rekey{{From: "in", To: "link", Key: func(e *kgo.Record) ([]byte, error) { return e.Key, nil }}}
 		now := time.Now().Unix()

@@ -129,7 +129,7 @@ func (b orderBacklog) spec(r *rand.Rand) flow.Spec[orderState] {
 		}
 	}
 	spec := flow.Spec[orderState]{
-		Codec: flow.JSON[orderState](1), Workers: b.workers, Clock: []flow.Clock{flow.StreamClock, flow.WatermarkClock}[r.IntN(2)],
+		Codec: flow.JSON[orderState](1), Workers: b.workers, Clock: flow.WatermarkClock,
 		Persist: []flow.Persist{flow.Every(0), flow.Every(time.Second), flow.Every(40 * time.Millisecond)}[r.IntN(3)],
 		Fold: func(_ context.Context, k key, e *kgo.Record) error {
 			delay(k)
@@ -256,7 +256,7 @@ func TestTheOutputsOfARandomBacklogAreInTimeOrder(t *testing.T) {
 func rejectingSpec(persistEvery time.Duration) flow.Spec[orderState] {
 	return flow.Spec[orderState]{
 		Codec:   flow.JSON[orderState](1),
-		Clock:   flow.StreamClock,
+		Clock:   flow.WatermarkClock,
 		Persist: flow.Every(persistEvery),
 		Poison:  flow.DeadLetters("dead"),
 	}
@@ -488,7 +488,7 @@ func TestABurstOfTimersCommitsInTimeOrderWithBoundedMemory(t *testing.T) {
 		var mu sync.Mutex
 		var largest int
 		payload := make([]byte, size)
-		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.StreamClock, Workers: 4,
+		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock, Workers: 4,
 			Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 				if orderEmit(k, ""); string(e.Value) == "repeat" {
 					k.SetTimer("t", k.Now().Add(time.Second))
@@ -744,7 +744,7 @@ func TestOrderIsGivenUpWithAWarningBeforeMemoryRunsOut(t *testing.T) {
 		}
 		payload := make([]byte, 512<<10)
 		logs := new(faketest.Log)
-		_, run := orderService(t, flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.StreamClock, Workers: 2,
+		_, run := orderService(t, flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock, Workers: 2,
 			Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 				switch string(e.Value) {
 				case "large":

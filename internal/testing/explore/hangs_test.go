@@ -89,7 +89,7 @@ func (h *hanger) Get(key []byte) ([]byte, bool, error) {
 }
 
 func (h *hanger) spec() flow.Spec[int] {
-	return flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.StreamClock, Workers: 1, TickEvery: time.Second,
+	return flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock, Workers: 1, TickEvery: time.Second,
 		Key:  func(e *kgo.Record) []byte { h.at("Key"); return e.Key },
 		Tick: func(ctx context.Context, _ *flow.Tick[int]) error { return h.until(ctx, "Tick") },
 		Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {

@@ -63,7 +63,7 @@ func (r *Service) Spec() flow.Spec[State] {
 		s.TimerPoison = flow.Retry(1, millis(p.Backoff), s.TimerPoison)
 	}
 	if p.Stream {
-		s.Clock = flow.StreamClock
+		s.Clock = flow.WatermarkClock
 	}
 	if p.TickEvery > 0 {
 		s.Tick, s.TickEvery = r.tick, millis(p.TickEvery)

@@ -14,12 +14,8 @@ type Clock int
 
 const (
 	WallClock Clock = iota
-	StreamClock
 	WatermarkClock
 )
-
-// FollowsEvents reports whether the events' timestamps drive the clock.
-func (c Clock) FollowsEvents() bool { return c != WallClock }
 
 // AcceptsDelayed is asked about each event that is behind its input by more than the grace period or wait. orderTime is the
 // earliest time that is not so far behind. If the result is true, the event is delayed, and is folded at that ordering time. Otherwise

@@ -58,7 +58,7 @@ func (p *Policy) IsPresorted() bool { return p.isOneSource && p.grace == 0 && p.
 // include a longer grace period than today's.
 func (p *Policy) TimerDelay() int64 { return p.timerDelay }
 
-// TimerClock returns the time up to which timers and waiting events are due at a stream time or watermark. With
+// TimerClock returns the time up to which timers and waiting events are due at a watermark. With
 // InOrder, every event that is yet to come and is not late is to be folded after those.
 func (p *Policy) TimerClock(watermark int64) int64 {
 	if watermark <= 0 || watermark >= format.EndOfTime { // "no time yet" and "the end" must stay recognizable
