@@ -335,7 +335,7 @@ func TestStoredTimersFireInStreamOrder(t *testing.T) {
 				spec.Clock, spec.Workers = flow.WatermarkClock, c.workers
 				spec.Timer = func(_ context.Context, k *flow.Key[int], _ string) error { record("timer", k); return nil }
 				r, s := rand.New(rand.NewPCG(uint64(seed), 0)), newTestStore(c.budget)
-				now, due := time.Now().UnixMilli(), make(map[string]int64)
+				now, due := time.Now().Add(-time.Hour).UnixMilli(), make(map[string]int64)
 				for range 2 {
 					var records []*kgo.Record
 					for range 300 {

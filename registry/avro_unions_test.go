@@ -86,7 +86,7 @@ func TestOneKindIsWrittenUnderAUnionOfReferences(t *testing.T) {
 	require.Len(t, must(must(sr.NewClient(s.options()...)).SubjectVersions(t.Context(), "transfers-value")), 1, "nothing was registered")
 }
 
-// Release 0.6 passed over both kinds of version, and the bytes of a key must not change.
+// Existing keys were written with neither kind of version, and the bytes of a key must not change.
 func TestAKeyPrefersAValidVersionThatIsNoUnion(t *testing.T) {
 	with := func(attribute string) string { return strings.Replace(depositSchema, `"long"`, `"long",`+attribute, 1) }
 	for _, oldest := range []string{transferSchema, with(`"default":"none"`), with(`"aliases":["cents"]`), with(`"aliases":["old","old"]`)} {

@@ -11,7 +11,7 @@ import (
 )
 
 // This file decides whether the values of a Go type are valid under a JSON Schema. The answer selects the schema ID in each key, so
-// it must not change between releases.
+// it must never change.
 
 // checkJSONFit accepts all that only a value can decide, such as nulls, ranges and alternatives.
 func checkJSONFit(t reflect.Type, s *jsonSchema) error {

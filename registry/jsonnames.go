@@ -204,8 +204,8 @@ func (p *jsonPlace) findings() (findings []serde.Finding) {
 	return findings
 }
 
-// marshalsAsText reports whether a type's own method is known to write a string. That does not make a version unfit, because release 0.6
-// writes it.
+// marshalsAsText reports whether a type's own method is known to write a string. That does not make a version unfit, because existing
+// keys can have its ID.
 func marshalsAsText(t reflect.Type) bool {
 	pointer := reflect.PointerTo(t)
 	hasOnlyText := jsontype.HasMarshalText(pointer) && !pointer.Implements(reflect.TypeFor[json.Marshaler]())

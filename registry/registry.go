@@ -110,6 +110,6 @@ func Schema(text string, references ...sr.SchemaReference) Option {
 }
 
 // Version sets the version that the codec records in links and state. The default is 1. Raise it when you add
-// a field to a flow's JSON state, so that older releases refuse the new snapshots instead of writing them
-// back without the field. Also raise it when you remove a field from a flow's Avro state.
+// a field to a flow's JSON state, so that older builds of your service refuse the new snapshots instead of
+// writing them back without the field. Also raise it when you remove a field from a flow's Avro state.
 func Version(version int) Option { return func(o *serde.Options) { o.Version = version } }

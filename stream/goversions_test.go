@@ -1,6 +1,7 @@
 package stream_test
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -142,24 +143,35 @@ func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
 	})
 }
 
-func TestATypeWhoseJSONDependsOnTheGoVersionIsReported(t *testing.T) {
-	type inLink struct{ json.Number }
-	type inState struct{ json.Number }
-	type inMap struct{ json.Number }
+func TestAStateThatGo126StoredUnderAnotherNameNeedsAnUpgrade(t *testing.T) {
+	type temperature struct {
+		T int `json:"°C"`
+	}
+	encodeAsGo126 := func(v temperature) ([]byte, error) { return fmt.Appendf(nil, `{"T":%d}`, v.T), nil }
+	go126 := flow.NewCodec("json", 1, encodeAsGo126, func([]byte) (temperature, error) { return temperature{}, nil })
+	rename := func(data []byte) ([]byte, error) { return bytes.Replace(data, []byte(`"T"`), []byte(`"°C"`), 1), nil }
+
+	warming := func(codec flow.Codec[temperature]) *stream.Job {
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		visits := stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{}))
+		stream.Fold("warm", visits, func(k *stream.Key[string, temperature, string], _ stream.Event[string]) error {
+			k.State.T++
+			k.Emit(fmt.Sprint(k.State.T))
+			return nil
+		}, nil, stream.StateCodec(codec)).To("out", nil, nil)
+		return j
+	}
 
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
-		s.StartJob(mixedJob()).AwaitReady().Stop()
-		require.NotContains(s, s.Logged(), "depends on the version of Go")
+		s.Send("visits", 0, 0, "a")
+		m := s.StartJob(warming(go126))
+		s.Expect("1")
+		m.Stop()
 
-		j := stream.NewJob("other", stream.Config{})
-		events := stream.By(stream.From(j, "visits", stream.Source[inLink]{}), func(inLink) string { return "all" })
-		ignore := func(*stream.Key[string, inState, string], stream.Event[inLink]) error { return nil }
-		entries := flow.NewMap[string]("entries", flow.JSON[inMap](1))
-		stream.Fold("fold", events, ignore, nil, stream.Collections(entries)).To("out", nil, nil)
-		s.StartJob(j).AwaitReady().Stop()
+		s.Send("visits", 0, 1, "a")
+		s.RequireRefusal(warming(flow.JSON[temperature](1)), `has the member "T", which Go 1.26 wrote`)
 
-		for _, name := range []string{"inLink", "inState", "inMap"} {
-			require.Regexp(s, "depends on the version of Go.*"+name+".Number", s.Logged())
-		}
+		s.StartJob(warming(flow.JSON[temperature](2, rename)))
+		s.Expect("1", "2")
 	})
 }

@@ -43,8 +43,8 @@ func (stored storedKey[K]) upgradeTo(t *testing.T, s spec) *driver {
 	return &driver{TestDriver: d, t: t, inputs: []string{"input"}}
 }
 
-// The bytes are those of release fb028ac after events at the times 11, 12 and 21.
-func TestOpenWindowsOfAnEarlierReleaseContinue(t *testing.T) {
+// The bytes have each window as an entry of a collection, after events at the times 11, 12 and 21.
+func TestOpenWindowsThatAreStoredAsEntriesContinue(t *testing.T) {
 	finish := func(d *driver, want ...string) {
 		t.Helper()
 		d.send("input", 13, 22)

@@ -126,10 +126,9 @@ held 0000000000000082cf62b1c70127a9297e608671eab49918 086c656674026b06313330
 	d.expectDeleted()
 }
 
-// Release 0.3 takes an event's time from the first 8 bytes of its subkey. In a join it reads a number at byte 24 and
-// ignores the rest. In deduplication it takes everything between the time and the last 16 bytes as the ID, and it
-// ignores collections that it does not know.
-func TestEventsBehindTheGracePeriodAreStoredForRelease03Too(t *testing.T) {
+// The subkey of a delayed event has the layout of a punctual event's: the time is in the first 8 bytes. In a join, a number
+// is at byte 24. In deduplication, everything between the time and the last 16 bytes is the ID.
+func TestEventsBehindTheGracePeriodAreStoredLikeOthers(t *testing.T) {
 	d := drive(t, must(window.LeftJoin(joinSpec(2*ms, 3*ms, 0))), "left", "right")
 	d.sendBehind("left", 100, 101)
 	require.Equal(t, `
@@ -146,7 +145,7 @@ deferred 00000000000000650000000000000064ffffffffffffffffc83d2086020b1563 00
 `
 	require.Equal(t, deferred, d.listing())
 
-	// Release 0.3 has forwarded the held event, and has left the other entry.
+	// The held event was forwarded by an owner that did not know the index, and its entry there is left over.
 	_, leftover, _ := strings.Cut(strings.TrimSpace(deferred), "\n")
 	d = driveStored(t, s, s.Codec.ID(), 111, leftover)
 	d.watermark(111)

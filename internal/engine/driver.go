@@ -26,7 +26,6 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/scheduler"
 	"github.com/kafkafence/persistence/internal/engine/scheduler/runner"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
-	"github.com/kafkafence/persistence/internal/values/jsoncompat"
 )
 
 // driver does the I/O for one ownership of a partition. Its loop offers polled events to the scheduler, commits the transactions that
@@ -84,9 +83,6 @@ func (f *Flow) takeOver(ctx context.Context, p partitionapi.Partition) (_ *drive
 	}
 	if f.codecLoss != nil {
 		p.Logger().Warn("a part of the state is not stored, and is empty after a recovery", "error", f.codecLoss)
-	}
-	if f.notPortable != nil {
-		p.Logger().Warn(jsoncompat.Warning, "error", f.notPortable)
 	}
 
 	d := &driver{f: f, p: p, eventMemory: p.OpenAccount(), wakeup: make(chan struct{}, 1), failed: make(chan error, 1)}

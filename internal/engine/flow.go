@@ -24,16 +24,15 @@ import (
 // Flow has what the partitions of one member share. It has no lock: each field is final before the first takeover, or is safe for
 // concurrent use.
 type Flow struct {
-	spec        call.Spec            // prepared by New, and final afterwards
-	slots       *slots.Pool          // limits concurrent folds to Spec.Workers
-	stats       stats.Registry       // sums up the current and past partitions
-	notices     dispatch.Notices     // counts late events, and limits the log lines that all partitions would repeat
-	serving     queryRegistry        // the drivers that answer queries
-	aligned     chain.AlignedMembers // pauses the inputs that are far ahead of others in event time
-	retention   *retention.Monitor   // finds the outputs that Kafka would soon delete because of their event time
-	customKey   bool                 // whether the user supplied Spec.Key
-	codecLoss   error                // names the part of the state that the codec drops; nil if there is none
-	notPortable error                // names a type whose JSON depends on the version of Go; nil if there is none
+	spec      call.Spec            // prepared by New, and final afterwards
+	slots     *slots.Pool          // limits concurrent folds to Spec.Workers
+	stats     stats.Registry       // sums up the current and past partitions
+	notices   dispatch.Notices     // counts late events, and limits the log lines that all partitions would repeat
+	serving   queryRegistry        // the drivers that answer queries
+	aligned   chain.AlignedMembers // pauses the inputs that are far ahead of others in event time
+	retention *retention.Monitor   // finds the outputs that Kafka would soon delete because of their event time
+	customKey bool                 // whether the user supplied Spec.Key
+	codecLoss error                // names the part of the state that the codec drops; nil if there is none
 
 	hadTimer atomic.Bool // a key has had a timer; set only with call.NeedSettings
 
@@ -48,7 +47,6 @@ func New(spec call.Spec) (*Flow, error) {
 		return nil, err
 	}
 	f := &Flow{spec: spec, slots: slots.NewPool(spec.Workers), customKey: customKey, codecLoss: codecs.CheckLossless(spec.Codec)}
-	f.notPortable = spec.CheckPortable()
 	f.retention = newRetentionMonitor(&spec)
 	f.stats.Logger.AsError = spec.AsError
 	f.clock.Bounds(time.Now()) // a first reading, so that a step before the first takeover is noticed

@@ -151,7 +151,7 @@ func (d *Deduplication) emit(k *call.Key, data []byte, at int64) error {
 //
 // An event is normally released when its grace period ends. An event that arrives after its grace period is delayed: it is released
 // when the watermark exceeds the time that its input had on arrival, which cannot have happened before the event arrived. Delayed
-// events are stored together with the other events, where release 0.3 finds them if it takes the partition over.
+// events are stored together with the other events, and have an index of their own.
 type bufferedEvents struct {
 	grace   int64
 	events  *queue[string, []byte] // by time, ID and hash
@@ -181,7 +181,7 @@ func newBufferedEvents(grace int64, release func(k *call.Key, id string, at int6
 		output: func(k *call.Key, key string, _ int64) error {
 			eventKey := key[sortableSize:]
 			data, ok := h.events.Of(k).Get(eventKey)
-			if !ok { // a member of release 0.3 has released it
+			if !ok { // an owner that did not know this index has released it
 				return nil
 			}
 			return h.events.output(k, eventKey, data)

@@ -67,7 +67,7 @@ func (r sessionRules) hasClosed(k *call.Key, joined []string, at, now int64) boo
 // event could otherwise start a new session when it should have extended the closed session. It implements
 // anyQueue, so that the close timer removes it.
 //
-// Older releases ignore State's extra fields in sessions.
+// It uses State's extra fields, which sessions do not need otherwise.
 type closedSession sessionRules
 
 func (s *State) hasClosedSession() bool        { return s.extraCount > 0 }

@@ -223,8 +223,8 @@ func (j *joiner) fold(side *joinSide) Fold {
 func (j *joiner) store(k *call.Key, side *joinSide, data []byte, at, now int64) joinEvent {
 	hash, arrival := digest(data), ""
 
-	// With Exact, an accepted event gets all of its pairs, so the arrival is not stored. An older release that
-	// takes over would use it to omit some pairs.
+	// With Exact, an accepted event gets all of its pairs, so the arrival is not stored. A stored arrival
+	// says that some pairs are to be omitted.
 	if isAfterGrace := now > at+j.grace; isAfterGrace && !j.Exact {
 		arrival = sortable(now)
 		hash = digest([]byte(hash + arrival))

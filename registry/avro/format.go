@@ -106,7 +106,7 @@ func (f *format) LossyBranches() []string { return f.binding.LossyBranches() }
 
 func (f *format) newStorage() serde.Storage { return &storage{format: f} }
 
-// Identity implements serde.Format. Jobs store its hash, so it keeps the exact text of the first release, and with that the
+// Identity implements serde.Format. Jobs store its hash, so its exact text must not change, and neither must the
 // expansion of names by github.com/twmb/avro.
 func (f *format) Identity() string {
 	return fmt.Sprintf("%s %q", f.parsed.Canonical(), logicalTypes(f.parsed.Root().ExpandReferences(), "$"))

@@ -242,7 +242,6 @@ type Map interface{ Name() string }
 type Collection struct {
 	Map       Map                           // nil if the element is nil
 	Check     func() error                  // validates the Map
-	Portable  func() error                  // codecs.CheckPortable for the Map
 	KeyType   func() string                 // returns the name of the key type for format.EntryTag
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
 	Codec     codecs.Info                   // if not nil, a codec of the same type that replaces the Map's in this flow

@@ -220,15 +220,6 @@ func CheckBounds(invalid func(string, ...any), workers, inFlight *int, defaultIn
 	}
 }
 
-// CheckPortable is codecs.CheckPortable for the state and the collections of a prepared spec.
-func (s *Spec) CheckPortable() error {
-	errs := []error{codecs.CheckPortable(s.Codec)}
-	for _, c := range s.Collections {
-		errs = append(errs, c.Portable())
-	}
-	return errors.Join(errs...)
-}
-
 // OutputTopic is a topic that the flow itself writes to.
 type OutputTopic struct{ role, name string }
 

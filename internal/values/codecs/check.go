@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/kafkafence/persistence/internal/values/jsoncompat"
 )
 
 // Check validates a codec's ID, version and functions.
@@ -48,17 +46,6 @@ func CheckLossless(c Info) error {
 		if err := checkJSON(builtin.jsonType); err != nil {
 			return fmt.Errorf("Codec: JSON: %w", err)
 		}
-	}
-	return nil
-}
-
-// CheckPortable returns an error if the codec is JSON whose form depends on the version of Go.
-func CheckPortable(c Info) error {
-	if b, ok := unwrap(c).(olderWriter); ok {
-		return CheckPortable(b.newer())
-	}
-	if builtin := builtinOf(c); builtin != nil && builtin.jsonType != nil {
-		return jsoncompat.Check(builtin.jsonType)
 	}
 	return nil
 }

@@ -225,7 +225,7 @@ func (s Stored) Unmarshal(data []byte, target any) error {
 	if err == nil {
 		restoreRaw(bytes.TrimPrefix(data, byteOrderMark), target, s.root)
 	}
-	return err
+	return s.root.checkDecoded(data, err)
 }
 
 // unmarshalUnusual decodes a document on which package quickjson has given up.

@@ -259,7 +259,7 @@ func TestBinaryKeysKeepTheirEncoding(t *testing.T) {
 	data, err := stored.Marshal(value)
 	require.NoError(t, err)
 	require.Equal(t, `{"1":[{"Key":["a",{"base64":"AIA="}]}]}`, string(data))
-	require.Error(t, json.Unmarshal(data, new(nested)), "an earlier release must not misread it")
+	require.Error(t, json.Unmarshal(data, new(nested)), "a reader that knows no binary keys must not misread it")
 	var got nested
 	require.NoError(t, stored.Unmarshal(data, &got))
 	require.Equal(t, value, got)

@@ -40,11 +40,15 @@ type node struct {
 	ambiguous       []field        // dropped, because they have the same name at the same depth
 	hasCaseVariants bool           // two field names differ only in letter case
 	isOpaque        bool           // a struct with only unexported fields
+	formerNames     []formerName   // the members that only Go 1.26 wrote
+	hasNewOption    bool           // a field has a tag option that Go 1.26 ignored
 
 	// These depend on the parts of the type, so nodeOf sets them once all nodes exist.
-	isPlain      bool // every value survives, apart from invalid UTF-8 and omitted fields
-	hasRaw       bool // the type is or contains a json.RawMessage
-	hasInterface bool // the type is or contains an interface
+	isPlain         bool // every value survives, apart from invalid UTF-8 and omitted fields
+	hasRaw          bool // the type is or contains a json.RawMessage
+	hasInterface    bool // the type is or contains an interface
+	hasNewMarshaler bool // a part has a marshal method that Go 1.26 ignored, and whose result may not be read back
+	differsInGo126  bool // Go 1.26 stored a part differently
 
 	// Only the results of nodeOf have these.
 	quick   *quickjson.Codec // the fast path; nil if package quickjson does not support the type
@@ -61,7 +65,7 @@ type field struct {
 	index []int  // for reflect.Value.FieldByIndex
 	isKey bool
 
-	hasEmbedOption bool // Go 1.27 and later write its members in its place
+	hasEmbedOption bool // its members are written in its place
 }
 
 var nodes sync.Map // by reflect.Type
@@ -78,6 +82,8 @@ func nodeOf(t reflect.Type) *node {
 		n.isPlain = !n.needsChecks(map[*node]bool{})
 		n.hasRaw = n.contains(func(part *node) bool { return part.Type == rawType }, map[*node]bool{})
 		n.hasInterface = n.contains(func(part *node) bool { return part.Kind() == reflect.Interface }, map[*node]bool{})
+		n.hasNewMarshaler = n.contains((*node).hasMarshalerUnknownToGo126, map[*node]bool{})
+		n.differsInGo126 = n.hasNewMarshaler || n.contains((*node).hasTagUnknownToGo126, map[*node]bool{})
 	}
 
 	root.quick = quickjson.For(t)
@@ -98,7 +104,7 @@ func (g graph) add(t reflect.Type) *node {
 	n := &node{Type: t, kind: t.Kind()}
 	g[t] = n
 
-	// A json.Number has methods only in some versions of Go, and is encoded alike in all.
+	// A json.Number has methods, but they keep every value.
 	if t.Kind() != reflect.Pointer && t.Kind() != reflect.Interface && t != numberType {
 		pointer := reflect.PointerTo(t)
 		n.marshals = jsontype.CallsMarshaler(t)
@@ -125,7 +131,10 @@ func (g graph) addFields(n *node) {
 	for i, f := range written {
 		n.fields = append(n.fields, g.newField(f))
 		n.byName[f.JSONName] = i
+		n.formerNames = append(n.formerNames, formerNamesOf(f)...)
+		n.hasNewOption = n.hasNewOption || hasOptionUnknownToGo126(f)
 	}
+	n.formerNames = slices.DeleteFunc(n.formerNames, n.isMember)
 	for _, f := range ambiguous {
 		n.ambiguous = append(n.ambiguous, g.newField(f))
 	}

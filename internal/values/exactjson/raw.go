@@ -19,7 +19,8 @@ const rawMark = "\r\t\r\r \t\t\r"
 
 const whiteSpace = " \t\r\n"
 
-// Standard is encoding/json, except that it keeps each json.RawMessage as Stored does. It checks nothing else.
+// Standard is encoding/json, except that it keeps each json.RawMessage as Stored does, and loses no value that Go 1.26 has
+// stored. It checks nothing else.
 type Standard struct{ root *node }
 
 func StandardFor(t reflect.Type) Standard { return Standard{nodeOf(t)} }
@@ -29,6 +30,9 @@ func (s Standard) HasRaw() bool { return s.root.hasRaw }
 
 func (s Standard) Marshal(value any) ([]byte, error) {
 	data, err := json.Marshal(value)
+	if err == nil && s.root.hasNewMarshaler {
+		err = s.root.checkRewritten(value, data)
+	}
 	if err != nil || !s.root.hasRaw {
 		return data, err
 	}
@@ -41,7 +45,7 @@ func (s Standard) Unmarshal(data []byte, target any) error {
 	if err == nil {
 		restoreRaw(data, target, s.root)
 	}
-	return err
+	return s.root.checkDecoded(data, err)
 }
 
 // rewriteRawMessages corrects the document that encoding/json has written for a value. Only one that is read back gets marks.

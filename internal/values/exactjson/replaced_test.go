@@ -69,26 +69,3 @@ func TestInvalidTextIsToldFromARealReplacementCharacter(t *testing.T) {
 		}
 	}
 }
-
-// appended is a number for Go 1.26, and a string that cannot be read back for Go 1.27.
-type appended int
-
-func (appended) AppendText(b []byte) ([]byte, error) { return append(b, "text"...), nil }
-
-// amount inherits methods in Go 1.27 that write only the number.
-type amount struct {
-	json.Number
-	Currency string
-}
-
-func TestMethodsThatOnlyANewerGoCallsLoseNothing(t *testing.T) {
-	for _, value := range []any{appended(1), amount{"1", "EUR"}} {
-		standard := reflect.New(reflect.TypeOf(value))
-		_ = json.Unmarshal(encode(reflect.ValueOf(value)), standard.Interface())
-		survives := standard.Elem().Interface() == value
-
-		_, stored := For(reflect.TypeOf(value))
-		_, err := stored.Marshal(value)
-		assert.Equal(t, survives, err == nil, "%T: %v", value, err)
-	}
-}

@@ -6,7 +6,6 @@
 //   - shape: which paths does a job store, and does the type survive a round trip?
 //   - exactjson: does this particular value survive?
 //   - quickjson: is the type simple enough for the fast decoder and encoder?
-//   - jsoncompat: do Go 1.26 and 1.27 write the type alike?
 package jsontype
 
 import (
@@ -17,7 +16,7 @@ import (
 )
 
 type Tag struct {
-	// Name is empty if the tag gives none. It is not validated: package jsoncompat reports the names that Go may ignore.
+	// Name is empty if the tag gives none. It is not validated.
 	Name    string
 	Options []string
 }
@@ -166,7 +165,7 @@ func (f Field) beats(other Field) bool {
 	return TagOf(f.StructField).Name != "" && TagOf(other.StructField).Name == ""
 }
 
-// IsBasicKey reports whether t can be the key of a map without having methods, in Go 1.26 as in Go 1.27.
+// IsBasicKey reports whether t can be the key of a map without having methods.
 func IsBasicKey(t reflect.Type) bool {
 	zero := reflect.Zero(t)
 	return t.Kind() == reflect.String || zero.CanInt() || zero.CanUint()

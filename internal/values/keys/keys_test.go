@@ -53,8 +53,8 @@ func TestKeysKeepTheirEncoding(t *testing.T) {
 		"[Names [2 string],Day time,Inner [On bool,Count int],Number int]", `[["\u00e9\",]\xff\n",""],2024-03-09T01:02:03.004Z,[false,0],-5]`)
 }
 
-// Releases 0.4 and 0.5 used strconv.QuoteToASCII. If a later Go changes that function, the keys must not follow it.
-func TestStringsAreQuotedAsInEarlierReleases(t *testing.T) {
+// Stored keys have the quoting of strconv.QuoteToASCII. If a later Go changes that function, the keys must not follow it.
+func TestStringsAreQuotedAsInStoredKeys(t *testing.T) {
 	requireEncoding(t, [1]string{"\x00\a\v'\\\x7f\x80\u0080\ufffd😀"}, "[1 string]", `["\x00\a\v'\\\x7f\x80\u0080\ufffd\U0001f600"]`)
 
 	for r := rune(0); r <= unicode.MaxRune; r += 1 + r>>12 { // sparser above U+1000

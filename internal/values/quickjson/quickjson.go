@@ -6,7 +6,6 @@
 package quickjson
 
 import (
-	"encoding/json"
 	"reflect"
 	"regexp"
 	"slices"
@@ -172,10 +171,9 @@ func isOrdinaryContainer(t reflect.Type) bool {
 	return t.Key() == reflect.TypeFor[string]()
 }
 
-// hasOwnFormat reports whether any version of Go decodes t differently from other types of its kind.
+// hasOwnFormat reports whether encoding/json decodes t differently from other types of its kind.
 func hasOwnFormat(t reflect.Type) bool {
-	pointer := reflect.PointerTo(t)
-	return t == reflect.TypeFor[json.Number]() || jsontype.HasUnmarshaler(pointer) || jsontype.HasUnmarshalJSONFrom(pointer)
+	return jsontype.CallsUnmarshaler(reflect.PointerTo(t))
 }
 
 func marshalsItself(t reflect.Type) bool { return jsontype.CallsMarshaler(reflect.PointerTo(t)) }

@@ -25,7 +25,7 @@ type Format interface {
 	// Fit fails unless the results of Append are values of a schema. It returns what goes between the ID and a value.
 	// See also ErrLooseFit.
 	Fit(schemas []sr.Schema) (index []byte, err error)
-	// Identity is equal for two formats that fit the same schemas. Jobs store its hash, so it must not change between releases.
+	// Identity is equal for two formats that fit the same schemas. Jobs store its hash, so it must never change.
 	Identity() string
 	// Append appends the encoding of a value.
 	Append(header []byte, value any) ([]byte, error)
@@ -162,7 +162,7 @@ func (c *Codec[T]) Decode(data []byte, _ int) (T, error) {
 func (c *Codec[T]) Identity() string { return c.identity(c.target) }
 
 // identity returns a text that covers everything that decides which schema ID the codec writes for t. Jobs
-// store the text, so it must not change between releases.
+// store the text, so it must never change.
 func (c *codecBase) identity(t target) string {
 	if c.setupErr != nil {
 		return c.ID()

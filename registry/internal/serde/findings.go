@@ -24,8 +24,8 @@ type Reviewer interface {
 // ErrInvisible is matched by an error of Format.Fit if the values are valid, but the schema's readers would find nothing in them.
 var ErrInvisible = errors.New("its readers would find no value")
 
-// refuseInvisibleKey returns an error if a key must not pass over a version that has failed with misfit. Earlier releases write
-// that version, so another one would change the bytes and the partitions of their keys in silence.
+// refuseInvisibleKey returns an error if a key must not pass over a version that has failed with misfit. Existing keys can have
+// that version, so another one would silently change their bytes and their partitions.
 func refuseInvisibleKey(t target, number int, misfit error) error {
 	if !t.isKey || !errors.Is(misfit, ErrInvisible) {
 		return nil

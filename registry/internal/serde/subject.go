@@ -77,8 +77,8 @@ func (c *codecBase) findHeader(t target) ([]byte, error) {
 	return nil, Setupf("subject %q %s; %s", t.subject, cmp.Or(problem, "does not exist, or the sr.Client lacks the permission to read it"), registerRemedy)
 }
 
-// ErrLooseFit is the error of Format.Fit, along with an index, for a version that is used only if no other one fits. Release 0.6
-// passes over such a version, and a key must keep the ID that it got there.
+// ErrLooseFit is the error of Format.Fit, along with an index, for a version that is used only if no other one fits. Existing keys
+// have the ID of another version if one fits, and must keep it.
 var ErrLooseFit = errors.New("another version is preferred")
 
 type fittingVersion struct {

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/definition"
-	"github.com/kafkafence/persistence/internal/values/jsoncompat"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 
@@ -23,11 +22,6 @@ func logWarnings(j *graph.Job, log *slog.Logger) {
 
 	for _, s := range j.Steps {
 		logResultDelay(s, log)
-		for _, t := range s.JSONTypes {
-			if err := jsoncompat.Check(t); err != nil {
-				log.Warn(jsoncompat.Warning, "step", s.Name, "error", err)
-			}
-		}
 
 		// An AsOf sorts its rows by time, so it can keep an earlier state of a fold that emits out of time order.
 		keepsLogOrder := len(s.DirectInputs) == 1 && s.Source.Grace == 0 && s.Source.Wait == 0

@@ -95,7 +95,6 @@ func EncodingOf(s *Step, codec *coding.Codec, remedy string) *definition.Encodin
 
 	// JSON has no schema, so the definition lists its fields instead, by which a deploy can check a changed type.
 	if e.Codec == coding.PlainJSON.ID() {
-		s.JSONTypes = append(s.JSONTypes, codec.ValueType)
 		e.Upgrades = e.Reads > 1 && coding.HasUpgrades(codec)
 		e.Numbers = shape.Numbers(codec.ValueType)
 		var err error

@@ -35,7 +35,6 @@ type Step struct {
 	Source        *usertopic.Source       // the first of DirectInputs, or nil; see streams.checkReadableTogether for what they share
 	Senders       []*Step                 // of the links in Inputs
 	InputsByTopic map[string]*StepInput   // by input
-	JSONTypes     []reflect.Type          // of the state and the incoming links, where those are JSON
 
 	// These sum up what lies upstream; see AddLink.
 	Upstream       UpstreamSources

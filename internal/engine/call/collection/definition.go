@@ -74,8 +74,6 @@ func (d *Definition) Check() error {
 	return nil
 }
 
-func (d *Definition) CheckPortable() error { return codecs.CheckPortable(d.codec) }
-
 func (d *Definition) Codec() codecs.Info { return d.codec }
 
 func (d *Definition) ValueType() reflect.Type { return d.valueType }

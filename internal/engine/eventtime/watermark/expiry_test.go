@@ -66,7 +66,7 @@ func TestAnExpiryUsesABorrowedTimeAfterADayWithoutEvents(t *testing.T) {
 	e.ObserveOther(format.Expiry{Closed: 6 * hourMillis}, wall)
 	e.ObserveOther(format.Expiry{Reached: 2 * wall}, wall)
 	require.Zero(t, e.Overdue(wall))
-	require.Equal(t, "0,0,0,25200000,360000000", e.Stored().String(), "an earlier release reads no noted time")
+	require.Equal(t, "0,0,0,25200000,360000000", e.Stored().String(), "a borrowed time is stored apart from a noted one")
 
 	committed, _ := format.ParseMetadata(format.Metadata{Grace: &format.Grace{Expiry: e.Stored()}}.String())
 	e = NewExpiry(committed.Grace.Expiry, time.Hour)

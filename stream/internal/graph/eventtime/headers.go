@@ -11,7 +11,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/graph"
 )
 
-// LegacyTimeShift returns how far release 0.5 has moved the time of an event in a link.
+// LegacyTimeShift returns how far the time of an event in a link was moved forward, or 0 if it has no format.StreamShift.
 func LegacyTimeShift(s *graph.Step, record *kgo.Record) (shift int64) {
 	if header := format.LastHeader(record.Headers, format.StreamShift); header != nil && s.Source == nil {
 		shift, _ = strconv.ParseInt(string(header), 10, 64)

@@ -22,8 +22,8 @@ import (
 //     that link.
 //  2. The receiver's dispatcher finds it behind the cutoff, and asks the same function through acceptsDelayed.
 //     call.Spec.tooLateToWait only acts on that decision, and only in a flow.
-//  3. When its turn has come, program.foldRecord asks WindowHasClosed again, because an earlier release or
-//     setting may have accepted a stored event.
+//  3. When its turn has come, program.foldRecord asks WindowHasClosed again, because a stored event may have
+//     been accepted by other rules or settings.
 //  4. The operation's fold returns ErrLate: for a closed session, a join's partner that is gone, a replaced
 //     row of an AsOf, or a replayed event that a Latest cannot order. Updating windows judge by their expiry
 //     clock, and return windowing.ErrPartlyClosed if only some have been dropped.
@@ -88,8 +88,8 @@ var ErrLate = windowing.ErrClosed
 func ExpectsDelayed(s *graph.Step) bool { return s.Upstream.AnyWithoutGrace }
 
 // storesDelayed is for a step that judges a delayed event by its key's state. It reports whether the step should
-// store the event until the earlier events of all inputs have arrived, so that every replay decides alike. Release
-// 0.5 cannot read such a stored event, so storing requires Source.Wait, which that release lacks.
+// store the event until the earlier events of all inputs have arrived, so that every replay decides alike. Only
+// Source.Wait promises that, because the default wait also ends on the wall clock.
 func storesDelayed(s *graph.Step, layout definition.Step) bool {
 	orderOfInputsVaries := !layout.InOrder && len(s.DirectInputs) != 1
 	return s.Upstream.AnyWithWait && orderOfInputsVaries && layout.TimerOffset() == 0
