@@ -63,7 +63,7 @@ const (
 	//
 	// On brokers whose transaction markers occupy no offset, unlike Apache Kafka's, the report can be wrong
 	// if the last owner wrote snapshots in only one or two transactions. This also takes a compacted last
-	// record, an abort around that owner's takeover, or an earlier commit, such as a tool's, that lacks the log's end.
+	// record, an abort around that owner's takeover, or an earlier commit that counts no markers, such as a tool's.
 	SnapshotsTruncated
 	// SnapshotsEmptied means that DeleteRecords removed all snapshots on which the last commit depends.
 	// It also occurs if a tool or another program committed an offset past the start of the input and no

@@ -28,28 +28,13 @@ func (c *routeContext) Value(key any) any {
 	return c.Context.Value(key)
 }
 
-// PlaceBy makes Produce choose r's partition by key instead of r.Key. It replaces r.Context.
+// PlaceBy makes Produce choose r's partition by key instead of r.Key. It replaces r.Context, and does not copy key.
 func PlaceBy(r *kgo.Record, key []byte) {
 	parent := r.Context
 	if parent == nil {
 		parent = context.Background()
 	}
 	r.Context = &routeContext{Context: parent, key: key}
-}
-
-// PlacementOf returns the key that PlaceBy has given r, or nil.
-func PlacementOf(r *kgo.Record) []byte {
-	key, _ := takePlacement(&kgo.Record{Context: r.Context})
-	return key
-}
-
-// CopyPlacement replaces the key that PlaceBy has given r, if any, with the result of clone. Other records that share
-// r's context keep theirs.
-func CopyPlacement(r *kgo.Record, clone func([]byte) []byte) {
-	key, isPlaced := takePlacement(r)
-	if isPlaced {
-		PlaceBy(r, clone(key))
-	}
 }
 
 // takePlacement returns the key that PlaceBy has given r. It restores r's previous context, unless another one has been

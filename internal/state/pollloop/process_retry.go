@@ -7,7 +7,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/state/commit"
 )
 
@@ -59,7 +58,7 @@ func isSameOutput(written, r *kgo.Record) bool {
 	}
 
 	hasSameTopic := r.Topic == written.Topic || r.Topic == ""
-	hasSamePlace := r.Partition == written.Partition && isSameValue(producer.PlacementOf(r), producer.PlacementOf(written))
+	hasSamePlace := r.Partition == written.Partition
 	hasSameContent := isSameValue(r.Key, written.Key) && isSameValue(r.Value, written.Value) && r.Timestamp.Equal(written.Timestamp)
 	return hasSameTopic && hasSamePlace && hasSameContent && slices.EqualFunc(r.Headers, written.Headers, isSameHeader)
 }

@@ -19,7 +19,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/kafka/producer"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -589,32 +588,6 @@ func TestOneLoopMixesSubmitAndWrite(t *testing.T) {
 		require.NoError(t, p.Close(w.Ctx))
 		require.Equal(t, map[string]string{"a": "++++++++++", "b": "++++++++++"}, w.Values(0))
 		require.EqualValues(t, 20, w.Committed(0).Offset)
-	})
-}
-
-func TestSubmitCopiesThePlacementKey(t *testing.T) {
-	type span struct{}
-	pollTest(t, func(t *testing.T, w *kit.Env) {
-		const partitions = 4
-		w.CreateTopic("placed", partitions, nil)
-		w.Produce(0, strings.Fields("first a b c d e f g h i j k l")...)
-		s := newSubmitter(w)
-		records := s.take(13)
-		end, buffer := s.hold(records[0]), make([]byte, 1)
-		for i, r := range records[1:] {
-			output := &kgo.Record{Topic: "placed", Value: r.Key}
-			copy(buffer, r.Key)
-			if producer.PlaceBy(output, buffer); i%2 == 0 {
-				output.Context = context.WithValue(output.Context, span{}, i)
-			}
-			require.NoError(t, s.Submit(r, s.next(r, output, &kgo.Record{Topic: "placed", Key: r.Key, Value: r.Key})))
-		}
-		end.Release()
-		require.NoError(t, s.Close(w.Ctx))
-		for id := range int32(partitions) {
-			values := logcheck.Values(w.Read("placed", id))
-			require.Len(t, values, 2*len(slices.Compact(slices.Clone(values))), "both outputs of a record are in one partition")
-		}
 	})
 }
 

@@ -7,11 +7,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/kafka/producer"
 )
 
 // SubmitAndOverwrite submits a deep copy of a record and its batch, and then overwrites all of that copy, like a
-// program that reuses its buffers. Each output is placed by its own key, with PlaceBy.
+// program that reuses its buffers.
 func SubmitAndOverwrite(m *persistence.Module, r *kgo.Record, b persistence.Batch) error {
 	var s scratch
 	b.Snapshots, b.Events, b.Through = lend(&s, b.Snapshots), lend(&s, b.Events), s.record(b.Through)
@@ -20,9 +19,6 @@ func SubmitAndOverwrite(m *persistence.Module, r *kgo.Record, b persistence.Batc
 		c.Key, c.Value, c.Headers = s.bytes(c.Key), s.bytes(c.Value), s.headers(c.Headers)
 	}
 	b.Outputs, b.FurtherThrough = s.records(b.Outputs), s.records(b.FurtherThrough)
-	for _, output := range b.Outputs {
-		producer.PlaceBy(output, s.bytes(output.Key))
-	}
 	err := m.Submit(s.record(r), b)
 	for _, overwrite := range s {
 		overwrite()
