@@ -92,8 +92,7 @@ func (f *Facts) choiceWithoutState(m Mismatch, choice func(Mismatch) Choice) Cho
 	case SnapshotsTruncated, SnapshotsEmptied:
 		return Accept
 	case OffsetAhead:
-		// Release 0.4 reported this case as SnapshotsEmptied, so a choice to accept that still applies.
-		if f.Position() == "" || choice(SnapshotsEmptied) == Accept {
+		if f.Position() == "" {
 			return Accept
 		}
 	case InputRecreated:

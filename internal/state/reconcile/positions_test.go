@@ -84,3 +84,16 @@ func TestAMovedOffsetCountsAsSetByATool(t *testing.T) {
 		})
 	}
 }
+
+func TestAStepWithoutStateSkipsEventsOnlyByTheChoiceForOffsetAhead(t *testing.T) {
+	f := Facts{Positions: &PositionRules{HasNoState: true}, Scanned: &snapshotlog.Summary{Position: format.Metadata{End: 1}.String()}}
+	for accepted, want := range map[Mismatch]Choice{OffsetAhead: Accept, SnapshotsEmptied: Fail} {
+		choice := func(m Mismatch) Choice {
+			if m == accepted {
+				return Accept
+			}
+			return Fail
+		}
+		require.Equal(t, want, f.choiceWithoutState(OffsetAhead, choice), accepted)
+	}
+}
