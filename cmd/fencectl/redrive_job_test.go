@@ -4,14 +4,12 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/stream"
@@ -94,13 +92,6 @@ func TestRedriveCountsALateEventOnceInEachStep(t *testing.T) {
 		}
 		listAgain()
 
-		committed, err := f.admin.FetchOffsets(f.Ctx, "j.source-visits")
-		require.NoError(f, err)
-		older := committed["visits"][0].Offset
-		older.Metadata = regexp.MustCompile(";grace=[^;]*").ReplaceAllString(older.Metadata, "")
-		require.NoError(f, f.admin.CommitAllOffsets(f.Ctx, "j.source-visits", kadm.Offsets{"visits": {0: older}}))
-		require.Contains(f, f.call(exitProblem, redriveLate), "step source-visits of job j may run release 0.4")
-
 		f.start(totalsJob(stream.Config{}))
 		require.Contains(f, f.call(exitOK, redriveLate), "2 replayed, 1 skipped")
 		listAgain()
@@ -170,7 +161,7 @@ func TestTheFirstRedriveIsPromptAndKeepsInvalidText(t *testing.T) {
 	})
 }
 
-// One of the sources is the step's secondary input, whose commits do not show which release has written them.
+// One of the sources is the step's secondary input, whose commits have no grace period.
 func TestRedriveReachesEachSourceOfACoPartitionedStep(t *testing.T) {
 	withJobFixture(t, 1, func(f *jobFixture) {
 		f.CreateTopic("clicks", 1, nil)

@@ -14,7 +14,6 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/definition"
-	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Plan says which of the pending dead letters a run replays, and where to. NewPlan makes all decisions in one goroutine. Replay then
@@ -287,41 +286,8 @@ func (p *Plan) checkJob(ctx context.Context, l DeadLetter) error {
 			p.Problems = append(p.Problems, fmt.Errorf("source %s has message.timestamp.type=LogAppendTime, so replayed events get the current time, "+
 				"and without Source.Time count in the current windows: pass --now to accept that", l.Original.Topic))
 		}
-		return p.checkReaders(ctx, job, l.Original.Topic)
 	}
 	return nil
-}
-
-// checkReaders adds a problem for each step that may not skip the records of a source that are replayed for others.
-func (p *Plan) checkReaders(ctx context.Context, job definition.Description, source string) error {
-	for _, step := range job.Steps {
-		if !reads(step, source) {
-			continue
-		}
-		committed, err := p.client.Offsets(ctx, step.Group)
-		if err != nil {
-			return err
-		}
-		if mayBeOlderRelease(committed, source) {
-			p.Problems = append(p.Problems, fmt.Errorf("step %s of job %s may run release 0.4, which would count the records replayed to topic %s twice: "+
-				"run all members with a later release, and wait until they are ready", step.Name, job.Job, source))
-		}
-	}
-	return nil
-}
-
-// mayBeOlderRelease reports whether release 0.4 may read a partition of a step's source. Later releases commit a grace period.
-func mayBeOlderRelease(committed kadm.OffsetResponses, source string) bool {
-	for partition, commit := range committed[source] {
-		m, _ := format.ParseMetadata(commit.Metadata)
-		if m.Primary != "" { // only the commit of the step's primary input has the grace period
-			m, _ = format.ParseMetadata(committed[m.Primary][partition].Metadata)
-		}
-		if m.Grace == nil {
-			return true
-		}
-	}
-	return len(committed[source]) == 0
 }
 
 // noteOutOfOrder names the steps that take l although they cannot tell whether they have had a newer event.

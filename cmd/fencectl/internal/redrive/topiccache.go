@@ -99,7 +99,7 @@ func (c *topicCache) describeReader(ctx context.Context, group string, committed
 	}
 
 	job, _, isNamedLikeStep := strings.Cut(group, ".")
-	if !isNamedLikeStep || mayBeOlderRelease(committed, topic) {
+	if !isNamedLikeStep || !hasGrace(committed, topic) {
 		return r, nil
 	}
 
@@ -112,4 +112,18 @@ func (c *topicCache) describeReader(ctx context.Context, group string, committed
 		return reader{}, err
 	}
 	return r, nil
+}
+
+// hasGrace reports whether a group has commits for a source, and a grace period for each of those partitions, as a job's step has.
+func hasGrace(committed kadm.OffsetResponses, source string) bool {
+	for partition, commit := range committed[source] {
+		m, _ := format.ParseMetadata(commit.Metadata)
+		if m.Primary != "" { // only the commit of the step's primary input has the grace period
+			m, _ = format.ParseMetadata(committed[m.Primary][partition].Metadata)
+		}
+		if m.Grace == nil {
+			return false
+		}
+	}
+	return len(committed[source]) > 0
 }
