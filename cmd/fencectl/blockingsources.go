@@ -96,7 +96,7 @@ func (o blockingSource) String() string {
 func (o blockingSource) toCheck(now time.Time) string {
 	switch {
 	case o.idleTimeout == nil:
-		return "its producers, and whether it has a Source.IdleTimeout, which the job's release does not store"
+		return "its producers, and whether it has a Source.IdleTimeout, which the job's stored definition does not say"
 	case o.lacksIdleTimeout():
 		return "its producers, and if it is idle, set Source.IdleTimeout"
 	case o.isOverdue(*o.idleTimeout, now):

@@ -54,7 +54,7 @@ start until the copy is complete. The keys of one partition are kept in memory.
 
 The command refuses a job's step, a flow that writes or reads Links or a rekeyed topic,
 and a bounded run. It recognizes a flow that only writes Links by the group's commits,
-so it misses that flow if the commits are lost or were made by an older release.
+so it misses that flow if the commits are lost or lack the field "links".
 
 ACLs: those of the service in both clusters, and Create on the new snapshot topic.`,
 	required:      []string{"group", "input", "snapshots", "prefix", "to-snapshots"},

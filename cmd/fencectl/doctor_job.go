@@ -509,8 +509,7 @@ func (e *checker) checkUnusedPartitions(ctx context.Context, step definition.Ste
 
 		isHarmless := !readsLinks || e.checkNoKeysInUnused(ctx, topics[name], used)
 		if isHarmless {
-			e.report(unusedCheck, statusWarn, "They do no harm, but do not run the job with release 0.10 or earlier",
-				"%s has %d partitions, of which the step uses the first %d", name, count, used)
+			e.report(unusedCheck, statusWarn, "They do no harm", "%s has %d partitions, of which the step uses the first %d", name, count, used)
 		}
 		topics[name] = cluster.FirstPartitions(topics[name], used)
 	}
@@ -532,7 +531,7 @@ func (e *checker) countUsedPartitions(ctx context.Context, own []string, topics 
 	return used
 }
 
-// checkNoKeysInUnused fails if a member of release 0.10 has left keys in the unused partitions of a link or state topic.
+// checkNoKeysInUnused fails if the unused partitions of a link or state topic have keys.
 func (e *checker) checkNoKeysInUnused(ctx context.Context, topic kadm.TopicDetail, used int32) (passed bool) {
 	ctx, cancel := context.WithTimeout(ctx, e.timeout/8) // leaves time for the other checks
 	defer cancel()
@@ -541,7 +540,7 @@ func (e *checker) checkNoKeysInUnused(ctx context.Context, topic kadm.TopicDetai
 		hasKeys, err := e.client.HasKeys(ctx, e.group, topic, id, topic.Topic == e.snapshots)
 		switch {
 		case err != nil:
-			e.report(unusedCheck, statusWarn, "If release 0.10 or earlier has used them, the job refuses to start", "cannot check: %v", err)
+			e.report(unusedCheck, statusWarn, "If they have keys, the job refuses to start", "cannot check: %v", err)
 			return false
 		case hasKeys:
 			e.report(unusedCheck, statusFail, "The job refuses to start, and its error gives the remedy",

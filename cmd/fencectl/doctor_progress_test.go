@@ -17,7 +17,7 @@ func TestDoctorTakesAMissingIdleTimeoutAsUnknown(t *testing.T) {
 		f.start(chainJob(stream.Source[string]{IdleTimeout: time.Hour}))
 		f.awaitOutput("lag --job j", "warning")
 
-		// Store the definition as release 0.5 does.
+		// Store a definition without the idle timeouts.
 		records := f.Read("j.definition", 0)
 		last := records[len(records)-1]
 		var stored map[string]any

@@ -56,7 +56,7 @@ func TestRedriveWarnsOfARebuildIfADeadLetterHasNoTimeOfFailure(t *testing.T) {
 	withFailedCounter(t, func(s *operatedService) {
 		const preview, warning = "redrive --topic own-dead --dry-run", "WARNING: group g was rebuilt"
 
-		// A sink, or a loop of an older release, writes only the standard headers.
+		// A sink or another library writes only the standard headers.
 		byFlow := s.Read("dead", 0)[0]
 		headers := slices.DeleteFunc(byFlow.Headers, func(h kgo.RecordHeader) bool { return !strings.HasPrefix(h.Key, "kafka_dlt-") })
 		s.CreateTopic("own-dead", 1, nil)

@@ -109,7 +109,7 @@ It is also withheld if the ACLs deny reading one of these topics. If --match rej
 other dead letter, the record is never withheld for these reasons, because that dead
 letter may belong to another service.
 
-A later dead letter is replayed again if release 0.8 or older wrote the earlier copy.
+A later dead letter is replayed again if the earlier copy lacks the header flow.original.
 It is also replayed again if the earlier copy went to another --to topic, for which no
 service that the command can see has offsets.
 

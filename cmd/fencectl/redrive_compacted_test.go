@@ -257,7 +257,7 @@ func linkedFoldJob(failsIn string, hasLookup bool) *stream.Job {
 	return job
 }
 
-// Releases up to 0.8 wrote copies for a job's steps to compacted topics, and --overwrite still does.
+// A compacted topic can have copies for a job's steps, for example after --overwrite.
 func TestATableTakesACopyForOtherStepsOnlyFromACompactedTopic(t *testing.T) {
 	copyOf := func(key, value string) *kgo.Record {
 		r := priceRecord(key, value)

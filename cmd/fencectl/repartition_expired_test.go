@@ -113,7 +113,7 @@ func (l *agedLoop) expire() {
 	require.NoError(l, err)
 }
 
-// dropProgressLists gives the commits the form that they have under Poll, and under Process up to release 0.8.
+// dropProgressLists gives the commits the form that they have under Poll.
 func (l *agedLoop) dropProgressLists() {
 	committed, err := l.admin.FetchOffsets(l.Ctx, "j.count")
 	require.NoError(l, err)

@@ -156,7 +156,7 @@ func (s *repartitionFixture) inputLag(partitions int) (n int64) {
 	return n
 }
 
-// acceptGrowth lets the service start with states in the wrong partitions, as release 0.11 does.
+// acceptGrowth lets the service start with states in the wrong partitions.
 var acceptGrowth = persistence.OnMismatch(persistence.PartitionCountChanged, persistence.Accept)
 
 func (s *repartitionFixture) serve(partitions int, opts ...persistence.Option) {

@@ -106,7 +106,7 @@ func TestCommandsIgnoreTheUnusedPartitionsOfAJob(t *testing.T) {
 	})
 }
 
-// forgetPartitionCounts leaves the job's definition as release 0.10 writes it.
+// forgetPartitionCounts removes the steps' partition counts from the job's definition.
 func (f *jobFixture) forgetPartitionCounts() {
 	const topic = "j.definition"
 	records := f.Read(topic, 0)

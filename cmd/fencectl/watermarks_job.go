@@ -28,7 +28,7 @@ type stepTimes struct {
 type sourceTime struct {
 	inputPartition
 	inputTime
-	idleTimeout *time.Duration // nil if the release that has stored the definition does not say
+	idleTimeout *time.Duration // nil if the stored definition does not say
 }
 
 type inputPartition struct {

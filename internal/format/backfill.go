@@ -41,7 +41,7 @@ func (b Backfill) IsRunning() bool { return b.Done < b.Target() }
 // maxBackfillKey limits the stored Backfill.After, so that the metadata fits. A prefix sorts before its key, so no key is skipped.
 const maxBackfillKey = 512
 
-// String leaves out Revised, which has its own field in the metadata, because release 0.8 accepts no further number here.
+// String leaves out Revised, which has its own field in the metadata. A further number here would make the value malformed.
 func (b Backfill) String() string {
 	after := base64.RawURLEncoding.EncodeToString([]byte(b.After[:min(len(b.After), maxBackfillKey)]))
 	return fmt.Sprintf("%d,%d,%d,%d,%d,%s", b.Recomputed, b.Resent, b.Done, b.Keys, b.TotalKeys, after)

@@ -49,7 +49,7 @@ func (b Backlog) String() string {
 	case b.MaySkipBelow == 0:
 		return fmt.Sprintf("%d-%d,%d", b.From, b.End, b.RebuiltAt)
 	}
-	// Older releases find no valid time in this form, and so do not take it for a complete rebuild.
+	// A reader that does not know this form finds no valid time in it, and so does not take it for a complete rebuild.
 	return fmt.Sprintf("%d-%d,%d,%d", b.From, b.End, b.RebuiltAt, b.MaySkipBelow)
 }
 

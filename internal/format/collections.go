@@ -175,7 +175,7 @@ func CollectionsOf(hs []kgo.RecordHeader) (all []Collection, err error) {
 }
 
 // EntryTag describes the encoding of an entry. It is stored in the FlowCodec header, in a form that no
-// codec of an earlier release accepts.
+// state's codec accepts.
 type EntryTag struct {
 	Collection string
 	KeyType    string // "string", "int" or "uint"
@@ -193,7 +193,7 @@ func ParseEntryTag(tag string) (t EntryTag, ok bool) {
 	return EntryTag{fields[1], fields[2], fields[3]}, true
 }
 
-// CleanupTag is the FlowCodec header of a cleanup record, which no codec of an earlier release accepts.
+// CleanupTag is the FlowCodec header of a cleanup record, which no state's codec accepts.
 const CleanupTag = "cleanup none/1"
 
 // BelongsToPartition reports whether a record describes its partition, although its key has the form of a collection's.

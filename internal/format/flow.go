@@ -18,8 +18,8 @@ const (
 const (
 	// TimerCollection has the timers of a key that has many, with flow.TimerRecords. No flow.Map can have this name.
 	TimerCollection = "flow:timers"
-	// TimerTag is the FlowCodec header of its entries. It names WaitingCollection, because release 0.4 refuses an
-	// unknown codec there, and would ignore an unknown collection.
+	// TimerTag is the FlowCodec header of its entries. It names WaitingCollection, because a reader that does not know
+	// these timers refuses an unknown codec there, and would ignore an unknown collection.
 	TimerTag = "entry " + WaitingCollection + " string timer/1"
 )
 

@@ -36,7 +36,7 @@ func TestHeadersOfSeveralInputs(t *testing.T) {
 	hs := AppendInput(AppendInput(AppendCommittable(nil, 12, "3Qm1bJ0hT0ih2DvYl6ZPZw"), "profiles", 7), "a.b_c-d", 0)
 	require.Equal(t, []kgo.RecordHeader{
 		{Key: "persistence.committable-offset", Value: []byte("12")},
-		{Key: "persistence.input-id", Value: []byte("3Qm1bJ0hT0ih2DvYl6ZPZw")}, // the first release reads only this one
+		{Key: "persistence.input-id", Value: []byte("3Qm1bJ0hT0ih2DvYl6ZPZw")}, // the topic ID comes first
 		{Key: "persistence.input-id", Value: []byte("profiles=7")},
 		{Key: "persistence.input-id", Value: []byte("a.b_c-d=0")},
 	}, hs, "the stored format must not change")
@@ -52,7 +52,7 @@ func TestHeadersOfSeveralInputs(t *testing.T) {
 	require.Equal(t, map[string]int64{"profiles": 7}, secondary)
 }
 
-func TestHeadersOfALaterReleaseAreNotUserHeaders(t *testing.T) {
+func TestUnknownHeadersOfTheLibraryAreNotUserHeaders(t *testing.T) {
 	mine := kgo.RecordHeader{Key: "persistence", Value: []byte("1")}
 	user, source, _ := SplitHeaders([]kgo.RecordHeader{{Key: "persistence.later", Value: []byte("1")}, mine, {Key: SourceOffset, Value: []byte("7")}})
 	require.Equal(t, []kgo.RecordHeader{mine}, user)
@@ -130,7 +130,7 @@ func TestMetadataWithoutState(t *testing.T) {
 	require.Equal(t, m, got)
 }
 
-// Release 0.1 takes the first InputID for the topic ID, and passes any unknown key on to its users.
+// The count is stored in a further InputID header, and the first one stays the topic ID.
 func TestThePartitionCountChangesNothingForOtherReaders(t *testing.T) {
 	for _, topicID := range []string{"3Qm1bJ0hT0ih2DvYl6ZPZw", ""} {
 		without := AppendCommittable(nil, 12, topicID)

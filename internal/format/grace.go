@@ -11,7 +11,7 @@ type Grace struct {
 	// Closed is the time up to which windows may have closed under the shorter period Earlier. It is 0 if there was none.
 	Closed, Earlier int64
 	// KeptFrom is the first watermark from which on all owners have kept closed state for delayed events, or 0 if the present one
-	// does not. It has its own field in Metadata, which the releases that keep no such state leave out of their commits.
+	// does not. It has its own field in Metadata, which an owner that keeps no such state leaves out of its commits.
 	KeptFrom int64
 	// Expiry has its own field in Metadata too, so that a reset of the time keeps it.
 	Expiry Expiry
@@ -27,7 +27,7 @@ type Expiry struct {
 	Borrowed bool
 }
 
-// String returns CLOSED,REACHED,AT. A borrowed time follows as two further numbers instead, which earlier releases ignore.
+// String returns CLOSED,REACHED,AT. A borrowed time follows as two further numbers instead: CLOSED,0,0,REACHED,AT.
 func (e Expiry) String() string {
 	if e.Borrowed {
 		return fmt.Sprintf("%d,0,0,%d,%d", e.Closed, e.Reached, e.ReachedAt)

@@ -72,8 +72,7 @@ func AppendCommittable(hs []kgo.RecordHeader, committable int64, inputID string)
 }
 
 // AppendInput adds the committed offset of a secondary input, as TOPIC=OFFSET. Call it after
-// AppendCommittable. It reuses the InputID key because the first release reads only the first such
-// header and hides them all from users.
+// AppendCommittable. The header has the key InputID too, and only the first header with that key is the topic ID.
 func AppendInput(hs []kgo.RecordHeader, topic string, committable int64) []kgo.RecordHeader {
 	return appendAfterInputID(hs, fmt.Appendf(nil, "%s=%d", topic, committable))
 }
@@ -85,7 +84,7 @@ func appendAfterInputID(hs []kgo.RecordHeader, value []byte) []kgo.RecordHeader 
 	return append(hs, kgo.RecordHeader{Key: InputID, Value: value})
 }
 
-// partitionsPrefix begins the InputID header with the partition count. Earlier releases skip that header, because the part after the
+// partitionsPrefix begins the InputID header with the partition count. Readers of the inputs skip that header, because the part after the
 // equals sign is neither an offset nor a topic ID.
 const partitionsPrefix = "=partitions:"
 

@@ -19,7 +19,7 @@ const (
 	FlowSources = "flow.sources"
 )
 
-// idPrefix marks an InputID header of the form TOPIC=id:ID. Earlier releases skip such a header,
+// idPrefix marks an InputID header of the form TOPIC=id:ID. A reader of offsets skips such a header,
 // because the part after the equals sign is not an offset.
 const idPrefix = "id:"
 

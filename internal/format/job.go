@@ -49,8 +49,8 @@ const StreamSequence = "stream.sequence"
 // RedriveTopic returns the topic from which a job passes records with the header StreamConsumers to those consumers.
 func RedriveTopic(job string) string { return job + ".redrive" }
 
-// StreamShift is a header that only release 0.5 writes, to a link that leads to a join. It holds the milliseconds by which
-// that release has moved the event's time forward.
+// StreamShift is a header that is read but no longer written. In a link that leads to a join, it holds the milliseconds by which
+// the sender has moved the event's time forward.
 const StreamShift = "stream.shift"
 
 // FlowEventTime has the event time of a late record, or of a dead letter without an offset, in Unix milliseconds.

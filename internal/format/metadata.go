@@ -52,7 +52,7 @@ type Metadata struct {
 	// ForSecondary.
 	Primary string
 	// PrimaryEnd repeats, in the commit of a secondary input, the End of the primary input's commit. It
-	// is 0 if there were no snapshots, or if an earlier release made the commit.
+	// is 0 if there were no snapshots, or in a commit without this field.
 	PrimaryEnd int64
 	// StreamTime is the input's stream time at the committed offset, in milliseconds since 1970; 0 if
 	// it has none.
@@ -91,7 +91,7 @@ type Metadata struct {
 	// Tombstones locates those that a replay from the committed offsets needs. It is set only in the commit of the primary input.
 	Tombstones NeededTombstones
 	// Rebuilding is set while a rebuild has deleted only some of the snapshots. End is then written as
-	// the largest offset, so that releases which do not know this field refuse the partition.
+	// the largest offset, so that a reader which does not know this field refuses the partition.
 	Rebuilding bool
 	// History identifies the state since its last rebuild or other mismatch. A local copy that has missed
 	// compacted records is valid only while it stays the same. Empty if no member with a local store has
@@ -101,14 +101,13 @@ type Metadata struct {
 	// read the snapshots before its first record arrives.
 	RecoversKeys bool
 	// Format is the snapshot format of the partition; 0 and 1 both mean the original one. It is set only in
-	// the commit of the primary input. Any later format is encoded so that earlier releases refuse the partition.
+	// the commit of the primary input. Any later format is stored with a sentinel; see hasSentinel.
 	Format int
 	// Bounded is the partition's part of a bounded run, or nil. It is set only in the commit of the primary input,
-	// and is encoded so that earlier releases refuse the partition: they would read past the ends, and find every
-	// event late.
+	// and is stored with a sentinel: an owner that ignored it would read past the ends, and find every event late.
 	Bounded *BoundedRun
 	// JobFormat2 says that the owner is a step of a job of format 2. It is set only in the commit of the primary input, and is
-	// encoded so that earlier releases refuse the partition, even if the job's definition is lost.
+	// stored with a sentinel, which protects the partition even if the job's definition is lost.
 	JobFormat2 bool
 	// Progress is the input's progress list, as encoded by Progress.Encode. Module.Process, ProcessAtomically and ProcessSequentially
 	// write it, and so does fencectl. It is empty for other owners.
@@ -181,7 +180,7 @@ func parseStateCopy(value string) StateCopy {
 }
 
 // IsCopyLock reports whether the commit blocks takeovers until fencectl copy-state has finished. Its End is the largest
-// offset, so that releases which do not know the lock also refuse the partition.
+// offset, so that a reader which does not know the lock also refuses the partition.
 func (m Metadata) IsCopyLock() bool {
 	return m.Copy.Topic != "" && m.Primary == "" && m.End == math.MaxInt64
 }
@@ -191,7 +190,7 @@ func (m Metadata) UsesTime() bool {
 	return m.Timers.At > 0 || m.Ticks.Time > 0 || m.StreamTime > 0 || m.Watermark > 0
 }
 
-// InputsApplyFrom returns InputsFrom. Earlier releases and fencectl store none, so their commit vouches for the whole log before it.
+// InputsApplyFrom returns InputsFrom. A commit without this field, such as fencectl's, vouches for the whole log before it.
 func (m Metadata) InputsApplyFrom() int64 {
 	if m.HasInputsFrom {
 		return m.InputsFrom
@@ -202,7 +201,7 @@ func (m Metadata) InputsApplyFrom() int64 {
 // DefaultMetadataLimit is the default of the brokers' offset.metadata.max.bytes.
 const DefaultMetadataLimit = 4096
 
-// PadMetadata extends encoded metadata to size bytes with empty fields, which every release skips. size must be at least
+// PadMetadata extends encoded metadata to size bytes with empty fields, which ParseMetadata skips. size must be at least
 // the length of encoded.
 func PadMetadata(encoded string, size int) string {
 	return encoded + strings.Repeat(";", size-len(encoded))
@@ -309,7 +308,7 @@ func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 
 // ForSecondary returns the metadata of a secondary input's commit, given that of the primary input
 // in the same transaction. It repeats enough to check the snapshot log if the primary's offset is
-// lost. End is the largest offset, so that no release takes the partition over with this input as
+// lost. End is the largest offset, so that no member takes the partition over with this input as
 // its primary one: the snapshots' source offsets refer to another topic.
 func (m Metadata) ForSecondary(primary, inputID string, streamTime int64) Metadata {
 	return Metadata{End: math.MaxInt64, Primary: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), Markers: m.Markers, StreamTime: streamTime}

@@ -18,7 +18,7 @@ func TestMetadataOfABoundedRun(t *testing.T) {
 		got, _ := ParseMetadata(text)
 		require.Equal(t, m, got)
 
-		// A release that does not know the sentinel takes it for a primary input that it does not consume.
+		// A reader that does not know the sentinel takes it for a primary input that it does not consume.
 		unknown, _ := ParseMetadata(strings.Replace(text, "bounded run", "other", 1))
 		require.Equal(t, "(other: upgrade the library)", unknown.Primary)
 	}

@@ -37,7 +37,7 @@ func TestJobFormat2HasItsOwnSentinel(t *testing.T) {
 	for _, run := range []*BoundedRun{nil, {}} {
 		text := Metadata{End: 7, Format: CollectionsFormat, JobFormat2: true, Bounded: run}.String()
 		if !strings.Contains(text, ";first=(job format 2: upgrade the library);") {
-			t.Errorf("an earlier release would accept %s", text)
+			t.Errorf("the sentinel is missing from %s", text)
 		}
 		if m, ok := ParseMetadata(text); !ok || m.Primary != "" || m.String() != text {
 			t.Errorf("%s is read as %+v", text, m)

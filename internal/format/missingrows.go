@@ -15,7 +15,7 @@ type MissingRows struct {
 	Count int
 	// Ranges have the offsets of all such records, and may have others. They are ascending, and at most MaxMissingRanges.
 	Ranges []OffsetRange
-	// IsListed says that the snapshot topic has an entry for each of these offsets; see MissingRowKey. A release that does not
+	// IsListed says that the snapshot topic has an entry for each of these offsets; see MissingRowKey. An owner that does not
 	// keep those entries current drops this field.
 	IsListed bool
 	// MayReturn says that the next or the present owner may still apply some of the records, so the committed offset does not

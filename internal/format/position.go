@@ -9,7 +9,7 @@ import (
 
 // A position record ends each transaction of a job's step, so that the snapshot log can replace an offset commit that has
 // expired. It is the cleanup record of a collection that no key has. Every flow deletes such a record in its first
-// transaction, so a release that does not write positions cannot leave a stale one behind.
+// transaction, so an owner that does not write positions cannot leave a stale one behind.
 
 // PositionKey is the key of a position record: the empty key's collection "flow:position", in generation 0.
 const PositionKey = CleanupPrefix + "\x00\x0dflow:position\x00\x00\x00\x00\x00\x00\x00\x00"
@@ -20,8 +20,8 @@ const positionCommit = "persistence.commit"
 // positionWritten is the header with the time of writing in Unix milliseconds. A backup may not keep the record's timestamp.
 const positionWritten = "persistence.written"
 
-// kindPosition is the kind of a position record with Metadata.JobFormat2. It reads as KindCleanup. Earlier releases do not know
-// it, and so refuse the partition after its offset has expired too.
+// kindPosition is the kind of a position record with Metadata.JobFormat2. It reads as KindCleanup. Like the sentinel, it makes
+// a reader that does not know it refuse the partition, but also after the offset has expired.
 const kindPosition Kind = "position"
 
 // IsPosition reports whether a key is that of a position record, or of its tombstone.
@@ -36,8 +36,6 @@ func PositionHeaders(commit Metadata, written time.Time) []kgo.RecordHeader {
 	commit.Input, commit.Snapshots = "", ""
 	commit.Needs = TimeNeed{} // no takeover inherits it
 
-	// Earlier releases do not know kindPosition, so they refuse the partition even after its offset has
-	// expired.
 	kind := KindCleanup
 	if commit.JobFormat2 {
 		kind = kindPosition

@@ -16,7 +16,7 @@ type Receipt struct {
 	Written  time.Time
 }
 
-// Record returns the receipt in the form of an announcement of time 0, so that no release takes it for a row.
+// Record returns the receipt in the form of an announcement of time 0, so that no receiver takes it for a row.
 func (r Receipt) Record(link string, partition int32) *kgo.Record {
 	return &kgo.Record{Topic: link, Partition: partition, Headers: []kgo.RecordHeader{
 		{Key: FlowWatermark, Value: Watermark{Source: link, Partitions: 1}.Bytes()},

@@ -12,7 +12,7 @@ const (
 )
 
 // RepartitionLock encodes m as a commit that blocks takeovers while state is repartitioned, given the previous partition
-// count. It sets End to the largest offset, so that releases which do not know the lock also refuse the partition.
+// count. It sets End to the largest offset, so that a reader which does not know the lock also refuses the partition.
 func (m Metadata) RepartitionLock(partitions int) string {
 	m.End = math.MaxInt64
 	return m.String() + repartitionLockField + strconv.Itoa(partitions)

@@ -12,7 +12,7 @@ type TimeNeed struct {
 type NeedKind int
 
 const (
-	// NeedsAll is also what a commit of an earlier release means.
+	// NeedsAll is also what a commit without this field means.
 	NeedsAll NeedKind = iota
 	// NeedsFrom says that the partition has been quiet for a while. Its next event can need any time.
 	NeedsFrom

@@ -14,7 +14,8 @@ type NeededTombstones struct {
 	Since int64 // when the oldest was written, in Unix seconds
 	From  int64 // its offset in the snapshot topic
 
-	// Counts has one element for the primary input, and then one for each of Metadata.Secondary. Release 0.8 stores no counts.
+	// Counts has one element for the primary input, and then one for each of Metadata.Secondary. It is nil in a commit without
+	// the field "deleted".
 	Counts []TombstoneCount
 }
 

@@ -14,8 +14,8 @@ const (
 	WaitingCollection = "flow:waiting"
 	// WaitingTag is the FlowCodec header of its entries.
 	WaitingTag = "entry " + WaitingCollection + " string event/1"
-	// WaitingSuffix ends the FlowCodec header of a snapshot whose key has waiting events, so that no codec of an
-	// earlier release accepts it. If the key has no state, the header is only the suffix, and the value is empty.
+	// WaitingSuffix ends the FlowCodec header of a snapshot whose key has waiting events, so that a reader which
+	// does not know such events refuses it. If the key has no state, the header is only the suffix, and the value is empty.
 	WaitingSuffix = "+waiting"
 	// FlowTimerDelay has the milliseconds by which the watermark must pass a key's timers, if that is not 0.
 	FlowTimerDelay = "flow.timer-delay"

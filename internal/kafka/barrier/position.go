@@ -158,8 +158,8 @@ func hasFinished(m format.Metadata) bool {
 	return m.Bounded != nil && m.Bounded.Stage != format.Running
 }
 
-// isUnconfirmed reports whether a commit says that its rows stay missing, but comes from a member that may have crashed. Earlier
-// releases do not name the member.
+// isUnconfirmed reports whether a commit says that its rows stay missing, but comes from a member that may have crashed. A commit
+// can lack the field that names the member.
 func (p *upstreamStep) isUnconfirmed(m format.Metadata) bool {
 	isInGroup := p.IsTakingOver != nil // otherwise the partition may never get another owner
 	staysMissing := m.Member != "" && !m.Missing.MayReturn && !hasFinished(m)

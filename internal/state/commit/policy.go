@@ -36,8 +36,8 @@ const (
 	// because, if all brokers are slow, falling back to one transaction per partition only adds load.
 	// The fallback opens new connections, and the partitions should wait about 5 s for both.
 	sharedAttemptTimeout = 4500 * time.Millisecond
-	// SharedTimeout is the longest transaction timeout of the shared producer. A member running the
-	// first release does not fence shared IDs, so it waits this long to take over from a crashed owner.
+	// SharedTimeout is the longest transaction timeout of the shared producer. It limits how long a crashed
+	// member blocks the readers of its partitions if no takeover fences the shared ID.
 	SharedTimeout = 10 * time.Second
 	// sharedCloseTimeout limits the time spent aborting an open shared transaction at shutdown.
 	sharedCloseTimeout = time.Second

@@ -232,7 +232,7 @@ func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 func (r *reconciler) markRewinds(c *inputCheck, lost bool) {
 	isPrimary := c == r.checks[0]
 	for _, other := range r.checks {
-		// An earlier release's commit of a secondary input does not record the end of the snapshot log. Without
+		// A secondary input's commit without the field "firstend" does not record the end of the snapshot log. Without
 		// the primary input's commit, it cannot show that the snapshots are complete.
 		lacksEnd := other.committedByLibrary && other.VouchedEnd < 0
 		unverifiable := isPrimary && lacksEnd && !r.hasNoSnapshots()

@@ -64,7 +64,7 @@ func TestDecideWithOneInput(t *testing.T) {
 		"at the very end":           {change: func(f *Facts) { f.InputLog.End = 40 }, want: want{resume: committed, from: FromCommit}},
 		"at the very start":         {change: func(f *Facts) { f.InputLog.Start = 40 }, want: want{resume: committed, from: FromCommit}},
 		"brokers without topic ids": {change: func(f *Facts) { f.InputID = "" }, want: want{resume: committed, from: FromCommit}},
-		"a commit of an earlier version": {
+		"a commit without topic ids": {
 			change: func(f *Facts) { f.Committed = ours(format.Metadata{End: 100}) },
 			want:   want{resume: committed, from: FromCommit},
 		},

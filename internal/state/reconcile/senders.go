@@ -87,7 +87,7 @@ func highestEventTime(commit format.Metadata) int64 {
 	return reached
 }
 
-// lacksPositions reports whether the partition's last owner stored no positions, as release 0.4 does.
+// lacksPositions reports whether the partition's last owner stored records, but no positions.
 func (s *Sender) lacksPositions() bool { return s.hasRecords && !s.hasPosition }
 
 // commitIsLater reports whether the group has a commit of another transaction than the last one in the state topic.

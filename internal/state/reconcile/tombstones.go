@@ -48,7 +48,7 @@ func (r *reconciler) checkTombstones() *TombstoneQuery {
 		return nil // the choice for that mismatch covers the tombstones too
 	}
 
-	if last.Tombstones.Counts == nil { // release 0.8 recorded only that there were tombstones
+	if last.Tombstones.Counts == nil { // the commit says only that there were tombstones
 		noneRemains := r.Tombstones.Set.Oldest(r.Tombstones.Query.Resume) == nil
 		if noneRemains && r.Tombstones.MayHaveExpired && !r.Tombstones.MayBeReplaced {
 			r.reportExpired(0)

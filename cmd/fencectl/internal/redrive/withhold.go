@@ -258,7 +258,7 @@ func (p *Plan) withholdRebuilt(ctx context.Context, l DeadLetter) error {
 	}
 
 	if !l.isFromJob() {
-		hasTimeOfFailure := l.Attempts > 0 // a sink, another library or an older release's loop does not promise that of its timestamp
+		hasTimeOfFailure := l.Attempts > 0 // a letter with only the standard headers does not promise that of its timestamp
 		if !hasTimeOfFailure {
 			p.warnOfRebuilds(l, readers)
 		} else if reason := checkAllRebuilt(l, readers, p.duplicates.lastFailure(l)); reason != nil {

@@ -46,7 +46,7 @@ func (e *keyEvidence) accepts(state placedState, partitions int) bool {
 		return false
 	}
 
-	// Without any traced state, all snapshots may be from a release that named no writers.
+	// Without any traced state, all snapshots may have been stored without their writers.
 	if state.impliesOwnKey && e.traced > 0 {
 		return true
 	}

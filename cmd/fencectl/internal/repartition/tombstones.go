@@ -50,7 +50,7 @@ func (m *Mover) addTombstones(ctx context.Context, c *claim, delta int64) error 
 		c.tombstones = format.NeededTombstones{Since: time.Now().Unix(), From: end, Counts: []format.TombstoneCount{count}}
 	}
 	if len(c.tombstones.Counts) == 0 {
-		return nil // release 0.8 stores no count, and its range includes all later tombstones
+		return nil // the range of a commit without counts includes all later tombstones
 	}
 
 	count := c.tombstones.Counts[0]

@@ -11,7 +11,7 @@ import (
 )
 
 // This file removes the times from a state topic. A recovery takes the highest time since the last marker of a rebuild, and
-// forgets the records before that marker. So the state is written again after one, which every release understands.
+// forgets the records before that marker. So the state is written again after such a marker.
 
 // stateIndex describes a partition of a state topic, from its last rebuild on.
 type stateIndex struct {

@@ -59,7 +59,7 @@ func Inherit(t Takeover) format.Progress {
 		return list
 	}
 
-	// The last commit is that of an earlier release, another API or a tool. Its snapshots may contain any record that exists now.
+	// The last commit has no valid list, as after another API or a tool. Its snapshots may contain any record that exists now.
 	list = format.Progress{Start: t.Resume}
 	if t.HasSnapshots && t.Resume < t.InputEnd {
 		list.UnlistedEnd = t.InputEnd

@@ -24,7 +24,7 @@ type Placement struct {
 //
 //	                                      last records of partitions 0 to 3   result
 //	nothing else has happened             2      2   empty   empty            2
-//	partition 0 was idle since 0.11       none   2   empty   empty            2
+//	partition 0 has stored no count       none   2   empty   empty            2
 //	the service has run with Accept       4      2   4       empty            4
 //	fencectl repartition has moved keys   4      2   4       empty            4
 type Checkpoints struct {

@@ -30,7 +30,7 @@ func ReadTombstones(ctx context.Context, reader *snapshotlog.Reader, query recon
 			return nil
 		}
 
-		// Release 0.8 committed no counts of tombstones to compare with. Note whether the last transaction has a
+		// A commit may have no counts of tombstones to compare with. Note whether the last transaction has a
 		// snapshot that may have replaced a tombstone, which would then be missing without having expired.
 		if beginsTransaction {
 			found.MayBeReplaced = false
