@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/group"
 	"github.com/kafkafence/persistence/internal/state/group/standby"
 	"github.com/kafkafence/persistence/internal/state/ownership"
+	"github.com/kafkafence/persistence/internal/state/watchdog"
 )
 
 // This file reports a member's status: readiness and liveness from local state, and consumer lag from
@@ -25,6 +26,10 @@ import (
 
 // Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
+	if err := m.watchdog.Deadlock(); err != nil { // the rest of the status needs the locks
+		return Health{Partitions: []PartitionHealth{}, Missing: err.Error(), blocked: err}
+	}
+
 	member := m.group.Current()
 	partitions, assignment := m.partitionsHealth()
 	ended := assignment.Ended
@@ -66,13 +71,14 @@ func (m *Module) Health() Health {
 // partitionsHealth returns Health.Partitions, and the status of the assignment at the same moment.
 func (m *Module) partitionsHealth() (all []PartitionHealth, assignment group.Status) {
 	all = []PartitionHealth{} // in JSON, an empty list instead of null
-	assignment = m.assigned.Each(func(a *group.Assignment[*Partition]) {
+	assigned, assignment := m.assigned.List()
+	for _, a := range assigned {
 		if a.Refused != nil {
 			all = append(all, PartitionHealth{Topic: a.Handle.Topic(), Partition: a.Handle.id, Stage: StageRefused, Err: a.Refused})
 		} else {
 			all = append(all, a.Handle.health())
 		}
-	})
+	}
 
 	all = append(all, m.splitPartitions()...)
 	_, notInAllInputs := m.incompletePartitions()
@@ -164,7 +170,7 @@ type Health struct {
 	// HandingOver is true while a stopping member waits for other members to take its partitions over.
 	HandingOver bool `json:",omitempty"`
 
-	blocked error // set while a callback of the application holds up the whole member
+	blocked error // set while a callback of the application or a deadlock holds up the whole member
 }
 
 // Ready is the readiness check. It returns nil if the member has joined the group and is serving all
@@ -209,14 +215,17 @@ func (h Health) Ready() error {
 }
 
 // Alive is the liveness check. It returns an error if Run has failed, a recovery has failed with a
-// [*RecoveryStalledError], or a handler is stuck (see [HandlerTimeout]). A member counts as alive during a long
-// recovery that is making progress, and while it waits for an outage to end.
+// [*RecoveryStalledError], a handler is stuck (see [HandlerTimeout]), or the member is deadlocked (see [ProgressTimeout]).
+// A member counts as alive during a long recovery that is making progress, and while it waits for an outage to end.
 //
 // Read the error before you restart a member manually, because a restart does not help if the cause is in the
 // cluster.
 func (h Health) Alive() error {
 	if h.Err != nil {
 		return h.Err
+	}
+	if errors.Is(h.blocked, watchdog.ErrDeadlock) {
+		return h.blocked
 	}
 	for _, p := range h.Partitions {
 		stalled, stuck := (*RecoveryStalledError)(nil), (*HandlerStuckError)(nil)
@@ -569,7 +578,8 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 		})
 	}
 	hasHandle := make(map[int32]bool)
-	m.assigned.Each(func(a *group.Assignment[*Partition]) {
+	assigned, _ := m.assigned.List()
+	for _, a := range assigned {
 		hasHandle[a.Handle.id] = true
 		var owner *Partition
 		if a.Handle.ownership.IsOwned() {
@@ -578,7 +588,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 		for _, in := range a.Handle.inputs.All {
 			lookUp(in, owner)
 		}
-	})
+	}
 	inputs := m.topics.Inputs()
 	for _, id := range m.copartitions.Incomplete(len(inputs)) { // partitions assigned in only some inputs have no handle
 		for _, topic := range inputs {

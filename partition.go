@@ -77,6 +77,7 @@ type Partition struct {
 	noPendingOffsetsOnce sync.Once     // closes noPendingOffsets
 	hasBegunClaim        atomic.Bool   // the takeover has begun its commit, so a pending offset commit is this ownership's own
 	fetchingOnce         sync.Once     // starts fetching at the first poll
+	givenUpOnce          sync.Once     // calls Trace.GivenUp
 }
 
 // Poll blocks until input records are available and returns them in offset order. Records of several

@@ -2,6 +2,7 @@ package persistence
 
 import (
 	"context"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -20,7 +21,7 @@ import (
 // offlineModule returns a module that has no connection to Kafka.
 func offlineModule(cfg config, inputs ...string) *Module {
 	cfg.user.Topics = inputs
-	m := &Module{cfg: cfg, clients: new(clientset.Set), assigned: group.NewAssignments[*Partition]()}
+	m := &Module{cfg: cfg, clients: new(clientset.Set), assigned: group.NewAssignments[*Partition](new(sync.WaitGroup))}
 	m.throughput = consumer.NewThroughput()
 	m.group = &group.Member{Client: new(kgo.Client)}
 	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, nil)

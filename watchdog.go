@@ -79,7 +79,8 @@ func (m *Module) initWatchdog() {
 			}
 			return all
 		},
-		OnStuck: func(s watchdog.Stuck) { cfg.trace.HandlerStuck(HandlerStuckError(s)) },
+		ReadHealth: func() { m.Health() },
+		OnStuck:    func(s watchdog.Stuck) { cfg.trace.HandlerStuck(HandlerStuckError(s)) },
 		AfterStuck: func(s *watchdog.Stuck) {
 			if cfg.stuckChoice == EndRun {
 				m.fail((*HandlerStuckError)(s))

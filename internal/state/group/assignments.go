@@ -20,17 +20,21 @@ func none[H Handle]() (zero H) { return zero }
 // Assignments tracks the partitions assigned to this member and the handle of each one's latest
 // ownership. It does no I/O and is safe for concurrent use. The transitions of a partition are:
 //
-//	assigned  Assign creates a handle, and a takeover begins.
-//	fenced    Replace creates a new handle, unless the caller has counted MaxFences.
+//	assigned  Assign registers a handle, and a takeover begins.
+//	fenced    Replace registers a new handle, unless the caller has counted MaxFences.
 //	refused   Refuse records the reason, which stays until the caller retries with Replace.
 //	revoked   The handle stays until Forget, and is not replaced.
 //
 // Callers wait before they replace a handle, and the partition may be revoked in the meantime. So
 // Replace succeeds only if the old handle is still current; see IsCurrent.
+//
+// Code that holds other locks asks for the handles, so nothing is called under the lock, not even a handle's ID.
 type Assignments[H Handle] struct {
+	owners *sync.WaitGroup // see NewAssignments
+
 	mu struct {
 		sync.Mutex
-		ended      bool   // set by End: no more handles are created
+		ended      bool   // set by End: no more handles are registered
 		memberID   string // to which the latest assignment was made; empty if its session is lost
 		generation int32  // latest generation whose assignment has arrived
 		partitions map[int32]*Assignment[H]
@@ -56,32 +60,40 @@ type fenceCount struct {
 // reacquiring a partition.
 const MaxFences = 3
 
-func NewAssignments[H Handle]() *Assignments[H] {
-	a := new(Assignments[H])
+// NewAssignments returns Assignments without partitions. Assign adds 1 to owners for each handle that it registers, so a
+// Wait after End covers all of them. The caller of Assign calls Done.
+func NewAssignments[H Handle](owners *sync.WaitGroup) *Assignments[H] {
+	a := &Assignments[H]{owners: owners}
 	a.mu.partitions = make(map[int32]*Assignment[H])
 	return a
 }
 
-// Assign records the partitions newly assigned in member's generation and returns their handles. It creates
-// them by calling open with the lock held. After End it creates none.
-func (a *Assignments[H]) Assign(member wire.Member, ids []int32, open func(id int32) H) (handles []H) {
+// Assign registers the handles of the partitions that are newly assigned in member's generation. After End it registers
+// none, and returns false.
+func (a *Assignments[H]) Assign(member wire.Member, handles []H) bool {
+	byID := make(map[int32]H, len(handles))
+	for _, p := range handles {
+		byID[p.ID()] = p
+	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.memberID = member.ID
 	a.mu.generation = member.Generation
 	if a.mu.ended {
-		return nil
+		return false
 	}
-	for _, id := range ids {
+
+	for id, p := range byID {
 		entry := a.mu.partitions[id]
 		if entry == nil {
 			entry = new(Assignment[H])
 			a.mu.partitions[id] = entry
 		}
-		entry.assigned, entry.Refused, entry.Handle = true, nil, open(id)
-		handles = append(handles, entry.Handle)
+		entry.assigned, entry.Refused, entry.Handle = true, nil, p
 	}
-	return handles
+	a.owners.Add(len(handles))
+	return true
 }
 
 // Knows reports whether the latest assignment received is that of the given generation.
@@ -119,7 +131,7 @@ func (a *Assignments[H]) Revoke(ids []int32) (handles []H) {
 	return handles
 }
 
-// End stops the creation of handles, at shutdown, and returns those that the caller must release.
+// End stops the registration of handles, at shutdown, and returns those that the caller must release.
 func (a *Assignments[H]) End() []H {
 	a.mu.Lock()
 	a.mu.ended = true
@@ -136,38 +148,40 @@ func (a *Assignments[H]) HasEnded() bool {
 // IsCurrent reports whether p is the latest handle of a partition that is still assigned. It is
 // false after End.
 func (a *Assignments[H]) IsCurrent(p H) bool {
+	id := p.ID()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.currentLocked(p) != nil
+	return a.currentLocked(id, p) != nil
 }
 
 // currentLocked returns the entry of p's partition if p is current, and nil otherwise.
-func (a *Assignments[H]) currentLocked(p H) *Assignment[H] {
-	if entry := a.mu.partitions[p.ID()]; entry != nil && entry.assigned && entry.Handle == p && !a.mu.ended {
+func (a *Assignments[H]) currentLocked(id int32, p H) *Assignment[H] {
+	if entry := a.mu.partitions[id]; entry != nil && entry.assigned && entry.Handle == p && !a.mu.ended {
 		return entry
 	}
 	return nil
 }
 
-// Replace creates the successor of p, whose ownership has ended, and clears any refusal. It returns
-// the zero handle if p is not current.
-func (a *Assignments[H]) Replace(p H, open func(id int32) H) H {
+// Replace registers next as the successor of p, whose ownership has ended, and clears any refusal. It does nothing and
+// returns false if p is not current.
+func (a *Assignments[H]) Replace(p, next H) bool {
+	id := p.ID()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	entry := a.currentLocked(p)
-	if entry == nil {
-		return none[H]()
+	entry := a.currentLocked(id, p)
+	if entry != nil {
+		entry.Handle, entry.Refused = next, nil
 	}
-	entry.Handle, entry.Refused = open(p.ID()), nil
-	return entry.Handle
+	return entry != nil
 }
 
 // Refuse records why p's partition stays assigned without being processed. p's ownership must have
 // ended. Refuse does nothing and returns false if p is not current.
 func (a *Assignments[H]) Refuse(p H, reason error) bool {
+	id := p.ID()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	entry := a.currentLocked(p)
+	entry := a.currentLocked(id, p)
 	if entry != nil {
 		entry.Refused = reason
 	}
@@ -177,9 +191,10 @@ func (a *Assignments[H]) Refuse(p H, reason error) bool {
 // Forget removes a handle whose ownership has ended, and reports whether it was the partition's
 // latest.
 func (a *Assignments[H]) Forget(p H) bool {
+	id := p.ID()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	entry := a.mu.partitions[p.ID()]
+	entry := a.mu.partitions[id]
 	if entry == nil || entry.Handle != p {
 		return false
 	}
@@ -193,9 +208,10 @@ func (a *Assignments[H]) Forget(p H) bool {
 // The count restarts in a new generation, and when a served partition is fenced more than sessionTimeout after
 // the previous fence.
 func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time.Time, sessionTimeout time.Duration) fenceCount {
+	id := p.ID()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	entry := a.mu.partitions[p.ID()]
+	entry := a.mu.partitions[id]
 	if entry == nil {
 		return fenceCount{}
 	}
@@ -213,9 +229,10 @@ func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time
 
 // ResetFences makes the next fence of p's partition the first.
 func (a *Assignments[H]) ResetFences(p H) {
+	id := p.ID()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if entry := a.currentLocked(p); entry != nil {
+	if entry := a.currentLocked(id, p); entry != nil {
 		entry.fences = fenceCount{}
 	}
 }
@@ -237,12 +254,13 @@ func (a *Assignments[H]) Find(id int32) (H, error) {
 
 // Handles returns the handles of all partitions that are not refused, sorted by partition.
 func (a *Assignments[H]) Handles() []H {
+	entries, _ := a.List()
 	var all []H
-	a.Each(func(entry *Assignment[H]) {
+	for _, entry := range entries {
 		if entry.Refused == nil {
 			all = append(all, entry.Handle)
 		}
-	})
+	}
 	slices.SortFunc(all, func(a, b H) int { return cmp.Compare(a.ID(), b.ID()) })
 	return all
 }
@@ -260,14 +278,16 @@ type Status struct {
 	Ended    bool   // End was called
 }
 
-// Each calls visit, with the lock held, for every partition that has a handle. It returns the status at the same moment.
-func (a *Assignments[H]) Each(visit func(*Assignment[H])) Status {
+// List returns a copy of every partition that has a handle, and the status at the same moment.
+func (a *Assignments[H]) List() ([]Assignment[H], Status) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
+	entries := make([]Assignment[H], 0, len(a.mu.partitions))
 	for _, entry := range a.mu.partitions {
 		if entry.Handle != none[H]() {
-			visit(entry)
+			entries = append(entries, *entry)
 		}
 	}
-	return Status{MemberID: a.mu.memberID, Ended: a.mu.ended}
+	return entries, Status{MemberID: a.mu.memberID, Ended: a.mu.ended}
 }

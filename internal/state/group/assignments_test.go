@@ -2,6 +2,7 @@ package group
 
 import (
 	"errors"
+	"sync"
 	"testing"
 	"time"
 
@@ -19,6 +20,21 @@ func (h *testHandle) ID() int32 { return h.id }
 
 func handle(id int32) *testHandle { return &testHandle{id: id} }
 
+func newAssignments() *Assignments[*testHandle] {
+	return NewAssignments[*testHandle](new(sync.WaitGroup))
+}
+
+// assign returns new handles for the partitions, or nil if a has not registered them.
+func assign(a *Assignments[*testHandle], generation int32, ids ...int32) (handles []*testHandle) {
+	for _, id := range ids {
+		handles = append(handles, handle(id))
+	}
+	if !a.Assign(wire.Member{Generation: generation}, handles) {
+		return nil
+	}
+	return handles
+}
+
 func TestHandleIsReplacedOnlyWhileItsPartitionIsAssigned(t *testing.T) {
 	refusal := errors.New("refused")
 	for name, c := range map[string]struct {
@@ -31,23 +47,23 @@ func TestHandleIsReplacedOnlyWhileItsPartitionIsAssigned(t *testing.T) {
 		"revoked":                   {func(a *Assignments[*testHandle], _ *testHandle) { a.Revoke([]int32{0}) }, false},
 		"forgotten":                 {func(a *Assignments[*testHandle], p *testHandle) { a.Forget(p) }, false},
 		"ending":                    {func(a *Assignments[*testHandle], _ *testHandle) { a.End() }, false},
-		"already replaced":          {func(a *Assignments[*testHandle], p *testHandle) { a.Replace(p, handle) }, false},
+		"already replaced":          {func(a *Assignments[*testHandle], p *testHandle) { a.Replace(p, handle(0)) }, false},
 		"refused and revoked": {func(a *Assignments[*testHandle], p *testHandle) {
 			a.Refuse(p, refusal)
 			a.Revoke([]int32{0})
 		}, false},
 		"reassigned": {func(a *Assignments[*testHandle], _ *testHandle) {
 			a.Revoke([]int32{0})
-			a.Assign(wire.Member{Generation: 2}, []int32{0}, handle)
+			assign(a, 2, 0)
 		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			a := NewAssignments[*testHandle]()
-			p := a.Assign(wire.Member{Generation: 1}, []int32{0, 1}, handle)[0]
+			a := newAssignments()
+			p := assign(a, 1, 0, 1)[0]
 			c.then(a, p)
 			require.Equal(t, c.replaced, a.IsCurrent(p))
-			next := a.Replace(p, handle)
-			require.Equal(t, c.replaced, next != nil)
+			next := handle(0)
+			require.Equal(t, c.replaced, a.Replace(p, next))
 			if c.replaced {
 				found, err := a.Find(0)
 				require.NoError(t, err)
@@ -61,8 +77,8 @@ func TestHandleIsReplacedOnlyWhileItsPartitionIsAssigned(t *testing.T) {
 
 func TestRefusedPartitionKeepsItsErrorUntilRevoked(t *testing.T) {
 	reason := errors.New("refused")
-	a := NewAssignments[*testHandle]()
-	handles := a.Assign(wire.Member{Generation: 1}, []int32{0, 1}, handle)
+	a := newAssignments()
+	handles := assign(a, 1, 0, 1)
 	require.True(t, a.Refuse(handles[0], reason))
 	_, err := a.Find(0)
 	require.ErrorIs(t, err, reason)
@@ -75,18 +91,18 @@ func TestRefusedPartitionKeepsItsErrorUntilRevoked(t *testing.T) {
 }
 
 func TestAnEndingMemberGetsNoHandles(t *testing.T) {
-	a := NewAssignments[*testHandle]()
-	handles := a.Assign(wire.Member{Generation: 1}, []int32{2, 0}, handle)
+	a := newAssignments()
+	handles := assign(a, 1, 2, 0)
 	require.Equal(t, []*testHandle{handles[1], handles[0]}, a.End())
-	require.Empty(t, a.Assign(wire.Member{Generation: 2}, []int32{3}, handle))
+	require.Empty(t, assign(a, 2, 3))
 	require.True(t, a.Knows(2))
 	require.False(t, a.Knows(1))
 }
 
 func TestConsecutiveFencesAreCounted(t *testing.T) {
 	const session = 10 * time.Second
-	a, at := NewAssignments[*testHandle](), time.Unix(0, 0)
-	p := a.Assign(wire.Member{Generation: 1}, []int32{0}, handle)[0]
+	a, at := newAssignments(), time.Unix(0, 0)
+	p := assign(a, 1, 0)[0]
 	count := func(after time.Duration, generation int32, served bool) int {
 		at = at.Add(after)
 		return a.CountFence(p, generation, served, at, session).Times
@@ -104,11 +120,36 @@ func TestConsecutiveFencesAreCounted(t *testing.T) {
 // protocol but reject it. The member then falls back to the classic protocol, where the assignment arrives
 // later.
 func TestClassicFallbackWaitsForTheAssignment(t *testing.T) {
-	a := NewAssignments[*testHandle]()
+	a := newAssignments()
 	m := NewMember(Config{User: kafkaopts.User{ServerSide: true}, KnowsAssignment: a.Knows}, nil)
 	require.True(t, m.KnowsAssignment(wire.Member{Generation: 1}))
 	m.conns.OnBrokerE2E(kgo.BrokerMetadata{}, kmsg.JoinGroup.Int16(), kgo.BrokerE2E{})
 	require.False(t, m.KnowsAssignment(wire.Member{Generation: 1}))
-	a.Assign(wire.Member{Generation: 1}, nil, nil)
+	a.Assign(wire.Member{Generation: 1}, nil)
 	require.True(t, m.KnowsAssignment(wire.Member{Generation: 1}))
+}
+
+// askingHandle asks for the assignments whenever it is called.
+type askingHandle struct{ a *Assignments[*askingHandle] }
+
+func (h *askingHandle) ID() int32 {
+	if !h.a.mu.TryLock() {
+		panic("a handle is called under the lock")
+	}
+	h.a.mu.Unlock()
+	return 0
+}
+
+func TestNoHandleIsCalledUnderTheLock(t *testing.T) {
+	a := NewAssignments[*askingHandle](new(sync.WaitGroup))
+	first, second := &askingHandle{a}, &askingHandle{a}
+
+	require.True(t, a.Assign(wire.Member{Generation: 1}, []*askingHandle{first}))
+	require.Equal(t, 1, a.CountFence(first, 1, true, time.Now(), time.Second).Times)
+	a.ResetFences(first)
+	require.True(t, a.Refuse(first, errors.New("refused")))
+	require.True(t, a.Replace(first, second))
+	require.True(t, a.IsCurrent(second))
+	require.Len(t, a.End(), 1)
+	require.True(t, a.Forget(second))
 }

@@ -163,16 +163,36 @@ func (p *Partition) sampleProgress() progressSample {
 	return s
 }
 
-// checkStall updates the partition's stall status, and logs changes.
-func (p *Partition) checkStall(handler progressSample, now time.Time) {
-	p.noteSlowCall(handler.work, now)
+// partitionSample is the watchdog's view of a partition at one moment.
+type partitionSample struct {
+	partition  *Partition
+	at         time.Time
+	hasHandler bool           // false once the ownership has ended
+	handler    progressSample // zero without a handler
+	served     *stall.Sample  // nil unless the partition is served
+}
 
-	var s *stall.Sample
-	if p.isServed() {
-		s = new(p.stallFacts(handler, now).Sample(now))
-		s.Throttling = p.w.Throttling()
+// sample also covers an ownership that has ended, because a stall can span several takeovers.
+func (p *Partition) sample(queue *consumer.LoopQueue) partitionSample {
+	s := partitionSample{partition: p, hasHandler: p.ownership.ReleaseReason() == nil}
+	if s.hasHandler {
+		s.handler = p.sampleProgress()
+		s.handler.queueMoved = queue.MovedAt(p.tracker.Outstanding)
 	}
-	switch r, notify := p.history.Observe(&p.observed, s, now, p.w.ProgressTimeout); {
+
+	s.at = time.Now()
+	if p.isServed() {
+		s.served = new(p.stallFacts(s.handler, s.at).Sample(s.at))
+		s.served.Throttling = p.w.Throttling()
+	}
+	return s
+}
+
+// checkStall updates the partition's stall status, and logs changes.
+func (p *Partition) checkStall(s partitionSample) {
+	p.noteSlowCall(s.handler.work, s.at)
+
+	switch r, notify := p.history.Observe(&p.observed, s.served, s.at, p.w.ProgressTimeout); {
 	case !notify: // there is no news, and logging at each check would flood the log
 	case r == nil:
 		p.ownership.Log.Info("the partition is no longer stalled")

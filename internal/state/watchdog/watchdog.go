@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/base/stall"
@@ -33,12 +34,15 @@ type Watchdog struct {
 	Loop        *pollloop.Loop
 	Throttling  func() string       // describes the quotas that the brokers enforce, or returns ""
 	Partitions  func() []*Partition // returns those that are assigned
+	ReadHealth  func()              // takes the locks that a health probe needs
 	OnStuck     func(Stuck)         // reports a stuck handler before the handler is told
 	AfterStuck  func(*Stuck)        // applies the StuckChoice
 
-	Rebalancing stall.Section // kgo's rebalance callbacks
-	watching    stall.Section // one check of Run
-	histories   stall.Histories
+	Rebalancing  stall.Section // kgo's rebalance callbacks
+	sampling     stall.Section // the part of a check of Run that takes the library's locks
+	reporting    stall.Section // the rest of that check, which logs and calls hooks
+	isDeadlocked atomic.Bool   // see ReportBlocking
+	histories    stall.Histories
 }
 
 // Stuck mirrors the root package's HandlerStuckError.
@@ -54,41 +58,48 @@ type Stuck struct {
 // Without HandlerTimeout, it is the default of Kafka's max.poll.interval.ms.
 func (w *Watchdog) HandlerAllowance() time.Duration { return cmp.Or(w.HandlerTimeout, 5*time.Minute) }
 
+// checksPerTimeout is the number of checks in one ProgressTimeout.
+const checksPerTimeout = 12
+
 // Run checks all partitions for a stall twelve times per ProgressTimeout, and for a stuck handler four
 // times per HandlerTimeout if that is set. It returns when ctx is canceled.
 func (w *Watchdog) Run(ctx context.Context) {
-	interval := w.ProgressTimeout / 12
+	interval := w.ProgressTimeout / checksPerTimeout
 	if w.HandlerTimeout > 0 {
 		interval = min(interval, w.HandlerTimeout/4)
 	}
 
 	var queue consumer.LoopQueue
 	wait.Every(ctx, interval, func() {
-		defer w.watching.Enter()()
+		samples := w.sample(&queue)
 
-		// A partition's records can wait behind those of others in the poll loop, so all are sampled before any is judged.
-		handles := w.Partitions()
-		outstanding := make([]*consumer.Outstanding, len(handles))
-		for i, p := range handles {
-			outstanding[i] = p.tracker.Outstanding
-		}
-		queue.Sample(outstanding, time.Now())
-
-		for _, p := range handles {
-			// An ownership that has ended has no handler to judge. Its history is still sampled, because a stall can span several takeovers.
-			if p.ownership.ReleaseReason() != nil {
-				p.checkStall(progressSample{}, time.Now())
-				continue
+		defer w.reporting.Enter()()
+		for _, s := range samples {
+			if w.HandlerTimeout > 0 && s.hasHandler {
+				w.checkHandler(s.partition, s.handler, s.at)
 			}
-
-			s, now := p.sampleProgress(), time.Now()
-			s.queueMoved = queue.MovedAt(p.tracker.Outstanding)
-			if w.HandlerTimeout > 0 {
-				w.checkHandler(p, s, now)
-			}
-			p.checkStall(s, now)
+			s.partition.checkStall(s)
 		}
 	})
+}
+
+// sample returns what each partition is doing.
+func (w *Watchdog) sample(queue *consumer.LoopQueue) (samples []partitionSample) {
+	defer w.sampling.Enter()()
+	w.ReadHealth() // a deadlock must be noticed even if it holds up only the probes, or a partition that is not served yet
+
+	// A partition's records can wait behind those of others in the poll loop, so all queues are sampled first.
+	partitions := w.Partitions()
+	outstanding := make([]*consumer.Outstanding, len(partitions))
+	for i, p := range partitions {
+		outstanding[i] = p.tracker.Outstanding
+	}
+	queue.Sample(outstanding, time.Now())
+
+	for _, p := range partitions {
+		samples = append(samples, p.sample(queue))
+	}
+	return samples
 }
 
 // checkHandler updates the stuck status of a handler, and applies the StuckChoice once for each new
@@ -118,32 +129,11 @@ func (w *Watchdog) checkHandler(p *Partition, s progressSample, now time.Time) {
 	w.AfterStuck(stuck)
 }
 
-// BlockedCallback returns an error if the application's code is holding up the whole member, which may have no partition
-// that could report it.
-func (w *Watchdog) BlockedCallback() error {
-	const format = "persistence: the member is stalled: %s has not returned for %v; take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked"
-
-	// A revocation may take RevokeTimeout to flush, so a rebalance callback gets that long if it exceeds the handler's allowance.
-	if d := w.Rebalancing.Elapsed(); d-w.HandlerAllowance() > w.ProgressTimeout && d-w.RevokeTimeout > w.ProgressTimeout {
-		return fmt.Errorf(format, "a rebalance callback or Trace.GivenUp", d.Round(time.Second))
-	}
-	if d := w.watching.Elapsed(); d-w.HandlerAllowance() > w.ProgressTimeout {
-		return fmt.Errorf(format, "Trace.HandlerStuck or the logger", d.Round(time.Second))
-	}
-	return nil
-}
-
 // CheckLeaders looks for readable input that is not being fetched, twice per ProgressTimeout, until ctx is
-// canceled. That takes one request for each leader of an idle input. It also logs blocked callbacks, which can block the watchdog.
+// canceled. That takes one request for each leader of an idle input.
 func (w *Watchdog) CheckLeaders(ctx context.Context) {
 	interval := w.ProgressTimeout / 2
-	var blocked error
 	wait.Every(ctx, interval, func() {
-		before := blocked
-		blocked = w.BlockedCallback()
-		if blocked != nil && before == nil {
-			w.Logger.Error("a callback is blocking the member", "error", blocked)
-		}
 		ctx, cancel := context.WithTimeout(ctx, interval)
 		defer cancel()
 		var checks sync.WaitGroup
