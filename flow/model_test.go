@@ -25,6 +25,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
@@ -80,7 +81,8 @@ func (r *modelRun) start() {
 	}
 	m.store = local
 	r.started++
-	tinyBudget := (len(r.Steps)+r.started)%3 == 0
+	seed := uint64(len(r.Steps) + r.started)
+	tinyBudget := seed%3 == 0
 	r.members = append(r.members, m)
 	m.Member = r.c.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		opts = append(opts, model.Program(r.program).Options()...)
@@ -102,6 +104,8 @@ func (r *modelRun) start() {
 			return err
 		}
 		defer module.Close(context.Background())
+		defer probe.Module(seed, module)()
+		defer probe.Stats(f)()
 		err = f.Run(ctx, module)
 		if ctx.Err() == nil && !m.crashed.Load() {
 			r.mu.Lock()

@@ -10,7 +10,7 @@ ci-background:
 full-servers:
 	@MAKE=$(MAKE) tools/targets.sh suites postgres
 full-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint race-build
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint race-build lock-order
 
 # The tests that need only Go.
 
@@ -88,6 +88,19 @@ gofix:
 	@for module in $(MODULES); do \
 		(cd $$module && $(GO) fix -diff ./...) || { echo "to apply these changes, run: go -C $$module fix ./..."; exit 1; }; \
 	done
+
+# The order of the locks. With the tag, waiting for a lock of kgo does not block virtual time.
+
+CHECKED_LOCKS = -tags synctests -overlay "$(CURDIR)/bin/lockorder/overlay.json"
+MODELS = $(addprefix ./internal/testing/,chains oracle plainloop relational) ./stream/internal/testing/random
+
+.PHONY: lock-order lock-overlay
+lock-order: lock-overlay
+	@LONG_TESTS=1 $(TEST) $(CHECKED_LOCKS) -short -p 2 $(MODELS)
+	@LONG_TESTS=1 $(TEST) $(CHECKED_LOCKS) -short -run TestRandomPrograms ./flow
+	@cd internal/testing/explore && $(TEST) $(CHECKED_LOCKS) -run TestExplore -args -seeds 5
+lock-overlay:
+	@$(GO) run ./internal/testing/lockorder/overlay bin/lockorder/overlay.json
 
 # The race detector. Each target that ends in -build fills the build cache for the target before it.
 

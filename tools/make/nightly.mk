@@ -73,13 +73,13 @@ newest-dependencies:
 # test-long runs the first 20 random programs. The timeout is long, because nightly runs these tests at the lowest priority.
 .PHONY: explore
 explore: TEST += -timeout 24h
-explore:
-	@cd internal/testing/explore && $(TEST) -tags synctests -args $(EXPLORE)
+explore: lock-overlay
+	@cd internal/testing/explore && $(TEST) $(CHECKED_LOCKS) -args $(EXPLORE)
 	@cd pebblestore && $(TEST) -tags synctests -run '$(call marked,Explore,.,pebblestore)'
-	@$(TEST) -run '$(call marked,Explore,./flow)' ./flow -model.seed=21 -model.programs=80
-	@$(TEST) ./internal/testing/chains -args -seed 7 -seeds 14
-	@$(TEST) ./internal/testing/oracle -args -seeds 150 -cluster-seeds 8 -arrival-seeds 6
-	@$(TEST) ./internal/testing/relational -run '$(call marked,Explore,./internal/testing/relational)' -args -seeds 60
+	@$(TEST) $(CHECKED_LOCKS) -run '$(call marked,Explore,./flow)' ./flow -model.seed=21 -model.programs=80
+	@$(TEST) $(CHECKED_LOCKS) ./internal/testing/chains -args -seed 7 -seeds 14
+	@$(TEST) $(CHECKED_LOCKS) ./internal/testing/oracle -args -seeds 150 -cluster-seeds 8 -arrival-seeds 6
+	@$(TEST) $(CHECKED_LOCKS) ./internal/testing/relational -run '$(call marked,Explore,./internal/testing/relational)' -args -seeds 60
 	@$(TEST) ./cmd/fencectl -run '$(call marked,Explore,./cmd/fencectl)' -args -seeds 3
 
 # On request.

@@ -25,7 +25,7 @@ STREAM_TESTS = $(addprefix ./stream/internal/testing/,links deploys eventtime ta
 # and no debug information. The test target keeps the default flags, to share the build cache with a plain go run.
 # Do not add -trimpath: with it, the nested modules compile the library a second time.
 CHECKS = check ci full build test-short test-long test-root test-nested test-selected lint vet gofix integration suites scenarios postgres \
-	race race-quick race-build race-acceptance race-acceptance-build
+	lock-order lock-overlay race race-quick race-build race-acceptance race-acceptance-build
 CHECK_GCFLAGS = '-gcflags=github.com/kafkafence/persistence/...=-l -dwarf=false'
 CHECK_GOFLAGS := $(shell $(GO) env GOFLAGS) $(CHECK_GCFLAGS)
 $(CHECKS): export GOFLAGS = $(CHECK_GOFLAGS)

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -159,6 +160,7 @@ func (j *job) start(i int) {
 		if err != nil {
 			return err
 		}
+		defer probe.Module(j.Seed+uint64(i), module)()
 		err = errors.Join(run(killed, module), module.Close(context.Background()))
 		if local != nil {
 			j.freeStores[i] <- local

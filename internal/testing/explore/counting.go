@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 )
 
 // counting is the service of combined histories. It counts each key's events by input or by window, so that
@@ -279,5 +280,6 @@ func runFlow[S any](ctx context.Context, s *counting, m *persistence.Module, l *
 	if err != nil {
 		return err
 	}
+	defer probe.Stats(f)()
 	return f.Run(ctx, m)
 }

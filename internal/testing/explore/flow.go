@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
 	"github.com/kafkafence/persistence/internal/testing/model"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 )
 
 // flowService is a flow or a transform from package model.
@@ -75,6 +76,7 @@ func (s *flowService) serve(ctx context.Context, m *persistence.Module, l *membe
 		if err != nil {
 			return err
 		}
+		defer probe.Stats(t)()
 		return t.Run(ctx, m)
 	}
 	spec := service.Spec()
@@ -88,6 +90,7 @@ func (s *flowService) serve(ctx context.Context, m *persistence.Module, l *membe
 	queries.Go(func() { s.query(querying, f, "member "+l.name) })
 	defer queries.Wait()
 	defer stop()
+	defer probe.Stats(f)()
 	return f.Run(ctx, m)
 }
 

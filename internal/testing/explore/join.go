@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 )
 
 // Join holds the parameters of a join service.
@@ -177,6 +178,7 @@ func (s *joinService) serve(ctx context.Context, m *persistence.Module, l *membe
 	defer s.checkPartitionerReport(l)
 	defer queries.Wait()
 	defer stop()
+	defer probe.Stats(f)()
 	return f.Run(ctx, m)
 }
 

@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 )
 
 // slot is a position in the group. A supervisor restarts its member whenever that exits.
@@ -153,7 +154,9 @@ func (s *runner) run(ctx context.Context, slot *slot, l *member) {
 	l.module = m
 	s.logLocked("member %s starts", l.name)
 	s.mu.Unlock()
+	stopProbes := probe.Module(s.Seed+uint64(slot.number), m)
 	err = s.service.serve(ctx, m, l)
+	stopProbes()
 	s.mu.Lock()
 	l.stopped, l.exited, l.err = true, ctx.Err() == nil, err
 	s.logLocked("member %s exits: %v", l.name, err)

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
@@ -152,7 +153,7 @@ func TestRandomJobsEqualBatchQueriesOnACluster(t *testing.T) {
 }
 
 func (p plan) run(ctx context.Context, opts ...persistence.Option) error {
-	return p.job().Run(ctx, append(opts, persistence.Logger(slog.New(slog.DiscardHandler)))...)
+	return probe.RunJob(ctx, uint64(len(p.Steps)), p.job(), append(opts, persistence.Logger(slog.New(slog.DiscardHandler)))...)
 }
 
 // sleepUntil advances the virtual time to a point of the plan, in Unix milliseconds.

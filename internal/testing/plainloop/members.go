@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -72,8 +73,10 @@ func (r *run) startMember(l loop, hasTicks bool) {
 
 	ctx, cancel := context.WithCancel(r.env.Ctx)
 	m.cancel = cancel
+	stopProbes := probe.Module(r.seed+uint64(r.started), module)
 	go func() {
 		defer close(m.ended)
+		defer stopProbes()
 		m.err = method(ctx, func(record *kgo.Record) error { return r.callRecord(m, record) })
 		_ = module.Close(context.Background()) // the loop has returned the same error
 	}()

@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/engine/link"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 	"github.com/kafkafence/persistence/internal/testing/randomrun"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -224,7 +225,8 @@ func (r *run) sourcePartitions() int32 {
 }
 
 func (r *run) startMember() *persistencetest.Member {
-	delays := &slowRequests{random: rand.New(rand.NewPCG(r.random.Uint64(), 0))}
+	seed := r.random.Uint64()
+	delays := &slowRequests{random: rand.New(rand.NewPCG(seed, 0))}
 	job := r.draft()
 	created := new(atomic.Pointer[stream.Member])
 
@@ -236,7 +238,7 @@ func (r *run) startMember() *persistencetest.Member {
 		}
 
 		created.Store(member)
-		return member.Run(ctx)
+		return probe.RunMember(ctx, seed, member)
 	})
 	r.members[started] = created
 	r.readers[started] = job.served

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/probe"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/stream"
@@ -153,7 +154,7 @@ func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map
 		if live == (seed%4 == 0 || seed%4 == 3) { // every buffer is full with one record
 			opts = append(opts, partitionapi.BudgetOption(budget.New(1000)))
 		}
-		return j.Run(ctx, opts...)
+		return probe.RunJob(ctx, seed, j.Job, opts...)
 	}
 	onRandomCluster(t, j, func(c *randomCluster) {
 		if live {
