@@ -35,7 +35,7 @@ func TestInvalidTextReachesAStepUnchanged(t *testing.T) {
 	})
 }
 
-// Release 0.4 wrote null for a tombstone.
+// A stored event can have null for a tombstone.
 func TestNullCanStandForATombstone(t *testing.T) {
 	type row struct{ Deleted bool }
 	j := stream.NewJob("j", stream.Config{})

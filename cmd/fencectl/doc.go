@@ -9,7 +9,7 @@
 //
 // Results go to standard output, as text or JSON, and diagnostics to standard error.
 //
-// To use a command that does not accept a whole job, point it at one of the job's steps. In job format 2, a
+// To use a command that does not accept a whole job, point it at one of the job's steps. A
 // step that reads links (the topics between steps) stores no source offsets with its keys, and repartition
 // refuses to move the step's state. When checking a job's ledgers, which record the events that a step has
 // processed, doctor reads only the end of each state topic, whereas verify reads the whole topic.

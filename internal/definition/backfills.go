@@ -23,7 +23,7 @@ type Backfill struct {
 func (b Backfill) Last() int { return b.LastFor(slices.Collect(maps.Keys(b.Resent)), math.MaxInt) }
 
 // LastRevision returns the number of the last deploy whose backfill counts as a revision. postpones is Definition.Postpones. Without
-// it, all backfills count: release 0.8 does not store which results also contain a live change, so all of them must reach Table.Rows.
+// it, all backfills count: the steps have not stored which results also contain a live change, so all of them must reach Table.Rows.
 func (b Backfill) LastRevision(postpones bool) int {
 	if postpones {
 		return b.Revised

@@ -402,7 +402,7 @@ func (d Description) ChangedKeyCodecs(proposed Description) (changes []KeyCodecC
 		}
 
 		in := s.Inputs[0]
-		earlier := old.input(in.Topic).KeyCodec // release 0.6 has recorded none
+		earlier := old.input(in.Topic).KeyCodec // a stored description may lack it
 		if earlier != "" && earlier != in.KeyCodec {
 			changes = append(changes, KeyCodecChange{Step: s.Name, Topic: in.Topic, From: earlier, To: in.KeyCodec})
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// storedSample is a record of format 1. Every later release must read it.
+// storedSample is a record of format 1. It must stay readable.
 const storedSample = `{"Format":1,"Revision":1,"Description":{"Job":"j","Steps":[` +
 	`{"Name":"source-in","Kind":"source","Group":"j.source-in","StateTopic":"j.source-in.state","Inputs":[{"Topic":"in"}],"Links":["j.sum.in.source-in"]},` +
 	`{"Name":"sum","Kind":"fold","Group":"j.sum","StateTopic":"j.sum.state",` +
@@ -186,7 +186,7 @@ func TestRandomDeploysAreAcceptedExactlyIfTheyReadAllEarlierOnes(t *testing.T) {
 	require.Greater(t, min(accepted, refused), 150)
 }
 
-// Release 0.9 reads up to format 4. It would keep a ToTopics in the definition, and drop the dead letters that are replayed for it.
+// A reader that knows only format 4 would keep a ToTopics in the definition, and drop the dead letters that are replayed for it.
 func TestADefinitionWithComputedOutputsHasAFormatThatOlderReleasesRefuse(t *testing.T) {
 	router := Step{Name: "source-orders", ComputedOutputs: map[string][]string{"regions": {"eu", "us"}}}
 	encoded := Definition{Format: Format2, Revision: 1, Description: Description{Job: "job", Steps: []Step{router}}}.Encode()

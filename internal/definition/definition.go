@@ -21,17 +21,17 @@ func TopicOf(job string) string { return job + ".definition" }
 // Evolve derives the next one, and package deploy adds what only the cluster shows: TopicIDs, Partitions, Readers and Switching.
 // It has no lock, because each start and each check reads its own copy.
 type Definition struct {
-	Format      Format      // that of the job's links and state: Format1 or Format2
+	Format      Format      // that of the job's links and state; Format1 only until the job has switched
 	Revision    int         // counts the changes of the definition; 0 if nothing is stored
 	Description Description // the steps of the last deploy, whose encodings also cover what earlier deploys have written
 	Removed     []string    `json:",omitempty"` // the steps whose names cannot be used again
 
 	// TopicIDs has the links and state topics, which existed before their steps first ran. An ID is empty if the brokers have none.
 	TopicIDs map[string]string `json:",omitempty"`
-	// Partitions has the partition count of each step, by name. That of a step that reads links never changes. Release 0.10 drops the
-	// field when it changes the definition, so Parse takes it from the revision before.
+	// Partitions has the partition count of each step, by name. That of a step that reads links never changes. For a revision without
+	// this field, Parse takes it from the revision before.
 	Partitions map[string]int32 `json:",omitempty"`
-	// Readers has the steps that read a source, by name. Release 0.4 drops it when it changes the definition.
+	// Readers has the steps that read a source, by name. For a step without an entry, see InferReaderStart.
 	Readers map[string]ReaderStart `json:",omitempty"`
 	// AddedInputs has the links that deploys have added to existing steps, each with its last Input.Values. A link keeps its entry, also in
 	// TopicIDs, when it is removed again.
@@ -41,11 +41,11 @@ type Definition struct {
 	Backfills    map[string]Backfill `json:",omitempty"`
 	LastBackfill int                 `json:",omitempty"`
 
-	// Postpones says that backfills may store pending results. Release 0.8 can neither read those nor set this field, so its members
-	// can share a backfill that release 0.8 has begun.
+	// Postpones says that backfills may store pending results. Each deploy that starts a backfill sets it. A backfill that
+	// has begun without it also ends without pending results.
 	Postpones bool `json:",omitempty"`
 
-	// The member that has started last has declared the next two fields. Release 0.7 drops them when it changes the definition.
+	// The member that has started last has declared the next two fields. A revision may lack them.
 
 	// RowEncodings has, by link or output, the encoding of the rows that a dropped field would be missing from, such as those after a
 	// MapTable. Unlike Input.Values, it forgets a dropped field, so that a deploy notices the field's return.
@@ -53,14 +53,13 @@ type Definition struct {
 	// RowsMapTables has, by link from Table.Rows to a Latest, the number of MapTable operations before Table.Rows.
 	RowsMapTables map[string]int `json:",omitempty"`
 
-	// LostFields has, by link, a field that the rows have gained after the receiver had stored some without it. Release 0.7 drops it too.
+	// LostFields has, by link, a field that the rows have gained after the receiver had stored some without it.
 	LostFields map[string]string `json:",omitempty"`
 
 	// UncheckedRows has the links whose topic's rows lack an earlier field, or have gained a field and have not been decoded again since.
-	// Release 0.8 drops it.
 	UncheckedRows map[string]bool `json:",omitempty"`
 
-	// Switching says that members with an earlier format may still own partitions, so no member may run with this one yet.
+	// Switching says that members with Format1 may still own partitions, so no member may run with Format2 yet.
 	Switching bool `json:",omitempty"`
 }
 
@@ -113,7 +112,7 @@ func Parse(job string, records []*kgo.Record) (Definition, error) {
 			return current, fmt.Errorf("offset %d of topic %s is %w; delete the topic, and start the unchanged "+
 				"job once with Config.RestoreDefinition", r.Offset, TopicOf(job), ErrDamaged)
 		case d.Revision == current.Revision+1:
-			d.markRevisions(current) // release 0.8 does not store those marks
+			d.markRevisions(current) // a revision may lack those marks
 			if d.Partitions == nil {
 				d.Partitions = current.Partitions
 			}

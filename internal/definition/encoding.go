@@ -213,8 +213,8 @@ func incompatibleField(old, proposed map[string]string) string {
 	return ""
 }
 
-// widenedNumber is the stored kind of a json.Number that has replaced an integer or a float. Any other has the kind "string", as
-// earlier releases expect.
+// widenedNumber is the stored kind of a json.Number that has replaced an integer or a float. Any other has the kind "string", which
+// stored definitions have for it.
 const widenedNumber = "number"
 
 // evolveNumbers returns the value of Numbers to store, or why proposed cannot decode the numbers that old may have written. Fields

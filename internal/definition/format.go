@@ -10,11 +10,11 @@ const (
 	// Format2 adds packs and ledgers. It reads all that Format1 has written.
 	Format2 Format = 2
 
-	// formatWithBackfills is stored in a definition that has had a backfill, so that the releases which would skip that refuse it.
+	// formatWithBackfills is stored in a definition that has had a backfill, so that a reader without backfills refuses it.
 	// The links and the state keep their format.
 	formatWithBackfills Format = 3
-	// formatWithAddedInputs is like formatWithBackfills, for the releases that would drop Definition.AddedInputs.
+	// formatWithAddedInputs is like formatWithBackfills, for a definition with AddedInputs.
 	formatWithAddedInputs Format = 4
-	// formatWithComputedOutputs is like formatWithBackfills, for the releases that would drop the replays for Step.ComputedOutputs.
+	// formatWithComputedOutputs is like formatWithBackfills, for a definition in which a step has ComputedOutputs.
 	formatWithComputedOutputs Format = 5
 )

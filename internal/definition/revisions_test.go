@@ -6,10 +6,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestABackfillOfRelease08StaysARevisionAfterTheNextDeploy(t *testing.T) {
-	revisedAfterDeploy := func(isFromRelease08 bool) int {
+func TestABackfillWithoutPostponesStaysARevisionAfterTheNextDeploy(t *testing.T) {
+	revisedAfterDeploy := func(postpones bool) int {
 		steps := Description{Steps: []Step{{Name: "sum"}, {Name: "other"}}}
-		stored := Definition{Description: steps, Postpones: !isFromRelease08}
+		stored := Definition{Description: steps, Postpones: postpones}
 		stored.askToRecompute("sum", 1)
 
 		next := Definition{Description: steps, Postpones: true}
@@ -21,6 +21,6 @@ func TestABackfillOfRelease08StaysARevisionAfterTheNextDeploy(t *testing.T) {
 		return next.Backfills["sum"].Revised
 	}
 
-	require.Equal(t, 1, revisedAfterDeploy(true))
-	require.Zero(t, revisedAfterDeploy(false))
+	require.Equal(t, 1, revisedAfterDeploy(false))
+	require.Zero(t, revisedAfterDeploy(true))
 }

@@ -55,7 +55,7 @@ func (t target) convertInstant(v value, s *schema) (value, error) {
 		return nil, fmt.Errorf("is the %s %d, which is infinity or outside the years 0 to 9999; %s", s.Name, n, infinityRemedy)
 	}
 
-	// Stored keys of release 0.7 have Debezium's number for all other such times, and another text would be another row.
+	// Stored keys have Debezium's number for all other such times, and another text would be another row.
 	isTextInKey := isRFC3339 || n == cdc.DriverInfinity || n == cdc.DriverNegativeInfinity
 	if t.isKey && !isTextInKey {
 		return quote(string(v)), nil

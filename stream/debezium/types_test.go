@@ -339,7 +339,7 @@ func TestTheBase64OfBytesMatchesTheirKey(t *testing.T) {
 	require.Equal(t, primaryKey, base64.StdEncoding.EncodeToString(row.C))
 }
 
-func TestAnUnusualTimeInAKeyKeepsTheTextOfRelease07(t *testing.T) {
+func TestAnUnusualTimeInAKeyKeepsItsStoredText(t *testing.T) {
 	for record, want := range map[string]string{
 		named("int32", "time.Date", `19782`):                          "2024-02-29T00:00:00Z",
 		named("int32", "time.Date", `-2147472692`):                    "-2147472692",

@@ -220,7 +220,7 @@ func (d *Deployment) checkReaders(ctx context.Context, found clusterState) (map[
 		}
 		readers[s.Name] = start
 
-		if s.Kind == definition.KindSource { // the snapshots of other steps record their offsets in every release
+		if s.Kind == definition.KindSource { // the snapshots of other steps record their offsets even without a position
 			err := d.checkPositions(ctx, s, start, committed, hasSent, found.partitions)
 			if err != nil {
 				return nil, err
@@ -284,8 +284,8 @@ func (d *Deployment) checkPositions(ctx context.Context, s definition.Step, star
 	if !lost && !lostAll {
 		return nil
 	}
-	return admin.Waitf(propagationTimeout, "group %s has lost its offsets, and topic %s cannot replace them, because release 0.4 ran the step "+
-		"last or that topic was lost too; events could be skipped or count twice; "+errdefs.MirrorAdvice+"; set each offset to the "+
+	return admin.Waitf(propagationTimeout, "group %s has lost its offsets, and topic %s cannot replace them, because it does not end "+
+		"with a position record or was lost too; events could be skipped or count twice; "+errdefs.MirrorAdvice+"; set each offset to the "+
 		"first event that was not processed: kafka-consumer-groups.sh --bootstrap-server HOST:PORT "+
 		"--reset-offsets --execute --group %[1]s --topic %[3]s:%[4]s --to-datetime TIME (or --to-offset, "+
 		"--to-latest)",

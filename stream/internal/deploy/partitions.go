@@ -55,7 +55,7 @@ func (d *Deployment) usedPartitions(ctx context.Context, found clusterState, s d
 
 	used := found.existing[s.SourceTopic()]
 	if start, hasStart := found.stored.ReaderStartOf(s, found.ids); hasStart {
-		recorded = cmp.Or(recorded, start.Initial, start.Inherited) // release 0.10 stores only the latter two
+		recorded = cmp.Or(recorded, start.Initial, start.Inherited) // a definition without Partitions has only the latter two
 	}
 
 	// A larger state topic does not show that fencectl repartition has moved the state, because anyone can add partitions.
@@ -142,7 +142,7 @@ func (d *Deployment) checkPartitionsOf(ctx context.Context, found clusterState, 
 		return nil
 	}
 
-	// A recorded count was checked, or is older than all keys. But a member of release 0.10 may have used the other partitions since.
+	// A recorded count was checked, or is older than all keys. But a member that ignored it may have written to the other partitions.
 	for _, topic := range found.existingTopics(s.OwnTopics()) {
 		if err := d.checkKeys(ctx, s, topic, count, recorded, found.existing[topic]); err != nil {
 			return err
@@ -181,7 +181,7 @@ func (d *Deployment) checkKeys(ctx context.Context, s definition.Step, topic str
 		if len(sample.misplaced) > 0 {
 			key := slices.Min(slices.Collect(maps.Keys(sample.misplaced)))
 			return admin.Refusef("%w: partition %d of topic %s has the key %.100q, which belongs in partition %d of %d, "+
-				"so partitions were added while release 0.10 or earlier ran the job, and keys would continue without their state; %s",
+				"so the job has used partitions that were added to the topic, and keys would continue without their state; %s",
 				persistence.ErrPartitionMismatch, p, topic, key, persistence.Murmur2([]byte(key), int(count)), count, d.description.RenameRemedy(s.Name))
 		}
 	}

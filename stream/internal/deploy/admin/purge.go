@@ -167,8 +167,7 @@ func isKeptForever(ctx context.Context, cl *kgo.Client, link string) bool {
 }
 
 // awaitWatermarks returns true once partition 0 of a link has a watermark from each source partition at or after an
-// offset, and false if the link ends first. In release 0.4, a source partition that starts without a committed time looks
-// for its own watermark there, so that it does not send its events twice. An added source partition takes its first time from there.
+// offset, and false if the link ends first. An added source partition takes its first time from there.
 func awaitWatermarks(ctx context.Context, cl *kgo.Client, link string, offset int64) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, watermarkTimeout)
 	defer cancel()

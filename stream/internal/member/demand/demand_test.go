@@ -122,7 +122,7 @@ func TestTheNeedOfAStep(t *testing.T) {
 	from := func(at int64) format.TimeNeed { return format.TimeNeed{Kind: format.NeedsFrom, From: at} }
 
 	require.Equal(t, Need{}, combineNeeds(nil))
-	require.Equal(t, Need{}, combineNeeds([]format.TimeNeed{none, all}), "as beside a member of an earlier release")
+	require.Equal(t, Need{}, combineNeeds([]format.TimeNeed{none, all}), "as with a commit that declares no need")
 	require.Equal(t, Need{From: math.MaxInt64}, combineNeeds([]format.TimeNeed{noneYet, noneYet}))
 	require.Equal(t, Need{NeedsNoTime: true, From: math.MaxInt64}, combineNeeds([]format.TimeNeed{noneYet, none}))
 	require.Equal(t, Need{From: 5}, combineNeeds([]format.TimeNeed{from(9), none, from(5)}))

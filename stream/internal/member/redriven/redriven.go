@@ -2,7 +2,7 @@
 //
 // A step usually skips the copy, because it has read the original. In a compacted topic, however, the copy replaces the
 // original. A table takes the copy there, because applying a row twice changes nothing. A stream could count the event twice,
-// so it still skips the copy, and fencectl writes one there only with --overwrite. Releases up to 0.8 did so by default.
+// so it still skips the copy, and fencectl writes one there only with --overwrite.
 package redriven
 
 import (

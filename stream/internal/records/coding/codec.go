@@ -192,8 +192,7 @@ func (c *Codec) EncodeLoneSurrogates(value any, cause error) ([]byte, error) {
 	return data, nil
 }
 
-// HasSchema reports whether the codec is from the schema registry or package debezium. Releases up to 0.5 have none, so no job relies
-// on their defaults.
+// HasSchema reports whether the codec is from the schema registry or package debezium.
 func (c *Codec) HasSchema() bool {
 	_, isStorage := c.Info.(interface{ ForStorage() codecs.Info })
 	return c.framed != nil || isStorage

@@ -94,7 +94,7 @@ func (l LinkCodec) Forward(value any, original []byte, decoded exactjson.Canonic
 	return append(data, canonical...), nil
 }
 
-// EncodeVerbatim retries an encode that has failed with cause. It keeps invalid UTF-8, which release 0.4 replaces when it reads it.
+// EncodeVerbatim retries an encode that has failed with cause. It keeps invalid UTF-8, which Encode refuses.
 func (l LinkCodec) EncodeVerbatim(value any, cause error) ([]byte, error) {
 	if l.encodeDecoded == nil || !errors.Is(cause, exactjson.ErrInvalidUTF8) {
 		return nil, cause
@@ -132,7 +132,7 @@ func (l LinkCodec) Decode(topic string, data []byte) (any, error) {
 	data, isNil := bytes.CutPrefix(data, []byte{0})
 	version, n := binary.Uvarint(data)
 	if n <= 0 || version < 1 || version > uint64(l.codec.Newest) {
-		return nil, fmt.Errorf("stream: a value in topic %s has version %d, but codec %s reads 1 to %d; run the release that wrote it", topic, version, l.codec.ID(), l.codec.Newest)
+		return nil, fmt.Errorf("stream: a value in topic %s has version %d, but codec %s reads 1 to %d; run the version of the job that wrote it", topic, version, l.codec.ID(), l.codec.Newest)
 	}
 	data = data[n:]
 	if isNil && len(data) == 0 {

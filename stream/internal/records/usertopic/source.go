@@ -194,7 +194,7 @@ func (s *Source) undecodable(record *kgo.Record, err error) (any, error) {
 	switch {
 	case record.Value == nil:
 		return nil, fmt.Errorf("the record has no value; to accept it, set Source.Tombstone: %w", err)
-	case s.Tombstone != nil && errors.Is(err, exactjson.ErrNull): // release 0.4 wrote null for a tombstone
+	case s.Tombstone != nil && errors.Is(err, exactjson.ErrNull): // a stored event can have null for a tombstone
 		return s.Tombstone(record.Key)
 	case errors.Is(err, exactjson.ErrNull), failure.SparesRecord(err), errors.Is(err, errdefs.ErrUnknownSchema): // no advice fits
 		return nil, err

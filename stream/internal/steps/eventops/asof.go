@@ -80,8 +80,8 @@ func (a *asOfStep) newProgram(definition.Step) (program.Program, error) {
 	p := program.ForWindows(op)
 
 	// If an earlier owner may have dropped deletions, the engine must track since when they are kept; see call.Key.KeptFrom.
-	oldReleaseDropsDeletions := len(a.timedSourceInputs) == 0 // release 0.5 stores deletions only for such inputs
-	p.Time.KeepsClosedState = table.KeepsDeletions && oldReleaseDropsDeletions
+	mayLackDeletions := len(a.timedSourceInputs) == 0 // stored state is sure to have deletions only for such inputs
+	p.Time.KeepsClosedState = table.KeepsDeletions && mayLackDeletions
 
 	inputs := a.step.InputTopics()
 	eventInputs, rowInputs := inputs[:len(a.left)], inputs[len(a.left):]

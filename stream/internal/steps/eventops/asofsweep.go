@@ -17,8 +17,7 @@ import (
 )
 
 // This file ends the deletions of an AsOf after eventtime.DeletionRetention. A tick searches for them, because
-// those of releases up to 0.6 have no timers. Nor may they get any: those releases fail at a named timer, and would
-// let an expiry delete a row that has come back.
+// stored deletions have no timers.
 
 const (
 	// sweepInterval is the time between two ticks. Most of them end at the first key.

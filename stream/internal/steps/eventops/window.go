@@ -76,8 +76,7 @@ func newAggregate(s *graph.Step, partial windowing.Aggregation[codecs.Pointer], 
 
 	// To undo a failed add, the step reads the aggregate's earlier events again.
 	partial.Reread = func(record *kgo.Record, at int64) (windowing.Event, error) {
-		// The first add did not see the library's own headers either: those of a replay, and of a time that
-		// release 0.5 has moved.
+		// The first add did not see the library's own headers either: those of a replay, and of a shifted time.
 		if eventtime.RedriveHeader(record) != nil || eventtime.LegacyTimeShift(s, record) != 0 {
 			record.Headers = eventtime.UserHeaders(record.Headers)
 		}

@@ -82,7 +82,7 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 	}
 
 	times := k.Times()
-	shift := eventtime.LegacyTimeShift(s, record) // release 0.5 has moved the times of some events in links
+	shift := eventtime.LegacyTimeShift(s, record)
 	a := eventtime.Arrival{EventTime: times.EventTime - shift, OrderTime: times.OrderTime, LinkOrderTime: times.LinkOrderTime, Redriven: eventtime.RedriveHeader(record) != nil}
 	a.CanBeReset = a.IsDelayed() && canBeReset(ctx, s, k, a.OrderTime)
 	if s.Upstream.AnyWithArrivalTime {

@@ -93,11 +93,11 @@ func LateEvent(s *graph.Step, a eventtime.Arrival, links []string) call.Delivery
 	}}
 }
 
-// A record for an event that only some of its windows take names no reader, so that no release of fencectl replays it. Those windows
+// A record for an event that only some of its windows take names no reader, so that fencectl never replays it. Those windows
 // would count the event twice, and the others never come back.
 //
 // Only the sender has the source's key, value and offset. It therefore reports the sliding windows that an event will miss, and names
-// them in a header of the event. The receiver reports an event unless that header is right: the sender may run an earlier release, or
+// them in a header of the event. The receiver reports an event unless that header is right: a stored event may lack the header, or
 // the event may be a replay.
 
 // PartlyLateEvent reports that only some of an event's windows have taken it, unless its sender has done that. cause is the fold's

@@ -25,7 +25,7 @@ func TestATotalGainsLosesAndRegainsAnInput(t *testing.T) {
 
 		s.Send("clicks", 0, 0, "a") // older than the step's watermark
 		s.RunUntilSum(two, 4)
-		require.Contains(s, storedFormats(s), 4, "release 0.8 must refuse the definition")
+		require.Contains(s, storedFormats(s), 4, "a definition with added inputs has its own format")
 		require.ErrorContains(s, s.StartJob(streamtest.MergedTotal(config, "clicks")).Wait(), "must keep the inputs that it began with")
 
 		s.Send("clicks", 0, 1, "a", "a")

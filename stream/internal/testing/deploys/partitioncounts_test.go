@@ -168,9 +168,9 @@ func TestReplaysContinueAfterTheirTopicHasGrown(t *testing.T) {
 func TestThePartitionCountsSurviveTheirDefinition(t *testing.T) {
 	tier.Long(t)
 	for name, lose := range map[string]func(*streamtest.Cluster) stream.Config{
-		"a revision of release 0.10": func(s *streamtest.Cluster) stream.Config {
+		"a revision without the counts": func(s *streamtest.Cluster) stream.Config {
 			records := s.Read("j.definition", 0)
-			s.ProduceAll(s.AsRelease10(records[len(records)-1], 1))
+			s.ProduceAll(s.WithoutPartitionCounts(records[len(records)-1], 1))
 			return stream.Config{}
 		},
 		"a lost topic": func(s *streamtest.Cluster) stream.Config {
@@ -243,7 +243,7 @@ func TestAnExistingJobThatHasUsedAddedPartitionsIsRefused(t *testing.T) {
 			s.ForgetPartitionCounts("j")
 
 			s.GrowOwnTopics(4, part)
-			s.ProduceAll(&kgo.Record{Topic: streamtest.SumLink, Partition: 3}) // like an announcement of release 0.10
+			s.ProduceAll(&kgo.Record{Topic: streamtest.SumLink, Partition: 3}) // like an announcement to an added partition
 			s.RequireRefusal(j, want)
 			require.Len(s, storedFormats(s), 1)
 		})

@@ -17,7 +17,7 @@ import (
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
 )
 
-// This file tests which results of a backfill reach Table.Rows, and the backfills that another deploy or release interrupts.
+// This file tests which results of a backfill reach Table.Rows, and the backfills that another deploy interrupts.
 
 type optionalTax struct {
 	N   int
@@ -214,8 +214,8 @@ func TestAStepThatIsAddedDuringABackfillPostponesOldRows(t *testing.T) {
 	})
 }
 
-// rewriteDefinitionAsRelease08 stores the definition again, without the fields for backfills that release 0.8 lacks.
-func rewriteDefinitionAsRelease08(s *streamtest.Cluster) {
+// forgetPostpones stores the definition again, without Postpones and the marks of revisions.
+func forgetPostpones(s *streamtest.Cluster) {
 	records := s.Read("j.definition", 0)
 	newest := regexp.MustCompile(`,"Revised":\d+`).ReplaceAll(records[len(records)-1].Value, nil)
 
@@ -238,7 +238,7 @@ func writeRevisedPrices[A anyAmount](revision int) func(draft) {
 	}
 }
 
-func TestABackfillOfRelease08KeepsItsRevisionAndPostponesNothing(t *testing.T) {
+func TestABackfillWithoutPostponesKeepsItsRevisionAndPostponesNothing(t *testing.T) {
 	tier.Long(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		fillVisits(s)
@@ -247,7 +247,7 @@ func TestABackfillOfRelease08KeepsItsRevisionAndPostponesNothing(t *testing.T) {
 		awaitBackfill(m, "join")
 		m.Stop()
 
-		rewriteDefinitionAsRelease08(s)
+		forgetPostpones(s)
 		job := jobOf(s, stream.Config{}, writeRevisedPrices[streamtest.TaxedAmount](1))
 		description, err := job.Describe()
 		require.NoError(s, err)
@@ -257,13 +257,13 @@ func TestABackfillOfRelease08KeepsItsRevisionAndPostponesNothing(t *testing.T) {
 
 		assert.Len(s, s.Outputs(), 2*backfillRows)
 		for _, snapshot := range s.Read(stateTopic, 0)[earlier:] {
-			require.LessOrEqual(s, bytes.Count(snapshot.Value, []byte(`"N"`)), 1, "release 0.8 cannot read a pending row")
+			require.LessOrEqual(s, bytes.Count(snapshot.Value, []byte(`"N"`)), 1, "no row is pending")
 		}
 	})
 }
 
-// Release 0.8 does not store which results also contain a live change, so any of them may.
-func TestABackfillOfRelease08SendsItsRemainingResultsThroughRows(t *testing.T) {
+// A backfill without Postpones has not stored which results also contain a live change, so any of them may.
+func TestABackfillWithoutPostponesSendsItsRemainingResultsThroughRows(t *testing.T) {
 	tier.Long(t)
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		fillVisits(s)
@@ -273,7 +273,7 @@ func TestABackfillOfRelease08SendsItsRemainingResultsThroughRows(t *testing.T) {
 		m.Stop()
 		require.Len(s, s.Outputs(), backfillRows)
 
-		rewriteDefinitionAsRelease08(s)
+		forgetPostpones(s)
 		load(s, stream.Config{}, writeRevisedPrices[streamtest.TaxedAmount](0))
 		require.Greater(s, len(s.Outputs()), backfillRows)
 	})

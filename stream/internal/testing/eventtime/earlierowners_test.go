@@ -68,7 +68,7 @@ func TestAnEventIsLateIfAnEarlierOwnerMayHaveDeletedItsPartner(t *testing.T) {
 				keySizes[len(r.Key)] = true
 			}
 		}
-		require.Len(s, keySizes, 1, "a delayed event is stored without its arrival, by which older releases omit pairs")
+		require.Len(s, keySizes, 1, "a delayed event is stored without its arrival")
 	})
 }
 

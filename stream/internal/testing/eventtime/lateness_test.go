@@ -186,7 +186,7 @@ var minuteSteps = map[string]func(in stream.Keyed[string, string], options ...st
 	},
 }
 
-// dropCommittedGrace leaves the commits of a stopped job as release 0.4 writes them.
+// dropCommittedGrace removes the field grace from the commits of a stopped job.
 func dropCommittedGrace(s *streamtest.Cluster, d stream.Description) {
 	for _, group := range d.Groups() {
 		committed, err := s.Kadm.FetchOffsets(s.Ctx, group)

@@ -294,17 +294,17 @@ func TestAnOldBackupIsRefusedAfterThePurgeOfItsEvents(t *testing.T) {
 	})
 }
 
-func TestABackupOfRelease06IsComparedToo(t *testing.T) {
+func TestABackupWithoutWrittenHeadersIsComparedToo(t *testing.T) {
 	tier.Long(t)
 	forEachSender(t, func(r *relay) {
 		r.process("counted", 0, 1)
-		old := streamtest.FromRelease06(r.backup())
+		old := streamtest.WithoutWrittenHeaders(r.backup())
 		for _, p := range []int32{0, 1} {
 			r.Send("clicks", p, 2, "dropped")
 		}
 		r.minute = 2
 		r.process("counted", 0, 1)
-		complete := streamtest.FromRelease06(r.backup())
+		complete := streamtest.WithoutWrittenHeaders(r.backup())
 
 		r.restore(old)
 		r.ExpireOffsets(r.sender.Group)

@@ -461,7 +461,7 @@ func TestASourceWithALinkContinuesInARecreatedTopicOnRequest(t *testing.T) {
 	})
 }
 
-// Without positions, as after release 0.4, a step's newest snapshot can be older than the purge.
+// Without positions, a step's newest snapshot can be older than the purge.
 func TestAStepWithoutAPositionCanAcceptAPurgedLink(t *testing.T) {
 	streamtest.Run(t, 1, func(s *streamtest.Cluster) {
 		s.CountOneVisit(stream.Config{})

@@ -191,7 +191,7 @@ var remedies = map[string]func(*incident){
 		in.DeleteTopics(s.StateTopic)
 		in.CreateTopic(s.StateTopic, partitions, map[string]string{"cleanup.policy": "compact"})
 		if in.random.IntN(2) == 0 { // the announced times then have to show that the copy is complete
-			streamtest.WithoutTimestamps(streamtest.FromRelease06([][]*kgo.Record{backup}))
+			streamtest.WithoutTimestamps(streamtest.WithoutWrittenHeaders([][]*kgo.Record{backup}))
 		}
 		in.write(backup...)
 		in.ExpireOffsets(s.Group)
@@ -213,7 +213,7 @@ var remedies = map[string]func(*incident){
 		}
 		in.ForgetPartitionCounts(in.Job)
 		in.GrowTo(s.Inputs[0].Topic, 3)
-		in.ProduceAll(&kgo.Record{Topic: s.Inputs[0].Topic, Partition: 2}) // like an announcement of release 0.10
+		in.ProduceAll(&kgo.Record{Topic: s.Inputs[0].Topic, Partition: 2}) // like an announcement to an added partition
 		in.rename()
 	},
 	"a step changes": func(in *incident) {

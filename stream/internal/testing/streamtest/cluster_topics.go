@@ -85,8 +85,8 @@ func (s *Cluster) GrowOwnTopics(partitions int, parts ...string) {
 	}
 }
 
-// AsRelease10 returns a record of a definition without the partition counts, and with a higher revision.
-func (s *Cluster) AsRelease10(r *kgo.Record, laterBy int) *kgo.Record {
+// WithoutPartitionCounts returns a record of a definition without the partition counts, and with a higher revision.
+func (s *Cluster) WithoutPartitionCounts(r *kgo.Record, laterBy int) *kgo.Record {
 	var stored map[string]any
 	require.NoError(s, json.Unmarshal(r.Value, &stored))
 	delete(stored, "Partitions")
@@ -96,13 +96,13 @@ func (s *Cluster) AsRelease10(r *kgo.Record, laterBy int) *kgo.Record {
 	return &kgo.Record{Topic: r.Topic, Key: fmt.Append(nil, stored["Revision"]), Value: value}
 }
 
-// ForgetPartitionCounts leaves a job's definition as if release 0.10 had written all of it.
+// ForgetPartitionCounts removes the partition counts from every revision of a job's definition.
 func (s *Cluster) ForgetPartitionCounts(job string) {
 	topic := job + ".definition"
 	records := s.Read(topic, 0)
 	s.DeleteRecordsBefore(s.Ends(topic))
 	for _, r := range records {
-		s.ProduceAll(s.AsRelease10(r, 0))
+		s.ProduceAll(s.WithoutPartitionCounts(r, 0))
 	}
 }
 

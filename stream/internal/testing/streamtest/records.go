@@ -85,8 +85,8 @@ func WithoutTimestamps(backup [][]*kgo.Record) [][]*kgo.Record {
 	return backup
 }
 
-// FromRelease06 returns a backup as release 0.6 has written it.
-func FromRelease06(backup [][]*kgo.Record) [][]*kgo.Record {
+// WithoutWrittenHeaders returns a backup whose positions lack the header persistence.written.
+func WithoutWrittenHeaders(backup [][]*kgo.Record) [][]*kgo.Record {
 	for _, record := range slices.Concat(backup...) {
 		record.Headers = slices.DeleteFunc(record.Headers, func(h kgo.RecordHeader) bool { return h.Key == "persistence.written" })
 	}

@@ -334,7 +334,7 @@ func TestAReplayReplacesNoRow(t *testing.T) {
 
 		letters := s.AwaitRecords("j.dead-letters", 2)
 		require.ElementsMatch(s, []string{"row", ""}, []string{streamtest.HeaderOf(letters[0], "stream.no-replay"), streamtest.HeaderOf(letters[1], "stream.no-replay")})
-		s.Redrive(letters) // as an earlier release of fencectl would
+		s.Redrive(letters) // although fencectl refuses them
 		require.Contains(s, streamtest.HeaderOf(s.AwaitRecords("j.dead-letters", 3)[2], "kafka_dlt-exception-message"), "cannot be replayed")
 		s.AwaitRecords("j.late", 1)
 		outputs := s.Outputs()
