@@ -17,7 +17,7 @@ import (
 )
 
 // This file tests delayed events that meet the state of an owner which did not expect any. A source with Grace leaves such
-// state, as do the releases in integration/releases.
+// state, and the archives in integration/releases have it too.
 
 var (
 	sourceWithGrace = stream.Source[string]{Grace: time.Second}
