@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -266,7 +267,11 @@ func TestAPositionIsNotTrustedAfterAnOwnerThatStoresNone(t *testing.T) {
 			return module
 		}
 		refused := newModule()
-		require.ErrorContains(s, plain.Run(s.Ctx, refused), "the partition belongs to a step of a job")
+		go plain.Run(s.Ctx, refused)
+		s.Await("a refusal", func() bool {
+			partitions := refused.Health().Partitions
+			return len(partitions) > 0 && strings.Contains(fmt.Sprint(partitions[0].Err), "the partition belongs to a step of a job")
+		})
 		require.NoError(s, refused.Close(s.Ctx))
 
 		s.LabelAsFormat1("source-visits")
