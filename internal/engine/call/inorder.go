@@ -2,7 +2,9 @@ package call
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -22,10 +24,18 @@ import (
 // An event skips both if it is already due on arrival; see Spec.LookAhead.
 
 // storeIfEarly stores a newly arrived event with its key if the event must wait for its turn in time order, and
-// reports whether it did. An event that has already failed as a whole is not stored, so that Spec.Poison applies
+// reports whether it did. It first marks a delayed event as late if a newer version
+// supersedes it. An event that has already failed as a whole is not stored, so that Spec.Poison applies
 // immediately.
 func (c *Call) storeIfEarly() (stored bool, err error) {
-	if !c.env.Spec.mustWait(c.Task, c.Entry) {
+	t := c.Task
+	if t.DelayedBy > 0 {
+		t.Late, err = c.isSuperseded()
+		if err != nil {
+			return false, fmt.Errorf("flow: key %q: reading its rows: %w", c.Key, err)
+		}
+	}
+	if !c.env.Spec.mustWait(t, c.Entry) {
 		return false, nil
 	}
 
@@ -36,6 +46,47 @@ func (c *Call) storeIfEarly() (stored bool, err error) {
 
 	c.Cause = nil // rejected parts belong to a fold, and none runs now
 	return true, c.storeWaiting()
+}
+
+// maxSearchedEvents limits the waiting events among which isSuperseded looks for a newer one.
+const maxSearchedEvents = 1000
+
+// isSuperseded reports whether a delayed event is late after all, because
+// its key has a newer version of the row; see Spec.NewestWins. The fold would find the event late too,
+// but only in its turn. That can be far in the future, and until then no redrive could replay the event.
+func (c *Call) isSuperseded() (bool, error) {
+	t, versions := c.Task, c.env.Spec.NewestWins
+	if !slices.Contains(versions.Inputs, t.Event.Topic) {
+		return false, nil
+	}
+
+	editor := entries.Edit(c.Key, c.scope.collections, c.env.Stored)
+
+	// The newer event may have been folded already.
+	folded := editor.Range(versions.Collection, "", "")
+	for {
+		row, ok, err := folded.Next()
+		if err != nil {
+			return false, err
+		}
+		if !ok {
+			break
+		}
+		if at, _ := binary.Varint(row.Value); at > t.EventTime() {
+			return true, nil
+		}
+	}
+
+	// Or it may still be waiting, to be folded before this one.
+	event := waiting.Event{Record: t.Event, Time: t.OrderTime}
+	foldedSooner, err := waiting.Before(editor, c.Key, event, c.env.TieRanks[t.Source.Input], t.EventTime(), maxSearchedEvents)
+	for _, r := range foldedSooner {
+		times, _ := format.ParseRekeyed(format.RekeyedHeader(r))
+		if r.Topic == t.Event.Topic && times.EventTime > t.EventTime() {
+			return true, err
+		}
+	}
+	return false, err
 }
 
 // storeWaiting adds the event to its key's waiting events, and makes timer.Waiting due at the earliest of their times.
@@ -77,9 +128,6 @@ func (c *Call) scheduleWaiting(at int64) {
 	}
 	c.setTimers(timer.With(c.currentTimers(), timer.Waiting, at))
 }
-
-// maxSearchedEvents limits the waiting events of a key that one search reads.
-const maxSearchedEvents = 1000
 
 // keepDeadline keeps an event whose arrival time is only an estimate from missing a deadline. If one of the
 // key's waiting events may have arrived before the key's next timer, keepDeadline makes the waiting events due

@@ -72,6 +72,9 @@ type Spec struct {
 // OperationSettings are chosen by the operation of a job's step, as are the FoldPromises. They are final when it returns its
 // program.Program.
 type OperationSettings struct {
+	// NewestWins makes a delayed event late if its key has a newer one.
+	NewestWins Versions
+
 	// LinkDelayForDelayedEvents lets the link delay apply to the outputs of a delayed event too. Otherwise they get that event's
 	// ordering time in the link, which keeps them in the order of their calls.
 	LinkDelayForDelayedEvents bool
@@ -85,6 +88,12 @@ type OperationSettings struct {
 	// Recompute applies the present functions to a key in a backfill. It calls Key.Skip if that changes nothing. It is nil if the
 	// step's keys need no visit for that. Like Resend, it runs in ticks, and only for keys that have a state.
 	Recompute func(*Key) error
+}
+
+// Versions describes events that replace each other by their event times, as the rows of a table do.
+type Versions struct {
+	Inputs     []string
+	Collection string // has what the fold has kept of those events; each entry starts with its time, as a varint
 }
 
 // RowReader lets a takeover bring back the rows whose records could not be decoded; see package missingrows. An error of KeyOf or

@@ -28,6 +28,7 @@ func SourceRecordOf(value []byte) SourceRecord {
 
 // OrderIn returns the link.Order in the subkey of a stored event. It is empty unless the event is from a link.
 func OrderIn(subkey string) string {
+	const rankBytes = 2
 	escaped, _, _ := strings.Cut(subkey[min(len(subkey), timeBytes+rankBytes):], "\x00\x00")
 	return strings.ReplaceAll(escaped, "\x00\xff", "\x00")
 }

@@ -4,6 +4,7 @@
 package waiting
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"strings"
@@ -90,6 +91,30 @@ func Take(editor *entries.Editor, key string) (event Event, next int64, err erro
 		next = timeOf(row.Subkey)
 	}
 	return event, next, nil
+}
+
+// Before returns the stored events of the given rank that are later than the time after, and would be taken before event. It
+// reads at most limit entries, and leaves out events that are split.
+func Before(editor *entries.Editor, key string, event Event, rank int, after int64, limit int) (found []*kgo.Record, _ error) {
+	to := string(appendSubkey(nil, event, rank))
+	from := string(binary.BigEndian.AppendUint64(nil, uint64(after+1)))
+	cursor := editor.Range(format.WaitingCollection, from, to)
+
+	for range limit {
+		row, ok, err := cursor.Next()
+		if !ok {
+			return found, err
+		}
+
+		hasRank := len(row.Subkey) > timeBytes && strings.HasPrefix(row.Subkey[timeBytes:], to[timeBytes:timeBytes+rankBytes])
+		if !hasRank {
+			continue
+		}
+		if r := decodeRecord(bytes.Clone(row.Value), key); r != nil { // nil for a part of a split event
+			found = append(found, r)
+		}
+	}
+	return found, nil
 }
 
 // Contains reports whether one of a key's first events matches. It reads at most limit events.

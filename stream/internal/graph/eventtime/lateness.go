@@ -15,20 +15,22 @@ import (
 // time that the steps have not yet passed, and the steps process the event at that time instead of its event time.
 // Both times travel in the links, so a sender knows what its receivers have closed. Times are Unix milliseconds.
 //
-// An event can be found late by four checks, in this order. The checks cannot be merged, because the later
+// An event can be found late by five checks, in this order. The checks cannot be merged, because the later
 // checks need a key's state, which only that key's call may read.
 //
 //  1. Its sender asks isLate of each receiver, in LateLinks, and reports the event instead of writing it to
 //     that link.
 //  2. The receiver's dispatcher finds it behind the cutoff, and asks the same function through acceptsDelayed.
 //     call.Spec.tooLateToWait only acts on that decision, and only in a flow.
-//  3. When its turn has come, program.foldRecord asks WindowHasClosed again, because a stored event may have
+//  3. Before a delayed row of an AsOf is stored, call.Call.isSuperseded looks for a newer one of its key.
+//     Such a row is both delayed and late.
+//  4. When its turn has come, program.foldRecord asks WindowHasClosed again, because a stored event may have
 //     been accepted by other rules or settings.
-//  4. The operation's fold returns ErrLate: for a closed session, a join's partner that is gone, a replaced
+//  5. The operation's fold returns ErrLate: for a closed session, a join's partner that is gone, a replaced
 //     row of an AsOf, or a replayed event that a Latest cannot order. Updating windows judge by their expiry
 //     clock, and return windowing.ErrPartlyClosed if only some have been dropped.
 //
-// Checks 1 to 3 let an event pass if one of its sliding windows is open. The fold counts it there, and returns
+// Checks 1, 2 and 4 let an event pass if one of its sliding windows is open. The fold counts it there, and returns
 // windowing.MissedWindows. Its sender has usually written the late record already; see publish.PartlyLateLinks.
 // The fold returns ErrLate instead if the ordering time is in the future, so that the event can be replayed after a reset.
 

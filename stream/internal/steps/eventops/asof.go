@@ -87,6 +87,9 @@ func (a *asOfStep) newProgram(definition.Step) (program.Program, error) {
 	eventInputs, rowInputs := inputs[:len(a.left)], inputs[len(a.left):]
 	p.TieOrder = slices.Concat(rowInputs, eventInputs) // an event sees the row that has the same time
 
+	// The engine makes a delayed row of these inputs late before it stores it, if its key has a newer one.
+	p.NewestWins = call.Versions{Inputs: a.timedSourceInputs, Collection: windowing.RowCollection}
+
 	if table.KeepsDeletions {
 		p.Tick = (&deletionSweep{table: table}).tick
 		p.TickEvery = sweepInterval
