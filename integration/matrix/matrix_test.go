@@ -9,7 +9,6 @@
 //	service_test.go    the service that every cell runs, and the final checks
 //	member_test.go     one member of the service
 //	process_test.go    a member as a separate process
-//	first_test.go      groups that include members of the first release
 //	clusters_test.go   real clusters
 //	fake_test.go       the in-process cluster, in virtual time
 //	inprocess_test.go  a quick run on that cluster

@@ -55,16 +55,11 @@ type osProcess struct {
 
 func startProcess(w *kit.Env, spec memberSpec, onReport func(report)) process {
 	w.Helper()
-	return startBinary(w, os.Args[0], spec, onReport)
-}
-
-func startBinary(w *kit.Env, binary string, spec memberSpec, onReport func(report)) process {
-	w.Helper()
 	text, err := json.Marshal(spec)
 	require.NoError(w, err)
 
 	p := new(osProcess)
-	cmd := subprocess.WithoutTests(binary, memberEnv+"="+string(text))
+	cmd := subprocess.WithoutTests(os.Args[0], memberEnv+"="+string(text))
 	cmd.Stdout = subprocess.Lines(func(line string) {
 		var r report
 		if json.Unmarshal([]byte(line), &r) == nil {

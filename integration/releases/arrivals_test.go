@@ -4,24 +4,36 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file hands over the uncertain arrival times that release fa15c115 was the first to store, in a link and in a snapshot.
+// This file hands over uncertain arrival times, in a link and in a snapshot.
 
 // minOutage exceeds the two seconds within which an arrival time counts as known.
 const minOutage = 2100 * time.Millisecond
 
-// handOverArrivalTimes gives a key two events during an outage, and the first has a wrong timestamp. The deadlines of both must count
-// from the first event's latest arrival, which passes from one version to the other in a link, and back in the key's snapshot.
-func handOverArrivalTimes(d *deployment, from, to string) {
-	link := jobLink{"times", "in", d.jobSource()}
-	m := d.start(from)
+func testArrivalTimes(t *testing.T, old, current string) {
+	deployBothWays(t, "arrivals", "an arrival time in a link", old, current, func(d *deployment, from, to string) {
+		d.leaveUncertainArrival(from)
+		d.finishArrivals(to)
+	})
+	deploy(t, "arrivals", "upgrade with an arrival time in a snapshot", func(d *deployment) {
+		d.leaveArrivalInState(old)
+		d.finishArrivals(current)
+	})
+}
+
+func (d *deployment) arrivalsLink() jobLink { return jobLink{"times", "in", d.jobSource()} }
+
+// leaveUncertainArrival gives a key two events during an outage, and leaves them in the link. The first has a wrong timestamp, so the
+// deadlines of both must count from its latest arrival.
+func (d *deployment) leaveUncertainArrival(binary string, flags ...string) {
+	d.Helper()
+	m := d.start(binary, flags...)
 	d.produceArrival("before", time.Now())
 	d.awaitOutput("before")
 	m.stop()
@@ -31,26 +43,48 @@ func handOverArrivalTimes(d *deployment, from, to string) {
 	d.produceArrival("a1", roundTime(1))
 	d.produceArrival("a2", time.Now())
 
-	releaseLink := d.holdLinks(link)
-	m = d.start(from)
-	d.awaitRead(link.sender, d.Input)
+	releaseLink := d.holdLinks(d.arrivalsLink())
+	m = d.start(binary, flags...)
+	d.awaitRead(d.jobSource(), d.Input)
 	m.stop()
 	releaseLink()
+	d.requireUnreadHeader(d.arrivalsLink().receiver.group(), d.arrivalsLink().topic(), "stream.arrival")
+}
 
-	unread := d.unread(link.receiver.group(), link.topic())
-	i := slices.IndexFunc(unread, func(r *kgo.Record) bool { return string(r.Key) == "a" })
-	require.GreaterOrEqual(d, i, 0, "a1 is unread")
-	arrival := string(format.LastHeader(unread[i].Headers, "stream.arrival"))
+// latestArrivalInLink returns the end of the range that the event a1 has in the link.
+func (d *deployment) latestArrivalInLink() (millis string) {
+	d.Helper()
+	events := d.unpack(d.readAll(d.arrivalsLink().topic()))
+	i := slices.IndexFunc(events, func(r *kgo.Record) bool { return string(r.Key) == "a" })
+	require.GreaterOrEqual(d, i, 0, "a1 is in the link")
+
+	arrival := headerOf(events[i], "stream.arrival")
 	require.Regexp(d, `^\d+,\d+$`, arrival)
-	_, latest, _ := strings.Cut(arrival, ",")
+	_, millis, _ = strings.Cut(arrival, ",")
+	return millis
+}
 
-	m = d.start(to, "-stuck-event", "a2")
-	require.Equal(d, latest, d.awaitOutput("a1"), "the time from the link")
-	require.Equal(d, latest, d.stateHeader(link.receiver.stateTopic(), "a", "flow.arrival"))
+// leaveArrivalInState kills a release's member that has folded only the first of the two events. It uses job format 1, which commits
+// that event while the second one hangs.
+func (d *deployment) leaveArrivalInState(old string) {
+	d.Helper()
+	d.leaveUncertainArrival(old, "-format", "1")
+	latest := d.latestArrivalInLink()
+
+	m := d.start(old, "-format", "1", "-stuck-event", "a2")
+	require.Equal(d, latest, d.awaitOutput("a1"))
+	require.Equal(d, latest, d.stateHeader(d.arrivalsLink().receiver.stateTopic(), "a", "flow.arrival"))
 	m.kill()
+	d.awaitEmptyGroups()
+}
 
-	m = d.start(from)
-	require.Equal(d, latest, d.awaitOutput("a2"), "the time from the snapshot")
+// finishArrivals checks that both events count from the first one's latest arrival.
+func (d *deployment) finishArrivals(binary string) {
+	d.Helper()
+	latest := d.latestArrivalInLink()
+	m := d.start(binary)
+	require.Equal(d, latest, d.awaitOutput("a1"))
+	require.Equal(d, latest, d.awaitOutput("a2"))
 	m.stop()
 	require.Len(d, d.written(), 3)
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// This file hands over programs that use Module.ProcessAtomically and Module.DeadLetter, which release 398cf374 has introduced.
+// This file hands over programs that use Module.ProcessAtomically and Module.DeadLetter.
 
 const lettersTopic = "letters"
 
@@ -39,9 +39,13 @@ func handOverLetters(d *deployment, from, to version) { replayLetters(d, "atomic
 func replayLetters(d *deployment, program string, from, to version) {
 	d.variants = map[string]string{from.member: program}
 	d.serveAlone(from.member, "")
+	d.requireReplayedLetters(to)
+}
 
+func (d *deployment) requireReplayedLetters(v version) {
+	d.Helper()
 	want := d.badEvents()
-	d.redriveTopic(lettersTopic, to, len(want), "--now") // the events are older than the input's retention
+	d.redriveTopic(lettersTopic, v, len(want), "--now") // the events are older than the input's retention
 
 	var replayed []string
 	for _, r := range d.unread(d.Group, d.Input) {

@@ -39,10 +39,7 @@ const (
 	revenueID
 )
 
-// setUpBilling starts a registry, creates the tables' topics, and writes the only price.
-func (d *deployment) setUpBilling() {
-	d.Helper()
-	registry := d.startRegistry()
+func (d *deployment) seedBillingSchemas(registry *srfake.Registry) {
 	registry.SeedSchema(d.Input+"-value", 1, purchaseID, sr.Schema{Schema: `{"type":"record","name":"Purchase","fields":[
 		{"name":"customer","type":"string"},{"name":"item","type":"string"},{"name":"round","type":"long"},{"name":"slow","type":"boolean"}]}`})
 	registry.SeedSchema(pricesTopic+"-key", 1, itemID, sr.Schema{Schema: `"string"`})
@@ -51,7 +48,11 @@ func (d *deployment) setUpBilling() {
 	registry.SeedSchema(customersTopic+"-value", 1, customerID, sr.Schema{Type: sr.TypeJSON,
 		Schema: `{"type":"object","properties":{"Region":{"type":"string"}}}`})
 	registry.SeedSchema(revenueTopic+"-value", 1, revenueID, sr.Schema{Schema: `"long"`})
+}
 
+// createBillingTopics creates the tables' topics, and writes the only price.
+func (d *deployment) createBillingTopics() {
+	d.Helper()
 	for _, topic := range []string{pricesTopic, customersTopic, revenueTopic} {
 		d.CreateTopic(topic, partitions, map[string]string{"cleanup.policy": "compact"})
 	}
@@ -64,14 +65,6 @@ func (d *deployment) setUpBilling() {
 	}
 	price.Partition = partitionOf(string(price.Key))
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, price).FirstErr())
-}
-
-// startRegistry gives the members a schema registry. All releases that can use one have job format 2, so that is their default.
-func (d *deployment) startRegistry() *srfake.Registry {
-	registry := srfake.New()
-	d.Cleanup(registry.Close)
-	d.flags = append(d.flags, "-registry", registry.URL(), "-format", "0")
-	return registry
 }
 
 func schemaPrefix(id uint32) []byte { return binary.BigEndian.AppendUint32([]byte{0}, id) }

@@ -7,14 +7,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/link/ledger"
 	"github.com/kafkafence/persistence/internal/engine/link/pack"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file hands a job over while its topics hold what release 352364b was the first to store: packs that are partly
-// settled, their ledgers, tables, and values in the codecs of a schema registry.
+// This file hands a job over while its topics hold packs that are partly settled, their ledgers, tables, and values in the codecs
+// of a schema registry.
 
 // accountsLink carries the purchases to the fold in which the slow ones hang.
 var accountsLink = jobLink{"accounts", "in", "priced"}
@@ -131,8 +130,8 @@ func (d *deployment) storedLedger(step jobStep, partition int32) ledger.Stored {
 // requireBillingCodecs checks that the open events have the registry's codecs, and not the default one.
 func (d *deployment) requireBillingCodecs() {
 	d.Helper()
-	steps := d.jobDescription().Steps
-	i := slices.IndexFunc(steps, func(s definition.Step) bool { return s.Name == string(accountsLink.receiver) })
+	steps := d.definition().Description.Steps
+	i := slices.IndexFunc(steps, func(s definedStep) bool { return s.Name == accountsLink.receiver })
 	parts := steps[i].Inputs[0].Values.Parts
 	require.Equal(d, "avro", parts["Left"].Codec)
 	require.Equal(d, "protobuf", parts["Right"].Codec)

@@ -1,6 +1,7 @@
 package releases
 
 import (
+	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
@@ -12,7 +13,41 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// This file builds the programs in testdata, with a release or with the current code.
+// This file builds testdata/frozen with a release, and testdata/member with the current code.
+
+// release is the number that follows "0." in a release's name.
+type release int
+
+// previousRelease is the only one whose members may share a group with current ones.
+const previousRelease release = 12
+
+var commits = map[release]string{
+	1: "1b02e0b", 2: "eb5b0df", 3: "fb028ac", 4: "8b36b3f", 5: "44f733c", 6: "352364b",
+	7: "f996f69b", 8: "37f26ca9", 9: "fa15c115", 10: "398cf374", 11: "c08ec69f", 12: "97073c33",
+}
+
+func (r release) String() string { return fmt.Sprint("0.", int(r)) }
+
+// frozenFiles lists the files of testdata/frozen by the first release that is built with them.
+var frozenFiles = map[release][]string{
+	1:  {"main.go", "tally.go"},
+	2:  {"shared.go", "deadlines.go"},
+	3:  {"modules.go"},
+	4:  {"submit.go", "job.go", "direct.go", "disorder.go", "postgres.go"},
+	5:  {"shop.go", "visits.go"},
+	6:  {"billing.go"},
+	7:  {"league.go"},
+	8:  {"process.go", "hotkeys.go", "backfills.go"},
+	9:  {"arrivals.go", "receipt.go"},
+	10: {"atomic.go", "letters.go", "twice.go", "recent.go"},
+	11: {"sequential.go", "reminders.go"},
+	12: {"ticks.go", "sweep.go", "totals.go"},
+}
+
+// version has the binaries of a release or of the current code.
+type version struct{ member, fencectl string }
+
+const fencectlPackage = "github.com/kafkafence/persistence/cmd/fencectl"
 
 func run(t *testing.T, dir string, args ...string) {
 	t.Helper()
@@ -22,31 +57,91 @@ func run(t *testing.T, dir string, args ...string) {
 	require.NoError(t, err, "%q: %s", args, out)
 }
 
-// checkout has the source of a release. All tests share it, because Go's cache knows a package by its directory.
-type checkout struct {
-	// Concurrent builds would each compile the library, so they take turns.
-	sync.Mutex
-	dir string // empty until the source is complete
-}
+// releaseBuilds lets builds take turns, because concurrent builds of one release would each compile the library.
+var releaseBuilds sync.Mutex
 
-var checkouts sync.Map // of *checkout, by commit
+// member builds testdata/frozen with the release, and returns the binary.
+func (r release) member(t *testing.T) string { return r.build(t, "./member") }
 
-// inCheckout calls build with the directory of a release's source, which no other test uses meanwhile.
-func inCheckout(t *testing.T, commit string, build func(dir string)) {
-	entry, _ := checkouts.LoadOrStore(commit, new(checkout))
-	c := entry.(*checkout)
-	c.Lock()
-	defer c.Unlock()
+// fencectl builds the release's fencectl, and returns the binary.
+func (r release) fencectl(t *testing.T) string { return r.build(t, fencectlPackage) }
 
-	if c.dir == "" {
-		c.dir = extractRelease(t, commit)
+func (r release) build(t *testing.T, command string) (binary string) {
+	releaseBuilds.Lock()
+	defer releaseBuilds.Unlock()
+
+	binary = filepath.Join(sharedDir, r.String()+"-"+filepath.Base(command))
+	if _, err := os.Stat(binary); err == nil {
+		return binary
 	}
-	build(c.dir)
+
+	const fastCompilation = "-gcflags=github.com/kafkafence/persistence/...=-N -l -dwarf=false"
+	module := filepath.Join(r.checkout(t), "integration")
+	run(t, module, "go", "build", "-mod=mod", "-buildvcs=false", fastCompilation, "-overlay", r.overlay(t, module), "-o", binary, command)
+	return binary
 }
 
-// extractRelease returns a new directory with the source of a release. It gives the root module today's dependencies, most of
-// which are already downloaded and compiled.
-func extractRelease(t *testing.T, commit string) string {
+// overlay returns a file for go build that adds the release's frozen files to a module, as the package "member".
+func (r release) overlay(t *testing.T, module string) (file string) {
+	frozen, err := filepath.Abs("testdata/frozen")
+	require.NoError(t, err)
+	sources := map[string]string{}
+	for first := range r + 1 {
+		for _, name := range frozenFiles[first] {
+			sources[filepath.Join(module, "member", name)] = filepath.Join(frozen, name)
+		}
+	}
+
+	text, err := json.Marshal(struct{ Replace map[string]string }{sources})
+	require.NoError(t, err)
+	file = filepath.Join(t.TempDir(), "overlay.json")
+	require.NoError(t, os.WriteFile(file, text, 0o600))
+	return file
+}
+
+// checkout returns a directory with the release's source. It outlasts the test, because Go's cache knows a package by its directory.
+func (r release) checkout(t *testing.T) (dir string) {
+	cache, err := os.UserCacheDir()
+	require.NoError(t, err)
+	parent := filepath.Join(cache, "persistence-releases")
+	dir = filepath.Join(parent, commits[r])
+	if _, err := os.Stat(dir); err == nil {
+		return dir
+	}
+
+	require.NoError(t, os.MkdirAll(parent, 0o700))
+	incomplete, err := os.MkdirTemp(parent, "incomplete")
+	require.NoError(t, err)
+	defer os.RemoveAll(incomplete)
+	r.extract(t, incomplete)
+
+	if err := os.Rename(incomplete, dir); !os.IsExist(err) { // another process may have been faster
+		require.NoError(t, err)
+	}
+	return dir
+}
+
+// extract writes the release's source to dir. Releases before 0.12 get the dependencies of 0.12, so that they compile them only once.
+// The exception is franz-go, because releases 0.3 to 0.11 do not start with that version.
+func (r release) extract(t *testing.T, dir string) {
+	extractCommit(t, commits[r], dir)
+	if r >= 12 {
+		return
+	}
+
+	const franzGo = "github.com/twmb/franz-go"
+	module := filepath.Join(dir, "integration")
+	extractCommit(t, commits[12], dir, "integration/go.mod", "integration/go.sum")
+	run(t, module, "go", "mod", "edit", "-replace", franzGo+"="+franzGo+"@v1.22.5")
+
+	for _, nested := range []string{"pebblestore", "postgres", "registry"} {
+		if _, err := os.Stat(filepath.Join(dir, nested)); err != nil {
+			run(t, module, "go", "mod", "edit", "-droprequire", "github.com/kafkafence/persistence/"+nested)
+		}
+	}
+}
+
+func extractCommit(t *testing.T, commit, dir string, paths ...string) {
 	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
 		report := t.Skipf
 		if os.Getenv("REQUIRE_KAFKA") != "" {
@@ -55,67 +150,9 @@ func extractRelease(t *testing.T, commit string) string {
 		report("release %s was NOT tested: it needs git and the full history; run git fetch --unshallow (%v)", commit, err)
 	}
 
-	dir := filepath.Join(sharedDir, commit)
-	require.NoError(t, os.MkdirAll(dir, 0o700))
-	run(t, "../..", "git", "archive", "--output", filepath.Join(dir, "release.tar"), commit)
-	run(t, dir, "tar", "-xf", "release.tar")
-	copyDependencies(t, "../..", dir)
-	return dir
-}
-
-// copyDependencies gives the module in the directory to the dependencies of the one in from, except for franz-go.
-// Releases 0.3 to 0.11 do not start with a later version of that.
-func copyDependencies(t *testing.T, from, to string) {
-	const franzGo = "github.com/twmb/franz-go"
-	run(t, from, "cp", "go.mod", "go.sum", to)
-	run(t, to, "go", "mod", "edit", "-replace", franzGo+"="+franzGo+"@v1.22.5")
-}
-
-// copyProgram replaces the directory to with one that has the given files of the directory from.
-func copyProgram(t *testing.T, from, to string, files []string) {
-	require.NoError(t, os.RemoveAll(to))
-	require.NoError(t, os.Mkdir(to, 0o700))
-	run(t, from, slices.Concat([]string{"cp"}, files, []string{to})...)
-}
-
-// buildCommands builds commands of the module in dir, and returns the directory of the binaries.
-func buildCommands(t *testing.T, dir string, commands ...string) string {
-	binaries := t.TempDir()
-	run(t, dir, append([]string{"go", "build", "-mod=mod", "-buildvcs=false", "-o", binaries}, commands...)...)
-	return binaries
-}
-
-// buildRelease builds the given files of testdata, and the release's other commands, and returns the directory of
-// the binaries.
-func buildRelease(t *testing.T, commit string, files []string, commands ...string) (binaries string) {
-	inCheckout(t, commit, func(dir string) {
-		copyProgram(t, "testdata", filepath.Join(dir, "service"), files)
-		binaries = buildCommands(t, dir, append([]string{"./service"}, commands...)...)
-	})
-	return binaries
-}
-
-// buildMember builds the given files of testdata/member with a release, and returns the binary. module is the directory
-// of a nested module that requires all that those files import. It too gets today's dependencies.
-func buildMember(t *testing.T, commit, module string, files ...string) (binary string) {
-	inCheckout(t, commit, func(dir string) {
-		nested := filepath.Join(dir, module)
-		copyDependencies(t, filepath.Join("../..", module), nested)
-		copyProgram(t, "testdata/member", filepath.Join(nested, "member"), files)
-		binary = filepath.Join(buildCommands(t, nested, "./member"), "member")
-	})
-	return binary
-}
-
-// buildFencectl builds fencectl from the source tree in dir, and returns the binary.
-func buildFencectl(t *testing.T, dir string) string {
-	return filepath.Join(buildCommands(t, dir, "./cmd/fencectl"), "fencectl")
-}
-
-// releasedFencectl builds the fencectl of a release, and returns the binary.
-func releasedFencectl(t *testing.T, commit string) (binary string) {
-	inCheckout(t, commit, func(dir string) { binary = buildFencectl(t, dir) })
-	return binary
+	tar := filepath.Join(t.TempDir(), "release.tar")
+	run(t, "../..", slices.Concat([]string{"git", "archive", "--output", tar, commit}, paths)...)
+	run(t, dir, "tar", "-xf", tar)
 }
 
 // currentMember returns the binary of testdata/member with the current code. All tests share one build.
@@ -124,10 +161,21 @@ func currentMember(t *testing.T) string {
 	return filepath.Join(sharedDir, "member")
 }
 
-var buildCurrentMember = sync.OnceValue(func() error {
-	out, err := exec.Command("go", "build", "-buildvcs=false", "-o", sharedDir, "./testdata/member").CombinedOutput()
+// currentVersion is like currentMember, but also builds fencectl.
+func currentVersion(t *testing.T) version {
+	require.NoError(t, buildCurrentFencectl())
+	return version{currentMember(t), filepath.Join(sharedDir, "fencectl")}
+}
+
+var (
+	buildCurrentMember   = sync.OnceValue(func() error { return buildCurrent(".", "./testdata/member") })
+	buildCurrentFencectl = sync.OnceValue(func() error { return buildCurrent("../..", fencectlPackage) })
+)
+
+func buildCurrent(dir, command string) error {
+	out, err := exec.Command("go", "build", "-C", dir, "-buildvcs=false", "-o", sharedDir, command).CombinedOutput()
 	if err != nil {
-		return fmt.Errorf("building testdata/member with the current code: %w: %s", err, out)
+		return fmt.Errorf("building %s with the current code: %w: %s", command, err, out)
 	}
 	return nil
-})
+}

@@ -20,21 +20,28 @@ const (
 	relayReceipts = "relay-receipts"
 )
 
-// database is a deployment with an empty database of its own. The first member creates the library's tables.
+// database is a deployment with a database of its own.
 type database struct {
 	*deployment
+	url  string
 	conn *pgx.Conn
 }
 
-func newDatabase(d *deployment) *database {
+// attachDatabase gives a deployment a database without any tables.
+func attachDatabase(d *deployment) *database {
 	url := pgtest.Database(d.TB)
 	conn, err := pgx.Connect(d.Ctx, url)
 	require.NoError(d, err)
 	d.Cleanup(func() { _ = conn.Close(context.Background()) })
 	d.flags = []string{"-database", url}
+	return &database{d, url, conn}
+}
+
+// newDatabase also creates the sink's table and the relay's topics. The first member creates the library's tables.
+func newDatabase(d *deployment) *database {
 	d.CreateTopic(relayInput, 1, nil)
 	d.CreateTopic(relayReceipts, 1, map[string]string{"cleanup.policy": "compact"})
-	db := &database{d, conn}
+	db := attachDatabase(d)
 	db.exec(`CREATE TABLE counts (key text PRIMARY KEY, n integer NOT NULL)`)
 	return db
 }

@@ -2,6 +2,7 @@ package releases
 
 import (
 	"cmp"
+	"crypto/rand"
 	"flag"
 	"fmt"
 	"slices"
@@ -10,9 +11,11 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sr/srfake"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
@@ -26,17 +29,18 @@ var realKafka = flag.Bool("real-kafka", false, "run each test of a job, of atomi
 // deployment is one program on its own cluster.
 type deployment struct {
 	*kit.Env
-	cluster  *kfake.Cluster // nil on a real Kafka
-	program  string
-	variants map[string]string // by binary, a program with the same model that it runs instead
-	flags    []string          // for every process
-	members  []*member
-	rounds   int
-	redriven int          // the last round whose dead letters were replayed
-	guests   []string     // the further players of a league whose rows are not missing
-	hasTax   bool         // the revenue of the program "billing" includes the tax
-	outputs  []string     // expected so far
-	restores atomic.Int64 // fetches from the start of a snapshot partition
+	cluster    *kfake.Cluster // nil on a real Kafka
+	program    string
+	variants   map[string]string // by binary, a program with the same model that it runs instead
+	flags      []string          // for every process
+	members    []*member
+	rounds     int
+	redriven   int            // the last round whose dead letters were replayed
+	guests     []string       // the further players of a league whose rows are not missing
+	hasTax     bool           // the revenue of the program "billing" includes the tax
+	outputs    []string       // expected so far
+	wantedSums map[string]int // the expected states of a program with a trafficModel
+	restores   atomic.Int64   // fetches from the start of a snapshot partition
 }
 
 // deploy runs a parallel subtest with a new deployment.
@@ -70,17 +74,18 @@ func startKafka(t *testing.T) (brokers []string) {
 }
 
 func isJob(program string) bool {
-	return slices.Contains([]string{"job", "disorder", "shop", "visits", "billing", "league", "arrivals", "recent"}, program)
+	return slices.Contains([]string{"job", "disorder", "shop", "visits", "billing", "league", "arrivals", "recent", "direct"}, program)
 }
 
 func hasAtomicCalls(program string) bool {
-	return slices.Contains([]string{"atomic", "atomic-invoices", "letters", "sequential-invoices"}, program)
+	return slices.Contains([]string{"atomic", "atomic-invoices", "atomic-twice", "letters", "sequential-invoices"}, program)
 }
 
 func newDeploymentOn(t *testing.T, brokers []string, program string) *deployment {
-	d := &deployment{Env: kit.NewEnv(t, kit.Backend{Brokers: brokers, TransactionVersion: 2}, partitions), program: program}
+	d := &deployment{Env: kit.NewEnv(t, kit.Backend{Brokers: brokers, TransactionVersion: 2}, partitions), program: program,
+		wantedSums: map[string]int{}}
 	d.CreateTopic("out", 1, nil)
-	d.CreateTopic("rekeyed", partitions, nil)
+	d.CreateTopic(rekeyedTopic, partitions, nil)
 	switch program {
 	case "disorder":
 		d.CreateTopic(pricesTopic, partitions, nil)
@@ -89,18 +94,61 @@ func newDeploymentOn(t *testing.T, brokers []string, program string) *deployment
 	case "visits":
 		d.CreateTopic(offersTopic, partitions, nil)
 	case "billing":
-		d.setUpBilling()
+		d.createBillingTopics()
 	case "league":
-		d.setUpLeague()
+		d.createLeagueTopics()
 	case "recent":
 		d.CreateTopic(liveWindowsTopic, partitions, map[string]string{"cleanup.policy": "compact"})
 	case "letters":
 		d.CreateTopic(lettersTopic, 1, nil)
+	case "two-inputs":
+		d.CreateTopic(tipsTopic, partitions, nil)
 	}
-	if isJob(program) { // a job names its groups itself
+
+	switch { // a job names its groups itself
+	case program == "direct": // it has no step for its source
+		d.Group = jobStep("counts").group()
+	case isJob(program):
 		d.Group = d.jobSource().group()
 	}
+	d.startRegistry()
 	return d
+}
+
+// startRegistry gives the members a schema registry, if their program needs one.
+func (d *deployment) startRegistry() {
+	seed := map[string]func(*srfake.Registry){"billing": d.seedBillingSchemas, "league": seedLeagueSchemas}[d.program]
+	if seed == nil {
+		return
+	}
+
+	registry := srfake.New()
+	d.Cleanup(registry.Close)
+	seed(registry)
+	d.flags = append(d.flags, "-registry", registry.URL())
+}
+
+// hold hides the topics' further records from their readers, behind a transaction that release aborts.
+func (d *deployment) hold(topics ...string) (release func()) {
+	d.Helper()
+	holder := d.Foreign(rand.Text())
+	require.NoError(d, holder.BeginTransaction())
+	for _, topic := range topics {
+		for id := range d.Partitions {
+			require.NoError(d, holder.ProduceSync(d.Ctx, &kgo.Record{Topic: topic, Partition: id}).FirstErr())
+		}
+	}
+	return func() { holder.End(kgo.TryAbort) }
+}
+
+// awaitEmptyGroups waits until the sessions of killed members have ended.
+func (d *deployment) awaitEmptyGroups() {
+	d.Helper()
+	d.await("all groups are empty", func() bool {
+		groups, err := kadm.NewClient(d.Admin).ListGroups(d.Ctx)
+		require.NoError(d, err)
+		return !slices.ContainsFunc(groups.Sorted(), func(g kadm.ListedGroup) bool { return g.State != "Empty" })
+	})
 }
 
 // countRestores includes a snapshot topic in restoresDuring.

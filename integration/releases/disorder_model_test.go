@@ -17,7 +17,7 @@ import (
 //
 // If release 8b36b3f inherits a waiting event of an AsOf that was behind its partition, that event meets the row of its
 // partition's time. So does one that release 44f733c has read from the source.
-// The model allows this, and requireCurrentRules does not.
+// The model allows this.
 
 const (
 	pricesTopic    = "prices"

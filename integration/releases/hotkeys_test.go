@@ -25,7 +25,6 @@ func counterModel(prefix string) trafficModel {
 	}
 }
 
-// Only the current code runs here, because release 37f26ca9 adds a replayed charge to a second invoice.
 func TestInvoicesAreExactAfterStopsAndKillsBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
@@ -58,10 +57,10 @@ func stopAndKill(t *testing.T, program string) {
 	last.stop()
 }
 
-func TestCountsAreExactAfterADeployFrom37f26ca9AndBackBesideAHotKey(t *testing.T) {
+func TestCountsAreExactAfterADeployAndBackBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
-	old := buildMember(t, "37f26ca9", "integration", "main.go", "process.go", "hotkeys.go")
+	old := previousRelease.member(t)
 	current := currentMember(t)
 
 	for name, prefix := range map[string]string{"own keys": "", "prefixed keys": "count/"} {
@@ -86,7 +85,7 @@ func TestCountsAreExactAfterADeployFrom37f26ca9AndBackBesideAHotKey(t *testing.T
 func TestCountsAreExactAfterADeployFromProcessToAtomicCallsAndBack(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
-	old := buildMember(t, "fa15c115", "integration", "main.go", "process.go", "hotkeys.go")
+	old := previousRelease.member(t)
 	current := currentMember(t)
 
 	tr := newTraffic(t, "counter", counterModel(""))
@@ -94,10 +93,10 @@ func TestCountsAreExactAfterADeployFromProcessToAtomicCallsAndBack(t *testing.T)
 	tr.deployAndRollBack(old, current)
 }
 
-func TestAtomicInvoicesAreExactAfterADeployFrom398cf374AndBackBesideAHotKey(t *testing.T) {
+func TestAtomicInvoicesAreExactAfterADeployAndBackBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
-	old := buildMember(t, "398cf374", "integration", "main.go", "process.go", "hotkeys.go", "atomic.go")
+	old := previousRelease.member(t)
 	current := currentMember(t)
 
 	tr := newTraffic(t, "atomic-invoices", invoicesModel)

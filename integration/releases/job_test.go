@@ -12,7 +12,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
@@ -22,62 +21,36 @@ import (
 func testJob(t *testing.T, old, current string) {
 	deploy(t, "job", "upgrade and rollback in mid-run", func(d *deployment) {
 		d.interruptJob(d.start(old))
-		d.interruptJob(d.start(current, "-format", "0"))
+		d.interruptJob(d.start(current))
 		d.finishJob(d.start(old))
 	})
 	deploy(t, "job", "upgrade in mid-run on one disk", func(d *deployment) {
 		disk := d.TempDir()
 		d.interruptJob(d.start(old, "-disk", disk))
-		for step := range jobState {
-			d.countRestores(step.stateTopic())
-		}
-		d.ignoreReadsBeforeDefinition()
+		d.countJobRestores()
 		require.False(d, d.restoresDuring(func() { d.finishJob(d.start(current, "-disk", disk)) }), "the copies are kept")
+	})
+	deploy(t, "job", "rollback after a switch to format 2", func(d *deployment) {
+		d.interruptJob(d.start(old, "-format", "1"))
+		d.interruptJob(d.start(current))
+		d.requireJobFormat2()
+		d.finishJob(d.start(old))
 	})
 	deploy(t, "job", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 }
 
-// The current code resumes from its own positions, but not once release 8b36b3f has run after it.
-func testExpiredJobOffsets(d *deployment, old, current string) {
-	admin := kadm.NewClient(d.Admin)
-	d.interruptJob(d.start(current))
-	d.expireJobOffsets()
-	d.finishJob(d.start(current))
-	d.finishJob(d.start(old, "-disk", d.TempDir()))
-	d.expireJobOffsets()
-	refused := d.start(current)
-	require.Error(d, refused.Wait())
-	d.members = nil
-	ends, err := admin.ListEndOffsets(d.Ctx, d.Input)
-	require.NoError(d, err)
-	require.NoError(d, admin.CommitAllOffsets(d.Ctx, d.Group, ends.Offsets()))
-	d.finishJob(d.start(current))
+// countJobRestores includes the steps of the program "job" in restoresDuring.
+func (d *deployment) countJobRestores() {
+	for step := range jobState {
+		d.countRestores(step.stateTopic())
+	}
+	d.ignoreReadsBeforeDefinition()
 }
 
 // expireJobOffsets deletes the groups of all steps.
 func (d *deployment) expireJobOffsets() {
 	d.Helper()
-	d.deleteGroups(d.jobDescription().Groups()...)
-}
-
-// awaitEmptyGroups waits until the sessions of a killed member have ended in all steps.
-func (d *deployment) awaitEmptyGroups() {
-	d.Helper()
-	for _, group := range d.jobDescription().Groups() {
-		d.await("group "+group+" is empty", func() bool {
-			described, err := kadm.NewClient(d.Admin).DescribeGroups(d.Ctx, group)
-			require.NoError(d, err)
-			return described[group].State == "Empty"
-		})
-	}
-}
-
-func (d *deployment) jobDescription() definition.Description {
-	d.Helper()
-	stored, err := definition.Parse("job", d.Read(definition.TopicOf("job"), 0))
-	require.NoError(d, err)
-	require.Positive(d, stored.Revision, "the job has no definition")
-	return stored.Description
+	d.deleteGroups(d.definition().groups()...)
 }
 
 func (d *deployment) deleteGroups(groups ...string) {
@@ -102,14 +75,17 @@ type jobLink struct {
 
 func (l jobLink) topic() string { return fmt.Sprint(l.receiver.group(), ".", l.side, ".", l.sender) }
 
+// firstLink carries the events of the program "job" to its first fold.
+func (d *deployment) firstLink() jobLink { return jobLink{"ranks", "in", d.jobSource()} }
+
 // storedHeader identifies what a step holds, by a header of its snapshot records and a part of the header's value.
 type storedHeader struct{ what, header, part string }
 
 // jobState lists what each step holds in mid-run.
 var jobState = map[jobStep][]storedHeader{
-	"ranks":  {{"waiting events", "flow.codec", "entry flow:waiting "}, {"timers", "flow.timers", "-new-timer="}},
+	"ranks":  {{"timers", "flow.timers", "-new-timer="}},
 	"counts": {{"open windows", "flow.timers", "close="}},
-	"lists":  {{"open windows", "flow.codec", "entry windows "}},
+	"lists":  {{"open windows", "flow.timers", "close="}},
 	"pairs":  {{"events without a partner", "flow.codec", "entry left "}},
 }
 
@@ -119,7 +95,7 @@ func (d *deployment) interruptJob(m *member) {
 	d.Helper()
 	d.process(3)
 
-	first := jobLink{"ranks", "in", d.jobSource()}
+	first := d.firstLink()
 	later := []jobLink{{"counts", "in", "ranks"}, {"lists", "in", "ranks"}, {"pairs", "left", d.jobSource()}, {"pairs", "right", "ranks"}}
 	releaseLater := d.holdLinks(later...)
 	d.produce()
@@ -155,17 +131,13 @@ func (d *deployment) finishJob(m *member) {
 	d.check()
 }
 
-// holdLinks hides the links' further records from their receivers, behind a transaction that release aborts.
 func (d *deployment) holdLinks(links ...jobLink) (release func()) {
 	d.Helper()
-	holder := d.Foreign(links[0].topic())
-	require.NoError(d, holder.BeginTransaction())
+	var topics []string
 	for _, link := range links {
-		for id := range d.Partitions {
-			require.NoError(d, holder.ProduceSync(d.Ctx, &kgo.Record{Topic: link.topic(), Partition: id}).FirstErr())
-		}
+		topics = append(topics, link.topic())
 	}
-	return func() { holder.End(kgo.TryAbort) }
+	return d.hold(topics...)
 }
 
 // awaitJobCopies is like awaitCopies, for each step that has a local store.
@@ -182,12 +154,11 @@ func (m *member) awaitJobCopies() {
 
 func (d *deployment) requireJobDefinition() {
 	d.Helper()
-	require.NotEmpty(d, d.Read("job.definition", 0))
 	groups := []string{d.jobSource().group()}
 	for step := range jobState {
 		groups = append(groups, step.group())
 	}
-	require.ElementsMatch(d, groups, d.jobDescription().Groups())
+	require.ElementsMatch(d, groups, d.definition().groups())
 }
 
 func (d *deployment) committedOffset(group, topic string, partition int32) int64 {
@@ -212,8 +183,13 @@ func (d *deployment) requireUnreadEvents(link jobLink, partition int32) {
 
 func (d *deployment) requireJobState(step jobStep, partition int32, state ...storedHeader) {
 	d.Helper()
+	d.requireState(step.stateTopic(), partition, state...)
+}
+
+func (d *deployment) requireState(topic string, partition int32, state ...storedHeader) {
+	d.Helper()
 	headers := map[string][]kgo.RecordHeader{} // of the keys that are not deleted
-	for _, r := range d.Read(step.stateTopic(), partition) {
+	for _, r := range d.Read(topic, partition) {
 		if r.Value == nil {
 			delete(headers, string(r.Key))
 		} else {
@@ -225,6 +201,6 @@ func (d *deployment) requireJobState(step jobStep, partition int32, state ...sto
 		matches := func(h kgo.RecordHeader) bool {
 			return h.Key == want.header && strings.Contains(string(h.Value), want.part)
 		}
-		require.True(d, slices.ContainsFunc(all, matches), "partition %d of step %s has %s", partition, step, want.what)
+		require.True(d, slices.ContainsFunc(all, matches), "partition %d of %s has %s", partition, topic, want.what)
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sr"
+	"github.com/twmb/franz-go/pkg/sr/srfake"
 )
 
 // This file is the model of the program "league". Its keys are players. After the first round, each round changes only a few of them.
@@ -31,10 +32,7 @@ const (
 	bonusChangeID
 )
 
-// setUpLeague starts a registry, and creates the tables' topics.
-func (d *deployment) setUpLeague() {
-	d.Helper()
-	registry := d.startRegistry()
+func seedLeagueSchemas(registry *srfake.Registry) {
 	registry.SeedSchema(bonusesTopic+"-key", 1, bonusKeyID, sr.Schema{
 		Schema: `{"type":"record","name":"Key","fields":[{"name":"player","type":"string"}]}`})
 	registry.SeedSchema(bonusesTopic+"-value", 1, bonusChangeID, sr.Schema{Schema: `{"type":"record","name":"Envelope","fields":[
@@ -42,7 +40,10 @@ func (d *deployment) setUpLeague() {
 		{"name":"after","type":["null","Value"],"default":null},
 		{"name":"source","type":{"type":"record","name":"Source","fields":[{"name":"db","type":"string"}]}},
 		{"name":"op","type":"string"}]}`})
+}
 
+func (d *deployment) createLeagueTopics() {
+	d.Helper()
 	for _, topic := range []string{playersTopic, bonusesTopic, standingsTopic, leadersTopic} {
 		d.CreateTopic(topic, partitions, map[string]string{"cleanup.policy": "compact"})
 	}

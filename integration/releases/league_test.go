@@ -10,8 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// This file hands a job over while its topics hold what release f996f69b was the first to store: totals, outer joins, rankings,
-// Debezium's rows, and the offsets of missing rows.
+// This file hands a job over while its topics hold totals, outer joins, rankings, Debezium's rows, and the offsets of missing rows.
 
 // leagueState lists what some steps hold in their first partition.
 var leagueState = map[jobStep][]storedHeader{
@@ -32,8 +31,10 @@ func testLeague(t *testing.T, old, current string) {
 		d.finishJob(d.start(old))
 	})
 	deploy(t, "league", "upgrade and rollback with missing rows", func(d *deployment) {
-		d.handOverMissingRow("gina", old, current)
-		d.handOverMissingRow("hugo", current, old)
+		d.missRow("gina", old)
+		d.recoverRow("gina", current)
+		d.missRow("hugo", current)
+		d.recoverRow("hugo", old)
 	})
 	deploy(t, "league", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 }
@@ -76,10 +77,10 @@ func (d *deployment) interruptLeague(m *member) {
 	}
 }
 
-// handOverMissingRow lets one version miss a guest's row. The other must count it as missing too, until it can decode it.
-func (d *deployment) handOverMissingRow(guest, from, to string) {
+// missRow runs a member that cannot decode a guest's row, and returns the metadata of the commit that has passed the row.
+func (d *deployment) missRow(guest, binary string) (metadata string) {
 	d.Helper()
-	m := d.start(from, "-refuse-guests")
+	m := d.start(binary, "-refuse-guests")
 	m.awaitServing(partitions)
 	row := playerChange(guest, guestTeam)
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, row).FirstErr())
@@ -90,13 +91,18 @@ func (d *deployment) handOverMissingRow(guest, from, to string) {
 	commit := d.commit(playersReader.group(), playersTopic, row.Partition)
 	require.Greater(d, commit.Offset, row.Offset)
 	require.Contains(d, commit.Metadata, fmt.Sprint(";missing=1,", row.Offset, "-", row.Offset))
+	return commit.Metadata
+}
 
-	m = d.start(to, "-refuse-guests")
+// recoverRow checks that a version counts an inherited row as missing, until it can decode the row.
+func (d *deployment) recoverRow(guest, binary string) {
+	d.Helper()
+	m := d.start(binary, "-refuse-guests")
 	d.process(1)
 	m.awaitMissingRows(1)
 	m.stop()
 
-	m = d.start(to)
+	m = d.start(binary)
 	d.guests = append(d.guests, guest)
 	d.process(1)
 	m.awaitMissingRows(0)

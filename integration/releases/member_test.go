@@ -75,8 +75,10 @@ type member struct {
 
 func (d *deployment) start(binary string, flags ...string) *member {
 	d.Helper()
-	return d.startProgram(binary, cmp.Or(d.variants[binary], d.program), flags...)
+	return d.startProgram(binary, d.programOf(binary), flags...)
 }
+
+func (d *deployment) programOf(binary string) string { return cmp.Or(d.variants[binary], d.program) }
 
 func (d *deployment) startProgram(binary, program string, flags ...string) *member {
 	d.Helper()
@@ -128,6 +130,22 @@ func (m *member) stop() {
 	require.NoError(m.d, m.Wait())
 }
 
+// interrupt stops a bounded run gracefully. The member reports that as an error.
+func (m *member) interrupt() {
+	m.d.Helper()
+	require.NoError(m.d, m.stdin.Close())
+	m.forget()
+	_ = m.Wait()
+}
+
+// awaitExit waits until a bounded run has finished.
+func (m *member) awaitExit() {
+	m.d.Helper()
+	m.forget()
+	m.d.await("the member has exited", m.HasEnded)
+	require.NoError(m.d, m.Wait())
+}
+
 func (m *member) kill() {
 	m.forget()
 	m.Kill()
@@ -136,4 +154,26 @@ func (m *member) kill() {
 // forget tells the deployment that the member's exit is intended.
 func (m *member) forget() {
 	m.d.members = slices.DeleteFunc(m.d.members, func(other *member) bool { return other == m })
+}
+
+// requireRefusal runs a member until it has logged the given text.
+func (d *deployment) requireRefusal(text, binary string, flags ...string) {
+	d.Helper()
+	cmd := d.command(binary, d.programOf(binary), flags...)
+	stdin, err := cmd.StdinPipe()
+	require.NoError(d, err)
+
+	var refused atomic.Bool
+	cmd.Stderr = subprocess.Lines(func(line string) {
+		fmt.Fprintln(d.Output(), line)
+		if strings.Contains(line, text) {
+			refused.Store(true)
+		}
+	})
+	process := subprocess.StartInTest(d, cmd)
+	d.await("the member has refused or exited", func() bool { return refused.Load() || process.HasEnded() })
+
+	_ = stdin.Close()  // fails if the member has exited
+	_ = process.Wait() // a member that refuses only its partitions stops without an error
+	require.True(d, refused.Load(), "the member has not logged %q", text)
 }

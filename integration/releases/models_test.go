@@ -13,7 +13,12 @@ import (
 
 // This file has the inputs of the programs in testdata/member, and computes their outputs without the library.
 
-const partitions = 2
+const (
+	partitions = 2
+
+	rekeyedTopic = "rekeyed"
+	tipsTopic    = "tips" // the secondary input of the program "two-inputs"
+)
 
 // keys has some keys of each partition.
 var keys = []string{"a", "b", "c", "d", "e", "f"}
@@ -56,13 +61,29 @@ var models = map[string]model{
 
 	"sequential": {false, keyedEvent, countToLimitOutput},
 	"reminders":  {false, keyedEvent, countOutput},
+
+	"tally":       {false, keyedEvent, countToLimitOutput},
+	"two-inputs":  {false, eventOfEitherInput, countToLimitOutput},
+	"poll-by-key": {false, keyedEvent, countToLimitOutput},
+	"deadlines":   {false, keyedEvent, deadlineOutput},
+	"direct":      {true, keyedJobRecords, directOutputs},
 }
 
 func roundTime(n int) time.Time { return time.Date(2020, 1, 1, 0, n, 0, 0, time.UTC) }
 
+func eventTime(n int) time.Time { return roundTime(n).Add(time.Second) }
+
 func keyedEvent(key string, n int) []*kgo.Record {
 	return []*kgo.Record{{Partition: int32(persistence.Murmur2([]byte(key), partitions)), Key: []byte(key), Value: []byte(key),
-		Timestamp: roundTime(n).Add(time.Second)}}
+		Timestamp: eventTime(n)}}
+}
+
+func eventOfEitherInput(key string, n int) []*kgo.Record {
+	events := keyedEvent(key, n)
+	if n%2 == 0 {
+		events[0].Topic = tipsTopic
+	}
+	return events
 }
 
 // eventToRekey returns an event that has its key only in the value, and is in another partition in each round.
@@ -81,6 +102,14 @@ func countOutput(key string, n int) []string { return []string{fmt.Sprint(key, "
 func countToLimitOutput(key string, n int) []string {
 	limit := 2 + slices.Index(keys, key)
 	return countOutput(key, (n-1)%limit+1)
+}
+
+// deadlineOutput is the output of the timer that the event of two rounds earlier has set.
+func deadlineOutput(key string, n int) []string {
+	if n <= 2 {
+		return nil
+	}
+	return []string{fmt.Sprint(key, " ", n-2, " ", eventTime(n-2).Add(90*time.Second).Unix())}
 }
 
 // The durations of the program "job".
@@ -121,7 +150,12 @@ func isDueInRound(at time.Time, n int) bool {
 }
 
 // jobOutputs returns the results whose time the watermark passes in round n.
-func jobOutputs(key string, n int) (outputs []string) {
+func jobOutputs(key string, n int) []string {
+	return jobResults(key, n, func(at time.Time) bool { return isDueInRound(at, n) })
+}
+
+// jobResults returns those results of the first n rounds whose time is due.
+func jobResults(key string, n int, isDue func(time.Time) bool) (outputs []string) {
 	var calls []jobEvent
 	for round := 1; round <= n; round++ {
 		for _, e := range jobEvents(key, round) {
@@ -137,7 +171,7 @@ func jobOutputs(key string, n int) (outputs []string) {
 	for i, call := range calls {
 		ranked, start := fmt.Sprint(call.value, "#", i+1), call.at.Truncate(time.Minute)
 		windows[start] = append(windows[start], ranked)
-		if !isDueInRound(call.at, n) {
+		if !isDue(call.at) {
 			continue
 		}
 		outputs = append(outputs, "rank "+ranked)
@@ -148,9 +182,34 @@ func jobOutputs(key string, n int) (outputs []string) {
 		}
 	}
 	for start, ranked := range windows {
-		if isDueInRound(start.Add(time.Minute), n) {
+		if isDue(start.Add(time.Minute)) {
 			outputs = append(outputs, fmt.Sprint("count ", key, " ", start.Unix(), " ", len(ranked)),
 				fmt.Sprint("list ", key, " ", start.Unix(), " ", strings.Join(ranked, " ")))
+		}
+	}
+	return outputs
+}
+
+func keyedJobRecords(key string, n int) []*kgo.Record {
+	records := jobRecords(key, n)
+	for _, r := range records {
+		r.Key, r.Partition = []byte(key), partitionOf(key)
+	}
+	return records
+}
+
+// directOutputs returns the timers and windows of the program "direct" whose time the watermark passes in round n.
+func directOutputs(key string, n int) (outputs []string) {
+	counts := map[time.Time]int{}
+	for _, e := range eventsInTimeOrder(key, n) {
+		counts[e.at.Truncate(time.Minute)]++
+		if strings.HasSuffix(e.value, "-new") && isDueInRound(e.at.Add(jobTimerDelay), n) {
+			outputs = append(outputs, e.value+"-timer")
+		}
+	}
+	for start, count := range counts {
+		if isDueInRound(start.Add(time.Minute), n) {
+			outputs = append(outputs, fmt.Sprint("count ", key, " ", start.Unix(), " ", count))
 		}
 	}
 	return outputs

@@ -1,13 +1,12 @@
 package releases
 
 import (
-	"encoding/json"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
-// This file adds partitions to a job's own topics. Release c08ec69f was the first to store how many partitions each step uses.
+// This file adds partitions to a job's own topics. The definition says how many partitions each step uses.
 
 const addedPartitions = 3
 
@@ -19,30 +18,6 @@ func (d *deployment) growCounts() {
 	for _, topic := range countsTopics {
 		d.Grow(topic, addedPartitions)
 	}
-}
-
-// testUnusedPartitions needs a release up to 398cf374, which neither records nor reads the partition counts of a job's steps.
-func testUnusedPartitions(t *testing.T, old, current string) {
-	deploy(t, "job", "partitions added after an upgrade and a rollback", func(d *deployment) {
-		d.interruptJob(d.start(old))
-		d.interruptJob(d.start(current))
-		require.Contains(d, string(d.Read("job.definition", 0)[1].Value), `"Partitions":{`)
-		d.interruptJob(d.start(old))
-
-		d.growCounts()
-		d.finishJob(d.start(current))
-	})
-	deploy(t, "job", "partitions added before an upgrade", func(d *deployment) {
-		d.interruptJob(d.start(old))
-		d.growCounts()
-		d.finishJob(d.start(current))
-	})
-	deploy(t, "job", "a rollback with unused partitions in a link", func(d *deployment) {
-		d.interruptJob(d.start(current))
-		d.Grow(jobLink{"counts", "in", "ranks"}.topic(), 1)
-		d.requireRefusal("but need the same count", old)
-		d.finishJob(d.start(current))
-	})
 }
 
 func testPartitionCounts(t *testing.T, old, current string) {
@@ -65,7 +40,6 @@ func handOverPartitionCounts(d *deployment, from, to string) {
 // sharePartitionCounts lets one version join the other in a job with unused partitions. A member that found no stored counts would
 // wait for the other member to stop.
 func sharePartitionCounts(d *deployment, from, to string) {
-	d.flags = append(d.flags, "-format", "2")
 	m := d.start(from)
 	d.process(1)
 	m.stop()
@@ -83,12 +57,7 @@ func (d *deployment) requirePartitionCounts() {
 	for step := range jobState {
 		want[step] = partitions
 	}
-
-	revisions := d.Read("job.definition", 0)
-	require.NotEmpty(d, revisions)
-	var newest struct{ Partitions map[jobStep]int }
-	require.NoError(d, json.Unmarshal(revisions[len(revisions)-1].Value, &newest))
-	require.Equal(d, want, newest.Partitions)
+	require.Equal(d, want, d.definition().Partitions)
 }
 
 func (d *deployment) requireAddedPartitionsAreEmpty() {

@@ -23,13 +23,20 @@ func testPostgres(t *testing.T, old, current string) {
 }
 
 func testUnpublishedRows(d *database, from, to string) {
-	sink, relay := d.start(from), d.startRelay(from)
+	d.leaveUnpublishedRows(from)
+	d.publishInheritedRows(to)
+}
+
+// leaveUnpublishedRows leaves receipts in Kafka, a round in the outbox, and a round in the input.
+func (d *database) leaveUnpublishedRows(binary string) {
+	d.Helper()
+	sink, relay := d.start(binary), d.startRelay(binary)
 	d.process(2)
 	d.awaitEmptyOutbox()
 	relay.stop()
 	d.produce()
 	d.awaitInput()
-	d.enqueue(from, "unpublished")
+	d.enqueue(binary, "unpublished")
 	sink.stop()
 
 	rows := d.outboxIDs()
@@ -37,11 +44,14 @@ func testUnpublishedRows(d *database, from, to string) {
 	require.Equal(d, d.rounds*len(keys), d.appliedEvents())
 	require.Positive(d, d.lastReceipt())
 	require.Equal(d, d.lastReceipt(), d.deletedBatch())
-	published := d.publishedIDs()
-	require.Len(d, published, len(d.outputs)-len(rows))
-
+	require.Len(d, d.publishedIDs(), len(d.outputs)-len(rows))
 	d.produce()
-	sink, relay = d.start(to), d.startRelay(to)
+}
+
+func (d *database) publishInheritedRows(binary string) {
+	d.Helper()
+	rows, published := d.outboxIDs(), d.publishedIDs()
+	sink, relay := d.start(binary), d.startRelay(binary)
 	d.process(1)
 	d.finish(sink, relay)
 	require.Equal(d, rows, d.publishedIDs()[len(published):][:len(rows)], "the inherited rows come first, in their order")

@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// This file hands over a program that uses Module.Process, which release 37f26ca9 has introduced.
+// This file hands over a program that uses Module.Process.
 
 func testProcess(t *testing.T, old, current string) {
 	testHandovers(t, old, current, "process")

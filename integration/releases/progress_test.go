@@ -10,22 +10,28 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file hands over what Module.Process has stored since release fa15c115: progress lists, and the writers of a state.
+// This file hands over progress lists, and the writers of a state.
 
-// handOverProgressList kills a member after a customer's invoice was charged and closed ahead of the committed offset. Only the list
-// keeps the next owner from adding the charges to a second invoice.
 func handOverProgressList(d *deployment, from, to string) {
+	d.crashWithProgressList(from)
+	trafficOf(d, invoicesModel).finish(to)
+}
+
+// crashWithProgressList kills a member after a customer's invoice was charged and closed ahead of the committed offset. Only the list
+// keeps the next owner from adding the charges to a second invoice.
+func (d *deployment) crashWithProgressList(binary string) {
+	d.Helper()
 	tr := trafficOf(d, invoicesModel)
 	const stuckKey = "stuck"
 	partition := partitionOf(stuckKey)
 	customer := keyIn(partition, "customer")
 
 	invoice := tr.expect(customer, invoicesModel.round(customer, 1)...)
-	withoutStuckKey := maps.Clone(tr.want)
+	withoutStuckKey := maps.Clone(tr.wantedSums)
 	stuck := tr.expect(stuckKey, invoicesModel.round(stuckKey, 1)...)
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, append(stuck, invoice...)...).FirstErr())
 
-	m := d.start(from, "-stuck-key", stuckKey)
+	m := d.start(binary, "-stuck-key", stuckKey)
 	tr.awaitSums(withoutStuckKey)
 	commit := d.Committed(partition)
 	m.kill()
@@ -33,26 +39,30 @@ func handOverProgressList(d *deployment, from, to string) {
 	// The first three records are unstarted, and the charges are finished. The record that closes the invoice is begun or finished.
 	require.Zero(d, commit.Offset)
 	require.Regexp(d, `;progress=0,0,(TrA|TsA)(;|$)`, commit.Metadata)
-
-	tr.finish(to)
 }
 
-// handOverWriters kills a member after a call has written a state under a prefixed key, and before the call returns. The record is
-// redelivered, and only the state's writers show that the state contains it.
+const counterPrefix = "count/"
+
 func handOverWriters(d *deployment, from, to string) {
-	const key, prefix = "a", "count/"
-	d.flags = append(d.flags, "-state-prefix", prefix)
-	tr := trafficOf(d, counterModel(prefix))
+	d.crashWithWriters(from)
+	trafficOf(d, counterModel(counterPrefix)).finish(to)
+}
+
+// crashWithWriters kills a member after a call has written a state under a prefixed key, and before the call returns. The record is
+// redelivered, and only the state's writers show that the state contains it.
+func (d *deployment) crashWithWriters(binary string) {
+	d.Helper()
+	const key = "a"
+	d.flags = append(d.flags, "-state-prefix", counterPrefix)
+	tr := trafficOf(d, counterModel(counterPrefix))
 	order := tr.expect(key, tr.model.round(key, 1)...)
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, order...).FirstErr())
 
-	m := d.start(from, "-unfinished-key", key)
-	tr.awaitSums(tr.want)
+	m := d.start(binary, "-unfinished-key", key)
+	tr.awaitSums(tr.wantedSums)
 	require.Zero(d, d.Committed(partitionOf(key)).Offset)
-	require.Equal(d, "=0,-1,af63dc4c8601ec8c:0", d.stateHeader(d.State, prefix+key, "process.writers"))
+	require.Equal(d, "=0,-1,af63dc4c8601ec8c:0", d.stateHeader(d.State, counterPrefix+key, "process.writers"))
 	m.kill()
-
-	tr.finish(to)
 }
 
 func (tr *traffic) awaitSums(want map[string]int) {

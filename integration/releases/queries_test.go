@@ -21,15 +21,15 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file queries a job's tables while a member of a release that cannot serve them is in the group.
+// This file queries a job's tables while a member of the previous release that does not serve them is in the group.
 
 // totalsTables are the steps of the program "totals". The first reads a link, and the second its source.
 var totalsTables = []string{"linked", "direct"}
 
-func TestQueriesWithReleaseF996f69bInTheGroup(t *testing.T) {
+func TestQueriesBesideAMemberThatServesNoTables(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
-	old := buildMember(t, "f996f69b", "integration", "main.go", "job.go", "totals.go")
+	old := previousRelease.member(t)
 	d := newDeploymentOn(t, startKafka(t), "totals")
 	for _, table := range totalsTables {
 		d.CreateTopic(table, 1, nil)
@@ -64,7 +64,7 @@ type totalsServer struct {
 	routes *http.ServeMux
 }
 
-// serveTotals starts the job of testdata/member/totals.go, with Serve added.
+// serveTotals starts the job of testdata/frozen/totals.go, with Serve added.
 func (d *deployment) serveTotals() *totalsServer {
 	job := stream.NewJob("job", stream.Config{})
 	numbers := stream.From(job, d.Input, stream.Source[int64]{})

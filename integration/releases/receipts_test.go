@@ -11,29 +11,46 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file hands over the receipts of purged rows, which release fa15c115 was the first to store.
+// This file hands over the receipts of purged rows.
 
-// handOverReceipts leaves only receipts in the link of a Total. They alone show which backup of the Total's state is too old.
+// totalsLink carries the rows of the Total.
+var totalsLink = jobLink{"scores", "left", "totals"}
+
+// backupTopic has an outdated copy of the Total's state.
+const backupTopic = "backup"
+
 func handOverReceipts(d *deployment, from, to string) {
-	link := jobLink{"scores", "left", "totals"}
-	m := d.start(from)
+	d.purgeTotals(from)
+	d.restoreTotals(to)
+}
+
+// purgeTotals leaves only receipts in the link of the Total.
+func (d *deployment) purgeTotals(binary string) {
+	d.Helper()
+	m := d.start(binary)
 	d.process(1)
-	oldBackup := d.readAll(link.sender.stateTopic())
+	d.fill(backupTopic, d.readAll(totalsLink.sender.stateTopic()))
 	d.process(1)
 	m.stop()
-	completeBackup := d.readAll(link.sender.stateTopic())
 
-	require.False(d, d.hasUnreadEvents(link.receiver, link.topic()))
+	require.False(d, d.hasUnreadEvents(totalsLink.receiver, totalsLink.topic()))
 	for id := range d.Partitions {
-		d.purgeRows(from, link.topic(), id)
+		d.purgeRows(binary, totalsLink.topic(), id)
 	}
+}
 
-	d.restoreState(link.sender, oldBackup)
-	d.deleteGroups(link.sender.group())
-	d.requireRefusal("would count events twice", to, "-restore")
+// restoreTotals restores the Total's state from two backups. Only the receipts show that the first is too old.
+func (d *deployment) restoreTotals(binary string) {
+	d.Helper()
+	step := totalsLink.sender
+	completeBackup := d.readAll(step.stateTopic())
 
-	d.restoreState(link.sender, completeBackup)
-	m = d.start(to, "-restore")
+	d.restoreState(step, d.readAll(backupTopic))
+	d.deleteGroups(step.group())
+	d.requireRefusal("would count events twice", binary, "-restore")
+
+	d.restoreState(step, completeBackup)
+	m := d.start(binary, "-restore")
 	d.process(2)
 	m.stop()
 }
@@ -64,8 +81,17 @@ func (d *deployment) restoreState(step jobStep, backup []*kgo.Record) {
 	d.Helper()
 	_, err := kadm.NewClient(d.Admin).DeleteTopic(d.Ctx, step.stateTopic())
 	require.NoError(d, err)
-	d.CreateTopic(step.stateTopic(), partitions, map[string]string{"cleanup.policy": "compact"})
+	d.fill(step.stateTopic(), backup)
+}
+
+// fill creates a compacted topic with records of another topic.
+func (d *deployment) fill(topic string, records []*kgo.Record) {
+	d.Helper()
+	d.CreateTopic(topic, partitions, map[string]string{"cleanup.policy": "compact"})
+	for _, r := range records {
+		r.Topic = topic
+	}
 
 	producer := d.Client(kgo.RecordPartitioner(kgo.ManualPartitioner())) // d.Admin may have cached the old topic's ID
-	require.NoError(d, producer.ProduceSync(d.Ctx, backup...).FirstErr())
+	require.NoError(d, producer.ProduceSync(d.Ctx, records...).FirstErr())
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// This file hands a job over while its topics hold what release 398cf374 was the first to store: sliding windows, expiring windows,
-// and the definition and the dead letters of a call of ToTopics.
+// This file hands a job over while its topics hold sliding windows, expiring windows, and the definition and the dead letters of a
+// call of ToTopics.
 
 // recentState lists what each step holds in mid-run.
 var recentState = map[jobStep][]storedHeader{
@@ -19,18 +19,12 @@ var recentState = map[jobStep][]storedHeader{
 }
 
 func testRecent(t *testing.T, old, current string) {
-	for _, jobFormat := range []string{"1", "2"} {
-		deploy(t, "recent", "upgrade and rollback in mid-run in format "+jobFormat, func(d *deployment) {
-			d.flags = append(d.flags, "-format", jobFormat)
-			d.interruptRecent(d.start(old))
-			d.interruptRecent(d.start(current))
-			d.finishJob(d.start(old))
-		})
-	}
-	deploy(t, "recent", "one group", func(d *deployment) {
-		d.flags = append(d.flags, "-format", "2")
-		testRollingDeploy(d, old, current)
+	deploy(t, "recent", "upgrade and rollback in mid-run", func(d *deployment) {
+		d.interruptRecent(d.start(old))
+		d.interruptRecent(d.start(current))
+		d.finishJob(d.start(old))
 	})
+	deploy(t, "recent", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 }
 
 // interruptRecent lets the only member catch up, and stops it with open windows and a round of events in its links.
@@ -59,32 +53,30 @@ func (d *deployment) interruptRecent(m *member) {
 
 func (d *deployment) requireComputedOutputs() {
 	d.Helper()
-	revisions := d.Read("job.definition", 0)
-	require.NotEmpty(d, revisions)
-
-	newest := string(revisions[len(revisions)-1].Value)
+	newest := string(d.definitionText())
 	require.Contains(d, newest, `"Format":5`)
 	require.Contains(d, newest, `"ComputedOutputs":{"results":["out"]}`)
 }
 
-// testRefusalOfComputedOutputs needs a release before 398cf374, which would drop the dead letters that are replayed for ToTopics.
-func testRefusalOfComputedOutputs(d *deployment, old, current string) {
-	m := d.start(current)
-	d.process(1)
-	m.stop()
-
-	d.program = "job" // the release cannot compile "recent", and both jobs have the same name
-	d.requireRefusal("has a definition in format 5, but this release reads up to format 4", old)
-}
-
 // handOverMisroutedResults lets one version write dead letters for a call of ToTopics. The other version replays and processes them.
 func handOverMisroutedResults(d *deployment, from, to version) {
-	m := d.start(from.member, "-misroute")
+	d.misrouteCounts(from.member)
+	d.redriveCounts(to)
+}
+
+// dueCounts returns the sliding counts of the rounds so far.
+func (d *deployment) dueCounts() []string {
+	isList := func(output string) bool { return strings.HasPrefix(output, "list ") }
+	return slices.DeleteFunc(slices.Clone(d.outputs), isList)
+}
+
+func (d *deployment) misrouteCounts(binary string) {
+	d.Helper()
+	m := d.start(binary, "-misroute")
 	for range 3 {
 		d.produce()
 	}
-	isList := func(output string) bool { return strings.HasPrefix(output, "list ") }
-	counts := slices.DeleteFunc(slices.Clone(d.outputs), isList)
+	counts := d.dueCounts()
 	require.NotEmpty(d, counts)
 
 	d.awaitInput()
@@ -93,9 +85,12 @@ func handOverMisroutedResults(d *deployment, from, to version) {
 	for _, letter := range d.readAll("job.dead-letters") {
 		require.Equal(d, "ToTopics:results", headerOf(letter, "stream.consumers"))
 	}
+}
 
-	m = d.start(to.member)
+func (d *deployment) redriveCounts(v version) {
+	d.Helper()
+	m := d.start(v.member)
 	m.awaitServing(partitions)
-	d.redrive(to, len(counts))
+	d.redrive(v, len(d.dueCounts()))
 	d.finishJob(m)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 )
 
-// This file hands over programs that use Module.ProcessSequentially, which release c08ec69f has introduced.
+// This file hands over programs that use Module.ProcessSequentially.
 
 func testSequentialCalls(t *testing.T, old, current string) {
 	testHandovers(t, old, current, "sequential")
@@ -29,24 +29,28 @@ func testSequentialCalls(t *testing.T, old, current string) {
 	}
 }
 
-// handOverUnfinishedCall kills a member in a call that has made its writes. The next owner must repeat that call, and no earlier one.
 func handOverUnfinishedCall(d *deployment, from, to string) {
+	d.crashInUnfinishedCall(from)
+	trafficOf(d, invoicesModel).finish(to)
+}
+
+// crashInUnfinishedCall kills a member in a call that has made its writes. The next owner must repeat that call, and no earlier one.
+func (d *deployment) crashInUnfinishedCall(binary string) {
+	d.Helper()
 	tr := trafficOf(d, invoicesModel)
 	const unfinishedKey = "unfinished"
 	partition := partitionOf(unfinishedKey)
 	customer := keyIn(partition, "customer")
 
 	finished := tr.produceInvoice(customer, 1)
-	beforeTheCall := maps.Clone(tr.want)
+	beforeTheCall := maps.Clone(tr.wantedSums)
 	tr.produceInvoice(unfinishedKey, 1)
 	tr.produceInvoice(customer, 2)
 
-	m := d.start(from, "-unfinished-key", unfinishedKey)
+	m := d.start(binary, "-unfinished-key", unfinishedKey)
 	d.await("the earlier calls have committed", func() bool { return d.Committed(partition).Offset == int64(finished) })
 	require.Equal(d, beforeTheCall, tr.sums())
 	m.kill()
-
-	tr.finish(to)
 }
 
 // handOverAfterOffsetReset rewinds the group between two members. The second must resume from the offset that the first has stored
@@ -57,16 +61,21 @@ func handOverAfterOffsetReset(d *deployment, from, to string) {
 		tr.produceInvoice(customer, 1)
 	}
 	tr.finish(from)
-
-	admin := kadm.NewClient(d.Admin)
-	starts, err := admin.ListStartOffsets(d.Ctx, d.Input)
-	require.NoError(d, err)
-	require.NoError(d, admin.CommitAllOffsets(d.Ctx, d.Group, starts.Offsets()))
+	d.rewind()
 
 	for _, customer := range keys {
 		tr.produceInvoice(customer, 2)
 	}
 	tr.finish(to)
+}
+
+// rewind resets the group's offsets to the start of the input.
+func (d *deployment) rewind() {
+	d.Helper()
+	admin := kadm.NewClient(d.Admin)
+	starts, err := admin.ListStartOffsets(d.Ctx, d.Input)
+	require.NoError(d, err)
+	require.NoError(d, admin.CommitAllOffsets(d.Ctx, d.Group, starts.Offsets()))
 }
 
 // produceInvoice writes the events of a customer's invoice n, and returns how many they are.

@@ -11,18 +11,16 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/engine/link/pack"
 )
 
-// This file hands a job over while its topics hold what release 44f733c was the first to store: shifted events, positions,
-// timer records, the state of a CoPartitioned step, dead letters that name their steps, and redriven records.
-
-// version has the binaries of a release or of the current code.
-type version struct{ member, fencectl string }
+// This file hands a job over while its topics hold positions, timer records, the state of a CoPartitioned step, dead letters that name
+// their steps, and redriven records.
 
 func testShop(t *testing.T, old, current version) {
 	deploy(t, "shop", "upgrade and rollback in mid-run", func(d *deployment) {
 		d.interruptShop(d.start(old.member))
-		d.requireUnreadShiftedOrders()
 		d.interruptShop(d.start(current.member))
 		d.serveShop(old)
 	})
@@ -33,32 +31,41 @@ func testShop(t *testing.T, old, current version) {
 		d.expireJobOffsets()
 		d.serveShop(old)
 	})
-	deploy(t, "shop", "upgrade during a redrive", func(d *deployment) { testInterruptedRedrive(d, old, current) })
-	deploy(t, "shop", "rollback during a redrive", func(d *deployment) { testInterruptedRedrive(d, current, old) })
+	deployBothWays(t, "shop", "an interrupted redrive", old, current, func(d *deployment, from, to version) {
+		d.interruptRedrive(from)
+		d.finishRedrive(to)
+	})
 	deploy(t, "shop", "one group", func(d *deployment) { testRollingDeploy(d, old.member, current.member) })
 }
 
-// testInterruptedRedrive hands over dead letters in three stages: processed, replayed but unread, and not yet replayed.
-// Each must take effect once.
-func testInterruptedRedrive(d *deployment, from, to version) {
-	const reader = "job.redrive.reader"
+const (
+	redriveReader = "job.redrive.reader"
+	// lettersLeft is so low that the replayed letters include some of each step.
+	lettersLeft = 2
+)
+
+// interruptRedrive leaves dead letters in three stages: processed, replayed but unread, and not yet replayed.
+func (d *deployment) interruptRedrive(v version) {
+	d.Helper()
 	lettersPerRound := 3 * len(keys)
+	d.serveShop(v)
+	d.redrive(v, lettersPerRound)
+	d.serveShop(v)
 
-	d.serveShop(from)
-	d.redrive(from, lettersPerRound)
-	d.serveShop(from)
-
-	// So few letters are left that the replayed ones include some of each step.
-	const left = 2
-	d.redrive(from, lettersPerRound-left, "--max", fmt.Sprint(lettersPerRound-left))
-	d.requireUnreadHeader(reader, "job.redrive", "stream.consumers")
+	replayed := lettersPerRound - lettersLeft
+	d.redrive(v, replayed, "--max", fmt.Sprint(replayed))
+	d.requireUnreadHeader(redriveReader, "job.redrive", "stream.consumers")
 	d.requireUnreadHeader("job.linked", jobLink{"linked", "in", d.jobSource()}.topic(), "stream.redrive")
 	d.requireUnreadHeader("job.direct", d.Input, "stream.redrive")
+}
 
+// finishRedrive checks that each dead letter takes effect once.
+func (d *deployment) finishRedrive(v version) {
+	d.Helper()
 	// Without their offsets, the command has only job.redrive to tell what is done, and the reader only job.redrive-state.
-	d.deleteGroups(reader)
-	d.redrive(to, left, "--group", "unused")
-	d.serveShop(to)
+	d.deleteGroups(redriveReader)
+	d.redrive(v, lettersLeft, "--group", "unused")
+	d.serveShop(v)
 }
 
 // createShopTopics adds the second source. It also turns retention off, or fencectl would refuse to replay the old events.
@@ -150,7 +157,7 @@ func (d *deployment) requireUnreadShiftedOrders() {
 func (d *deployment) requireUnreadHeader(group, topic, header string) {
 	d.Helper()
 	hasHeader := func(r *kgo.Record) bool { return headerOf(r, header) != "" }
-	require.True(d, slices.ContainsFunc(d.unread(group, topic), hasHeader), "%s has an unread record with the header %s", topic, header)
+	require.True(d, slices.ContainsFunc(d.unpack(d.unread(group, topic)), hasHeader), "%s has an unread record with the header %s", topic, header)
 }
 
 // unread returns the records of a topic from a group's committed offsets on.
@@ -165,4 +172,15 @@ func (d *deployment) unread(group, topic string) (records []*kgo.Record) {
 		}
 	}
 	return records
+}
+
+// unpack replaces each pack with its events.
+func (d *deployment) unpack(records []*kgo.Record) (events []*kgo.Record) {
+	d.Helper()
+	for _, r := range records {
+		unpacked, err := pack.Unpack(r)
+		require.NoError(d, err)
+		events = append(events, unpacked...)
+	}
+	return events
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// This file hands partitions over between a loop with Module.OnTick and release c08ec69f, which has no ticks.
+// This file hands partitions over between a loop with Module.OnTick and a program without ticks, which the previous release runs.
 // The events are years old, so a member that finds no time in the commit starts at their time, and repeats today's daily tick.
 
 const ticksTopic = "ticks"

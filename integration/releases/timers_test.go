@@ -11,8 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// This file hands over the clock of wall-clock timers, which release c08ec69f was the first to store. It spells out the commit's
-// fields of docs/internals/format.md, so that they do not change together with the library.
+// This file hands over the clock of wall-clock timers. It spells out the commit's fields of docs/internals/format.md, so that they
+// do not change together with the library.
 
 // reminderPartition has all events of handOverTimerClock.
 const reminderPartition = 0
@@ -22,45 +22,57 @@ func testTimerClock(t *testing.T, old, current string) {
 	deploy(t, "reminders", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 }
 
-// handOverTimerClock lets two timers become overdue during a downtime. The backlog cancels one in time, behind an event that hangs.
-// Each version then crashes in the catch-up, and must pass on the clock of the first stop and the end of the first backlog.
-func handOverTimerClock(d *deployment, from, to string) {
-	canceled, reminded := keyIn(reminderPartition, "canceled"), keyIn(reminderPartition, "reminded")
-	m := d.start(from, "-snooze")
-	d.produceReminderEvent(canceled, "set", time.Now())
-	d.produceReminderEvent(reminded, "set", time.Now())
-	d.await("the timers are set", func() bool { return d.Committed(reminderPartition).Offset == 2 })
-	m.stop()
+// The backlog cancels the timer of canceledKey, and not that of remindedKey.
+var canceledKey, remindedKey = keyIn(reminderPartition, "canceled"), keyIn(reminderPartition, "reminded")
 
+// handOverTimerClock lets each version crash in a catch-up. Each must pass on the clock of the first stop and the end of the first backlog.
+func handOverTimerClock(d *deployment, from, to string) {
+	d.missReminders(from)
 	stopped := d.commitField("timers")
 	require.Regexp(d, `^\d{13},\d+,\d{13}$`, stopped)
 	parts := strings.Split(stopped, ",")
 	pausedWithGap := fmt.Sprintf(`^%s,\d+,%s,\d{13},\d+$`, parts[0], parts[2]) // a takeover counts the lag again
 
-	inTime := d.reminderTime(canceled).Add(-time.Millisecond)
-	d.produceReminderEvent(canceled, "count", inTime)
-	d.produceReminderEvent(canceled, "cancel", inTime)
-	for _, key := range []string{canceled, reminded} {
-		due := d.reminderTime(key)
-		d.await("the timer of "+key+" is overdue", func() bool { return time.Now().After(due) })
-	}
-
-	clock, backlog := d.crashInCatchUp(to, canceled)
+	clock, backlog := d.crashInCatchUp(to, canceledKey)
 	require.Regexp(d, pausedWithGap, clock)
 	require.Regexp(d, `^\d,\d{13}$`, backlog, "an offset and a time")
 
-	clock, inherited := d.crashInCatchUp(from, canceled)
+	clock, inherited := d.crashInCatchUp(from, canceledKey)
 	require.Regexp(d, pausedWithGap, clock)
 	require.Equal(d, backlog, inherited)
 
-	m = d.start(to)
+	d.finishCatchUp(to)
+}
+
+// missReminders lets two timers become overdue during a downtime. The backlog cancels one in time, behind an event that can hang.
+func (d *deployment) missReminders(binary string) {
+	d.Helper()
+	m := d.start(binary, "-snooze")
+	d.produceReminderEvent(canceledKey, "set", time.Now())
+	d.produceReminderEvent(remindedKey, "set", time.Now())
+	d.await("the timers are set", func() bool { return d.Committed(reminderPartition).Offset == 2 })
+	m.stop()
+
+	inTime := d.reminderTime(canceledKey).Add(-time.Millisecond)
+	d.produceReminderEvent(canceledKey, "count", inTime)
+	d.produceReminderEvent(canceledKey, "cancel", inTime)
+	for _, key := range []string{canceledKey, remindedKey} {
+		due := d.reminderTime(key)
+		d.await("the timer of "+key+" is overdue", func() bool { return time.Now().After(due) })
+	}
+}
+
+// finishCatchUp checks that only the timer fires which the backlog does not cancel.
+func (d *deployment) finishCatchUp(binary string) {
+	d.Helper()
+	m := d.start(binary)
 	d.awaitInput()
 	d.await("the catch-up is over", func() bool {
 		d.causeCommit()
 		return d.commitField("timerbacklog") == "" && len(d.written()) > 0
 	})
 	m.stop()
-	require.Equal(d, []string{reminded + " 1"}, d.written())
+	require.Equal(d, []string{remindedKey + " 1"}, d.written())
 }
 
 // crashInCatchUp kills a member whose fold hangs on a key of the backlog. It returns the fields "timers" and "timerbacklog" of a commit

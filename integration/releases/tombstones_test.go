@@ -11,12 +11,17 @@ import (
 // testStoreWithoutTombstones opens a store of layout version 2, which is one that has dropped a tombstone.
 func testStoreWithoutTombstones(d *deployment, old, current string) {
 	disk := d.TempDir()
-	d.serveAlone(old, "") // deletes a key, whose tombstone the restore to the disk drops at once
-	d.serveAlone(old, disk)
-	require.Equal(d, "2", d.layoutVersion(disk))
+	d.dropTombstones(old, disk)
 
 	require.False(d, d.restoresDuring(func() { d.serveAlone(current, disk) }), "the copies are kept")
 	d.serveAlone(old, disk)
+}
+
+func (d *deployment) dropTombstones(binary, disk string) {
+	d.Helper()
+	d.serveAlone(binary, "") // deletes a key, whose tombstone the restore to the disk drops at once
+	d.serveAlone(binary, disk)
+	require.Equal(d, "2", d.layoutVersion(disk))
 }
 
 // layoutVersion opens a copy of a store, because opening may change the files.

@@ -39,7 +39,6 @@ type trafficModel struct {
 type traffic struct {
 	*deployment
 	model     trafficModel
-	want      map[string]int
 	lastRound time.Time
 }
 
@@ -56,7 +55,7 @@ func newTraffic(t *testing.T, program string, model trafficModel) *traffic {
 }
 
 func trafficOf(d *deployment, model trafficModel) *traffic {
-	return &traffic{deployment: d, model: model, want: map[string]int{}}
+	return &traffic{deployment: d, model: model}
 }
 
 func hotKeyOf(partition int32) string { return keyIn(partition, "hot") }
@@ -88,7 +87,7 @@ func (tr *traffic) sums() map[string]int {
 func (tr *traffic) expect(key string, events ...addition) (records []*kgo.Record) {
 	for _, a := range events {
 		records = append(records, &kgo.Record{Topic: tr.Input, Partition: partitionOf(key), Key: []byte(key), Value: []byte(a.value)})
-		tr.want[a.stateKey] += a.amount
+		tr.wantedSums[a.stateKey] += a.amount
 	}
 	return records
 }
@@ -101,7 +100,7 @@ func (tr *traffic) produceRound() {
 	for id := range tr.Partitions {
 		key := hotKeyOf(id)
 		stateKey := tr.model.hotStateKey(key)
-		for tr.want[stateKey] < sums[stateKey]+hotBacklog {
+		for tr.wantedSums[stateKey] < sums[stateKey]+hotBacklog {
 			records = append(records, tr.expect(key, addition{"1", stateKey, 1})...)
 		}
 	}
@@ -135,7 +134,7 @@ func (tr *traffic) hasLastRound(sums map[string]int) bool {
 	for _, key := range keys {
 		events := tr.model.round(key, tr.rounds)
 		stateKey := events[len(events)-1].stateKey
-		if sums[stateKey] < tr.want[stateKey] {
+		if sums[stateKey] < tr.wantedSums[stateKey] {
 			return false
 		}
 	}
@@ -146,7 +145,7 @@ func (tr *traffic) hasLastRound(sums map[string]int) bool {
 func (tr *traffic) areHotKeysBehind(sums map[string]int) bool {
 	for id := range tr.Partitions {
 		stateKey := tr.model.hotStateKey(hotKeyOf(id))
-		if backlog := tr.want[stateKey] - sums[stateKey]; backlog < hotBacklog/2 {
+		if backlog := tr.wantedSums[stateKey] - sums[stateKey]; backlog < hotBacklog/2 {
 			return false
 		}
 	}
@@ -171,5 +170,5 @@ func (tr *traffic) produceUntilBalanced() {
 func (tr *traffic) requireExactSums() {
 	tr.Helper()
 	tr.awaitInput()
-	require.Equal(tr, tr.want, tr.sums())
+	require.Equal(tr, tr.wantedSums, tr.sums())
 }

@@ -2,8 +2,7 @@ package releases
 
 import "testing"
 
-// This file hands a job over between release 44f733c, which gives a delayed event the time of its partition, and the current
-// code, which waits for it and counts it at its own time.
+// This file hands a job over while its windows, sessions, joins and timers wait for delayed events.
 
 func testVisits(t *testing.T, old, current string) {
 	t.Run("visits/rolling deploy and rollback on a real Kafka", func(t *testing.T) {

@@ -6,6 +6,11 @@ matrix:
 		NIGHTLY_TESTS=1 REQUIRE_KAFKA=1 KAFKATEST_BACKEND=java \
 		./matrix.test -test.timeout 2h -test.parallel 12 -page ../../docs/internals/protocol-matrix.md
 
+# Builds the releases, and replaces their archives. RUN=NAME/RELEASE selects some, such as RUN=/0.12. It needs pg_dump.
+.PHONY: archives
+archives:
+	cd integration && REQUIRE_KAFKA=1 REQUIRE_POSTGRES=1 $(TEST) -run '^TestWriteArchives$$$(addprefix /,$(value RUN))' ./releases -args -write-archives
+
 # SOAK=-help lists the options.
 .PHONY: soak postgres-soak
 soak:

@@ -15,7 +15,7 @@ import (
 const root = "../../.."
 
 // completeTargets together run every test.
-var completeTargets = []string{"test-all", "planted-bugs", "idle-cost"}
+var completeTargets = []string{"test-all", "planted-bugs", "idle-cost", "archives"}
 
 // selectingTargets has the target to which each mark of package tier adds a test.
 var selectingTargets = map[string]string{"Race": "race-quick", "Explore": "explore", "Docker": "nightly"}

@@ -2,15 +2,10 @@ package main
 
 import (
 	"context"
-	"flag"
 	"fmt"
 
 	"github.com/kafkafence/persistence/stream"
 )
-
-// This file is written against release fa15c115.
-
-var stuckEvent = flag.String("stuck-event", "", "the event whose fold hangs, if any")
 
 func init() { programs["arrivals"] = runArrivals }
 
@@ -23,10 +18,6 @@ func runArrivals(ctx context.Context) error {
 }
 
 func emitTime(k *stream.Key[string, int, string], e stream.Event[string]) error {
-	if e.Value == *stuckEvent {
-		select {} // until the process is killed
-	}
-
 	k.State++
 	k.Emit(fmt.Sprint(e.Value, " ", k.Time().UnixMilli()))
 	return nil

@@ -6,10 +6,9 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file has later versions of the program "billing". It is written against release 37f26ca9.
+// This file has later versions of the program "billing".
 
 func init() {
-	programs["billing-with-consumers"] = func(ctx context.Context) error { return serveBilling(ctx, addRevenueWithConsumers) }
 	programs["billing-with-revision"] = func(ctx context.Context) error { return serveBilling(ctx, addRevenueWithRevision) }
 	programs["billing-with-field"] = func(ctx context.Context) error { return serveBilling(ctx, addRevenueWithField) }
 }
@@ -21,15 +20,6 @@ type taxedSale struct {
 }
 
 func taxOf(cents int64) int64 { return cents / 10 }
-
-// addRevenueWithConsumers changes no result.
-func addRevenueWithConsumers(t billingTables) {
-	sales := stream.JoinTables("sales", t.balances, t.customers, ownerOf, locate)
-	revenue := stream.Regroup("revenue", sales, regionOfSale, addCents)
-
-	t.writeRevenue(revenue)
-	addConsumers(sales, regionOfSale, revenue)
-}
 
 // addRevenueWithRevision adds the tax in the Regroup, and leaves the join as it is.
 func addRevenueWithRevision(t billingTables) {

@@ -15,8 +15,6 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file is written against release 352364b.
-
 var (
 	registryURL = flag.String("registry", "", "URL of the schema registry")
 	stuckRound  = flag.Int64("stuck", 0, "the round whose slow purchases hang in their fold, if any")

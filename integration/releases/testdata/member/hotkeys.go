@@ -13,8 +13,6 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file is written against release 37f26ca9.
-
 var statePrefix = flag.String("state-prefix", "", `the prefix of the state keys of the program "counter"`)
 
 // hotKeyDelay limits a hot key's rate, so that its backlog outlasts a graceful stop however fast the broker commits.

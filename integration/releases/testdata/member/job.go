@@ -5,7 +5,6 @@ import (
 	"flag"
 	"fmt"
 	"path/filepath"
-	"reflect"
 	"strings"
 	"time"
 
@@ -19,15 +18,13 @@ import (
 func init() { programs["job"] = runJob }
 
 var (
-	jobFormat = flag.Int64("format", 1, "Config.Format, if the library has it; the default lets every release join")
-	restore   = flag.Bool("restore", false, "Config.RestoreDefinition")
+	restore = flag.Bool("restore", false, "Config.RestoreDefinition")
+	bounded = flag.Bool("bounded", false, "Config.Bounded")
 )
 
 func newJob(config stream.Config) *stream.Job {
 	config.RestoreDefinition = *restore
-	if field := reflect.ValueOf(&config).Elem().FieldByName("Format"); field.IsValid() {
-		field.SetInt(*jobFormat)
-	}
+	config.Bounded = *bounded
 	return stream.NewJob("job", config)
 }
 
@@ -49,7 +46,7 @@ func runJob(ctx context.Context) error {
 	job := newJob(configWithStores())
 	minutes := window.Tumbling(time.Minute, 0)
 
-	events := stream.By(stream.From(job, *input, stream.Source[string]{Grace: 90 * time.Second}), firstLetter)
+	events := stream.By(stream.From(job, *input, stream.Source[string]{Wait: 90 * time.Second}), firstLetter)
 	ranks := stream.Fold("ranks", events, rankEvent, rank)
 	ranked := stream.By(ranks, firstLetter)
 	counts := stream.Count("counts", ranked, minutes)

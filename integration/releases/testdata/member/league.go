@@ -13,8 +13,6 @@ import (
 	"github.com/kafkafence/persistence/stream/debezium"
 )
 
-// This file is written against release f996f69b.
-
 var refuseGuests = flag.Bool("refuse-guests", false, "fail to decode the players of the team \"guests\"")
 
 func init() { programs["league"] = runLeague }

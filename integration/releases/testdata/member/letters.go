@@ -11,7 +11,7 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file is written against release 398cf374. Its programs count like "process", and write a dead letter for each bad event.
+// This file's programs count like "process", and write a dead letter for each bad event.
 
 const lettersTopic = "letters"
 

@@ -1,6 +1,5 @@
-// Command member has programs that the tests build with a release and with the current code. This file is written
-// against release fb028ac, and the others against 8b36b3f unless they say otherwise. A member prints its Health as
-// lines of JSON, and stops gracefully when its standard input is closed.
+// Command member has the programs that the tests build with the current code. They take over from those in ../frozen.
+// A member prints its Health as lines of JSON, and stops gracefully when its standard input is closed.
 package main
 
 import (
@@ -175,7 +174,7 @@ func count(module *persistence.Module, e *kgo.Record) error {
 func printView(context.Context) error {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
-	view, err := flow.NewStoredView(flow.Table[int]{Topic: *state, Codec: flow.JSON[int](1)}, pebblestore.New(*disk, diskBudget))
+	view, err := flow.NewStoredView(flow.ViewConfig[int]{Topic: *state, Codec: flow.JSON[int](1)}, pebblestore.New(*disk, diskBudget))
 	if err != nil {
 		return err
 	}

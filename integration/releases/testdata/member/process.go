@@ -10,8 +10,6 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file is written against release 37f26ca9.
-
 var (
 	stuckKey      = flag.String("stuck-key", "", "the key whose calls of Process hang before their writes, if any")
 	unfinishedKey = flag.String("unfinished-key", "", "the key whose calls of Process hang after their writes, if any")

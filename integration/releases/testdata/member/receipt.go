@@ -10,8 +10,6 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file is written against release fa15c115.
-
 var (
 	receiptLink      = flag.String("receipt-link", "", "the topic that gets the receipt")
 	receiptPartition = flag.Int("receipt-partition", 0, "the partition that gets the receipt")

@@ -10,8 +10,6 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file is written against release 398cf374.
-
 var misroute = flag.Bool("misroute", false, "send the sliding counts to a topic that ToTopics does not list")
 
 func init() { programs["recent"] = runRecent }
@@ -21,7 +19,7 @@ func runRecent(ctx context.Context) error {
 	config := configWithStores()
 	config.DeadLetters = true
 	job := newJob(config)
-	events := stream.By(stream.From(job, *input, stream.Source[string]{Grace: 90 * time.Second}), firstLetter)
+	events := stream.By(stream.From(job, *input, stream.Source[string]{Wait: 90 * time.Second}), firstLetter)
 	sliding := window.Sliding(65*time.Second, 0)
 
 	counts := stream.Map(stream.Count("counts", events, sliding), func(w stream.Windowed[string, int64]) string {

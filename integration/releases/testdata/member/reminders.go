@@ -11,8 +11,6 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// This file is written against release c08ec69f.
-
 var snooze = flag.Bool("snooze", false, "set each reminder again instead of sending it")
 
 const reminderDelay = 500 * time.Millisecond

@@ -12,8 +12,6 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file is written against release 44f733c.
-
 var repaired = flag.Int("repaired", 0, "the last round whose faulty orders no longer fail")
 
 func init() { programs["shop"] = runShop }

@@ -9,8 +9,6 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Release c08ec69f cannot build this file.
-
 const ticksTopic = "ticks"
 
 func init() {

@@ -10,8 +10,6 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-// This file is written against release 44f733c.
-
 func init() { programs["visits"] = runVisits }
 
 // runVisits is a job with each kind of step that depends on time. Its sources, visits and offers, have the default options.

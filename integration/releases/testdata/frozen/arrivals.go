@@ -1,0 +1,33 @@
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+
+	"github.com/kafkafence/persistence/stream"
+)
+
+// This file is written against release fa15c115.
+
+var stuckEvent = flag.String("stuck-event", "", "the event whose fold hangs, if any")
+
+func init() { programs["arrivals"] = runArrivals }
+
+// runArrivals writes each event with the time from which its deadlines would count. An event is a string whose first letter is its key.
+func runArrivals(ctx context.Context) error {
+	job := newJob(stream.Config{})
+	events := stream.By(stream.From(job, *input, stream.Source[string]{ArrivalTime: true}), firstLetter)
+	stream.Fold("times", events, emitTime, rank).To(outputTopic, textCodec, nil) // only a fold with a timer function gets the arrival ranges
+	return serveJob(ctx, job)
+}
+
+func emitTime(k *stream.Key[string, int, string], e stream.Event[string]) error {
+	if e.Value == *stuckEvent {
+		select {} // until the process is killed
+	}
+
+	k.State++
+	k.Emit(fmt.Sprint(e.Value, " ", k.Time().UnixMilli()))
+	return nil
+}
