@@ -49,7 +49,7 @@ func inferGrace(c *Config) (int64, error) {
 	if stored.known || err != nil {
 		return stored.period, err
 	}
-	return policy.Grace().Milliseconds(), nil // an owner that commits without the field has no wait, and assuming one would reopen their last windows
+	return policy.Grace().Milliseconds(), nil // an owner that commits without the field has no wait, and assuming one would reopen its last windows
 }
 
 func (g *grace) saveToMetadata() { g.partition.Metadata().SetGrace(g.Grace) }

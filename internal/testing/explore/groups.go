@@ -17,7 +17,7 @@ import (
 // NewGroupedStep is like NewJobStep, for a step whose result is a table.
 func NewGroupedStep(seed uint64) History {
 	h := NewJobStep(seed)
-	h.JobStep.Format = 2
+	h.JobStep.HasLedger = true
 	h.JobStep.InOrder = false
 	h.JobStep.Groups = true
 	return h

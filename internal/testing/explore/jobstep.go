@@ -25,7 +25,7 @@ import (
 
 // JobStep holds the parameters of a step that reads links.
 type JobStep struct {
-	Format      int // of the job; only format 2 has packs and a ledger
+	HasLedger   bool // as in a job; without it, the step is a flow, and its links have no packs
 	InOrder     bool
 	Lead        int64 // by how many announcements an event can be ahead of its link's time
 	Workers     int
@@ -43,7 +43,7 @@ func NewJobStep(seed uint64) History {
 	h.Pace = max(h.Pace, 300*time.Millisecond)
 	h.Partitions = min(h.Partitions, 2) // a link that is often quiet keeps no events in the queue
 	h.JobStep = JobStep{
-		Format: faketest.Pick(r, 1, 2, 2, 2, 2), InOrder: r.IntN(4) > 0, Lead: faketest.Pick[int64](r, 2, 6, 20),
+		HasLedger: r.IntN(5) > 0, InOrder: r.IntN(4) > 0, Lead: faketest.Pick[int64](r, 2, 6, 20),
 		Workers: faketest.Pick(r, 1, 4), MaxInFlight: faketest.Pick(r, 3, 10_000), Persist: faketest.Pick(r, 0, 2*time.Second),
 	}
 	if h.Protocol == mixed { // would assign the inputs separately
@@ -103,7 +103,7 @@ func (s *jobStepService) send(links ...*kgo.Record) error {
 
 // drawRecords returns a pack, or some single events.
 func (s *jobStepService) drawRecords(topic string, partition int32) (records []*kgo.Record) {
-	packs := s.JobStep.Format == 2 && s.random.IntN(5) > 0
+	packs := s.JobStep.HasLedger && s.random.IntN(5) > 0
 	var b pack.Builder
 	for range s.drawRecordCount(packs) {
 		e := s.drawEvent(topic, partition)
@@ -147,7 +147,7 @@ func (s *jobStepService) drawEvent(topic string, partition int32) pack.Event {
 // repeatsReads reports whether an event that writes no snapshot can have its output twice. Without a ledger or a queue, only the
 // committed offset prevents that, and the history's operator accepts its loss.
 func (s *jobStepService) repeatsReads() bool {
-	reliesOnOffset := s.JobStep.Format == 1 && !s.JobStep.InOrder
+	reliesOnOffset := !s.JobStep.HasLedger && !s.JobStep.InOrder
 	return reliesOnOffset && s.has(rewind, deleteOffsets)
 }
 
@@ -181,7 +181,7 @@ func (s *jobStepService) serve(ctx context.Context, m *persistence.Module, l *me
 			return s.fold(k, e, l)
 		},
 	}
-	spec.HasLedger = step.Format == 2
+	spec.HasLedger = step.HasLedger
 	spec.FoldsInKeyBatches = step.Groups
 	if step.InOrder {
 		spec.TieOrder = s.inputs()

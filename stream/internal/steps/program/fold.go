@@ -92,7 +92,7 @@ func foldRecord(ctx context.Context, s *graph.Step, k *call.Key, record *kgo.Rec
 		a.Sequence = string(format.LastHeader(record.Headers, format.StreamSequence))
 	}
 
-	// A stored event may have been accepted by other rules: those of release 0.5, or those before its source got a Grace.
+	// A stored event may have been accepted by other rules, such as those before its source got a Grace.
 	if !times.Late && !eventtime.WindowHasClosed(s, a) {
 		var reportedWindows []byte
 		if s.Source == nil && a.IsDelayed() {

@@ -256,7 +256,7 @@ func TestItsOwnPartitionDecidesWhichSlidingWindowsAnEventMisses(t *testing.T) {
 	}
 }
 
-// With Grace, an event counts in no window, and has a late record that can be replayed, as in every job of earlier releases.
+// With Grace, an event counts in no window, and has a late record that can be replayed.
 func TestARedrivenEventCountsOnceInItsOpenSlidingWindows(t *testing.T) {
 	tier.Long(t)
 	for name, later := range map[string]stream.Source[string]{
