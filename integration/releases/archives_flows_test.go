@@ -33,6 +33,11 @@ func writeTwoInputs(d *storedDeployment, old writer) {
 	require.Less(d, d.committedOffset(d.Group, tipsTopic, partition), d.End(tipsTopic, partition))
 }
 
+func continueTwoInputsWithoutOffsets(d *storedDeployment, current version) {
+	d.countRestores(tipsTopic)
+	require.False(d, d.restoresDuring(func() { continueWithoutOffsets(d, current) }), "the secondary input resumes from its stored offset")
+}
+
 func writeCollections(d *storedDeployment, old writer) {
 	d.serveAlone(old.member, d.disk())
 	d.produce()

@@ -32,6 +32,12 @@ func writeJobInFormat(jobFormat int) func(*storedDeployment, writer) {
 	}
 }
 
+// continueWithWait replaces the source's Grace.
+func continueWithWait(d *storedDeployment, current version) {
+	d.flags = append(d.flags, "-wait")
+	continueRounds(d, current)
+}
+
 // boundedStage is how far a bounded run has got.
 type boundedStage int
 
@@ -163,7 +169,14 @@ func writeSlidingWindows(d *storedDeployment, old writer) { d.interruptRecent(d.
 
 func writeMisroutedResults(d *storedDeployment, old writer) { d.misrouteCounts(old.member) }
 
-func continueMisroutedResults(d *storedDeployment, current version) { d.redriveCounts(current) }
+func continueMisroutedResults(d *storedDeployment, current version) {
+	letters := len(d.dueCounts())
+
+	// After ten quiet minutes, expiring windows are dropped ahead of the watermark. These rounds drop them at any age of the archive.
+	d.produce()
+	d.produce()
+	d.redriveCounts(current, letters)
+}
 
 func writeArrivalInLink(d *storedDeployment, old writer) { d.leaveUncertainArrival(old.member) }
 

@@ -11,6 +11,13 @@ import (
 
 func writeOpenLedger(d *storedDeployment, old writer) { d.crashBilling(old.member) }
 
+// continueBilling also checks that the unchanged key codecs keep their stored identities, which have a hash of an Avro schema.
+func continueBilling(d *storedDeployment, current version) {
+	stored := d.definition().keyCodecs()
+	continueRounds(d, current)
+	require.Subset(d, d.definition().keyCodecs(), stored)
+}
+
 // writeRowsForBackfill leaves rows without deploy numbers, in a definition without backfills.
 func writeRowsForBackfill(d *storedDeployment, old writer) {
 	d.prepareBackfill(old.member, addedField)

@@ -52,13 +52,15 @@ var (
 	fromKafka       = continuations{"from Kafka": continueRounds}
 	fromKafkaOrDisk = continuations{"from Kafka": continueRounds, "from the disk": continueOnDisk}
 	withAnyOffsets  = continuations{"from Kafka": continueRounds, "without offsets": continueWithoutOffsets}
+	withGraceOrWait = continuations{"with Grace": continueRounds, "with Wait": continueWithWait}
 	toExactSums     = continuations{"from Kafka": continueSums}
 )
 
 var archives = []archive{
 	// Flows
 	{name: "flow-overtaken", releases: since(1), program: "tally", write: writeOvertakenRecords, continuations: fromKafka},
-	{name: "flow-two-inputs", releases: since(2), program: "two-inputs", write: writeTwoInputs, continuations: withAnyOffsets},
+	{name: "flow-two-inputs", releases: since(2), program: "two-inputs", write: writeTwoInputs,
+		continuations: continuations{"from Kafka": continueRounds, "without offsets": continueTwoInputsWithoutOffsets}},
 	{name: "flow-collections", releases: since(3), program: "collections", write: writeCollections, continuations: fromKafkaOrDisk},
 	{name: "flow-rekeyed-windows", releases: since(3), program: "windows", write: writeRekeyedWindows, continuations: fromKafkaOrDisk},
 	{name: "flow-stream-clock", releases: only(2, 3, 6, 12), program: "deadlines", write: writeStreamClock,
@@ -99,13 +101,14 @@ var archives = []archive{
 	// PostgreSQL
 	{name: "postgres-outbox", releases: since(4), program: "sink", write: writeOutbox, continuations: continuations{"from a dump": continueOutbox}},
 
-	// Jobs. The sources of "job", "direct", "disorder" and "recent" had a Grace, and continue with a Wait.
+	// Jobs. The sources of "job", "direct", "disorder" and "recent" have a Grace.
 	{name: "job-format-1", releases: since(4), program: "job", write: writeJobInFormat(1), continuations: fromKafkaOrDisk},
-	{name: "job-format-2", releases: since(6), program: "job", write: writeJobInFormat(2), continuations: fromKafkaOrDisk},
+	{name: "job-format-2", releases: since(6), program: "job", write: writeJobInFormat(2),
+		continuations: continuations{"with Wait": continueWithWait, "from the disk": continueOnDisk}},
 	{name: "job-bounded-reading", releases: only(4, 5, 8, 12), program: "job", write: writeBoundedRun(sourceIsReading), continuations: toTheEnd},
 	{name: "job-bounded-source-ended", releases: only(4, 12), program: "job", write: writeBoundedRun(sourceHasEnded), continuations: toTheEnd},
 	{name: "job-bounded-finished", releases: only(4, 12), program: "job", write: writeBoundedRun(runHasFinished), continuations: toTheEnd},
-	{name: "job-grace-in-timers", releases: only(4, 5, 6, 12), program: "direct", write: writeGraceInTimers, continuations: fromKafka},
+	{name: "job-grace-in-timers", releases: only(4, 5, 6, 12), program: "direct", write: writeGraceInTimers, continuations: withGraceOrWait},
 	{name: "job-unused-partitions", releases: since(10), program: "job", write: writeUnusedPartitions,
 		continuations: continuations{"from Kafka": continueWithUnusedPartitions}},
 	{name: "job-late-events", releases: only(4, 5, 6, 12), program: "disorder", write: writeDisorder, continuations: fromKafka},
@@ -123,7 +126,8 @@ var archives = []archive{
 		continuations: continuations{"from Kafka": continueArrivals}},
 
 	// Tables
-	{name: "tables-open-ledger", releases: since(6), program: "billing", write: writeOpenLedger, continuations: fromKafka},
+	{name: "tables-open-ledger", releases: since(6), program: "billing", write: writeOpenLedger,
+		continuations: continuations{"from Kafka": continueBilling}},
 	{name: "tables-before-backfill", releases: only(6, 7), program: "billing", write: writeRowsForBackfill, continuations: throughABackfill},
 	{name: "tables-in-backfill", releases: since(8), program: "billing", write: writeBackfill, continuations: throughABackfill},
 	{name: "tables-rankings", releases: since(7), program: "league", write: writeLeague, continuations: fromKafka},

@@ -20,7 +20,13 @@ type definition struct {
 type definedStep struct {
 	Name   jobStep
 	Group  string
-	Inputs []struct{ Values definedEncoding }
+	Inputs []definedInput
+}
+
+type definedInput struct {
+	Topic    string
+	KeyCodec string
+	Values   definedEncoding
 }
 
 type definedEncoding struct {
@@ -54,4 +60,17 @@ func (def definition) groups() (groups []string) {
 		groups = append(groups, s.Group)
 	}
 	return groups
+}
+
+// keyCodecs returns the identity of the KeyCodec of each table's topic, if the definition has it.
+func (def definition) keyCodecs() map[string]string {
+	codecs := map[string]string{}
+	for _, s := range def.Description.Steps {
+		for _, in := range s.Inputs {
+			if in.KeyCodec != "" {
+				codecs[in.Topic] = in.KeyCodec
+			}
+		}
+	}
+	return codecs
 }

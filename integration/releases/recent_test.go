@@ -61,7 +61,7 @@ func (d *deployment) requireComputedOutputs() {
 // handOverMisroutedResults lets one version write dead letters for a call of ToTopics. The other version replays and processes them.
 func handOverMisroutedResults(d *deployment, from, to version) {
 	d.misrouteCounts(from.member)
-	d.redriveCounts(to)
+	d.redriveCounts(to, len(d.dueCounts()))
 }
 
 // dueCounts returns the sliding counts of the rounds so far.
@@ -87,10 +87,10 @@ func (d *deployment) misrouteCounts(binary string) {
 	}
 }
 
-func (d *deployment) redriveCounts(v version) {
+func (d *deployment) redriveCounts(v version, letters int) {
 	d.Helper()
 	m := d.start(v.member)
 	m.awaitServing(partitions)
-	d.redrive(v, len(d.dueCounts()))
+	d.redrive(v, letters)
 	d.finishJob(m)
 }

@@ -15,7 +15,7 @@ func init() { programs["direct"] = runDirect }
 // runDirect is a job whose steps read the source themselves, in any order. Its events are as for runJob.
 func runDirect(ctx context.Context) error {
 	job := newJob(stream.Config{})
-	events := stream.ByRecordKey(stream.From(job, *input, stream.Source[string]{Wait: 90 * time.Second}))
+	events := stream.ByRecordKey(stream.From(job, *input, sourceWithGrace(90*time.Second)))
 
 	stream.Map(stream.Count("counts", events, window.Tumbling(time.Minute, 0)), func(w stream.Windowed[string, int64]) string {
 		return fmt.Sprint("count ", w.Key, " ", w.Start.Unix(), " ", w.Value)

@@ -12,7 +12,7 @@ import (
 
 func init() { programs["disorder"] = runDisorder }
 
-// runDisorder is a job whose events have the default wait. It numbers and counts them, and joins them with a table. Each
+// runDisorder is a job whose events have no grace period. It numbers and counts them, and joins them with a table. Each
 // punctual event also sets many timers, which are due with the next one. Values are as for runJob.
 func runDisorder(ctx context.Context) error {
 	const round, timers = 10 * time.Minute, 200
@@ -29,7 +29,7 @@ func runDisorder(ctx context.Context) error {
 		return fmt.Sprint(w.Key, w.Start.Unix(), "#", w.Value)
 	}))
 
-	prices := stream.By(stream.From(job, "prices", stream.Source[string]{Wait: time.Second}), firstLetter)
+	prices := stream.By(stream.From(job, "prices", sourceWithGrace(time.Second)), firstLetter)
 	priced := stream.AsOf("priced", events, prices, func(row string) bool { return strings.HasSuffix(row, "-deletion") })
 	write("priced", stream.Map(priced, func(p stream.Pair[string, string]) string {
 		if p.Right == nil {

@@ -20,12 +20,20 @@ func init() { programs["job"] = runJob }
 var (
 	restore = flag.Bool("restore", false, "Config.RestoreDefinition")
 	bounded = flag.Bool("bounded", false, "Config.Bounded")
+	waits   = flag.Bool("wait", false, "replace each Source.Grace with a Source.Wait")
 )
 
 func newJob(config stream.Config) *stream.Job {
 	config.RestoreDefinition = *restore
 	config.Bounded = *bounded
 	return stream.NewJob("job", config)
+}
+
+func sourceWithGrace(period time.Duration) stream.Source[string] {
+	if *waits {
+		return stream.Source[string]{Wait: period}
+	}
+	return stream.Source[string]{Grace: period}
 }
 
 // configWithStores gives each step a local store, if the member has a disk.
@@ -46,7 +54,7 @@ func runJob(ctx context.Context) error {
 	job := newJob(configWithStores())
 	minutes := window.Tumbling(time.Minute, 0)
 
-	events := stream.By(stream.From(job, *input, stream.Source[string]{Wait: 90 * time.Second}), firstLetter)
+	events := stream.By(stream.From(job, *input, sourceWithGrace(90*time.Second)), firstLetter)
 	ranks := stream.Fold("ranks", events, rankEvent, rank)
 	ranked := stream.By(ranks, firstLetter)
 	counts := stream.Count("counts", ranked, minutes)

@@ -19,7 +19,7 @@ func runRecent(ctx context.Context) error {
 	config := configWithStores()
 	config.DeadLetters = true
 	job := newJob(config)
-	events := stream.By(stream.From(job, *input, stream.Source[string]{Wait: 90 * time.Second}), firstLetter)
+	events := stream.By(stream.From(job, *input, sourceWithGrace(90*time.Second)), firstLetter)
 	sliding := window.Sliding(65*time.Second, 0)
 
 	counts := stream.Map(stream.Count("counts", events, sliding), func(w stream.Windowed[string, int64]) string {
