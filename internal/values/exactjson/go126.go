@@ -161,7 +161,8 @@ func (f formerName) isIn(object map[string]any) bool {
 // checkRewritten fails if a method that Go 1.26 ignored has written a document that would not restore the value. A state that was
 // read whole would otherwise be lost with its next change.
 func (n *node) checkRewritten(value any, data []byte) error {
-	if lost := checkWritten(reflect.ValueOf(value), n); lost != nil {
+	hasSuchMethod := func(part *node) bool { return part.hasNewMarshaler } // a flow may leave other parts unstored, such as a cache
+	if lost := checkWrittenParts(reflect.ValueOf(value), n, hasSuchMethod); lost != nil {
 		return lost.errorFor(n.Type)
 	}
 	if err := json.Unmarshal(data, reflect.New(n.Type).Interface()); err != nil {

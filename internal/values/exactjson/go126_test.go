@@ -2,6 +2,7 @@ package exactjson
 
 import (
 	"encoding/json"
+	"encoding/json/jsontext"
 	"fmt"
 	"reflect"
 	"testing"
@@ -162,4 +163,22 @@ func TestAMethodThatGo126IgnoredLosesNoValue(t *testing.T) {
 			require.ErrorIs(t, err, ErrChanged, "%T as %T", value, encoding)
 		}
 	}
+}
+
+// streamed has only a method that Go 1.26 ignored, and is read back without one.
+type streamed int
+
+func (s streamed) MarshalJSONTo(e *jsontext.Encoder) error {
+	return e.WriteToken(jsontext.Int(int64(s)))
+}
+
+func TestAMethodThatGo126IgnoredDoesNotMakeAFlowRefuseACache(t *testing.T) {
+	type cache struct{ hits int }
+	type state struct {
+		Sum   streamed
+		Cache cache
+	}
+	data, err := StandardFor(reflect.TypeFor[state]()).Marshal(state{7, cache{hits: 1}})
+	require.NoError(t, err)
+	require.JSONEq(t, `{"Sum":7,"Cache":{}}`, string(data))
 }

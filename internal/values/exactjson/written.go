@@ -12,7 +12,12 @@ import (
 
 // checkWritten returns the first part of v that json.Marshal has lost or misstated. A type's own marshal method is trusted.
 func checkWritten(v reflect.Value, n *node) *change {
-	if n.isPlain || v.IsZero() {
+	return checkWrittenParts(v, n, func(part *node) bool { return !part.isPlain })
+}
+
+// checkWrittenParts is checkWritten for only the parts that selects accepts.
+func checkWrittenParts(v reflect.Value, n *node, selects func(*node) bool) *change {
+	if !selects(n) || v.IsZero() {
 		return nil
 	}
 	if lost := checkFields(v, n); lost != nil || n.marshalsItself(v) {
@@ -28,19 +33,19 @@ func checkWritten(v reflect.Value, n *node) *change {
 	}
 	switch n.Kind() {
 	case reflect.Interface:
-		return checkWritten(v.Elem(), nodeOf(v.Elem().Type()))
+		return checkWrittenParts(v.Elem(), nodeOf(v.Elem().Type()), selects)
 	case reflect.Pointer:
-		return checkWritten(v.Elem(), n.elem)
+		return checkWrittenParts(v.Elem(), n.elem, selects)
 	case reflect.Slice, reflect.Array, reflect.Map:
 		for _, elem := range v.Seq2() {
-			if changed := checkWritten(elem, n.elem); changed != nil {
+			if changed := checkWrittenParts(elem, n.elem, selects); changed != nil {
 				return changed.withPathPrefix("[]")
 			}
 		}
 	case reflect.Struct:
 		for _, f := range n.fields {
 			if part, err := v.FieldByIndexErr(f.index); err == nil {
-				if changed := checkWritten(part, f.node); changed != nil {
+				if changed := checkWrittenParts(part, f.node, selects); changed != nil {
 					return changed.withPathPrefix("." + f.name)
 				}
 			}
