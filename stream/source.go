@@ -35,8 +35,8 @@ type Source[T any] struct {
 	// If Tombstone returns the zero value, [Stream.To] writes the event as a tombstone again. In that case,
 	// Stream.To also writes a tombstone for each nil pointer that a downstream operation returns.
 	//
-	// The value reaches the next step even if Codec cannot represent it. In that case, the next step calls
-	// Tombstone again.
+	// The value reaches the next step even if Codec cannot represent it. With a codec other than the default
+	// or flow.JSON, the next step calls Tombstone again, so the result must depend only on the key.
 	Tombstone func(key []byte) (T, error)
 
 	// Time returns an event's time, which must be in 1970 or later. The default is the record's timestamp,
