@@ -30,6 +30,7 @@ var outerLocks = []string{
 	"engine.memoryStorage.indexing",
 	"runner.Runner.mu",
 	"runner.watch.mu",
+	"transform.laneScheduler.mu",
 	"missingrows.Set.mu",
 	"pollloop.AtomicCall.mu",
 	"pollloop.dispatcher.mu",
@@ -52,6 +53,7 @@ var outerLocks = []string{
 	"commit.Queue.mu",
 
 	// What all partitions share.
+	"consumer.Throughput.mu",
 	"slots.Pool.mu",
 	"budget.Account.mu",
 	"wire.watchedClient.seedsMu",
