@@ -88,6 +88,15 @@ func (e External) Unmarshal(data []byte, target any) error {
 
 // unmarshalUnusual decodes a document on which package quickjson has given up.
 func (e External) unmarshalUnusual(data []byte, target any) error {
+	err := e.unmarshalExactly(data, target)
+	if err != nil || !e.root.differsInGo126 {
+		return err
+	}
+	return e.root.checkNames(data, readGo126)
+}
+
+// unmarshalExactly is json.Unmarshal, with corrections for what that gets wrong.
+func (e External) unmarshalExactly(data []byte, target any) error {
 	err := json.Unmarshal(data, target)
 	if err != nil && !json.Valid(data) {
 		return err

@@ -3,6 +3,7 @@ package exactjson
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"reflect"
 	"regexp"
 	"slices"
@@ -17,7 +18,11 @@ import (
 // Say a field T has the tag `json:"°C"`. Go 1.26 stored {"T":7}, and json.Unmarshal now skips that member and leaves T zero. So a
 // document is refused if it has a field under its former name. Only a type with such a tag pays for that check.
 
-const convertGo126 = "raise the version of flow.JSON, and pass an Upgrade that converts the stored JSON (see docs/internals/format.md#versions-of-go)"
+// The remedies for a value that the library has stored, and for a record of the user's topic.
+const (
+	convertGo126 = "raise the version of flow.JSON, and pass an Upgrade that converts the stored JSON (see docs/internals/format.md#versions-of-go)"
+	readGo126    = "give the type an UnmarshalJSON method that reads both names, or a field for that member (see docs/internals/format.md#versions-of-go)"
+)
 
 // formerName is the name of a member that only Go 1.26 wrote.
 type formerName struct {
@@ -54,13 +59,11 @@ func formerNamesOf(f jsontype.Field) (names []formerName) {
 	return names
 }
 
-// dissolves reports whether the option "embed" leaves no member with the field's name.
+// dissolves reports whether the option "embed" leaves no member with the field's name. An embedded map can have any key.
 func dissolves(f jsontype.Field) bool {
 	t := jsontype.Indirect(f.Type)
-	if t.Kind() == reflect.Struct {
-		return !slices.ContainsFunc(membersOf(t), func(inner jsontype.Field) bool { return inner.JSONName == f.Name })
-	}
-	return t == rawType || (t.Kind() == reflect.Map && t.Key().Kind() == reflect.String)
+	hasFieldsName := func(inner jsontype.Field) bool { return inner.JSONName == f.Name }
+	return t.Kind() == reflect.Struct && !slices.ContainsFunc(membersOf(t), hasFieldsName)
 }
 
 func membersOf(structType reflect.Type) []jsontype.Field {
@@ -76,11 +79,11 @@ func (n *node) isMember(former formerName) bool {
 
 func (n *node) hasTagUnknownToGo126() bool { return len(n.formerNames) > 0 || n.hasNewOption }
 
-// hasOptionUnknownToGo126 reports whether a field's tag has an option that Go 1.26 ignored, and that makes json.Unmarshal fail.
+// hasOptionUnknownToGo126 reports whether a field's tag has an option that Go 1.26 ignored, and that can make json.Unmarshal fail.
 func hasOptionUnknownToGo126(f jsontype.Field) bool {
 	isNamedPointer := f.Type.Kind() == reflect.Pointer && f.Type.Name() != ""
 	return slices.ContainsFunc(jsontype.TagOf(f.StructField).Options, func(option string) bool {
-		return strings.HasPrefix(option, "string ") || (option == "string" && isNamedPointer)
+		return option == "embed" || strings.HasPrefix(option, "string ") || (option == "string" && isNamedPointer)
 	})
 }
 
@@ -106,14 +109,22 @@ func (n *node) checkDecoded(data []byte, decodeErr error) error {
 		return fmt.Errorf("%w; if a build with Go 1.26 has stored the value, %s", decodeErr, convertGo126)
 	}
 
-	var document any
-	_ = json.Unmarshal(data, &document) // it is valid, and a number that is out of range does not matter
-	return n.checkFormerNames(document)
+	return n.checkNames(data, convertGo126)
 }
 
-// checkFormerNames fails if a decoded document has a field of the type under its former name.
+// checkNames fails if a valid document has a field of the type under its former name.
+func (n *node) checkNames(data []byte, remedy string) error {
+	var document any
+	_ = json.Unmarshal(data, &document) // a number that is out of range does not matter
+	if err := n.checkFormerNames(document); err != nil {
+		return fmt.Errorf("%w; %s", err, remedy)
+	}
+	return nil
+}
+
+// checkFormerNames is checkNames for a decoded document.
 func (n *node) checkFormerNames(document any) error {
-	if n == nil || n.unmarshals {
+	if n == nil {
 		return nil
 	}
 	if n.Kind() == reflect.Pointer {
@@ -129,9 +140,9 @@ func (n *node) checkFormerNames(document any) error {
 
 	object, _ := document.(map[string]any)
 	for _, former := range n.formerNames {
-		if former.isIn(object) {
-			return fmt.Errorf("a %v has the member %q, which Go 1.26 wrote, but which encoding/json no longer reads because of the field's tag; %s",
-				n.Type, former.name, convertGo126)
+		if former.isIn(object) && n.loses(object, former.name) {
+			return fmt.Errorf("a %v has the member %q, which Go 1.26 wrote, but which encoding/json no longer reads because of the field's tag",
+				n.Type, former.name)
 		}
 	}
 	for name, member := range object {
@@ -148,14 +159,26 @@ func (n *node) checkFormerNames(document any) error {
 
 // isIn reports whether an object has the field as Go 1.26 wrote it.
 func (f formerName) isIn(object map[string]any) bool {
-	value, hasFormer := object[f.name]
-	if f.present == "" { // any other value is an entry of an embedded map
-		_, isObject := value.(map[string]any)
-		return hasFormer && (isObject || value == nil)
-	}
-
+	_, hasFormer := object[f.name]
 	_, hasPresent := object[f.present]
 	return hasFormer && !hasPresent
+}
+
+// loses reports whether decoding an object skips a member that has a value. The type's own method may know the member's name.
+func (n *node) loses(object map[string]any, name string) bool {
+	if member := reflect.ValueOf(object[name]); !member.IsValid() || member.IsZero() {
+		return false
+	}
+
+	decode := func(object map[string]any) any {
+		data, _ := json.Marshal(object)
+		target := reflect.New(n.Type).Interface()
+		_ = json.Unmarshal(data, target) // only the difference matters
+		return target
+	}
+	without := maps.Clone(object)
+	delete(without, name)
+	return !n.unmarshals || reflect.DeepEqual(decode(object), decode(without))
 }
 
 // checkRewritten fails if a method that Go 1.26 ignored has written a document that would not restore the value. A state that was

@@ -3,6 +3,7 @@ package exactjson
 import (
 	"encoding/json"
 	"encoding/json/jsontext"
+	"errors"
 	"fmt"
 	"reflect"
 	"testing"
@@ -14,6 +15,18 @@ type coordinates struct{ X, Y int }
 
 type celsius struct {
 	T int `json:"°C"`
+}
+
+// aliased has a method that leaves the names to encoding/json.
+type aliased celsius
+
+func (a *aliased) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, (*celsius)(a)) }
+
+// converted has a method that also reads the former name.
+type converted celsius
+
+func (c *converted) UnmarshalJSON(data []byte) error {
+	return errors.Join(json.Unmarshal(data, (*struct{ T int })(c)), json.Unmarshal(data, (*celsius)(c)))
 }
 
 // appended is written as a string that cannot be read back.
@@ -81,6 +94,9 @@ func TestWhatGo126StoredIsReadWholeOrRefused(t *testing.T) {
 		{struct{ celsius }{celsius{7}}, `{"T":7}`, upgrade},
 		{withTag("inner", celsius{7}), `{"inner":{"T":7}}`, upgrade},
 		{namedEmbedded{coordinates{1, 2}}, `{"X":1,"Y":2}`, upgrade},
+		{aliased{7}, `{"T":7}`, upgrade},
+		{converted{7}, `{"T":7}`, whole},
+		{converted{0}, `{"T":0}`, whole},
 		{withTag("it's", 7), `{"P":7}`, upgrade},
 		{withTag(`a"b`, 7), `{"P":7}`, upgrade},
 		{withTag(`a\b,omitempty`, 7), `{"P":7}`, upgrade},
@@ -92,8 +108,6 @@ func TestWhatGo126StoredIsReadWholeOrRefused(t *testing.T) {
 		{withTag(",embed", coordinates{1, 2}), `{"P":{"X":1,"Y":2}}`, upgrade},
 		{withTag(",embed", &coordinates{1, 2}), `{"P":{"X":1,"Y":2}}`, upgrade},
 		{withTag(",embed", map[string]int{"a": 1}), `{"P":{"a":1}}`, upgrade},
-		{withTag(",embed", map[string]any{"a": 1.0}), `{"P":{"a":1}}`, upgrade},
-		{withTag(",embed", json.RawMessage(`{"a":1}`)), `{"P":{"a":1}}`, upgrade},
 		{withTag("p,embed", coordinates{1, 2}), `{"p":{"X":1,"Y":2}}`, whole},
 		{withTag(",embed", 1), `{"P":1}`, whole},
 		{withTag(",inline", coordinates{1, 2}), `{"P":{"X":1,"Y":2}}`, whole},
@@ -133,6 +147,8 @@ func TestATypeThatGo126StoredDifferentlyStillRoundTrips(t *testing.T) {
 		withTag(",embed", coordinates{1, 2}),
 		withTag(",embed", struct{ P coordinates }{coordinates{1, 2}}),
 		withTag(",embed", map[string]int{"P": 1}),
+		withTag(",embed", map[string]any{"P": nil}),
+		withTag(",embed", map[string]any{"P": map[string]any{"a": 1.0}}),
 		withTag(",string ", "s"),
 		struct{ json.Number }{"1"},
 		twoTexts{7},
@@ -146,6 +162,21 @@ func TestATypeThatGo126StoredDifferentlyStillRoundTrips(t *testing.T) {
 			require.Equal(t, value, got)
 		}
 	}
+}
+
+// A table keeps the bytes of its topic, which a job that was built with Go 1.26 may have written.
+func TestARecordOfATopicIsNotReadAsZero(t *testing.T) {
+	external, _ := For(reflect.TypeFor[celsius]())
+
+	_, err := external.Decode([]byte(`{"T":7}`))
+	require.ErrorContains(t, err, `has the member "T"`)
+
+	_, _, err = external.DecodeCanonical([]byte(`{"T":7}`))
+	require.ErrorContains(t, err, `has the member "T"`)
+
+	var got celsius
+	require.NoError(t, external.Unmarshal([]byte(`{"°C":7,"T":1}`), &got))
+	require.Equal(t, celsius{7}, got)
 }
 
 func TestOtherUnknownMembersAreStillSkipped(t *testing.T) {
