@@ -185,20 +185,21 @@ func withRestartAdvice(err error, loop *pollloop.Settings, isLimitUnreadable fun
 		return err
 	}
 
-	advice := loop.RefusalAdvice
+	var advice strings.Builder
+	advice.WriteString(loop.RefusalAdvice)
 	checker := loop.SizeChecker
 	if errors.Is(err, kerr.MessageTooLarge) {
-		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that " + checker + " rejects the batch immediately"
+		advice.WriteString(", or set kgo.ProducerBatchMaxBytesFn below the limit, so that " + checker + " rejects the batch immediately")
 	}
 	for _, r := range refused.Records {
 		if errors.Is(r.Err, kerr.MessageTooLarge) && isLimitUnreadable(r.Topic) {
-			advice += "; " + checker + " could not read the limit of " + r.Topic + ", so check that the ACLs allow DescribeConfigs on the topic"
+			advice.WriteString("; " + checker + " could not read the limit of " + r.Topic + ", so check that the ACLs allow DescribeConfigs on the topic")
 			break
 		}
 	}
 
 	advised := *write
-	advised.Err = fmt.Errorf("%w; a restart fails in the same way until the record or the limit changes; to skip the record, %s", write.Err, advice)
+	advised.Err = fmt.Errorf("%w; a restart fails in the same way until the record or the limit changes; to skip the record, %s", write.Err, advice.String())
 	return &advised
 }
 

@@ -8,6 +8,7 @@ import (
 	"go/token"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -56,10 +57,8 @@ func kgoOptionNames(t *testing.T) []string {
 	}
 	var isOption func(name string) bool
 	isOption = func(name string) bool {
-		for _, p := range parents[name] {
-			if isOption(p) {
-				return true
-			}
+		if slices.ContainsFunc(parents[name], isOption) {
+			return true
 		}
 		return name == "Opt"
 	}

@@ -46,8 +46,10 @@ func TestMismatchesAndChoicesMatchPackageReconcile(t *testing.T) {
 }
 
 func TestAllMismatchesAreReportedTogether(t *testing.T) {
-	facts := reconcile.Facts{SnapshotTopic: "state", Snapshots: wire.Span{End: 20}, InputFacts: reconcile.InputFacts{Input: "orders", InputID: "new", InputLog: wire.Span{End: 3},
-		Committed: wire.Commit{Offset: 40, Metadata: format.Metadata{End: 100, Owner: "o", Input: "old"}.String()}}}
+	facts := reconcile.Facts{
+		SnapshotTopic: "state", Snapshots: wire.Span{End: 20}, Input: "orders", InputID: "new", InputLog: wire.Span{End: 3},
+		Committed: wire.Commit{Offset: 40, Metadata: format.Metadata{End: 100, Owner: "o", Input: "old"}.String()},
+	}
 	facts.Scanned = &snapshotlog.Summary{Records: 5, Committable: -1, Source: -1} // Refuse for SourceAboveInput needs a scan
 	for _, c := range []Choice{Fail, Refuse} {
 		err := planError(facts, decide(facts, func(Mismatch) Choice { return c }))

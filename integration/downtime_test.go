@@ -3,6 +3,7 @@ package integration
 import (
 	"context"
 	"fmt"
+	"maps"
 	"os"
 	"strconv"
 	"strings"
@@ -104,9 +105,7 @@ func TestBusyKeysOutliveAKillThatIsLongerThanTheirTTL(t *testing.T) {
 	w.Eventually("the idle key has expired", func() bool {
 		clear(counts)
 		for id := range int32(partitions) {
-			for key, count := range w.Values(id) {
-				counts[key] = count
-			}
+			maps.Copy(counts, w.Values(id))
 		}
 		return counts["idle"] == ""
 	})

@@ -110,7 +110,7 @@ func transform(spec flow.Transform) persistencetest.Run {
 
 // records parses events of the form "topic/key=value". A missing value is a tombstone.
 func records(text string) (all []*kgo.Record) {
-	for _, field := range strings.Fields(text) {
+	for field := range strings.FieldsSeq(text) {
 		topic, pair, _ := strings.Cut(field, "/")
 		key, value, ok := strings.Cut(pair, "=")
 		r := &kgo.Record{Topic: topic, Key: []byte(key)}

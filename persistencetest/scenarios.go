@@ -352,12 +352,11 @@ func (r *scenarioRun) truncation() {
 	b := r.start()
 	r.produceNextThird()
 	err := b.Wait()
-	var mismatch *persistence.MismatchError
 	if r.targetStep().inJob() { // a job checks its topics before a takeover can
 		if err == nil || !strings.Contains(err.Error(), "topic "+env.State+" was replaced") {
 			r.Errorf("after its snapshots were deleted, the job returned %v instead of reporting that topic %s was replaced", err, env.State)
 		}
-	} else if !errors.As(err, &mismatch) {
+	} else if _, ok := errors.AsType[*persistence.MismatchError](err); !ok {
 		r.Errorf("after its snapshots were deleted, the service returned %v instead of a *persistence.MismatchError", err)
 	}
 	r.skipComparison = true

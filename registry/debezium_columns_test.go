@@ -194,7 +194,7 @@ func declarations() (all []declaration) {
 		`{"type":"array","items":"int"}`:                            "[]int32",
 		`{"type":"array","items":["null",` + timestampMicros + `]}`: "[]*time.Time",
 	} {
-		for _, goType := range strings.Fields(goTypes) {
+		for goType := range strings.FieldsSeq(goTypes) {
 			all = append(all, declaration{schema, goType})
 		}
 	}

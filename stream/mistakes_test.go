@@ -66,7 +66,7 @@ func TestMistakesInTheDefinition(t *testing.T) {
 			stream.Merge(s, streamtest.WordsOf(stream.NewJob("other", stream.Config{}), "b", 0)).To("out", nil, nil)
 		},
 		"from 9 steps and sources": func(j *stream.Job, s words) {
-			for _, topic := range strings.Split("abcdefgh", "") {
+			for topic := range strings.SplitSeq("abcdefgh", "") {
 				s = stream.Merge(s, streamtest.WordsOf(j, topic, 0))
 			}
 			count("c", s, minutes)

@@ -65,7 +65,7 @@ func (m memoryCase) round(ctx context.Context, env bench.Env) (r memoryRound, er
 		return r, err
 	}
 	defer func() { err = errors.Join(err, t.Close()) }()
-	spec := childSpec{service: service{Input: t.Name + "-in", Group: t.Name}, Kind: m.kind, Keys: env.Scaled(fullKeyCount, 1000), Expiring: m.expiring}
+	spec := childSpec{Input: t.Name + "-in", Group: t.Name, Kind: m.kind, Keys: env.Scaled(fullKeyCount, 1000), Expiring: m.expiring}
 	if err := t.Create(ctx, spec.Input, 1, nil); err != nil {
 		return r, err
 	}

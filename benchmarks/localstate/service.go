@@ -123,12 +123,12 @@ func (s *service) addMember(o memberOptions) member {
 	var m member
 	switch {
 	case s.contestant == streams:
-		m = &streamsMember{process: process{fail: s.fail}, cfg: cfg, java: s.env.Java}
+		m = &streamsMember{fail: s.fail, cfg: cfg, java: s.env.Java}
 	case isBaseline(s.contestant):
-		m = &flowMember{process: process{fail: s.fail}, cfg: cfg, executable: s.env.Baseline.Executable}
+		m = &flowMember{fail: s.fail, cfg: cfg, executable: s.env.Baseline.Executable}
 	default:
 		cfg.Profile = s.env.Profile
-		m = &flowMember{process: process{fail: s.fail}, cfg: cfg}
+		m = &flowMember{fail: s.fail, cfg: cfg}
 	}
 	s.members = append(s.members, m)
 	return m

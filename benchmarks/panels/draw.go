@@ -83,7 +83,7 @@ func (p panel) plot(prometheus string, from, to time.Time) (*plot.Plot, error) {
 		for _, s := range found {
 			name := regexp.MustCompile(`{{(\w+)}}`).ReplaceAllStringFunc(q.LegendFormat, func(label string) string { return s.Metric[strings.Trim(label, "{}")] })
 			for i, segment := range s.segments(from) {
-				line := &plotter.Line{XYs: segment, LineStyle: draw.LineStyle{Color: palette[lines%len(palette)], Width: 1.2}}
+				line := &plotter.Line{XYs: segment, Color: palette[lines%len(palette)], Width: 1.2}
 				drawn.Add(line)
 				if i == 0 && len(found) <= len(palette) {
 					drawn.Legend.Add(name, line)

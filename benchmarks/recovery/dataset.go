@@ -61,9 +61,9 @@ func (d dataset) withTopics(ctx context.Context, brokers []string, use func(*top
 	}
 	configs := kafka.Compacted()
 	// All rounds must find the same log, so nothing is compacted meanwhile.
-	configs["min.compaction.lag.ms"] = kadm.StringPtr(strconv.FormatInt((7 * 24 * time.Hour).Milliseconds(), 10))
+	configs["min.compaction.lag.ms"] = new(strconv.FormatInt((7 * 24 * time.Hour).Milliseconds(), 10))
 	// Free the disk space quickly for the next case.
-	configs["file.delete.delay.ms"] = kadm.StringPtr("1000")
+	configs["file.delete.delay.ms"] = new("1000")
 	if err := t.Create(ctx, t.snapshots, d.partitions, configs); err != nil {
 		return err
 	}

@@ -71,7 +71,7 @@ func contestants(env bench.Env, w workload) []contestant {
 	all := []contestant{&ours{name: "ours", brokers: env.Brokers}, &plain{name: plainName, brokers: env.Brokers}}
 	switch {
 	case w.kind == sequential:
-		all = append(all, &offsetLast{ours: ours{name: "offset last", brokers: env.Brokers}})
+		all = append(all, &offsetLast{name: "offset last", brokers: env.Brokers})
 	case w.txnLimits:
 		for _, n := range []int{1, 16, 256} {
 			all = append(all, &ours{name: fmt.Sprintf("ours, MaxWritesPerTransaction %d", n), brokers: env.Brokers,

@@ -542,7 +542,7 @@ func TestDoctorFailsWhileAnOffsetStaysPending(t *testing.T) {
 	id, err := wire.InitProducerID(ctx, cl, "offset-tool", time.Minute)
 	require.NoError(t, err)
 	require.NoError(t, wire.TxnOffsetCommit(ctx, cl, id, wire.Member{Group: value("--group"), Generation: -1},
-		[]wire.Offsets{{Topic: wire.Topic{Name: *input.Topic, ID: input.TopicID}, Partitions: map[int32]wire.Commit{0: {Epoch: -1}}}}))
+		[]wire.Offsets{{Name: *input.Topic, ID: input.TopicID, Partitions: map[int32]wire.Commit{0: {Epoch: -1}}}}))
 	out, _ := b.call(exitProblem, args...)
 	require.Regexp(t, `FAIL  offsets: .*__consumer_offsets.*offset-tool`, out)
 }

@@ -33,7 +33,7 @@ type member struct {
 // empty even though cooperative members keep processing.
 func (s *session) members(ctx context.Context) (members []member, rebalancing bool, err error) {
 	add := func(client, host, id string, instance *string, partitions []int32) {
-		m := member{ownerRow: ownerRow{Client: client, Host: host, Member: id}, partitions: partitions}
+		m := member{Client: client, Host: host, Member: id, partitions: partitions}
 		if instance != nil {
 			m.Instance = *instance
 		}

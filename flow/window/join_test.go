@@ -230,7 +230,7 @@ func TestJoinsAndDeduplicationInEveryMergeOrder(t *testing.T) {
 
 // newShortProgram returns a program with one partition, and either two inputs of three events or one of twelve.
 func newShortProgram(operation string, rng *rand.Rand) *program {
-	p := &program{settings: settings{Operation: operation, Size: rng.Int64N(4), Advance: rng.Int64N(4), Grace: faketest.Pick[int64](rng, 0, 0, 1), Partitions: 1}}
+	p := &program{Operation: operation, Size: rng.Int64N(4), Advance: rng.Int64N(4), Grace: faketest.Pick[int64](rng, 0, 0, 1), Partitions: 1}
 	inputs, length := 2, 3
 	if operation == "selfjoin" || operation == "deduplicate" && rng.IntN(4) == 0 {
 		inputs, length = 1, 12

@@ -92,12 +92,12 @@ func newProgram(seed int, rng *rand.Rand) *program {
 	oneIn := func(n int) bool { return rng.IntN(n) == 0 }
 	operations := []string{"tumbling", "hopping", "sessions", "join", "leftjoin", "deduplicate", "outerjoin", "selfjoin",
 		"calendar", "collect hopping", "collect sessions", "collect calendar", "sliding", "collect sliding"}
-	p := &program{settings: settings{
+	p := &program{
 		Operation: operations[seed%len(operations)], LocalStore: seed/len(operations)%2 == 1,
 		Size: 1 + rng.Int64N(12), Grace: faketest.Pick[int64](rng, 0, 1, 4, 15), Partitions: 1 + rng.Int32N(3), Workers: faketest.Pick(rng, 1, 2, 5),
 		Persist:   faketest.Pick(rng, flow.Every(0), flow.Every(20*time.Millisecond), flow.Every(time.Second)),
 		Extractor: oneIn(2), DeadLetters: oneIn(2), NoMergeWait: oneIn(2), Backlog: oneIn(4),
-	}}
+	}
 	inputs := 1 + rng.IntN(2)
 	p.Operation, p.Collect = strings.CutPrefix(p.Operation, "collect ")
 	switch p.Operation {

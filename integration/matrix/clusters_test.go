@@ -26,7 +26,7 @@ func startCluster(t *testing.T, version int, opts ...kafkatest.Option) (*kafkate
 		kafkatest.BrokerConfig("transaction.remove.expired.transaction.cleanup.interval.ms", "1000"),
 	}, opts...)...)
 	return k, &testCluster{
-		Backend:        kit.Backend{Brokers: k.Brokers(), TransactionVersion: version},
+		Brokers: k.Brokers(), TransactionVersion: version,
 		Name:           "Kafka " + k.Version(),
 		SessionTimeout: session,
 		Timeout:        2 * time.Minute,

@@ -92,7 +92,7 @@ func serve(ctx context.Context, spec memberSpec, log *slog.Logger, kafka []kgo.O
 	if spec.Instance != "" {
 		kafka = append(kafka, kgo.InstanceID(spec.Instance))
 	}
-	w := kit.Env{Backend: kit.Backend{Brokers: spec.Brokers}, Input: spec.Input, State: spec.State, Group: spec.Group, Prefix: spec.Prefix}
+	w := kit.Env{Brokers: spec.Brokers, Input: spec.Input, State: spec.State, Group: spec.Group, Prefix: spec.Prefix}
 	opts := w.Options(kafka, persistence.Logger(log), persistence.WithTrace(s.trace()), persistence.TransactionTimeout(30*time.Second),
 		persistence.SharedTransactions(spec.Sharing))
 	for m, choice := range spec.Choices {

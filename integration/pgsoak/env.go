@@ -60,8 +60,10 @@ func newEnv(ctx context.Context, cfg config, cluster *kafkatest.Cluster, server 
 	newOutbox := func(schema string) outbox {
 		return outbox{postgres.Schema(schema), topic(schema+"-relay", 1), topic(schema+"-receipts", 1, "cleanup.policy=compact")}
 	}
-	e := &env{spec: spec{Brokers: cluster.Brokers(), Input: topic("in", partitions), Output: topic("out", partitions),
-		Source: newOutbox("source"), Sink: newOutbox("sink"), Rate: cfg.rate, Control: cfg.control}}
+	e := &env{
+		Brokers: cluster.Brokers(), Input: topic("in", partitions), Output: topic("out", partitions),
+		Source: newOutbox("source"), Sink: newOutbox("sink"), Rate: cfg.rate, Control: cfg.control,
+	}
 	if err != nil {
 		return nil, err
 	}

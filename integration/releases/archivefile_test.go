@@ -121,7 +121,7 @@ func openArchive(t *testing.T, file, program string) *storedDeployment {
 	cluster := startClusterIn(t, dir)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	t.Cleanup(cancel)
-	env := &kit.Env{TB: t, Backend: kit.Backend{Brokers: cluster.ListenAddrs(), TransactionVersion: 2}, Ctx: ctx,
+	env := &kit.Env{TB: t, Brokers: cluster.ListenAddrs(), TransactionVersion: 2, Ctx: ctx,
 		Input: m.Input, State: m.State, Group: m.Group, Prefix: m.Group, Partitions: partitions}
 	env.Admin = env.NewAdmin()
 	require.True(t, env.Exists(m.Input), "kfake has loaded the topics; if its format has changed, run make archives")

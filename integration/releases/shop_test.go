@@ -73,7 +73,7 @@ func (d *deployment) createShopTopics() {
 	d.Helper()
 	d.CreateTopic(paymentsTopic, partitions, nil)
 
-	forever := []kadm.AlterConfig{{Name: "retention.ms", Value: kadm.StringPtr("-1")}}
+	forever := []kadm.AlterConfig{{Name: "retention.ms", Value: new("-1")}}
 	responses, err := kadm.NewClient(d.Admin).AlterTopicConfigs(d.Ctx, forever, d.Input, paymentsTopic, "out")
 	for _, r := range responses {
 		err = errors.Join(err, r.Err)

@@ -26,7 +26,7 @@ type Identity struct {
 func Identify(r *kgo.Record) (Identity, error) {
 	kind := KindOf(r.Headers)
 	if kind == KindSnapshot {
-		return Identity{CollectionID: CollectionID{Key: string(r.Key)}}, nil
+		return Identity{Key: string(r.Key)}, nil
 	}
 	id, subkey, err := ParseKey(kind, r.Key)
 	if err != nil {

@@ -84,9 +84,11 @@ style:
 	@$(GO) run ./internal/testing/stylecheck
 vet:
 	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
+# The tests of JSON have the tags that omitzero would remove.
+gofix: FIXERS = -omitzero=false
 gofix:
 	@for module in $(MODULES); do \
-		(cd $$module && $(GO) fix -diff ./...) || { echo "to apply these changes, run: go -C $$module fix ./..."; exit 1; }; \
+		(cd $$module && $(GO) fix $(FIXERS) -diff ./...) || { echo "to apply these changes, run: go -C $$module fix $(FIXERS) ./..."; exit 1; }; \
 	done
 
 # The order of the locks. With the tag, waiting for a lock of kgo does not block virtual time.

@@ -31,13 +31,13 @@ func (f failures) Unwrap() []error { return f }
 
 func (f failures) Error() string {
 	var reasons []string
-	var details string
+	var details strings.Builder
 	for _, err := range f {
 		reason, rest, hasMore := strings.Cut(err.Error(), "\n")
 		reasons = append(reasons, reason)
 		if hasMore {
-			details += "\n" + rest
+			details.WriteString("\n" + rest)
 		}
 	}
-	return strings.Join(reasons, "; ") + details
+	return strings.Join(reasons, "; ") + details.String()
 }

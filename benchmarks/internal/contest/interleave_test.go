@@ -70,7 +70,7 @@ func hang(t *testing.T, stuck func(ctx context.Context, measure func(wait func()
 			}
 			return Sample{}, measure(func() error { return nil })
 		}
-		_, err := s.run(ctx, &entrant{Contestant: Contestant{Name: string("abc"[i]), Run: run}}, "round 1", 1)
+		_, err := s.run(ctx, &entrant{Name: string("abc"[i]), Run: run}, "round 1", 1)
 		return err
 	})
 	require.ErrorIs(t, err, errTimeIsUp)

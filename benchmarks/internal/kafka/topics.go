@@ -34,7 +34,7 @@ func NewTopics(brokers []string, suite string, opts ...kgo.Opt) (*Topics, error)
 
 // Compacted returns the configuration of a compacted topic.
 func Compacted() map[string]*string {
-	return map[string]*string{"cleanup.policy": kadm.StringPtr("compact")}
+	return map[string]*string{"cleanup.policy": new("compact")}
 }
 
 // Create creates a topic, and waits until the leader of every partition serves it.

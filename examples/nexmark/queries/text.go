@@ -148,8 +148,8 @@ func (r *columnReader) read(v reflect.Value) {
 	case reflect.String:
 		v.SetString(r.column())
 	case reflect.Struct:
-		for i := range v.NumField() {
-			r.read(v.Field(i))
+		for _, field := range v.Fields() {
+			r.read(field)
 		}
 	case reflect.Slice:
 		n := r.length(len(r.rest))

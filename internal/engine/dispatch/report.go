@@ -75,7 +75,8 @@ func (r *Reporter) checkEventTime(now time.Time) {
 	}
 
 	sinceNewest := m.newest.age(clock.NewestEvent(), now)
-	s := &timeStatus{settings: m.settings, Status: watermark.Status{
+	s := &timeStatus{
+		settings:    m.settings,
 		Inputs:      clock.Inputs(now),
 		Unchanged:   m.watermark.age(clock.Watermark(), now),
 		Traffic:     sinceNewest < watermark.StallThreshold && clock.NewestEvent() > clock.Watermark(),
@@ -86,7 +87,7 @@ func (r *Reporter) checkEventTime(now time.Time) {
 		InOrder:     r.config.Spec.Time.InOrder(),
 		IdleTimeout: r.config.Spec.IdleTimeout,
 		Wording:     r.config.Spec.Wording,
-	}}
+	}
 	s.NextTimer = watermarkFor(nextTimer, &r.config.Spec.Time)
 
 	for i := range m.inputs {

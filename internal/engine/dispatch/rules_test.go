@@ -263,8 +263,10 @@ func TestTheSlowestInputSetsTheWatermark(t *testing.T) {
 		"but not for rows":           {0, []string{"slow"}, func(clock int64) bool { return clock == 9000 }},
 	} {
 		t.Run(name, func(t *testing.T) {
-			spec := call.Spec{Time: timing.Flow(timing.WatermarkClock, false, 0, 0), IdleTimeout: test.idleTimeout}
-			spec.UntimedInputs = test.untimed
+			spec := call.Spec{
+				Time: timing.Flow(timing.WatermarkClock, false, 0, 0), IdleTimeout: test.idleTimeout,
+				UntimedInputs: test.untimed,
+			}
 			p := newPartition(t, spec, "fast", "slow")
 			require.NoError(t, p.send(event("slow", 3000), event("fast", 9000)))
 
@@ -331,8 +333,10 @@ func TestAnExpiryDropsStateOnlyAfterTheEventsThatNeedItHaveCommitted(t *testing.
 }
 
 func TestARowHasNoTime(t *testing.T) {
-	spec := call.Spec{Time: timing.Rows(true)}
-	spec.UntimedInputs = []string{"rows"}
+	spec := call.Spec{
+		Time:          timing.Rows(true),
+		UntimedInputs: []string{"rows"},
+	}
 	p := newPartition(t, spec, "rows")
 	require.NoError(t, p.send(event("rows", 9000), event("rows", 2000)))
 
@@ -391,9 +395,11 @@ func TestTheRestOfAPollThatAgesIntoABacklogIsOfferedAfterItsLinger(t *testing.T)
 
 func TestAReplayedEventArrivesAfterTheTimersThatHaveFired(t *testing.T) {
 	var p *partition
-	spec := call.Spec{Time: step(t, timing.Sources(1, nil, false), timing.Immediate{}, acceptAll), MaxClockSkew: call.UncheckedSkew}
-	spec.HasArrivalTime = true
-	spec.Timestamp = func(*kgo.Record) (time.Time, any, error) { return p.now, nil, nil }
+	spec := call.Spec{
+		Time: step(t, timing.Sources(1, nil, false), timing.Immediate{}, acceptAll), MaxClockSkew: call.UncheckedSkew,
+		HasArrivalTime: true,
+		Timestamp:      func(*kgo.Record) (time.Time, any, error) { return p.now, nil, nil },
+	}
 	p = newPartition(t, spec, "in")
 	p.owned.streamTime = p.now
 

@@ -44,8 +44,10 @@ func TestRandomEventBatchesCommitEachEventOnceAndInOrder(t *testing.T) {
 	longest := 0
 	for seed := range uint64(300) {
 		random := rand.New(rand.NewPCG(seed, 0))
-		spec := call.Spec{Fold: foldInRun, Poison: failure.DeadLetters("dead"), Time: timing.Flow(timing.WatermarkClock, false, 0, 0), Workers: 2}
-		spec.FoldsInEventBatches = true
+		spec := call.Spec{
+			Fold: foldInRun, Poison: failure.DeadLetters("dead"), Time: timing.Flow(timing.WatermarkClock, false, 0, 0), Workers: 2,
+			FoldsInEventBatches: true,
+		}
 		c := newFixture(t, spec)
 
 		var want, got []string

@@ -20,7 +20,7 @@ import (
 func foldingKeyBatch(t *testing.T, fold func(k *call.Key, value string), values ...string) fixture {
 	spec := call.Spec{
 		Time: timing.Rows(false), Links: []string{"link"},
-		StepSettings: call.StepSettings{UntimedInputs: []string{"in"}, UntimedLinks: []string{"link"}},
+		UntimedInputs: []string{"in"}, UntimedLinks: []string{"link"},
 		Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 			fold(k, string(e.Value))
 			return nil

@@ -39,7 +39,7 @@ type simDriver struct {
 
 // newSimDriver takes over from what is committed.
 func newSimDriver(w *world) *simDriver {
-	d := &simDriver{agenda: agenda{world: w}, spec: w.newSpec(), feed: newSimFeed(w), polled: w.brokers.offset}
+	d := &simDriver{world: w, spec: w.newSpec(), feed: newSimFeed(w), polled: w.brokers.offset}
 	w.log("take over at %d", d.polled)
 	inputs := &keystate.Inputs{All: []consumer.Input{{Topic: "in", Resume: int64(d.polled)}}, HasLedger: w.hasLedger}
 	d.store = keystate.NewStore(inputs, keystate.NewCodec(d.spec.Codec, d.spec.Time.StoredDelay()))

@@ -25,8 +25,10 @@ func (w *world) batchByKey(tasks []call.Task) (batched []call.Task) {
 
 	open := make(map[string]int)
 	for _, t := range tasks {
-		event := pack.Event{Order: link.Order("order"), Key: t.Key, Value: t.Event.Value}
-		event.EventTime = t.OrderTime
+		event := pack.Event{
+			Order: link.Order("order"), Key: t.Key, Value: t.Event.Value,
+			EventTime: t.OrderTime,
+		}
 		t.Frame, _ = event.AppendFrame(nil) // an event without a key gets none
 
 		i, isOpen := open[string(t.Key)]

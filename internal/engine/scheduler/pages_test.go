@@ -24,7 +24,7 @@ func TestAnAwaitedOffsetPassesARecordOnlyWithItsLastPage(t *testing.T) {
 	}
 	c := newFixture(t, call.Spec{
 		Time: timing.Rows(false), Links: []string{"link"},
-		StepSettings: call.StepSettings{UntimedInputs: []string{"in"}}, MemberSettings: call.MemberSettings{IsAwaited: true},
+		UntimedInputs: []string{"in"}, IsAwaited: true,
 		Fold:  func(_ context.Context, k *call.Key, _ *kgo.Record) error { return page(k) },
 		Timer: func(_ context.Context, k *call.Key, _ string) error { return page(k) },
 	})

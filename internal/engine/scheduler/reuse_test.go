@@ -101,8 +101,10 @@ func TestReleaseOverwritesWhatALateReaderWouldUse(t *testing.T) {
 }
 
 func TestAProducedSnapshotSharesNoBytesWithAnEncodedState(t *testing.T) {
-	spec := call.Spec{Fold: func(context.Context, *call.Key, *kgo.Record) error { return nil }}
-	spec.StaysEncoded = true
+	spec := call.Spec{
+		Fold:         func(context.Context, *call.Key, *kgo.Record) error { return nil },
+		StaysEncoded: true,
+	}
 	c := newFixture(t, spec)
 	c.offer(tasks("x"), 0, 0)
 	c.work()

@@ -28,8 +28,8 @@ func newRowStep(t *testing.T, configure ...func(*call.Spec)) *rowStep {
 	links := []string{"left", "right"}
 	spec := call.Spec{
 		Time: timing.Rows(false), Links: links,
-		StepSettings: call.StepSettings{UntimedInputs: []string{"in"}, UntimedLinks: links},
-		FoldPromises: call.FoldPromises{StaysEncoded: true},
+		UntimedInputs: []string{"in"}, UntimedLinks: links,
+		StaysEncoded: true,
 		Fold: func(_ context.Context, k *call.Key, e *kgo.Record) error {
 			state := k.State.(*counts)
 			*state = counts{"n": (*state)["n"] + 1}

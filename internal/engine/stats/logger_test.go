@@ -24,7 +24,7 @@ func TestDeadLetterLogIsSummarized(t *testing.T) {
 		counts := func() (all []string) {
 			logger.mu.Lock()
 			defer logger.mu.Unlock()
-			for _, line := range strings.Split(strings.TrimSpace(lines.String()), "\n") {
+			for line := range strings.SplitSeq(strings.TrimSpace(lines.String()), "\n") {
 				_, n, _ := strings.Cut(line, "letters=")
 				all = append(all, n)
 			}

@@ -362,7 +362,7 @@ func TestLeaderlessPartitionIsLookedUpAgain(t *testing.T) {
 		req := r.(*kmsg.MetadataRequest)
 		resp := req.ResponseKind().(*kmsg.MetadataResponse)
 		rt := kmsg.NewMetadataResponseTopic()
-		rt.Topic, rt.TopicID = kmsg.StringPtr("state"), b.topic.ID
+		rt.Topic, rt.TopicID = new("state"), b.topic.ID
 		rp := kmsg.NewMetadataResponseTopicPartition()
 		rp.Leader, rp.ErrorCode = -1, kerr.LeaderNotAvailable.Code
 		rt.Partitions = append(rt.Partitions, rp)

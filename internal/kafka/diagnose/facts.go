@@ -23,8 +23,10 @@ import (
 // targetEpoch the leader epoch in which it was captured; either may be -1. The log's bounds are read
 // again at the end, so that a transaction that has ended meanwhile is not reported as open.
 func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32, target int64, targetEpoch int32) Facts {
-	c := factCollector{cl: cl, list: wire.NewLister(cl), adm: kadm.NewClient(cl), Facts: Facts{Topic: topic, Partition: partition, Now: time.Now(),
-		Target: target, TargetEpoch: targetEpoch, EpochEnd: -1, Leader: -1, LeaderEpoch: wire.NoEpoch, Bounds: wire.NoBounds, Throttling: wire.ThrottlingOf(cl).Finding()}}
+	c := factCollector{
+		cl: cl, list: wire.NewLister(cl), adm: kadm.NewClient(cl), Topic: topic, Partition: partition, Now: time.Now(),
+		Target: target, TargetEpoch: targetEpoch, EpochEnd: -1, Leader: -1, LeaderEpoch: wire.NoEpoch, Bounds: wire.NoBounds, Throttling: wire.ThrottlingOf(cl).Finding(),
+	}
 	c.lookUpLeader(ctx)
 	if c.Leader < 0 {
 		return c.Facts

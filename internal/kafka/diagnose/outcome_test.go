@@ -64,7 +64,7 @@ func (c *cluster) transact() {
 		c.outcomes[[2]any{c.epoch, topic}] |= outcome
 		if !rejected && (outcome == committed || c.rng.IntN(2) == 0) {
 			if c.open[topic] == nil {
-				c.open[topic] = &modelRecords{OpenRecords: OpenRecords{Partition: Partition{topic, 0}, producer: modelProducer, firstEpoch: c.epoch}}
+				c.open[topic] = &modelRecords{Partition: Partition{topic, 0}, producer: modelProducer, firstEpoch: c.epoch}
 			}
 			c.open[topic].epoch = c.epoch
 			c.open[topic].truth |= outcome

@@ -143,7 +143,7 @@ func (p *partition) isLoadingOrResuming() bool { return p.Loading || p.resuming 
 
 // reset forgets the position, so that the next prepare starts a load.
 func (p *partition) reset() {
-	p.readState = readState{Checkpoint: Checkpoint{Loading: true}, loadTarget: Unknown}
+	p.readState = readState{Loading: true, loadTarget: Unknown}
 	p.cursor = p.f.newCursor(p.id)
 	p.cursor.Pin(p.leader.id, p.leader.epoch)
 }

@@ -83,7 +83,7 @@ func (f *follower) describe(ctx context.Context) (topicMetadata, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
-	l := topicMetadata{Identity: Identity{Cluster: f.metadata.Cluster}, requested: time.Now()}
+	l := topicMetadata{Cluster: f.metadata.Cluster, requested: time.Now()}
 	r := wire.MetadataRequest(f.Topic)
 	resp, err := f.Client.RequestCachedMetadata(ctx, r, time.Nanosecond) // also refreshes the cache that routes ListOffsets
 	if err != nil {

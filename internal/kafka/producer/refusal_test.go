@@ -55,12 +55,12 @@ func TestRecordsThatTheLeaderNamesAreRefused(t *testing.T) {
 	b := newFixture(t, 2)
 	rs := []*kgo.Record{record(0, "a"), record(0, "b"), record(0, "c"), record(1, "d"), record(1, "e")}
 	b.rejectAll(kerr.InvalidTimestamp, func(n int, p *kmsg.ProduceResponseTopicPartition) {
-		p.ErrorMessage = kmsg.StringPtr("some are bad")
+		p.ErrorMessage = new("some are bad")
 		for _, i := range []int32{1, int32(n) - 1, int32(n), -1} { // the last two indexes are out of range
 			e := kmsg.NewProduceResponseTopicPartitionErrorRecord()
 			e.RelativeOffset = i
 			if i == 1 {
-				e.ErrorMessage = kmsg.StringPtr("timestamp in the future")
+				e.ErrorMessage = new("timestamp in the future")
 			}
 			p.ErrorRecords = append(p.ErrorRecords, e)
 		}
@@ -93,7 +93,7 @@ func TestRecordsThatTheLeaderDoesNotNameAreFoundSingly(t *testing.T) {
 	b := newFixture(t, 2)
 	rs := []*kgo.Record{record(0, "a"), record(0, "b"), record(1, "c")}
 	b.rejectAll(kerr.InvalidRecord, func(n int, p *kmsg.ProduceResponseTopicPartition) {
-		p.ErrorMessage = kmsg.StringPtr(fmt.Sprint("one of ", n))
+		p.ErrorMessage = new(fmt.Sprint("one of ", n))
 	})
 	errs := b.producer(0).Produce(b.Ctx, slices.Values(rs[:2]), false)
 	require.Len(t, errs, 1)

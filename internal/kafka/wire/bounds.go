@@ -28,7 +28,7 @@ type Bounds struct {
 }
 
 // NoBounds is the Bounds in which every value is unknown.
-var NoBounds = Bounds{Span: Span{Start: -1, End: -1}, Stable: -1, Epoch: NoEpoch}
+var NoBounds = Bounds{Start: -1, End: -1, Stable: -1, Epoch: NoEpoch}
 
 // ReadSpan looks up the log start offset and high watermark. If either lookup fails, both are
 // unknown.

@@ -190,7 +190,7 @@ func (t *LeaderCache) fetch(topic string, lookup *leaderLookup) {
 // in the given rack, it lists only the partitions with a leader there.
 func newLeaders(topic string, d kmsg.MetadataResponseTopic, brokers []kmsg.MetadataResponseBroker, rack string) *Leaders {
 	l := &Leaders{
-		Topic:       Topic{Name: topic, ID: d.TopicID},
+		Name: topic, ID: d.TopicID,
 		ByPartition: make([]int32, len(d.Partitions)),
 		Brokers:     make(map[int32]kgo.BrokerMetadata, len(brokers)),
 	}

@@ -3,6 +3,7 @@ package wire
 import (
 	"context"
 	"fmt"
+	"maps"
 	"strconv"
 	"testing"
 	"time"
@@ -588,9 +589,7 @@ func TestPinVersions(t *testing.T) {
 			if v, ok := want[kmsg.AddPartitionsToTxn.Int16()]; ok {
 				want[kmsg.AddPartitionsToTxn.Int16()] = min(v, 3)
 			}
-			for key, v := range c.capped {
-				want[key] = v
-			}
+			maps.Copy(want, c.capped)
 			require.Equal(t, want, pinned, "other requests are left alone")
 		})
 	}
@@ -700,7 +699,7 @@ func TestPartitionMissingFromMetadataHasNoLeader(t *testing.T) {
 	b.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		resp := r.(*kmsg.MetadataRequest).ResponseKind().(*kmsg.MetadataResponse)
 		rt := kmsg.NewMetadataResponseTopic()
-		rt.Topic = kmsg.StringPtr("in")
+		rt.Topic = new("in")
 		resp.Topics = append(resp.Topics, rt)
 		return resp, nil, true
 	})

@@ -287,8 +287,7 @@ func (cs *callers) check(t *testing.T, counts *resultCounts) {
 				counts.unknowns.Add(1)
 			default:
 				counts.refusals.Add(1)
-				var listed *refusedError
-				if errors.As(res.err, &listed) {
+				if listed, ok := errors.AsType[*refusedError](res.err); ok {
 					counts.named.Add(1)
 					for _, rec := range listed.Records {
 						require.Equal(t, res.keys[rec.Snapshot], string(rec.Key))

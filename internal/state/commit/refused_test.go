@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -37,12 +38,12 @@ func TestErrorListsTheWritesOwnRefusedRecords(t *testing.T) {
 		r := newFixture(t)
 		open := r.gate(t)
 		r.onProduce = func(_ context.Context, _ int, records []*kgo.Record) (errs []error) {
-			for i := len(records) - 1; i >= 0; i-- { // leaders answer in any order
-				if strings.HasPrefix(string(records[i].Key), "late") {
-					errs = append(errs, kerr.OutOfOrderSequenceNumber, &producer.RecordError{Record: records[i], Err: kerr.InvalidTimestamp})
+			for _, record := range slices.Backward(records) { // leaders answer in any order
+				if strings.HasPrefix(string(record.Key), "late") {
+					errs = append(errs, kerr.OutOfOrderSequenceNumber, &producer.RecordError{Record: record, Err: kerr.InvalidTimestamp})
 				}
-				if strings.HasPrefix(string(records[i].Key), "large") {
-					errs = append(errs, &producer.RecordError{Record: records[i], Size: 7, Err: kerr.MessageTooLarge})
+				if strings.HasPrefix(string(record.Key), "large") {
+					errs = append(errs, &producer.RecordError{Record: record, Size: 7, Err: kerr.MessageTooLarge})
 				}
 			}
 			return errs

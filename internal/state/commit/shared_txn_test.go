@@ -171,7 +171,7 @@ func TestNothingFollowsAnAbortThatMayStillArrive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newParticipants(t, 2)
 		session := o.of[0].commit.Shared.currentSession()
-		p := &lateAbort{lostResponse: lostResponse{SharedProducer: session.producer}}
+		p := &lateAbort{SharedProducer: session.producer}
 		session.producer = p
 		first := o.of[0].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)

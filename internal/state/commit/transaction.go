@@ -75,8 +75,8 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	snapshots := countSnapshots(batch)
 	g.plan(&a, batch, snapshots, session)
 	records := &recordSender{
-		recordBuilder: recordBuilder{g: g, batch: batch, snapshots: snapshots,
-			committable: a.positions, tombstones: a.tombstones.Counts, ticks: a.flowFields.TickClock()},
+		g: g, batch: batch, snapshots: snapshots,
+		committable: a.positions, tombstones: a.tombstones.Counts, ticks: a.flowFields.TickClock(),
 		txn:    txn,
 		logEnd: a.logEnd,
 	}

@@ -197,7 +197,7 @@ func TestLeaderErrorsAreLoggedOnlyIfTheyPersist(t *testing.T) {
 		l := pollerOf(t, newTestInputs(t, logger, "in"))
 		fail := func(err error) {
 			for id := range int32(2) {
-				l.dispatch(kgo.FetchTopicPartition{Topic: "in", FetchPartition: kgo.FetchPartition{Partition: id, Err: err}})
+				l.dispatch(kgo.FetchTopicPartition{Topic: "in", Partition: id, Err: err})
 			}
 		}
 		for range 30 {
@@ -248,7 +248,7 @@ func TestPersistentErrorIsLoggedOncePerMinute(t *testing.T) {
 }
 
 func fetched(records []*kgo.Record, err error) kgo.FetchTopicPartition {
-	return kgo.FetchTopicPartition{Topic: "in", FetchPartition: kgo.FetchPartition{Records: records, Err: err}}
+	return kgo.FetchTopicPartition{Topic: "in", Records: records, Err: err}
 }
 
 // withPartition runs test in virtual time, with a partition that has no broker.

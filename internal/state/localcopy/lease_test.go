@@ -43,7 +43,7 @@ func TestOverlaysShareTheirBudgetByDemand(t *testing.T) {
 func TestCheckpointAcceptsALowerLogStart(t *testing.T) {
 	s := openSet(t, Config{Store: store.Memory(1)})
 	for _, logStart := range []int64{50, 0} {
-		sink{s}.Progress(0, follow.Progress{Checkpoint: follow.Checkpoint{Loading: true, LogStart: logStart, Next: logStart, Fresh: time.Now()}})
+		sink{s}.Progress(0, follow.Progress{Loading: true, LogStart: logStart, Next: logStart, Fresh: time.Now()})
 	}
 	require.NoError(t, s.Close())
 	require.Zero(t, openSet(t, s.cfg).checkpoints()[0].LogStart)

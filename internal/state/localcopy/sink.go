@@ -97,7 +97,7 @@ func (s *Set) resetLocked(c *localCopy) {
 	if c.hasCheckpoint {
 		c.discards++
 	}
-	c.progress = follow.Progress{Checkpoint: follow.Checkpoint{Loading: true}}
+	c.progress = follow.Progress{Loading: true}
 	c.summary = newSummary()
 	c.hasCheckpoint = false
 	c.notifyLocked()

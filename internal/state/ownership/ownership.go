@@ -133,7 +133,7 @@ func (o *Ownership) LookUpFacts(ctx context.Context, committed wire.Commit) (rec
 		Positions:     o.Positions,
 		SnapshotTopic: o.Topics.Snapshot.Name,
 		SnapshotID:    format.TopicID(o.Topics.Snapshot.ID),
-		InputFacts:    reconcile.InputFacts{Input: primary.Name, InputID: format.TopicID(primary.ID), Committed: committed},
+		Input:         primary.Name, InputID: format.TopicID(primary.ID), Committed: committed,
 	}
 
 	snapshotLog := func() (err error) {

@@ -98,7 +98,7 @@ func (f *fixture) submit(r *kgo.Record, s Snapshot) error {
 		return err
 	}
 	defer write.End(false)
-	return f.Submit(c, commit.Submission{}, []commit.SizedSnapshot{{Snapshot: commit.Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset}}}, nil, nil)
+	return f.Submit(c, commit.Submission{}, []commit.SizedSnapshot{{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset}}, nil, nil)
 }
 
 func TestTheOffsetStopsAtTheOldestRecordThatIsNotDone(t *testing.T) {

@@ -40,9 +40,9 @@ func TestOnlyAPositionAheadOfTheCommitShowsALostCommit(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := Facts{
-				Positions:  &PositionRules{HasNoState: true},
-				InputFacts: InputFacts{Input: "first", InputID: "id", Committed: wire.Commit{Offset: 40, Metadata: endingAt(100)}},
-				Secondary:  []InputFacts{{Input: "second", Committed: wire.Commit{Offset: 7}}},
+				Positions: &PositionRules{HasNoState: true},
+				Input:     "first", InputID: "id", Committed: wire.Commit{Offset: 40, Metadata: endingAt(100)},
+				Secondary: []InputFacts{{Input: "second", Committed: wire.Commit{Offset: 7}}},
 				Tail: &snapshotlog.Summary{
 					Position:        endingAt(102),
 					LastOffset:      100,

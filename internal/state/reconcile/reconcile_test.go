@@ -17,11 +17,9 @@ import (
 func consistentFacts() Facts {
 	return Facts{
 		SnapshotTopic: "orders-state", Partition: 3, SnapshotID: "kept",
-		InputFacts: InputFacts{
-			Input: "orders", InputID: "here",
-			Committed: wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept"}.String()},
-			InputLog:  wire.Span{Start: 10, End: 60},
-		},
+		Input: "orders", InputID: "here",
+		Committed: wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept"}.String()},
+		InputLog:  wire.Span{Start: 10, End: 60},
 		Snapshots: wire.Span{Start: 0, End: 100},
 	}
 }
@@ -480,7 +478,7 @@ func TestASecondaryCommitRevealsAPurgeButNotAnEmptyState(t *testing.T) {
 
 func TestResumeDoesNotPromiseEventsThatRetentionHasDeleted(t *testing.T) {
 	for _, lost := range []Mismatch{SnapshotsEmptied, SnapshotsTruncated} {
-		finding := Finding{Mismatch: lost, Agreement: Agreement{Committable: -1}}
+		finding := Finding{Mismatch: lost, Committable: -1}
 		require.Contains(t, finding.Effect(Resume), "no event is skipped")
 
 		finding.InputStart = 10
@@ -490,7 +488,7 @@ func TestResumeDoesNotPromiseEventsThatRetentionHasDeleted(t *testing.T) {
 
 // Under Module.Process, the offset in a snapshot's checkpoint can be behind the events that the snapshots contain.
 func TestDeletedEventsMayBeInTheSnapshotsIfTheGroupsOffsetIsLost(t *testing.T) {
-	finding := Finding{Mismatch: OffsetBelowInput, Agreement: Agreement{Committed: 4, InputStart: 5, InputEnd: 5, Source: 3}}
+	finding := Finding{Mismatch: OffsetBelowInput, Committed: 4, InputStart: 5, InputEnd: 5, Source: 3}
 	require.NotContains(t, finding.evidence(), "count twice")
 
 	finding.Source = 4

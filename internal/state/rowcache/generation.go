@@ -35,7 +35,7 @@ var seed = maphash.MakeSeed()
 func hashOf(key []byte) uint32 { return uint32(maphash.Bytes(seed, key)) | 1<<31 }
 
 func newGeneration(chunkSize int) *generation {
-	return &generation{arena: arena{chunkSize: chunkSize}, slots: make([]slot, 1)}
+	return &generation{chunkSize: chunkSize, slots: make([]slot, 1)}
 }
 
 // indexBytes is the most that a record needs outside the arena: 8/3 slots just after the table has grown, and its ref in two

@@ -242,7 +242,7 @@ func (f *fetcher) fetch(ctx context.Context, cur *cursor.Cursor) (b cursor.Batch
 // checkBatch chooses the action after a successful fetch, which may have come from a new leader.
 func (f *fetcher) checkBatch(ctx context.Context, b cursor.Batch) fetchAction {
 	f.lastBounds = wire.Bounds{
-		Span:   wire.Span{Start: b.LogStart, End: b.HighWatermark},
+		Start: b.LogStart, End: b.HighWatermark,
 		Stable: b.LastStableOffset,
 		Epoch:  b.Epoch,
 	}

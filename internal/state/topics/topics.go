@@ -89,7 +89,7 @@ func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 	var inputs []*InputTopic
 	for _, name := range cfg.User.Topics {
 		// A lister has one request in flight, so with a shared one the topics would wait for each other.
-		inputs = append(inputs, &InputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, List: wire.NewLister(reader)})
+		inputs = append(inputs, &InputTopic{Name: name, consumer: consumer, reader: reader, List: wire.NewLister(reader)})
 	}
 	s.ordered.Store(&inputs)
 	return s

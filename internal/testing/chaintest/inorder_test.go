@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -216,9 +217,7 @@ func TestInOrderHidesWaitingEventsFromReaders(t *testing.T) {
 					require.NoError(t, err)
 					running.Go(func() { _ = view.Run(ctx, c.Kafka()...) }) // Ready returns its error
 					require.NoError(t, view.Ready(ctx))
-					for key, state := range view.All() {
-						states[key] = state
-					}
+					maps.Insert(states, view.All())
 				}
 				require.Equal(t, map[string]string{"k": "a"}, states)
 

@@ -147,7 +147,7 @@ func explore(t *testing.T, h History, count func(situations []string)) (writes i
 func blockingGoroutines() string {
 	stacks := make([]byte, 64<<20)
 	var selected []string
-	for _, stack := range strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
+	for stack := range strings.SplitSeq(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
 		if head, _, _ := strings.Cut(stack, "\n"); strings.Contains(head, "synctest bubble") && (os.Getenv("ALL") != "" || !strings.Contains(head, "durable")) {
 			selected = append(selected, stack)
 		}

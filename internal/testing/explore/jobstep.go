@@ -139,7 +139,7 @@ func (s *jobStepService) drawEvent(topic string, partition int32) pack.Event {
 	}
 	at := s.clock + r.Int64N(s.JobStep.Lead)
 	return pack.Event{
-		Rekeyed: format.Rekeyed{EventTime: at, SourceTime: at}, Order: link.EventOrder("source", r.Int32N(3), int64(s.events)),
+		EventTime: at, SourceTime: at, Order: link.EventOrder("source", r.Int32N(3), int64(s.events)),
 		Key: key, Value: fmt.Appendf(nil, "%c#%d;", does, s.events),
 	}
 }
@@ -180,9 +180,10 @@ func (s *jobStepService) serve(ctx context.Context, m *persistence.Module, l *me
 			}
 			return s.fold(k, e, l)
 		},
+
+		HasLedger:         step.HasLedger,
+		FoldsInKeyBatches: step.Groups,
 	}
-	spec.HasLedger = step.HasLedger
-	spec.FoldsInKeyBatches = step.Groups
 	if step.InOrder {
 		spec.TieOrder = s.inputs()
 	}

@@ -379,7 +379,7 @@ func (s *runner) forceRebalance() {
 		r.Group, r.MemberID, r.MemberEpoch = s.w.Group, member, epoch
 		r.RebalanceTimeoutMillis, r.SubscribedTopicNames, r.Topics = int32(s.Session.Milliseconds()), []string{s.w.State}, []kmsg.ConsumerGroupHeartbeatRequestTopic{}
 		if len(s.w.Secondary) > 0 {
-			r.ServerAssignor = kmsg.StringPtr("range") // the group uses the assignor of the last member to join
+			r.ServerAssignor = new("range") // the group uses the assignor of the last member to join
 		}
 		resp, err := r.RequestWith(s.w.Ctx, s.w.Admin)
 		if err == nil {

@@ -66,7 +66,7 @@ func TestSmallestExamples(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := plan{conditions: conditions{Outages: true}, Sources: sourcesOf(example.steps), Steps: example.steps}
+			p := plan{Outages: true, Sources: sourcesOf(example.steps), Steps: example.steps}
 			driver, err := stream.NewTestDriver(p.job())
 			require.NoError(t, err)
 			require.NoError(t, driver.SendRecords(records(p, example.events)...))

@@ -177,7 +177,7 @@ func (p *plan) addBehind(r *rand.Rand, k kind, in *table) *table {
 	other := p.pick(r, func(*table) bool { return true })
 	isRevisable := k == join || k == regroup
 	if isRevisable && in.isComputed() && r.IntN(3) == 0 {
-		in = &table{name: p.newName(mapped), kind: mapped, left: in, edition: edition{isPrivate: true}}
+		in = &table{name: p.newName(mapped), kind: mapped, left: in, isPrivate: true}
 		p.tables = append(p.tables, in)
 	}
 

@@ -60,7 +60,7 @@ func (e *everyday) start(build func(*stream.Job, stream.Keyed[string, row])) {
 
 // write sends a record whose timestamp has the given age.
 func (e *everyday) write(topic, key string, age time.Duration) {
-	w := written{row: row{Key: key, Version: len(e.history) + 1}, topic: topic, at: time.Now().Add(-age).Truncate(time.Millisecond).UTC()}
+	w := written{Key: key, Version: len(e.history) + 1, topic: topic, at: time.Now().Add(-age).Truncate(time.Millisecond).UTC()}
 	w.position = w.Version
 	e.history = append(e.history, w)
 	e.producer.send(&kgo.Record{Topic: topic, Key: []byte(key), Value: []byte(text(w.row)), Timestamp: w.at})

@@ -217,12 +217,13 @@ type plan struct {
 
 // newPlan returns a plan that only copies the tables' topics. The first three seeds have each condition both on and off.
 func newPlan(r *rand.Rand, seed uint64) *plan {
-	p := &plan{partitions: 2 + r.Int32N(2), conditions: conditions{
+	p := &plan{
+		partitions:  2 + r.Int32N(2),
 		localStores: seed/2%2 == 1,
 		deadLetters: seed%3 == 1,
 		otherCodec:  seed%7%3 == 2,
 		bounded:     seed%5 == 2,
-	}}
+	}
 	for _, topic := range tableTopics {
 		p.tables = append(p.tables, &table{name: topic, kind: fromTable, topic: topic})
 	}

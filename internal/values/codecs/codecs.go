@@ -56,9 +56,9 @@ func newJSON[S any](b builtin, j JSONFunctions) *codec[S] {
 // New returns a codec that calls encode and decode, and upgrades the data of earlier versions.
 func New[S any](id string, version int, encode func(S) ([]byte, error), decode func([]byte) (S, error), upgrades ...Upgrade) Codec[S] {
 	return &codec[S]{
-		builtin: builtin{id: id, version: version, upgrades: upgrades, lacksFunction: encode == nil || decode == nil},
-		encode:  encode,
-		decode:  decode,
+		id: id, version: version, upgrades: upgrades, lacksFunction: encode == nil || decode == nil,
+		encode: encode,
+		decode: decode,
 	}
 }
 

@@ -54,8 +54,8 @@ func isMadeOfValues(t reflect.Type, isImmutable func(reflect.Type) bool) bool {
 		if isImmutable(t) {
 			return true
 		}
-		for i := range t.NumField() {
-			if !isMadeOfValues(t.Field(i).Type, isImmutable) {
+		for field := range t.Fields() {
+			if !isMadeOfValues(field.Type, isImmutable) {
 				return false
 			}
 		}

@@ -55,7 +55,7 @@ func rewriteRawMessages(data []byte, value any, isStored bool) []byte {
 	}
 
 	v := reflect.ValueOf(value)
-	w := rawWalker{scanner: scanner{data: data}, isStored: isStored}
+	w := rawWalker{data: data, isStored: isStored}
 	w.walk(v, nodeOf(v.Type()), false)
 	corrected, _ := w.apply() // these edits have no errors
 	return corrected
@@ -67,7 +67,7 @@ func restoreRaw(data []byte, target any, root *node) {
 		return
 	}
 	v := reflect.ValueOf(target).Elem()
-	w := rawWalker{scanner: scanner{data: data}, isReading: true}
+	w := rawWalker{data: data, isReading: true}
 	w.walk(v, nodeOf(v.Type()), false)
 }
 

@@ -11,7 +11,6 @@ import (
 	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
-	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/graph"
 	"github.com/kafkafence/persistence/stream/internal/graph/eventtime"
 	"github.com/kafkafence/persistence/stream/internal/graph/sampling"
@@ -59,16 +58,14 @@ func ForMember(j *graph.Job, description definition.Description) member.Job {
 
 	misreads := misread.New()
 	return member.Job{
-		Job: deploy.Job{
-			Description: description,
-			Traits:      traits,
-			Misplacement: func(name string, record *kgo.Record, partitions int) string {
-				return program.SampleMisplacement(steps[name], record, partitions)
-			},
-			Removed:           j.Config.Removed,
-			Feedback:          j.Config.Feedback,
-			RestoreDefinition: j.Config.RestoreDefinition,
+		Description: description,
+		Traits:      traits,
+		Misplacement: func(name string, record *kgo.Record, partitions int) string {
+			return program.SampleMisplacement(steps[name], record, partitions)
 		},
+		Removed:           j.Config.Removed,
+		Feedback:          j.Config.Feedback,
+		RestoreDefinition: j.Config.RestoreDefinition,
 		// The member builds each spec only when it knows the stored layout.
 		Spec: func(layout definition.Step) (call.Spec, error) {
 			s := steps[layout.Name]

@@ -121,7 +121,7 @@ const SourcePrefix = "source-"
 // NewStep adds a step without inputs. The caller must have added the step's senders before, and must call
 // program.SetBuild.
 func (j *Job) NewStep(name, kind string) *Step {
-	s := &Step{Job: j, Step: definition.Step{Name: name, Kind: kind, Group: j.qualify(name), StateTopic: j.qualify(name, "state")}}
+	s := &Step{Job: j, Name: name, Kind: kind, Group: j.qualify(name), StateTopic: j.qualify(name, "state")}
 	s.InputsByTopic = make(map[string]*StepInput)
 	s.Groupings = make(map[string]misread.Grouping)
 	s.Receivers = make(map[string]*StepInput)

@@ -6,7 +6,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/definition"
@@ -15,7 +14,7 @@ import (
 
 func TestDeadLettersAreNotAdvisedForAStateThatIsTooLarge(t *testing.T) {
 	explain := func(output int) string {
-		rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Topic: "out", Err: kerr.MessageTooLarge}, Output: output}
+		rejected := failure.RejectedRecord{Topic: "out", Err: kerr.MessageTooLarge, Output: output}
 		return new(Job).withAdvice(definition.Step{StateTopic: "job.sum.state"}, &flow.FoldError{Err: rejected.Reason()}).Error()
 	}
 
@@ -25,7 +24,7 @@ func TestDeadLettersAreNotAdvisedForAStateThatIsTooLarge(t *testing.T) {
 }
 
 func TestAJoinWhoseStateIsTooLargeGetsARemedyForJoins(t *testing.T) {
-	rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Err: kerr.MessageTooLarge}, Output: failure.RejectedEntry}
+	rejected := failure.RejectedRecord{Err: kerr.MessageTooLarge, Output: failure.RejectedEntry}
 	for _, kind := range []string{definition.KindTableJoin, definition.KindTableOuterJoin} {
 		err := new(Job).withAdvice(definition.Step{Kind: kind}, &flow.FoldError{Err: rejected.Reason()})
 		require.ErrorContains(t, err, "leave out large fields")
@@ -33,7 +32,7 @@ func TestAJoinWhoseStateIsTooLargeGetsARemedyForJoins(t *testing.T) {
 }
 
 func TestOnlyASizeLimitGetsTheRemediesForALargeState(t *testing.T) {
-	rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Err: kerr.InvalidRecord}, Output: failure.RejectedSnapshot}
+	rejected := failure.RejectedRecord{Err: kerr.InvalidRecord, Output: failure.RejectedSnapshot}
 	err := new(Job).withAdvice(definition.Step{}, &flow.FoldError{Err: rejected.Reason()})
 	require.NotContains(t, err.Error(), "max.message.bytes")
 	require.NotContains(t, err.Error(), "Config.DeadLetters")
@@ -41,7 +40,7 @@ func TestOnlyASizeLimitGetsTheRemediesForALargeState(t *testing.T) {
 
 func TestAWrongClockGetsNoOtherRemedy(t *testing.T) {
 	for _, output := range []int{0, failure.RejectedSnapshot} {
-		rejected := failure.RejectedRecord{RefusedRecord: persistence.RefusedRecord{Err: errdefs.ErrClock}, Output: output}
+		rejected := failure.RejectedRecord{Err: errdefs.ErrClock, Output: output}
 		failed := &flow.FoldError{Err: rejected.Reason()}
 		require.EqualError(t, new(Job).withAdvice(definition.Step{Name: "sum"}, failed), `step "sum": `+failed.Error())
 	}

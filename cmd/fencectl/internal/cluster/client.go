@@ -156,7 +156,7 @@ func (c *Client) Producers(ctx context.Context, opts []kgo.Opt, timeout time.Dur
 	}, c.Kafka)
 	context.AfterFunc(c.Kafka.Context(), connections.Close)
 
-	return &producer.Clients{Config: producer.Config{
+	return &producer.Clients{
 		Connections:           connections,
 		Topics:                wire.NewLeaderCache(c.Kafka, time.Second, ""),
 		Snapshots:             snapshots,
@@ -166,5 +166,5 @@ func (c *Client) Producers(ctx context.Context, opts []kgo.Opt, timeout time.Dur
 		ProducerBatchMaxBytes: func(string) int32 { return 1000012 },
 		ProduceRequestTimeout: 10 * time.Second,
 		UnknownTopicRetries:   4,
-	}}, version, nil
+	}, version, nil
 }

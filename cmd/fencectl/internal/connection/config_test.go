@@ -76,7 +76,7 @@ func TestErrorsNameTheSetting(t *testing.T) {
 func TestBrokenContinuationsRevealNoSecret(t *testing.T) {
 	inTempDir(t)
 	for _, separator := range []string{"=", ": ", " "} {
-		for _, key := range strings.Fields(`bootstrap.servers security.protocol sasl.mechanism ssl.truststore.location ssl.keystore.type
+		for key := range strings.FieldsSeq(`bootstrap.servers security.protocol sasl.mechanism ssl.truststore.location ssl.keystore.type
 			ssl.keystore.location ssl.protocol ssl.enabled.protocols ssl.cipher.suites ssl.endpoint.identification.algorithm`) {
 			_, err := resolve(t, alice+key+"=a\\\nssl.key.password"+separator+secret, nil)
 			require.ErrorContains(t, err, key)

@@ -136,7 +136,7 @@ func (p *Plan) offsets(owner string, ends []int64) (all []wire.Offsets) {
 		for _, part := range p.partitions {
 			commits[part.id] = wire.Commit{Offset: part.inputs[i].Offset, Epoch: wire.NoEpoch, Metadata: p.metadata(part, i, owner, ends).String()}
 		}
-		all = append(all, wire.Offsets{Topic: wire.Topic{Name: input.Topic, ID: input.ID}, Partitions: commits})
+		all = append(all, wire.Offsets{Name: input.Topic, ID: input.ID, Partitions: commits})
 	}
 	return all
 }

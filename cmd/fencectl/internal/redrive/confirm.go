@@ -76,17 +76,15 @@ type outcomeWatcher struct {
 
 func newOutcomeWatcher(client *cluster.Client, job definition.Description) *outcomeWatcher {
 	return &outcomeWatcher{
-		outcomes: outcomes{
-			job:           job,
-			unlocated:     make(map[digest][]*replay),
-			byPosition:    make(map[position]*replay),
-			waitingEvents: make(map[stateEntry]*replay),
-			ledgers:       make(map[TopicPartition]ledger.Link),
-		},
-		client:      client,
-		inputs:      make(map[string]bool),
-		stateTopics: make(map[string]string),
-		nextOffsets: make(map[TopicPartition]int64),
+		job:           job,
+		unlocated:     make(map[digest][]*replay),
+		byPosition:    make(map[position]*replay),
+		waitingEvents: make(map[stateEntry]*replay),
+		ledgers:       make(map[TopicPartition]ledger.Link),
+		client:        client,
+		inputs:        make(map[string]bool),
+		stateTopics:   make(map[string]string),
+		nextOffsets:   make(map[TopicPartition]int64),
 	}
 }
 

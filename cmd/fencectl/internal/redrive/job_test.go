@@ -13,7 +13,7 @@ import (
 // jobRecord returns a record from partition 3 of "in", with further headers as NAME=VALUE.
 func jobRecord(headers string) *kgo.Record {
 	r := &kgo.Record{Topic: "j.late"}
-	for _, h := range strings.Fields(headerTopic + "=in " + headerPartition + "=\x00\x00\x00\x03 stream.step=j.s " + headers) {
+	for h := range strings.FieldsSeq(headerTopic + "=in " + headerPartition + "=\x00\x00\x00\x03 stream.step=j.s " + headers) {
 		name, value, _ := strings.Cut(h, "=")
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: []byte(value)})
 	}

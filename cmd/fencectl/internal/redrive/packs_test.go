@@ -19,7 +19,7 @@ func TestLateEventsOfOnePackAreNoDuplicates(t *testing.T) {
 	var kept []int
 	for offset, order := range []string{"a", "b", "a"} {
 		r := &kgo.Record{Offset: int64(offset), Headers: []kgo.RecordHeader{{Key: format.FlowOrder, Value: []byte(order)}}}
-		l := DeadLetter{Record: r, Original: packedLink, OriginalOffset: 7, address: address{job: "j", stepGroups: []string{"j.f"}}}
+		l := DeadLetter{Record: r, Original: packedLink, OriginalOffset: 7, job: "j", stepGroups: []string{"j.f"}}
 		first.add(l)
 		kept = append(kept, len(first.notListedEarlier(l, l.stepGroups)))
 	}

@@ -29,7 +29,7 @@ func randomPack(r *rand.Rand, offset, after int64) (from SourceRecord, events []
 	var b pack.Builder
 	for range 1 + r.IntN(8) {
 		order := faketest.Pick(r, link.Order{1}, link.Order{1, 0}, link.Order{2})
-		b.Add(&pack.Event{Rekeyed: format.Rekeyed{EventTime: after + 1 + r.Int64N(6)}, Order: order, Key: []byte("k")})
+		b.Add(&pack.Event{EventTime: after + 1 + r.Int64N(6), Order: order, Key: []byte("k")})
 	}
 	from = SourceRecord{Record: b.Finish("link"), Rank: r.IntN(2)}
 	from.Record.Offset = offset

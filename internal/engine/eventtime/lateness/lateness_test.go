@@ -34,7 +34,7 @@ func TestEachCauseGetsItsRemedy(t *testing.T) {
 		{Input{Start: now - 1, MaybeAdded: true, Settings: idle}, unmoved, IdleTimeout, "raise Spec.IdleTimeout"},
 		{Input{}, movedBy(Record{Age: 60_000}), DisorderOrClockAhead, "new service"},
 		{Input{}, movedBy(Record{Age: 60_000, BrokerStamped: true}), Disorder, "Spec.LateTopic"},
-		{Input{Settings: Settings{MaxClockSkew: time.Minute}}, movedBy(Record{Age: -50_000}), ClockAhead, "lower Spec.MaxClockSkew"},
+		{Input{MaxClockSkew: time.Minute}, movedBy(Record{Age: -50_000}), ClockAhead, "lower Spec.MaxClockSkew"},
 		{Input{Settings: idle, RekeyedFrom: "source"}, forwarded(2000), IdleTimeout, "if source was not quiet"},
 		{Input{Settings: idle, RekeyedFrom: "source"}, forwarded(0), Disorder, "earlier step"},
 		{Input{Settings: idle, RekeyedFrom: "source"}, forwarded(now), Disorder, "earlier step"},

@@ -58,12 +58,12 @@ func Step(in Input, mode Mode, linkDelay time.Duration, acceptsDelayed AcceptsDe
 func Rows(isOneSource bool) Policy {
 	// No row is late. The step still detects late events, or its commits would have no format.Grace.
 	acceptsAll := func(*kgo.Record, int64, int64) bool { return true }
-	return Policy{input: Input{isOneSource: isOneSource}, clock: WatermarkClock, acceptsDelayed: acceptsAll, hasOnlyRows: true}
+	return Policy{isOneSource: isOneSource, clock: WatermarkClock, acceptsDelayed: acceptsAll, hasOnlyRows: true}
 }
 
 // Flow returns the policy for the fields of a flow.Spec. It accepts any values, because call.Spec.Prepare reports the user's mistakes together.
 func Flow(clock Clock, inOrder bool, grace, linkDelay time.Duration) Policy {
-	p := Policy{input: Input{grace: grace}, clock: clock, linkDelay: linkDelay}
+	p := Policy{grace: grace, clock: clock, linkDelay: linkDelay}
 	if inOrder {
 		_ = Sorted{}.applyTo(&p) // it suits every input
 	}

@@ -64,7 +64,7 @@ func (c *Cleaner) Next(limit int) (tombstones []persistence.Snapshot, err error)
 		g := &c.queue[0]
 
 		// A cursor needs a set. The real length is unknown, but 0 would end the scan at once. With wasWritten, it reads the Store.
-		remaining := &Set{collections: []collection{{Collection: format.Collection{Name: g.id.Name, Generation: g.id.Generation, Len: 1}, wasWritten: true, base: g.entries}}}
+		remaining := &Set{collections: []collection{{Name: g.id.Name, Generation: g.id.Generation, Len: 1, wasWritten: true, base: g.entries}}}
 		for cursor := Edit(g.id.Key, remaining, c.Store).Range(g.id.Name, g.from, ""); !full(); {
 			row, ok, err := cursor.Next()
 			if err != nil {

@@ -3,6 +3,7 @@ package entries
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 
 	"github.com/kafkafence/persistence/internal/base/ordered"
 	"github.com/kafkafence/persistence/internal/format"
@@ -66,7 +67,7 @@ func (e *Editor) writable(name string) *collection {
 	}
 
 	// The generation is random, so that a recreated collection does not see the entries of a dropped one. 0 means no collection.
-	e.set.collections = append(e.set.collections, collection{Collection: format.Collection{Name: name, Generation: max(rand.Uint64(), 1)}})
+	e.set.collections = append(e.set.collections, collection{Name: name, Generation: max(rand.Uint64(), 1)})
 	return e.set.find(name)
 }
 
@@ -108,8 +109,8 @@ func (e *Editor) lookUp(c *collection, subkey string) (v change, changed bool, e
 		return v, ok, nil
 	}
 
-	for i := len(c.inFlight) - 1; i >= 0; i-- {
-		if v, ok := c.inFlight[i].entries.Get(subkey); ok {
+	for _, written := range slices.Backward(c.inFlight) {
+		if v, ok := written.entries.Get(subkey); ok {
 			return change{value: v}, false, nil
 		}
 	}

@@ -26,13 +26,13 @@ func recordOf(content string) *kgo.Record {
 }
 
 func smallEvent() *Event {
-	return &Event{Rekeyed: format.Rekeyed{EventTime: 5, SourceTime: 5}, Order: link.Order{9}, Key: []byte("l")}
+	return &Event{EventTime: 5, SourceTime: 5, Order: link.Order{9}, Key: []byte("l")}
 }
 
 func TestTheBytesOfAPack(t *testing.T) {
 	var b Builder
 	require.True(t, b.Add(&Event{
-		Rekeyed: format.Rekeyed{EventTime: 258, SourceTime: 261}, Order: link.Order{1, 7},
+		EventTime: 258, SourceTime: 261, Order: link.Order{1, 7},
 		Key: []byte("k"), Value: []byte("vv"), Headers: []kgo.RecordHeader{{Key: "h", Value: []byte{}}},
 	}))
 	require.True(t, b.Add(smallEvent()))
@@ -53,8 +53,10 @@ func TestRandomEventsUnpackToTheRecordsThatTheyReplace(t *testing.T) {
 
 		var want []*kgo.Record
 		for range 1 + r.IntN(10) {
-			e := Event{Order: bytes(), Key: bytes(), Value: optional()}
-			e.SourceTime = faketest.Pick[int64](r, 0, 1_700_000_000_000, format.EndOfTime-1)
+			e := Event{
+				Order: bytes(), Key: bytes(), Value: optional(),
+				SourceTime: faketest.Pick[int64](r, 0, 1_700_000_000_000, format.EndOfTime-1),
+			}
 			e.EventTime = faketest.Pick(r, e.SourceTime, r.Int64N(e.SourceTime+1))
 			for range r.IntN(3) {
 				e.Headers = append(e.Headers, kgo.RecordHeader{Key: string(optional()), Value: optional()})

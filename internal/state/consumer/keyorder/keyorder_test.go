@@ -42,7 +42,7 @@ func newSimulation(seed uint64, events int) *simulation {
 	for range events {
 		input := w.random.IntN(inputs)
 		key := fmt.Sprint(w.random.IntN(keys))
-		w.events = append(w.events, &event{Record: Record{Input: input, Topic: "in", Offset: next[input], Key: HashKey([]byte(key))}, key: key})
+		w.events = append(w.events, &event{Input: input, Topic: "in", Offset: next[input], Key: HashKey([]byte(key)), key: key})
 		next[input]++
 	}
 	w.checker.TrackPolled = func() func() bool {

@@ -14,7 +14,7 @@ import (
 )
 
 func reporting(owned []int32, copies ...Copy) Member {
-	return Member{Report: Report{Standbys: 1, Copies: copies}, Owned: owned}
+	return Member{Standbys: 1, Copies: copies, Owned: owned}
 }
 
 func leaving(m Member) Member {

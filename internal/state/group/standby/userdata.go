@@ -266,7 +266,7 @@ type parser struct {
 
 // newParser reads the version and the flags.
 func newParser(data []byte, flags ...*bool) *parser {
-	p := &parser{Reader: kbin.Reader{Src: data}}
+	p := &parser{Src: data}
 	p.version = p.Int8()
 	packed := p.Int8()
 	for i, flag := range flags {

@@ -72,7 +72,7 @@ func (s Service) Inspect(ctx context.Context, partitions ...int32) ([]Result, er
 func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, checkpoints *Checkpoints,
 	snapshotPartitions int, partition int32) (Result, error) {
 	input := wire.Topic{Name: s.Input, ID: in.ID}
-	facts := reconcile.Facts{InputFacts: reconcile.InputFacts{Input: input.Name, InputID: format.TopicID(input.ID)}, SnapshotTopic: snapshots.Name, Partition: partition, SnapshotID: format.TopicID(snapshots.ID)}
+	facts := reconcile.Facts{Input: input.Name, InputID: format.TopicID(input.ID), SnapshotTopic: snapshots.Name, Partition: partition, SnapshotID: format.TopicID(snapshots.ID)}
 	list := wire.NewLister(s.Client)
 	var err error
 	if facts.Committed, err = wire.StableOffset(ctx, s.Client, s.Group, input, partition); err != nil {
@@ -143,7 +143,7 @@ func (s Service) inspectPartition(ctx context.Context, in kadm.TopicDetail, snap
 const scanFetchBytes = 10 << 20
 
 func (s Service) newReader(snapshots wire.Topic, partition int32) *snapshotlog.Reader {
-	return &snapshotlog.Reader{Config: snapshotlog.Config{
+	return &snapshotlog.Reader{
 		Client:       s.Client,
 		List:         wire.NewLister(s.Client),
 		Topic:        snapshots,
@@ -153,7 +153,7 @@ func (s Service) newReader(snapshots wire.Topic, partition int32) *snapshotlog.R
 		Log:          slog.New(slog.DiscardHandler),
 		Hooks:        snapshotlog.Hooks{Stalled: stalledError},
 		OnUpdate:     func(*snapshotlog.Progress) {},
-	}}
+	}
 }
 
 func stalledError(facts diagnose.Facts, position int64, stalled time.Duration, cause error) error {

@@ -28,7 +28,7 @@ func (g Group) WithDeployNumber(deploy uint64) Group {
 	if g.DeployNumber == deploy {
 		return g
 	}
-	return Group{Recomputing: Recomputing{DeployNumber: deploy, Outdated: g.Outdated + g.Rows, PublishesOldSum: true, OldSum: g.PublishedSum()}}
+	return Group{DeployNumber: deploy, Outdated: g.Outdated + g.Rows, PublishesOldSum: true, OldSum: g.PublishedSum()}
 }
 
 // CountOutdated counts the outdated rows of a delta in or out, and returns the delta without them. A link can still have such rows

@@ -164,8 +164,8 @@ func eachNumber(v reflect.Value, depth int, visit func(reflect.Value)) {
 	case reflect.Pointer, reflect.Interface:
 		eachNumber(v.Elem(), depth+1, visit)
 	case reflect.Struct:
-		for i := range v.NumField() {
-			eachNumber(v.Field(i), depth+1, visit)
+		for _, field := range v.Fields() {
+			eachNumber(field, depth+1, visit)
 		}
 	case reflect.Map, reflect.Slice, reflect.Array:
 		for _, element := range v.Seq2() {

@@ -49,7 +49,8 @@ func appendOrdered(b []byte, v reflect.Value) []byte {
 			b = appendOrdered(b, v.Index(i))
 		}
 	case v.Kind() == reflect.Struct:
-		for i := range v.NumField() {
+		fields := v.NumField() // v.Fields would also describe each field, for every row
+		for i := range fields {
 			b = appendOrdered(b, v.Field(i))
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -82,13 +83,14 @@ func misplacement(s *graph.Step, in *untyped.Input, partitions int) (problem str
 }
 
 func guessMisplacementCause(record *kgo.Record, partitions int) string {
-	cause := "partitions were added, or its producer has another partitioner"
+	var cause strings.Builder
+	cause.WriteString("partitions were added, or its producer has another partitioner")
 	for _, known := range placement.Known {
 		if known.Place(record.Key, partitions) == int(record.Partition) {
-			cause += fmt.Sprintf("; it fits persistence.%s of %s", known.Symbol, known.Clients)
+			fmt.Fprintf(&cause, "; it fits persistence.%s of %s", known.Symbol, known.Clients)
 		}
 	}
-	return cause
+	return cause.String()
 }
 
 // SampleMisplacement says how a record that the step has not read contradicts CoPartitioned, or returns "". It

@@ -85,8 +85,8 @@ func buildSpec(s *graph.Step, p Program, layout definition.Step) (_ call.Spec, e
 func StatelessSpec(j *graph.Job, poison failure.Policy, fold call.FoldFunc) call.Spec {
 	return call.Spec{
 		Codec: codecs.Erase(flow.Bytes()), Fold: fold, Poison: poison, TimerPoison: poison, AsError: asFoldError,
-		Key:          func(*kgo.Record) []byte { return PlaceholderKey },
-		StepSettings: call.StepSettings{IsJob: true, Wording: jobWording(j)},
+		Key:   func(*kgo.Record) []byte { return PlaceholderKey },
+		IsJob: true, Wording: jobWording(j),
 	}
 }
 

@@ -51,13 +51,15 @@ func From(j *graph.Job, source *usertopic.Source, t reflect.Type) Stream {
 	j.KnownCodecs = append(j.KnownCodecs, source.Codec)
 
 	program.SetBuild(s, func(definition.Step) (program.Program, error) {
-		p := program.Program{Codec: codecs.Erase(program.NoState)}
-		p.KeepsEvent = true          // the fold assigns to no field of its record, so it needs no copy
-		p.FoldsInEventBatches = true // there is no state, and program.keyOf gives all records one key, so they can share a call
-		p.KeepsValue = source.Codec.HidesBytes()
+		p := program.Program{
+			Codec:               codecs.Erase(program.NoState),
+			KeepsEvent:          true, // the fold assigns to no field of its record, so it needs no copy
+			FoldsInEventBatches: true, // there is no state, and program.keyOf gives all records one key, so they can share a call
+			KeepsValue:          source.Codec.HidesBytes(),
 
-		p.Fold = func(_ context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
-			return forwardSourceRecord(s, k, record, a)
+			Fold: func(_ context.Context, k *call.Key, record *kgo.Record, a eventtime.Arrival) error {
+				return forwardSourceRecord(s, k, record, a)
+			},
 		}
 
 		// It forwards each event at once, so the events in its links are as far out of order as the grace

@@ -55,8 +55,10 @@ func Lookup(name string, events streams.Keyed, t Table, types untyped.JoinTypes)
 
 	program.SetBuild(s, func(definition.Step) (program.Program, error) {
 		foldEvent := program.ReadEvents(s, readers, pair)
-		p := program.Program{Codec: rowState}
-		p.RanksInputs = len(readers) > 1 // later steps order the results of one time as they would the merged events
+		p := program.Program{
+			Codec:       rowState,
+			RanksInputs: len(readers) > 1, // later steps order the results of one time as they would the merged events
+		}
 
 		if len(s.Links) == 0 { // otherwise an unwritten row would hold back the time of the later steps
 			p.Persist = call.Every(lookupPersistInterval)

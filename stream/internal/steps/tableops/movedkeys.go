@@ -41,8 +41,10 @@ func (t *tableTopic) addNewestWinsSteps(j *graph.Job, name, operation string) *g
 	link := Table{Keys: t.Keys, values: t.Values}.link(reader, newest, "in", false)
 	delete(newest.RowSources, link) // the operation gets its table from the next link
 
-	p := program.Program{Codec: rowState}
-	p.Recompute = recomputeIfPending(func(k *call.Key) error { return t.emitNewest(newest, k) })
+	p := program.Program{
+		Codec:     rowState,
+		Recompute: recomputeIfPending(func(k *call.Key) error { return t.emitNewest(newest, k) }),
+	}
 	setRowFold(newest, p, func(k *call.Key, record *kgo.Record) error { return t.foldNewest(newest, k, record) })
 	return newest
 }

@@ -38,8 +38,10 @@ func OuterJoinTables(name string, left, right Table, pairType reflect.Type, pair
 	o := &outerTableJoin{left: left, right: right, pair: pair, step: s}
 	o.leftLink = left.link(leftSender, s, graph.LeftSide, false)
 	right.link(rightSender, s, graph.RightSide, false)
-	p := program.Program{Codec: sidesState}
-	p.Recompute = recomputeIfPending(o.emitPair)
+	p := program.Program{
+		Codec:     sidesState,
+		Recompute: recomputeIfPending(o.emitPair),
+	}
 	setRowFold(s, p, o.fold)
 	setRowLookups(s, o.pairIn)
 

@@ -109,16 +109,18 @@ func setRoutingFold(s *graph.Step, route routeFunc, routeAgain func(*call.Key) e
 		return err
 	}
 
-	p := program.Program{Codec: rowState}
-	p.Recompute = func(k *call.Key) error {
-		switch pending := k.State.(*rows.Stored).Pending; {
-		case pending != "":
-			return routeEncoded(k, []byte(pending))
-		case routeAgain != nil:
-			return routeAgain(k)
-		}
-		k.Skip()
-		return nil
+	p := program.Program{
+		Codec: rowState,
+		Recompute: func(k *call.Key) error {
+			switch pending := k.State.(*rows.Stored).Pending; {
+			case pending != "":
+				return routeEncoded(k, []byte(pending))
+			case routeAgain != nil:
+				return routeAgain(k)
+			}
+			k.Skip()
+			return nil
+		},
 	}
 	setRowFold(s, p, func(k *call.Key, record *kgo.Record) error { return routeEncoded(k, record.Value) })
 }

@@ -250,7 +250,7 @@ func (t Table) readWindows(ctx context.Context, f *engine.Flow, a engine.Answer,
 				return nil, err
 			}
 			if mapped.Kind == rows.Present {
-				found = append(found, served.WindowRow{Window: served.Window{Key: a.Key, Start: row.Start, End: row.End}, Value: mapped.Value})
+				found = append(found, served.WindowRow{Key: a.Key, Start: row.Start, End: row.End, Value: mapped.Value})
 			}
 			if len(found) == n {
 				return found, nil

@@ -64,8 +64,10 @@ func (r *ranking) addSteps(scoreType reflect.Type) Table {
 	r.lastStep = graph.NewKeyedStep(r.job, r.name, definition.KindTop, r.keys.GoType)
 	r.lastStep.Ranking = fmt.Sprintf("top %d by %s", r.n, rows.ScoreKind(scoreType))
 	r.changeLink = r.input.addLink(first, r.lastStep, "in")
-	p := program.Program{Codec: cutoffState, Collections: stepopts.DeclareAll([]flow.Collection{rankedRows, finalRows})}
-	p.Recompute = recomputeIfPending(r.emitList)
+	p := program.Program{
+		Codec: cutoffState, Collections: stepopts.DeclareAll([]flow.Collection{rankedRows, finalRows}),
+		Recompute: recomputeIfPending(r.emitList),
+	}
 	setRowFold(r.lastStep, p, r.foldChange)
 	r.lastStep.StoredRow = r.storedList
 	r.lastStep.QueriedRow = r.queriedList

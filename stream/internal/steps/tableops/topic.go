@@ -71,25 +71,27 @@ func (t *tableTopic) addSender(j *graph.Job, name, operation string) *graph.Step
 func (t *tableTopic) setReader(s *graph.Step) {
 	t.connectAsInput(s)
 	program.SetBuild(s, func(definition.Step) (program.Program, error) {
-		p := program.Program{Codec: codecs.Erase(program.NoState)}
-		p.KeepsEvent = true          // the fold only reads its record, so it needs no copy
-		p.FoldsInEventBatches = true // there is no state, and program.keyOf gives all records one key, so they can share a call
-		p.RowReader = t.rowReader(s, func(k *call.Key, r untyped.Row) error {
-			k.Unchanged()
-			return publish.Row(s, k, r)
-		})
+		p := program.Program{
+			Codec:               codecs.Erase(program.NoState),
+			KeepsEvent:          true, // the fold only reads its record, so it needs no copy
+			FoldsInEventBatches: true, // there is no state, and program.keyOf gives all records one key, so they can share a call
+			RowReader: t.rowReader(s, func(k *call.Key, r untyped.Row) error {
+				k.Unchanged()
+				return publish.Row(s, k, r)
+			}),
 
-		p.Fold = func(_ context.Context, k *call.Key, record *kgo.Record, _ eventtime.Arrival) error {
-			k.Unchanged() // there is no state to write
+			Fold: func(_ context.Context, k *call.Key, record *kgo.Record, _ eventtime.Arrival) error {
+				k.Unchanged() // there is no state to write
 
-			r, err := t.readOrDeadLetter(s, k, record)
-			if err != nil {
-				return err
-			}
-			if r.Key == nil { // the record has become a dead letter, and changes no row; see usertopic.Table.Read
-				return nil
-			}
-			return publish.Row(s, k, r)
+				r, err := t.readOrDeadLetter(s, k, record)
+				if err != nil {
+					return err
+				}
+				if r.Key == nil { // the record has become a dead letter, and changes no row; see usertopic.Table.Read
+					return nil
+				}
+				return publish.Row(s, k, r)
+			},
 		}
 		return p, nil
 	})

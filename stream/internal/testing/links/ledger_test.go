@@ -41,7 +41,7 @@ func summingJob(config stream.Config, then func(k *stream.Key[string, int, strin
 
 // repeatedPack returns a pack for the step "sum" whose events all have one key, which is also their value, after the codec's version.
 func repeatedPack(s *streamtest.Cluster, key string, events int) *kgo.Record {
-	e := pack.Event{Rekeyed: format.Rekeyed{EventTime: time.Now().UnixMilli()}, Order: link.Order{1}, Key: []byte(key), Value: fmt.Appendf(nil, "\x01%q", key)}
+	e := pack.Event{EventTime: time.Now().UnixMilli(), Order: link.Order{1}, Key: []byte(key), Value: fmt.Appendf(nil, "\x01%q", key)}
 	var b pack.Builder
 	for range events {
 		b.Add(&e)
