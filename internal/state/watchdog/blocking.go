@@ -46,7 +46,7 @@ func (w *Watchdog) ReportBlocking(ctx context.Context) {
 
 	wait.Every(ctx, interval, func() {
 		// Counting the checks keeps a pause of the whole process from looking like a deadlock.
-		if w.sampling.Elapsed() >= interval {
+		if w.locking.Elapsed() >= interval {
 			blockedChecks++
 		} else {
 			blockedChecks = 0

@@ -39,8 +39,8 @@ type Watchdog struct {
 	AfterStuck  func(*Stuck)        // applies the StuckChoice
 
 	Rebalancing  stall.Section // kgo's rebalance callbacks
-	sampling     stall.Section // the part of a check of Run that takes the library's locks
-	reporting    stall.Section // the rest of that check, which logs and calls hooks
+	locking      stall.Section // the parts of a check of Run that take the library's locks
+	reporting    stall.Section // the part that follows the sample, and logs and calls hooks
 	isDeadlocked atomic.Bool   // see ReportBlocking
 	histories    stall.Histories
 }
@@ -85,7 +85,7 @@ func (w *Watchdog) Run(ctx context.Context) {
 
 // sample returns what each partition is doing.
 func (w *Watchdog) sample(queue *consumer.LoopQueue) (samples []partitionSample) {
-	defer w.sampling.Enter()()
+	defer w.locking.Enter()()
 	w.ReadHealth() // a deadlock must be noticed even if it holds up only the probes, or a partition that is not served yet
 
 	// A partition's records can wait behind those of others in the poll loop, so all queues are sampled first.
@@ -124,7 +124,9 @@ func (w *Watchdog) checkHandler(p *Partition, s progressSample, now time.Time) {
 	p.ownership.Log.Error("the handler is stuck", "records", s.records, "for", stalledFor.Round(time.Millisecond), "doing", stuckItem.description, "then", w.StuckChoice)
 	w.OnStuck(*stuck)
 	if monitor := p.workMonitor.Load(); monitor != nil && monitor.stuck != nil && !stuckItem.since.IsZero() {
+		leave := w.locking.Enter()
 		monitor.stuck(stuckItem.since)
+		leave()
 	}
 	w.AfterStuck(stuck)
 }
