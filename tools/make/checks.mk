@@ -84,8 +84,8 @@ style:
 	@$(GO) run ./internal/testing/stylecheck
 vet:
 	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
-# The tests of JSON have the tags that omitzero would remove.
-gofix: FIXERS = -omitzero=false
+# The tests of JSON have the tags that omitzero would remove. Without inlining, slices.Backward allocates, which fails the tests that count allocations.
+gofix: FIXERS = -omitzero=false -slicesbackward=false
 gofix:
 	@for module in $(MODULES); do \
 		(cd $$module && $(GO) fix $(FIXERS) -diff ./...) || { echo "to apply these changes, run: go -C $$module fix $(FIXERS) ./..."; exit 1; }; \

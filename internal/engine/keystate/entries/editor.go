@@ -3,7 +3,6 @@ package entries
 import (
 	"fmt"
 	"math/rand/v2"
-	"slices"
 
 	"github.com/kafkafence/persistence/internal/base/ordered"
 	"github.com/kafkafence/persistence/internal/format"
@@ -109,8 +108,8 @@ func (e *Editor) lookUp(c *collection, subkey string) (v change, changed bool, e
 		return v, ok, nil
 	}
 
-	for _, written := range slices.Backward(c.inFlight) {
-		if v, ok := written.entries.Get(subkey); ok {
+	for i := len(c.inFlight) - 1; i >= 0; i-- {
+		if v, ok := c.inFlight[i].entries.Get(subkey); ok {
 			return change{value: v}, false, nil
 		}
 	}

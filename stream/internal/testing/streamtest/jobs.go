@@ -37,7 +37,7 @@ func VisitJob(config stream.Config, steps ...string) *stream.Job {
 					return fmt.Errorf("a bad key")
 				}
 				k.State++
-				if k.Key != bulkKey {
+				if !strings.HasPrefix(k.Key, "bulk") {
 					k.Emit(fmt.Sprint("sum ", k.Key, " ", k.State))
 				}
 				return nil
@@ -58,7 +58,7 @@ const (
 )
 
 // bulkKey is the key of the events of SendBulk. Each of them is too large for a pack.
-var bulkKey = strings.Repeat("b", pack.MaxEventBytes/2)
+var bulkKey = "bulk" + strings.Repeat("x", pack.MaxEventBytes/2)
 
 func ClickLookupJob(config stream.Config) *stream.Job {
 	j := stream.NewJob("j", config)
