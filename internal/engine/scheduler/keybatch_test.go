@@ -29,8 +29,9 @@ func foldingKeyBatch(t *testing.T, fold func(k *call.Key, value string), values 
 			fold(k, name)
 			return nil
 		},
+
+		HasLedger: true,
 	}
-	spec.HasLedger = true
 	c := newFixture(t, spec)
 	c.Env.Clock.Simulated = new(time.Now())
 
