@@ -100,7 +100,7 @@ MODELS = $(addprefix ./internal/testing/,chains oracle plainloop relational) ./s
 lock-order: lock-overlay
 	@LONG_TESTS=1 $(TEST) $(CHECKED_LOCKS) -short -p 2 $(MODELS)
 	@LONG_TESTS=1 $(TEST) $(CHECKED_LOCKS) -short -run TestRandomPrograms ./flow
-	@$(TEST) $(CHECKED_LOCKS) -short ./flow ./status
+	@$(TEST) $(CHECKED_LOCKS) -short ./flow ./status ./internal/testing/blackbox
 	@cd internal/testing/explore && $(TEST) $(CHECKED_LOCKS) -run TestExplore -args -seeds 5
 lock-overlay:
 	@$(GO) run ./internal/testing/lockorder/overlay bin/lockorder/overlay.json

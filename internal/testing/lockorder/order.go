@@ -46,6 +46,7 @@ var outerLocks = []string{
 
 	// An ownership, its buffers and its commits.
 	"ownership.Ownership.mu",
+	"snapshotcache.Cache.mu",
 	"consumer.Copartitions.mu",
 	"consumer.InputPartition.mu",
 	"consumer.clientSizes.mu",
