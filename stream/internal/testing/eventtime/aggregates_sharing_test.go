@@ -19,7 +19,7 @@ type sharingSums struct {
 	Next        *sharingSums `json:",omitempty"`
 }
 
-// An aggregate in the key's state must behave as if each event had decoded it anew.
+// An aggregate in the key's state must behave as if each event had decoded its own copy.
 func TestAnAggregateInTheStateSharesNoMemory(t *testing.T) {
 	tier.Long(t)
 	template := sharingSums{Left: []int{0}, Right: []int{0}, Next: &sharingSums{Left: []int{0}}}
