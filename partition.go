@@ -121,9 +121,46 @@ func (p *Partition) Advance(r *kgo.Record) error {
 	return p.tracker.Advance(r)
 }
 
+var errNilRecord = errors.New("persistence: Done: the record is nil")
+
+// Done marks one polled record as processed. Call it when the record's effects are committed, or if the record
+// has no effects. Done does not block, and calling it again for the same record has no effect. Under
+// [Module.ProcessSequentially] and [Module.ProcessAtomically], Done does nothing.
+//
+// Unlike [Partition.Advance], Done accepts records in any order. The committed offset advances only up to the
+// oldest record that is not done. After a takeover, the records above that offset are redelivered even if they
+// were done; use [Snapshot.Contains] to skip them.
+//
+// If batches from earlier calls of [Module.Submit] are still uncommitted, Done takes effect once they have
+// committed, because the record may depend on them. From the first call of Done on, Poll blocks while the
+// partition is at the limit of [MaxOutstandingRecords].
+//
+// Done fails if the ownership has ended, or if the record's Context is not derived from the context that this
+// ownership's Poll gave it. It fails with [ErrKeyOrder] if a later record with the same key has overtaken the
+// record.
+func (p *Partition) Done(record *kgo.Record) error {
+	if record == nil {
+		return errNilRecord
+	}
+	return p.tracker.Done(record)
+}
+
 // Revoked returns a channel that is closed when the release of the partition begins, for any reason.
 // Use it in a handler that blocks on something other than Poll.
 func (p *Partition) Revoked() <-chan struct{} { return p.ownership.TakeoverCtx.Done() }
+
+// Revoked returns a channel that is closed when the module begins to release the partition that ctx belongs to;
+// see [Partition.Revoked]. Writes keep working until ctx itself is canceled. If ctx belongs to no ownership,
+// the returned channel is already closed.
+func Revoked(ctx context.Context) <-chan struct{} {
+	if p := partitionOf(ctx); p != nil {
+		p.m.loop.NoteContextUse()
+		return p.Revoked()
+	}
+	closed := make(chan struct{})
+	close(closed)
+	return closed
+}
 
 // ID returns the partition number, which is the same in all inputs and in the snapshot topic.
 func (p *Partition) ID() int32 { return p.id }
@@ -222,7 +259,7 @@ func (p *Partition) submitFailed(source commit.SourceRecord, err error) error {
 		failure.Err = p.markIfReleased(err)
 		return failure
 	}
-	failure.Err = withRestartAdvice(err, p.tracker.Kind.Settings(), p.m.topics.BrokerLimits.IsUnreadable)
+	failure.Err = withRestartAdvice(err, p.tracker.Kind, p.m.topics.BrokerLimits.IsUnreadable)
 	p.m.submitFailure.CompareAndSwap(nil, failure)
 	p.tracker.FailSubmitted(failure)
 	return failure

@@ -43,7 +43,7 @@ import (
 // The functions below are in the same order, each followed by its helpers:
 //
 //	steps 1 to 3          prepare, which calls fencePreviousOwners in fence.go
-//	step 4                makePlan, or loadPlan in external.go
+//	step 4                makePlan, or loadPlan in hooks.go
 //	step 5                applyPlan, which calls setFence and claim in fence.go
 //	only for a rebuild    deleteSnapshots, before the handler starts
 
@@ -207,7 +207,7 @@ var errLostCommit = errors.New("the group has lost the offsets of a committed tr
 // makePlan decides where the inputs resume, and reports the mismatches (step 4). For a rebuild, it also collects the keys
 // to delete. It returns errLostCommit if the plan must be made without the group's commits.
 func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
-	facts.SkipsFinished = t.tracker.Kind.Settings().UsesProgressLists
+	facts.SkipsFinished = t.tracker.Kind.IsAtomic()
 	facts.ResumesAfterReset = t.resumesAfterReset()
 	facts.Recovered = t.recoveredOrigins
 	plan, err := t.decideWithScans(&facts)
@@ -280,7 +280,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 // resumesAfterReset reports whether the default for OffsetBehind is Resume. A replayed record would meet the newest states, so
 // a function with shared states could give it a second, different result.
 func (t *takeover) resumesAfterReset() bool {
-	return t.tracker.Kind.Settings().ResumesAfterReset && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
+	return t.tracker.Kind == pollloop.ProcessSequentially && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
 }
 
 // warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
@@ -394,7 +394,7 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
 		}
 
-		if isApplied && !plan.Rebuild && t.tracker.Kind.Settings().ResumesAfterReset {
+		if isApplied && !plan.Rebuild && t.tracker.Kind == pollloop.ProcessSequentially {
 			t.explainSequentialResume(f)
 		}
 	}
@@ -771,7 +771,7 @@ func (t *takeover) snapshotFormat(previous format.Metadata, plan reconcile.Plan)
 // inheritProgress gives each input's progress list to cfg and the tracker, so that no call runs for the records
 // that the previous owner finished above the committed offset. Only the loops with calls use these lists.
 func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, previous format.Metadata, plan reconcile.Plan) {
-	if !t.tracker.Kind.Settings().UsesProgressLists {
+	if !t.tracker.Kind.IsAtomic() {
 		return
 	}
 

@@ -20,6 +20,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 // Flow is a *flow.Flow or a *flow.Transformer.
@@ -43,7 +44,7 @@ type Collector struct {
 // otherwise registering the collector fails. Modules that share a registry need different consumer
 // groups.
 func New(module *persistence.Module, flows ...Flow) *Collector {
-	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := sealed.Open(module).Client().OptValue(kgo.ConsumerGroup).(string)
 	c := &Collector{module: module, flows: flows, labels: prometheus.Labels{"group": group}}
 	c.traceErr = module.AddTrace(c.newTrace())
 	return c
@@ -95,7 +96,7 @@ func (c *Collector) newTrace() persistence.Trace {
 	for _, r := range releaseReasons { // export zeros, or increase() would miss the first event
 		released.WithLabelValues(r.name)
 	}
-	consumer := c.module.Client()
+	consumer := sealed.Open(c.module).Client()
 	return persistence.Trace{
 		TakenOver: func(i persistence.TakeoverInfo) {
 			takeovers.WithLabelValues(i.ResumeFrom).Observe(i.Took.Seconds())

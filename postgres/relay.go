@@ -138,7 +138,7 @@ func (r *Relay) runPublisher(ctx context.Context, m *persistence.Module, p *pers
 }
 
 func groupOf(m *persistence.Module) string {
-	group, _ := m.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := sealed.Open(m).Client().OptValue(kgo.ConsumerGroup).(string)
 	return group
 }
 

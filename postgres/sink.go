@@ -180,7 +180,7 @@ func (s *sinkRun) load(
 
 // partitionCount returns the number of partitions of the inputs, which all have the same.
 func partitionCount(ctx context.Context, m *persistence.Module, p *persistence.Partition) (int32, error) {
-	topics, err := kadm.NewClient(m.Client()).ListTopics(ctx, p.Topic())
+	topics, err := kadm.NewClient(sealed.Open(m).Client()).ListTopics(ctx, p.Topic())
 	err = cmp.Or(err, topics.Error())
 	if err != nil {
 		return 0, fmt.Errorf("reading the partition count of %s from Kafka: %w", p.Topic(), err)
@@ -231,7 +231,7 @@ func (s *Sink) validate() error {
 // checkDeadLetters warns of a missing dead-letter topic, and reports whether the brokers have answered. A missing topic is
 // no error, because the relay may publish to another cluster, or create topics.
 func (s *Sink) checkDeadLetters(ctx context.Context, m *persistence.Module, p *persistence.Partition) bool {
-	topics, err := kadm.NewClient(m.Client()).ListTopics(ctx, s.DeadLetters)
+	topics, err := kadm.NewClient(sealed.Open(m).Client()).ListTopics(ctx, s.DeadLetters)
 	if errors.Is(topics[s.DeadLetters].Err, kerr.UnknownTopicOrPartition) {
 		p.Logger().Warn("the topic in Sink.DeadLetters does not exist, so the first bad event would stop the relay; "+
 			"create it, or correct the name", "dead_letters", s.DeadLetters)
@@ -246,7 +246,7 @@ func checkNotCompacted(ctx context.Context, m *persistence.Module, p *persistenc
 		topics = append(topics, in.Topic)
 	}
 
-	described, err := kadm.NewClient(m.Client()).DescribeTopicConfigs(ctx, topics...)
+	described, err := kadm.NewClient(sealed.Open(m).Client()).DescribeTopicConfigs(ctx, topics...)
 	for _, topic := range described {
 		err = cmp.Or(err, topic.Err)
 		for _, c := range topic.Configs {

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/state/group/standby"
 )
 
@@ -127,7 +128,7 @@ func (l *lookup) result() brokerData {
 // rebalance and under KIP-848.
 func countStandbys(ctx context.Context, module *persistence.Module) map[int32]int {
 	name := groupOf(module)
-	groups, err := kadm.NewClient(module.Client()).DescribeGroups(ctx, name)
+	groups, err := kadm.NewClient(sealed.Open(module).Client()).DescribeGroups(ctx, name)
 	group := groups[name]
 	if err != nil || group.Err != nil || group.Protocol != standby.ProtocolName || group.State != "Stable" {
 		return nil

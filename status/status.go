@@ -68,7 +68,7 @@ func Module(module *persistence.Module) http.Handler {
 	return handler(func(ctx context.Context) snapshot {
 		fetched := awaitAll(ctx, lookup)
 		step := definition.Step{Name: group, Kind: kindModule, Group: group}
-		for _, topic := range slices.Sorted(slices.Values(module.Client().GetConsumeTopics())) {
+		for _, topic := range slices.Sorted(slices.Values(sealed.Open(module).Client().GetConsumeTopics())) {
 			step.Inputs = append(step.Inputs, definition.Input{Topic: topic})
 		}
 		return snapshot{at: time.Now(), job: definition.Description{Job: group, Steps: []definition.Step{step}},
@@ -80,7 +80,7 @@ func Module(module *persistence.Module) http.Handler {
 const kindModule = "module"
 
 func groupOf(module *persistence.Module) string {
-	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := sealed.Open(module).Client().OptValue(kgo.ConsumerGroup).(string)
 	return group
 }
 

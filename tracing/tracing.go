@@ -18,6 +18,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 )
 
 // maxLinks limits the input records that a span links to. It is OpenTelemetry's default link limit.
@@ -30,7 +31,7 @@ const maxLinks = 128
 // the span. Offset-only commits create no span.
 func Follow(m *persistence.Module, provider trace.TracerProvider) error {
 	tracer := provider.Tracer("github.com/kafkafence/persistence/tracing")
-	group, _ := m.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := sealed.Open(m).Client().OptValue(kgo.ConsumerGroup).(string)
 	return m.AddTrace(persistence.Trace{Transaction: func(i persistence.TransactionInfo) {
 		end := time.Now()
 		parent, links := parentAndLinks(i)

@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/kafka/placement"
 )
 
@@ -52,7 +53,7 @@ func (h *handler) escapedGroup() string {
 	if h.module == nil {
 		return ""
 	}
-	group, _ := h.module.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := sealed.Open(h.module).Client().OptValue(kgo.ConsumerGroup).(string)
 	return url.QueryEscape(group)
 }
 

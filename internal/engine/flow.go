@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/slots"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/chain"
@@ -60,9 +61,9 @@ func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
 
 // RunWith is like Run, with a handler that wraps Handle.
 func (f *Flow) RunWith(ctx context.Context, module *persistence.Module, handler persistence.Handler) error {
-	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := sealed.Open(module).Client().OptValue(kgo.ConsumerGroup).(string)
 	defer f.serving.addGroup(group)()
-	if err := call.CheckOutputTopics(ctx, module.Client(), f.spec.OutputTopics()...); err != nil {
+	if err := call.CheckOutputTopics(ctx, sealed.Open(module).Client(), f.spec.OutputTopics()...); err != nil {
 		return err
 	}
 	return chain.RunModule(ctx, module, handler, f.spec.Bounded, f.spec.AllLinkInputs())

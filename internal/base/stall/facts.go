@@ -35,12 +35,8 @@ type Facts struct {
 	UnfinishedOffset int64
 	HandlerBlocked   bool      // the handler is waiting for the library
 	HandlerProgress  time.Time // when the handler last polled, advanced or finished a write
-	QueueMoved       time.Time // when the poll loop last finished a record that is ahead of this partition's
 	PollingPaused    bool      // MaxOutstandingRecords is reached
 	Polling          bool      // the application has been in Poll within Timeout
-
-	LoopRecovering      bool // the recovery of RecoveringPartition is blocking the poll loop
-	RecoveringPartition int32
 
 	Writes           int       // the number of pending writes
 	WritingSince     time.Time // the last sample without pending writes
@@ -73,22 +69,12 @@ func (f Facts) Sample(now time.Time) Sample {
 			allowed = 0 // the handler is waiting for the library
 		}
 		add(Wait{Reason: Handler, Allowed: allowed}, "the handler to finish offset %d of %s", f.UnfinishedOffset, f.UnfinishedTopic)
-
-		// While the poll loop keeps finishing earlier records, this partition's record only waits for its
-		// turn. That time does not count as the partition's own work.
-		if now.Sub(f.QueueMoved) < allowed {
-			add(Wait{Reason: Handler, Allowed: allowed, Since: f.QueueMoved}, "the poll loop to finish earlier records")
-		} else if !f.LoopRecovering {
-			s.Working = true
-		}
+		s.Working = true
 		if f.PollingPaused {
 			add(Wait{Reason: Backpressure}, "records to finish, because polling is paused at MaxOutstandingRecords")
 		} else {
 			s.Consuming = allowed > 0 && (f.Polling || now.Sub(f.HandlerProgress) < f.Timeout)
 		}
-	}
-	if f.LoopRecovering {
-		add(Wait{Reason: Store, Allowed: math.MaxInt64}, "the recovery of partition %d, which is blocking the poll loop", f.RecoveringPartition)
 	}
 	if f.Writes > 0 {
 		add(Wait{Reason: Commit, Overdue: now.Sub(wait.Later(f.WritingSince, f.LastCommit)) > f.Timeout/6}, "%d writes to commit", f.Writes)

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/slots"
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/engine/call"
@@ -73,7 +74,7 @@ func New(spec Spec) (*Transformer, error) {
 
 // Run verifies that the dead-letter topic and the links exist, and runs the module with Handle.
 func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error {
-	if err := call.CheckOutputTopics(ctx, module.Client(), append(call.LinkTopics(t.spec.Links), call.DeadLetterTopic(t.spec.Poison))...); err != nil {
+	if err := call.CheckOutputTopics(ctx, sealed.Open(module).Client(), append(call.LinkTopics(t.spec.Links), call.DeadLetterTopic(t.spec.Poison))...); err != nil {
 		return err
 	}
 	return chain.RunModule(ctx, module, t.Handle, t.spec.Bounded, t.spec.LinkInputs)

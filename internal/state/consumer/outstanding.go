@@ -51,7 +51,6 @@ type Outstanding struct {
 		bytes      int           // total size of tracked
 		since      time.Time     // when tracked last became non-empty
 		finished   int64         // number of records that have left tracked
-		turns      []turn        // the offers in tracked that the poll loop has taken, oldest first
 		lastPoll   pollStart
 
 		countUnfinished func() int // nil unless LeaveCountingTo was called
@@ -177,9 +176,6 @@ func (o *Outstanding) trimLocked() {
 		o.mu.tracked[0] = nil
 		o.mu.tracked = o.mu.tracked[1:]
 		o.mu.finished++
-	}
-	for len(o.mu.turns) > 0 && o.mu.turns[0].end <= o.mu.finished {
-		o.mu.turns = o.mu.turns[1:]
 	}
 }
 

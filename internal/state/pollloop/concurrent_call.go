@@ -2,9 +2,6 @@ package pollloop
 
 import (
 	"context"
-	"errors"
-	"slices"
-	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -12,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
 )
 
-// This file has the methods that a Call needs only under a dispatcher, that is, under ProcessAtomically and Process.
+// This file has the methods that a Call needs only under a dispatcher, that is, under ProcessAtomically.
 
 // concurrentCall is the part of a Call that only a dispatcher needs.
 type concurrentCall struct {
@@ -20,11 +17,6 @@ type concurrentCall struct {
 	task       perkey.Task    // its Value is the Call
 	record     *kgo.Record    // nil once the call has begun
 	deferred   *deferredBatch // the batch that waits for earlier records, or nil; guarded by dispatcher.mu
-
-	// The remaining fields are used only under Process.
-	fitsProgressList bool        // the call has started within the room of the progress list
-	hasWritten       atomic.Bool // the call has queued a write and waited for its commit
-	states           *callStates // nil until the call starts, so that a waiting record stays small
 }
 
 // runAtomically calls the program's function. It then submits all that the function has written as one batch, unless that
@@ -37,7 +29,9 @@ func (c *Call) runAtomically(record *kgo.Record) error {
 
 	isReplay, err := a.collect(record)
 	if isReplay {
-		a.warnOfReplay(err)
+		if err := a.dropReplay(err); err != nil {
+			return err
+		}
 		return c.finish()
 	}
 	if err != nil {
@@ -71,8 +65,7 @@ func (c *Call) runAtomically(record *kgo.Record) error {
 }
 
 // finish marks the call's record as processed, or returns ErrNotOwned if the ownership accepts no more calls.
-// Unlike Tracker.Done, it does not use the kgo.Record, which the function may have modified. It is harmless if
-// Submit or Done has already finished the record.
+// Unlike Tracker.Done, it does not use the kgo.Record, which the function may have modified.
 func (c *Call) finish() error {
 	t := c.tracker
 	if err := t.checkOwned(); err != nil {
@@ -94,7 +87,7 @@ type deferredBatch struct {
 	outputs    []*kgo.Record
 	events     []context.Context
 
-	onSubmitted func() // may be nil
+	onSubmitted func()
 }
 
 // deferBatch delays a batch until the partition's earlier records have finished. If it returns false, the caller must submit the
@@ -104,9 +97,7 @@ func (c *Call) deferBatch(b *deferredBatch) (isDeferred bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	// The oldest record has nothing to wait for. It is also too late to defer a batch once the call has ended, which happens
-	// if one of the function's goroutines submits at that moment.
-	if !c.task.IsRunning() || d.queue.IsOldest(&c.task) {
+	if d.queue.IsOldest(&c.task) { // it has nothing to wait for
 		return false
 	}
 
@@ -119,43 +110,11 @@ func (c *Call) deferBatch(b *deferredBatch) (isDeferred bool) {
 	return true
 }
 
-// deferOutputs copies a batch without snapshots, and delays it until the partition's earlier records have finished. If it
-// returns false, the caller must submit the batch. c may be nil.
-func (c *Call) deferOutputs(s commit.Submission, outputs []*kgo.Record, events []context.Context) (isDeferred bool) {
-	if c == nil {
-		return false
-	}
-
-	b := &deferredBatch{submission: s, events: slices.Clone(events)}
-	for _, r := range outputs {
-		b.outputs = append(b.outputs, cloneOutput(r))
-	}
-	return c.deferBatch(b)
-}
-
 // isOldest reports whether all earlier records of the partition have finished.
 func (c *Call) isOldest() bool {
 	c.dispatcher.mu.Lock()
 	defer c.dispatcher.mu.Unlock()
 	return c.dispatcher.queue.IsOldest(&c.task)
-}
-
-func (c *Call) hasDeferredBatch() bool {
-	c.dispatcher.mu.Lock()
-	defer c.dispatcher.mu.Unlock()
-	return c.deferred != nil
-}
-
-// submitDeferred submits the call's deferred batch ahead of its turn, if it has one, because the call is about to wait for its commit.
-func (c *Call) submitDeferred() error {
-	d := c.dispatcher
-	d.mu.Lock()
-	defer d.mu.Unlock()
-
-	if c.deferred == nil {
-		return nil
-	}
-	return c.submitDeferredLocked()
 }
 
 // submitDeferredLocked passes the call's deferred batch, which must exist, to the submitter. The batch stays deferred if
@@ -167,32 +126,6 @@ func (c *Call) submitDeferredLocked() error {
 	}
 
 	c.deferred = nil
-	if b.onSubmitted != nil {
-		b.onSubmitted()
-	}
+	b.onSubmitted()
 	return nil
-}
-
-var errTooFarAhead = errors.New("a record needs another key's state, but is too far ahead of an unfinished record for a commit to list it")
-
-const warnUnlisted = "a record that uses several states or batches is too far ahead of an unfinished record for a commit to list it, " +
-	"so a crash can repeat its effects; " + atomicRemedy + "lower MaxOutstandingRecords"
-
-// requireProgressList declares that the call depends on the progress list, so that the partition starts no more calls that do not
-// fit. If this call does not fit, requireProgressList ends the ownership and returns ErrNotOwned. It does not block.
-func (c *Call) requireProgressList() error {
-	d := c.dispatcher
-	if c.fitsProgressList || d.limitToProgressLists(c) {
-		return nil
-	}
-
-	// Ending the ownership would leave such a record half done.
-	hasEffects := c.hasWritten.Load() || c.polled.IsDone()
-	if hasEffects {
-		c.warnOnce(warnUnlisted)
-		return nil
-	}
-
-	d.Retake(errTooFarAhead)
-	return d.Tracker.checkOwned()
 }

@@ -95,7 +95,7 @@ func cloneSnapshot(s commit.SizedSnapshot) commit.SizedSnapshot {
 }
 
 func conflictAt(state *usedState, cause string) error {
-	return &conflictError{wasOnlyRead: !state.isWritten, stateKey: state.key, cause: cause, refused: "call"}
+	return &conflictError{wasOnlyRead: !state.isWritten, stateKey: state.key, cause: cause}
 }
 
 func (a concurrentAtomicCall) isConcurrent() bool { return a.call.dispatcher.slots.Size() > 1 }
@@ -120,7 +120,7 @@ func (a concurrentAtomicCall) checkReads() error {
 
 		switch {
 		case wasWritten && isOwn:
-			return conflictAt(state, concurrentWrite(fmt.Sprintf("record key %.64q", otherWriter)))
+			return conflictAt(state, concurrentWrite(otherWriter))
 		case isOwn && a.wasOvertaken(state):
 			return conflictAt(state, overtakenCause)
 		case wasWritten || a.wasOvertaken(state):
@@ -156,7 +156,7 @@ func (a concurrentAtomicCall) beginWrites() error {
 		otherWriter, outcome := a.call.dispatcher.conflicts.BeginWrite(state.write())
 		if outcome == conflict.Refused {
 			a.endWrites(a.states[:i], true)
-			return conflictAt(state, concurrentWrite(fmt.Sprintf("record key %.64q", otherWriter)))
+			return conflictAt(state, concurrentWrite(otherWriter))
 		}
 		if err := a.checkOrder(state); err != nil {
 			a.endWrites(a.states[:i+1], true)
@@ -297,25 +297,11 @@ type conflictError struct {
 	stateKey    string
 	wasOnlyRead bool
 	cause       string // what another record has done with the state
-	refused     string // "batch" or "call"
 }
 
-// concurrentWrite returns the cause of a conflictError. otherWriter describes the record whose write has come first.
+// concurrentWrite returns the cause of a conflictError. otherWriter is the key of the record whose write has come first.
 func concurrentWrite(otherWriter string) string {
-	return "the call for " + otherWriter + " has written it concurrently, so an update would be lost"
-}
-
-// batchConflict returns the error that refuses a batch. otherWriter is the record key of the write that has come first. It is empty for a write
-// outside any call, too. isOutside says that the batch itself belongs to no running call.
-func batchConflict(stateKey, otherWriter string, isOutside bool) error {
-	conflict := &conflictError{stateKey: stateKey, cause: concurrentWrite(fmt.Sprintf("record key %.64q", otherWriter)), refused: "batch"}
-	if otherWriter == "" {
-		conflict.cause = "a write outside any call or " + conflict.cause
-	}
-	if otherWriter == "" || isOutside {
-		return fmt.Errorf("%w; if one of the two writes is made outside any call, send that change as an input record instead", conflict)
-	}
-	return conflict
+	return fmt.Sprintf("the call for record key %.64q has written it concurrently, so an update would be lost", otherWriter)
 }
 
 func (e *conflictError) Error() string {
@@ -323,7 +309,7 @@ func (e *conflictError) Error() string {
 	if e.wasOnlyRead {
 		problem = "cannot rely on state key"
 	}
-	return fmt.Sprintf("%s %.64q: %s; no part of this %s was written; %s", problem, e.stateKey, e.cause, e.refused, sharedStateRemedy)
+	return fmt.Sprintf("%s %.64q: %s; no part of this call was written; %s", problem, e.stateKey, e.cause, sharedStateRemedy)
 }
 
 func (e *conflictError) Unwrap() error { return keyorder.ErrRule }

@@ -14,21 +14,11 @@ import (
 // may start. The limit applies only at the start of a call, so no running call waits for another.
 
 // limitStartsLocked lets only the oldest record start if another start could make a progress list too large. Call it whenever
-// a forecast or d.progressListNeed has changed.
+// a forecast has changed.
 func (d *dispatcher) limitStartsLocked() {
-	maxBits := math.MaxInt
-	switch d.progressListNeed {
-	case needsProgressList:
-		maxBits = d.Tracker.ownership.Commit.MaxProgressBits()
-	case mayNeedProgressList:
-		maxBits = format.MaxProgressBits // a lowered limit must not hold up a function that needs no list
-	}
-	d.queue.StartsOnlyOldest = d.isAnyProgressListFullLocked(maxBits)
-}
-
-// isAnyProgressListFullLocked reports whether the start of another record could make a list exceed the given number of bits.
-func (d *dispatcher) isAnyProgressListFullLocked(maxBits int) bool {
-	return slices.ContainsFunc(d.forecasts, func(f *progress.Forecast) bool { return f.Bits()+progress.MaxGrowth > maxBits })
+	maxBits := d.Tracker.ownership.Commit.MaxProgressBits()
+	isFull := func(f *progress.Forecast) bool { return f.Bits()+progress.MaxGrowth > maxBits }
+	d.queue.StartsOnlyOldest = slices.ContainsFunc(d.forecasts, isFull)
 }
 
 func (d *dispatcher) noteStartedLocked(c *Call) {
@@ -47,46 +37,6 @@ func (d *dispatcher) finishLocked(c *Call) {
 	d.limitStartsLocked()
 }
 
-// Under Process, a record that reads and writes only its own state is processed correctly without the progress list. Calls
-// may therefore run further ahead than a list reaches, until one of the member's calls does anything else.
-//
-// A call that is too far ahead at that moment cannot wait for the earlier records, because it may hold a lock that they need.
-// The member takes the partition over again instead, and the new ownership stays within the list from its start.
-
-// progressListNeed says whether the calls of a partition depend on the progress lists.
-type progressListNeed uint8
-
-const (
-	// needsProgressList always applies under ProcessAtomically. The other values are for Process.
-	needsProgressList progressListNeed = iota
-	// mayNeedProgressList applies until a call has returned or has needed the list.
-	mayNeedProgressList
-	// needsNoProgressList means that no call has needed the list so far. A list that does not fit is then cut off.
-	needsNoProgressList
-)
-
-// limitToProgressLists keeps the partition's further calls within the room of the lists. It reports whether the lists have room for
-// the record of a running call, and for the earlier records of its key.
-func (d *dispatcher) limitToProgressLists(c *Call) (fits bool) {
-	d.processor.hasNeededProgressList.Store(true)
-
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.progressListNeed = needsProgressList
-	d.limitStartsLocked()
-
-	if d.queue.IsOldest(&c.task) {
-		return true
-	}
-	maxBits := d.Tracker.ownership.Commit.MaxProgressBits() - progress.MaxGrowth/2 // the oldest record may still start
-	for input, forecast := range d.forecasts {
-		if forecast.Bits() > maxBits && forecast.BitsThrough(c.lastOffsetIn(input)) > maxBits {
-			return false
-		}
-	}
-	return true
-}
-
 // lastFinished returns the offset up to which all records of an input are finished.
 func (d *dispatcher) lastFinished(input int) int64 {
 	d.mu.Lock()
@@ -96,21 +46,6 @@ func (d *dispatcher) lastFinished(input int) int64 {
 		return oldest.Value.(*Call).earlierOffsets[input]
 	}
 	return d.Tracker.ownership.Inputs.All[input].Offsets.Committable().Offset - 1
-}
-
-// hasBegun reports whether a writer's record is unfinished, and is known to have written a batch. The record must
-// recognize its write if it is redelivered, or it would repeat its outputs.
-func (d *dispatcher) hasBegun(w format.Writer, input int) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-
-	for task := range d.queue.Unfinished() {
-		c := task.Value.(*Call)
-		if c.writerID == w.ID && c.lastOffsetIn(input) == w.Offset && c.hasWritten.Load() {
-			return true
-		}
-	}
-	return d.Tracker.inheritedProgress[input].StatusOf(w.Offset) == format.RecordBegun
 }
 
 // unfinishedRecordsOf returns the unfinished records of an input up to the offset last, sorted by offset.

@@ -1,7 +1,6 @@
 package pollloop
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -14,8 +13,8 @@ import (
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 )
 
-// This file has the methods of Tracker for the loops whose writes commit by themselves: Process, Poll and handlers. The program
-// finishes a record with Done, Advance, Submit or Batch.Through.
+// This file has the methods of Tracker for a handler, whose writes commit by themselves. A handler finishes a record with
+// Advance, Done, Batch.Through or a dead letter.
 
 // Advance marks r and all earlier records of its input as processed. It implements Partition.Advance.
 func (t *Tracker) Advance(r *kgo.Record) error {
@@ -57,14 +56,13 @@ func (t *Tracker) Done(record *kgo.Record) error {
 		return fmt.Errorf("persistence: Done: %w", err)
 	}
 
-	switch t.Kind {
-	case ProcessSequentially, ProcessAtomically:
+	if t.Kind.IsAtomic() {
 		return nil // the call finishes its record together with its writes
-	case Poll, Run:
-		if err := t.Order.checkFinish(c, record.Key); err != nil {
-			return fmt.Errorf("persistence: Done: %w", err)
-		}
 	}
+	if err := t.Order.checkFinish(c, record.Key); err != nil {
+		return fmt.Errorf("persistence: Done: %w", err)
+	}
+
 	t.finish(c)
 	return nil
 }
@@ -77,54 +75,30 @@ func (t *Tracker) finish(c *consumer.Polled) {
 	t.ownership.MarkProgress()
 }
 
-var errAlreadyDone = errors.New("the record is already done, so its offset could commit without this batch; " +
-	"pass all effects of a record to one call of Submit, and do not finish the record with Done, " +
-	"Advance or Batch.Through before that call" + repairAdvice)
+var errAlreadyDone = errors.New("the record is already finished, so its offset could commit without the dead letter; " +
+	"do not pass it to Done, Advance or Batch.Through before DeadLetter")
 
-// CheckSubmit returns the context of a polled record, or an error if Submit must refuse the record.
-func (t *Tracker) CheckSubmit(record *kgo.Record, isEmpty bool) (*consumer.Polled, error) {
+// SubmitDeadLetter queues the validated dead letter of a polled record, and marks the record as done. It waits until there is
+// memory for the letter, but not for the commit. bytes is the letter's size.
+func (t *Tracker) SubmitDeadLetter(record, letter *kgo.Record, bytes int) error {
 	c, err := t.Outstanding.Find(record)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return c, checkNotDone(c, isEmpty)
-}
-
-// checkNotDone allows only an empty batch for a record that is done, because the record's offset could commit without the batch.
-func checkNotDone(c *consumer.Polled, isEmpty bool) error {
-	if !isEmpty && c.IsDone() {
+	if err := t.Order.checkFinish(c, record.Key); err != nil {
+		return err
+	}
+	if c.IsDone() {
 		return errAlreadyDone
 	}
-	return nil
-}
-
-// SubmitEmpty handles a submitted batch that has nothing to write. It finishes the record c and, for each input
-// that has a position in through, all records before that position.
-func (t *Tracker) SubmitEmpty(c *consumer.Polled, through []offsets.Position) {
-	t.finish(c)
-	for input, to := range through {
-		if to.Offset != offsets.NoPosition {
-			t.submitter.Finish(input, offsets.Through(to))
-		}
-	}
-}
-
-// Submit queues a validated batch and marks its record c as done. It waits until there is memory for the batch,
-// but not for the commit. The caller need not set s.Input and s.Record.
-func (t *Tracker) Submit(c *consumer.Polled, s commit.Submission, snapshots []commit.SizedSnapshot,
-	outputs []*kgo.Record, events []context.Context) error {
-	if err := t.loop.driver.awaitRoomToSubmit(t, len(snapshots)); err != nil {
+	if err := t.awaitRoomFor(0); err != nil {
 		return err
 	}
 
-	s.Input, s.Record = c.Range()
-
-	// Under Process, a batch with only outputs waits for the partition's earlier records; see deferredBatch.
-	isDeferred := len(snapshots) == 0 && CallOf(c).deferOutputs(s, outputs, events)
-	if !isDeferred {
-		if err := t.submitter.Submit(s, snapshots, outputs, events); err != nil {
-			return err
-		}
+	submission := commit.Submission{OutputBytes: bytes}
+	submission.Input, submission.Record = c.Range()
+	if err := t.submitter.Submit(submission, nil, []*kgo.Record{letter}, nil); err != nil {
+		return err
 	}
 	t.Outstanding.MarkDone(c)
 	return nil
@@ -176,61 +150,13 @@ func (t *Tracker) WarnIfUnpolled(source int64) {
 	}
 	if warned := t.warnedUnpolled.Swap(true); !warned {
 		t.ownership.Log.Warn("a snapshot names an event that this ownership has not polled; this is expected during an import; "+
-			"in any other case, consume with Module.Poll or Partition.Poll, because events from another consumer are not fenced",
+			"in any other case, consume with Partition.Poll, because events from another consumer are not fenced",
 			"source_offset", source)
 	}
 }
 
-// recoverForCall fills s with the newest state of s.Key, and
-// records the read so that a later write can be checked for conflicts and replays. isReady is the result of the
-// caller's check of cache.Ready.
-func (t *Tracker) recoverForCall(ctx context.Context, s *Snapshot, isReady bool) error {
-	// If this record were replayed, it could find that other records have changed another key's state in the
-	// meantime. The progress list prevents that replay, so the record must fit into the list.
-	call := CallOf(ctx)
-	if call != nil && !call.isOwnKey(s.Key) {
-		if err := call.requireProgressList(); err != nil {
-			return err
-		}
-	}
-
-	// Wait before the read begins, or the writes during the wait would count as conflicts.
-	if err := t.awaitCache(ctx, isReady); err != nil {
-		return err
-	}
-	read := call.beginRead(s.Key)
-	if err := t.fillNewest(ctx, s); err != nil {
-		return err
-	}
-
-	s.attachRead(read)
-	call.noteRead(s.Key, read)
-	return nil
-}
-
-// AttachCall associates a write with the record of the running call that ctx belongs to, if any. The write's
-// transaction then lists the record as begun, which tells the next owner that the record may have had an
-// effect.
-func (t *Tracker) AttachCall(ctx context.Context, w *commit.Write) {
-	if c := t.callOf(ctx); c != nil {
-		w.Input, w.Record = c.polled.Range()
-		c.hasWritten.Store(true)
-	}
-}
-
-// NoteUnknownOutcome makes Recover wait for the outcome of a write, and lets the call that ctx belongs to retry the write.
-func (t *Tracker) NoteUnknownOutcome(ctx context.Context, w *commit.Write) {
-	t.cache.NoteUnknownOutcome()
-
-	if c := t.callOf(ctx); c != nil {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.states.inDoubt = append(c.states.inDoubt, w)
-	}
-}
-
-// HasDispatcher reports whether the ownership's calls have begun. The handle accepts writes a little earlier.
-func (t *Tracker) HasDispatcher() bool { return t.dispatcher.Load() != nil }
+// NoteUnknownOutcome makes Recover wait for the outcome of a write.
+func (t *Tracker) NoteUnknownOutcome() { t.cache.NoteUnknownOutcome() }
 
 // Through contains the records that a batch completes, each with all earlier records of its input. Any may be nil.
 type Through struct {

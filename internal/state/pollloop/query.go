@@ -31,7 +31,7 @@ func (t *Tracker) Get(ctx context.Context, s *Snapshot) (isOwnState bool, err er
 	var records provenance
 	records.set(s.SourceOffset, s.Headers)
 	hasRecord := records.source != offsets.NoPosition || records.sources != nil
-	isOwnState = s.Value != nil && hasRecord && records.writers == nil && t.Kind != Poll
+	isOwnState = s.Value != nil && hasRecord && records.writers == nil
 
 	s.Headers = slices.DeleteFunc(s.Headers, isWritersHeader)
 	return isOwnState, nil

@@ -120,7 +120,6 @@ type progressSample struct {
 	waitingSince   time.Time // since when records have been waiting
 	lastProgress   time.Time // when the handler last polled, advanced or finished a write
 	waitsForOthers bool      // the handler is waiting for a write, a recovery or another system, or in Poll for another input
-	queueMoved     time.Time // see consumer.LoopQueue.MovedAt
 	work           workItem  // the oldest background work in progress
 }
 
@@ -130,7 +129,7 @@ func (s progressSample) stalledFor(now time.Time) time.Duration {
 	if s.records == 0 || s.waitsForOthers {
 		return 0
 	}
-	return now.Sub(wait.Later(wait.Later(s.lastProgress, s.queueMoved), s.waitingSince))
+	return now.Sub(wait.Later(s.lastProgress, s.waitingSince))
 }
 
 // sampleProgress returns what the handler has left to do, and whether it is free to do that.
@@ -140,13 +139,8 @@ func (p *Partition) sampleProgress() progressSample {
 	waitsForExternal := p.isWaitingForExternal()
 	lastProgress := p.ownership.LastProgress.Load()
 
-	// One poll loop serves all partitions, so its Recover for any of them holds up this one too.
-	recovers := &p.w.Loop.BlockingRecovers
-	waitsForLibrary := p.ownership.ActiveCalls.Load() > 0 || p.tracker.HasSubmitted() || p.ownership.Inputs.Merging.Load() || recovers.Running()
-	s := progressSample{
-		waitsForOthers: waitsForExternal || waitsForLibrary,
-		lastProgress:   wait.Later(lastProgress, recovers.LastReturn()),
-	}
+	waitsForLibrary := p.ownership.ActiveCalls.Load() > 0 || p.tracker.HasSubmitted() || p.ownership.Inputs.Merging.Load()
+	s := progressSample{waitsForOthers: waitsForExternal || waitsForLibrary, lastProgress: lastProgress}
 
 	// Records that are polled but not done came before those in the backlog, so their time counts.
 	s.records, s.waitingSince = p.ownership.Inputs.Backlog()
@@ -173,11 +167,10 @@ type partitionSample struct {
 }
 
 // sample also covers an ownership that has ended, because a stall can span several takeovers.
-func (p *Partition) sample(queue *consumer.LoopQueue) partitionSample {
+func (p *Partition) sample() partitionSample {
 	s := partitionSample{partition: p, hasHandler: p.ownership.ReleaseReason() == nil}
 	if s.hasHandler {
 		s.handler = p.sampleProgress()
-		s.handler.queueMoved = queue.MovedAt(p.tracker.Outstanding)
 	}
 
 	s.at = time.Now()
@@ -224,9 +217,8 @@ func (p *Partition) stallFacts(handler progressSample, now time.Time) stall.Fact
 	f := stall.Facts{
 		Inputs: inputs.Sample, Timeout: w.ProgressTimeout, HandlerAllowance: w.HandlerAllowance(), CommitInterval: w.CommitInterval,
 		Work: handler.work.description, WorkSince: handler.work.since,
-		HandlerBlocked: handler.waitsForOthers, HandlerProgress: handler.lastProgress, QueueMoved: handler.queueMoved,
-		PollingPaused: p.tracker.Outstanding.Full(), Polling: w.Loop.Polls.Within(w.ProgressTimeout) || p.Polls.Within(w.ProgressTimeout),
-		LoopRecovering: w.Loop.BlockingRecovers.Running(), RecoveringPartition: w.Loop.BlockingPartition.Load(),
+		HandlerBlocked: handler.waitsForOthers, HandlerProgress: handler.lastProgress,
+		PollingPaused: p.tracker.Outstanding.Full(), Polling: p.Polls.Within(w.ProgressTimeout),
 		Writes: writes, WritingSince: p.writingSince, LastCommit: p.ownership.Commit.LastCommit(), UncommittedSince: inputs.UncommittedSince,
 	}
 

@@ -21,8 +21,6 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/stall"
 	"github.com/kafkafence/persistence/internal/base/wait"
-	"github.com/kafkafence/persistence/internal/state/consumer"
-	"github.com/kafkafence/persistence/internal/state/pollloop"
 )
 
 // Watchdog watches the partitions of one module. Set the fields up to AfterStuck before use.
@@ -31,7 +29,6 @@ type Watchdog struct {
 
 	StuckChoice fmt.Stringer // for the log
 	Logger      *slog.Logger
-	Loop        *pollloop.Loop
 	Throttling  func() string       // describes the quotas that the brokers enforce, or returns ""
 	Partitions  func() []*Partition // returns those that are assigned
 	ReadHealth  func()              // takes the locks that a health probe needs
@@ -69,9 +66,8 @@ func (w *Watchdog) Run(ctx context.Context) {
 		interval = min(interval, w.HandlerTimeout/4)
 	}
 
-	var queue consumer.LoopQueue
 	wait.Every(ctx, interval, func() {
-		samples := w.sample(&queue)
+		samples := w.sample()
 
 		defer w.reporting.Enter()()
 		for _, s := range samples {
@@ -84,20 +80,12 @@ func (w *Watchdog) Run(ctx context.Context) {
 }
 
 // sample returns what each partition is doing.
-func (w *Watchdog) sample(queue *consumer.LoopQueue) (samples []partitionSample) {
+func (w *Watchdog) sample() (samples []partitionSample) {
 	defer w.locking.Enter()()
 	w.ReadHealth() // a deadlock must be noticed even if it holds up only the probes, or a partition that is not served yet
 
-	// A partition's records can wait behind those of others in the poll loop, so all queues are sampled first.
-	partitions := w.Partitions()
-	outstanding := make([]*consumer.Outstanding, len(partitions))
-	for i, p := range partitions {
-		outstanding[i] = p.tracker.Outstanding
-	}
-	queue.Sample(outstanding, time.Now())
-
-	for _, p := range partitions {
-		samples = append(samples, p.sample(queue))
+	for _, p := range w.Partitions() {
+		samples = append(samples, p.sample())
 	}
 	return samples
 }

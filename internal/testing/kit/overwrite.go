@@ -9,9 +9,9 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// SubmitAndOverwrite submits a deep copy of a record and its batch, and then overwrites all of that copy, like a
+// ApplyAndOverwrite writes a deep copy of a record's batch, and then overwrites all of that copy, like a
 // program that reuses its buffers.
-func SubmitAndOverwrite(m *persistence.Module, r *kgo.Record, b persistence.Batch) error {
+func ApplyAndOverwrite(m *persistence.Module, r *kgo.Record, b persistence.Batch) error {
 	var s scratch
 	b.Snapshots, b.Events, b.Through = lend(&s, b.Snapshots), lend(&s, b.Events), s.record(b.Through)
 	for i := range b.Snapshots {
@@ -19,7 +19,7 @@ func SubmitAndOverwrite(m *persistence.Module, r *kgo.Record, b persistence.Batc
 		c.Key, c.Value, c.Headers = s.bytes(c.Key), s.bytes(c.Value), s.headers(c.Headers)
 	}
 	b.Outputs, b.FurtherThrough = s.records(b.Outputs), s.records(b.FurtherThrough)
-	err := m.Submit(s.record(r), b)
+	err := m.Apply(r.Context, b)
 	for _, overwrite := range s {
 		overwrite()
 	}

@@ -19,8 +19,8 @@ func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
 	pkg, err := build.ImportDir(root, 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
-		batch.go takeover.go watchdog.go partition.go sequential.go scan.go concurrent.go poll.go ownership.go
-		query.go mismatch.go diagnosis.go health.go errors.go trace.go external.go deadletter.go flowpartition.go`),
+		loop.go partition.go snapshot.go query.go health.go trace.go errors.go
+		ownership.go takeover.go hooks.go`),
 		pkg.GoFiles, "new machinery belongs in an internal package")
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
@@ -27,7 +28,7 @@ type stepGroups struct {
 func (g stepGroups) instanceID() string {
 	var ids []string
 	for _, s := range g.steps {
-		if id, _ := s.Module.Client().OptValue(kgo.InstanceID).(string); id != "" {
+		if id, _ := sealed.Open(s.Module).Client().OptValue(kgo.InstanceID).(string); id != "" {
 			ids = append(ids, id)
 		}
 	}
@@ -102,7 +103,7 @@ func (g stepGroups) watchShare(ctx context.Context) {
 }
 
 func (s *Step) asksForServerSide() bool {
-	isSet, _ := s.Module.Client().OptValue(kgo.ServerSideBalancer).(bool)
+	isSet, _ := sealed.Open(s.Module).Client().OptValue(kgo.ServerSideBalancer).(bool)
 	return isSet
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/definition"
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/call"
@@ -69,7 +70,7 @@ func (m *Member) addStep(s definition.Step) error {
 		settings.Clients = &m.sharedClients
 	}
 	if s.SourceTopic() != "" && !m.job.isBounded() { // a bounded run reads no partition that was added later
-		step.growthWatcher = m.deployment.WatchGrowth(s, func() { step.Module.Client().ForceMetadataRefresh() })
+		step.growthWatcher = m.deployment.WatchGrowth(s, func() { sealed.Open(step.Module).Client().ForceMetadataRefresh() })
 		m.growthWatchers = append(m.growthWatchers, step.growthWatcher)
 		settings.CountPartitions = step.growthWatcher.Count
 		settings.DefersCounts = step.growthWatcher.CanGrow()

@@ -17,7 +17,6 @@
 package keyorder
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"hash/maphash"
@@ -44,7 +43,7 @@ const (
 type Checker struct {
 	// TrackPolled returns a function that reports whether all records polled until now are finished. Required.
 	TrackPolled func() (arePolledFinished func() bool)
-	// Polls counts the polls of the ownership's handler. It is ignored after SetLoop.
+	// Polls counts the polls of the ownership's handler.
 	Polls Polls
 
 	clock atomic.Uint64 // orders the starts of reads and the ends of writes
@@ -54,7 +53,6 @@ type Checker struct {
 	peak              int                  // the most keys that either map has held
 	arePolledFinished func() bool          // from TrackPolled at the last rotation; nil before the first
 	losses            map[int]loss         // for each input, the oldest record that was overtaken and is lost
-	loop              *Polls               // see SetLoop
 	hasWorkers        bool                 // a record has used a state during a poll, and so on another goroutine
 	hasMadeStaleWrite bool                 // so the program is no sequential loop
 }
@@ -64,13 +62,6 @@ type Polls struct{ steps atomic.Uint32 }
 
 // Step must be called before and after each poll.
 func (p *Polls) Step() { p.steps.Add(1) }
-
-// SetLoop notes that the program receives its records from a loop for all ownerships.
-func (c *Checker) SetLoop(loop *Polls) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.loop = loop
-}
 
 // loss is an overtaken record that must never be finished.
 type loss struct {
@@ -92,6 +83,8 @@ type Record struct {
 	Topic  string
 	Offset int64
 	Key    KeyHash
+
+	WasTested atomic.Bool // the program has passed the record to Snapshot.Contains; the Checker does not use this
 
 	uses       []keyUse  // guarded by Checker.mu
 	inlineUses [1]keyUse // backs uses, which saves an allocation
@@ -122,6 +115,8 @@ type Read struct {
 	Source  int64
 	Sources []byte
 	Timers  []byte
+
+	WasTested atomic.Bool // the program has called Snapshot.Contains on the result; the Checker does not use this either
 
 	checker        *Checker
 	key            string
@@ -164,7 +159,6 @@ type Change struct {
 	Finished        bool    // Event is done, or Caller if there is no Event; needed only without Read
 	Through         bool    // the batch completes Event and all earlier records, which declares that they are processed in order
 	Delete          bool    // the snapshot is a tombstone
-	Submitted       bool    // reads return the batch at once, so the program has no reason to remember it
 
 	// BeginWrite sets Basis to the read behind the change, or to nil if it is blind. Unchanged means that
 	// the key has not been written since.
@@ -231,7 +225,7 @@ func (c *Checker) noteUseTime(r *Read, record *Record) {
 		r.reader = record
 	}
 	r.lastUsed = c.clock.Load()
-	r.poll = cmp.Or(c.loop, &c.Polls).steps.Load()
+	r.poll = c.Polls.steps.Load()
 
 	isPolling := r.poll%2 == 1 // a poll takes one step at its start, and one at its end
 	c.hasWorkers = c.hasWorkers || isPolling
@@ -444,9 +438,6 @@ func (c *Checker) checkStale(change *Change, isExplicit bool) error {
 func (c *Checker) isPipelined(missed *keyWrite, change *Change) bool {
 	if c.hasMadeStaleWrite {
 		return false
-	}
-	if change.Submitted {
-		return false // reads return submitted batches, so a loop would not have missed the write
 	}
 
 	earlier, r := missed.basis, change.Basis

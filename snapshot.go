@@ -133,8 +133,6 @@ type Batch struct {
 	Events []context.Context
 }
 
-func (b *Batch) isEmpty() bool { return len(b.Snapshots)+len(b.Outputs) == 0 }
-
 func (b *Batch) hasThrough() bool { return b.Through != nil || len(b.FurtherThrough) > 0 }
 
 func (b *Batch) through() pollloop.Through {
@@ -158,14 +156,14 @@ func (b *Batch) checkPolled(t *pollloop.Tracker) (overtaken *kgo.Record, err err
 
 func unpolledEventError(s *Snapshot) error {
 	return fmt.Errorf("the snapshot of key %.64q was created from offset %d of %s, but %w, so the write would not be fenced; "+
-		"consume with Module.Poll or Partition.Poll, and pass the same record's Context",
+		"consume with Partition.Poll, and pass the same record's Context",
 		s.Key, s.SourceOffset, s.origin.Topic, consumer.ErrNotPolled)
 }
 
 // checkKeyOrder checks that the batch loses no event of a key that Module.Recover has read, and keeps its source offsets from going
 // back. If a snapshot has to change, b gets a copy of the caller's slice. Call End on the result, which may be nil, when
 // the write has ended.
-func (b *Batch) checkKeyOrder(ctx context.Context, t *pollloop.Tracker, submitted bool) (*keyorder.Write, error) {
+func (b *Batch) checkKeyOrder(ctx context.Context, t *pollloop.Tracker) (*keyorder.Write, error) {
 	needed := len(b.Snapshots) == 0 // CheckKeyOrder also checks Through
 	for i := 0; i < len(b.Snapshots) && !needed; i++ {
 		needed = t.Order.NeedsKeyOrderCheck(&b.Snapshots[i].origin, len(b.Snapshots[i].Headers))
@@ -187,7 +185,7 @@ func (b *Batch) checkKeyOrder(ctx context.Context, t *pollloop.Tracker, submitte
 		b.Snapshots[i].SourceOffset = source
 		b.Snapshots[i].Headers = headers
 	}
-	return t.Order.CheckKeyOrder(ctx, b.through(), submitted, len(b.Snapshots), get, set)
+	return t.Order.CheckKeyOrder(ctx, b.through(), len(b.Snapshots), get, set)
 }
 
 // newWrite validates a batch and converts it to a commit.Write.

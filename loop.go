@@ -1,0 +1,439 @@
+package persistence
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/slots"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafka/offsets"
+	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/pollloop"
+)
+
+// This file holds the loops that call a function for each record, and what only that function can use. runProcessor starts a
+// loop as a handler that polls its partition. addToCall gives each write to the running call, and groupcommit.go follows the write
+// from there to the broker. Module.Scan, Module.OnTick and Module.DeadLetter come last.
+
+// ProcessSequentially joins the consumer group and calls fn for each input record. The states and outputs are those of calling
+// fn once for each record of the partition, in order. If fn returns nil, everything that it has written commits exactly once.
+// Otherwise nothing does.
+//
+//	func(record *kgo.Record) error {
+//		state, _, err := module.Recover(record.Context, record.Key)
+//		if err != nil {
+//			return err
+//		}
+//		return module.Write(record.Context, state.Update(record, fold(state.Value, record)))
+//	}
+//
+// fn can call [Module.Recover], [Module.Write], [Module.Apply] and [Module.Submit] any number of times, for any keys, and from
+// goroutines that it waits for. Pass them the record's Context. A write copies its batch and returns, and Recover sees it, in
+// this call and in all later calls of the partition. Each partition has its own states. Several inputs are merged by timestamp.
+//
+// [Module.Emit] writes output records, [Module.Scan] visits the states with a prefix, and [Module.OnTick] runs a function by time.
+// Outside the loop, [Module.Get] reads a committed state.
+//
+// Partitions run concurrently, up to [MaxConcurrentCalls], so fn must be safe for concurrent use. A slow call delays all later
+// records of its partition; see [Module.ProcessAtomically] for the alternative. fn may retain the record, and must not call Close.
+//
+// An error or a panic stops ProcessSequentially with an error that names the record; [Module.DeadLetter] sets a bad record
+// aside instead. Errors that result from a rebalance or a shutdown, such as [ErrNotOwned], are not fatal: the record is
+// redelivered to the partition's next owner. A revocation waits up to [RevokeTimeout] for the running call. If this member gets
+// the partition back, the next call waits for that call to return.
+//
+// ProcessSequentially blocks until ctx is canceled, [Module.Close] is called or a fatal error occurs, and returns nil after a
+// clean shutdown. Call Close afterwards. It replaces [Module.Run], which describes how the module starts and stops.
+//
+// # Limits
+//
+//   - The commit follows the return of fn, so effects outside Kafka can repeat, and [Module.Flush] fails after a write.
+//     To act after the commit, write an output record, or use [Module.Process].
+//   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
+//   - After an offset reset, the partition resumes from the offset that its snapshots cover; see [OffsetBehind]. The records
+//     since its last snapshot are processed again, and so are all records of a [Stateless] module. If that snapshot was a
+//     tombstone and has expired, or a concurrent loop has left records unfinished, the result may be inexact, which is logged.
+func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) error) error {
+	return m.runProcessor(ctx, pollloop.ProcessSequentially, fn)
+}
+
+// ProcessAtomically is for a function that waits for another service, and whose record keys share no state. For any other
+// function, use [Module.ProcessSequentially], which is faster and needs no rule about keys.
+//
+// Records with the same key are processed in order, one at a time. All others are processed concurrently, up to
+// [MaxConcurrentCalls]. In other respects, ProcessAtomically is like ProcessSequentially: if fn returns nil, everything that it
+// has written commits exactly once. Otherwise nothing does.
+//
+// # Further limits
+//
+//   - If calls for different keys use a state concurrently or out of order, and one of them writes it, they fail with
+//     [ErrKeyOrder]. A call that only looks up another key's state may see an earlier or later version, which is logged once.
+//   - Outputs of different record keys can commit in any order. But a call that writes only outputs, or writes a state without
+//     reading it, commits after the partition's earlier records.
+//   - After an offset reset, a record is skipped if a state that it writes, or the state of its key, shows that it has taken
+//     effect. Any other record is processed again, and meets the newest states.
+//
+// # Switching loops
+//
+// ProcessSequentially, ProcessAtomically and [Module.Process] store the same data, so you can switch between them in a rolling
+// deploy. Records that were finished out of order are skipped. Stop each member gracefully.
+//
+//   - To ProcessSequentially: slow calls no longer overlap within a partition. A record that was left unfinished can meet
+//     later states, which is logged.
+//   - From ProcessSequentially: if keys share states, set MaxConcurrentCalls(1) in the other version before you deploy it.
+//     This option serializes all partitions of a member.
+//   - To Process: make the function follow the rules in docs/loop/blocking-writes.md.
+//   - From Process: check that the function does not rely on a commit before it returns. An old member can stop in the middle
+//     of a record. Until the deploy has finished, keep calling Contains, so that the new member writes only what is missing.
+func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
+	return m.runProcessor(ctx, pollloop.ProcessAtomically, fn)
+}
+
+// runProcessor runs the module and calls fn for each record, until ctx ends or a call fails.
+func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*kgo.Record) error) error {
+	if fn == nil {
+		return fmt.Errorf("persistence: %v: a function is required", kind)
+	}
+	if wrap := m.cfg.extension.WrapProcess; wrap != nil {
+		fn = wrap(fn, kind.String())
+	}
+
+	processor := &pollloop.Processor{
+		Kind:    kind,
+		Func:    fn,
+		Context: ctx,
+		Slots:   slots.NewSharedPool(m.cfg.maxCalls, "MaxConcurrentCalls", m.assigned.Len),
+		Fail:    m.fail,
+		Log:     m.cfg.logger.With("group", m.cfg.user.Group),
+
+		PastUntil: m.cfg.pastUntil,
+	}
+	err := m.setHandler(kind, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
+	if err != nil {
+		return err
+	}
+	processor.Ticks = m.ticks()
+	m.applyTickHooks(processor)
+	m.loop.NoteContextUse()
+	err = m.run(ctx)
+
+	// The module only logs a failure that comes after its shutdown has begun.
+	if failure := processor.Failure(); failure != nil && !errors.Is(err, failure) {
+		err = errors.Join(failure, err)
+	}
+
+	waitCtx, cancel := m.stopDeadline.ForCleanup()
+	defer cancel()
+	err = errors.Join(err, processor.AwaitCalls(waitCtx))
+	m.logStop(err)
+	return err
+}
+
+func (p *Partition) forProcessor() pollloop.Partition {
+	return pollloop.Partition{
+		Tracker:          p.tracker,
+		Poll:             p.pollForCalls,
+		Account:          p.openAccount(),
+		Assigned:         p.m.assigned.Len(),
+		Watchdog:         p.watchdog,
+		ReportOutcome:    partitionHooks{p}.ReportOutcome,
+		HandlerAllowance: p.m.watchdog.HandlerAllowance(),
+		TickStart:        pollloop.TickStart{Clock: p.flowFields.Ticks(), Earliest: p.flowFields.Timers().At, AppliedEnds: p.appliedEnds},
+	}
+}
+
+// applyAtomically is addToCall, with the errors that Write and Apply document.
+func (p *Partition) applyAtomically(ctx context.Context, b *Batch) error {
+	return p.markIfReleased(p.writeError(p.addToCall(ctx, b)))
+}
+
+// addToCall implements all write methods under an atomic loop. It validates the batch immediately, so that the
+// function can handle a refusal.
+func (p *Partition) addToCall(ctx context.Context, b *Batch) error {
+	var first *pollloop.SnapshotOrigin
+	if len(b.Snapshots) > 0 {
+		first = &b.Snapshots[0].origin
+	}
+	call, err := p.tracker.LockCallOf(ctx, first, b.hasThrough())
+	if err != nil {
+		return err
+	}
+	defer call.Unlock()
+
+	isAsGiven := true
+	for i := range b.Snapshots {
+		s := &b.Snapshots[i]
+		hasChanged, err := call.Prepare(ctx, s.Key, s.Value, s.SourceOffset, s.Headers, &s.origin)
+		if err != nil {
+			return err
+		}
+		isAsGiven = isAsGiven && !hasChanged
+	}
+
+	if isAsGiven {
+		_, err = p.checkSubmitted(b)
+	} else {
+		err = p.checkPrepared(call, b)
+	}
+	if err != nil {
+		return err
+	}
+	return call.Add(ctx, b.Outputs, b.Events)
+}
+
+// checkPrepared validates a copy of b that has the library's headers, because the size limits include those.
+func (p *Partition) checkPrepared(call *pollloop.AtomicCall, b *Batch) error {
+	var few [2]Snapshot // saves an allocation
+	prepared := Batch{Snapshots: append(few[:0], b.Snapshots...), Outputs: b.Outputs}
+	for i := range prepared.Snapshots {
+		s := &prepared.Snapshots[i]
+		s.SourceOffset, s.Headers = call.Prepared(i)
+	}
+	_, err := p.checkSubmitted(&prepared)
+	return err
+}
+
+// Scan yields the partition's states whose keys begin with prefix, in the order of their bytes. A nil prefix selects all states.
+// It corresponds to all and prefixScan in Kafka Streams:
+//
+//	for state, err := range module.Scan(record.Context, []byte("cart/ann/")) {
+//		if err != nil {
+//			return err
+//		}
+//		// use state.Key and state.Value
+//	}
+//
+// ctx is the Context of a running call or tick of [Module.ProcessSequentially]. The other loops cannot scan. Outside the loop,
+// use [Partition.Page].
+//
+// Each result is what [Module.Recover] would return at that moment, and the caller owns its bytes. The loop's body may write and
+// delete any state, and the scan later yields a new key if that is above the current one. Scan blocks and fails as Recover does.
+// An error is the last result.
+//
+// A scan costs about one Recover for each result. Without a [LocalStore], an ownership's first scan builds an index of the
+// partition's keys, which takes about 60 bytes for each key.
+func (m *Module) Scan(ctx context.Context, prefix []byte) iter.Seq2[Snapshot, error] {
+	copied := string(prefix) // the program may reuse the bytes before the scan begins
+	return func(yield func(Snapshot, error) bool) {
+		p, err := m.ownershipOf(ctx)
+		if err == nil {
+			err = p.scan(ctx, copied, yield)
+		}
+		if err != nil {
+			yield(Snapshot{SourceOffset: offsets.NoPosition}, fmt.Errorf("persistence: Scan: %w", err))
+		}
+	}
+}
+
+func (p *Partition) scan(ctx context.Context, prefix string, yield func(Snapshot, error) bool) error {
+	if p.m.cfg.stateless {
+		return ErrStateless
+	}
+
+	err := p.tracker.Scan(ctx, prefix, func(s *pollloop.Snapshot) bool {
+		var state Snapshot
+		state.copyFrom(s)
+		return yield(state, nil)
+	})
+	return p.markIfReleased(err)
+}
+
+// OnTick makes [Module.ProcessSequentially] call fn for each partition, between two records, whenever the partition's time reaches
+// a multiple of every. It corresponds to schedule in Kafka Streams. Multiples count from 1970 in UTC, so a daily tick comes at
+// midnight UTC. every must be a whole number of milliseconds.
+//
+// Call OnTick before ProcessSequentially, once for each tick. Ticks of the same time run in the order of these calls, so
+// keep that order from one deploy to the next. If an argument is invalid, or the module runs another loop, that loop returns an
+// error. A call after the start stops the module.
+//
+// fn receives a record that has only a Context, a Topic, a Partition, and the multiple as its Timestamp. Use it like an input record
+// with [Module.Scan], [Module.Recover], [Module.Write], [Module.Emit] and [Snapshot.Update]. If fn returns nil, everything that it has
+// written commits exactly once. An error, a panic or a hang has the same effect as in the call for a record.
+//
+// # The partition's time
+//
+// Compare deadlines with the tick's Timestamp, not with time.Now. The results are then the same on a backlog as under live traffic,
+// because the partition's time advances only in these ways:
+//
+//   - To the timestamp of the next record. That is ignored if it is more than a second in the future. It is also ignored while
+//     the records of another input wait behind such a timestamp, or behind an open transaction; see [MergeWait], which must not be 0.
+//   - To a time of the wall clock, once all records are processed that were written by then. Ticks are thus prompt on a quiet topic,
+//     but wait during an outage and behind an open transaction. [PartitionHealth].Tick reports the wait.
+//
+// If the time passes several multiples at once, as after downtime without records, only the last gets a tick.
+//
+// The time is committed with the offsets and the states, so it survives an offset reset unless the service has no state. At the first start
+// with ticks, it begins at the timestamp of the first waiting record, or else at the wall clock, and the first tick is the next multiple.
+// A tick that writes nothing costs no transaction, and may be repeated after a crash. After an owner without ticks, as in a rollback,
+// the time also begins again, but it never goes back.
+//
+// # Large and slow ticks
+//
+// A tick's writes must fit into [MaxBytesPerTransaction], unless it is a sweep: it writes only in the body of a scan, deletes each
+// scanned state for which it writes, and changes nothing under the prefix of an earlier scan. A sweep commits in parts, at half of that
+// limit. If it is interrupted, the next owner repeats it for the remaining states, so keep a total in a state instead of a variable.
+// An owner whose ticks have other intervals logs a warning instead, and leaves the remaining states to the next tick.
+//
+// If a tick takes longer than its interval twice in a row, that is logged, and the tick is left out until the records have had as much
+// time. A backlog can advance the partition's time by hours meanwhile. A payment may then be accepted, although a tick that was
+// left out would have canceled its order.
+func (m *Module) OnTick(every time.Duration, fn func(tick *kgo.Record) error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	switch {
+	case m.mu.handler != nil:
+		m.fail(errors.New("persistence: OnTick was called after the module had started; call it before ProcessSequentially"))
+	case fn == nil:
+		m.mu.tickErr = errors.New("persistence: OnTick: a function is required")
+	case every <= 0 || every%time.Millisecond != 0:
+		m.mu.tickErr = fmt.Errorf("persistence: OnTick: the interval is %v, but must be a whole number of milliseconds and at least 1ms, such as time.Minute", every)
+	default:
+		m.mu.ticks = append(m.mu.ticks, pollloop.Tick{Every: every, Func: fn})
+	}
+}
+
+// checkTicksLocked returns an error if the calls of OnTick keep a loop from starting.
+func (m *Module) checkTicksLocked(kind pollloop.Kind) error {
+	if len(m.mu.ticks) > 0 && kind != pollloop.ProcessSequentially {
+		return fmt.Errorf("persistence: %v: OnTick works only with ProcessSequentially; use that loop, or a flow with timers", kind)
+	}
+	if len(m.mu.ticks) > 0 && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0 {
+		return errors.New("persistence: OnTick with several inputs needs a MergeWait above 0s, because no timestamp " +
+			"could otherwise advance the ticks of a backlog; remove MergeWait(0)")
+	}
+	return m.mu.tickErr
+}
+
+// ticks returns the arguments of OnTick, which are final once the module has started.
+func (m *Module) ticks() []pollloop.Tick {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.mu.ticks
+}
+
+// applyTickHooks lets package persistencetest observe and control the processor's ticks.
+func (m *Module) applyTickHooks(processor *pollloop.Processor) {
+	if observe := m.cfg.tickObserver; observe != nil && len(processor.Ticks) > 0 {
+		observe(m)
+	}
+	if clock := m.cfg.extension.TickClock; clock != nil {
+		processor.AwaitTime = clock.Await
+		processor.PastUntil = clock.PastUntil
+	}
+	if wrap := m.cfg.extension.WrapTick; wrap != nil {
+		for i, tick := range processor.Ticks {
+			processor.Ticks[i].Func = wrap(tick.Func, i)
+		}
+	}
+}
+
+// DeadLetter finishes a record that cannot be processed, by writing a copy of it to topic. The copy has headers with the
+// record's origin and the text of cause, so that "fencectl redrive" can replay it. The topic must exist, and must not be an input.
+// Do not use a compacted topic, which keeps only one dead letter for each key and refuses those without a key.
+//
+//	var order Order
+//	if err := json.Unmarshal(record.Value, &order); err != nil {
+//		return module.DeadLetter(record, "orders-dead", err)
+//	}
+//
+// Under [Module.ProcessSequentially] and [Module.ProcessAtomically], the dead letter replaces all that the call has written,
+// and a later write of the call fails. If a stop or a revocation has begun before DeadLetter is called, it may have caused the
+// failure. The call then commits nothing, and the partition's next owner tries the record again. So to stop the loop after a bad
+// record, call DeadLetter first.
+//
+// Under the other loops, DeadLetter behaves like [Module.Submit] with one output, so call it instead of any other write for the
+// record. It blocks and fails as Submit does, and also works during a stop or a revocation, so do not pass it their errors.
+// [DeadLetterLimit] applies only under [Module.ProcessSequentially].
+//
+// The origin is the position and the timestamp with which the record was polled, even if you have changed its Topic to pass it on.
+// The key, value and headers are copied as they are now, and a replay repeats them, so leave them as you have received them.
+// If the copy is too large, it omits the headers and the value, and then the key. A replay then reads them from the input.
+func (m *Module) DeadLetter(record *kgo.Record, topic string, cause error) error {
+	switch {
+	case record == nil || topic == "" || cause == nil:
+		return errors.New("persistence: DeadLetter: a record, a topic and a cause are required")
+	case m.topics.Consumes(topic):
+		return fmt.Errorf("persistence: DeadLetter: %s is an input, so the record would fail again and again; use another topic", topic)
+	}
+
+	p, err := m.ownershipOf(record.Context)
+	if p == nil {
+		return fmt.Errorf("persistence: DeadLetter: %w", err)
+	}
+	if err == nil {
+		err = p.submitLargestLetter(record, topic, cause)
+	}
+	if err != nil {
+		return &SubmitError{Topic: record.Topic, Partition: record.Partition, Offset: record.Offset, Err: p.markIfReleased(p.writeError(err))}
+	}
+	return nil
+}
+
+// submitLargestLetter submits the most complete dead letter of a record that is not too large.
+func (p *Partition) submitLargestLetter(record *kgo.Record, topic string, cause error) (err error) {
+	for omitted := range len(omissions) {
+		letter := newDeadLetter(record, topic, cause, omitted)
+		err = p.submitDeadLetter(record, letter, cause)
+		if !errors.Is(err, ErrRecordTooLarge) {
+			break
+		}
+	}
+	return err
+}
+
+// omissions lists what a dead letter leaves out of its record, from the complete copy to the smallest.
+var omissions = [...]string{"", "headers,value", "headers,value,key"}
+
+// newDeadLetter returns the dead letter of a record, with which it shares bytes. omitted is an index in omissions.
+func newDeadLetter(record *kgo.Record, topic string, cause error, omitted int) *kgo.Record {
+	letter := &kgo.Record{Topic: topic, Context: record.Context}
+	if omitted < len(omissions)-1 {
+		letter.Key = record.Key
+	}
+	if omitted == 0 {
+		letter.Value = record.Value
+		letter.Headers = format.OwnHeaders(record)
+	}
+
+	message := cause.Error()
+	message = strings.ToValidUTF8(message[:min(len(message), format.MaxExceptionMessage)], "")
+
+	letter.Headers = format.AppendOriginalHeaders(letter.Headers, consumer.Origin(record))
+	letter.Headers = append(letter.Headers, kgo.RecordHeader{Key: format.ExceptionMessage, Value: []byte(message)})
+	// This header tells fencectl redrive that the letter's timestamp is the time of the failure.
+	letter.Headers = append(letter.Headers, kgo.RecordHeader{Key: format.DeadLetterAttempts, Value: []byte("1")})
+	if omitted > 0 {
+		letter.Headers = append(letter.Headers, kgo.RecordHeader{Key: format.DeadLetterOmitted, Value: []byte(omissions[omitted])})
+	}
+	return letter
+}
+
+// submitDeadLetter makes letter the effect of a polled record.
+func (p *Partition) submitDeadLetter(record, letter *kgo.Record, cause error) error {
+	b := Batch{Outputs: []*kgo.Record{letter}}
+	if !p.tracker.Kind.IsAtomic() {
+		bytes, err := p.checkSubmitted(&b)
+		if err != nil {
+			return err
+		}
+		return p.tracker.SubmitDeadLetter(record, letter, bytes)
+	}
+
+	call, err := p.tracker.LockCallOf(record.Context, nil, false)
+	if err != nil {
+		return err
+	}
+	defer call.Unlock()
+
+	if _, err := p.checkSubmitted(&b); err != nil {
+		return err
+	}
+	return call.ReplaceWithDeadLetter(record.Context, letter, cause)
+}
