@@ -143,8 +143,8 @@ func ExampleModule_DeadLetter() {
 	// dead letter: stone
 }
 
-// Under Process, Write blocks until its transaction has committed, so the function can act on the result.
-func ExampleModule_Process() {
+// Under Run, Write blocks until its transaction has committed, so the handler can act on the result.
+func ExampleModule_Run_afterTheCommit() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
 	produce(cluster, "orders", "apple")
@@ -153,7 +153,7 @@ func ExampleModule_Process() {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 
-	err := module.Process(ctx, func(order *kgo.Record) error {
+	confirm := func(order *kgo.Record) error {
 		state, _, err := module.Recover(order.Context, order.Key)
 		if err != nil {
 			return err
@@ -167,6 +167,23 @@ func ExampleModule_Process() {
 		fmt.Printf("email: your order of one %s is confirmed\n", order.Key)
 		stop()
 		return nil
+	}
+
+	err := module.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+		for {
+			orders, err := p.Poll(ctx)
+			if err != nil {
+				return err
+			}
+			for _, order := range orders {
+				if err := confirm(order); err != nil {
+					return err
+				}
+				if err := p.Advance(order); err != nil {
+					return err
+				}
+			}
+		}
 	})
 	if err := errors.Join(err, module.Close(context.Background())); err != nil {
 		fmt.Println(err)
@@ -218,60 +235,6 @@ func ExampleModule_Recover() {
 	// Output:
 	// apple: found=false, state=""
 	// apple: found=true, state="ordered"
-}
-
-// Submit does not wait for the commit, so the orders of one hot key can share a transaction even in a loop around
-// Poll. Recover already returns the submitted state.
-func ExampleModule_Submit() {
-	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "invoices"))
-	defer cluster.Close()
-	produce(cluster, "orders", "apple", "apple", "apple")
-	module := newOrdersModule(cluster)
-
-	bill := func(order *kgo.Record) error {
-		state, found, err := module.Recover(order.Context, order.Key)
-		if err != nil {
-			return err
-		}
-		if state.Contains(order) { // under Poll, a finished record can be redelivered
-			return module.Done(order)
-		}
-
-		count := uint64(1)
-		if found {
-			count += binary.BigEndian.Uint64(state.Value)
-		}
-		return module.Submit(order, persistence.Batch{
-			Snapshots: []persistence.Snapshot{state.Update(order, binary.BigEndian.AppendUint64(nil, count))},
-			Outputs:   []*kgo.Record{{Topic: "invoices", Value: fmt.Appendf(nil, "invoice %d for %s", count, order.Key)}},
-		})
-	}
-
-	var err error
-	for billed := 0; billed < 3 && err == nil; {
-		var orders []*kgo.Record
-		orders, err = module.Poll(context.Background())
-		for _, order := range orders {
-			if err = bill(order); err != nil {
-				break
-			}
-			billed++
-		}
-	}
-	if err := errors.Join(err, module.Close(context.Background())); err != nil {
-		fmt.Println(err)
-	}
-
-	// The shutdown has committed everything that was submitted.
-	fmt.Println("committed offset:", committed(cluster))
-	for _, invoice := range consume(cluster, "invoices", 3) {
-		fmt.Println(string(invoice.Value))
-	}
-	// Output:
-	// committed offset: 3
-	// invoice 1 for apple
-	// invoice 2 for apple
-	// invoice 3 for apple
 }
 
 // Recover delivers every committed snapshot, oldest first. A later snapshot of a key replaces an
