@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -44,7 +45,7 @@ func (c *churn) stop(k *churnMember) { require.NoError(c.w, k.Stop()) }
 
 // crash cuts a member off as if its process had been killed, and evicts it from the group.
 func (c *churn) crash(k *churnMember) {
-	id, _ := k.Module.Client().GroupMetadata()
+	id, _ := sealed.Open(k.Module).Client().GroupMetadata()
 	k.net.Cut()
 	c.w.Evict(id)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -101,7 +102,7 @@ func (d *distantOwner) aborts() (n int) {
 // No other member takes over, so only the stale owner itself can end its transaction before the timeout.
 func (d *distantOwner) evicted() {
 	offset, result := d.startEarly()
-	d.network.MakeZombie(d.member.Module.Client())
+	d.network.MakeZombie(sealed.Open(d.member.Module).Client())
 	offset.Release()
 	require.ErrorIs(d, kit.Await(d, result), persistence.ErrFenced)
 	require.Equal(d, 1, d.aborts())
@@ -111,7 +112,7 @@ func (d *distantOwner) evicted() {
 
 func (d *distantOwner) superseded() {
 	offset, result := d.startEarly()
-	d.network.MakeZombie(d.member.Module.Client())
+	d.network.MakeZombie(sealed.Open(d.member.Module).Client())
 	next := d.Start(false).Own()
 	require.Equal(d, map[string]string{"k": d.values[len(d.values)-2]}, next.State)
 	mark := d.network.Mark()
@@ -125,10 +126,10 @@ func (d *distantOwner) superseded() {
 // The member has the next generation when its offset commit is rejected, so the transaction goes on.
 func (d *distantOwner) quickRebalance() {
 	offset, result := d.startEarly()
-	_, generation := d.member.Module.Client().GroupMetadata()
+	_, generation := sealed.Open(d.member.Module).Client().GroupMetadata()
 	d.Start(false) // receives no partition
 	d.Eventually("the generation has increased", func() bool {
-		_, now := d.member.Module.Client().GroupMetadata()
+		_, now := sealed.Open(d.member.Module).Client().GroupMetadata()
 		return now > generation
 	})
 	mark := d.network.Mark()
@@ -154,7 +155,7 @@ func (d *distantOwner) slowRebalance() {
 
 func (d *distantOwner) paused() {
 	d.warmUp()
-	d.network.MakeZombie(d.member.Module.Client())
+	d.network.MakeZombie(sealed.Open(d.member.Module).Client())
 	time.Sleep(time.Second)
 	mark := d.network.Mark()
 	require.ErrorIs(d, kit.Await(d, d.start()), persistence.ErrFenced)

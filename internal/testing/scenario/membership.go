@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -79,7 +80,7 @@ func blockedInGroupRequest(key kmsg.Key, left bool, successor ...kgo.Opt) func(w
 		stale := a.Own()
 		events := stale.Events(w, 3)
 		require.NoError(w, stale.Apply(w.Ctx, countBatch(events[:1])))
-		id, _ := a.Module.Client().GroupMetadata()
+		id, _ := sealed.Open(a.Module).Client().GroupMetadata()
 
 		held := n.All(key, kit.Hold)
 		b := w.StartKafka(false, successor)
@@ -198,10 +199,10 @@ func (g DirectMove) missedAssignment(w *Env) {
 	owner := b.Own()
 	w.foldNewEvents(owner)
 	require.NoError(w, b.Stop())
-	_, missed := a.Module.Client().GroupMetadata()
+	_, missed := sealed.Open(a.Module).Client().GroupMetadata()
 	sync.Release()
 	w.Eventually("the old owner has rejoined", func() bool {
-		_, generation := a.Module.Client().GroupMetadata()
+		_, generation := sealed.Open(a.Module).Client().GroupMetadata()
 		return generation > missed
 	})
 	stale := oldOwners[owner.ID()]
@@ -421,7 +422,7 @@ func lostDuringOffsetCommit(w *Env) {
 	}, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
 	commit := kit.Await(w, held)
 	commit.Await()
-	id, _ := m.Module.Client().GroupMetadata()
+	id, _ := sealed.Open(m.Module).Client().GroupMetadata()
 	w.Evict(id)
 	require.ErrorIs(w, kit.Await(w, results), persistence.ErrLost)
 	commit.Release()

@@ -106,7 +106,7 @@ func All() []Scenario {
 	all = append(all, mismatchScenarios()...)
 	all = append(append(all, logEndingScenarios...), sizeScenarios...)
 	all = append(append(all, leaderScenarios...), distantScenarios...)
-	all = append(all, submitScenarios...)
+	all = append(all, callScenarios...)
 	all = append(all, amendmentScenarios()...)
 	return all
 }

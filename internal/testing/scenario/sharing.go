@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -83,7 +84,7 @@ func sharedByAStaleOwner(w *Env) {
 	results := w.writeConcurrently(stale, "stale")
 	end.Await()
 	inits := n.All(kmsg.InitProducerID, kit.Hold)
-	heartbeats := n.MakeZombie(a.Module.Client())
+	heartbeats := n.MakeZombie(sealed.Open(a.Module).Client())
 
 	b := w.StartKafka(false, []kgo.Opt{nb.Opt()}, shareAlways())
 	owners := b.OwnAll(4)
@@ -134,7 +135,7 @@ func sharedByIntermediateOwner(w *Env) {
 	a := w.StartKafka(false, []kgo.Opt{cooperative(), na.Opt()}, shareAlways())
 	w.writeUntilShared(na, a.OwnAll(2), "old")
 	earlier := sharedIDs(na, 0, kmsg.EndTxn)[0]
-	id, _ := a.Module.Client().GroupMetadata()
+	id, _ := sealed.Open(a.Module).Client().GroupMetadata()
 	na.Cut()
 	w.Evict(id)
 

@@ -19,7 +19,7 @@ import (
 var sizeScenarios = []Scenario{
 	{Name: "SmallRecordsThatAreTooLargeTogetherCommitInSeveralBatches", Run: dividedBatch},
 	{Name: "AStateThatIsSmallOnceCompressedIsWritten", Run: smallOnceCompressed},
-	{Name: "SubmitRejectsExactlyTheOutputsThatExceedTheTopicsLimit", Run: submitTooLarge},
+	{Name: "ACallIsRefusedExactlyTheOutputsThatExceedTheTopicsLimit", Run: tooLargeForACall},
 	{Name: "AnOutputWaitsForItsTopic", Run: outputBeforeItsTopic},
 }
 
@@ -50,21 +50,25 @@ func smallOnceCompressed(w *Env) {
 	require.Equal(w, map[string]string{"a": large, "b": "1"}, w.Values(0))
 }
 
-func submitTooLarge(w *Env) {
+func tooLargeForACall(w *Env) {
 	out := w.outputTopic(1, map[string]string{"max.message.bytes": "2000"})
-	w.Produce(0, "k")
-	m := w.Start(false)
-	o := m.Own()
-	event := o.Events(w, 1)[0]
 	batch := func(size int) persistence.Batch {
 		return persistence.Batch{Outputs: []*kgo.Record{{Topic: out, Value: incompressible(size)}, {Topic: out, Value: make([]byte, 10_000)}}}
 	}
 	const largest = 1930
-	require.ErrorIs(w, o.Apply(w.Ctx, batch(largest+1)), kerr.MessageTooLarge)
-	require.ErrorIs(w, m.Module.Submit(event, batch(largest+1)), persistence.ErrRecordTooLarge)
-	require.NoError(w, m.Module.Submit(event, batch(largest)))
-	require.NoError(w, m.Module.Flush(event.Context))
-	require.Len(w, w.Read(out, 0), 2)
+	blocking := w.Start(false)
+	require.ErrorIs(w, blocking.Own().Apply(w.Ctx, batch(largest+1)), kerr.MessageTooLarge)
+	require.NoError(w, blocking.Stop())
+
+	refusal := make(chan error, 1)
+	w.startSequential(nil, func(m *persistence.Module, event *kgo.Record) error {
+		refusal <- m.Apply(event.Context, batch(largest+1))
+		return m.Apply(event.Context, batch(largest))
+	})
+	w.Produce(0, "k")
+	require.ErrorIs(w, kit.Await(w, refusal), persistence.ErrRecordTooLarge)
+	w.awaitOffset(1)
+	require.Len(w, w.committedValues(out, 0), 2)
 }
 
 func outputBeforeItsTopic(w *Env) {
