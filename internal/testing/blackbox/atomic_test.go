@@ -88,7 +88,7 @@ func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
 			"a panic":  func() error { time.Sleep(10 * time.Second); panic(errInjected) },
 		} {
 			t.Run(failure+" "+name, func(t *testing.T) {
-				loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+				loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 					produceKeys(w, 0, "a")
 					p := start(w, func(m *persistence.Module, r *kgo.Record) error { return c.process(m, r, fail) })
 					require.ErrorContains(t, p.result(t), errInjected.Error())
@@ -108,7 +108,7 @@ func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
 
 func TestAnAtomicCallReadsItsOwnWrites(t *testing.T) {
 	tier.Race(t)
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		start.run(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
 			read := func(key string) persistence.Snapshot {
@@ -180,7 +180,7 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 		}, "raise MaxBytesPerTransaction"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a")
 				p := start(w, func(m *persistence.Module, r *kgo.Record) error {
 					assert.NoError(t, m.Flush(r.Context))
@@ -201,7 +201,7 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 
 func TestAWriteAfterItsAtomicCallIsRefusedAndLogged(t *testing.T) {
 	tier.Race(t)
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a a")
 		var first *kgo.Record
 		p := start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
@@ -398,7 +398,7 @@ func TestAnAtomicCallTakesOverARecordThatProcessHasBegun(t *testing.T) {
 			map[string]string{"a": "1", "spent/a": "1"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a")
 				leaveBegun(t, w, "a", countRecord)
 				start.run(t, w, 1, c.process)
@@ -409,7 +409,7 @@ func TestAnAtomicCallTakesOverARecordThatProcessHasBegun(t *testing.T) {
 }
 
 func TestAHotKeyOfAtomicCallsSharesItsTransactions(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		network := w.NewNetwork()
 		produceKeys(w, 0, strings.Repeat("a ", 500))
 		firstCommit := make(chan *kit.Fault, 1)
@@ -430,7 +430,7 @@ func TestAHotKeyOfAtomicCallsSharesItsTransactions(t *testing.T) {
 func TestAnAtomicCallMayTouchTenThousandStates(t *testing.T) {
 	tier.Long(t)
 	const states = 10_000
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		var keys []string
 		for i := range states {
 			keys = append(keys, fmt.Sprint("a/", i))
@@ -578,7 +578,7 @@ func TestAtomicCallsStayWithinTheProgressList(t *testing.T) {
 }
 
 func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceCommands(w, w.Input, "a bad", "a good")
 		start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
 			if err := increment(m, r, "a"); err != nil || string(r.Value) == "good" {

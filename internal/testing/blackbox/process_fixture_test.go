@@ -20,7 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// processFunc is the function of Module.Process, with its module.
+// processFunc is the function of a loop, with its module.
 type processFunc func(*persistence.Module, *kgo.Record) error
 
 // processor is a module that is driven by a processMethod.
@@ -29,7 +29,7 @@ type processor struct {
 	log    faketest.Log
 	cancel context.CancelFunc
 	ended  chan struct{}
-	err    error // the result of Process, once ended is closed
+	err    error // the result of the loop, once ended is closed
 }
 
 // processTest runs test in virtual time. The topic "out" has one partition.
@@ -48,21 +48,16 @@ func newProcessEnv(t *testing.T, backend kit.Backend, partitions int32) *kit.Env
 	return w
 }
 
-func startProcessor(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
-	return startWith(w, (*persistence.Module).Process, process, opts...)
-}
 
-// startAtomic is like startProcessor, with ProcessAtomically.
 func startAtomic(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
 	return startWith(w, (*persistence.Module).ProcessAtomically, process, opts...)
 }
 
-// startSequential is like startProcessor, with ProcessSequentially.
 func startSequential(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
 	return startWith(w, (*persistence.Module).ProcessSequentially, process, opts...)
 }
 
-// startFunc is startProcessor, startAtomic or startSequential.
+// startFunc is startAtomic or startSequential.
 type startFunc func(*kit.Env, processFunc, ...persistence.Option) *processor
 
 // run runs a member until it has committed that many records.
@@ -77,10 +72,10 @@ func (start startFunc) run(t *testing.T, w *kit.Env, records int64, process proc
 	return p
 }
 
-// loopTest is processTest with one partition, for ProcessSequentially and for another loop.
-func loopTest(t *testing.T, other startFunc, test func(t *testing.T, w *kit.Env, start startFunc)) {
+// loopTest is processTest with one partition, for ProcessSequentially and for ProcessAtomically.
+func loopTest(t *testing.T, test func(t *testing.T, w *kit.Env, start startFunc)) {
 	t.Parallel()
-	for name, start := range map[string]startFunc{"sequential": startSequential, "concurrent": other} {
+	for name, start := range map[string]startFunc{"sequential": startSequential, "concurrent": startAtomic} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) { test(t, w, start) })
 		})
@@ -110,13 +105,13 @@ func startWith(w *kit.Env, method processMethod, process processFunc, opts ...pe
 
 func (p *processor) hasEnded() bool { return wait.IsClosed(p.ended) }
 
-// result waits for the end of Process.
+// result waits for the end of the loop.
 func (p *processor) result(t *testing.T) error {
 	t.Helper()
 	select {
 	case <-p.ended:
 	case <-time.After(time.Minute):
-		t.Fatalf("Process has not returned; log:\n%s", &p.log)
+		t.Fatalf("the loop has not returned; log:\n%s", &p.log)
 	}
 	return p.err
 }
@@ -154,7 +149,7 @@ func plusOne(state persistence.Snapshot) []byte {
 	return []byte(strconv.Itoa(n + 1))
 }
 
-// countRecord is the example of Process.
+// countRecord counts a record in the state of its key, unless that state contains it.
 func countRecord(m *persistence.Module, r *kgo.Record) error {
 	state, _, err := m.Recover(r.Context, r.Key)
 	if err != nil || state.Contains(r) {
@@ -186,22 +181,12 @@ func removeProgressLists(w *kit.Env) {
 	require.NoError(w, admin.CommitAllOffsets(w.Ctx, w.Group, stripped))
 }
 
-// processOnlyInAPollLoop processes the record at one offset and finishes none. It stores no progress list and no writers.
-func processOnlyInAPollLoop(w *kit.Env, offset int64, process processFunc) {
-	m, err := persistence.New(w.Options(quietOptions(false), persistence.RevokeTimeout(time.Second))...)
-	require.NoError(w, err)
-	defer m.Close(w.Ctx)
-
-	for {
-		records, err := m.Poll(w.Ctx)
-		require.NoError(w, err)
-		for _, r := range records {
-			if r.Offset == offset {
-				require.NoError(w, process(m, r))
-				return
-			}
-		}
-	}
+// processOnlyUnderRun processes the record at one offset and finishes none. It stores no progress list and no writers.
+func processOnlyUnderRun(t *testing.T, w *kit.Env, offset int64, process processFunc) {
+	m := w.Start(false, persistence.RevokeTimeout(time.Second))
+	records := m.Own().Events(t, int(offset)+1)
+	require.NoError(t, process(m.Module, records[offset]))
+	m.Stop()
 }
 
 // callLog records the calls of a function. It is safe for concurrent use.

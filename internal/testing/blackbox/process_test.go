@@ -93,7 +93,7 @@ func TestAFailedCallEndsProcessBeforeTheNextRecordOfItsKey(t *testing.T) {
 }
 
 func TestProcessReturnsAFailureDuringItsStop(t *testing.T) {
-	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		failure := errors.New("too late")
 		p := start(w, func(_ *persistence.Module, r *kgo.Record) error {
@@ -107,7 +107,7 @@ func TestProcessReturnsAFailureDuringItsStop(t *testing.T) {
 }
 
 func TestACallMayEndWithTheContextOfProcess(t *testing.T) {
-	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a a")
 		stopping := w.Copy()
 		ctx, stop := context.WithCancel(w.Ctx)
@@ -127,7 +127,7 @@ func TestACallMayEndWithTheContextOfProcess(t *testing.T) {
 }
 
 func TestACallMayEndWithTheReasonOfTheRelease(t *testing.T) {
-	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		p := start(w, func(_ *persistence.Module, r *kgo.Record) error {
 			<-persistence.Revoked(r.Context)
@@ -337,7 +337,7 @@ func TestAHangingCallIsReportedWithItsKey(t *testing.T) {
 		"with HandlerTimeout": {[]persistence.Option{persistence.HandlerTimeout(10*time.Second, persistence.Report)}, 20 * time.Second, "the handler is stuck"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a hangs b")
 				proceed := make(chan struct{})
 				defer close(proceed)
@@ -392,7 +392,7 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 }
 
 func TestTheNextOwnerAfterProcessRecoversAtItsTakeover(t *testing.T) {
-	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		first := start(w, countRecord)
 		time.Sleep(10 * time.Second)

@@ -116,7 +116,7 @@ func TestAnIgnoredRecordOfASecondInputStaysIgnoredUnderAPrefix(t *testing.T) {
 func TestABegunRecordPrecedesItsKeysRecordsOfAnotherInput(t *testing.T) {
 	for _, turns := range []int{1, 200} {
 		t.Run(strconv.Itoa(turns), func(t *testing.T) {
-			loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 				second := addSecondInput(w)
 				earlier := time.Now().Add(-time.Minute)
 				produceCommands(w, w.Input, "a count")

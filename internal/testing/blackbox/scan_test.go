@@ -125,7 +125,7 @@ func TestAScanFindsTheKeysThatAReplayHasDeleted(t *testing.T) {
 
 func TestOnlyARunningSequentialCallCanScan(t *testing.T) {
 	const refusal = "only a running call of ProcessSequentially can scan"
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		calls := make(chan *kgo.Record, 1)
 		var insideErr error
@@ -168,7 +168,7 @@ func keysOf(states []persistence.Snapshot) (keys []string) {
 }
 
 func TestPartitionRecoverIncludesTheCallsThatHaveReturned(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceCommands(w, w.Input, "k eve", "k ann", "k bob", "k report")
 		start.run(t, w, 4, func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Value) != "report" {
@@ -185,7 +185,7 @@ func TestPartitionRecoverIncludesTheCallsThatHaveReturned(t *testing.T) {
 }
 
 func TestPartitionRecoverDoesNotWaitForACommitWhileNoCallIsRunning(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		network := w.NewNetwork()
 		count := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, string(r.Key)) }
 		p := start(w, count, persistence.Kafka(network.Opt()))
@@ -281,7 +281,7 @@ func TestQueriesSeeOnlyCommittedStates(t *testing.T) {
 }
 
 func TestGetRecoversAPartitionWhoseLoopReadsNoState(t *testing.T) {
-	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a a")
 		start.run(t, w, 2, countRecord)
 
@@ -296,7 +296,7 @@ func TestGetRecoversAPartitionWhoseLoopReadsNoState(t *testing.T) {
 }
 
 func TestEmitCommitsWithItsCall(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		emit := func(result error) processFunc {
 			return func(m *persistence.Module, r *kgo.Record) error {
@@ -325,7 +325,7 @@ func TestEmitWorksUnderProcessAndPoll(t *testing.T) {
 }
 
 func TestACallThatProducesWithTheModulesClientIsWarnedOnce(t *testing.T) {
-	loopTest(t, startProcessor, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceWith := func(contextOf func(*kgo.Record) context.Context) processFunc {
 			return func(m *persistence.Module, r *kgo.Record) error {
 				return m.Client().ProduceSync(contextOf(r), &kgo.Record{Topic: "out"}).FirstErr()

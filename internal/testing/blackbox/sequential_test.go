@@ -526,7 +526,7 @@ func TestTheSequentialLoopNamesEachBegunRecordThatItSkips(t *testing.T) {
 
 // The order at offset 1 is left unfinished between the prices at the offsets 0 and 2.
 func TestOneCallAtATimeWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		quote := func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "tea" {
 				return increment(m, r, "tea")
@@ -550,7 +550,7 @@ func TestOneCallAtATimeWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
 
 func TestTheSearchForABegunRecordDoesNotPollTheWholeBacklogOfAnotherInput(t *testing.T) {
 	const olderRecords = 200
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		second := addSecondInput(w)
 		earlier := time.Now().Add(-time.Minute)
 		produceKeys(w, 0, "a")
@@ -571,7 +571,7 @@ func TestTheSearchForABegunRecordDoesNotPollTheWholeBacklogOfAnotherInput(t *tes
 }
 
 func TestRecoverDoesNotKeepTheCallersKey(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "ann")
 		start.run(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
 			key := []byte("ann")
