@@ -60,14 +60,15 @@ func TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem(t *testing.T) {
 
 func TestASlowCallOfProcessAtomicallyHoldsBackOnlyItsKey(t *testing.T) {
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
-		c.Produce(records("orders", "ann:slow ann:milk bob:tea")...)
+		c.Produce(records("orders", "bob:tea ann:slow ann:milk bob:milk")...)
 		member := c.Start(processAtomically(slowly(countOrder)))
 
 		time.Sleep(slowCall / 2) // the slow call is still running
-		require.Equal(t, map[string]string{"bob": "1"}, c.State())
+		require.Equal(t, map[string]string{"bob": "2"}, c.State())
+		require.EqualValues(t, 1, c.Committed(0))
 
 		c.Settle(member)
-		require.Equal(t, map[string]string{"ann": "2", "bob": "1"}, c.State())
+		require.Equal(t, map[string]string{"ann": "2", "bob": "2"}, c.State())
 	})
 }
 

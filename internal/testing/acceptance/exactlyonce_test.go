@@ -28,21 +28,24 @@ func TestAnAtomicLoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
 	checkExactlyOnce(t, service, map[string]string{"ann": "6", "bob": "4", "dan": "2"})
 }
 
-func TestALoopIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
-	countAndReport := func(module *persistence.Module, order *kgo.Record) error {
-		state, _, err := module.Recover(order.Context, order.Key)
-		if err != nil || state.Contains(order) {
+func TestAHandlerIsExactlyOnceThroughCrashesAndRebalances(t *testing.T) {
+	countAndReport := func(ctx context.Context, module *persistence.Module, orders []*kgo.Record) error {
+		state, _, err := module.Recover(ctx, orders[0].Key)
+		if err != nil {
 			return err
 		}
 
-		count := plusOne(state)
-		return module.Apply(order.Context, persistence.Batch{
-			Snapshots: []persistence.Snapshot{state.Update(order, count)},
-			Outputs:   []*kgo.Record{{Topic: "counts", Key: order.Key, Value: count}},
-		})
+		var counts []*kgo.Record
+		for _, order := range orders {
+			if !state.Contains(order) {
+				state = state.Update(order, plusOne(state))
+				counts = append(counts, &kgo.Record{Topic: "counts", Key: order.Key, Value: state.Value})
+			}
+		}
+		return module.Apply(ctx, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: counts})
 	}
 
-	service := persistencetest.Service{Run: process(countAndReport), Events: records("orders", orders), Outputs: []string{"counts"}}
+	service := persistencetest.Service{Run: flowPerKey(countAndReport), Events: records("orders", orders), Outputs: []string{"counts"}}
 	checkExactlyOnce(t, service, map[string]string{"ann": "6", "bob": "4", "dan": "2"})
 }
 

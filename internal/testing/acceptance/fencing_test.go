@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -84,20 +85,19 @@ func TestAPartitionCannotBeWrittenOnceItIsHandedOver(t *testing.T) {
 
 // A program may drop a record for which it got ErrNotOwned, so no later record of that partition may commit.
 func TestEveryCallFailsAfterErrNotOwned(t *testing.T) {
-	inEnv(t, 2, func(t *testing.T, w *env) {
-		module := w.newModule(persistence.Kafka(kgo.Balancers(kgo.RangeBalancer()))) // a rebalance revokes all partitions
+	inEnv(t, 1, func(t *testing.T, w *env) {
+		module := w.startPoller(persistence.Kafka(kgo.Balancers(kgo.RangeBalancer()))) // a rebalance revokes all partitions
 		w.send(w.Input, "ann:tea bob:tea")
-		polled := w.poll(module, 2)
-		ann, bob := polled[0], polled[1]
-		w.Produce(1, "unfinished")
-		w.poll(module, 1) // keeps the revocation waiting
+		ann, bob := module.next(), module.next()
+		partition, err := module.Partition(0)
+		require.NoError(t, err)
 
-		module.Client().ForceRebalance()
+		sealed.Open(module.Module).Client().ForceRebalance()
 		kit.Await(t, persistence.Revoked(ann.Context))
-		_, _, err := module.Recover(ann.Context, ann.Key)
+		_, _, err = module.Recover(ann.Context, ann.Key)
 		require.ErrorIs(t, err, persistence.ErrNotOwned)
 
 		require.ErrorIs(t, module.Write(bob.Context, persistence.NewSnapshot(bob, bob.Key, bob.Value)), persistence.ErrNotOwned)
-		require.ErrorIs(t, module.Done(bob), persistence.ErrNotOwned)
+		require.ErrorIs(t, partition.Done(bob), persistence.ErrNotOwned)
 	})
 }

@@ -32,11 +32,8 @@ func processAtomically(fn processFunc) persistencetest.Run {
 	})
 }
 
-// process returns a service that passes each record to fn with Module.Process.
-func process(fn processFunc, overrides ...persistence.Option) persistencetest.Run {
-	run := withModule(func(ctx context.Context, module *persistence.Module) error {
-		return module.Process(ctx, func(r *kgo.Record) error { return fn(module, r) })
-	})
+// overriding returns a service whose options take precedence over those of the test's cluster.
+func overriding(run persistencetest.Run, overrides ...persistence.Option) persistencetest.Run {
 	return func(ctx context.Context, opts ...persistence.Option) error {
 		return run(ctx, slices.Concat(opts, overrides)...)
 	}
@@ -56,26 +53,39 @@ func plusOne(state persistence.Snapshot) []byte {
 	return []byte(strconv.Itoa(n + 1))
 }
 
-// newModule returns a module for the test to poll.
-func (w *env) newModule(opts ...persistence.Option) *persistence.Module {
-	w.Helper()
-	module, err := persistence.New(w.Options(w.kafka(), opts...)...)
-	require.NoError(w, err)
-	w.Cleanup(func() { _ = module.Close(context.Background()) }) // reports the records that the test has left unfinished
-	return module
+// poller is a member under Module.Run whose handlers leave their records to the test.
+type poller struct {
+	*persistence.Module
+	w       *env
+	records chan *kgo.Record
 }
 
-// poll returns the module's next n records.
-func (w *env) poll(module *persistence.Module, n int) (polled []*kgo.Record) {
+// startPoller starts a poller. Its handlers do not return when a revocation begins, so that the test can go on with their records.
+func (w *env) startPoller(opts ...persistence.Option) poller {
 	w.Helper()
-	ctx, cancel := context.WithTimeout(w.Ctx, kit.Timeout)
-	defer cancel()
-	for len(polled) < n {
-		more, err := module.Poll(ctx)
-		require.NoError(w, err)
-		polled = append(polled, more...)
+	records := make(chan *kgo.Record, 100)
+	handler := func(ctx context.Context, p *persistence.Partition) error {
+		for {
+			polled, err := p.Poll(ctx)
+			if err != nil {
+				select {
+				case <-ctx.Done():
+				case <-w.Ctx.Done():
+				}
+				return err
+			}
+			for _, r := range polled {
+				records <- r
+			}
+		}
 	}
-	return polled
+	return poller{w.Handle(handler, w.kafka(), opts...).Module, w, records}
+}
+
+// next returns the next record that a handler has polled.
+func (p poller) next() *kgo.Record {
+	p.w.Helper()
+	return kit.Await(p.w, p.records)
 }
 
 type foldFunc = func(context.Context, *flow.Key[int], *kgo.Record) error

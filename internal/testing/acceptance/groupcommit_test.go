@@ -28,7 +28,7 @@ func TestAnAcknowledgedWriteIsDurable(t *testing.T) {
 		"ALostEndTxnRequestIsResolved",
 		"ALostEndTxnRequestIsResolvedDuringShutdown",
 		"ALostEndTxnReplyIsResolved",
-		"SubmittedBatchesTakeEffectOnceDespiteLostReplies",
+		"TheWritesOfCallsTakeEffectOnceDespiteLostReplies",
 		"CloseFlushesThenCommitsThenLeaves",
 	)
 }
@@ -37,7 +37,7 @@ func TestAFailedWriteNeverBecomesVisible(t *testing.T) {
 	runScenarios(t,
 		"AWriteCanceledWhileQueuedIsNotCommitted",
 		"OnlyTheCallerFailsIfTheBrokerRejectsARecordAsTooLarge",
-		"ASubmittedBatchThatTheBrokersRefuseNamesItsRecord",
+		"AWriteThatTheBrokersRefuseAfterItsCallNamesItsRecord",
 		"ARevokeIsBoundedWhenATransactionHangs",
 	)
 }
@@ -73,21 +73,19 @@ func TestGroupCommitPutsConcurrentWritesIntoOneTransaction(t *testing.T) {
 	})
 }
 
-func TestSubmittedBatchesAndWritesCommitInOrder(t *testing.T) {
+// DeadLetter returns before its commit, even under Run.
+func TestQueuedDeadLettersAndWritesCommitInOrder(t *testing.T) {
 	inEnv(t, 1, func(t *testing.T, w *env) {
-		module := w.newModule()
+		module := w.startPoller()
 		w.send(w.Input, "a:1 b:2 c:3")
-		polled := w.poll(module, 3)
-		copyOf := func(r *kgo.Record) persistence.Batch {
-			return persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: r.Key, Value: r.Value}}}
-		}
+		a, b, c := module.next(), module.next(), module.next()
 
 		firstEnd := w.network.Next(kmsg.EndTxn, kit.Hold)
-		require.NoError(t, module.Submit(polled[0], copyOf(polled[0])))
+		require.NoError(t, module.DeadLetter(a, "out", errBadEvent))
 		firstEnd.Await()
-		require.NoError(t, module.Submit(polled[1], copyOf(polled[1])))
+		require.NoError(t, module.DeadLetter(b, "out", errBadEvent))
 		time.AfterFunc(time.Second, firstEnd.Release)
-		require.NoError(t, module.Apply(polled[2].Context, copyOf(polled[2])))
+		require.NoError(t, module.Apply(c.Context, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: c.Key, Value: c.Value}}}))
 
 		require.Equal(t, "a:1 b:2 c:3", listOf(w.Read("out", 0)))
 	})

@@ -18,7 +18,7 @@ import (
 
 func TestALocalCopyServesTheLatestState(t *testing.T) {
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
-		member := c.Start(process(countOrder, persistence.LocalStore(cachedstore.New(store.Memory(cacheBudget)))))
+		member := c.Start(overriding(processSequentially(countOrder), persistence.LocalStore(cachedstore.New(store.Memory(cacheBudget)))))
 		for range 4 {
 			c.Produce(records("orders", "ann:tea")...)
 			c.Settle(member)

@@ -10,52 +10,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
-func TestTheOffsetOfAPollLoopNeverPassesAnUnfinishedRecord(t *testing.T) {
-	inEnv(t, 1, func(t *testing.T, w *env) {
-		module := w.newModule()
-		w.send(w.Input, "ann:tea bob:tea dan:tea")
-		polled := w.poll(module, 3)
-
-		require.NoError(t, module.Done(polled[0]))
-		require.NoError(t, module.Done(polled[2]))
-		time.Sleep(time.Second)
-		require.EqualValues(t, 1, w.Committed(0).Offset)
-
-		require.NoError(t, module.Done(polled[1]))
-		w.awaitOffset(3)
-	})
-}
-
-func TestASlowRecordInProcessHoldsBackOnlyItsKeyAndTheOffset(t *testing.T) {
-	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
-		c.Produce(records("orders", "bob:tea ann:slow ann:milk bob:milk")...)
-		member := c.Start(process(slowly(countOrder)))
-
-		time.Sleep(slowCall / 2)
-		require.Equal(t, map[string]string{"bob": "2"}, c.State())
-		require.EqualValues(t, 1, c.Committed(0))
-
-		c.Settle(member)
-		require.Equal(t, map[string]string{"ann": "2", "bob": "2"}, c.State())
-	})
-}
-
-func TestProcessCommitsOutputsWithoutASnapshotInTheOrderOfTheInput(t *testing.T) {
+func TestProcessAtomicallyCommitsOutputsWithoutASnapshotInTheOrderOfTheInput(t *testing.T) {
 	forward := func(module *persistence.Module, order *kgo.Record) error {
-		return module.Submit(order, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: order.Key, Value: order.Value}}})
+		return module.Emit(order.Context, &kgo.Record{Topic: "out", Key: order.Key, Value: order.Value})
 	}
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
 		c.CreateTopic("out")
 		c.Produce(records("orders", "ann:slow bob:tea dan:tea")...)
-		c.Settle(c.Start(process(slowly(forward))))
+		c.Settle(c.Start(processAtomically(slowly(forward))))
 		require.Equal(t, "ann:slow bob:tea dan:tea", listOf(c.Read("out")))
 	})
 }
 
-func TestProcessMakesAtMostMaxConcurrentCalls(t *testing.T) {
+func TestProcessAtomicallyMakesAtMostMaxConcurrentCalls(t *testing.T) {
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
 		var calls atomic.Int32
 		countCalls := func(module *persistence.Module, order *kgo.Record) error {
@@ -63,7 +34,7 @@ func TestProcessMakesAtMostMaxConcurrentCalls(t *testing.T) {
 			return slowly(countOrder)(module, order)
 		}
 		c.Produce(records("orders", "ann:slow bob:slow dan:slow")...)
-		member := c.Start(process(countCalls, persistence.MaxConcurrentCalls(2)))
+		member := c.Start(overriding(processAtomically(countCalls), persistence.MaxConcurrentCalls(2)))
 
 		time.Sleep(slowCall / 2)
 		require.EqualValues(t, 2, calls.Load())
@@ -79,14 +50,14 @@ func TestTheCallsOfAKeyDoNotOverlapAcrossARebalance(t *testing.T) {
 		var calls atomic.Int32
 		rebalanceInFirstCall := func(module *persistence.Module, order *kgo.Record) error {
 			if calls.Add(1) == 1 {
-				module.Client().ForceRebalance()
+				sealed.Open(module).Client().ForceRebalance()
 				time.Sleep(slowCall)
 			}
 			return countOrder(module, order)
 		}
 		revokeAll := persistence.Kafka(kgo.Balancers(kgo.RangeBalancer()))
 		c.Produce(records("orders", "ann:tea")...)
-		member := c.Start(process(rebalanceInFirstCall, revokeAll, persistence.RevokeTimeout(time.Second)))
+		member := c.Start(overriding(processAtomically(rebalanceInFirstCall), revokeAll, persistence.RevokeTimeout(time.Second)))
 
 		time.Sleep(slowCall - time.Second)
 		require.EqualValues(t, 1, calls.Load())
@@ -97,16 +68,16 @@ func TestTheCallsOfAKeyDoNotOverlapAcrossARebalance(t *testing.T) {
 	})
 }
 
-// countOrder does not call Snapshot.Contains, so Process has to recognize the records.
-func TestProcessDoesNotRepeatTheWritesOfRedeliveredRecords(t *testing.T) {
+// countOrder does not call Snapshot.Contains, so ProcessAtomically has to recognize the records.
+func TestProcessAtomicallyDoesNotRepeatTheWritesOfRedeliveredRecords(t *testing.T) {
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
 		c.Produce(records("orders", "ann:tea bob:tea ann:milk")...)
-		first := c.Start(process(countOrder))
+		first := c.Start(processAtomically(countOrder))
 		c.Settle(first)
 		require.NoError(t, first.Stop())
 
 		c.Rewind()
-		c.Settle(c.Start(process(countOrder, acceptRewind())))
+		c.Settle(c.Start(overriding(processAtomically(countOrder), acceptRewind())))
 		require.Equal(t, map[string]string{"ann": "2", "bob": "1"}, c.State())
 	})
 }

@@ -36,11 +36,12 @@ func TestRecoveryIsCompleteDespiteEmptyFetchResponses(t *testing.T) {
 
 func TestRecoverWaitsForAWriteWhoseOutcomeIsUnknown(t *testing.T) {
 	inEnv(t, 1, func(t *testing.T, w *env) {
-		module := w.newModule()
+		module := w.startPoller()
 		w.send(w.Input, "ann:tea")
-		order := w.poll(module, 1)[0]
+		order := module.next()
 		state, _, err := module.Recover(order.Context, order.Key)
 		require.NoError(t, err)
+		require.False(t, state.Contains(order))
 
 		end := w.network.Next(kmsg.EndTxn, kit.Hold)
 		ctx, cancel := context.WithTimeout(order.Context, time.Second)
