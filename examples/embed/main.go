@@ -1,8 +1,8 @@
-// Embed adds fenced snapshots to an ordinary poll loop with a goroutine per key. A second member joins
+// Embed runs a handler with a goroutine per key, whose blocking writes share a transaction. A second member joins
 // under load. It is then paused just before its writes and loses its partitions. When it resumes as a
 // stale owner, its writes are rejected. A final audit checks every count and receipt.
 //
-// The service is in processor.go. A program that does not need its own loop is simpler with
+// The service is in processor.go. A program that does not need its own goroutines is simpler with
 // Module.ProcessSequentially; see examples/counter.
 package main
 
@@ -19,7 +19,7 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
-var example = demo.Example{Name: "embed", Scenario: runScenario, About: `Counts orders with Module.Poll, Recover, Apply and Done, through a rebalance
+var example = demo.Example{Name: "embed", Scenario: runScenario, About: `Counts orders with Module.Run, Recover, Apply and Advance, through a rebalance
 and a stale owner.
 Takes a few seconds in-process and up to 20 s on a real cluster.
 Deletes its topics afterwards.`}
@@ -38,11 +38,11 @@ func runScenario(ctx context.Context, env *demo.Env) (string, error) {
 		return "", err
 	}
 	orders, group := topics[0], env.GroupName("embed")
-	healthy := processor{snapshots: env.TopicName("order-counts"), receipts: topics[1], beforeWrite: func(*kgo.Record) {}, dropped: func(*kgo.Record, error) {}}
+	healthy := processor{snapshots: env.TopicName("order-counts"), receipts: topics[1], beforeWrite: func() {}, rejected: func([]byte, error) {}}
 	pause := newPause(env)
 	defer pause.resume()
 	pausing := healthy
-	pausing.beforeWrite, pausing.dropped = pause.beforeWrite, pause.dropped
+	pausing.beforeWrite, pausing.rejected = pause.beforeWrite, pause.noteRejection
 
 	a := env.Start(ctx, "A", group, orders, healthy.run)
 	if err := a.WaitForPartition(ctx); err != nil {
@@ -91,15 +91,15 @@ func produceRound(ctx context.Context, env *demo.Env, topic string) error {
 	return env.Produce(ctx, records...)
 }
 
-// pause holds a member's workers just before their writes, as a long garbage collection would.
+// pause holds a member's goroutines just before their writes, as a long garbage collection would.
 type pause struct {
 	env      *demo.Env
 	armed    atomic.Bool
-	reached  chan struct{} // closed when the first worker is held
+	reached  chan struct{} // closed when the first goroutine is held
 	resumed  chan struct{}
 	hold     func()
 	resume   func()
-	rejected atomic.Int64 // orders that the member dropped after it was armed
+	rejected atomic.Int64 // the member's writes that have failed since the pause was armed
 }
 
 func newPause(env *demo.Env) *pause {
@@ -108,16 +108,16 @@ func newPause(env *demo.Env) *pause {
 	return p
 }
 
-func (p *pause) beforeWrite(*kgo.Record) {
+func (p *pause) beforeWrite() {
 	if p.armed.Load() {
 		p.hold()
 		<-p.resumed
 	}
 }
 
-func (p *pause) dropped(order *kgo.Record, why error) {
+func (p *pause) noteRejection(customer []byte, why error) {
 	if p.armed.Load() && p.rejected.Add(1) == 1 {
-		p.env.Logf("member B drops an order of %s and carries on: %v", order.Key, why)
+		p.env.Logf("member B cannot write the count of %s, and carries on: %v", customer, why)
 	}
 }
 

@@ -1,10 +1,10 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strconv"
-	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -14,107 +14,78 @@ import (
 // processor counts the orders of each customer, and emits a receipt with the count for each order.
 type processor struct {
 	snapshots, receipts string
-	beforeWrite         func(order *kgo.Record)            // lets the scenario pause a worker
-	dropped             func(order *kgo.Record, why error) // called for an order whose partition has moved
+	beforeWrite         func()                           // lets the scenario pause a goroutine
+	rejected            func(customer []byte, why error) // called for a write whose partition has moved
 }
 
-// run is an ordinary poll loop. It returns nil after parent is canceled.
-func (p processor) run(parent context.Context, opts ...persistence.Option) error {
+// run returns nil after ctx is canceled.
+func (p processor) run(ctx context.Context, opts ...persistence.Option) error {
 	module, err := persistence.New(append(opts, persistence.SnapshotTopic(p.snapshots), persistence.CreateSnapshotTopic(-1, nil), persistence.RecoverAtTakeover())...)
 	if err != nil {
 		return err
 	}
-	ctx, stop := context.WithCancelCause(parent)
-	defer stop(nil)
-	workers := keyWorkers{queues: make(map[string][]*kgo.Record), process: func(order *kgo.Record) {
-		if ctx.Err() != nil {
-			return // the next owner receives the order
-		}
-		switch err := p.count(module, order); {
-		case errors.Is(err, persistence.ErrNotOwned), err != nil && order.Context.Err() != nil:
-			p.dropped(order, err)
-		case err != nil:
-			stop(err)
-		}
-	}}
-	for err == nil {
-		var orders []*kgo.Record
-		orders, err = module.Poll(ctx)
-		for _, order := range orders {
-			workers.add(order)
-		}
-	}
-	workers.running.Wait()
-	if parent.Err() != nil && errors.Is(err, context.Cause(parent)) {
-		err = nil
-	}
-	return errors.Join(err, module.Close(context.Background()))
+	return errors.Join(module.Run(ctx, handleByKey(module, p.count)), module.Close(context.Background()))
 }
 
-// count processes one order. The order's context ties every call to the ownership that polled it.
-//
-// It calls Apply, which waits for the commit, so that the worker learns the outcome of each order and can report
-// the dropped ones. A loop that need not know is much faster with Module.Submit.
-func (p processor) count(module *persistence.Module, order *kgo.Record) error {
-	state, found, err := module.Recover(order.Context, order.Key)
-	if err != nil {
-		return err
-	}
-	if state.Contains(order) { // a replay after a takeover
-		return module.Done(order)
-	}
-	n := 0
-	if found {
-		if n, err = strconv.Atoi(string(state.Value)); err != nil {
-			return err
-		}
-	}
-	count := []byte(strconv.Itoa(n + 1))
-	p.beforeWrite(order)
-	err = module.Apply(order.Context, persistence.Batch{
-		Snapshots: []persistence.Snapshot{state.Update(order, count)},
-		Outputs:   []*kgo.Record{{Topic: p.receipts, Key: order.Key, Value: count}},
-	})
-	if err != nil {
-		return err
-	}
-	return module.Done(order)
-}
-
-// keyWorkers runs one goroutine for each key that has records, because the records of one key must be
-// processed in order, one at a time. persistence.MaxOutstandingRecords bounds the queues.
-type keyWorkers struct {
-	process func(*kgo.Record)
-	running sync.WaitGroup
-
-	mu     sync.Mutex
-	queues map[string][]*kgo.Record // has an entry while the key's goroutine runs
-}
-
-func (w *keyWorkers) add(r *kgo.Record) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	key := string(r.Key)
-	queue, running := w.queues[key]
-	w.queues[key] = append(queue, r)
-	if !running {
-		w.running.Go(func() {
-			for r := w.next(key); r != nil; r = w.next(key) {
-				w.process(r)
+// handleByKey returns a handler that processes each key's records on a goroutine, and then marks them as processed. The
+// goroutines' writes share a transaction. Run ignores an error that a revocation has caused, and the next owner receives the records.
+func handleByKey(module *persistence.Module, process func(context.Context, *persistence.Module, []*kgo.Record) error) persistence.Handler {
+	return func(ctx context.Context, p *persistence.Partition) error {
+		for {
+			records, err := p.Poll(ctx)
+			if err != nil {
+				return err
 			}
-		})
+
+			byKey := make(map[string][]*kgo.Record)
+			for _, record := range records {
+				if len(record.Key) > 0 { // a snapshot needs a key
+					byKey[string(record.Key)] = append(byKey[string(record.Key)], record)
+				}
+			}
+
+			results := make(chan error)
+			for _, ofKey := range byKey {
+				go func() { results <- process(ctx, module, ofKey) }()
+			}
+			for range byKey {
+				err = cmp.Or(err, <-results)
+			}
+			if err != nil {
+				return err
+			}
+
+			for _, record := range records { // each input has its own offset
+				if err := p.Advance(record); err != nil {
+					return err
+				}
+			}
+		}
 	}
 }
 
-// next returns the key's next record, or nil if its goroutine must end.
-func (w *keyWorkers) next(key string) *kgo.Record {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	queue := w.queues[key]
-	if len(queue) == 0 {
-		delete(w.queues, key)
-		return nil
+// count processes one customer's orders. ctx ties every call to the ownership that has polled them.
+func (p processor) count(ctx context.Context, module *persistence.Module, orders []*kgo.Record) error {
+	state, _, err := module.Recover(ctx, orders[0].Key)
+	if err != nil {
+		return err
 	}
-	w.queues[key] = queue[1:]
-	return queue[0]
+
+	var receipts []*kgo.Record
+	for _, order := range orders {
+		if state.Contains(order) { // redelivered, because the committed offset trails the snapshots
+			continue
+		}
+		n, _ := strconv.Atoi(string(state.Value)) // 0 for a new customer
+		state = state.Update(order, []byte(strconv.Itoa(n+1)))
+		receipts = append(receipts, &kgo.Record{Topic: p.receipts, Key: order.Key, Value: state.Value})
+	}
+
+	// Apply is Write with outputs. It blocks until the transaction has committed, or the brokers have rejected it.
+	p.beforeWrite()
+	err = module.Apply(ctx, persistence.Batch{Snapshots: []persistence.Snapshot{state}, Outputs: receipts})
+	if errors.Is(err, persistence.ErrNotOwned) {
+		p.rejected(state.Key, err)
+	}
+	return err
 }

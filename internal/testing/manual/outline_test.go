@@ -22,7 +22,7 @@ import (
 
 const library = "github.com/kafkafence/persistence"
 
-// coveredMain runs one of three versions of the README's service. Its arguments are the version, the broker and a folder. It
+// coveredMain runs one of two versions of the README's service. Its arguments are the version, the broker and a folder. It
 // clears its coverage counters at the first line of its input, and writes them to the folder at the second line.
 const coveredMain = `package main
 
@@ -40,7 +40,7 @@ import (
 )
 
 func main() {
-	services := map[string]func(context.Context, kgo.Opt) error{"readme": countOrders, "process": underProcess, "poll": underPoll}
+	services := map[string]func(context.Context, kgo.Opt) error{"readme": countOrders, "handler": underRun}
 	go func() { log.Fatal(services[os.Args[1]](context.Background(), kgo.SeedBrokers(os.Args[2]))) }()
 
 	for _, step := range []func() error{coverage.ClearCounters, writeCounters} {
@@ -59,21 +59,23 @@ func writeCounters() error {
 	return coverage.WriteCountersDir(os.Args[3])
 }
 
-func pollEach(ctx context.Context, module *persistence.Module, fn func(*kgo.Record) error) error {
-	for {
-		records, err := module.Poll(ctx)
-		if err != nil {
-			return err
-		}
-		for _, record := range records {
-			if err := fn(record); err != nil {
+func handleEach(ctx context.Context, module *persistence.Module, fn func(*kgo.Record) error) error {
+	return module.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+		for {
+			records, err := p.Poll(ctx)
+			if err != nil {
 				return err
 			}
-			if err := module.Done(record); err != nil {
-				return err
+			for _, record := range records {
+				if err := fn(record); err != nil {
+					return err
+				}
+				if err := p.Advance(record); err != nil {
+					return err
+				}
 			}
 		}
-	}
+	})
 }
 
 `
@@ -97,16 +99,14 @@ func TestARecordRunsTheFunctionsOfTheOutlines(t *testing.T) {
 		assert.NotEmpty(t, readme[name], "the README's record does not run %s", name)
 	}
 
-	fileOfOtherLoop := regexp.MustCompile(`persistence/(concurrent|poll)\.go|pollloop/(concurrent_|process_|poll_|nonatomic)`)
+	fileOfOtherLoop := regexp.MustCompile(`pollloop/(concurrent_|poll_|nonatomic)`)
 	for name, file := range readme {
 		assert.NotRegexp(t, fileOfOtherLoop, file, "the README's record runs %s", name)
 	}
 
-	process := functionsOfOrders(t, program, "process")
-	poll := functionsOfOrders(t, program, "poll")
+	handler := functionsOfOrders(t, program, "handler")
 	for _, name := range blockingPath {
-		assert.Equal(t, name != "Partition.checkOrderAndWrite", process[name] != "", "whether a record runs %s under Process", name)
-		assert.Equal(t, name != "Partition.applyForCall", poll[name] != "", "whether a record runs %s under Poll", name)
+		assert.NotEmpty(t, handler[name], "a handler's record does not run %s", name)
 	}
 }
 
@@ -121,16 +121,19 @@ func functionsIn(t *testing.T, outline string) (names []string) {
 	return names
 }
 
-// buildCoveredServices compiles coveredMain with the README's service, and with copies of the service that use Process and Poll.
+// buildCoveredServices compiles coveredMain with the README's service, and with a copy of the service that uses a handler.
 func buildCoveredServices(t *testing.T) (program string) {
 	t.Helper()
 	service := findAll(t, `(?ms)^func countOrders\(.*?^}$`, readText(t, root+"README.md"))[0][0] + "\n\n"
-	underProcess := strings.NewReplacer("countOrders", "underProcess", "ProcessSequentially", "Process").Replace(service)
-	underPoll := strings.NewReplacer("countOrders", "underPoll", "module.ProcessSequentially(ctx,", "pollEach(ctx, module,").Replace(service)
+	underRun := strings.NewReplacer(
+		"countOrders", "underRun",
+		"module.ProcessSequentially(ctx,", "handleEach(ctx, module,",
+		"n, _ :=", "if state.Contains(order) { return nil }; n, _ :=",
+	).Replace(service)
 
 	// A program writes no counters unless its main package has them too.
 	packages := []string{"command-line-arguments", library, library + "/internal/state/..."}
-	return buildProgram(t, coveredMain+service+underProcess+underPoll, "-covermode=atomic", "-coverpkg="+strings.Join(packages, ","))
+	return buildProgram(t, coveredMain+service+underRun, "-covermode=atomic", "-coverpkg="+strings.Join(packages, ","))
 }
 
 // functionsOfOrders returns the functions that run while a service counts two orders, each with its file. An earlier order

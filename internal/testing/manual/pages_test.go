@@ -30,7 +30,7 @@ import (
 const root = "../../../"
 
 // snippetImports are the packages that Go code in the manual may use.
-var snippetImports = strings.Fields(`bytes context crypto/tls encoding/binary encoding/json errors fmt hash/fnv iter log maps net net/http
+var snippetImports = strings.Fields(`bytes cmp context crypto/tls encoding/binary encoding/json errors fmt hash/fnv iter log maps net net/http
 	os os/signal slices sort strconv strings sync syscall testing time
 	github.com/twmb/franz-go/pkg/kgo github.com/twmb/franz-go/pkg/sasl/scram
 	github.com/kafkafence/persistence github.com/kafkafence/persistence/persistencetest
@@ -45,6 +45,8 @@ var (
 	reminders flow.Spec[int]
 	e        *kgo.Record
 	mail     func(*kgo.Record) []byte
+	sendMail func(context.Context, *kgo.Record) error
+	module   *persistence.Module
 	transform func(*kgo.Record) *kgo.Record
 	service  persistencetest.Run
 	ttl      time.Duration
@@ -90,7 +92,7 @@ func manualPages(t *testing.T) []string {
 	return slices.DeleteFunc(repositoryFiles(t, ".md"), func(page string) bool { return !strings.HasPrefix(page, "docs/") })
 }
 
-// Every Go block in the README and in docs must type-check. The complete files
+// Every Go block in the README, the changelog and docs must type-check. The complete files
 // of a page form one package; any other block is checked alone, as a snippet.
 // Every block must name its language, so that none is skipped by accident.
 // A block that needs another module's dependencies is compiled there: see quotedBlock.
@@ -102,7 +104,7 @@ func TestCodeBlocksCompile(t *testing.T) {
 	fset := token.NewFileSet()
 	config := types.Config{Importer: importer.ForCompiler(fset, "gc", exportData(t))}
 	snippets := 0
-	for _, page := range append(manualPages(t), "README.md") {
+	for _, page := range append(manualPages(t), "README.md", "CHANGELOG.md") {
 		var program []*ast.File
 		text := readText(t, page)
 		for _, quote := range quotedBlock.FindAllStringSubmatch(text, -1) {

@@ -120,7 +120,7 @@ func TestDocumentedRecipesWork(t *testing.T) {
 
 	dir := t.TempDir()
 	args := []string{"test", "-vet=off"}
-	for _, name := range []string{"recipes_test.go", "ticks_test.go"} {
+	for _, name := range []string{"recipes_test.go", "ticks_test.go", "run_test.go"} {
 		file := filepath.Join(dir, name)
 		source := withIncludes(t, readText(t, "testdata/"+name+".tmpl"))
 		require.NoError(t, os.WriteFile(file, []byte(source), 0o600))

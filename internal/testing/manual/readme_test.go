@@ -86,7 +86,7 @@ func TestTheReadmesProgramsRunOnItsTopics(t *testing.T) {
 	blocks := findAll(t, "(?ms)^```go\n(.*?)^```$", readme)
 	counter := blocks[0][1]
 	foldAndJob := fmt.Sprintf(foldAndJobMain, findAll(t, "Run it with `(.+?)`", readme)[0][1])
-	for _, block := range blocks[1:] {
+	for _, block := range findAll(t, "(?ms)^<!-- compiled in .*?^```go\n(.*?)^```$", readme) {
 		foldAndJob += block[1]
 	}
 
