@@ -2,7 +2,6 @@ package blackbox
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strconv"
 	"sync/atomic"
@@ -195,29 +194,14 @@ func (f *brokerLossFixture) startCounting(serverSide bool) {
 	require.NoError(f, err)
 
 	stopped := make(chan error, 1)
-	go func() { stopped <- f.consume() }()
+	go func() { stopped <- f.module.Run(f.Ctx, eachRecord(f.count)) }()
 	f.Cleanup(func() {
-		assert.ErrorIs(f, <-stopped, context.Canceled)
+		assert.NoError(f, <-stopped)
 		assert.NoError(f, f.module.Close(context.Background()))
 	})
 }
 
-func (f *brokerLossFixture) consume() error {
-	for {
-		events, err := f.module.Poll(f.Ctx)
-		if err != nil {
-			return err
-		}
-		for _, event := range events {
-			err := f.count(event)
-			if err != nil && !errors.Is(err, persistence.ErrNotOwned) {
-				return err
-			}
-		}
-	}
-}
-
-func (f *brokerLossFixture) count(event *kgo.Record) error {
+func (f *brokerLossFixture) count(_ context.Context, _ *persistence.Partition, event *kgo.Record) error {
 	state, _, err := f.module.Recover(event.Context, event.Key)
 	if err != nil {
 		return err

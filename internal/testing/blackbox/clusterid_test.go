@@ -126,7 +126,7 @@ func TestABrokerOfAnotherClusterCountsAsUnreachable(t *testing.T) {
 func TestAMemberKeepsWorkingWhenItsSeedMovesToAnotherCluster(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
 		twin := c.newTwin()
-		s := c.start(copyingServices["Process"], persistence.Kafka(kgo.SeedBrokers(movingSeed)))
+		s := c.start(copyingServices["ProcessAtomically"], persistence.Kafka(kgo.SeedBrokers(movingSeed)))
 		c.feed(10 * time.Second)
 
 		twin.take(movingSeed)
@@ -149,11 +149,11 @@ func TestAMemberThatGivesUpNamesTheOtherCluster(t *testing.T) {
 
 // replaceableServices read the cluster until the test ends, or they fail.
 var replaceableServices = map[string]func(*sickCluster, ...kgo.Opt) *runningService{
-	"Process": func(c *sickCluster, opts ...kgo.Opt) *runningService {
-		return c.start(copyingServices["Process"], persistence.Kafka(opts...))
+	"ProcessAtomically": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		return c.start(copyingServices["ProcessAtomically"], persistence.Kafka(opts...))
 	},
-	"Poll": func(c *sickCluster, opts ...kgo.Opt) *runningService {
-		return c.start(copyingServices["Submit"], persistence.Kafka(opts...))
+	"Run": func(c *sickCluster, opts ...kgo.Opt) *runningService {
+		return c.start(copyingServices["Run"], persistence.Kafka(opts...))
 	},
 	"flow without KIP-1242": func(c *sickCluster, opts ...kgo.Opt) *runningService {
 		return c.start(copyingServices["flow"], persistence.Kafka(opts...), withoutKIP1242())
@@ -210,7 +210,7 @@ func TestAServiceEndsAMinuteAfterAnotherClusterHasReplacedItsOwn(t *testing.T) {
 
 func TestAServiceEndsIfItsClusterIsReplacedDuringItsStart(t *testing.T) {
 	tier.Long(t)
-	for _, name := range []string{"Process", "job"} {
+	for _, name := range []string{"ProcessAtomically", "job"} {
 		t.Run(name, func(t *testing.T) {
 			inSickCluster(t, func(c *sickCluster) {
 				twin := c.newTwin()
@@ -379,7 +379,7 @@ func TestServicesStayExactWhileAddressesMoveBetweenClusters(t *testing.T) {
 
 				var s *runningService
 				var requireCaughtUp func()
-				if name := []string{"job", "flow", "Process"}[seed%3]; name == "job" {
+				if name := []string{"job", "flow", "ProcessAtomically"}[seed%3]; name == "job" {
 					s, _ = c.startJob(stream.Config{}, opts...)
 					requireCaughtUp = func() { c.requireJobCaughtUp(s) }
 				} else {

@@ -20,7 +20,7 @@ import (
 func countOwnKey(m *persistence.Module, r *kgo.Record) error { return increment(m, r, string(r.Key)) }
 
 func TestACallThatARevocationInterruptsCommitsNoDeadLetter(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceCommands(w, w.Input, "a bad", "b slow", "b good", "c good")
 		var calls callLog
 		p := start(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
@@ -43,7 +43,7 @@ func TestACallThatARevocationInterruptsCommitsNoDeadLetter(t *testing.T) {
 
 // The stop cannot have caused the failure. If the record were left to the next owner, each run would stop at the same record.
 func TestACallThatStopsTheLoopAfterDeadLetterCommitsItsDeadLetter(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		stops := make(chan context.CancelFunc, 1)
 		p := start(w, func(m *persistence.Module, r *kgo.Record) error {
 			stop := <-stops
@@ -147,7 +147,7 @@ func TestACallThatFailsDuringAHandoverCommitsNoDeadLetter(t *testing.T) {
 }
 
 func TestADeadLetterNamesTheRecordAsItWasPolled(t *testing.T) {
-	loopTest(t, startAtomic, func(t *testing.T, w *kit.Env, start startFunc) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		second := w.Copy()
 		second.Input = w.Input + "-second"
 		w.CreateTopic(second.Input, 1, nil)

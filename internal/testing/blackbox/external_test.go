@@ -446,12 +446,12 @@ func TestAStaleMemberWhoseLoadReturnsLateGetsNoHandler(t *testing.T) {
 		p := kit.Await(w, entered)
 
 		if kafka == nil {
-			network.MakeZombie(stale.Client())
+			network.MakeZombie(sealed.Open(stale.Module).Client())
 		} else {
 			network.All(kmsg.ConsumerGroupHeartbeat, kit.Hold).Await()
 			leave := kmsg.NewPtrConsumerGroupHeartbeatRequest()
 			leave.Group, leave.MemberEpoch = w.Group, -1
-			leave.MemberID, _ = stale.Client().GroupMetadata()
+			leave.MemberID, _ = sealed.Open(stale.Module).Client().GroupMetadata()
 			resp, err := leave.RequestWith(w.Ctx, w.Admin)
 			require.NoError(w, err)
 			require.NoError(w, kerr.ErrorForCode(resp.ErrorCode))

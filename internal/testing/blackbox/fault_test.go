@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/scenario"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -61,7 +62,7 @@ func TestAWriteRefusedUnderOneGenerationCommitsUnderTheNext(t *testing.T) {
 			},
 		}))
 		o := m.Own()
-		_, generation := m.Module.Client().GroupMetadata()
+		_, generation := sealed.Open(m.Module).Client().GroupMetadata()
 		fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.TxnOffsetCommit}, Group: w.Group, Err: err, Count: -1,
 			When: func(r kmsg.Request) bool { return r.(*kmsg.TxnOffsetCommitRequest).Generation == generation }})
 		result := make(chan error, 1)
@@ -402,7 +403,7 @@ func TestAFencedOwnerSurvivesABlockedJoinGroup(t *testing.T) {
 		n := w.NewNetwork()
 		a := w.StartKafka(false, []kgo.Opt{n.Opt()})
 		stale := a.Own()
-		id, _ := a.Module.Client().GroupMetadata()
+		id, _ := sealed.Open(a.Module).Client().GroupMetadata()
 		join := n.All(kmsg.JoinGroup, kit.Hold)
 		b := w.Start(false)
 		join.Await()
@@ -425,7 +426,7 @@ func TestAMemberBlockedInJoinGroupDoesNotReacquireItsPartitions(t *testing.T) {
 		a := w.StartKafka(false, []kgo.Opt{n.Opt()})
 		stale := a.Own()
 		require.NoError(t, stale.Write(w.Ctx, value("1")))
-		id, _ := a.Module.Client().GroupMetadata()
+		id, _ := sealed.Open(a.Module).Client().GroupMetadata()
 		join := n.All(kmsg.JoinGroup, kit.Hold)
 		other := w.Client(kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(w.Input), kgo.DisableAutoCommit()) // writes nothing
 		join.Await()
@@ -457,7 +458,7 @@ func TestTheClientDoesNotWaitForAnEarlierOwnersSharedTransaction(t *testing.T) {
 		}
 		end.Await()
 		inits := na.All(kmsg.InitProducerID, kit.Hold)
-		heartbeats := na.MakeZombie(a.Module.Client())
+		heartbeats := na.MakeZombie(sealed.Open(a.Module).Client())
 
 		b := w.StartKafka(false, []kgo.Opt{nb.Opt()}, always)
 		b.OwnAll(4)

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
@@ -148,7 +149,7 @@ func TestAFormerCoordinatorDoesNotMakeATakeoverRepeatRecords(t *testing.T) {
 		staleResponses := deposeCoordinator(w, cluster, 2*time.Minute) // longer than a takeover may be fenced
 		awaitCopied(w, "b")
 
-		module.Client().ForceRebalance()
+		sealed.Open(module).Client().ForceRebalance()
 		time.Sleep(2 * time.Minute) // the takeover cannot succeed until the former coordinator learns of its successor
 		resume := kit.Await(t, takeovers)
 		awaitCopied(w, "c")
@@ -245,7 +246,7 @@ func TestAnOutdatedCommitOfASecondaryInputDoesNotMakeATakeoverRepeatRecords(t *t
 			wasAsked.Store(true)
 			return offsetResponse(r, outdated), nil, true
 		})
-		module.Client().ForceRebalance()
+		sealed.Open(module).Client().ForceRebalance()
 		w.Eventually("the takeover has read the outdated commit", wasAsked.Load)
 		awaitCopied(secondary, "c")
 
@@ -306,7 +307,7 @@ func TestATakeoverFencesASharedSessionThatBeganDuringIt(t *testing.T) {
 		}
 		commit := func(p wire.Producer, transaction string) error {
 			member := wire.Member{Group: w.Group}
-			member.ID, member.Generation = module.Client().GroupMetadata()
+			member.ID, member.Generation = sealed.Open(module).Client().GroupMetadata()
 			metadata.Transaction = transaction
 			offsets := wire.Offsets{Topic: w.Topic(w.Input), Partitions: map[int32]wire.Commit{0: {Offset: 1, Metadata: metadata.String()}}}
 			if err := wire.TxnOffsetCommit(w.Ctx, w.Admin, p, member, []wire.Offsets{offsets}); err != nil {
@@ -320,7 +321,7 @@ func TestATakeoverFencesASharedSessionThatBeganDuringIt(t *testing.T) {
 		fence := n.NextThat(kmsg.InitProducerID, kit.HoldReply, func(r kmsg.Request) bool {
 			return *r.(*kmsg.InitProducerIDRequest).TransactionalID == sharedID
 		})
-		module.Client().ForceRebalance()
+		sealed.Open(module).Client().ForceRebalance()
 		fence.Await()
 		session := initProducer(sharedID)
 		require.NoError(t, commit(initProducer(ownID), "y"))
@@ -372,7 +373,7 @@ func TestATakeoverDoesNotWaitForASharedTransactionWhoseOutcomeIsKnown(t *testing
 		awaitCopied(w, "d") // on the partition's own producer
 
 		mark := n.Mark()
-		module.Client().ForceRebalance()
+		sealed.Open(module).Client().ForceRebalance()
 		w.Eventually("the group has rebalanced", func() bool { return n.Count(mark, kmsg.SyncGroup) > 0 })
 		awaitCopied(w, "e")
 

@@ -21,6 +21,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -133,7 +134,7 @@ func TestAnEvictedMemberIsNotReadyBeforeItsNextAssignment(t *testing.T) {
 		m.Own()
 
 		join := n.Next(kmsg.JoinGroup, kit.Hold)
-		n.MakeZombie(m.Module.Client()).Release()
+		n.MakeZombie(sealed.Open(m.Module).Client()).Release()
 		join.Await()
 		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group")
 
@@ -153,9 +154,9 @@ func TestAnEvictedSpareIsNotReadyBeforeItsNextAssignment(t *testing.T) {
 		w.Eventually("the spare is ready", ready)
 
 		join := n.Next(kmsg.JoinGroup, kit.Hold)
-		spare.Module.Client().ForceRebalance()
+		sealed.Open(spare.Module).Client().ForceRebalance()
 		join.Await()
-		id, _ := spare.Module.Client().GroupMetadata()
+		id, _ := sealed.Open(spare.Module).Client().GroupMetadata()
 		w.Evict(id)
 
 		syncGroup := n.Next(kmsg.SyncGroup, kit.Hold)
@@ -178,7 +179,7 @@ func TestAMemberStaysReadyDuringARebalance(t *testing.T) {
 
 		syncGroup := n.Next(kmsg.SyncGroup, kit.Hold)
 		defer syncGroup.Release()
-		m.Module.Client().ForceRebalance()
+		sealed.Open(m.Module).Client().ForceRebalance()
 		syncGroup.Await()
 		require.NoError(w, m.Module.Health().Ready())
 	})

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -90,7 +91,7 @@ func TestJoinWaitsThroughEmptyFetchesUnderBackpressure(t *testing.T) {
 		o := m.Own()
 		time.Sleep(20 * time.Second)
 		require.Zero(t, len(o.Waiting()))
-		require.Equal(t, map[string][]int32{e.Input: {0}}, m.Module.Client().PauseFetchPartitions(nil))
+		require.Equal(t, map[string][]int32{e.Input: {0}}, sealed.Open(m.Module).Client().PauseFetchPartitions(nil))
 		empty.Release()
 		require.Equal(t, "tt"+strings.Repeat("e", 44), e.order(o, 46))
 	})
@@ -167,7 +168,7 @@ func TestJoinDoesNotPassRecordsThatWereDeletedUnread(t *testing.T) {
 	withJoin(t, 1, func(t *testing.T, e joinEnv) {
 		m := e.start()
 		o := m.Own()
-		m.Module.Client().PauseFetchTopics(joinTable)
+		sealed.Open(m.Module).Client().PauseFetchTopics(joinTable)
 		time.Sleep(time.Second) // the pending fetch ends
 
 		e.write(joinTable, 1, 1, 2*time.Hour)
@@ -175,7 +176,7 @@ func TestJoinDoesNotPassRecordsThatWereDeletedUnread(t *testing.T) {
 		e.write(e.Input, 1, 1, time.Hour)
 		time.Sleep(5 * time.Second) // the merge scans the table
 
-		m.Module.Client().ResumeFetchTopics(joinTable)
+		sealed.Open(m.Module).Client().ResumeFetchTopics(joinTable)
 		require.ErrorIs(t, m.Wait(), persistence.ErrInput)
 		require.Empty(t, o.Waiting())
 	})
@@ -213,11 +214,11 @@ func TestJoinDropsMarkersThatArriveAfterTheyWerePassed(t *testing.T) {
 		m := e.start(persistence.ProgressTimeout(10 * time.Second))
 		o := m.Own()
 		time.Sleep(time.Second) // the first fetch begins
-		m.Module.Client().PauseFetchTopics(joinTable)
+		sealed.Open(m.Module).Client().PauseFetchTopics(joinTable)
 		require.NoError(t, e.begin("aborted").EndTransaction(e.Ctx, kgo.TryAbort))
 		time.Sleep(15 * time.Second) // the watchdog scans the table
 
-		m.Module.Client().ResumeFetchTopics(joinTable)
+		sealed.Open(m.Module).Client().ResumeFetchTopics(joinTable)
 		time.Sleep(time.Second) // the marker arrives alone
 		e.write(joinTable, 1, 1, 2*time.Hour)
 		e.write(e.Input, 1, 1, time.Hour)

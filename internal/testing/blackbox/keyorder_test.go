@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -41,7 +41,13 @@ func (p poller) count(r *kgo.Record, key string) error {
 	if err != nil {
 		return err
 	}
-	return p.Done(r)
+	return p.done(r)
+}
+
+// countingBatch returns the batch that appends a byte to the state of a record that is no replay.
+func (p poller) countingBatch(r *kgo.Record) persistence.Batch {
+	s := p.stateBefore(r)
+	return persistence.Batch{Snapshots: []persistence.Snapshot{s.Update(r, append(s.Value, '+'))}}
 }
 
 func requireKeyOrderError(t *testing.T, err error) {
@@ -61,7 +67,7 @@ func TestAWriteOfAStateThatHasChangedFails(t *testing.T) {
 		},
 	} {
 		orderTest(t, name, []string{"k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
-			stale := p.state(r[1])
+			stale := p.stateBefore(r[1])
 			require.NoError(t, p.count(r[0], "k"))
 			requireKeyOrderError(t, p.Write(r[1].Context, build(stale, r[1])))
 			require.NoError(t, p.count(r[1], "k"), "starting again at Recover loses nothing")
@@ -77,7 +83,7 @@ func TestAPoolCannotPassForASequentialLoop(t *testing.T) {
 	// Records 1 and 2 have recovered the same state. Only the last call of each pool must fail.
 	for name, pool := range map[string]func(p poller, r []*kgo.Record) []error{
 		"Done before the write": func(p poller, r []*kgo.Record) []error {
-			return []error{p.Done(r[1]), p.Done(r[2]), write(p, r[1], nil), write(p, r[2], nil)}
+			return []error{p.done(r[1]), p.done(r[2]), write(p, r[1], nil), write(p, r[2], nil)}
 		},
 		"completed by a faster worker": func(p poller, r []*kgo.Record) []error {
 			return []error{write(p, r[2], r[2]), write(p, r[1], r[1])}
@@ -92,8 +98,8 @@ func TestAPoolCannotPassForASequentialLoop(t *testing.T) {
 		},
 	} {
 		orderTest(t, name, []string{"other", "k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
-			p.state(r[1])
-			p.state(r[2])
+			p.stateBefore(r[1])
+			p.stateBefore(r[2])
 			errs := pool(p, r)
 			for _, err := range errs[:len(errs)-1] {
 				require.NoError(t, err)
@@ -110,18 +116,20 @@ func TestAnOvertakenRecordFails(t *testing.T) {
 	}{
 		"skipped as a replay":     {[]string{"k", "k"}, func(p poller, r *kgo.Record) error { return p.count(r, "k") }},
 		"skipped for another key": {[]string{"a", "b"}, func(p poller, r *kgo.Record) error { return p.count(r, "k") }},
-		"skipped by its offset":   {[]string{"k", "k"}, func(p poller, r *kgo.Record) error { p.state(r); return p.Done(r) }},
+		"skipped by its offset":   {[]string{"k", "k"}, func(p poller, r *kgo.Record) error { p.state(r); return p.done(r) }},
 		"completed by a batch": {[]string{"k", "k"}, func(p poller, r *kgo.Record) error {
 			p.state(r)
 			return p.Apply(r.Context, persistence.Batch{Through: r})
 		}},
-		"written": {[]string{"k", "k"}, func(p poller, r *kgo.Record) error { return p.Write(r.Context, p.state(r).Update(r, nil)) }},
+		"written": {[]string{"k", "k"}, func(p poller, r *kgo.Record) error {
+			p.askGuard(r)
+			return p.Write(r.Context, p.state(r).Update(r, nil))
+		}},
 	} {
 		orderTest(t, name, c.keys, func(t *testing.T, p poller, r []*kgo.Record) {
 			require.NoError(t, p.count(r[1], "k"))
 			requireKeyOrderError(t, c.process(p, r[0]))
-			_, err := p.pollFor(time.Minute)
-			requireKeyOrderError(t, err)
+			requireKeyOrderError(t, p.member.Wait())
 			require.NoError(t, p.Close(p.w.Ctx))
 			require.Zero(t, p.w.Committed(0).Offset)
 			require.Equal(t, "+", p.w.Values(0)["k"])
@@ -131,10 +139,11 @@ func TestAnOvertakenRecordFails(t *testing.T) {
 
 func TestARecordThatALiteralHasOvertakenFails(t *testing.T) {
 	orderTest(t, "by its offset", []string{"k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
+		p.askGuard(r[1])
 		p.state(r[1])
 		require.NoError(t, p.Write(r[1].Context, persistence.Snapshot{Key: r[1].Key, Value: r[1].Value, SourceOffset: r[1].Offset}))
 		require.Greater(t, p.state(r[0]).SourceOffset, r[0].Offset)
-		requireKeyOrderError(t, p.Done(r[0]))
+		requireKeyOrderError(t, p.done(r[0]))
 	})
 }
 
@@ -143,28 +152,30 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 	value := []byte("v")
 	for name, program := range map[string]func(p poller, r []*kgo.Record) []error{
 		"several writes from one Recover": func(p poller, r []*kgo.Record) []error {
+			p.askGuard(r...)
 			s := p.state(r[0])
 			return []error{p.Write(r[0].Context, persistence.NewSnapshot(r[0], s.Key, value)), p.Write(r[0].Context, s.Update(r[0], value)),
 				p.Write(r[1].Context, persistence.NewSnapshot(r[1], s.Key, value)), p.Write(r[2].Context, s.Update(r[2], value))}
 		},
 		"a batch that names only its last record, and is repeated": func(p poller, r []*kgo.Record) []error {
-			return []error{p.Write(r[2].Context, p.state(r[0]).Update(r[2], value)), p.count(r[0], "k"), p.count(r[1], "k"), p.count(r[2], "k")}
+			return []error{p.Write(r[2].Context, p.stateBefore(r[0]).Update(r[2], value)), p.count(r[0], "k"), p.count(r[1], "k"), p.count(r[2], "k")}
 		},
 		"a batch with a snapshot for each record": func(p poller, r []*kgo.Record) []error {
-			return []error{p.Write(r[0].Context, p.state(r[0]).Update(r[0], value), p.state(r[1]).Update(r[1], value)), p.count(r[2], "k")}
+			return []error{p.Write(r[0].Context, p.stateBefore(r[0]).Update(r[0], value), p.stateBefore(r[1]).Update(r[1], value)), p.count(r[2], "k")}
 		},
 		"a failed write that the next one includes": func(p poller, r []*kgo.Record) []error {
 			canceled, cancel := context.WithCancel(r[0].Context)
 			cancel()
-			require.ErrorIs(p.w, p.Write(canceled, p.state(r[0]).Update(r[0], value)), context.Canceled)
-			return []error{p.Write(r[1].Context, p.state(r[1]).Update(r[1], value))}
+			require.ErrorIs(p.w, p.Write(canceled, p.stateBefore(r[0]).Update(r[0], value)), context.Canceled)
+			return []error{p.Write(r[1].Context, p.stateBefore(r[1]).Update(r[1], value))}
 		},
 		"blind writes in any order": func(p poller, r []*kgo.Record) []error {
-			_, _, err := p.Recover(r[0].Context, []byte("other"))
-			return []error{err, p.Write(r[2].Context, persistence.NewSnapshot(r[2], r[2].Key, value)), p.Write(r[0].Context, persistence.NewSnapshot(r[0], r[0].Key, value))}
+			p.askGuard(r...)
+			return []error{p.Write(r[2].Context, persistence.NewSnapshot(r[2], r[2].Key, value)), p.Write(r[0].Context, persistence.NewSnapshot(r[0], r[0].Key, value))}
 		},
 		"another key in any order": func(p poller, r []*kgo.Record) (errs []error) {
 			for _, r := range []*kgo.Record{r[2], r[0]} {
+				p.askGuard(r)
 				s, _, err := p.Recover(r.Context, []byte("highest"))
 				errs = append(errs, err, p.Write(r.Context, s.Update(r, value)))
 			}
@@ -172,8 +183,8 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 		},
 		"deletes with the context of a finished record": func(p poller, r []*kgo.Record) []error {
 			p.state(r[0])
-			errs := []error{p.Done(r[0]), p.count(r[1], "k")}
-			s := p.state(r[2])
+			errs := []error{p.done(r[0]), p.count(r[1], "k")}
+			s := p.stateBefore(r[2])
 			return append(errs, p.Write(r[0].Context, persistence.Snapshot{Key: s.Key, SourceOffset: 1}), p.Write(r[0].Context, persistence.Snapshot{Key: s.Key}),
 				p.Write(r[0].Context, persistence.NewSnapshot(r[0], s.Key, nil)), p.Write(r[2].Context, s.Update(r[2], value)))
 		},
@@ -181,15 +192,15 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 			return []error{p.count(r[0], "k"), p.count(r[1], "k"), p.Write(r[0].Context, persistence.NewSnapshot(r[0], r[0].Key, value))}
 		},
 		"a delete with the context of a written record": func(p poller, r []*kgo.Record) []error {
-			return []error{p.Apply(r[0].Context, p.next(r[0])), p.count(r[1], "k"), p.Write(r[0].Context, persistence.NewSnapshot(nil, r[0].Key, nil))}
+			return []error{p.Apply(r[0].Context, p.countingBatch(r[0])), p.count(r[1], "k"), p.Write(r[0].Context, persistence.NewSnapshot(nil, r[0].Key, nil))}
 		},
 		"an import that contains the records": func(p poller, r []*kgo.Record) []error {
-			p.state(r[0])
+			p.stateBefore(r[0])
 			return []error{p.Write(r[0].Context, persistence.Snapshot{Key: r[0].Key, Value: value, SourceOffset: 2}), p.count(r[1], "k"), p.count(r[2], "k")}
 		},
 	} {
 		orderTest(t, name, []string{"k", "k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
-			for i, err := range append(program(p, r), p.Done(r[2]), p.Done(r[1]), p.Done(r[0]), p.Close(p.w.Ctx)) {
+			for i, err := range append(program(p, r), p.done(r[2]), p.done(r[1]), p.done(r[0]), p.Close(p.w.Ctx)) {
 				require.NoError(t, err, "call %d", i)
 			}
 			require.EqualValues(t, 3, p.w.Committed(0).Offset)
@@ -199,35 +210,40 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 
 // The second record is folded before the write of the first has ended. Only a sequential loop can know that write.
 func TestFoldingWhileAWriteIsInFlight(t *testing.T) {
-	for name, c := range map[string]struct{ onePoll, polling, through, overlap, reversed, submit, accepted bool }{
-		"a loop that writes once per poll":    {accepted: true},
-		"a loop that writes within a poll":    {onePoll: true, through: true, accepted: true},
-		"a worker for the partition":          {polling: true, through: true, accepted: true},
-		"a pool beside the loop":              {polling: true},
-		"a pool for each poll":                {onePoll: true},
-		"writes that overlap":                 {through: true, overlap: true},
-		"records out of order":                {onePoll: true, through: true, reversed: true},
-		"Submit, which needs no state itself": {through: true, submit: true},
+	for name, c := range map[string]struct{ onePoll, polling, through, overlap, reversed, accepted bool }{
+		"a loop that writes once per poll": {accepted: true},
+		"a loop that writes within a poll": {onePoll: true, through: true, accepted: true},
+		"a worker for the partition":       {polling: true, through: true, accepted: true},
+		"a pool beside the loop":           {polling: true},
+		"a pool for each poll":             {onePoll: true},
+		"writes that overlap":              {through: true, overlap: true},
+		"records out of order":             {onePoll: true, through: true, reversed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			pollTest(t, func(t *testing.T, w *kit.Env) {
 				w.Produce(0, "k", "k")
-				s := newSubmitter(w)
-				r := s.take(2)
+				network := w.NewNetwork()
+				p := newPoller(w, []kgo.Opt{network.Opt()})
+				r := p.take(2)
 				if c.reversed {
 					r[0], r[1] = r[1], r[0]
 				}
-				first, end := s.next(r[0]), s.network.Next(kmsg.EndTxn, kit.Hold)
+
+				first, end := p.countingBatch(r[0]), network.Next(kmsg.EndTxn, kit.Hold)
 				defer end.Release()
-				written := inBackground(func() error { return s.Apply(r[0].Context, first) })
+				written := make(chan error, 1)
+				go func() { written <- p.Apply(r[0].Context, first) }()
+				end.Await()
+
 				if !c.onePoll {
 					w.Produce(0, "k")
-					r[1] = s.take(1)[0]
+					r[1] = p.take(1)[0]
 				}
 				if c.polling {
-					inBackground(func() error { _, err := s.Poll(w.Ctx); return err })
+					go p.owner().Poll(w.Ctx)
+					synctest.Wait()
 				}
-				second := s.next(r[1])
+				second := p.countingBatch(r[1])
 				if c.through {
 					second.Through = r[1]
 				}
@@ -235,13 +251,12 @@ func TestFoldingWhileAWriteIsInFlight(t *testing.T) {
 					end.Release()
 					require.NoError(t, <-written)
 				}
-				switch {
-				case c.submit:
-					requireKeyOrderError(t, s.Submit(r[1], second))
-				case c.accepted:
-					require.NoError(t, s.Apply(r[1].Context, second))
-				default:
-					requireKeyOrderError(t, s.Apply(r[1].Context, second))
+
+				err := p.Apply(r[1].Context, second)
+				if c.accepted {
+					require.NoError(t, err)
+				} else {
+					requireKeyOrderError(t, err)
 				}
 			})
 		})

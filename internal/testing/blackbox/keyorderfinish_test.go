@@ -15,32 +15,13 @@ import (
 type batchHandler func(ctx context.Context, m poller, p *persistence.Partition, r []*kgo.Record) error
 
 // runBatch produces a record for each key and passes them to handle. It closes the module, and returns the
-// results of handle and of Run. handle runs on the test's goroutine.
+// results of handle and of Run.
 func runBatch(w *kit.Env, keys []string, handle batchHandler) (handled, ran error) {
 	w.Produce(0, keys...)
-	m, ended := newPoller(w, nil), make(chan error, 1)
-	calls, finished := make(chan func() error, 1), make(chan struct{})
-	go func() {
-		ended <- m.Run(w.Ctx, func(ctx context.Context, p *persistence.Partition) error {
-			var records []*kgo.Record
-			for {
-				more, err := p.Poll(ctx)
-				if err != nil {
-					return err
-				}
-				if records = append(records, more...); len(records) == len(keys) {
-					calls <- func() error { return handle(ctx, m, p, records) }
-					<-finished
-				}
-			}
-		})
-	}()
-	func() {
-		defer close(finished)
-		handled = (<-calls)()
-	}()
-	require.NoError(w, m.Close(w.Ctx))
-	return handled, <-ended
+	m := newPoller(w, nil)
+	records, owner := m.take(len(keys)), m.owner()
+	handled = handle(owner.ctx, m, owner.Partition, records)
+	return handled, m.member.Stop()
 }
 
 // add is like count, but does not finish the record.
@@ -93,7 +74,7 @@ func TestNoOffsetPassesAnOvertakenRecord(t *testing.T) {
 	}
 }
 
-func TestThroughInAPollLoopDoesNotPassAnOvertakenRecord(t *testing.T) {
+func TestThroughWithARecordsContextDoesNotPassAnOvertakenRecord(t *testing.T) {
 	orderTest(t, "skipped by its offset", []string{"k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
 		p.add(r[1], "k")
 		require.Greater(t, p.state(r[0]).SourceOffset, r[0].Offset)
@@ -148,13 +129,13 @@ func TestAWriteForNoRecordDoesNotMakeAnotherStale(t *testing.T) {
 			pollTest(t, func(t *testing.T, w *kit.Env) {
 				handled, _ := runBatch(w, []string{"k", "k", "k", "k"}, func(ctx context.Context, m poller, p *persistence.Partition, r []*kgo.Record) error {
 					for i := range 2 {
-						s := m.state(r[i])
+						s := m.stateBefore(r[i])
 						require.NoError(t, write(ctx, m, p, r[i:]))
 						require.NoError(t, m.Write(r[i].Context, s.Update(r[i], append(s.Value, '+'))))
 					}
 					require.Equal(t, "++", string(m.state(r[1]).Value))
 
-					stale := m.state(r[3])
+					stale := m.stateBefore(r[3])
 					m.add(r[2], "k")
 					require.NoError(t, write(ctx, m, p, r[3:]))
 					require.NoError(t, write(ctx, m, p, r[3:]))

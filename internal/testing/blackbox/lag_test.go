@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -60,7 +61,7 @@ func TestLagOfAFencedPartitionUsesTheCommittedOffset(t *testing.T) {
 		m := w.StartKafka(false, []kgo.Opt{n.Opt()})
 		stale := m.Own()
 		events := stale.Events(w, 2)
-		n.MakeZombie(m.Module.Client())
+		n.MakeZombie(sealed.Open(m.Module).Client())
 		owner := w.Start(false).Own()
 		require.NoError(w, owner.Apply(w.Ctx, persistence.Batch{Through: owner.Events(w, 2)[1]}))
 		require.ErrorIs(w, stale.Apply(w.Ctx, persistence.Batch{Through: events[0]}), persistence.ErrFenced)

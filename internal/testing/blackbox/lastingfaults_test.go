@@ -51,8 +51,8 @@ func TestCallsAfterAWriteThatTimedOutAreNotRetriable(t *testing.T) {
 			_, recoverAll := kit.RecoverStates(ctx, p)
 			_, poll := p.Poll(ctx)
 			for call, err := range map[string]error{
-				"Write": m.Write(event.Context, snapshot), "Apply": m.Apply(event.Context, batch), "Submit": m.Submit(event, batch),
-				"Recover": recoverKey, "Done": m.Done(event), "Flush": m.Flush(ctx),
+				"Write": m.Write(event.Context, snapshot), "Apply": m.Apply(event.Context, batch),
+				"Recover": recoverKey, "DeadLetter": m.DeadLetter(event, outputOf(0), timedOut),
 				"Partition.Write": p.Write(ctx, snapshot), "Partition.Apply": p.Apply(ctx, batch),
 				"Partition.Recover": recoverAll, "Partition.Poll": poll, "Partition.Done": p.Done(event), "Partition.Advance": p.Advance(event),
 			} {
@@ -80,7 +80,7 @@ func TestCallsAfterAWriteThatTimedOutAreNotRetriable(t *testing.T) {
 // anyService starts a service of each kind.
 var anyService = map[string]func(*sickCluster, ...persistence.Option) *runningService{
 	"loop": func(c *sickCluster, opts ...persistence.Option) *runningService {
-		return c.start(copyingServices["Apply"], opts...)
+		return c.start(copyingServices["Run"], opts...)
 	},
 	"flow": func(c *sickCluster, opts ...persistence.Option) *runningService {
 		return c.start(copyingServices["flow"], opts...)
@@ -130,10 +130,12 @@ func TestADeletedInputEndsEveryKindOfService(t *testing.T) {
 
 func TestAnInputThatIsDeletedInABacklogEndsAService(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
-		slowLoop := sequentialLoop(func(m *persistence.Module, event *kgo.Record, b persistence.Batch) error {
-			time.Sleep(time.Second)
-			return m.Submit(event, b)
-		})
+		slowLoop := func(ctx context.Context, m *persistence.Module) error {
+			return m.ProcessSequentially(ctx, func(event *kgo.Record) error {
+				time.Sleep(time.Second)
+				return copyOnce(m, event)
+			})
+		}
 		c.Produce(0, slices.Repeat([]string{"event"}, 20)...)
 		s := c.start(slowLoop)
 		time.Sleep(5 * time.Second)
@@ -248,7 +250,7 @@ func TestAnInternalLogThatIsNotCreatedIsReportedAndAwaited(t *testing.T) {
 		t.Run(setting+"/loop", func(t *testing.T) {
 			inSickCluster(t, func(c *sickCluster) {
 				heal := c.withoutCoordinators(int8(coordinatorType))
-				s := c.start(copyingServices["Apply"])
+				s := c.start(copyingServices["Run"])
 				c.feed(10 * time.Second)
 				require.ErrorContains(c, s.module.Health().Ready(), setting)
 				require.True(c, c.log.Has("level=WARN", setting))

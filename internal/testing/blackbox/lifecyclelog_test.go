@@ -26,13 +26,9 @@ func TestAMemberLogsOnceThatItIsReadyAndThatItHasStopped(t *testing.T) {
 	t.Parallel()
 	ignore := func(*kgo.Record) error { return nil }
 	for name, run := range map[string]func(context.Context, *persistence.Module) error{
-		"Process":             func(ctx context.Context, m *persistence.Module) error { return m.Process(ctx, ignore) },
 		"ProcessAtomically":   func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, ignore) },
 		"ProcessSequentially": func(ctx context.Context, m *persistence.Module) error { return m.ProcessSequentially(ctx, ignore) },
-		"Poll": func(ctx context.Context, m *persistence.Module) error {
-			_, _ = m.Poll(ctx) // it ends with ctx, because there are no records
-			return m.Close(context.Background())
-		},
+		"Run":                 func(ctx context.Context, m *persistence.Module) error { return runHandlers(m, ctx, ignore) },
 		"flow": func(ctx context.Context, m *persistence.Module) error {
 			f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(context.Context, *flow.Key[int], *kgo.Record) error { return nil }})
 			if err != nil {
@@ -91,7 +87,7 @@ func TestAMemberThatFailsInItsRecoveryLogsOnlyItsStop(t *testing.T) {
 func TestTheStopLineHasAFailureDuringTheShutdown(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		began := make(chan struct{})
-		p := startProcessor(w, func(_ *persistence.Module, r *kgo.Record) error {
+		p := startAtomic(w, func(_ *persistence.Module, r *kgo.Record) error {
 			close(began)
 			<-persistence.Revoked(r.Context)
 			return errors.New("a late failure")

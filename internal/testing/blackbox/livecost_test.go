@@ -1,8 +1,10 @@
 package blackbox
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"sync"
 	"testing"
 	"time"
 
@@ -25,8 +27,32 @@ func copyEvent(m *persistence.Module, event *kgo.Record, out string) error {
 	})
 }
 
+// copyWithBlockingWrites has a goroutine for each event, so the events must have distinct keys.
 func copyWithBlockingWrites(ctx context.Context, m *persistence.Module, out string) error {
-	return m.Process(ctx, func(event *kgo.Record) error { return copyEvent(m, event, out) })
+	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+		ctx, fail := context.WithCancelCause(ctx)
+		defer fail(nil)
+		var workers sync.WaitGroup
+		defer workers.Wait()
+
+		for {
+			events, err := p.Poll(ctx)
+			if err != nil {
+				return cmp.Or(context.Cause(ctx), err)
+			}
+			for _, event := range events {
+				workers.Go(func() {
+					err := copyEvent(m, event, out)
+					if err == nil {
+						err = p.Done(event)
+					}
+					if err != nil {
+						fail(err)
+					}
+				})
+			}
+		}
+	})
 }
 
 func copyAtomically(ctx context.Context, m *persistence.Module, out string) error {
@@ -88,10 +114,10 @@ func TestPollsArePacedWhereCommitsAre(t *testing.T) {
 	}
 }
 
-func TestPollsAreNotPacedWithoutAnIntervalOrForSubmit(t *testing.T) {
+func TestPollsAreNotPacedWithoutAnIntervalOrUnderRun(t *testing.T) {
 	tier.Long(t)
 	require.Greater(t, measureLiveCost(t, 2, copyAtomically, unpaced...).fetches, 500.0)
 
-	// Such a loop may call Write too.
-	require.Greater(t, measureLiveCost(t, 2, pacedServices["Submit"], persistence.TransactionInterval(20*time.Millisecond)).fetches, 500.0)
+	// A handler's writes block, so it must not wait for its records too.
+	require.Greater(t, measureLiveCost(t, 2, copyWithBlockingWrites, persistence.TransactionInterval(20*time.Millisecond)).fetches, 500.0)
 }

@@ -2,7 +2,6 @@ package blackbox
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"time"
 
@@ -37,37 +36,25 @@ func startReminders(w *kit.Env, _ processFunc, opts ...persistence.Option) *proc
 	return startWith(w, run, nil, opts...)
 }
 
-// startPollLoop is a startFunc for a loop around Module.Poll.
-func startPollLoop(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
-	run := func(m *persistence.Module, ctx context.Context, fn func(*kgo.Record) error) error {
-		for {
-			records, err := m.Poll(ctx)
-			for _, r := range records {
-				err = errors.Join(err, fn(r), m.Done(r))
-			}
-			if ctx.Err() != nil {
-				return nil
-			}
-			if err != nil {
-				return err
-			}
-		}
-	}
-	return startWith(w, run, process, opts...)
-}
-
 // The loop does not renew the expiry, which would therefore delete an active key.
 func TestALoopKeepsTheNamedTimersOfAFlowsKeys(t *testing.T) {
 	rewrite := onTick{time.Second, func(m *persistence.Module, tick *kgo.Record) error {
 		return setText(m, tick, "ann", textOf(m, tick, "ann"))
 	}}
 
+	deleteOnce := func(m *persistence.Module, r *kgo.Record) error {
+		state, _, err := m.Recover(r.Context, r.Key)
+		if err != nil || state.Contains(r) {
+			return err
+		}
+		return deleteState(m, r, string(r.Key))
+	}
+
 	for name, startLoop := range map[string]startFunc{
 		"ProcessSequentially": startSequential,
 		"ticks":               withTicks(rewrite),
 		"ProcessAtomically":   startAtomic,
-		"Process":             startProcessor,
-		"Poll":                startPollLoop,
+		"Run":                 startHandlers,
 	} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
@@ -77,7 +64,7 @@ func TestALoopKeepsTheNamedTimersOfAFlowsKeys(t *testing.T) {
 				produceCommands(w, w.Input, "ann order", "ann order", "cy delete")
 				startLoop.runFor(t, w, 20*time.Second, func(m *persistence.Module, r *kgo.Record) error {
 					if string(r.Value) == "delete" {
-						return deleteState(m, r, string(r.Key))
+						return deleteOnce(m, r)
 					}
 					return countRecord(m, r)
 				})
@@ -105,11 +92,14 @@ func TestTheFirstTickAfterAFlowIsTheNextMultiple(t *testing.T) {
 func TestALoopThatWritesTheRecoveredHeadersDropsOnlyTheExpiry(t *testing.T) {
 	assignValue := func(m *persistence.Module, r *kgo.Record) error {
 		state, _, err := m.Recover(r.Context, r.Key)
+		if err != nil || state.Contains(r) {
+			return err
+		}
 		state.Value = []byte("2")
 		state.SourceOffset = r.Offset
-		return errors.Join(err, m.Write(r.Context, state))
+		return m.Write(r.Context, state)
 	}
-	for name, start := range map[string]startFunc{"sequential": startSequential, "process": startProcessor} {
+	for name, start := range map[string]startFunc{"sequential": startSequential, "handlers": startHandlers} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, "ann")

@@ -20,83 +20,21 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// poller is a module that is driven by Poll.
-type poller struct {
-	*persistence.Module
-	w *kit.Env
-}
-
-// pollTest runs test in virtual time, with topics of one partition.
-func pollTest(t *testing.T, test func(t *testing.T, w *kit.Env)) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		w, _ := virtualEnv(t)
-		test(t, w)
-	})
-}
-
-func newPoller(w *kit.Env, kafka []kgo.Opt, opts ...persistence.Option) poller {
-	m, err := persistence.New(w.Options(kafka, opts...)...)
-	require.NoError(w, err)
-	w.Cleanup(func() { m.Close(context.Background()) })
-	return poller{m, w}
-}
-
-// take polls exactly n records.
-func (p poller) take(n int) (records []*kgo.Record) {
-	p.w.Helper()
-	ctx, cancel := context.WithTimeout(p.w.Ctx, kit.Timeout)
-	defer cancel()
-	for len(records) < n {
-		more, err := p.Poll(ctx)
-		require.NoError(p.w, err)
-		records = append(records, more...)
-	}
-	require.Len(p.w, records, n)
-	return records
-}
-
-// pollFor returns the result of one Poll that waits at most d.
-func (p poller) pollFor(d time.Duration) ([]*kgo.Record, error) {
-	ctx, cancel := context.WithTimeout(p.w.Ctx, d)
-	defer cancel()
-	return p.Poll(ctx)
-}
-
-// state recovers the key of a record.
-func (p poller) state(r *kgo.Record) persistence.Snapshot {
-	p.w.Helper()
-	s, found, err := p.Recover(r.Context, r.Key)
-	require.NoError(p.w, err)
-	require.Equal(p.w, s.Value != nil, found)
-	return s
-}
-
-// eagerBalancer makes every rebalance revoke all partitions.
-var eagerBalancer = []kgo.Opt{kgo.Balancers(kgo.RangeBalancer())}
-
-// rebalance revokes the partition of a member that uses eagerBalancer, and waits until the release has begun.
-func (p poller) rebalance(r *kgo.Record) {
-	p.Client().ForceRebalance()
-	kit.Await(p.w, persistence.Revoked(r.Context))
-}
-
 func TestDoneInAnyOrder(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		w.Produce(0, "a", "b", "c", "d")
 		p := newPoller(w, nil)
-		records := p.take(4)
+		records, owner := p.take(4), p.owner()
 		for _, step := range []struct{ done, committed int }{{1, 0}, {3, 0}, {1, 0}, {0, 2}} {
-			require.NoError(t, p.Done(records[step.done]))
+			require.NoError(t, p.done(records[step.done]))
 			time.Sleep(time.Second)
 			require.EqualValues(t, step.committed, w.Committed(0).Offset)
 		}
-		require.NoError(t, p.Done(records[2]))
+		require.NoError(t, p.done(records[2]))
 		require.NoError(t, p.Close(w.Ctx))
 		require.EqualValues(t, 4, w.Committed(0).Offset)
-		_, err := p.Poll(w.Ctx)
+		_, err := owner.Poll(w.Ctx)
 		require.ErrorIs(t, err, persistence.ErrClosed)
-		require.NotErrorIs(t, err, persistence.ErrNotOwned)
 	})
 }
 
@@ -105,12 +43,12 @@ func TestCloseDoesNotWaitForOutstandingRecords(t *testing.T) {
 		w.Produce(0, "a", "b")
 		p := newPoller(w, nil, persistence.CommitInterval(time.Hour))
 		records := p.take(2)
-		require.NoError(t, p.Done(records[0]))
+		require.NoError(t, p.done(records[0]))
 		began := time.Now()
 		require.NoError(t, p.Close(w.Ctx))
 		require.Less(t, time.Since(began), time.Second)
 		require.EqualValues(t, 1, w.Committed(0).Offset)
-		require.ErrorIs(t, p.Done(records[1]), persistence.ErrNotOwned)
+		require.ErrorIs(t, p.done(records[1]), persistence.ErrClosed)
 	})
 }
 
@@ -121,13 +59,12 @@ func TestOutstandingRecordsAreBounded(t *testing.T) {
 		p := newPoller(w, quietOptions(false), persistence.MaxOutstandingRecords(3), persistence.Logger(log.Logger()),
 			persistence.HandlerTimeout(10*time.Second, persistence.Report), persistence.CommitInterval(time.Hour))
 		records := p.take(3)
-		require.NoError(t, p.Done(records[1]))
-		require.NoError(t, p.Done(records[2]))
-		_, err := p.pollFor(40 * time.Second)
-		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.NoError(t, p.done(records[1]))
+		require.NoError(t, p.done(records[2]))
+		p.idle(40 * time.Second)
 		log.Await("too many records are outstanding", "oldest_offset=0")
 		require.ErrorContains(t, p.Health().Alive(), "is stuck")
-		require.NoError(t, p.Done(records[0]))
+		require.NoError(t, p.done(records[0]))
 		require.Equal(t, "d", string(p.take(3)[0].Key))
 	})
 }
@@ -149,27 +86,26 @@ func TestPartitionDoneAndModuleCallsInAHandler(t *testing.T) {
 		time.Sleep(time.Second)
 		require.EqualValues(t, 2, w.Committed(0).Offset)
 		require.Len(t, o.Waiting(), 1)
-
-		_, err = m.Module.Poll(w.Ctx)
-		require.ErrorContains(t, err, "either by Run or by Poll")
 	})
 }
 
-func TestARevocationWaitsForOutstandingRecords(t *testing.T) {
+func TestARevocationWaitsForTheHandlersWrites(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		w.Produce(0, "a")
 		p := newPoller(w, eagerBalancer, persistence.RevokeTimeout(10*time.Second), persistence.CommitInterval(time.Hour))
 		held := p.take(1)[0]
-		state := p.state(held)
+		state, owner := p.stateBefore(held), p.owner()
+		finish := owner.holdRelease()
 		w.Produce(0, "never handed out")
 		time.Sleep(time.Second)
 		p.rebalance(held)
 		time.Sleep(5 * time.Second)
-		records, err := p.pollFor(time.Millisecond)
-		require.NoError(t, err, "Poll tells the loop to flush")
+		records, err := owner.Poll(w.Ctx)
+		require.ErrorIs(t, err, persistence.ErrRevoked, "Poll tells the handler to flush")
 		require.Empty(t, records)
 		require.NoError(t, p.Write(held.Context, state.Update(held, []byte("1"))))
-		require.NoError(t, p.Done(held))
+		require.NoError(t, p.done(held))
+		finish()
 		flushed := time.Now()
 		kit.Await(t, held.Context.Done())
 		require.Less(t, time.Since(flushed), time.Second)
@@ -177,7 +113,7 @@ func TestARevocationWaitsForOutstandingRecords(t *testing.T) {
 	})
 }
 
-func TestARevocationEndsIfItInterruptsTheRecovery(t *testing.T) {
+func TestARevocationInterruptsTheRecovery(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		w.Seed()
 		w.Produce(0, "a")
@@ -188,9 +124,11 @@ func TestARevocationEndsIfItInterruptsTheRecovery(t *testing.T) {
 		go func() { _, _, err := p.Recover(r.Context, r.Key); failed <- err }()
 		fetch.Await()
 		require.Equal(t, persistence.StageRecovery, p.Health().Partitions[0].Stage)
+		finish := p.owner().holdRelease()
 		p.rebalance(r)
 		began := time.Now()
 		require.ErrorIs(t, kit.Await(t, failed), persistence.ErrNotOwned)
+		finish()
 		kit.Await(t, r.Context.Done())
 		require.Less(t, time.Since(began), time.Second)
 		fetch.Release()
@@ -200,21 +138,22 @@ func TestARevocationEndsIfItInterruptsTheRecovery(t *testing.T) {
 func TestAContextEndsWithItsOwnership(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		w.Produce(0, "a", "b")
-		p := newPoller(w, eagerBalancer, persistence.RevokeTimeout(time.Second), persistence.CommitInterval(time.Hour))
+		p := newPoller(w, eagerBalancer, persistence.CommitInterval(time.Hour))
 		records := p.take(2)
-		old := records[1]
-		require.NoError(t, p.Done(records[0]))
+		old, oldOwner := records[1], p.owner()
+		require.NoError(t, p.done(records[0]))
 		p.rebalance(old)
-		again := p.take(1)[0] // the offset was committed although RevokeTimeout expired
+		again := p.take(1)[0]
 		require.EqualValues(t, 1, again.Offset)
 		require.ErrorIs(t, context.Cause(old.Context), persistence.ErrRevoked)
 
 		stale := persistence.NewSnapshot(old, old.Key, []byte("stale"))
 		_, _, recoverErr := p.Recover(old.Context, old.Key)
-		for _, err := range []error{recoverErr, p.Write(old.Context, stale), p.Write(context.WithoutCancel(old.Context), stale), p.Done(old)} {
+		for _, err := range []error{recoverErr, p.Write(old.Context, stale), p.Write(context.WithoutCancel(old.Context), stale)} {
 			require.ErrorIs(t, err, persistence.ErrNotOwned)
 			require.ErrorIs(t, err, persistence.ErrRevoked)
 		}
+		require.ErrorIs(t, oldOwner.Done(old), persistence.ErrRevoked)
 		for _, err := range []error{p.Write(again.Context, stale), p.Apply(again.Context, persistence.Batch{Through: old})} {
 			require.ErrorContains(t, err, "not polled in this ownership")
 			require.NotErrorIs(t, err, persistence.ErrNotOwned)
@@ -229,14 +168,14 @@ func TestAFencedWriteMeansThatThePartitionHasMoved(t *testing.T) {
 		network := w.NewNetwork()
 		p := newPoller(w, []kgo.Opt{network.Opt(), kgo.SessionTimeout(6 * time.Second)})
 		r := p.take(1)[0]
-		state := p.state(r)
+		state := p.stateBefore(r)
 		heartbeat := network.All(kmsg.Heartbeat, kit.Hold)
 		next := newPoller(w, nil)
 		replayed := next.take(1)[0]
-		require.NoError(t, next.Write(replayed.Context, next.state(replayed).Update(replayed, []byte("new"))))
+		require.NoError(t, next.Write(replayed.Context, next.stateBefore(replayed).Update(replayed, []byte("new"))))
 		require.ErrorIs(t, p.Write(r.Context, state.Update(r, []byte("stale"))), persistence.ErrNotOwned)
 		require.Equal(t, map[string]string{"a": "new"}, w.Values(0))
-		require.ErrorContains(t, p.Done(replayed), "another Module")
+		require.ErrorContains(t, p.Write(replayed.Context), "another Module")
 		heartbeat.Release()
 	})
 }
@@ -249,18 +188,19 @@ func TestCallsWithoutAnOwnershipAreRejected(t *testing.T) {
 		p := newPoller(w, nil)
 		r := p.take(1)[0]
 		_, _, recoverErr := p.Recover(foreign.Context, foreign.Key)
-		for _, err := range []error{recoverErr, p.Write(w.Ctx, snapshot), p.Write(foreign.Context, snapshot), p.Done(foreign)} {
-			require.ErrorContains(t, err, "pass the Context of a record from Module.Poll")
+		for _, err := range []error{recoverErr, p.Write(w.Ctx, snapshot), p.Write(foreign.Context, snapshot)} {
+			require.ErrorContains(t, err, "the context belongs to no ownership")
 			require.NotErrorIs(t, err, persistence.ErrNotOwned)
 		}
+		require.ErrorContains(t, p.done(foreign), "not polled in this ownership")
 		require.ErrorContains(t, p.Write(r.Context, snapshot), "would not be fenced")
 		_, _, err := p.Recover(r.Context, nil)
 		require.ErrorContains(t, err, "no key")
-		require.ErrorContains(t, err, "by calling Done")
-		require.ErrorContains(t, p.Done(&kgo.Record{Topic: r.Topic, Offset: 7, Context: r.Context}), "has the Context of offset 0")
-		require.ErrorContains(t, p.Run(w.Ctx, func(context.Context, *persistence.Partition) error { return nil }), "either by Run or by Poll")
-		require.ErrorContains(t, p.Process(w.Ctx, func(*kgo.Record) error { return nil }), "only one of Process, Run and Module.Poll")
-		require.ErrorContains(t, p.Done(nil), "the record is nil")
+		require.ErrorContains(t, err, "skip records without a key")
+		require.ErrorContains(t, p.done(&kgo.Record{Topic: r.Topic, Offset: 7, Context: r.Context}), "has the Context of offset 0")
+		require.ErrorContains(t, p.Run(w.Ctx, func(context.Context, *persistence.Partition) error { return nil }), "runs only once")
+		require.ErrorContains(t, p.ProcessSequentially(w.Ctx, func(*kgo.Record) error { return nil }), "runs only once")
+		require.ErrorContains(t, p.owner().Done(nil), "the record is nil")
 		require.NoError(t, p.Close(w.Ctx))
 		require.Empty(t, w.Values(0))
 
@@ -272,49 +212,44 @@ func TestCallsWithoutAnOwnershipAreRejected(t *testing.T) {
 			return nil
 		}, nil, persistence.Logger(log.Logger()))
 		require.NoError(t, kit.Await(t, written), "it may be an import")
-		log.Await("consume with Module.Poll")
+		log.Await("consume with Partition.Poll")
 	})
 }
 
 func TestWritesInsideAFlowAreRejected(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
-		p, written := newPoller(w, nil), make(chan error, 1)
+		m, err := persistence.New(w.Options(nil)...)
+		require.NoError(t, err)
+		defer m.Close(context.Background())
+
+		written := make(chan error, 1)
 		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(ctx context.Context, _ *flow.Key[int], e *kgo.Record) error {
-			written <- p.Write(ctx, persistence.NewSnapshot(nil, []byte("other"), []byte("1")))
+			written <- m.Write(ctx, persistence.NewSnapshot(nil, []byte("other"), []byte("1")))
 			return nil
 		}})
 		require.NoError(t, err)
 		w.Produce(0, "a")
-		go f.Run(w.Ctx, p.Module)
+		go f.Run(w.Ctx, m)
 		require.ErrorContains(t, kit.Await(t, written), "inside a flow")
 	})
 }
 
+// kgo passes the module's client to the program's callbacks.
 func TestPollingTheClientIsFatal(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
-		p := newPoller(w, nil)
+		var client atomic.Pointer[kgo.Client]
+		p := newPoller(w, []kgo.Opt{kgo.OnPartitionsAssigned(func(_ context.Context, cl *kgo.Client, _ map[string][]int32) { client.Store(cl) })})
 		w.Produce(0, "a")
-		require.NoError(t, p.Done(p.take(1)[0]))
+		require.NoError(t, p.done(p.take(1)[0]))
 		ctx, cancel := context.WithTimeout(w.Ctx, time.Second)
 		defer cancel()
-		go p.Client().PollFetches(ctx)
+		go client.Load().PollFetches(ctx)
 		synctest.Wait()
 		w.Produce(0, "b")
 		w.Produce(0, "c")
-		_, err := p.Poll(w.Ctx)
-		require.ErrorContains(t, err, "Use Module.Poll")
+		require.ErrorContains(t, p.member.Wait(), "Remove that poll")
 		require.NoError(t, p.Close(w.Ctx))
 		require.EqualValues(t, 1, w.Committed(0).Offset)
-	})
-}
-
-func TestPollReturnsAFailedStartupCheck(t *testing.T) {
-	pollTest(t, func(t *testing.T, w *kit.Env) {
-		p := newPoller(w, nil, persistence.SnapshotTopic("missing"))
-		for range 2 {
-			_, err := p.Poll(w.Ctx)
-			require.ErrorContains(t, err, "missing")
-		}
 	})
 }
 
@@ -325,8 +260,7 @@ func TestThroughOutOfOrderIsFatal(t *testing.T) {
 		for _, r := range slices.Backward(p.take(2)) {
 			require.NoError(t, p.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{p.state(r).Update(r, r.Value)}, Through: r}))
 		}
-		_, err := p.Poll(w.Ctx)
-		require.ErrorContains(t, err, "use Done")
+		require.ErrorContains(t, p.member.Wait(), "use Done")
 		require.Len(t, w.Values(0), 2)
 	})
 }
@@ -407,7 +341,7 @@ func TestRecoverAfterAnUnknownOutcome(t *testing.T) {
 					p := newPoller(w, []kgo.Opt{network.Opt()}, opts...)
 					records := p.take(2)
 					r := records[1]
-					require.NoError(t, p.Write(r.Context, p.state(r).Update(records[0], []byte("old"))))
+					require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(records[0], []byte("old"))))
 					ctx, cancel := context.WithTimeout(r.Context, time.Second)
 					defer cancel()
 					network.All(kmsg.EndTxn, c.action)
@@ -449,7 +383,7 @@ func TestARecordKeepsTheContextOfAHook(t *testing.T) {
 			}
 		}}))
 		r := p.take(1)[0]
-		require.NoError(t, p.Write(r.Context, p.state(r).Update(r, r.Value)))
+		require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, r.Value)))
 		require.Equal(t, []any{"span"}, traced)
 		require.NoError(t, p.Close(w.Ctx))
 		require.ErrorIs(t, context.Cause(r.Context), persistence.ErrClosed)

@@ -22,32 +22,34 @@ func countRecoveries() (*atomic.Int32, persistence.Option) {
 // idle polls for a while, and expects no records.
 func (p poller) idle(d time.Duration) {
 	p.w.Helper()
-	_, err := p.pollFor(d)
+	ctx, cancel := context.WithTimeout(p.w.Ctx, d)
+	defer cancel()
+	_, err := p.owner().Poll(ctx)
 	require.ErrorIs(p.w, err, context.DeadlineExceeded)
 }
 
-func TestALoopWaitsForItsRecoveriesTogetherAndIsNotStuck(t *testing.T) {
-	twoPartitionTest(t, func(t *testing.T, w *kit.Env) {
+func TestAHandlerThatWaitsForItsRecoveryIsNotStuck(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
 		w.Seed()
-		started, trace := countRecoveries()
-		p := newPoller(w, quietOptions(false), trace, persistence.CommitInterval(time.Second),
+		p := newPoller(w, quietOptions(false), persistence.CommitInterval(time.Second),
 			persistence.HandlerTimeout(10*time.Second, persistence.Report), persistence.ProgressTimeout(5*time.Second))
-		w.Produce(0, "a")
-		w.Produce(1, "b")
+		w.Produce(0, "a", "b")
 		records := p.take(2)
+		require.NoError(t, p.done(records[1]))
 		foreign := w.Foreign("slow")
-		foreign.BeginOn(records[0].Partition)
-		counted := make(chan error)
-		go func() { counted <- p.count(records[0], "k") }()
+		foreign.BeginOn(0)
+		recovered := make(chan error)
+		go func() {
+			_, _, err := p.Recover(records[0].Context, records[0].Key)
+			recovered <- err
+		}()
 		time.Sleep(time.Minute)
-		require.EqualValues(t, 2, started.Load())
 		h := p.Health()
 		require.NoError(t, h.Alive())
-		require.Equal(t, persistence.StageRecovery, h.Partitions[records[0].Partition].Stage)
-		require.Equal(t, persistence.StageServing, h.Partitions[records[1].Partition].Stage)
+		require.Equal(t, persistence.StageRecovery, h.Partitions[0].Stage)
 
 		foreign.End(kgo.TryAbort)
-		require.NoError(t, kit.Await(t, counted))
+		require.NoError(t, kit.Await(t, recovered))
 		time.Sleep(5 * time.Second)
 		require.NoError(t, p.Health().Alive(), "the timeout starts when the wait ends")
 		time.Sleep(10 * time.Second)
@@ -55,48 +57,75 @@ func TestALoopWaitsForItsRecoveriesTogetherAndIsNotStuck(t *testing.T) {
 	})
 }
 
+func TestALoopsFirstRecoverStartsTheRecoveriesOfAllPartitions(t *testing.T) {
+	processTest(t, 2, func(t *testing.T, w *kit.Env) {
+		w.Seed()
+		started, trace := countRecoveries()
+		p := startSequential(w, countRecord, trace)
+		awaitReady(w, p.Module)
+		require.Zero(t, started.Load())
+
+		foreign := w.Foreign("slow")
+		foreign.BeginOn(0)
+		w.Produce(0, "a")
+		time.Sleep(time.Minute)
+		require.EqualValues(t, 2, started.Load())
+		h := p.Health()
+		require.Equal(t, persistence.StageRecovery, h.Partitions[0].Stage)
+		require.Equal(t, persistence.StageServing, h.Partitions[1].Stage)
+
+		foreign.End(kgo.TryAbort)
+		require.NoError(t, p.stop(t))
+	})
+}
+
 func TestAMemberIsNotReadyBeforeItHasRecovered(t *testing.T) {
-	for name, byOption := range map[string]bool{"RecoverAtTakeover": true, "the previous owner used Recover": false} {
+	for name, c := range map[string]struct {
+		start    startFunc
+		byOption bool
+	}{
+		"RecoverAtTakeover":               {startHandlers, true},
+		"the previous owner used Recover": {startSequential, false},
+	} {
 		t.Run(name, func(t *testing.T) {
 			pollTest(t, func(t *testing.T, w *kit.Env) {
 				w.Seed()
 				var opts []persistence.Option
-				if byOption {
+				if c.byOption {
 					opts = append(opts, persistence.RecoverAtTakeover())
 				} else {
 					w.Produce(0, "k")
-					previous := newPoller(w, nil)
-					require.NoError(t, previous.count(previous.take(1)[0], "k"))
-					require.NoError(t, previous.Close(w.Ctx))
+					c.start.run(t, w, 1, countRecord)
 				}
+
 				foreign := w.Foreign("slow")
 				for range 2 { // an owner without records passes the hint on
 					foreign.BeginOn(0)
-					p := newPoller(w, nil, opts...)
-					p.idle(3 * time.Second)
+					p := c.start(w, countRecord, opts...)
+					time.Sleep(3 * time.Second)
 					require.ErrorContains(t, p.Health().Ready(), "partition 0: recovery")
 					foreign.End(kgo.TryAbort)
-					p.idle(3 * time.Second)
+					time.Sleep(3 * time.Second)
 					require.NoError(t, p.Health().Ready())
-					require.NoError(t, p.Close(w.Ctx))
+					require.NoError(t, p.stop(t))
 				}
 			})
 		})
 	}
 }
 
-func TestALoopThatNoLongerCallsRecoverStopsReadingSnapshots(t *testing.T) {
+func TestAHandlerThatDoesNotCallRecoverReadsNoSnapshots(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
-		for deploy, want := range []int32{0, 1, 1, 0} { // only the second calls Recover
+		for deploy, want := range []int32{0, 1, 0} { // only the second calls Recover
 			started, trace := countRecoveries()
 			w.Produce(0, "k")
 			p := newPoller(w, nil, trace)
 			r := p.take(1)[0]
 			if deploy == 1 {
-				p.state(r)
+				p.stateBefore(r)
 			}
 			require.NoError(t, p.Write(r.Context, persistence.NewSnapshot(r, r.Key, r.Value)))
-			require.NoError(t, p.Done(r))
+			require.NoError(t, p.done(r))
 			p.idle(time.Second)
 			require.NoError(t, p.Close(w.Ctx))
 			require.Equal(t, want, started.Load(), "deploy %d", deploy)

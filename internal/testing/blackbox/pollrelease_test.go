@@ -15,23 +15,12 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// twoPartitionTest is pollTest with topics of two partitions.
-func twoPartitionTest(t *testing.T, test func(t *testing.T, w *kit.Env)) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		backend, _ := kit.Virtual(t)
-		w := kit.NewEnv(t, backend, 2)
-		w.Ctx = t.Context()
-		test(t, w)
-	})
-}
-
 // requireEnded checks that every call fails for the ownership of r, whose handle is owner.
-func (p poller) requireEnded(owner *persistence.Partition, r *kgo.Record) {
+func (p poller) requireEnded(owner *handledPartition, r *kgo.Record) {
 	p.w.Helper()
 	snapshot := persistence.NewSnapshot(r, r.Key, r.Value)
 	_, _, recoverErr := p.Recover(r.Context, r.Key)
-	for _, err := range []error{recoverErr, p.Done(r), p.Write(r.Context, snapshot), p.Apply(r.Context, persistence.Batch{Through: r}), p.Write(r.Context)} {
+	for _, err := range []error{recoverErr, p.Write(r.Context, snapshot), p.Apply(r.Context, persistence.Batch{Through: r}), p.Write(r.Context)} {
 		require.ErrorIs(p.w, err, persistence.ErrNotOwned)
 	}
 	for _, err := range []error{owner.Advance(r), owner.Done(r), owner.Write(p.w.Ctx, snapshot), owner.Write(p.w.Ctx)} {
@@ -39,7 +28,6 @@ func (p poller) requireEnded(owner *persistence.Partition, r *kgo.Record) {
 	}
 }
 
-// The outstanding record of partition 1 keeps the revocation going.
 func TestEveryCallFailsAfterErrNotOwned(t *testing.T) {
 	for name, contextOf := range map[string]func(*kgo.Record) context.Context{
 		"an interrupted recovery": func(r *kgo.Record) context.Context { return r.Context },
@@ -50,23 +38,21 @@ func TestEveryCallFailsAfterErrNotOwned(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			twoPartitionTest(t, func(t *testing.T, w *kit.Env) {
+			pollTest(t, func(t *testing.T, w *kit.Env) {
 				p := newPoller(w, eagerBalancer, persistence.CommitInterval(time.Hour))
 				w.Produce(0, "done", "a", "b")
 				records := p.take(3)
-				w.Produce(1, "held")
-				held := p.take(1)[0]
-				owner, err := p.Partition(0)
-				require.NoError(t, err)
-				require.NoError(t, p.Done(records[0]))
-				p.rebalance(held)
+				owner := p.owner()
+				finish := owner.holdRelease()
+				require.NoError(t, owner.Done(records[0]))
+				p.rebalance(records[0])
 				synctest.Wait()
 
-				_, _, err = p.Recover(contextOf(records[1]), records[1].Key)
+				_, _, err := p.Recover(contextOf(records[1]), records[1].Key)
 				require.ErrorIs(t, err, persistence.ErrNotOwned)
 				p.requireEnded(owner, records[2])
-				require.NoError(t, p.Done(held))
-				kit.Await(t, held.Context.Done())
+				finish()
+				kit.Await(t, owner.ctx.Done())
 				require.EqualValues(t, 1, w.Committed(0).Offset)
 			})
 		})
@@ -79,13 +65,11 @@ func TestEveryCallFailsDuringTheFinalCommit(t *testing.T) {
 		network := w.NewNetwork()
 		p := newPoller(w, append(slices.Clip(eagerBalancer), network.Opt()))
 		r := p.take(1)[0]
-		state := p.state(r)
-		owner, err := p.Partition(0)
-		require.NoError(t, err)
+		state, owner := p.stateBefore(r), p.owner()
 		end, written := network.All(kmsg.EndTxn, kit.Hold), make(chan error)
 		go func() { written <- p.Write(r.Context, state.Update(r, r.Value)) }()
 		end.Await()
-		require.NoError(t, p.Done(r))
+		require.NoError(t, p.done(r))
 		p.rebalance(r)
 		synctest.Wait()
 
@@ -96,11 +80,12 @@ func TestEveryCallFailsDuringTheFinalCommit(t *testing.T) {
 	})
 }
 
-func TestAHandoverWaitsForOutstandingRecords(t *testing.T) {
+func TestAHandoverWaitsForTheHandlersWrites(t *testing.T) {
 	standbyTest(t, 1, func(t *testing.T, g *standbyGroup) {
 		p := newPoller(g.Env, nil, persistence.Standbys(1))
 		g.Produce(0, "k")
 		r := p.take(1)[0]
+		finish := p.owner().holdRelease()
 		next := g.StartKafka(false, g.kafka(g.NewNetwork()), persistence.Standbys(1))
 		time.Sleep(5 * time.Second)
 		closed := make(chan error, 1)
@@ -108,7 +93,8 @@ func TestAHandoverWaitsForOutstandingRecords(t *testing.T) {
 		kit.Await(t, persistence.Revoked(r.Context))
 		time.Sleep(2 * time.Second)
 		require.NoError(t, p.Write(r.Context, persistence.NewSnapshot(r, r.Key, []byte("v"))))
-		require.NoError(t, p.Done(r))
+		require.NoError(t, p.done(r))
+		finish()
 		require.NoError(t, kit.Await(t, closed))
 		require.Equal(t, map[string]string{"k": "v"}, next.Own().State)
 		require.EqualValues(t, 1, g.Committed(0).Offset)

@@ -21,44 +21,41 @@ const (
 	sharedStateWarning   = "a shared state seems to contain redelivered records"
 )
 
-// pool makes the calls of a worker pool on Module.Poll, in an order that the test chooses.
+// pool makes the calls of a worker pool in a handler, in an order that the test chooses.
 type pool struct {
 	poller
-	log     faketest.Log // of all owners
-	submits bool
+	log faketest.Log // of all owners
 }
 
 // poolProgram returns the snapshots to write for a record.
 type poolProgram func(*pool, *kgo.Record) []persistence.Snapshot
 
-// poolTest runs test with Done and with Submit, on the polled events. An event is "key=value", with the prefix "other:"
+// poolTest runs test on the polled events. An event is "key=value", with the prefix "other:"
 // if it belongs to the secondary input.
 func poolTest(t *testing.T, name, events string, test func(t *testing.T, p *pool, r []*kgo.Record)) {
-	for _, finish := range []string{"Done", "Submit"} {
-		t.Run(name+", "+finish, func(t *testing.T) {
-			pollTest(t, func(t *testing.T, w *kit.Env) {
-				if strings.Contains(events, "other:") {
-					w.Secondary = []string{"other"}
-					w.CreateTopic("other", 1, nil)
-				}
+	t.Run(name, func(t *testing.T) {
+		pollTest(t, func(t *testing.T, w *kit.Env) {
+			if strings.Contains(events, "other:") {
+				w.Secondary = []string{"other"}
+				w.CreateTopic("other", 1, nil)
+			}
 
-				for event := range strings.FieldsSeq(events) {
-					event, isSecondary := strings.CutPrefix(event, "other:")
-					key, value, _ := strings.Cut(event, "=")
-					r := &kgo.Record{Topic: w.Input, Key: []byte(key), Value: []byte(value)}
-					if isSecondary {
-						r.Topic = "other"
-					}
-					require.NoError(t, w.Admin.ProduceSync(w.Ctx, r).FirstErr())
-					time.Sleep(time.Second) // inputs are merged by timestamp
+			for event := range strings.FieldsSeq(events) {
+				event, isSecondary := strings.CutPrefix(event, "other:")
+				key, value, _ := strings.Cut(event, "=")
+				r := &kgo.Record{Topic: w.Input, Key: []byte(key), Value: []byte(value)}
+				if isSecondary {
+					r.Topic = "other"
 				}
+				require.NoError(t, w.Admin.ProduceSync(w.Ctx, r).FirstErr())
+				time.Sleep(time.Second) // inputs are merged by timestamp
+			}
 
-				p := &pool{submits: finish == "Submit"}
-				p.poller = newPoller(w, nil, persistence.Logger(p.log.Logger()))
-				test(t, p, p.take(len(strings.Fields(events))))
-			})
+			p := new(pool)
+			p.poller = newPoller(w, nil, persistence.Logger(p.log.Logger()))
+			test(t, p, p.take(len(strings.Fields(events))))
 		})
-	}
+	})
 }
 
 func (p *pool) read(r *kgo.Record, key string) persistence.Snapshot {
@@ -68,13 +65,10 @@ func (p *pool) read(r *kgo.Record, key string) persistence.Snapshot {
 }
 
 func (p *pool) finish(r *kgo.Record, snapshots []persistence.Snapshot) error {
-	if p.submits {
-		return p.Submit(r, persistence.Batch{Snapshots: snapshots})
-	}
 	if err := p.Write(r.Context, snapshots...); err != nil {
 		return err
 	}
-	return p.Done(r)
+	return p.done(r)
 }
 
 func (p *pool) run(program poolProgram, records ...*kgo.Record) {
@@ -246,7 +240,7 @@ func TestAWriteDoesNotCoverABufferedRecordOfAnotherInput(t *testing.T) {
 		// The secondary input is counted in memory. Its first record holds the offset back until the counts are written.
 		require.False(t, p.state(r[0]).Contains(r[0]))
 		require.False(t, p.state(r[1]).Contains(r[1]))
-		require.NoError(t, p.Done(r[1]))
+		require.NoError(t, p.done(r[1]))
 		p.run(count, r[2])
 
 		require.Equal(t, map[string]string{"ann": "2", "bob": "1"}, p.replay(count, 2))

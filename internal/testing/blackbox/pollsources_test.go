@@ -48,7 +48,7 @@ func TestSourceOffsetsSurviveChangesToTheHeaders(t *testing.T) {
 				produceInOrder(w, "zzz", w.Input, "zzz")
 				p := newPoller(w, nil)
 				for _, r := range p.take(3) {
-					state := p.state(r)
+					state := p.stateBefore(r)
 					next := []persistence.Snapshot{state.Update(r, []byte("v"))}
 					next[0].Headers = headers(state.Headers, next[0].Headers)
 					before := slices.Clone(next[0].Headers)
@@ -66,13 +66,13 @@ func TestAMemberKeepsTheSourceOffsetsOfAnInputThatItLacks(t *testing.T) {
 		produceInOrder(w, "zzz", w.Input)
 		p := newPoller(w, nil)
 		r := p.take(2)[0]
-		require.NoError(t, p.Write(r.Context, p.state(r).Update(r, []byte("1"))))
+		require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, []byte("1"))))
 		require.NoError(t, p.Close(w.Ctx))
 
 		w.Secondary = nil
 		p = newPoller(w, nil)
 		r = p.take(1)[0]
-		require.NoError(t, p.Write(r.Context, p.state(r).Update(r, []byte("2"))))
+		require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, []byte("2"))))
 		require.Equal(t, []string{"zzz=0", "0"}, storedSources(w))
 	})
 }
@@ -106,6 +106,7 @@ func TestSourceOffsetsNeverGoBack(t *testing.T) {
 					require.NoError(t, p.Write(r.Context, snapshots...))
 					require.Equal(t, want, strings.Join(storedSources(w), " "))
 				}
+				p.askGuard(r...)
 				first := p.state(r[0])
 				write(r[0], "zzz=0", first.Update(r[0], value))
 				write(r[1], "zzz=0 0", first.Update(r[1], value))
@@ -126,6 +127,7 @@ func TestABlindWriteOfAReplayedEventLetsTheLaterOnesBeReplayed(t *testing.T) {
 			p := newPoller(w, nil)
 			r := p.take(3)
 			p.state(r[0])
+			p.askGuard(r[1])
 			require.NoError(t, p.Write(r[1].Context, persistence.NewSnapshot(r[1], r[1].Key, []byte("reset"))))
 			require.NoError(t, p.count(r[2], "k"))
 			require.NoError(t, p.Close(w.Ctx))

@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/state/extension"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
@@ -195,7 +196,7 @@ func TestAnOffsetBeyondTheInputHasOnlyRemediesThatWork(t *testing.T) {
 
 func TestAMistakeInAnAtomicCallIsCorrectedAsAdvised(t *testing.T) {
 	for advice, mistake := range map[string]func(*kit.Env, *persistence.Module, *kgo.Record) error{
-		"under ProcessAtomically or Process, pass the record's Context": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
+		"pass the record's Context": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
 			_, _, err := m.Recover(w.Ctx, r.Key)
 			return err
 		},
@@ -203,7 +204,7 @@ func TestAMistakeInAnAtomicCallIsCorrectedAsAdvised(t *testing.T) {
 			return m.DeadLetter(r, w.State, errors.New("invalid"))
 		},
 		"Remove that poll": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
-			m.Client().PollFetches(r.Context)
+			sealed.Open(m).Client().PollFetches(r.Context)
 			return r.Context.Err()
 		},
 	} {
@@ -231,9 +232,9 @@ func TestASnapshotOfASecondaryRecordIsBuiltAsAdvised(t *testing.T) {
 		overwrite := func(m *persistence.Module, r *kgo.Record) error {
 			return m.Write(r.Context, persistence.NewSnapshot(r, r.Key, []byte("2")))
 		}
-		require.ErrorContains(t, startProcessor(w, overwrite, inputs).result(t), "Recover and Snapshot.Update")
+		require.ErrorContains(t, startHandlers(w, overwrite, inputs).result(t), "Recover and Snapshot.Update")
 
-		p := startProcessor(w, countRecord, inputs)
+		p := startHandlers(w, countRecord, inputs)
 		w.Eventually("the record is counted", func() bool { return w.Values(0)["a"] == "2" })
 		require.NoError(t, p.stop(t))
 	})
@@ -258,13 +259,6 @@ func TestAWriteThatARestartCannotRepeatIsReportedAsSuch(t *testing.T) {
 		})
 		w.Eventually("the loss is logged", func() bool { return strings.Contains(p.log.String(), "the write is lost") })
 		require.NoError(t, p.stop(t))
-
-		produceKeys(w, 0, "b")
-		p = startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-			require.NoError(t, m.Done(r))
-			return m.Submit(r, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out"}}})
-		})
-		require.ErrorContains(t, p.result(t), "a restart may skip the record")
 	})
 }
 

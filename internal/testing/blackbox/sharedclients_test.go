@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/internal/state/extension"
@@ -76,7 +77,7 @@ func closeStepDuring(w wideCluster, key kmsg.Key) {
 
 	old, err := surviving.Partition(0)
 	require.NoError(w, err)
-	surviving.Client().ForceRebalance() // a takeover needs the shared readers
+	sealed.Open(surviving).Client().ForceRebalance() // a takeover needs the shared readers
 	<-old.Revoked()
 	send("surviving")
 	expect("surviving", 3)

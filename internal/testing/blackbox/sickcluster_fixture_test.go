@@ -145,16 +145,9 @@ func copyOf(event *kgo.Record) *kgo.Record {
 }
 
 var copyingServices = map[string]copyingService{
-	"Apply": sequentialLoop(func(m *persistence.Module, event *kgo.Record, b persistence.Batch) error {
-		if err := m.Apply(event.Context, b); err != nil {
-			return err
-		}
-		return m.Done(event)
-	}),
-	"Submit": sequentialLoop((*persistence.Module).Submit),
-	"Process": func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(event *kgo.Record) error { return copyWith(m, event, applyBatch) })
-	},
+	"Run":                 copyingWith(runHandlers),
+	"ProcessSequentially": copyingWith((*persistence.Module).ProcessSequentially),
+	"ProcessAtomically":   copyingWith((*persistence.Module).ProcessAtomically),
 	"flow": func(ctx context.Context, m *persistence.Module) error {
 		f, err := flow.New(copyingSpec())
 		if err != nil {
@@ -172,42 +165,22 @@ func copyingSpec() flow.Spec[int] {
 	}}
 }
 
-// commitFunc commits the batch of an event.
-type commitFunc func(*persistence.Module, *kgo.Record, persistence.Batch) error
-
-func applyBatch(m *persistence.Module, event *kgo.Record, b persistence.Batch) error {
-	return m.Apply(event.Context, b)
+func copyingWith(method processMethod) copyingService {
+	return func(ctx context.Context, m *persistence.Module) error {
+		return method(m, ctx, func(event *kgo.Record) error { return copyOnce(m, event) })
+	}
 }
 
-// copyWith copies an event, unless it is a replay.
-func copyWith(m *persistence.Module, event *kgo.Record, commit commitFunc) error {
+// copyOnce copies an event, unless it is a replay.
+func copyOnce(m *persistence.Module, event *kgo.Record) error {
 	state, _, err := m.Recover(event.Context, event.Key)
-	if err != nil {
+	if err != nil || state.Contains(event) {
 		return err
 	}
-
-	var b persistence.Batch
-	if !state.Contains(event) {
-		b.Snapshots = []persistence.Snapshot{state.Update(event, []byte("seen"))}
-		b.Outputs = []*kgo.Record{copyOf(event)}
-	}
-	return commit(m, event, b)
-}
-
-func sequentialLoop(commit commitFunc) copyingService {
-	return func(ctx context.Context, m *persistence.Module) error {
-		for {
-			events, err := m.Poll(ctx)
-			if err != nil {
-				return err
-			}
-			for _, event := range events {
-				if err := copyWith(m, event, commit); err != nil && !errors.Is(err, persistence.ErrNotOwned) {
-					return err
-				}
-			}
-		}
-	}
+	return m.Apply(event.Context, persistence.Batch{
+		Snapshots: []persistence.Snapshot{state.Update(event, []byte("seen"))},
+		Outputs:   []*kgo.Record{copyOf(event)},
+	})
 }
 
 // runningService is a module or a job that runs until the test ends.

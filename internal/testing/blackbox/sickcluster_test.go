@@ -52,7 +52,7 @@ func TestAServiceOutlivesAPartialOutage(t *testing.T) {
 	tier.Long(t)
 	for fault, begin := range partialOutages {
 		for name, service := range copyingServices {
-			if testing.Short() && name != "Apply" {
+			if testing.Short() && name != "Run" {
 				continue
 			}
 			t.Run(fault+"/"+name, func(t *testing.T) {
@@ -96,13 +96,13 @@ var eagerRebalances = persistence.Kafka(kgo.Balancers(kgo.RangeBalancer()))
 // The partitions look their offsets up in one request, which kgo would repeat for 30 s because of the one leader.
 func TestALeaderThatIsDownDelaysOnlyTheTakeoverOfItsPartition(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
-		s := c.start(copyingServices["Apply"], eagerRebalances)
+		s := c.start(copyingServices["Run"], eagerRebalances)
 		c.feed(10 * time.Second)
 		require.NoError(c, c.fake.MoveTopicPartition(c.State, 1, c.sick))
 		defer c.setBrokers(kit.Killed, c.sick)()
 
 		// No event is sent before the revocation, which would wait for its write to the broker that is down.
-		s.module.Client().ForceRebalance()
+		sealed.Open(s.module).Client().ForceRebalance()
 		isReleased := func() bool { return c.log.Has("partition released", "partition=1") }
 		require.Eventually(c, isReleased, time.Second, time.Millisecond)
 		c.feed(10 * time.Second)
@@ -119,7 +119,7 @@ func TestAnOutageStaysReportedAcrossTakeovers(t *testing.T) {
 	write := func(c *sickCluster, _ *runningService) { c.Produce(1, "last") }
 	rebalance := func(c *sickCluster, s *runningService) {
 		require.NoError(c, c.fake.MoveTopicPartition(c.State, 1, c.sick))
-		s.module.Client().ForceRebalance()
+		sealed.Open(s.module).Client().ForceRebalance()
 	}
 	cases := map[string]struct {
 		state kit.BrokerState
@@ -134,7 +134,7 @@ func TestAnOutageStaysReportedAcrossTakeovers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			inSickCluster(t, func(c *sickCluster) {
-				s := c.start(copyingServices["Apply"], eagerRebalances)
+				s := c.start(copyingServices["Run"], eagerRebalances)
 				c.feed(10 * time.Second)
 				defer c.setBrokers(fault.state, c.sick)()
 				fault.begin(c, s)
@@ -150,11 +150,10 @@ func TestAnOutageStaysReportedAcrossTakeovers(t *testing.T) {
 	}
 }
 
-// The loop is sequential, so it would serve no partition if it kept waiting for the writes of the sick one.
 func TestAnOutageIsReportedWhileOtherPartitionsGoOn(t *testing.T) {
 	tier.Long(t)
 	inSickCluster(t, func(c *sickCluster) {
-		s := c.start(copyingServices["Apply"])
+		s := c.start(copyingServices["Run"])
 		c.feed(10 * time.Second)
 		defer c.setBrokers(kit.Killed, c.sick)()
 		c.feed(80 * time.Second)
@@ -190,15 +189,19 @@ func TestAWriteThatTimesOutEndsItsOwnershipAndNamesTheCause(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
 		failed := make(chan error, 1)
 		s := c.start(func(ctx context.Context, m *persistence.Module) error {
-			events, err := m.Poll(ctx)
-			if err != nil {
+			hasFailed := false // only partition 1 has an event
+			return runHandlers(m, ctx, func(event *kgo.Record) error {
+				if hasFailed {
+					return copyOnce(m, event)
+				}
+				hasFailed = true
+
+				heal := c.answer(kerr.NotEnoughReplicas, outputOf(1), kmsg.Produce)
+				err := copyOnce(m, event)
+				heal()
+				failed <- err
 				return err
-			}
-			heal := c.answer(kerr.NotEnoughReplicas, outputOf(1), kmsg.Produce)
-			err = m.Apply(events[0].Context, persistence.Batch{Outputs: []*kgo.Record{copyOf(events[0])}})
-			heal()
-			failed <- err
-			return copyingServices["Apply"](ctx, m)
+			})
 		})
 		c.Produce(1, "0")
 		c.sent[1]++
@@ -443,7 +446,7 @@ func TestAJobsTakeoverSurvivesServerErrors(t *testing.T) {
 
 		heal := c.answer(kerr.UnknownServerError, "job.definition", kmsg.Fetch)
 		for _, step := range sealed.Open(member).Steps() {
-			id, _ := step.Module.Client().GroupMetadata()
+			id, _ := sealed.Open(step.Module).Client().GroupMetadata()
 			c.Group = step.Group
 			c.Evict(id)
 		}
@@ -454,10 +457,10 @@ func TestAJobsTakeoverSurvivesServerErrors(t *testing.T) {
 	})
 }
 
-// A write that times out during a graceful stop is reported by Close, because nothing else would tell a caller of Submit.
+// A write that times out during a graceful stop is reported by Close, because its call has long returned.
 func TestAnOutageDuringTheFinalFlushIsReported(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
-		s := c.start(copyingServices["Submit"])
+		s := c.start(copyingServices["ProcessSequentially"])
 		c.feed(10 * time.Second)
 		defer partialOutages["too few replicas"](c)()
 		c.feed(50 * time.Second)
@@ -499,8 +502,8 @@ func TestABacklogGetsThroughAQuota(t *testing.T) {
 		rate       = 100 << 10
 	)
 	services := map[string]copyingService{
-		"Submit": copyingServices["Submit"],
-		"flow":   copyingServices["flow"],
+		"ProcessSequentially": copyingServices["ProcessSequentially"],
+		"flow":                copyingServices["flow"],
 		"large states": func(ctx context.Context, m *persistence.Module) error {
 			f, err := flow.New(flow.Spec[[]byte]{Codec: flow.JSON[[]byte](1), Fold: func(_ context.Context, k *flow.Key[[]byte], e *kgo.Record) error {
 				k.State = e.Value[:eventBytes*3/4] // JSON makes it a third larger

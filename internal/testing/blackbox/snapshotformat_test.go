@@ -244,7 +244,7 @@ func TestOnlyAFlowRecoversCollections(t *testing.T) {
 			require.NoError(s, m.Stop())
 			require.Equal(s, []any{end, int64(1), 2}, []any{s.End(s.State, 0), s.Committed(0).Offset, committedFormat(s.Env, 0)})
 		})
-		runWithEachStore(t, "a poll loop, "+name, func(s *tally, opts ...persistence.Option) {
+		runWithEachStore(t, "Module.Recover, "+name, func(s *tally, opts ...persistence.Option) {
 			s.writeCollections(record, headOfK())
 			s.send("sales", "k", 1)
 			p := newPoller(s.Env, nil, opts...)
@@ -252,7 +252,7 @@ func TestOnlyAFlowRecoversCollections(t *testing.T) {
 			_, _, err := p.Recover(event.Context, event.Key)
 			require.ErrorIs(s, err, persistence.ErrSnapshotFormat)
 			require.ErrorIs(s, err, persistence.ErrNotOwned)
-			require.ErrorIs(s, p.Done(event), persistence.ErrNotOwned)
+			require.ErrorIs(s, p.done(event), persistence.ErrSnapshotFormat)
 			requireFormatRefusal(s.Env, p.Module, text)
 			require.EqualValues(s, 1, s.Committed(0).Offset)
 		})

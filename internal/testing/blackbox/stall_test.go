@@ -7,7 +7,6 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -19,7 +18,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
-	"github.com/kafkafence/persistence/internal/base/wait"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -63,20 +62,13 @@ func awaitProgress(w *kit.Env, m *persistence.Module) {
 }
 
 // advanceAll is a handler that passes each record to process, and then advances past it.
-func advanceAll(process func(context.Context, *persistence.Partition, *kgo.Record) error) persistence.Handler {
-	return func(ctx context.Context, p *persistence.Partition) error {
-		for {
-			records, err := p.Poll(ctx)
-			for i := 0; i < len(records) && err == nil; i++ {
-				if err = process(ctx, p, records[i]); err == nil {
-					err = p.Advance(records[i])
-				}
-			}
-			if err != nil {
-				return err
-			}
+func advanceAll(process recordFunc) persistence.Handler {
+	return eachRecord(func(ctx context.Context, p *persistence.Partition, r *kgo.Record) error {
+		if err := process(ctx, p, r); err != nil {
+			return err
 		}
-	}
+		return p.Advance(r)
+	})
 }
 
 func ignoreRecord(context.Context, *persistence.Partition, *kgo.Record) error { return nil }
@@ -123,14 +115,14 @@ func TestInputThatIsNotFetchedIsAStall(t *testing.T) {
 	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
 		m := w.Handle(advanceAll(ignoreRecord), nil, opts...).Module
 		awaitReady(w, m)
-		m.Client().PauseFetchTopics(w.Input)
+		sealed.Open(m).Client().PauseFetchTopics(w.Input)
 		requireNoStall(t, m, 30*time.Second) // there is no input
 		w.Produce(0, "a", "b")
 
 		stall := awaitStall(w, m)
 		require.Equal(t, []string{"fetch"}, stall.Reasons)
 		require.ErrorContains(t, m.Health().Ready(), "offset 0 of "+w.Input+" to be fetched (its leader has records up to offset 2)")
-		m.Client().ResumeFetchTopics(w.Input)
+		sealed.Open(m).Client().ResumeFetchTopics(w.Input)
 		awaitProgress(w, m)
 	})
 }
@@ -170,33 +162,28 @@ func TestAForgottenDoneIsAStall(t *testing.T) {
 		t.Run(fmt.Sprint("limit ", limit), func(t *testing.T) {
 			stallTest(t, func(t *testing.T, w *kit.Env, log *kit.LogRecorder, opts []persistence.Option) {
 				w.Produce(0, "a", "b", "c", "d", "e")
-				p := newPoller(w, nil, append(opts, persistence.MaxOutstandingRecords(limit), persistence.HandlerTimeout(20*time.Second, persistence.Report))...)
-				forgotten := make(chan *kgo.Record, 1)
-				go func() {
-					for records, err := p.Poll(w.Ctx); err == nil; records, err = p.Poll(w.Ctx) {
-						for _, r := range records {
-							if r.Offset == 1 {
-								forgotten <- r
-							} else {
-								_ = p.Done(r)
-							}
-						}
+				finishForgotten := make(chan func() error, 1)
+				m := w.Handle(eachRecord(func(_ context.Context, p *persistence.Partition, r *kgo.Record) error {
+					if r.Offset != 1 {
+						return p.Done(r)
 					}
-				}()
-				r := kit.Await(t, forgotten)
-				requireNoStall(t, p.Module, 25*time.Second)
+					finishForgotten <- func() error { return p.Done(r) }
+					return nil
+				}), nil, append(opts, persistence.MaxOutstandingRecords(limit), persistence.HandlerTimeout(20*time.Second, persistence.Report))...).Module
+				finish := kit.Await(t, finishForgotten)
+				requireNoStall(t, m, 25*time.Second)
 
-				stall := awaitStall(w, p.Module)
+				stall := awaitStall(w, m)
 				require.Contains(t, stall.WaitingFor, "the handler to finish offset 1")
 				if paused := limit == 3; paused {
 					require.Equal(t, []string{"backpressure", "handler"}, stall.Reasons)
-					require.ErrorContains(t, p.Health().Ready(), "MaxOutstandingRecords")
+					require.ErrorContains(t, m.Health().Ready(), "MaxOutstandingRecords")
 				} else {
-					require.NoError(t, p.Health().Ready(), "the loop may be holding the record back on purpose")
+					require.NoError(t, m.Health().Ready(), "the handler may be holding the record back on purpose")
 					log.Await("level=WARN", "the committed offset is stalled")
 				}
-				require.NoError(t, p.Done(r))
-				awaitProgress(w, p.Module)
+				require.NoError(t, finish())
+				awaitProgress(w, m)
 			})
 		})
 	}
@@ -236,15 +223,6 @@ func TestIntendedWaitsAreNotAStall(t *testing.T) {
 	})
 }
 
-// loop passes each polled record to process, until the module is closed.
-func (p poller) loop(process func(*kgo.Record)) {
-	for records, err := p.Poll(p.w.Ctx); err == nil; records, err = p.Poll(p.w.Ctx) {
-		for _, r := range records {
-			process(r)
-		}
-	}
-}
-
 // trickle produces an event to the primary input every second, until the test ends.
 func trickle(w *kit.Env) {
 	go func() {
@@ -275,20 +253,20 @@ func TestABusyInputDoesNotHideAStallOfAnother(t *testing.T) {
 				other := w.Input + "-other"
 				w.CreateTopic(other, 1, nil)
 				w.Secondary = []string{other}
-				p := newPoller(w, nil, append(opts, persistence.MergeWait(0), persistence.HandlerTimeout(5*time.Second, persistence.Report))...)
-				go p.loop(func(r *kgo.Record) {
-					if r.Topic != other {
-						_ = p.Done(r)
+				m := w.Handle(eachRecord(func(_ context.Context, p *persistence.Partition, r *kgo.Record) error {
+					if r.Topic == other {
+						return nil
 					}
-				})
-				awaitReady(w, p.Module)
+					return p.Done(r)
+				}), nil, append(opts, persistence.MergeWait(0), persistence.HandlerTimeout(5*time.Second, persistence.Report))...).Module
+				awaitReady(w, m)
 				trickle(w)
 				if reason == "fetch" {
-					p.Client().PauseFetchTopics(other)
+					sealed.Open(m).Client().PauseFetchTopics(other)
 				}
 				require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: other, Key: []byte("k")}).FirstErr())
 
-				stall := awaitStall(w, p.Module)
+				stall := awaitStall(w, m)
 				require.Contains(t, stall.Reasons, reason)
 				require.Contains(t, stall.WaitingFor, "offset 0 of "+other)
 			})
@@ -299,54 +277,23 @@ func TestABusyInputDoesNotHideAStallOfAnother(t *testing.T) {
 func TestNewInputDoesNotHideAStallOfTheCommits(t *testing.T) {
 	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
 		net := w.NewNetwork()
-		p := newPoller(w, []kgo.Opt{net.Opt()}, opts...)
-		go p.loop(func(r *kgo.Record) {
+		m := w.Handle(eachRecord(func(ctx context.Context, p *persistence.Partition, r *kgo.Record) error {
 			go func() {
-				if p.Write(r.Context, persistence.NewSnapshot(r, r.Key, []byte("v"))) == nil {
+				if p.Write(ctx, persistence.NewSnapshot(r, r.Key, []byte("v"))) == nil {
 					_ = p.Done(r)
 				}
 			}()
-		})
-		awaitReady(w, p.Module)
+			return nil
+		}), []kgo.Opt{net.Opt()}, opts...).Module
+		awaitReady(w, m)
 		held, began := net.All(kmsg.Produce, kit.Hold), time.Now()
 		trickle(w)
 
-		require.Contains(t, awaitStall(w, p.Module).Reasons, "commit")
+		require.Contains(t, awaitStall(w, m).Reasons, "commit")
 		require.Less(t, time.Since(began), 20*time.Second)
-		require.ErrorContains(t, p.Health().Ready(), "writes to commit")
+		require.ErrorContains(t, m.Health().Ready(), "writes to commit")
 		held.Release()
-		awaitProgress(w, p.Module)
-	})
-}
-
-func TestWaitingForTheLoopIsNotAStallUnlessTheLoopPassesARecord(t *testing.T) {
-	tier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		const partitions, events = 3, 20
-		backend, _ := kit.Virtual(t)
-		w := kit.NewEnv(t, backend, partitions)
-		for id := range int32(partitions) {
-			w.Produce(id, slices.Repeat([]string{"k"}, events)...)
-		}
-		p := newPoller(w, nil, persistence.ProgressTimeout(3*time.Second), persistence.HandlerTimeout(3*time.Second, persistence.Report))
-		var done atomic.Int64
-		go p.loop(func(r *kgo.Record) {
-			if wait.Sleep(w.Ctx, time.Second) && string(r.Key) != "forgotten" && p.Done(r) == nil {
-				done.Add(1)
-			}
-		})
-		awaitReady(w, p.Module)
-		for deadline := time.Now().Add(2 * time.Minute); done.Load() < partitions*events; time.Sleep(time.Second) {
-			require.NoError(t, p.Health().Alive())
-			require.NoError(t, p.Health().Ready())
-			require.True(t, time.Now().Before(deadline))
-		}
-
-		w.Produce(1, "forgotten")
-		trickle(w)
-		w.Eventually("the partition with the forgotten record is stalled", func() bool { return p.Health().Partitions[1].Stall != nil })
-		require.ErrorContains(t, p.Health().Alive(), "partition 1")
+		awaitProgress(w, m)
 	})
 }
 
@@ -403,17 +350,17 @@ func TestAHookThatBlocksTheWatchdogIsReported(t *testing.T) {
 	stallTest(t, func(t *testing.T, w *kit.Env, log *kit.LogRecorder, opts []persistence.Option) {
 		blocked, unblock := context.WithCancel(t.Context())
 		defer unblock()
-		p := newPoller(w, nil, append(opts, persistence.HandlerTimeout(time.Second, persistence.Report))...)
-		require.NoError(t, p.AddTrace(persistence.Trace{HandlerStuck: func(persistence.HandlerStuckError) { <-blocked.Done() }}))
-		w.Produce(0, "a")
-		go p.loop(func(r *kgo.Record) {
+		trace := persistence.WithTrace(persistence.Trace{HandlerStuck: func(persistence.HandlerStuckError) { <-blocked.Done() }})
+		m := w.Handle(eachRecord(func(_ context.Context, p *persistence.Partition, r *kgo.Record) error {
 			<-blocked.Done()
-			_ = p.Done(r)
-		})
+			return p.Done(r)
+		}), nil, append(opts, trace, persistence.HandlerTimeout(time.Second, persistence.Report))...).Module
+		awaitReady(w, m)
+		w.Produce(0, "a", "b")
 		log.Await("a callback is blocking the member")
-		require.ErrorContains(t, p.Health().Ready(), "Trace.HandlerStuck")
+		require.ErrorContains(t, m.Health().Ready(), "Trace.HandlerStuck")
 		unblock()
-		awaitProgress(w, p.Module)
+		awaitProgress(w, m)
 	})
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
@@ -250,7 +251,7 @@ func (g *standbyGroup) startCold(kafka []kgo.Opt, opts ...persistence.Option) (*
 }
 
 func (m *standbyMember) generation() int32 {
-	_, generation := m.Module.Client().GroupMetadata()
+	_, generation := sealed.Open(m.Module).Client().GroupMetadata()
 	return generation
 }
 
@@ -507,8 +508,8 @@ func TestPollReturnsRecordsDuringAHandover(t *testing.T) {
 		process := func() {
 			g.Produce(0, "k")
 			r := p.take(1)[0]
-			require.NoError(t, p.Write(r.Context, p.state(r).Update(r, []byte("v"))))
-			require.NoError(t, p.Done(r))
+			require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, []byte("v"))))
+			require.NoError(t, p.done(r))
 		}
 		process()
 		network := g.NewNetwork()
@@ -526,8 +527,7 @@ func TestPollReturnsRecordsDuringAHandover(t *testing.T) {
 		require.Less(t, time.Since(released), 3*time.Second)
 		require.Equal(t, map[string]string{"k": "v"}, next.Own().State)
 		require.EqualValues(t, 2, g.Committed(0).Offset)
-		_, err := p.Poll(g.Ctx)
-		require.ErrorIs(t, err, persistence.ErrClosed)
+		require.NoError(t, p.member.Wait())
 	})
 }
 

@@ -38,16 +38,6 @@ var outagesAtAStop = map[string]func(*sickCluster){
 	},
 }
 
-// closingAtTheStop adds to a poll loop what the manual does to bound its stop.
-func closingAtTheStop(loop copyingService) copyingService {
-	return func(ctx context.Context, m *persistence.Module) error {
-		defer context.AfterFunc(ctx, func() {
-			time.AfterFunc(2*time.Second, func() { m.Close(context.Background()) })
-		})()
-		return loop(ctx, m)
-	}
-}
-
 // kgo repeats a heartbeat for the whole session timeout, even if all brokers refuse connections.
 func TestAMemberThatAllBrokersRefuseSaysSoAndStopsAtOnce(t *testing.T) {
 	tier.Long(t)
@@ -72,8 +62,7 @@ func TestAMemberThatAllBrokersRefuseSaysSoAndStopsAtOnce(t *testing.T) {
 					require.NotNil(c, s.module.Health().Outage)
 
 					stop()
-					err := s.requireEnds(3 * time.Second)
-					require.True(c, err == nil || errors.Is(err, context.Canceled), "%v", err)
+					require.NoError(c, s.requireEnds(3*time.Second))
 				})
 			})
 		}
@@ -137,9 +126,9 @@ func TestAMemberKeepsItsPartitionsIfAllBrokersRefuseItBriefly(t *testing.T) {
 func TestAStopInAnOutageFitsTheDefaultGracePeriod(t *testing.T) {
 	tier.Long(t)
 	services := map[string]func(*sickCluster) *runningService{
-		"Process":     func(c *sickCluster) *runningService { return c.start(copyingServices["Process"]) },
-		"a poll loop": func(c *sickCluster) *runningService { return c.start(closingAtTheStop(copyingServices["Apply"])) },
-		"a flow":      func(c *sickCluster) *runningService { return c.start(copyingServices["flow"]) },
+		"ProcessAtomically": func(c *sickCluster) *runningService { return c.start(copyingServices["ProcessAtomically"]) },
+		"handlers":          func(c *sickCluster) *runningService { return c.start(copyingServices["Run"]) },
+		"a flow":            func(c *sickCluster) *runningService { return c.start(copyingServices["flow"]) },
 		"a flow with standbys": func(c *sickCluster) *runningService {
 			c.start(copyingServices["flow"], persistence.Standbys(1))
 			return c.start(copyingServices["flow"], persistence.Standbys(1))
@@ -185,7 +174,7 @@ func TestAStopInAnOutageFitsTheDefaultGracePeriod(t *testing.T) {
 						stop()
 						err := s.requireEnds(gracePeriod - time.Second)
 						if _, isUnflushed := errors.AsType[*persistence.UnflushedError](err); timing.healthy >= time.Second && !isUnflushed {
-							require.True(c, err == nil || errors.Is(err, context.Canceled) || errors.Is(err, persistence.ErrClosed), "%v", err)
+							require.NoError(c, err)
 						}
 					})
 				})

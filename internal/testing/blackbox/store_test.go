@@ -200,7 +200,7 @@ func TestModuleRecoverReadsTheStore(t *testing.T) {
 		p := newPoller(w, nil, withStore(s, persistence.Logger(log.Logger()))...)
 		r := p.take(2)[0]
 		require.Equal(t, "old", string(p.state(r).Value))
-		require.NoError(t, p.Write(r.Context, p.state(r).Update(r, nil)))
+		require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, nil)))
 		for range 2 { // from the overlay, then from the store
 			require.True(t, p.state(r).Contains(r))
 			require.Nil(t, p.state(r).Value)

@@ -39,7 +39,7 @@ func TestARecreatedKeyInheritsTheSourceOffsetOfARemovedInput(t *testing.T) {
 				}
 				require.NoError(t, p.Write(r.Context, others...))
 				time.Sleep(5 * time.Second)
-				require.NoError(t, p.Write(r.Context, p.state(r).Update(r, []byte("1"))))
+				require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, []byte("1"))))
 				require.Equal(t, []string{"zzz=0", "0"}, storedSources(w))
 			})
 		})
@@ -51,10 +51,10 @@ func TestACopyDropsTombstonesWhoseOffsetIsCommittedWithoutAWrite(t *testing.T) {
 		w.Produce(0, "a")
 		p := newPoller(w, nil, withStore(newFaultyStore())...)
 		r := p.take(1)[0]
-		require.NoError(t, p.Write(r.Context, p.state(r).Update(r, nil)))
+		require.NoError(t, p.Write(r.Context, p.stateBefore(r).Update(r, nil)))
 		time.Sleep(5 * time.Second)
 		require.True(t, p.state(r).Contains(r))
-		require.NoError(t, p.Done(r))
+		require.NoError(t, p.done(r))
 		time.Sleep(time.Minute)
 		require.Negative(t, p.state(r).SourceOffset)
 	})

@@ -2,7 +2,6 @@ package blackbox
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"time"
 
@@ -14,30 +13,26 @@ import (
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
-// A loop leaves one record unfinished, and deletes the keys of the later ones.
-func TestALoopsTombstoneIsRenewedUntilItsKeyIsWrittenAgain(t *testing.T) {
+// A handler leaves one record unfinished, and deletes the keys of the later ones.
+func TestAHandlersTombstoneIsRenewedUntilItsKeyIsWrittenAgain(t *testing.T) {
 	tier.Long(t)
-	loop := func(ctx context.Context, opts ...persistence.Option) error {
+	service := func(ctx context.Context, opts ...persistence.Option) error {
 		quiet := persistence.Kafka(kgo.HeartbeatInterval(time.Minute), kgo.SessionTimeout(4*time.Minute)) // fewer requests in the long waits
 		m, err := persistence.New(append(opts, quiet)...)
 		if err != nil {
 			return err
 		}
+		defer m.Close(context.Background())
 
-		for err == nil {
-			var records []*kgo.Record
-			records, err = m.Poll(ctx)
-			for _, r := range records {
-				if string(r.Key) != "unfinished" {
-					err = errors.Join(err, m.Submit(r, persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(r, r.Key, r.Value)}}))
-				}
+		return m.Run(ctx, eachRecord(func(_ context.Context, p *persistence.Partition, r *kgo.Record) error {
+			if string(r.Key) == "unfinished" {
+				return nil
 			}
-		}
-		_ = m.Close(context.Background()) // it reports the unfinished record
-		if ctx.Err() != nil {
-			return nil
-		}
-		return err
+			if err := m.Write(r.Context, persistence.NewSnapshot(r, r.Key, r.Value)); err != nil {
+				return err
+			}
+			return p.Done(r)
+		}))
 	}
 
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
@@ -50,7 +45,7 @@ func TestALoopsTombstoneIsRenewedUntilItsKeyIsWrittenAgain(t *testing.T) {
 			return keys
 		}
 
-		c.Start(loop)
+		c.Start(service)
 		c.Produce(&kgo.Record{Key: []byte("unfinished")}, &kgo.Record{Key: []byte("gone")}, &kgo.Record{Key: []byte("back")})
 		c.Eventually("both keys are deleted", func() bool { return len(recentKeys()) == 2 })
 		c.Produce(&kgo.Record{Key: []byte("back"), Value: []byte("1")})
