@@ -42,21 +42,15 @@
 // function periodically, and [Module.Get] reads a state from outside the loop. docs/loop/ticks.md has recipes for a TTL, a timeout,
 // a report and a query.
 //
-// # Other loops
+// # Three ways to run
 //
-// [Module.ProcessAtomically] runs different keys concurrently, for a function that waits for another service and whose keys
-// share no state. It and ProcessSequentially are the atomic loops: Write returns immediately, and the writes of a call commit
-// together after the function has returned.
+//   - [Module.ProcessSequentially] is for almost every program.
+//   - [Module.ProcessAtomically] runs different keys concurrently, for a function that waits for another service and whose keys
+//     share no state.
+//   - [Module.Run] calls a [Handler] for each ownership. It is for your own goroutines and batches, or to act after the commit.
 //
-// To act outside Kafka after the commit, use [Module.Process], under which Write blocks until its transaction has
-// committed. Write also blocks in a handler, and in a program that runs its own loop with [Module.Poll] and [Module.Done].
-//
-// # With a handler per partition
-//
-// For each ownership, [Module.Run] calls a [Handler] with a [Partition]. The handler
-// recovers its state, polls events, and commits each changed [Snapshot], along with
-// outputs and the input offset, in a [Batch]. The example of Module.Run is a complete
-// program.
+// The first two are the atomic loops: Write returns immediately, and the writes of a call commit together after the function
+// has returned. Under Run, Write blocks until its group commit, which concurrent writes share. See docs/loop/run.md.
 //
 // For a consume-transform-produce service without state, see [Stateless].
 //
@@ -91,7 +85,7 @@
 //     each record of a partition, in order.
 //   - Under an atomic loop, the writes of a call commit together and at most once, and only if the
 //     function returns nil. If they do not commit, the record is redelivered.
-//   - Under Process, under Poll and in a handler, a Write or Apply that returns nil has committed.
+//   - Under Run, a Write or Apply that returns nil has committed.
 //   - Every later recovery reads a committed snapshot, until a newer snapshot of the same key
 //     replaces it.
 //   - If a write fails without [ErrUnknownOutcome], no recovery or read_committed
@@ -101,8 +95,8 @@
 //     aborted before the next owner reads anything.
 //   - A batch and the input offsets that it carries become visible to read_committed consumers
 //     together or not at all.
-//   - Submitted batches commit in order; an atomic loop submits one batch for each call. If a batch fails to
-//     commit, its ownership commits nothing more, and the batch's record is redelivered to the next owner.
+//   - If the writes of a call fail to commit, its ownership commits nothing more, and the record is redelivered
+//     to the next owner.
 //   - The committed offset never passes an event that is not marked as processed, either by
 //     your code or by the loop that has called it.
 //   - Recovery delivers all committed state or fails with an explanation; see

@@ -49,10 +49,10 @@ var (
 
 	// ErrNotOwned means that this member does not own the partition, or has not finished taking it over.
 	//
-	// If Module.Recover, Submit, Write, Apply or Done returns ErrNotOwned, the ownership that the context
+	// If Module.Recover, Write or Apply returns ErrNotOwned, the ownership that the context
 	// belongs to has ended. This is not a failure: drop the record and continue, because the record is
 	// redelivered to the next owner. The error also matches the reason, such as ErrRevoked or ErrFenced. All
-	// later calls for the same ownership fail too, including Module.Flush.
+	// later calls for the same ownership fail too.
 	//
 	// If an outage has ended the ownership, the errors from the methods of Partition also match ErrNotOwned.
 	ErrNotOwned = errdefs.ErrNotOwned
@@ -66,12 +66,12 @@ var (
 	// Module.Recover. Nothing was written or marked as done. The error names the state. It never occurs under
 	// Module.ProcessSequentially.
 	//
-	// Under Module.ProcessAtomically and Module.Process, records of different keys share the state. Switch to
+	// Under Module.ProcessAtomically, records of different keys share the state. Switch to
 	// ProcessSequentially, give each record key its own state, or set MaxConcurrentCalls(1), and no record is lost. Later
 	// records may have committed first, so rebuild the partition if the results depend on the order. Do not just reset the
 	// offsets: a later record's state can then seem to contain the refused record, which is skipped with a warning.
 	//
-	// In a poll loop or a handler, the typical cause is a worker pool that ignores keys: stop the program, and route all
+	// Under Module.Run, the typical cause is a worker pool that ignores keys: stop the program, and route all
 	// records of a key to the same worker. The module detects two cases:
 	//
 	//   - A snapshot is based on a result of Recover, but another record has written the key since. The write
@@ -81,13 +81,11 @@ var (
 	//     error also stops the module.
 	//
 	// You may write several times after one Recover. The module does not check writes to keys that the record
-	// has not recovered, or records that were already done when Recover was called. Under Process, under Poll
-	// and in a handler, you can therefore keep using the context of a finished record, for example to delete an expired key.
-	// A concurrent update of the key can overwrite an unchecked write, and Process then logs a warning. For the other
-	// loops, see docs/loop/ticks.md#forgetting-idle-keys.
+	// has not recovered, or records that were already done when Recover was called. A handler can therefore keep
+	// using the context of a finished record, for example to delete an expired key. A concurrent update of the key can
+	// overwrite such a write. For the atomic loops, see docs/loop/ticks.md#forgetting-idle-keys.
 	//
-	// A poll loop may process further records while its last Write or Apply is in flight. Module.Submit
-	// does this for you. To do it yourself, follow these rules:
+	// A handler may process further records while its last Write or Apply is in flight, under these rules:
 	//
 	//   - Remember the values of the write in flight, because Recover does not return them yet. The module does
 	//     not check this rule.
@@ -97,8 +95,8 @@ var (
 	ErrKeyOrder = keyorder.ErrRule
 
 	// ErrRecordTooLarge means that a record exceeds the size limit of the topic or the client. Only the
-	// write that contains the record fails, with a *RefusedError that identifies it. If Module.Submit has
-	// already accepted the record, the module fails too.
+	// write that contains the record fails, with a *RefusedError that identifies it. If only the brokers
+	// reject a record of an atomic loop or a dead letter, the module fails too.
 	ErrRecordTooLarge = errdefs.ErrRecordTooLarge
 
 	// ErrProducerConflict means that the partition's producer is fenced repeatedly although the group is not
@@ -153,9 +151,9 @@ func (e *WriteError) Error() string {
 
 func (e *WriteError) Unwrap() error { return e.Err }
 
-// SubmitError reports that [Module.Submit] has rejected a batch, or that a submitted batch has failed to
-// commit. Topic, Partition and Offset identify the input record that the batch was submitted for. If a whole
-// transaction has failed, they identify the first submitted record of the transaction. Offset is -1 for a tick.
+// SubmitError reports the failure of a write whose caller does not wait for the commit: that of an atomic loop's call, or of
+// [Module.DeadLetter]. Topic, Partition and Offset identify the input record. If a whole transaction has failed, they
+// identify its first record. Offset is -1 for a tick.
 //
 // Err is a [*WriteError]. If it wraps a [*RefusedError], the indexes in the RefusedError refer to the batch of
 // the identified record.

@@ -33,7 +33,7 @@ import (
 //		return module.Write(record.Context, state.Update(record, fold(state.Value, record)))
 //	}
 //
-// fn can call [Module.Recover], [Module.Write], [Module.Apply] and [Module.Submit] any number of times, for any keys, and from
+// fn can call [Module.Recover], [Module.Write] and [Module.Apply] any number of times, for any keys, and from
 // goroutines that it waits for. Pass them the record's Context. A write copies its batch and returns, and Recover sees it, in
 // this call and in all later calls of the partition. Each partition has its own states. Several inputs are merged by timestamp.
 //
@@ -53,8 +53,8 @@ import (
 //
 // # Limits
 //
-//   - The commit follows the return of fn, so effects outside Kafka can repeat, and [Module.Flush] fails after a write.
-//     To act after the commit, write an output record, or use [Module.Process].
+//   - The commit follows the return of fn, so effects outside Kafka can repeat. To act after the commit, use
+//     [Module.Run], or emit a record to a topic that a second loop reads.
 //   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
 //   - After an offset reset, the partition resumes from the offset that its snapshots cover; see [OffsetBehind]. The records
 //     since its last snapshot are processed again, and so are all records of a [Stateless] module. If that snapshot was a
@@ -81,16 +81,13 @@ func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) e
 //
 // # Switching loops
 //
-// ProcessSequentially, ProcessAtomically and [Module.Process] store the same data, so you can switch between them in a rolling
+// ProcessSequentially and ProcessAtomically store the same data, so you can switch between them in a rolling
 // deploy. Records that were finished out of order are skipped. Stop each member gracefully.
 //
 //   - To ProcessSequentially: slow calls no longer overlap within a partition. A record that was left unfinished can meet
 //     later states, which is logged.
 //   - From ProcessSequentially: if keys share states, set MaxConcurrentCalls(1) in the other version before you deploy it.
 //     This option serializes all partitions of a member.
-//   - To Process: make the function follow the rules in docs/loop/blocking-writes.md.
-//   - From Process: check that the function does not rely on a commit before it returns. An old member can stop in the middle
-//     of a record. Until the deploy has finished, keep calling Contains, so that the new member writes only what is missing.
 func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.runProcessor(ctx, pollloop.ProcessAtomically, fn)
 }
@@ -348,8 +345,9 @@ func (m *Module) applyTickHooks(processor *pollloop.Processor) {
 // failure. The call then commits nothing, and the partition's next owner tries the record again. So to stop the loop after a bad
 // record, call DeadLetter first.
 //
-// Under the other loops, DeadLetter behaves like [Module.Submit] with one output, so call it instead of any other write for the
-// record. It blocks and fails as Submit does, and also works during a stop or a revocation, so do not pass it their errors.
+// Under [Module.Run], call DeadLetter instead of any write for the record, and instead of [Partition.Done]. It queues the letter
+// and does not wait for the commit. If an earlier record is still unfinished, a crash can repeat the letter.
+// DeadLetter also works during a stop or a revocation, so do not pass it their errors.
 // [DeadLetterLimit] applies only under [Module.ProcessSequentially].
 //
 // The origin is the position and the timestamp with which the record was polled, even if you have changed its Topic to pass it on.

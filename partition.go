@@ -85,7 +85,7 @@ type Partition struct {
 // owns the returned records.
 //
 // Each record's Context identifies this ownership, keeps the values that kgo hooks have set, and is encoded as
-// null in JSON. If the program uses [Partition.Done], [Revoked], or the Module's Recover, Write, Apply or Done,
+// null in JSON. If the program uses [Partition.Done], [Revoked], or the Module's Recover, Write or Apply,
 // the record's Context is canceled together with the handler's context. In other programs it stays valid, so
 // that you can pass the records to another producer. It is then canceled only if the handler is still running
 // half of [RevokeTimeout] after the handler's context was canceled.
@@ -112,7 +112,7 @@ func (p *Partition) pollForCalls(ctx context.Context, max int) ([]*kgo.Record, e
 
 // Advance marks r and all earlier records of its input as processed. Call it only when their effects
 // are committed, or if they have none. The offset is committed with the next write, at the next
-// [CommitInterval], or on a graceful release, but never before the batches of earlier calls of [Module.Submit].
+// [CommitInterval], or on a graceful release, but never before the letters of earlier calls of [Module.DeadLetter].
 //
 // Advance does not block, and never moves an offset backwards. It fails without effect if r belongs to another
 // partition or the ownership has ended. Like [Partition.Done], it fails with [ErrKeyOrder] if a record that it
@@ -131,8 +131,8 @@ var errNilRecord = errors.New("persistence: Done: the record is nil")
 // oldest record that is not done. After a takeover, the records above that offset are redelivered even if they
 // were done; use [Snapshot.Contains] to skip them.
 //
-// If batches from earlier calls of [Module.Submit] are still uncommitted, Done takes effect once they have
-// committed, because the record may depend on them. From the first call of Done on, Poll blocks while the
+// If letters from earlier calls of [Module.DeadLetter] are still uncommitted, Done takes effect once they have
+// committed. From the first call of Done on, Poll blocks while the
 // partition is at the limit of [MaxOutstandingRecords].
 //
 // Done fails if the ownership has ended, or if the record's Context is not derived from the context that this
@@ -266,9 +266,8 @@ func (p *Partition) submitFailed(source commit.SourceRecord, err error) error {
 }
 
 var (
-	errNoOwnership = errors.New("the context belongs to no ownership; under ProcessSequentially, " +
-		"and under ProcessAtomically or Process, pass the record's Context; " +
-		"otherwise pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
+	errNoOwnership = errors.New("the context belongs to no ownership; " +
+		"pass the Context of the record, or under Run the handler's ctx. " +
 		"Records of another consumer cannot be used, because its partitions are not fenced")
 	errOtherModule = errors.New("the context belongs to an ownership of another Module; call the Module that polled the record")
 	errManaged     = errors.New("called from inside a flow, which manages the state and the offsets itself; use Key.State and Key.Emit, or return the outputs")

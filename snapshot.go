@@ -26,7 +26,7 @@ import (
 //	this ownership has polled the batch's events               checkPolled
 //	the batch loses no event of a key                          checkKeyOrder
 //	each record is valid, and within the size limit            newWrite, checkRecords
-//	for Submit, no record is sure to be too large for Kafka    checkBrokerLimits
+//	unless the caller waits: no record is too large for Kafka  checkBrokerLimits
 //
 // The file ends with the conversions to the snapshot types of the internal packages.
 
@@ -76,12 +76,12 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 //
 // # States whose key differs from the event's key
 //
-// Under [Module.Process] and those two loops, Contains works for any result of Module.Recover, even if records with other keys
+// Under those two loops, Contains works for any result of Module.Recover, even if records with other keys
 // write the same state.
 //
-// In a poll loop or a handler, calling Contains on a result of Module.Recover also declares that the event
+// Under [Module.Run], calling Contains on a result of Module.Recover also declares that the event
 // belongs in that state, even if their keys differ. If a later event was written to the state first, finishing
-// this event fails with [ErrKeyOrder]. A loop that finishes records out of order must call Contains on every
+// this event fails with [ErrKeyOrder]. A handler that finishes records out of order must call Contains on every
 // state that it reads and that belongs to the event's key. Do not call Contains on another key's state that you
 // only look up.
 func (s Snapshot) Contains(event *kgo.Record) bool {
@@ -102,7 +102,7 @@ func (s Snapshot) Contains(event *kgo.Record) bool {
 // of secondary inputs are stored in a header. If you remove, replace or duplicate that header, the write
 // restores it.
 //
-// If a poll loop has several inputs and finishes records out of order, it must write Update(event, s.Value)
+// If a handler has several inputs and finishes records out of order, it must write Update(event, s.Value)
 // even when the event leaves the state unchanged. Otherwise a replay can apply the event after later events of
 // another input.
 func (s Snapshot) Update(event *kgo.Record, value []byte) (next Snapshot) {
@@ -361,7 +361,7 @@ func (p *Partition) checkSubmitted(b *Batch) (outputBytes int, err error) {
 }
 
 // checkBrokerLimits returns a *RefusedError that lists the records of a valid batch that are sure to exceed
-// max.message.bytes if the batch commits by itself. Only Submit needs this check: it returns before the broker
+// max.message.bytes if the batch commits by itself. Only an atomic call and a dead letter need this check: they return before the broker
 // responds, so a rejection by the broker would stop the module. Small records are skipped, so that most
 // programs never wait for a lookup of the limit.
 func (p *Partition) checkBrokerLimits(b *Batch) error {

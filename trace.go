@@ -115,7 +115,7 @@ type TransactionInfo struct {
 	Topic      string
 	Partition  int32
 	Generation int32
-	Writes     int // number of Write, Apply and Submit calls that it completed
+	Writes     int // number of blocking writes, calls of an atomic loop and dead letters that it completed
 	Records    int // number of snapshots and outputs; submitted snapshots of one key count once
 	Offset     int64
 	Attempts   int

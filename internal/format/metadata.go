@@ -97,7 +97,7 @@ type Metadata struct {
 	// compacted records is valid only while it stays the same. Empty if no member with a local store has
 	// committed since.
 	History string
-	// RecoversKeys is set if the owner's poll loop uses Module.Recover. It is a hint that lets the next owner
+	// RecoversKeys is set if the owner's program uses Module.Recover. It is a hint that lets the next owner
 	// read the snapshots before its first record arrives.
 	RecoversKeys bool
 	// Format is the snapshot format of the partition; 0 and 1 both mean the original one. It is set only in
@@ -109,8 +109,8 @@ type Metadata struct {
 	// JobFormat2 says that the owner is a step of a job of format 2. It is set only in the commit of the primary input, and is
 	// stored with a sentinel, which protects the partition even if the job's definition is lost.
 	JobFormat2 bool
-	// Progress is the input's progress list, as encoded by Progress.Encode. Module.Process, ProcessAtomically and ProcessSequentially
-	// write it, and so does fencectl. It is empty for other owners.
+	// Progress is the input's progress list, as encoded by Progress.Encode. ProcessAtomically and ProcessSequentially
+	// write it, and so do fencectl and Process of release 0.12. It is empty for other owners.
 	Progress string
 	// ProgressRoom is the total of RunBits that each progress list may have; 0 means MaxProgressBits. It is set only in
 	// the commit of the primary input.

@@ -9,13 +9,14 @@ import (
 	"strings"
 )
 
-// RecordStatus says how far Module.Process has got with an input record. A record's status only increases.
+// RecordStatus says how far a loop has got with an input record. A record's status only increases.
 type RecordStatus uint8
 
 const (
 	// RecordUnstarted means that no batch of the record is known to have committed.
 	RecordUnstarted RecordStatus = iota
 	// RecordBegun means that a batch of the record may have committed, and that its call is not known to have returned.
+	// Only Process, up to release 0.12, began a record without finishing it.
 	RecordBegun
 	// RecordFinished means that all effects of the record have committed. The record is not redelivered.
 	RecordFinished

@@ -108,14 +108,6 @@ func (a *Account) Full(bytes int) bool {
 	return a.full
 }
 
-// PoolExcess returns by how many bytes the accounts of a's pool exceed its capacity.
-func (a *Account) PoolExcess() int {
-	if a == nil {
-		return 0
-	}
-	return max(-a.pool.free(), 0)
-}
-
 // setLocked records the buffer's size, and returns its limit. The limit is the sum of a base, which every
 // account gets, and a credit, which an account earns by having released memory recently. A stuck buffer
 // therefore cannot take much of the pool.

@@ -1,7 +1,6 @@
 package stall
 
 import (
-	"math"
 	"testing"
 	"time"
 
@@ -24,8 +23,6 @@ func TestSampleDescribesEachWait(t *testing.T) {
 			waits: []Wait{{Reason: Handler, For: unfinished}}},
 		"paused polling": {change: func(f *Facts) { f.UnfinishedTopic, f.Polling, f.PollingPaused = "in", true, true },
 			waits: []Wait{{Reason: Handler, For: unfinished, Allowed: allowance}, {Reason: Backpressure, For: "records to finish, because polling is paused at MaxOutstandingRecords"}}},
-		"a recovery in the poll loop": {change: func(f *Facts) { f.LoopRecovering, f.RecoveringPartition = true, 3 },
-			waits: []Wait{{Reason: Store, For: "the recovery of partition 3, which is blocking the poll loop", Allowed: math.MaxInt64}}},
 		"writes after a recent commit": {change: func(f *Facts) { f.Writes, f.LastCommit = 2, at(90) },
 			waits: []Wait{{Reason: Commit, For: "2 writes to commit"}}},
 		"overdue writes": {change: func(f *Facts) { f.Writes, f.WritingSince = 2, at(89) },

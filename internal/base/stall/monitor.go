@@ -79,11 +79,9 @@ func (c *Calls) End() {
 
 func (c *Calls) Running() bool { return c.running.Load() > 0 }
 
-func (c *Calls) LastReturn() time.Time { return c.returned.Load() }
-
 // Within reports whether a call is running, or has returned less than d ago.
 func (c *Calls) Within(d time.Duration) bool {
-	return c.Running() || time.Since(c.LastReturn()) < d
+	return c.Running() || time.Since(c.returned.Load()) < d
 }
 
 // Section times code that one goroutine runs at a time. The zero value is ready, and any goroutine may call Elapsed.

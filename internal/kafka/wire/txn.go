@@ -227,7 +227,7 @@ func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error
 			switch p.ErrorCode {
 			case kerr.OffsetMetadataTooLarge.Code:
 				remedy = "raise the brokers' offset.metadata.max.bytes, or use fewer inputs or shorter topic names; " +
-					"if a service that uses Process ran before you lowered the limit or added an input or an address, " +
+					"if a service that uses ProcessAtomically ran before you lowered the limit or added an input or an address, " +
 					"undo that change, let the members catch up, stop them, and make the change again"
 			case kerr.TopicAuthorizationFailed.Code:
 				remedy = "allow Read on the topic"

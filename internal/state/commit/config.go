@@ -167,7 +167,7 @@ type Config struct {
 	Address           string // address that the member advertises for queries, if any
 	Format            int    // the snapshot format at the takeover; see GroupCommit.SetFormat
 
-	// Progress has each input's progress list at the takeover. It is nil unless the module is driven by Process, and is not modified.
+	// Progress has each input's progress list at the takeover. It is nil unless an atomic loop drives the module, and is not modified.
 	Progress []format.Progress
 	// ProgressRoom is format.Metadata.ProgressRoom of the commit that Progress comes from.
 	ProgressRoom int

@@ -18,7 +18,7 @@
 //	  with a new producer, confirm the last committer          fence.go
 //	  Produce the snapshots and outputs                        records.go
 //	  check that the snapshot log has lost nothing             logend.go
-//	  under Process, measure the metadata limit once           metadatalimit.go
+//	  with progress lists, measure the metadata limit once     metadatalimit.go
 //	  EndTxn
 //	    if that fails, find out whether it committed           resolve.go
 //	complete every write

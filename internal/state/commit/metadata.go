@@ -138,7 +138,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 }
 
 // encodeProgress returns one input's progress list for the commit metadata, limited to its room. It
-// returns "" unless the module is driven by Process.
+// returns "" unless an atomic loop drives the module.
 func (b *metadataBuilder) encodeProgress(a *attemptResult, input int) string {
 	if a.progress == nil {
 		return ""

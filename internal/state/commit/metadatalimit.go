@@ -9,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file measures the brokers' offset.metadata.max.bytes, which limits the progress lists of Module.Process. Reading
+// This file measures the brokers' offset.metadata.max.bytes, which limits the progress lists. Reading
 // the setting needs a permission on the cluster that services rarely have, so the ownership's first transaction tries
 // padded metadata instead.
 //
@@ -39,8 +39,8 @@ func (g *GroupCommit) measureMetadataLimit(ctx context.Context, a *attemptResult
 		return
 	}
 	if limit < format.DefaultMetadataLimit {
-		g.Log.Info("the brokers' offset.metadata.max.bytes is below its default, so a function of Process that uses states "+
-			"other than its record's own state cannot run as far ahead of an unfinished record", "limit", limit)
+		g.Log.Info("the brokers' offset.metadata.max.bytes is below its default, so ProcessAtomically "+
+			"cannot run as far ahead of an unfinished record", "limit", limit)
 	}
 
 	room := format.ProgressRoom(limit-len(unpadded), len(commits))

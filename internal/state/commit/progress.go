@@ -10,12 +10,11 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit/progress"
 )
 
-// progressKeeper connects the progress lists of Module.Process to the transactions; see package progress. Its slices have one element
-// for each input, and are nil for the other APIs. Only the goroutine that commits uses it, except for maxBits.
+// progressKeeper connects the progress lists of the atomic loops to the transactions; see package progress. Its slices have one element
+// for each input, and are nil for handlers and flows. Only the goroutine that commits uses it, except for maxBits.
 type progressKeeper struct {
 	trackers  Trackers
 	known     []format.Progress // true whether or not the next transaction commits; a record's status here only rises
-	beginning []offsets.Ranges  // the records that the planned transaction begins
 	committed []format.Progress // in the last commit
 
 	room          atomic.Int64 // the bits that each list may have in a commit
@@ -23,7 +22,7 @@ type progressKeeper struct {
 }
 
 // init starts from the inherited progress lists, and makes the trackers collect finished records for
-// addFinished. Outside Process it leaves the keeper empty, so that the other methods do nothing.
+// addFinished. Without a list it leaves the keeper empty, so that the other methods do nothing.
 func (k *progressKeeper) init(cfg *Config) {
 	if cfg.Progress == nil {
 		return
@@ -31,7 +30,6 @@ func (k *progressKeeper) init(cfg *Config) {
 
 	k.trackers = cfg.Offsets
 	k.known = slices.Clone(cfg.Progress)
-	k.beginning = make([]offsets.Ranges, len(cfg.Progress))
 	k.committed = cfg.Progress
 	for _, tracker := range k.trackers {
 		tracker.CollectFinished()
@@ -52,7 +50,7 @@ func (k *progressKeeper) addFinished() {
 }
 
 // plan returns the progress lists to commit with the given batch and positions. A record with a submitted batch
-// is listed as finished. A record with any other write is listed as begun, because its call may write again.
+// is listed as finished.
 //
 // The lists include every record that finished before one of the writes was queued: either the record has
 // reached its tracker, or it is waiting for a merged write that is ahead in the queue, and so belongs to this
@@ -61,30 +59,17 @@ func (k *progressKeeper) plan(batch []*Write, positions []offsets.Position) (lis
 	k.addFinished()
 
 	for input := range k.known {
-		var begun, submitted offsets.Ranges
+		var submitted offsets.Ranges
 		for _, w := range batch {
-			switch {
-			case w.merged != nil:
+			if w.merged != nil {
 				submitted = append(submitted, w.merged.finishes[input]...)
-			case w.Input == input && w.Record != offsets.Range{}:
-				begun = begun.Add(w.Record)
 			}
 		}
 
-		k.beginning[input] = begun
-		list := progress.Mark(k.known[input], begun, format.RecordBegun)
-		list = progress.Advance(list, positions[input].Offset)
+		list := progress.Advance(k.known[input], positions[input].Offset)
 		lists = append(lists, progress.Mark(list, submitted, format.RecordFinished))
 	}
 	return lists
-}
-
-// beforeEnd must be called just before the planned transaction's EndTxn. From then on, all lists show the
-// transaction's records as begun, because the transaction may commit without this owner ever learning of it.
-func (k *progressKeeper) beforeEnd() {
-	for input, records := range k.beginning {
-		k.known[input] = progress.Mark(k.known[input], records, format.RecordBegun)
-	}
 }
 
 // onCommitted records that the lists from plan have committed, and forgets the records below the committed

@@ -28,7 +28,7 @@ func TestEachCommitListsTheRecordsThatFinishedBeforeItsWrite(t *testing.T) {
 					m := newProgressModel(t, seed, checksGrowth)
 					for range 20 {
 						if m.rng.IntN(4) == 0 {
-							m.writeRejected(t)
+							require.ErrorIs(t, m.writeAndSettle("invalid"), kerr.InvalidRecord)
 						}
 						m.writeAndCheck(t)
 					}
@@ -38,7 +38,7 @@ func TestEachCommitListsTheRecordsThatFinishedBeforeItsWrite(t *testing.T) {
 	}
 }
 
-// progressModel has the true status of each record, while calls write and return in a random order.
+// progressModel has the true status of each record, while calls return in a random order.
 type progressModel struct {
 	*fixture
 	rng      *rand.Rand
@@ -48,8 +48,13 @@ type progressModel struct {
 // newProgressModel returns a model in which records finish, and attempts fail, between the steps of each transaction.
 func newProgressModel(t *testing.T, seed uint64, checksGrowth bool) *progressModel {
 	m := &progressModel{rng: rand.New(rand.NewPCG(seed, 0))}
+	const inheritedEnd = 20
+	for offset := 1; offset < inheritedEnd; offset++ {
+		m.statuses[offset] = format.RecordBegun
+	}
+
 	m.fixture = newFixture(t, func(g *GroupCommit) {
-		g.Progress = []format.Progress{{}}
+		g.Progress = []format.Progress{{Runs: []format.StatusRun{{End: 1}, {End: inheritedEnd, Status: format.RecordBegun}}}}
 		g.metadata.progress.init(&g.Config)
 
 		// This is the first callback after the lists are planned.
@@ -101,25 +106,18 @@ func (m *progressModel) maybeFinishRecord() {
 	m.tracker.Finish(record.From, record.To)
 }
 
-// writeFor writes a snapshot for a record, and waits until the group commit is idle.
-func (m *progressModel) writeFor(record offsets.Range, key string) error {
+// writeAndSettle writes a snapshot, and waits until the group commit is idle.
+func (m *progressModel) writeAndSettle(key string) error {
 	defer synctest.Wait()
-	write := &Write{Snapshots: snapshotSlice{{Key: []byte(key), Value: []byte("v")}}, Record: record}
+	write := &Write{Snapshots: snapshotSlice{{Key: []byte(key), Value: []byte("v")}}}
 	return m.queue.Submit(context.Background(), m.ctx, write, wrapWriteError)
 }
 
-// writeRejected makes a write that cannot have committed, so its record must not be listed as begun.
-func (m *progressModel) writeRejected(t *testing.T) {
-	require.ErrorIs(t, m.writeFor(m.pickRecord(), "invalid"), kerr.InvalidRecord)
-}
-
-// writeAndCheck commits a write of a random record. Each status in the committed list must have been true at some moment of the write.
+// writeAndCheck commits a write. Each status in the committed list must have been true at some moment of the write.
 func (m *progressModel) writeAndCheck(t *testing.T) {
-	record := m.pickRecord()
-	m.statuses[record.From] = max(m.statuses[record.From], format.RecordBegun)
 	before := slices.Clone(m.statuses[:])
 
-	require.NoError(t, m.writeFor(record, "k"))
+	require.NoError(t, m.writeAndSettle("k"))
 
 	commits := m.commits()
 	metadata, ok := format.ParseMetadata(commits[len(commits)-1].pos.Metadata)

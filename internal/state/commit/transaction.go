@@ -117,7 +117,6 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	}
 
 	// From here on the transaction may commit, even if End returns an error.
-	g.metadata.progress.beforeEnd()
 	if err := txn.End(ctx); err != nil {
 		g.failAttempt(&a, stageEnd, err)
 		return a

@@ -6,7 +6,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
 
@@ -28,17 +27,13 @@ type SnapshotList interface {
 	At(i int) Snapshot
 }
 
-// Write is one call of Partition.Write or Apply, or several of Module.Submit. It commits atomically.
+// Write is one call of Partition.Write or Apply, or several batches of a Submitter. It commits atomically.
 type Write struct {
 	Snapshots SnapshotList // never nil
 	Outputs   []*kgo.Record
 	Events    []context.Context  // contexts of the input events, for tracing
 	Through   []offsets.Position // positions to commit, one per input (offsets.NoPosition if unset), or nil
 	Bytes     int                // approximate size, which counts toward Config.MaxBytes
-
-	// Record is the record of Module.Process that the write belongs to, or zero. Input is the index of that record's input.
-	Record offsets.Range
-	Input  int
 
 	done     chan struct{} // closed when result is set
 	result   error
@@ -61,19 +56,6 @@ func (w *Write) deliver(err error) {
 		w.result = err
 		close(w.done)
 	}
-}
-
-// Await blocks until a write that Queue.Submit has left in flight has its result, or ctx ends.
-func (w *Write) Await(ctx context.Context) (hasEnded bool, result error) {
-	select {
-	case <-w.done:
-	case <-ctx.Done():
-	}
-
-	if !wait.IsClosed(w.done) { // a result counts even if ctx has ended too
-		return false, nil
-	}
-	return true, w.result
 }
 
 // calls returns how many calls of the program the write represents: one, or the number of submitted batches in

@@ -3,8 +3,7 @@
 // One Poller polls the kgo client and buffers the records in an InputPartition for each topic and
 // partition. Inputs groups the InputPartitions of one ownership and merges their records by
 // timestamp. Copartitions tracks when a partition number is assigned for all input topics.
-// Outstanding tracks the records that a handler has not finished, and Handoff passes those of all
-// ownerships to one poll loop.
+// Outstanding tracks the records that a handler has not finished.
 //
 // An ownership receives each input's records in offset order, starting at the position that its
 // takeover chose. No record is skipped: data loss or an unreadable batch ends reading with an error.

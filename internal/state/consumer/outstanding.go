@@ -317,29 +317,6 @@ func (o *Outstanding) HasPolled(offset int64) bool {
 	return offset < o.mu.next[0]
 }
 
-// Withdraw takes back the last n polled records, which never reached the application, so that Drain
-// does not wait for them. Poll must not be called afterwards.
-func (o *Outstanding) Withdraw(n int) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.mu.tracked = o.mu.tracked[:max(len(o.mu.tracked)-n, 0)]
-}
-
-// Drain blocks until no record is outstanding, ctx ends or stop is closed. It calls advanced at the start,
-// and whenever a committable offset has moved. Poll must not be running.
-func (o *Outstanding) Drain(ctx context.Context, stop <-chan struct{}, advanced func()) {
-	for oldest, _ := o.oldestAndFull(); oldest != nil; oldest, _ = o.oldestAndFull() {
-		advanced()
-		select {
-		case <-o.inputs.advanced:
-		case <-stop:
-			return
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
 // Unpolled returns the number of fetched records that Poll has not returned yet.
 func (o *Outstanding) Unpolled() int {
 	records, _ := o.inputs.Backlog()

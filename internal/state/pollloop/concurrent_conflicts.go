@@ -32,17 +32,16 @@ const (
 // concurrentAtomicCall is an AtomicCall that a dispatcher runs.
 type concurrentAtomicCall struct{ *AtomicCall }
 
-// watchForConflicts makes another call's write of a state a conflict from now on.
+// watchForConflicts makes another call's write of a state a conflict from now on. That holds even if this call only overwrites
+// the state, because its headers derive from the previous state.
 func (a concurrentAtomicCall) watchForConflicts(state *usedState) {
-	conflicts := &a.call.dispatcher.conflicts
-	conflicts.Open(&state.handle, state.key, a.call.key)
-	state.version = conflicts.BeginRead(&state.handle)
+	state.handle = a.call.dispatcher.conflicts.Open(state.key, a.call.key)
 }
 
 func (a concurrentAtomicCall) stopWatchingForConflicts() {
 	a.markReturned() // if the function has panicked or ended its goroutine
 	for _, state := range a.states {
-		a.call.dispatcher.conflicts.Close(&state.handle)
+		a.call.dispatcher.conflicts.Close(state.handle)
 	}
 }
 
@@ -70,11 +69,11 @@ func (a concurrentAtomicCall) deferBatch() (isDeferred bool) {
 		b.outputs = append(b.outputs, cloneOutput(r))
 	}
 
-	var writes []conflict.Write
+	var writes []conflict.Handle
 	for _, state := range a.states {
 		if state.isWritten {
 			b.snapshots = append(b.snapshots, cloneSnapshot(state.snapshot))
-			writes = append(writes, state.write().Detached())
+			writes = append(writes, state.handle)
 		}
 	}
 
@@ -116,7 +115,7 @@ func (a concurrentAtomicCall) checkReads() error {
 		// A writer registers before it looks for readers, so one of the two calls finds the other.
 		isOwn := a.isOwnState(state)
 		d.noteEarlyRead(state.key, earlyRead{a.call, isOwn})
-		otherWriter, wasWritten := d.conflicts.WriterSince(&state.handle, state.version)
+		otherWriter, wasWritten := d.conflicts.WriterSince(state.handle)
 
 		switch {
 		case wasWritten && isOwn:
@@ -153,8 +152,8 @@ func (a concurrentAtomicCall) beginWrites() error {
 			continue
 		}
 
-		otherWriter, outcome := a.call.dispatcher.conflicts.BeginWrite(state.write())
-		if outcome == conflict.Refused {
+		otherWriter, isAccepted := a.call.dispatcher.conflicts.BeginWrite(state.handle)
+		if !isAccepted {
 			a.endWrites(a.states[:i], true)
 			return conflictAt(state, concurrentWrite(otherWriter))
 		}
@@ -188,15 +187,9 @@ func (a concurrentAtomicCall) checkOrder(state *usedState) error {
 func (a concurrentAtomicCall) endWrites(states []*usedState, failed bool) {
 	for _, state := range states {
 		if state.isWritten {
-			a.call.dispatcher.conflicts.EndWrite(state.write(), failed)
+			a.call.dispatcher.conflicts.EndWrite(state.handle, failed)
 		}
 	}
-}
-
-// write describes the state's write to the conflict detector. Even an overwrite counts as an update, because its headers
-// derive from the previous state.
-func (state *usedState) write() conflict.Write {
-	return conflict.Write{Handle: &state.handle, IsUpdate: true, Read: state.version}
 }
 
 // earlyReads remembers the states that atomic calls have read, but not written, while earlier records were unfinished. A

@@ -1,6 +1,6 @@
 // Package pollloop serves programs that finish polled records one by one: with Module.ProcessSequentially,
-// Module.ProcessAtomically or Module.Process, in a loop around Module.Poll, or in a handler. A [Kind] says which of these drives
-// a module. Flows track their records themselves.
+// with Module.ProcessAtomically, or in a handler of Module.Run. A [Kind] says which of these drives a module.
+// Flows track their records themselves.
 //
 // # ProcessSequentially
 //
@@ -25,20 +25,16 @@
 //	tick_run.go        a sweep that exceeds a transaction commits in parts
 //	query.go           Module.Get and Partition.Page read the committed states
 //
-// # The other loops
+// # The other two ways
 //
-// The remaining files serve only the other loops, and their names say which:
-//
-//	concurrent_*.go   ProcessAtomically and Process: a dispatcher runs the calls of different keys concurrently
-//	process_*.go      Process: batches commit while their call runs, so each is checked for conflicts and replays
-//	poll_*.go         Poll and handlers: the program finishes records itself, so the order of each key is checked
-//	nonatomic.go      Process, Poll and handlers: Done, Advance, Submit and Batch.Through
+//	concurrent_*.go   ProcessAtomically: a dispatcher runs the calls of different keys concurrently
+//	handler*.go       Run: the program finishes records itself, so replays and the order of each key are checked
 //
 // # Terms
 //
 // A state "contains" a record if the record's effect is already part of the state. A record's "own state" is
-// the state whose key equals the record's key. An "update" is a write that is based on a read of the same
-// state; any other write is "blind". The "progress list" is committed with an input's offset, and says which
+// the state whose key equals the record's key.
+// The "progress list" is committed with an input's offset, and says which
 // records above that offset are begun or finished; see package progress.
 //
 // The subfolders have the order, the conflicts, the cached state and the key index of such programs' calls.

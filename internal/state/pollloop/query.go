@@ -27,7 +27,7 @@ func (t *Tracker) Get(ctx context.Context, s *Snapshot) (isOwnState bool, err er
 		return false, err
 	}
 
-	// A call names its record in the state of any other key, and a tick names no record. A poll loop stores no writers at all.
+	// A call names its record in the state of any other key, and a tick names no record. A handler stores no writers at all.
 	var records provenance
 	records.set(s.SourceOffset, s.Headers)
 	hasRecord := records.source != offsets.NoPosition || records.sources != nil

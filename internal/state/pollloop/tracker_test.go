@@ -47,7 +47,7 @@ func withTracker(t *testing.T, test func(f *fixture)) {
 	own.Inputs.Primary.SetFetchedOffset(0)
 	own.Inputs.Primary.Begin(offsets.Position{Epoch: wire.NoEpoch}, wire.Span{End: 3})
 	loop := new(Loop)
-	loop.Start(Run, Handlers{})
+	loop.Start(Run)
 	f.Tracker = loop.Track(own, Config{
 		MaxOutstanding: 10, MaxRecords: 10, MaxBytes: 1 << 20,
 		StartFetching:  func() {},
@@ -87,18 +87,19 @@ func (f *fixture) state(r *kgo.Record) *Snapshot {
 	return s
 }
 
-// submit checks and submits one snapshot for r.
-func (f *fixture) submit(r *kgo.Record, s Snapshot) error {
-	c, err := f.Order.CheckSubmit(r, false)
-	if err != nil {
-		return err
+// check returns a handler's snapshot for r as it would be written, or the reason why it is refused.
+func (f *fixture) check(r *kgo.Record, s Snapshot) (Snapshot, error) {
+	get := func(int) Snapshot { return s }
+	set := func(_ int, source int64, _ []kgo.RecordHeader) { s.SourceOffset = source }
+	write, err := f.Order.CheckKeyOrder(r.Context, Through{Last: r}, 1, get, set)
+	if err == nil {
+		write.End(false)
 	}
-	write, err := f.Order.CheckKeyOrder(c, Through{}, true, 1, func(int) Snapshot { return s }, func(_ int, source int64, _ []kgo.RecordHeader) { s.SourceOffset = source })
-	if err != nil {
-		return err
-	}
-	defer write.End(false)
-	return f.Submit(c, commit.Submission{}, []commit.SizedSnapshot{{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset}}, nil, nil)
+	return s, err
+}
+
+func (f *fixture) deadLetter(r *kgo.Record) error {
+	return f.SubmitDeadLetter(r, &kgo.Record{Topic: "dead"}, 1)
 }
 
 func TestTheOffsetStopsAtTheOldestRecordThatIsNotDone(t *testing.T) {
@@ -112,12 +113,11 @@ func TestTheOffsetStopsAtTheOldestRecordThatIsNotDone(t *testing.T) {
 	})
 }
 
-func TestASubmittedSnapshotIsReadableButHoldsTheOffset(t *testing.T) {
+func TestAQueuedDeadLetterHoldsTheOffset(t *testing.T) {
 	withTracker(t, func(f *fixture) {
 		first, second := f.next(), f.next()
-		require.NoError(f, f.submit(first, updated(f.state(first), first, "new")))
-		require.Equal(f, "new", string(f.state(second).Value))
-		require.ErrorIs(f, f.submit(first, Snapshot{Key: key}), errAlreadyDone)
+		require.NoError(f, f.deadLetter(first))
+		require.ErrorIs(f, f.deadLetter(first), errAlreadyDone)
 		require.NoError(f, f.Done(second))
 		require.Equal(f, 0, f.committable())
 	})
@@ -127,8 +127,10 @@ func TestAWriteFromAStaleReadIsRefused(t *testing.T) {
 	withTracker(t, func(f *fixture) {
 		first, second := f.next(), f.next()
 		stale := f.state(second)
-		require.NoError(f, f.submit(first, updated(f.state(first), first, "a")))
-		require.ErrorIs(f, f.submit(second, updated(stale, second, "b")), keyorder.ErrRule)
+		_, err := f.check(first, updated(f.state(first), first, "a"))
+		require.NoError(f, err)
+		_, err = f.check(second, updated(stale, second, "b"))
+		require.ErrorIs(f, err, keyorder.ErrRule)
 	})
 }
 
@@ -137,8 +139,9 @@ func TestAWriteKeepsTheSourceOffsetOfItsKey(t *testing.T) {
 		f.stored = []localcopy.Row{{Key: key, Value: []byte("old"), Source: 1}}
 		r := f.next()
 		require.True(f, f.state(r).Contains(r))
-		require.NoError(f, f.submit(r, Snapshot{Key: key, Value: []byte("new"), SourceOffset: offsets.NoPosition}))
-		require.EqualValues(f, 1, f.state(f.next()).SourceOffset)
+		written, err := f.check(r, Snapshot{Key: key, Value: []byte("new"), SourceOffset: offsets.NoPosition})
+		require.NoError(f, err)
+		require.EqualValues(f, 1, written.SourceOffset)
 	})
 }
 
@@ -150,18 +153,16 @@ func TestAfterOneCallIsRejectedAllFail(t *testing.T) {
 		require.NoError(f, f.Done(first))
 		require.ErrorIs(f, f.RejectIfReleasing(errdefs.ErrRevoked), errdefs.ErrRevoked)
 		require.ErrorIs(f, f.Done(second), errdefs.ErrRevoked)
-		require.ErrorIs(f, f.Flush(f.Ctx, f.ownership.WriteError), errdefs.ErrRevoked)
 	})
 }
 
 func TestAFailedBatchEndsTheOwnershipAndTheModule(t *testing.T) {
 	withTracker(t, func(f *fixture) {
-		require.NoError(f, f.submit(f.next(), Snapshot{Key: key}))
+		require.NoError(f, f.deadLetter(f.next()))
 		failure := errors.New("refused")
 		f.FailSubmitted(failure)
 		require.ErrorIs(f, f.ownership.CheckWritable(), errdefs.ErrClosed)
 		require.Equal(f, []error{failure}, f.failures)
-		require.Equal(f, failure, f.Flush(f.Ctx, f.ownership.WriteError))
 	})
 }
 

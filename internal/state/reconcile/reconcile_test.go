@@ -486,7 +486,7 @@ func TestResumeDoesNotPromiseEventsThatRetentionHasDeleted(t *testing.T) {
 	}
 }
 
-// Under Module.Process, the offset in a snapshot's checkpoint can be behind the events that the snapshots contain.
+// Under ProcessAtomically, the offset in a snapshot's checkpoint can be behind the events that the snapshots contain.
 func TestDeletedEventsMayBeInTheSnapshotsIfTheGroupsOffsetIsLost(t *testing.T) {
 	finding := Finding{Mismatch: OffsetBelowInput, Committed: 4, InputStart: 5, InputEnd: 5, Source: 3}
 	require.NotContains(t, finding.evidence(), "count twice")

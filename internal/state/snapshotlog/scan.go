@@ -152,8 +152,8 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	return user, source
 }
 
-// addWriters counts the offsets in a snapshot's WritersHeader as source offsets. Process skips the records up to these
-// offsets, which can be above the snapshot's source offsets. Like Process, addWriters ignores a section of the header
+// addWriters counts the offsets in a snapshot's WritersHeader as source offsets. An atomic loop skips the records up to these
+// offsets, which can be above the snapshot's source offsets. Like that loop, addWriters ignores a section of the header
 // that was written for another source offset.
 func (s *Summary) addWriters(header []byte, source int64, user []kgo.RecordHeader) {
 	for topic, writers := range format.AllWriters(header) {

@@ -41,17 +41,6 @@ func NewForecast(inherited format.Progress) *Forecast {
 // Bits returns the bound, as a total of format.RunBits.
 func (f *Forecast) Bits() int { return f.bits }
 
-// BitsThrough returns the bound for the part of the lists up to and including the given offset. It takes linear time.
-func (f *Forecast) BitsThrough(offset int64) (bits int) {
-	for i := range f.runs {
-		bits += f.bitsOf(i)
-		if offset < f.runs[i].end {
-			break
-		}
-	}
-	return bits
-}
-
 func (f *Forecast) Start(record offsets.Range) {
 	f.splitAt(record.From)
 	f.splitAt(record.To.Offset)

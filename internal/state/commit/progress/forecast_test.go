@@ -1,7 +1,6 @@
 package progress
 
 import (
-	"math"
 	"math/rand/v2"
 	"testing"
 
@@ -23,8 +22,6 @@ func TestConsecutiveFinishedRecordsTakeTheRoomOfOneRun(t *testing.T) {
 		f.Finish(recordAt(offset, offset+1))
 	}
 	require.Equal(t, format.RunBits(1)+format.RunBits(100_000), f.Bits())
-	require.Equal(t, format.RunBits(1), f.BitsThrough(10))
-	require.Equal(t, f.Bits(), f.BitsThrough(11))
 
 	f.Finish(recordAt(10, 11))
 	require.Zero(t, f.Bits())
@@ -70,7 +67,6 @@ func TestNoListExceedsItsForecast(t *testing.T) {
 				list = Mark(list, offsets.Ranges{record}, format.RecordStatus(random.IntN(3)))
 			}
 			require.True(t, list.IsComplete(f.Bits()), "seed %d: %v exceeds %d bits", seed, list, f.Bits())
-			require.Equal(t, f.Bits(), f.BitsThrough(math.MaxInt64), "seed %d", seed)
 		}
 		require.Zero(t, f.Bits(), "seed %d", seed)
 	}

@@ -1,33 +1,34 @@
-// Package progress computes the progress lists that Module.Process and the atomic loops commit with their offsets. It does no I/O.
+// Package progress computes the progress lists that the atomic loops commit with their offsets. It does no I/O.
 //
-// Process finishes records out of order, so the committed offset alone would make the next owner repeat finished records. Each
+// ProcessAtomically finishes records out of order, so the committed offset alone would make the next owner repeat finished records. Each
 // commit therefore lists the status of the records from the committed offset on.
 //
-// The invariant: a record is listed as finished no earlier than its last batch commits, and no later than any batch of a later
-// record of its key commits. At most one redelivered record of each key has therefore had an effect, and no later record of the key has.
+// The invariant: a record is listed as finished no earlier than its batch commits, and no later than any batch of a later
+// record of its key commits. A record is listed as begun only by Module.Process of release 0.12 and earlier, whose calls committed in parts.
+// It keeps that status until it is finished.
 //
-// For example, a function under Process counts each key's visits by day. The state "day/bob" names bob's current day, which is
+// For example, a function counts each key's visits by day. The state "day/bob" names bob's current day, which is
 // Monday. A slow call for ann holds the committed offset at 40:
 //
-//	offset   key   event      its call                                status in the list
-//	40       ann   visit      is running, and has not written         unstarted
-//	41       bob   visit      has written monday/bob, and returned    finished
-//	42       bob   next day   has written day/bob, and returned       finished
-//	43       cat   visit      has written monday/cat, and is running  begun
-//	44       ann   visit      waits for the call for 40               unstarted
+//	offset   key   event      its call                               status in the list
+//	40       ann   visit      is running                             unstarted
+//	41       bob   visit      has written monday/bob, and returned   finished
+//	42       bob   next day   has written day/bob, and returned      finished
+//	43       ann   visit      waits for the call for 40              unstarted
+//	44       cat   visit      has written monday/cat, and returned   finished
 //
 // Suppose that the owner crashes now. If the next owner repeated 41, the call would find Tuesday in day/bob. The state tuesday/bob
-// does not contain the visit, so it would count on both days. With the list, the next owner skips 41 and 42, and gets 40, 43 and 44
-// again. Of these three records, only 43 has had an effect. By the invariant, 41 was listed no later than in the commit of day/bob.
+// does not contain the visit, so it would count on both days. With the list, the next owner gets only 40 and 43
+// again. By the invariant, 41 was listed no later than in the commit of day/bob.
 //
 // The list stores runs of equal statuses, and omits the unstarted records at its end. It changes like this:
 //
 //	                                 Start   Runs
-//	as in the table                  40      40 unstarted, 41 to 42 finished, 43 begun
-//	Mark, when 40 finishes           40      40 to 42 finished, 43 begun
-//	Advance, to the new offset 43    43      43 begun
+//	as in the table                  40      40 unstarted, 41 to 42 finished, 43 unstarted, 44 finished
+//	Mark, when 40 finishes           40      40 to 42 finished, 43 unstarted, 44 finished
+//	Advance, to the new offset 43    43      43 unstarted, 44 finished
 //
-// A commit has limited room for the list. The first list above needs 8 bits for its runs (format.RunBits), and 1,000 finished
+// A commit has limited room for the list. The first list above needs 10 bits for its runs (format.RunBits), and 1,000 finished
 // records in a row need only 20. Forecast bounds the size before another record starts, and format.Progress has the encoding.
 package progress
 

@@ -10,7 +10,7 @@ import (
 // This file counts the tombstones that a replay needs. Every commit does that, so a count avoids visiting the whole set.
 //
 // The counts are stored with the committed offset. If that offset has expired, a job's step finds them in its position record,
-// and a poll loop or a flow finds them in a header of its newest snapshot.
+// and a loop or a flow finds them in a header of its newest snapshot.
 
 // Replay describes the records of one input that the next owner receives.
 type Replay struct {

@@ -1,8 +1,6 @@
 // Package conflict detects concurrent calls that would overwrite each other's updates of a state. It never makes a call wait.
 //
-// An update is a write that is based on a read of the same state. Any other write is blind. The invariant: no write of another call
-// takes effect between an accepted update and its read. Blind writes may overlap each other, because either order is correct.
-// An exempt write is a blind write whose conflicts are reported, but not refused.
+// The invariant: no write of another call takes effect between a call's Open of a state and its own accepted write.
 package conflict
 
 import "sync"
@@ -18,45 +16,38 @@ type Detector struct {
 // state counts the writes of one state by all calls, for as long as any call uses it.
 type state struct {
 	key        string
-	users      int    // the open handles and the writes in flight
+	users      int    // the open handles and the write in flight
 	lastWriter string // the owner of the handle that has begun the latest write
-	counts
-	exempt counts // the exempt writes, which counts does not include
+	version    uint64 // the number of writes that have ended, and may have taken effect
+	isWriting  bool   // a write is in flight
 }
 
-type counts struct {
-	ended           Version // the writes that have ended, and may have taken effect
-	writesInFlight  int32
-	updatesInFlight int32
-}
-
-// Version is the number of writes of a state by other calls, as seen through one Handle.
-type Version uint64
-
-// Handle is one call's access to one state. It must not be copied after Open, except by Write.Detached.
+// Handle is one call's access to one state, for at most one write.
 type Handle struct {
-	owner        string
-	state        *state
-	own          counts  // the part of the state's counts that comes from this handle
-	exemptAtRead Version // state.exempt.ended at the last BeginRead
+	owner   string
+	state   *state
+	version uint64 // of the state at Open
 }
 
-// Open connects a new handle to the state with the given key, until Close. owner names the call in the results of BeginWrite.
-func (d *Detector) Open(h *Handle, key, owner string) {
+func (h Handle) isStale() bool { return h.state.isWriting || h.state.version != h.version }
+
+// Open returns a handle of the state with the given key, for use until Close. Call it before the state is looked up.
+// owner names the call in the results of WriterSince and BeginWrite.
+func (d *Detector) Open(key, owner string) Handle {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	h.owner = owner
-	h.state = d.states[key]
-	if h.state == nil {
-		h.state = d.newStateLocked(key)
+	s := d.states[key]
+	if s == nil {
+		s = d.newStateLocked(key)
 		if d.states == nil {
 			d.states = make(map[string]*state)
 		}
-		d.states[key] = h.state
+		d.states[key] = s
 		d.peak = max(d.peak, len(d.states))
 	}
-	h.state.users++
+	s.users++
+	return Handle{owner: owner, state: s, version: s.version}
 }
 
 func (d *Detector) newStateLocked(key string) *state {
@@ -72,7 +63,7 @@ func (d *Detector) newStateLocked(key string) *state {
 }
 
 // Close ends the use of a handle. A write that is in flight must still be passed to EndWrite.
-func (d *Detector) Close(h *Handle) {
+func (d *Detector) Close(h Handle) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.releaseLocked(h.state)
@@ -104,106 +95,36 @@ func (d *Detector) releaseLocked(s *state) {
 	}
 }
 
-// BeginRead returns the version on which an update is based. Call it before the state is looked up.
-func (d *Detector) BeginRead(h *Handle) Version {
+// WriterSince reports whether a write of another call has begun since Open, and returns the owner of the latest write.
+func (d *Detector) WriterSince(h Handle) (otherWriter string, found bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	h.exemptAtRead = h.state.exempt.ended
-	return h.version()
+	return h.state.lastWriter, h.isStale()
 }
 
-// WriterSince reports whether a write of another call has begun since a read, and returns the owner of the latest write.
-func (d *Detector) WriterSince(h *Handle, read Version) (otherWriter string, found bool) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return h.state.lastWriter, Write{Handle: h, IsUpdate: true, Read: read}.conflicts()
-}
-
-func (h *Handle) version() Version { return h.state.ended - h.own.ended }
-
-type Write struct {
-	Handle   *Handle
-	IsUpdate bool
-	IsExempt bool    // its Handle must serve no other write
-	Read     Version // the result of BeginRead, for an update
-}
-
-// Detached returns w with a copy of its handle, for an accepted write that ends after the handle's memory is reused. Pass either
-// w or the result to EndWrite. After EndWrite of the result, the handle may only be closed.
-func (w Write) Detached() Write {
-	w.Handle = new(*w.Handle)
-	return w
-}
-
-type Outcome uint8
-
-const (
-	Accepted  Outcome = iota
-	Tolerated         // the write is accepted, although an update conflicts with an exempt write
-	Refused
-)
-
-// BeginWrite accepts a write, or returns Refused and the owner of the write with which it conflicts. Call EndWrite
-// unless the write is refused.
-func (d *Detector) BeginWrite(w Write) (otherWriter string, outcome Outcome) {
+// BeginWrite accepts a write, or returns the owner of the write with which it conflicts. Call EndWrite if the write is accepted.
+func (d *Detector) BeginWrite(h Handle) (otherWriter string, isAccepted bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	h := w.Handle
-	missesExempt := h.state.exempt.writesInFlight > 0 || h.state.exempt.ended != h.exemptAtRead
-	switch {
-	case w.conflicts() && !w.IsExempt:
-		return h.state.lastWriter, Refused
-	case w.conflicts(), w.IsUpdate && missesExempt:
-		outcome = Tolerated
+	if h.isStale() {
+		return h.state.lastWriter, false
 	}
-
 	h.state.users++
-	if !w.IsExempt {
-		h.state.lastWriter = h.owner
-	}
-	w.totals().addInFlight(w, 1)
-	h.own.addInFlight(w, 1)
-	return "", outcome
-}
-
-// totals returns the counts of the state that include w.
-func (w Write) totals() *counts {
-	if w.IsExempt {
-		return &w.Handle.state.exempt
-	}
-	return &w.Handle.state.counts
-}
-
-func (w Write) conflicts() bool {
-	h := w.Handle
-	if w.IsUpdate {
-		return h.version() != w.Read || h.state.writesInFlight > h.own.writesInFlight
-	}
-
-	// This write could still reach the commit queue before the update, which would then overwrite it.
-	return h.state.updatesInFlight > h.own.updatesInFlight
+	h.state.lastWriter = h.owner
+	h.state.isWriting = true
+	return "", true
 }
 
 // EndWrite ends an accepted write. Call it once a lookup of the state can no longer miss the write. failed means that the write
 // has not taken effect and never will.
-func (d *Detector) EndWrite(w Write, failed bool) {
+func (d *Detector) EndWrite(h Handle, failed bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	h := w.Handle
-	w.totals().addInFlight(w, -1)
-	h.own.addInFlight(w, -1)
+	h.state.isWriting = false
 	if !failed {
-		w.totals().ended++
-		h.own.ended++
+		h.state.version++
 	}
 	d.releaseLocked(h.state)
-}
-
-func (c *counts) addInFlight(w Write, n int32) {
-	c.writesInFlight += n
-	if w.IsUpdate {
-		c.updatesInFlight += n
-	}
 }

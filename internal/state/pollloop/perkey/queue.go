@@ -52,9 +52,6 @@ type Task struct {
 // IsAfter reports whether t was added after other.
 func (t *Task) IsAfter(other *Task) bool { return t.number > other.number }
 
-// IsRunning reports whether Start has returned the task, and the task has not been passed back to the queue.
-func (t *Task) IsRunning() bool { return t.state == running }
-
 type state uint8
 
 const (
@@ -235,28 +232,6 @@ func (q *Queue) CountRunning() int { return q.running }
 
 // IsIdle reports whether no task is running, and none can start.
 func (q *Queue) IsIdle() bool { return q.running == 0 && !q.CanStart() }
-
-// Stats describes the tasks of a Queue. Tasks are numbered in the order of Add.
-type Stats struct {
-	Tasks                      int    // from the oldest unfinished task on
-	OldestKey                  string // the key of that task
-	TasksOfKey                 int    // the unfinished tasks with OldestKey
-	OldestNumber, NewestNumber int64
-}
-
-// Stats describes the queue. It returns the zero value if the queue is empty.
-func (q *Queue) Stats() Stats {
-	oldest := q.Oldest()
-	if oldest == nil {
-		return Stats{}
-	}
-
-	stats := Stats{Tasks: len(q.tasks), OldestKey: oldest.key, OldestNumber: oldest.number, NewestNumber: q.lastAdded}
-	for task := oldest; task != nil; task = task.next {
-		stats.TasksOfKey++
-	}
-	return stats
-}
 
 func (q *Queue) Running() iter.Seq[*Task] {
 	return func(yield func(*Task) bool) {
