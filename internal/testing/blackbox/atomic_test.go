@@ -64,7 +64,6 @@ func delayFirst(process processFunc) processFunc {
 }
 
 func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
-	// Each function has the README's lines for Process twice, or a part of them.
 	for name, c := range map[string]struct {
 		process func(m *persistence.Module, r *kgo.Record, fail func() error) error
 		states  map[string]string
@@ -79,8 +78,12 @@ func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
 			}
 			return errors.Join(increment(m, r, "spent/a"), emitOffset(m, r), fail())
 		}, map[string]string{"spent/a": "1"}},
-		"after Submit and Done": {func(m *persistence.Module, r *kgo.Record, fail func() error) error {
-			return errors.Join(increment(m, r, "n/a"), m.Submit(r, persistence.Batch{Outputs: offsetOutput(r)}), m.Done(r), fail())
+		"after Apply and Done": {func(m *persistence.Module, r *kgo.Record, fail func() error) error {
+			handle, err := m.Partition(r.Partition)
+			if err != nil {
+				return err
+			}
+			return errors.Join(increment(m, r, "n/a"), emitOffset(m, r), handle.Done(r), fail())
 		}, map[string]string{"n/a": "1"}},
 	} {
 		for failure, fail := range map[string]func() error{
@@ -159,7 +162,6 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 		refused processFunc
 		remedy  string
 	}{
-		"Flush": {func(m *persistence.Module, r *kgo.Record) error { return m.Flush(r.Context) }, "write an output record"},
 		"Through": {func(m *persistence.Module, r *kgo.Record) error {
 			return m.Apply(r.Context, persistence.Batch{Through: r})
 		}, "remove Advance and Batch.Through"},
@@ -183,7 +185,6 @@ func TestAnAtomicCallRefusesWhatCannotBeRight(t *testing.T) {
 			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 				produceKeys(w, 0, "a")
 				p := start(w, func(m *persistence.Module, r *kgo.Record) error {
-					assert.NoError(t, m.Flush(r.Context))
 					for range 100 { // only the last snapshot of a key counts toward the size
 						assert.NoError(t, increment(m, r, "a"))
 					}
@@ -211,7 +212,7 @@ func TestAWriteAfterItsAtomicCallIsRefusedAndLogged(t *testing.T) {
 			}
 			late := persistence.NewSnapshot(first, r.Key, r.Value)
 			assert.ErrorContains(t, m.Write(first.Context, late), "wait for the goroutines")
-			assert.ErrorContains(t, m.Submit(first, persistence.Batch{Outputs: offsetOutput(first)}), "wait for the goroutines")
+			assert.ErrorContains(t, emitOffset(m, first), "wait for the goroutines")
 			assert.ErrorContains(t, m.Write(r.Context, late), "another record")
 			return nil
 		})
@@ -377,34 +378,6 @@ func TestARedeliveredAtomicCallTakesNoEffectHoweverItBuildsItsSnapshot(t *testin
 				})
 			})
 		}
-	}
-}
-
-func TestAnAtomicCallTakesOverARecordThatProcessHasBegun(t *testing.T) {
-	for name, c := range map[string]struct {
-		process processFunc
-		states  map[string]string
-	}{
-		"the README's function": {
-			func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") },
-			map[string]string{"a": "1"}},
-		"a function that completes it": {
-			func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "a", "spent/a") },
-			map[string]string{"a": "1", "spent/a": "1"}},
-		"a function that asks only its last state": {
-			func(m *persistence.Module, r *kgo.Record) error {
-				return errors.Join(m.Write(r.Context, persistence.NewSnapshot(r, r.Key, []byte("1"))), countUnderKeys(m, r, "spent/a"))
-			},
-			map[string]string{"a": "1", "spent/a": "1"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
-				produceKeys(w, 0, "a")
-				leaveBegun(t, w, "a", countRecord)
-				start.run(t, w, 1, c.process)
-				require.Equal(t, c.states, w.Values(0))
-			})
-		})
 	}
 }
 
@@ -639,13 +612,5 @@ func TestAnAppliedRecordBecomesNoDeadLetterAfterAnOffsetReset(t *testing.T) {
 		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
 		require.Equal(t, map[string]string{"sold": "3"}, w.Values(0))
 		require.Empty(t, outputValues(w))
-	})
-}
-
-func TestADeadLetterFinishesItsRecordUnderProcess(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceCommands(w, w.Input, "a bad")
-		processAll(t, w, 1, func(m *persistence.Module, r *kgo.Record) error { return m.DeadLetter(r, "out", errInjected) })
-		require.Equal(t, []string{"bad"}, outputValues(w))
 	})
 }

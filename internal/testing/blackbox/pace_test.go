@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -50,18 +51,8 @@ var pacedServices = map[string]pacedService{
 		}
 		return f.Run(ctx, m)
 	},
-	"Submit": func(ctx context.Context, m *persistence.Module, out string) error {
-		for {
-			records, err := m.Poll(ctx)
-			if err != nil {
-				return m.Close(context.Background())
-			}
-			for _, r := range records {
-				if err := m.Submit(r, persistence.Batch{Outputs: []*kgo.Record{{Topic: out, Key: r.Key}}}); err != nil {
-					return err
-				}
-			}
-		}
+	"loop": func(ctx context.Context, m *persistence.Module, out string) error {
+		return m.ProcessSequentially(ctx, func(r *kgo.Record) error { return m.Emit(r.Context, &kgo.Record{Topic: out, Key: r.Key}) })
 	},
 }
 
@@ -145,7 +136,7 @@ func TestTransactionIntervalPacesSteadyTrafficOnly(t *testing.T) {
 
 func TestByDefaultOnlyFlowsAndTransformsArePaced(t *testing.T) {
 	tier.Long(t)
-	for name, transactions := range map[string]int{"flow": 25, "transform": 25, "Submit": 50} {
+	for name, transactions := range map[string]int{"flow": 25, "transform": 25, "loop": 50} {
 		t.Run(name, func(t *testing.T) {
 			withPacedMember(t, pacedServices[name], nil, func(m *pacedMember) {
 				m.requireAllCommitted() // a short burst does not wait
@@ -179,27 +170,21 @@ func TestAQueryWaitsForNoRound(t *testing.T) {
 	})
 }
 
-func TestAFullTransactionAndAFlushWaitForNoRound(t *testing.T) {
-	pollTest(t, func(t *testing.T, w *kit.Env) {
-		w.Produce(0, slices.Repeat([]string{"k"}, 20)...)
-		s := newSubmitter(w, persistence.TransactionInterval(time.Second), persistence.MaxWritesPerTransaction(2))
-		r := s.take(20)
-		for _, r := range r[:10] { // uses up the rounds that can follow a pause
-			s.submit(r)
+func TestAFullTransactionWaitsForNoRound(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, strings.Repeat("k ", 12))
+		s := newStepper(w, persistence.TransactionInterval(time.Second), persistence.MaxWritesPerTransaction(2))
+		for range 10 { // uses up the rounds that can follow a pause
+			s.count(1)
 			time.Sleep(5 * time.Millisecond)
 		}
+		require.Less(t, w.Committed(0).Offset, int64(10), "the last calls wait for a round")
 
-		began := time.Now()
-		require.NoError(t, s.Flush(r[0].Context))
-		require.Less(t, time.Since(began), 20*time.Millisecond)
-
-		before := len(s.sizes())
-		output := &kgo.Record{Topic: w.Input, Key: []byte("output")}
-		for _, r := range r[10:12] {
-			require.NoError(t, s.Submit(r, s.next(r, output)))
+		for range 2 {
+			s.count(1, &kgo.Record{Topic: "out"})
 		}
 		time.Sleep(20 * time.Millisecond)
-		require.Len(t, s.sizes(), before+1, "the second batch does not fit into the first one's transaction")
+		require.EqualValues(t, 11, w.Committed(0).Offset, "the second batch does not fit into the first one's transaction")
 	})
 }
 

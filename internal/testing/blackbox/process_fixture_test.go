@@ -2,6 +2,7 @@ package blackbox
 
 import (
 	"context"
+	"errors"
 	"regexp"
 	"strconv"
 	"strings"
@@ -47,7 +48,6 @@ func newProcessEnv(t *testing.T, backend kit.Backend, partitions int32) *kit.Env
 	w.CreateTopic("out", 1, nil)
 	return w
 }
-
 
 func startAtomic(w *kit.Env, process processFunc, opts ...persistence.Option) *processor {
 	return startWith(w, (*persistence.Module).ProcessAtomically, process, opts...)
@@ -166,16 +166,17 @@ func outputValues(w *kit.Env) (values []string) {
 	return values
 }
 
+var progressField = regexp.MustCompile(";progress=[^;]*")
+
 // removeProgressLists commits the group's offsets again, without their progress lists. The group must be empty.
 func removeProgressLists(w *kit.Env) {
 	admin := kadm.NewClient(w.Admin)
 	fetched, err := admin.FetchOffsets(w.Ctx, w.Group)
 	require.NoError(w, err)
 
-	field := regexp.MustCompile(";progress=[^;]*")
 	var stripped kadm.Offsets
 	for _, commit := range fetched.Sorted() {
-		commit.Metadata = field.ReplaceAllString(commit.Metadata, "")
+		commit.Metadata = progressField.ReplaceAllString(commit.Metadata, "")
 		stripped.Add(commit.Offset)
 	}
 	require.NoError(w, admin.CommitAllOffsets(w.Ctx, w.Group, stripped))
@@ -186,7 +187,7 @@ func processOnlyUnderRun(t *testing.T, w *kit.Env, offset int64, process process
 	m := w.Start(false, persistence.RevokeTimeout(time.Second))
 	records := m.Own().Events(t, int(offset)+1)
 	require.NoError(t, process(m.Module, records[offset]))
-	m.Stop()
+	require.NoError(t, m.Stop())
 }
 
 // callLog records the calls of a function. It is safe for concurrent use.
@@ -224,4 +225,70 @@ func (l *callLog) mostAtOnce() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.peak
+}
+
+var errInjected = errors.New("injected failure")
+
+// produceCommands writes a record to partition 0 of a topic for each "KEY VALUE", with increasing timestamps.
+func produceCommands(w *kit.Env, topic string, commands ...string) {
+	for _, command := range commands {
+		key, value, _ := strings.Cut(command, " ")
+		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: topic, Key: []byte(key), Value: []byte(value)}).FirstErr())
+		time.Sleep(time.Millisecond)
+	}
+}
+
+func addSecondInput(w *kit.Env) (topic string) {
+	w.Secondary = []string{w.Input + "-secondary"}
+	w.CreateTopic(w.Secondary[0], 1, nil)
+	return w.Secondary[0]
+}
+
+// countUnderKeys counts a record in each of the states that does not contain it yet, in one batch.
+func countUnderKeys(m *persistence.Module, r *kgo.Record, keys ...string) error {
+	var next []persistence.Snapshot
+	for _, key := range keys {
+		state, _, err := m.Recover(r.Context, []byte(key))
+		if err != nil {
+			return err
+		}
+		if !state.Contains(r) {
+			next = append(next, state.Update(r, plusOne(state)))
+		}
+	}
+	return m.Write(r.Context, next...)
+}
+
+func offsetOutput(r *kgo.Record) []*kgo.Record {
+	return []*kgo.Record{{Topic: "out", Value: []byte(strconv.FormatInt(r.Offset, 10))}}
+}
+
+// processAll gives a member time for the records of all inputs, and checks the committed offset of the primary input.
+func processAll(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
+	p := startAtomic(w, process, opts...)
+	time.Sleep(10 * time.Second)
+	require.NoError(t, p.stop(t))
+	require.Equal(t, records, w.Committed(0).Offset)
+	return p
+}
+
+// failAtFirstRecord runs a member whose call for offset 0 fails after the other records have had their time. The committed
+// offset therefore stays at 0.
+func failAtFirstRecord(t *testing.T, w *kit.Env, process processFunc) *processor {
+	p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+		if r.Offset == 0 {
+			time.Sleep(5 * time.Second)
+			return errInjected
+		}
+		return process(m, r)
+	})
+	require.ErrorIs(t, p.result(t), errInjected)
+	return p
+}
+
+// redeliverAll is like failAtFirstRecord, but leaves a commit without progress lists, so that the next member receives all records.
+func redeliverAll(t *testing.T, w *kit.Env, process processFunc) *processor {
+	p := failAtFirstRecord(t, w, process)
+	removeProgressLists(w)
+	return p
 }

@@ -310,34 +310,3 @@ func TestEmitCommitsWithItsCall(t *testing.T) {
 		require.Equal(t, []string{"1", "2"}, outputValues(w))
 	})
 }
-
-func TestEmitWorksUnderProcessAndPoll(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		emit := func(m *persistence.Module, r *kgo.Record) error {
-			return m.Emit(r.Context, &kgo.Record{Topic: "out", Value: r.Value})
-		}
-		produceKeys(w, 0, "a")
-		startFunc(startProcessor).run(t, w, 1, emit)
-		produceKeys(w, 0, "b")
-		processOnlyInAPollLoop(w, 1, emit)
-		require.Equal(t, []string{"a", "b"}, outputValues(w))
-	})
-}
-
-func TestACallThatProducesWithTheModulesClientIsWarnedOnce(t *testing.T) {
-	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
-		produceWith := func(contextOf func(*kgo.Record) context.Context) processFunc {
-			return func(m *persistence.Module, r *kgo.Record) error {
-				return m.Client().ProduceSync(contextOf(r), &kgo.Record{Topic: "out"}).FirstErr()
-			}
-		}
-
-		produceKeys(w, 0, "a")
-		p := start.run(t, w, 1, produceWith(func(*kgo.Record) context.Context { return context.Background() }))
-		require.Empty(t, p.log.Lines("Module.Emit"))
-
-		produceKeys(w, 0, "b c")
-		p = start.run(t, w, 3, produceWith(func(r *kgo.Record) context.Context { return r.Context }))
-		require.Len(t, p.log.Lines("level=WARN", "Module.Emit", "output=out"), 1)
-	})
-}

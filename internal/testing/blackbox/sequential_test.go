@@ -20,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -179,7 +180,7 @@ func TestAPartitionWaitsForItsSequentialCallFromAnEarlierOwnership(t *testing.T)
 		const ownership = 10 * time.Second
 		for range 2 {
 			time.Sleep(ownership)
-			p.Client().ForceRebalance()
+			sealed.Open(p.Module).Client().ForceRebalance()
 		}
 		time.Sleep(ownership)
 		assert.Len(t, p.log.Lines("partition released"), 2)
@@ -379,41 +380,39 @@ func TestTheSequentialLoopIsTheRemedyForAConflict(t *testing.T) {
 	})
 }
 
-// A concurrent loop leaves the records 2 and 7 unfinished. ProcessSequentially finishes only the first, and the concurrent
-// loop then finishes the second.
+// ProcessAtomically leaves the records 2 and 7 unfinished. ProcessSequentially finishes only the first, and
+// ProcessAtomically then finishes the second.
 func TestSwitchesBetweenLoopsOverUnfinishedRecordsAreExact(t *testing.T) {
 	const records = 12
-	for loop, startConcurrent := range map[string]startFunc{"ProcessAtomically": startAtomic, "Process": startProcessor} {
-		for _, shared := range []string{"total", "k7", "k11"} { // the state of no record, of an unfinished one, and of a finished one
-			t.Run(fmt.Sprint(loop, " with ", shared), func(t *testing.T) {
-				processTest(t, 1, func(t *testing.T, w *kit.Env) {
-					failAt := func(offsets ...int64) processFunc {
-						return func(m *persistence.Module, r *kgo.Record) error {
-							time.Sleep(time.Duration(r.Offset) * 50 * time.Millisecond) // concurrent calls update the shared state in turn
-							if slices.Contains(offsets, r.Offset) {
-								time.Sleep(5 * time.Second) // lets all other concurrent calls finish first
-								return errInjected
-							}
-							return countUnderKeys(m, r, "count/"+string(r.Key), shared)
+	for _, shared := range []string{"total", "k7", "k11"} { // the state of no record, of an unfinished one, and of a finished one
+		t.Run(shared, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				failAt := func(offsets ...int64) processFunc {
+					return func(m *persistence.Module, r *kgo.Record) error {
+						time.Sleep(time.Duration(r.Offset) * 50 * time.Millisecond) // concurrent calls update the shared state in turn
+						if slices.Contains(offsets, r.Offset) {
+							time.Sleep(5 * time.Second) // lets all other concurrent calls finish first
+							return errInjected
 						}
+						return countUnderKeys(m, r, "count/"+string(r.Key), shared)
 					}
-					produceKeys(w, 0, distinctKeys(records))
-					require.ErrorIs(t, startConcurrent(w, failAt(2, 7)).result(t), errInjected)
-					require.Equal(t, strconv.Itoa(records-2), w.Values(0)[shared])
+				}
+				produceKeys(w, 0, distinctKeys(records))
+				require.ErrorIs(t, startAtomic(w, failAt(2, 7)).result(t), errInjected)
+				require.Equal(t, strconv.Itoa(records-2), w.Values(0)[shared])
 
-					var calls callLog
-					require.ErrorIs(t, startSequential(w, calls.around(failAt(7))).result(t), errInjected)
-					startConcurrent.run(t, w, records, calls.around(failAt()), persistence.MaxConcurrentCalls(1))
-					require.Equal(t, []int64{2, 7, 7}, calls.began())
+				var calls callLog
+				require.ErrorIs(t, startSequential(w, calls.around(failAt(7))).result(t), errInjected)
+				runAtomically(t, w, records, calls.around(failAt()), persistence.MaxConcurrentCalls(1))
+				require.Equal(t, []int64{2, 7, 7}, calls.began())
 
-					states := w.Values(0)
-					require.Equal(t, strconv.Itoa(records), states[shared])
-					for i := range records {
-						require.Equal(t, "1", states[fmt.Sprint("count/k", i)])
-					}
-				})
+				states := w.Values(0)
+				require.Equal(t, strconv.Itoa(records), states[shared])
+				for i := range records {
+					require.Equal(t, "1", states[fmt.Sprint("count/k", i)])
+				}
 			})
-		}
+		})
 	}
 }
 
@@ -435,7 +434,7 @@ func TestAHangingSequentialCallHoldsUpNoOtherPartition(t *testing.T) {
 		w.Eventually("the call is reported", isReported)
 		assert.Equal(t, 3, stuck.Swap(nil).Records)
 
-		p.Client().ForceRebalance()
+		sealed.Open(p.Module).Client().ForceRebalance()
 		w.Eventually("the next ownership reports its wait", isReported)
 		assert.Contains(t, stuck.Load().Doing, `key "hangs"`)
 		produceKeys(w, 1, "c")
@@ -479,51 +478,6 @@ func TestStrayGoroutinesCannotWriteIntoLaterSequentialCalls(t *testing.T) {
 	})
 }
 
-func TestTheSequentialLoopRefusesToDropTheRestOfAHalfDoneRecord(t *testing.T) {
-	index := func(m *persistence.Module, r *kgo.Record) error { return setText(m, r, "index/a", "1") }
-	both := func(m *persistence.Module, r *kgo.Record) error {
-		return errors.Join(index(m, r), increment(m, r, "a"))
-	}
-	asksContains := func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "index/a", "a") }
-
-	for name, remedy := range map[string]struct {
-		start   startFunc
-		process processFunc
-	}{
-		"Process":  {startProcessor, both},
-		"Contains": {startSequential, asksContains},
-	} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				produceKeys(w, 0, "a")
-				leaveBegun(t, w, "a", index)
-				for range 2 { // a restart does not clear the refusal
-					require.ErrorContains(t, startSequential(w, both).result(t), `half done after Process: a state contains it, but state key "a" does not`)
-				}
-
-				remedy.start.run(t, w, 1, remedy.process)
-				require.Equal(t, map[string]string{"index/a": "1", "a": "1"}, w.Values(0))
-			})
-		})
-	}
-}
-
-// Nothing shows that the call of Process would have gone on to write an output, so the loop cannot refuse the record.
-func TestTheSequentialLoopNamesEachBegunRecordThatItSkips(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		count := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") }
-		produceKeys(w, 0, "a")
-		leaveBegun(t, w, "a", count)
-
-		p := runSequentially(t, w, 1, func(m *persistence.Module, r *kgo.Record) error {
-			return errors.Join(count(m, r), emitText(m, r, "counted"))
-		})
-		require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
-		require.Len(t, p.log.Lines("level=WARN", "Process had begun", "are lost", "at offset 0"), 1)
-		require.Empty(t, p.log.Lines("this is expected"))
-	})
-}
-
 // The order at offset 1 is left unfinished between the prices at the offsets 0 and 2.
 func TestOneCallAtATimeWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
@@ -548,28 +502,6 @@ func TestOneCallAtATimeWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
 	})
 }
 
-func TestTheSearchForABegunRecordDoesNotPollTheWholeBacklogOfAnotherInput(t *testing.T) {
-	const olderRecords = 200
-	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
-		second := addSecondInput(w)
-		earlier := time.Now().Add(-time.Minute)
-		produceKeys(w, 0, "a")
-		leaveBegun(t, w, "a", func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") })
-		for range olderRecords {
-			require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: second, Key: []byte("b"), Timestamp: earlier}).FirstErr())
-		}
-
-		var calls, callsUpToBegun atomic.Int64
-		start.run(t, w, 1, func(_ *persistence.Module, r *kgo.Record) error {
-			if n := calls.Add(1); string(r.Key) == "a" {
-				callsUpToBegun.Store(n)
-			}
-			return nil
-		}, persistence.MaxOutstandingRecords(10), persistence.Kafka(kgo.FetchMaxPartitionBytes(1000)))
-		require.Less(t, callsUpToBegun.Load(), int64(olderRecords))
-	})
-}
-
 func TestRecoverDoesNotKeepTheCallersKey(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "ann")
@@ -581,21 +513,5 @@ func TestRecoverDoesNotKeepTheCallersKey(t *testing.T) {
 			return errors.Join(fromErr, toErr, m.Write(r.Context, from.Update(r, []byte("-10")), to.Update(r, []byte("10"))))
 		})
 		require.Equal(t, map[string]string{"ann": "-10", "bob": "10"}, w.Values(0))
-	})
-}
-
-// The function fails before it shows that the credit is missing.
-func TestAnErrorDoesNotMakeTheSequentialLoopDropAHalfDoneRecord(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		debit := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "a") }
-		produceKeys(w, 0, "a")
-		leaveBegun(t, w, "a", debit)
-
-		p := startSequential(w, func(m *persistence.Module, r *kgo.Record) error { return errors.Join(debit(m, r), errInjected) })
-		w.Eventually("the record has failed or committed", func() bool { return p.hasEnded() || w.Committed(0).Offset == 1 })
-		err := p.stop(t)
-		require.ErrorIs(t, err, errInjected)
-		require.ErrorContains(t, err, "half done after Process")
-		require.Zero(t, w.Committed(0).Offset)
 	})
 }

@@ -2,7 +2,6 @@ package blackbox
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"sync/atomic"
@@ -144,15 +143,7 @@ func (c stuckRun) start(w wideCluster, input string, budget persistence.Option, 
 		run = f.Run
 	case "loop":
 		run = func(ctx context.Context, m *persistence.Module) error {
-			for {
-				records, err := m.Poll(ctx)
-				for _, r := range records {
-					err = errors.Join(err, m.Submit(r, persistence.Batch{Outputs: []*kgo.Record{forward(r)}}))
-				}
-				if err != nil {
-					return err
-				}
-			}
+			return m.ProcessSequentially(ctx, func(r *kgo.Record) error { return m.Emit(r.Context, forward(r)) })
 		}
 	}
 

@@ -410,24 +410,17 @@ func TestTicksDoNotRepeatForTheRecordsOfAReplay(t *testing.T) {
 	})
 }
 
-func TestNoTickRunsBeforeARecordThatProcessHasLeftHalfDone(t *testing.T) {
+func TestNoTickRunsBeforeARecordThatAnEarlierOwnerHasLeftHalfDone(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		start := withTicks(announce("tick", time.Minute))
-		twoSteps := func(between error) processFunc {
-			return func(m *persistence.Module, r *kgo.Record) error {
-				if err := errors.Join(countRecord(m, r), between); err != nil {
-					time.Sleep(time.Second) // lets the other record get as far
-					return err
-				}
-				return echoValue(m, r)
-			}
-		}
 		produceKeys(w, 0, "a")
 		sleepUntil(70 * time.Second)
 		produceKeys(w, 0, "b")
-		require.ErrorIs(t, startProcessor(w, twoSteps(errInjected)).result(t), errInjected)
+		leaveBegun(t, w, []string{"a", "b"}, func(key string) []string { return []string{key} })
 
-		start.runFor(t, w, time.Minute, twoSteps(nil))
+		start.runFor(t, w, time.Minute, func(m *persistence.Module, r *kgo.Record) error {
+			return errors.Join(countRecord(m, r), echoValue(m, r))
+		})
 		require.Equal(t, []string{"a", "b", "tick Jan 1 00:02"}, outputValues(w))
 	})
 }
@@ -440,9 +433,8 @@ func TestMistakesWithTicksAreRefused(t *testing.T) {
 		}
 	}
 	sequentially := (*persistence.Module).ProcessSequentially
-	poll := func(m *persistence.Module, ctx context.Context, _ func(*kgo.Record) error) error {
-		_, err := m.Poll(ctx)
-		return err
+	run := func(m *persistence.Module, ctx context.Context, _ func(*kgo.Record) error) error {
+		return m.Run(ctx, func(context.Context, *persistence.Partition) error { return errInjected })
 	}
 	tick := func(*kgo.Record) error { return nil }
 
@@ -451,7 +443,7 @@ func TestMistakesWithTicksAreRefused(t *testing.T) {
 		"the interval is 0s":     registerFor(sequentially, 0, tick),
 		"a function is required": registerFor(sequentially, time.Second, nil),
 		"ProcessAtomically: OnTick works only with ProcessSequentially": registerFor((*persistence.Module).ProcessAtomically, time.Second, tick),
-		"Poll: OnTick works only with ProcessSequentially":              registerFor(poll, time.Second, tick),
+		"Run: OnTick works only with ProcessSequentially":               registerFor(run, time.Second, tick),
 		"OnTick was called after the module had started": func(m *persistence.Module, ctx context.Context, _ func(*kgo.Record) error) error {
 			return m.ProcessSequentially(ctx, func(*kgo.Record) error {
 				m.OnTick(time.Second, tick)

@@ -1,7 +1,6 @@
 package blackbox
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -10,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -18,7 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// This file generates and executes the programs of processrandom_test.go.
+// This file generates and executes the programs of atomicrandom_test.go.
 
 // stateLayout says which states the records of a key use.
 type stateLayout string
@@ -51,17 +51,11 @@ func (l stateLayout) statesOf(key string) []string {
 
 // programTraits are the choices that hold for all records of a program.
 type programTraits struct {
-	layout           stateLayout
-	distinctValues   uint32
-	asksContains     bool // if false, each record under Process has one batch with fixed states
-	addedContains    bool // the function asks Contains since Process has refused a replay, but keeps its scripts
-	hasReports       bool
-	hasBlindWrites   bool
-	hasSharedBatches bool // a batch may consist of shared states only, which Process may refuse
-	retriesConflicts bool
-
-	isAtomic       bool // the program uses ProcessAtomically; only then can the remaining fields be set
+	layout         stateLayout
+	distinctValues uint32
 	isSerial       bool // all members have MaxConcurrentCalls(1)
+	hasReports     bool
+	hasBlindWrites bool
 	hasDeadLetters bool
 	hasFixedStates bool // the values that a record reads do not choose the states that it writes
 }
@@ -70,10 +64,10 @@ type programTraits struct {
 func (p programTraits) hasSerialOrder() bool { return p.isSerial || !p.layout.isShared() }
 
 // mayWaitForTurn reports whether a record's commit may wait for all earlier records. Its key then waits with it.
-func (p programTraits) mayWaitForTurn(s *recordScript) bool {
+func (s *recordScript) mayWaitForTurn() bool {
 	isBlind := func(b scriptedBatch) bool { return b.blind != "" }
 	hasBlindWrite := slices.ContainsFunc(slices.Concat(s.branches[:]...), isBlind)
-	return s.reports || s.givesUp || (p.isAtomic && hasBlindWrite)
+	return s.reports || s.givesUp || hasBlindWrite
 }
 
 // recordScript is what the program does for one record.
@@ -85,7 +79,7 @@ type recordScript struct {
 
 	reads    []string           // states that the record does not write
 	branches [2][]scriptedBatch // the values of reads choose the branch
-	reports  bool               // a branch without batches submits an output
+	reports  bool               // a branch without batches emits an output
 	givesUp  bool               // the record becomes a dead letter after its batches
 	pauses   [pausePoints]time.Duration
 }
@@ -102,30 +96,30 @@ const (
 type batchMethod string
 
 const (
-	byWrite  batchMethod = "Write"
-	byApply  batchMethod = "Apply"
-	bySubmit batchMethod = "Submit"
-
-	// Only under ProcessAtomically.
+	byWrite          batchMethod = "Write"
+	byApply          batchMethod = "Apply"
+	byEmit           batchMethod = "Emit"
 	byWriteThenApply batchMethod = "Write, then Apply" // the outputs follow the states
 	byDeadLetter     batchMethod = "DeadLetter"
 )
 
 type scriptedBatch struct {
-	method    batchMethod
-	updates   []string      // states that are read and then written
-	blind     string        // a state that is written unread, if any
-	isLiteral bool          // the blind snapshot is a struct literal; under ProcessAtomically, all are
-	mayPass   bool          // some values of a state are left as they are
-	timeout   time.Duration // of a call's first attempt; 0 means none
+	method  batchMethod
+	updates []string // states that are read and then written
+	blind   string   // a state that is written unread, if any
+	mayPass bool     // some values of a state are left as they are
 
-	// Only under ProcessAtomically.
+	isLiteral      bool // the snapshots are struct literals
 	editsState     bool // the snapshots are modified results of Recover
 	usesHandle     bool // Write and Apply are those of Module.Partition
 	usesGoroutines bool // each state is written by a goroutine of its own
 }
 
-// scriptEffect describes one write or report. It commits with its batch: as an output, or under Write as a snapshot header.
+// isObservable reports whether a batch's effects can be read from the topics. A transaction keeps only the last snapshot of a
+// state, so a batch without outputs shows only in the values that later records find.
+func (b scriptedBatch) isObservable() bool { return b.method != byWrite }
+
+// scriptEffect describes one write or report. It commits with its batch, as an output.
 type scriptEffect struct {
 	Record   int
 	Call     int // an index into the callHistory
@@ -135,12 +129,6 @@ type scriptEffect struct {
 	Old, New string // empty for an absent state
 	IsBlind  bool
 }
-
-const effectHeader = "effect"
-
-// isObservable reports whether a batch's effects can be read from the topics. Under ProcessAtomically, a transaction keeps only
-// the last snapshot of a state, so a batch without outputs shows only in the values that later records find.
-func (p programTraits) isObservable(b scriptedBatch) bool { return !p.isAtomic || b.method != byWrite }
 
 func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	s := &recordScript{id: id, reports: p.hasReports && r.IntN(2) == 0}
@@ -154,7 +142,7 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	if p.layout == crowdedTotal {
 		s.key += "/" + strconv.Itoa(r.IntN(8))
 	}
-	if s.key == "" && !p.hasSharedBatches {
+	if s.key == "" && !p.layout.isShared() {
 		return s
 	}
 
@@ -165,20 +153,12 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	}
 	s.reads = states[:reads]
 
-	s.branches[0] = p.randomBatches(r, s.key, states[reads:])
+	s.branches[0] = p.randomBatches(r, states[reads:])
 	s.branches[1] = s.branches[0]
-	if p.choosesStates() {
-		s.branches[1] = p.randomBatches(r, s.key, states[reads:])
+	if !p.hasFixedStates {
+		s.branches[1] = p.randomBatches(r, states[reads:])
 	}
 	return s
-}
-
-// choosesStates reports whether the states that a record writes may depend on the values that it reads.
-func (p programTraits) choosesStates() bool {
-	if p.isAtomic {
-		return !p.hasFixedStates
-	}
-	return p.asksContains && !p.layout.isShared()
 }
 
 func shuffledStates(r *rand.Rand, states []string) []string {
@@ -187,46 +167,31 @@ func shuffledStates(r *rand.Rand, states []string) []string {
 	return states
 }
 
-// randomBatches returns the batches of a branch. Under Process, they write each of the states at most once.
-func (p programTraits) randomBatches(r *rand.Rand, key string, states []string) (batches []scriptedBatch) {
-	if p.isAtomic {
-		return p.carelessBatches(r, states)
+// randomBatches returns batches that may write each of the states several times.
+func (p programTraits) randomBatches(r *rand.Rand, states []string) (batches []scriptedBatch) {
+	if len(states) == 0 {
+		return nil
 	}
 
-	count := min(faketest.Pick(r, 0, 1, 1, 1, 2, 2, 3, 4), len(states))
-	remaining := shuffledStates(r, states)[:count]
+	methods := []batchMethod{byApply, byWriteThenApply}
+	if !p.layout.isShared() { // the order of shared updates is taken from their outputs
+		methods = append(methods, byWrite)
+	}
 
-	for len(remaining) > 0 {
-		size := len(remaining)
-		if p.asksContains {
-			size = 1 + r.IntN(size)
+	for range faketest.Pick(r, 0, 1, 1, 2, 2, 3, 4) {
+		size := 1 + r.IntN(min(len(states), 3))
+		b := scriptedBatch{
+			method:         faketest.Pick(r, methods...),
+			updates:        shuffledStates(r, states)[:size],
+			isLiteral:      r.IntN(3) == 0,
+			editsState:     r.IntN(4) == 0,
+			mayPass:        !p.hasFixedStates && r.IntN(3) == 0,
+			usesHandle:     r.IntN(3) == 0,
+			usesGoroutines: r.IntN(3) == 0,
 		}
-		b := scriptedBatch{method: byApply, updates: slices.Clone(remaining[:size]), mayPass: p.choosesStates() && r.IntN(3) == 0}
-		remaining = remaining[size:]
-
-		if p.layout.isShared() && !p.hasSharedBatches {
-			b.updates = append(b.updates, fmt.Sprintf("step%d/%s", len(batches), key))
-		}
-
-		// A function that asks Contains needs a state to ask in each batch.
-		canBeBlind := p.hasBlindWrites && (len(b.updates) > 1 || !p.asksContains)
-		if canBeBlind && r.IntN(3) == 0 {
+		if p.hasBlindWrites && r.IntN(4) == 0 {
 			b.blind = b.updates[0]
 			b.updates = b.updates[1:]
-			identifiesReplay := b.blind == key || len(b.updates) > 0 // a literal of another key does not contain the record
-			b.isLiteral = r.IntN(2) == 0 && identifiesReplay
-		}
-
-		switch {
-		case len(remaining) == 0 && r.IntN(3) == 0:
-			b.method = bySubmit
-		case !p.layout.isShared() && r.IntN(2) == 0: // the order of shared updates is taken from their outputs
-			b.method = byWrite
-		}
-
-		canTimeOut := p.asksContains && b.method != bySubmit
-		if canTimeOut && r.IntN(5) == 0 {
-			b.timeout = time.Duration(1+r.IntN(8)) * time.Millisecond
 		}
 		batches = append(batches, b)
 	}
@@ -239,7 +204,7 @@ func (s *recordScript) hash(text string) uint32 {
 
 func (s *recordScript) branch(seen string) []scriptedBatch { return s.branches[s.hash(seen)%2] }
 
-// effectsOf returns what a batch does, given the values of its states. It skips the states that are missing from values.
+// effectsOf returns what a batch does, given the values of its states.
 func (p programTraits) effectsOf(s *recordScript, b scriptedBatch, seen string, values map[string]string) (effects []scriptEffect) {
 	add := func(state, old string) {
 		e := scriptEffect{Record: s.id, Method: b.method, Seen: seen, State: state, Old: old, IsBlind: state == b.blind}
@@ -251,9 +216,8 @@ func (p programTraits) effectsOf(s *recordScript, b scriptedBatch, seen string, 
 	}
 
 	for _, state := range b.updates {
-		old, isDue := values[state]
-		passes := b.mayPass && s.hash(old)%2 == 0
-		if isDue && !passes {
+		old := values[state]
+		if passes := b.mayPass && s.hash(old)%2 == 0; !passes {
 			add(state, old)
 		}
 	}
@@ -266,10 +230,14 @@ func (p programTraits) effectsOf(s *recordScript, b scriptedBatch, seen string, 
 }
 
 func (s *recordScript) report(seen string) scriptEffect {
-	return scriptEffect{Record: s.id, Method: bySubmit, Seen: seen}
+	return scriptEffect{Record: s.id, Method: byEmit, Seen: seen}
 }
 
-// scriptCall is one call of the function of Process or ProcessAtomically.
+func (s *recordScript) deadLetter(seen string) scriptEffect {
+	return scriptEffect{Record: s.id, Method: byDeadLetter, Seen: seen}
+}
+
+// scriptCall is one call of the function of ProcessAtomically.
 type scriptCall struct {
 	programTraits
 	script *recordScript
@@ -278,11 +246,7 @@ type scriptCall struct {
 	record *kgo.Record
 	pauses [pausePoints]time.Duration
 	logf   func(format string, args ...any)
-
-	hasTimedOut bool
 }
-
-var errOwnTimeout = errors.New("the function's own timeout has expired")
 
 func suggestsOneCall(err error) bool {
 	return err != nil && strings.Contains(err.Error(), "MaxConcurrentCalls(1)")
@@ -293,22 +257,6 @@ func isStateConflict(err error) bool {
 }
 
 func (c *scriptCall) run() error {
-	for {
-		err := c.attempt()
-		switch {
-		case errors.Is(err, errOwnTimeout):
-			c.hasTimedOut = true
-		case c.retriesConflicts && isStateConflict(err):
-			if err := c.sleep(50 * time.Millisecond); err != nil {
-				return err
-			}
-		default:
-			return err
-		}
-	}
-}
-
-func (c *scriptCall) attempt() error {
 	if err := c.sleep(c.pauses[beforeReads]); err != nil {
 		return err
 	}
@@ -324,8 +272,7 @@ func (c *scriptCall) attempt() error {
 
 	batches := c.script.branch(seen)
 	if len(batches) == 0 && c.script.reports && !c.script.givesUp {
-		output := &kgo.Record{Topic: "out", Value: c.encode(c.script.report(seen))}
-		return c.module.Submit(c.record, persistence.Batch{Outputs: []*kgo.Record{output}})
+		return c.module.Emit(c.record.Context, &kgo.Record{Topic: "out", Value: c.encode(c.script.report(seen))})
 	}
 
 	for _, b := range batches {
@@ -352,8 +299,7 @@ func (c *scriptCall) step(b scriptedBatch, seen string) error {
 	if len(batch.Snapshots) > 0 {
 		err := c.send(b, batch)
 		c.logf("%s of %v, blind %q: %v", b.method, b.updates, b.blind, err)
-		isFinished := b.method == bySubmit && !c.isAtomic
-		if err != nil || isFinished {
+		if err != nil {
 			return err
 		}
 	}
@@ -369,17 +315,9 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 			return batch, err
 		}
 
-		isContained := (c.asksContains || c.addedContains) && state.Contains(c.record) && !isPending(state)
-		c.logf("reads %s=%s, contained: %t", key, state.Value, isContained)
-		if isContained {
-			continue
-		}
-
+		c.logf("reads %s=%s", key, state.Value)
 		states[key] = state
 		values[key] = string(state.Value)
-		if err := c.writeIntermediate(state); err != nil {
-			return batch, err
-		}
 	}
 
 	for _, e := range c.effectsOf(c.script, b, seen, values) {
@@ -390,10 +328,8 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 
 		var next persistence.Snapshot
 		switch {
-		case !e.IsBlind && c.isAtomic:
-			next = c.updateCarelessly(b, states[e.State], value)
 		case !e.IsBlind:
-			next = states[e.State].Update(c.record, value)
+			next = c.update(b, states[e.State], value)
 		case b.isLiteral:
 			next = persistence.Snapshot{Key: []byte(e.State), Value: value}
 		case c.script.input == 0: // NewSnapshot accepts only records of the primary input
@@ -402,11 +338,7 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 			next = persistence.NewSnapshot(nil, []byte(e.State), nil).Update(c.record, value)
 		}
 
-		switch {
-		case !c.isObservable(b):
-		case b.method == byWrite:
-			next.Headers = append(next.Headers, kgo.RecordHeader{Key: effectHeader, Value: c.encode(e)})
-		default:
+		if b.isObservable() {
 			batch.Outputs = append(batch.Outputs, &kgo.Record{Topic: "out", Value: c.encode(e)})
 		}
 		batch.Snapshots = append(batch.Snapshots, next)
@@ -414,60 +346,78 @@ func (c *scriptCall) prepare(b scriptedBatch, seen string) (batch persistence.Ba
 	return batch, nil
 }
 
-// pendingHeader marks a state that contains its last record, but still lacks that record's final write.
-const pendingHeader = "pending"
-
-func isPending(state persistence.Snapshot) bool {
-	return slices.ContainsFunc(state.Headers, func(h kgo.RecordHeader) bool { return h.Key == pendingHeader })
+// update returns the next snapshot of a state that the call has read.
+func (c *scriptCall) update(b scriptedBatch, state persistence.Snapshot, value []byte) persistence.Snapshot {
+	switch {
+	case b.isLiteral:
+		return persistence.Snapshot{Key: state.Key, Value: value}
+	case b.editsState:
+		state.Value = value
+		return state
+	}
+	return state.Update(c.record, value)
 }
 
-// writeIntermediate lets a slow call mark a prefixed state as pending. A function that asks Contains writes the state
-// back without Update. Any other function names the record, and adds the pendingHeader.
-func (c *scriptCall) writeIntermediate(state persistence.Snapshot) error {
-	isSlow := c.pauses[beforeBatch] > time.Second
-	isPrefixed := !c.layout.isShared() && string(state.Key) != c.script.key
-	if c.isAtomic || !isSlow || !isPrefixed {
-		return nil
+// send writes a batch in several parts, and then overwrites its values.
+func (c *scriptCall) send(b scriptedBatch, batch persistence.Batch) error {
+	defer overwriteValues(batch)
+	if !b.usesGoroutines {
+		return c.sendPart(b, batch)
 	}
 
-	if !c.asksContains {
-		if state.Value == nil {
-			return nil // Recover does not return the headers of a tombstone
+	var goroutines sync.WaitGroup
+	errs := make([]error, len(batch.Snapshots))
+	for i := range batch.Snapshots {
+		part := persistence.Batch{Snapshots: batch.Snapshots[i : i+1]}
+		if len(batch.Outputs) > 0 {
+			part.Outputs = batch.Outputs[i : i+1]
 		}
-		pending := state.Update(c.record, state.Value)
-		pending.Headers = append(pending.Headers, kgo.RecordHeader{Key: pendingHeader})
-		return c.module.Write(c.record.Context, pending)
+		goroutines.Go(func() { errs[i] = c.sendPart(b, part) })
 	}
-
-	state.Headers = nil // they have the effect of the previous write
-	return c.module.Write(c.record.Context, state)
+	goroutines.Wait()
+	return errors.Join(errs...)
 }
 
-func (c *scriptCall) send(b scriptedBatch, batch persistence.Batch) (err error) {
-	if c.isAtomic {
-		return c.sendCarelessly(b, batch)
+func overwriteValues(batch persistence.Batch) {
+	for _, snapshot := range batch.Snapshots {
+		clear(snapshot.Value)
 	}
+	for _, output := range batch.Outputs {
+		clear(output.Value)
+	}
+}
 
+func (c *scriptCall) sendPart(b scriptedBatch, part persistence.Batch) error {
 	ctx := c.record.Context
-	if b.timeout > 0 && !c.hasTimedOut {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, b.timeout, errOwnTimeout)
-		defer cancel()
+	write, apply := c.module.Write, c.module.Apply
+	if b.usesHandle {
+		handle, err := c.module.Partition(c.record.Partition)
+		if err != nil {
+			return err
+		}
+		write, apply = handle.Write, handle.Apply
 	}
 
 	switch b.method {
 	case byWrite:
-		err = c.module.Write(ctx, batch.Snapshots...)
+		return write(ctx, part.Snapshots...)
 	case byApply:
-		err = c.module.Apply(ctx, batch)
-	case bySubmit:
-		err = c.module.Submit(c.record, batch)
+		return apply(ctx, part)
 	}
 
-	if err != nil && errors.Is(context.Cause(ctx), errOwnTimeout) {
-		return fmt.Errorf("%w: %w", errOwnTimeout, err)
+	if err := write(ctx, part.Snapshots...); err != nil {
+		return err
 	}
-	return err
+	if err := c.sleep(c.script.pauses[afterBatch]); err != nil {
+		return err
+	}
+	return apply(ctx, persistence.Batch{Outputs: part.Outputs})
+}
+
+// giveUp replaces the call's writes with a dead letter, whose cause is its effect.
+func (c *scriptCall) giveUp(seen string) error {
+	cause := errors.New(string(c.encode(c.script.deadLetter(seen))))
+	return c.module.DeadLetter(c.record, "out", cause)
 }
 
 func (c *scriptCall) encode(e scriptEffect) []byte {

@@ -5,7 +5,6 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -26,28 +25,24 @@ import (
 )
 
 var (
-	programSeeds = flag.Uint64("process.seeds", 15, "the number of random programs of Process and ProcessAtomically for each layout of states")
-	programCalls = flag.Int("process.calls", 0, "MaxConcurrentCalls of the random programs of Process; 0 varies it")
-	programTrace = flag.Bool("process.trace", false, "log the scripts, calls, faults and effects of the random programs of Process")
+	programSeeds = flag.Uint64("process.seeds", 15, "the number of random programs for each layout of states")
+	programCalls = flag.Int("process.calls", 0, "MaxConcurrentCalls of the random programs; 0 varies it")
+	programTrace = flag.Bool("process.trace", false, "log the scripts, calls, faults and effects of the random programs")
 )
 
 // Each record has a random script of reads and writes. Members process one partition in turn, and stop, crash or lose responses.
 // A seed fixes the program and the faults, but not the scheduling of goroutines, so use -count to repeat a failure.
-func TestRandomProgramsOfProcessAreExactlyOnce(t *testing.T) {
-	tier.Long(t)
+//
+// The functions are careless. They never ask Contains, write a state several times, build snapshots by hand, write outputs after
+// their states, and fail, panic or give up after a write.
+func TestRandomProgramsOfProcessAtomicallyAreExactlyOnce(t *testing.T) {
 	tier.Race(t)
-
-	const isAtomic = false
-	testRandomPrograms(t, isAtomic)
-}
-
-func testRandomPrograms(t *testing.T, isAtomic bool) {
 	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates, crowdedTotal} {
 		for seed := range faketest.Seeds(*programSeeds) {
 			t.Run(fmt.Sprintf("%s/%d", layout, seed), func(t *testing.T) {
 				metadataBytes := []int64{4096, 640}[seed%2] // the checks of progress need a list with room for all records
 				limitedProcessTest(t, metadataBytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
-					run := newProgramRun(t, w, rand.New(rand.NewPCG(seed, uint64(i))), layout, isAtomic)
+					run := newProgramRun(t, w, rand.New(rand.NewPCG(seed, uint64(i))), layout)
 					run.play()
 					run.check()
 				})
@@ -84,39 +79,35 @@ type programRun struct {
 	scripts    []*recordScript
 	produced   int // how many of the scripts are in the inputs
 	history    callHistory
-	wasRefused bool // the last member ended with a conflict or a refusal
+	wasRefused bool // the last member ended with a conflict
 }
 
-func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout, isAtomic bool) *programRun {
-	isShared := layout.isShared()
-	hasOneState := layout == ownState || layout == prefixedState
-
+func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *programRun {
 	run := &programRun{t: t, w: w, random: r, store: store.Memory(1 << 20)}
 	run.runConditions = runConditions{
 		hasTwoInputs:   r.IntN(2) == 0,
 		hasSkewedTimes: r.IntN(3) > 0,
 		hasStore:       r.IntN(3) == 0,
 		isUnlisted:     r.IntN(4) == 0,
-		losesProgress:  layout == crowdedTotal || (hasOneState && r.IntN(3) == 0),
 	}
 
-	needsContains := isShared || (run.losesProgress && layout == prefixedState)
 	run.programTraits = programTraits{
-		layout:           layout,
-		distinctValues:   faketest.Pick[uint32](r, 2, 9973),
-		asksContains:     needsContains || r.IntN(4) > 0,
-		hasReports:       r.IntN(2) == 0,
-		hasBlindWrites:   !run.losesProgress && r.IntN(3) > 0,
-		hasSharedBatches: isShared && r.IntN(4) == 0,
-		retriesConflicts: isShared && r.IntN(3) > 0,
+		layout:         layout,
+		distinctValues: faketest.Pick[uint32](r, 2, 9973),
+		isSerial:       layout == sharedStates && r.IntN(3) > 0,
+		hasReports:     r.IntN(3) == 0,
+		hasBlindWrites: r.IntN(2) == 0,
+		hasDeadLetters: r.IntN(3) == 0,
 	}
-	if layout == crowdedTotal { // a refusal would end the member before the total has many writers
-		run.hasSharedBatches = false
-		run.retriesConflicts = true
-	}
-	if isAtomic {
-		run.makeAtomic()
-	}
+
+	// Without the list, a state that only its own key has written cannot tell which records of other keys it contains.
+	needsList := run.layout == sharedStates && !run.isSerial
+	run.losesProgress = !needsList && r.IntN(3) > 0
+
+	// A redelivered record that takes another branch may use no state that contains it, and then takes effect again.
+	// The next owner can cause that by merging the inputs differently.
+	mayRepeat := run.layout == severalStates && run.hasTwoInputs && run.losesProgress
+	run.hasFixedStates = mayRepeat || !run.hasSerialOrder()
 	t.Logf("%+v %+v", run.programTraits, run.runConditions)
 
 	if run.hasTwoInputs {
@@ -167,7 +158,7 @@ func (run *programRun) playRound() {
 	if followsRemedy := r.IntN(2) == 0; followsRemedy && run.wasRefused {
 		calls = 1
 	}
-	if run.isAtomic && run.layout == crowdedTotal {
+	if run.layout == crowdedTotal {
 		calls = min(calls, 2) // the slow record takes one, so the others do not conflict
 	}
 
@@ -197,7 +188,7 @@ func (run *programRun) playRound() {
 		time.Sleep(time.Duration(r.IntN(30)) * time.Millisecond)
 	}
 
-	keysAreIndependent := m.calls > 1 && !slices.ContainsFunc(run.scripts, run.mayWaitForTurn)
+	keysAreIndependent := m.calls > 1 && !slices.ContainsFunc(run.scripts, (*recordScript).mayWaitForTurn)
 	if waits := r.IntN(2) == 0; waits && keysAreIndependent {
 		run.await(m, "a slow record holds only its own key back", func() bool { return run.haveReturnedBeside(slow.script) })
 	}
@@ -262,23 +253,47 @@ type slowScript struct {
 	point  pausePoint
 }
 
+// failingScript names a record whose calls fail after their writes, for as long as a member lives.
+type failingScript struct {
+	script *recordScript // nil for none
+	panics bool
+}
+
+var errAfterWrites = errors.New("the function fails after its writes")
+
+// randomFailure may choose one of the next round's records.
+func (run *programRun) randomFailure() failingScript {
+	r := run.random
+	if r.IntN(3) > 0 {
+		return failingScript{}
+	}
+	return failingScript{script: run.scripts[run.produced+r.IntN(scriptsPerRound)], panics: r.IntN(2) == 0}
+}
+
+func (f failingScript) fail() error {
+	if f.panics {
+		panic(errAfterWrites)
+	}
+	return errAfterWrites
+}
+
+// explains reports whether err has the text of the failure, and names its record.
+func (f failingScript) explains(err error) bool {
+	if f.script == nil {
+		return false
+	}
+
+	record := fmt.Sprintf("key %q at offset %d ", f.script.key, f.script.offset)
+	return strings.Contains(err.Error(), errAfterWrites.Error()) && strings.Contains(err.Error(), record)
+}
+
 type programMember struct {
 	*processor
 	network    *kit.Network
-	traits     programTraits
 	calls      int
 	slow       slowScript
 	failing    failingScript
 	hasCrashed atomic.Bool
-}
-
-func (m *programMember) hasEnded() bool {
-	select {
-	case <-m.ended:
-		return true
-	default:
-		return false
-	}
 }
 
 func (run *programRun) start(calls int, slow slowScript, failing failingScript) *programMember {
@@ -288,7 +303,7 @@ func (run *programRun) start(calls int, slow slowScript, failing failingScript) 
 	if run.isSerial {
 		calls = 1
 	}
-	m := &programMember{network: run.w.NewNetwork(), traits: run.programTraits, calls: calls, slow: slow, failing: failing}
+	m := &programMember{network: run.w.NewNetwork(), calls: calls, slow: slow, failing: failing}
 	m.network.SetRoundTrip(2 * time.Millisecond)
 
 	opts := []persistence.Option{
@@ -303,17 +318,12 @@ func (run *programRun) start(calls int, slow slowScript, failing failingScript) 
 		opts = append(opts, persistence.LocalStore(run.store))
 	}
 
-	start := startProcessor
-	if run.isAtomic {
-		start = startAtomic
-	}
-
 	run.logf("starting a member with %d calls", calls)
-	m.processor = start(run.w, func(module *persistence.Module, r *kgo.Record) error { return run.call(m, module, r) }, opts...)
+	m.processor = startAtomic(run.w, func(module *persistence.Module, r *kgo.Record) error { return run.call(m, module, r) }, opts...)
 	return m
 }
 
-// call is the function of Process or ProcessAtomically. The history omits what a member does after its crash.
+// call is the function of ProcessAtomically. The history omits what a member does after its crash.
 func (run *programRun) call(m *programMember, module *persistence.Module, r *kgo.Record) error {
 	if m.hasCrashed.Load() {
 		<-r.Context.Done()
@@ -327,7 +337,7 @@ func (run *programRun) call(m *programMember, module *persistence.Module, r *kgo
 	s := run.scripts[id]
 	number := run.history.noteCall(s)
 
-	c := &scriptCall{programTraits: m.traits, script: s, number: number, module: module, record: r, pauses: s.pauses}
+	c := &scriptCall{programTraits: run.programTraits, script: s, number: number, module: module, record: r, pauses: s.pauses}
 	c.logf = func(format string, args ...any) {
 		run.logf("call %d, record %d of %q: %s", number, id, s.key, fmt.Sprintf(format, args...))
 	}
@@ -406,22 +416,11 @@ func isOnlyUnflushed(err error) bool {
 	return ok && unflushed.Error() == err.Error()
 }
 
-// checkRefusal fails the test unless Process may refuse the program with err.
+// checkRefusal fails the test unless err is a conflict that the program can have.
 func (run *programRun) checkRefusal(m *programMember, err error) {
-	needsContains := !run.isAtomic && run.layout != ownState && !run.asksContains && !run.addedContains
-	if needsContains && strings.Contains(err.Error(), "may already contain the record") {
-		run.addedContains = true // follow the error's remedy
-		run.wasRefused = true
-		return
-	}
-
-	isAllowed := !run.isAtomic && run.hasSharedBatches && suggestsOneCall(err)
-	if isStateConflict(err) {
-		isAllowed = run.layout.isShared() && !run.retriesConflicts
-	}
-
-	if !isAllowed || m.calls == 1 {
-		run.t.Fatalf("unexpected error of Process with %d calls: %v", m.calls, err)
+	mayConflict := run.layout.isShared() && m.calls > 1
+	if !mayConflict || !isStateConflict(err) {
+		run.t.Fatalf("unexpected error with %d calls: %v", m.calls, err)
 	}
 	run.wasRefused = true
 }
@@ -438,17 +437,9 @@ func (run *programRun) logCommits() {
 	}
 }
 
-var progressMetadata = regexp.MustCompile(`;progress=[^;]*`)
-
 // removeProgress removes the progress field from the last commit.
 func (run *programRun) removeProgress() {
 	time.Sleep(15 * time.Second) // the session and the open transaction of a crashed member expire
-
-	var offsets kadm.Offsets
-	for _, o := range run.committedOffsets().Sorted() {
-		o.Metadata = progressMetadata.ReplaceAllString(o.Metadata, "")
-		offsets.Add(o)
-	}
-	require.NoError(run.t, kadm.NewClient(run.w.Admin).CommitAllOffsets(run.w.Ctx, run.w.Group, offsets))
+	removeProgressLists(run.w)
 	run.logf("removed the progress field")
 }

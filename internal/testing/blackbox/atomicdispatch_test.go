@@ -19,17 +19,20 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/budget"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-func TestProcessPassesAKeyInOrderAndOtherRecordsAtOnce(t *testing.T) {
+// This file tests when Module.ProcessAtomically starts its calls, and how they end.
+
+func TestProcessAtomicallyPassesAKeyInOrderAndOtherRecordsAtOnce(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a a b - - a")
 		proceed := make(chan struct{})
 		var calls callLog
-		p := startProcessor(w, calls.around(func(*persistence.Module, *kgo.Record) error {
+		p := startAtomic(w, calls.around(func(*persistence.Module, *kgo.Record) error {
 			<-proceed
 			return nil
 		}))
@@ -46,12 +49,12 @@ func TestProcessPassesAKeyInOrderAndOtherRecordsAtOnce(t *testing.T) {
 	})
 }
 
-func TestTheWritesOfProcessShareTransactions(t *testing.T) {
+func TestTheWritesOfAtomicCallsShareTransactions(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, distinctKeys(1000))
 		network := w.NewNetwork()
 		network.SetRoundTrip(2 * time.Millisecond)
-		p := startProcessor(w, countRecord, persistence.Kafka(network.Opt()))
+		p := startAtomic(w, countRecord, persistence.Kafka(network.Opt()))
 
 		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 1000 })
 		require.Less(t, network.Count(0, kmsg.EndTxn), 10)
@@ -60,7 +63,7 @@ func TestTheWritesOfProcessShareTransactions(t *testing.T) {
 	})
 }
 
-func TestAFailedCallEndsProcessBeforeTheNextRecordOfItsKey(t *testing.T) {
+func TestAFailedCallEndsTheLoopBeforeTheNextRecordOfItsKey(t *testing.T) {
 	for name, c := range map[string]struct {
 		fail func() error
 		want string
@@ -74,7 +77,7 @@ func TestAFailedCallEndsProcessBeforeTheNextRecordOfItsKey(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, "a a b a")
-				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+				p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
 					if r.Offset == 1 {
 						time.Sleep(time.Second)
 						return c.fail()
@@ -92,7 +95,7 @@ func TestAFailedCallEndsProcessBeforeTheNextRecordOfItsKey(t *testing.T) {
 	}
 }
 
-func TestProcessReturnsAFailureDuringItsStop(t *testing.T) {
+func TestALoopReturnsAFailureDuringItsStop(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		failure := errors.New("too late")
@@ -106,7 +109,7 @@ func TestProcessReturnsAFailureDuringItsStop(t *testing.T) {
 	})
 }
 
-func TestACallMayEndWithTheContextOfProcess(t *testing.T) {
+func TestACallMayEndWithTheContextOfItsLoop(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a a")
 		stopping := w.Copy()
@@ -152,7 +155,7 @@ func TestAStopFinishesTheRecordsThatOthersHaveOvertaken(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, "a a a b a a")
 				var calls callLog
-				p := startProcessor(w, calls.around(func(*persistence.Module, *kgo.Record) error {
+				p := startAtomic(w, calls.around(func(*persistence.Module, *kgo.Record) error {
 					time.Sleep(c.callTime)
 					return nil
 				}))
@@ -169,41 +172,26 @@ func TestAStopFinishesTheRecordsThatOthersHaveOvertaken(t *testing.T) {
 	}
 }
 
-func TestRemediesFitTheLoopThatIsRunning(t *testing.T) {
-	for name, start := range map[string]startFunc{"Process": startProcessor, "ProcessAtomically": startAtomic, "ProcessSequentially": startSequential} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				withoutKey := make(chan error, 1)
-				p := start(w, func(m *persistence.Module, r *kgo.Record) error {
-					_, _, err := m.Recover(r.Context, nil)
-					withoutKey <- err
-					return nil
-				})
-				produceKeys(w, 0, "a")
-				require.ErrorContains(t, <-withoutKey, "skip records without a key by returning nil")
-
-				_, err := p.Poll(w.Ctx)
-				require.ErrorContains(t, err, "not by both "+name+" and Module.Poll")
-				require.NotContains(t, err.Error(), "Partition.Poll", "only a handler has a Partition")
-			})
-		})
-	}
+func TestTheRemedyForARecordWithoutAKeyFitsTheLoop(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceKeys(w, 0, "-")
+		require.ErrorContains(t, start(w, countRecord).result(t), "skip records without a key by returning nil")
+	})
 }
 
-func TestProcessRunsOnlyOnce(t *testing.T) {
+func TestALoopRunsOnlyOnce(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		p := startProcessor(w, countRecord)
+		p := startAtomic(w, countRecord)
 		time.Sleep(time.Second)
 		ignore := func(*kgo.Record) error { return nil }
 
-		require.ErrorContains(t, p.Process(w.Ctx, nil), "a function is required")
-		require.ErrorContains(t, p.Process(w.Ctx, ignore), "Process can be called once")
-		_, err := p.Poll(w.Ctx)
-		require.ErrorContains(t, err, "not by both")
+		require.ErrorContains(t, p.ProcessAtomically(w.Ctx, nil), "a function is required")
+		require.ErrorContains(t, p.ProcessAtomically(w.Ctx, ignore), "a Module runs only once")
+		require.ErrorContains(t, p.ProcessSequentially(w.Ctx, ignore), "a Module runs only once")
 		require.NoError(t, p.Close(w.Ctx))
 		require.NoError(t, p.result(t))
 
-		_, err = persistence.New(w.Options(nil, persistence.MaxConcurrentCalls(0))...)
+		_, err := persistence.New(w.Options(nil, persistence.MaxConcurrentCalls(0))...)
 		require.ErrorContains(t, err, "MaxConcurrentCalls 0: must be at least 1")
 	})
 }
@@ -213,7 +201,7 @@ func TestMaxConcurrentCallsLimitsTheMember(t *testing.T) {
 		t.Run(strconv.Itoa(limit), func(t *testing.T) {
 			processTest(t, 4, func(t *testing.T, w *kit.Env) {
 				var calls callLog
-				p := startProcessor(w, calls.around(func(*persistence.Module, *kgo.Record) error {
+				p := startAtomic(w, calls.around(func(*persistence.Module, *kgo.Record) error {
 					time.Sleep(100 * time.Millisecond)
 					return nil
 				}), persistence.MaxConcurrentCalls(limit))
@@ -235,7 +223,7 @@ func TestOneCallAtATimeTakesAPartitionInOrder(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a a b c a b")
 		var calls callLog
-		p := startProcessor(w, calls.around(countRecord), persistence.MaxConcurrentCalls(1))
+		p := startAtomic(w, calls.around(countRecord), persistence.MaxConcurrentCalls(1))
 
 		time.Sleep(10 * time.Second)
 		require.Equal(t, []int64{0, 1, 2, 3, 4, 5}, calls.began())
@@ -246,7 +234,7 @@ func TestOneCallAtATimeTakesAPartitionInOrder(t *testing.T) {
 func TestASlowKeyTakesOnlyOneOfTheCalls(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, strings.Repeat("slow ", 100)+distinctKeys(100))
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "slow" {
 				<-persistence.Revoked(r.Context)
 				return persistence.ErrNotOwned
@@ -265,17 +253,16 @@ func TestASickPartitionLeavesCallsToTheOthers(t *testing.T) {
 	inSickCluster(t, func(c *sickCluster) {
 		const limit = 10
 		var healthy callLog
-		copyEvent := func(m *persistence.Module, event *kgo.Record) error { return copyWith(m, event, applyBatch) }
 		copySlowly := healthy.around(func(m *persistence.Module, event *kgo.Record) error {
 			time.Sleep(100 * time.Millisecond)
-			return copyEvent(m, event)
+			return copyOnce(m, event)
 		})
 		s := c.start(func(ctx context.Context, m *persistence.Module) error {
-			return m.Process(ctx, func(event *kgo.Record) error {
+			return m.ProcessAtomically(ctx, func(event *kgo.Record) error {
 				if event.Partition == 0 {
 					return copySlowly(m, event)
 				}
-				return copyEvent(m, event)
+				return copyOnce(m, event)
 			})
 		}, persistence.MaxConcurrentCalls(limit), persistence.HandlerTimeout(10*time.Second, persistence.EndRun))
 
@@ -298,7 +285,7 @@ func TestASickPartitionLeavesCallsToTheOthers(t *testing.T) {
 	})
 }
 
-func TestProcessKeepsTheRecordsOfAllPartitionsWithinTheBudget(t *testing.T) {
+func TestProcessAtomicallyKeepsTheRecordsOfAllPartitionsWithinTheBudget(t *testing.T) {
 	tier.Long(t)
 	const partitions, budgetBytes, records, recordBytes = 16, 4 << 20, 400, 4 << 10
 	processTest(t, partitions, func(t *testing.T, w *kit.Env) {
@@ -312,7 +299,7 @@ func TestProcessKeepsTheRecordsOfAllPartitionsWithinTheBudget(t *testing.T) {
 		proceed := make(chan struct{})
 		var calls callLog
 		memory := budget.New(budgetBytes)
-		p := startProcessor(w, calls.around(func(*persistence.Module, *kgo.Record) error {
+		p := startAtomic(w, calls.around(func(*persistence.Module, *kgo.Record) error {
 			<-proceed
 			return nil
 		}), partitionapi.BudgetOption(memory))
@@ -366,7 +353,7 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 		produceKeys(w, 0, "a b")
 		proceed := make(chan struct{})
 		var callsOfA atomic.Int32
-		p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
+		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "a" && callsOfA.Add(1) == 1 {
 				<-proceed
 			}
@@ -375,7 +362,7 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 
 		for range 2 {
 			time.Sleep(10 * time.Second)
-			p.Client().ForceRebalance()
+			sealed.Open(p.Module).Client().ForceRebalance()
 		}
 		time.Sleep(10 * time.Second)
 		produceKeys(w, 0, "b")
@@ -391,7 +378,7 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 	})
 }
 
-func TestTheNextOwnerAfterProcessRecoversAtItsTakeover(t *testing.T) {
+func TestTheNextOwnerAfterALoopRecoversAtItsTakeover(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "a")
 		first := start(w, countRecord)
@@ -416,9 +403,33 @@ func (wipingHook) OnProduceRecordUnbuffered(r *kgo.Record, _ error) { clear(r.Va
 func TestAProduceHookCannotChangeACommittedState(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a a a")
-		p := startProcessor(w, countRecord, persistence.Kafka(kgo.WithHooks(wipingHook{})))
+		p := startAtomic(w, countRecord, persistence.Kafka(kgo.WithHooks(wipingHook{})))
 		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 3 })
 		require.NoError(t, p.stop(t))
 		require.Equal(t, map[string]string{"a": "3"}, w.Values(0))
+	})
+}
+
+// Time is virtual, so any pause between two calls is a wait for a timer.
+func TestAHotKeyNeverWaitsForACommitInABacklog(t *testing.T) {
+	tier.Long(t)
+	const records = 20_000
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, strings.Repeat("busy ", records))
+		var previous time.Time
+		var longestPause time.Duration
+		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+			if r.Offset > 0 {
+				longestPause = max(longestPause, time.Since(previous))
+			}
+			time.Sleep(time.Microsecond)
+			err := countRecord(m, r)
+			previous = time.Now()
+			return err
+		})
+
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == records })
+		require.NoError(t, p.stop(t))
+		require.Zero(t, longestPause)
 	})
 }

@@ -15,8 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file checks the calls and the committed effects of processrandom_test.go.
-// A wrong result of Snapshot.Contains shows as a lost or repeated effect.
+// This file checks the calls and the committed effects of atomicrandom_test.go.
 
 type pastCall struct {
 	script    *recordScript
@@ -81,17 +80,14 @@ func (run *programRun) check() {
 	if run.hasSerialOrder() {
 		assert.NoError(run.t, run.checkSerialOrders(byRecord, final))
 	}
-	if run.isAtomic {
-		assert.NoError(run.t, run.history.checkOneCallPerRecord(byRecord))
-	}
+	assert.NoError(run.t, run.history.checkOneCallPerRecord(byRecord))
 
 	if !run.losesProgress {
-		assert.NoError(run.t, run.history.checkBegunComeFirst(effects))
 		assert.NoError(run.t, run.checkFinishedStayFinished(effects))
 	}
 }
 
-// committedEffects returns the effects in the outputs, in their order, followed by the effects in the snapshot headers.
+// committedEffects returns the effects in the outputs, in their order.
 func (run *programRun) committedEffects() []scriptEffect {
 	var encoded []string
 	for _, r := range run.w.Read("out", 0) {
@@ -102,14 +98,6 @@ func (run *programRun) committedEffects() []scriptEffect {
 			}
 		}
 		encoded = append(encoded, string(effect))
-	}
-
-	for _, r := range run.w.Read(run.w.State, 0) {
-		for _, header := range r.Headers {
-			if header.Key == effectHeader {
-				encoded = append(encoded, string(header.Value))
-			}
-		}
 	}
 
 	effects := make([]scriptEffect, len(encoded))
@@ -142,7 +130,7 @@ func (p programTraits) simulate(s *recordScript, states map[string]string) (effe
 		}
 		for _, e := range p.effectsOf(s, b, seen, values) {
 			e.applyTo(states)
-			if p.isObservable(b) {
+			if b.isObservable() {
 				effects = append(effects, e)
 			}
 		}
@@ -158,8 +146,7 @@ func (e scriptEffect) applyTo(states map[string]string) {
 	}
 }
 
-// comparableEffects returns the effects of one record by state, without call numbers. It drops repetitions of a blind write
-// without outputs, which are harmless unless the values of other effects show them.
+// comparableEffects returns the effects of one record by state, without call numbers.
 func comparableEffects(effects []scriptEffect) []scriptEffect {
 	effects = slices.Clone(effects)
 	for i := range effects {
@@ -167,7 +154,7 @@ func comparableEffects(effects []scriptEffect) []scriptEffect {
 	}
 
 	slices.SortStableFunc(effects, func(a, b scriptEffect) int { return strings.Compare(a.State, b.State) })
-	return slices.CompactFunc(effects, func(a, b scriptEffect) bool { return a == b && a.IsBlind && a.Method == byWrite })
+	return effects
 }
 
 // checkSerialOrders checks that a serial run explains the effects and the final states of each key, or of all keys
@@ -300,18 +287,16 @@ func (run *programRun) checkChains(effects []scriptEffect, final map[string]stri
 	return nil
 }
 
-// checkBegunComeFirst checks that a record with a committed batch has a successful call before its key moves on.
-func (h *callHistory) checkBegunComeFirst(effects []scriptEffect) error {
+// checkOneCallPerRecord checks that all effects of a record come from one call, which has returned nil.
+func (h *callHistory) checkOneCallPerRecord(byRecord map[int][]scriptEffect) error {
 	calls := h.list()
-	for _, e := range effects {
-		writer := calls[e.Call]
-		for i, c := range calls[e.Call:] {
-			isSameRecord := c.script == writer.script
-			if isSameRecord && c.hasReturned() {
-				break
+	for _, effects := range byRecord {
+		for _, e := range effects {
+			if !calls[e.Call].hasReturned() {
+				return fmt.Errorf("failed call committed: %+v", e)
 			}
-			if !isSameRecord && c.hasKeyOf(writer) {
-				return fmt.Errorf("begun record overtaken: call %d of record %d follows the unfinished %+v", e.Call+i, c.script.id, e)
+			if e.Call != effects[0].Call {
+				return fmt.Errorf("two calls of a record committed: %+v and %+v", effects[0], e)
 			}
 		}
 	}
@@ -319,7 +304,7 @@ func (h *callHistory) checkBegunComeFirst(effects []scriptEffect) error {
 }
 
 // checkFinishedStayFinished checks that no record is redelivered after its finish has committed. A finish commits with the record's
-// submitted or atomic batch, or at the latest with a batch of a call that the same owner began afterwards.
+// own batch, or at the latest with a batch of a call that the same owner began afterwards.
 func (run *programRun) checkFinishedStayFinished(effects []scriptEffect) error {
 	calls := run.history.list()
 	lastCalls := make(map[*recordScript]int)
@@ -330,10 +315,9 @@ func (run *programRun) checkFinishedStayFinished(effects []scriptEffect) error {
 	for _, e := range effects {
 		writer := calls[e.Call]
 		for number, c := range calls[:e.Call+1] {
-			isSubmitted := number == e.Call && (e.Method == bySubmit || run.isAtomic)
 			isEarlierSuccess := number < e.Call && c.ownership == writer.ownership && c.hasReturned()
-			finishedBefore := c.returned.Before(writer.began) && !run.mayWaitForTurn(c.script)
-			isCommitted := isSubmitted || (isEarlierSuccess && (finishedBefore || c.hasKeyOf(writer)))
+			finishedBefore := c.returned.Before(writer.began) && !c.script.mayWaitForTurn()
+			isCommitted := number == e.Call || (isEarlierSuccess && (finishedBefore || c.hasKeyOf(writer)))
 
 			if last := lastCalls[c.script]; isCommitted && last > number {
 				return fmt.Errorf("finished record redelivered: call %d repeats call %d of record %d, although %+v has committed", last, number, c.script.id, e)

@@ -36,14 +36,11 @@ func foldAction(count int, value string) (next int, writes bool, output string) 
 	return count, false, ""
 }
 
-// actionProgram is a function of Process that applies foldAction.
+// actionProgram is a function of ProcessAtomically that applies foldAction.
 type actionProgram struct {
 	asksContains bool
-	submits      bool
 	failsNext    atomic.Bool
 }
-
-var errInjected = errors.New("injected failure")
 
 func (p *actionProgram) process(m *persistence.Module, r *kgo.Record) error {
 	time.Sleep(time.Duration(r.Offset*r.Offset%7) * 30 * time.Millisecond)
@@ -67,7 +64,7 @@ func (p *actionProgram) process(m *persistence.Module, r *kgo.Record) error {
 	}
 	b := persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: r.Key, Value: []byte(output)}}}
 	if !writes {
-		return m.Submit(r, b)
+		return m.Apply(r.Context, b)
 	}
 
 	var value []byte
@@ -75,14 +72,11 @@ func (p *actionProgram) process(m *persistence.Module, r *kgo.Record) error {
 		value = []byte(strconv.Itoa(next))
 	}
 	b.Snapshots = []persistence.Snapshot{state.Update(r, value)}
-	if p.submits {
-		return m.Submit(r, b)
-	}
 	return m.Apply(r.Context, b)
 }
 
 // Members of a random function fail, stop, join and lose their connections. Each key's outputs must be those of a sequential run.
-func TestRandomRunsOfProcessAgreeWithASequentialRun(t *testing.T) {
+func TestRandomRunsOfProcessAtomicallyAgreeWithASequentialRun(t *testing.T) {
 	tier.Long(t)
 	for seed := range faketest.Seeds(20) {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
@@ -92,7 +86,7 @@ func TestRandomRunsOfProcessAgreeWithASequentialRun(t *testing.T) {
 }
 
 func runRandomActions(t *testing.T, w *kit.Env, r *rand.Rand) {
-	program := &actionProgram{asksContains: r.IntN(2) == 0, submits: r.IntN(2) == 0}
+	program := &actionProgram{asksContains: r.IntN(2) == 0}
 	network := w.NewNetwork()
 	network.SetRoundTrip(2 * time.Millisecond)
 	hasStore := r.IntN(3) == 0
@@ -103,7 +97,7 @@ func runRandomActions(t *testing.T, w *kit.Env, r *rand.Rand) {
 		if hasStore {
 			opts = append(opts, persistence.LocalStore(store.Memory(1<<20)))
 		}
-		members = append(members, startProcessor(w, program.process, opts...))
+		members = append(members, startAtomic(w, program.process, opts...))
 	}
 	start()
 

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -18,7 +19,8 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// This file tests Process on brokers whose offset.metadata.max.bytes is below its default.
+// This file tests how far the calls of ProcessAtomically run ahead of an unfinished record, mostly on brokers whose
+// offset.metadata.max.bytes is below its default.
 
 // metadataLimit is the brokers' offset.metadata.max.bytes, which kfake lacks.
 type metadataLimit struct {
@@ -77,62 +79,85 @@ func produceLongestList(w *kit.Env, pairs int) {
 	produceKeys(w, 0, strings.ReplaceAll(distinctKeys(pairs), " ", " slow "))
 }
 
-// countExceptSlow counts the records of all keys but "slow" in states with the given prefix.
-func countExceptSlow(prefix string) processFunc {
-	return func(m *persistence.Module, r *kgo.Record) error {
-		if string(r.Key) == "slow" {
-			return nil
-		}
-		return countUnderKeys(m, r, prefix+string(r.Key))
+// countExceptSlow counts the records of all keys but "slow".
+func countExceptSlow(m *persistence.Module, r *kgo.Record) error {
+	if string(r.Key) == "slow" {
+		return nil
 	}
+	return countUnderKeys(m, r, "count/"+string(r.Key))
 }
 
-func TestProcessFitsItsProgressListToALowerMetadataLimit(t *testing.T) {
+func TestConsecutiveRecordsPassASlowOneWithoutFillingTheList(t *testing.T) {
+	const others = 1000
+	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+		produceKeys(w, 0, "slow"+distinctKeys(others))
+		failAtFirstRecord(t, w, countExceptSlow)
+		require.Len(t, w.Values(0), others)
+	})
+}
+
+func TestTheLongestProgressListFitsTheDefaultMetadataLimit(t *testing.T) {
+	tier.Long(t)
+	const pairs = 5500
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceLongestList(w, pairs)
+		proceed := make(chan struct{})
+		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "slow" {
+				<-proceed
+			}
+			return countExceptSlow(m, r)
+		}, persistence.MaxOutstandingRecords(2*pairs))
+
+		w.Eventually("the other keys have run ahead", func() bool { return len(w.Committed(0).Metadata) > 3000 })
+		time.Sleep(time.Second)
+		states := len(w.Values(0))
+		assert.GreaterOrEqual(t, states, 4500)
+		assert.LessOrEqual(t, states, 4800)
+		assert.Less(t, len(w.Committed(0).Metadata), 4096)
+
+		close(proceed)
+		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 2*pairs })
+		require.NoError(t, p.stop(t))
+		require.Len(t, w.Values(0), pairs)
+	})
+}
+
+func TestAProgressListFitsALowerMetadataLimit(t *testing.T) {
 	tier.Long(t)
 	const pairs = 1500
 	for _, bytes := range []int64{400, 512, 1024} {
-		for _, prefix := range []string{"", "count/"} {
-			t.Run(fmt.Sprintf("%d bytes, prefix %q", bytes, prefix), func(t *testing.T) {
-				limitedProcessTest(t, bytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
-					var calls callLog
-					count := calls.around(countExceptSlow(prefix))
+		t.Run(fmt.Sprint(bytes, " bytes"), func(t *testing.T) {
+			limitedProcessTest(t, bytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+				produceLongestList(w, pairs)
+				failAtFirstRecord(t, w, countExceptSlow)
+				failAtFirstRecord(t, w, countExceptSlow) // this owner inherits the limit
+				finished := w.Values(0)
+				require.NotEmpty(t, finished)
 
-					produceLongestList(w, pairs)
-					failAtFirstRecord(t, w, count)
-					failAtFirstRecord(t, w, count) // this owner inherits the limit
-					finished := w.Values(0)
-					require.NotEmpty(t, finished)
-					if prefix == "" {
-						require.Len(t, finished, pairs, "own keys are not held back")
-					}
-
-					earlierCalls := len(calls.began())
-					processAll(t, w, 2*pairs, count)
-					if prefix != "" {
-						require.Len(t, calls.began()[earlierCalls:], 2*pairs-len(finished), "no finished record is redelivered")
-					}
-					require.Len(t, w.Values(0), pairs)
-					for key, value := range w.Values(0) {
-						require.Equal(t, "1", value, key)
-					}
-				})
+				var calls callLog
+				processAll(t, w, 2*pairs, calls.around(countExceptSlow))
+				require.Len(t, calls.began(), 2*pairs-len(finished), "no finished record is redelivered")
+				require.Len(t, w.Values(0), pairs)
+				for key, value := range w.Values(0) {
+					require.Equal(t, "1", value, key)
+				}
 			})
-		}
+		})
 	}
 }
 
 func TestALoweredMetadataLimitDoesNotCutAnInheritedList(t *testing.T) {
 	const pairs = 300 // their list fits into 512 bytes, but not into the list's share of those
 	limitedProcessTest(t, 4096, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
-		count := countExceptSlow("count/")
 		produceLongestList(w, pairs)
-		failAtFirstRecord(t, w, count)
+		failAtFirstRecord(t, w, countExceptSlow)
 
 		limit.bytes.Store(512)
-		failAtFirstRecord(t, w, count)
+		failAtFirstRecord(t, w, countExceptSlow)
 
 		var calls callLog
-		processAll(t, w, 2*pairs, calls.around(count))
+		processAll(t, w, 2*pairs, calls.around(countExceptSlow))
 		require.Len(t, calls.began(), pairs)
 	})
 }
@@ -169,7 +194,7 @@ func TestARebuildMeasuresTheMetadataLimit(t *testing.T) {
 		processAll(t, w, 2, countRecord)
 		w.DeleteGroup()
 
-		p := startProcessor(w, countRecord, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild))
+		p := startAtomic(w, countRecord, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild))
 		w.Eventually("the input is processed again", func() bool { return w.Committed(0).Offset == 2 || p.hasEnded() })
 		require.NoError(t, p.stop(t))
 		require.True(t, p.log.Has("deleted all snapshots"))
@@ -182,17 +207,16 @@ func TestAnAddedInputDoesNotCutAnInheritedList(t *testing.T) {
 	tier.Long(t)
 	const pairs = 2000
 	limitedProcessTest(t, 1536, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
-		count := countExceptSlow("count/")
 		produceLongestList(w, pairs)
-		failAtFirstRecord(t, w, count)
+		failAtFirstRecord(t, w, countExceptSlow)
 
 		addSecondInput(w)
-		failAtFirstRecord(t, w, count)
+		failAtFirstRecord(t, w, countExceptSlow)
 		finished := len(w.Values(0))
 		require.Less(t, finished, pairs, "the list is full")
 
 		var calls callLog
-		processAll(t, w, 2*pairs, calls.around(count))
+		processAll(t, w, 2*pairs, calls.around(countExceptSlow))
 		require.Equal(t, 2*pairs-finished, len(calls.began()))
 	})
 }
@@ -200,41 +224,28 @@ func TestAnAddedInputDoesNotCutAnInheritedList(t *testing.T) {
 func TestAListThatExceedsALoweredLimitIsRefusedWithAWorkingRemedy(t *testing.T) {
 	const pairs = 700
 	limitedProcessTest(t, 4096, func(t *testing.T, w *kit.Env, limit *metadataLimit) {
-		count := countExceptSlow("count/")
 		produceLongestList(w, pairs)
-		failAtFirstRecord(t, w, count)
+		failAtFirstRecord(t, w, countExceptSlow)
 
 		limit.bytes.Store(512)
-		require.ErrorContains(t, startProcessor(w, count).result(t), "undo that change")
+		require.ErrorContains(t, startAtomic(w, countExceptSlow).result(t), "undo that change")
 
 		limit.bytes.Store(4096)
-		processAll(t, w, 2*pairs, count)
+		processAll(t, w, 2*pairs, countExceptSlow)
 
 		limit.bytes.Store(512)
 		produceLongestList(w, pairs)
-		processAll(t, w, 4*pairs, count)
+		processAll(t, w, 4*pairs, countExceptSlow)
 		require.Equal(t, "2", w.Values(0)["count/k0"])
 	})
 }
 
-// The address leaves only the smallest room, in which a function with prefixed states gets one record at a time.
+// The address leaves only the smallest room, in which the function gets one record at a time.
 func TestAProgressListLeavesRoomForALongAddress(t *testing.T) {
 	const pairs = 300
-	for _, prefix := range []string{"", "count/"} {
-		t.Run(fmt.Sprintf("prefix %q", prefix), func(t *testing.T) {
-			limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
-				produceLongestList(w, pairs)
-				p := startProcessor(w, func(m *persistence.Module, r *kgo.Record) error {
-					if r.Offset == 0 {
-						time.Sleep(5 * time.Second) // the other keys run as far ahead as they may
-					}
-					return countExceptSlow(prefix)(m, r)
-				}, persistence.Address(strings.Repeat("a", 245)+":80"))
-
-				w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 2*pairs })
-				require.NoError(t, p.stop(t))
-				require.Len(t, w.Values(0), pairs)
-			})
-		})
-	}
+	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+		produceLongestList(w, pairs)
+		runAtomically(t, w, 2*pairs, delayFirst(countExceptSlow), persistence.Address(strings.Repeat("a", 245)+":80"))
+		require.Len(t, w.Values(0), pairs)
+	})
 }
