@@ -11,8 +11,8 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file observes the calls that Module.ProcessSequentially, Module.ProcessAtomically or Module.Process makes, and keeps
-// some of them from returning.
+// This file observes the calls that Module.ProcessSequentially or Module.ProcessAtomically makes, and keeps some of them from
+// returning.
 
 // callInterceptor wraps the function that one member passes to one of those methods.
 // The zero value holds no call. It is safe for concurrent use.
@@ -90,7 +90,7 @@ func (c *callInterceptor) hold(ctx context.Context) error {
 	return persistence.ErrNotOwned
 }
 
-// idlePeriod exceeds the longest TransactionInterval, so that submitted batches commit within it.
+// idlePeriod exceeds the longest TransactionInterval, so that the writes of finished calls commit within it.
 const idlePeriod = 1500 * time.Millisecond
 
 // awaitIdle waits until the service's function has not been running for idlePeriod. It gives up after a minute, because a call

@@ -126,14 +126,13 @@ func (s Service) validate() error {
 //
 // # Functions that are called for each record
 //
-// If the service uses [persistence.Module.ProcessSequentially], [persistence.Module.ProcessAtomically] or
-// [persistence.Module.Process], Check also crashes a member before each call returns, up to 100 times. It verifies
-// that no redelivered record takes effect twice.
+// If the service uses [persistence.Module.ProcessSequentially] or [persistence.Module.ProcessAtomically], Check also
+// crashes a member before each call returns, up to 100 times. It verifies that no redelivered record takes effect twice.
 //
 // After an offset reset, ProcessSequentially repeats the records since the last snapshot of each partition. These
 // records have written no state. Check accepts one repeat of their outputs, and of no other outputs.
 //
-// ProcessAtomically and Process run different keys concurrently, so a further scenario crashes a member while a slow
+// ProcessAtomically runs different keys concurrently, so a further scenario crashes a member while a slow
 // record holds the offset back. If results differ, and the library has reported a state that record keys share, the
 // failure names that state.
 //
@@ -172,7 +171,7 @@ func Check(t *testing.T, s Service) {
 		return
 	}
 	for _, scenario := range Scenarios() {
-		if scenario.needsProcess && !want.usesProcess() {
+		if scenario.needsCalls && !want.hasCalls() {
 			continue
 		}
 		t.Run(scenario.Name, func(t *testing.T) {
@@ -193,7 +192,7 @@ type Scenario struct {
 	Doc  string // describes the fault, and which services should skip the scenario
 
 	needsState       bool // the scenario does not apply to stateless services
-	needsProcess     bool // the scenario applies only to the methods in apiOfMethod
+	needsCalls       bool // the scenario applies only to the methods in apiOfMethod
 	needsConcurrency bool // the scenario does not apply to Module.ProcessSequentially
 	run              func(r *scenarioRun)
 	// hints is optional.
@@ -231,8 +230,8 @@ func (s Scenario) skipReason(service Service, want outcome) string {
 	switch {
 	case s.needsState && service.Stateless:
 		return "a stateless service has no snapshots"
-	case s.needsProcess && !want.usesProcess():
-		return "the service does not use ProcessSequentially, ProcessAtomically or Process"
+	case s.needsCalls && !want.hasCalls():
+		return "the service uses neither ProcessSequentially nor ProcessAtomically"
 	case s.needsConcurrency && want.api == sequentialAPI:
 		return "under ProcessSequentially, no event can overtake a slow record"
 	case s.resetsOffsets && want.hasTicks:

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -420,7 +421,7 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
 					f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 						k.State++
-						return m.Client().ProduceSync(ctx, &kgo.Record{Topic: "out", Key: e.Key, Value: strconv.AppendInt(nil, int64(k.State), 10)}).FirstErr()
+						return sealed.Open(m).Client().ProduceSync(ctx, &kgo.Record{Topic: "out", Key: e.Key, Value: strconv.AppendInt(nil, int64(k.State), 10)}).FirstErr()
 					}})
 					if err != nil {
 						return err

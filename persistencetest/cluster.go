@@ -33,7 +33,7 @@ import (
 )
 
 // Run runs one instance of a service until ctx is canceled. It must create a module with opts, run
-// and close it, and return the error of Module.Run or of its loop around Module.Poll.
+// and close it, and return the error of the method that ran it, such as Module.ProcessSequentially.
 //
 // opts set the brokers, consumer group, topics and transactional ID prefix. Pass them after the
 // service's own options so that they take precedence. The service's TLS and SASL settings are then

@@ -15,18 +15,17 @@
 //
 // A flow passes if its only effects are its state and the records that it emits. So does a function under
 // Module.ProcessSequentially, whichever states it reads and writes. Under Module.ProcessAtomically, its record keys
-// must also share no state. A handler or a loop around Module.Poll passes if it writes with Submit or Apply, and
-// skips events that their key's snapshot already contains.
+// must also share no state. A handler under Module.Run passes if it writes an event's states and outputs in one
+// batch, and skips events that their key's snapshot already contains.
 //
 // The scenarios detect code that bypasses those mechanisms: outputs sent by a separate producer, state kept
 // in a variable across rebalances, events that are folded twice, and an event that is marked as processed
 // (with Advance or Done) before its write has committed. Check also fails a service that writes nothing, or
 // stores every state as "{}".
 //
-// For a service that uses Module.ProcessSequentially, Module.ProcessAtomically or Module.Process, Check also crashes
-// members between your function's last write and its return. Under Process, that write has committed, so the function
-// must detect the redelivered record by calling Snapshot.Contains on a state that the first delivery wrote. Under
-// ProcessAtomically and Process, Check also crashes members while a slow record is holding back the offset.
+// For a service that uses Module.ProcessSequentially or Module.ProcessAtomically, Check also crashes members between
+// your function's last write and its return. Under ProcessAtomically, Check also crashes members while a slow record
+// is holding back the offset.
 //
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a

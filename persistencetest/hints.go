@@ -14,15 +14,14 @@ import (
 type api int32
 
 const (
-	ownLoopAPI api = iota // a handler or a loop around Module.Poll, and any service that shows no sign of another API
-	processAPI
+	handlerAPI api = iota // a handler under Module.Run, and any service that shows no sign of another API
 	atomicAPI
 	sequentialAPI
 	flowAPI // a job, or a flow that has stored a state
 )
 
 // apiOfMethod has the methods of persistence.Module that call a function for each record.
-var apiOfMethod = map[string]api{"Process": processAPI, "ProcessAtomically": atomicAPI, "ProcessSequentially": sequentialAPI}
+var apiOfMethod = map[string]api{"ProcessAtomically": atomicAPI, "ProcessSequentially": sequentialAPI}
 
 // hints name the likely cause of differences, in place of the general explanations.
 type hints struct {
@@ -51,7 +50,7 @@ const (
 		"A total that a tick reports must be in a state, not in a variable. A tick can be repeated, so its side effects must be idempotent. " +
 		"Use the Timestamp of the record or tick instead of time.Now. With several inputs, list Service.Events in the order of their timestamps"
 
-	// ifStatesAreShared comes first under the concurrent loops, because the library does not notice every shared state.
+	// ifStatesAreShared comes first under ProcessAtomically, because the library does not notice every shared state.
 	ifStatesAreShared = "If different record keys share a state, use ProcessSequentially. "
 )
 
@@ -66,24 +65,16 @@ func generalHints(service api) hints {
 	case atomicAPI:
 		const rule = cause + ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
 		return hints{lostEvent: rule, extraOutput: rule}
-	case processAPI:
-		return hints{
-			lostEvent:   cause + ifStatesAreShared + "Otherwise " + wrongStateCause,
-			extraOutput: cause + ifStatesAreShared + "Otherwise it derives from a wrong state, or " + duplicateCause,
-		}
 	}
 	return hints{}
 }
 
 func failedWriteHints(service api) hints {
-	const cause = "an event's offset was committed although its write failed. "
-	switch service {
-	case ownLoopAPI:
-		return hints{lostEvent: cause + "Call Advance or Done only after the write has returned nil, or use Batch.Through"}
-	case processAPI:
-		return hints{lostEvent: "the result has changed. " + ifStatesAreShared + "Otherwise " + cause + "Return the error of the write from your function"}
+	if service != handlerAPI {
+		return hints{} // the library commits the offset together with the writes
 	}
-	return hints{} // the library commits the offset together with the writes
+	return hints{lostEvent: "an event's offset was committed although its write failed. " +
+		"Call Advance or Done only after the write has returned nil, or use Batch.Through"}
 }
 
 // duplicateHints explains the differences after an offset reset, when only a state can show that an event has taken effect.
@@ -108,31 +99,19 @@ func duplicateHints(service api) hints {
 		const remedy = "If different record keys share a state, or an event writes only outputs, use ProcessSequentially. " +
 			"Under ProcessAtomically, keep all state in snapshots. " + writeBack
 		return hints{extraOutput: cause + remedy, lostEvent: changed + remedy}
-	case processAPI:
-		const remedy = ifStatesAreShared + askAll + writeBack
-		return hints{extraOutput: cause + remedy, lostEvent: changed + remedy}
 	}
 	return hints{extraOutput: cause + askAll + writeBack, lostEvent: "an event was folded twice. " + askAll + writeBack}
 }
 
+// redeliveryHints explains the differences after a crash during a call.
 func redeliveryHints(service api) hints {
-	const cause = "a record was redelivered, and changed the result. "
-	switch service {
-	case sequentialAPI:
-		return hints{lostEvent: cause + sequentialRule, extraOutput: cause + sequentialRule}
-	case atomicAPI:
-		const rule = cause + ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
-		return hints{lostEvent: rule, extraOutput: rule}
+	rule := sequentialRule
+	if service == atomicAPI {
+		rule = ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
 	}
 
-	const rule = cause + "Use ProcessSequentially, under which record keys can also share states, and keep all state in snapshots. " +
-		"Under Process, ask Snapshot.Contains of a state that the first delivery wrote. " +
-		"In particular, a function that finds a state through a pointer which it also moves must ask Contains of the pointer too"
-	return hints{
-		lostEvent:   rule,
-		extraOutput: rule + ". Put outputs into the batch that writes the state, or pass them to Submit",
-		external:    "a side effect is not idempotent, or " + rule,
-	}
+	hint := "a record was redelivered, and changed the result. " + rule
+	return hints{lostEvent: hint, extraOutput: hint}
 }
 
 // forRuns returns the hints for the differences between two runs. A report of a shared state replaces all other explanations.
@@ -143,8 +122,7 @@ func (h hints) forRuns(want, got outcome) hints {
 	}
 
 	sharedKeys := slices.Concat(want.sharedStateKeys, got.sharedStateKeys)
-	isConcurrent := want.api == processAPI || want.api == atomicAPI
-	if !isConcurrent || len(sharedKeys) == 0 {
+	if want.api != atomicAPI || len(sharedKeys) == 0 {
 		return h.or(generalHints(want.api))
 	}
 

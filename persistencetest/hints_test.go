@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
@@ -23,12 +24,11 @@ const duplicateDelivery = "duplicate delivery"
 
 type recordFunc = func(*persistence.Module, *kgo.Record) error
 
-// loopServices runs a function under each API of a loop. The function must finish its record with Submit or DeadLetter.
+// loopServices runs a function under ProcessAtomically and in a handler.
 func loopServices(process recordFunc, input string) map[string]Service {
 	all := map[string]Service{
 		"ProcessAtomically": atomically(process),
-		"Process":           processService(process),
-		"Poll":              pollService(process),
+		"Run":               handlerService(process),
 	}
 	for name, s := range all {
 		s.Events = parseEvents(input)
@@ -38,30 +38,13 @@ func loopServices(process recordFunc, input string) map[string]Service {
 	return all
 }
 
-func atomically(process recordFunc) Service {
-	return atomicService(func(m *persistence.Module) func(*kgo.Record) error {
-		return func(e *kgo.Record) error { return process(m, e) }
-	})
-}
-
-func submitCount(m *persistence.Module, e *kgo.Record) error {
-	b, replayed, err := countBatch(m, e)
-	if err != nil {
-		return err
-	}
-	if replayed {
-		b = persistence.Batch{}
-	}
-	return m.Submit(e, b)
-}
-
 func TestALoopWithDeadLettersPasses(t *testing.T) {
 	tier.Long(t)
 	process := func(m *persistence.Module, e *kgo.Record) error {
 		if numberIn(e.Value) == 0 || len(e.Key) == 0 {
 			return m.DeadLetter(e, "dead", errors.New("a bad record"))
 		}
-		return submitCount(m, e)
+		return applyCount(m, e)
 	}
 
 	// The bad records have a key without a state, no key, and a key whose state is written before and after them.
@@ -74,7 +57,7 @@ func TestOnlyAnOffsetResetMayRepeatADeadLetter(t *testing.T) {
 	tier.Long(t)
 	s := loopServices(func(m *persistence.Module, e *kgo.Record) error {
 		letter := &kgo.Record{Topic: "dead", Key: e.Key, Headers: format.AppendOriginalHeaders(nil, e)}
-		return errors.Join(m.Client().ProduceSync(e.Context, letter).FirstErr(), submitCount(m, e))
+		return errors.Join(sealed.Open(m).Client().ProduceSync(e.Context, letter).FirstErr(), applyCount(m, e))
 	}, "a=1 a=2 a=3 a=4 a=5 a=6")["ProcessAtomically"]
 
 	require.Contains(t, fmt.Sprint(scenarioFailures(t, beforeReturn, s)), "which is a duplicate")
@@ -104,9 +87,9 @@ func billOrShow(asksAll, writesBack bool) recordFunc {
 		}
 
 		if changed.Contains(e) || asksAll && pointer.Contains(e) {
-			b = persistence.Batch{}
+			return nil
 		}
-		return m.Submit(e, b)
+		return m.Apply(e.Context, b)
 	}
 }
 
@@ -117,11 +100,10 @@ func TestTheRemediesForAPointerWorkAfterAnOffsetReset(t *testing.T) {
 	asking := loopServices(billOrShow(true, false), input)
 
 	require.Empty(t, scenarioFailures(t, duplicateDelivery, careless["ProcessAtomically"]))
-	for _, name := range []string{"Process", "Poll"} {
-		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, careless[name]))
-		require.Contains(t, messages, "use ProcessSequentially, or ask Snapshot.Contains of every state", name)
-		require.Empty(t, scenarioFailures(t, duplicateDelivery, asking[name]), name)
-	}
+
+	messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, careless["Run"]))
+	require.Contains(t, messages, "use ProcessSequentially, or ask Snapshot.Contains of every state")
+	require.Empty(t, scenarioFailures(t, duplicateDelivery, asking["Run"]))
 }
 
 func TestTheRemedyForAnOutputWithoutAStateWorksAfterAnOffsetReset(t *testing.T) {
@@ -139,17 +121,6 @@ func TestTheRemedyForAnOutputWithoutAStateWorksAfterAnOffsetReset(t *testing.T) 
 			require.Empty(t, scenarioFailures(t, duplicateDelivery, writingBack[name]))
 		})
 	}
-}
-
-func TestAFunctionThatIgnoresAFailedWriteIsToldToReturnItsError(t *testing.T) {
-	s := processService(func(m *persistence.Module, e *kgo.Record) error {
-		_ = applyCount(m, e)
-		return nil
-	})
-
-	messages := fmt.Sprint(scenarioFailures(t, "failed writes", s))
-	require.Contains(t, messages, "Return the error of the write")
-	require.NotContains(t, messages, "Advance")
 }
 
 const (

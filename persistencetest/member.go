@@ -42,7 +42,7 @@ func (m *Member) Stop() error {
 	m.cancel()
 	if !m.exitsWithin(stopTimeout) {
 		// Fatalf would leave the bubble waiting for Run forever.
-		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to Module.Run, Module.Poll or Flow.Run", stopTimeout))
+		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to the method that runs the module, such as ProcessSequentially or Run", stopTimeout))
 	}
 	return m.err
 }

@@ -32,8 +32,9 @@ type outcome struct {
 	sharedStateKeys []string // the states that the library has reported as shared; they only explain differences
 }
 
-func (o outcome) usesProcess() bool {
-	return o.api == processAPI || o.api == atomicAPI || o.api == sequentialAPI
+// hasCalls reports whether the module calls a function of the service for each record.
+func (o outcome) hasCalls() bool {
+	return o.api == atomicAPI || o.api == sequentialAPI
 }
 
 // withoutRepeatedDeadLetters returns records without the dead letters that an event has beyond those in want. It keeps all dead

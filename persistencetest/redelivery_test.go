@@ -16,7 +16,6 @@ import (
 const (
 	behindSlowRecord = "crash behind a slow record"
 	beforeReturn     = "crash before the return"
-	pointerRule      = "must ask Contains of the pointer"
 )
 
 // parseEvents returns an event for each KEY=VALUE. The keys "a" and "d" are in different partitions.
@@ -62,77 +61,45 @@ func bill(m *persistence.Module, e *kgo.Record) error {
 	return m.Write(e.Context, added(state, e, amount))
 }
 
-// numberInvoices writes a new invoice for each amount above zero. It is correct only if it asks the pointer.
-func numberInvoices(asksPointer bool) func(*persistence.Module, *kgo.Record) error {
-	return func(m *persistence.Module, e *kgo.Record) error {
-		pointer, invoice, err := currentInvoice(m, e)
-		if err != nil || numberIn(e.Value) == 0 {
-			return err
-		}
-
-		asked := invoice
-		if asksPointer {
-			asked = pointer
-		}
-		if asked.Contains(e) {
-			return nil
-		}
-		return m.Write(e.Context, added(pointer, e, 1), invoice.Update(e, e.Value))
+// numberInvoices writes a new invoice for each amount above zero, and moves the pointer.
+func numberInvoices(m *persistence.Module, e *kgo.Record) error {
+	pointer, invoice, err := currentInvoice(m, e)
+	if err != nil || numberIn(e.Value) == 0 {
+		return err
 	}
+	return m.Write(e.Context, added(pointer, e, 1), invoice.Update(e, e.Value))
 }
-
-func oneCallAtATime() persistence.Option { return persistence.MaxConcurrentCalls(1) }
 
 func requireRedeliveriesPass(t *testing.T, s Service) {
 	t.Helper()
 	want, ok := expectedOutcome(t, s)
 	require.True(t, ok)
-	require.True(t, want.usesProcess())
+	require.True(t, want.hasCalls())
 
 	for _, scenario := range Scenarios() {
-		if scenario.needsProcess {
+		if scenario.needsCalls {
 			t.Run(scenario.Name, func(t *testing.T) { scenario.checkSteps(t, s, want) })
 		}
 	}
 }
 
 // A finished charge must not be redelivered after a later record has moved the pointer.
-func TestBillingPassesUnderProcess(t *testing.T) {
+func TestBillingPassesUnderProcessAtomically(t *testing.T) {
 	for name, input := range map[string]string{
 		"one key":                 "a=30 a=close a=1 a=2 a=3 a=4",
 		"a key in each partition": "a=1 d=2 a=3 d=4 a=5 d=close",
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := processService(bill)
+			s := atomically(bill)
 			s.Events = parseEvents(input)
 			requireRedeliveriesPass(t, s)
 		})
 	}
 }
 
-func TestAFunctionThatDoesNotAskThePointerItMovesFails(t *testing.T) {
-	for name, c := range map[string]struct {
-		input   string
-		options []func() persistence.Option
-	}{
-		"first event":                      {input: "a=30 a=0 a=0 a=0 a=0 a=0"},
-		"last event":                       {input: "d=0 a=0 d=0 a=0 d=0 a=30"},
-		"middle event, one call at a time": {"a=0 d=0 a=30 d=0 a=0 d=0", []func() persistence.Option{oneCallAtATime}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			s := processService(numberInvoices(false), c.options...)
-			s.Events = parseEvents(c.input)
-
-			messages := fmt.Sprint(scenarioFailures(t, beforeReturn, s))
-			require.Contains(t, messages, `key "a/invoice1" has state "30", want none: a record was redelivered`)
-			require.Contains(t, messages, pointerRule)
-		})
-	}
-}
-
 func TestEventsCommitWhileABlockerHoldsTheOffsetBack(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		s := processService(applyCount)
+		s := atomically(applyCount)
 		s.Events = parseEvents("a=1 d=1 a=1")
 		r := newScenarioRun(t, s, "")
 
@@ -154,9 +121,12 @@ func TestCorrectFunctionsPassRedeliveries(t *testing.T) {
 		return m.Write(e.Context, added(total, e, int(e.Offset)))
 	}
 
+	oneCallAtATime := atomically(sumOffsets)
+	oneCallAtATime.Run = withOptions(oneCallAtATime.Run, persistence.MaxConcurrentCalls(1))
+
 	for name, s := range map[string]Service{
-		"asks the pointer":                       processService(numberInvoices(true)),
-		"shares a state that depends on offsets": processService(sumOffsets, oneCallAtATime),
+		"moves a pointer":                        atomically(numberInvoices),
+		"shares a state that depends on offsets": oneCallAtATime,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s.Events = events(6)
@@ -167,7 +137,7 @@ func TestCorrectFunctionsPassRedeliveries(t *testing.T) {
 
 func TestAHeldCallIsExemptFromTheServicesHandlerTimeout(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		s := processService(func(m *persistence.Module, e *kgo.Record) error {
+		s := atomically(func(m *persistence.Module, e *kgo.Record) error {
 			time.Sleep(800 * time.Millisecond)
 			return applyCount(m, e)
 		})

@@ -168,7 +168,7 @@ func (r *scenarioRun) Eventually(what string, condition func() bool) {
 func (r *scenarioRun) Settle(members ...*Member) {
 	r.Helper()
 	defer r.awaitAllTimes()()
-	r.Eventually(settleDescription+" (a handler or a loop around Module.Poll must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
+	r.Eventually(settleDescription+" (a handler must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
 	if r.nextEvent == len(r.service.Events) && !r.hasTicks() {
 		time.Sleep(r.service.Rest)
 		if r.service.Rest > 0 && r.hasJob() { // an idle timeout may have set the first steps in motion
@@ -187,7 +187,7 @@ func (r *scenarioRun) settledCondition(members []*Member) func() bool {
 }
 
 // stop shuts a member down, and fails the test if it returns an error other than a report of that
-// shutdown, as a loop around Module.Poll may.
+// shutdown, such as the error of its context.
 func (r *scenarioRun) stop(m *Member) {
 	r.Helper()
 	if err := m.Stop(); !isShutdown(err) {
@@ -273,26 +273,23 @@ func (r *scenarioRun) findAPI(first step) api {
 	switch {
 	case first.inJob():
 		return flowAPI
-	case called != ownLoopAPI || r.service.Stateless:
+	case called != handlerAPI || r.service.Stateless:
 		return called
 	case slices.ContainsFunc(r.Read(r.snapshotTopic(first)), isOfFlow):
 		return flowAPI
 	}
-	return ownLoopAPI
+	return handlerAPI
 }
 
-// The library's warnings about a state that calls for different record keys have used out of order.
-const (
-	sharedReadMessage   = "a call has read a shared state"
-	sharedUpdateMessage = "a record updates a shared state after a later record"
-)
+// sharedReadMessage is the library's warning about a state that calls for different record keys have used out of order.
+const sharedReadMessage = "a call has read a shared state"
 
-// stateKeyPattern captures the state key of those warnings, and of the error ErrKeyOrder.
+// stateKeyPattern captures the state key of that warning, and of the error ErrKeyOrder.
 var stateKeyPattern = regexp.MustCompile(`(?:state_key=|state key )("(?:[^"\\]|\\.)*"|\S+)`)
 
 // sharedStateKeys returns the state keys that the library has reported as shared during the run.
 func (r *scenarioRun) sharedStateKeys() (keys []string) {
-	reports := slices.Concat(r.log.Lines(sharedReadMessage), r.log.Lines(sharedUpdateMessage))
+	reports := r.log.Lines(sharedReadMessage)
 	if err := r.keyOrderErr.Load(); err != nil {
 		reports = append(reports, (*err).Error())
 	}

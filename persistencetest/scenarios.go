@@ -40,7 +40,7 @@ func Scenarios() []Scenario {
 			Doc:   "The brokers reject a member's records, but accept its offsets. The member shuts down, and another must process the events whose writes failed.",
 			hints: failedWriteHints},
 		{Name: "duplicate delivery", needsState: true, resetsOffsets: true, run: (*scenarioRun).duplicateDelivery, skipStep: onlyBetweenLinkAndOutputs,
-			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. It also skips this for a service with ticks, because a tick that has written only outputs can then be repeated. Module.DeadLetter may repeat its dead letters. Module.ProcessSequentially repeats only the events since the last snapshot of each partition, and Check accepts one repeat of their outputs. Skip the scenario yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if another loop writes only outputs for an event: no snapshot records those events, so their outputs are produced again. If an event finds its state through a pointer that later events move, such as the number of an open invoice, use ProcessSequentially, or ask Snapshot.Contains of the pointer too.",
+			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. It also skips this for a service with ticks, because a tick that has written only outputs can then be repeated. Module.DeadLetter may repeat its dead letters. Module.ProcessSequentially repeats only the events since the last snapshot of each partition, and Check accepts one repeat of their outputs. Skip the scenario yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if ProcessAtomically or a handler writes only outputs for an event: no snapshot records those events, so their outputs are produced again. If a handler finds an event's state through a pointer that later events move, such as the number of an open invoice, use ProcessSequentially, or ask Snapshot.Contains of the pointer too.",
 			hints: duplicateHints},
 		{Name: "hanging transaction", needsState: true, run: (*scenarioRun).hangingTransaction, skipStep: notForSources,
 			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state. Skip this scenario if the service only writes its state and never recovers it."},
@@ -48,11 +48,11 @@ func Scenarios() []Scenario {
 			Doc: "The input and snapshot topics end in aborted records and transaction markers."},
 		{Name: "truncation", needsState: true, run: (*scenarioRun).truncation, skipStep: notForSources,
 			Doc: "The snapshot topic is deleted and recreated. The service must fail with a *persistence.MismatchError. Skip this scenario if the service overrides that with OnMismatch."},
-		{Name: "crash behind a slow record", needsProcess: true, needsConcurrency: true, run: (*scenarioRun).crashBehindSlowRecord, reference: (*scenarioRun).slowRecordReference,
-			Doc:   "Only for Module.ProcessAtomically and Module.Process. The first record of each partition stays unfinished while later events commit, and the member crashes after each event of a key. The scenario adds that first record to the input, and does not pass it to the service's function. Events can overtake the record only if MaxConcurrentCalls leaves room for two calls in each partition.",
+		{Name: "crash behind a slow record", needsCalls: true, needsConcurrency: true, run: (*scenarioRun).crashBehindSlowRecord, reference: (*scenarioRun).slowRecordReference,
+			Doc:   "Only for Module.ProcessAtomically. The first record of each partition stays unfinished while later events commit, and the member crashes after each event of a key. The scenario adds that first record to the input, and does not pass it to the service's function. Events can overtake the record only if MaxConcurrentCalls leaves room for two calls in each partition.",
 			hints: redeliveryHints},
-		{Name: "crash before the return", needsProcess: true, run: (*scenarioRun).crashBeforeReturn,
-			Doc:   "Only for Module.ProcessSequentially, Module.ProcessAtomically and Module.Process. For each event and tick, a member crashes after the function's last write and before the call returns. Under Process, the writes have committed by then; under the other two, they have not.",
+		{Name: "crash before the return", needsCalls: true, run: (*scenarioRun).crashBeforeReturn,
+			Doc:   "Only for Module.ProcessSequentially and Module.ProcessAtomically. For each event and tick, a member crashes after the function's last write and before the call returns. The call's writes have not committed by then.",
 			hints: redeliveryHints},
 	}
 }
@@ -362,7 +362,7 @@ func (r *scenarioRun) truncation() {
 	r.skipComparison = true
 }
 
-// The next two scenarios crash Module.ProcessSequentially, Module.ProcessAtomically or Module.Process while
+// The next two scenarios crash Module.ProcessSequentially or Module.ProcessAtomically while
 // records that have written are above the committed offset.
 //
 // Both scenarios crash after each event of a key. One crash at the end would miss mistakes, because a later write makes a state

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
@@ -21,7 +22,6 @@ type loopMethod = func(*persistence.Module, context.Context, func(*kgo.Record) e
 var (
 	sequentialLoop loopMethod = (*persistence.Module).ProcessSequentially
 	atomicLoop     loopMethod = (*persistence.Module).ProcessAtomically
-	blockingLoop   loopMethod = (*persistence.Module).Process
 )
 
 // program is a function with its events. Programs whose keys share states have one partition.
@@ -240,7 +240,7 @@ func TestMistakesFailUnderProcessSequentially(t *testing.T) {
 		})
 	}}
 	separateProducer := program{func(m *persistence.Module, e *kgo.Record) error {
-		err := m.Client().ProduceSync(e.Context, &kgo.Record{Topic: "out", Key: e.Key, Value: e.Value}).FirstErr()
+		err := sealed.Open(m).Client().ProduceSync(e.Context, &kgo.Record{Topic: "out", Key: e.Key, Value: e.Value}).FirstErr()
 		return errors.Join(err, countOrder(m, e))
 	}, events(6), 2}.under(sequentialLoop)
 
@@ -296,22 +296,17 @@ func TestHintsNameASharedStateThatTheLibraryReports(t *testing.T) {
 
 func TestHintsForSharedStatesBeginWithProcessSequentially(t *testing.T) {
 	tier.Long(t)
-	for name, loop := range map[string]loopMethod{"ProcessAtomically": atomicLoop, "Process": blockingLoop} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			var messages []string
-			for _, p := range []program{bank, uniquenessIndex, priceTable, feeFlag} {
-				for _, scenario := range []string{"lost replies", duplicateDelivery, beforeReturn} {
-					messages = append(messages, scenarioFailures(t, scenario, p.under(loop))...)
-				}
-			}
+	var messages []string
+	for _, p := range []program{bank, uniquenessIndex, priceTable, feeFlag} {
+		for _, scenario := range []string{"lost replies", duplicateDelivery, beforeReturn} {
+			messages = append(messages, scenarioFailures(t, scenario, p.under(atomicLoop))...)
+		}
+	}
 
-			messages = slices.DeleteFunc(messages, func(message string) bool { return strings.HasPrefix(message, "no member is running") })
-			require.NotEmpty(t, messages)
-			for _, message := range messages {
-				requireSequentialLoopFirst(t, message)
-			}
-		})
+	messages = slices.DeleteFunc(messages, func(message string) bool { return strings.HasPrefix(message, "no member is running") })
+	require.NotEmpty(t, messages)
+	for _, message := range messages {
+		requireSequentialLoopFirst(t, message)
 	}
 }
 

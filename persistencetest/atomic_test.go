@@ -3,7 +3,6 @@ package persistencetest
 import (
 	"context"
 	"fmt"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -16,59 +15,26 @@ import (
 	"github.com/kafkafence/persistence/store"
 )
 
-// processService runs Module.Process. Its calls take different times, so that records finish out of order.
-func processService(process func(*persistence.Module, *kgo.Record) error, more ...func() persistence.Option) Service {
-	run := func(ctx context.Context, opts ...persistence.Option) error {
-		for _, newOption := range more {
-			opts = append(opts, newOption())
-		}
-		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
-			return m.Process(ctx, func(e *kgo.Record) error {
-				time.Sleep(time.Duration(2-e.Offset%3) * 20 * time.Millisecond)
-				return process(m, e)
-			})
-		})
-	}
-	return Service{Run: run, Events: events(24), Outputs: []string{"out"}}
+// atomically runs Module.ProcessAtomically. Its calls take different times, so that records finish out of order.
+func atomically(process recordFunc) Service {
+	return program{process: process, events: events(24)}.under(atomicLoop)
 }
 
-func applyCount(m *persistence.Module, e *kgo.Record) error {
-	b, replayed, err := countBatch(m, e)
-	if err != nil || replayed {
-		return err
+func TestProcessAtomicallyPassesWithTwoInputsAndALocalStore(t *testing.T) {
+	s := atomically(applyCount)
+	run := s.Run
+	s.Run = func(ctx context.Context, opts ...persistence.Option) error {
+		return run(ctx, append(opts, persistence.LocalStore(store.Memory(1<<20)))...)
 	}
-	return m.Apply(e.Context, b)
-}
-
-func TestProcessPasses(t *testing.T) { Check(t, processService(applyCount)) }
-
-func TestProcessPassesWithTwoInputsAndALocalStore(t *testing.T) {
-	s := processService(applyCount, func() persistence.Option { return persistence.LocalStore(store.Memory(1 << 20)) })
 	for i, e := range s.Events {
 		e.Topic = []string{"orders", "orders", "profiles"}[i%3]
 	}
 	Check(t, s)
 }
 
-func TestProcessPassesWithSubmitAndWithoutContains(t *testing.T) {
-	Check(t, processService(func(m *persistence.Module, e *kgo.Record) error {
-		state, _, err := m.Recover(e.Context, e.Key)
-		if err != nil {
-			return err
-		}
-
-		n, _ := strconv.Atoi(string(state.Value))
-		count := fmt.Append(nil, n+1)
-		return m.Submit(e, persistence.Batch{
-			Snapshots: []persistence.Snapshot{state.Update(e, count)},
-			Outputs:   []*kgo.Record{{Topic: "out", Key: e.Key, Value: count}},
-		})
-	}))
-}
-
-func TestProcessPassesWithoutState(t *testing.T) {
-	s := processService(func(m *persistence.Module, e *kgo.Record) error {
-		return m.Submit(e, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: e.Key, Value: e.Value}}})
+func TestProcessAtomicallyPassesWithoutState(t *testing.T) {
+	s := atomically(func(m *persistence.Module, e *kgo.Record) error {
+		return reply(m, e, string(e.Value))
 	})
 	s.Stateless = true
 	Check(t, s)
@@ -84,7 +50,7 @@ func atomicService(newFunction func(*persistence.Module) func(*kgo.Record) error
 	return Service{Run: run, Events: events(12), Outputs: []string{"out"}}
 }
 
-// writeCarelessly breaks the rules for Process: it never asks Contains, and writes two states and an output in three batches.
+// writeCarelessly never asks Contains, and writes two states and an output in three batches.
 func writeCarelessly(m *persistence.Module) func(*kgo.Record) error {
 	return func(e *kgo.Record) error {
 		time.Sleep(time.Duration(2-e.Offset%3) * 20 * time.Millisecond) // records finish out of order
@@ -127,7 +93,7 @@ func TestACarelessFunctionPassesUnderProcessAtomically(t *testing.T) {
 
 	want, ok := expectedOutcome(t, s)
 	require.True(t, ok)
-	require.True(t, want.usesProcess(), "otherwise Check omits the scenarios for redelivered records")
+	require.True(t, want.hasCalls(), "otherwise Check omits the scenarios for redelivered records")
 
 	Check(t, s)
 }
