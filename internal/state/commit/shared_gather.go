@@ -96,14 +96,6 @@ func (s *SharedCommitter) JoinRound(partition int32, now time.Time) time.Time {
 	return start
 }
 
-// joinRoundOfSubmit adds a partition to the member's next round, and returns the round's start. It does not pace the polls,
-// because the loop's other writes may wait for their commits.
-func (s *SharedCommitter) joinRoundOfSubmit(partition int32, now time.Time) time.Time {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.mu.rounds.join(partition, now)
-}
-
 // PacedInterval returns the time between two rounds if the callers of JoinRound have just had to wait for one, and
 // otherwise 0. It does not block.
 func (s *SharedCommitter) PacedInterval(now time.Time) time.Duration {

@@ -53,12 +53,11 @@ type SharedCommitter struct {
 	KnowsAssignment func(wire.Member) bool // reports whether the generation's assignment has arrived
 	Inputs          func() []wire.Topic
 
-	policy      Sharing
-	pacesSubmit bool // submitted batches wait for rounds
-	log         *slog.Logger
-	wake        chan struct{} // wakes Run; capacity 1
-	replaceDue  atomic.Bool   // set by ReplaceProducerSoon
-	stats       sharedStats   // used only by Run's goroutine
+	policy     Sharing
+	log        *slog.Logger
+	wake       chan struct{} // wakes Run; capacity 1
+	replaceDue atomic.Bool   // set by ReplaceProducerSoon
+	stats      sharedStats   // used only by Run's goroutine
 
 	mu struct {
 		sync.Mutex
@@ -82,7 +81,7 @@ type SharedCommitter struct {
 // NewSharedCommitter returns a committer without a session. Set its exported fields before calling
 // Run. pace applies to the rounds of steady traffic.
 func NewSharedCommitter(policy Sharing, pace Pace, log *slog.Logger) *SharedCommitter {
-	s := &SharedCommitter{policy: policy, pacesSubmit: !pace.exemptsSubmit, log: log, wake: make(chan struct{}, 1)}
+	s := &SharedCommitter{policy: policy, log: log, wake: make(chan struct{}, 1)}
 	s.mu.gate = make(chan struct{})
 	s.mu.excludedUntil = make(map[int32]time.Time)
 	s.mu.rounds = rounds{pace: pace, interval: pace.Interval}
