@@ -90,7 +90,7 @@ func TestARecordRunsTheFunctionsOfTheOutlines(t *testing.T) {
 	groupCommit := readText(t, root+"groupcommit.go")
 	design := readText(t, root+"docs/internals/design.md")
 	readmePath := functionsIn(t, findAll(t, `(?s)README's program takes this path.*?\n//\n(.*?)\n//\n`, groupCommit)[0][1])
-	blockingPath := functionsIn(t, findAll(t, `(?s)A blocking write takes this path:\n//\n(.*?)\n//\n`, groupCommit)[0][1])
+	blockingPath := functionsIn(t, findAll(t, `(?s)Write blocks, and takes this path:\n//\n(.*?)\n//\n`, groupCommit)[0][1])
 	designPath := functionsIn(t, findAll(t, `(?s)## Reading the code.*?\n\n(\|.*?)\n\n`, design)[0][1])
 
 	program := buildCoveredServices(t)
@@ -99,7 +99,7 @@ func TestARecordRunsTheFunctionsOfTheOutlines(t *testing.T) {
 		assert.NotEmpty(t, readme[name], "the README's record does not run %s", name)
 	}
 
-	fileOfOtherLoop := regexp.MustCompile(`pollloop/(concurrent_|poll_|nonatomic)`)
+	fileOfOtherLoop := regexp.MustCompile(`pollloop/(concurrent_|handler)`)
 	for name, file := range readme {
 		assert.NotRegexp(t, fileOfOtherLoop, file, "the README's record runs %s", name)
 	}
