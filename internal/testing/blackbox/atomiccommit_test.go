@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -313,7 +314,7 @@ func TestALoopThatWaitsForMemoryCanBeStopped(t *testing.T) {
 				if cause == "store" {
 					disk.held.Store(true)
 					commit.Release()
-					release = func() { close(disk.release) }
+					release = sync.OnceFunc(func() { close(disk.release) })
 				}
 				defer release()
 
@@ -322,10 +323,16 @@ func TestALoopThatWaitsForMemoryCanBeStopped(t *testing.T) {
 				require.Less(t, waiting, records)
 
 				began := time.Now()
-				if err := p.stop(t); err != nil {
+				p.cancel()
+				w.Eventually("the partition is released", func() bool { return p.log.Has("partition released") })
+				require.Less(t, time.Since(began), 5*time.Second)
+
+				if cause == "store" {
+					release() // the module closes its store before the loop returns
+				}
+				if err := p.result(t); err != nil {
 					require.ErrorAs(t, err, new(*persistence.UnflushedError))
 				}
-				require.Less(t, time.Since(began), 30*time.Second)
 				require.Len(t, calls.began(), waiting)
 			})
 		})

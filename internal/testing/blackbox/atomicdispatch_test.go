@@ -172,10 +172,10 @@ func TestAStopFinishesTheRecordsThatOthersHaveOvertaken(t *testing.T) {
 	}
 }
 
-func TestTheRemedyForARecordWithoutAKeyFitsTheLoop(t *testing.T) {
+func TestRecoverWithoutAKeyFailsWithARemedy(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceKeys(w, 0, "-")
-		require.ErrorContains(t, start(w, countRecord).result(t), "skip records without a key by returning nil")
+		require.ErrorContains(t, start(w, countRecord).result(t), "skip records without a key")
 	})
 }
 

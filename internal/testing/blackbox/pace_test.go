@@ -134,18 +134,18 @@ func TestTransactionIntervalPacesSteadyTrafficOnly(t *testing.T) {
 	}
 }
 
-func TestByDefaultOnlyFlowsAndTransformsArePaced(t *testing.T) {
+func TestByDefaultFlowsTransformsAndLoopsArePaced(t *testing.T) {
 	tier.Long(t)
-	for name, transactions := range map[string]int{"flow": 25, "transform": 25, "loop": 50} {
+	for name, service := range pacedServices {
 		t.Run(name, func(t *testing.T) {
-			withPacedMember(t, pacedServices[name], nil, func(m *pacedMember) {
+			withPacedMember(t, service, nil, func(m *pacedMember) {
 				m.requireAllCommitted() // a short burst does not wait
 
 				m.sendSteadily(500 * time.Millisecond)
 				time.Sleep(5 * time.Millisecond) // an event at the very start of a round could commit separately
 				mark := m.network.Mark()
 				m.sendSteadily(500 * time.Millisecond)
-				require.InDelta(t, transactions, m.network.Count(mark, kmsg.EndTxn), 1)
+				require.InDelta(t, 25, m.network.Count(mark, kmsg.EndTxn), 1)
 			})
 		})
 	}
