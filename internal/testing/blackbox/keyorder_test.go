@@ -139,8 +139,7 @@ func TestAnOvertakenRecordFails(t *testing.T) {
 
 func TestARecordThatALiteralHasOvertakenFails(t *testing.T) {
 	orderTest(t, "by its offset", []string{"k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
-		p.askGuard(r[1])
-		p.state(r[1])
+		p.stateBefore(r[1])
 		require.NoError(t, p.Write(r[1].Context, persistence.Snapshot{Key: r[1].Key, Value: r[1].Value, SourceOffset: r[1].Offset}))
 		require.Greater(t, p.state(r[0]).SourceOffset, r[0].Offset)
 		requireKeyOrderError(t, p.done(r[0]))

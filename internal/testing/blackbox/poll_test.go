@@ -54,15 +54,16 @@ func TestCloseDoesNotWaitForOutstandingRecords(t *testing.T) {
 
 func TestOutstandingRecordsAreBounded(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
-		w.Produce(0, "a", "b", "c", "d", "e", "f", "g")
 		log := w.LogRecorder()
 		p := newPoller(w, quietOptions(false), persistence.MaxOutstandingRecords(3), persistence.Logger(log.Logger()),
 			persistence.HandlerTimeout(10*time.Second, persistence.Report), persistence.CommitInterval(time.Hour))
+		p.beginTracking()
+		w.Produce(0, "a", "b", "c", "d", "e", "f", "g")
 		records := p.take(3)
 		require.NoError(t, p.done(records[1]))
 		require.NoError(t, p.done(records[2]))
 		p.idle(40 * time.Second)
-		log.Await("too many records are outstanding", "oldest_offset=0")
+		log.Await("too many records are outstanding", "oldest_offset=1")
 		require.ErrorContains(t, p.Health().Alive(), "is stuck")
 		require.NoError(t, p.done(records[0]))
 		require.Equal(t, "d", string(p.take(3)[0].Key))

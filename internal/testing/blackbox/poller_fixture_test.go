@@ -94,6 +94,19 @@ func (p poller) take(n int) (records []*kgo.Record) {
 // done passes a record to Done of the newest ownership.
 func (p poller) done(r *kgo.Record) error { return p.newest.Load().Done(r) }
 
+// beginTracking sends an event to each input, and finishes it. The module tracks only the records that a handler polls after its
+// first Done.
+func (p poller) beginTracking() {
+	p.w.Helper()
+	inputs := append([]string{p.w.Input}, p.w.Secondary...)
+	for _, topic := range inputs {
+		require.NoError(p.w, p.w.Admin.ProduceSync(p.w.Ctx, &kgo.Record{Topic: topic, Key: []byte("first")}).FirstErr())
+	}
+	for _, r := range p.take(len(inputs)) {
+		require.NoError(p.w, p.done(r))
+	}
+}
+
 // state recovers the key of a record.
 func (p poller) state(r *kgo.Record) persistence.Snapshot {
 	p.w.Helper()

@@ -33,14 +33,13 @@ func TestAHandlerThatWaitsForItsRecoveryIsNotStuck(t *testing.T) {
 		w.Seed()
 		p := newPoller(w, quietOptions(false), persistence.CommitInterval(time.Second),
 			persistence.HandlerTimeout(10*time.Second, persistence.Report), persistence.ProgressTimeout(5*time.Second))
-		w.Produce(0, "a", "b")
-		records := p.take(2)
-		require.NoError(t, p.done(records[1]))
-		foreign := w.Foreign("slow")
+		p.beginTracking()
+		w.Produce(0, "a")
+		r, foreign := p.take(1)[0], w.Foreign("slow")
 		foreign.BeginOn(0)
 		recovered := make(chan error)
 		go func() {
-			_, _, err := p.Recover(records[0].Context, records[0].Key)
+			_, _, err := p.Recover(r.Context, r.Key)
 			recovered <- err
 		}()
 		time.Sleep(time.Minute)

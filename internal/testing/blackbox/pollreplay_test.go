@@ -31,7 +31,7 @@ type pool struct {
 type poolProgram func(*pool, *kgo.Record) []persistence.Snapshot
 
 // poolTest runs test on the polled events. An event is "key=value", with the prefix "other:"
-// if it belongs to the secondary input.
+// if it belongs to the secondary input. Each input's events begin at offset 1.
 func poolTest(t *testing.T, name, events string, test func(t *testing.T, p *pool, r []*kgo.Record)) {
 	t.Run(name, func(t *testing.T) {
 		pollTest(t, func(t *testing.T, w *kit.Env) {
@@ -39,6 +39,10 @@ func poolTest(t *testing.T, name, events string, test func(t *testing.T, p *pool
 				w.Secondary = []string{"other"}
 				w.CreateTopic("other", 1, nil)
 			}
+
+			p := new(pool)
+			p.poller = newPoller(w, nil, persistence.Logger(p.log.Logger()))
+			p.beginTracking()
 
 			for event := range strings.FieldsSeq(events) {
 				event, isSecondary := strings.CutPrefix(event, "other:")
@@ -51,8 +55,6 @@ func poolTest(t *testing.T, name, events string, test func(t *testing.T, p *pool
 				time.Sleep(time.Second) // inputs are merged by timestamp
 			}
 
-			p := new(pool)
-			p.poller = newPoller(w, nil, persistence.Logger(p.log.Logger()))
 			test(t, p, p.take(len(strings.Fields(events))))
 		})
 	})
@@ -131,7 +133,7 @@ func TestAPoolThatFindsAStateThroughAnother(t *testing.T) {
 		poolTest(t, "is reported in the "+name+" input", events, func(t *testing.T, p *pool, r []*kgo.Record) {
 			p.run((*pool).bill, r[1:]...)
 			require.Contains(t, p.replay((*pool).bill, 3), "invoice1/ann", "the charge is on a second invoice")
-			require.Len(t, p.log.Lines(newerStateWarning, "read_key=open/ann", "written_key=invoice1/ann", "offset=1"), 1)
+			require.Len(t, p.log.Lines(newerStateWarning, "read_key=open/ann", "written_key=invoice1/ann", "offset=2"), 1)
 		})
 	}
 
@@ -208,7 +210,7 @@ func TestAPoolThatIgnoresARecordOfAnotherInput(t *testing.T) {
 	} {
 		poolTest(t, "is reported before the takeover for "+key, events, func(t *testing.T, p *pool, r []*kgo.Record) {
 			p.run(poolSubscriptions(key, false), r[1:]...)
-			warnings := p.log.Lines(ignoredRecordWarning, "record_key=ann", "state_key="+key, "offset=1")
+			warnings := p.log.Lines(ignoredRecordWarning, "record_key=ann", "state_key="+key, "offset=2")
 
 			require.Equal(t, "canceled", p.replay(poolSubscriptions(key, false), 2)[key])
 			require.Len(t, warnings, 1)

@@ -196,7 +196,7 @@ func TestAnOffsetBeyondTheInputHasOnlyRemediesThatWork(t *testing.T) {
 
 func TestAMistakeInAnAtomicCallIsCorrectedAsAdvised(t *testing.T) {
 	for advice, mistake := range map[string]func(*kit.Env, *persistence.Module, *kgo.Record) error{
-		"pass the record's Context": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
+		"pass the Context of the record": func(w *kit.Env, m *persistence.Module, r *kgo.Record) error {
 			_, _, err := m.Recover(w.Ctx, r.Key)
 			return err
 		},

@@ -161,7 +161,7 @@ func TestAForgottenDoneIsAStall(t *testing.T) {
 	for _, limit := range []int{3, 100} {
 		t.Run(fmt.Sprint("limit ", limit), func(t *testing.T) {
 			stallTest(t, func(t *testing.T, w *kit.Env, log *kit.LogRecorder, opts []persistence.Option) {
-				w.Produce(0, "a", "b", "c", "d", "e")
+				w.Produce(0, "a")
 				finishForgotten := make(chan func() error, 1)
 				m := w.Handle(eachRecord(func(_ context.Context, p *persistence.Partition, r *kgo.Record) error {
 					if r.Offset != 1 {
@@ -170,6 +170,8 @@ func TestAForgottenDoneIsAStall(t *testing.T) {
 					finishForgotten <- func() error { return p.Done(r) }
 					return nil
 				}), nil, append(opts, persistence.MaxOutstandingRecords(limit), persistence.HandlerTimeout(20*time.Second, persistence.Report))...).Module
+				w.Eventually("the first Done has enabled the limit", func() bool { return w.Committed(0).Offset == 1 })
+				w.Produce(0, "b", "c", "d", "e")
 				finish := kit.Await(t, finishForgotten)
 				requireNoStall(t, m, 25*time.Second)
 
@@ -356,7 +358,7 @@ func TestAHookThatBlocksTheWatchdogIsReported(t *testing.T) {
 			return p.Done(r)
 		}), nil, append(opts, trace, persistence.HandlerTimeout(time.Second, persistence.Report))...).Module
 		awaitReady(w, m)
-		w.Produce(0, "a", "b")
+		trickle(w)
 		log.Await("a callback is blocking the member")
 		require.ErrorContains(t, m.Health().Ready(), "Trace.HandlerStuck")
 		unblock()
