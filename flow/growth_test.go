@@ -31,7 +31,6 @@ var numberingPrograms = map[string]func(context.Context, *persistence.Module) er
 		return m.ProcessSequentially(ctx, numberIn(m))
 	},
 	"ProcessAtomically": func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, numberIn(m)) },
-	"Process":           func(ctx context.Context, m *persistence.Module) error { return m.Process(ctx, numberIn(m)) },
 	"flow": func(ctx context.Context, m *persistence.Module) error {
 		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], event *kgo.Record) error {
 			k.State++

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/store"
 )
@@ -32,7 +33,7 @@ func newLegacyProgram(t *testing.T, c *persistencetest.Cluster) *legacyProgram {
 	o.client, err = kgo.NewClient(c.Kafka()...)
 	require.NoError(t, err)
 	require.NoError(t, c.Start(runOnModule(func(_ context.Context, m *persistence.Module) error {
-		o.group = m.Client().OptValue(kgo.ConsumerGroup).(string)
+		o.group = sealed.Open(m).Client().OptValue(kgo.ConsumerGroup).(string)
 		return nil
 	})).Wait())
 	return o
@@ -54,9 +55,9 @@ func (o *legacyProgram) commitOffset(offset int64) {
 	require.NoError(o, kadm.NewClient(o.client).CommitAllOffsets(context.Background(), o.group, offsets))
 }
 
-// countWithProcess is the counter as a loop.
-func countWithProcess(ctx context.Context, m *persistence.Module) error {
-	return m.Process(ctx, func(event *kgo.Record) error {
+// countInLoop is the counter as a loop.
+func countInLoop(ctx context.Context, m *persistence.Module) error {
+	return m.ProcessAtomically(ctx, func(event *kgo.Record) error {
 		state, _, err := m.Recover(event.Context, event.Key)
 		if err != nil || state.Contains(event) {
 			return err
@@ -73,7 +74,7 @@ type newCounter func(...persistence.Option) persistencetest.Run
 func forEachMigration(t *testing.T, test func(*testing.T, *legacyProgram, newCounter)) {
 	for api, member := range map[string]newCounter{
 		"flow": func(opts ...persistence.Option) persistencetest.Run { return service(counter(nil), opts...) },
-		"loop": func(opts ...persistence.Option) persistencetest.Run { return runOnModule(countWithProcess, opts...) },
+		"loop": func(opts ...persistence.Option) persistencetest.Run { return runOnModule(countInLoop, opts...) },
 	} {
 		for name, storage := range map[string][]persistence.Option{"memory": nil, "store": {persistence.LocalStore(store.Memory(1 << 20))}} {
 			t.Run(api+"/"+name, func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/fakekafka"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -53,7 +54,7 @@ func TestFoldsNeverSeeAbortedChanges(t *testing.T) {
 		module *persistence.Module
 	}
 	evict := func(fx fixture) {
-		id, _ := fx.module.Client().GroupMetadata()
+		id, _ := sealed.Open(fx.module).Client().GroupMetadata()
 		fx.Evict(id)
 	}
 	// The request is held until the member is evicted from the group.

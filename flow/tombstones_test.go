@@ -395,18 +395,18 @@ func TestAKeyThatReturnsDuringAnInspectionIsNoMismatch(t *testing.T) {
 	})
 }
 
-// deletingLoop emits each record, and deletes its state unless the value is "keep". The records whose value is "shared" or "hang" use
-// one state. Until the loop is repaired, "stuck" waits before its write, and "hang" and "keep" wait after the write.
+// deletingLoop emits each record, and deletes its state unless the value is "keep". The records whose value is "shared" use
+// one state. Until the loop is repaired, "stuck" waits before its write.
 func deletingLoop(isRepaired bool, options ...persistence.Option) persistencetest.Run {
 	return runOnModule(func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error {
+		return m.ProcessAtomically(ctx, func(r *kgo.Record) error {
 			command := string(r.Value)
 			if command == "stuck" && !isRepaired {
 				return sleepCtx(ctx, time.Hour)
 			}
 
 			key := r.Key
-			if command == "hang" || command == "shared" {
+			if command == "shared" {
 				key = []byte("a/b")
 			}
 			state, _, err := m.Recover(r.Context, key)
@@ -418,28 +418,44 @@ func deletingLoop(isRepaired bool, options ...persistence.Option) persistencetes
 			if command == "keep" {
 				value = r.Value
 			}
-			batch := persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, value)}, Outputs: []*kgo.Record{{Topic: "out", Key: r.Key}}}
-			if err := m.Apply(r.Context, batch); err != nil {
-				return err
-			}
-
-			staysBegun := command == "hang" || command == "keep"
-			if staysBegun && !isRepaired {
-				return sleepCtx(ctx, time.Hour)
-			}
-			return nil
+			return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, value)}, Outputs: []*kgo.Record{{Topic: "out", Key: r.Key}}})
 		})
 	}, options...)
 }
 
-func TestProcessNeedsOnlyTheTombstonesOfBegunRecords(t *testing.T) {
+// markAsBegun rewrites the commit as the former Module.Process has stored it when a call had deleted a state, and had not returned.
+// The record at offset 0 stays unstarted, and the others below end are finished.
+func markAsBegun(t *testing.T, c *persistencetest.Cluster, begun, end int64) {
+	client := admin(t, c)
+	defer client.Close()
+	groups, err := client.ListGroups(context.Background())
+	require.NoError(t, err)
+	group := groups.Groups()[0]
+	committed, err := client.FetchOffsets(context.Background(), group)
+	require.NoError(t, err)
+
+	list := format.Progress{Runs: []format.StatusRun{{End: 1}}}
+	if begun > 1 {
+		list.Runs = append(list.Runs, format.StatusRun{End: begun, Status: format.RecordFinished})
+	}
+	list.Runs = append(list.Runs, format.StatusRun{End: begun + 1, Status: format.RecordBegun}, format.StatusRun{End: end, Status: format.RecordFinished})
+
+	commit := committed[c.Input()][0].Offset
+	meta, _ := format.ParseMetadata(commit.Metadata)
+	meta.Progress = list.Encode(format.MaxProgressBits)
+	meta.Tombstones.Counts[0].Begun = 1
+	commit.Metadata = meta.String()
+	require.NoError(t, client.CommitAllOffsets(context.Background(), group, kadm.Offsets{c.Input(): {0: commit}}))
+}
+
+func TestProcessAtomicallyNeedsOnlyTheTombstonesOfBegunRecords(t *testing.T) {
 	for name, test := range map[string]struct {
-		records    []string
-		isMismatch bool
+		records []string
+		begun   int64 // the offset of the begun record, or 0
 	}{
-		"finished":                  {[]string{"a=delete"}, false},
-		"begun":                     {[]string{"a=delete", "b=hang"}, true},
-		"begun, and then overtaken": {[]string{"b=hang", "a=shared"}, true},
+		"finished":                  {[]string{"a=delete"}, 0},
+		"begun":                     {[]string{"a=delete", "b=delete"}, 2},
+		"begun, and then overtaken": {[]string{"b=shared", "a=shared"}, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
@@ -454,14 +470,16 @@ func TestProcessNeedsOnlyTheTombstonesOfBegunRecords(t *testing.T) {
 				time.Sleep(3 * tombstoneRetention)
 				require.Len(t, c.Read(c.Snapshots()), 1, "the tombstones have expired")
 
-				outputs := len(test.records) + 2
-				m = c.Start(deletingLoop(true))
-				if test.isMismatch {
-					require.ErrorIs(t, m.Wait(), persistence.TombstonesExpired)
-					m = c.Start(deletingLoop(true, persistence.OnMismatch(persistence.TombstonesExpired, persistence.Accept)))
+				inputs := len(test.records) + 2
+				outputs := inputs
+				var options []persistence.Option
+				if test.begun > 0 {
+					markAsBegun(t, c, test.begun, int64(inputs))
+					require.ErrorIs(t, c.Start(deletingLoop(true)).Wait(), persistence.TombstonesExpired)
+					options = append(options, persistence.OnMismatch(persistence.TombstonesExpired, persistence.Accept))
 					outputs++ // only the begun record is repeated
 				}
-				c.Settle(m)
+				c.Settle(c.Start(deletingLoop(true, options...)))
 				require.Len(t, c.Read("out"), outputs)
 			})
 		})

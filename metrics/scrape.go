@@ -30,7 +30,7 @@ var (
 	stalled       = scrapeMetric{"partition_stalled_seconds", "How long a served partition has had input without progress, for each thing that it is waiting for. Present only after ProgressTimeout.", []string{"topic", "partition", "reason"}}
 	failing       = scrapeMetric{"partition_failing", "Number of failures in the current run of dead letters. Present only while nearly all events of the partition fail, or many have unknown schema IDs.", []string{"topic", "partition"}}
 	missingRows   = scrapeMetric{"partition_missing_rows", "Rows that a job's table lacks, because their records in this partition could not be decoded. Present only if there are any.", []string{"topic", "partition"}}
-	pendingWrites = scrapeMetric{"writes_waiting", "Writes that are queued or in flight. Each uncommitted batch of Submit counts as one.", []string{"topic", "partition"}}
+	pendingWrites = scrapeMetric{"writes_waiting", "Writes that are queued or in flight. The uncommitted writes of one call count as one.", []string{"topic", "partition"}}
 	progress      = scrapeMetric{"recovery_progress_ratio", "Fraction of the snapshot partition that has been read, from 0 to 1. Present only during recovery.", []string{"topic", "partition"}}
 	remaining     = scrapeMetric{"recovery_remaining_seconds", "Estimated time until the partition is recovered. Present only during recovery.", []string{"topic", "partition"}}
 

@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/metrics"
@@ -29,7 +30,7 @@ func TestAQuotaIsExportedWhileItThrottles(t *testing.T) {
 		cluster.ControlKey(kmsg.Heartbeat.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 			return &kmsg.HeartbeatResponse{Version: r.GetVersion(), ThrottleMillis: 1}, nil, true
 		})
-		_, err = kmsg.NewPtrHeartbeatRequest().RequestWith(env.Ctx, m.Client().SeedBrokers()[0])
+		_, err = kmsg.NewPtrHeartbeatRequest().RequestWith(env.Ctx, sealed.Open(m).Client().SeedBrokers()[0])
 		require.NoError(t, err)
 		require.NoError(t, testutil.CollectAndCompare(collector, strings.NewReader(`
 # HELP persistence_throttled 1 for each quota to look for. Present only if a broker has throttled a request in the last 30 s.

@@ -303,12 +303,12 @@ func TestADelayedLastEventHidesNoEventsThatTheMirroredStateLacks(t *testing.T) {
 	})
 }
 
-// withBlockingTally runs a test for a tally under Process. While *isStuck is set, the calls for the key "slow" do not finish.
-func withBlockingTally(t *testing.T, test func(s *operatedService, isStuck *atomic.Bool)) {
+// withSlowTally runs a test for a tally under the given loop. While *isStuck is set, the calls for the key "slow" do not finish.
+func withSlowTally(t *testing.T, loop loopMethod, test func(s *operatedService, isStuck *atomic.Bool)) {
 	tier.Long(t)
 	var isStuck atomic.Bool
 	run := func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error {
+		return loop(m, ctx, func(r *kgo.Record) error {
 			if string(r.Key) == "slow" && isStuck.Load() {
 				<-r.Context.Done()
 				return r.Context.Err()
@@ -331,7 +331,7 @@ func (s *operatedService) preserveOffsets() {
 }
 
 func TestPreservedOffsetsWarnOfEventsThatOvertookAnUnfinishedOne(t *testing.T) {
-	withBlockingTally(t, func(s *operatedService, isStuck *atomic.Bool) {
+	withSlowTally(t, (*persistence.Module).ProcessAtomically, func(s *operatedService, isStuck *atomic.Bool) {
 		isStuck.Store(true)
 		s.sendAged(0, "slow", 1, 0)
 		s.sendAged(0, "a", 10, 0)
@@ -347,7 +347,7 @@ func TestPreservedOffsetsWarnOfEventsThatOvertookAnUnfinishedOne(t *testing.T) {
 
 // The last blocking write of partition 0 has committed with the offset 9. A refused start commits that offset again.
 func TestPreservedOffsetsRepeatNothingAfterARefusedStart(t *testing.T) {
-	withBlockingTally(t, func(s *operatedService, isStuck *atomic.Bool) {
+	withSlowTally(t, runHandler, func(s *operatedService, isStuck *atomic.Bool) {
 		s.sendAged(0, "slow", 10, 0)
 		s.sendAged(1, "b", 10, 0)
 		s.serve()

@@ -53,7 +53,7 @@ func beforeLastMinute(events []modelEvent) []modelEvent {
 
 func copiedLoop() copiedService {
 	return copiedService{model: countsByKey, run: func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error {
+		return m.ProcessAtomically(ctx, func(r *kgo.Record) error {
 			key := fmt.Appendf(nil, "count/%s", r.Key)
 			state, _, err := m.Recover(r.Context, key)
 			if err != nil || state.Contains(r) {

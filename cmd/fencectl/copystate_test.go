@@ -167,7 +167,7 @@ func TestACopyRefusesChainsJobsAndStatelessServices(t *testing.T) {
 		receiver.expectRefusal(toMoved, "rebuild all services of the chain")
 
 		stateless := &operatedService{s.jobFixture, "plain", "", []string{"visits"}, func(ctx context.Context, m *persistence.Module) error {
-			return m.Process(ctx, func(*kgo.Record) error { return nil })
+			return m.ProcessAtomically(ctx, func(*kgo.Record) error { return nil })
 		}}
 		stateless.serve()
 		stateless.state = "none"
@@ -323,7 +323,7 @@ func TestAWarningOfNewerEventsDoesNotHideThatAFlowMayHaveLagged(t *testing.T) {
 func TestACopyWarnsOfAnEventThatLaterEventsHadPassed(t *testing.T) {
 	isStuck := true
 	loop := func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error {
+		return m.ProcessAtomically(ctx, func(r *kgo.Record) error {
 			if isStuck && string(r.Key) == "slow" {
 				<-r.Context.Done()
 				return r.Context.Err()

@@ -353,7 +353,7 @@ func (r *randomRun) addPointsLoop(name, input string) {
 	output := r.addOutput(s, "out", runningCounts)
 
 	r.addModule(s, func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(record *kgo.Record) error {
+		return m.ProcessAtomically(ctx, func(record *kgo.Record) error {
 			last, _, err := m.Recover(record.Context, record.Key)
 			if err != nil || last.Contains(record) {
 				return err

@@ -107,7 +107,7 @@ func TestACopyOfTheBacklogNeedsAnEmptyTopicAndStoppedProducers(t *testing.T) {
 	require.Contains(t, note, "has received records meanwhile, so stop its producers; delete topic new")
 }
 
-// A poll loop may give all snapshots of a batch the batch's last offset.
+// A handler may give all snapshots of a batch the batch's last offset.
 func TestACopyOfTheBacklogOmitsTheRecordsOfAWrittenBatch(t *testing.T) {
 	t.Parallel()
 	s := withMixedBacklog(t)

@@ -22,8 +22,8 @@ import (
 // agedLoop is a loop that counts the visits of each key.
 type agedLoop struct {
 	*jobFixture
-	isBlocking bool                          // it uses Process instead of ProcessAtomically
-	place      func(key []byte, n int) int32 // the producers' partitioner
+	isHandler bool                          // it uses Run instead of ProcessAtomically
+	place     func(key []byte, n int) int32 // the producers' partitioner
 	// otherStates, if not nil, returns the snapshots that a record writes beside its count.
 	otherStates func(m *persistence.Module, r *kgo.Record) ([]persistence.Snapshot, error)
 }
@@ -53,15 +53,14 @@ func (l *agedLoop) count(m *persistence.Module, r *kgo.Record) error {
 	if err != nil {
 		return err
 	}
-	if l.otherStates == nil {
-		return m.Write(r.Context, state)
-	}
 
-	others, err := l.otherStates(m, r)
-	if err != nil {
-		return err
+	var others []persistence.Snapshot
+	if l.otherStates != nil {
+		if others, err = l.otherStates(m, r); err != nil {
+			return err
+		}
 	}
-	return m.Apply(r.Context, persistence.Batch{Snapshots: append(others, state)})
+	return m.Apply(r.Context, persistence.Batch{Snapshots: append(others, state), Through: r})
 }
 
 func (l *agedLoop) send(keys ...string) {
@@ -80,15 +79,15 @@ func (l *agedLoop) process(keys ...string) {
 		persistence.SnapshotTopic("j.count.state"), persistence.TransactionalIDPrefix("j.count"))...)
 	require.NoError(l, err)
 
-	run := m.ProcessAtomically
-	if l.isBlocking {
-		run = m.Process
+	run := (*persistence.Module).ProcessAtomically
+	if l.isHandler {
+		run = runHandler
 	}
 	count := func(r *kgo.Record) error { return l.count(m, r) }
 	ctx, stop := context.WithCancel(l.Ctx)
 	defer stop()
 	ended := make(chan error, 1)
-	go func() { ended <- errors.Join(run(ctx, count), m.Close(l.Ctx)) }()
+	go func() { ended <- errors.Join(run(m, ctx, count), m.Close(l.Ctx)) }()
 
 	ends, err := l.admin.ListEndOffsets(l.Ctx, "visits")
 	require.NoError(l, err)
@@ -113,14 +112,16 @@ func (l *agedLoop) expire() {
 	require.NoError(l, err)
 }
 
-// dropProgressLists gives the commits the form that they have under Poll.
-func (l *agedLoop) dropProgressLists() {
+// addProgressLists gives the commits of a handler the form that the former Module.Process has stored: they have a progress list,
+// although a snapshot need not have the offset of its record.
+func (l *agedLoop) addProgressLists() {
 	committed, err := l.admin.FetchOffsets(l.Ctx, "j.count")
 	require.NoError(l, err)
 	offsets := committed.Offsets()
 	for id, offset := range offsets["visits"] {
 		meta, _ := format.ParseMetadata(offset.Metadata)
-		meta.Progress = ""
+		list := format.Progress{Start: offset.At}
+		meta.Progress = list.Encode(format.MaxProgressBits)
 		offset.Metadata = meta.String()
 		offsets["visits"][id] = offset
 	}
@@ -138,26 +139,21 @@ func TestRepartitionMovesALoopWithExpiredKeys(t *testing.T) {
 	for name, tc := range map[string]struct {
 		partitions     int32
 		former, recent int // numbers of keys
-		isBlocking     bool
-		hasNoProgress  bool
+		isHandler      bool
 	}{
 		"ProcessAtomically with one partition": {partitions: 1, former: 3, recent: 1},
-		"Process with one partition":           {partitions: 1, former: 3, recent: 1, isBlocking: true},
 		"ProcessAtomically with few keys":      {partitions: 2, former: 3, recent: 3},
-		"a loop that names no writers":         {partitions: 2, former: 1, recent: 19, isBlocking: true, hasNoProgress: true},
+		"a handler, which names no writers":    {partitions: 2, former: 1, recent: 19, isHandler: true},
 		"no record left":                       {partitions: 2, former: 20},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withAgedLoop(t, tc.partitions, func(l *agedLoop) {
-				l.isBlocking = tc.isBlocking
+				l.isHandler = tc.isHandler
 				former := numberedKeys("former", tc.former)
 				l.process(former...)
 				l.expire()
 				if tc.recent > 0 {
 					l.process(numberedKeys("recent", tc.recent)...)
-				}
-				if tc.hasNoProgress {
-					l.dropProgressLists()
 				}
 				l.expandVisitsTo(4)
 
@@ -221,19 +217,19 @@ func TestRepartitionRefusesAnExpiredStateWithAnotherKey(t *testing.T) {
 		return persistence.Snapshot{Key: points, Value: []byte("1")}, nil
 	}
 	for name, tc := range map[string]struct {
-		build      func(*persistence.Module, *kgo.Record) (persistence.Snapshot, error)
-		isBlocking bool
-		want       string
+		build     func(*persistence.Module, *kgo.Record) (persistence.Snapshot, error)
+		isHandler bool
+		want      string
 	}{
 		"Update under ProcessAtomically": {update, false, custom},
-		"Update under Process":           {update, true, custom},
+		"Update in a handler":            {update, true, unproven},
 		"no source offset":               {omitRecord, true, unproven},
-		"a struct literal":               {omitOffset, true, unproven + "|" + custom}, // it gets a header only beside an unfinished record
+		"a struct literal":               {omitOffset, true, unproven},
 	} {
 		for _, partitions := range []int32{1, 2} {
 			t.Run(fmt.Sprint(name, " with ", partitions), func(t *testing.T) {
 				withAgedLoop(t, partitions, func(l *agedLoop) {
-					l.isBlocking = tc.isBlocking
+					l.isHandler = tc.isHandler
 					l.otherStates = func(m *persistence.Module, r *kgo.Record) ([]persistence.Snapshot, error) {
 						if string(r.Key) != ann {
 							return nil, nil
@@ -246,7 +242,11 @@ func TestRepartitionRefusesAnExpiredStateWithAnotherKey(t *testing.T) {
 					l.process(numberedKeys("former", 20)...) // the state of the first record loses its source offset 0
 					l.expandVisitsTo(4)
 
-					require.Regexp(l, tc.want, l.call(exitProblem, repartitionCount))
+					require.Contains(l, l.call(exitProblem, repartitionCount), tc.want)
+					if tc.isHandler {
+						l.addProgressLists()
+						require.Contains(l, l.call(exitProblem, repartitionCount), tc.want)
+					}
 				})
 			})
 		}

@@ -266,7 +266,7 @@ func TestRepartitionDeclaresTheTombstonesThatAReplayNeeds(t *testing.T) {
 	})
 }
 
-func TestProcessRepeatsNoFinishedRecordAfterARepartition(t *testing.T) {
+func TestALoopRepeatsNoFinishedRecordAfterARepartition(t *testing.T) {
 	stays, leaves := keyAt(t, "stays", 0, 0), keyAt(t, "leaves", 1, 1)
 	withJobFixture(t, 1, func(f *jobFixture) {
 		f.storeCountState([]string{stays, leaves}, 0, secondRecordIs(format.RecordFinished), countState(leaves, 1, ""))
@@ -281,7 +281,7 @@ func TestProcessRepeatsNoFinishedRecordAfterARepartition(t *testing.T) {
 		defer stop()
 		calls, ended := make(chan string, 3), make(chan error, 1)
 		go func() {
-			ended <- errors.Join(m.Process(ctx, func(r *kgo.Record) error {
+			ended <- errors.Join(m.ProcessAtomically(ctx, func(r *kgo.Record) error {
 				state, _, err := m.Recover(r.Context, r.Key)
 				calls <- fmt.Sprintf("%s=%s", r.Key, state.Value)
 				return err

@@ -52,7 +52,7 @@ func withResetService(t *testing.T, kind string, test func(*resetService)) {
 	withService(t, nil, func(operated *operatedService) {
 		s := &resetService{operatedService: operated, isBroken: true}
 		s.CreateTopic("dead", 1, nil)
-		loop := func(method func(*persistence.Module, context.Context, func(*kgo.Record) error) error) {
+		loop := func(method loopMethod) {
 			s.run = func(ctx context.Context, m *persistence.Module) error {
 				return method(m, ctx, func(r *kgo.Record) error { return s.count(m, r) })
 			}
@@ -63,8 +63,8 @@ func withResetService(t *testing.T, kind string, test func(*resetService)) {
 			loop((*persistence.Module).ProcessSequentially)
 		case "atomic":
 			loop((*persistence.Module).ProcessAtomically)
-		case "process":
-			loop((*persistence.Module).Process)
+		case "handler":
+			loop(runHandler)
 		case "stateless":
 			s.state = ""
 			loop((*persistence.Module).ProcessSequentially)
@@ -92,7 +92,7 @@ func (s *resetService) fail(events ...[2]string) {
 const redriveDead = "redrive --topic dead"
 
 func TestRedriveWithholdsALoopsDeadLetterThatARebuildHasRetried(t *testing.T) {
-	for _, kind := range []string{"sequential", "atomic", "process"} {
+	for _, kind := range []string{"sequential", "atomic", "handler"} {
 		t.Run(kind, func(t *testing.T) {
 			withResetService(t, kind, func(s *resetService) {
 				s.fail([2]string{"a", "bad"}, [2]string{"a", "good"})
@@ -111,7 +111,7 @@ func TestRedriveWithholdsADeadLetterThatAResetHasRetried(t *testing.T) {
 	for kind, outputs := range map[string][]string{
 		"sequential": {"a 1", "a 2"},
 		"atomic":     {"a 1", "a 2"},
-		"process":    {"a 1", "a 2"},
+		"handler":    {"a 1", "a 2"},
 		"stateless":  {"a 0", "a 0", "a 0"},
 		"transform":  {"a 0", "a 0", "a 0"},
 	} {

@@ -39,6 +39,29 @@ func withService(t *testing.T, run func(context.Context, *persistence.Module) er
 	})
 }
 
+// loopMethod runs a module, and calls a function for each record.
+type loopMethod = func(*persistence.Module, context.Context, func(*kgo.Record) error) error
+
+// runHandler is a loopMethod under Module.Run, where a write commits before its record is finished.
+func runHandler(m *persistence.Module, ctx context.Context, fn func(*kgo.Record) error) error {
+	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+		for {
+			records, err := p.Poll(ctx)
+			if err != nil {
+				return err
+			}
+			for _, r := range records {
+				if err := fn(r); err != nil {
+					return err
+				}
+				if err := p.Done(r); err != nil {
+					return err
+				}
+			}
+		}
+	})
+}
+
 func countRecord(key []byte, count int) *kgo.Record {
 	return &kgo.Record{Topic: "out", Key: key, Value: fmt.Appendf(nil, "%s %d", key, count)}
 }
@@ -52,7 +75,7 @@ func withFlowAndLoop(t *testing.T, process func(*persistence.Module, *kgo.Record
 		return nil
 	}})
 	loop := func(ctx context.Context, m *persistence.Module) error {
-		return m.Process(ctx, func(r *kgo.Record) error { return process(m, r) })
+		return m.ProcessAtomically(ctx, func(r *kgo.Record) error { return process(m, r) })
 	}
 
 	t.Run("flow", func(t *testing.T) { withService(t, fold, test) })

@@ -99,7 +99,7 @@ func TestAServiceThatRestartsWithLagStoresNoBacklog(t *testing.T) {
 
 			ctx, cancel := context.WithCancel(f.Ctx)
 			time.AfterFunc(10*time.Second, cancel)
-			require.NoError(f, m.Process(ctx, func(*kgo.Record) error { return nil }))
+			require.NoError(f, m.ProcessAtomically(ctx, func(*kgo.Record) error { return nil }))
 			require.NoError(f, m.Close(f.Ctx))
 			f.awaitCountOffset(int64(minute + 1))
 			f.forbidBacklogs()

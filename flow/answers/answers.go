@@ -61,7 +61,7 @@ import (
 // partition, and each partition can have its own "total". The state of a record key comes from that key's owner. For any
 // other key, also an absent one, the handler asks all members, and responds with 502 or 503 while any partition is unavailable.
 // If several partitions have the key, the status is 409. Add ?partition=3 to the request to ask only the owner of that partition.
-// A state that a poll loop or a flow has written last counts as that of a record key.
+// A state that a handler under Module.Run or a flow has written last counts as that of a record key.
 //
 // Persistence-Offset is the offset after the state's persistence.Snapshot.SourceOffset. A 404 has neither header.
 type Handler[S any] struct {

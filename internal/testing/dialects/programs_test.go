@@ -49,9 +49,9 @@ func runLoop(ctx context.Context, opts ...persistence.Option) error {
 	}
 	defer module.Close(context.Background())
 
-	return module.Process(ctx, func(order *kgo.Record) error {
+	return module.ProcessSequentially(ctx, func(order *kgo.Record) error {
 		state, _, err := module.Recover(order.Context, order.Key)
-		if err != nil || state.Contains(order) {
+		if err != nil {
 			return err
 		}
 		n, _ := strconv.Atoi(string(state.Value))

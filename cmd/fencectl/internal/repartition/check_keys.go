@@ -39,16 +39,16 @@ type stateFacts struct {
 	firstSourceOffset  int64 // the source offset of the oldest snapshot that compaction has kept
 	writer             writer
 	isDeleted          bool
-	isFromPollLoop     bool
+	isFromLoop         bool // a loop or a handler has written the state, and not a flow
 	hasRecordOffset    bool // sourceOffset is the offset of a record, not a default
-	sharesRecordOffset bool // another state of a poll loop has the offset of the same record, which cannot have the keys of both
+	sharesRecordOffset bool // another state of a loop has the offset of the same record, which cannot have the keys of both
 	hadOffsetZero      bool // a snapshot that compaction has kept has the source offset 0
 
 	// mayBeFromTimer is set for a flow's snapshot behind the committed offset. If a timer or a tick has written the snapshot, its source
 	// offset is the offset of the partition's last committed record, whatever that record's key.
 	mayBeFromTimer bool
 
-	// isInOldestBatch is set if no other state has a lower source offset that the input retains. A poll loop may give all snapshots
+	// isInOldestBatch is set if no other state has a lower source offset that the input retains. A handler may give all snapshots
 	// of a batch the batch's last offset, and retention may have deleted the first records of this batch.
 	isInOldestBatch bool
 }
@@ -63,7 +63,7 @@ func (s factsByKey) add(snapshot *kgo.Record, sourceOffset, resume int64) {
 		firstSourceOffset: sourceOffset,
 		hadOffsetZero:     sourceOffset == 0,
 		isDeleted:         snapshot.Value == nil,
-		isFromPollLoop:    !isFlow,
+		isFromLoop:        !isFlow,
 		mayBeFromTimer:    isFlow && sourceOffset < resume,
 	}
 	if earlier, ok := s[string(snapshot.Key)]; ok {
@@ -100,7 +100,7 @@ func (s factsByKey) markRecordOffsets() {
 		if state.hadOffsetZero {
 			statesWithZero++
 		}
-		if state.isFromPollLoop && !state.isDeleted {
+		if state.isFromLoop && !state.isDeleted {
 			statesAt[state.sourceOffset]++
 		}
 	}
@@ -165,7 +165,7 @@ func (p *Plan) checkStateKeys(ctx context.Context, partition int32, states facts
 	return nil
 }
 
-// warnOfSharedReads warns if records may read or write the states of other keys. That needs a poll loop, and works only in
+// warnOfSharedReads warns if records may read or write the states of other keys. That needs a loop, and works only in
 // a single partition. With several partitions, the partitioner has already separated the keys.
 func (p *Plan) warnOfSharedReads(states factsByKey) {
 	if p.From > 1 || p.cfg.confirmsKeys() || len(p.Problems) > 0 {
@@ -173,7 +173,7 @@ func (p *Plan) warnOfSharedReads(states factsByKey) {
 	}
 
 	for _, state := range states {
-		if state.isFromPollLoop && !state.isDeleted {
+		if state.isFromLoop && !state.isDeleted {
 			p.client.Note("WARNING: all states of %s are in one partition, where a loop can use the state of any key; reads leave no trace, and writes may leave none. "+
 				"After the move, a record that reads or writes another key's state may find none, and give wrong results. Check your code before you start the service. "+
 				"If each record reads or writes only the state of its own key, --partitioner %s turns this warning off",
@@ -256,7 +256,7 @@ func (p *Plan) classifyKey(partition int32, key string, state stateFacts, isReco
 		return sharedEarlier
 	case state.writer == ownKey:
 		return keyedByRecord
-	case state.writer == otherKeyAtSource: // a poll loop may give all snapshots of a batch the batch's last offset
+	case state.writer == otherKeyAtSource: // a handler may give all snapshots of a batch the batch's last offset
 		return untraceable
 	case state.writer == otherKeyOrTimer && hasAllRecords && !isRecordKey:
 		return untraceable

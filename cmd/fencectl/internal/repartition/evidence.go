@@ -14,10 +14,10 @@ type placedState struct {
 	impliesOwnKey      bool
 }
 
-// impliesOwnKey reports whether a snapshot itself says that a record with its key has written it. Process and ProcessAtomically,
-// whose commits have a progress list, name any other writer in format.WritersHeader.
+// impliesOwnKey reports whether a snapshot itself says that a record with its key has written it. A loop whose commits have
+// a progress list, such as ProcessAtomically, names any other writer in format.WritersHeader.
 func (in *inputPartition) impliesOwnKey(state stateFacts) bool {
-	return in.progress != nil && state.isFromPollLoop && state.hasRecordOffset && state.writer == unknownWriter
+	return in.progress != nil && state.isFromLoop && state.hasRecordOffset && state.writer == unknownWriter
 }
 
 // keyEvidence counts the states that are in their keys' partitions.

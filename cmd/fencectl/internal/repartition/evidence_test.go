@@ -7,7 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// A poll loop names no writers, so only the source offset shows that one record has written two states.
+// A handler names no writers, so only the source offset shows that one record has written two states.
 func TestNoEvidenceVouchesForStatesOfTheSameRecord(t *testing.T) {
 	states := make(factsByKey)
 	for key, source := range map[string]int64{"ann": 7, "ann/points": 7, "bob": 8} {

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
@@ -59,7 +60,7 @@ func TestAReceiverThatRestartsLearnsTheTimesOfIdlePartitions(t *testing.T) {
 			receiver := m.Steps()[1].Module
 			old, err := receiver.Partition(0)
 			require.NoError(s, err)
-			receiver.Client().ForceRebalance()
+			sealed.Open(receiver).Client().ForceRebalance()
 			<-old.Revoked()
 			began, before := time.Now(), s.OffsetsIn(minutesLink)
 			s.Send("visits", 0, 5, "a")

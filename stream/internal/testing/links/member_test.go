@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/store"
@@ -170,7 +171,7 @@ func TestOptionsForSourcesAndOutputsDoNotApplyToLinks(t *testing.T) {
 			}
 			s.Expect(want...)
 			require.NoError(s, m.Health().Steps[1].Health.Partitioner)
-			require.Equal(s, kgo.NewOffset().AtStart(), m.Steps()[1].Module.Client().OptValue(kgo.ConsumeStartOffset))
+			require.Equal(s, kgo.NewOffset().AtStart(), sealed.Open(m.Steps()[1].Module).Client().OptValue(kgo.ConsumeStartOffset))
 			require.Equal(s, name == "last", len(s.Read("out", 0)) == 0, name)
 			require.Equal(s, name == "manual", len(s.Read("out", 1)) == 0, name)
 		})

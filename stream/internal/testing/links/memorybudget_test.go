@@ -345,7 +345,7 @@ func retainingLoops() map[string]retainingProgram {
 		return persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(e, e.Value)}, Outputs: []*kgo.Record{output}}, err
 	}
 	type loop func(*persistence.Module, context.Context, func(*kgo.Record) error) error
-	looping := func(process loop, write func(*persistence.Module, *kgo.Record, persistence.Batch) error) retainingProgram {
+	looping := func(process loop) retainingProgram {
 		return func(ctx context.Context, w *retainingEnv) error {
 			return w.runModule(ctx, func(ctx context.Context, m *persistence.Module) error {
 				return process(m, ctx, func(e *kgo.Record) error {
@@ -356,18 +356,15 @@ func retainingLoops() map[string]retainingProgram {
 					if err != nil {
 						return err
 					}
-					return write(m, e, batch)
+					return m.Apply(e.Context, batch)
 				})
 			})
 		}
 	}
-	apply := func(m *persistence.Module, e *kgo.Record, b persistence.Batch) error { return m.Apply(e.Context, b) }
 
 	return map[string]retainingProgram{
-		"ProcessSequentially": looping((*persistence.Module).ProcessSequentially, apply),
-		"ProcessAtomically":   looping((*persistence.Module).ProcessAtomically, apply),
-		"Process with Apply":  looping((*persistence.Module).Process, apply),
-		"Process with Submit": looping((*persistence.Module).Process, (*persistence.Module).Submit),
+		"ProcessSequentially": looping((*persistence.Module).ProcessSequentially),
+		"ProcessAtomically":   looping((*persistence.Module).ProcessAtomically),
 		"transform": func(ctx context.Context, w *retainingEnv) error {
 			transform, err := flow.NewTransform(flow.Transform{Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
 				if !w.isRare(e.Value) {

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/stream"
 	"github.com/kafkafence/persistence/stream/internal/testing/streamtest"
@@ -125,7 +126,7 @@ func TestARestartedStaticMemberKeepsItsSteps(t *testing.T) {
 			old.Stop()
 			members[i] = s.StartJob(job(i)).AwaitReady()
 			for _, step := range members[i].Steps() {
-				step.Module.Client().ForceRebalance()
+				sealed.Open(step.Module).Client().ForceRebalance()
 			}
 
 			time.Sleep(10 * time.Second)
