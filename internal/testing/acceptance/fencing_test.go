@@ -98,6 +98,6 @@ func TestEveryCallFailsAfterErrNotOwned(t *testing.T) {
 		require.ErrorIs(t, err, persistence.ErrNotOwned)
 
 		require.ErrorIs(t, module.Write(bob.Context, persistence.NewSnapshot(bob, bob.Key, bob.Value)), persistence.ErrNotOwned)
-		require.ErrorIs(t, partition.Done(bob), persistence.ErrNotOwned)
+		require.ErrorIs(t, partition.Done(bob), persistence.ErrRevoked)
 	})
 }
