@@ -60,7 +60,12 @@ func (l *agedLoop) count(m *persistence.Module, r *kgo.Record) error {
 			return err
 		}
 	}
-	return m.Apply(r.Context, persistence.Batch{Snapshots: append(others, state), Through: r})
+
+	batch := persistence.Batch{Snapshots: append(others, state)}
+	if l.isHandler {
+		batch.Through = r
+	}
+	return m.Apply(r.Context, batch)
 }
 
 func (l *agedLoop) send(keys ...string) {
