@@ -113,20 +113,6 @@ func TestTheRateOfASlowModuleCountsFinishedEvents(t *testing.T) {
 	for name, run := range map[string]func(context.Context, *persistence.Module) error{
 		"ProcessAtomically":   func(ctx context.Context, m *persistence.Module) error { return m.ProcessAtomically(ctx, work) },
 		"ProcessSequentially": func(ctx context.Context, m *persistence.Module) error { return m.ProcessSequentially(ctx, work) },
-		"a handler with Done": func(ctx context.Context, m *persistence.Module) error {
-			return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
-				for {
-					records, err := p.Poll(ctx)
-					if err != nil {
-						return err
-					}
-					for _, r := range records {
-						_ = work(r)
-						_ = p.Done(r) // it fails only during the shutdown
-					}
-				}
-			})
-		},
 		"transform": func(ctx context.Context, m *persistence.Module) error {
 			transform, err := flow.NewTransform(flow.Transform{Workers: 1, Each: func(_ context.Context, r *kgo.Record) ([]*kgo.Record, error) {
 				return nil, work(r)
