@@ -13,10 +13,10 @@ import (
 type API string
 
 const (
-	pollAPI   API = "Module.Poll" // or Module.Process; see History.Processing
-	runAPI    API = "Module.Run"
-	flowAPI   API = "flow"
-	windowAPI API = "flow/window"
+	recoverAPI API = "Module.Recover" // in a handler, or in an atomic loop; see History.Processing
+	runAPI     API = "Module.Run"     // with the states in a map
+	flowAPI    API = "flow"
+	windowAPI  API = "flow/window"
 )
 
 const (
@@ -33,9 +33,8 @@ type Counting struct {
 	Stream   int           // index of the input that lags, has larger events, and receives a backlog
 	Lag      time.Duration // how far its timestamps are behind
 
-	InOrder      bool          // a poll loop is sequential and uses Batch.Through, instead of concurrent keys and Done
-	Submits      int           // the percentage of events for which a poll loop calls Submit; if positive, a handler does for all
-	RecoverEarly bool          // a poll loop uses RecoverAtTakeover
+	Mode         WriteMode     // of the handlers of recoverAPI, which use Batch.Through if it is InOrder
+	RecoverEarly bool          // recoverAPI uses RecoverAtTakeover
 	Workers      int           // of a flow
 	PersistEvery time.Duration // of a flow; 0: every event
 	Advance      time.Duration // between the starts of windows; windowSize makes them tumbling
@@ -98,8 +97,8 @@ func (h *History) addCounting(r *rand.Rand) {
 	}
 
 	c := Counting{
-		API:          faketest.Pick(r, pollAPI, runAPI, flowAPI, windowAPI),
-		InOrder:      r.IntN(2) == 0,
+		API:          faketest.Pick(r, recoverAPI, runAPI, flowAPI, windowAPI),
+		Mode:         h.drawMode(r),
 		RecoverEarly: r.IntN(3) == 0,
 		Workers:      faketest.Pick(r, 1, 2, 8),
 		PersistEvery: faketest.Pick(r, 0, time.Second, 7*time.Second),
@@ -118,10 +117,15 @@ func (h *History) addCounting(r *rand.Rand) {
 	}
 
 	c.Lag = faketest.Pick(r, 0, 2*time.Second, 10*time.Minute, 10*time.Minute)
-	if c.API == pollAPI || c.API == runAPI {
-		c.Submits = faketest.Pick(rand.New(rand.NewPCG(h.Seed, 8)), 0, 70, 100) // a source of its own keeps the other draws of a seed
-	}
 	h.Counting = c
+}
+
+// drawMode returns one of the recoveringModes.
+func (h *History) drawMode(r *rand.Rand) WriteMode {
+	if r.IntN(2) == 0 {
+		return InOrder
+	}
+	return faketest.Pick(rand.New(rand.NewPCG(h.Seed, 8)), Pool, KeyFlows) // a source of its own keeps the other draws of a seed
 }
 
 // addCopies draws the local store and the standbys.

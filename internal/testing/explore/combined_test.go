@@ -24,12 +24,11 @@ func features(h History, slot int) map[string]any {
 	if len(h.Stores.Disks) > 0 {
 		budget = h.Stores.CacheBudget
 	}
-	api := fmt.Sprint(h.Counting.API, h.Counting.Submits > 0)
+	api := string(h.Counting.API)
 	if p := h.Processing[slot]; p != nil {
-		api = "Module.Process"
-		if p.IsSequential {
-			api = "Module.ProcessSequentially"
-		}
+		api = p.method()
+	} else if h.Counting.API == recoverAPI {
+		api = string(h.Counting.Mode)
 	}
 	return map[string]any{
 		"API":           api,
@@ -80,9 +79,9 @@ func TestCombinedHistoriesCoverAllPairsOfFeatures(t *testing.T) {
 		require.Equal(t, max(wantValues[feature], 2), values[feature], "values of %s", feature)
 	}
 
-	process := setting{"API", "Module.Process"}
-	require.True(t, pairs[[2]setting{process, {"inputs", "2"}}], "Process with two inputs")
-	require.True(t, pairs[[2]setting{process, {"store budget", "1"}}], "Process with a local store")
+	flows := setting{"API", string(KeyFlows)}
+	require.True(t, pairs[[2]setting{flows, {"inputs", "2"}}], "a flow for each key with two inputs")
+	require.True(t, pairs[[2]setting{flows, {"store budget", "1"}}], "a flow for each key with a local store")
 }
 
 func TestCheckSequence(t *testing.T) {

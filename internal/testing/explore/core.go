@@ -76,11 +76,8 @@ func (s *core) event(int32) *kgo.Record {
 }
 
 func (s *core) serve(ctx context.Context, m *persistence.Module, l *member) error {
-	if l.processing != nil {
-		return s.processRecords(ctx, m, l)
-	}
-	if l.writeMode == PollLoop {
-		return s.pollLoop(ctx, m, l)
+	if l.writeMode.usesModuleRecover() {
+		return s.runLoop(ctx, m, l)
 	}
 	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error { return s.handle(ctx, p, l) })
 }
@@ -98,14 +95,14 @@ type counter struct {
 	counts   map[string]count
 	dirty    map[string][]int // counts that have not been emitted yet
 	last     *kgo.Record
-	// replays has the keys whose next write repeats an event, so that Module.Process must leave it out.
+	// replays has the keys whose next write repeats an event, so that an atomic loop must leave it out.
 	replays map[string]bool
 }
 
 // recoverCounter reads an ownership's state with read, and checks that it has every acknowledged write.
 func (s *core) recoverCounter(p *persistence.Partition, l *member, read func(each func(persistence.Snapshot) error, forget func()) error) (*counter, error) {
 	g := &counter{s: s, p: p, apply: p.Apply, counts: make(map[string]count), dirty: make(map[string][]int), replays: make(map[string]bool)}
-	g.isAtomic = l.processing.isAtomic()
+	g.isAtomic = l.processing != nil
 	s.mu.Lock()
 	acked := maps.Clone(s.acked)
 	s.mu.Unlock()

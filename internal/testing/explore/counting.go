@@ -58,7 +58,7 @@ func (s *counting) options() []persistence.Option {
 	// With small fetches, even a short backlog takes several polls.
 	all := []persistence.Option{persistence.Kafka(kgo.FetchMaxPartitionBytes(256)), persistence.MaxOutstandingRecords(s.Outstanding),
 		persistence.InputPartitioner(declared[s.Partitioner]), persistence.ProgressTimeout(progressTimeout)}
-	if s.Counting.API == pollAPI && s.Counting.RecoverEarly {
+	if s.Counting.API == recoverAPI && s.Counting.RecoverEarly {
 		all = append(all, persistence.RecoverAtTakeover())
 	}
 	return all
@@ -119,15 +119,11 @@ func (s *counting) sendLastEvents() {
 func (s *counting) drainTime() time.Duration { return 2 * time.Second }
 
 func (s *counting) serve(ctx context.Context, m *persistence.Module, l *member) error {
-	if l.processing != nil {
-		return s.processRecords(ctx, m, l)
-	}
-
 	switch s.Counting.API {
-	case pollAPI:
-		return s.poll(ctx, m, l)
+	case recoverAPI:
+		return s.runLoop(ctx, m, l)
 	case runAPI:
-		return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error { return s.handle(ctx, m, p, l) })
+		return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error { return s.handle(ctx, p, l) })
 	case flowAPI:
 		return runFlow(ctx, s, m, l, s.countSpec())
 	}
@@ -145,13 +141,13 @@ func (s *counting) output(key []byte, format string, args ...any) *kgo.Record {
 	return &kgo.Record{Topic: s.topic("out"), Key: key, Value: fmt.Appendf(nil, format, args...), Timestamp: time.Now()}
 }
 
-// fold applies an event to a key's counts, and returns its output. Read-only events of poll loops and windows
+// fold applies an event to a key's counts, and returns its output. Read-only events of recoverAPI and windows
 // do not look at the state.
 func (s *counting) fold(c *counts, e *kgo.Record) *kgo.Record {
 	input := slices.Index(s.inputs(), e.Topic)
 	if !isReadOnly(e) {
 		c[input]++
-	} else if s.Counting.API == pollAPI || s.Counting.API == windowAPI {
+	} else if s.Counting.API == recoverAPI || s.Counting.API == windowAPI {
 		c = new(counts)
 	}
 	return s.output(e.Key, "%s of input %d: %d", e.Value, input, c[input])
@@ -183,8 +179,8 @@ func (s *runner) disturb(ctx context.Context, l *member) error {
 	return nil
 }
 
-// handle is the handler for Module.Run. It commits each poll in one batch, or submits each event.
-func (s *counting) handle(ctx context.Context, m *persistence.Module, p *persistence.Partition, l *member) error {
+// handle is the handler of runAPI. It keeps the states in a map, and commits each poll in one batch.
+func (s *counting) handle(ctx context.Context, p *persistence.Partition, l *member) error {
 	states, err := kit.RecoverStates(ctx, p)
 	for err == nil {
 		var events []*kgo.Record
@@ -214,14 +210,6 @@ func (s *counting) handle(ctx context.Context, m *persistence.Module, p *persist
 				if next != nil {
 					states[string(e.Key)] = next[0]
 				}
-			}
-
-			if s.Counting.Submits > 0 {
-				if err := kit.SubmitAndOverwrite(m, e, b); err != nil {
-					return err
-				}
-				b = persistence.Batch{}
-				clear(last)
 			}
 		}
 

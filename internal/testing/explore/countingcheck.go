@@ -105,9 +105,9 @@ func bySequence(outputs []*kgo.Record) map[sequence][]*kgo.Record {
 
 func (s *counting) checkOutputs(id int32, got, want map[sequence][]*kgo.Record) {
 	restarts, since := s.restartsOf(id)
-	// Without a snapshot, only the committed offset prevents a second output. Done commits it later than the output.
-	usesDone := s.Counting.API == pollAPI && !s.Counting.InOrder
-	readsRepeat := usesDone || s.has(rewind, deleteOffsets, deleteInputOffsets)
+	// Without a snapshot, only the committed offset prevents a second output. Done and Advance commit it later than the output.
+	offsetTrails := s.Counting.API == recoverAPI && s.Counting.Mode != InOrder
+	readsRepeat := offsetTrails || s.has(rewind, deleteOffsets, deleteInputOffsets)
 
 	var problems []string
 	for seq := range got {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/base/wait"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -188,7 +189,7 @@ func (c hang) run(t *testing.T) {
 	defer release()
 	running.Go(func() {
 		for i := 0; i < c.rebalances && h.active.Load(); i++ {
-			m.Client().ForceRebalance()
+			sealed.Open(m).Client().ForceRebalance()
 			time.Sleep(8 * time.Second)
 		}
 	})

@@ -34,9 +34,9 @@ type History struct {
 	Linger             time.Duration         // TransactionLinger
 	Interval           time.Duration         // TransactionInterval
 	DefaultInterval    bool                  // the members do not set Interval, which then is the default of flows
-	Outstanding        int                   // MaxOutstandingRecords of the members with a poll loop
-	WriteTimeout       time.Duration         // timeout of a poll loop's first attempt at a write
-	Processing         map[int]*Processing   // by slot, the members whose poll loop is replaced by Module.Process or an atomic loop
+	Outstanding        int                   // MaxOutstandingRecords of the members that call Module.Recover
+	WriteTimeout       time.Duration         // timeout of their first attempt at a write
+	Processing         map[int]*Processing   // by slot, the members whose handler is replaced by an atomic loop
 	LazyPolls          int                   // number of polls per write in Lazy mode
 
 	Length             time.Duration // time after which all faults end
@@ -75,7 +75,11 @@ const (
 	OffsetLater WriteMode = "offset later"  // states and outputs first, then Advance
 	Lazy        WriteMode = "lazy"          // one batch for many polls, and a flush on revocation
 	BatchPerKey WriteMode = "batch per key" // a batch for each key, written concurrently
-	PollLoop    WriteMode = "poll loop"     // Module.Poll, with concurrent keys that call Module.Recover, Apply and Done
+
+	// These modes call Module.Recover and Snapshot.Contains before each blocking write.
+	InOrder  WriteMode = "in order"     // one record at a time, then Advance
+	Pool     WriteMode = "pool"         // a goroutine for each record, which waits for the key's previous record, and calls Done
+	KeyFlows WriteMode = "flow per key" // a goroutine and one write for each key of a poll, then Advance
 )
 
 // Step is one fault or action in a history.
@@ -303,7 +307,7 @@ func New(seed uint64) History {
 		}
 	}
 	h.addConditions(rand.New(rand.NewPCG(seed, 4)))
-	h.addPollLoops(rand.New(rand.NewPCG(seed, 5)))
+	h.addRecoveringMembers(rand.New(rand.NewPCG(seed, 5)))
 	h.addStores(rand.New(rand.NewPCG(seed, 6)))
 	h.addProcessing()
 	return h

@@ -37,7 +37,7 @@ type slot struct {
 type member struct {
 	name         string
 	writeMode    WriteMode
-	processing   *Processing // nil unless it calls Module.Process or an atomic loop
+	processing   *Processing // nil unless it calls an atomic loop
 	net          *kit.Network
 	disk         *disk // nil without a local store
 	module       *persistence.Module

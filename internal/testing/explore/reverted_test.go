@@ -4,7 +4,7 @@ package explore
 var revertedFixes = []fault{
 	{"reverted: calls succeed after ErrNotOwned", []edit{
 		{"internal/state/pollloop/tracker.go", "\t\tt.ownership.EndCalls()\n", ""},
-	}, search{seed: 17, combined: true, match: `Module.Poll`, kind: "NOT FINAL"},
+	}, search{seed: 17, combined: true, match: `Module.Recover`, kind: "NOT FINAL"},
 		trial{concerns: theFence, foundBy: "TestEveryCallFailsAfterErrNotOwned"}},
 	{"reverted: a join with a store waits for events that it does not poll", []edit{
 		{"internal/engine/scheduler/keycache/skipped.go", "type skippedOffsets struct {\n", "type skippedOffsets struct {\n\tinputs *keystate.Inputs\n"},

@@ -18,13 +18,14 @@
 //	member.go        starts and stops members
 //	core.go          a service on the core that counts events by key
 //	corecheck.go     checks its logs against the results of its writes
-//	pollloop.go      members of that service that use Module.Poll
-//	process.go       members of that service and the combined one that use Module.Process or an atomic loop instead
+//	coreloop.go      members of that service that use Module.Recover
+//	dispatch.go      the handlers of such members, in that service and the combined one: in order, a pool, or a flow for each key
+//	atomic.go        the atomic loops that replace some of those handlers
 //	stores.go        local stores, checked against a full recovery
 //	flow.go          flows and transforms, checked against package model
 //	join.go          a join, checked against timestamp order
 //	counting.go      the service of combined histories, on each API
-//	countingloop.go  its members that use Module.Poll
+//	countingloop.go  its members that use Module.Recover
 //	countingcheck.go its model
 //	jobstep.go       a keyed step of a job, whose links have packs
 //	jobstepcheck.go  its model, and the situations that a run has reached

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -66,7 +67,7 @@ func (s *runner) do(step Step) {
 	case damageDisk:
 		l.disk.damage()
 	case evict:
-		if id, _ := l.module.Client().GroupMetadata(); id != "" {
+		if id, _ := sealed.Open(l.module).Client().GroupMetadata(); id != "" {
 			s.evictMember(id)
 		}
 	case join:

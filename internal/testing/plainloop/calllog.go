@@ -2,7 +2,6 @@ package plainloop
 
 import (
 	"fmt"
-	"math"
 	"slices"
 	"strconv"
 	"time"
@@ -23,7 +22,6 @@ type call struct {
 
 	tick        int   // an index in features.ticks
 	tickTime    int64 // 0 for a record
-	blockingEnd int   // Process cannot have begun the records from this ID on
 	ticklessEnd int   // no member without ticks has run between the call with this ID and this one
 }
 
@@ -47,11 +45,15 @@ func (r *run) callRecord(m *member, record *kgo.Record) error {
 
 	s, trouble := r.beginRecord(m.loop, id)
 	c := &moduleCall{module: m.module, record: record, call: r.addCall(m, call{script: s})}
-	err = c.run(func() error { return trouble.strike(record.Context) })
-	if err == nil {
-		r.noteReturn(c)
+	if err := s.call(c); err != nil {
+		return err
 	}
-	return err
+	if err := trouble.strike(record.Context); err != nil {
+		return err
+	}
+
+	r.noteReturn(c)
+	return nil
 }
 
 func (r *run) callTick(m *member, index int, record *kgo.Record) error {
@@ -64,7 +66,7 @@ func (r *run) callTick(m *member, index int, record *kgo.Record) error {
 	}
 
 	c.afterOutput = func(count int) error { return r.disturbTick(record.Context, count) }
-	err := c.run(func() error { return nil })
+	err := s.call(c)
 	if err == nil {
 		r.noteReturn(c)
 	}
@@ -98,10 +100,6 @@ func (r *run) addCall(m *member, c call) call {
 	c.loop = m.loop
 	c.hasTicks = m.hasTicks
 	c.began = time.Now().UnixMilli()
-	c.blockingEnd = r.blockingEnd
-	if r.blockingMembers > 0 {
-		c.blockingEnd = math.MaxInt
-	}
 	c.ticklessEnd = r.ticklessEnd
 	if r.ticklessMembers > 0 {
 		c.ticklessEnd = c.id
@@ -130,10 +128,6 @@ func (r *run) countMember(m *member, change int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if m.loop == blocking {
-		r.blockingMembers += change
-		r.blockingEnd = len(r.scripts)
-	}
 	if !m.hasTicks {
 		r.ticklessMembers += change
 		r.ticklessEnd = len(r.calls)

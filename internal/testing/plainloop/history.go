@@ -20,7 +20,6 @@ type loop string
 const (
 	sequential loop = "ProcessSequentially"
 	atomically loop = "ProcessAtomically"
-	blocking   loop = "Process"
 )
 
 // layout says which states the records of different keys have in common.
@@ -47,8 +46,8 @@ type features struct {
 	partitions int32
 	inputs     int
 
-	otherLoops   []loop // the loops that members may use instead of ProcessSequentially
-	isConcurrent bool   // otherLoops run with the default of MaxConcurrentCalls instead of 1
+	switchesLoops bool // members may use ProcessAtomically instead of ProcessSequentially
+	isConcurrent  bool // ProcessAtomically runs with the default of MaxConcurrentCalls instead of 1
 
 	hasStore       bool
 	hasStandbys    bool
@@ -84,14 +83,14 @@ func New(seed uint64) History {
 
 	switch r.IntN(8) {
 	case 0, 1:
-		f.otherLoops = []loop{atomically, blocking}
+		f.switchesLoops = true
 	case 2, 3:
 		f.layout = separateStates
-		f.otherLoops = []loop{atomically, blocking}
+		f.switchesLoops = true
 		f.isConcurrent = true
 	case 4:
 		f.layout = sharedTotal
-		f.otherLoops = []loop{atomically} // concurrent calls of Process can lose updates of the total
+		f.switchesLoops = true
 		f.isConcurrent = true
 	}
 

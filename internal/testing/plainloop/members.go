@@ -64,11 +64,8 @@ func (r *run) startMember(l loop, hasTicks bool) {
 	r.countMember(m, +1)
 
 	method := module.ProcessSequentially
-	switch l {
-	case atomically:
+	if l == atomically {
 		method = module.ProcessAtomically
-	case blocking:
-		method = module.Process
 	}
 
 	ctx, cancel := context.WithCancel(r.env.Ctx)
@@ -176,13 +173,7 @@ func (r *run) stop(m *member) {
 func (r *run) isExpected(m *member, err error) bool {
 	mayConflict := m.loop == atomically && r.isConcurrent && r.layout != separateStates
 	isConflict := mayConflict && errors.Is(err, persistence.ErrKeyOrder)
-	return err == nil || isOnlyLate(err) || isConflict || errors.Is(err, errPlanned) || r.needsProcess(err)
-}
-
-// needsProcess reports whether err refuses a record that Process has begun. The repeated call sees the record's own writes, so it
-// can choose other states to write, which looks like the rest of a half done record.
-func (r *run) needsProcess(err error) bool {
-	return slices.Contains(r.otherLoops, blocking) && strings.Contains(err.Error(), "run Process until the record is finished")
+	return err == nil || isOnlyLate(err) || isConflict || errors.Is(err, errPlanned)
 }
 
 // isOnlyLate reports whether err says only that a write or a call has outlasted RevokeTimeout.
@@ -198,17 +189,13 @@ func isOnlyLate(err error) bool {
 	return true
 }
 
-// replaceEnded starts a member for each member that has ended by itself. It runs ProcessSequentially, unless the error asks for Process.
+// replaceEnded starts a member with ProcessSequentially for each member that has ended by itself.
 func (r *run) replaceEnded() {
 	for _, m := range slices.Clone(r.members) {
 		if m.hasEnded() {
 			require.Error(r.env, m.err, "%s has returned without a reason", m.loop)
 			r.stop(m)
-			if r.needsProcess(m.err) {
-				r.start(blocking)
-			} else {
-				r.start(sequential)
-			}
+			r.start(sequential)
 		}
 	}
 }

@@ -51,7 +51,7 @@ func TestTheModelFindsTheResultsOfConcurrentCalls(t *testing.T) {
 	const histories = 20
 	for seed := range uint64(histories) {
 		h := New(seed)
-		h.features = features{layout: sharedStates, brokers: 1, partitions: 1, inputs: 1, otherLoops: []loop{atomically}, isConcurrent: true}
+		h.features = features{layout: sharedStates, brokers: 1, partitions: 1, inputs: 1, switchesLoops: true, isConcurrent: true}
 		if _, difference := h.run(t); difference != nil {
 			return
 		}

@@ -18,7 +18,7 @@ type reset struct {
 
 // playReset ends all members while records arrive, resets the offsets, and lets ProcessSequentially catch up.
 func (r *run) playReset() {
-	if len(r.otherLoops) > 0 {
+	if r.switchesLoops {
 		r.finishSwitch()
 	}
 
@@ -37,7 +37,7 @@ func (r *run) playReset() {
 	r.catchUp()
 }
 
-// finishSwitch lets ProcessSequentially write a snapshot in each partition. A snapshot of another loop need not cover the
+// finishSwitch lets ProcessSequentially write a snapshot in each partition. A snapshot of ProcessAtomically need not cover the
 // records before it, or even its own record.
 func (r *run) finishSwitch() {
 	r.stopAll()

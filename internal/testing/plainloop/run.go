@@ -67,8 +67,6 @@ type run struct {
 
 	calls           []call // by ID
 	tickTrouble     *trouble
-	blockingMembers int // the running members under Process
-	blockingEnd     int // the number of records when the last of those ended
 	ticklessMembers int // the running members without ticks
 	ticklessEnd     int // the number of calls when the last of them started or ended
 }
@@ -133,7 +131,7 @@ func (r *run) play() {
 		switch kind := r.random.IntN(6); {
 		case kind == 0:
 			r.playReset()
-		case kind == 1 && len(r.otherLoops) > 0:
+		case kind == 1 && r.switchesLoops:
 			r.playSwitch()
 		case kind == 2:
 			r.playDowntime()
@@ -156,10 +154,10 @@ func (r *run) play() {
 }
 
 func (r *run) randomLoop() loop {
-	if len(r.otherLoops) == 0 || r.random.IntN(2) == 0 {
+	if !r.switchesLoops || r.random.IntN(2) == 0 {
 		return sequential
 	}
-	return faketest.Pick(r.random, r.otherLoops...)
+	return atomically
 }
 
 func (r *run) randomMember() *member { return faketest.Pick(r.random, r.members...) }
@@ -202,12 +200,12 @@ func (r *run) playDowntime() {
 	r.start(r.randomLoop())
 }
 
-// playSwitch replaces a member of another loop while one of its calls hangs. If calls run concurrently, ProcessSequentially
+// playSwitch replaces a member of ProcessAtomically while one of its calls hangs. If calls run concurrently, ProcessSequentially
 // inherits a mix of finished and unfinished records.
 func (r *run) playSwitch() {
 	r.catchUp()
 	r.stopAll()
-	r.start(faketest.Pick(r.random, r.otherLoops...))
+	r.start(atomically)
 
 	endTrouble := r.plan(new(trouble), r.random.IntN(recordsPerRound/2))
 	defer endTrouble()

@@ -168,15 +168,6 @@ func (k *tickRules) addRecord(c call) error {
 		return nil
 	}
 
-	// No tick runs until the records are done that Process may have begun.
-	holdsTicks := func(other *script) bool {
-		hasPassed := other.id < s.id && j.arePolledInOrder(other, s)
-		return other.id < c.blockingEnd && !hasPassed
-	}
-	if slices.ContainsFunc(j.records, holdsTicks) {
-		return nil
-	}
-
 	holdsUpInput := func(other *script) bool {
 		p := j.progress[other]
 		return j.inputs > 1 && other.skew == farFuture && (!p.isClosed || p.mayRepeat)

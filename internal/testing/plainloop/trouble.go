@@ -11,7 +11,7 @@ import (
 
 var errPlanned = errors.New("the call fails as planned")
 
-// trouble makes one call fail or hang. Under an atomic loop, the call has already written its effects.
+// trouble makes one call fail or hang. The call has already written its effects.
 type trouble struct {
 	fails          bool
 	ignoresContext bool          // the call can outlive its ownership

@@ -16,12 +16,11 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// Processing describes a member that calls Module.Process or an atomic loop instead of running its own poll loop.
+// Processing describes a member that calls an atomic loop instead of Module.Run.
 type Processing struct {
-	IsAtomic      bool          // it calls ProcessAtomically or ProcessSequentially
-	IsSequential  bool          // it calls ProcessSequentially
+	IsSequential  bool          // it calls ProcessSequentially instead of ProcessAtomically
 	MaxCalls      int           // MaxConcurrentCalls; 0 leaves the default
-	OmitsContains bool          // the function relies on Process to leave out the writes of a replay
+	ReusesBuffers bool          // in the combined service, the function overwrites each output after writing it
 	SlowCall      time.Duration // the time that some calls take, so that others overtake them
 }
 
@@ -36,18 +35,17 @@ const atomicStream = 44
 // of an injected bug uses that loop.
 const sequentialStream = 31533
 
-// addProcessing lets half of the members with a poll loop call Module.Process instead. In a third of the histories, they call
-// Module.ProcessAtomically. Independently, a quarter of the histories switch to Module.ProcessSequentially.
+// addProcessing chooses half of the members that call Module.Recover. In a third of the histories, they call
+// Module.ProcessAtomically. Independently, in a quarter of the histories, most of them switch to Module.ProcessSequentially.
+// The others keep their loop, as during a rolling deploy.
 func (h *History) addProcessing() {
-	isAtomic := rand.New(rand.NewPCG(h.Seed, atomicStream)).IntN(3) == 0
 	r := rand.New(rand.NewPCG(h.Seed, 9)) // a source of its own keeps the other draws of a seed
 	h.Processing = make(map[int]*Processing)
 	for slot := range len(h.Members) + 1 { // see extraSlot
-		if h.hasPollLoop(slot) && r.IntN(2) == 0 {
+		if h.usesModuleRecover(slot) && r.IntN(2) == 0 {
 			h.Processing[slot] = &Processing{
-				IsAtomic:      isAtomic,
 				MaxCalls:      faketest.Pick(r, 1, 2, 4, 0, 0),
-				OmitsContains: r.IntN(3) == 0 || isAtomic,
+				ReusesBuffers: r.IntN(3) == 0,
 				SlowCall:      faketest.Pick(r, 0, 3*time.Millisecond, 100*time.Millisecond),
 			}
 		}
@@ -55,30 +53,21 @@ func (h *History) addProcessing() {
 
 	r = rand.New(rand.NewPCG(h.Seed, sequentialStream))
 	if r.IntN(4) == 0 {
-		h.switchToSequential(r)
-	}
-}
-
-// switchToSequential lets most members of Processing call Module.ProcessSequentially. The others keep their loop, as during a
-// rolling deploy.
-func (h *History) switchToSequential(r *rand.Rand) {
-	for _, slot := range slices.Sorted(maps.Keys(h.Processing)) {
-		if keepsLoop := r.IntN(4) == 0; keepsLoop {
-			continue
+		for _, slot := range slices.Sorted(maps.Keys(h.Processing)) {
+			h.Processing[slot].IsSequential = r.IntN(4) > 0
 		}
+	}
 
-		p := h.Processing[slot]
-		p.IsSequential = true
-		p.IsAtomic = true
-		p.OmitsContains = true
+	if usesProcessAtomically := rand.New(rand.NewPCG(h.Seed, atomicStream)).IntN(3) == 0; !usesProcessAtomically {
+		maps.DeleteFunc(h.Processing, func(_ int, p *Processing) bool { return !p.IsSequential })
 	}
 }
 
-func (h *History) hasPollLoop(slot int) bool {
+func (h *History) usesModuleRecover(slot int) bool {
 	if h.Service == combined {
-		return h.Counting.API == pollAPI
+		return h.Counting.API == recoverAPI
 	}
-	return slot < len(h.Members) && h.Members[slot] == PollLoop
+	return slot < len(h.Members) && h.Members[slot].usesModuleRecover()
 }
 
 // options returns the options of the member. p may be nil.
@@ -89,31 +78,23 @@ func (p *Processing) options() []persistence.Option {
 	return []persistence.Option{persistence.MaxConcurrentCalls(p.MaxCalls)}
 }
 
-// omitsContains reports whether the member does not ask Snapshot.Contains. p may be nil.
-func (p *Processing) omitsContains() bool { return p != nil && p.OmitsContains }
-
-// isAtomic reports whether the member calls an atomic loop. p may be nil.
-func (p *Processing) isAtomic() bool { return p != nil && p.IsAtomic }
+func (p *Processing) method() string {
+	if p.IsSequential {
+		return "Module.ProcessSequentially"
+	}
+	return "Module.ProcessAtomically"
+}
 
 // String names the method and its parameters.
 func (p *Processing) String() string {
-	if p.IsSequential {
-		return fmt.Sprintf("Module.ProcessSequentially: {MaxCalls:%d SlowCall:%v}", p.MaxCalls, p.SlowCall)
-	}
-	if p.IsAtomic {
-		return fmt.Sprintf("Module.ProcessAtomically: {MaxCalls:%d SlowCall:%v}", p.MaxCalls, p.SlowCall)
-	}
-	return fmt.Sprintf("Module.Process: {MaxCalls:%d OmitsContains:%t SlowCall:%v}", p.MaxCalls, p.OmitsContains, p.SlowCall)
+	return fmt.Sprintf("%s: {MaxCalls:%d ReusesBuffers:%t SlowCall:%v}", p.method(), p.MaxCalls, p.ReusesBuffers, p.SlowCall)
 }
 
-// runProcess runs the loop that a member's Processing names, and checks which calls overlap.
-func (s *runner) runProcess(ctx context.Context, m *persistence.Module, l *member, process func(*kgo.Record) error) error {
-	run := m.Process
-	switch {
-	case l.processing.IsSequential:
+// runAtomicLoop runs the loop that a member's Processing names, and checks which calls overlap.
+func (s *runner) runAtomicLoop(ctx context.Context, m *persistence.Module, l *member, process func(*kgo.Record) error) error {
+	run := m.ProcessAtomically
+	if l.processing.IsSequential {
 		run = m.ProcessSequentially
-	case l.processing.IsAtomic:
-		run = m.ProcessAtomically
 	}
 
 	calls := &runningCalls{runner: s, member: l, byKey: make(map[partitionKey]int)}
