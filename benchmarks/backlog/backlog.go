@@ -28,9 +28,8 @@
 //
 // The cases loop-uniform-keys and loop-zipf-keys run the README's loop: its function under Module.ProcessSequentially. Its peers are the same count in
 // Kafka Streams, which writes only its changelog, the same function under Module.ProcessAtomically, and the README's fold. A baseline
-// without ProcessSequentially runs ProcessAtomically. The cases that begin with "atomic" compare ProcessAtomically with Process. Those
-// that begin with "process" run a function that waits in Write under Module.Process, and also in the poll loop. In all of them,
-// each key is drawn at random.
+// without ProcessSequentially runs ProcessAtomically. The cases that begin with "atomic" run only ProcessAtomically, for a
+// comparison with a baseline. In all of them, each key is drawn at random.
 //
 // The case loop-floor compares the README's loop with a GroupTransactSession of franz-go that counts in a map. The cases that end in
 // "one-of-24-partitions" run the README's loop and its fold on a topic in which one partition has the backlog, and the others are empty.
@@ -60,12 +59,6 @@ const (
 	manyPartitions = 24 // in the cases in which only one has a backlog
 )
 
-// These are the trial events of Process with Write, in which each order of a hot key needs its own transaction.
-const (
-	uniformWrites = 300_000
-	zipfWrites    = 5000
-)
-
 // workload is the definition of a case.
 type workload struct {
 	name, program string
@@ -76,7 +69,6 @@ type workload struct {
 
 var workloads = []workload{
 	{"flow-fold-50B-4-partitions", programs.Fold, 1_500_000, countedOrders, settings{}},
-	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders, settings{noStreams: true}},
 	{"loop-uniform-keys", programs.Loop, 1_500_000, uniformOrders, settings{}},
 	{"loop-zipf-keys", programs.Loop, 1_500_000, zipfOrders, settings{}},
 	{"loop-one-of-24-partitions", programs.Loop, 1_000_000, laggingOrders, settings{noOtherAPIs: true}},
@@ -88,8 +80,6 @@ var workloads = []workload{
 	{"loop-floor", programs.Loop, 1_500_000, uniformOrders, settings{noStreams: true, floor: true, events: 10 * million}},
 	{"atomic-uniform-keys", programs.Atomic, 750_000, uniformOrders, settings{noStreams: true}},
 	{"atomic-zipf-keys", programs.Atomic, 750_000, zipfOrders, settings{noStreams: true}},
-	{"process-uniform-keys", programs.ProcessWrite, uniformWrites, uniformOrders, settings{noStreams: true}},
-	{"process-zipf-keys", programs.ProcessWrite, zipfWrites, zipfOrders, settings{noStreams: true}},
 	{"job-defaults", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true}},
 	{"job-guide", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true, guide: true}},
 	{"job-local-store", programs.SumByBidder, 250_000, jsonBids, settings{stateGrows: true, localStore: true}},
@@ -187,7 +177,7 @@ func (w workload) runsIn(b bench.Baseline) bool {
 	if w.program == programs.Atomic {
 		return b.HasAtomicCalls
 	}
-	return b.HasAllPrograms || w.program != programs.ProcessWrite
+	return true
 }
 
 func (w workload) run(ctx context.Context, env bench.Env) (err error) {

@@ -36,16 +36,10 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 			t.Parallel()
 			peers := []string{"ours"}
 			switch c.Name {
-			case "flow-readme-programs":
-				peers = []string{readmeFold}
 			case "loop-uniform-keys", "loop-zipf-keys":
 				peers = []string{processAtomically, readmeFold}
 			case "loop-floor":
 				peers = []string{mapSession}
-			case "atomic-uniform-keys", "atomic-zipf-keys":
-				peers = []string{processSubmit}
-			case "process-uniform-keys", "process-zipf-keys":
-				peers = []string{pollLoop, processSubmit, readmeFold}
 			}
 			require.Equal(t, map[string][]string{c.Name: peers, c.Name + "-cpu": peers, c.Name + "-memory": peers}, benchtest.Run(t, []bench.Case{c}, 1, 0.0005))
 		})
@@ -54,6 +48,7 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 
 func TestAWrongRunFails(t *testing.T) {
 	t.Parallel()
+	discountedOrders := func(topic string, events int) dataset { return newOrders(events).discounted(topic) }
 	in, err := writeInput(t.Context(), benchtest.Fake(t), discountedOrders, 100)
 	require.NoError(t, err)
 	defer in.Close()

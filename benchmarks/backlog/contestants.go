@@ -19,9 +19,7 @@ const (
 	slowStreams  = tunedStreams + ", commits every second"
 
 	readmeFold        = "README's fold"
-	pollLoop          = "poll loop with Write"
 	processAtomically = "ProcessAtomically"
-	processSubmit     = "Process with Submit"
 	mapSession        = "GroupTransactSession with a map"
 )
 
@@ -43,34 +41,23 @@ func (w workload) goPeers() []contestant {
 	if w.settings.floor {
 		return []contestant{{name: mapSession, program: programs.Floor, serve: serve}}
 	}
-	if w.settings.noOtherAPIs {
+	if w.program != programs.Loop || w.settings.noOtherAPIs {
 		return nil
 	}
-
-	fold := contestant{name: readmeFold, program: programs.ReadmeFold, trialEvents: 1_500_000, serve: serve}
-	submit := contestant{name: processSubmit, program: programs.ProcessSubmit, trialEvents: 750_000, serve: serve}
-
-	switch w.program {
-	case programs.Submit:
-		return []contestant{fold}
-	case programs.ProcessWrite:
-		return []contestant{{name: pollLoop, program: programs.Write, trialEvents: 1500, serve: serve}, submit, fold}
-	case programs.Loop:
-		return []contestant{{name: processAtomically, program: programs.Atomic, trialEvents: 750_000, serve: serve}, fold}
-	case programs.Atomic:
-		return []contestant{submit}
+	return []contestant{
+		{name: processAtomically, program: programs.Atomic, trialEvents: 750_000, serve: serve},
+		{name: readmeFold, program: programs.ReadmeFold, trialEvents: 1_500_000, serve: serve},
 	}
-	return nil
 }
 
 // needsPromptOffsets reports whether a run could otherwise end with a wait for the default CommitInterval.
 func (c contestant) needsPromptOffsets() bool {
-	return c.keepsAccounts() || (c.onlyCounts() && c.program != programs.Submit)
+	return c.keepsAccounts() || c.onlyCounts()
 }
 
 func (c contestant) onlyCounts() bool {
 	switch c.program {
-	case programs.Write, programs.Submit, programs.ProcessWrite, programs.ProcessSubmit, programs.Loop, programs.Atomic, programs.Floor:
+	case programs.Loop, programs.Atomic, programs.Floor:
 		return true
 	}
 	return false

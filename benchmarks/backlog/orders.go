@@ -96,8 +96,6 @@ func countedOrders(topic string, events int) dataset {
 	})
 }
 
-func discountedOrders(topic string, events int) dataset { return newOrders(events).discounted(topic) }
-
 func drawUniformly(count int) *orders {
 	random := rand.New(rand.NewPCG(1, 1))
 	return drawOrders(count, func() uint64 { return random.Uint64N(customers) })

@@ -58,9 +58,6 @@ func Suite() []Step {
 	table := func(name, workload string) Step {
 		return Step{Name: name, Workload: workload, Case: name, Scale: 0.6, Expected: 95 * sec}
 	}
-	process := func(name, keys string) Step {
-		return Step{Name: name, Workload: "`Process` with `Write`, " + keys, Case: name + "-keys", Scale: 0.6, Peers: "Submit$", Expected: 65 * sec}
-	}
 	loop := func(name, keys string) Step {
 		return Step{Name: name, Workload: "`ProcessSequentially`, " + keys, Case: name + "-keys", Scale: 0.6, Expected: 150 * sec}
 	}
@@ -84,13 +81,11 @@ func Suite() []Step {
 			sixSeconds("fold-one-partition", "README's fold, backlog in one of 24 partitions", "flow-one-of-24-partitions", 100*sec),
 			Step{Name: "many-partitions", Workload: "1,000 writers on 200 partitions", Case: "write-steady-200-partitions", Scale: 0.25, Peers: "^plain$", Expected: 40 * sec}),
 		on("local", fold,
-			throughput("submit", "`Submit` in one goroutine", "flow-readme-programs", 95*sec),
 			loop("loop-uniform", "10,000 uniform keys"), loop("loop-zipf", "Zipf keys"),
 			sixSeconds("loop-pay", "`ProcessSequentially`, a number as state and an output", "loop-pay", 100*sec),
 			sixSeconds("loop-json", "`ProcessSequentially`, JSON state and an output", "loop-pay-json", 100*sec),
 			sixSeconds("loop-transfer", "`ProcessSequentially`, transfer between two keys", "loop-transfer", 100*sec),
 			throughput("loop-floor", "`ProcessSequentially`, 10,000 uniform keys", "loop-floor", 70*sec),
-			process("process-uniform", "10,000 uniform keys"), process("process-zipf", "Zipf keys"),
 			twoRounds("job-running-total", "Total, 10,000 keys", 1, 180*sec),
 			twoRounds("least-heap", "Total, 10,000 keys, smaller heaps", 1, 450*sec),
 			twoRounds("job-total-million-keys", "Total, 1 million keys", 1, 400*sec),
@@ -102,12 +97,12 @@ func Suite() []Step {
 			table("table-foreign-key-join", "Table: foreign-key join"),
 			table("table-changing-join", "Table: foreign-key join, changing customers"),
 			Step{Name: "latency", Workload: "Input to committed output", Case: "flow-loop-latency-50-a-second", Scale: 0.25, Expected: 22 * sec},
-			Step{Name: "process-latency", Workload: "Input to committed snapshot", Case: "latency-process", Scale: 0.5, Expected: 40 * sec},
 			Step{Name: "lookup-quiet", Workload: "Lookup in a quiet table", Case: "latency-lookup-quiet", Scale: 0.25, Peers: "^without", Expected: 25 * sec},
 			Step{Name: "lookup-busy", Workload: "Lookup in a busy table", Case: "latency-lookup-busy", Scale: 0.25, Peers: "^without", Expected: 25 * sec},
 			Step{Name: "sequential", Workload: "500 writes of 50 B, one at a time", Case: "write-one-writer-500x50B", Scale: 1, Peers: "^plain$", Expected: 6 * sec},
 			Step{Name: "concurrent", Workload: "500 writes of 50 B, all at once", Case: "write-burst-500x50B", Scale: 1, Expected: sec},
 			Step{Name: "burst", Workload: "2,000 writes of 10 KiB, all at once", Case: "write-burst-2000x10KiB", Scale: 1, Expected: 20 * sec},
+			Step{Name: "flows", Workload: "2,000 flows with states of 10 KiB, all at once", Case: "write-flows-2000x10KiB", Scale: 1, Expected: 5 * sec},
 			Step{Name: "commit-order", Workload: "50 writes of 50 B, one at a time", Case: "write-one-writer-500x50B", Scale: 0.1, Peers: "offset last", Expected: 5 * sec},
 			Step{Name: "recovery", Workload: "100,000 snapshots of 1 KiB", Case: "recovery-100000x1KiB", Scale: 1, Peers: "16MiB$", Expected: 5 * sec},
 			Step{Name: "memory", Workload: "300,000 keys in memory", Case: "keys-memory-bytes", Scale: 0.3, MaxRounds: 1, Expected: 11 * sec},

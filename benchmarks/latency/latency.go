@@ -7,9 +7,8 @@
 // The cases of a lookup have four partitions and 1,000 customers, whose table is quiet or gets 200 rows a second. They also
 // run a job of one step that writes the same results without a table, and report the difference of the medians.
 //
-// The case latency-process runs a function that waits in Write, under Module.Process and in the poll loop. The case latency-atomic
-// runs the README's function under Module.ProcessAtomically, beside that of Process. The case latency-loop runs the README's loop beside
-// ProcessAtomically. Each runs in a new process with default options. The output is the snapshot of the only key.
+// The case latency-loop runs the README's loop beside ProcessAtomically. Each runs in a new process with default options. The output is
+// the snapshot of the only key.
 package latency
 
 import (
@@ -35,9 +34,7 @@ const (
 	ours              = "ours"
 	streams           = "kafka-streams exactly_once_v2, tuned, commits every 5 ms"
 	noLookup          = "without the lookup"
-	pollLoop          = "poll loop with Write"
 	processAtomically = "ProcessAtomically"
-	processWrite      = "Process with Write"
 )
 
 // workload is the definition of a case.
@@ -74,27 +71,6 @@ var (
 		ours:       withProgram(programs.RunningTotal),
 		baseline:   run.withBaselineJob,
 	}
-	processing = workload{
-		name:        "latency-process",
-		partitions:  1,
-		event:       value,
-		result:      runningTotal.result,
-		isSnapshot:  true,
-		ours:        withProgram(programs.ProcessWrite),
-		ownPeerName: pollLoop,
-		ownPeer:     withProgram(programs.Write),
-	}
-	atomicCalls = workload{
-		name:        "latency-atomic",
-		partitions:  1,
-		event:       value,
-		result:      runningTotal.result,
-		isCount:     true,
-		isSnapshot:  true,
-		ours:        withProgram(programs.Atomic),
-		ownPeerName: processWrite,
-		ownPeer:     withProgram(programs.ProcessWrite),
-	}
 	readmeLoop = workload{
 		name:        "latency-loop",
 		partitions:  1,
@@ -110,7 +86,7 @@ var (
 
 // Cases returns the cases of this package.
 func Cases() (all []bench.Case) {
-	for _, w := range []workload{copying, runningTotal, processing, atomicCalls, readmeLoop,
+	for _, w := range []workload{copying, runningTotal, readmeLoop,
 		lookup("quiet", table{}), lookup("busy", table{rowInterval: 5 * time.Millisecond})} {
 		all = append(all, bench.Case{Name: w.name, Run: w.compare})
 	}

@@ -28,12 +28,6 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		if strings.Contains(c.Name, "lookup") {
 			want = map[string][]string{c.Name: {addedMetric}, c.Name + "-p50": {noLookup}, c.Name + "-p99": {noLookup}}
 		}
-		if c.Name == processing.name {
-			want = map[string][]string{c.Name + "-p50": {pollLoop}, c.Name + "-p99": {pollLoop}}
-		}
-		if c.Name == atomicCalls.name {
-			want = map[string][]string{c.Name + "-p50": {processWrite}, c.Name + "-p99": {processWrite}}
-		}
 		if c.Name == readmeLoop.name {
 			want = map[string][]string{c.Name + "-p50": {processAtomically}, c.Name + "-p99": {processAtomically}}
 		}

@@ -36,11 +36,11 @@ func TestThePageShowsRatesCostsTiesAndGaps(t *testing.T) {
 	files := generated(t, 1,
 		result.Outcome{Network: "local", Step: "fold", Workload: "Fold", Compared: []result.Compared{
 			compared("fold", "ours at main", 9), fold, compared("fold-cpu", "kafka-streams", 0.01), compared("fold-memory", "kafka-streams", 0.5)}},
-		result.Outcome{Network: "local", Step: "submit", Workload: "Submit", Compared: []result.Compared{compared("submit", "fold", 0.8)}},
+		result.Outcome{Network: "local", Step: "loop-uniform", Workload: "Loop", Compared: []result.Compared{compared("loop", "fold", 0.8)}},
 		result.Outcome{Network: "10ms", Step: "fold", Workload: "Fold", Error: "it hung"})
 	page := string(files[tablesPath])
 	for _, want := range []string{
-		"| Fold | Kafka Streams | 3.1 (1.6–6.3) | 1,300 / 400 | 4.0 / 400 | 200 / 400 |\n", "| Submit | fold | tie (0.40–1.6) |",
+		"| Fold | Kafka Streams | 3.1 (1.6–6.3) | 1,300 / 400 | 4.0 / 400 | 200 / 400 |\n", "| Loop | fold | tie (0.40–1.6) |",
 		"| Fold, 10 ms round trip |  | not measured |", "have no figures: `10ms/fold`.", "have not been run, and have no figures: `10ms/loop-one-partition`, `10ms/",
 		"That took 61 s. It had not settled at the time limit in `local/fold`", "3 rounds, and a turn took 9 to 12 s",
 	} {
@@ -56,7 +56,7 @@ func TestKnownLossesLeaveOutWinsTiesAndOwnAPIs(t *testing.T) {
 	files := generated(t, 1,
 		result.Outcome{Network: "local", Step: "fold", Workload: "Win", Compared: []result.Compared{compared("fold", "kafka-streams", 3)}},
 		result.Outcome{Network: "local", Step: "disk-fold", Workload: "Tie", Compared: []result.Compared{compared("disk", "kafka-streams", 0.8)}},
-		result.Outcome{Network: "local", Step: "submit", Workload: "Own", Compared: []result.Compared{compared("submit", "fold", 0.4)}},
+		result.Outcome{Network: "local", Step: "loop-uniform", Workload: "Own", Compared: []result.Compared{compared("loop", "fold", 0.4)}},
 		result.Outcome{Network: "local", Step: "postgres-sink", Workload: "Loss", Compared: []result.Compared{compared("sink", "loop", 0.4)}})
 	require.Contains(t, string(files[summaryPath]), "| Ratio | Range |\n|---|---|---|---|\n| Loss | loop | 0.40 | 0.20–0.80 |\n\n")
 }
@@ -74,22 +74,18 @@ func TestAPeerThatCommitsEverySecondHasItsOwnRows(t *testing.T) {
 }
 
 func TestTheLoopIsShownBesideKafkaStreams(t *testing.T) {
-	const submit = "Process with Submit"
 	files := generated(t, 1,
 		result.Outcome{Network: "local", Step: "loop-uniform", Workload: "Loop", Compared: []result.Compared{
-			compared("loop", "kafka-streams", 0.4), compared("loop", "ProcessAtomically", 3), compared("loop", "README's fold", 0.2)}},
-		result.Outcome{Network: "local", Step: "process-uniform", Workload: "Write", Compared: []result.Compared{
-			compared("process", "poll loop with Write", 200), compared("process", submit, 0.4)}})
+			compared("loop", "kafka-streams", 0.4), compared("loop", "ProcessAtomically", 3), compared("loop", "README's fold", 0.2)}})
 
 	page := string(files[tablesPath])
 	for _, want := range []string{
 		"|---|\n| Loop | Kafka Streams | 0.40 (0.20–0.80) | 160 / 400 |",
-		"| Loop | ProcessAtomically | 3.0 ", "| Loop | README's fold | 0.20 ", "| Write | Process with Submit | 0.40 ",
+		"| Loop | ProcessAtomically | 3.0 ", "| Loop | README's fold | 0.20 ",
 		"| `local/live-loop-6` | not measured |", " `local/loop-zipf`,",
 	} {
 		require.Contains(t, page, want)
 	}
-	require.NotContains(t, page, "poll loop with Write")
 
 	summary := string(files[summaryPath])
 	require.Contains(t, summary, "|---|\n| Loop | Kafka Streams | 0.40 | 0.20–0.80 | 160 / 400 |")

@@ -20,11 +20,9 @@ type row struct {
 const (
 	kafkaStreams      = "^kafka-streams"
 	slowCommits       = ", commits every second"
-	pollLoop          = "^poll loop"
-	processSubmit     = "Submit$"
 	processAtomically = "^ProcessAtomically$"
 	readmeFold        = "fold$"
-	otherPeers        = kafkaStreams + "|^plain$|" + processSubmit // leaves out other revisions of this library
+	otherPeers        = kafkaStreams + "|^plain$" // leaves out other revisions of this library
 )
 
 func rows(peers string, steps ...string) (all []row) {
@@ -60,11 +58,8 @@ var groups = map[string][]row{
 		"local/table-lookup", "local/table-updating-count", "local/table-foreign-key-join", "local/table-changing-join"), nexmarkRows...),
 	"postgres": rows("", "local/postgres-relay", "local/postgres-sink"),
 	"floor":    rows("^GroupTransactSession", "local/loop-floor"),
-	"own":      rows("", "local/submit"),
-	"process": slices.Concat(peerRows("local/loop-uniform", processAtomically, readmeFold), peerRows("local/loop-zipf", processAtomically, readmeFold),
-		rows(processSubmit, "local/process-uniform", "local/process-zipf")),
-	"process-latency": {{"local/process-latency", "-p50", "median", pollLoop}, {"local/process-latency", "-p99", "p99", pollLoop}},
-	"latency":         {{"local/latency", "-p50", "median", kafkaStreams}, {"local/latency", "-p99", "p99", kafkaStreams}},
+	"own":      slices.Concat(peerRows("local/loop-uniform", processAtomically, readmeFold), peerRows("local/loop-zipf", processAtomically, readmeFold)),
+	"latency":  {{"local/latency", "-p50", "median", kafkaStreams}, {"local/latency", "-p99", "p99", kafkaStreams}},
 	"live": rows(kafkaStreams, "local/live-loop-6",
 		"local/live-readme-fold-6", "local/live-readme-fold-24", "local/live-running-total-6", "local/live-running-total-24",
 		"local/live-final-count-6", "local/live-final-count-24", "local/live-twelve-steps-12"),

@@ -26,7 +26,8 @@ type ours struct {
 
 func (o *ours) String() string { return o.name }
 
-func (o *ours) open(ctx context.Context, input, state string, w workload) (err error) {
+// start runs a new module with the handler, until close.
+func (o *ours) start(ctx context.Context, input, state string, handler persistence.Handler) (err error) {
 	o.state = state
 	o.module, err = persistence.New(append(o.opts,
 		persistence.Kafka(kgo.SeedBrokers(o.brokers...), kgo.ConsumerGroup(state), kgo.ConsumeTopics(input), kgo.ProducerBatchCompression(kgo.NoCompression()),
@@ -35,19 +36,27 @@ func (o *ours) open(ctx context.Context, input, state string, w workload) (err e
 	if err != nil {
 		return err
 	}
+
 	runCtx, stop := context.WithCancel(ctx)
 	o.stop, o.ended = stop, make(chan error, 1)
+	go func() { o.ended <- o.module.Run(runCtx, handler) }()
+	return nil
+}
+
+func (o *ours) open(ctx context.Context, input, state string, w workload) error {
 	owned := make(chan *persistence.Partition)
-	go func() {
-		o.ended <- o.module.Run(runCtx, func(_ context.Context, p *persistence.Partition) error {
-			select {
-			case owned <- p:
-			case <-p.Revoked():
-			}
-			<-p.Revoked()
-			return persistence.ErrRevoked
-		})
-	}()
+	err := o.start(ctx, input, state, func(_ context.Context, p *persistence.Partition) error {
+		select {
+		case owned <- p:
+		case <-p.Revoked():
+		}
+		<-p.Revoked()
+		return persistence.ErrRevoked
+	})
+	if err != nil {
+		return err
+	}
+
 	for len(o.owned) < w.partitions {
 		select {
 		case p := <-owned:

@@ -71,7 +71,7 @@ func drive(w workload, write func(partition int, key, value []byte) error) (meas
 			}
 		}
 		return throughput(w, time.Since(began)), nil
-	case burst:
+	case burst, flows:
 		var writers sync.WaitGroup
 		var failed firstError
 		began := time.Now()

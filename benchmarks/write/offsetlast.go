@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
 )
 
@@ -47,7 +48,7 @@ func (o *offsetLast) write(ctx context.Context, w workload) (measurement, error)
 		if err != nil {
 			return err
 		}
-		member, generation := o.module.Client().GroupMetadata()
+		member, generation := sealed.Open(o.module).Client().GroupMetadata()
 		if err := wire.TxnOffsetCommit(ctx, o.cl, wire.Producer{TransactionalID: o.id, ID: id, Epoch: epoch},
 			wire.Member{Group: o.state, ID: member, Generation: generation}, []wire.Offsets{{Topic: o.input, Partitions: map[int32]wire.Commit{int32(partition): {Epoch: -1}}}}); err != nil {
 			return err

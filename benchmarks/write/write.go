@@ -9,6 +9,9 @@
 // Every caller waits for its own write, whichever the contestant. A burst submits all writes at once, each from its own
 // goroutine. In a steady load, each of a thousand goroutines writes again as soon as its last write is acknowledged.
 //
+// In the case write-flows, this library makes the burst as a whole handler does. It polls an event for each key, and runs a flow for
+// each key concurrently: Module.Recover, Contains and Module.Write. It then calls Advance. The bare burst is one of its peers.
+//
 // In a round each contestant runs once, and the order is reversed from round to round. The first round only
 // warms up. Afterwards all records are read back and checked.
 package write
@@ -39,20 +42,23 @@ type kind int
 const (
 	sequential kind = iota
 	burst
+	flows  // a burst, which this library makes with keyFlows
 	steady // steadyWriters goroutines, each with one write in flight
 )
 
 const steadyWriters = 1000
 
 const (
-	plainName   = "plain"
-	addedMetric = "added to the burst"
+	onlyWritesName = "ours, only the writes"
+	plainName      = "plain"
+	addedMetric    = "added to the burst"
 )
 
 var workloads = []workload{
 	{"one-writer-500x50B", sequential, 500, 50, 1, false},
 	{"burst-500x50B", burst, 500, 50, 1, false},
 	{"burst-2000x10KiB", burst, 2_000, 10 << 10, 1, true},
+	{"flows-2000x10KiB", flows, 2_000, 10 << 10, 1, false},
 	{"steady-1-partition", steady, 200_000, 100, 1, false},
 	{"steady-200-partitions", steady, 200_000, 100, 200, false},
 }
@@ -72,6 +78,9 @@ func contestants(env bench.Env, w workload) []contestant {
 	switch {
 	case w.kind == sequential:
 		all = append(all, &offsetLast{name: "offset last", brokers: env.Brokers})
+	case w.kind == flows:
+		all[0] = &keyFlows{name: "ours", brokers: env.Brokers}
+		all = append(all, &ours{name: onlyWritesName, brokers: env.Brokers})
 	case w.txnLimits:
 		for _, n := range []int{1, 16, 256} {
 			all = append(all, &ours{name: fmt.Sprintf("ours, MaxWritesPerTransaction %d", n), brokers: env.Brokers,

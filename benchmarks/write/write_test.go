@@ -20,6 +20,7 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 	plain := []string{"plain"}
 	want := map[string][]string{"write-one-writer-500x50B": {"plain", "offset last"}, "write-burst-500x50B": {"plain", addedMetric},
 		"write-burst-2000x10KiB": {"plain", "ours, MaxWritesPerTransaction 1", "ours, MaxWritesPerTransaction 16", "ours, MaxWritesPerTransaction 256", addedMetric}}
+	want["write-flows-2000x10KiB"] = []string{"plain", onlyWritesName}
 	shared := []string{"plain", "ours, each partition alone"}
 	for steady, peers := range map[string][]string{"write-steady-1-partition": plain, "write-steady-200-partitions": shared} {
 		want[steady], want[steady+"-p50"], want[steady+"-p99"] = peers, peers, peers

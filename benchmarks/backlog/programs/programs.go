@@ -27,10 +27,6 @@ const CommitInterval = 100 * time.Millisecond
 const (
 	Fold           = "fold"
 	ReadmeFold     = "readme-fold"
-	Submit         = "submit" // in the poll loop, like Write
-	Write          = "write"
-	ProcessSubmit  = "process-submit"
-	ProcessWrite   = "process-write"
 	Loop           = "loop"   // the README's
 	Atomic         = "atomic" // its function under ProcessAtomically
 	Floor          = "floor"  // its count without this library
@@ -96,14 +92,6 @@ func (s Spec) Run(ctx context.Context) error {
 		return s.fold(ctx)
 	case ReadmeFold:
 		return s.readmeFold(ctx)
-	case Submit:
-		return s.count(ctx, manual.InOrder, manual.Submit)
-	case Write:
-		return s.count(ctx, manual.InOrder, manual.Write)
-	case ProcessSubmit:
-		return s.count(ctx, manual.Process, manual.Submit)
-	case ProcessWrite:
-		return s.count(ctx, manual.Process, manual.Write)
 	case Loop:
 		return s.count(ctx, manual.ProcessSequentially, manual.Readme)
 	case Atomic:

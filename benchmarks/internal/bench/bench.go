@@ -40,7 +40,7 @@ type Env struct {
 type Baseline struct {
 	Revision, Executable string
 	HasTables            bool // the executable has the programs of package tablejobs
-	HasAllPrograms       bool // it also has Process, and the programs of the packages localstate and postgres
+	HasAllPrograms       bool // it also has the programs of the packages localstate and postgres
 	HasAtomicCalls       bool // it also has ProcessAtomically
 	HasSequentialCalls   bool // it also has ProcessSequentially
 }

@@ -37,8 +37,7 @@ func TestTheProgramsAreThoseOfTheManual(t *testing.T) {
 		copies[name(f)] = f
 	}
 	documented := make(map[string]bool)
-	for _, page := range []string{"README.md", "docs/flows/first-flow.md", "docs/loop/embedding.md",
-		"docs/loop/blocking-writes.md", "docs/loop/polling.md", "docs/guides/postgres.md"} {
+	for _, page := range []string{"README.md", "docs/flows/first-flow.md", "docs/loop/embedding.md", "docs/guides/postgres.md"} {
 		for _, f := range functions(t, filepath.Join("..", "..", "..", page)) {
 			if copied, ok := copies[name(f)]; ok {
 				require.Equal(t, f, copied, "programs.go must have the function %s of %s", name(f), page)

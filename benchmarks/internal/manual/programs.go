@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -78,66 +77,6 @@ func (p Payments) pay(module Module, payment *kgo.Record) error {
 	}
 
 	return module.Emit(payment.Context, &kgo.Record{Topic: p.Receipts, Key: payment.Key, Value: next})
-}
-
-func countAndWait(module *persistence.Module, order *kgo.Record) error {
-	if len(order.Key) == 0 {
-		return nil // it belongs to no customer
-	}
-	state, _, err := module.Recover(order.Context, order.Key)
-	if err != nil || state.Contains(order) { // an earlier owner may have counted it
-		return err
-	}
-	n, _ := strconv.Atoi(string(state.Value)) // 0 for a new customer
-	return module.Write(order.Context, state.Update(order, []byte(strconv.Itoa(n+1))))
-}
-
-func count(module *persistence.Module, order *kgo.Record) error {
-	if len(order.Key) == 0 {
-		return nil // it belongs to no customer
-	}
-	state, _, err := module.Recover(order.Context, order.Key)
-	if err != nil || state.Contains(order) {
-		return err
-	}
-
-	n, _ := strconv.Atoi(string(state.Value)) // 0 for a new customer
-	next := state.Update(order, []byte(strconv.Itoa(n+1)))
-	return module.Submit(order, persistence.Batch{Snapshots: []persistence.Snapshot{next}})
-}
-
-func consumeInOrder(ctx context.Context, module *persistence.Module, process func(*kgo.Record) error) (err error) {
-	defer func() { err = errors.Join(err, module.Close(context.Background())) }()
-
-	// In an outage, only Close unblocks a write. On shutdown, give the current record two seconds, and then call Close.
-	defer context.AfterFunc(ctx, func() {
-		time.AfterFunc(2*time.Second, func() { module.Close(context.Background()) })
-	})()
-
-	for {
-		records, err := module.Poll(ctx)
-		if ctx.Err() != nil && (errors.Is(err, context.Cause(ctx)) || errors.Is(err, persistence.ErrClosed)) {
-			return nil // a clean stop
-		}
-		if err != nil {
-			return err
-		}
-
-		for _, record := range records {
-			if ctx.Err() != nil {
-				return nil // the next owner receives the other records
-			}
-
-			err := process(record)
-			if err == nil {
-				err = module.Done(record)
-			}
-			// After ErrNotOwned, the partition has moved, and its next owner receives the record.
-			if err != nil && !errors.Is(err, persistence.ErrNotOwned) {
-				return err
-			}
-		}
-	}
 }
 
 func applyOrders(ctx context.Context, tx BatchSender, orders []*kgo.Record) error {
