@@ -48,7 +48,7 @@ func features(h History, slot int) map[string]any {
 }
 
 func TestCombinedHistoriesCoverAllPairsOfFeatures(t *testing.T) {
-	const histories = 500
+	const histories = 1000
 	wantValues := map[string]int{"API": 8, "inputs": maxInputs, "store budget": 4, "offsets": 4, "purge": 3} // the others have 2
 	type setting struct{ feature, value string }
 	settings, pairs := make(map[setting]bool), make(map[[2]setting]bool)
