@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -157,10 +158,10 @@ func startWriteLoop(t *testing.T, c *kafkatest.Cluster, protocol ...kgo.Opt) *wr
 
 	var consuming, loading sync.WaitGroup
 	consuming.Go(func() {
-		err := l.consume()
+		err := l.module.Run(l.Ctx, l.consume)
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.err = err
+		l.err = cmp.Or(err, errors.New("the member has stopped"))
 	})
 	load, cancel := context.WithCancel(w.Ctx)
 	loading.Go(func() { l.load(load) })
@@ -187,39 +188,38 @@ func (l *writeLoop) load(ctx context.Context) {
 	}
 }
 
-func (l *writeLoop) consume() error {
+func (l *writeLoop) consume(ctx context.Context, p *persistence.Partition) error {
 	for {
-		events, err := l.module.Poll(l.Ctx)
+		events, err := p.Poll(ctx)
 		if err != nil {
 			return err
 		}
+
 		for _, event := range events {
-			err := l.countAndWait(event)
-			if err == nil {
-				l.recordCommit(event)
-			} else if !errors.Is(err, persistence.ErrNotOwned) {
+			if err := l.countAndWait(event); err != nil {
 				return err
 			}
+			if err := p.Done(event); err != nil {
+				return err
+			}
+			l.recordCommit(event)
 		}
 	}
 }
 
 func (l *writeLoop) countAndWait(event *kgo.Record) error {
 	state, _, err := l.module.Recover(event.Context, event.Key)
-	if err == nil && !state.Contains(event) {
-		n, _ := strconv.Atoi(string(state.Value))
-		next := state.Update(event, []byte(strconv.Itoa(n+1)))
-		if string(event.Key) == emittingKey {
-			output := &kgo.Record{Topic: l.output, Value: next.Value}
-			err = l.module.Apply(event.Context, persistence.Batch{Snapshots: []persistence.Snapshot{next}, Outputs: []*kgo.Record{output}})
-		} else {
-			err = l.module.Write(event.Context, next)
-		}
-	}
-	if err != nil {
+	if err != nil || state.Contains(event) {
 		return err
 	}
-	return l.module.Done(event)
+
+	n, _ := strconv.Atoi(string(state.Value))
+	next := state.Update(event, []byte(strconv.Itoa(n+1)))
+	if string(event.Key) != emittingKey {
+		return l.module.Write(event.Context, next)
+	}
+	output := &kgo.Record{Topic: l.output, Value: next.Value}
+	return l.module.Apply(event.Context, persistence.Batch{Snapshots: []persistence.Snapshot{next}, Outputs: []*kgo.Record{output}})
 }
 
 func (l *writeLoop) recordCommit(event *kgo.Record) {

@@ -16,7 +16,7 @@ import (
 
 // A broker checks a batch's size as it arrives, and again in the topic's compression.type. The in-process cluster does
 // only the first.
-func TestSubmitAgreesWithABrokerThatRecompresses(t *testing.T) {
+func TestTheSizeCheckOfACallAgreesWithABrokerThatRecompresses(t *testing.T) {
 	tier.Long(t)
 	cluster := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 
@@ -42,22 +42,38 @@ func TestSubmitAgreesWithABrokerThatRecompresses(t *testing.T) {
 			w := kit.NewEnv(t, kit.Backend{Brokers: cluster.Brokers(), TransactionVersion: 2}, 1)
 			out := w.Input + "-out"
 			w.CreateTopic(out, 1, map[string]string{"max.message.bytes": "2000", "compression.type": c.topic})
-			w.Produce(0, "k", "k")
-			m := w.StartKafka(false, []kgo.Opt{kgo.ProducerBatchCompression(c.client)})
-			o := m.Own()
-			events := o.Events(w, 2)
+			compression := []kgo.Opt{kgo.ProducerBatchCompression(c.client)}
 			batch := func(value []byte) persistence.Batch {
 				return persistence.Batch{Outputs: []*kgo.Record{{Topic: out, Value: value}}}
 			}
 
-			require.NoError(t, m.Module.Submit(events[0], batch(c.fits)))
-			require.NoError(t, m.Module.Flush(events[0].Context))
-			require.ErrorIs(t, o.Apply(w.Ctx, batch(c.tooLarge)), kerr.MessageTooLarge)
+			blocking := w.StartKafka(false, compression)
+			require.ErrorIs(t, blocking.Own().Apply(w.Ctx, batch(c.tooLarge)), kerr.MessageTooLarge)
+			require.NoError(t, blocking.Stop())
 
-			err := m.Module.Submit(events[1], batch(c.tooLarge))
+			module, err := persistence.New(w.Options(compression)...)
+			require.NoError(t, err)
+			defer module.Close(w.Ctx)
+
+			values := [][]byte{c.fits, c.tooLarge}
+			applied := make(chan error, len(values))
+			stopped := make(chan error, 1)
+			go func() {
+				stopped <- module.ProcessSequentially(w.Ctx, func(event *kgo.Record) error {
+					applied <- module.Apply(event.Context, batch(values[event.Offset]))
+					return nil
+				})
+			}()
+
+			w.Produce(0, "k")
+			require.NoError(t, kit.Await(t, applied))
+			w.Eventually("the output that fits has committed", func() bool { return len(w.Read(out, 0)) == 1 })
+
+			w.Produce(0, "k")
+			err = kit.Await(t, applied)
 			if c.onlyBrokerKnows {
 				require.NoError(t, err)
-				err = m.Wait()
+				err = kit.Await(t, stopped)
 				require.ErrorContains(t, err, "3070 bytes before compression")
 				require.ErrorContains(t, err, "compression.type")
 				require.NotContains(t, err.Error(), "DescribeConfigs")

@@ -66,8 +66,7 @@ func (s *idleService) create(opts ...persistence.Option) (run func(context.Conte
 
 	if s.name == "loop" {
 		return func(ctx context.Context) error {
-			_, err := module.Poll(ctx)
-			return err
+			return module.ProcessSequentially(ctx, func(*kgo.Record) error { return nil })
 		}
 	}
 	f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(context.Context, *flow.Key[int], *kgo.Record) error { return nil }})

@@ -16,7 +16,7 @@ import (
 )
 
 // The takeover relies on a transaction that still commits after the coordinator has rejected oversized metadata.
-func TestProcessMeasuresTheMetadataLimitOfABroker(t *testing.T) {
+func TestProcessAtomicallyMeasuresTheMetadataLimitOfABroker(t *testing.T) {
 	tier.Nightly(t)
 	for version, opts := range map[int][]kafkatest.Option{
 		0: {kafkatest.Version("3.9.1")}, // the old group coordinator
@@ -46,10 +46,15 @@ func TestProcessMeasuresTheMetadataLimitOfABroker(t *testing.T) {
 					<-held.Done()
 					return nil
 				}
-				return module.Write(r.Context, persistence.NewSnapshot(r, r.Key, r.Key))
+
+				state, _, err := module.Recover(r.Context, r.Key) // a write without a read would wait for the slow key
+				if err != nil {
+					return err
+				}
+				return module.Write(r.Context, state.Update(r, r.Key))
 			}
 			result := make(chan error, 1)
-			go func() { result <- module.Process(w.Ctx, store) }()
+			go func() { result <- module.ProcessAtomically(w.Ctx, store) }()
 
 			w.Eventually("the other keys are stored", func() bool { return len(w.Values(0)) == pairs })
 			release()

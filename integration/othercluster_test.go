@@ -58,7 +58,7 @@ func TestServicesStayInTheirClusterWhenItsAddressesMove(t *testing.T) {
 
 	network := &router{routes: map[string]string{seed: homeAddress}}
 	opts := []kgo.Opt{kgo.SeedBrokers(seed), kgo.Dialer(network.dial)}
-	services := []*outageService{startProcessing(t, home, opts...), startFlow(t, home, opts...), startJob(t, home, opts...)}
+	services := []*outageService{startAtomicLoop(t, home, opts...), startFlow(t, home, opts...), startJob(t, home, opts...)}
 	awaitProgress := func() {
 		for _, s := range services {
 			before := s.sent()

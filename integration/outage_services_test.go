@@ -2,7 +2,6 @@ package integration
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -264,127 +263,85 @@ func (s *outageService) committedInput(partition int32) int64 {
 	return reader.Committed(partition).Offset
 }
 
-// startWriting runs a poll loop that calls Write. Write blocks, so each partition has a goroutine.
-func startWriting(t *testing.T, c *kafkatest.Cluster) *outageService {
-	s := newOutageService(t, c, "the Write loop")
+// startHandler runs a handler that waits for the commit of each Write.
+func startHandler(t *testing.T, c *kafkatest.Cluster) *outageService {
+	s := newOutageService(t, c, "the handler")
 	s.affected = []topicPartition{{s.State, affectedPartition}}
 	s.followResults(s.State)
 	module := s.newModule(persistence.SnapshotTopic(s.State))
 
-	s.start(func(ctx context.Context) error {
-		ctx, fail := context.WithCancelCause(ctx)
-		defer fail(nil)
-
-		var workers sync.WaitGroup
-		var queues [len(outageKeys)]chan *kgo.Record
-		for id := range queues {
-			queues[id] = make(chan *kgo.Record, 100_000) // never full, so that no partition holds the other up
-			workers.Go(func() {
-				for event := range queues[id] {
-					if ctx.Err() != nil {
-						return
-					}
-					if err := writeCount(module, event); err != nil {
-						fail(err)
-					}
-				}
-			})
-		}
-
-		for ctx.Err() == nil {
-			events, err := module.Poll(ctx)
-			if err != nil {
-				fail(err)
-			}
-			for _, event := range events {
-				queues[event.Partition] <- event
-			}
-		}
-
-		for _, queue := range queues {
-			close(queue)
-		}
-		workers.Wait()
-		return context.Cause(ctx)
-	})
-	return s
-}
-
-func writeCount(module *persistence.Module, event *kgo.Record) error {
-	state, _, err := module.Recover(event.Context, event.Key)
-	if err == nil && !state.Contains(event) {
-		n, _ := strconv.Atoi(string(state.Value))
-		err = module.Write(event.Context, state.Update(event, []byte(strconv.Itoa(n+1))))
-	}
-	if err == nil {
-		err = module.Done(event)
-	}
-	if errors.Is(err, persistence.ErrNotOwned) {
-		return nil
-	}
-	return err
-}
-
-// startSubmitting runs a sequential poll loop that calls Submit.
-func startSubmitting(t *testing.T, c *kafkatest.Cluster) *outageService {
-	s := newOutageService(t, c, "the Submit loop")
-	s.affected = []topicPartition{{s.State, affectedPartition}}
-	s.followResults(s.State)
-	module := s.newModule(persistence.SnapshotTopic(s.State))
-
-	s.start(func(ctx context.Context) error {
+	handler := func(ctx context.Context, p *persistence.Partition) error {
 		for {
-			events, err := module.Poll(ctx)
+			events, err := p.Poll(ctx)
 			if err != nil {
 				return err
 			}
+
 			for _, event := range events {
-				if err := submitCount(module, event); err != nil {
+				if err := writeCountOnce(module, event); err != nil {
+					return err
+				}
+				if err := p.Done(event); err != nil {
 					return err
 				}
 			}
 		}
-	})
+	}
+	s.start(func(ctx context.Context) error { return module.Run(ctx, handler) })
 	return s
 }
 
-func submitCount(module *persistence.Module, event *kgo.Record) error {
+func writeCountOnce(module *persistence.Module, event *kgo.Record) error {
 	state, _, err := module.Recover(event.Context, event.Key)
-	var batch persistence.Batch
-	if err == nil && !state.Contains(event) {
-		n, _ := strconv.Atoi(string(state.Value))
-		batch.Snapshots = []persistence.Snapshot{state.Update(event, []byte(strconv.Itoa(n+1)))}
+	if err != nil || state.Contains(event) {
+		return err
 	}
-	if err == nil {
-		err = module.Submit(event, batch)
-	}
-	if errors.Is(err, persistence.ErrNotOwned) {
-		return nil
-	}
-	return err
+	return module.Write(event.Context, nextCount(state, event))
 }
 
-// startProcessing runs Module.Process with a function that waits for each commit.
-func startProcessing(t *testing.T, c *kafkatest.Cluster, opts ...kgo.Opt) *outageService {
-	s := newOutageService(t, c, "the Process service", opts...)
+func nextCount(state persistence.Snapshot, event *kgo.Record) persistence.Snapshot {
+	n, _ := strconv.Atoi(string(state.Value))
+	return state.Update(event, []byte(strconv.Itoa(n+1)))
+}
+
+// startSequentialLoop runs Module.ProcessSequentially with a function that writes only states.
+func startSequentialLoop(t *testing.T, c *kafkatest.Cluster) *outageService {
+	s := newOutageService(t, c, "the sequential loop")
+	s.affected = []topicPartition{{s.State, affectedPartition}}
+	s.followResults(s.State)
+	module := s.newModule(persistence.SnapshotTopic(s.State))
+
+	count := func(event *kgo.Record) error {
+		state, _, err := module.Recover(event.Context, event.Key)
+		if err != nil {
+			return err
+		}
+		return module.Write(event.Context, nextCount(state, event))
+	}
+	s.start(func(ctx context.Context) error { return module.ProcessSequentially(ctx, count) })
+	return s
+}
+
+// startAtomicLoop runs Module.ProcessAtomically with a function that writes states and outputs.
+func startAtomicLoop(t *testing.T, c *kafkatest.Cluster, opts ...kgo.Opt) *outageService {
+	s := newOutageService(t, c, "the atomic loop", opts...)
 	s.createOutput()
 	s.affected = []topicPartition{{s.State, affectedPartition}}
 	module := s.newModule(persistence.SnapshotTopic(s.State))
 
 	count := func(event *kgo.Record) error {
 		state, _, err := module.Recover(event.Context, event.Key)
-		if err != nil || state.Contains(event) {
+		if err != nil {
 			return err
 		}
 
-		n, _ := strconv.Atoi(string(state.Value))
-		next := []byte(strconv.Itoa(n + 1))
+		next := nextCount(state, event)
 		return module.Apply(event.Context, persistence.Batch{
-			Snapshots: []persistence.Snapshot{state.Update(event, next)},
-			Outputs:   []*kgo.Record{{Topic: s.output, Key: event.Key, Value: next}},
+			Snapshots: []persistence.Snapshot{next},
+			Outputs:   []*kgo.Record{{Topic: s.output, Key: event.Key, Value: next.Value}},
 		})
 	}
-	s.start(func(ctx context.Context) error { return module.Process(ctx, count) })
+	s.start(func(ctx context.Context) error { return module.ProcessAtomically(ctx, count) })
 	return s
 }
 

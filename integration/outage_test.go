@@ -76,8 +76,8 @@ func TestServicesOutliveAPartialOutage(t *testing.T) {
 
 func (o partialOutage) run(t *testing.T, c *kafkatest.Cluster, database *pgtest.Server) {
 	admin := newOutageEnv(t, c) // its input is only for probing
-	services := []*outageService{startWriting(t, c), startSubmitting(t, c), startProcessing(t, c), startFlow(t, c), startJob(t, c)}
-	stopping := []*outageService{startProcessing(t, c), startFlow(t, c), startJob(t, c)}
+	services := []*outageService{startHandler(t, c), startSequentialLoop(t, c), startAtomicLoop(t, c), startFlow(t, c), startJob(t, c)}
+	stopping := []*outageService{startAtomicLoop(t, c), startFlow(t, c), startJob(t, c)}
 	services = append(services, startSink(t, c, database, o.leaderless, slices.Concat(services, stopping)))
 	all := slices.Concat(services, stopping)
 	for _, s := range all {

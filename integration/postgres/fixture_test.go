@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/base/sealed"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 	"github.com/kafkafence/persistence/postgres"
@@ -223,7 +224,7 @@ func (m *member) awaitReady() {
 // crash permanently disconnects the member from both systems, and removes it from its group as the session timeout would.
 func (m *member) crash() {
 	m.f.Helper()
-	id, _ := m.module.Client().GroupMetadata()
+	id, _ := sealed.Open(m.module).Client().GroupMetadata()
 	m.kafka.Cut()
 	m.link.disconnect()
 	m.cancel()
@@ -233,7 +234,7 @@ func (m *member) crash() {
 }
 
 // makeZombie removes the member from its group. It does not notice until the fault is released.
-func (m *member) makeZombie() *kit.Fault { return m.kafka.MakeZombie(m.module.Client()) }
+func (m *member) makeZombie() *kit.Fault { return m.kafka.MakeZombie(sealed.Open(m.module).Client()) }
 
 // external returns the health that the member's first partition has reported, if any.
 func (m *member) external() persistence.ExternalHealth {

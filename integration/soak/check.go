@@ -56,10 +56,10 @@ type result struct {
 	wrong                []string // all other violations
 	ahead                []string // committed offsets ahead of what was persisted
 	outputs, deadLetters int
-	disk                 *diskCounts    // nil without -store
-	process              *processCounts // nil if no service on Module.Process runs
-	job                  *jobCounts     // nil if no job runs
-	tables               *tableCounts   // nil without -tables
+	disk                 *diskCounts  // nil without -store
+	loop                 *loopCounts  // nil if no service on Module.ProcessAtomically runs
+	job                  *jobCounts   // nil if no job runs
+	tables               *tableCounts // nil without -tables
 }
 
 // check compares the logs with a sequential model of the inputs.
@@ -158,8 +158,8 @@ func (v result) String() string {
 	if v.disk != nil {
 		fmt.Fprint(&b, " ", v.disk)
 	}
-	if v.process != nil {
-		fmt.Fprint(&b, " ", v.process)
+	if v.loop != nil {
+		fmt.Fprint(&b, " ", v.loop)
 	}
 	if v.tables != nil {
 		fmt.Fprint(&b, " ", v.tables)

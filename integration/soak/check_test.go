@@ -50,9 +50,9 @@ func TestCheckDetectsEachViolation(t *testing.T) {
 			require.Contains(t, v.String(), "\nfailed: inputs=")
 
 			both := check(validLogs())
-			both.addProcess(v)
+			both.addLoop(v)
 			require.False(t, both.ok())
-			require.Contains(t, both.String(), strings.Replace(c.want, ": ", ": Process: ", 1))
+			require.Contains(t, both.String(), strings.Replace(c.want, ": ", ": loop: ", 1))
 		})
 	}
 	v := check(validLogs())

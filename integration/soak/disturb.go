@@ -38,10 +38,10 @@ func (w *env) operatorAction(ctx context.Context, rng *rand.Rand, r *reader) (wh
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	groups, topics := []string{w.group}, []string{w.input, w.state, w.output}
-	if w.hasProcess {
-		process := w.forProcess()
-		groups = append(groups, process.group)
-		topics = append(topics, process.state, process.output)
+	if w.hasLoop {
+		loop := w.withLoopNames()
+		groups = append(groups, loop.group)
+		topics = append(topics, loop.state, loop.output)
 	}
 	if w.job != nil {
 		step := w.job.Steps[rng.IntN(len(w.job.Steps))]
@@ -98,13 +98,13 @@ func (w *env) moveLeaders(ctx context.Context, rng *rand.Rand, names []string) e
 // committedByAll returns the lowest committed offset of each input partition for which every group has one.
 func (w *env) committedByAll(ctx context.Context) (map[int32]int64, error) {
 	lowest, err := w.committed(ctx)
-	if err != nil || !w.hasProcess {
+	if err != nil || !w.hasLoop {
 		return lowest, err
 	}
 
-	byProcess, err := w.forProcess().committed(ctx)
+	byLoop, err := w.withLoopNames().committed(ctx)
 	for id := range lowest {
-		if at, ok := byProcess[id]; ok {
+		if at, ok := byLoop[id]; ok {
 			lowest[id] = min(lowest[id], at)
 		} else {
 			delete(lowest, id)

@@ -28,7 +28,7 @@ type env struct {
 	brokers                    []string
 	input, state, output, dead string
 	group                      string
-	hasProcess                 bool                // the service on Module.Process runs
+	hasLoop                    bool                // the service on Module.ProcessAtomically runs
 	job                        *stream.Description // nil if no job runs
 	tables                     bool                // the job has tables
 	checked                    []string            // the topics that are read during the run
@@ -47,10 +47,10 @@ func newEnv(ctx context.Context, cfg config, brokers []string) (*env, error) {
 	w.checked = []string{w.input, w.output, w.dead}
 	states := []string{w.state}
 	if cfg.fence && cfg.store == "" { // as in memberMain
-		process := w.forProcess()
-		w.hasProcess = true
-		w.checked = append(w.checked, process.output, process.dead)
-		states = append(states, process.state)
+		loop := w.withLoopNames()
+		w.hasLoop = true
+		w.checked = append(w.checked, loop.output, loop.dead)
+		states = append(states, loop.state)
 
 		job, err := w.newJob(flow.Every(cfg.persist)).Describe()
 		if err != nil {

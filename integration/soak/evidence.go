@@ -87,8 +87,8 @@ func (w *env) record(ctx context.Context, dir string) (stop func() error, err er
 
 func (w *env) recordedTopics() []string {
 	topics := append(slices.Clone(w.checked), offsetsTopic, w.state)
-	if w.hasProcess {
-		topics = append(topics, w.forProcess().state)
+	if w.hasLoop {
+		topics = append(topics, w.withLoopNames().state)
 	}
 	if w.job != nil {
 		for _, topic := range w.job.Topics() {

@@ -3,7 +3,7 @@
 // exactly once, in the outputs, dead letters and state. It also fails if a member exits by
 // itself. The last line of its output begins with "ok" or "failed".
 //
-// The same processes run a service on Module.Process, which is checked like the flow, and
+// The same processes run a service on Module.ProcessAtomically, which is checked like the flow, and
 // a job with links, whose results must equal those of a model. Neither runs with -store or
 // -fence off. With -tables, the job has tables too, and so many steps that a small machine
 // needs a slower -pace.
@@ -14,7 +14,7 @@
 //	main.go       starts the cluster and runs the test
 //	env.go        the topics and the group
 //	member.go     the three members, each a copy of this program
-//	process.go    the service on Module.Process
+//	loop.go       the service on Module.ProcessAtomically
 //	naive.go      a member without fencing, which the check must catch
 //	chaos.go      seeded kills and pauses
 //	disturb.go    network faults and operator actions
@@ -267,12 +267,12 @@ func checkResults(ctx context.Context, w *env, reader *reader, feed *feed, injec
 	v.kills, v.pauses, v.others = injected.kills, injected.pauses, injected.others
 	v.disk = injected.disk
 
-	if w.hasProcess {
-		process, err := checkService(ctx, reader.of(w.forProcess()), feed, injected.suspects)
+	if w.hasLoop {
+		loop, err := checkService(ctx, reader.of(w.withLoopNames()), feed, injected.suspects)
 		if err != nil {
 			return result{}, err
 		}
-		v.addProcess(process)
+		v.addLoop(loop)
 	}
 	if w.job != nil {
 		v.checkJob(reader.jobLogs())

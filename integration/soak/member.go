@@ -66,13 +66,13 @@ func memberMain() {
 	os.Exit(0)
 }
 
-// runServices runs the flow, the service on Module.Process and the job until one of them ends. Each has its own network, so
+// runServices runs the flow, the service on Module.ProcessAtomically and the job until one of them ends. Each has its own network, so
 // that a fault for the next request hits them all.
 func runServices(ctx context.Context, w env, every time.Duration, newNetwork func() kgo.Opt) error {
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan error)
 	go func() { ended <- runFenced(ctx, w, every, newNetwork()) }()
-	go func() { ended <- runProcess(ctx, w.forProcess(), newNetwork()) }()
+	go func() { ended <- runLoop(ctx, w.withLoopNames(), newNetwork()) }()
 	go func() {
 		ended <- w.newJob(flow.Every(every)).Run(ctx, moduleOptions(append(consumerOptions(w), newNetwork()))...)
 	}()

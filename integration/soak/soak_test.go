@@ -35,7 +35,7 @@ func TestSoak(t *testing.T) {
 	tier.Nightly(t)
 	last, status := soakWith(t, "-for", "30s", "-pace", "2s")
 	require.Zero(t, status)
-	require.Regexp(t, `^ok: inputs=[0-9]+ kills=[0-9]+ lost=0 duplicated=0 .* process_outputs=[1-9][0-9]* process_dead=[1-9][0-9]* .*job_rollups=[1-9][0-9]* job_late=0$`, last)
+	require.Regexp(t, `^ok: inputs=[0-9]+ kills=[0-9]+ lost=0 duplicated=0 .* loop_outputs=[1-9][0-9]* loop_dead=[1-9][0-9]* .*job_rollups=[1-9][0-9]* job_late=0$`, last)
 }
 
 func TestSoakWithTables(t *testing.T) {
