@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -13,7 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// This file writes and continues the archives of Poll, Process, ProcessAtomically and ProcessSequentially.
+// This file writes and continues the archives of the loops, including Module.Process and Module.Poll, which only releases have.
 
 func writeStoreWithoutTombstones(d *storedDeployment, old writer) {
 	d.dropTombstones(old.member, d.disk())
@@ -47,6 +48,32 @@ func writeHalfDoneRecord(d *storedDeployment, old writer) {
 	require.Zero(d, d.Committed(partition).Offset)
 }
 
+// continueHalfDoneRecord starts a function that never asks Snapshot.Contains. It is refused at each start, without any write for the
+// half done record, until the function does what the error says.
+func continueHalfDoneRecord(d *storedDeployment, current version) {
+	refusal := "may be half done"
+	if strings.HasPrefix(d.programOf(current.member), "handler") {
+		refusal = "a crash would apply that record twice"
+	}
+
+	halfDone := keyIn(0, "half-done")
+	for range 2 {
+		logged := d.requireRefusal(refusal, current.member)
+		require.Contains(d, logged, "Contains")
+
+		states := d.Values(0)
+		require.Equal(d, "1", states[halfDone])
+		require.NotContains(d, states, "again/"+halfDone)
+	}
+	continueWithContains(d, current)
+}
+
+// continueWithContains lets the successor's function ask Snapshot.Contains for each state, and skip only the writes that are complete.
+func continueWithContains(d *storedDeployment, current version) {
+	d.variants[current.member] += withContains
+	continueSums(d, current)
+}
+
 // continueSums finishes the backlog of a program whose states are sums.
 func continueSums(d *storedDeployment, current version) {
 	trafficOf(d.deployment, trafficModel{}).finish(current.member)
@@ -59,7 +86,11 @@ func continueSumsAfterReset(d *storedDeployment, current version) {
 
 func writeProgressList(d *storedDeployment, old writer) { d.crashWithProgressList(old.member) }
 
-func writeWriters(d *storedDeployment, old writer) { d.crashWithWriters(old.member) }
+// writeWriters leaves an unfinished record. Only the writers of its state show that the state contains the record.
+func writeWriters(d *storedDeployment, old writer) {
+	d.crashAfterWrite(old.member)
+	require.Equal(d, "=0,-1,af63dc4c8601ec8c:0", d.stateHeader(d.State, counterPrefix+unfinishedCustomer, "process.writers"))
+}
 
 func continueWriters(d *storedDeployment, current version) {
 	d.flags = append(d.flags, "-state-prefix", counterPrefix)

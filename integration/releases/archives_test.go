@@ -1,8 +1,8 @@
 package releases
 
 import (
-	"cmp"
 	"flag"
+	"path"
 	"path/filepath"
 	"testing"
 
@@ -21,8 +21,8 @@ type archive struct {
 	releases []release
 	// program is what the release has run, and names the model.
 	program string
-	// successor is the program of testdata/member that continues. By default it has the same name.
-	successor string
+	// successors are the programs of testdata/member that each continue. By default there is one, with the same name.
+	successors []string
 	// write runs the release. It must check that the stored data has the property for which the archive is named.
 	write func(*storedDeployment, writer)
 	// continuations each start from their own copy of the archive.
@@ -54,6 +54,7 @@ var (
 	withAnyOffsets  = continuations{"from Kafka": continueRounds, "without offsets": continueWithoutOffsets}
 	withGraceOrWait = continuations{"with Grace": continueRounds, "with Wait": continueWithWait}
 	toExactSums     = continuations{"from Kafka": continueSums}
+	throughARefusal = continuations{"after a refusal": continueHalfDoneRecord, "with Contains": continueWithContains}
 )
 
 var archives = []archive{
@@ -76,20 +77,27 @@ var archives = []archive{
 	{name: "input-copied", releases: since(11), program: "tally", write: writeCopiedState, continuations: fromKafka},
 
 	// Loops
-	{name: "poll", releases: only(3, 12), program: "poll", write: writeBacklog, continuations: fromKafka},
-	{name: "poll-dropped-tombstones", releases: only(4, 8, 12), program: "submit", write: writeStoreWithoutTombstones, continuations: fromKafkaOrDisk},
-	{name: "poll-overtaken", releases: only(12), program: "poll-by-key", successor: "submit", write: writeOvertakenRecords, continuations: fromKafka},
-	{name: "poll-half-done", releases: only(12), program: "poll-twice", write: writeHalfDoneRecord, continuations: toExactSums},
-	{name: "process-overtaken", releases: since(8), program: "process", write: writeOvertakenRecords, continuations: fromKafka},
-	{name: "process-tombstone", releases: only(8), program: "process", write: writeUncountedTombstone,
+	{name: "poll", releases: only(3, 12), program: "poll", successors: ports("-unlimited"), write: writeBacklog, continuations: fromKafka},
+	{name: "poll-dropped-tombstones", releases: only(4, 8, 12), program: "submit", successors: ports(""), write: writeStoreWithoutTombstones,
+		continuations: fromKafkaOrDisk},
+	{name: "poll-overtaken", releases: only(12), program: "poll-by-key", successors: ports(""), write: writeOvertakenRecords,
+		continuations: fromKafka},
+	{name: "poll-half-done", releases: only(12), program: "poll-twice", successors: eachWay("-twice"), write: writeHalfDoneRecord,
+		continuations: throughARefusal},
+	{name: "process-overtaken", releases: since(8), program: "process", successors: ports(""), write: writeOvertakenRecords,
+		continuations: fromKafka},
+	{name: "process-tombstone", releases: only(8), program: "process", successors: ports(""), write: writeUncountedTombstone,
 		continuations: continuations{"after it has expired": refuseExpiredTombstone}},
-	{name: "process-progress-list", releases: since(9), program: "invoices", write: writeProgressList, continuations: toExactSums},
-	{name: "process-writers", releases: since(9), program: "counter", write: writeWriters, continuations: continuations{"from Kafka": continueWriters}},
-	{name: "process-half-done", releases: only(12), program: "process-twice", write: writeHalfDoneRecord, continuations: toExactSums},
+	{name: "process-progress-list", releases: since(9), program: "invoices", successors: ports("-invoices"), write: writeProgressList,
+		continuations: toExactSums},
+	{name: "process-writers", releases: since(9), program: "counter", successors: ports("-counter"), write: writeWriters,
+		continuations: continuations{"from Kafka": continueWriters}},
+	{name: "process-half-done", releases: only(12), program: "process-twice", successors: eachWay("-twice"), write: writeHalfDoneRecord,
+		continuations: throughARefusal},
 	{name: "atomic-overtaken", releases: since(10), program: "atomic", write: writeOvertakenRecords, continuations: fromKafka},
 	{name: "atomic-progress-list", releases: since(10), program: "atomic-invoices", write: writeProgressList, continuations: toExactSums},
 	{name: "atomic-half-done", releases: only(12), program: "atomic-twice", write: writeHalfDoneRecord, continuations: toExactSums},
-	{name: "loop-dead-letters", releases: since(10), program: "letters", write: writeBacklog,
+	{name: "loop-dead-letters", releases: since(10), program: "letters", successors: ports(""), write: writeBacklog,
 		continuations: continuations{"with a redrive": continueLetters}},
 	{name: "sequential-unfinished-call", releases: since(11), program: "sequential-invoices", write: writeUnfinishedCall,
 		continuations: continuations{"from Kafka": continueSums, "after an offset reset": continueSumsAfterReset}},
@@ -152,23 +160,35 @@ func TestArchivesContinue(t *testing.T) {
 	for _, a := range archives {
 		for _, r := range a.releases {
 			files = append(files, a.file(r))
-			for name, continueWith := range a.continuations {
-				t.Run(a.name+"/"+r.String()+"/"+name, func(t *testing.T) {
-					t.Parallel()
-					d := openArchive(t, a.file(r), a.program)
-					d.variants = map[string]string{current.member: cmp.Or(a.successor, a.program)}
-					continueWith(d, current)
-					if isJob(a.program) {
-						d.requireJobFormat2()
-					}
-				})
-			}
+			a.testContinuations(t, r, current)
 		}
 	}
 
 	stored, err := filepath.Glob("testdata/archives/*/*")
 	require.NoError(t, err)
 	require.Subset(t, files, stored, "each archive has a continuation")
+}
+
+// testContinuations runs each continuation with each successor, on the archive of one release.
+func (a archive) testContinuations(t *testing.T, r release, current version) {
+	successors := a.successors
+	if successors == nil {
+		successors = []string{a.program}
+	}
+
+	for _, successor := range successors {
+		for name, continueWith := range a.continuations {
+			t.Run(path.Join(a.name, r.String(), successor, name), func(t *testing.T) {
+				t.Parallel()
+				d := openArchive(t, a.file(r), a.program)
+				d.variants = map[string]string{current.member: successor}
+				continueWith(d, current)
+				if isJob(a.program) {
+					d.requireJobFormat2()
+				}
+			})
+		}
+	}
 }
 
 func TestWriteArchives(t *testing.T) {

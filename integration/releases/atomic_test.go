@@ -15,22 +15,47 @@ import (
 const lettersTopic = "letters"
 
 func testAtomicCalls(t *testing.T, old, current string) {
-	testOvertakenRecords(t, old, current, "atomic")
+	testOvertakenRecords(t, old, current, "atomic", "atomic")
 	deployBothWays(t, "atomic-invoices", "a progress list", old, current, handOverProgressList)
 
-	// The program "letters" uses Module.Process.
-	for _, group := range []struct{ old, current string }{
-		{"atomic", "atomic"},
-		{"atomic", "letters"},
-		{"letters", "atomic"},
-		{"atomic", "sequential"},
-		{"letters", "sequential"},
-	} {
-		deploy(t, "letters", fmt.Sprint("one group with old ", group.old, " and current ", group.current), func(d *deployment) {
-			d.variants = map[string]string{old: group.old, current: group.current}
+	for _, program := range []string{"atomic", "sequential"} {
+		deploy(t, "letters", fmt.Sprint("one group with old atomic and current ", program), func(d *deployment) {
+			d.variants = map[string]string{old: "atomic", current: program}
 			testRollingDeploy(d, old, current)
 		})
 	}
+}
+
+func testOvertakenRecords(t *testing.T, old, current, program, successor string) {
+	deployPort(t, program, current, successor, "upgrade and rollback with overtaken records", func(d *deployment) {
+		d.crashWithOvertakenRecords(old)
+		d.serveAlone(current, "")
+		d.crashWithOvertakenRecords(current)
+		d.serveAlone(old, "")
+	})
+}
+
+// crashWithOvertakenRecords kills the only member while one key hangs. The other keys have committed states and tombstones for
+// records beyond the committed offset.
+func (d *deployment) crashWithOvertakenRecords(binary string) {
+	d.Helper()
+	stuckKey := keys[0]
+	partition := partitionOf(stuckKey)
+	stuckOffset := d.End(d.Input, partition)
+	m := d.start(binary, "-stuck-key", stuckKey)
+
+	var stuck []string
+	for range len(keys) + 1 { // enough rounds to delete each key
+		d.produce()
+		stuck = append(stuck, countToLimitOutput(stuckKey, d.rounds)...)
+	}
+	due := len(d.outputs) - len(stuck)
+	d.await("all but the stuck key have their outputs", func() bool { return len(d.written()) >= due })
+
+	// These checks precede the kill, which can leave transactions open that block readers.
+	require.ElementsMatch(d, d.outputs, append(d.written(), stuck...))
+	require.LessOrEqual(d, d.Committed(partition).Offset, stuckOffset)
+	m.kill()
 }
 
 func handOverLetters(d *deployment, from, to version) { replayLetters(d, "atomic", from, to) }

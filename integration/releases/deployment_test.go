@@ -51,6 +51,14 @@ func deploy(t *testing.T, program, name string, test func(*deployment)) {
 	})
 }
 
+// deployPort is like deploy, but the binary current runs the program successor.
+func deployPort(t *testing.T, program, current, successor, name string, test func(*deployment)) {
+	deploy(t, program, successor+"/"+name, func(d *deployment) {
+		d.variants = map[string]string{current: successor}
+		test(d)
+	})
+}
+
 func newDeployment(t *testing.T, program string) *deployment {
 	canUseRealKafka := isJob(program) || hasAtomicCalls(program) || program == "reminders"
 	if *realKafka && canUseRealKafka {

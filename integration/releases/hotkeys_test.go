@@ -25,22 +25,12 @@ func counterModel(prefix string) trafficModel {
 	}
 }
 
+// The program is stopped 15 times, and killed 15 times.
 func TestInvoicesAreExactAfterStopsAndKillsBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
-	stopAndKill(t, "invoices")
-}
-
-func TestAtomicInvoicesAreExactAfterStopsAndKillsBesideAHotKey(t *testing.T) {
-	tier.Nightly(t)
-	t.Parallel()
-	stopAndKill(t, "atomic-invoices")
-}
-
-// stopAndKill stops a billing program 15 times, and kills it 15 times.
-func stopAndKill(t *testing.T, program string) {
 	current := currentMember(t)
-	tr := newTraffic(t, program, invoicesModel)
+	tr := newTraffic(t, "atomic-invoices", invoicesModel)
 
 	for range 15 {
 		stopped := tr.start(current)
@@ -57,7 +47,7 @@ func stopAndKill(t *testing.T, program string) {
 	last.stop()
 }
 
-func TestCountsAreExactAfterADeployAndBackBesideAHotKey(t *testing.T) {
+func TestCountsAreExactAfterADeployFromProcessAndBackBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
 	old := previousRelease.member(t)
@@ -67,29 +57,20 @@ func TestCountsAreExactAfterADeployAndBackBesideAHotKey(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			tr := newTraffic(t, "counter", counterModel(prefix))
 			tr.flags = append(tr.flags, "-state-prefix", prefix)
-			tr.start(old)
-			tr.start(old)
-			tr.produceUntilBalanced()
-
-			tr.replaceMembers(current, (*member).stop)
-			tr.replaceMembers(old, (*member).stop)
-			tr.requireExactSums()
-
-			tr.replaceMembers(current, (*member).kill)
-			tr.replaceMembers(old, (*member).kill)
-			tr.requireExactSums()
+			tr.variants = map[string]string{current: "atomic-counter"}
+			tr.deployAndRollBack(old, current)
 		})
 	}
 }
 
-func TestCountsAreExactAfterADeployFromProcessToAtomicCallsAndBack(t *testing.T) {
+func TestInvoicesAreExactAfterADeployFromProcessAndBackBesideAHotKey(t *testing.T) {
 	tier.Nightly(t)
 	t.Parallel()
 	old := previousRelease.member(t)
 	current := currentMember(t)
 
-	tr := newTraffic(t, "counter", counterModel(""))
-	tr.variants = map[string]string{current: "atomic-counter"}
+	tr := newTraffic(t, "invoices", invoicesModel)
+	tr.variants = map[string]string{current: "atomic-invoices"}
 	tr.deployAndRollBack(old, current)
 }
 

@@ -156,24 +156,25 @@ func (m *member) forget() {
 	m.d.members = slices.DeleteFunc(m.d.members, func(other *member) bool { return other == m })
 }
 
-// requireRefusal runs a member until it has logged the given text.
-func (d *deployment) requireRefusal(text, binary string, flags ...string) {
+// requireRefusal runs a member until it has logged the given text, and returns a line with that text.
+func (d *deployment) requireRefusal(text, binary string, flags ...string) (line string) {
 	d.Helper()
 	cmd := d.command(binary, d.programOf(binary), flags...)
 	stdin, err := cmd.StdinPipe()
 	require.NoError(d, err)
 
-	var refused atomic.Bool
+	var refusal atomic.Pointer[string]
 	cmd.Stderr = subprocess.Lines(func(line string) {
 		fmt.Fprintln(d.Output(), line)
 		if strings.Contains(line, text) {
-			refused.Store(true)
+			refusal.Store(&line)
 		}
 	})
 	process := subprocess.StartInTest(d, cmd)
-	d.await("the member has refused or exited", func() bool { return refused.Load() || process.HasEnded() })
+	d.await("the member has refused or exited", func() bool { return refusal.Load() != nil || process.HasEnded() })
 
 	_ = stdin.Close()  // fails if the member has exited
 	_ = process.Wait() // a member that refuses only its partitions stops without an error
-	require.True(d, refused.Load(), "the member has not logged %q", text)
+	require.NotNil(d, refusal.Load(), "the member has not logged %q", text)
+	return *refusal.Load()
 }

@@ -24,14 +24,12 @@ func TestPreviousRelease(t *testing.T) {
 	testTicks(t, old, current)
 	testPartitionCounts(t, old, current)
 	testAtomicCalls(t, old, current)
-	deployBothWays(t, "invoices", "a progress list", old, current, handOverProgressList)
-	deployBothWays(t, "counter", "writers", old, current, handOverWriters)
-	testProcess(t, old, current)
+	testPorts(t, old, current)
 
-	testHandovers(t, old, current, "collections", "windows", "poll", "submit")
+	for _, program := range []string{"collections", "windows"} {
+		testHandovers(t, old, current, program, program)
+	}
 	testView(t, old, current)
-	deploy(t, "submit", "a store without tombstones", func(d *deployment) { testStoreWithoutTombstones(d, old, current) })
-	deploy(t, "submit", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 	testJob(t, old, current)
 	testPostgres(t, old, current)
 }
@@ -66,24 +64,23 @@ func deployBothWays[V string | version](t *testing.T, program, what string, old,
 	deploy(t, program, "rollback with "+what, func(d *deployment) { handOver(d, current, old) })
 }
 
-// testHandovers passes the state of each program from one version to the other: in Kafka, on disk and through standbys.
-func testHandovers(t *testing.T, old, current string, programs ...string) {
-	for _, program := range programs {
-		deploy(t, program, "upgrade and rollback in memory", func(d *deployment) {
-			d.serveAlone(old, "")
-			require.True(d, d.restoresDuring(func() { d.serveAlone(current, "") }))
-			d.serveAlone(old, "")
-		})
-		deploy(t, program, "upgrade and rollback on one disk", func(d *deployment) {
-			disk := d.TempDir()
-			d.serveAlone(old, disk)
-			require.False(d, d.restoresDuring(func() { d.serveAlone(current, disk) }), "the copies are kept")
-			d.serveAlone(old, disk)
-			d.serveAlone(current, disk)
-			require.True(d, d.restoresDuring(func() { d.serveAlone(current, d.TempDir()) }), "a restore to an empty disk is noticed")
-		})
-		deploy(t, program, "one group with standbys", func(d *deployment) { testMixedGroup(d, old, current) })
-	}
+// testHandovers passes the state of a program from one version to the other: in Kafka, on disk and through standbys. The current
+// code runs the program's successor.
+func testHandovers(t *testing.T, old, current, program, successor string) {
+	deployPort(t, program, current, successor, "upgrade and rollback in memory", func(d *deployment) {
+		d.serveAlone(old, "")
+		require.True(d, d.restoresDuring(func() { d.serveAlone(current, "") }))
+		d.serveAlone(old, "")
+	})
+	deployPort(t, program, current, successor, "upgrade and rollback on one disk", func(d *deployment) {
+		disk := d.TempDir()
+		d.serveAlone(old, disk)
+		require.False(d, d.restoresDuring(func() { d.serveAlone(current, disk) }), "the copies are kept")
+		d.serveAlone(old, disk)
+		d.serveAlone(current, disk)
+		require.True(d, d.restoresDuring(func() { d.serveAlone(current, d.TempDir()) }), "a restore to an empty disk is noticed")
+	})
+	deployPort(t, program, current, successor, "one group with standbys", func(d *deployment) { testMixedGroup(d, old, current) })
 }
 
 func testView(t *testing.T, old, current string) {

@@ -43,25 +43,21 @@ func (d *deployment) crashWithProgressList(binary string) {
 
 const counterPrefix = "count/"
 
-func handOverWriters(d *deployment, from, to string) {
-	d.crashWithWriters(from)
-	trafficOf(d, counterModel(counterPrefix)).finish(to)
-}
+// unfinishedCustomer is the key of the record that crashAfterWrite leaves unfinished.
+const unfinishedCustomer = "a"
 
-// crashWithWriters kills a member after a call has written a state under a prefixed key, and before the call returns. The record is
-// redelivered, and only the state's writers show that the state contains it.
-func (d *deployment) crashWithWriters(binary string) {
+// crashAfterWrite kills a member after it has committed a state under a prefixed key, and before it finishes the record.
+// The record is redelivered.
+func (d *deployment) crashAfterWrite(binary string) {
 	d.Helper()
-	const key = "a"
 	d.flags = append(d.flags, "-state-prefix", counterPrefix)
 	tr := trafficOf(d, counterModel(counterPrefix))
-	order := tr.expect(key, tr.model.round(key, 1)...)
+	order := tr.expect(unfinishedCustomer, tr.model.round(unfinishedCustomer, 1)...)
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, order...).FirstErr())
 
-	m := d.start(binary, "-unfinished-key", key)
+	m := d.start(binary, "-unfinished-key", unfinishedCustomer)
 	tr.awaitSums(tr.wantedSums)
-	require.Zero(d, d.Committed(partitionOf(key)).Offset)
-	require.Equal(d, "=0,-1,af63dc4c8601ec8c:0", d.stateHeader(d.State, counterPrefix+key, "process.writers"))
+	require.Zero(d, d.Committed(partitionOf(unfinishedCustomer)).Offset)
 	m.kill()
 }
 

@@ -12,7 +12,7 @@ import (
 // This file hands over programs that use Module.ProcessSequentially.
 
 func testSequentialCalls(t *testing.T, old, current string) {
-	testHandovers(t, old, current, "sequential")
+	testHandovers(t, old, current, "sequential", "sequential")
 	deployBothWays(t, "sequential-invoices", "an unfinished call", old, current, handOverUnfinishedCall)
 	deployBothWays(t, "sequential-invoices", "an offset reset", old, current, handOverAfterOffsetReset)
 	deployBothWays(t, "sequential-invoices", "the progress list of atomic calls", old, current, func(d *deployment, from, to string) {
@@ -20,8 +20,8 @@ func testSequentialCalls(t *testing.T, old, current string) {
 		handOverProgressList(d, from, to)
 	})
 
-	// The program "letters" uses Module.Process. In testAtomicCalls, the current code has the sequential loop.
-	for _, program := range []string{"sequential", "atomic", "letters"} {
+	// In testAtomicCalls, the current code has the sequential loop.
+	for _, program := range []string{"sequential", "atomic"} {
 		deploy(t, "letters", fmt.Sprint("one group with old sequential and current ", program), func(d *deployment) {
 			d.variants = map[string]string{old: "sequential", current: program}
 			testRollingDeploy(d, old, current)

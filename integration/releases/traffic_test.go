@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// This file feeds a program that uses Module.Process, so that records overtake a hot key in each partition.
+// This file feeds a program with concurrent calls, so that records overtake a hot key in each partition.
 
 const (
 	// hotBacklog records take a member at least 5 s, which is longer than its RevokeTimeout.

@@ -11,7 +11,6 @@ import (
 	"io"
 	"log"
 	"os"
-	"strconv"
 	"strings"
 	"time"
 
@@ -31,7 +30,7 @@ var (
 	disk     = flag.String("disk", "", "directory of the local store, if any")
 	standbys = flag.Int("standbys", 0, "standbys per partition")
 
-	programs = map[string]func(context.Context) error{"collections": runCollections, "windows": runWindows, "poll": runPollLoop, "view": printView}
+	programs = map[string]func(context.Context) error{"collections": runCollections, "windows": runWindows, "view": printView}
 	rounds   = flow.NewMap[int64, int]("rounds", flow.JSON[int](1))
 )
 
@@ -131,43 +130,6 @@ func runWindows(ctx context.Context) error {
 		return err
 	}
 	return serve(ctx, f.Run, *input, rekeyedTopic)
-}
-
-// runPollLoop counts a key's events with Module.Poll.
-func runPollLoop(ctx context.Context) error { return poll(ctx, count) }
-
-// poll runs a member that passes each event to process.
-func poll(ctx context.Context, process func(*persistence.Module, *kgo.Record) error) error {
-	return serve(ctx, func(ctx context.Context, module *persistence.Module) error {
-		for {
-			events, err := module.Poll(ctx)
-			if errors.Is(err, context.Canceled) {
-				return nil
-			} else if err != nil {
-				return err
-			}
-			for _, e := range events {
-				if err := process(module, e); err != nil && !errors.Is(err, persistence.ErrNotOwned) {
-					return err
-				}
-			}
-		}
-	}, *input)
-}
-
-func count(module *persistence.Module, e *kgo.Record) error {
-	s, _, err := module.Recover(e.Context, e.Key)
-	if err == nil && !s.Contains(e) {
-		n, _ := strconv.Atoi(string(s.Value))
-		err = module.Apply(e.Context, persistence.Batch{
-			Snapshots: []persistence.Snapshot{s.Update(e, []byte(strconv.Itoa(n+1)))},
-			Outputs:   []*kgo.Record{output(string(e.Value), n+1)},
-		})
-	}
-	if err != nil {
-		return err
-	}
-	return module.Done(e)
 }
 
 // printView prints the state of runCollections from a view on disk, in the form of its outputs, and returns.

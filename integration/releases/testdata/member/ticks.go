@@ -13,11 +13,11 @@ const ticksTopic = "ticks"
 
 func init() {
 	programs["sequential-with-ticks"] = func(ctx context.Context) error { return processWithTicks(ctx, countThenReject) }
-	programs["counter-with-ticks"] = func(ctx context.Context) error { return processWithTicks(ctx, countOrderAtomically) }
+	programs["counter-with-ticks"] = func(ctx context.Context) error { return processWithTicks(ctx, countOrder(addAmount)) }
 }
 
 // processWithTicks adds a frequent and a daily tick to a sequential loop. Each writes a record with its interval and its time.
-func processWithTicks(ctx context.Context, fn func(*persistence.Module, *kgo.Record) error) error {
+func processWithTicks(ctx context.Context, fn recordFunc) error {
 	return serve(ctx, func(ctx context.Context, module *persistence.Module) error {
 		for _, every := range []time.Duration{200 * time.Millisecond, 24 * time.Hour} {
 			module.OnTick(every, func(tick *kgo.Record) error {
