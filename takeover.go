@@ -536,14 +536,13 @@ func (t *takeover) newBacklog(facts reconcile.Facts, plan reconcile.Plan, index 
 	rebuildsLostState := plan.From == reconcile.FromPolicy && t.expectsRebuild()
 	wasReadBefore := input.Committed.Offset >= 0 || !plan.TrustsCommits()
 	isReset := wasReadBefore && plan.From != reconcile.FromExternal
-	mayBeFlow := t.tracker.Kind == pollloop.Run
 
 	switch {
 	case plan.HasReplacedInput():
 		// The offsets of the earlier dead letters belong to other events.
 	case plan.Rebuild, rebuildsLostState, isReset && facts.Stateless:
 		backlog.RebuiltAt = t.began.UnixMilli()
-	case isReset && !mayBeFlow: // the snapshots of a flow or a job's step contain the failed events too, so those are skipped
+	case isReset && !t.m.runsFlow: // the snapshots of a flow or a job's step contain the failed events too, so those are skipped
 		backlog.RebuiltAt = t.began.UnixMilli()
 		if end := plan.SnapshotEnds[index]; end > backlog.From {
 			backlog.MaySkipBelow = end

@@ -111,6 +111,7 @@ func TestRedriveWithholdsADeadLetterThatAResetHasRetried(t *testing.T) {
 	for kind, outputs := range map[string][]string{
 		"sequential": {"a 1", "a 2"},
 		"atomic":     {"a 1", "a 2"},
+		"handler":    {"a 1", "a 2"},
 		"stateless":  {"a 0", "a 0", "a 0"},
 		"transform":  {"a 0", "a 0", "a 0"},
 	} {

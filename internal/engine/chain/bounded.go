@@ -29,6 +29,7 @@ const EndInterval = 100 * time.Millisecond
 
 // RunModule calls module.Run, for a bounded run if isBounded is set. linkInputs are the inputs that are links.
 func RunModule(ctx context.Context, module *persistence.Module, handler persistence.Handler, isBounded bool, linkInputs []string) error {
+	ctx = ownerctx.Managed(ctx)
 	if !isBounded {
 		return module.Run(ctx, handler)
 	}

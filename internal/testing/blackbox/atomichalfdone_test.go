@@ -85,6 +85,24 @@ func TestAHalfDoneRecordIsRefusedAndItsRemedyIsExact(t *testing.T) {
 	}
 }
 
+// A handler keeps no progress list, so only the function can tell that a state is missing.
+func TestAFunctionThatAsksEachStateCompletesWhatAHandlerHasBegun(t *testing.T) {
+	for written, missing := range map[string]string{"a": "spent/a", "spent/a": "a"} {
+		t.Run("without "+missing, func(t *testing.T) {
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+				produceKeys(w, 0, "a a")
+				handler := w.Start(false)
+				first := handler.Own().Events(w, 1)[0]
+				require.NoError(t, countUnderKeys(handler.Module, first, written))
+				require.NoError(t, handler.Stop())
+
+				start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, written, missing) })
+				require.Equal(t, map[string]string{"a": "2", "spent/a": "2"}, w.Values(0))
+			})
+		})
+	}
+}
+
 // The function fails before it shows that a write is missing.
 func TestAnErrorDoesNotMakeALoopDropAHalfDoneRecord(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {

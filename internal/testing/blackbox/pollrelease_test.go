@@ -18,7 +18,7 @@ import (
 // requireEnded checks that every call fails for the ownership of r, whose handle is owner.
 func (p poller) requireEnded(owner *handledPartition, r *kgo.Record) {
 	p.w.Helper()
-	snapshot := persistence.NewSnapshot(nil, r.Key, r.Value)
+	snapshot := persistence.NewSnapshot(r, r.Key, r.Value)
 	_, _, recoverErr := p.Recover(r.Context, r.Key)
 	for _, err := range []error{recoverErr, p.Write(r.Context, snapshot), p.Apply(r.Context, persistence.Batch{Through: r}), p.Write(r.Context)} {
 		require.ErrorIs(p.w, err, persistence.ErrNotOwned)

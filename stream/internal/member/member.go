@@ -37,6 +37,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/clientset"
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/group/spread"
+	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/internal/state/watchdog"
 	"github.com/kafkafence/persistence/stream/internal/deploy"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
@@ -322,7 +323,7 @@ func (m *Member) runStep(ctx context.Context, s *Step) error {
 		return s.Flow().Handle(ctx, p)
 	}
 	if !m.job.isBounded() {
-		return s.Module.Run(ctx, handle)
+		return s.Module.Run(ownerctx.Managed(ctx), handle)
 	}
 
 	err := s.Flow().RunWith(ctx, s.Module, handle) // only the flow can bound a run

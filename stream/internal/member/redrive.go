@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/engine"
 	"github.com/kafkafence/persistence/internal/engine/partitionapi"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/state/ownerctx"
 	"github.com/kafkafence/persistence/stream/internal/deploy/admin"
 )
 
@@ -51,7 +52,7 @@ func (m *Member) runRedrives(ctx context.Context) error {
 	}
 	module, err := persistence.New(append(m.job.optionsOf(s, m.options), partitionapi.Option(m.settingsOf(s)))...)
 	if err == nil {
-		runErr := module.Run(ctx, f.Handle)
+		runErr := module.Run(ownerctx.Managed(ctx), f.Handle)
 		closeErr := module.Close(context.Background())
 		err = errors.Join(runErr, closeErr)
 	}
