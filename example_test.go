@@ -179,7 +179,7 @@ func ExampleModule_Run_afterTheCommit() {
 				if err := confirm(order); err != nil {
 					return err
 				}
-				if err := p.Advance(order); err != nil {
+				if err := p.Done(order); err != nil {
 					return err
 				}
 			}

@@ -792,7 +792,7 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 	}
 
 	cfg.ProgressRoom = previous.ProgressRoom
-	t.tracker.InheritProgress(cfg.Progress)
+	t.tracker.InheritProgress(cfg.Progress, t.appliedEnds)
 }
 
 // beginBounded sets the end offsets of a bounded run, which the claim commits. An unbounded run drops the end

@@ -58,7 +58,7 @@ func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 
 // Handle recovers and processes one partition, and blocks until its ownership ends. It is a
 // [persistence.Handler] for callers that use Module.Run directly instead of [Flow.Run]. It fails
-// if Spec.Bounded is set.
+// if Spec.Bounded is set. After an offset reset, fencectl redrive then withholds the flow's earlier dead letters, as for any handler.
 func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	return f.engine().Handle(ctx, p)
 }

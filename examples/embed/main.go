@@ -19,7 +19,7 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
-var example = demo.Example{Name: "embed", Scenario: runScenario, About: `Counts orders with Module.Run, Recover, Apply and Advance, through a rebalance
+var example = demo.Example{Name: "embed", Scenario: runScenario, About: `Counts orders with Module.Run, Recover, Apply and Done, through a rebalance
 and a stale owner.
 Takes a few seconds in-process and up to 20 s on a real cluster.
 Deletes its topics afterwards.`}

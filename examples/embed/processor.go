@@ -55,8 +55,8 @@ func handleByKey(module *persistence.Module, process func(context.Context, *pers
 				return err
 			}
 
-			for _, record := range records { // each input has its own offset
-				if err := p.Advance(record); err != nil {
+			for _, record := range records {
+				if err := p.Done(record); err != nil {
 					return err
 				}
 			}

@@ -170,7 +170,7 @@ func (o *Outstanding) roomLocked(n int) int {
 
 // trimLocked removes the records that are no longer outstanding from the front of tracked.
 func (o *Outstanding) trimLocked() {
-	for len(o.mu.tracked) > 0 && o.mu.tracked[0].isBelowCommittable() {
+	for len(o.mu.tracked) > 0 && o.mu.tracked[0].IsBelowCommittable() {
 		o.mu.tracked[0].countOnce() // a later record's offset may have finished it, without MarkDone
 		o.mu.bytes -= int(o.mu.tracked[0].bytes)
 		o.mu.tracked[0] = nil

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -23,6 +24,9 @@ type OrderChecks struct {
 	checker  keyorder.Checker // refuses a write or a Done that would lose a record
 	hazards  hazards          // warns of what checker cannot prove wrong
 	failOnce sync.Once        // reports the first overtaken record to the module
+
+	hasAskedContains atomic.Bool                     // the handler has called Snapshot.Contains
+	lastWritten      atomic.Pointer[consumer.Polled] // the event of the newest snapshot that may have committed
 }
 
 func (o *OrderChecks) init(t *Tracker) {
@@ -127,6 +131,9 @@ func (o *OrderChecks) raiseAllSources(changes []keyorder.Change, get func(int) S
 		// The key's previous state is an earlier snapshot of this batch, if the batch writes the key twice.
 		var previous Snapshot
 		if j, found := lastOfKey[string(s.Key)]; found {
+			if err := checkBuildsOn(&changes[j], change); err != nil {
+				return err
+			}
 			previous = get(j)
 		} else {
 			previous, err = o.knownSources(change)
@@ -146,6 +153,18 @@ func (o *OrderChecks) raiseAllSources(changes []keyorder.Change, get func(int) S
 		}
 	}
 	return nil
+}
+
+// checkBuildsOn refuses a batch's second change of a key if it has read the key again for another record. Recover does not see a
+// batch before its commit, so that change would overwrite the first.
+func checkBuildsOn(first, second *keyorder.Change) error {
+	haveOwnReads := first.Read != nil && second.Read != nil && first.Read != second.Read
+	haveOwnEvents := first.Event != nil && second.Event != nil && first.Event != second.Event
+	if !haveOwnReads || !haveOwnEvents {
+		return nil
+	}
+	return fmt.Errorf("the snapshot of key %.64q for %v is based on a result of Recover that lacks the same batch's snapshot for %v; "+
+		"call Update on that snapshot instead; %w", second.Key, second.Event, first.Event, keyorder.ErrRule)
 }
 
 // beginOrderedWrite asks package keyorder whether a batch respects the order of each key's records, and begins the
@@ -193,26 +212,6 @@ func (o *OrderChecks) beginOrderedWrite(ctx context.Context, through Through, ge
 		}
 	}
 	return o.checker.BeginWrite(changes)
-}
-
-// checkReplayIsRecognized refuses a snapshot that would commit ahead of its record's offset, if the program has not asked whether
-// the record is a replay. After a crash, that program would apply the record again to the state that Recover returns.
-// cause is the snapshot's event, or else the record whose context the write has, or nil.
-func (o *OrderChecks) checkReplayIsRecognized(s *Snapshot, cause *consumer.Polled, through Through) error {
-	belongsToCause := cause != nil && (cause == s.event || s.omitsEvent())
-	if !belongsToCause || !o.tracker.loop.usesRecover.Load() {
-		return nil
-	}
-
-	record := cause.KeyOrderRecord()
-	commitsWithOffset := through.completes(record) || cause.Finished()
-	hasAsked := record.WasTested.Load() || (s.read != nil && s.read.WasTested.Load())
-	if commitsWithOffset || hasAsked {
-		return nil
-	}
-	return fmt.Errorf("the snapshot of key %.64q would commit before %v is finished, so a crash would apply that record twice; "+
-		"skip the record if Snapshot.Contains is true for the result of Recover, or pass the record to Apply as Batch.Through, "+
-		"or use ProcessSequentially, which needs neither", s.Key, record)
 }
 
 // knownSources returns a snapshot that holds the source offsets and timers which a key is known to have before a change.
@@ -269,6 +268,7 @@ func (o *OrderChecks) recoverPolled(ctx context.Context, s *Snapshot, isReady bo
 
 // noteContains notes that the program has asked whether s contains the polled record that ctx belongs to.
 func (o *OrderChecks) noteContains(ctx context.Context, s *Snapshot) {
+	o.hasAskedContains.Store(true)
 	if record := o.tracker.Outstanding.From(ctx).KeyOrderRecord(); record != nil {
 		record.WasTested.Store(true)
 	}

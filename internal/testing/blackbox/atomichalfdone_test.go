@@ -85,8 +85,8 @@ func TestAHalfDoneRecordIsRefusedAndItsRemedyIsExact(t *testing.T) {
 	}
 }
 
-// A handler keeps no progress list, so only the function can tell that a state is missing.
-func TestAFunctionThatAsksEachStateCompletesWhatAHandlerHasBegun(t *testing.T) {
+// A handler keeps no progress list, so any of its records may be half done.
+func TestARecordThatAHandlerHasLeftHalfDoneIsRefusedAndItsRemedyIsExact(t *testing.T) {
 	for written, missing := range map[string]string{"a": "spent/a", "spent/a": "a"} {
 		t.Run("without "+missing, func(t *testing.T) {
 			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
@@ -96,11 +96,70 @@ func TestAFunctionThatAsksEachStateCompletesWhatAHandlerHasBegun(t *testing.T) {
 				require.NoError(t, countUnderKeys(handler.Module, first, written))
 				require.NoError(t, handler.Stop())
 
+				err := start(w, func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, written, missing) }).result(t)
+				require.ErrorContains(t, err, "may be half done")
+
 				start.run(t, w, 2, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, written, missing) })
 				require.Equal(t, map[string]string{"a": "2", "spent/a": "2"}, w.Values(0))
 			})
 		})
 	}
+}
+
+// The pool has written a later record of another key to the shared state, which therefore seems to contain the first record.
+func TestAFunctionThatAsksOnlyItsOwnStateContinuesAPoolWithASharedState(t *testing.T) {
+	count := func(m *persistence.Module, r *kgo.Record) error {
+		own, _, err := m.Recover(r.Context, r.Key)
+		if err != nil || own.Contains(r) {
+			return err
+		}
+		total, _, err := m.Recover(r.Context, []byte("total"))
+		if err != nil {
+			return err
+		}
+		return m.Write(r.Context, own.Update(r, plusOne(own)), total.Update(r, plusOne(total)))
+	}
+
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceKeys(w, 0, "a b")
+		pool := w.Start(false)
+		owner := pool.Own()
+		second := owner.Events(w, 2)[1]
+		require.NoError(t, count(pool.Module, second))
+		require.NoError(t, owner.Done(second))
+		require.NoError(t, pool.Stop())
+
+		start.run(t, w, 2, count)
+		require.Equal(t, map[string]string{"a": "1", "b": "1", "total": "2"}, w.Values(0))
+	})
+}
+
+// No record is half done here, so a state that lacks a record does not show a missing write.
+func TestAfterAnOffsetResetTheStatesDecideEvenIfTheFunctionAsks(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		day := "monday/a"
+		count := func(m *persistence.Module, r *kgo.Record) error {
+			return errors.Join(countUnderKeys(m, r, "a", day), emitOffset(m, r))
+		}
+		produceKeys(w, 0, "a a")
+		start.run(t, w, 2, count)
+
+		day = "tuesday/a"
+		rewindToStart(w)
+		start.run(t, w, 2, count)
+		require.Equal(t, map[string]string{"a": "2", "monday/a": "2"}, w.Values(0))
+		require.Equal(t, []string{"0", "1"}, outputValues(w))
+	})
+}
+
+func TestABegunRecordIsNamedEvenIfTheFunctionSkipsIt(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceKeys(w, 0, "a")
+		leaveFirstBegun(t, w, "a")
+
+		p := start.run(t, w, 1, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "a") })
+		require.Len(t, p.log.Lines("level=WARN", "had begun the record", "at offset 0"), 1)
+	})
 }
 
 // The function fails before it shows that a write is missing.

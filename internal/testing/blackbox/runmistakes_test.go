@@ -15,9 +15,11 @@ import (
 // recordUnderRun is a polled record that a test processes in place of the handler.
 type recordUnderRun struct {
 	*kgo.Record
-	env       *kit.Env
-	module    *persistence.Module
-	partition *persistence.Partition
+	env        *kit.Env
+	member     *kit.Member
+	handlerCtx context.Context
+	module     *persistence.Module
+	partition  *persistence.Partition
 }
 
 func withRecordUnderRun(t *testing.T, test func(r recordUnderRun)) {
@@ -26,7 +28,7 @@ func withRecordUnderRun(t *testing.T, test func(r recordUnderRun)) {
 		env.Produce(0, "alice")
 		member := env.Start(false)
 		owner := member.Own()
-		test(recordUnderRun{owner.Events(env, 1)[0], env, member.Module, owner.Partition})
+		test(recordUnderRun{owner.Events(env, 1)[0], env, member, owner.Ctx, member.Module, owner.Partition})
 	})
 }
 
@@ -68,12 +70,22 @@ func TestUnderRunAWriteThatCannotRecognizeItsReplayIsRefused(t *testing.T) {
 			state.Value = valueUnderRun
 			return r.module.Write(r.Context, state)
 		},
+		"a struct literal, with the handler's context": func(r recordUnderRun) error {
+			r.recovered()
+			return r.module.Write(r.handlerCtx, persistence.Snapshot{Key: r.Key, Value: valueUnderRun, SourceOffset: r.Offset})
+		},
+		"a modified result of Recover, after Contains": func(r recordUnderRun) error {
+			state := r.recovered()
+			require.False(r.env, state.Contains(r.Record))
+			state.Value = valueUnderRun
+			return r.module.Write(r.handlerCtx, state)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRecordUnderRun(t, func(r recordUnderRun) {
 				err := write(r)
 				require.ErrorContains(r.env, err, "a crash would apply that record twice")
-				require.ErrorContains(r.env, err, "Snapshot.Contains")
+				require.Regexp(r.env, "call Snapshot.Contains|build it with Snapshot.Update", err)
 				require.Zero(r.env, r.env.End(r.env.State, 0))
 				require.Zero(r.env, r.env.End(outputUnderRun, 0))
 			})
@@ -97,6 +109,14 @@ func TestUnderRunAWriteThatSurvivesAReplayCommits(t *testing.T) {
 		"with Through": func(r recordUnderRun) error {
 			snapshots := []persistence.Snapshot{r.recovered().Update(r.Record, valueUnderRun)}
 			return r.module.Apply(r.Context, persistence.Batch{Snapshots: snapshots, Through: r.Record})
+		},
+		"a struct literal, after Contains": func(r recordUnderRun) error {
+			require.False(r.env, r.recovered().Contains(r.Record))
+			return r.module.Write(r.handlerCtx, persistence.Snapshot{Key: r.Key, Value: valueUnderRun, SourceOffset: r.Offset})
+		},
+		"an unchanged result of Recover": func(r recordUnderRun) error {
+			require.NoError(r.env, r.module.Write(r.Context, r.recovered().Update(nil, valueUnderRun)))
+			return r.module.Write(r.handlerCtx, r.recovered())
 		},
 		"without an event": func(r recordUnderRun) error {
 			return r.module.Write(r.Context, r.recovered().Update(nil, valueUnderRun))
@@ -147,6 +167,72 @@ func TestUnderRunARefusedWriteCanBeCorrected(t *testing.T) {
 func TestUnderRunEmitIsRefusedAndNamesApply(t *testing.T) {
 	withRecordUnderRun(t, func(r recordUnderRun) {
 		require.ErrorContains(r.env, r.module.Emit(r.Context, &kgo.Record{Topic: outputUnderRun}), "pass both to Apply")
+		require.ErrorContains(r.env, r.member.Wait(), "pass both to Apply")
 		require.Zero(r.env, r.env.End(outputUnderRun, 0))
+	})
+}
+
+// A restart skips the record, so a mere refusal would lose one output at each restart.
+func TestUnderRunEmitAfterAWriteCommitsAndStopsTheModule(t *testing.T) {
+	for name, contextOf := range map[string]func(recordUnderRun) context.Context{
+		"the record's context":  func(r recordUnderRun) context.Context { return r.Context },
+		"the handler's context": func(r recordUnderRun) context.Context { return r.handlerCtx },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRecordUnderRun(t, func(r recordUnderRun) {
+				require.NoError(r.env, countUnderKeys(r.module, r.Record, "alice"))
+				require.NoError(r.env, r.module.Emit(contextOf(r), &kgo.Record{Topic: outputUnderRun}))
+				require.ErrorContains(r.env, r.member.Wait(), "pass both to Apply")
+				require.Len(r.env, r.env.Read(outputUnderRun, 0), 1)
+			})
+		})
+	}
+}
+
+// withTwoRecordsUnderRun gives a test the records of the two keys, and their owner.
+func withTwoRecordsUnderRun(t *testing.T, keys [2]string, test func(*kit.Env, *kit.Member, *kit.Owner, []*kgo.Record)) {
+	inVirtualTime(t, 1, func(env *kit.Env, _ *kfake.Cluster) {
+		env.Produce(0, keys[:]...)
+		member := env.Start(false)
+		owner := member.Own()
+		test(env, member, owner, owner.Events(env, 2))
+	})
+}
+
+func TestUnderRunAWriteAfterItsOffsetCommitsAndStopsTheModule(t *testing.T) {
+	for name, finish := range map[string]func(*kit.Owner, []*kgo.Record) error{
+		"Done before Write": func(owner *kit.Owner, records []*kgo.Record) error { return owner.Done(records[0]) },
+		"Advance in a pool": func(owner *kit.Owner, records []*kgo.Record) error { return owner.Advance(records[1]) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withTwoRecordsUnderRun(t, [2]string{"alice", "bob"}, func(env *kit.Env, member *kit.Member, owner *kit.Owner, records []*kgo.Record) {
+				require.NoError(env, finish(owner, records))
+				require.NoError(env, countUnderKeys(member.Module, records[0], "alice"))
+				require.ErrorContains(env, member.Wait(), "was finished before its snapshot was written")
+				require.Equal(env, map[string]string{"alice": "1"}, env.Values(0))
+			})
+		})
+	}
+}
+
+// The first record holds the offset back, so the second would be redelivered.
+func TestUnderRunDoneDoesNotReplaceContains(t *testing.T) {
+	withTwoRecordsUnderRun(t, [2]string{"alice", "bob"}, func(env *kit.Env, member *kit.Member, owner *kit.Owner, records []*kgo.Record) {
+		require.NoError(env, owner.Done(records[1]))
+		require.ErrorContains(env, increment(member.Module, records[1], "bob"), "call Snapshot.Contains")
+	})
+}
+
+func TestUnderRunABatchThatReadsAKeyForEachRecordIsRefused(t *testing.T) {
+	withTwoRecordsUnderRun(t, [2]string{"alice", "alice"}, func(env *kit.Env, member *kit.Member, owner *kit.Owner, records []*kgo.Record) {
+		batch := persistence.Batch{Through: records[1]}
+		for _, r := range records {
+			state, _, err := member.Module.Recover(owner.Ctx, r.Key)
+			require.NoError(env, err)
+			batch.Snapshots = append(batch.Snapshots, state.Update(r, plusOne(state)))
+		}
+
+		require.ErrorIs(env, member.Module.Apply(owner.Ctx, batch), persistence.ErrKeyOrder)
+		require.Zero(env, env.End(env.State, 0))
 	})
 }

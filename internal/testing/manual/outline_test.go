@@ -70,7 +70,7 @@ func handleEach(ctx context.Context, module *persistence.Module, fn func(*kgo.Re
 				if err := fn(record); err != nil {
 					return err
 				}
-				if err := p.Advance(record); err != nil {
+				if err := p.Done(record); err != nil {
 					return err
 				}
 			}

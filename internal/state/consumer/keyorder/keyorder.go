@@ -84,7 +84,9 @@ type Record struct {
 	Offset int64
 	Key    KeyHash
 
-	WasTested atomic.Bool // the program has passed the record to Snapshot.Contains; the Checker does not use this
+	// The Checker does not use these two.
+	WasTested  atomic.Bool // the program has passed the record to Snapshot.Contains
+	WasWritten atomic.Bool // a snapshot for the record may have committed
 
 	uses       []keyUse  // guarded by Checker.mu
 	inlineUses [1]keyUse // backs uses, which saves an allocation
