@@ -170,7 +170,9 @@ func (j *journal) addReset(input int) {
 		}
 	}
 	j.reached[input] = j.covered[input]
-	j.rules = newTickRules(j) // the partition's time begins again
+
+	// The partition's time begins again. But the snapshots may resume it between two ticks of one time, of which the first has run.
+	j.rules = &tickRules{journal: j, finished: j.rules.finished}
 }
 
 // finish compares the journal with the partition's offsets and states.

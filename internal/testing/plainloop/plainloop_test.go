@@ -14,7 +14,7 @@ import (
 const defaultSeeds = 30
 
 var (
-	firstSeed = flag.Uint64("seed", 1, "the first seed")
+	firstSeed = flag.Uint64("seed", 61, "the first seed; the default range reaches each situation several times")
 	seeds     = flag.Uint64("seeds", defaultSeeds, "the number of seeds")
 )
 
