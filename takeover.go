@@ -774,6 +774,7 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 		return
 	}
 
+	resetEnds := slices.Clone(t.appliedEnds)
 	for i, input := range facts.Inputs() {
 		known := progress.Takeover{
 			Resume:       t.inputs.All[i].ResumePosition().Offset,
@@ -787,12 +788,14 @@ func (t *takeover) inheritProgress(cfg *commit.Config, facts reconcile.Facts, pr
 		if wasConsumed && plan.TrustsCommits() {
 			committed, _ := format.ParseMetadata(input.Committed.Metadata)
 			known.Committed = committed.Progress
+		} else {
+			resetEnds[i] = input.InputLog.End
 		}
 		cfg.Progress = append(cfg.Progress, progress.Inherit(known))
 	}
 
 	cfg.ProgressRoom = previous.ProgressRoom
-	t.tracker.InheritProgress(cfg.Progress, t.appliedEnds)
+	t.tracker.InheritProgress(cfg.Progress, resetEnds)
 }
 
 // beginBounded sets the end offsets of a bounded run, which the claim commits. An unbounded run drops the end

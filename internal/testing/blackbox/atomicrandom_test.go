@@ -4,6 +4,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -18,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
@@ -437,9 +439,15 @@ func (run *programRun) logCommits() {
 	}
 }
 
-// removeProgress removes the progress field from the last commit.
+// removeProgress removes the progress field from the last commit, and marks the commit as one that follows an offset reset. A commit
+// without that mark is a handler's, whose records may be half done.
 func (run *programRun) removeProgress() {
 	time.Sleep(15 * time.Second) // the session and the open transaction of a crashed member expire
-	removeProgressLists(run.w)
+	rewriteMetadata(run.w, func(text string) string {
+		metadata, _ := format.ParseMetadata(text)
+		metadata.Progress = ""
+		metadata.Backlog = format.Backlog{End: math.MaxInt32, RebuiltAt: time.Now().UnixMilli(), MaySkipBelow: math.MaxInt32}
+		return metadata.String()
+	})
 	run.logf("removed the progress field")
 }

@@ -160,7 +160,8 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 			return []error{p.Write(r[2].Context, p.stateBefore(r[0]).Update(r[2], value)), p.count(r[0], "k"), p.count(r[1], "k"), p.count(r[2], "k")}
 		},
 		"a batch with a snapshot for each record": func(p poller, r []*kgo.Record) []error {
-			return []error{p.Write(r[0].Context, p.stateBefore(r[0]).Update(r[0], value), p.stateBefore(r[1]).Update(r[1], value)), p.count(r[2], "k")}
+			first := p.stateBefore(r[0]).Update(r[0], value)
+			return []error{p.Write(r[0].Context, first, first.Update(r[1], value)), p.count(r[2], "k")}
 		},
 		"a failed write that the next one includes": func(p poller, r []*kgo.Record) []error {
 			canceled, cancel := context.WithCancel(r[0].Context)

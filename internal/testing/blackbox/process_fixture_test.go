@@ -168,15 +168,19 @@ func outputValues(w *kit.Env) (values []string) {
 
 var progressField = regexp.MustCompile(";progress=[^;]*")
 
-// removeProgressLists commits the group's offsets again, without their progress lists. The group must be empty.
+// removeProgressLists commits the group's offsets again without their progress lists, as a handler would. The group must be empty.
 func removeProgressLists(w *kit.Env) {
+	rewriteMetadata(w, func(metadata string) string { return progressField.ReplaceAllString(metadata, "") })
+}
+
+func rewriteMetadata(w *kit.Env, rewrite func(string) string) {
 	admin := kadm.NewClient(w.Admin)
 	fetched, err := admin.FetchOffsets(w.Ctx, w.Group)
 	require.NoError(w, err)
 
 	var stripped kadm.Offsets
 	for _, commit := range fetched.Sorted() {
-		commit.Metadata = progressField.ReplaceAllString(commit.Metadata, "")
+		commit.Metadata = rewrite(commit.Metadata)
 		stripped.Add(commit.Offset)
 	}
 	require.NoError(w, admin.CommitAllOffsets(w.Ctx, w.Group, stripped))
