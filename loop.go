@@ -115,7 +115,7 @@ func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*
 	if err != nil {
 		return err
 	}
-	processor.Ticks = m.ticks()
+	processor.Ticks = m.ticks
 	m.applyTickHooks(processor)
 	m.loop.NoteContextUse()
 	err = m.run(ctx)
@@ -306,13 +306,6 @@ func (m *Module) checkTicksLocked(kind pollloop.Kind) error {
 			"could otherwise advance the ticks of a backlog; remove MergeWait(0)")
 	}
 	return m.mu.tickErr
-}
-
-// ticks returns the arguments of OnTick, which are final once the module has started.
-func (m *Module) ticks() []pollloop.Tick {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.mu.ticks
 }
 
 // applyTickHooks lets package persistencetest observe and control the processor's ticks.

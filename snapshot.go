@@ -402,7 +402,7 @@ func (p *Partition) checkSnapshotLimit(s *Snapshot, isLast bool) error {
 	if isLast { // only the last snapshot of a transaction records the offsets that commit with it
 		r.Headers = p.ownership.Commit.AppendCurrentOffsetHeaders(r.Headers)
 	}
-	if ticks := len(p.m.ticks()); isLast && ticks > 0 {
+	if ticks := len(p.m.ticks); isLast && ticks > 0 {
 		longest := format.TickClock{Time: time.Now().UnixMilli(), Unfinished: int64(ticks), Intervals: math.MaxUint32}
 		r.Headers = format.AppendTicks(r.Headers, longest)
 	}

@@ -476,7 +476,7 @@ func (t *takeover) applyPlan(facts reconcile.Facts, plan reconcile.Plan) error {
 
 // inheritClocks continues the times of a flow, or of a loop's ticks.
 func (t *takeover) inheritClocks(previous format.Metadata, plan reconcile.Plan) {
-	if len(t.m.ticks()) == 0 {
+	if len(t.m.ticks) == 0 {
 		t.flowFields.Inherit(previous)
 		return
 	}
