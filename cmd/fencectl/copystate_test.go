@@ -295,7 +295,7 @@ func TestTheEventsOfAPartlyMirroredTransactionAreInDoubt(t *testing.T) {
 		s.process(0)
 		s.put("visits", 1, "b", "")
 		s.put("visits", 2, "c", "")
-		s.serve()
+		s.serve(persistence.TransactionLinger(10 * time.Millisecond)) // or the first call could commit before the second returns
 		s.failOver(0, func(all []*kgo.Record) []*kgo.Record { return all[:len(all)-1] })
 
 		printed := s.call(exitOK, s.copyCommand("--resume-at translated --dry-run"))
