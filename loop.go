@@ -292,16 +292,16 @@ func (m *Module) OnTick(every time.Duration, fn func(tick *kgo.Record) error) {
 	case every <= 0 || every%time.Millisecond != 0:
 		m.mu.tickErr = fmt.Errorf("persistence: OnTick: the interval is %v, but must be a whole number of milliseconds and at least 1ms, such as time.Minute", every)
 	default:
-		m.mu.ticks = append(m.mu.ticks, pollloop.Tick{Every: every, Func: fn})
+		m.ticks = append(m.ticks, pollloop.Tick{Every: every, Func: fn})
 	}
 }
 
 // checkTicksLocked returns an error if the calls of OnTick keep a loop from starting.
 func (m *Module) checkTicksLocked(kind pollloop.Kind) error {
-	if len(m.mu.ticks) > 0 && kind != pollloop.ProcessSequentially {
+	if len(m.ticks) > 0 && kind != pollloop.ProcessSequentially {
 		return fmt.Errorf("persistence: %v: OnTick works only with ProcessSequentially; use that loop, or a flow with timers", kind)
 	}
-	if len(m.mu.ticks) > 0 && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0 {
+	if len(m.ticks) > 0 && len(m.cfg.user.Topics) > 1 && m.cfg.mergeWait == 0 {
 		return errors.New("persistence: OnTick with several inputs needs a MergeWait above 0s, because no timestamp " +
 			"could otherwise advance the ticks of a backlog; remove MergeWait(0)")
 	}

@@ -4,9 +4,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 )
@@ -99,10 +96,7 @@ func (h *hazards) watchFinish(record *keyorder.Record, key []byte) {
 // unknown until it is redelivered too. The suspicion is therefore stored for confirmNewerState.
 func (h *hazards) suspectNewerState(change *keyorder.Change, read *keyorder.Read) {
 	event := change.Event
-	writer := recordID{input: event.Input, offset: read.Source, key: event.Key}
-	if event.Input != primaryInput {
-		writer.offset = format.SourceOf([]kgo.RecordHeader{{Key: format.FlowSources, Value: read.Sources}}, event.Topic)
-	}
+	writer := recordID{input: event.Input, offset: sourceInRead(read, event), key: event.Key}
 
 	suspect := suspectWrite{offset: event.Offset, readKey: read.Key(), writtenKey: string(change.Key)}
 	if writer.offset == event.Offset { // the event itself wrote the state, so this is certainly a replay

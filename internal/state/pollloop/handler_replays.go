@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/state/consumer"
+	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
 )
 
 // This file finds the writes of a handler that would make a crash repeat or lose a record. The checks need no crash, so such a
@@ -81,11 +82,15 @@ func (o *SnapshotOrigin) addsEvent() bool {
 	}
 
 	record := o.event.KeyOrderRecord()
-	source := o.read.Source
-	if record.Input != primaryInput {
-		source = format.SourceOf([]kgo.RecordHeader{{Key: format.FlowSources, Value: o.read.Sources}}, record.Topic)
+	return sourceInRead(o.read, record) < record.Offset && !record.WasWritten.Load()
+}
+
+// sourceInRead returns the source offset that a read has found for the input of a record.
+func sourceInRead(read *keyorder.Read, record *keyorder.Record) int64 {
+	if record.Input == primaryInput {
+		return read.Source
 	}
-	return source < record.Offset && !record.WasWritten.Load()
+	return format.SourceOf([]kgo.RecordHeader{{Key: format.FlowSources, Value: read.Sources}}, record.Topic)
 }
 
 // CheckNotPassed returns an error if the committable offset has passed a snapshot's event before the event's first write. The
