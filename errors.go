@@ -63,13 +63,8 @@ var (
 	ErrUnknownOutcome = errdefs.ErrUnknownOutcome
 
 	// ErrKeyOrder means that records have used one state concurrently or out of order, in a program that uses
-	// Module.Recover. Nothing was written or marked as done. The error names the state. It never occurs under
-	// Module.ProcessSequentially.
-	//
-	// Under Module.ProcessAtomically, records of different keys share the state. Switch to
-	// ProcessSequentially, give each record key its own state, or set MaxConcurrentCalls(1), and no record is lost. Later
-	// records may have committed first, so rebuild the partition if the results depend on the order. Do not just reset the
-	// offsets: a later record's state can then seem to contain the refused record, which is skipped with a warning.
+	// Module.Recover. Nothing was written or marked as done. The error names the state. It occurs only under
+	// Module.Run.
 	//
 	// Under Module.Run, the typical cause is a worker pool that ignores keys: stop the program, and route all
 	// records of a key to the same worker. The module detects two cases:
@@ -112,7 +107,7 @@ var (
 	ErrPartitionMismatch = errdefs.ErrPartitionMismatch
 
 	// ErrStateless means that a Stateless module was asked to write or recover snapshots.
-	ErrStateless = errors.New("the module is Stateless: it has no snapshots")
+	ErrStateless = errdefs.ErrStateless
 
 	// ErrSnapshotFormat means that this program cannot interpret a partition's state. Either a newer release
 	// wrote the state, or the state includes a flow's collections and the handler is not a flow. The partition

@@ -41,7 +41,7 @@ import (
 // Outside the loop, [Module.Get] reads a committed state.
 //
 // Partitions run concurrently, up to [MaxConcurrentCalls], so fn must be safe for concurrent use. A slow call delays all later
-// records of its partition; see [Module.ProcessAtomically] for the alternative. fn may retain the record, and must not call Close.
+// records of its partition; [Module.ProcessAtomically] overlaps such calls. fn may retain the record, and must not call Close.
 //
 // An error or a panic stops ProcessSequentially with an error that names the record; [Module.DeadLetter] sets a bad record
 // aside instead. Errors that result from a rebalance or a shutdown, such as [ErrNotOwned], are not fatal: the record is
@@ -58,36 +58,26 @@ import (
 //   - A call's writes must fit into [MaxBytesPerTransaction]. A record that only the brokers reject stops the module.
 //   - After an offset reset, the partition resumes from the offset that its snapshots cover; see [OffsetBehind]. The records
 //     since its last snapshot are processed again, and so are all records of a [Stateless] module. If that snapshot was a
-//     tombstone and has expired, or a concurrent loop has left records unfinished, the result may be inexact, which is logged.
+//     tombstone and has expired, or an earlier owner has committed records out of order, the result may be inexact, which is logged.
 func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.runProcessor(ctx, pollloop.ProcessSequentially, fn)
 }
 
-// ProcessAtomically is for a function that waits for another service, and whose record keys share no state. For any other
-// function, use [Module.ProcessSequentially], which is faster and needs no rule about keys.
+// ProcessAtomically is [Module.ProcessSequentially] for a function that waits for another service. The states and outputs are the
+// same, and so is the stored data, so you can switch between the two in a rolling deploy. It cannot scan, and has no ticks.
 //
-// Records with the same key are processed in order, one at a time. All others are processed concurrently, up to
-// [MaxConcurrentCalls]. In other respects, ProcessAtomically is like ProcessSequentially: if fn returns nil, everything that it
-// has written commits exactly once. Otherwise nothing does.
+// Calls run concurrently, up to [MaxConcurrentCalls], and take effect in the order of the input. Those for one record key run
+// one at a time, in order. If a call has read a state that an earlier record then changes, its writes, its error and its dead
+// letter are dropped, and fn is called again with the record as it was polled.
 //
-// # Further limits
+// That has a price:
 //
-//   - If calls for different keys use a state concurrently or out of order, and one of them writes it, they fail with
-//     [ErrKeyOrder]. A call that only looks up another key's state may see an earlier or later version, which is logged once.
-//   - Outputs of different record keys can commit in any order. But a call that writes only outputs, or writes a state without
-//     reading it, commits after the partition's earlier records.
-//   - After an offset reset, a record is skipped if a state that it writes, or the state of its key, shows that it has taken
-//     effect. Any other record is processed again, and meets the newest states.
-//
-// # Switching loops
-//
-// ProcessSequentially and ProcessAtomically store the same data, so you can switch between them in a rolling
-// deploy. Records that were finished out of order are skipped. Stop each member gracefully.
-//
-//   - To ProcessSequentially: slow calls no longer overlap within a partition. A record that was left unfinished can meet
-//     later states, which is logged.
-//   - From ProcessSequentially: if keys share states, set MaxConcurrentCalls(1) in the other version before you deploy it.
-//     This option serializes all partitions of a member.
+//   - A call can repeat without a crash, and its first attempt may have sent a request that was based on an outdated state.
+//     A record is repeated at most once, followed by the later records of its key that had started. [Trace].CallRepeated reports
+//     each repeat. A function is never repeated if each state that it reads is written only by the records of its own key.
+//   - Repeats make fewer calls run at once. If all records update one total, they end up running one at a time.
+//   - A slow call delays the commits of all later records of its partition, and a call must not wait for a later record. If keys
+//     must overtake each other, use package flow.
 func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.runProcessor(ctx, pollloop.ProcessAtomically, fn)
 }
@@ -109,6 +99,9 @@ func (m *Module) runProcessor(ctx context.Context, kind pollloop.Kind, fn func(*
 		Fail:    m.fail,
 		Log:     m.cfg.logger.With("group", m.cfg.user.Group),
 
+		OnRepeat: func(topic string, partition int32, offset int64) {
+			m.cfg.trace.CallRepeated(RepeatInfo{Topic: topic, Partition: partition, Offset: offset})
+		},
 		PastUntil: m.cfg.pastUntil,
 	}
 	err := m.setHandler(kind, func(ctx context.Context, p *Partition) error { return processor.Serve(ctx, p.forProcessor()) })
@@ -146,54 +139,33 @@ func (p *Partition) forProcessor() pollloop.Partition {
 }
 
 // applyAtomically is addToCall, with the errors that Write and Apply document.
-func (p *Partition) applyAtomically(ctx context.Context, b *Batch) error {
-	return p.markIfReleased(p.writeError(p.addToCall(ctx, b)))
+func (p *Partition) applyAtomically(ctx context.Context, snapshots []Snapshot, outputs []*kgo.Record, events []context.Context) error {
+	if err := p.addToCall(ctx, snapshots, outputs, events); err != nil {
+		return p.markIfReleased(p.writeError(err))
+	}
+	return nil
 }
 
-// addToCall implements all write methods under an atomic loop. It validates the batch immediately, so that the
+// addToCall implements all write methods under an atomic loop. It validates the write immediately, so that the
 // function can handle a refusal.
-func (p *Partition) addToCall(ctx context.Context, b *Batch) error {
+func (p *Partition) addToCall(ctx context.Context, snapshots []Snapshot, outputs []*kgo.Record, events []context.Context) error {
 	var first *pollloop.SnapshotOrigin
-	if len(b.Snapshots) > 0 {
-		first = &b.Snapshots[0].origin
+	if len(snapshots) > 0 {
+		first = &snapshots[0].origin
 	}
-	call, err := p.tracker.LockCallOf(ctx, first, b.hasThrough())
+	call, err := p.tracker.LockCallOf(ctx, first)
 	if err != nil {
 		return err
 	}
 	defer call.Unlock()
 
-	isAsGiven := true
-	for i := range b.Snapshots {
-		s := &b.Snapshots[i]
-		hasChanged, err := call.Prepare(ctx, s.Key, s.Value, s.SourceOffset, s.Headers, &s.origin)
-		if err != nil {
+	for i := range snapshots {
+		s := &snapshots[i]
+		if err := call.Prepare(s.Key, s.Value, s.Headers, &s.origin); err != nil {
 			return err
 		}
-		isAsGiven = isAsGiven && !hasChanged
 	}
-
-	if isAsGiven {
-		_, err = p.checkSubmitted(b)
-	} else {
-		err = p.checkPrepared(call, b)
-	}
-	if err != nil {
-		return err
-	}
-	return call.Add(ctx, b.Outputs, b.Events)
-}
-
-// checkPrepared validates a copy of b that has the library's headers, because the size limits include those.
-func (p *Partition) checkPrepared(call *pollloop.AtomicCall, b *Batch) error {
-	var few [2]Snapshot // saves an allocation
-	prepared := Batch{Snapshots: append(few[:0], b.Snapshots...), Outputs: b.Outputs}
-	for i := range prepared.Snapshots {
-		s := &prepared.Snapshots[i]
-		s.SourceOffset, s.Headers = call.Prepared(i)
-	}
-	_, err := p.checkSubmitted(&prepared)
-	return err
+	return call.Add(ctx, outputs, events)
 }
 
 // Scan yields the partition's states whose keys begin with prefix, in the order of their bytes. A nil prefix selects all states.
@@ -341,7 +313,7 @@ func (m *Module) applyTickHooks(processor *pollloop.Processor) {
 // Under [Module.Run], call DeadLetter instead of any write for the record, and instead of [Partition.Done]. It queues the letter
 // and does not wait for the commit. If an earlier record is still unfinished, a crash can repeat the letter.
 // DeadLetter also works during a stop or a revocation, so do not pass it their errors.
-// [DeadLetterLimit] applies only under [Module.ProcessSequentially].
+// [DeadLetterLimit] does not apply under Run.
 //
 // The origin is the position and the timestamp with which the record was polled, even if you have changed its Topic to pass it on.
 // The key, value and headers are copied as they are now, and a replay repeats them, so leave them as you have received them.
@@ -408,23 +380,14 @@ func newDeadLetter(record *kgo.Record, topic string, cause error, omitted int) *
 
 // submitDeadLetter makes letter the effect of a polled record.
 func (p *Partition) submitDeadLetter(record, letter *kgo.Record, cause error) error {
-	b := Batch{Outputs: []*kgo.Record{letter}}
 	if !p.tracker.Kind.IsAtomic() {
-		bytes, err := p.checkSubmitted(&b)
-		if err != nil {
-			return err
-		}
-		return p.tracker.SubmitDeadLetter(record, letter, bytes)
+		return p.tracker.SubmitDeadLetter(record, letter)
 	}
 
-	call, err := p.tracker.LockCallOf(record.Context, nil, false)
+	call, err := p.tracker.LockCallOf(record.Context, nil)
 	if err != nil {
 		return err
 	}
 	defer call.Unlock()
-
-	if _, err := p.checkSubmitted(&b); err != nil {
-		return err
-	}
 	return call.ReplaceWithDeadLetter(record.Context, letter, cause)
 }

@@ -26,6 +26,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/state/recovery"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
+	"github.com/kafkafence/persistence/internal/state/validate"
 	"github.com/kafkafence/persistence/internal/state/watchdog"
 )
 
@@ -45,6 +46,7 @@ type Partition struct {
 	ownership *ownership.Ownership // the state from the takeover to the release, with the queue of writes
 	tracker   *pollloop.Tracker    // the polled records, and the states that the program reads and writes for them
 	recovery  *recovery.Partition  // reads the snapshots, or waits for the local copy
+	validator *validate.Validator  // checks the records of each write
 	keys      *placement.Keys      // looks for keys that another partition has too
 	watchdog  *watchdog.Partition  // notices if the handler is stuck or the partition has stalled
 	bounded   *bounded.Partition   // the offsets at which a bounded run ends; nil in any other run
@@ -199,6 +201,7 @@ func (m *Module) newPartition(id int32, outages *outage.Tracker, firstBytes int)
 	own.Outage = outages
 	own.Size = txnsize.New(firstBytes, m.cfg.txnTimeout)
 	p.keys = &placement.Keys{Splits: m.placement.Splits, Partition: id, Log: p.log}
+	p.validator = p.newValidator()
 	p.tracker = m.loop.Track(own, p.trackerConfig())
 	p.recovery = recovery.New(own, p.recoveryConfig())
 	p.watchdog = m.watchdog.NewPartition(own, p.tracker, p.isWaitingForExternal)
@@ -246,7 +249,7 @@ func (p *Partition) trackerConfig() pollloop.Config {
 			_, running := m.runningHandlers.Load(p)
 			return running
 		},
-		Load: p.loadForLookups, Keys: p.keys,
+		Load: p.loadForLookups, Keys: p.keys, Validator: p.validator,
 	}
 }
 

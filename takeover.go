@@ -19,7 +19,6 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit/tombstones"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/bounded"
-	"github.com/kafkafence/persistence/internal/state/pollloop"
 	"github.com/kafkafence/persistence/internal/state/reconcile"
 	"github.com/kafkafence/persistence/internal/state/reconcile/inspect"
 	"github.com/kafkafence/persistence/internal/state/snapshotlog"
@@ -280,7 +279,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 // resumesAfterReset reports whether the default for OffsetBehind is Resume. A replayed record would meet the newest states, so
 // a function with shared states could give it a second, different result.
 func (t *takeover) resumesAfterReset() bool {
-	return t.tracker.Kind == pollloop.ProcessSequentially && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
+	return t.tracker.Kind.IsAtomic() && !reconcile.Overrides(reconcile.OffsetBehind, t.m.cfg.onMismatch)
 }
 
 // warnIncompleteCopy is no error, because the source offsets keep a service exact if each event changes only one snapshot.
@@ -394,8 +393,8 @@ func (t *takeover) reportFindings(plan reconcile.Plan, isApplied bool) {
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: mismatch, Choice: choice})
 		}
 
-		if isApplied && !plan.Rebuild && t.tracker.Kind == pollloop.ProcessSequentially {
-			t.explainSequentialResume(f)
+		if isApplied && !plan.Rebuild && t.tracker.Kind.IsAtomic() {
+			t.explainLoopResume(f)
 		}
 	}
 }
@@ -405,14 +404,14 @@ const (
 		"so do not replay their dead letters if they now succeed; to reprocess the input on purpose, " +
 		"stop all members, reset the offsets again, and start once with " + reconcile.Variable + "=OffsetBehind=Rebuild, " +
 		"which deletes the states and produces all outputs again, and gives wrong states if the input has gained partitions; see docs/operate/runbooks.md#rebuild-a-partition"
-	warnInexactResume = "a state contains records from the resume offset on, because a concurrent loop has left records unfinished, " +
+	warnInexactResume = "a state contains records from the resume offset on, because an earlier owner has committed records out of order, " +
 		"a tombstone has expired, or the offset was accepted; such a record is skipped if a state that it writes seems to contain it, " +
 		"and otherwise meets the newest states; check the results of these records, or rebuild the partition, " + errdefs.RebuildCondition + "; " +
 		"see docs/operate/runbooks.md#rebuild-a-partition"
 )
 
-// explainSequentialResume logs what an offset that was reset or lost means for the guarantee of ProcessSequentially.
-func (t *takeover) explainSequentialResume(f reconcile.Finding) {
+// explainLoopResume logs what an offset that was reset or lost means for the guarantee of an atomic loop.
+func (t *takeover) explainLoopResume(f reconcile.Finding) {
 	if f.Mismatch != reconcile.OffsetBehind && f.Mismatch != reconcile.OffsetMissing {
 		return
 	}

@@ -442,7 +442,7 @@ func markAsBegun(t *testing.T, c *persistencetest.Cluster, begun, end int64) {
 
 	commit := committed[c.Input()][0].Offset
 	meta, _ := format.ParseMetadata(commit.Metadata)
-	meta.Progress = list.Encode(format.MaxProgressBits)
+	meta.Progress = list.Encode()
 	meta.Tombstones.Counts[0].Begun = 1
 	commit.Metadata = meta.String()
 	require.NoError(t, client.CommitAllOffsets(context.Background(), group, kadm.Offsets{c.Input(): {0: commit}}))

@@ -126,7 +126,7 @@ func (l *agedLoop) addProgressLists() {
 	for id, offset := range offsets["visits"] {
 		meta, _ := format.ParseMetadata(offset.Metadata)
 		list := format.Progress{Start: offset.At}
-		meta.Progress = list.Encode(format.MaxProgressBits)
+		meta.Progress = list.Encode()
 		offset.Metadata = meta.String()
 		offsets["visits"][id] = offset
 	}

@@ -223,7 +223,7 @@ func TestRepartitionDoesNotTrustAStateThatIsInItsKeysPartitionByChance(t *testin
 // secondRecordIs returns a progress list in which the record at offset 1 has overtaken the record at offset 0.
 func secondRecordIs(status format.RecordStatus) string {
 	list := format.Progress{Runs: []format.StatusRun{{End: 1}, {End: 2, Status: status}}}
-	return list.Encode(format.MaxProgressBits)
+	return list.Encode()
 }
 
 func TestRepartitionLeavesNoUnfinishedRecordWithoutItsState(t *testing.T) {

@@ -1,6 +1,10 @@
 package format
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
 
 // Fields reads the varints and byte strings of a stored value, in order. The byte strings share memory with the value.
 //
@@ -92,4 +96,23 @@ func (f *Fields) Nullable() []byte {
 		return nil
 	}
 	return f.Take(length)
+}
+
+// AppendHeaders appends record headers after their number.
+func AppendHeaders(b []byte, headers []kgo.RecordHeader) []byte {
+	b = binary.AppendVarint(b, int64(len(headers)))
+	for i := range headers {
+		b = AppendNonNull(b, headers[i].Key)
+		b = AppendNullable(b, headers[i].Value)
+	}
+	return b
+}
+
+// Headers reads a field that AppendHeaders has written. It returns nil if there are no headers.
+func (f *Fields) Headers() (headers []kgo.RecordHeader) {
+	for n := f.Int(); n > 0 && !f.Failed(); n-- {
+		name := f.Nullable()
+		headers = append(headers, kgo.RecordHeader{Key: string(name), Value: f.Nullable()})
+	}
+	return headers
 }

@@ -112,7 +112,7 @@ type Metadata struct {
 	// Progress is the input's progress list, as encoded by Progress.Encode. ProcessAtomically and ProcessSequentially
 	// write it, and so do fencectl and Process of release 0.12. It is empty for other owners.
 	Progress string
-	// ProgressRoom is the total of RunBits that each progress list may have; 0 means MaxProgressBits. It is set only in
+	// ProgressRoom is the number of bits that the runs of each progress list may take; 0 means the default. It is set only in
 	// the commit of the primary input.
 	ProgressRoom int
 	// Partitions is the partition count by which the states are placed, or 0 if it is unknown. It is set only in the commit of the
@@ -196,15 +196,6 @@ func (m Metadata) InputsApplyFrom() int64 {
 		return m.InputsFrom
 	}
 	return m.End
-}
-
-// DefaultMetadataLimit is the default of the brokers' offset.metadata.max.bytes.
-const DefaultMetadataLimit = 4096
-
-// PadMetadata extends encoded metadata to size bytes with empty fields, which ParseMetadata skips. size must be at least
-// the length of encoded.
-func PadMetadata(encoded string, size int) string {
-	return encoded + strings.Repeat(";", size-len(encoded))
 }
 
 // CollectionsFormat is the snapshot format that adds collections, and the highest that this release knows.

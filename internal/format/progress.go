@@ -59,41 +59,6 @@ func (p *Progress) EndOf(status RecordStatus) int64 {
 	return end
 }
 
-// RunBits returns the encoded size of a run of the given length. Merging two runs never increases the size.
-func RunBits(length int64) int { return 2 * bits.Len64(uint64(length)) }
-
-// IsComplete reports whether the result of Encode(maxBits) lists every record that has had an effect.
-func (p *Progress) IsComplete(maxBits int) bool {
-	start := p.Start
-	for _, run := range p.Runs {
-		maxBits -= RunBits(run.End - start)
-		start = run.End
-	}
-	return maxBits >= 0 && p.UnlistedEnd == 0
-}
-
-// MaxProgressBits is the largest room of a list, as a total of RunBits. It leaves 900 bytes of the brokers' default limit
-// to the other fields.
-const MaxProgressBits = (DefaultMetadataLimit - 900) * bitsPerCharacter
-
-const bitsPerCharacter = 6 // of base64
-
-// ProgressRoom returns the total of RunBits that each list may have. freeBytes is how far the metadata of a commit with
-// empty lists is below the brokers' limit.
-func ProgressRoom(freeBytes, inputs int) int {
-	const (
-		tombstoneBytes = 40  // an input's TombstoneCount
-		growthBytes    = 320 // the most by which the other fields grow during an ownership
-		minListBytes   = 22  // enough for records that are processed one at a time
-	)
-
-	// The other fields rarely grow much, so a list may always use a third of the free bytes. A commit that then
-	// exceeds the limit fails, which is better than omitting a record.
-	available := freeBytes - inputs*tombstoneBytes
-	listBytes := max(available-growthBytes, available/3, minListBytes)
-	return min(listBytes*bitsPerCharacter, MaxProgressBits)
-}
-
 // nextStatuses has, for each status, the two statuses that the next run can have. One bit selects between them.
 var nextStatuses = [...][2]RecordStatus{
 	RecordUnstarted: {RecordBegun, RecordFinished},
@@ -101,11 +66,11 @@ var nextStatuses = [...][2]RecordStatus{
 	RecordFinished:  {RecordUnstarted, RecordBegun},
 }
 
-// Encode returns "START,UNLISTEDEND,RUNS". It omits the last runs if the runs need more than maxBits.
+// Encode returns "START,UNLISTEDEND,RUNS".
 //
 // RUNS is a bit string in base64. Each run is one bit for its status, followed by its length as an Elias gamma code. The string
 // begins with two bits for the status of an imaginary run before the first.
-func (p *Progress) Encode(maxBits int) string {
+func (p *Progress) Encode() string {
 	var encoded bitString
 	previous := StatusRun{End: p.Start}
 	if len(p.Runs) > 0 {
@@ -114,18 +79,13 @@ func (p *Progress) Encode(maxBits int) string {
 	}
 
 	for _, run := range p.Runs {
-		length := run.End - previous.End
-		maxBits -= RunBits(length)
-		if maxBits < 0 {
-			break
-		}
-
+		length := uint64(run.End - previous.End)
 		var choice uint64
 		if run.Status == nextStatuses[previous.Status][1] {
 			choice = 1
 		}
 		encoded.write(choice, 1)
-		encoded.write(uint64(length), RunBits(length)-1) // the leading zeros tell the reader how many digits follow
+		encoded.write(length, 2*bits.Len64(length)-1) // the leading zeros tell the reader how many digits follow
 		previous = run
 	}
 	return fmt.Sprintf("%d,%d,%s", p.Start, p.UnlistedEnd, base64.RawURLEncoding.EncodeToString(encoded.bytes))

@@ -15,6 +15,7 @@ var (
 	ErrNotOwned          = errors.New("partition not owned by this member")
 	ErrUnknownOutcome    = errors.New("outcome unknown: the write may have committed")
 	ErrRecordTooLarge    = errors.New("record too large")
+	ErrStateless         = errors.New("the module is Stateless: it has no snapshots")
 	ErrProducerConflict  = errors.New("producer fenced repeatedly without a rebalance; check that no other service uses the same TransactionalIDPrefix, and check the brokers with fencectl doctor --probe")
 	ErrPartitionMismatch = errors.New("input and snapshot topics have different partition counts")
 	ErrSnapshotFormat    = errors.New("unsupported snapshot format")

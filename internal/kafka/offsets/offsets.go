@@ -42,9 +42,6 @@ type Tracker struct {
 		committed   Position
 
 		highestCommitted int64 // see HighestCommitted
-
-		isCollecting bool   // see CollectFinished
-		collected    Ranges // the events that have finished out of order since TakeFinished
 	}
 }
 
@@ -65,55 +62,17 @@ func (t *Tracker) Advance(to Position) {
 }
 
 // Finish marks the events in [from, to) as processed, whether or not the earlier ones are. If earlier events
-// are unprocessed, the range is kept until the committable offset reaches it, and is also collected for
-// TakeFinished if that is enabled.
+// are unprocessed, the range is kept until the committable offset reaches it.
 func (t *Tracker) Finish(from int64, to Position) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if isWaiting := t.finishLocked(from, to); isWaiting && t.mu.isCollecting {
-		t.mu.collected = t.mu.collected.Add(Range{from, to})
-	}
-}
-
-// FinishEmpty is like Finish, for offsets that hold no event. It does not collect them, so they take no room in a progress list.
-func (t *Tracker) FinishEmpty(from int64, to Position) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.finishLocked(from, to)
-}
-
-// finishLocked reports whether the range has to wait for earlier events.
-func (t *Tracker) finishLocked(from int64, to Position) (isWaiting bool) {
 	if from <= t.mu.committable.Offset {
 		t.advanceLocked(to)
-		return false
+		return
 	}
 
 	t.mu.finished = append(t.mu.finished, gap{from, to}) // heap.Push would allocate
 	heap.Fix(&t.mu.finished, len(t.mu.finished)-1)
-	return true
-}
-
-// CollectFinished makes the tracker keep the events that finish from now on, until TakeFinished returns them.
-func (t *Tracker) CollectFinished() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.mu.isCollecting = true
-}
-
-// TakeFinished returns finished events for each tracker, including all that have finished since its last call. The results describe
-// one instant, so they never include an event without an event of another input that has finished before it.
-func TakeFinished(trackers []*Tracker) (finished []Ranges) {
-	for _, t := range trackers {
-		t.mu.Lock()
-	}
-
-	for _, t := range trackers {
-		finished = append(finished, t.mu.collected.Add(Through(t.mu.committable)))
-		t.mu.collected = nil
-		t.mu.Unlock()
-	}
-	return finished
 }
 
 // advanceLocked raises the committable offset to the given position, and on through the gaps and

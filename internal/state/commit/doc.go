@@ -18,7 +18,6 @@
 //	  with a new producer, confirm the last committer          fence.go
 //	  Produce the snapshots and outputs                        records.go
 //	  check that the snapshot log has lost nothing             logend.go
-//	  with progress lists, measure the metadata limit once     metadatalimit.go
 //	  EndTxn
 //	    if that fails, find out whether it committed           resolve.go
 //	complete every write
@@ -26,7 +25,8 @@
 // Between two batches, the GroupCommit renews the tombstones whose events the committed offsets have not
 // passed yet, so that they do not expire; see tombstones.go.
 //
-// A [Submitter] queues batches whose callers do not wait for the commit. It merges consecutive ones into one write.
+// A [Submitter] queues batches whose callers do not wait for the commit. It merges consecutive ones into one write, whose
+// snapshots are a cut of the ownership's table.
 //
 // Offsets are sent before records. From transaction.version 2 on, producing first is several times slower,
 // because the leader waits for the previous transaction's markers in steps of 20 ms, whereas an offset commit can be

@@ -1,6 +1,7 @@
 package commit
 
 import (
+	"slices"
 	"sync/atomic"
 
 	"github.com/kafkafence/persistence/internal/format"
@@ -14,8 +15,6 @@ type metadataBuilder struct {
 
 	snapshotFormat atomic.Int64 // for the next transaction; see GroupCommit.SetFormat
 
-	progress progressKeeper
-
 	// The values in the last commit.
 	committedFormat int
 	committedStage  format.BoundedStage
@@ -23,16 +22,15 @@ type metadataBuilder struct {
 
 func (b *metadataBuilder) init(cfg *Config) {
 	b.cfg = cfg
-	b.progress.init(cfg)
 	b.snapshotFormat.Store(int64(cfg.Format))
 	b.committedFormat = cfg.Format
 }
 
-// hasUncommittedChange reports whether a transaction without writes would commit new offsets or progress lists, a new format,
+// hasUncommittedChange reports whether a transaction without writes would commit new offsets, a new format,
 // new fields of the engine or a new stage of a bounded run.
 func (b *metadataBuilder) hasUncommittedChange() bool {
 	formatChanged := int(b.snapshotFormat.Load()) != b.committedFormat
-	if b.cfg.Offsets.dirty() || b.progress.hasUncommittedChange() || formatChanged || b.cfg.FlowFields.HasUncommittedChange() {
+	if b.cfg.Offsets.dirty() || formatChanged || b.cfg.FlowFields.HasUncommittedChange() {
 		return true
 	}
 	return b.cfg.Bounded != nil && b.cfg.Bounded().Stage != b.committedStage
@@ -42,7 +40,6 @@ func (b *metadataBuilder) hasUncommittedChange() bool {
 // with.
 func (b *metadataBuilder) onCommitted(a *attemptResult) {
 	b.committedFormat = a.format
-	b.progress.onCommitted(a.progress)
 	b.cfg.FlowFields.MarkCommitted(a.flowFields)
 	if a.bounded != nil {
 		b.committedStage = a.bounded.Stage
@@ -89,8 +86,8 @@ func (b *metadataBuilder) build(a *attemptResult, member wire.Member, isFinalCom
 		metadata.InputsFrom, metadata.HasInputsFrom = b.cfg.InputsFrom, true
 	}
 	a.flowFields.CopyTo(&metadata)
-	if room := b.progress.maxBits(); room < format.MaxProgressBits {
-		metadata.ProgressRoom = room
+	if slices.ContainsFunc(a.progress, func(list format.Progress) bool { return len(list.Runs) > 0 }) {
+		metadata.ProgressRoom = b.cfg.ProgressRoom // a member that adds to the lists needs their limit
 	}
 	if metadata.Missing.Count > 0 {
 		metadata.Member = format.MemberHash(member.ID)
@@ -122,7 +119,7 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 	}
 	metadata.StreamTime = b.cfg.Offsets[0].StreamTime.At(positions[0].Offset)
 	a.flowFields.CopyInputTo(&metadata, 0, positions[0].Offset)
-	metadata.Progress = b.encodeProgress(a, 0)
+	metadata.Progress = encodeProgress(a, 0)
 	commits[0].Metadata = metadata.String()
 
 	// Each secondary input gets metadata of its own, which refers to the primary input.
@@ -131,19 +128,18 @@ func (b *metadataBuilder) offsetCommits(a *attemptResult, metadata format.Metada
 		streamTime := b.cfg.Offsets[input].StreamTime.At(positions[input].Offset)
 		secondary := metadata.ForSecondary(b.cfg.Topic, format.TopicID(topic.ID), streamTime)
 		a.flowFields.CopyInputTo(&secondary, input, positions[input].Offset)
-		secondary.Progress = b.encodeProgress(a, input)
+		secondary.Progress = encodeProgress(a, input)
 		commits[input].Metadata = secondary.String()
 	}
 	return commits
 }
 
-// encodeProgress returns one input's progress list for the commit metadata, limited to its room. It
-// returns "" unless an atomic loop drives the module.
-func (b *metadataBuilder) encodeProgress(a *attemptResult, input int) string {
+// encodeProgress returns one input's progress list for the commit metadata. It returns "" unless an atomic loop drives the module.
+func encodeProgress(a *attemptResult, input int) string {
 	if a.progress == nil {
 		return ""
 	}
-	return a.progress[input].Encode(b.progress.maxBits())
+	return a.progress[input].Encode()
 }
 
 func (b *metadataBuilder) secondaryInputs() (names, ids []string) {

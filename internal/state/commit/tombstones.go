@@ -21,8 +21,6 @@ type tombstoneKeeper struct {
 	cfg       *Config
 	committed []int64   // the offset of each input in the last commit; nil before the claim
 	failedAt  time.Time // of the last renewal that has failed
-
-	maxProgressBits func() int
 }
 
 func offsetsOf(positions []offsets.Position) []int64 {
@@ -57,8 +55,8 @@ func (k *tombstoneKeeper) plan(batch []*Write, positions []offsets.Position, lis
 	for input, offset := range resume {
 		replay := tombstones.Replay{Input: input, Offset: offset}
 
-		// The next owner skips finished records, but count on that only if the whole list fits into the commit.
-		if lists != nil && lists[input].IsComplete(k.maxProgressBits()) {
+		// The next owner skips finished records, but count on that only if the list has all of them.
+		if lists != nil && lists[input].UnlistedEnd == 0 {
 			replay.List = &lists[input]
 		}
 		needed.Counts = append(needed.Counts, set.Count(replay, changes))

@@ -145,7 +145,7 @@ func (in *InputPartition) skipEmptyLocked(from int64, to offsets.Position) {
 		return
 	}
 
-	in.Offsets.FinishEmpty(from, to)
+	in.Offsets.Finish(from, to)
 	in.mu.nextOffset = to.Offset
 	in.mu.leaderCheck.position = to.Offset
 	wait.Notify(in.wake)

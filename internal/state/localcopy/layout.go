@@ -142,13 +142,10 @@ func appendRow(b []byte, r *Row) []byte {
 	}
 	b = append(b, flags)
 
-	for _, n := range [...]int64{r.Offset, r.Timestamp.UnixMilli(), r.Source, int64(len(r.Headers))} {
+	for _, n := range [...]int64{r.Offset, r.Timestamp.UnixMilli(), r.Source} {
 		b = binary.AppendVarint(b, n)
 	}
-	for _, h := range r.Headers {
-		b = format.AppendNonNull(b, h.Key)
-		b = format.AppendNullable(b, h.Value)
-	}
+	b = format.AppendHeaders(b, r.Headers)
 	return format.AppendNullable(b, r.Value)
 }
 
@@ -164,11 +161,7 @@ func parseRow(key, data []byte) (Row, error) {
 	r.Offset = f.Int()
 	r.Timestamp = time.UnixMilli(f.Int())
 	r.Source = f.Int()
-	for n := f.Int(); n > 0 && !f.Failed(); n-- {
-		name := f.Nullable()
-		value := f.Nullable()
-		r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(name), Value: value})
-	}
+	r.Headers = f.Headers()
 	r.Value = f.Nullable()
 
 	if !f.IsComplete() {

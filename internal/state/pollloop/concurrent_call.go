@@ -1,131 +1,139 @@
 package pollloop
 
 import (
-	"context"
+	"bytes"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/state/commit"
+	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/pollloop/parked"
 	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
+	"github.com/kafkafence/persistence/internal/state/table"
 )
 
-// This file has the methods that a Call needs only under a dispatcher, that is, under ProcessAtomically.
-
-// concurrentCall is the part of a Call that only a dispatcher needs.
-type concurrentCall struct {
-	dispatcher *dispatcher    // runs the call
-	task       perkey.Task    // its Value is the Call
-	record     *kgo.Record    // nil once the call has begun
-	deferred   *deferredBatch // the batch that waits for earlier records, or nil; guarded by dispatcher.mu
-}
-
-// runAtomically calls the program's function. It then submits all that the function has written as one batch, unless that
-// conflicts with another call.
-func (c *Call) runAtomically(record *kgo.Record) error {
-	a := concurrentAtomicCall{&c.atomic}
-	a.start()
-	defer a.release()
-	defer a.stopWatchingForConflicts()
-
-	isReplay, err := a.collect(record)
-	if isReplay {
-		if err := a.dropReplay(err); err != nil {
-			return err
-		}
-		return c.finish()
-	}
-	if err != nil {
-		return err
-	}
-
-	if err := a.checkReads(); err != nil {
-		return err
-	}
-	if a.isEmpty() {
-		return c.finish()
-	}
-
-	if err := a.awaitRoom(); err != nil {
-		return err
-	}
-	if err := a.beginWrites(); err != nil {
-		return err
-	}
-
-	isDeferred := a.mustDefer() && a.deferBatch()
-	if !isDeferred {
-		err := a.submit()
-		a.endWrites(a.states, err != nil)
-		if err != nil {
-			return err
-		}
-	}
-	c.tracker.Outstanding.MarkDone(c.polled)
-	return nil
-}
-
-// finish marks the call's record as processed, or returns ErrNotOwned if the ownership accepts no more calls.
-// Unlike Tracker.Done, it does not use the kgo.Record, which the function may have modified.
-func (c *Call) finish() error {
-	t := c.tracker
-	if err := t.checkOwned(); err != nil {
-		return err
-	}
-
-	t.finish(c.polled)
-	return nil
-}
-
-// deferredBatch is a submitted batch that waits for the earlier records of its partition. It shares no bytes with the program.
+// This file has what a Call needs only under ProcessAtomically, where it may run before its turn.
 //
-// A batch without snapshots is always deferred. That keeps such outputs in the order of the input. It also makes them commit together with the
-// offset of their record, so that an owner without the progress list does not repeat them. The key's next record waits too: if its
-// snapshot committed first, the state would contain a record whose outputs a crash can still lose.
-type deferredBatch struct {
-	submission commit.Submission
-	snapshots  []commit.SizedSnapshot
-	outputs    []*kgo.Record
-	events     []context.Context
+// The invariant: a call takes effect only when all earlier records have, and only if it has read what they left. Its result is
+// therefore that of ProcessSequentially. Any other call is dropped, with its error, and its record is called again in its turn.
 
-	onSubmitted func()
+// concurrentCall is the part of a Call that only a dispatcher needs. It serves both calls of a record that is repeated.
+type concurrentCall struct {
+	dispatcher *dispatcher
+	task       perkey.Task // its Value is the Call
+	record     *kgo.Record // for the next call; nil once a call has started in its turn
+
+	// dispatcher.mu guards these fields. They change only while the function is not running, except for hasReadTheLog.
+	isEarly       bool // the call has started before its turn
+	isRepeat      bool
+	hasReadTheLog bool // it has called Partition.Recover before its turn
 }
 
-// deferBatch delays a batch until the partition's earlier records have finished. If it returns false, the caller must submit the
-// batch immediately.
-func (c *Call) deferBatch(b *deferredBatch) (isDeferred bool) {
+func (c *Call) id() parked.CallID {
+	id := parked.CallID(2 * c.task.Number())
+	if c.isRepeat {
+		id++
+	}
+	return id
+}
+
+// runConcurrently calls the program's function.
+func (c *Call) runConcurrently() {
+	a := &c.atomic
+	if previous := c.dispatcher.inheritedCalls[string(c.key)]; previous != nil {
+		if a.result = c.awaitReturnOf(previous); a.result != nil {
+			return
+		}
+	}
+
+	record := c.record
+	c.record = nil
+	if c.isEarly { // the function may change its record, and a repeat must not see that
+		c.record = cloneRecord(record)
+	}
+	if c.isRepeat {
+		_, offset := c.polled.Position()
+		c.processor.OnRepeat(c.topic(), c.tracker.ownership.ID, offset)
+	}
+
+	c.attach()
+	a.collect(record)
+}
+
+func cloneRecord(r *kgo.Record) *kgo.Record {
+	clone := *r
+	clone.Key = bytes.Clone(r.Key)
+	clone.Value = bytes.Clone(r.Value)
+	clone.Headers = wire.CloneHeaders(r.Headers)
+	return &clone
+}
+
+// readParked copies the newest write of a state by an earlier call that has not taken effect yet, and reports whether there is one.
+func (c *Call) readParked(state *usedState, to *table.Copy) (found bool) {
 	d := c.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if d.queue.IsOldest(&c.task) { // it has nothing to wait for
+	version := d.parked.Read(&state.use, state.key, c.id())
+	if version != nil {
+		to.Fill(state.key, version)
+	}
+	return version != nil
+}
+
+// noteReadOfLog makes a call that is not in its turn yet repeat. It is about to read all states from the log, which lacks the
+// writes of the earlier calls.
+func (c *Call) noteReadOfLog() {
+	d := c.dispatcher
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	c.hasReadTheLog = c.hasReadTheLog || !d.queue.IsOldest(&c.task)
+}
+
+// parkLocked keeps the result of a call until its turn, and shows its writes to the later calls.
+func (c *Call) parkLocked() {
+	a := &c.atomic
+	if a.result == nil && !a.isReplay {
+		for i := range a.states {
+			if state := &a.states[i]; state.isWritten() {
+				state.use.Park(c.id(), &a.batch.Writes[state.write].Version)
+			}
+		}
+	}
+
+	hasFailed := a.result != nil && !a.isReplay
+	c.dispatcher.queue.Park(&c.task, a.memory()+len(a.states)*sharedStateMemory, hasFailed)
+}
+
+// sharedStateMemory estimates what package parked needs for one use of a state.
+const sharedStateMemory = 128
+
+// mustRepeatLocked reports, in the call's turn, whether its result may differ from that of a call that starts now.
+func (c *Call) mustRepeatLocked() bool {
+	if !c.isEarly {
 		return false
 	}
-
-	size := b.submission.OutputBytes + (len(b.outputs)+len(b.snapshots))*recordMemory
-	for i := range b.snapshots {
-		size += b.snapshots[i].Bytes
-	}
-	c.deferred = b
-	d.queue.AddResult(&c.task, size)
-	return true
-}
-
-// isOldest reports whether all earlier records of the partition have finished.
-func (c *Call) isOldest() bool {
-	c.dispatcher.mu.Lock()
-	defer c.dispatcher.mu.Unlock()
-	return c.dispatcher.queue.IsOldest(&c.task)
-}
-
-// submitDeferredLocked passes the call's deferred batch, which must exist, to the submitter. The batch stays deferred if
-// that fails. The caller holds dispatcher.mu.
-func (c *Call) submitDeferredLocked() error {
-	b := c.deferred
-	if err := c.tracker.submitter.Submit(b.submission, b.snapshots, b.outputs, b.events); err != nil {
-		return err
+	if c.task.IsOutdated() || c.hasReadTheLog {
+		return true
 	}
 
-	c.deferred = nil
-	b.onSubmitted()
-	return nil
+	for i := range c.atomic.states {
+		// If the function has only overwritten a state, the previous version matters only if it is unsettled.
+		state := &c.atomic.states[i]
+		if isDependency := state.wasRead || !state.before.IsSettled; isDependency && !state.use.IsCurrent() {
+			return true
+		}
+	}
+	return false
+}
+
+// endTurnLocked drops the call's reads and writes.
+func (c *Call) endTurnLocked(hasTakenEffect bool) {
+	a := &c.atomic
+	for i := range a.states {
+		c.dispatcher.parked.Leave(&a.states[i].use, c.id(), hasTakenEffect)
+	}
+
+	a.reset(maxPooledMemory)
+	workspaces.Put(a.workspace)
+	a.workspace = nil
 }

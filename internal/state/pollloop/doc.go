@@ -10,11 +10,12 @@
 //	runner.go       the runner polls, and leaves out the records that an earlier owner has finished
 //	sequence.go     this runner makes one Call after another
 //	call.go         a Call passes one record to the program's function
-//	atomic.go       it collects the function's reads and writes in a workspace, and submits them as one batch
-//	lookup.go       Module.Recover finds the newest state of a key
+//	atomic.go       it collects the function's reads and writes in a workspace, which runner.go submits as one batch
+//	lookup.go       Module.Recover finds the newest state of a key, in the ownership's table
 //	snapshot.go     Snapshot.Update adds the record to the state's source offsets
-//	writers.go      a state that several record keys write says which of their records it contains
-//	tracker.go      a Tracker connects all this to one ownership, and holds the batches until they have committed
+//	writers.go      each write says which records its state contains
+//	replay.go       a record that a state already contains takes no effect
+//	tracker.go      a Tracker connects all this to one ownership
 //
 // Scans, ticks and queries add these files:
 //
@@ -27,7 +28,7 @@
 //
 // # The other two ways
 //
-//	concurrent_*.go   ProcessAtomically: a dispatcher runs the calls of different keys concurrently
+//	concurrent_*.go   ProcessAtomically: a dispatcher runs the same calls ahead of their turn, and repeats the wrong ones
 //	handler*.go       Run: the program finishes records itself, so replays and the order of each key are checked
 //
 // # Terms
@@ -35,7 +36,7 @@
 // A state "contains" a record if the record's effect is already part of the state. A record's "own state" is
 // the state whose key equals the record's key.
 // The "progress list" is committed with an input's offset, and says which
-// records above that offset are begun or finished; see package progress.
+// records above that offset an earlier owner has begun or finished; see package progress.
 //
-// The subfolders have the order, the conflicts, the cached state and the key index of such programs' calls.
+// The subfolders have the order, the parked writes, the cached state and the key index of such programs' calls.
 package pollloop

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence/internal/state/commit"
 	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/consumer/keyorder"
+	"github.com/kafkafence/persistence/internal/state/validate"
 )
 
 // This file has the methods of Tracker for a handler, whose writes commit by themselves. A handler finishes a record with
@@ -75,12 +76,19 @@ func (t *Tracker) finish(c *consumer.Polled) {
 	t.ownership.MarkProgress()
 }
 
+// noSnapshots is the empty commit.SnapshotList.
+var noSnapshots = new(preparedWrites)
+
 var errAlreadyDone = errors.New("the record is already finished, so its offset could commit without the dead letter; " +
 	"do not pass it to Done, Advance or Batch.Through before DeadLetter")
 
-// SubmitDeadLetter queues the validated dead letter of a polled record, and marks the record as done. It waits until there is
-// memory for the letter, but not for the commit. bytes is the letter's size.
-func (t *Tracker) SubmitDeadLetter(record, letter *kgo.Record, bytes int) error {
+// SubmitDeadLetter validates and queues the dead letter of a polled record, and marks the record as done. It waits until there is
+// memory for the letter, but not for the commit.
+func (t *Tracker) SubmitDeadLetter(record, letter *kgo.Record) error {
+	bytes, err := t.cfg.Validator.Write(noSnapshots, []*kgo.Record{letter}, validate.Rules{IsSubmitted: true})
+	if err != nil {
+		return err
+	}
 	c, err := t.Outstanding.Find(record)
 	if err != nil {
 		return err
@@ -95,9 +103,10 @@ func (t *Tracker) SubmitDeadLetter(record, letter *kgo.Record, bytes int) error 
 		return err
 	}
 
-	submission := commit.Submission{OutputBytes: bytes}
-	submission.Input, submission.Record = c.Range()
-	if err := t.submitter.Submit(submission, nil, []*kgo.Record{letter}, nil); err != nil {
+	batch := commit.Batch{OutputBytes: bytes}
+	batch.Input, batch.Record = c.Range()
+	batch.Outputs.Add(letter)
+	if err := t.submitter.Submit(&batch); err != nil {
 		return err
 	}
 	t.Outstanding.MarkDone(c)

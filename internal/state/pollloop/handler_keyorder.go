@@ -253,7 +253,7 @@ func (o *OrderChecks) recoverPolled(ctx context.Context, s *Snapshot, isReady bo
 	if err := o.tracker.awaitCache(ctx, isReady); err != nil {
 		return err
 	}
-	if err := o.tracker.fillNewest(ctx, s); err != nil {
+	if err := o.tracker.fillCommitted(ctx, s); err != nil {
 		return err
 	}
 

@@ -94,14 +94,13 @@ func (l *Limits) Record(topic string) int {
 // SnapshotRecord is Record for the snapshot topic.
 func (l *Limits) SnapshotRecord() int { return l.Record(l.cfg.SnapshotTopic) }
 
-// SubmittedRecord returns the maximum size of a snapshot that BrokerLimits checks too. BrokerLimits knows the topic's current
-// limit, so the limit from startup is left out.
-func (l *Limits) SubmittedRecord(topic string) int {
-	atStartup := int(l.Snapshot.Load())
-	if atStartup < SmallRecord+BatchOverhead {
-		return l.Record(topic) // BrokerLimits does not see all records that exceed such a low limit
+// Snapshots returns the maximum size of a snapshot. hasBrokerCheck says that BrokerLimits checks the snapshot too. That knows the
+// topic's current limit, so the limit from startup is left out, unless it is so low that BrokerLimits does not see all records above it.
+func (l *Limits) Snapshots(hasBrokerCheck bool) int {
+	if !hasBrokerCheck || l.Snapshot.Load() < SmallRecord+BatchOverhead {
+		return l.SnapshotRecord()
 	}
-	return int(l.cfg.batchMaxBytes(topic)) - BatchOverhead
+	return int(l.cfg.batchMaxBytes(l.cfg.SnapshotTopic)) - BatchOverhead
 }
 
 // TooLarge returns a *SizeError that names the setting behind the limit.

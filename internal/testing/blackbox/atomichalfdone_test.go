@@ -41,7 +41,7 @@ func leaveBegun(t *testing.T, w *kit.Env, keys []string, statesOf func(key strin
 	metadata := w.Committed(0).Metadata
 	require.Regexp(t, progressField, metadata)
 	commit := kadm.Offset{Topic: w.Input, LeaderEpoch: -1}
-	commit.Metadata = progressField.ReplaceAllString(metadata, ";progress="+list.Encode(format.MaxProgressBits))
+	commit.Metadata = progressField.ReplaceAllString(metadata, ";progress="+list.Encode())
 	require.NoError(t, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, kadm.OffsetsList{commit}.Offsets()))
 }
 

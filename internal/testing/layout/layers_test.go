@@ -32,7 +32,7 @@ type layer struct {
 // folderOrders lists the entries of the large folders from the bottom up. A package below one entry may import only
 // packages below the same entry or a lower one.
 var folderOrders = map[string][]string{
-	"internal/state": {"ownerctx", "rowcache", "snapshotlog", "commit", "clientset", "topics", "localcopy", "consumer", "group",
+	"internal/state": {"ownerctx", "rowcache", "snapshotlog", "table", "commit", "clientset", "topics", "validate", "localcopy", "consumer", "group",
 		"reconcile", "extension", "ownership", "pollloop", "recovery", "watchdog"},
 	"internal/engine": {"limits", "partitionapi", "eventtime", "link", "keystate", "failure", "stats", "call", "views", "chain",
 		"scheduler", "dispatch", "transform", ".", "testdriver", "served"},
@@ -74,9 +74,9 @@ var layers = []layer{
 	}},
 	{dir: "store"},
 	{dir: "internal/state", levels: [][]string{
-		{"conflict", "flowmeta", "keyindex", "keyorder", "ownerctx", "perkey", "progress", "rowcache", "snapshotcache", "snapshotlog", "spread", "tombstones"},
-		{"clientset", "commit", "localcopy", "reconcile", "topics"},
-		{"consumer", "extension", "group", "inspect"},
+		{"flowmeta", "keyindex", "keyorder", "ownerctx", "perkey", "progress", "rowcache", "snapshotcache", "snapshotlog", "spread", "table", "tombstones"},
+		{"clientset", "commit", "localcopy", "parked", "reconcile", "topics"},
+		{"consumer", "extension", "group", "inspect", "validate"},
 		{"bounded", "ownership", "standby"},
 		{"pollloop", "recovery"},
 		{"watchdog"},

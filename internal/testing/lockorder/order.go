@@ -62,16 +62,8 @@ var outerLocks = []string{
 	"connpool.Pool.mu",
 }
 
-// trackerLock is the only lock of which a goroutine holds several: offsets.TakeFinished takes those of one
-// partition's inputs, always in the order of the inputs.
-const trackerLock = "offsets.Tracker.mu"
-
 // allows reports whether a goroutine that holds one lock may wait for another.
 func allows(held, wanted string) bool {
-	if held == wanted {
-		return held == trackerLock
-	}
-
 	heldAt, wantedAt := slices.Index(outerLocks, held), slices.Index(outerLocks, wanted)
 	return heldAt >= 0 && (wantedAt < 0 || wantedAt > heldAt)
 }

@@ -146,7 +146,7 @@ func (p *Plan) metadata(part *partition, input int, owner string, ends []int64) 
 	meta := commitfields.Copy(in.inherited, isLock || !p.cfg.ResetsTime, p.stays[input])
 	meta.Input = format.TopicID(p.new.inputs[input].ID)
 	meta.Copy = format.StateCopy{Topic: p.new.Snapshots, ResumeAt: in.choice, OldEnd: part.scannedTo, FirstInDoubt: in.firstInDoubt}
-	meta.Progress = (&format.Progress{Start: in.Offset}).Encode(0) // the state contains no record from this offset on
+	meta.Progress = (&format.Progress{Start: in.Offset}).Encode() // the state contains no record from this offset on
 	meta.End = math.MaxInt64
 
 	var end int64

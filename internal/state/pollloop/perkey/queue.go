@@ -1,4 +1,4 @@
-// Package perkey decides when the records of one partition are processed: those of one key in order and one at a time, and
+// Package perkey decides when the calls for the records of one partition start: those of one key in order and one at a time, and
 // different keys at once. It does no I/O and starts no goroutines.
 package perkey
 
@@ -6,63 +6,80 @@ import (
 	"container/heap"
 	"iter"
 	"math"
+	"slices"
 )
 
 // Queue stores the tasks from the oldest unfinished one on. The zero value is ready for use. It is not safe for concurrent use.
 //
-// A task is ready once the previous task of its key is finished. The oldest ready task starts first, because it holds the
-// committed offset back, and because a hot key's next record must not wait behind all other keys.
+// A task is waiting, then running, and then parked until it is the oldest. That is its turn, in which it is finished or repeated.
+// It is ready to start once the previous task of its key is parked. The oldest ready task starts first, because all others wait for its
+// turn, and because a hot key's next record must not wait behind all other keys.
+//
+// The invariant: a task starts at most twice, and the second time only in its turn. The last starts of a key's tasks are in order.
 type Queue struct {
-	// MaxResultBytes limits the bytes of AddResult and Retain. Above it, only the oldest task starts, because the results wait for that one.
+	// MaxResultBytes limits the memory of the parked tasks. Above it, only the oldest task starts.
 	MaxResultBytes int
-	// StartsOnlyOldest keeps all tasks but the oldest from starting.
-	StartsOnlyOldest bool
 
-	tasks  []*Task          // in the order of Add; the first is not finished
-	newest map[string]*Task // the last unfinished task of each key
+	tasks  []*Task          // in the order of Add
+	newest map[string]*Task // the last task of each key
 
-	// Most tasks are ready when their turn comes, so they are started by a scan of tasks. Only the others need a heap.
+	// Most tasks are ready when they are reached, so they are started by a scan of tasks. Only the others need a heap.
 	lastScanned    int64 // the number of the last task that the scan has started or passed over
-	readyAfterScan byAge // the tasks that have become ready after the scan has passed over them
+	readyAfterScan byAge // the tasks that have become ready after the scan has passed over them; some may no longer be
 
 	bytes       int // total of tasks
-	resultBytes int // total of AddResult for the unfinished tasks, and of Retain for all tasks
+	resultBytes int // total of the parked tasks
 
 	lastAdded      int64 // the number of the newest task
 	highestStarted int64 // the highest number of a task that has started
 	running        int
+	failed         []int64 // the numbers of the parked tasks that have failed, in order; no later task starts
 	isLimited      bool
 	lastToStart    int64 // if isLimited, no task with a higher number starts
+
+	// Each repeat halves how far tasks may start ahead of their turn, and tasksPerDoubling without one double that distance.
+	window      int64 // the number of tasks, from the oldest on, that may start; 0 for all
+	sinceRepeat int
+	keyHolder   *Task // the running task of the oldest task's key, whose return the repeat waits for; usually nil
 }
+
+const tasksPerDoubling = 32
 
 // Task is one record in a Queue.
 type Task struct {
 	Value any // the caller's; not a type parameter, which would compile the queue again in each user's package
 
-	key           string
-	number        int64
-	bytes         int
-	resultBytes   int
-	retainedBytes int
-	state         state
-	isBlocked     bool  // the previous task of its key is unfinished
-	next          *Task // of the same key
+	key         string
+	number      int64
+	bytes       int
+	resultBytes int
+	state       state
+	isBlocked   bool  // it is waiting for another task of its key
+	isOutdated  bool  // it has started before the repeat of an earlier task of its key
+	hasFailed   bool  // it is parked with an error
+	next        *Task // of the same key
 }
 
-// IsAfter reports whether t was added after other.
-func (t *Task) IsAfter(other *Task) bool { return t.number > other.number }
+// Number returns the task's position in the order of Add, from 1 on.
+func (t *Task) Number() int64 { return t.number }
+
+// IsOutdated reports whether the task must be repeated, because an earlier task of its key has been.
+func (t *Task) IsOutdated() bool { return t.isOutdated }
+
+func (t *Task) isReady() bool { return t.state == waiting && !t.isBlocked }
+
+// admitsNext reports whether the next task of the key may start.
+func (t *Task) admitsNext() bool { return t.state == parked && !t.isOutdated && !t.hasFailed }
 
 type state uint8
 
 const (
 	waiting state = iota
 	running
-	deferred
-	finished
+	parked
 )
 
-// Add appends a task, which becomes ready once the previous task with the same key is finished. A task with an
-// empty key is ready immediately.
+// Add appends a task. One with an empty key is ready immediately.
 func (q *Queue) Add(task *Task, key string, bytes int) {
 	q.lastAdded++
 	task.number = q.lastAdded
@@ -73,7 +90,7 @@ func (q *Queue) Add(task *Task, key string, bytes int) {
 
 	if previous := q.newest[key]; previous != nil {
 		previous.next = task
-		task.isBlocked = true
+		task.isBlocked = !previous.admitsNext()
 	}
 
 	if key == "" {
@@ -85,29 +102,22 @@ func (q *Queue) Add(task *Task, key string, bytes int) {
 	q.newest[key] = task
 }
 
-// AddResult counts memory that a task keeps until it is finished.
-func (q *Queue) AddResult(task *Task, bytes int) {
-	task.resultBytes += bytes
-	q.resultBytes += bytes
-}
+func (q *Queue) Len() int { return len(q.tasks) }
 
-// Retain counts memory that a task keeps until it and all earlier tasks are finished.
-func (q *Queue) Retain(task *Task, bytes int) {
-	task.retainedBytes += bytes
-	q.resultBytes += bytes
-}
-
-// Bytes returns the size of all tasks from the oldest unfinished one on.
+// Bytes returns the size of all tasks and their results.
 func (q *Queue) Bytes() int { return q.bytes + q.resultBytes }
 
 func (q *Queue) oldestReady() *Task {
-	if len(q.readyAfterScan) > 0 {
-		return q.readyAfterScan[0]
+	for len(q.readyAfterScan) > 0 {
+		if task := q.readyAfterScan[0]; task.isReady() {
+			return task
+		}
+		heap.Pop(&q.readyAfterScan)
 	}
 
 	for ; q.lastScanned < q.lastAdded; q.lastScanned++ {
 		unscanned := int(q.lastAdded - q.lastScanned)
-		if task := q.tasks[len(q.tasks)-unscanned]; !task.isBlocked {
+		if task := q.tasks[len(q.tasks)-unscanned]; task.isReady() {
 			return task
 		}
 	}
@@ -116,63 +126,49 @@ func (q *Queue) oldestReady() *Task {
 
 func (q *Queue) CanStart() bool {
 	next := q.oldestReady()
-	if next == nil {
+	if next == nil || (q.isLimited && next.number > q.lastToStart) {
 		return false
 	}
 
-	// The oldest task may start despite these limits, because the others are waiting for it.
-	isAtLimit := q.resultBytes > q.MaxResultBytes || q.StartsOnlyOldest
-	if isAtLimit && !q.IsOldest(next) {
-		return false
-	}
-
-	// Drain and Stop limit which tasks may still start.
-	return !q.isLimited || next.number <= q.lastToStart
+	ahead := next.number - q.tasks[0].number
+	followsFailure := len(q.failed) > 0 && next.number > q.failed[0]
+	isTooFarAhead := q.resultBytes > q.MaxResultBytes || (q.window > 0 && ahead >= q.window)
+	return ahead == 0 || (!followsFailure && !isTooFarAhead)
 }
 
-// Start returns the oldest ready task, or nil. The caller must pass it to Finish, Defer or Abort.
+// Start returns the oldest ready task, or nil. The caller must pass it to Park.
 func (q *Queue) Start() *Task {
 	if !q.CanStart() {
 		return nil
 	}
 
 	task := q.oldestReady()
-	if task.number > q.lastScanned {
-		q.lastScanned = task.number
-	} else {
-		heap.Pop(&q.readyAfterScan)
-	}
 	task.state = running
 	q.running++
+	q.lastScanned = max(q.lastScanned, task.number)
 	q.highestStarted = max(q.highestStarted, task.number)
 	return task
 }
 
-// Finish ends a running or deferred task, and makes the next one of its key ready.
-func (q *Queue) Finish(task *Task) {
-	if task.state == running {
-		q.running--
-	}
-	task.state = finished
-	q.resultBytes -= task.resultBytes
+// Park notes that a task has returned, with a result that takes the given memory until its turn.
+func (q *Queue) Park(task *Task, resultBytes int, hasFailed bool) {
+	q.running--
+	q.resultBytes += resultBytes
+	task.state = parked
+	task.resultBytes = resultBytes
 
-	if task.next != nil {
+	task.hasFailed = hasFailed
+	if hasFailed {
+		position, _ := slices.BinarySearch(q.failed, task.number)
+		q.failed = slices.Insert(q.failed, position, task.number)
+	}
+
+	if task == q.keyHolder {
+		q.keyHolder = nil
+		q.unblock(q.tasks[0])
+	}
+	if task.admitsNext() && task.next != nil && task.next.state == waiting {
 		q.unblock(task.next)
-		task.next = nil
-	} else {
-		delete(q.newest, task.key)
-	}
-
-	for len(q.tasks) > 0 && q.tasks[0].state == finished {
-		q.bytes -= q.tasks[0].bytes
-		q.resultBytes -= q.tasks[0].retainedBytes
-		q.tasks[0] = nil
-		q.tasks = q.tasks[1:]
-	}
-	if len(q.tasks) == 0 { // neither a map nor a slice releases its memory by itself
-		q.tasks = nil
-		q.newest = nil
-		q.readyAfterScan = nil
 	}
 }
 
@@ -183,39 +179,90 @@ func (q *Queue) unblock(task *Task) {
 	}
 }
 
-// Defer notes that a task no longer runs, but must be finished after all earlier ones. Its key waits until then.
-func (q *Queue) Defer(task *Task) {
-	task.state = deferred
-	q.running--
-}
-
-func (q *Queue) Oldest() *Task {
-	if len(q.tasks) == 0 {
+// Due returns the oldest task if that is parked, and otherwise nil. The caller must then call Finish, Repeat or Abort.
+func (q *Queue) Due() *Task {
+	if len(q.tasks) == 0 || q.tasks[0].state != parked {
 		return nil
 	}
 	return q.tasks[0]
 }
 
 // IsOldest reports whether all tasks before an unfinished one are finished.
-func (q *Queue) IsOldest(task *Task) bool { return q.Oldest() == task }
+func (q *Queue) IsOldest(task *Task) bool { return len(q.tasks) > 0 && q.tasks[0] == task }
 
-// DueDeferred returns the oldest unfinished task if that is deferred, and otherwise nil.
-func (q *Queue) DueDeferred() *Task {
-	if len(q.tasks) == 0 || q.tasks[0].state != deferred {
-		return nil
+// Finish removes the due task, which must be neither failed nor outdated.
+func (q *Queue) Finish() {
+	task := q.tasks[0]
+	q.bytes -= task.bytes
+	q.resultBytes -= task.resultBytes
+	if task.next == nil {
+		delete(q.newest, task.key)
 	}
-	return q.tasks[0]
+	task.next = nil
+
+	q.tasks[0] = nil
+	q.tasks = q.tasks[1:]
+	if len(q.tasks) == 0 { // neither a map nor a slice releases its memory by itself
+		q.tasks = nil
+		q.newest = nil
+		q.readyAfterScan = nil
+	}
+
+	q.sinceRepeat++
+	if q.sinceRepeat%tasksPerDoubling == 0 {
+		q.window = min(2*q.window, math.MaxInt32)
+	}
 }
 
-// Abort ends a running task without finishing it, and stops the queue.
-func (q *Queue) Abort(task *Task) {
-	task.state = waiting
-	q.running--
+// Repeat makes the due task start again. The later tasks of its key that have started become outdated, and the others wait for those.
+func (q *Queue) Repeat() {
+	task := q.unpark()
+	for later := task.next; later != nil && !later.isOutdated; later = later.next {
+		if later.state == waiting {
+			later.isBlocked = true
+			break
+		}
+		later.isOutdated = true
+		if later.state == running {
+			q.keyHolder = later
+		}
+	}
+
+	task.isBlocked = true
+	if q.keyHolder == nil {
+		q.unblock(task)
+	}
+
+	inUse := q.highestStarted - task.number + 1
+	if q.window == 0 || q.window > inUse {
+		q.window = inUse
+	}
+	q.window = max(q.window/2, 1)
+	q.sinceRepeat = 0
+}
+
+// Abort leaves the due task unfinished, and stops the queue.
+func (q *Queue) Abort() {
+	q.unpark()
 	q.Stop()
 }
 
-// Drain lets only those tasks start that are older than one that has started. Once they are finished, no finished task
-// follows an unfinished one, so even an owner without a progress list repeats nothing.
+// unpark drops the result of the due task.
+func (q *Queue) unpark() *Task {
+	task := q.tasks[0]
+	if task.hasFailed {
+		q.failed = q.failed[1:]
+	}
+	q.resultBytes -= task.resultBytes
+
+	task.state = waiting
+	task.resultBytes = 0
+	task.hasFailed = false
+	task.isOutdated = false
+	return task
+}
+
+// Drain lets only the tasks up to the newest started one start. Once they are finished, no call's result is thrown away.
 func (q *Queue) Drain() { q.limitTo(q.highestStarted) }
 
 // Stop lets no more tasks start.
@@ -230,24 +277,13 @@ func (q *Queue) limitTo(number int64) {
 
 func (q *Queue) CountRunning() int { return q.running }
 
-// IsIdle reports whether no task is running, and none can start.
-func (q *Queue) IsIdle() bool { return q.running == 0 && !q.CanStart() }
+// IsIdle reports whether no task is running or due, and none can start.
+func (q *Queue) IsIdle() bool { return q.running == 0 && q.Due() == nil && !q.CanStart() }
 
 func (q *Queue) Running() iter.Seq[*Task] {
 	return func(yield func(*Task) bool) {
 		for _, task := range q.tasks {
 			if task.state == running && !yield(task) {
-				return
-			}
-		}
-	}
-}
-
-// Unfinished returns the waiting, running and deferred tasks in the order of Add.
-func (q *Queue) Unfinished() iter.Seq[*Task] {
-	return func(yield func(*Task) bool) {
-		for _, task := range q.tasks {
-			if task.state != finished && !yield(task) {
 				return
 			}
 		}

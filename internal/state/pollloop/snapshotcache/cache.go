@@ -168,22 +168,6 @@ func (c *Cache[V]) Peek(key []byte) (v V, found, loaded bool) {
 	return v, found, c.rows != nil
 }
 
-// AppendKeys appends the keys that are not deleted, in no particular order. Like Peek, it does not block.
-func (c *Cache[V]) AppendKeys(keys []string) (_ []string, loaded bool) {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	if c.rows == nil {
-		return keys, false
-	}
-
-	for key, v := range c.rows.byKey {
-		if !c.Source.Deleted(v) {
-			keys = append(keys, key)
-		}
-	}
-	return keys, true
-}
-
 // Ready reports whether Get would return a snapshot without blocking.
 func (c *Cache[V]) Ready() bool { return c.unknownOutcomes.Load() < c.readyBelow.Load() }
 
