@@ -2,7 +2,10 @@ package pollloop
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -11,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/base/budget"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafka/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafka/offsets"
 	"github.com/kafkafence/persistence/internal/kafka/wire"
@@ -20,10 +24,11 @@ import (
 	"github.com/kafkafence/persistence/internal/state/localcopy"
 	"github.com/kafkafence/persistence/internal/state/ownership"
 	"github.com/kafkafence/persistence/internal/state/topics"
+	"github.com/kafkafence/persistence/internal/state/validate"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// fixture is an ownership whose input has three records of one key. Nothing commits its queue.
+// fixture is an ownership whose inputs each have three records of one key. Nothing commits its queue.
 type fixture struct {
 	*Tracker
 	*faketest.Fixture
@@ -33,23 +38,28 @@ type fixture struct {
 
 var key = []byte("k")
 
-func withTracker(t *testing.T, test func(f *fixture)) {
-	f := &fixture{Fixture: faketest.New(t, kfake.SeedTopics(1, "in"))}
-	client := f.Client(kgo.ConsumeTopics("in"))
-	for range 3 {
-		require.NoError(t, client.ProduceSync(f.Ctx, &kgo.Record{Topic: "in", Key: key}).FirstErr())
+func withTracker(t *testing.T, test func(f *fixture)) { withInputs(t, []string{"in"}, test) }
+
+func withInputs(t *testing.T, inputs []string, test func(f *fixture)) {
+	f := &fixture{Fixture: faketest.New(t, kfake.SeedTopics(1, inputs...))}
+	client := f.Client(kgo.ConsumeTopics(inputs...))
+	for _, topic := range slices.Repeat(inputs, 3) {
+		require.NoError(t, client.ProduceSync(f.Ctx, &kgo.Record{Topic: topic, Key: key}).FirstErr())
 	}
 	own := ownership.New(ownership.Member{
-		Topics: topics.NewSet(&topics.Config{User: kafkaopts.User{Topics: []string{"in"}}}, client, client),
+		Topics: topics.NewSet(&topics.Config{User: kafkaopts.User{Topics: inputs}}, client, client),
 		Fail:   func(err error) { f.failures = append(f.failures, err) },
 	}, 0, consumer.Config{Logger: slog.New(slog.DiscardHandler)})
 	own.WriteError = func(err error) error { return err }
-	own.Inputs.Primary.SetFetchedOffset(0)
-	own.Inputs.Primary.Begin(offsets.Position{Epoch: wire.NoEpoch}, wire.Span{End: 3})
+	for _, in := range own.Inputs.All {
+		in.SetFetchedOffset(0)
+		in.Begin(offsets.Position{Epoch: wire.NoEpoch}, wire.Span{End: 3})
+	}
 	loop := new(Loop)
 	loop.Start(Run)
 	f.Tracker = loop.Track(own, Config{
 		MaxOutstanding: 10, MaxRecords: 10, MaxBytes: 1 << 20,
+		Validator:      &validate.Validator{Topics: own.Topics},
 		StartFetching:  func() {},
 		Observe:        func([]*kgo.Record) {},
 		HandlerRunning: func() bool { return false },
@@ -82,8 +92,8 @@ func (f *fixture) committable() int {
 }
 
 func (f *fixture) state(r *kgo.Record) *Snapshot {
-	s := &Snapshot{Key: key, SourceOffset: offsets.NoPosition}
-	require.NoError(f, f.Recover(r.Context, s))
+	s := new(Snapshot)
+	require.NoError(f, f.Recover(r.Context, key, s))
 	return s
 }
 
@@ -99,7 +109,7 @@ func (f *fixture) check(r *kgo.Record, s Snapshot) (Snapshot, error) {
 }
 
 func (f *fixture) deadLetter(r *kgo.Record) error {
-	return f.SubmitDeadLetter(r, &kgo.Record{Topic: "dead"}, 1)
+	return f.SubmitDeadLetter(r, &kgo.Record{Topic: "dead"})
 }
 
 func TestTheOffsetStopsAtTheOldestRecordThatIsNotDone(t *testing.T) {
@@ -177,6 +187,47 @@ func TestRecordContextsEndOnlyIfTheProgramUsesThem(t *testing.T) {
 			require.Equal(f, uses, r.Context.Err() != nil)
 		})
 	}
+}
+
+func TestABegunRecordPrecedesItsKeysRecordsOfOtherInputs(t *testing.T) {
+	withInputs(t, []string{"a", "b"}, func(f *fixture) {
+		polled := map[string]*kgo.Record{}
+		for range 6 {
+			r := f.next()
+			polled[fmt.Sprint(r.Topic, r.Offset)] = r
+		}
+
+		// A record is its input and offset, then its key, and then * if it is begun or ! if it is finished.
+		for order, want := range map[string]string{
+			"a0x b0y b1x":            "a0 b0 b1",
+			"a0x b0y b1x*":           "b0 b1 a0",
+			"a0y a1x a2y b0x* b1x":   "a0 b0 a1 a2 b1",
+			"a0x! b0x* a1x":          "a0 b0 a1",
+			"a0- b0-*":               "a0 b0",
+			"a0x b0y b1x* a1y*":      "a0 a1 b0 b1", // no order has both begun records first
+			"a0z! a1y* a2x b0y b1x*": "a0 a1 b0 b1 a2",
+			"b0y a0z! a1y* a2x b1x*": "a0 a1 b0 b1 a2",
+		} {
+			var records []*kgo.Record
+			lists := make([]format.Progress, 2)
+			for name := range strings.FieldsSeq(order) {
+				r := polled[name[:2]]
+				r.Key = []byte(strings.Trim(name[2:], "-*!"))
+				records = append(records, r)
+
+				status := map[string]format.RecordStatus{"*": format.RecordBegun, "!": format.RecordFinished}[name[3:]]
+				list := &lists[name[0]-'a']
+				list.Runs = append(list.Runs, format.StatusRun{End: r.Offset + 1, Status: status})
+			}
+			f.InheritProgress(lists, nil)
+
+			var got []string
+			for _, r := range f.begunFirst(records) {
+				got = append(got, fmt.Sprint(r.Topic, r.Offset))
+			}
+			require.Equal(f, want, strings.Join(got, " "), order)
+		}
+	})
 }
 
 func updated(s *Snapshot, event *kgo.Record, value string) Snapshot {

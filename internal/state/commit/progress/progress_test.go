@@ -2,48 +2,40 @@ package progress
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kafka/offsets"
 )
 
-func TestRandomListsAgreeWithAnArrayOfStatuses(t *testing.T) {
+func TestAnInheritedListShrinksAndKeepsItsStatuses(t *testing.T) {
 	const records = 150
 	for seed := range uint64(100) {
 		random := rand.New(rand.NewPCG(seed, 0))
-		var model [records]format.RecordStatus
+		var model []format.RecordStatus
 		var list format.Progress
+		for status := format.RecordStatus(0); len(model) < records; {
+			status = (status + format.RecordStatus(1+random.IntN(2))) % 3
+			model = append(model, slices.Repeat([]format.RecordStatus{status}, 1+random.IntN(9))...)
+			list.Runs = append(list.Runs, format.StatusRun{End: int64(len(model)), Status: status})
+		}
 
-		for range 30 {
-			status := format.RecordBegun + format.RecordStatus(random.IntN(2))
-			var marked offsets.Ranges
-			for range random.IntN(5) {
-				from := random.Int64N(records - 4)
-				to := from + 1 + random.Int64N(4)
-				marked = append(marked, offsets.Range{From: from, To: offsets.Position{Offset: to}})
-				for offset := from; offset < to; offset++ {
-					model[offset] = max(model[offset], status)
-				}
+		for list.Start < records {
+			next := Advance(list, list.Start+random.Int64N(12))
+			require.LessOrEqual(t, len(next.Runs), len(list.Runs))
+			list = Inherit(Takeover{Committed: next.Encode(), Resume: next.Start, InputEnd: 2 * records})
+			for offset := list.Start; offset < int64(len(model)); offset++ {
+				require.Equal(t, model[offset], list.StatusOf(offset), "seed %d, offset %d", seed, offset)
 			}
-			list = Advance(Mark(list, marked, status), list.Start+random.Int64N(4))
-
-			// Two bits for each record are always enough.
-			inherited := Inherit(Takeover{Committed: list.Encode(2 * records), Resume: list.Start, InputEnd: records})
-			var got []format.RecordStatus
-			for offset := list.Start; offset < records; offset++ {
-				got = append(got, inherited.StatusOf(offset))
-			}
-			require.Equal(t, model[list.Start:], got, "seed %d", seed)
 		}
 	}
 }
 
 func TestAListThatDescribesOtherRecordsIsNotInherited(t *testing.T) {
 	list := format.Progress{Start: 5, Runs: []format.StatusRun{{End: 6}, {End: 9, Status: format.RecordFinished}}}
-	committed := list.Encode(100)
+	committed := list.Encode()
 
 	for name, c := range map[string]struct {
 		takeover Takeover

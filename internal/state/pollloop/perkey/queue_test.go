@@ -1,152 +1,279 @@
-package perkey
+package perkey_test
 
 import (
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/internal/state/pollloop/parked"
+	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
+	"github.com/kafkafence/persistence/internal/state/table"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// modelTask is a task as the model knows it. The model finds everything by searching all tasks.
-type modelTask struct {
-	task  *Task
-	key   string
-	bytes int
-	state state
+// record is a task whose function reads some states, and then replaces each with a digest of all that it has read.
+type record struct {
+	perkey.Task
+	key     string
+	states  []string // in the order of the reads; a state may occur twice
+	writes  bool
+	failsIf int // the function fails if its digest ends in this digit; negative for never
+
+	starts  int
+	isEarly bool
+	reads   int // of the running call
+	digest  int
+	uses    map[string]*parked.Use
 }
 
-type model struct {
-	tasks     []*modelTask
-	startable int // only the tasks below this index may start
-	started   int // the index after the newest task that has started
+func (r *record) read(value int) { r.digest = (r.digest*31 + value + int(r.Number())) % 1_000_003 }
+func (r *record) fails() bool    { return r.digest%10 == r.failsIf }
+func (r *record) id() parked.CallID {
+	return parked.CallID(2*r.Number() + int64(r.starts) - 1)
 }
 
-func (m *model) oldestUnfinished() int {
-	i := slices.IndexFunc(m.tasks, func(t *modelTask) bool { return t.state != finished })
-	if i < 0 {
-		return len(m.tasks)
+// schedule drives a Queue and parked.Writes as the dispatcher does, one random step at a time.
+type schedule struct {
+	*testing.T
+	rng      *rand.Rand
+	queue    perkey.Queue
+	parked   parked.Writes
+	states   map[string]int
+	records  []*record
+	running  []*record
+	finished int
+	started  int64 // the highest number of a task that has started
+	failure  *record
+}
+
+func (s *schedule) add(sharesStates bool) {
+	r := &record{key: faketest.Pick(s.rng, "", "a", "b", "c", "d", "e"), writes: s.rng.IntN(4) > 0, failsIf: -1}
+	if r.key != "" {
+		r.states = []string{r.key}
 	}
-	return i
-}
-
-// next returns the index of the task that must start next, or -1.
-func (m *model) next() int {
-	busy := make(map[string]bool)
-	for i, t := range m.tasks[:min(m.startable, len(m.tasks))] {
-		if t.state == waiting && !busy[t.key] {
-			return i
-		}
-		if t.state != finished && t.key != "" {
-			busy[t.key] = true
-		}
+	for sharesStates && s.rng.IntN(3) == 0 {
+		r.states = append(r.states, faketest.Pick(s.rng, "a", "b", "total"))
 	}
-	return -1
-}
-
-func (m *model) running() (all []*modelTask) {
-	for _, t := range m.tasks {
-		if t.state == running {
-			all = append(all, t)
-		}
+	if s.rng.IntN(20) == 0 {
+		r.failsIf = s.rng.IntN(10)
 	}
-	return all
+
+	r.Value = r
+	s.queue.Add(&r.Task, r.key, 1)
+	s.records = append(s.records, r)
 }
 
-func (m *model) bytes() (total int) {
-	for _, t := range m.tasks[m.oldestUnfinished():] {
-		total += t.bytes
-	}
-	return total
-}
-
-// start starts the next task, if there is one.
-func (m *model) start(t *testing.T, q *Queue) {
-	want := m.next()
-	task := q.Start()
-	if want < 0 {
-		require.Nil(t, task)
+func (s *schedule) start() {
+	task := s.queue.Start()
+	if task == nil {
 		return
 	}
 
-	require.NotNil(t, task)
-	require.Equal(t, want, task.Value)
-	m.tasks[want].state = running
-	m.started = max(m.started, want+1)
+	r := task.Value.(*record)
+	overlaps := slices.ContainsFunc(s.running, func(other *record) bool { return r.key != "" && other.key == r.key })
+	require.False(s, overlaps, "two calls of one key")
+	r.starts++
+	r.isEarly = !s.queue.IsOldest(task)
+	require.Equal(s, r != s.records[s.finished], r.isEarly)
+	require.True(s, r.starts == 1 || (r.starts == 2 && !r.isEarly), "a second start is the last, and in the task's turn")
+
+	r.reads, r.digest, r.uses = 0, 0, map[string]*parked.Use{}
+	s.running = append(s.running, r)
+	s.started = max(s.started, r.Number())
 }
 
-// end finishes or defers a running task, if there is one, and then finishes the deferred ones that are due.
-func (m *model) end(t *testing.T, q *Queue, r *rand.Rand) {
-	all := m.running()
-	if len(all) == 0 {
+// advance lets a running call read its next state, or return.
+func (s *schedule) advance(i int) {
+	r := s.running[i]
+	if r.reads < len(r.states) {
+		key := r.states[r.reads]
+		r.reads++
+		if r.uses[key] == nil {
+			r.uses[key] = new(parked.Use)
+		}
+		value := s.states[key]
+		if version := s.parked.Read(r.uses[key], []byte(key), r.id()); version != nil {
+			value = int(version.Source)
+		}
+		r.read(value)
 		return
 	}
 
-	ended := all[r.IntN(len(all))]
-	require.Equal(t, ended.task.Value == m.oldestUnfinished(), q.IsOldest(ended.task))
-	if r.IntN(3) == 0 {
-		q.Defer(ended.task)
-		ended.state = deferred
-	} else {
-		q.Finish(ended.task)
-		ended.state = finished
+	if r.writes && !r.fails() {
+		for _, use := range r.uses {
+			use.Park(r.id(), &table.Version{Source: int64(r.digest)})
+		}
+	}
+	s.queue.Park(&r.Task, 1, r.fails())
+	s.running = slices.Delete(s.running, i, i+1)
+}
+
+func (s *schedule) takeTurn() {
+	r := s.queue.Due().Value.(*record)
+	require.Same(s, s.records[s.finished], r)
+	mustRepeat := r.IsOutdated()
+	for _, use := range r.uses {
+		mustRepeat = mustRepeat || !use.IsCurrent()
+	}
+	require.False(s, mustRepeat && !r.isEarly, "a call that has started in its turn is current")
+
+	for key, use := range r.uses {
+		takesEffect := !mustRepeat && !r.fails()
+		if takesEffect && r.writes {
+			s.states[key] = r.digest
+		}
+		s.parked.Leave(use, r.id(), takesEffect)
 	}
 
-	for task := q.DueDeferred(); task != nil; task = q.DueDeferred() {
-		require.Equal(t, m.oldestUnfinished(), task.Value)
-		require.Equal(t, deferred, m.tasks[task.Value.(int)].state)
-		q.Finish(task)
-		m.tasks[task.Value.(int)].state = finished
+	switch {
+	case mustRepeat:
+		s.queue.Repeat()
+	case r.fails():
+		s.failure = r
+		s.queue.Abort()
+	default:
+		s.queue.Finish()
+		s.finished++
 	}
 }
 
-func (m *model) compare(t *testing.T, q *Queue) {
-	require.Equal(t, m.bytes(), q.Bytes())
-	require.Len(t, slices.Collect(q.Running()), len(m.running()))
-	require.Equal(t, m.next() < 0 && len(m.running()) == 0, q.IsIdle())
+func (s *schedule) step() {
+	switch choice := s.rng.IntN(5); {
+	case choice == 0 && s.queue.Due() != nil:
+		s.takeTurn()
+	case choice <= 2 && len(s.running) > 0:
+		s.advance(max(s.rng.IntN(len(s.running)), s.rng.IntN(len(s.running)))) // older calls tend to be slow
+	case choice == 3:
+		s.start()
+	}
+	require.Len(s, slices.Collect(s.queue.Running()), len(s.running))
 }
 
-func TestRandomUseAgreesWithTheModel(t *testing.T) {
-	for seed := range faketest.Seeds(300) {
-		r := rand.New(rand.NewPCG(seed, 0))
-		keys := []string{"", "a", "b", "c", "d"}[r.IntN(2):]
-		var q Queue
-		m := &model{startable: 1000}
+// requireSequential runs the finished records and the failed one again, one at a time.
+func (s *schedule) requireSequential() {
+	states := map[string]int{}
+	for _, r := range s.records {
+		if r.Number() > int64(s.finished) && r != s.failure {
+			break
+		}
 
-		for range 120 {
-			switch r.IntN(3) {
-			case 0:
-				added := &modelTask{task: &Task{Value: len(m.tasks)}, key: faketest.Pick(r, keys...), bytes: r.IntN(100)}
-				q.Add(added.task, added.key, added.bytes)
-				m.tasks = append(m.tasks, added)
-			case 1:
-				m.start(t, &q)
-			default:
-				m.end(t, &q, r)
+		got := r.digest
+		r.digest = 0
+		for _, key := range r.states {
+			r.read(states[key])
+		}
+		require.Equal(s, r.digest, got, "the reads of record %d", r.Number())
+		for _, key := range r.states {
+			if r.writes && !r.fails() {
+				states[key] = r.digest
 			}
-			m.compare(t, &q)
 		}
-
-		q.Drain()
-		m.startable = m.started
-		for !q.IsIdle() {
-			m.start(t, &q)
-			m.end(t, &q, r)
-			m.compare(t, &q)
-		}
-		require.Equal(t, m.started, m.oldestUnfinished(), "seed %d: a drain must finish exactly the tasks up to the newest that had started", seed)
 	}
+	require.Equal(s, states, s.states)
+}
+
+func TestRandomSchedulesGiveTheSequentialResults(t *testing.T) {
+	for seed := range faketest.Seeds(400) {
+		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
+			s := &schedule{T: t, rng: rand.New(rand.NewPCG(seed, 0)), states: map[string]int{}}
+			s.queue.MaxResultBytes = faketest.Pick(s.rng, 0, 3, 1000, 1000)
+			sharesStates, drains := seed%4 > 0, s.rng.IntN(3) == 0
+			for len(s.records) < 100 {
+				for range s.rng.IntN(20) {
+					s.add(sharesStates)
+				}
+				for range s.rng.IntN(200) {
+					s.step()
+				}
+			}
+
+			want := len(s.records)
+			if drains {
+				s.queue.Drain()
+				want = int(s.started)
+			}
+			for !s.queue.IsIdle() {
+				s.step()
+			}
+
+			s.requireSequential()
+			if s.failure == nil {
+				require.Equal(t, want, s.finished, "the queue is idle too early or too late")
+				require.Equal(t, len(s.records)-want, s.queue.Bytes())
+			}
+			if !sharesStates {
+				require.False(t, slices.ContainsFunc(s.records, func(r *record) bool { return r.starts > 1 }), "a task with only its own state was repeated")
+			}
+		})
+	}
+}
+
+// newQueue returns a queue with that many tasks without a key.
+func newQueue(tasks int) *perkey.Queue {
+	q := &perkey.Queue{MaxResultBytes: 10}
+	for range tasks {
+		q.Add(new(perkey.Task), "", 1)
+	}
+	return q
+}
+
+func startAll(q *perkey.Queue) (started []*perkey.Task) {
+	for task := q.Start(); task != nil; task = q.Start() {
+		started = append(started, task)
+	}
+	return started
+}
+
+func TestOnlyEarlierTasksStartWhileAFailedOrLargeResultIsParked(t *testing.T) {
+	for _, hasFailed := range []bool{false, true} {
+		q := newQueue(3)
+		first, second := q.Start(), q.Start()
+		if hasFailed {
+			q.Park(second, 0, true)
+		} else {
+			q.Park(second, q.MaxResultBytes+1, false)
+		}
+		require.Nil(t, q.Start())
+
+		q.Park(first, 0, false)
+		q.Finish()
+		q.Repeat()
+		require.Same(t, second, q.Start())
+	}
+}
+
+func TestARepeatHalvesTheWindowAndSuccessesDoubleIt(t *testing.T) {
+	q := newQueue(200)
+	var started []*perkey.Task
+	for range 8 {
+		started = append(started, q.Start())
+	}
+	for _, task := range started {
+		q.Park(task, 0, false)
+	}
+	q.Repeat()
+
+	var rounds []int // how many tasks start together
+	for q.Len() > 0 {
+		started = startAll(q)
+		rounds = append(rounds, len(started))
+		for _, task := range started {
+			q.Park(task, 0, false)
+		}
+		for q.Due() != nil {
+			q.Finish()
+		}
+	}
+	require.Equal(t, []int{1, 4, 8, 16, 32, 64, 8}, slices.Compact(rounds))
 }
 
 func TestNothingStartsAfterAnAbort(t *testing.T) {
-	var q Queue
-	for _, key := range []string{"a", "a", "b"} {
-		q.Add(new(Task), key, 1)
-	}
-
-	q.Abort(q.Start())
+	q := newQueue(3)
+	q.Park(q.Start(), 0, true)
+	q.Abort()
 	q.Drain()
 	require.Nil(t, q.Start())
 	require.True(t, q.IsIdle())
