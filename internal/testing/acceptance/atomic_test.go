@@ -58,17 +58,38 @@ func TestTheWritesOfACallCommitTogetherDespiteACrashBetweenThem(t *testing.T) {
 	})
 }
 
-func TestASlowCallOfProcessAtomicallyHoldsBackOnlyItsKey(t *testing.T) {
+func TestASlowCallOfProcessAtomicallyHoldsBackLaterCommitsButNotLaterCalls(t *testing.T) {
 	onCluster(t, func(t *testing.T, c *persistencetest.Cluster) {
-		c.Produce(records("orders", "bob:tea ann:slow ann:milk bob:milk")...)
-		member := c.Start(processAtomically(slowly(countOrder)))
+		var returned atomic.Int32
+		countReturn := func(*persistence.Module, *kgo.Record) error {
+			returned.Add(1)
+			return nil
+		}
+		c.Produce(records("orders", "bob:tea ann:slow ann:milk bob:milk bob:cake")...)
+		member := c.Start(processAtomically(inOrder(slowly(countOrder), countReturn)))
 
 		time.Sleep(slowCall / 2) // the slow call is still running
-		require.Equal(t, map[string]string{"bob": "2"}, c.State())
+		require.EqualValues(t, 3, returned.Load(), "all calls for bob")
+		require.Equal(t, map[string]string{"bob": "1"}, c.State())
 		require.EqualValues(t, 1, c.Committed(0))
 
 		c.Settle(member)
-		require.Equal(t, map[string]string{"ann": "2", "bob": "2"}, c.State())
+		require.Equal(t, map[string]string{"ann": "2", "bob": "3"}, c.State())
+	})
+}
+
+func TestTheFirstApplicantGetsAUniqueNameEvenIfItsCallIsSlow(t *testing.T) {
+	claimName := func(module *persistence.Module, application *kgo.Record) error {
+		name, isTaken, err := module.Recover(application.Context, []byte("name"))
+		if err != nil || isTaken {
+			return err
+		}
+		return module.Write(application.Context, name.Update(application, application.Key))
+	}
+	underBothAtomicLoops(t, func(t *testing.T, c *persistencetest.Cluster, loop atomicLoop) {
+		c.Produce(records("orders", "ann:slow bob:quick")...)
+		c.Settle(c.Start(loop(slowly(claimName))))
+		require.Equal(t, map[string]string{"name": "ann"}, c.State())
 	})
 }
 

@@ -4,19 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -51,16 +47,6 @@ func emitOffset(m *persistence.Module, r *kgo.Record) error {
 func runAtomically(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
 	t.Helper()
 	return startFunc(startAtomic).run(t, w, records, process, opts...)
-}
-
-// delayFirst makes the other records overtake the one at offset 0.
-func delayFirst(process processFunc) processFunc {
-	return func(m *persistence.Module, r *kgo.Record) error {
-		if r.Offset == 0 {
-			time.Sleep(time.Second)
-		}
-		return process(m, r)
-	}
 }
 
 func TestAnAtomicCallThatFailsCommitsNothing(t *testing.T) {
@@ -222,124 +208,6 @@ func TestAWriteAfterItsAtomicCallIsRefusedAndLogged(t *testing.T) {
 	})
 }
 
-func TestAtomicCallsThatConflictStopAndTheirRemedyIsExact(t *testing.T) {
-	tier.Race(t)
-	const keys = 20
-	overwrite := func(m *persistence.Module, r *kgo.Record) error {
-		return m.Write(r.Context, persistence.Snapshot{Key: []byte("shared"), Value: fmt.Append(nil, r.Offset+1)})
-	}
-	update := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "shared") }
-	overlap := func(process processFunc) processFunc {
-		return func(m *persistence.Module, r *kgo.Record) error {
-			defer time.Sleep(time.Duration(r.Offset+1) * time.Millisecond)
-			return process(m, r)
-		}
-	}
-	inReverse := func(process processFunc) processFunc {
-		return func(m *persistence.Module, r *kgo.Record) error {
-			time.Sleep(time.Duration(keys-r.Offset) * time.Millisecond)
-			return process(m, r)
-		}
-	}
-
-	for name, shared := range map[string]processFunc{
-		"overlapping updates":    overlap(update),
-		"overlapping overwrites": overlap(overwrite),
-		"overtaking updates":     inReverse(update),
-		"overtaking overwrites":  inReverse(overwrite),
-	} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				process := func(m *persistence.Module, r *kgo.Record) error {
-					return errors.Join(increment(m, r, string(r.Key)), shared(m, r))
-				}
-				produceKeys(w, 0, distinctKeys(keys))
-
-				for range 2 { // a restart does not clear the refusal
-					err := startAtomic(w, process).result(t)
-					require.ErrorIs(t, err, persistence.ErrKeyOrder)
-					require.ErrorContains(t, err, "MaxConcurrentCalls(1)")
-					require.ErrorContains(t, err, `state key "shared"`)
-					require.ErrorContains(t, err, "was written; use ProcessSequentially")
-				}
-
-				p := runAtomically(t, w, keys, process, persistence.MaxConcurrentCalls(1))
-				require.Equal(t, name == "overtaking updates", p.log.Has("after a later record"))
-				states := w.Values(0)
-				require.Equal(t, strconv.Itoa(keys), states["shared"])
-				for i := range keys {
-					require.Equal(t, "1", states[fmt.Sprint("k", i)])
-				}
-			})
-		})
-	}
-}
-
-// The transfer is slow, so the withdrawal reads the balance too early. It writes no state.
-func TestAnAtomicCallThatReadsAStateOutOfOrderIsFound(t *testing.T) {
-	tier.Race(t)
-	for name, c := range map[string]struct {
-		stateKey   string
-		isOpened   bool          // bob has written the state before
-		readerTime time.Duration // how long the withdrawal takes after its read
-		isConflict bool
-	}{
-		"the own state":                      {stateKey: "bob", isConflict: true},
-		"the own state, by a running call":   {stateKey: "bob", readerTime: 2 * time.Second, isConflict: true},
-		"a state that the key has written":   {stateKey: "balance/bob", isOpened: true, isConflict: true},
-		"any other state":                    {stateKey: "balance/bob"},
-		"any other state, by a running call": {stateKey: "balance/bob", readerTime: 2 * time.Second},
-	} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				process := func(m *persistence.Module, r *kgo.Record) error {
-					if string(r.Value) == "transfer" {
-						time.Sleep(time.Second)
-						return increment(m, r, c.stateKey)
-					}
-
-					balance, _, err := m.Recover(r.Context, []byte(c.stateKey))
-					switch {
-					case err != nil:
-						return err
-					case string(r.Value) == "open" && c.isOpened:
-						return m.Write(r.Context, balance.Update(r, []byte("0")))
-					case string(r.Value) == "withdraw" && string(balance.Value) != "1":
-						time.Sleep(c.readerTime)
-						return emitOffset(m, r) // a decline
-					}
-					return nil
-				}
-				produceCommands(w, w.Input, "bob open", "ann transfer", "bob withdraw")
-
-				if !c.isConflict {
-					p := runAtomically(t, w, 3, process)
-					require.Len(t, p.log.Lines("level=WARN", "earlier or later version", "order, use ProcessSequentially", "state_key=balance/bob"), 1)
-					return
-				}
-				require.ErrorIs(t, startAtomic(w, process).result(t), persistence.ErrKeyOrder)
-				runAtomically(t, w, 3, process, persistence.MaxConcurrentCalls(1))
-				require.Empty(t, outputValues(w))
-			})
-		})
-	}
-}
-
-func TestAnAtomicCallMayLookUpAStateThatALaterRecordHasWritten(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		process := func(m *persistence.Module, r *kgo.Record) error {
-			_, _, err := m.Recover(r.Context, []byte("rate"))
-			return errors.Join(err, increment(m, r, string(r.Key)))
-		}
-		produceKeys(w, 0, "a rate")
-
-		// Without the list, the rate seems to contain the first record.
-		redeliverAll(t, w, process)
-		runAtomically(t, w, 2, delayFirst(process))
-		require.Equal(t, map[string]string{"a": "1", "rate": "1"}, w.Values(0))
-	})
-}
-
 func TestARedeliveredAtomicCallTakesNoEffectHoweverItBuildsItsSnapshot(t *testing.T) {
 	for name, next := range map[string]func(state persistence.Snapshot, r *kgo.Record) persistence.Snapshot{
 		"Update":   func(s persistence.Snapshot, r *kgo.Record) persistence.Snapshot { return s.Update(r, plusOne(s)) },
@@ -359,21 +227,13 @@ func TestARedeliveredAtomicCallTakesNoEffectHoweverItBuildsItsSnapshot(t *testin
 						return errors.Join(err, m.Write(r.Context, next(state, r)), emitOffset(m, r))
 					}
 					produceKeys(w, 0, "a b b")
-
-					first := startAtomic(w, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
-						if r.Offset == 0 {
-							return errInjected
-						}
-						return process(m, r)
-					}))
-					require.ErrorIs(t, first.result(t), errInjected)
-					require.Equal(t, map[string]string{prefix + "b": "2"}, w.Values(0))
-					removeProgressLists(w)
+					runAtomically(t, w, 3, process)
+					rewindToStart(w)
 
 					produceKeys(w, 0, "b")
-					second := runAtomically(t, w, 4, process)
+					second := runAtomically(t, w, 4, process, acceptReset)
 					require.Equal(t, map[string]string{prefix + "a": "1", prefix + "b": "3"}, w.Values(0))
-					require.ElementsMatch(t, []string{"0", "1", "2", "3"}, outputValues(w))
+					require.Equal(t, []string{"0", "1", "2", "3"}, outputValues(w))
 					require.Len(t, second.log.Lines("level=WARN", "already taken effect"), 1)
 				})
 			})
@@ -421,135 +281,6 @@ func TestAnAtomicCallMayTouchTenThousandStates(t *testing.T) {
 	})
 }
 
-// liveBytes measures the heap, so its callers must not run in parallel.
-func liveBytes() int {
-	runtime.GC()
-	runtime.GC() // a sync.Pool keeps its values for one collection
-	var stats runtime.MemStats
-	runtime.ReadMemStats(&stats)
-	return int(stats.HeapAlloc)
-}
-
-// Behind a slow record, calls that update a large state alternate with calls whose few bytes must wait for the slow record.
-func TestADeferredBatchKeepsNoMemoryOfOtherCallsAlive(t *testing.T) {
-	tier.Long(t)
-	const pairs, stateBytes = 1000, 3500
-	for name, write := range map[string]processFunc{
-		"output":    func(m *persistence.Module, r *kgo.Record) error { return emitText(m, r, "small") },
-		"overwrite": func(m *persistence.Module, r *kgo.Record) error { return setText(m, r, string(r.Key), "small") },
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				backend, _ := kit.Virtual(t)
-				w := newProcessEnv(t, backend, 1)
-				produceKeys(w, 0, "slow"+strings.ReplaceAll(distinctKeys(pairs), " ", " large "))
-
-				proceed := make(chan struct{})
-				var calls callLog
-				p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
-					switch string(r.Key) {
-					case "slow":
-						<-proceed
-						return nil
-					case "large":
-						textOf(m, r, "large") // an update is not deferred
-						return setText(m, r, "large", strings.Repeat("x", stateBytes))
-					}
-					return write(m, r)
-				}), persistence.MaxConcurrentCalls(2))
-				w.Eventually("all calls have begun", func() bool { return len(calls.began()) == 1+2*pairs })
-				synctest.Wait()
-				whileDeferred := liveBytes()
-
-				close(proceed)
-				w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == 1+2*pairs })
-				assert.Less(t, whileDeferred-liveBytes(), pairs*stateBytes)
-				require.NoError(t, p.stop(t))
-			})
-		})
-	}
-}
-
-func TestFinishedAtomicCallsFreeTheirWritesBehindASlowRecord(t *testing.T) {
-	tier.Long(t)
-	const records, outputBytes = 100, 500_000
-	synctest.Test(t, func(t *testing.T) {
-		backend, _ := kit.Virtual(t)
-		w := newProcessEnv(t, backend, 1)
-		produceKeys(w, 0, "slow"+strings.Repeat(" a", records))
-		before := liveBytes()
-
-		proceed := make(chan struct{})
-		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset == 0 {
-				<-proceed
-				return nil
-			}
-			zeros := &kgo.Record{Topic: "out", Value: make([]byte, outputBytes)} // the brokers store them compressed
-			return errors.Join(increment(m, r, "a"), m.Apply(r.Context, persistence.Batch{Outputs: []*kgo.Record{zeros}}))
-		})
-		w.Eventually("the other records are committed", func() bool { return w.Values(0)["a"] == strconv.Itoa(records) })
-
-		assert.Less(t, liveBytes()-before, records*outputBytes/2)
-		close(proceed)
-		require.NoError(t, p.stop(t))
-	})
-}
-
-// The lookups of finished calls are remembered until the first record has finished.
-func TestRememberedLookupsStayWithinTheBudget(t *testing.T) {
-	const records, lookups, keyBytes, budgetBytes = 100, 20, 10 << 10, 8 << 20
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceKeys(w, 0, distinctKeys(records))
-		proceed := make(chan struct{})
-		var calls callLog
-		p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset == 0 {
-				<-proceed
-			}
-			for i := range lookups {
-				if _, _, err := m.Recover(r.Context, fmt.Append(make([]byte, keyBytes), r.Offset, i)); err != nil {
-					return err
-				}
-			}
-			return nil
-		}), persistence.MemoryBudget(budgetBytes), persistence.MaxConcurrentCalls(4))
-
-		time.Sleep(10 * time.Second)
-		assert.Less(t, len(calls.began())*lookups*keyBytes, budgetBytes)
-
-		close(proceed)
-		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == records })
-		require.NoError(t, p.stop(t))
-	})
-}
-
-// Every second record waits for the first one. Those that run ahead must all be listed, so that none is redelivered.
-func TestAtomicCallsStayWithinTheProgressList(t *testing.T) {
-	const pairs = 500
-	limitedProcessTest(t, 512, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
-		produceLongestList(w, pairs)
-		var calls atomic.Int64
-		count := func(m *persistence.Module, r *kgo.Record) error {
-			calls.Add(1)
-			return increment(m, r, string(r.Key))
-		}
-
-		first := startAtomic(w, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset == 0 {
-				return errInjected
-			}
-			return count(m, r)
-		}))
-		require.ErrorIs(t, first.result(t), errInjected)
-		require.Greater(t, calls.Load(), int64(50))
-		require.Less(t, calls.Load(), int64(pairs))
-
-		runAtomically(t, w, 2*pairs, count)
-		require.EqualValues(t, 2*pairs, calls.Load())
-	})
-}
-
 func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
 	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
 		produceCommands(w, w.Input, "a bad", "a good")
@@ -573,11 +304,6 @@ func TestADeadLetterReplacesTheWritesOfItsCall(t *testing.T) {
 	})
 }
 
-func rewindToStart(w *kit.Env) {
-	start := kadm.OffsetsList{{Topic: w.Input, At: 0, LeaderEpoch: -1}}
-	require.NoError(w, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, start.Offsets()))
-}
-
 func TestTheStateOfItsKeyKeepsADeadLetterFromRepeatingAfterAnOffsetReset(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		process := func(m *persistence.Module, r *kgo.Record) error {
@@ -590,7 +316,7 @@ func TestTheStateOfItsKeyKeepsADeadLetterFromRepeatingAfterAnOffsetReset(t *test
 		runAtomically(t, w, 2, process)
 
 		rewindToStart(w)
-		runAtomically(t, w, 2, process)
+		runAtomically(t, w, 2, process, acceptReset)
 		require.Equal(t, []string{"bad"}, outputValues(w))
 	})
 }
@@ -606,10 +332,10 @@ func TestAnAppliedRecordBecomesNoDeadLetterAfterAnOffsetReset(t *testing.T) {
 			return m.DeadLetter(r, "out", errors.New("sold out"))
 		}
 		produceKeys(w, 0, "a b c")
-		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
+		runAtomically(t, w, 3, sell)
 
 		rewindToStart(w)
-		runAtomically(t, w, 3, sell, persistence.MaxConcurrentCalls(1))
+		runAtomically(t, w, 3, sell, acceptReset)
 		require.Equal(t, map[string]string{"sold": "3"}, w.Values(0))
 		require.Empty(t, outputValues(w))
 	})

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -61,9 +62,6 @@ func TestUncommittedSnapshotsAreVisibleAtOnceAndMerged(t *testing.T) {
 				end.Release()
 				s.awaitCommitted(6)
 				check()
-				if source := s.state(reader, "gone").SourceOffset; opts == nil || source != -1 { // a local copy may drop a tombstone below the committed offset
-					require.EqualValues(t, 4, source)
-				}
 				require.Equal(t, []string{"1/1", "5/3"}, s.sizes())
 				require.Equal(t, []string{"1", "3", "", ""}, logcheck.Values(w.Read(w.State, 0)))
 				s.finish()
@@ -148,15 +146,23 @@ func TestABatchThatFailsDuringTheShutdownIsReported(t *testing.T) {
 }
 
 func TestABatchThatTimesOutEndsOnlyItsOwnership(t *testing.T) {
-	for name, key := range map[string]kmsg.Key{"not committed": kmsg.Produce, "unknown outcome": kmsg.EndTxn} {
+	for name, c := range map[string]struct {
+		request     kmsg.Key
+		action      kit.Action
+		redelivered int
+	}{
+		"not committed":             {kmsg.Produce, kit.LoseRequest, 2},
+		"unknown and not committed": {kmsg.EndTxn, kit.LoseRequest, 2},
+		"unknown and committed":     {kmsg.EndTxn, kit.LoseReply, 1},
+	} {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, "k k")
 				s := newStepper(w, persistence.TransactionTimeout(2*time.Second))
 				r := s.begin()
 				b := s.next(r)
-				lost := s.network.All(key, kit.LoseRequest)
-				if key == kmsg.EndTxn {
+				lost := s.network.All(c.request, c.action)
+				if c.request == kmsg.EndTxn {
 					s.network.All(kmsg.OffsetFetch, kit.LoseRequest)
 				}
 				s.finishWith(r, b)
@@ -165,9 +171,89 @@ func TestABatchThatTimesOutEndsOnlyItsOwnership(t *testing.T) {
 				kit.Await(t, r.Context.Done())
 
 				s.network.Heal()
-				s.count(2)
+				s.count(c.redelivered)
 				require.NoError(t, s.stop(t))
 				require.Equal(t, map[string]string{"k": "2"}, w.Values(0))
+			})
+		})
+	}
+}
+
+// Later calls overwrite the state while its first transaction is open.
+func TestADisturbedTransactionCommitsItsOwnRecordsOnce(t *testing.T) {
+	outputs := []*kgo.Record{
+		{Topic: "out", Key: []byte{}, Headers: []kgo.RecordHeader{{Key: "nil"}, {Key: "empty", Value: []byte{}}, {Key: "", Value: []byte("v")}}},
+		{Topic: "out", Value: []byte{}},
+		{Topic: "out", Key: []byte("key"), Value: []byte("value")},
+	}
+	for i, output := range outputs {
+		output.Timestamp = time.UnixMilli(int64(1000 - i))
+	}
+	describe := func(records []*kgo.Record) (all []string) {
+		for _, r := range records {
+			all = append(all, fmt.Sprintf("%#v %#v %#v %d", r.Key, r.Value, append([]kgo.RecordHeader(nil), r.Headers...), r.Timestamp.UnixMilli()))
+		}
+		return all
+	}
+
+	for name, c := range map[string]struct {
+		disturb func(s *stepper)
+		sent    int // how often the first transaction's records are sent
+	}{
+		"unknown and not committed": {func(s *stepper) { s.network.Next(kmsg.EndTxn, kit.LoseRequest).NonRetriable() }, 2},
+		"unknown and committed":     {func(s *stepper) { s.network.Next(kmsg.EndTxn, kit.LoseReply).NonRetriable() }, 1},
+		"a stop":                    {func(s *stepper) { s.cancel() }, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, "k k k")
+				s := newStepper(w)
+				first := s.hold(kmsg.TxnOffsetCommit, outputs...)
+				s.count(2)
+				c.disturb(s)
+				synctest.Wait()
+				first.Release()
+
+				s.awaitCommitted(3)
+				require.NoError(t, s.stop(t))
+				require.Equal(t, []string{"1", "3"}, logcheck.Values(w.Read(w.State, 0)))
+				require.Equal(t, describe(outputs), describe(w.Read("out", 0)))
+				require.EqualValues(t, c.sent*(len(outputs)+1), w.End("out", 0), "each attempt ends with a marker")
+			})
+		})
+	}
+}
+
+// The second large value does not fit into the first cut. A small value then replaces it, so both cuts fit into one transaction.
+func TestSeveralCutsOfOneKeyShareATransaction(t *testing.T) {
+	for _, topic := range []string{"out", "missing"} {
+		t.Run("with an output to "+topic, func(t *testing.T) {
+			storageTest(t, func(t *testing.T, w *kit.Env, storage ...persistence.Option) {
+				produceKeys(w, 0, "first k k k")
+				s := newStepper(w, append(storage, persistence.MaxBytesPerTransaction(3000))...)
+				end := s.hold(kmsg.EndTxn)
+				large := strings.Repeat("x", 1500)
+				for _, value := range []string{large, large + "y"} {
+					r := s.begin()
+					s.finishWith(r, s.update(r, []byte(value)))
+				}
+				last := s.begin()
+				s.finishWith(last, s.next(last, &kgo.Record{Topic: topic}))
+				end.Release()
+
+				if topic == "missing" {
+					requireSubmitError(t, s.result(t), last)
+					require.Equal(t, map[string]string{"first": "1"}, w.Values(0), "the failure ends the ownership, with both cuts")
+					require.EqualValues(t, 1, w.Committed(0).Offset)
+					return
+				}
+
+				s.awaitCommitted(4)
+				require.Equal(t, []string{"1/1", "3/3"}, s.sizes())
+				require.Equal(t, []string{"1", large, "1"}, logcheck.Values(w.Read(w.State, 0)))
+				state, _, err := s.Get(w.Ctx, []byte("k"))
+				require.NoError(t, err)
+				require.Equal(t, "1", string(state.Value))
 			})
 		})
 	}

@@ -77,18 +77,20 @@ func TestAFailedCallEndsTheLoopBeforeTheNextRecordOfItsKey(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, "a a b a")
-				p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+				var calls callLog
+				p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
 					if r.Offset == 1 {
 						time.Sleep(time.Second)
 						return c.fail()
 					}
 					return countRecord(m, r)
-				})
+				}))
 
 				err := p.result(t)
 				require.ErrorContains(t, err, `the call for key "a" at offset 1 of partition 0`)
 				require.ErrorContains(t, err, c.want)
-				require.Equal(t, map[string]string{"a": "1", "b": "1"}, w.Values(0))
+				require.ElementsMatch(t, []int64{0, 1, 2}, calls.began())
+				require.Equal(t, map[string]string{"a": "1"}, w.Values(0))
 				require.EqualValues(t, 1, w.Committed(0).Offset)
 			})
 		})
@@ -155,18 +157,18 @@ func TestAStopFinishesTheRecordsThatOthersHaveOvertaken(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) {
 				produceKeys(w, 0, "a a a b a a")
 				var calls callLog
-				p := startAtomic(w, calls.around(func(*persistence.Module, *kgo.Record) error {
-					time.Sleep(c.callTime)
-					return nil
+				p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+					defer time.Sleep(c.callTime)
+					return countOwnKey(m, r)
 				}))
 
 				w.Eventually("two calls run", func() bool { return len(calls.began()) == 2 })
+				time.Sleep(c.callTime / 10) // a stop would cancel their recovery
 				require.NoError(t, p.stop(t))
 				require.Equal(t, c.committed, w.Committed(0).Offset)
 
-				var later callLog
-				processAll(t, w, 6, later.around(countRecord))
-				require.ElementsMatch(t, []int64{0, 1, 2, 3, 4, 5}, append(calls.began(), later.began()...))
+				runAtomically(t, w, 6, countOwnKey)
+				require.Equal(t, map[string]string{"a": "5", "b": "1"}, w.Values(0))
 			})
 		})
 	}
@@ -234,16 +236,17 @@ func TestOneCallAtATimeTakesAPartitionInOrder(t *testing.T) {
 func TestASlowKeyTakesOnlyOneOfTheCalls(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, strings.Repeat("slow ", 100)+distinctKeys(100))
-		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
+		var calls callLog
+		p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "slow" {
 				<-persistence.Revoked(r.Context)
 				return persistence.ErrNotOwned
 			}
 			return countRecord(m, r)
-		}, persistence.MaxConcurrentCalls(2))
+		}), persistence.MaxConcurrentCalls(2))
 
 		time.Sleep(10 * time.Second)
-		require.Len(t, w.Values(0), 100)
+		require.Len(t, calls.began(), 1+100)
 		require.NoError(t, p.stop(t))
 	})
 }
@@ -352,10 +355,13 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a b")
 		proceed := make(chan struct{})
-		var callsOfA atomic.Int32
+		var callsOfA, callsOfB atomic.Int32
 		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
 			if string(r.Key) == "a" && callsOfA.Add(1) == 1 {
 				<-proceed
+			}
+			if string(r.Key) == "b" {
+				callsOfB.Add(1)
 			}
 			return countRecord(m, r)
 		}, persistence.Kafka(eagerBalancer...), persistence.RevokeTimeout(time.Second))
@@ -369,7 +375,8 @@ func TestAKeyWaitsForItsCallFromAnEarlierOwnership(t *testing.T) {
 		time.Sleep(time.Second)
 		assert.Len(t, p.log.Lines("partition released"), 2)
 		assert.EqualValues(t, 1, callsOfA.Load())
-		assert.Equal(t, map[string]string{"b": "2"}, w.Values(0))
+		assert.EqualValues(t, 3+1, callsOfB.Load(), "each ownership calls the other key")
+		assert.Empty(t, w.Values(0))
 
 		close(proceed)
 		time.Sleep(time.Second)

@@ -9,57 +9,26 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // This file tests records that an earlier owner has left half done. Such an owner committed in the middle of a call, and listed
 // the record as begun. No loop does that any more, so the tests store the snapshots and the list by hand.
 
-// leaveBegun stores the commit of an owner that has begun the first records of the input, which have the given keys. Each has
-// written "1" to the states that statesOf returns for its key.
-func leaveBegun(t *testing.T, w *kit.Env, keys []string, statesOf func(key string) []string) {
-	t.Helper()
-	failing := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
-		_, _, err := m.Recover(r.Context, r.Key)
-		return errors.Join(err, errInjected)
-	})
-	require.ErrorIs(t, failing.result(t), errInjected) // its takeover has committed all other fields
-
-	for offset, key := range keys {
-		for _, stateKey := range statesOf(key) {
-			snapshot := snapshotOfBegun(w, key, int64(offset), stateKey)
-			require.NoError(t, w.Admin.ProduceSync(w.Ctx, snapshot).FirstErr())
-		}
-	}
-
-	list := format.Progress{Runs: []format.StatusRun{{End: int64(len(keys)), Status: format.RecordBegun}}}
-	metadata := w.Committed(0).Metadata
-	require.Regexp(t, progressField, metadata)
-	commit := kadm.Offset{Topic: w.Input, LeaderEpoch: -1}
-	commit.Metadata = progressField.ReplaceAllString(metadata, ";progress="+list.Encode())
-	require.NoError(t, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, kadm.OffsetsList{commit}.Offsets()))
-}
-
-// leaveFirstBegun is leaveBegun for the first record, whose key is "a".
+// leaveFirstBegun stores the commit of an owner that has begun the first record, whose key is "a", and has written "1" to the states.
 func leaveFirstBegun(t *testing.T, w *kit.Env, states ...string) {
 	t.Helper()
-	leaveBegun(t, w, []string{"a"}, func(string) []string { return states })
-}
-
-// snapshotOfBegun returns the first snapshot of a state, as written for a record that follows no finished record.
-func snapshotOfBegun(w *kit.Env, recordKey string, offset int64, stateKey string) *kgo.Record {
-	headers := []kgo.RecordHeader{{Key: format.SourceOffset, Value: strconv.AppendInt(nil, offset, 10)}}
-	if stateKey != recordKey {
-		writer := format.Writer{ID: format.WriterOfKey([]byte(recordKey)), Offset: offset}
-		writers := format.Writers{Source: offset, CompletedPrefix: -1, Recent: []format.Writer{writer}}
-		headers = append(headers, kgo.RecordHeader{Key: format.WritersHeader, Value: format.AppendWriters(nil, format.Primary, writers)})
+	leaveLists(t, w, "B")
+	for _, key := range states {
+		if key == "a" {
+			storeState(w, key, "1", "=0,-1")
+		} else {
+			storeState(w, key, "1", "=0,-1,<a>:0")
+		}
 	}
-	return &kgo.Record{Topic: w.State, Key: []byte(stateKey), Value: []byte("1"), Headers: headers}
 }
 
 func TestAHalfDoneRecordIsRefusedAndItsRemedyIsExact(t *testing.T) {
@@ -146,7 +115,7 @@ func TestAfterAnOffsetResetTheStatesDecideEvenIfTheFunctionAsks(t *testing.T) {
 
 		day = "tuesday/a"
 		rewindToStart(w)
-		start.run(t, w, 2, count)
+		start.run(t, w, 2, count, acceptReset)
 		require.Equal(t, map[string]string{"a": "2", "monday/a": "2"}, w.Values(0))
 		require.Equal(t, []string{"0", "1"}, outputValues(w))
 	})
@@ -252,25 +221,16 @@ func TestTheSearchForABegunRecordDoesNotPollTheWholeBacklogOfAnotherInput(t *tes
 	})
 }
 
+// The next owner updates the total, and fails before it reaches the begun record.
 func TestASharedStateRemembersABegunRecordAmongManyWriters(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		count := func(m *persistence.Module, r *kgo.Record) error {
-			time.Sleep(time.Duration(r.Offset%50) * 50 * time.Millisecond)
-			return countUnderKeys(m, r, string(r.Key), "total")
-		}
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		count := func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "total") }
+		produceKeys(w, 0, distinctKeys(6))
+		leaveLists(t, w, "-BFF-F")
+		storeState(w, "total", "4", "=5,-1,0:3,<k1>:1,<k5>:5/"+progressList("--FF"))
 
-		produceKeys(w, 0, "a"+distinctKeys(49))
-		leaveFirstBegun(t, w, "a", "total")
-		failAtFirstRecord(t, w, count)
-		produceKeys(w, 0, distinctKeys(50))
-		failAtFirstRecord(t, w, count)
-		processAll(t, w, 100, count)
-		require.Equal(t, "100", w.Values(0)["total"])
-
-		for _, snapshot := range w.Read(w.State, 0) {
-			for _, header := range snapshot.Headers {
-				require.Less(t, len(header.Value), 200)
-			}
-		}
+		require.ErrorIs(t, start(w, failAt(1, count)).result(t), errInjected)
+		start.run(t, w, 6, count)
+		require.Equal(t, map[string]string{"total": "6"}, w.Values(0))
 	})
 }

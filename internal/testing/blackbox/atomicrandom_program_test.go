@@ -8,7 +8,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -28,10 +27,7 @@ const (
 	prefixedState stateLayout = "prefixed" // one state, under a prefix
 	severalStates stateLayout = "several"  // the own state and prefixed states
 	sharedStates  stateLayout = "shared"   // also a total, and the own states of other keys
-	crowdedTotal  stateLayout = "crowded"  // only a total, with more writers than its header names
 )
-
-func (l stateLayout) isShared() bool { return l == sharedStates || l == crowdedTotal }
 
 var scriptKeys = []string{"k0", "k1", "k2", "k3"}
 
@@ -39,8 +35,6 @@ func (l stateLayout) statesOf(key string) []string {
 	switch l {
 	case sharedStates:
 		return append([]string{"a/" + key, "total"}, scriptKeys...)
-	case crowdedTotal:
-		return []string{"total"}
 	case severalStates:
 		return []string{key, "a/" + key, "b/" + key, "c/" + key}
 	case prefixedState:
@@ -53,21 +47,9 @@ func (l stateLayout) statesOf(key string) []string {
 type programTraits struct {
 	layout         stateLayout
 	distinctValues uint32
-	isSerial       bool // all members have MaxConcurrentCalls(1)
 	hasReports     bool
 	hasBlindWrites bool
 	hasDeadLetters bool
-	hasFixedStates bool // the values that a record reads do not choose the states that it writes
-}
-
-// hasSerialOrder reports whether a serial run must explain all that the records read and write.
-func (p programTraits) hasSerialOrder() bool { return p.isSerial || !p.layout.isShared() }
-
-// mayWaitForTurn reports whether a record's commit may wait for all earlier records. Its key then waits with it.
-func (s *recordScript) mayWaitForTurn() bool {
-	isBlind := func(b scriptedBatch) bool { return b.blind != "" }
-	hasBlindWrite := slices.ContainsFunc(slices.Concat(s.branches[:]...), isBlind)
-	return s.reports || s.givesUp || hasBlindWrite
 }
 
 // recordScript is what the program does for one record.
@@ -139,10 +121,7 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	if r.IntN(10) > 0 {
 		s.key = faketest.Pick(r, scriptKeys...)
 	}
-	if p.layout == crowdedTotal {
-		s.key += "/" + strconv.Itoa(r.IntN(8))
-	}
-	if s.key == "" && !p.layout.isShared() {
+	if s.key == "" && p.layout != sharedStates {
 		return s
 	}
 
@@ -153,10 +132,8 @@ func (p programTraits) randomScript(r *rand.Rand, id int) *recordScript {
 	}
 	s.reads = states[:reads]
 
-	s.branches[0] = p.randomBatches(r, states[reads:])
-	s.branches[1] = s.branches[0]
-	if !p.hasFixedStates {
-		s.branches[1] = p.randomBatches(r, states[reads:])
+	for i := range s.branches {
+		s.branches[i] = p.randomBatches(r, states[reads:])
 	}
 	return s
 }
@@ -173,19 +150,14 @@ func (p programTraits) randomBatches(r *rand.Rand, states []string) (batches []s
 		return nil
 	}
 
-	methods := []batchMethod{byApply, byWriteThenApply}
-	if !p.layout.isShared() { // the order of shared updates is taken from their outputs
-		methods = append(methods, byWrite)
-	}
-
 	for range faketest.Pick(r, 0, 1, 1, 2, 2, 3, 4) {
 		size := 1 + r.IntN(min(len(states), 3))
 		b := scriptedBatch{
-			method:         faketest.Pick(r, methods...),
+			method:         faketest.Pick(r, byApply, byWriteThenApply, byWrite),
 			updates:        shuffledStates(r, states)[:size],
 			isLiteral:      r.IntN(3) == 0,
 			editsState:     r.IntN(4) == 0,
-			mayPass:        !p.hasFixedStates && r.IntN(3) == 0,
+			mayPass:        r.IntN(3) == 0,
 			usesHandle:     r.IntN(3) == 0,
 			usesGoroutines: r.IntN(3) == 0,
 		}
@@ -246,14 +218,6 @@ type scriptCall struct {
 	record *kgo.Record
 	pauses [pausePoints]time.Duration
 	logf   func(format string, args ...any)
-}
-
-func suggestsOneCall(err error) bool {
-	return err != nil && strings.Contains(err.Error(), "MaxConcurrentCalls(1)")
-}
-
-func isStateConflict(err error) bool {
-	return errors.Is(err, persistence.ErrKeyOrder) && suggestsOneCall(err)
 }
 
 func (c *scriptCall) run() error {

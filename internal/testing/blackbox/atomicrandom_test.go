@@ -39,11 +39,10 @@ var (
 // their states, and fail, panic or give up after a write.
 func TestRandomProgramsOfProcessAtomicallyAreExactlyOnce(t *testing.T) {
 	tier.Race(t)
-	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates, crowdedTotal} {
+	for i, layout := range []stateLayout{ownState, prefixedState, severalStates, sharedStates} {
 		for seed := range faketest.Seeds(*programSeeds) {
 			t.Run(fmt.Sprintf("%s/%d", layout, seed), func(t *testing.T) {
-				metadataBytes := []int64{4096, 640}[seed%2] // the checks of progress need a list with room for all records
-				limitedProcessTest(t, metadataBytes, func(t *testing.T, w *kit.Env, _ *metadataLimit) {
+				processTest(t, 1, func(t *testing.T, w *kit.Env) {
 					run := newProgramRun(t, w, rand.New(rand.NewPCG(seed, uint64(i))), layout)
 					run.play()
 					run.check()
@@ -78,10 +77,9 @@ type programRun struct {
 	inputs []string
 	store  store.Store
 
-	scripts    []*recordScript
-	produced   int // how many of the scripts are in the inputs
-	history    callHistory
-	wasRefused bool // the last member ended with a conflict
+	scripts  []*recordScript
+	produced int // how many of the scripts are in the inputs
+	history  callHistory
 }
 
 func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *programRun {
@@ -91,25 +89,16 @@ func newProgramRun(t *testing.T, w *kit.Env, r *rand.Rand, layout stateLayout) *
 		hasSkewedTimes: r.IntN(3) > 0,
 		hasStore:       r.IntN(3) == 0,
 		isUnlisted:     r.IntN(4) == 0,
+		losesProgress:  r.IntN(2) == 0,
 	}
 
 	run.programTraits = programTraits{
 		layout:         layout,
 		distinctValues: faketest.Pick[uint32](r, 2, 9973),
-		isSerial:       layout == sharedStates && r.IntN(3) > 0,
 		hasReports:     r.IntN(3) == 0,
 		hasBlindWrites: r.IntN(2) == 0,
 		hasDeadLetters: r.IntN(3) == 0,
 	}
-
-	// Without the list, a state that only its own key has written cannot tell which records of other keys it contains.
-	needsList := run.layout == sharedStates && !run.isSerial
-	run.losesProgress = !needsList && r.IntN(3) > 0
-
-	// A redelivered record that takes another branch may use no state that contains it, and then takes effect again.
-	// The next owner can cause that by merging the inputs differently.
-	mayRepeat := run.layout == severalStates && run.hasTwoInputs && run.losesProgress
-	run.hasFixedStates = mayRepeat || !run.hasSerialOrder()
 	t.Logf("%+v %+v", run.programTraits, run.runConditions)
 
 	if run.hasTwoInputs {
@@ -148,31 +137,18 @@ func (run *programRun) play() {
 
 	run.produce(len(run.scripts) - run.produced)
 	run.catchUp(unlimitedCalls)
-	if run.wasRefused {
-		run.catchUp(1)
-	}
 }
 
 // playRound lets one member work on a backlog and on arriving records, and then ends it.
 func (run *programRun) playRound() {
 	r := run.random
 	calls := faketest.Pick(r, 1, 3, unlimitedCalls, unlimitedCalls, unlimitedCalls, unlimitedCalls)
-	if followsRemedy := r.IntN(2) == 0; followsRemedy && run.wasRefused {
-		calls = 1
-	}
-	if run.layout == crowdedTotal {
-		calls = min(calls, 2) // the slow record takes one, so the others do not conflict
-	}
 
 	// The slow record may be left over from the previous round.
 	var slow slowScript
 	if r.IntN(4) > 0 {
 		slow.script = run.scripts[max(0, run.produced+r.IntN(scriptsPerRound)-scriptsPerRound/3)]
 		slow.point = faketest.Pick(r, beforeReads, beforeBatch, afterBatch, afterBatch)
-	}
-
-	if run.layout == crowdedTotal && r.IntN(4) > 0 {
-		slow.script = run.scripts[scriptsPerRound/2] // the writers of several rounds overtake the same record
 	}
 
 	failing := run.randomFailure()
@@ -190,9 +166,9 @@ func (run *programRun) playRound() {
 		time.Sleep(time.Duration(r.IntN(30)) * time.Millisecond)
 	}
 
-	keysAreIndependent := m.calls > 1 && !slices.ContainsFunc(run.scripts, (*recordScript).mayWaitForTurn)
+	keysAreIndependent := m.calls > 1 && run.layout != sharedStates && failing.script == nil
 	if waits := r.IntN(2) == 0; waits && keysAreIndependent {
-		run.await(m, "a slow record holds only its own key back", func() bool { return run.haveReturnedBeside(slow.script) })
+		run.await(m, "a slow record delays only the calls of its own key", func() bool { return run.haveReturnedBeside(slow.script) })
 	}
 	time.Sleep(time.Duration(r.IntN(faketest.Pick(r, 20, 200, 1500))) * time.Millisecond)
 
@@ -206,7 +182,7 @@ func (run *programRun) playRound() {
 	}
 }
 
-// catchUp runs a member without faults until all records are committed, or the member is refused.
+// catchUp runs a member without faults until all records are committed.
 func (run *programRun) catchUp(calls int) {
 	m := run.start(calls, slowScript{}, failingScript{})
 	run.await(m, "all records are processed", func() bool { return run.haveReturnedBeside(nil) })
@@ -241,7 +217,7 @@ func (run *programRun) haveReturnedBeside(slow *recordScript) bool {
 	calls := run.history.list()
 	for _, s := range run.scripts[:run.produced] {
 		isHeldBack := slow != nil && s.key == slow.key
-		hasReturned := slices.ContainsFunc(calls, func(c pastCall) bool { return c.script == s && c.hasReturned() })
+		hasReturned := slices.ContainsFunc(calls, func(c pastCall) bool { return c.script == s && c.hasReturned })
 		if !isHeldBack && !hasReturned {
 			return false
 		}
@@ -301,9 +277,6 @@ type programMember struct {
 func (run *programRun) start(calls int, slow slowScript, failing failingScript) *programMember {
 	if *programCalls > 0 {
 		calls = *programCalls
-	}
-	if run.isSerial {
-		calls = 1
 	}
 	m := &programMember{network: run.w.NewNetwork(), calls: calls, slow: slow, failing: failing}
 	m.network.SetRoundTrip(2 * time.Millisecond)
@@ -391,23 +364,17 @@ func (run *programRun) crash(m *programMember) {
 	m.network.Cut()
 	m.hasCrashed.Store(true)
 	run.logf("crashed")
-
-	// Any other error can be a result of the cut.
-	run.wasRefused = false
-	if err := m.stop(run.t); suggestsOneCall(err) {
-		run.checkRefusal(m, err)
-	}
+	_ = m.stop(run.t) // any error can be a result of the cut
 	run.logCommits()
 }
 
 func (run *programRun) stop(m *programMember) {
 	run.logf("stopping")
-	run.wasRefused = false
 	err := m.stop(run.t)
 
 	// A slow record can outlast RevokeTimeout.
 	if err != nil && !isOnlyUnflushed(err) && !m.failing.explains(err) {
-		run.checkRefusal(m, err)
+		run.t.Fatalf("unexpected error with %d calls: %v", m.calls, err)
 	}
 	run.logCommits()
 }
@@ -416,15 +383,6 @@ func (run *programRun) stop(m *programMember) {
 func isOnlyUnflushed(err error) bool {
 	unflushed, ok := errors.AsType[*persistence.UnflushedError](err)
 	return ok && unflushed.Error() == err.Error()
-}
-
-// checkRefusal fails the test unless err is a conflict that the program can have.
-func (run *programRun) checkRefusal(m *programMember, err error) {
-	mayConflict := run.layout.isShared() && m.calls > 1
-	if !mayConflict || !isStateConflict(err) {
-		run.t.Fatalf("unexpected error with %d calls: %v", m.calls, err)
-	}
-	run.wasRefused = true
 }
 
 func (run *programRun) committedOffsets() kadm.Offsets {
@@ -443,7 +401,7 @@ func (run *programRun) logCommits() {
 // without that mark is a handler's, whose records may be half done.
 func (run *programRun) removeProgress() {
 	time.Sleep(15 * time.Second) // the session and the open transaction of a crashed member expire
-	rewriteMetadata(run.w, func(text string) string {
+	rewriteMetadata(run.w, func(_, text string) string {
 		metadata, _ := format.ParseMetadata(text)
 		metadata.Progress = ""
 		metadata.Backlog = format.Backlog{End: math.MaxInt32, RebuiltAt: time.Now().UnixMilli(), MaySkipBelow: math.MaxInt32}

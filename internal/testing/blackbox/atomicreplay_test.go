@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"testing"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
-	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 // This file tests the records that a new owner receives again, and those that it must not receive again.
@@ -29,7 +27,7 @@ func TestAReplayOfAWriteWithoutRecoverRepeatsNoOutput(t *testing.T) {
 		produceKeys(w, 0, "a b b")
 		start.run(t, w, 3, store)
 		rewindToStart(w)
-		start.run(t, w, 3, store)
+		start.run(t, w, 3, store, acceptReset)
 		require.ElementsMatch(t, []string{"0", "1", "2"}, outputValues(w))
 	})
 }
@@ -57,14 +55,14 @@ func TestAReplayIsRecognizedAfterManyLookups(t *testing.T) {
 		}
 
 		produceKeys(w, 0, "a b")
-		redeliverAll(t, w, count)
-		processAll(t, w, 2, count)
+		runAtomically(t, w, 2, count)
+		rewindToStart(w)
+		runAtomically(t, w, 2, count, acceptReset)
 		require.Equal(t, map[string]string{"a": "1", "b": "1"}, w.Values(0))
 	})
 }
 
-// The records after the first have finished in earlier transactions, so only they connect its offset with that of the outputs.
-func TestHeldOutputsAndTheirOffsetCommitInOneTransaction(t *testing.T) {
+func TestParkedOutputsCommitWithTheirOffset(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		produceKeys(w, 0, "a b c d")
 		p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
@@ -84,89 +82,17 @@ func TestHeldOutputsAndTheirOffsetCommitInOneTransaction(t *testing.T) {
 	})
 }
 
-func TestHeldOutputsStayWithinTheBudget(t *testing.T) {
-	const records, outputBytes, budgetBytes = 100, 200 << 10, 8 << 20
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceKeys(w, 0, distinctKeys(records))
-		proceed := make(chan struct{})
-		var calls callLog
-		p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset == 0 {
-				<-proceed
-			}
-			return m.Emit(r.Context, &kgo.Record{Topic: "out", Value: make([]byte, outputBytes)})
-		}), persistence.MemoryBudget(budgetBytes), persistence.MaxConcurrentCalls(4))
-
-		time.Sleep(10 * time.Second)
-		assert.Less(t, len(calls.began())*outputBytes, budgetBytes)
-
-		close(proceed)
-		w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == records })
-		require.NoError(t, p.stop(t))
-	})
-}
-
-func TestOutputsWithoutASnapshotCommitWithTheirOffset(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		rejectFirstFour := func(m *persistence.Module, r *kgo.Record) error {
-			if r.Offset >= 4 {
-				return countRecord(m, r)
-			}
-			return kit.ApplyAndOverwrite(m, r, persistence.Batch{Outputs: offsetOutput(r)})
-		}
-
-		produceKeys(w, 0, "a - b - b c")
-		failAtFirstRecord(t, w, rejectFirstFour)
-		require.Empty(t, outputValues(w))
-		require.Equal(t, map[string]string{"c": "1"}, w.Values(0), "the state of b must not contain a record whose output is missing")
-
-		p := processAll(t, w, 6, rejectFirstFour)
-		require.Equal(t, []string{"0", "1", "2", "3"}, outputValues(w))
-		require.Equal(t, map[string]string{"b": "1", "c": "1"}, w.Values(0))
-		require.False(t, p.log.Has("level=WARN", "redelivered"), "%s", &p.log)
-	})
-}
-
-func TestAStateThatSeveralKeysUpdateNeedsOneCallAtATime(t *testing.T) {
-	for name, keys := range map[string]string{"other keys": "x y z", "no keys": "- - -"} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				countAll := func(m *persistence.Module, r *kgo.Record) error {
-					time.Sleep(time.Duration(3-r.Offset) * time.Second)
-					state, _, err := m.Recover(r.Context, []byte("all"))
-					if err != nil || state.Contains(r) {
-						return err
-					}
-					return m.Write(r.Context, state.Update(r, plusOne(state)))
-				}
-
-				produceKeys(w, 0, keys)
-				require.ErrorContains(t, startAtomic(w, countAll).result(t), "or set MaxConcurrentCalls(1)")
-
-				p := startAtomic(w, countAll, persistence.MaxConcurrentCalls(1))
-				time.Sleep(20 * time.Second)
-				require.NoError(t, p.stop(t))
-				require.Equal(t, map[string]string{"all": "3"}, w.Values(0))
-			})
-		})
-	}
-}
-
 // A payment above the limit writes nothing. The key's next record, from the other input, raises the limit.
 func TestARecordWithoutEffectsIsNotReplayedAgainstALaterState(t *testing.T) {
 	for _, paymentsArePrimary := range []bool{true, false} {
 		t.Run(strconv.FormatBool(paymentsArePrimary), func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				w.Secondary = []string{w.Input + "-secondary"}
-				w.CreateTopic(w.Secondary[0], 1, nil)
-				payments, limits := w.Input, w.Secondary[0]
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+				payments, limits := w.Input, addSecondInput(w)
 				if !paymentsArePrimary {
 					payments, limits = limits, payments
 				}
-				for _, r := range []*kgo.Record{{Topic: payments, Key: []byte("slow")}, {Topic: payments, Key: []byte("a")}, {Topic: limits, Key: []byte("a")}} {
-					require.NoError(t, w.Admin.ProduceSync(w.Ctx, r).FirstErr())
-					time.Sleep(time.Second)
-				}
+				produceCommands(w, payments, "a pay")
+				produceCommands(w, limits, "a raise")
 
 				pay := func(m *persistence.Module, r *kgo.Record) error {
 					state, hasLimit, err := m.Recover(r.Context, r.Key)
@@ -181,20 +107,9 @@ func TestARecordWithoutEffectsIsNotReplayedAgainstALaterState(t *testing.T) {
 					return nil
 				}
 
-				failing := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
-					if string(r.Key) == "slow" {
-						time.Sleep(5 * time.Second)
-						return errInjected
-					}
-					return pay(m, r)
-				})
-				require.ErrorIs(t, failing.result(t), errInjected)
-				require.Equal(t, map[string]string{"a": "limit"}, w.Values(0))
-
-				removeProgressLists(w)
-				p := startAtomic(w, pay)
-				time.Sleep(10 * time.Second)
-				require.NoError(t, p.stop(t))
+				start.runForAllInputs(t, w, 1, pay)
+				rewindToStart(w)
+				start.runForAllInputs(t, w, 1, pay, acceptReset)
 				require.Equal(t, map[string]string{"a": "limit"}, w.Values(0))
 			})
 		})
@@ -208,10 +123,10 @@ func TestContainsSkipsFinishedRecordsAfterAnOffsetReset(t *testing.T) {
 		}
 
 		produceKeys(w, 0, "a b a")
-		processAll(t, w, 3, count)
+		runAtomically(t, w, 3, count)
 		produceKeys(w, 0, "b")
 		w.SetOffset(0, 0)
-		processAll(t, w, 4, count)
+		runAtomically(t, w, 4, count, acceptReset)
 		require.Equal(t, map[string]string{"a": "2", "b": "2", "count/a": "2", "count/b": "2"}, w.Values(0))
 	})
 }
@@ -230,105 +145,45 @@ func countOnOpenPage(m *persistence.Module, r *kgo.Record) error {
 	return countUnderKeys(m, r, fmt.Sprintf("page%s/%s", pointer.Value, r.Key))
 }
 
-func TestAFinishedRecordIsNotReplayedAgainstAnotherStateOfItsKey(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		produceCommands(w, w.Input, "slow count", "a count", "a turn")
-		failAtFirstRecord(t, w, countOnOpenPage)
-		failAtFirstRecord(t, w, countOnOpenPage) // an owner that finishes nothing must pass the list on
+func TestAnIgnoredRecordOfASecondInputStaysIgnoredUnderAPrefix(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceCommands(w, addSecondInput(w), "x cancel", "a cancel")
+		produceCommands(w, w.Input, "y cancel", "a subscribe")
+		subscribe := func(m *persistence.Module, r *kgo.Record) error {
+			state, isSubscribed, err := m.Recover(r.Context, append([]byte("plan/"), r.Key...))
+			isIgnored := string(r.Value) == "cancel" && !isSubscribed
+			if err != nil || state.Contains(r) || isIgnored {
+				return err
+			}
+			return m.Write(r.Context, state.Update(r, r.Value))
+		}
 
-		var calls callLog
-		processAll(t, w, 3, calls.around(countOnOpenPage))
-		require.Equal(t, map[string]string{"page/slow": "1", "page/a": "1", "open/a": "1"}, w.Values(0))
-		require.Equal(t, []int64{0}, calls.began())
+		start.runForAllInputs(t, w, 2, subscribe)
+		rewindToStart(w)
+		start.runForAllInputs(t, w, 2, subscribe, acceptReset)
+		require.Equal(t, map[string]string{"plan/a": "subscribe"}, w.Values(0))
 	})
 }
 
-func TestAnIgnoredRecordOfASecondInputStaysIgnoredUnderAPrefix(t *testing.T) {
-	for name, firstRun := range map[string]func(*testing.T, *kit.Env, processFunc) *processor{"with the list": failAtFirstRecord, "without it": redeliverAll} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				produceCommands(w, addSecondInput(w), "x cancel", "a cancel")
-				produceCommands(w, w.Input, "y cancel", "a subscribe")
-				subscribe := func(m *persistence.Module, r *kgo.Record) error {
-					state, isSubscribed, err := m.Recover(r.Context, append([]byte("plan/"), r.Key...))
-					isIgnored := string(r.Value) == "cancel" && !isSubscribed
-					if err != nil || state.Contains(r) || isIgnored {
-						return err
-					}
-					return m.Write(r.Context, state.Update(r, r.Value))
-				}
-
-				firstRun(t, w, subscribe)
-				processAll(t, w, 2, subscribe)
-				require.Equal(t, map[string]string{"plan/a": "subscribe"}, w.Values(0))
-			})
-		})
+func TestAStateThatTwoInputsShareStaysExactAfterAnOffsetReset(t *testing.T) {
+	count := func(m *persistence.Module, r *kgo.Record) error {
+		return errors.Join(increment(m, r, "total"), emitText(m, r, string(r.Key)+textOf(m, r, "total")))
 	}
-}
-
-// Each record counts in the states that its value names. The first record is overtaken, and processed only by the second owner.
-func TestAnOvertakenRecordStillUpdatesASharedState(t *testing.T) {
-	tier.Long(t)
-	for name, commands := range map[string][]string{
-		"a total":                        {"a a s", "b b s"},
-		"its own state":                  {"s s", "b b s"},
-		"the overtaking record's state":  {"a a s", "s s"},
-		"a key that includes the others": {"7 s17", "1 s17"},
-	} {
-		for _, isUnlisted := range []bool{false, true} {
-			t.Run(fmt.Sprint(name, ", unlisted backlog ", isUnlisted), func(t *testing.T) {
-				processTest(t, 1, func(t *testing.T, w *kit.Env) {
-					count := func(m *persistence.Module, r *kgo.Record) error {
-						return countUnderKeys(m, r, strings.Fields(string(r.Value))...)
-					}
-
-					produceCommands(w, w.Input, commands...)
-					if isUnlisted {
-						leaveUnlistedBacklog(t, w)
-					}
-					failAtFirstRecord(t, w, count)
-					processAll(t, w, 2, count, persistence.MaxConcurrentCalls(1))
-
-					shared := commands[0][strings.LastIndex(commands[0], " ")+1:]
-					require.Equal(t, "2", w.Values(0)[shared])
-				})
-			})
-		}
-	}
-}
-
-// leaveUnlistedBacklog leaves a snapshot and a commit without a progress list.
-func leaveUnlistedBacklog(t *testing.T, w *kit.Env) {
-	processOnlyUnderRun(t, w, 0, func(m *persistence.Module, r *kgo.Record) error { return countUnderKeys(m, r, "old") })
-}
-
-// countInSum counts a record in its own state and in the state "sum", and produces its offset.
-func countInSum(m *persistence.Module, r *kgo.Record) error {
-	time.Sleep(time.Duration(r.Offset) * 100 * time.Millisecond) // the calls take turns, so they do not conflict
-	return errors.Join(increment(m, r, string(r.Key), "sum"), emitOffset(m, r))
-}
-
-func TestASharedStateStaysExactWhenTheListIsLost(t *testing.T) {
-	tier.Long(t)
-	for name, c := range map[string]struct {
-		records    int
-		isUnlisted bool
-	}{
-		"the replay adds one writer too many":   {9, false},
-		"forgotten writers have overtaken one":  {20, false},
-		"writers were forgotten without a list": {20, true},
-	} {
+	for name, opts := range map[string][]persistence.Option{"by default": nil, "with Accept": {acceptReset}} {
 		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				produceKeys(w, 0, distinctKeys(c.records))
-				if c.isUnlisted {
-					leaveUnlistedBacklog(t, w)
-				}
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+				second := addSecondInput(w)
+				produceCommands(w, w.Input, "a")
+				produceCommands(w, second, "x", "a")
+				produceCommands(w, w.Input, "b")
+				start.runForAllInputs(t, w, 2, count)
 
-				redeliverAll(t, w, countInSum)
-				runAtomically(t, w, int64(c.records), countInSum, persistence.MaxConcurrentCalls(1))
-				require.Equal(t, strconv.Itoa(c.records), w.Values(0)["sum"])
-				require.Len(t, outputValues(w), c.records)
+				rewindToStart(w)
+				produceCommands(w, second, "x")
+				produceCommands(w, w.Input, "c")
+				start.runForAllInputs(t, w, 3, count, opts...)
+				require.Equal(t, map[string]string{"total": "6"}, w.Values(0))
+				require.Equal(t, []string{"a1", "x2", "a3", "b4", "x5", "c6"}, outputValues(w))
 			})
 		})
 	}
@@ -336,7 +191,6 @@ func TestASharedStateStaysExactWhenTheListIsLost(t *testing.T) {
 
 // The copy lacks the source offsets, as the runbook demands, but keeps the header process.writers.
 func TestACopiedStateSkipsNoRecordOfAnotherInput(t *testing.T) {
-	tier.Long(t)
 	for name, c := range map[string]struct {
 		usesUpdate bool
 		newRecords int
@@ -359,24 +213,11 @@ func TestACopiedStateSkipsNoRecordOfAnotherInput(t *testing.T) {
 					return m.Write(r.Context, state)
 				}
 
-				// The state's writer has an offset in the primary input, but the state has no source offset there.
 				second := addSecondInput(w)
-				produceCommands(w, w.Input, "slow", "slow", "slow")
-				produceCommands(w, second, "slow", "a")
-				failAtFirstRecord(t, w, count)
-
-				last := w.Read(w.State, 0)[0]
-				headers := slices.DeleteFunc(last.Headers, func(h kgo.RecordHeader) bool {
-					return h.Key == "flow.sources" || strings.HasPrefix(h.Key, "persistence.")
-				})
-				w.State += "-copy"
-				w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
-				copied := &kgo.Record{Topic: w.State, Key: last.Key, Value: last.Value, Headers: headers}
+				header := writersHeader("=-1,-1,<a>:2&" + second + "=1,-1,<a>:1")
+				copied := &kgo.Record{Topic: w.State, Key: []byte("count/a"), Value: []byte("1"), Headers: []kgo.RecordHeader{header}}
 				require.NoError(t, w.Admin.ProduceSync(w.Ctx, copied).FirstErr())
-
-				w.DeleteGroup()
 				for _, input := range []string{w.Input, second} {
-					w.Recreate(input)
 					produceCommands(w, input, slices.Repeat([]string{"a"}, c.newRecords)...)
 				}
 
@@ -392,15 +233,48 @@ func TestACopiedStateSkipsNoRecordOfAnotherInput(t *testing.T) {
 
 func TestAWriterBeyondTheEndOfItsInputIsAMismatch(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		headers := []kgo.RecordHeader{
-			{Key: "persistence.source-offset", Value: []byte("0")},
-			{Key: "process.writers", Value: []byte("=0,-1,a:5")},
-		}
-		state := &kgo.Record{Topic: w.State, Key: []byte("count/a"), Value: []byte("1"), Headers: headers}
-		require.NoError(t, w.Admin.ProduceSync(w.Ctx, state).FirstErr())
-
+		storeState(w, "count/a", "1", "=0,-1,<a>:5")
 		produceKeys(w, 0, "a a")
 		p := startAtomic(w, countRecord, persistence.OnMismatch(persistence.OffsetMissing, persistence.Accept))
 		require.ErrorIs(t, p.result(t), persistence.SourceAboveInput)
 	})
+}
+
+// reserveOneOfTwo gives a result that a replay would change, although the replay writes no state.
+func reserveOneOfTwo(m *persistence.Module, r *kgo.Record) error {
+	switch {
+	case string(r.Key) == "bad":
+		return m.DeadLetter(r, "out", errInjected)
+	case textOf(m, r, "sold") == "2":
+		return emitText(m, r, "sold out")
+	}
+	return errors.Join(increment(m, r, "sold"), emitText(m, r, "reserved"))
+}
+
+func TestAnOffsetResetRepeatsNothingThatTheSnapshotsCover(t *testing.T) {
+	once := []string{"reserved", "bad", "reserved"}
+	for name, c := range map[string]struct {
+		opts      []persistence.Option
+		outputs   []string
+		isIgnored bool
+	}{
+		"by default": {nil, once, true},
+		"with Rebuild, as the log advises": {
+			[]persistence.Option{persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild)}, slices.Concat(once, once), false},
+		"with Accept": {[]persistence.Option{acceptReset}, slices.Concat(once, []string{"sold out", "bad"}), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+				produceKeys(w, 0, "order1 bad order2")
+				start.run(t, w, 3, reserveOneOfTwo)
+
+				rewindToStart(w)
+				p := start.run(t, w, 3, reserveOneOfTwo, c.opts...)
+				require.Equal(t, c.outputs, outputValues(w))
+				require.Equal(t, map[string]string{"sold": "2"}, w.Values(0))
+				require.Equal(t, c.isIgnored, p.log.Has("PERSISTENCE_ON_MISMATCH=OffsetBehind=Rebuild"))
+				require.Equal(t, name == "with Accept", p.log.Has("a state contains records from the resume offset on"))
+			})
+		})
+	}
 }

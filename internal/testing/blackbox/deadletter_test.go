@@ -2,6 +2,7 @@ package blackbox
 
 import (
 	"context"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -204,5 +205,24 @@ func TestATimeFunctionThatFailsDuringAHandoverMakesNoDeadLetter(t *testing.T) {
 		g.Eventually("all committed", func() bool { return g.Committed(0).Offset == 3 })
 		require.NoError(t, next.stop(t))
 		require.Empty(t, outputValues(g.Env))
+	})
+}
+
+func TestDeadLetterLimitStopsALoop(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		const limit, scattered = 5, 40
+		produceKeys(w, 0, strings.Repeat("bad good good good ", scattered/4)+strings.Repeat("bad ", 20))
+		p := start(w, func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "bad" {
+				return m.DeadLetter(r, "out", errInjected)
+			}
+			return nil
+		}, persistence.DeadLetterLimit(limit))
+
+		err := p.result(t)
+		require.ErrorIs(t, err, errInjected)
+		require.ErrorContains(t, err, "exceed the DeadLetterLimit of 5")
+		require.Len(t, outputValues(w), scattered/4+limit)
+		require.EqualValues(t, scattered+limit, w.Committed(0).Offset)
 	})
 }

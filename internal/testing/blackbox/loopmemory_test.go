@@ -2,16 +2,23 @@ package blackbox
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
 func TestTheContextsOfUncommittedCallsCountTowardTheBudget(t *testing.T) {
@@ -55,4 +62,84 @@ func TestTheErrorOfARefusedOutputKeepsItsKeyWhenTheCallerReusesTheBuffer(t *test
 		require.ErrorContains(t, kit.Await(w, refusals), `key "ann"`)
 		require.NoError(t, p.stop(t))
 	})
+}
+
+// liveBytes measures the heap, so its callers must not run in parallel.
+func liveBytes() int {
+	runtime.GC()
+	runtime.GC() // a sync.Pool keeps its values for one collection
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return int(stats.HeapAlloc)
+}
+
+// Each record creates states, and deletes those of the previous record.
+func TestDeletedStatesTakeNoMemory(t *testing.T) {
+	tier.Long(t)
+	const records, statesPerRecord = 400, 250
+	replace := func(m *persistence.Module, r *kgo.Record) (err error) {
+		time.Sleep(20 * time.Millisecond) // spreads the records over many transactions
+		for i := range statesPerRecord {
+			err = errors.Join(err, setText(m, r, fmt.Sprint(r.Offset, "/", i), "new"), deleteState(m, r, fmt.Sprint(r.Offset-1, "/", i)))
+		}
+		return err
+	}
+
+	for name, start := range loops {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				backend, _ := kit.Virtual(t)
+				w := newProcessEnv(t, backend, 1)
+				p := start(w, replace)
+				w.Eventually("the member is ready", func() bool { return p.Health().Ready() == nil })
+				partition, err := p.Partition(0)
+				require.NoError(t, err)
+				_, err = partition.Page(w.Ctx, nil, nil, 1) // builds an index of the keys
+				require.NoError(t, err)
+
+				produceKeys(w, 0, strings.Repeat("k ", records))
+				w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == records })
+				whileRunning := liveBytes()
+				require.NoError(t, p.stop(t))
+
+				// The heap also has the cluster's log, so only what the stop frees is the member's.
+				require.Less(t, whileRunning-liveBytes(), 20*records*statesPerRecord)
+			})
+		})
+	}
+}
+
+func TestParkedResultsStayWithinTheBudget(t *testing.T) {
+	const records, resultBytes, budgetBytes = 100, 200 << 10, 8 << 20
+	large := strings.Repeat("x", resultBytes)
+	for name, process := range map[string]processFunc{
+		"outputs": func(m *persistence.Module, r *kgo.Record) error { return emitText(m, r, large) },
+		"states":  func(m *persistence.Module, r *kgo.Record) error { return setText(m, r, string(r.Key), large) },
+		"lookups": func(m *persistence.Module, r *kgo.Record) error {
+			_, _, err := m.Recover(r.Context, fmt.Append(nil, r.Offset, large))
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			processTest(t, 1, func(t *testing.T, w *kit.Env) {
+				produceKeys(w, 0, distinctKeys(records))
+				proceed := make(chan struct{})
+				var calls callLog
+				p := startAtomic(w, calls.around(func(m *persistence.Module, r *kgo.Record) error {
+					if r.Offset == 0 {
+						<-proceed
+					}
+					return process(m, r)
+				}), persistence.MemoryBudget(budgetBytes), persistence.MaxConcurrentCalls(4))
+
+				time.Sleep(10 * time.Second)
+				assert.Greater(t, len(calls.began()), 1)
+				assert.Less(t, len(calls.began())*resultBytes, budgetBytes)
+
+				close(proceed)
+				w.Eventually("all records are committed", func() bool { return w.Committed(0).Offset == records })
+				require.NoError(t, p.stop(t))
+			})
+		})
+	}
 }

@@ -60,6 +60,8 @@ func startSequential(w *kit.Env, process processFunc, opts ...persistence.Option
 // startFunc is startAtomic or startSequential.
 type startFunc func(*kit.Env, processFunc, ...persistence.Option) *processor
 
+var loops = map[string]startFunc{"sequential": startSequential, "concurrent": startAtomic}
+
 // run runs a member until it has committed that many records.
 func (start startFunc) run(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
 	t.Helper()
@@ -75,7 +77,7 @@ func (start startFunc) run(t *testing.T, w *kit.Env, records int64, process proc
 // loopTest is processTest with one partition, for ProcessSequentially and for ProcessAtomically.
 func loopTest(t *testing.T, test func(t *testing.T, w *kit.Env, start startFunc)) {
 	t.Parallel()
-	for name, start := range map[string]startFunc{"sequential": startSequential, "concurrent": startAtomic} {
+	for name, start := range loops {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 1, func(t *testing.T, w *kit.Env) { test(t, w, start) })
 		})
@@ -170,17 +172,17 @@ var progressField = regexp.MustCompile(";progress=[^;]*")
 
 // removeProgressLists commits the group's offsets again without their progress lists, as a handler would. The group must be empty.
 func removeProgressLists(w *kit.Env) {
-	rewriteMetadata(w, func(metadata string) string { return progressField.ReplaceAllString(metadata, "") })
+	rewriteMetadata(w, func(_, metadata string) string { return progressField.ReplaceAllString(metadata, "") })
 }
 
-func rewriteMetadata(w *kit.Env, rewrite func(string) string) {
+func rewriteMetadata(w *kit.Env, rewrite func(topic, metadata string) string) {
 	admin := kadm.NewClient(w.Admin)
 	fetched, err := admin.FetchOffsets(w.Ctx, w.Group)
 	require.NoError(w, err)
 
 	var stripped kadm.Offsets
 	for _, commit := range fetched.Sorted() {
-		commit.Metadata = rewrite(commit.Metadata)
+		commit.Metadata = rewrite(commit.Topic, commit.Metadata)
 		stripped.Add(commit.Offset)
 	}
 	require.NoError(w, admin.CommitAllOffsets(w.Ctx, w.Group, stripped))
@@ -267,32 +269,23 @@ func offsetOutput(r *kgo.Record) []*kgo.Record {
 	return []*kgo.Record{{Topic: "out", Value: []byte(strconv.FormatInt(r.Offset, 10))}}
 }
 
-// processAll gives a member time for the records of all inputs, and checks the committed offset of the primary input.
-func processAll(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) *processor {
-	p := startAtomic(w, process, opts...)
+// runForAllInputs gives a member time for the records of all inputs, and checks the committed offset of the primary input.
+func (start startFunc) runForAllInputs(t *testing.T, w *kit.Env, records int64, process processFunc, opts ...persistence.Option) {
+	t.Helper()
+	p := start(w, process, opts...)
 	time.Sleep(10 * time.Second)
 	require.NoError(t, p.stop(t))
 	require.Equal(t, records, w.Committed(0).Offset)
-	return p
 }
 
-// failAtFirstRecord runs a member whose call for offset 0 fails after the other records have had their time. The committed
-// offset therefore stays at 0.
-func failAtFirstRecord(t *testing.T, w *kit.Env, process processFunc) *processor {
-	p := startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
-		if r.Offset == 0 {
-			time.Sleep(5 * time.Second)
-			return errInjected
-		}
-		return process(m, r)
-	})
-	require.ErrorIs(t, p.result(t), errInjected)
-	return p
+// rewindToStart resets the offsets of all inputs, as a tool would. The group must be empty.
+func rewindToStart(w *kit.Env) {
+	var start kadm.Offsets
+	for _, input := range append([]string{w.Input}, w.Secondary...) {
+		start.AddOffset(input, 0, 0, -1)
+	}
+	require.NoError(w, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, start))
 }
 
-// redeliverAll is like failAtFirstRecord, but leaves a commit without progress lists, so that the next member receives all records.
-func redeliverAll(t *testing.T, w *kit.Env, process processFunc) *processor {
-	p := failAtFirstRecord(t, w, process)
-	removeProgressLists(w)
-	return p
-}
+// acceptReset makes a loop replay the records after rewindToStart. By default, it would resume at the snapshots.
+var acceptReset = persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept)

@@ -3,7 +3,6 @@ package blackbox
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -207,33 +206,18 @@ func TestPartitionRecoverDoesNotWaitForACommitWhileNoCallIsRunning(t *testing.T)
 	})
 }
 
-// The overwrites wait for the slow record, which is the one that recovers.
-func TestPartitionRecoverIncludesTheCallsThatWaitForAnEarlierRecord(t *testing.T) {
+// The report first runs while the earlier record is slow, and the later one has returned by its turn.
+func TestPartitionRecoverInAnEarlyCallSeesExactlyTheEarlierRecords(t *testing.T) {
 	storageTest(t, func(t *testing.T, w *kit.Env, storage ...persistence.Option) {
-		overwrite := func(m *persistence.Module, r *kgo.Record) error { return setText(m, r, string(r.Key), string(r.Value)) }
-		produceCommands(w, w.Input, "b old", "c old", "d old")
-		runSequentially(t, w, 3, overwrite, storage...)
-
-		produceCommands(w, w.Input, "slow -", "a new", "c new", "e new")
-		var seen []string
-		runAtomically(t, w, 7, func(m *persistence.Module, r *kgo.Record) error {
-			if string(r.Key) != "slow" {
-				return overwrite(m, r)
+		produceKeys(w, 0, "earlier report later")
+		runAtomically(t, w, 3, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) != "report" {
+				return countOwnKey(m, r)
 			}
-
-			time.Sleep(time.Second) // the other calls return meanwhile
 			all, err := recoverAll(r.Context, m)
-			for _, s := range all {
-				seen = append(seen, fmt.Sprintf("%s=%s", s.Key, s.Value))
-			}
-			return err
-		}, storage...)
-
-		want := []string{"b=old", "d=old", "a=new", "c=new", "e=new"}
-		if hasStore := len(storage) > 0; hasStore {
-			slices.Sort(want)
-		}
-		require.Equal(t, want, seen)
+			return errors.Join(err, emitText(m, r, strings.Join(keysOf(all), " ")))
+		}), storage...)
+		require.Equal(t, []string{"earlier"}, outputValues(w))
 	})
 }
 

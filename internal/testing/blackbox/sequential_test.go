@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -45,73 +44,6 @@ func setText(m *persistence.Module, r *kgo.Record, key, value string) error {
 
 func emitText(m *persistence.Module, r *kgo.Record, text string) error {
 	return m.Apply(r.Context, persistence.Batch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("all"), Value: []byte(text)}}})
-}
-
-// Concurrent calls would finish in reverse.
-func TestSequentialCallsGiveTheResultsOfAPlainLoop(t *testing.T) {
-	for name, c := range map[string]struct {
-		commands []string
-		process  processFunc
-		states   map[string]string
-		outputs  []string
-	}{
-		"a price table": {
-			[]string{"tea 1", "tea 2", "order tea", "tea 3"},
-			func(m *persistence.Module, r *kgo.Record) error {
-				if string(r.Key) == "order" {
-					return emitText(m, r, "costs "+textOf(m, r, string(r.Value)))
-				}
-				return setText(m, r, string(r.Key), string(r.Value))
-			},
-			map[string]string{"tea": "3"}, []string{"costs 2"}},
-		"a uniqueness index": {
-			[]string{"ann x", "bob x", "cid y"},
-			func(m *persistence.Module, r *kgo.Record) error {
-				if owner := textOf(m, r, string(r.Value)); owner != "" {
-					return emitText(m, r, "taken by "+owner)
-				}
-				return setText(m, r, string(r.Value), string(r.Key))
-			},
-			map[string]string{"x": "ann", "y": "cid"}, []string{"taken by ann"}},
-		"a record that blocks another key": {
-			[]string{"admin bob", "bob login", "ann login"},
-			func(m *persistence.Module, r *kgo.Record) error {
-				if string(r.Key) == "admin" {
-					return setText(m, r, string(r.Value), "blocked")
-				}
-				if textOf(m, r, string(r.Key)) == "blocked" {
-					return nil
-				}
-				return setText(m, r, "session/"+string(r.Key), "open")
-			},
-			map[string]string{"bob": "blocked", "session/ann": "open"}, nil},
-		"outputs under another key, with a state": {
-			[]string{"order1 old-street", "order2 new-street"},
-			func(m *persistence.Module, r *kgo.Record) error {
-				return errors.Join(increment(m, r, string(r.Key)), emitText(m, r, string(r.Value)))
-			},
-			map[string]string{"order1": "1", "order2": "1"}, []string{"old-street", "new-street"}},
-		"records without keys": {
-			[]string{" a", " b", " c"},
-			func(m *persistence.Module, r *kgo.Record) error {
-				return setText(m, r, "all", textOf(m, r, "all")+string(r.Value))
-			},
-			map[string]string{"all": "abc"}, nil},
-	} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				produceCommands(w, w.Input, c.commands...)
-				p := runSequentially(t, w, int64(len(c.commands)), func(m *persistence.Module, r *kgo.Record) error {
-					time.Sleep(time.Second / time.Duration(r.Offset+1)) // earlier records take longer
-					return c.process(m, r)
-				})
-
-				require.Equal(t, c.states, w.Values(0))
-				require.Equal(t, c.outputs, outputValues(w))
-				require.Empty(t, p.log.Lines("call="))
-			})
-		})
-	}
 }
 
 func TestNoRecordFollowsAFailedSequentialCall(t *testing.T) {
@@ -276,25 +208,6 @@ func TestSequentialCallsDoNotRunFarAheadOfTheirCommit(t *testing.T) {
 	})
 }
 
-func TestDeadLetterLimitStopsTheSequentialLoop(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		const limit, scattered = 5, 40
-		produceKeys(w, 0, strings.Repeat("bad good good good ", scattered/4)+strings.Repeat("bad ", 20))
-		p := startSequential(w, func(m *persistence.Module, r *kgo.Record) error {
-			if string(r.Key) == "bad" {
-				return m.DeadLetter(r, "out", errInjected)
-			}
-			return nil
-		}, persistence.DeadLetterLimit(limit))
-
-		err := p.result(t)
-		require.ErrorIs(t, err, errInjected)
-		require.ErrorContains(t, err, "exceed the DeadLetterLimit of 5")
-		require.Len(t, outputValues(w), scattered/4+limit)
-		require.EqualValues(t, scattered+limit, w.Committed(0).Offset)
-	})
-}
-
 func TestATransactionOfSequentialCallsHasTheContextsOfTheirWrites(t *testing.T) {
 	type spanKey struct{}
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
@@ -315,46 +228,6 @@ func TestATransactionOfSequentialCallsHasTheContextsOfTheirWrites(t *testing.T) 
 	})
 }
 
-// reserveOneOfTwo gives a result that a replay would change, although the replay writes no state.
-func reserveOneOfTwo(m *persistence.Module, r *kgo.Record) error {
-	switch {
-	case string(r.Key) == "bad":
-		return m.DeadLetter(r, "out", errInjected)
-	case textOf(m, r, "sold") == "2":
-		return emitText(m, r, "sold out")
-	}
-	return errors.Join(increment(m, r, "sold"), emitText(m, r, "reserved"))
-}
-
-func TestAnOffsetResetRepeatsNothingThatTheSnapshotsCover(t *testing.T) {
-	once := []string{"reserved", "bad", "reserved"}
-	for name, c := range map[string]struct {
-		opts      []persistence.Option
-		outputs   []string
-		isIgnored bool
-	}{
-		"by default": {nil, once, true},
-		"with Rebuild, as the log advises": {
-			[]persistence.Option{persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild)}, slices.Concat(once, once), false},
-		"with Accept": {
-			[]persistence.Option{persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept)}, slices.Concat(once, []string{"sold out", "bad"}), false},
-	} {
-		t.Run(name, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				produceKeys(w, 0, "order1 bad order2")
-				runSequentially(t, w, 3, reserveOneOfTwo)
-
-				rewindToStart(w)
-				p := runSequentially(t, w, 3, reserveOneOfTwo, c.opts...)
-				require.Equal(t, c.outputs, outputValues(w))
-				require.Equal(t, map[string]string{"sold": "2"}, w.Values(0))
-				require.Equal(t, c.isIgnored, p.log.Has("PERSISTENCE_ON_MISMATCH=OffsetBehind=Rebuild"))
-				require.Equal(t, name == "with Accept", p.log.Has("a state contains records from the resume offset on"))
-			})
-		})
-	}
-}
-
 // Resume would start at the beginning of the input, and repeat the outputs of the program that has used the group before.
 func TestTheSequentialLoopDoesNotReplayTheInputOfAGroupWithoutSnapshots(t *testing.T) {
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
@@ -366,54 +239,6 @@ func TestTheSequentialLoopDoesNotReplayTheInputOfAGroupWithoutSnapshots(t *testi
 		runSequentially(t, w, 3, emitOffset, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 		require.Equal(t, []string{"2"}, outputValues(w))
 	})
-}
-
-func TestTheSequentialLoopIsTheRemedyForAConflict(t *testing.T) {
-	processTest(t, 1, func(t *testing.T, w *kit.Env) {
-		count := func(m *persistence.Module, r *kgo.Record) error { return increment(m, r, "total") }
-		produceKeys(w, 0, "a b")
-		require.ErrorIs(t, startAtomic(w, delayFirst(count)).result(t), persistence.ErrKeyOrder)
-
-		p := runSequentially(t, w, 2, count)
-		require.Equal(t, map[string]string{"total": "2"}, w.Values(0))
-		require.Len(t, p.log.Lines("level=WARN", "after a later record", "state_key=total"), 1)
-	})
-}
-
-// ProcessAtomically leaves the records 2 and 7 unfinished. ProcessSequentially finishes only the first, and
-// ProcessAtomically then finishes the second.
-func TestSwitchesBetweenLoopsOverUnfinishedRecordsAreExact(t *testing.T) {
-	const records = 12
-	for _, shared := range []string{"total", "k7", "k11"} { // the state of no record, of an unfinished one, and of a finished one
-		t.Run(shared, func(t *testing.T) {
-			processTest(t, 1, func(t *testing.T, w *kit.Env) {
-				failAt := func(offsets ...int64) processFunc {
-					return func(m *persistence.Module, r *kgo.Record) error {
-						time.Sleep(time.Duration(r.Offset) * 50 * time.Millisecond) // concurrent calls update the shared state in turn
-						if slices.Contains(offsets, r.Offset) {
-							time.Sleep(5 * time.Second) // lets all other concurrent calls finish first
-							return errInjected
-						}
-						return countUnderKeys(m, r, "count/"+string(r.Key), shared)
-					}
-				}
-				produceKeys(w, 0, distinctKeys(records))
-				require.ErrorIs(t, startAtomic(w, failAt(2, 7)).result(t), errInjected)
-				require.Equal(t, strconv.Itoa(records-2), w.Values(0)[shared])
-
-				var calls callLog
-				require.ErrorIs(t, startSequential(w, calls.around(failAt(7))).result(t), errInjected)
-				runAtomically(t, w, records, calls.around(failAt()), persistence.MaxConcurrentCalls(1))
-				require.Equal(t, []int64{2, 7, 7}, calls.began())
-
-				states := w.Values(0)
-				require.Equal(t, strconv.Itoa(records), states[shared])
-				for i := range records {
-					require.Equal(t, "1", states[fmt.Sprint("count/k", i)])
-				}
-			})
-		})
-	}
 }
 
 func TestAHangingSequentialCallHoldsUpNoOtherPartition(t *testing.T) {
@@ -475,30 +300,6 @@ func TestStrayGoroutinesCannotWriteIntoLaterSequentialCalls(t *testing.T) {
 			_, source, _ := format.SplitHeaders(snapshot.Headers)
 			require.Equal(t, fmt.Sprint("k", source), string(snapshot.Key))
 		}
-	})
-}
-
-// The order at offset 1 is left unfinished between the prices at the offsets 0 and 2.
-func TestOneCallAtATimeWarnsIfAnUnfinishedRecordReadsALaterState(t *testing.T) {
-	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
-		quote := func(m *persistence.Module, r *kgo.Record) error {
-			if string(r.Key) == "tea" {
-				return increment(m, r, "tea")
-			}
-			textOf(m, r, "tea")
-			return nil
-		}
-		produceKeys(w, 0, "tea order tea")
-		require.ErrorIs(t, startAtomic(w, func(m *persistence.Module, r *kgo.Record) error {
-			if string(r.Key) == "order" {
-				time.Sleep(5 * time.Second) // lets the second price commit first
-				return errInjected
-			}
-			return quote(m, r)
-		}).result(t), errInjected)
-
-		p := start.run(t, w, 3, quote, persistence.MaxConcurrentCalls(1))
-		require.Len(t, p.log.Lines("level=WARN", "reads a shared state after a later record", "state_key=tea"), 1)
 	})
 }
 

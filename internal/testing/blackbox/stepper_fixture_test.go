@@ -101,10 +101,10 @@ func (s *stepper) count(n int, outputs ...*kgo.Record) {
 	}
 }
 
-// hold counts the next record, and holds its transaction at the given request. Later batches wait in the queue.
-func (s *stepper) hold(request kmsg.Key) *kit.Fault {
+// hold counts the next record with the outputs, and holds its transaction at the given request. Later batches wait in the queue.
+func (s *stepper) hold(request kmsg.Key, outputs ...*kgo.Record) *kit.Fault {
 	r := s.begin()
-	b := s.next(r)
+	b := s.next(r, outputs...)
 	held := s.network.Next(request, kit.Hold)
 	s.finishWith(r, b)
 	held.Await()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -23,7 +24,8 @@ import (
 // faultyStore is a store in memory whose reads and writes can be made to fail.
 type faultyStore struct {
 	store.Store
-	failure atomic.Pointer[error] // cleared by Clear
+	failure   atomic.Pointer[error] // cleared by Clear
+	panicsFor string                // if set, Get panics for the state with this key
 }
 
 func newFaultyStore() *faultyStore { return &faultyStore{Store: store.Memory(1 << 20)} }
@@ -39,6 +41,9 @@ type faultyDB struct {
 }
 
 func (db faultyDB) Get(key []byte) ([]byte, bool, error) {
+	if db.s.panicsFor != "" && strings.HasSuffix(string(key), db.s.panicsFor) {
+		panic(errInjected)
+	}
 	if err := db.s.failure.Load(); err != nil {
 		return nil, false, *err
 	}

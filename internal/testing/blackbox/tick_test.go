@@ -416,7 +416,9 @@ func TestNoTickRunsBeforeARecordThatAnEarlierOwnerHasLeftHalfDone(t *testing.T) 
 		produceKeys(w, 0, "a")
 		sleepUntil(70 * time.Second)
 		produceKeys(w, 0, "b")
-		leaveBegun(t, w, []string{"a", "b"}, func(key string) []string { return []string{key} })
+		leaveLists(t, w, "BB")
+		storeState(w, "a", "1", "=0,-1")
+		storeState(w, "b", "1", "=1,-1")
 
 		start.runFor(t, w, time.Minute, func(m *persistence.Module, r *kgo.Record) error {
 			return errors.Join(countRecord(m, r), echoValue(m, r))
