@@ -45,8 +45,7 @@
 // # Three ways to run
 //
 //   - [Module.ProcessSequentially] is for almost every program.
-//   - [Module.ProcessAtomically] runs different keys concurrently, for a function that waits for another service and whose keys
-//     share no state.
+//   - [Module.ProcessAtomically] gives the same results with concurrent calls, for a function that waits for another service.
 //   - [Module.Run] calls a [Handler] for each ownership. It is for your own goroutines and batches, or to act after the commit.
 //
 // The first two are the atomic loops: Write returns immediately, and the writes of a call commit together after the function
@@ -81,7 +80,7 @@
 //
 // # Guarantees
 //
-//   - Under ProcessSequentially, the states and outputs are those of calling the function once for
+//   - Under an atomic loop, the states and outputs are those of calling the function once for
 //     each record of a partition, in order.
 //   - Under an atomic loop, the writes of a call commit together and at most once, and only if the
 //     function returns nil. If they do not commit, the record is redelivered.

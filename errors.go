@@ -63,11 +63,10 @@ var (
 	ErrUnknownOutcome = errdefs.ErrUnknownOutcome
 
 	// ErrKeyOrder means that records have used one state concurrently or out of order, in a program that uses
-	// Module.Recover. Nothing was written or marked as done. The error names the state. It occurs only under
-	// Module.Run.
+	// Module.Recover. Nothing was written or marked as done. The error names the state.
 	//
-	// Under Module.Run, the typical cause is a worker pool that ignores keys: stop the program, and route all
-	// records of a key to the same worker. The module detects two cases:
+	// It occurs only under Module.Run. The typical cause is a worker pool that ignores keys: stop the program, and
+	// route all records of a key to the same worker. The module detects two cases:
 	//
 	//   - A snapshot is based on a result of Recover, but another record has written the key since. The write
 	//     fails.
@@ -355,8 +354,8 @@ const (
 	// snapshots cover, or that the snapshots do not record what they cover. The default is Accept,
 	// which replays the events.
 	//
-	// Under Module.ProcessSequentially, the default is Resume if the snapshots cover events from that offset on, so
-	// that a reset repeats none of those. To reprocess the input on purpose, choose Rebuild.
+	// Under Module.ProcessSequentially and Module.ProcessAtomically, the default is Resume if the snapshots cover events
+	// from that offset on, so that a reset repeats none of those. To reprocess the input on purpose, choose Rebuild.
 	//
 	// For example, offset 90 wrote the last snapshot, offset 95 became a dead letter, and you rewind the group to 0.
 	// The partition resumes after the records that committed with that snapshot, at offset 91 or later. If offset 95

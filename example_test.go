@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -67,47 +68,40 @@ func ExampleModule_ProcessSequentially() {
 	// apple: 2
 }
 
-// Under ProcessAtomically, a call that waits for another service delays only the records of its own key. Here the price of
-// the apple arrives only after the later order has been priced.
+// Under ProcessAtomically, the requests to another service overlap. The apple's request takes longer than the pear's, but
+// the outputs keep the order of the input.
 func ExampleModule_ProcessAtomically() {
-	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "prices"))
 	defer cluster.Close()
 	produce(cluster, "orders", "apple", "pear")
 
-	module := newOrdersModule(cluster)
-	ctx, stop := context.WithCancel(context.Background())
-	defer stop()
-
-	pearIsPriced := make(chan struct{})
-	fetchPrice := func(product string) string { // stands for a request to another service
+	fetchPrice := func(product string) []byte { // stands for a request to another service
 		if product == "apple" {
-			<-pearIsPriced
-			return "30"
+			time.Sleep(50 * time.Millisecond)
+			return []byte("30")
 		}
-		return "45"
+		return []byte("45")
 	}
 
-	err := module.ProcessAtomically(ctx, func(order *kgo.Record) error {
-		state, _, err := module.Recover(order.Context, order.Key)
-		if err != nil {
-			return err
+	ctx, stop := context.WithCancel(context.Background())
+	go func() {
+		defer stop()
+		for _, price := range consume(cluster, "prices", 2) {
+			fmt.Printf("%s: %s cents\n", price.Key, price.Value)
 		}
+	}()
 
+	module := newOrdersModule(cluster)
+	err := module.ProcessAtomically(ctx, func(order *kgo.Record) error {
 		price := fetchPrice(string(order.Key))
-		fmt.Printf("%s: %s cents\n", order.Key, price)
-		if string(order.Key) == "pear" {
-			close(pearIsPriced)
-		} else {
-			defer stop()
-		}
-		return module.Write(order.Context, state.Update(order, []byte(price)))
+		return module.Emit(order.Context, &kgo.Record{Topic: "prices", Key: order.Key, Value: price})
 	})
 	if err := errors.Join(err, module.Close(context.Background())); err != nil {
 		fmt.Println(err)
 	}
 	// Output:
-	// pear: 45 cents
 	// apple: 30 cents
+	// pear: 45 cents
 }
 
 // A bad record becomes a dead letter, which replaces the call's earlier writes.

@@ -22,7 +22,7 @@ import (
 
 const library = "github.com/kafkafence/persistence"
 
-// coveredMain runs one of two versions of the README's service. Its arguments are the version, the broker and a folder. It
+// coveredMain runs one of three versions of the README's service. Its arguments are the version, the broker and a folder. It
 // clears its coverage counters at the first line of its input, and writes them to the folder at the second line.
 const coveredMain = `package main
 
@@ -40,7 +40,7 @@ import (
 )
 
 func main() {
-	services := map[string]func(context.Context, kgo.Opt) error{"readme": countOrders, "handler": underRun}
+	services := map[string]func(context.Context, kgo.Opt) error{"readme": countOrders, "concurrent": concurrently, "handler": underRun}
 	go func() { log.Fatal(services[os.Args[1]](context.Background(), kgo.SeedBrokers(os.Args[2]))) }()
 
 	for _, step := range []func() error{coverage.ClearCounters, writeCounters} {
@@ -92,6 +92,7 @@ func TestARecordRunsTheFunctionsOfTheOutlines(t *testing.T) {
 	readmePath := functionsIn(t, findAll(t, `(?s)README's program takes this path.*?\n//\n(.*?)\n//\n`, groupCommit)[0][1])
 	blockingPath := functionsIn(t, findAll(t, `(?s)Write blocks, and takes this path:\n//\n(.*?)\n//\n`, groupCommit)[0][1])
 	designPath := functionsIn(t, findAll(t, `(?s)## Reading the code.*?\n\n(\|.*?)\n\n`, design)[0][1])
+	concurrentPath := functionsIn(t, findAll(t, `(?s)### Concurrent calls.*?\n\n(\|.*?)\n\n`, design)[0][1])
 
 	program := buildCoveredServices(t)
 	readme := functionsOfOrders(t, program, "readme")
@@ -104,9 +105,11 @@ func TestARecordRunsTheFunctionsOfTheOutlines(t *testing.T) {
 		assert.NotRegexp(t, fileOfOtherLoop, file, "the README's record runs %s", name)
 	}
 
-	handler := functionsOfOrders(t, program, "handler")
-	for _, name := range blockingPath {
-		assert.NotEmpty(t, handler[name], "a handler's record does not run %s", name)
+	for service, outline := range map[string][]string{"concurrent": concurrentPath, "handler": blockingPath} {
+		functions := functionsOfOrders(t, program, service)
+		for _, name := range outline {
+			assert.NotEmpty(t, functions[name], "the %s service's record does not run %s", service, name)
+		}
 	}
 }
 
@@ -121,10 +124,11 @@ func functionsIn(t *testing.T, outline string) (names []string) {
 	return names
 }
 
-// buildCoveredServices compiles coveredMain with the README's service, and with a copy of the service that uses a handler.
+// buildCoveredServices compiles coveredMain with the README's service, and with copies of it under ProcessAtomically and Run.
 func buildCoveredServices(t *testing.T) (program string) {
 	t.Helper()
 	service := findAll(t, `(?ms)^func countOrders\(.*?^}$`, readText(t, root+"README.md"))[0][0] + "\n\n"
+	concurrently := strings.NewReplacer("countOrders", "concurrently", "ProcessSequentially", "ProcessAtomically").Replace(service)
 	underRun := strings.NewReplacer(
 		"countOrders", "underRun",
 		"module.ProcessSequentially(ctx,", "handleEach(ctx, module,",
@@ -133,7 +137,7 @@ func buildCoveredServices(t *testing.T) (program string) {
 
 	// A program writes no counters unless its main package has them too.
 	packages := []string{"command-line-arguments", library, library + "/internal/state/..."}
-	return buildProgram(t, coveredMain+service+underRun, "-covermode=atomic", "-coverpkg="+strings.Join(packages, ","))
+	return buildProgram(t, coveredMain+service+concurrently+underRun, "-covermode=atomic", "-coverpkg="+strings.Join(packages, ","))
 }
 
 // functionsOfOrders returns the functions that run while a service counts two orders, each with its file. An earlier order
