@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"slices"
+	"unsafe"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -128,6 +129,35 @@ type Row struct {
 	hasWriter   bool
 	isSettled   bool
 	isDropped   bool // the table no longer has the row
+}
+
+// addRow adds a row without a state, and returns it. A short key shares the row's allocation, so that a lookup finds both with one miss of
+// the CPU's cache. rows may be nil, which adds the row nowhere.
+func addRow(rows Rows, key []byte) *Row {
+	var row *Row
+	var space []byte
+	switch n := len(key); {
+	case n <= 16:
+		both := new(rowWith[[16]byte])
+		row, space = &both.Row, both.key[:]
+	case n <= 32:
+		both := new(rowWith[[32]byte])
+		row, space = &both.Row, both.key[:]
+	default:
+		row, space = new(Row), make([]byte, n)
+	}
+
+	row.source = offsets.NoPosition
+	row.valueLength = format.NilLength
+	if rows != nil {
+		rows[unsafe.String(unsafe.SliceData(space), copy(space, key))] = row
+	}
+	return row
+}
+
+type rowWith[Key any] struct {
+	Row
+	key Key
 }
 
 const writerLength = 8
