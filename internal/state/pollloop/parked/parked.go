@@ -29,9 +29,10 @@ type Writes struct{ byKey map[string]*state }
 
 type state struct {
 	key        string
-	users      int     // the calls that have a Use of it
-	lastEffect CallID  // the last call whose write has taken effect while the state had users, or 0
-	parked     []write // sorted by call
+	users      int      // the calls that have a Use of it
+	lastEffect CallID   // the last call whose write has taken effect while the state had users, or 0
+	parked     []write  // sorted by call
+	oneWrite   [1]write // backs parked at first, which saves an allocation
 }
 
 type write struct {
@@ -81,6 +82,7 @@ func (w *Writes) join(key []byte) *state {
 			w.byKey = make(map[string]*state)
 		}
 		s = &state{key: string(key)}
+		s.parked = s.oneWrite[:0]
 		w.byKey[s.key] = s
 	}
 	s.users++
