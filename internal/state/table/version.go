@@ -2,9 +2,6 @@ package table
 
 import (
 	"bytes"
-	"encoding/binary"
-	"slices"
-	"unsafe"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -116,104 +113,5 @@ func (c *Copy) Fill(key []byte, v *Version) {
 	if v.Value != nil {
 		c.Value = both[len(key):]
 		copy(c.Value, v.Value)
-	}
-}
-
-// Row is the newest version of a key, in 48 bytes. The table's lock guards it.
-type Row struct {
-	data        []byte // the value, the headers, and the writer if there is one
-	source      int64
-	change      int64 // the number of the row's newest change; 0 if it has none
-	valueLength int32 // format.NilLength for a tombstone
-	writerInput uint8
-	hasWriter   bool
-	isSettled   bool
-	isDropped   bool // the table no longer has the row
-}
-
-// addRow adds a row without a state, and returns it. A short key shares the row's allocation, so that a lookup finds both with one miss of
-// the CPU's cache. rows may be nil, which adds the row nowhere.
-func addRow(rows Rows, key []byte) *Row {
-	var row *Row
-	var space []byte
-	switch n := len(key); {
-	case n <= 16:
-		both := new(rowWith[[16]byte])
-		row, space = &both.Row, both.key[:]
-	case n <= 32:
-		both := new(rowWith[[32]byte])
-		row, space = &both.Row, both.key[:]
-	default:
-		row, space = new(Row), make([]byte, n)
-	}
-
-	row.source = offsets.NoPosition
-	row.valueLength = format.NilLength
-	if rows != nil {
-		rows[unsafe.String(unsafe.SliceData(space), copy(space, key))] = row
-	}
-	return row
-}
-
-type rowWith[Key any] struct {
-	Row
-	key Key
-}
-
-const writerLength = 8
-
-// view fills v with the row's version, with which it then shares its bytes.
-func (r *Row) view(v *Version) {
-	*v = Version{Source: r.source, IsSettled: r.isSettled}
-
-	rest := r.data
-	if n := r.valueLength; n != format.NilLength {
-		v.Value, rest = rest[:n:n], rest[n:]
-	}
-	if r.hasWriter {
-		at := len(rest) - writerLength
-		v.Writer = format.WriterID(binary.LittleEndian.Uint64(rest[at:]))
-		v.WriterInput = r.writerInput
-		rest = rest[:at]
-	}
-	if len(rest) > 0 {
-		v.Headers = slices.Clip(rest)
-	}
-}
-
-// size returns the Size of the row's version.
-func (r *Row) size() int {
-	if r.hasWriter {
-		return len(r.data) - writerLength + writersBytes
-	}
-	return len(r.data)
-}
-
-// set copies v into the row. It overwrites the row's bytes if they are about the right size, so those must not be shared.
-func (r *Row) set(v *Version) {
-	r.source = v.Source
-	r.isSettled = v.IsSettled
-	r.hasWriter = v.Writer != 0
-	r.writerInput = v.WriterInput
-	r.valueLength = int32(len(v.Value))
-	if v.Value == nil {
-		r.valueLength = format.NilLength
-	}
-
-	n := len(v.Value) + len(v.Headers)
-	if r.hasWriter {
-		n += writerLength
-	}
-	const maxSpareBytes = 32
-	if fits := r.data != nil && n <= cap(r.data) && cap(r.data) <= n+n/4+maxSpareBytes; !fits {
-		r.data = slices.Grow([]byte{}, n)
-	}
-
-	r.data = append(r.data[:0], v.Value...)
-	if v.Headers != nil {
-		r.data = append(r.data, v.Headers...)
-	}
-	if r.hasWriter {
-		r.data = binary.LittleEndian.AppendUint64(r.data, uint64(v.Writer))
 	}
 }
