@@ -136,10 +136,11 @@ func (m *model) compareReads() {
 		}
 
 		if !m.hasStore {
-			committed, _ := m.table.ReadCommitted([]byte(key))
+			var committed Copy
+			require.True(m, m.table.ReadCommitted([]byte(key), &committed))
 			require.Equal(m, m.committed[key].Value, committed.Value, key)
 			if committed.Value != nil {
-				require.Equal(m, m.committed[key], committed, key)
+				require.Equal(m, m.committed[key], committed.Version, key)
 			}
 		}
 	}
