@@ -15,7 +15,7 @@ var (
 	plainLoopCount = flag.Uint64("plainloop.seeds", 10, "the number of histories; seeds without a local store are skipped")
 )
 
-func TestProcessSequentiallyEqualsAPlainLoopOnPebble(t *testing.T) {
+func TestBothLoopsEqualAPlainLoopOnPebble(t *testing.T) {
 	for seed, left := *firstPlainLoop, faketest.Seeds(*plainLoopCount); left > 0; seed++ {
 		if h := plainloop.New(seed); h.HasStore() {
 			left--

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
 )
 
 // This file has the functions that the members pass to their loops. They record each call, whether or not it commits.
@@ -43,10 +45,13 @@ func (r *run) callRecord(m *member, record *kgo.Record) error {
 		return err
 	}
 
-	s, trouble := r.beginRecord(m.loop, id)
+	s, trouble := r.beginRecord(id)
 	c := &moduleCall{module: m.module, record: record, call: r.addCall(m, call{script: s})}
 	if err := s.call(c); err != nil {
 		return err
+	}
+	if r.recordsQuery {
+		r.query(c)
 	}
 	if err := trouble.strike(record.Context); err != nil {
 		return err
@@ -74,21 +79,22 @@ func (r *run) callTick(m *member, index int, record *kgo.Record) error {
 }
 
 // beginRecord returns a record's script, and the trouble of this call or nil.
-func (r *run) beginRecord(l loop, id int) (*script, *trouble) {
+func (r *run) beginRecord(id int) (*script, *trouble) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	s := r.scripts[id]
-	hasOvertaken := func(later *script) bool {
-		return later.partition == s.partition && later.input == s.input && r.returned[later]
-	}
-	if l == sequential && !r.returned[s] && slices.ContainsFunc(r.scripts[id+1:], hasOvertaken) {
-		r.reached[inheritedGap] = true
-	}
-
 	t := r.troubles[id]
 	delete(r.troubles, id)
-	return s, t
+	return r.scripts[id], t
+}
+
+// noteRepeat is the members' Trace.CallRepeated.
+func (r *run) noteRepeat(info persistence.RepeatInfo) {
+	r.logf("repeating %+v", info)
+	r.note(repeatedCall)
+	if !r.sharesStates {
+		r.env.Errorf("a call that uses only the states of its own key is repeated: %+v", info)
+	}
 }
 
 // addCall completes and records a call that is beginning.
@@ -113,7 +119,6 @@ func (r *run) addCall(m *member, c call) call {
 func (r *run) noteReturn(c *moduleCall) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.returned[c.call.script] = true
 	r.calls[c.call.id].isSilent = c.outputCount == 0
 }
 

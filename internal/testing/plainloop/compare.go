@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -55,9 +54,8 @@ func (r *run) compare() {
 			compare = r.compareJournal
 		}
 
-		err := compare(partition, isCommitted, states, outputs[partition])
-		if err != nil && r.difference == nil {
-			r.difference = fmt.Errorf("partition %d differs from the plain loop: %w", partition, err)
+		if err := compare(partition, isCommitted, states, outputs[partition]); err != nil {
+			r.difference = cmp.Or(r.difference, fmt.Errorf("partition %d differs from the plain loop: %w", partition, err))
 		}
 	}
 }
@@ -85,10 +83,6 @@ func (r *run) comparePartition(partition int32, isCommitted func(*script) bool, 
 	}
 	*part = comparedPart{records: len(scripts), outputs: len(outputs)}
 
-	if r.isConcurrent { // only the records of one key have an order
-		got = r.groupByKey(got)
-		want = r.groupByKey(want)
-	}
 	if err := compareOutputs(got, want); err != nil {
 		return err
 	}
@@ -105,15 +99,25 @@ func (r *run) compareJournal(partition int32, isCommitted func(*script) bool, st
 	j := newJournal(r.features, r.scriptsOf(partition), r.note)
 	part.covered = j.covered
 
+	calls := r.copyCalls()
 	byCall := make(map[int][]output)
+	var committed []call // in the order of their outputs
 	for i, o := range outputs {
-		if i > 0 && o.call < outputs[i-1].call && !r.isConcurrent {
+		byCall[o.call] = append(byCall[o.call], o.output)
+		if i > 0 && o.call == outputs[i-1].call {
+			continue
+		}
+		if i > 0 && o.call < outputs[i-1].call && calls[o.call].loop == sequential {
 			return fmt.Errorf("an output of call %d follows one of call %d", o.call, outputs[i-1].call)
 		}
-		byCall[o.call] = append(byCall[o.call], o.output)
+		committed = append(committed, calls[o.call])
+	}
+	if len(committed) != len(byCall) {
+		return errors.New("the outputs of two calls are interleaved")
 	}
 
-	for _, c := range r.copyCalls() {
+	j.allowSilence(calls)
+	for _, c := range calls {
 		for _, reset := range part.resets {
 			if reset.nextCall == c.id {
 				j.addReset(reset.input)
@@ -121,6 +125,10 @@ func (r *run) compareJournal(partition int32, isCommitted func(*script) bool, st
 		}
 		if c.script.partition != partition {
 			continue
+		}
+
+		if byCall[c.id] != nil { // concurrent calls need not commit in the order in which they have begun
+			c, committed = committed[0], committed[1:]
 		}
 		if err := j.add(c, byCall[c.id]); err != nil {
 			return fmt.Errorf("%v: %w", c, err)
@@ -133,13 +141,6 @@ func (r *run) compareJournal(partition int32, isCommitted func(*script) bool, st
 		}
 	}
 	return j.finish(isCommitted, states)
-}
-
-// groupByKey sorts outputs by the keys of their input records, and keeps the order within each key. Each record without a key
-// is a group of its own.
-func (r *run) groupByKey(outputs []output) []output {
-	groupOf := func(o output) string { return cmp.Or(r.scripts[o.record].key, strconv.Itoa(o.record)) }
-	return slices.SortedStableFunc(slices.Values(outputs), func(a, b output) int { return cmp.Compare(groupOf(a), groupOf(b)) })
 }
 
 // callOutput is a committed output, with the ID of the call that has written it.

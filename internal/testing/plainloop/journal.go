@@ -36,9 +36,10 @@ type journal struct {
 
 // progress is what is known of a record.
 type progress struct {
-	wasSilent bool // it needs no further call, but may get one after a crash
-	isClosed  bool // it must get no further call that writes
-	mayRepeat bool // an offset reset makes an exception to isClosed
+	mayBeSilent bool // it has a silent call under ProcessAtomically, whose turn is unknown
+	wasSilent   bool // it needs no further call, but may get one after a crash
+	isClosed    bool // it must get no further call that writes
+	mayRepeat   bool // an offset reset makes an exception to isClosed
 }
 
 func newJournal(f features, records []*script, note func(situation)) *journal {
@@ -58,8 +59,29 @@ func newJournal(f features, records []*script, note func(situation)) *journal {
 	return j
 }
 
+// allowSilence takes the silent calls of ProcessAtomically in advance, because they can begin before or after the calls for other records.
+func (j *journal) allowSilence(calls []call) {
+	for _, c := range calls {
+		if p := j.progress[c.script]; p != nil && c.isSilent && c.loop == atomically {
+			p.mayBeSilent = true
+		}
+	}
+}
+
+// passSilentRecords finishes the records from allowSilence that are next in their inputs, if they are also silent in the plain loop.
+func (j *journal) passSilentRecords() {
+	isBlocked := make([]bool, j.inputs)
+	for _, s := range j.records {
+		if p := j.progress[s]; !isBlocked[s.input] && !j.isDone(s) {
+			p.wasSilent = p.mayBeSilent && len(j.try(call{script: s}, nil).outputs) == 0
+			isBlocked[s.input] = !p.wasSilent
+		}
+	}
+}
+
 // add takes the partition's next call, with the outputs that it has committed.
 func (j *journal) add(c call, committed []output) error {
+	j.passSilentRecords()
 	if len(committed) == 0 {
 		j.addUncommitted(c)
 		return nil
@@ -103,7 +125,7 @@ func (j *journal) try(c call, committed []output) *effect {
 }
 
 func (j *journal) addUncommitted(c call) {
-	if !c.isSilent || len(j.try(c, nil).outputs) > 0 {
+	if !c.isSilent || c.loop == atomically || len(j.try(c, nil).outputs) > 0 {
 		return
 	}
 
@@ -124,7 +146,7 @@ func (j *journal) addRecord(c call) error {
 		j.note(repeatedOutputs)
 	}
 
-	earlier := j.selectRecords(func(other *script) bool { return other.id < s.id && j.areOrdered(other, s) })
+	earlier := j.selectRecords(func(other *script) bool { return other.id < s.id && j.arePolledInOrder(other, s) })
 	if missing := j.firstUndone(earlier); missing != nil {
 		return fmt.Errorf("the record has overtaken record %d", missing.id)
 	}
@@ -137,12 +159,6 @@ func (j *journal) addRecord(c call) error {
 	}
 	j.reached[s.input] = s.offset + 1
 	return nil
-}
-
-// areOrdered reports whether the calls for two records must commit in the order of their IDs.
-func (j *journal) areOrdered(a, b *script) bool {
-	hasSameKey := a.key != "" && a.key == b.key
-	return j.arePolledInOrder(a, b) && (hasSameKey || !j.isConcurrent)
 }
 
 // arePolledInOrder is false for records of different inputs if timestamps can be wrong, because those decide the merge.
@@ -177,6 +193,7 @@ func (j *journal) addReset(input int) {
 
 // finish compares the journal with the partition's offsets and states.
 func (j *journal) finish(isCommitted func(*script) bool, states map[string]string) error {
+	j.passSilentRecords()
 	if missing := j.firstUndone(j.selectRecords(isCommitted)); missing != nil {
 		return fmt.Errorf("the offset of record %d has committed without its writes", missing.id)
 	}

@@ -39,8 +39,13 @@ type member struct {
 
 func (m *member) hasEnded() bool { return wait.IsClosed(m.ended) }
 
-// start adds a member to the group, which may lack the ticks.
-func (r *run) start(l loop) {
+// start adds a member with one of the history's loops to the group. It may lack the ticks.
+func (r *run) start() {
+	l := faketest.Pick(r.random, r.loops...)
+	if len(r.members) > 0 { // a second member has the other loop, if there are two
+		l = r.loops[(slices.Index(r.loops, r.members[0].loop)+1)%len(r.loops)]
+	}
+
 	isTickless := l != sequential || (r.hasTicklessMembers && r.random.IntN(3) == 0)
 	r.startMember(l, len(r.ticks) > 0 && !isTickless)
 }
@@ -104,6 +109,7 @@ func (r *run) options(m *member) []persistence.Option {
 	}
 
 	opts := r.env.Options(kafka,
+		persistence.WithTrace(persistence.Trace{CallRepeated: r.noteRepeat}),
 		persistence.RevokeTimeout(revokeTimeout),
 		persistence.TransactionTimeout(10*time.Second),
 		persistence.CommitInterval(faketest.Pick(r.random, 50*time.Millisecond, 2*time.Second)))
@@ -122,14 +128,17 @@ func (r *run) options(m *member) []persistence.Option {
 	if r.maxOutstanding > 0 {
 		opts = append(opts, persistence.MaxOutstandingRecords(r.maxOutstanding))
 	}
-
-	switch {
-	case m.loop == sequential && r.maxCalls > 0:
+	if r.maxCalls > 0 {
 		opts = append(opts, persistence.MaxConcurrentCalls(r.maxCalls))
-	case m.loop != sequential && !r.isConcurrent:
-		opts = append(opts, persistence.MaxConcurrentCalls(1))
 	}
-	return opts
+
+	// These options decide where the member's tables are cut.
+	if limit := faketest.Pick(r.random, 0, 0, 1, 3, 10); limit > 0 {
+		opts = append(opts, persistence.MaxWritesPerTransaction(limit))
+	}
+	return append(opts,
+		persistence.TransactionInterval(faketest.Pick(r.random, 0, 20*time.Millisecond, 50*time.Millisecond, 300*time.Millisecond)),
+		persistence.TransactionLinger(faketest.Pick(r.random, 0, 0, 10*time.Millisecond)))
 }
 
 // remove ends a member, and returns the result of its loop.
@@ -164,16 +173,9 @@ func (r *run) crash(m *member) {
 // stop ends a member gracefully. The member may also have ended by itself.
 func (r *run) stop(m *member) {
 	r.logf("stopping a member under %s", m.loop)
-	if err := r.remove(m); !r.isExpected(m, err) {
+	if err := r.remove(m); err != nil && !isOnlyLate(err) && !errors.Is(err, errPlanned) {
 		r.env.Fatalf("unexpected error of %s: %v", m.loop, err)
 	}
-}
-
-// isExpected reports whether a member's loop may return err.
-func (r *run) isExpected(m *member, err error) bool {
-	mayConflict := m.loop == atomically && r.isConcurrent && r.layout != separateStates
-	isConflict := mayConflict && errors.Is(err, persistence.ErrKeyOrder)
-	return err == nil || isOnlyLate(err) || isConflict || errors.Is(err, errPlanned)
 }
 
 // isOnlyLate reports whether err says only that a write or a call has outlasted RevokeTimeout.
@@ -189,13 +191,26 @@ func isOnlyLate(err error) bool {
 	return true
 }
 
-// replaceEnded starts a member with ProcessSequentially for each member that has ended by itself.
+// replaceEnded starts a member for each member that has ended by itself.
 func (r *run) replaceEnded() {
 	for _, m := range slices.Clone(r.members) {
 		if m.hasEnded() {
 			require.Error(r.env, m.err, "%s has returned without a reason", m.loop)
 			r.stop(m)
-			r.start(sequential)
+			r.start()
 		}
 	}
+}
+
+// isMixed reports whether members of both loops own partitions.
+func (r *run) isMixed() bool {
+	owners := make(map[loop]bool)
+	for _, m := range r.members {
+		for partition := range r.partitions {
+			if _, err := m.module.Partition(partition); err == nil {
+				owners[m.loop] = true
+			}
+		}
+	}
+	return len(owners) > 1
 }

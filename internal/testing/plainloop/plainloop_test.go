@@ -19,7 +19,7 @@ var (
 )
 
 // A seed does not fix the scheduling of goroutines, so use -count to repeat a failure.
-func TestProcessSequentiallyEqualsAPlainLoop(t *testing.T) {
+func TestBothLoopsEqualAPlainLoop(t *testing.T) {
 	finished := 0
 	counts := make(map[situation]int)
 	for i := range faketest.Seeds(*seeds) {
@@ -38,23 +38,13 @@ func TestProcessSequentiallyEqualsAPlainLoop(t *testing.T) {
 	if finished < defaultSeeds {
 		return
 	}
-	for _, s := range []situation{
-		unknownOutcome, inheritedGap, resetBelowStates, repeatedOutputs, silentTick, simultaneousTicks, resumedSweep, ticklessOwner,
-	} {
+
+	wanted := []situation{repeatedCall, mixedGroup, repeatedOutputs, silentTick, simultaneousTicks, resumedSweep, ticklessOwner}
+	for _, s := range []situation{unknownOutcome, resetBelowStates, hiddenVersion} {
+		wanted = append(wanted, s.under(sequential), s.under(atomically))
+	}
+	for _, s := range wanted {
 		t.Logf("%d histories with %s", counts[s], s)
 		assert.Positive(t, counts[s], "histories with %s", s)
 	}
-}
-
-// Concurrent calls over shared states give wrong results even if ProcessSequentially takes over after each ErrKeyOrder.
-func TestTheModelFindsTheResultsOfConcurrentCalls(t *testing.T) {
-	const histories = 20
-	for seed := range uint64(histories) {
-		h := New(seed)
-		h.features = features{layout: sharedStates, brokers: 1, partitions: 1, inputs: 1, switchesLoops: true, isConcurrent: true}
-		if _, difference := h.run(t); difference != nil {
-			return
-		}
-	}
-	t.Errorf("ProcessAtomically equals the plain loop in all %d histories", histories)
 }

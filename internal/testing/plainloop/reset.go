@@ -16,37 +16,22 @@ type reset struct {
 	nextCall int // the ID of the first call after it
 }
 
-// playReset ends all members while records arrive, resets the offsets, and lets ProcessSequentially catch up.
+// playReset ends all members while records arrive, resets the offsets, and lets a new member catch up.
 func (r *run) playReset() {
-	if r.switchesLoops {
-		r.finishSwitch()
-	}
-
 	r.produceLive()
 	r.crashOrStopAll()
 
 	r.compare()
-	r.resetOffsets()
+	isBelowStates := r.resetOffsets()
 	r.produceRandom(r.random.IntN(4))
-	r.start(sequential)
+	r.start()
+	if isBelowStates {
+		r.note(resetBelowStates.under(r.members[0].loop))
+	}
 	if r.random.IntN(2) == 0 { // before, during or after the takeover that finds the reset
 		r.sleepUpTo(sessionTimeout)
 		r.crash(r.members[0])
-		r.start(sequential)
-	}
-	r.catchUp()
-}
-
-// finishSwitch lets ProcessSequentially write a snapshot in each partition. A snapshot of ProcessAtomically need not cover the
-// records before it, or even its own record.
-func (r *run) finishSwitch() {
-	r.stopAll()
-	r.start(sequential)
-	r.catchUp()
-
-	key := recordKeys[0]
-	for partition := range r.partitions {
-		r.produce(&script{partition: partition, key: key, steps: []step{{do: opUpdate, states: [2]string{key, key}}}})
+		r.start()
 	}
 	r.catchUp()
 }
@@ -68,7 +53,7 @@ func (r *run) awaitEmptyGroup() {
 }
 
 // resetOffsets moves some inputs of each partition back, as an operator's tool does. It follows compare.
-func (r *run) resetOffsets() {
+func (r *run) resetOffsets() (isBelowStates bool) {
 	var offsets kadm.Offsets
 	for partition := range r.partitions {
 		part := &r.compared[partition]
@@ -92,10 +77,7 @@ func (r *run) resetOffsets() {
 			offsets.AddOffset(topic, partition, offset, -1)
 			isReset[input] = true
 			part.resets = append(part.resets, reset{input: input, nextCall: len(r.copyCalls())})
-
-			if offset < highest {
-				r.note(resetBelowStates)
-			}
+			isBelowStates = isBelowStates || offset < highest
 		}
 
 		part.mayRepeat = slices.DeleteFunc(effects[covered:], func(e *effect) bool { return !isReset[e.script.input] })
@@ -104,4 +86,5 @@ func (r *run) resetOffsets() {
 	if len(offsets) > 0 {
 		require.NoError(r.env, kadm.NewClient(r.env.Admin).CommitAllOffsets(r.env.Ctx, r.env.Group, offsets))
 	}
+	return isBelowStates
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -31,10 +32,14 @@ const (
 type situation string
 
 const (
+	repeatedCall    situation = "a call that is repeated because its reads are outdated"
+	mixedGroup      situation = "members of both loops that own partitions while records arrive"
+	repeatedOutputs situation = "outputs that repeat after an offset reset"
+
+	// These situations are noted for each loop.
 	unknownOutcome   situation = "a lost EndTxn request or response"
-	inheritedGap     situation = "a sequential call for a record that later records have overtaken"
 	resetBelowStates situation = "an offset reset below a record that has written a state"
-	repeatedOutputs  situation = "outputs that repeat after an offset reset"
+	hiddenVersion    situation = "a query for a state that has an uncommitted version"
 
 	silentTick        situation = "a tick that writes nothing"
 	simultaneousTicks situation = "two ticks that commit for the same time"
@@ -42,18 +47,21 @@ const (
 	ticklessOwner     situation = "an owner without ticks after an owner with ticks"
 )
 
+func (s situation) under(l loop) situation { return s + " under " + situation(l) }
+
 // run takes the members through one history. The members' calls use only the fields below mu, and the log.
 type run struct {
 	History
-	env    *kit.Env
-	random *rand.Rand
-	log    faketest.Log
-	topics []string // the inputs
+	env     *kit.Env
+	cluster *kfake.Cluster
+	random  *rand.Rand
+	log     faketest.Log
+	topics  []string // the inputs
 
 	members    []*member // oldest first
 	started    int
 	freeStores []store.Store
-	lostEnds   []*kit.Fault
+	lostEnds   map[*kit.Fault]loop
 
 	compared   []comparedPart // by partition
 	difference error          // the first one between the members and the plain loop
@@ -61,7 +69,7 @@ type run struct {
 
 	mu       sync.Mutex
 	scripts  []*script // by ID; only the test's goroutine changes it
-	returned map[*script]bool
+	answers  []answer
 	troubles map[int]*trouble // by ID, for the record's next call
 	reached  map[situation]bool
 
@@ -91,7 +99,7 @@ func (h History) run(t *testing.T) (reached []situation, difference error) {
 }
 
 func newRun(t *testing.T, h History) *run {
-	backend, _ := kit.VirtualBrokers(t, h.brokers)
+	backend, cluster := kit.VirtualBrokers(t, h.brokers)
 	env := kit.NewEnv(t, backend, h.partitions)
 	env.Ctx = t.Context()
 	env.CreateTopic(outputTopic, 1, nil)
@@ -103,10 +111,11 @@ func newRun(t *testing.T, h History) *run {
 	return &run{
 		History:  h,
 		env:      env,
+		cluster:  cluster,
+		lostEnds: make(map[*kit.Fault]loop),
 		random:   rand.New(rand.NewPCG(h.seed, 1)),
 		topics:   append([]string{env.Input}, env.Secondary...),
 		compared: make([]comparedPart, h.partitions),
-		returned: make(map[*script]bool),
 		troubles: make(map[int]*trouble),
 		reached:  make(map[situation]bool),
 	}
@@ -126,14 +135,14 @@ func (r *run) note(s situation) {
 
 func (r *run) play() {
 	r.produceRandom(r.random.IntN(recordsPerRound)) // a backlog
-	r.start(r.randomLoop())
+	for range 1 + r.random.IntN(len(r.loops)) {
+		r.start()
+	}
 	for range rounds {
-		switch kind := r.random.IntN(6); {
-		case kind == 0:
+		switch r.random.IntN(6) {
+		case 0:
 			r.playReset()
-		case kind == 1 && r.switchesLoops:
-			r.playSwitch()
-		case kind == 2:
+		case 1:
 			r.playDowntime()
 		default:
 			r.playRound()
@@ -147,17 +156,13 @@ func (r *run) play() {
 	}
 	r.stopAll()
 	r.compare()
+	r.compareAnswers()
 
-	if slices.ContainsFunc(r.lostEnds, func(f *kit.Fault) bool { return f.Hits() > 0 }) {
-		r.note(unknownOutcome)
+	for fault, l := range r.lostEnds {
+		if fault.Hits() > 0 {
+			r.note(unknownOutcome.under(l))
+		}
 	}
-}
-
-func (r *run) randomLoop() loop {
-	if !r.switchesLoops || r.random.IntN(2) == 0 {
-		return sequential
-	}
-	return atomically
 }
 
 func (r *run) randomMember() *member { return faketest.Pick(r.random, r.members...) }
@@ -197,26 +202,7 @@ func (r *run) playDowntime() {
 		r.produceRandom(1)
 		r.sleepUpTo(10 * time.Second)
 	}
-	r.start(r.randomLoop())
-}
-
-// playSwitch replaces a member of ProcessAtomically while one of its calls hangs. If calls run concurrently, ProcessSequentially
-// inherits a mix of finished and unfinished records.
-func (r *run) playSwitch() {
-	r.catchUp()
-	r.stopAll()
-	r.start(atomically)
-
-	endTrouble := r.plan(new(trouble), r.random.IntN(recordsPerRound/2))
-	defer endTrouble()
-
-	r.produceLive()
-	time.Sleep(time.Second) // lets the calls beside the hanging one finish
-	r.crashOrStopAll()
-	endTrouble()
-
-	r.start(sequential)
-	r.catchUp()
+	r.start()
 }
 
 func (r *run) sleepUpTo(limit time.Duration) {
@@ -233,7 +219,7 @@ func (r *run) changeGroup() {
 	case 2:
 		r.stop(m)
 	case 3: // a step of a rolling deploy
-		r.start(r.randomLoop())
+		r.start()
 		r.sleepUpTo(sessionTimeout)
 		r.stop(m)
 	case 4:
@@ -245,7 +231,7 @@ func (r *run) changeGroup() {
 
 	joins := len(r.members) == 1 && r.random.IntN(2) == 0
 	if joins || len(r.members) == 0 {
-		r.start(r.randomLoop())
+		r.start()
 	}
 }
 
@@ -274,17 +260,21 @@ func (r *run) produceLive() {
 		}
 		r.produceRandom(burst)
 		r.sleepUpTo(time.Second)
+		if r.isMixed() {
+			r.note(mixedGroup)
+		}
 	}
 }
 
 func (r *run) loseEndTxn() {
 	r.logf("disturbing a member's next EndTxn")
 	action := faketest.Pick(r.random, kit.LoseReply, kit.LoseReply, kit.LoseRequest)
-	fault := r.randomMember().network.Next(kmsg.EndTxn, action)
+	m := r.randomMember()
+	fault := m.network.Next(kmsg.EndTxn, action)
 	if r.random.IntN(2) == 0 {
 		fault.NonRetriable()
 	}
-	r.lostEnds = append(r.lostEnds, fault)
+	r.lostEnds[fault] = m.loop
 }
 
 func (r *run) produceRandom(count int) {

@@ -126,19 +126,16 @@ func (f features) randomScript(r *rand.Rand) *script {
 
 // vocabularyFor returns what a record may use.
 func (f features) vocabularyFor(r *rand.Rand, key string) vocabulary {
-	v := vocabulary{operations: []operation{opEmit, opEmit, opMaySkip, opMayReturn, opMayGiveUp, opPause}}
+	v := vocabulary{operations: []operation{opEmit, opEmit, opMaySkip, opMayReturn, opMayGiveUp, opPause, opPause}}
 	if key != "" {
 		v.states = []string{key, key + "/other"}
 		v.prefixes = []string{key + "/", queueOf(key)}
 		v.queue = queueOf(key)
 	}
-	if f.layout == sharedStates {
+	if f.sharesStates {
 		v.states = append(v.states, "left", "right", faketest.Pick(r, recordKeys...))
 		v.prefixes = sharedPrefixes
 		v.queue = queueOf(faketest.Pick(r, recordKeys...))
-	}
-	if f.layout == sharedTotal {
-		v.operations = append(v.operations, opAddToTotal, opAddToTotal)
 	}
 	if len(v.states) == 0 {
 		return v
