@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -15,7 +16,7 @@ import (
 	"github.com/kafkafence/persistence/store"
 )
 
-// atomically runs Module.ProcessAtomically. Its calls take different times, so that records finish out of order.
+// atomically runs Module.ProcessAtomically. Its calls take different times, so that they return out of order.
 func atomically(process recordFunc) Service {
 	return program{process: process, events: events(24)}.under(atomicLoop)
 }
@@ -37,14 +38,15 @@ func TestProcessAtomicallyPassesWithoutState(t *testing.T) {
 		return reply(m, e, string(e.Value))
 	})
 	s.Stateless = true
+	s.Skip = []string{removedScenario}
 	Check(t, s)
 }
 
-// atomicService runs Module.ProcessAtomically. Each member calls newFunction once.
-func atomicService(newFunction func(*persistence.Module) func(*kgo.Record) error) Service {
+// serviceOf runs a loop. Each member calls newFunction once.
+func serviceOf(loop loopMethod, newFunction func(*persistence.Module) func(*kgo.Record) error) Service {
 	run := func(ctx context.Context, opts ...persistence.Option) error {
 		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
-			return m.ProcessAtomically(ctx, newFunction(m))
+			return loop(m, ctx, newFunction(m))
 		})
 	}
 	return Service{Run: run, Events: events(12), Outputs: []string{"out"}}
@@ -53,7 +55,7 @@ func atomicService(newFunction func(*persistence.Module) func(*kgo.Record) error
 // writeCarelessly never asks Contains, and writes two states and an output in three batches.
 func writeCarelessly(m *persistence.Module) func(*kgo.Record) error {
 	return func(e *kgo.Record) error {
-		time.Sleep(time.Duration(2-e.Offset%3) * 20 * time.Millisecond) // records finish out of order
+		time.Sleep(time.Duration(2-e.Offset%3) * 20 * time.Millisecond) // calls return out of order
 
 		pointer, invoice, err := currentInvoice(m, e)
 		if err != nil {
@@ -89,23 +91,25 @@ func countInVariable(m *persistence.Module) func(*kgo.Record) error {
 
 func TestACarelessFunctionPassesUnderProcessAtomically(t *testing.T) {
 	tier.Long(t)
-	s := atomicService(writeCarelessly)
+	s := serviceOf(atomicLoop, writeCarelessly)
 
 	want, ok := expectedOutcome(t, s)
 	require.True(t, ok)
-	require.True(t, want.hasCalls(), "otherwise Check omits the scenarios for redelivered records")
+	require.True(t, want.api.hasCalls(), "otherwise Check omits the scenario for redelivered records")
 
 	Check(t, s)
 }
 
-func TestStateInAVariableFailsUnderProcessAtomically(t *testing.T) {
+func TestTheHintForAnExternalEffectNamesRepeatedCalls(t *testing.T) {
 	tier.Long(t)
-	for _, scenario := range []string{behindSlowRecord, beforeReturn} {
-		t.Run(scenario, func(t *testing.T) {
-			messages := fmt.Sprint(scenarioFailures(t, scenario, atomicService(countInVariable)))
-			require.Regexp(t, `key "k\d" has state "\d", want "3"`, messages)
-			require.Contains(t, messages, "keep all state in snapshots")
-			require.NotContains(t, messages, "Contains")
-		})
-	}
+	var calls atomic.Int64
+	s := atomically(func(m *persistence.Module, e *kgo.Record) error {
+		calls.Add(1)
+		return applyCount(m, e)
+	})
+	s.Events = events(6)
+	s.Setup = func(*Cluster) { calls.Store(0) }
+	s.External = func() map[string]string { return map[string]string{"calls": fmt.Sprint(calls.Load())} }
+
+	require.Contains(t, fmt.Sprint(scenarioFailures(t, beforeReturn, s)), "ProcessAtomically can repeat a call, even without a crash")
 }

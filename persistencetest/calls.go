@@ -17,8 +17,6 @@ import (
 // callInterceptor wraps the function that one member passes to one of those methods.
 // The zero value holds no call. It is safe for concurrent use.
 type callInterceptor struct {
-	// holdsBlockers holds the calls for blockers. Otherwise those calls return nil. The service never receives a blocker.
-	holdsBlockers bool
 	// heldOnce, if not nil, holds the first successful call of each record and tick. It is a set of recordID and tickID that the
 	// members of a run share.
 	heldOnce *sync.Map
@@ -49,13 +47,6 @@ func (c *callInterceptor) call(fn func(*kgo.Record) error, record *kgo.Record) e
 	// These are read first, because fn may change the record.
 	ctx := record.Context
 	id := idOf(record)
-
-	if isBlocker(record) {
-		if c.holdsBlockers {
-			return c.hold(ctx)
-		}
-		return nil
-	}
 
 	if c.onCall != nil {
 		c.onCall(id)

@@ -87,6 +87,9 @@ func (s Service) inputs() []string {
 	return names
 }
 
+// removedScenario no longer exists, but Service.Skip may still name it.
+const removedScenario = "crash behind a slow record"
+
 func (s Service) validate() error {
 	switch {
 	case s.Run == nil:
@@ -109,7 +112,7 @@ func (s Service) validate() error {
 		names = append(names, scenario.Name)
 	}
 	for _, name := range s.Skip {
-		if !slices.Contains(names, name) {
+		if !slices.Contains(names, name) && name != removedScenario {
 			return fmt.Errorf("Service.Skip: there is no scenario %q; the scenarios are %q", name, names)
 		}
 	}
@@ -129,12 +132,11 @@ func (s Service) validate() error {
 // If the service uses [persistence.Module.ProcessSequentially] or [persistence.Module.ProcessAtomically], Check also
 // crashes a member before each call returns, up to 100 times. It verifies that no redelivered record takes effect twice.
 //
-// After an offset reset, ProcessSequentially repeats the records since the last snapshot of each partition. These
+// After an offset reset, both loops repeat the records since the last snapshot of each partition. These
 // records have written no state. Check accepts one repeat of their outputs, and of no other outputs.
 //
-// ProcessAtomically runs different keys concurrently, so a further scenario crashes a member while a slow
-// record holds the offset back. If results differ, and the library has reported a state that record keys share, the
-// failure names that state.
+// If record keys share a state, ProcessAtomically can also repeat a call without a fault. Only the last call takes effect in Kafka, but
+// Service.External shows the effects of both.
 //
 // # Ticks
 //
@@ -171,7 +173,7 @@ func Check(t *testing.T, s Service) {
 		return
 	}
 	for _, scenario := range Scenarios() {
-		if scenario.needsCalls && !want.hasCalls() {
+		if scenario.needsCalls && !want.api.hasCalls() {
 			continue
 		}
 		t.Run(scenario.Name, func(t *testing.T) {
@@ -191,10 +193,9 @@ type Scenario struct {
 	Name string
 	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState       bool // the scenario does not apply to stateless services
-	needsCalls       bool // the scenario applies only to the methods in apiOfMethod
-	needsConcurrency bool // the scenario does not apply to Module.ProcessSequentially
-	run              func(r *scenarioRun)
+	needsState bool // the scenario does not apply to stateless services
+	needsCalls bool // the scenario applies only to the methods in apiOfMethod
+	run        func(r *scenarioRun)
 	// hints is optional.
 	hints func(api) hints
 	// resetsOffsets is set if the scenario redelivers events below the committed offset.
@@ -230,10 +231,8 @@ func (s Scenario) skipReason(service Service, want outcome) string {
 	switch {
 	case s.needsState && service.Stateless:
 		return "a stateless service has no snapshots"
-	case s.needsCalls && !want.hasCalls():
+	case s.needsCalls && !want.api.hasCalls():
 		return "the service uses neither ProcessSequentially nor ProcessAtomically"
-	case s.needsConcurrency && want.api == sequentialAPI:
-		return "under ProcessSequentially, no event can overtake a slow record"
 	case s.resetsOffsets && want.hasTicks:
 		return "an offset reset returns each partition's time to that of its last snapshot, so ticks can be repeated or left out"
 	}
@@ -315,7 +314,7 @@ func expectedOutcome(t *testing.T, s Service) (want outcome, ok bool) {
 
 func checkDeterministic(t testing.TB, s Service, runs [2]outcome) bool {
 	t.Helper()
-	differences := s.compare(runs[0], runs[1], hints{}.forRuns(runs[0], runs[1]))
+	differences := s.compare(runs[0], runs[1], hints{}.forService(runs[0]))
 	for _, difference := range differences {
 		t.Errorf("the service is not deterministic: two runs without faults differ: %s", difference)
 	}
@@ -342,7 +341,7 @@ func (s Scenario) check(t testing.TB, service Service, want outcome, faultTarget
 	if s.hints != nil {
 		explanations = s.hints(want.api)
 	}
-	explanations = explanations.forRuns(want, got)
+	explanations = explanations.forService(want)
 
 	// After an offset reset, the redelivered events can be late without any pause.
 	pauseMadeEventLate := len(got.lateWarnings) > 0 && len(want.lateWarnings) == 0 && !s.resetsOffsets

@@ -14,9 +14,8 @@
 //	}
 //
 // A flow passes if its only effects are its state and the records that it emits. So does a function under
-// Module.ProcessSequentially, whichever states it reads and writes. Under Module.ProcessAtomically, its record keys
-// must also share no state. A handler under Module.Run passes if it writes an event's states and outputs in one
-// batch, and skips events that their key's snapshot already contains.
+// Module.ProcessSequentially or Module.ProcessAtomically, whichever states it reads and writes. A handler under Module.Run
+// passes if it writes an event's states and outputs in one batch, and skips events that their key's snapshot already contains.
 //
 // The scenarios detect code that bypasses those mechanisms: outputs sent by a separate producer, state kept
 // in a variable across rebalances, events that are folded twice, and an event that is marked as processed
@@ -24,8 +23,7 @@
 // stores every state as "{}".
 //
 // For a service that uses Module.ProcessSequentially or Module.ProcessAtomically, Check also crashes members between
-// your function's last write and its return. Under ProcessAtomically, Check also crashes members while a slow record
-// is holding back the offset.
+// your function's last write and its return.
 //
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a

@@ -3,7 +3,6 @@ package persistencetest
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 )
@@ -22,6 +21,9 @@ const (
 
 // apiOfMethod has the methods of persistence.Module that call a function for each record.
 var apiOfMethod = map[string]api{"ProcessAtomically": atomicAPI, "ProcessSequentially": sequentialAPI}
+
+// hasCalls reports whether the module calls a function of the service for each record.
+func (a api) hasCalls() bool { return a == atomicAPI || a == sequentialAPI }
 
 // hints name the likely cause of differences, in place of the general explanations.
 type hints struct {
@@ -43,30 +45,27 @@ const (
 	wrongStateCause = "an event was folded twice, was skipped, or saw uncommitted state"
 	duplicateCause  = "it was produced outside its event's transaction"
 
-	atomicRule     = "keep all state in snapshots, and write all outputs through the module"
-	sequentialRule = "Under ProcessSequentially, " + atomicRule
+	loopRule = "Keep all state in snapshots, and write all outputs through the module"
 
-	tickHint = "the result depends on more than the events and their timestamps. " + sequentialRule + ". " +
+	tickHint = "the result depends on more than the events and their timestamps. " + loopRule + ". " +
 		"A total that a tick reports must be in a state, not in a variable. A tick can be repeated, so its side effects must be idempotent. " +
 		"Use the Timestamp of the record or tick instead of time.Now. With several inputs, list Service.Events in the order of their timestamps"
 
-	// ifStatesAreShared comes first under ProcessAtomically, because the library does not notice every shared state.
-	ifStatesAreShared = "If different record keys share a state, use ProcessSequentially. "
+	repeatHint = "ProcessAtomically can repeat a call, even without a crash, and the first attempt may have read an outdated state. " +
+		"Make the call's effects outside Kafka idempotent, or emit a record for a second loop that performs them"
 )
 
 // generalHints explains the differences for which a scenario has no hint of its own.
-func generalHints(service api) hints {
-	const cause = "the result depends on more than the events. "
-	switch service {
-	case sequentialAPI:
-		const rule = cause + sequentialRule + ". With several inputs, list Service.Events in the order of their timestamps, " +
-			"and events with equal timestamps in the order of persistence.MergeTieOrder"
-		return hints{lostEvent: rule, extraOutput: rule}
-	case atomicAPI:
-		const rule = cause + ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
-		return hints{lostEvent: rule, extraOutput: rule}
+func generalHints(service api) (h hints) {
+	if service.hasCalls() {
+		const rule = "the result depends on more than the events. " + loopRule + ". With several inputs, list Service.Events in the " +
+			"order of their timestamps, and events with equal timestamps in the order of persistence.MergeTieOrder"
+		h = hints{lostEvent: rule, extraOutput: rule}
 	}
-	return hints{}
+	if service == atomicAPI {
+		h.external = repeatHint
+	}
+	return h
 }
 
 func failedWriteHints(service api) hints {
@@ -91,44 +90,26 @@ func duplicateHints(service api) hints {
 	case flowAPI:
 		return hints{extraOutput: cause + "That is expected for outputs emitted with Key.Unchanged, " +
 			"and for dead-letter records of events without a key; in those cases, " + skip}
-	case sequentialAPI:
-		const rule = changed + sequentialRule + ". Do not override the default for OffsetBehind with OnMismatch. " +
+	case sequentialAPI, atomicAPI:
+		const rule = changed + loopRule + ". Do not override the default for OffsetBehind with OnMismatch. " +
 			"If a call writes only to one of the service's own inputs, let it write a state too"
 		return hints{extraOutput: rule, lostEvent: rule}
-	case atomicAPI:
-		const remedy = "If different record keys share a state, or an event writes only outputs, use ProcessSequentially. " +
-			"Under ProcessAtomically, keep all state in snapshots. " + writeBack
-		return hints{extraOutput: cause + remedy, lostEvent: changed + remedy}
 	}
 	return hints{extraOutput: cause + askAll + writeBack, lostEvent: "an event was folded twice. " + askAll + writeBack}
 }
 
 // redeliveryHints explains the differences after a crash during a call.
-func redeliveryHints(service api) hints {
-	rule := sequentialRule
-	if service == atomicAPI {
-		rule = ifStatesAreShared + "Under ProcessAtomically, " + atomicRule
-	}
-
-	hint := "a record was redelivered, and changed the result. " + rule
+func redeliveryHints(api) hints {
+	const hint = "a record was redelivered, and changed the result. " + loopRule
 	return hints{lostEvent: hint, extraOutput: hint}
 }
 
-// forRuns returns the hints for the differences between two runs. A report of a shared state replaces all other explanations.
-// It never fails a service by itself, because many programs accept any recent version of a state that they only read.
-func (h hints) forRuns(want, got outcome) hints {
+// forService completes a scenario's hints for a service whose run without faults has the outcome want.
+func (h hints) forService(want outcome) hints {
 	if want.hasTicks {
 		return hints{lostEvent: tickHint, extraOutput: tickHint, external: tickHint}
 	}
-
-	sharedKeys := slices.Concat(want.sharedStateKeys, got.sharedStateKeys)
-	if want.api != atomicAPI || len(sharedKeys) == 0 {
-		return h.or(generalHints(want.api))
-	}
-
-	hint := fmt.Sprintf("probably because different record keys share the state key %q, and their calls run in no fixed order. "+
-		"Use ProcessSequentially, or keep a separate state per record key", sharedKeys[0])
-	return hints{extraOutput: hint, lostEvent: hint, external: hint}
+	return h.or(generalHints(want.api))
 }
 
 // lateEventMessage is the engine's warning about a late event. Health cannot replace it, because it reports only many late events.

@@ -109,18 +109,28 @@ func TestTheRemediesForAPointerWorkAfterAnOffsetReset(t *testing.T) {
 func TestTheRemedyForAnOutputWithoutAStateWorksAfterAnOffsetReset(t *testing.T) {
 	tier.Long(t)
 	const input = "a=1 a=2 a=show d=show a=3 a=4"
-	writingBack := loopServices(billOrShow(true, true), input)
 
-	for name, s := range loopServices(billOrShow(true, false), input) {
-		t.Run(name, func(t *testing.T) {
-			messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
-			require.Contains(t, messages, "back with state.Update")
-			require.NotContains(t, messages, "Key.Unchanged")
-			require.Equal(t, name != "ProcessAtomically", strings.Contains(messages, "Contains"), messages)
+	messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, loopServices(billOrShow(true, false), input)["Run"]))
+	require.Contains(t, messages, "back with state.Update")
+	require.NotContains(t, messages, "Key.Unchanged")
+	require.Empty(t, scenarioFailures(t, duplicateDelivery, loopServices(billOrShow(true, true), input)["Run"]))
+}
 
-			require.Empty(t, scenarioFailures(t, duplicateDelivery, writingBack[name]))
+func TestATimeoutAfterErrKeyOrderNamesThatError(t *testing.T) {
+	messages := failures(t, func(t testing.TB) {
+		s := flowPerKey(func(m *persistence.Module, p *persistence.Partition, records []*kgo.Record) error {
+			first, second := records[0], records[1]
+			return errors.Join(applyCount(m, second), applyCount(m, first), p.Done(first))
 		})
-	}
+		s.Events = parseEvents("a=1 a=2")
+		r := newScenarioRun(t, s, "")
+		r.produceRemaining()
+		r.start()
+		r.Eventually("a fault", func() bool { return false })
+	})
+
+	require.Len(t, messages, 1)
+	require.Contains(t, messages[0], "a member exited")
 }
 
 const (

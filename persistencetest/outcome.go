@@ -28,13 +28,6 @@ type outcome struct {
 	lookupSources []string // see graph.lookupSources
 	unrepeatable  []string // the topics that outputs omits; see graph.unrepeatableOutputs
 	lateWarnings  []string // the log lines about late events; they are not compared
-
-	sharedStateKeys []string // the states that the library has reported as shared; they only explain differences
-}
-
-// hasCalls reports whether the module calls a function of the service for each record.
-func (o outcome) hasCalls() bool {
-	return o.api == atomicAPI || o.api == sequentialAPI
 }
 
 // withoutRepeatedDeadLetters returns records without the dead letters that an event has beyond those in want. It keeps all dead

@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"regexp"
 	"slices"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -47,7 +45,7 @@ type scenarioRun struct {
 	keyOrderErr atomic.Pointer[error] // the first ErrKeyOrder with which a member has exited
 
 	skipComparison  bool              // set by a scenario that expects the service to fail
-	expectedRepeats map[recordID]bool // the outputs that ProcessSequentially has rightly repeated after an offset reset; they are not compared
+	expectedRepeats map[recordID]bool // the outputs that a loop has rightly repeated after an offset reset; they are not compared
 }
 
 // newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
@@ -257,11 +255,10 @@ func (r *scenarioRun) outcome() outcome {
 	}
 	o.api = r.findAPI(steps[0])
 	o.hasTicks = r.hasTicks()
-	if o.api == sequentialAPI && !r.service.Stateless {
+	if o.api.hasCalls() && !r.service.Stateless {
 		o.state = r.readStateByPartition(steps[0]) // each partition may have a shared state with the same key, such as a total
 	}
 	o.lateWarnings = r.log.Lines(lateEventMessage)
-	o.sharedStateKeys = r.sharedStateKeys()
 	return o
 }
 
@@ -279,31 +276,4 @@ func (r *scenarioRun) findAPI(first step) api {
 		return flowAPI
 	}
 	return handlerAPI
-}
-
-// sharedReadMessage is the library's warning about a state that calls for different record keys have used out of order.
-const sharedReadMessage = "a call has read a shared state"
-
-// stateKeyPattern captures the state key of that warning, and of the error ErrKeyOrder.
-var stateKeyPattern = regexp.MustCompile(`(?:state_key=|state key )("(?:[^"\\]|\\.)*"|\S+)`)
-
-// sharedStateKeys returns the state keys that the library has reported as shared during the run.
-func (r *scenarioRun) sharedStateKeys() (keys []string) {
-	reports := r.log.Lines(sharedReadMessage)
-	if err := r.keyOrderErr.Load(); err != nil {
-		reports = append(reports, (*err).Error())
-	}
-
-	for _, report := range reports {
-		match := stateKeyPattern.FindStringSubmatch(report)
-		if match == nil {
-			continue
-		}
-		key, err := strconv.Unquote(match[1])
-		if err != nil { // the log quotes only the keys that need it
-			key = match[1]
-		}
-		keys = append(keys, key)
-	}
-	return keys
 }

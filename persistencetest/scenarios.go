@@ -2,7 +2,6 @@ package persistencetest
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -40,7 +39,7 @@ func Scenarios() []Scenario {
 			Doc:   "The brokers reject a member's records, but accept its offsets. The member shuts down, and another must process the events whose writes failed.",
 			hints: failedWriteHints},
 		{Name: "duplicate delivery", needsState: true, resetsOffsets: true, run: (*scenarioRun).duplicateDelivery, skipStep: onlyBetweenLinkAndOutputs,
-			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. It also skips this for a service with ticks, because a tick that has written only outputs can then be repeated. Module.DeadLetter may repeat its dead letters. Module.ProcessSequentially repeats only the events since the last snapshot of each partition, and Check accepts one repeat of their outputs. Skip the scenario yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if ProcessAtomically or a handler writes only outputs for an event: no snapshot records those events, so their outputs are produced again. If a handler finds an event's state through a pointer that later events move, such as the number of an open invoice, use ProcessSequentially, or ask Snapshot.Contains of the pointer too.",
+			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. It also skips this for a service with ticks, because a tick that has written only outputs can then be repeated. Module.DeadLetter may repeat its dead letters. Module.ProcessSequentially and Module.ProcessAtomically repeat only the events since the last snapshot of each partition, and Check accepts one repeat of their outputs. Skip the scenario yourself if a flow emits with Key.Unchanged or dead-letters events without a key, or if a handler writes only outputs for an event: no snapshot records those events, so their outputs are produced again. If a handler finds an event's state through a pointer that later events move, such as the number of an open invoice, use ProcessSequentially, or ask Snapshot.Contains of the pointer too.",
 			hints: duplicateHints},
 		{Name: "hanging transaction", needsState: true, run: (*scenarioRun).hangingTransaction, skipStep: notForSources,
 			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state. Skip this scenario if the service only writes its state and never recovers it."},
@@ -48,9 +47,6 @@ func Scenarios() []Scenario {
 			Doc: "The input and snapshot topics end in aborted records and transaction markers."},
 		{Name: "truncation", needsState: true, run: (*scenarioRun).truncation, skipStep: notForSources,
 			Doc: "The snapshot topic is deleted and recreated. The service must fail with a *persistence.MismatchError. Skip this scenario if the service overrides that with OnMismatch."},
-		{Name: "crash behind a slow record", needsCalls: true, needsConcurrency: true, run: (*scenarioRun).crashBehindSlowRecord, reference: (*scenarioRun).slowRecordReference,
-			Doc:   "Only for Module.ProcessAtomically. The first record of each partition stays unfinished while later events commit, and the member crashes after each event of a key. The scenario adds that first record to the input, and does not pass it to the service's function. Events can overtake the record only if MaxConcurrentCalls leaves room for two calls in each partition.",
-			hints: redeliveryHints},
 		{Name: "crash before the return", needsCalls: true, run: (*scenarioRun).crashBeforeReturn,
 			Doc:   "Only for Module.ProcessSequentially and Module.ProcessAtomically. For each event and tick, a member crashes after the function's last write and before the call returns. The call's writes have not committed by then.",
 			hints: redeliveryHints},
@@ -239,7 +235,7 @@ func (r *scenarioRun) duplicateDelivery() {
 	r.settleWithSnapshots(a)
 	r.stop(a)
 	r.rewind(r.targetStep())
-	if api(r.calledAPI.Load()) == sequentialAPI {
+	if api(r.calledAPI.Load()).hasCalls() {
 		r.replayUncoveredRecords()
 	}
 	r.processRemainingEvents()
@@ -362,38 +358,11 @@ func (r *scenarioRun) truncation() {
 	r.skipComparison = true
 }
 
-// The next two scenarios crash Module.ProcessSequentially or Module.ProcessAtomically while
-// records that have written are above the committed offset.
-//
-// Both scenarios crash after each event of a key. One crash at the end would miss mistakes, because a later write makes a state
-// contain all earlier records.
-
 // maxCrashes limits the cost of a scenario with many events.
 const maxCrashes = 100
 
-func (r *scenarioRun) crashBehindSlowRecord() {
-	r.produceBlockers()
-
-	for range maxCrashes {
-		calls := &callInterceptor{holdsBlockers: true}
-		r.produceDistinctKeys()
-		r.runAndCrash(calls)
-
-		isSequential := calls.started.Load() == 0 // as with MaxConcurrentCalls(1): no event can overtake a blocker
-		if isSequential || r.nextEvent == len(r.service.Events) {
-			break
-		}
-	}
-
-	r.processRemainingEvents()
-}
-
-// slowRecordReference gives the events the offsets that they have in crashBehindSlowRecord.
-func (r *scenarioRun) slowRecordReference() {
-	r.produceBlockers()
-	r.processRemainingEvents()
-}
-
+// crashBeforeReturn crashes a member at each event of a key. One crash at the end would miss mistakes, because a later write makes a
+// state contain all earlier records.
 func (r *scenarioRun) crashBeforeReturn() {
 	r.produceRemaining()
 
@@ -430,63 +399,10 @@ func (r *scenarioRun) runAndCrash(calls *callInterceptor) {
 	_ = m.Stop() // a crashed member would otherwise spend CPU time on reconnecting
 }
 
-func (r *scenarioRun) produceDistinctKeys() {
-	r.Helper()
-	seen := make(map[string]bool)
-	for _, e := range r.service.Events[r.nextEvent:] {
-		if seen[string(e.Key)] {
-			return
-		}
-		seen[string(e.Key)] = true
-		r.produce(1)
-	}
-}
-
-// blockerHeader marks a blocker: an extra input record whose call keeps the committed offset from advancing. One of the
-// service's events cannot serve that purpose, because holding it would also hold the later events of its key.
-const blockerHeader = "persistencetest.blocker"
-
-func isBlocker(record *kgo.Record) bool {
-	return slices.ContainsFunc(record.Headers, func(h kgo.RecordHeader) bool { return h.Key == blockerHeader })
-}
-
-// produceBlockers writes a blocker to each input, in every partition that will get events. The blockers of a partition
-// share a key, so together they occupy one of the MaxConcurrentCalls.
-func (r *scenarioRun) produceBlockers() {
-	r.Helper()
-
-	earliest := r.startedAt // inputs are merged by timestamp, so a later blocker would reorder the events
-	var partitions []int32
-	for _, e := range r.service.Events {
-		partitions = append(partitions, r.partitionOf(e.Key))
-		if !e.Timestamp.IsZero() && e.Timestamp.Before(earliest) {
-			earliest = e.Timestamp
-		}
-	}
-	slices.Sort(partitions)
-
-	for _, partition := range slices.Compact(partitions) {
-		blocker := &kgo.Record{Key: r.blockerKey(partition), Timestamp: earliest, Headers: []kgo.RecordHeader{{Key: blockerHeader}}}
-		for _, input := range r.inputs() {
-			r.Cluster.produce(input, blocker)
-		}
-	}
-}
-
-// blockerKey returns a key that hashes to the partition.
-func (r *scenarioRun) blockerKey(partition int32) []byte {
-	for i := 0; ; i++ {
-		key := fmt.Append(nil, blockerHeader, i)
-		if r.partitionOf(key) == partition {
-			return key
-		}
-	}
-}
-
 // replayUncoveredRecords lets a member process the input after an offset reset, before any new event arrives. It notes the
 // outputs that repeat an earlier output, unless the member has also replayed a record that the snapshots cover.
 //
-// After the reset, Module.ProcessSequentially resumes each partition from the offset in its last snapshot. The records from there on
+// After the reset, a loop resumes each partition from the offset in its last snapshot. The records from there on
 // have written no state, so they meet the same states as before, and a correct function writes the same outputs again.
 func (r *scenarioRun) replayUncoveredRecords() {
 	r.Helper()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -24,6 +23,11 @@ var (
 	atomicLoop     loopMethod = (*persistence.Module).ProcessAtomically
 )
 
+func underBothLoops(t *testing.T, test func(*testing.T, loopMethod)) {
+	t.Run("ProcessSequentially", func(t *testing.T) { test(t, sequentialLoop) })
+	t.Run("ProcessAtomically", func(t *testing.T) { test(t, atomicLoop) })
+}
+
 // program is a function with its events. Programs whose keys share states have one partition.
 type program struct {
 	process    recordFunc
@@ -31,7 +35,7 @@ type program struct {
 	partitions int32
 }
 
-// under returns the program as a service. Of three consecutive calls, the first is the slowest, so concurrent calls finish out of order.
+// under returns the program as a service. Of three consecutive calls, the first is the slowest, so concurrent calls return out of order.
 func (p program) under(loop loopMethod) Service {
 	run := func(ctx context.Context, opts ...persistence.Option) error {
 		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
@@ -79,8 +83,6 @@ func transfer(m *persistence.Module, e *kgo.Record) error {
 
 // register gives an address to the first user who asks for it.
 func register(m *persistence.Module, e *kgo.Record) error {
-	time.Sleep(time.Duration(e.Offset) * time.Microsecond) // calls that wake up together would race for their address
-
 	owner, isTaken, err := m.Recover(e.Context, fmt.Appendf(nil, "email/%s", e.Value))
 	if err != nil {
 		return err
@@ -151,7 +153,7 @@ var (
 	feeFlag         = program{chargeFee, parseEvents("config=1 a=buy b=buy config=10 a=buy b=buy config=100 a=buy b=buy"), 1}
 )
 
-func TestCorrectProgramsPassUnderProcessSequentially(t *testing.T) {
+func TestCorrectProgramsPassUnderBothLoops(t *testing.T) {
 	tier.Long(t)
 	for name, p := range map[string]program{
 		"a count":                       {countOrder, parseEvents("a=1 d=1 =1 a=1 d=1 a=1"), 2},
@@ -165,7 +167,7 @@ func TestCorrectProgramsPassUnderProcessSequentially(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			Check(t, p.under(sequentialLoop))
+			underBothLoops(t, func(t *testing.T, loop loopMethod) { Check(t, p.under(loop)) })
 		})
 	}
 }
@@ -193,8 +195,10 @@ func slowly(p program) program {
 
 func TestOutputsAfterTheLastSnapshotMayRepeatAfterAnOffsetReset(t *testing.T) {
 	tier.Long(t)
-	require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(outputsAfterTheLastSnapshot).under(sequentialLoop)))
-	require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(priceTable).under(sequentialLoop)))
+	underBothLoops(t, func(t *testing.T, loop loopMethod) {
+		require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(outputsAfterTheLastSnapshot).under(loop)))
+		require.Empty(t, scenarioFailures(t, duplicateDelivery, slowly(priceTable).under(loop)))
+	})
 }
 
 func TestNoOtherOutputMayRepeatAfterAnOffsetReset(t *testing.T) {
@@ -224,25 +228,19 @@ func TestNoOtherOutputMayRepeatAfterAnOffsetReset(t *testing.T) {
 		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, s))
 		require.Contains(t, messages, `"a"="call 2", which a run without faults does not produce`)
 	})
-
-	t.Run("the loop is ProcessAtomically", func(t *testing.T) {
-		messages := fmt.Sprint(scenarioFailures(t, duplicateDelivery, slowly(outputsAfterTheLastSnapshot).under(atomicLoop)))
-		require.Contains(t, messages, "which is a duplicate")
-		requireSequentialLoopFirst(t, messages)
-	})
 }
 
-func TestMistakesFailUnderProcessSequentially(t *testing.T) {
+func TestMistakesFailUnderBothLoops(t *testing.T) {
 	tier.Long(t)
-	inVariable := Service{Events: events(12), Run: func(ctx context.Context, opts ...persistence.Option) error {
-		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
-			return m.ProcessSequentially(ctx, countInVariable(m))
-		})
-	}}
+	underBothLoops(t, requireMistakesFail)
+}
+
+func requireMistakesFail(t *testing.T, loop loopMethod) {
+	inVariable := serviceOf(loop, countInVariable)
 	separateProducer := program{func(m *persistence.Module, e *kgo.Record) error {
 		err := sealed.Open(m).Client().ProduceSync(e.Context, &kgo.Record{Topic: "out", Key: e.Key, Value: e.Value}).FirstErr()
 		return errors.Join(err, countOrder(m, e))
-	}, events(6), 2}.under(sequentialLoop)
+	}, events(6), 2}.under(loop)
 
 	for name, c := range map[string]struct {
 		service   Service
@@ -256,82 +254,12 @@ func TestMistakesFailUnderProcessSequentially(t *testing.T) {
 				messages := scenarioFailures(t, scenario, c.service)
 				require.NotEmpty(t, messages)
 				for _, message := range messages {
-					require.Contains(t, message, "Under ProcessSequentially, keep all state in snapshots, and write all outputs through the module")
-					require.NotRegexp(t, "ProcessAtomically|Contains|folded twice|Service.Skip", message)
+					require.Contains(t, message, "Keep all state in snapshots, and write all outputs through the module")
+					require.NotRegexp(t, "Contains|folded twice|Service.Skip", message)
 				}
 			})
 		}
 	}
-}
-
-// requireSequentialLoopFirst checks that no other remedy precedes ProcessSequentially in a message.
-func requireSequentialLoopFirst(t *testing.T, message string) {
-	t.Helper()
-	before, _, found := strings.Cut(message, "se ProcessSequentially")
-	require.True(t, found, message)
-	require.Contains(t, message, "share")
-	require.NotRegexp(t, "folded twice|Service.Skip|Contains|keep all state|MaxConcurrentCalls", before)
-}
-
-func TestHintsNameASharedStateThatTheLibraryReports(t *testing.T) {
-	tier.Long(t)
-	for name, c := range map[string]struct {
-		program  program
-		stateKey string
-	}{
-		"a uniqueness index": {uniquenessIndex, `"email/x"`},
-		"a price table":      {priceTable, `"price/tea"`},
-		"a flag":             {feeFlag, `"fee"`},
-	} {
-		t.Run(name, func(t *testing.T) {
-			messages := scenarioFailures(t, "lost replies", c.program.under(atomicLoop))
-			require.NotEmpty(t, messages)
-			for _, message := range messages {
-				require.Contains(t, message, "state key "+c.stateKey)
-				requireSequentialLoopFirst(t, message)
-			}
-		})
-	}
-}
-
-func TestHintsForSharedStatesBeginWithProcessSequentially(t *testing.T) {
-	tier.Long(t)
-	var messages []string
-	for _, p := range []program{bank, uniquenessIndex, priceTable, feeFlag} {
-		for _, scenario := range []string{"lost replies", duplicateDelivery, beforeReturn} {
-			messages = append(messages, scenarioFailures(t, scenario, p.under(atomicLoop))...)
-		}
-	}
-
-	messages = slices.DeleteFunc(messages, func(message string) bool { return strings.HasPrefix(message, "no member is running") })
-	require.NotEmpty(t, messages)
-	for _, message := range messages {
-		requireSequentialLoopFirst(t, message)
-	}
-}
-
-func TestTheHintMentionsSharedStatesIfTheLibraryReportsNone(t *testing.T) {
-	tier.Long(t)
-	for _, scenario := range []string{"members come and go", beforeReturn} {
-		messages := scenarioFailures(t, scenario, atomicService(countInVariable))
-		require.NotEmpty(t, messages, scenario)
-		requireSequentialLoopFirst(t, messages[0])
-		require.Contains(t, messages[0], "keep all state in snapshots")
-	}
-}
-
-func TestATimeoutAfterErrKeyOrderNamesTheSharedState(t *testing.T) {
-	messages := failures(t, func(t testing.TB) {
-		r := newScenarioRun(t, program{keepTotal, parseEvents("a=1 b=2 c=3"), 1}.under(atomicLoop), "")
-		r.produceRemaining()
-		r.start()
-		r.Eventually("a fault", func() bool { return false })
-	})
-
-	require.Len(t, messages, 1)
-	require.Contains(t, messages[0], `state key "total0"`)
-	requireSequentialLoopFirst(t, messages[0])
-	require.NotContains(t, messages[0], "Service.Rest")
 }
 
 func TestAStateWithTheSameKeyInEachPartitionIsComparedInEach(t *testing.T) {
