@@ -21,7 +21,7 @@ type Processing struct {
 	IsSequential  bool          // it calls ProcessSequentially instead of ProcessAtomically
 	MaxCalls      int           // MaxConcurrentCalls; 0 leaves the default
 	ReusesBuffers bool          // in the combined service, the function overwrites each output after writing it
-	SlowCall      time.Duration // the time that some calls take, so that others overtake them
+	SlowCall      time.Duration // the time that some calls take, so that later calls return first
 }
 
 // defaultMaxCalls is the documented default of MaxConcurrentCalls.
