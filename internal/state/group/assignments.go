@@ -266,10 +266,15 @@ func (a *Assignments[H]) Handles() []H {
 }
 
 // Len returns the number of the member's partitions, including those that are refused or being released.
-func (a *Assignments[H]) Len() int {
+func (a *Assignments[H]) Len() (count int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return len(a.mu.partitions)
+	for _, entry := range a.mu.partitions { // the entry of a released partition stays
+		if entry.assigned || entry.Handle != none[H]() {
+			count++
+		}
+	}
+	return count
 }
 
 // Status says who has received the latest assignment, and whether further ones are accepted.

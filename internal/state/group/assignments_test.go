@@ -153,3 +153,15 @@ func TestNoHandleIsCalledUnderTheLock(t *testing.T) {
 	require.Len(t, a.End(), 1)
 	require.True(t, a.Forget(second))
 }
+
+func TestAPartitionCountsUntilItIsRevokedAndReleased(t *testing.T) {
+	a := newAssignments()
+	handles := assign(a, 1, 0, 1, 2)
+	a.Refuse(handles[2], errors.New("refused"))
+	a.Revoke([]int32{0})
+	require.Equal(t, 3, a.Len())
+
+	a.Forget(handles[0])
+	a.Revoke([]int32{2})
+	require.Equal(t, 1, a.Len())
+}

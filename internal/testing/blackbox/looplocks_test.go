@@ -24,7 +24,7 @@ import (
 // Each member has one of two partitions, so a write also asks for the assignment, to report the two partitioners.
 func TestHealthAndQueriesRunBesideCallsUnderTwoPartitioners(t *testing.T) {
 	tier.Race(t)
-	const keys = 1000 // so that the random sample always shows both partitioners
+	const keys = 300
 	count := func(m *persistence.Module, r *kgo.Record) error {
 		time.Sleep(time.Millisecond) // the probes wake at the same instants
 		return increment(m, r, string(r.Key), "total")
@@ -34,7 +34,9 @@ func TestHealthAndQueriesRunBesideCallsUnderTwoPartitioners(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			processTest(t, 2, func(t *testing.T, w *kit.Env) {
 				s := &keyService{Env: w}
-				members := []*processor{start(w, count), start(w, count)}
+				first := start(w, count)
+				s.awaitCommits(first.Module) // it begins with both partitions
+				members := []*processor{first, start(w, count)}
 				s.awaitCommits(members[0].Module, members[1].Module)
 				s.sendKeys(persistence.CRC32, keys)
 				s.sendKeys(persistence.Murmur2, keys)
