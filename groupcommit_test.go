@@ -47,8 +47,9 @@ func refusedIn(t *testing.T, err error) []RefusedRecord {
 }
 
 func TestAllInvalidRecordsAreListedBeforeSending(t *testing.T) {
-	m := offlineModule(defaults(), "in")
-	m.cfg.snapshotTopic = "state"
+	cfg := defaults()
+	cfg.snapshotTopic = "state"
+	m := offlineModule(cfg, "in")
 	p := m.newPartition(0, new(outage.Tracker), txnsize.First(1))
 	defer p.ownership.Terminate(ErrClosed)
 	limit := 1000012 - topics.BatchOverhead

@@ -500,8 +500,9 @@ func TestAnOversizedRecordIsRefusedBeforeSending(t *testing.T) {
 }
 
 func TestAnInvalidBatchIsRefusedBeforeSending(t *testing.T) {
-	m := offlineModule(defaults(), "in")
-	m.cfg.snapshotTopic = "state"
+	cfg := defaults()
+	cfg.snapshotTopic = "state"
+	m := offlineModule(cfg, "in")
 	key := []byte("k")
 	for _, c := range []struct {
 		name string
