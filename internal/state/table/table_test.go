@@ -49,7 +49,7 @@ type model struct {
 
 func (m *model) randomVersion() Version {
 	v := Version{Source: m.rng.Int64N(100), IsSettled: m.rng.IntN(4) > 0}
-	v.Value = faketest.Pick(m.rng, nil, nil, []byte{}, bytes.Repeat([]byte{byte(m.rng.Uint32())}, 1<<m.rng.IntN(8)))
+	v.Value = faketest.Pick(m.rng, nil, nil, []byte{}, bytes.Repeat([]byte{byte(m.rng.Uint32())}, 1<<m.rng.IntN(11)))
 	if m.rng.IntN(3) == 0 {
 		v.Headers = format.AppendHeaders(nil, []kgo.RecordHeader{{Key: "h", Value: faketest.Pick(m.rng, nil, []byte{}, []byte("v"))}})
 	}
