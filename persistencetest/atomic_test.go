@@ -38,7 +38,6 @@ func TestProcessAtomicallyPassesWithoutState(t *testing.T) {
 		return reply(m, e, string(e.Value))
 	})
 	s.Stateless = true
-	s.Skip = []string{removedScenario}
 	Check(t, s)
 }
 

@@ -87,9 +87,6 @@ func (s Service) inputs() []string {
 	return names
 }
 
-// removedScenario no longer exists, but Service.Skip may still name it.
-const removedScenario = "crash behind a slow record"
-
 func (s Service) validate() error {
 	switch {
 	case s.Run == nil:
@@ -112,7 +109,7 @@ func (s Service) validate() error {
 		names = append(names, scenario.Name)
 	}
 	for _, name := range s.Skip {
-		if !slices.Contains(names, name) && name != removedScenario {
+		if !slices.Contains(names, name) {
 			return fmt.Errorf("Service.Skip: there is no scenario %q; the scenarios are %q", name, names)
 		}
 	}
