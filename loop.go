@@ -73,8 +73,9 @@ func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) e
 // That has a price:
 //
 //   - A call can repeat without a crash, and its first attempt may have sent a request that was based on an outdated state.
+//     The repeat waits for that attempt, so limit the retries of a request that the state could make invalid.
 //     A record is repeated at most once, followed by the later records of its key that had started. [Trace].CallRepeated reports
-//     each repeat. A function is never repeated if each state that it reads is written only by the records of its own key.
+//     each repeat. A function that uses only its own key's states is never repeated.
 //   - Repeats make fewer calls run at once. If all records update one total, they end up running one at a time.
 //   - A slow call delays the commits of all later records of its partition, and a call must not wait for a later record. If keys
 //     must overtake each other, use package flow.

@@ -82,7 +82,7 @@ func (c *Collector) newTrace() persistence.Trace {
 	mismatches := counter("mismatches_total", "Inconsistencies detected between the committed offset, the snapshot topic and the input topic, by kind and action taken.", "mismatch", "choice")
 	renewals := counter("producers_renewed_total", "Transactional producers that were replaced with a new one.").WithLabelValues()
 	stuck := counter("handlers_stuck_total", "Times that a partition handler exceeded HandlerTimeout.").WithLabelValues()
-	repeats := counter("repeated_calls_total", "Calls that ProcessAtomically has repeated, because an earlier record changed a state that they had read.", "topic")
+	repeats := counter("repeated_calls_total", "Calls that ProcessAtomically has repeated, because they had run ahead of an earlier record that they depend on.", "topic")
 	expired := counter("merge_wait_expired_total", "Times that MergeWait expired while an open transaction blocked this input.", "topic")
 
 	type outcome struct {

@@ -6,6 +6,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafka/wire"
+	"github.com/kafkafence/persistence/internal/state/consumer"
 	"github.com/kafkafence/persistence/internal/state/pollloop/parked"
 	"github.com/kafkafence/persistence/internal/state/pollloop/perkey"
 	"github.com/kafkafence/persistence/internal/state/table"
@@ -18,14 +19,15 @@ import (
 
 // concurrentCall is the part of a Call that only a dispatcher needs. It serves both calls of a record that is repeated.
 type concurrentCall struct {
-	dispatcher *dispatcher
-	task       perkey.Task // its Value is the Call
-	record     *kgo.Record // for the next call; nil once a call has started in its turn
+	dispatcher  *dispatcher
+	task        perkey.Task      // its Value is the Call
+	outstanding *consumer.Polled // the context that the record was polled with
+	record      *kgo.Record      // for the next call; nil once a call has started in its turn
 
 	// dispatcher.mu guards these fields. They change only while the function is not running, except for hasReadTheLog.
 	isEarly       bool // the call has started before its turn
 	isRepeat      bool
-	hasReadTheLog bool // it has called Partition.Recover before its turn
+	hasReadTheLog bool // it may have called Partition.Recover before its turn
 }
 
 func (c *Call) id() parked.CallID {
@@ -39,16 +41,16 @@ func (c *Call) id() parked.CallID {
 // runConcurrently calls the program's function.
 func (c *Call) runConcurrently() {
 	a := &c.atomic
-	if previous := c.dispatcher.inheritedCalls[string(c.key)]; previous != nil {
-		if a.result = c.awaitReturnOf(previous); a.result != nil {
-			return
-		}
-	}
-
 	record := c.record
 	c.record = nil
 	if c.isEarly { // the function may change its record, and a repeat must not see that
 		c.record = cloneRecord(record)
+	}
+
+	if previous := c.dispatcher.inheritedCalls[string(c.key)]; previous != nil {
+		if a.result = c.awaitReturnOf(previous); a.result != nil {
+			return
+		}
 	}
 	if c.isRepeat {
 		_, offset := c.polled.Position()
@@ -67,6 +69,15 @@ func cloneRecord(r *kgo.Record) *kgo.Record {
 	return &clone
 }
 
+// prepareRepeatLocked drops the call's result in its turn. The repeat gets another context, so that a goroutine which the first call
+// has left behind cannot write into it.
+func (c *Call) prepareRepeatLocked() {
+	c.endTurnLocked(false)
+	c.isRepeat = true
+	c.polled = c.polled.Again()
+	c.record.Context = c.polled
+}
+
 // readParked copies the newest write of a state by an earlier call that has not taken effect yet, and reports whether there is one.
 func (c *Call) readParked(state *usedState, to *table.Copy) (found bool) {
 	d := c.dispatcher
@@ -80,13 +91,19 @@ func (c *Call) readParked(state *usedState, to *table.Copy) (found bool) {
 	return version != nil
 }
 
-// noteReadOfLog makes a call that is not in its turn yet repeat. It is about to read all states from the log, which lacks the
-// writes of the earlier calls.
-func (c *Call) noteReadOfLog() {
-	d := c.dispatcher
+// noteReadOfLog makes the caller of Partition.Recover repeat unless it is in its turn, because the log lacks the writes of the earlier
+// calls. If the caller is not known, it may be any running call.
+func (d *dispatcher) noteReadOfLog(caller *Call) (isCalling bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	c.hasReadTheLog = c.hasReadTheLog || !d.queue.IsOldest(&c.task)
+
+	for task := range d.queue.Running() {
+		call := task.Value.(*Call)
+		if mayBeCaller := caller == nil || call == caller; mayBeCaller && !d.queue.IsOldest(task) {
+			call.hasReadTheLog = true
+		}
+	}
+	return d.queue.CountRunning() > 0
 }
 
 // parkLocked keeps the result of a call until its turn, and shows its writes to the later calls.

@@ -99,8 +99,10 @@ func (t *Tracker) SubmitDeadLetter(record, letter *kgo.Record) error {
 	if c.IsDone() {
 		return errAlreadyDone
 	}
-	if err := t.awaitRoomFor(0); err != nil {
-		return err
+	if !t.hasRoom(0) {
+		if err := t.awaitRoomFor(0); err != nil {
+			return err
+		}
 	}
 
 	batch := commit.Batch{OutputBytes: bytes}

@@ -54,10 +54,10 @@ func TestUncommittedSnapshotsAreVisibleAtOnceAndMerged(t *testing.T) {
 				check := func() {
 					require.Equal(t, "3", string(s.state(reader, "k").Value))
 					require.Nil(t, s.state(reader, "gone").Value)
+					require.EqualValues(t, -1, s.state(reader, "gone").SourceOffset)
 					require.Equal(t, []byte{}, s.state(reader, "empty").Value)
 				}
 				check()
-				require.EqualValues(t, 4, s.state(reader, "gone").SourceOffset)
 
 				end.Release()
 				s.awaitCommitted(6)

@@ -1,6 +1,7 @@
 package blackbox
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -18,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
@@ -272,5 +274,83 @@ func TestACallThatReadsNoWriteOfAnotherKeyIsNeverRepeated(t *testing.T) {
 		}
 		require.Empty(t, repeats)
 		require.Equal(t, map[string]string{"a": "20", "b": "20", "c": "20", "n/a": "20", "n/b": "20", "n/c": "20", "last": "59"}, w.Values(0))
+	})
+}
+
+// The function fans out, waits for all goroutines when it succeeds, and returns at the first error.
+func TestAGoroutineOfADroppedAttemptDoesNotWriteIntoTheRepeat(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceKeys(w, 0, "deposit withdrawal")
+		start.run(t, w, 2, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
+			if string(r.Key) == "deposit" {
+				return increment(m, r, "balance")
+			}
+			errs := make(chan error, 2)
+			go func() {
+				if textOf(m, r, "balance") == "" {
+					errs <- errInjected
+					return
+				}
+				errs <- nil
+			}()
+			go func() {
+				time.Sleep(2 * time.Second) // another service
+				errs <- errors.Join(increment(m, r, "withdrawal"), emitText(m, r, "paid"))
+			}()
+			for range 2 {
+				if err := <-errs; err != nil {
+					return err
+				}
+			}
+			return nil
+		}))
+		require.Equal(t, "map[balance:1 withdrawal:1] [paid]", fmt.Sprint(w.Values(0), outputValues(w)))
+	})
+}
+
+// Only the dropped attempt of record 1 deletes the state "s", so record 2 must keep the flow's timers.
+func TestADroppedDeletionLosesNoTimers(t *testing.T) {
+	loopTest(t, func(t *testing.T, w *kit.Env, start startFunc) {
+		produceKeys(w, 0, "a b c")
+		leaveLists(t, w)
+		timers := []byte("remind=1700000000000")
+		require.NotNil(t, format.NamedTimers([]kgo.RecordHeader{{Key: format.FlowTimers, Value: timers}}))
+		headers := []kgo.RecordHeader{{Key: format.CommittableOffset, Value: []byte("0")}, {Key: format.FlowTimers, Value: timers}}
+		require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Key: []byte("s"), Value: []byte("old"), Headers: headers}).FirstErr())
+
+		start.run(t, w, 3, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
+			switch r.Offset {
+			case 0:
+				return setText(m, r, "keep", "yes")
+			case 1:
+				if textOf(m, r, "keep") == "" {
+					return deleteState(m, r, "s")
+				}
+				return nil
+			}
+			time.Sleep(500 * time.Millisecond)
+			return setText(m, r, "s", "new")
+		}))
+		snapshots := w.Read(w.State, 0)
+		last := snapshots[len(snapshots)-1]
+		require.Equal(t, "new", string(last.Value))
+		require.Equal(t, string(timers), string(format.LastHeader(last.Headers, format.FlowTimers)))
+	})
+}
+
+// Such a read could not be checked in its call's turn.
+func TestProcessAtomicallyRefusesAReadWithTheContextOfAnEarlierRecord(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		produceKeys(w, 0, "a a")
+		var earlier context.Context
+		var readErr error
+		runAtomically(t, w, 2, func(m *persistence.Module, r *kgo.Record) error {
+			if earlier != nil {
+				_, _, readErr = m.Recover(earlier, r.Key)
+			}
+			earlier = r.Context
+			return countRecord(m, r)
+		})
+		require.ErrorContains(t, readErr, "a read belongs to the running call of a record")
 	})
 }

@@ -209,15 +209,16 @@ func TestPartitionRecoverDoesNotWaitForACommitWhileNoCallIsRunning(t *testing.T)
 // The report first runs while the earlier record is slow, and the later one has returned by its turn.
 func TestPartitionRecoverInAnEarlyCallSeesExactlyTheEarlierRecords(t *testing.T) {
 	storageTest(t, func(t *testing.T, w *kit.Env, storage ...persistence.Option) {
-		produceKeys(w, 0, "earlier report later")
-		runAtomically(t, w, 3, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
-			if string(r.Key) != "report" {
+		produceKeys(w, 0, "earlier report report-without-context later")
+		runAtomically(t, w, 4, delayFirst(func(m *persistence.Module, r *kgo.Record) error {
+			ctx, isReport := map[string]context.Context{"report": r.Context, "report-without-context": w.Ctx}[string(r.Key)]
+			if !isReport {
 				return countOwnKey(m, r)
 			}
-			all, err := recoverAll(r.Context, m)
+			all, err := recoverAll(ctx, m)
 			return errors.Join(err, emitText(m, r, strings.Join(keysOf(all), " ")))
 		}), storage...)
-		require.Equal(t, []string{"earlier"}, outputValues(w))
+		require.Equal(t, []string{"earlier", "earlier"}, outputValues(w))
 	})
 }
 
