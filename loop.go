@@ -72,13 +72,14 @@ func (m *Module) ProcessSequentially(ctx context.Context, fn func(*kgo.Record) e
 //
 // That has a price:
 //
-//   - A call can repeat without a crash, and its first attempt may have sent a request that was based on an outdated state.
-//     The repeat waits for that attempt, so limit the retries of a request that the state could make invalid.
-//     A record is repeated at most once, followed by the later records of its key that had started. [Trace].CallRepeated reports
-//     each repeat. A function that uses only its own key's states is never repeated.
-//   - Repeats make fewer calls run at once. If all records update one total, they end up running one at a time.
-//   - A slow call delays the commits of all later records of its partition, and a call must not wait for a later record. If keys
-//     must overtake each other, use package flow.
+//   - A call can repeat without a crash, up to twice. A dropped attempt may have sent a request that was based on an outdated state,
+//     so if a request must follow from a shared state, emit it as a record instead. The repeat waits for that attempt, so limit the
+//     retries of a request that the state could make invalid. The key's later calls that had started are repeated too.
+//     [Trace].CallRepeated reports each repeat. An owner never repeats a function that uses only its own key's states.
+//   - Repeats make fewer calls run at once. If most records change a state that the others read, they end up running one at a time.
+//   - At a stop or a revocation, the next owner repeats the calls that are still ahead of an unfinished record after a quarter of [RevokeTimeout].
+//   - A slow call or a busy key delays the commits of all later records of its partition, and a call must not wait for a later record.
+//     If keys must overtake each other, use package flow.
 func (m *Module) ProcessAtomically(ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.runProcessor(ctx, pollloop.ProcessAtomically, fn)
 }

@@ -15,9 +15,9 @@ import (
 // This file has what a Call needs only under ProcessAtomically, where it may run before its turn.
 //
 // The invariant: a call takes effect only when all earlier records have, and only if it has read what they left. Its result is
-// therefore that of ProcessSequentially. Any other call is dropped, with its error, and its record is called again in its turn.
+// therefore that of ProcessSequentially. Any other call is dropped, with its error, and its record is called again.
 
-// concurrentCall is the part of a Call that only a dispatcher needs. It serves both calls of a record that is repeated.
+// concurrentCall is the part of a Call that only a dispatcher needs. It serves all calls of a record that is repeated.
 type concurrentCall struct {
 	dispatcher  *dispatcher
 	task        perkey.Task      // its Value is the Call
@@ -26,16 +26,12 @@ type concurrentCall struct {
 
 	// dispatcher.mu guards these fields. They change only while the function is not running, except for hasReadTheLog.
 	isEarly       bool // the call has started before its turn
-	isRepeat      bool
 	hasReadTheLog bool // it may have called Partition.Recover before its turn
 }
 
 func (c *Call) id() parked.CallID {
-	id := parked.CallID(2 * c.task.Number())
-	if c.isRepeat {
-		id++
-	}
-	return id
+	const maxCalls = perkey.MaxEarlyStarts + 1
+	return parked.CallID(maxCalls*c.task.Number() + int64(c.task.Starts()))
 }
 
 // runConcurrently calls the program's function.
@@ -52,7 +48,7 @@ func (c *Call) runConcurrently() {
 			return
 		}
 	}
-	if c.isRepeat {
+	if isRepeat := c.polled != c.outstanding; isRepeat {
 		_, offset := c.polled.Position()
 		c.processor.OnRepeat(c.topic(), c.tracker.ownership.ID, offset)
 	}
@@ -69,11 +65,11 @@ func cloneRecord(r *kgo.Record) *kgo.Record {
 	return &clone
 }
 
-// prepareRepeatLocked drops the call's result in its turn. The repeat gets another context, so that a goroutine which the first call
+// prepareRepeatLocked drops the call's result. The repeat gets another context, so that a goroutine which this call
 // has left behind cannot write into it.
 func (c *Call) prepareRepeatLocked() {
-	c.endTurnLocked(false)
-	c.isRepeat = true
+	c.releaseLocked(false)
+	c.hasReadTheLog = false
 	c.polled = c.polled.Again()
 	c.record.Context = c.polled
 }
@@ -108,6 +104,12 @@ func (d *dispatcher) noteReadOfLog(caller *Call) (isCalling bool) {
 
 // parkLocked keeps the result of a call until its turn, and shows its writes to the later calls.
 func (c *Call) parkLocked() {
+	if c.task.IsOutdated() {
+		c.prepareRepeatLocked()
+		c.dispatcher.queue.Park(&c.task, 0, false)
+		return
+	}
+
 	a := &c.atomic
 	if a.result == nil && !a.isReplay {
 		for i := range a.states {
@@ -124,27 +126,27 @@ func (c *Call) parkLocked() {
 // sharedStateMemory estimates what package parked needs for one use of a state.
 const sharedStateMemory = 128
 
-// mustRepeatLocked reports, in the call's turn, whether its result may differ from that of a call that starts now.
+// mustRepeatLocked reports whether the result of a parked call may differ from that of a call that starts now.
 func (c *Call) mustRepeatLocked() bool {
 	if !c.isEarly {
 		return false
 	}
-	if c.task.IsOutdated() || c.hasReadTheLog {
+	if c.hasReadTheLog {
 		return true
 	}
 
 	for i := range c.atomic.states {
 		// If the function has only overwritten a state, the previous version matters only if it is unsettled.
 		state := &c.atomic.states[i]
-		if isDependency := state.wasRead || !state.before.IsSettled; isDependency && !state.use.IsCurrent() {
+		if isDependency := state.wasRead || !state.before.IsSettled; isDependency && !state.use.IsCurrent(c.id()) {
 			return true
 		}
 	}
 	return false
 }
 
-// endTurnLocked drops the call's reads and writes.
-func (c *Call) endTurnLocked(hasTakenEffect bool) {
+// releaseLocked drops the call's reads and writes.
+func (c *Call) releaseLocked(hasTakenEffect bool) {
 	a := &c.atomic
 	for i := range a.states {
 		c.dispatcher.parked.Leave(&a.states[i].use, c.id(), hasTakenEffect)

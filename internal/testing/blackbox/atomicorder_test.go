@@ -208,7 +208,7 @@ func TestARepeatedCallGetsItsRecordAsItWasPolled(t *testing.T) {
 }
 
 // Each record reports a rate, and some then change it.
-func TestARecordHasAtMostTwoCallsAndTheCallsOfAKeyNeverOverlap(t *testing.T) {
+func TestARecordHasAtMostThreeCallsAndTheCallsOfAKeyNeverOverlap(t *testing.T) {
 	tier.Race(t)
 	processTest(t, 1, func(t *testing.T, w *kit.Env) {
 		const records = 400
@@ -248,12 +248,29 @@ func TestARecordHasAtMostTwoCallsAndTheCallsOfAKeyNeverOverlap(t *testing.T) {
 		require.Equal(t, want, outputValues(w))
 		require.NotEmpty(t, repeats)
 		for offset := range int64(records) {
-			wantCalls := 1
-			if slices.Contains(repeats, persistence.RepeatInfo{Topic: w.Input, Offset: offset}) {
-				wantCalls = 2
-			}
-			require.EqualValues(t, wantCalls, calls[offset].Load(), "offset %d", offset)
+			others := slices.DeleteFunc(slices.Clone(repeats), func(info persistence.RepeatInfo) bool { return info.Offset == offset })
+			require.EqualValues(t, 1+len(repeats)-len(others), calls[offset].Load(), "offset %d", offset)
+			require.LessOrEqual(t, calls[offset].Load(), int32(3), "offset %d", offset)
 		}
+	})
+}
+
+// Only the first record writes the state that all read.
+func TestTheCallsThatOneWriteHasOutdatedRepeatConcurrently(t *testing.T) {
+	processTest(t, 1, func(t *testing.T, w *kit.Env) {
+		const records, callTime = 1000, 100 * time.Millisecond
+		produceKeys(w, 0, distinctKeys(records))
+		began := time.Now()
+		runAtomically(t, w, records, func(m *persistence.Module, r *kgo.Record) error {
+			isFree := textOf(m, r, "coupon") == ""
+			time.Sleep(callTime)
+			if isFree {
+				return setText(m, r, "coupon", fmt.Sprint(r.Offset))
+			}
+			return countOwnKey(m, r)
+		})
+		require.Equal(t, "0", w.Values(0)["coupon"])
+		require.Less(t, time.Since(began), records*callTime/5)
 	})
 }
 

@@ -204,12 +204,12 @@ func (m *mergeSearch) noteObstacle(length int, obstacle string) {
 	}
 }
 
-// checkCalls checks that an owner repeats a record at most once, and only if keys share states. All effects of a record must come from
+// checkCalls checks that an owner repeats a record at most twice, and only if keys share states. All effects of a record must come from
 // its last call, which has returned nil.
 func (run *programRun) checkCalls(effects []scriptEffect) error {
 	maxCalls := 1
 	if run.layout == sharedStates {
-		maxCalls = 2
+		maxCalls = 3
 	}
 
 	calls := run.history.list()

@@ -45,6 +45,14 @@ func (s *state) search(call CallID) (position int, found bool) {
 	return slices.BinarySearchFunc(s.parked, call, func(w write, call CallID) int { return cmp.Compare(w.call, call) })
 }
 
+// newestBefore returns the write that a call would read now. Its version is nil if it has taken effect.
+func (s *state) newestBefore(reader CallID) write {
+	if position, _ := s.search(reader); position > 0 {
+		return s.parked[position-1]
+	}
+	return write{call: s.lastEffect}
+}
+
 // Use is one call's use of one state. It is zero before the first Read, and ends with Leave.
 type Use struct {
 	state *state
@@ -54,25 +62,19 @@ type Use struct {
 const severalWriters CallID = -1
 
 // Read returns the newest parked write of the calls before reader. If it returns nil, the caller must read the table afterwards.
-func (w *Writes) Read(use *Use, key []byte, reader CallID) (version *table.Version) {
+func (w *Writes) Read(use *Use, key []byte, reader CallID) *table.Version {
 	isFirst := use.state == nil
 	if isFirst {
 		use.state = w.join(key)
 	}
 
-	s := use.state
-	writer := s.lastEffect
-	if position, _ := s.search(reader); position > 0 {
-		writer = s.parked[position-1].call
-		version = s.parked[position-1].version
-	}
-
+	newest := use.state.newestBefore(reader)
 	if isFirst {
-		use.seen = writer
-	} else if writer != use.seen {
+		use.seen = newest.call
+	} else if newest.call != use.seen {
 		use.seen = severalWriters
 	}
-	return version
+	return newest.version
 }
 
 func (w *Writes) join(key []byte) *state {
@@ -95,13 +97,14 @@ func (u *Use) Park(call CallID, version *table.Version) {
 	u.state.parked = slices.Insert(u.state.parked, position, write{call, version})
 }
 
-// IsCurrent reports, in the call's turn, whether it has read what the earlier records have left.
-func (u *Use) IsCurrent() bool { return u.seen == u.state.lastEffect }
+// IsCurrent reports whether a call would read the same write again. In the call's turn, that is the one that the earlier records have left.
+func (u *Use) IsCurrent(reader CallID) bool { return u.seen == u.state.newestBefore(reader).call }
 
-// Leave ends a use in the call's turn, and removes its parked write if it has one. hasTakenEffect says that the table has that write.
+// Leave ends a use, and removes the call's parked write if it has one. hasTakenEffect says that the table has that write.
 func (w *Writes) Leave(use *Use, call CallID, hasTakenEffect bool) {
 	s := use.state
-	if len(s.parked) > 0 && s.parked[0].call == call {
+	if position, isParked := s.search(call); isParked {
+		copy(s.parked[1:], s.parked[:position]) // the write is usually the first, so this moves nothing
 		s.parked[0] = write{}
 		s.parked = s.parked[1:]
 		if hasTakenEffect {

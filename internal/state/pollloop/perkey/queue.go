@@ -11,11 +11,11 @@ import (
 
 // Queue stores the tasks from the oldest unfinished one on. The zero value is ready for use. It is not safe for concurrent use.
 //
-// A task is waiting, then running, and then parked until it is the oldest. That is its turn, in which it is finished or repeated.
-// It is ready to start once the previous task of its key is parked. The oldest ready task starts first, because all others wait for its
-// turn, and because a hot key's next record must not wait behind all other keys.
+// A task is waiting, then running, and then parked until it is the oldest. That is its turn, in which it is finished. A parked task
+// whose result is wrong waits again. A task is ready to start once the previous task of its key is parked. The oldest ready task
+// starts first, because all others wait for its turn, and because a hot key's next record must not wait behind all other keys.
 //
-// The invariant: a task starts at most twice, and the second time only in its turn. The last starts of a key's tasks are in order.
+// The invariant: a task starts at most MaxEarlyStarts times before its turn, and once in it. The last starts of a key's tasks are in order.
 type Queue struct {
 	// MaxResultBytes limits the memory of the parked tasks. Above it, only the oldest task starts.
 	MaxResultBytes int
@@ -40,10 +40,13 @@ type Queue struct {
 	// Each repeat halves how far tasks may start ahead of their turn, and tasksPerDoubling without one double that distance.
 	window      int64 // the number of tasks, from the oldest on, that may start; 0 for all
 	sinceRepeat int
-	keyHolder   *Task // the running task of the oldest task's key, whose return the repeat waits for; usually nil
 }
 
 const tasksPerDoubling = 32
+
+// MaxEarlyStarts is how often a task may start before its turn. With one start, a single write of a state that all tasks read would make
+// thousands repeat one at a time. Without a limit, one total that all tasks update could make the work quadratic.
+const MaxEarlyStarts = 2
 
 // Task is one record in a Queue.
 type Task struct {
@@ -54,22 +57,31 @@ type Task struct {
 	bytes       int
 	resultBytes int
 	state       state
+	starts      int
 	isBlocked   bool  // it is waiting for another task of its key
-	isOutdated  bool  // it has started before the repeat of an earlier task of its key
 	hasFailed   bool  // it is parked with an error
 	next        *Task // of the same key
+
+	// A repeated task may have to wait for a later task of its key, which is still running and must be repeated too. The two then
+	// point to each other. Otherwise these fields are nil.
+	waitsFor, holdsUp *Task
 }
 
 // Number returns the task's position in the order of Add, from 1 on.
 func (t *Task) Number() int64 { return t.number }
 
-// IsOutdated reports whether the task must be repeated, because an earlier task of its key has been.
-func (t *Task) IsOutdated() bool { return t.isOutdated }
+// Starts returns how often the task has started.
+func (t *Task) Starts() int { return t.starts }
 
-func (t *Task) isReady() bool { return t.state == waiting && !t.isBlocked }
+// IsOutdated reports whether Park will drop the result of a running task, because an earlier task of its key is repeated.
+func (t *Task) IsOutdated() bool { return t.holdsUp != nil }
+
+func (q *Queue) isReady(t *Task) bool {
+	return t.state == waiting && !t.isBlocked && (t.starts < MaxEarlyStarts || q.IsOldest(t))
+}
 
 // admitsNext reports whether the next task of the key may start.
-func (t *Task) admitsNext() bool { return t.state == parked && !t.isOutdated && !t.hasFailed }
+func (t *Task) admitsNext() bool { return t.state == parked && !t.hasFailed }
 
 type state uint8
 
@@ -109,7 +121,7 @@ func (q *Queue) Bytes() int { return q.bytes + q.resultBytes }
 
 func (q *Queue) oldestReady() *Task {
 	for len(q.readyAfterScan) > 0 {
-		if task := q.readyAfterScan[0]; task.isReady() {
+		if task := q.readyAfterScan[0]; q.isReady(task) {
 			return task
 		}
 		heap.Pop(&q.readyAfterScan)
@@ -117,7 +129,7 @@ func (q *Queue) oldestReady() *Task {
 
 	for ; q.lastScanned < q.lastAdded; q.lastScanned++ {
 		unscanned := int(q.lastAdded - q.lastScanned)
-		if task := q.tasks[len(q.tasks)-unscanned]; task.isReady() {
+		if task := q.tasks[len(q.tasks)-unscanned]; q.isReady(task) {
 			return task
 		}
 	}
@@ -144,15 +156,24 @@ func (q *Queue) Start() *Task {
 
 	task := q.oldestReady()
 	task.state = running
+	task.starts++
 	q.running++
 	q.lastScanned = max(q.lastScanned, task.number)
 	q.highestStarted = max(q.highestStarted, task.number)
 	return task
 }
 
-// Park notes that a task has returned, with a result that takes the given memory until its turn.
+// Park notes that a task has returned, with a result that takes the given memory until its turn. An outdated task waits instead.
 func (q *Queue) Park(task *Task, resultBytes int, hasFailed bool) {
 	q.running--
+	if earlier := task.holdsUp; earlier != nil {
+		task.holdsUp, earlier.waitsFor = nil, nil
+		task.state = waiting
+		task.isBlocked = true
+		q.unblock(earlier)
+		return
+	}
+
 	q.resultBytes += resultBytes
 	task.state = parked
 	task.resultBytes = resultBytes
@@ -163,11 +184,7 @@ func (q *Queue) Park(task *Task, resultBytes int, hasFailed bool) {
 		q.failed = slices.Insert(q.failed, position, task.number)
 	}
 
-	if task == q.keyHolder {
-		q.keyHolder = nil
-		q.unblock(q.tasks[0])
-	}
-	if task.admitsNext() && task.next != nil && task.next.state == waiting {
+	if task.admitsNext() && task.next != nil {
 		q.unblock(task.next)
 	}
 }
@@ -190,7 +207,7 @@ func (q *Queue) Due() *Task {
 // IsOldest reports whether all tasks before an unfinished one are finished.
 func (q *Queue) IsOldest(task *Task) bool { return len(q.tasks) > 0 && q.tasks[0] == task }
 
-// Finish removes the due task, which must be neither failed nor outdated.
+// Finish removes the due task, which must not have failed.
 func (q *Queue) Finish() {
 	task := q.tasks[0]
 	q.bytes -= task.bytes
@@ -206,6 +223,8 @@ func (q *Queue) Finish() {
 		q.tasks = nil
 		q.newest = nil
 		q.readyAfterScan = nil
+	} else if oldest := q.tasks[0]; oldest.starts == MaxEarlyStarts && q.isReady(oldest) { // it has waited for its turn
+		q.unblock(oldest)
 	}
 
 	q.sinceRepeat++
@@ -214,26 +233,35 @@ func (q *Queue) Finish() {
 	}
 }
 
-// Repeat makes the due task start again. The later tasks of its key that have started become outdated, and the others wait for those.
-func (q *Queue) Repeat() {
-	task := q.unpark()
-	for later := task.next; later != nil && !later.isOutdated; later = later.next {
-		if later.state == waiting {
-			later.isBlocked = true
-			break
-		}
-		later.isOutdated = true
-		if later.state == running {
-			q.keyHolder = later
-		}
+// Repeat makes a parked task wait for another start, and with it the later tasks of its key that have started. It passes each task whose
+// parked result is thus dropped to dropped.
+func (q *Queue) Repeat(task *Task, dropped func(*Task)) {
+	later := task
+	for ; later != nil && later.state == parked; later = later.next {
+		dropped(later)
+		q.unpark(later)
 	}
 
-	task.isBlocked = true
-	if q.keyHolder == nil {
+	var runningTask *Task
+	switch {
+	case later == nil:
+	case later.state == running:
+		runningTask = later
+	default:
+		later.isBlocked = true
+		runningTask, later.waitsFor = later.waitsFor, nil
+	}
+
+	if runningTask == nil {
 		q.unblock(task)
+	} else {
+		task.waitsFor, runningTask.holdsUp = runningTask, task
 	}
+	q.halveWindow()
+}
 
-	inUse := q.highestStarted - task.number + 1
+func (q *Queue) halveWindow() {
+	inUse := q.highestStarted - q.tasks[0].number + 1
 	if q.window == 0 || q.window > inUse {
 		q.window = inUse
 	}
@@ -243,23 +271,21 @@ func (q *Queue) Repeat() {
 
 // Abort leaves the due task unfinished, and stops the queue.
 func (q *Queue) Abort() {
-	q.unpark()
+	q.unpark(q.tasks[0])
 	q.Stop()
 }
 
-// unpark drops the result of the due task.
-func (q *Queue) unpark() *Task {
-	task := q.tasks[0]
-	if task.hasFailed {
-		q.failed = q.failed[1:]
+// unpark drops the result of a parked task, which then counts as blocked.
+func (q *Queue) unpark(task *Task) {
+	if position, hasFailed := slices.BinarySearch(q.failed, task.number); hasFailed {
+		q.failed = slices.Delete(q.failed, position, position+1)
 	}
 	q.resultBytes -= task.resultBytes
 
 	task.state = waiting
+	task.isBlocked = true
 	task.resultBytes = 0
 	task.hasFailed = false
-	task.isOutdated = false
-	return task
 }
 
 // Drain lets only the tasks up to the newest started one start. Once they are finished, no call's result is thrown away.
@@ -280,10 +306,15 @@ func (q *Queue) CountRunning() int { return q.running }
 // IsIdle reports whether no task is running or due, and none can start.
 func (q *Queue) IsIdle() bool { return q.running == 0 && q.Due() == nil && !q.CanStart() }
 
-func (q *Queue) Running() iter.Seq[*Task] {
+func (q *Queue) Running() iter.Seq[*Task] { return q.inState(running) }
+
+// Parked returns the parked tasks, oldest first. The loop's body may call Repeat.
+func (q *Queue) Parked() iter.Seq[*Task] { return q.inState(parked) }
+
+func (q *Queue) inState(s state) iter.Seq[*Task] {
 	return func(yield func(*Task) bool) {
 		for _, task := range q.tasks {
-			if task.state == running && !yield(task) {
+			if task.number > q.highestStarted || (task.state == s && !yield(task)) {
 				return
 			}
 		}

@@ -22,17 +22,18 @@ type record struct {
 	writes  bool
 	failsIf int // the function fails if its digest ends in this digit; negative for never
 
-	starts  int
-	isEarly bool
-	reads   int // of the running call
-	digest  int
-	uses    map[string]*parked.Use
+	starts    int
+	lastStart int // in the count of schedule.starts
+	isEarly   bool
+	reads     int // of the running call
+	digest    int
+	uses      map[string]*parked.Use
 }
 
 func (r *record) read(value int) { r.digest = (r.digest*31 + value + int(r.Number())) % 1_000_003 }
 func (r *record) fails() bool    { return r.digest%10 == r.failsIf }
 func (r *record) id() parked.CallID {
-	return parked.CallID(2*r.Number() + int64(r.starts) - 1)
+	return parked.CallID(3*r.Number() + int64(r.starts))
 }
 
 // schedule drives a Queue and parked.Writes as the dispatcher does, one random step at a time.
@@ -47,6 +48,9 @@ type schedule struct {
 	finished int
 	started  int64 // the highest number of a task that has started
 	failure  *record
+
+	starts         int
+	lastStartOfKey map[string]int // of its last finished record
 }
 
 func (s *schedule) add(sharesStates bool) {
@@ -76,9 +80,11 @@ func (s *schedule) start() {
 	overlaps := slices.ContainsFunc(s.running, func(other *record) bool { return r.key != "" && other.key == r.key })
 	require.False(s, overlaps, "two calls of one key")
 	r.starts++
+	s.starts++
+	r.lastStart = s.starts
 	r.isEarly = !s.queue.IsOldest(task)
 	require.Equal(s, r != s.records[s.finished], r.isEarly)
-	require.True(s, r.starts == 1 || (r.starts == 2 && !r.isEarly), "a second start is the last, and in the task's turn")
+	require.True(s, r.starts <= 2 || (r.starts == 3 && !r.isEarly), "a third start is the last, and in the task's turn")
 
 	r.reads, r.digest, r.uses = 0, 0, map[string]*parked.Use{}
 	s.running = append(s.running, r)
@@ -102,7 +108,9 @@ func (s *schedule) advance(i int) {
 		return
 	}
 
-	if r.writes && !r.fails() {
+	if r.IsOutdated() {
+		s.leave(r, false)
+	} else if r.writes && !r.fails() {
 		for _, use := range r.uses {
 			use.Park(r.id(), &table.Version{Source: int64(r.digest)})
 		}
@@ -111,30 +119,46 @@ func (s *schedule) advance(i int) {
 	s.running = slices.Delete(s.running, i, i+1)
 }
 
-func (s *schedule) takeTurn() {
-	r := s.queue.Due().Value.(*record)
-	require.Same(s, s.records[s.finished], r)
-	mustRepeat := r.IsOutdated()
+func (r *record) mustRepeat() bool {
 	for _, use := range r.uses {
-		mustRepeat = mustRepeat || !use.IsCurrent()
+		if !use.IsCurrent(r.id()) {
+			return true
+		}
 	}
-	require.False(s, mustRepeat && !r.isEarly, "a call that has started in its turn is current")
+	return false
+}
 
+func (s *schedule) leave(r *record, takesEffect bool) {
 	for key, use := range r.uses {
-		takesEffect := !mustRepeat && !r.fails()
 		if takesEffect && r.writes {
 			s.states[key] = r.digest
 		}
 		s.parked.Leave(use, r.id(), takesEffect)
 	}
+}
+
+func (s *schedule) takeTurn() {
+	r := s.queue.Due().Value.(*record)
+	require.Same(s, s.records[s.finished], r)
 
 	switch {
-	case mustRepeat:
-		s.queue.Repeat()
+	case r.mustRepeat():
+		require.True(s, r.isEarly, "a call that has started in its turn is current")
+		for task := range s.queue.Parked() {
+			if task.Value.(*record).mustRepeat() {
+				s.queue.Repeat(task, func(dropped *perkey.Task) { s.leave(dropped.Value.(*record), false) })
+			}
+		}
 	case r.fails():
+		s.leave(r, false)
 		s.failure = r
 		s.queue.Abort()
 	default:
+		require.Greater(s, r.lastStart, s.lastStartOfKey[r.key], "the last calls of a key are in order")
+		if r.key != "" {
+			s.lastStartOfKey[r.key] = r.lastStart
+		}
+		s.leave(r, true)
 		s.queue.Finish()
 		s.finished++
 	}
@@ -178,7 +202,7 @@ func (s *schedule) requireSequential() {
 func TestRandomSchedulesGiveTheSequentialResults(t *testing.T) {
 	for seed := range faketest.Seeds(400) {
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
-			s := &schedule{T: t, rng: rand.New(rand.NewPCG(seed, 0)), states: map[string]int{}}
+			s := &schedule{T: t, rng: rand.New(rand.NewPCG(seed, 0)), states: map[string]int{}, lastStartOfKey: map[string]int{}}
 			s.queue.MaxResultBytes = faketest.Pick(s.rng, 0, 3, 1000, 1000)
 			sharesStates, drains := seed%4 > 0, s.rng.IntN(3) == 0
 			for len(s.records) < 100 {
@@ -240,7 +264,7 @@ func TestOnlyEarlierTasksStartWhileAFailedOrLargeResultIsParked(t *testing.T) {
 
 		q.Park(first, 0, false)
 		q.Finish()
-		q.Repeat()
+		q.Repeat(q.Due(), func(*perkey.Task) {})
 		require.Same(t, second, q.Start())
 	}
 }
@@ -254,7 +278,7 @@ func TestARepeatHalvesTheWindowAndSuccessesDoubleIt(t *testing.T) {
 	for _, task := range started {
 		q.Park(task, 0, false)
 	}
-	q.Repeat()
+	q.Repeat(q.Due(), func(*perkey.Task) {})
 
 	var rounds []int // how many tasks start together
 	for q.Len() > 0 {
