@@ -14,13 +14,12 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// record is a task whose function reads some states, and then replaces each with a digest of all that it has read.
+// record is a task whose function reads some states, and then may replace each with a digest of all that it has read.
 type record struct {
 	perkey.Task
 	key     string
-	states  []string // in the order of the reads; a state may occur twice
-	writes  bool
-	failsIf int // the function fails if its digest ends in this digit; negative for never
+	states  []string // in the order of the reads; a state may occur several times
+	failsIf int      // the function fails if its digest ends in this digit; negative for never
 
 	starts    int
 	lastStart int // in the count of schedule.starts
@@ -32,6 +31,8 @@ type record struct {
 
 func (r *record) read(value int) { r.digest = (r.digest*31 + value + int(r.Number())) % 1_000_003 }
 func (r *record) fails() bool    { return r.digest%10 == r.failsIf }
+func (r *record) writes() bool   { return r.digest%3 > 0 && !r.fails() }
+
 func (r *record) id() parked.CallID {
 	return parked.CallID(3*r.Number() + int64(r.starts))
 }
@@ -54,12 +55,13 @@ type schedule struct {
 }
 
 func (s *schedule) add(sharesStates bool) {
-	r := &record{key: faketest.Pick(s.rng, "", "a", "b", "c", "d", "e"), writes: s.rng.IntN(4) > 0, failsIf: -1}
+	r := &record{key: faketest.Pick(s.rng, "", "a", "b", "c", "d", "e"), failsIf: -1}
 	if r.key != "" {
 		r.states = []string{r.key}
 	}
 	for sharesStates && s.rng.IntN(3) == 0 {
-		r.states = append(r.states, faketest.Pick(s.rng, "a", "b", "total"))
+		shared := []string{faketest.Pick(s.rng, "a", "b", "total")}
+		r.states = append(r.states, slices.Repeat(shared, 1+s.rng.IntN(4))...)
 	}
 	if s.rng.IntN(20) == 0 {
 		r.failsIf = s.rng.IntN(10)
@@ -110,7 +112,7 @@ func (s *schedule) advance(i int) {
 
 	if r.IsOutdated() {
 		s.leave(r, false)
-	} else if r.writes && !r.fails() {
+	} else if r.writes() {
 		for _, use := range r.uses {
 			use.Park(r.id(), &table.Version{Source: int64(r.digest)})
 		}
@@ -130,7 +132,7 @@ func (r *record) mustRepeat() bool {
 
 func (s *schedule) leave(r *record, takesEffect bool) {
 	for key, use := range r.uses {
-		if takesEffect && r.writes {
+		if takesEffect && r.writes() {
 			s.states[key] = r.digest
 		}
 		s.parked.Leave(use, r.id(), takesEffect)
@@ -191,7 +193,7 @@ func (s *schedule) requireSequential() {
 		}
 		require.Equal(s, r.digest, got, "the reads of record %d", r.Number())
 		for _, key := range r.states {
-			if r.writes && !r.fails() {
+			if r.writes() {
 				states[key] = r.digest
 			}
 		}
