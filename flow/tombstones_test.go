@@ -3,6 +3,7 @@ package flow_test
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -395,37 +396,51 @@ func TestAKeyThatReturnsDuringAnInspectionIsNoMismatch(t *testing.T) {
 	})
 }
 
-// deletingLoop emits each record, and deletes its state unless the value is "keep". The records whose value is "shared" use
-// one state. Until the loop is repaired, "stuck" waits before its write.
+// emitAndDelete emits a record, and deletes its state unless the value is "keep".
+func emitAndDelete(m *persistence.Module, r *kgo.Record) error {
+	state, _, err := m.Recover(r.Context, r.Key)
+	if err != nil || state.Contains(r) {
+		return err
+	}
+
+	var value []byte
+	if string(r.Value) == "keep" {
+		value = r.Value
+	}
+	return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, value)}, Outputs: []*kgo.Record{{Topic: "out", Key: r.Key}}})
+}
+
+// deletingLoop runs emitAndDelete. Until the loop is repaired, the first record waits before that.
 func deletingLoop(isRepaired bool, options ...persistence.Option) persistencetest.Run {
 	return runOnModule(func(ctx context.Context, m *persistence.Module) error {
 		return m.ProcessAtomically(ctx, func(r *kgo.Record) error {
-			command := string(r.Value)
-			if command == "stuck" && !isRepaired {
+			if r.Offset == 0 && !isRepaired {
 				return sleepCtx(ctx, time.Hour)
 			}
-
-			key := r.Key
-			if command == "shared" {
-				key = []byte("a/b")
-			}
-			state, _, err := m.Recover(r.Context, key)
-			if err != nil || state.Contains(r) {
-				return err
-			}
-
-			var value []byte
-			if command == "keep" {
-				value = r.Value
-			}
-			return m.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{state.Update(r, value)}, Outputs: []*kgo.Record{{Topic: "out", Key: r.Key}}})
+			return emitAndDelete(m, r)
 		})
 	}, options...)
 }
 
-// markAsBegun rewrites the commit as the former Module.Process has stored it when a call had deleted a state, and had not returned.
-// The record at offset 0 stays unstarted, and the others below end are finished.
-func markAsBegun(t *testing.T, c *persistencetest.Cluster, begun, end int64) {
+// deleteAllButTheFirst runs emitAndDelete in a handler, and finishes no record.
+func deleteAllButTheFirst(ctx context.Context, m *persistence.Module) error {
+	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
+		for {
+			records, err := p.Poll(ctx)
+			for _, r := range records {
+				if r.Offset > 0 {
+					err = errors.Join(err, emitAndDelete(m, r))
+				}
+			}
+			if err != nil {
+				return err
+			}
+		}
+	})
+}
+
+// addProgressList gives the commit a list, as a loop whose calls committed out of order has stored it.
+func addProgressList(t *testing.T, c *persistencetest.Cluster, runs []format.StatusRun) {
 	client := admin(t, c)
 	defer client.Close()
 	groups, err := client.ListGroups(context.Background())
@@ -434,47 +449,37 @@ func markAsBegun(t *testing.T, c *persistencetest.Cluster, begun, end int64) {
 	committed, err := client.FetchOffsets(context.Background(), group)
 	require.NoError(t, err)
 
-	list := format.Progress{Runs: []format.StatusRun{{End: 1}}}
-	if begun > 1 {
-		list.Runs = append(list.Runs, format.StatusRun{End: begun, Status: format.RecordFinished})
-	}
-	list.Runs = append(list.Runs, format.StatusRun{End: begun + 1, Status: format.RecordBegun}, format.StatusRun{End: end, Status: format.RecordFinished})
-
 	commit := committed[c.Input()][0].Offset
 	meta, _ := format.ParseMetadata(commit.Metadata)
-	meta.Progress = list.Encode()
-	meta.Tombstones.Counts[0].Begun = 1
+	meta.Progress = (&format.Progress{Runs: runs}).Encode()
 	commit.Metadata = meta.String()
 	require.NoError(t, client.CommitAllOffsets(context.Background(), group, kadm.Offsets{c.Input(): {0: commit}}))
 }
 
-func TestProcessAtomicallyNeedsOnlyTheTombstonesOfBegunRecords(t *testing.T) {
-	for name, test := range map[string]struct {
-		records []string
-		begun   int64 // the offset of the begun record, or 0
-	}{
-		"finished":                  {[]string{"a=delete"}, 0},
-		"begun":                     {[]string{"a=delete", "b=delete"}, 2},
-		"begun, and then overtaken": {[]string{"b=shared", "a=shared"}, 1},
+func TestALoopNeedsOnlyTheTombstonesOfBegunRecords(t *testing.T) {
+	const begun, finished = format.RecordBegun, format.RecordFinished
+	for name, runs := range map[string][]format.StatusRun{
+		"finished": {{End: 1}, {End: 4, Status: finished}},
+		"begun":    {{End: 1}, {End: 2, Status: finished}, {End: 3, Status: begun}, {End: 4, Status: finished}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
-				m := c.Start(deletingLoop(false))
-				c.Produce(events("first=stuck")...)
-				for i, record := range append(test.records, "last=keep") {
-					c.Produce(events(record)...)
-					c.Eventually("the record is written", func() bool { return len(c.Read("out")) == i+1 })
-				}
+				c.Produce(events("first=delete", "a=delete", "b=delete", "last=keep")...)
+				m := c.Start(runOnModule(deleteAllButTheFirst))
+				c.Eventually("the later records are written", func() bool { return len(c.Read("out")) == 3 })
+				require.NoError(t, m.Stop())
+				addProgressList(t, c, runs)
+
+				m = c.Start(deletingLoop(false))
+				time.Sleep(time.Minute) // it takes over, and counts the tombstones that its list needs
 				require.NoError(t, m.Stop())
 				keepTombstonesFor(t, c, tombstoneRetention)
 				time.Sleep(3 * tombstoneRetention)
 				require.Len(t, c.Read(c.Snapshots()), 1, "the tombstones have expired")
 
-				inputs := len(test.records) + 2
-				outputs := inputs
+				outputs := 4
 				var options []persistence.Option
-				if test.begun > 0 {
-					markAsBegun(t, c, test.begun, int64(inputs))
+				if name == "begun" {
 					require.ErrorIs(t, c.Start(deletingLoop(true)).Wait(), persistence.TombstonesExpired)
 					options = append(options, persistence.OnMismatch(persistence.TombstonesExpired, persistence.Accept))
 					outputs++ // only the begun record is repeated
