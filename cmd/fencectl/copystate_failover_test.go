@@ -303,15 +303,14 @@ func TestADelayedLastEventHidesNoEventsThatTheMirroredStateLacks(t *testing.T) {
 	})
 }
 
-// withSlowTally runs a test for a tally under the given loop. While *isStuck is set, the calls for the key "slow" do not finish.
-func withSlowTally(t *testing.T, loop loopMethod, test func(s *operatedService, isStuck *atomic.Bool)) {
+// withSlowTally runs a test for a tally in a handler. While *isStuck is set, the records of the key "slow" do not finish.
+func withSlowTally(t *testing.T, test func(s *operatedService, isStuck *atomic.Bool)) {
 	tier.Long(t)
 	var isStuck atomic.Bool
 	run := func(ctx context.Context, m *persistence.Module) error {
-		return loop(m, ctx, func(r *kgo.Record) error {
+		return runHandler(m, ctx, func(r *kgo.Record) error {
 			if string(r.Key) == "slow" && isStuck.Load() {
-				<-r.Context.Done()
-				return r.Context.Err()
+				return errLeftUnfinished
 			}
 			state, _, err := m.Recover(r.Context, r.Key)
 			if err != nil || state.Contains(r) {
@@ -331,12 +330,12 @@ func (s *operatedService) preserveOffsets() {
 }
 
 func TestPreservedOffsetsWarnOfEventsThatOvertookAnUnfinishedOne(t *testing.T) {
-	withSlowTally(t, (*persistence.Module).ProcessAtomically, func(s *operatedService, isStuck *atomic.Bool) {
+	withSlowTally(t, func(s *operatedService, isStuck *atomic.Bool) {
 		isStuck.Store(true)
 		s.sendAged(0, "slow", 1, 0)
 		s.sendAged(0, "a", 10, 0)
 		s.sendAged(1, "b", 10, 0)
-		_ = s.tryServing() // it ends with the call still running
+		s.serve()
 		s.preserveOffsets()
 
 		printed := s.preview("preserved")
@@ -347,7 +346,7 @@ func TestPreservedOffsetsWarnOfEventsThatOvertookAnUnfinishedOne(t *testing.T) {
 
 // The last blocking write of partition 0 has committed with the offset 9. A refused start commits that offset again.
 func TestPreservedOffsetsRepeatNothingAfterARefusedStart(t *testing.T) {
-	withSlowTally(t, runHandler, func(s *operatedService, isStuck *atomic.Bool) {
+	withSlowTally(t, func(s *operatedService, isStuck *atomic.Bool) {
 		s.sendAged(0, "slow", 10, 0)
 		s.sendAged(1, "b", 10, 0)
 		s.serve()

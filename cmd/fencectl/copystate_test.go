@@ -323,10 +323,13 @@ func TestAWarningOfNewerEventsDoesNotHideThatAFlowMayHaveLagged(t *testing.T) {
 func TestACopyWarnsOfAnEventThatLaterEventsHadPassed(t *testing.T) {
 	isStuck := true
 	loop := func(ctx context.Context, m *persistence.Module) error {
-		return m.ProcessAtomically(ctx, func(r *kgo.Record) error {
+		method := (*persistence.Module).ProcessAtomically
+		if isStuck { // only a handler commits a record before an earlier one
+			method = runHandler
+		}
+		return method(m, ctx, func(r *kgo.Record) error {
 			if isStuck && string(r.Key) == "slow" {
-				<-r.Context.Done()
-				return r.Context.Err()
+				return errLeftUnfinished
 			}
 			return m.Write(r.Context, persistence.Snapshot{Key: r.Key, Value: []byte("seen"), SourceOffset: r.Offset})
 		})
@@ -335,7 +338,7 @@ func TestACopyWarnsOfAnEventThatLaterEventsHadPassed(t *testing.T) {
 		for _, key := range []string{"a", "slow", "b"} {
 			s.put("visits", 0, key, "")
 		}
-		_ = s.tryServing() // it cannot catch up
+		s.serve()
 		mirrored := len(s.Read("state", 0))
 		isStuck = false
 		s.serve()

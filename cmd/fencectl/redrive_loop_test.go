@@ -17,12 +17,13 @@ import (
 )
 
 // sumSizes runs a service until it has no lag. The service adds up the sizes of each key's orders, and then turns an order of
-// more than maxSize bytes into a dead letter.
+// more than maxSize bytes into a dead letter. After an offset reset, it reads the orders again.
 func (b *fixture) sumSizes(maxSize int) {
 	b.Helper()
 	m, err := persistence.New(
 		persistence.Kafka(kgo.SeedBrokers(b.cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("orders"), kgo.FetchMaxWait(50*time.Millisecond)),
-		persistence.SnapshotTopic("state"), persistence.TransactionalIDPrefix("p"), persistence.Logger(slog.New(slog.DiscardHandler)))
+		persistence.SnapshotTopic("state"), persistence.TransactionalIDPrefix("p"), persistence.Logger(slog.New(slog.DiscardHandler)),
+		persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept))
 	require.NoError(b, err)
 	defer m.Close(context.Background())
 

@@ -187,11 +187,11 @@ func TestRedriveReplaysARecordOnceThatHasFailedAfterAResetToo(t *testing.T) {
 }
 
 // After the reset, the loop retries the bad event of key a, and skips that of key b. Nothing that it stores tells them apart.
-func TestRedriveSaysThatAConcurrentLoopMayHaveSkippedAnEventAfterAReset(t *testing.T) {
+func TestRedriveSaysThatALoopMayHaveSkippedAnEventAfterAnAcceptedReset(t *testing.T) {
 	withResetService(t, "atomic", func(s *resetService) {
 		s.fail([2]string{"a", "bad"}, [2]string{"b", "bad"}, [2]string{"b", "good"})
 		s.resetOffset(0)
-		s.serve()
+		s.serve(persistence.OnMismatch(persistence.OffsetBehind, persistence.Accept))
 		s.expect("out", "b 1", "a 1")
 
 		report := s.call(exitProblem, redriveDead)

@@ -42,6 +42,9 @@ func withService(t *testing.T, run func(context.Context, *persistence.Module) er
 // loopMethod runs a module, and calls a function for each record.
 type loopMethod = func(*persistence.Module, context.Context, func(*kgo.Record) error) error
 
+// errLeftUnfinished makes runHandler go on without finishing the record, as a pool does while one worker hangs.
+var errLeftUnfinished = errors.New("the record stays unfinished")
+
 // runHandler is a loopMethod under Module.Run, where a write commits before its record is finished.
 func runHandler(m *persistence.Module, ctx context.Context, fn func(*kgo.Record) error) error {
 	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
@@ -51,7 +54,9 @@ func runHandler(m *persistence.Module, ctx context.Context, fn func(*kgo.Record)
 				return err
 			}
 			for _, r := range records {
-				if err := fn(r); err != nil {
+				if err := fn(r); errors.Is(err, errLeftUnfinished) {
+					continue
+				} else if err != nil {
 					return err
 				}
 				if err := p.Done(r); err != nil {
