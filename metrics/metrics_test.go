@@ -3,9 +3,11 @@ package metrics_test
 import (
 	"context"
 	"errors"
+	"maps"
 	"net"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -86,6 +88,32 @@ func TestMetricsOfARunningService(t *testing.T) {
 		require.Positive(t, shown["transaction_duration_seconds committed"])
 		require.Equal(t, shown["transaction_duration_seconds committed"], shown["transaction_records "])
 		require.NoError(t, m.Stop())
+	})
+}
+
+func TestRepeatedCallsAreCounted(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		c.Produce(&kgo.Record{Key: []byte("slow")}, &kgo.Record{Key: []byte("quick")})
+		registry := prometheus.NewPedanticRegistry()
+		c.Settle(c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+			module, err := persistence.New(opts...)
+			if err != nil {
+				return err
+			}
+			defer module.Close(context.Background())
+			registry.MustRegister(metrics.New(module))
+
+			return module.ProcessAtomically(ctx, func(r *kgo.Record) error {
+				total, _, err := module.Recover(r.Context, []byte("total"))
+				if string(r.Key) == "slow" {
+					time.Sleep(time.Second) // so that the other call reads the total without this record
+				}
+				return errors.Join(err, module.Write(r.Context, total.Update(r, append(total.Value, '.'))))
+			})
+		}))
+
+		require.Equal(t, map[string]string{"total": ".."}, c.State())
+		require.Equal(t, []float64{1}, slices.Collect(maps.Values(sumByGroup(t, registry, "repeated_calls_total"))))
 	})
 }
 
