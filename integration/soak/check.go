@@ -39,11 +39,12 @@ func (s state) fold(number int) state {
 
 // logs holds what a read_committed consumer has read.
 type logs struct {
-	inputs       []input // in order for each key
+	inputs       []input // in order for each partition
 	outputs      []output
 	dead         []int
 	states       map[string]state
 	acknowledged map[int]struct{} // inputs that Kafka acknowledged
+	hasTotals    bool             // the states include those of totalOf
 }
 
 // result holds the counts and the violations of a run.
@@ -57,7 +58,7 @@ type result struct {
 	ahead                []string // committed offsets ahead of what was persisted
 	outputs, deadLetters int
 	disk                 *diskCounts  // nil without -store
-	loop                 *loopCounts  // nil if no service on Module.ProcessAtomically runs
+	loop                 *loopCounts  // nil if the service of loop.go does not run
 	job                  *jobCounts   // nil if no job runs
 	tables               *tableCounts // nil without -tables
 }
@@ -79,6 +80,9 @@ func check(l logs) result {
 			model[in.key], want[in.key] = model[in.key].fold(in.number), append(want[in.key], in.number)
 		}
 		counts[in.number] = model[in.key].Count
+		if key, isCounted := totalOf(in.number); isCounted && l.hasTotals {
+			model[key] = model[key].mix(in.number)
+		}
 	}
 	for n := range l.acknowledged {
 		if _, ok := counts[n]; !ok {

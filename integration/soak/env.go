@@ -28,7 +28,9 @@ type env struct {
 	brokers                    []string
 	input, state, output, dead string
 	group                      string
-	hasLoop                    bool                // the service on Module.ProcessAtomically runs
+	hasLoop                    bool                // the service of loop.go runs
+	sequential                 bool                // it uses Module.ProcessSequentially
+	hasTotals                  bool                // these are its names
 	job                        *stream.Description // nil if no job runs
 	tables                     bool                // the job has tables
 	checked                    []string            // the topics that are read during the run
@@ -87,7 +89,7 @@ func (w *env) close() { w.client.Close() }
 // spec encodes a member's configuration for memberEnv.
 func (w *env) spec(cfg config) string {
 	return strings.Join([]string{strings.Join(w.brokers, ","), w.input, w.state, w.output, w.dead, w.group,
-		strconv.FormatBool(w.tables), strconv.FormatBool(cfg.fence), cfg.persist.String(), cfg.pace.String()}, " ")
+		strconv.FormatBool(w.tables), strconv.FormatBool(cfg.sequential), strconv.FormatBool(cfg.fence), cfg.persist.String(), cfg.pace.String()}, " ")
 }
 
 // committed returns the group's committed offset for each input partition that has one.

@@ -11,7 +11,8 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// This file has a service on Module.ProcessAtomically that computes the same as the flow, so that the same checks apply.
+// This file has a service on Module.ProcessAtomically or ProcessSequentially. It computes the same as the flow, so that the same
+// checks apply. Each partition also has a total, which all its keys share.
 
 // withLoopNames returns the group and the topics of that service. It shares the flow's input.
 func (w *env) withLoopNames() *env {
@@ -20,6 +21,7 @@ func (w *env) withLoopNames() *env {
 	p.state = p.group + "-state"
 	p.output = p.group + "-out"
 	p.dead = p.group + "-dead"
+	p.hasTotals = true
 	return &p
 }
 
@@ -42,10 +44,14 @@ func runLoop(ctx context.Context, w *env, kafka kgo.Opt) error {
 	}
 	defer module.Close(context.Background())
 
-	return module.ProcessAtomically(ctx, func(r *kgo.Record) error { return w.processInput(module, r) })
+	loop := module.ProcessAtomically
+	if w.sequential {
+		loop = module.ProcessSequentially
+	}
+	return loop(ctx, func(r *kgo.Record) error { return w.processInput(module, r) })
 }
 
-// One input in slowEvery takes slowCall, so that those of other keys overtake it. The slow inputs are rare, because the service
+// One input in slowEvery takes slowCall, so that later calls return before it. The slow inputs are rare, because the service
 // must catch up after the faults.
 const (
 	slowEvery = 29
@@ -61,27 +67,45 @@ func (w *env) processInput(module *persistence.Module, r *kgo.Record) error {
 		time.Sleep(slowCall)
 	}
 
-	snapshot, found, err := module.Recover(r.Context, r.Key)
-	if err != nil {
-		return err
-	}
-
-	var s state
-	if found {
-		if err := json.Unmarshal(snapshot.Value, &s); err != nil {
+	if key, isCounted := totalOf(number); isCounted {
+		if _, err := update(module, r, []byte(key), state.mix); err != nil {
 			return err
 		}
 	}
-	s = s.fold(number)
-	value, err := json.Marshal(s)
+	after, err := update(module, r, r.Key, state.fold)
 	if err != nil {
 		return err
 	}
+	return module.Emit(r.Context, w.outputRecord(r.Key, number, after))
+}
 
-	return module.Apply(r.Context, persistence.Batch{
-		Snapshots: []persistence.Snapshot{snapshot.Update(r, value)},
-		Outputs:   []*kgo.Record{w.outputRecord(r.Key, number, s)},
-	})
+// update applies an input to the state of a key, and returns the new state.
+func update(module *persistence.Module, r *kgo.Record, key []byte, apply func(state, int) state) (s state, err error) {
+	snapshot, found, err := module.Recover(r.Context, key)
+	if found {
+		err = json.Unmarshal(snapshot.Value, &s)
+	}
+	if err != nil {
+		return s, err
+	}
+
+	s = apply(s, numberOf(r.Value))
+	value, err := json.Marshal(s)
+	if err != nil {
+		return s, err
+	}
+	return s, module.Write(r.Context, snapshot.Update(r, value))
+}
+
+// totalOf returns the key of the total in an input's partition, and whether the input adds to it.
+func totalOf(number int) (key string, isCounted bool) {
+	return fmt.Sprint("total/", number%partitions), number%7 == 0 && !isPoison(number)
+}
+
+// mix is like fold, but its Sum also depends on the order of the inputs.
+func (s state) mix(number int) state {
+	s.Sum = s.Sum * 31 % 1_000_003
+	return s.fold(number)
 }
 
 // loopCounts describes the results of the service.

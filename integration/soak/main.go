@@ -3,8 +3,8 @@
 // exactly once, in the outputs, dead letters and state. It also fails if a member exits by
 // itself. The last line of its output begins with "ok" or "failed".
 //
-// The same processes run a service on Module.ProcessAtomically, which is checked like the flow, and
-// a job with links, whose results must equal those of a model. Neither runs with -store or
+// The same processes run a service on Module.ProcessAtomically, or with -sequential on ProcessSequentially,
+// which is checked like the flow, and a job with links, whose results must equal those of a model. Neither runs with -store or
 // -fence off. With -tables, the job has tables too, and so many steps that a small machine
 // needs a slower -pace.
 //
@@ -14,7 +14,7 @@
 //	main.go       starts the cluster and runs the test
 //	env.go        the topics and the group
 //	member.go     the three members, each a copy of this program
-//	loop.go       the service on Module.ProcessAtomically
+//	loop.go       the service on an atomic loop, with shared states
 //	naive.go      a member without fencing, which the check must catch
 //	chaos.go      seeded kills and pauses
 //	disturb.go    network faults and operator actions
@@ -55,15 +55,16 @@ func main() {
 
 // config holds the flags.
 type config struct {
-	duration time.Duration
-	seed     uint64
-	fence    bool
-	tables   bool
-	persist  time.Duration // 0: each event
-	rate     int           // inputs per second
-	pace     time.Duration // average interval between faults
-	store    string        // the directory in which the members' stores are created; empty: state in memory
-	kills    int           // with store, the minimum number of SIGKILLs
+	duration   time.Duration
+	seed       uint64
+	fence      bool
+	tables     bool
+	sequential bool
+	persist    time.Duration // 0: each event
+	rate       int           // inputs per second
+	pace       time.Duration // average interval between faults
+	store      string        // the directory in which the members' stores are created; empty: state in memory
+	kills      int           // with store, the minimum number of SIGKILLs
 }
 
 func parse(args []string, stderr io.Writer) (config, error) {
@@ -75,6 +76,7 @@ func parse(args []string, stderr io.Writer) (config, error) {
 	fence := fs.String("fence", "on", "on or off; off replaces the library with a plain producer and ordinary commits, and is expected to fail")
 	fs.DurationVar(&cfg.persist, "persist", 100*time.Millisecond, "how often state is persisted; 0: with each event")
 	fs.BoolVar(&cfg.tables, "tables", false, "add a foreign-key join, its sums, an updating count and a lookup to the job")
+	fs.BoolVar(&cfg.sequential, "sequential", false, "run the loop's service on ProcessSequentially instead of ProcessAtomically")
 	fs.IntVar(&cfg.rate, "rate", 300, "inputs per second")
 	fs.DurationVar(&cfg.pace, "pace", 4*time.Second, "average interval between the kills or pauses of members, and of brokers")
 	fs.StringVar(&cfg.store, "store", "", "keep the state on disk, with standbys, in a temporary directory below this one; -kills then replaces -for and -pace")
@@ -297,6 +299,7 @@ func checkService(ctx context.Context, reader *reader, feed *feed, suspects []su
 	logs := reader.logs()
 	logs.acknowledged = feed.acknowledged()
 	logs.states = states.states()
+	logs.hasTotals = reader.w.hasTotals
 	v := check(logs)
 	v.ahead = reader.ahead(suspects)
 	return v, nil

@@ -40,7 +40,7 @@ func memberMain() {
 	var brokers, fence, persist, pace string
 	var seed uint64
 	var w env
-	_, err := fmt.Sscan(spec, &brokers, &w.input, &w.state, &w.output, &w.dead, &w.group, &w.tables, &fence, &persist, &pace, &seed)
+	_, err := fmt.Sscan(spec, &brokers, &w.input, &w.state, &w.output, &w.dead, &w.group, &w.tables, &w.sequential, &fence, &persist, &pace, &seed)
 	w.brokers = strings.Split(brokers, ",")
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
@@ -66,7 +66,7 @@ func memberMain() {
 	os.Exit(0)
 }
 
-// runServices runs the flow, the service on Module.ProcessAtomically and the job until one of them ends. Each has its own network, so
+// runServices runs the flow, the service of loop.go and the job until one of them ends. Each has its own network, so
 // that a fault for the next request hits them all.
 func runServices(ctx context.Context, w env, every time.Duration, newNetwork func() kgo.Opt) error {
 	ctx, cancel := context.WithCancel(ctx)

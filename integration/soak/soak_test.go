@@ -40,7 +40,7 @@ func TestSoak(t *testing.T) {
 
 func TestSoakWithTables(t *testing.T) {
 	tier.Nightly(t)
-	last, status := soakWith(t, "-tables", "-for", "30s", "-pace", "10s")
+	last, status := soakWith(t, "-tables", "-sequential", "-for", "30s", "-pace", "10s")
 	require.Zero(t, status)
 	require.Regexp(t, `( table_[a-z]+=[1-9][0-9]*){4} `, last)
 }
