@@ -16,7 +16,11 @@ const lettersTopic = "letters"
 
 func testAtomicCalls(t *testing.T, old, current string) {
 	testOvertakenRecords(t, old, current, "atomic", "atomic")
-	deployBothWays(t, "atomic-invoices", "a progress list", old, current, handOverProgressList)
+	deploy(t, "atomic-invoices", "upgrade with a progress list", func(d *deployment) { d.handOverProgressList(old, current) })
+	deploy(t, "atomic-invoices", "rollback with a progress list", func(d *deployment) {
+		d.passOnProgressList(old, current)
+		trafficOf(d, invoicesModel).finish(old)
+	})
 
 	for _, program := range []string{"atomic", "sequential"} {
 		deploy(t, "letters", fmt.Sprint("one group with old atomic and current ", program), func(d *deployment) {
@@ -30,13 +34,14 @@ func testOvertakenRecords(t *testing.T, old, current, program, successor string)
 	deployPort(t, program, current, successor, "upgrade and rollback with overtaken records", func(d *deployment) {
 		d.crashWithOvertakenRecords(old)
 		d.serveAlone(current, "")
-		d.crashWithOvertakenRecords(current)
+		d.crashWithOvertakenRecords(old)
+		d.crashWithInheritedList(current, keys[0])
 		d.serveAlone(old, "")
 	})
 }
 
-// crashWithOvertakenRecords kills the only member while one key hangs. The other keys have committed states and tombstones for
-// records beyond the committed offset.
+// crashWithOvertakenRecords kills the only member, which runs a release, while one key hangs. The other keys have committed states and
+// tombstones for records beyond the committed offset.
 func (d *deployment) crashWithOvertakenRecords(binary string) {
 	d.Helper()
 	stuckKey := keys[0]

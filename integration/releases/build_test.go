@@ -41,7 +41,7 @@ var frozenFiles = map[release][]string{
 	9:  {"arrivals.go", "receipt.go"},
 	10: {"atomic.go", "letters.go", "twice.go", "recent.go"},
 	11: {"sequential.go", "reminders.go"},
-	12: {"ticks.go", "sweep.go", "totals.go"},
+	12: {"ticks.go", "sweep.go", "totals.go", "pool.go"},
 }
 
 // version has the binaries of a release or of the current code.

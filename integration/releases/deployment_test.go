@@ -86,7 +86,7 @@ func isJob(program string) bool {
 }
 
 func hasAtomicCalls(program string) bool {
-	return slices.Contains([]string{"atomic", "atomic-invoices", "atomic-twice", "letters", "sequential-invoices"}, program)
+	return slices.Contains([]string{"atomic", "atomic-invoices", "atomic-pool", "atomic-twice", "letters", "sequential-invoices"}, program)
 }
 
 func newDeploymentOn(t *testing.T, brokers []string, program string) *deployment {

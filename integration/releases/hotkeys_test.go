@@ -7,7 +7,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/tier"
 )
 
-// This file moves partitions on a real Kafka while calls have finished their records out of order.
+// This file moves partitions on a real Kafka while calls have returned out of order.
 
 // invoicesModel gives each customer one invoice with two charges in each round. A hot key never closes its invoice.
 var invoicesModel = trafficModel{
@@ -87,6 +87,7 @@ func TestAtomicInvoicesAreExactAfterADeployAndBackBesideAHotKey(t *testing.T) {
 // deployAndRollBack replaces two members of a release and brings them back, first with graceful stops and then with kills.
 func (tr *traffic) deployAndRollBack(old, current string) {
 	tr.Helper()
+	tr.release = old
 	tr.start(old)
 	tr.start(old)
 	tr.produceUntilBalanced()

@@ -33,6 +33,7 @@ type health struct {
 }
 
 type partitionHealth struct {
+	Partition   int32
 	MissingRows int
 	TimerWait   string
 }
@@ -69,6 +70,7 @@ type copyHealth struct {
 type member struct {
 	*subprocess.Process
 	d      *deployment
+	binary string
 	stdin  io.Closer
 	health atomic.Pointer[health]
 }
@@ -82,7 +84,7 @@ func (d *deployment) programOf(binary string) string { return cmp.Or(d.variants[
 
 func (d *deployment) startProgram(binary, program string, flags ...string) *member {
 	d.Helper()
-	m := &member{d: d}
+	m := &member{d: d, binary: binary}
 	cmd := d.command(binary, program, flags...)
 	cmd.Stdout = subprocess.Lines(func(line string) {
 		if h := new(health); json.Unmarshal([]byte(line), h) == nil {
@@ -105,6 +107,11 @@ func (m *member) await(what string, condition func(*health) bool) {
 		h := m.health.Load()
 		return h != nil && condition(h)
 	})
+}
+
+func (m *member) serves(partition int32) bool {
+	h := m.health.Load()
+	return h != nil && slices.ContainsFunc(h.Partitions, func(p partitionHealth) bool { return p.Partition == partition })
 }
 
 func (m *member) awaitServing(n int) {

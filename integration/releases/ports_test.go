@@ -42,12 +42,9 @@ func testPorts(t *testing.T, old, current string) {
 
 	// The archives have the upgrades after these crashes.
 	testOvertakenRecords(t, old, current, "process", "atomic")
-	deployPort(t, "submit", current, "atomic", "rollback with overtaken records", func(d *deployment) {
-		d.crashWithOvertakenRecords(current)
-		d.serveAlone(old, "")
-	})
 	deployPort(t, "invoices", current, "atomic-invoices", "rollback with a progress list", func(d *deployment) {
-		handOverProgressList(d, current, old)
+		d.passOnProgressList(old, current)
+		trafficOf(d, invoicesModel).finish(old)
 	})
 	deployPort(t, "counter", current, "handler-counter"+withContains, "rollback with an unfinished record", func(d *deployment) {
 		d.crashAfterWrite(current)

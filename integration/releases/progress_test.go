@@ -12,26 +12,50 @@ import (
 
 // This file hands over progress lists, and the writers of a state.
 
-func handOverProgressList(d *deployment, from, to string) {
-	d.crashWithProgressList(from)
-	trafficOf(d, invoicesModel).finish(to)
+func (d *deployment) handOverProgressList(old, current string) {
+	d.crashWithProgressList(old)
+	trafficOf(d, invoicesModel).finish(current)
 }
 
-// crashWithProgressList kills a member after a customer's invoice was charged and closed ahead of the committed offset. Only the list
+// passOnProgressList leaves a list that the current code has inherited and committed again.
+func (d *deployment) passOnProgressList(old, current string) {
+	d.crashWithProgressList(old)
+	d.crashWithInheritedList(current, stuckCustomer)
+}
+
+// crashWithInheritedList kills a member that has taken over a list, while the call for the list's first record hangs.
+func (d *deployment) crashWithInheritedList(binary, stuckKey string) {
+	d.Helper()
+	committed := func() format.Metadata {
+		meta, _ := format.ParseMetadata(d.Committed(partitionOf(stuckKey)).Metadata)
+		return meta
+	}
+	inherited := committed()
+	list, _ := format.ParseProgress(inherited.Progress)
+	require.NotEmpty(d, list.Runs)
+
+	m := d.start(binary, "-stuck-key", stuckKey)
+	d.await("the member has committed", func() bool { return committed().Owner != inherited.Owner })
+	require.Equal(d, inherited.Progress, committed().Progress)
+	m.kill()
+}
+
+const stuckCustomer = "stuck"
+
+// crashWithProgressList kills a member of a release after a customer's invoice was charged and closed ahead of the committed offset. Only the list
 // keeps the next owner from adding the charges to a second invoice.
 func (d *deployment) crashWithProgressList(binary string) {
 	d.Helper()
 	tr := trafficOf(d, invoicesModel)
-	const stuckKey = "stuck"
-	partition := partitionOf(stuckKey)
+	partition := partitionOf(stuckCustomer)
 	customer := keyIn(partition, "customer")
 
 	invoice := tr.expect(customer, invoicesModel.round(customer, 1)...)
 	withoutStuckKey := maps.Clone(tr.wantedSums)
-	stuck := tr.expect(stuckKey, invoicesModel.round(stuckKey, 1)...)
+	stuck := tr.expect(stuckCustomer, invoicesModel.round(stuckCustomer, 1)...)
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, append(stuck, invoice...)...).FirstErr())
 
-	m := d.start(binary, "-stuck-key", stuckKey)
+	m := d.start(binary, "-stuck-key", stuckCustomer)
 	tr.awaitSums(withoutStuckKey)
 	commit := d.Committed(partition)
 	m.kill()

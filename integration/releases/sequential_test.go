@@ -15,9 +15,13 @@ func testSequentialCalls(t *testing.T, old, current string) {
 	testHandovers(t, old, current, "sequential", "sequential")
 	deployBothWays(t, "sequential-invoices", "an unfinished call", old, current, handOverUnfinishedCall)
 	deployBothWays(t, "sequential-invoices", "an offset reset", old, current, handOverAfterOffsetReset)
-	deployBothWays(t, "sequential-invoices", "the progress list of atomic calls", old, current, func(d *deployment, from, to string) {
-		d.variants = map[string]string{from: "atomic-invoices"}
-		handOverProgressList(d, from, to)
+	deployPort(t, "atomic-invoices", current, "sequential-invoices", "upgrade with a progress list", func(d *deployment) {
+		d.handOverProgressList(old, current)
+	})
+	deployPort(t, "atomic-invoices", current, "sequential-invoices", "rollback with a progress list", func(d *deployment) {
+		d.passOnProgressList(old, current)
+		d.variants[old] = "sequential-invoices"
+		trafficOf(d, invoicesModel).finish(old)
 	})
 
 	// In testAtomicCalls, the current code has the sequential loop.
@@ -69,11 +73,11 @@ func handOverAfterOffsetReset(d *deployment, from, to string) {
 	tr.finish(to)
 }
 
-// rewind resets the group's offsets to the start of the input.
-func (d *deployment) rewind() {
+// rewind resets the group's offsets to the start of the input, and of further ones.
+func (d *deployment) rewind(further ...string) {
 	d.Helper()
 	admin := kadm.NewClient(d.Admin)
-	starts, err := admin.ListStartOffsets(d.Ctx, d.Input)
+	starts, err := admin.ListStartOffsets(d.Ctx, append(further, d.Input)...)
 	require.NoError(d, err)
 	require.NoError(d, admin.CommitAllOffsets(d.Ctx, d.Group, starts.Offsets()))
 }

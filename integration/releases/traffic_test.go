@@ -3,6 +3,7 @@ package releases
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -11,7 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// This file feeds a program with concurrent calls, so that records overtake a hot key in each partition.
+// This file feeds a program with concurrent calls, so that calls return before those of a hot key in each partition.
 
 const (
 	// hotBacklog records take a member at least 5 s, which is longer than its RevokeTimeout.
@@ -40,6 +41,7 @@ type traffic struct {
 	*deployment
 	model     trafficModel
 	lastRound time.Time
+	release   string // the binary whose calls commit out of order, if any
 }
 
 // newTraffic starts a real Kafka.
@@ -114,27 +116,41 @@ func (tr *traffic) produceRound() {
 	tr.lastRound = time.Now()
 }
 
-// overtake waits until a round has committed before earlier records of each hot key. It leaves a further round in flight.
+// overtake waits until a round has overtaken earlier records of each hot key. A release has then committed the round, and the
+// current code keeps its results until their turn. It leaves a further round in flight.
 func (tr *traffic) overtake() {
 	tr.Helper()
 	tr.await("a round has overtaken the hot keys", func() bool {
 		tr.produceRound()
 
+		before := tr.sums()
 		var sums map[string]int
-		tr.await(fmt.Sprint("round ", tr.rounds, " has committed"), func() bool {
+		tr.await(fmt.Sprint("round ", tr.rounds, " has been called"), func() bool {
 			sums = tr.sums()
-			return tr.hasLastRound(sums)
+			return tr.haveHotKeysAdvanced(before, sums) && tr.hasLastRoundOfRelease(sums)
 		})
 		return tr.areHotKeysBehind(sums)
 	})
 	tr.produceRound()
 }
 
-func (tr *traffic) hasLastRound(sums map[string]int) bool {
+// haveHotKeysAdvanced reports whether each hot key has had enough calls for the quick calls of a round to return meanwhile.
+func (tr *traffic) haveHotKeysAdvanced(before, sums map[string]int) bool {
+	for id := range tr.Partitions {
+		if stateKey := tr.model.hotStateKey(hotKeyOf(id)); sums[stateKey] < min(before[stateKey]+5, tr.wantedSums[stateKey]) {
+			return false
+		}
+	}
+	return true
+}
+
+// hasLastRoundOfRelease reports whether the last round has committed in the partitions that members of the release serve.
+func (tr *traffic) hasLastRoundOfRelease(sums map[string]int) bool {
 	for _, key := range keys {
 		events := tr.model.round(key, tr.rounds)
 		stateKey := events[len(events)-1].stateKey
-		if sums[stateKey] < tr.wantedSums[stateKey] {
+		servesKey := func(m *member) bool { return m.binary == tr.release && m.serves(partitionOf(key)) }
+		if sums[stateKey] < tr.wantedSums[stateKey] && slices.ContainsFunc(tr.members, servesKey) {
 			return false
 		}
 	}

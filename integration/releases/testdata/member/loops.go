@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"flag"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -40,13 +41,13 @@ func addPrograms(suffix string, plain, withContains recordFunc) {
 func processSequentially(ctx context.Context, fn recordFunc) error {
 	return serve(ctx, func(ctx context.Context, module *persistence.Module) error {
 		return module.ProcessSequentially(ctx, func(e *kgo.Record) error { return call(fn, module, e) })
-	}, *input)
+	}, strings.Split(*input, ",")...)
 }
 
 func processAtomically(ctx context.Context, fn recordFunc) error {
 	return serve(ctx, func(ctx context.Context, module *persistence.Module) error {
 		return module.ProcessAtomically(ctx, func(e *kgo.Record) error { return call(fn, module, e) })
-	}, *input)
+	}, strings.Split(*input, ",")...)
 }
 
 func runHandler(ctx context.Context, fn recordFunc) error {
@@ -68,7 +69,7 @@ func runHandler(ctx context.Context, fn recordFunc) error {
 				}
 			}
 		})
-	}, *input)
+	}, strings.Split(*input, ",")...)
 }
 
 // call calls fn, with the delays that the event's key asks for.

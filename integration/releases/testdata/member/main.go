@@ -25,7 +25,7 @@ import (
 var (
 	brokers  = flag.String("brokers", "", "comma-separated seed brokers")
 	group    = flag.String("group", "", "consumer group and transactional ID prefix")
-	input    = flag.String("input", "", "input topic; each event's value is the key that it counts for")
+	input    = flag.String("input", "", "input topic, or for a loop several with commas; each event's value is the key that it counts for")
 	state    = flag.String("state", "", "snapshot topic, if any")
 	disk     = flag.String("disk", "", "directory of the local store, if any")
 	standbys = flag.Int("standbys", 0, "standbys per partition")

@@ -18,6 +18,7 @@ func init() {
 	addPrograms("-counter", countOrder(addAmount), countOrder(addOnce))
 	addPrograms("-invoices", bill(addInTwoWrites), billOnce)
 	addPrograms("-twice", countTwice(addAmount), countTwice(addOnce))
+	addPrograms("-pool", addToPool(addAmount), addToPool(addOnce))
 }
 
 // addFunc adds an event's amount to a state.
@@ -37,6 +38,13 @@ func countTwice(add addFunc) recordFunc {
 			return err
 		}
 		return add(module, e, "again/"+string(e.Key), 1)
+	}
+}
+
+// addToPool counts the events of all keys in one state for each partition.
+func addToPool(add addFunc) recordFunc {
+	return func(module *persistence.Module, e *kgo.Record) error {
+		return add(module, e, fmt.Sprint("pool/", e.Partition), 1)
 	}
 }
 
