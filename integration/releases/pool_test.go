@@ -28,7 +28,7 @@ func TestPreviousReleaseWithASharedState(t *testing.T) {
 			d.flags = append(d.flags, "-input", d.Input+","+tipsTopic)
 
 			d.fillPools(current.member, []string{d.Input, tipsTopic})
-			require.Regexp(d, `^=\d+,\d+[^&]*&[^=]+=\d+,\d+`, d.stateHeader(d.State, "pool/0", format.WritersHeader))
+			require.Regexp(d, `^=\d+,\d+[^&]*&[^=]+=\d+,\d+`, d.stateHeader(d.State, "pool-0", format.WritersHeader))
 			d.rewind(tipsTopic)
 			d.fillPools(old.member, []string{d.Input, tipsTopic}, way[1:]...)
 			d.rewind(tipsTopic)
@@ -37,7 +37,7 @@ func TestPreviousReleaseWithASharedState(t *testing.T) {
 		})
 	}
 
-	// Once the input's records are gone, only the header shows that the states are shared.
+	// Each state's key hashes to its partition. So once the input's records are gone, only the header shows that the state is shared.
 	deploy(t, "atomic-pool", "a repartition after an offset reset", func(d *deployment) {
 		d.fillPools(current.member, []string{d.Input})
 		d.rewind()
@@ -60,7 +60,7 @@ func (d *deployment) fillPools(binary string, inputs []string, flags ...string) 
 	for range 3 {
 		for _, topic := range inputs {
 			for _, key := range keys {
-				event := tr.expect(key, addition{stateKey: fmt.Sprint("pool/", partitionOf(key)), amount: 1})[0]
+				event := tr.expect(key, addition{stateKey: fmt.Sprint("pool-", partitionOf(key)), amount: 1})[0]
 				event.Topic = topic
 				events = append(events, event)
 			}

@@ -34,7 +34,7 @@ func poolOptions() (opts []persistence.Option) {
 func pool(loop func(*persistence.Module, context.Context, func(*kgo.Record) error) error) func(context.Context) error {
 	return func(ctx context.Context) error {
 		return serve(ctx, func(ctx context.Context, module *persistence.Module) error {
-			return loop(module, ctx, func(e *kgo.Record) error { return addAmount(module, e, fmt.Sprint("pool/", e.Partition), 1) })
+			return loop(module, ctx, func(e *kgo.Record) error { return addAmount(module, e, fmt.Sprint("pool-", e.Partition), 1) })
 		}, strings.Split(*input, ",")...)
 	}
 }

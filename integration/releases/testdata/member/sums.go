@@ -44,7 +44,7 @@ func countTwice(add addFunc) recordFunc {
 // addToPool counts the events of all keys in one state for each partition.
 func addToPool(add addFunc) recordFunc {
 	return func(module *persistence.Module, e *kgo.Record) error {
-		return add(module, e, fmt.Sprint("pool/", e.Partition), 1)
+		return add(module, e, fmt.Sprint("pool-", e.Partition), 1)
 	}
 }
 
