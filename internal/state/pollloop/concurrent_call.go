@@ -22,7 +22,7 @@ type concurrentCall struct {
 	dispatcher  *dispatcher
 	task        perkey.Task      // its Value is the Call
 	outstanding *consumer.Polled // the context that the record was polled with
-	record      *kgo.Record      // for the next call; nil once a call has started in its turn
+	record      *kgo.Record      // for the next call; nil while a call is running or parked
 
 	// dispatcher.mu guards these fields. They change only while the function is not running, except for hasReadTheLog.
 	isEarly       bool // the call has started before its turn
@@ -40,7 +40,7 @@ func (c *Call) runConcurrently() {
 	record := c.record
 	c.record = nil
 	if c.isEarly { // the function may change its record, and a repeat must not see that
-		c.record = cloneRecord(record)
+		a.copyRecord(record)
 	}
 
 	if previous := c.dispatcher.inheritedCalls[string(c.key)]; previous != nil {
@@ -57,21 +57,26 @@ func (c *Call) runConcurrently() {
 	a.collect(record)
 }
 
-func cloneRecord(r *kgo.Record) *kgo.Record {
-	clone := *r
-	clone.Key = bytes.Clone(r.Key)
-	clone.Value = bytes.Clone(r.Value)
-	clone.Headers = wire.CloneHeaders(r.Headers)
-	return &clone
+// copyRecord sets w.polledRecord.
+func (w *workspace) copyRecord(r *kgo.Record) {
+	w.polledRecord = *r
+	w.polledRecord.Key = w.copyBytes(nil, r.Key)
+	w.polledRecord.Value = w.copyBytes(nil, r.Value)
+	w.polledRecord.Headers = wire.CloneHeaders(r.Headers)
 }
 
 // prepareRepeatLocked drops the call's result. The repeat gets another context, so that a goroutine which this call
 // has left behind cannot write into it.
 func (c *Call) prepareRepeatLocked() {
-	c.releaseLocked(false)
-	c.hasReadTheLog = false
 	c.polled = c.polled.Again()
-	c.record.Context = c.polled
+	c.hasReadTheLog = false
+
+	record := c.atomic.polledRecord
+	record.Key = bytes.Clone(record.Key)
+	record.Value = bytes.Clone(record.Value)
+	record.Context = c.polled
+	c.record = &record
+	c.releaseLocked(false)
 }
 
 // readParked copies the newest write of a state by an earlier call that has not taken effect yet, and reports whether there is one.
@@ -152,6 +157,7 @@ func (c *Call) releaseLocked(hasTakenEffect bool) {
 		c.dispatcher.parked.Leave(&a.states[i].use, c.id(), hasTakenEffect)
 	}
 
+	a.polledRecord = kgo.Record{}
 	a.reset(maxPooledMemory)
 	workspaces.Put(a.workspace)
 	a.workspace = nil
