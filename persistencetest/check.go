@@ -133,7 +133,7 @@ func (s Service) validate() error {
 // records have written no state. Check accepts one repeat of their outputs, and of no other outputs.
 //
 // If record keys share a state, ProcessAtomically can also repeat a call without a fault. Only the last call takes effect in Kafka, but
-// Service.External shows the effects of both.
+// Service.External shows the effects of all.
 //
 // # Ticks
 //
