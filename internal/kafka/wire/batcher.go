@@ -54,6 +54,10 @@ func newBatcher[Q comparable, A any](send func(map[Q]result[A])) *batcher[Q, A] 
 // get queues a query, and blocks until its result arrives or ctx ends. The end of ctx does not
 // cancel the request.
 func (b *batcher[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
+	if err := ctx.Err(); err != nil {
+		return a, err
+	}
+
 	reply := make(chan result[A], 1)
 	mayGather := ctx.Value(gatheringKey{}) != nil
 

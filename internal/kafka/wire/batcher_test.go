@@ -60,7 +60,8 @@ func TestLookupsDuringARequestShareTheNext(t *testing.T) {
 		cancel()
 		_, err := a.get(ended, 5)
 		require.ErrorIs(t, err, context.Canceled)
-		a.answer <- struct{}{}
+		synctest.Wait()
+		require.Empty(t, a.requests, "a lookup whose context has ended sends nothing")
 	})
 }
 
