@@ -362,8 +362,8 @@ func (c *watchedClient) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, e2e kg
 	case err == nil:
 		c.watch.status.noteResponse(broker.NodeID, kmsg.Key(key))
 		c.responses.add(broker.NodeID, response{kmsg.Key(key), time.Now()})
-	case e2e.BytesWritten == 0 && c.watch.throttling.isDelaying(broker.NodeID):
-		// The request has not been sent, so the broker is not silent.
+	case c.watch.throttling.hasHeldBack(broker.NodeID, e2e):
+		// The broker has had little or no time to respond, so it is not silent.
 	case isTimeout(err):
 		c.reportSilence(broker.NodeID)
 	}

@@ -224,12 +224,17 @@ func (t *Throttling) Finding() string {
 	return "the brokers throttle this client, so check the quota " + strings.Join(quotas, " and ") + " of its user and client ID"
 }
 
-// isDelaying reports whether kgo may be holding requests to a broker back, because the broker has asked for a delay.
-func (t *Throttling) isDelaying(broker int32) bool {
+// hasHeldBack reports whether a request that has just ended spent most of its time unsent, while the broker had asked for a delay.
+func (t *Throttling) hasHeldBack(broker int32, request kgo.BrokerE2E) bool {
+	if request.WriteWait < request.DurationE2E() {
+		return false
+	}
+	queuedAt := time.Now().Add(-request.WriteWait - request.DurationE2E())
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if b := t.brokers[broker]; b != nil {
-		return slices.ContainsFunc(slices.Collect(maps.Values(b.delayedUntil)), time.Now().Before)
+		return slices.ContainsFunc(slices.Collect(maps.Values(b.delayedUntil)), queuedAt.Before)
 	}
 	return false
 }

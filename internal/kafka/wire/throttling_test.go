@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"os"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -122,6 +123,34 @@ func TestThrottlingIsAttributedToTheFetchOrWriteAmongSimultaneousResponses(t *te
 
 				require.Equal(t, c.quotas, watch.Throttling().Quotas())
 				require.Equal(t, c.fetchLimit, watch.Throttling().FetchLimit(broker.NodeID))
+			})
+		})
+	}
+}
+
+func TestATimeoutShowsSilenceUnlessThrottlingHasUsedUpMostOfIt(t *testing.T) {
+	const delay = 5 * time.Second
+	broker := kgo.BrokerMetadata{NodeID: 1}
+	timeout := os.ErrDeadlineExceeded
+
+	for name, c := range map[string]struct {
+		queuedAfter time.Duration // counted from the throttled response
+		request     kgo.BrokerE2E
+		isSilent    bool
+	}{
+		"never sent":               {0, kgo.BrokerE2E{WriteWait: time.Second, WriteErr: timeout}, false},
+		"unsent as the delay ends": {0, kgo.BrokerE2E{WriteWait: delay, WriteErr: timeout}, false},
+		"sent at the last moment":  {0, kgo.BrokerE2E{BytesWritten: 94, WriteWait: delay, ReadWait: time.Millisecond, ReadErr: timeout}, false},
+		"sent with time to spare":  {0, kgo.BrokerE2E{BytesWritten: 94, WriteWait: delay, ReadWait: 2 * delay, ReadErr: timeout}, true},
+		"queued after the delay":   {2 * delay, kgo.BrokerE2E{WriteWait: delay, WriteErr: timeout}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var throttling Throttling
+				throttling.noteThrottle(broker.NodeID, kmsg.Fetch, delay)
+
+				time.Sleep(c.queuedAfter + c.request.WriteWait + c.request.DurationE2E())
+				require.Equal(t, c.isSilent, !throttling.hasHeldBack(broker.NodeID, c.request))
 			})
 		})
 	}
